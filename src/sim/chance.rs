@@ -1,76 +1,76 @@
-//! The random decisions of one run: from a seed, or from the bytes of a fuzzer.
+//! The source of every random decision in a run: a seed, or the input of a fuzzer.
 
 use std::time::Duration;
 
 use sloop_store::sim_disk::Rng;
 
-/// A random generator that repeats its numbers.
+/// A deterministic random number generator.
 #[derive(Clone, Debug)]
 pub struct Random {
-    /// Decisions that a fuzzer has made. They are used first.
+    /// Fuzzer input, which is consumed before the generator is used.
     script: std::vec::IntoIter<u8>,
     rng: Rng,
-    /// Every duration is the shortest possible.
+    /// Whether [`Self::duration`] always returns its lower bound.
     is_fastest: bool,
 }
 
 impl Random {
-    /// Decides by a seed.
+    /// Creates a generator from a seed.
     pub fn new(seed: u64) -> Random {
         Random { script: Vec::new().into_iter(), rng: Rng::new(seed), is_fastest: false }
     }
 
-    /// Decides by a seed, except for durations: those are always the shortest possible.
+    /// Creates a generator from a seed, but makes every duration as short as possible.
     #[cfg(test)]
     pub fn fastest(seed: u64) -> Random {
         Random { is_fastest: true, ..Random::new(seed) }
     }
 
-    /// Decides by these bytes. When they are used up, the hash of the bytes is the seed.
+    /// Creates a generator that takes its decisions from `bytes`, and then continues with their hash as its seed.
     pub fn scripted(bytes: &[u8]) -> Random {
         let (script, rng) = (Vec::from(bytes), Rng::new(seahash::hash(bytes)));
         Random { script: script.into_iter(), rng, is_fastest: false }
     }
 
-    /// 64 random bits.
+    /// Returns 64 random bits.
     pub fn bits(&mut self) -> u64 {
         self.rng.bits()
     }
 
-    /// The generator, for the simulated disk.
+    /// Returns the underlying generator, which the simulated disk uses.
     pub fn rng(&mut self) -> &mut Rng {
         &mut self.rng
     }
 
-    /// A number below `bound`, which must not be 0.
+    /// Returns a number in `0..bound`. Panics if `bound` is 0.
     pub fn below(&mut self, bound: u64) -> u64 {
         let Some(first) = self.script.next() else {
             return self.rng.bits() % bound;
         };
         let mut drawn = u64::from(first);
-        if 256 < bound {
+        if bound > 256 {
             let more: Vec<u8> = self.script.by_ref().take(3).collect();
             drawn = more.into_iter().fold(drawn, |drawn, byte| drawn << 8 | u64::from(byte));
         }
         drawn % bound
     }
 
-    /// An index below `length`, which must not be 0.
+    /// Returns an index in `0..length`. Panics if `length` is 0.
     pub fn index(&mut self, length: usize) -> usize {
         usize::try_from(self.below(length as u64)).expect("below a usize")
     }
 
-    /// A number from `least` to `most`, both included.
+    /// Returns a number in `min..=max`.
     pub fn between(&mut self, least: u64, most: u64) -> u64 {
         least + self.below(most - least + 1)
     }
 
-    /// True with this probability, in thousandths.
-    pub fn per_mille(&mut self, of_thousand: u64) -> bool {
-        0 < of_thousand && self.below(1_000) < of_thousand
+    /// Returns true with a probability of `chance` / 1,000.
+    pub fn per_mille(&mut self, chance: u64) -> bool {
+        chance > 0 && self.below(1_000) < chance
     }
 
-    /// A duration from `least` to `most`.
+    /// Returns a duration in `min..=max`, with a resolution of 1 µs.
     pub fn time(&mut self, least: Duration, most: Duration) -> Duration {
         if self.is_fastest {
             return least;
@@ -79,8 +79,8 @@ impl Random {
         Duration::from_micros(self.between(micros(least), micros(most).max(micros(least))))
     }
 
-    /// One of these values.
-    pub fn pick<T: Copy>(&mut self, of: &[T]) -> T {
-        of[self.index(of.len())]
+    /// Returns one of `values`. Panics if there are none.
+    pub fn pick<T: Copy>(&mut self, values: &[T]) -> T {
+        values[self.index(values.len())]
     }
 }

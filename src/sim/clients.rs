@@ -1,4 +1,4 @@
-//! Clients: their requests, and how they react to replies.
+//! Simulated clients: the requests that they generate, and how they react to replies.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -18,48 +18,48 @@ use crate::coverage::Point;
 use crate::describe;
 use crate::event::{Caller, ClientEvent, CoreEvent, Event, NodeIndex, Place};
 
-/// A client waits for a reply until this time after the deadline.
+/// How long a client waits for a reply beyond the request's deadline.
 const GRACE: Duration = Duration::from_millis(500);
 
-/// If no node accepts connections, a client tries again after this time.
+/// Delay before a client reconnects if no node accepts connections.
 const CONNECT_AGAIN: Duration = Duration::from_millis(20);
 
-/// Contexts that a client keeps for each key. It mostly uses the newest one.
+/// Number of contexts that a client retains per key. It usually sends the newest.
 const CONTEXTS: usize = 4;
 
-/// Writes with an operation id that a client may retry.
+/// Number of recent writes with an operation id that a client retains for retries.
 const NAMED: usize = 8;
 
 pub(super) struct Clients {
     clients: Vec<Client>,
-    /// Its index follows those of the other clients.
+    /// A client that only lists keys. Its index follows those of the others.
     lister: Option<Lister>,
-    /// Requests that clients may still begin.
+    /// Number of requests that the clients may still start.
     left: u64,
     values: u64,
-    /// Requests that have ended.
+    /// Number of finished requests.
     pub ended: u64,
 }
 
 #[derive(Default)]
 struct Client {
     calls: u64,
-    /// The request without a reply, its number, and its node.
+    /// The request in flight, with its number and its node.
     pending: Option<(u64, Request, NodeIndex)>,
-    /// The last contexts of each key, the newest first.
+    /// Recent contexts of each key, newest first.
     contexts: BTreeMap<Key, VecDeque<Bytes>>,
-    /// The last writes with an operation id, the newest first.
+    /// Recent writes with an operation id, newest first.
     named: VecDeque<Request>,
     planned: VecDeque<Planned>,
 }
 
-/// What a client does next.
+/// A follow-up request that a client has scheduled.
 enum Planned {
     /// Retries a write whose outcome is unknown, through another node than the last one if possible.
     Retry(Request, NodeIndex),
-    /// Reads a key, and then replaces what the read has shown.
+    /// Reads a key as the first half of a read-modify-write.
     Read(Key),
-    /// Replaces what a read has shown.
+    /// Writes a key with the context of the preceding read.
     Replace(Key),
 }
 
@@ -69,7 +69,7 @@ impl Clients {
         Clients { clients: (0..clients).map(|_| Client::default()).collect(), lister, left: 0, values: 0, ended: 0 }
     }
 
-    /// Lets the clients send this many requests.
+    /// Starts the clients with a budget of `calls` requests.
     pub(super) fn start(&mut self, calls: u64, env: &mut Env) {
         self.left = calls;
         let waiting = self.clients.iter().map(|client| client.pending.is_some());
@@ -79,7 +79,7 @@ impl Clients {
         }
     }
 
-    /// Whether all requests have begun and ended.
+    /// Whether all requests have been sent and have finished.
     pub(super) fn are_done(&self) -> bool {
         let is_waiting = self.clients.iter().any(|client| client.pending.is_some());
         self.left == 0 && !is_waiting && self.lister.as_ref().is_none_or(|lister| lister.pending.is_none())
@@ -90,12 +90,12 @@ impl Clients {
         self.clients[client].pending.is_some()
     }
 
-    /// Lets the clients send no more requests.
+    /// Stops the clients from sending further requests.
     pub(super) fn stop(&mut self) {
         self.left = 0;
     }
 
-    /// The newest context that a client has of a key.
+    /// Returns a client's newest context for a key.
     pub(super) fn context(&self, client: usize, key: &Key) -> Option<&Bytes> {
         self.clients[client].contexts.get(key)?.front()
     }
@@ -104,7 +104,7 @@ impl Clients {
         let (number, outcome) = match event {
             ClientEvent::Next if self.left == 0 => return,
             ClientEvent::Next if client < self.clients.len() => return self.begin(client, env),
-            ClientEvent::Next => return self.lister.iter_mut().for_each(|lister| lister.begin(env)),
+            ClientEvent::Next => return self.lister.as_mut().expect("no other client has this index").begin(env),
             ClientEvent::Reply(number, frame) => (number, read(frame)),
             ClientEvent::GiveUp(number) => (number, Err(Point::GivenUp)),
         };
@@ -125,14 +125,16 @@ impl Clients {
         self.left -= 1;
         let planned = self.clients[client].planned.pop_front();
         if let Some(Planned::Retry(_, last)) = &planned
-            && 1 < serving.len()
+            && serving.len() > 1
         {
             serving.retain(|node| node != last);
         }
         let mut node = serving[env.random.index(serving.len())];
         // Half of the clients use a removed node as long as it runs, because they do not know of the removal.
         let nodes = &env.checker.model.nodes;
-        if let Some(removed) = serving.iter().find(|at| nodes[**at].is_removed).filter(|_| client.is_multiple_of(2)) {
+        if client.is_multiple_of(2)
+            && let Some(removed) = serving.iter().find(|index| nodes[**index].is_removed)
+        {
             node = *removed;
         }
         let request = match planned {
@@ -150,8 +152,8 @@ impl Clients {
         self.send(client, node, request, env);
     }
 
-    /// A client without a reply to its write often retries it at once. Another client reads and replaces the value, at
-    /// the same time or after the retry.
+    /// Schedules the follow-ups of a write. If its outcome is unknown, the client often retries at once, while another
+    /// client does a read-modify-write of the key, concurrently or afterwards.
     fn plan(&mut self, client: usize, node: NodeIndex, request: &Request, is_done: Option<bool>, env: &mut Env) {
         if request.operation().is_none() {
             return;
@@ -169,7 +171,7 @@ impl Clients {
 
     pub(super) fn send(&mut self, client: usize, node: NodeIndex, mut request: Request, env: &mut Env) {
         let sent = env.random.per_mille(700).then(|| {
-            // A client that hedges a write does not want the first node to begin it later.
+            // A client that hedges a write limits how late the first node may start it.
             let begin_ms = env.random.pick(&[0, 20, 50, 200]);
             SendTime { sent_at_ms: (env.now.0 / 1_000) as u32, max_delay_ms: begin_ms }
         });
@@ -232,7 +234,7 @@ impl Clients {
         let is_named = env.random.per_mille(400);
         let mut operation = is_named.then(|| OperationId::new(format!("o{}", self.values)).expect("a short id"));
         if env.random.per_mille(10) {
-            // An operation id that the client has used before, for another write or on another key.
+            // Reuse an operation id for a different write or key.
             operation = named.iter().find_map(|named| named.operation().cloned()).or(operation);
         }
         let terms = terms(env, true);
@@ -278,7 +280,7 @@ impl Clients {
     }
 }
 
-/// A client that lists partitions, page by page. Half of the runs have one. It uses random numbers of its own.
+/// A client that lists partitions page by page. It has its own random generator, so it does not perturb the others.
 struct Lister {
     /// Its index among the clients.
     client: usize,
@@ -314,7 +316,7 @@ impl Lister {
         post(env, caller, node, &Request::ListKeys(keys), delay);
     }
 
-    /// The first page of a partition that has a key.
+    /// Returns a request for the first page of a non-empty partition.
     fn first_page(&mut self, env: &Env) -> ListKeys {
         let key = Key::new(format!("k{}", self.random.below(env.config.keys))).expect("a short key");
         let n = env.config.wanted.n;
@@ -339,7 +341,7 @@ impl Lister {
     }
 }
 
-/// Sends a request of a client to the core of its partition. The request arrives after `delay`.
+/// Sends a client request to the shard of its partition, where it arrives after `delay`.
 fn post(env: &mut Env, caller: Caller, node: NodeIndex, request: &Request, delay: Duration) {
     let Caller { client, number } = caller;
     env.note(|_| format!("c{client} asks n{node}: {}", describe::request(request)));
@@ -356,7 +358,7 @@ fn post(env: &mut Env, caller: Caller, node: NodeIndex, request: &Request, delay
     env.after(request.timeout() + GRACE, Event::Client(client, ClientEvent::GiveUp(number)));
 }
 
-/// Decodes the reply of a node. Fails if the connection has ended.
+/// Decodes a reply. Fails if the connection was closed instead.
 fn read(frame: Option<Bytes>) -> Result<Outcome, Point> {
     match decode_response(Frame::owned(&frame.ok_or(Point::HungUp)?)).expect("nodes encode valid replies") {
         ClientResponse::Single(outcome) => Ok(outcome),
@@ -364,7 +366,7 @@ fn read(frame: Option<Bytes>) -> Result<Outcome, Point> {
     }
 }
 
-/// A client gets a reply, or learns that there will be none.
+/// Records that a client has received a reply, or has given up on it.
 fn on_reply(env: &mut Env, caller: Caller, outcome: &Result<Outcome, Point>) {
     match outcome {
         Ok(outcome) => env.coverage.outcome(outcome),
@@ -377,7 +379,7 @@ fn on_reply(env: &mut Env, caller: Caller, outcome: &Result<Outcome, Point>) {
     env.checker.received(env.now, caller, outcome.as_ref().ok());
 }
 
-/// The same write, marked as a retry.
+/// Marks a write as a retry.
 fn retry(mut request: Request) -> Request {
     request.options_mut().expect("a write has terms").retry = true;
     request

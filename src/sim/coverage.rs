@@ -1,4 +1,5 @@
-//! What a run has reached: faults, errors, and states of the state machines. A point that no run reaches is not tested.
+//! Coverage of a run: the faults, errors and protocol states that it has reached. A point that no run reaches is
+//! untested.
 
 use sloop_protocol::io::{Append, Mutation};
 use sloop_protocol::membership::MembershipEvent;
@@ -9,7 +10,7 @@ use sloop_wire::message::{Outcome, Reply, ServerError};
 
 macro_rules! points {
     ($($kind:ident { $($variant:ident $name:literal,)* })*) => {
-        /// Something that a run can reach.
+        /// A fault, reply or protocol state whose occurrences are counted.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
         #[expect(missing_docs, reason = "their names say it")]
         pub enum Point {
@@ -27,14 +28,14 @@ macro_rules! points {
             /// All points, in the order of reports.
             pub const ALL: &[Point] = &[$($(Point::$variant,)*)*];
 
-            /// Its name in reports.
+            /// Returns its name in reports.
             pub fn name(self) -> &'static str {
                 match self {
                     $($(Point::$variant => $name,)*)*
                 }
             }
 
-            /// What kind of point it is.
+            /// Returns its category.
             pub fn kind(self) -> Kind {
                 match self {
                     $($(Point::$variant => Kind::$kind,)*)*
@@ -177,33 +178,35 @@ impl Default for Coverage {
 }
 
 impl Coverage {
-    /// A run has reached this point.
+    /// Counts one occurrence of a point.
     pub fn hit(&mut self, point: Point) {
         self.counts[point as usize] += 1;
     }
 
-    /// How often runs have reached this point.
+    /// Returns the number of occurrences of a point.
     pub fn hits(&self, point: Point) -> u64 {
         self.counts[point as usize]
     }
 
-    /// All points of a kind, and how often runs have reached each.
+    /// Iterates over the points of one category with their counts.
     pub fn of(&self, kind: Kind) -> impl Iterator<Item = (Point, u64)> {
         let all = Point::ALL.iter().filter(move |point| point.kind() == kind);
         all.map(|point| (*point, self.hits(*point)))
     }
 
-    /// Number of faults.
+    /// Returns the total number of injected faults.
     pub fn faults(&self) -> u64 {
         self.of(Kind::Fault).map(|(_, count)| count).sum()
     }
 
     /// Adds the counts of other runs.
     pub fn add(&mut self, other: &Coverage) {
-        self.counts.iter_mut().zip(other.counts).for_each(|(count, more)| *count += more);
+        for (count, more) in self.counts.iter_mut().zip(other.counts) {
+            *count += more;
+        }
     }
 
-    /// Points that no run has reached.
+    /// Iterates over the points that were never reached.
     pub fn never(&self) -> impl Iterator<Item = Point> {
         Point::ALL.iter().copied().filter(|point| self.hits(*point) == 0)
     }
@@ -259,7 +262,7 @@ impl Coverage {
             },
             Ok(Reply::Keys(_)) => Point::Listed,
             Ok(Reply::Write(written)) if written.deduplicated => Point::Remembered,
-            Ok(Reply::Write(written)) if 0 < written.quorum.fallbacks => Point::WithFallbacks,
+            Ok(Reply::Write(written)) if written.quorum.fallbacks > 0 => Point::WithFallbacks,
             Ok(_) => Point::Written,
             Err(ServerError::Context(_)) => Point::ContextRefused,
             Err(ServerError::OperationReused) => Point::OperationReused,

@@ -1,4 +1,4 @@
-//! Requests, responses and notes in a few words, as traces show them.
+//! One-line descriptions of requests, responses and events for traces.
 
 #[cfg(test)]
 use sloop_protocol::causality::Version;
@@ -61,7 +61,6 @@ pub(super) fn outcome(outcome: &Outcome) -> String {
     }
 }
 
-/// The request in a few words.
 pub(super) fn peer_request(request: &PeerRequest) -> String {
     match request {
         PeerRequest::Merge(merge) => {
@@ -90,7 +89,6 @@ pub(super) fn peer_request(request: &PeerRequest) -> String {
     }
 }
 
-/// The response in a few words.
 pub(super) fn peer_response(response: &PeerResponse) -> String {
     match response {
         PeerResponse::Stored | PeerResponse::Report(None) => "stored".to_owned(),
@@ -114,7 +112,6 @@ pub(super) fn peer_response(response: &PeerResponse) -> String {
     }
 }
 
-/// What the append does, in a few words.
 pub(super) fn append(append: &Append) -> String {
     let key = &append.key;
     match &append.mutation {
@@ -173,13 +170,13 @@ pub(super) fn note(note: &MembershipEvent) -> String {
     }
 }
 
-/// A version by its dot and its value; `!` stands for a delete.
+/// Formats a version as its dot and value, with `!` for a tombstone.
 #[cfg(test)]
 pub(super) fn version(version: &Version) -> String {
     format!("{} {}", short(version.dot), value(version.value.as_ref()))
 }
 
-/// A dot by the end of its actor, and its counter.
+/// Formats a dot as the last 16 bits of its actor and its counter.
 pub(super) fn short(dot: Dot) -> String {
     format!("{:04x}:{}", dot.actor.0 & 0xffff, dot.counter)
 }
@@ -200,7 +197,7 @@ fn causality(causality: &WriteMode) -> &'static str {
     }
 }
 
-/// The operation id of a client. A node that forwards a write adds a random id, which is not shown.
+/// Formats the operation id. Ids that a forwarding node generated are random, so they are not printed.
 fn name(request: &Request) -> String {
     match request.operation().map(OperationId::as_bytes) {
         None => String::new(),
@@ -222,7 +219,7 @@ fn terms(terms: RequestOptions) -> String {
     format!("{quorum}{strict}{retry}{deadline}{expiry}")
 }
 
-/// The versions of a set by their dots.
+/// Formats versions as their dots.
 fn versions(set: &VersionSet) -> String {
     joined(set.as_slice().iter().map(|version| short(version.dot)))
 }

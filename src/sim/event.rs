@@ -1,4 +1,4 @@
-//! All events of a run, and the ids of nodes, cores and requests.
+//! The events of the discrete-event simulation, and the addresses of nodes, shards and requests.
 
 use std::fmt;
 use std::sync::Arc;
@@ -17,10 +17,10 @@ use sloop_wire::types::{CoreId, Instant, Key, NodeId};
 /// The index of a node.
 pub(super) type NodeIndex = usize;
 
-/// Counts the processes of a node. Events for an earlier process are dropped.
+/// Process number, which increases with each restart of a node. Events for an earlier process are dropped.
 pub(super) type Pid = u64;
 
-/// One core of one process.
+/// The address of a shard in one process of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Place {
     pub node: NodeIndex,
@@ -28,7 +28,7 @@ pub(super) struct Place {
     pub core: CoreId,
 }
 
-/// The name of the core in traces.
+/// Formats the address as it appears in traces.
 impl fmt::Display for Place {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "n{}/{}", self.node, self.core)
@@ -40,7 +40,7 @@ pub(super) enum Event {
     Core(Place, CoreEvent),
     Members(NodeIndex, Pid, MembersEvent),
     Client(usize, ClientEvent),
-    /// Faults, and the operator.
+    /// An event of the fault injector or the operator.
     World(WorldEvent),
 }
 
@@ -48,22 +48,22 @@ pub(super) enum Event {
 pub(super) enum CoreEvent {
     /// A tick, with its number.
     Tick(u64),
-    /// A timer of the shard: it checks requests that wait for peers.
+    /// A timer of the shard has expired.
     Timers(Instant),
-    /// A write to the log has ended.
+    /// A write to the WAL has completed.
     Written {
         /// False if the write failed.
         is_durable: bool,
     },
-    /// A segment is ready.
+    /// A preallocated WAL segment is ready.
     Prepared(SpareSegment),
-    /// A flush has ended. It failed if the disk is full.
+    /// A memtable flush has completed, or has failed because the disk is full.
     Flushed,
-    /// A read of the LSM tree has ended.
+    /// A read from the LSM tree has completed.
     Fetched(Key),
-    /// The Merkle tree of a partition is compared with the sets.
+    /// The scrubber checks the Merkle tree of a partition against its data.
     Scrubbed(Partition),
-    /// A scan of the tree begins, with the newer sets that memory held when the shard asked for it.
+    /// A scan of the LSM tree starts, with the newer entries that were in memory when the shard requested it.
     Scanned(ScanId, Box<Scan>, Vec<KeyVersions>),
     /// A read of a garbage collection queue reaches the tree.
     QueueRead(Box<QueueRead>),
@@ -89,7 +89,7 @@ pub(super) enum CoreEvent {
 #[derive(Debug)]
 pub(super) enum MembersEvent {
     Timer,
-    /// The node tells its membership whether it holds data.
+    /// The node reports to its membership whether it holds data.
     Count,
     Packet(NodeIndex, Transport, Bytes),
     /// A request from another node.
@@ -102,20 +102,20 @@ pub(super) enum MembersEvent {
         to: Option<NodeId>,
         bytes: Bytes,
     },
-    /// The answer to a request; `None` for a timeout.
+    /// The response to a request, or `None` after a timeout.
     Answered(ExchangeId, Option<Bytes>),
-    /// The write of the membership's file has ended.
+    /// The membership state has been persisted.
     Persisted,
-    /// A core has reached a step of a layout change.
+    /// A shard has completed a step of a layout change.
     Reached(CoreId, LayoutId, ChangeStep),
-    /// A core knows another layout than a peer.
+    /// A shard has found that a peer uses a different layout.
     Differs(LayoutId),
     Order(CommandId, AdminCommand),
 }
 
 #[derive(Debug)]
 pub(super) enum ClientEvent {
-    /// The client may begin the next request.
+    /// The client may send its next request.
     Next,
     /// The reply to a request; `None` if the connection ended.
     Reply(u64, Option<Bytes>),
@@ -128,9 +128,9 @@ pub(super) enum ClientEvent {
 pub(super) enum WorldEvent {
     NextFault,
     EndFault(FaultEnd),
-    /// Two nodes connect again, if that is possible.
+    /// Two nodes reconnect if they can.
     Reconnect(NodeIndex, NodeIndex),
-    /// The operator checks its orders.
+    /// The operator checks on its admin commands.
     Operate,
 }
 
@@ -139,31 +139,31 @@ pub(super) enum FaultEnd {
     Restart(NodeIndex),
     /// The node starts again, and the next one is restarted.
     RollingRestart(NodeIndex),
-    /// The node continues after a pause.
+    /// The node resumes from a pause.
     Resume(NodeIndex),
-    /// Messages arrive again in these directions.
+    /// These directed links are restored.
     Reconnect(Vec<(NodeIndex, NodeIndex)>),
-    /// The disk has room again.
+    /// The disk has free space again.
     FreeDisk(NodeIndex),
-    /// The node, its disk and its store threads are as fast as others.
+    /// The node, its disk and its store threads return to normal speed.
     SpeedUp(NodeIndex),
-    /// The network loses, delays and doubles no more messages.
+    /// The network stops dropping, delaying and duplicating messages.
     CalmNetwork,
 }
 
-/// A request of a client.
+/// Identifies a client request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Caller {
     pub client: usize,
     pub number: u64,
 }
 
-/// Where the response to a peer's request goes.
+/// The return address of a peer request.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ReplyTo {
-    /// The core that has sent the request.
+    /// The shard that sent the request.
     pub place: Place,
-    /// The id of the request for the simulator. A doubled request has a second id, whose response is dropped.
+    /// The simulator's id of the request. A duplicate gets a second id, and its response is dropped.
     pub ticket: TicketId,
     /// The sender's id of the request.
     pub request: PeerRequestId,

@@ -1,4 +1,4 @@
-//! The fault schedule: which fault begins when, and when it ends.
+//! Fault injection: which faults start when, and how they end.
 
 use std::time::Duration;
 
@@ -14,13 +14,13 @@ use crate::run_config::{DRIFT_PPM_MAX, FaultMix};
 /// Maximum number of nodes that are down or paused at the same time. Sometimes there is one more.
 const DOWN_MAX: usize = 2;
 
-/// The largest error of a wall clock.
+/// Maximum offset of a wall clock.
 const HOUR_MS: i64 = 3_600_000;
 
-/// Starts on an empty disk, per thousand, that happen before the network of the node is up.
+/// Chance per thousand that a node with an empty disk starts before its network is up.
 const OFFLINE_PER_MILLE: u64 = 250;
 
-/// Faults of a cluster. The operator repairs some of them.
+/// Injects faults into a cluster. The operator has to repair some of them.
 pub(super) struct Faults<'a> {
     pub cluster: &'a mut Cluster,
     pub operator: &'a mut Operator,
@@ -37,7 +37,7 @@ impl Faults<'_> {
         }
     }
 
-    /// Begins the next fault, and schedules the one after it.
+    /// Injects the next fault and schedules the one after it.
     pub(super) fn next(&mut self) {
         if !self.cluster.has_schedule {
             return;
@@ -72,72 +72,72 @@ impl Faults<'_> {
         }
     }
 
-    /// Starts a node that does not run. The operator replaces it if its disk is damaged.
-    pub(super) fn start(&mut self, at: NodeIndex) {
-        if !self.cluster.start(at) {
-            self.operator.replace(at);
+    /// Starts a stopped node. If its disk is corrupt, the operator replaces it.
+    pub(super) fn start(&mut self, index: NodeIndex) {
+        if !self.cluster.start(index) {
+            self.operator.replace(index);
         }
     }
 
-    /// A node that runs.
+    /// Picks a random node that is running and not paused.
     fn some_node(&mut self) -> Option<NodeIndex> {
         let Cluster { env, nodes, .. } = &mut *self.cluster;
-        let alive: Vec<NodeIndex> = env.alive().into_iter().filter(|at| nodes[*at].paused.is_none()).collect();
+        let alive: Vec<NodeIndex> = env.alive().into_iter().filter(|index| nodes[*index].paused.is_none()).collect();
         (!alive.is_empty()).then(|| alive[env.random.index(alive.len())])
     }
 
     fn begin_process_fault(&mut self) {
-        let Some(at) = self.some_node() else { return };
+        let Some(index) = self.some_node() else { return };
         let is_down = |node: &&Node| !node.is_gone && (!node.is_alive() || node.paused.is_some());
         let down = self.cluster.nodes.iter().filter(is_down).count();
-        if DOWN_MAX <= down && !self.cluster.env.random.per_mille(100) {
+        if down >= DOWN_MAX && !self.cluster.env.random.per_mille(100) {
             return;
         }
         match self.cluster.env.random.below(21) {
             0..6 => {
-                self.cluster.begin_fault(at, Point::Crash);
-                self.cluster.end(at, false);
+                self.cluster.begin_fault(index, Point::Crash);
+                self.cluster.end(index, false);
             }
             6..12 => {
-                self.cluster.begin_fault(at, Point::PowerLoss);
-                self.cluster.end(at, true);
+                self.cluster.begin_fault(index, Point::PowerLoss);
+                self.cluster.end(index, true);
             }
             12..18 => {
                 let part = match self.cluster.env.random.below(4) {
                     0 => Part::Control,
-                    1 => Part::Core(self.some_core(at)),
+                    1 => Part::Core(self.some_core(index)),
                     _ => Part::All,
                 };
-                self.cluster.pause(at, part);
-                return self.cluster.end_fault_after(5, 4_000, FaultEnd::Resume(at));
+                self.cluster.pause(index, part);
+                return self.cluster.end_fault_after(5, 4_000, FaultEnd::Resume(index));
             }
             18..20 => {
-                self.cluster.begin_fault(at, Point::Restart);
-                self.cluster.stop(at);
+                self.cluster.begin_fault(index, Point::Restart);
+                self.cluster.stop(index);
             }
             _ => return self.restart_next(0),
         }
-        self.cluster.end_fault_after(5, 4_000, FaultEnd::Restart(at));
+        self.cluster.end_fault_after(5, 4_000, FaultEnd::Restart(index));
     }
 
-    /// A step of a rolling restart: stops the next running node, beginning with this one.
+    /// Continues a rolling restart by stopping the first running node from index `from` on.
     fn restart_next(&mut self, from: NodeIndex) {
         let Cluster { env, nodes, .. } = &*self.cluster;
-        let is_next = |at: &NodeIndex| from <= *at && nodes[*at].paused.is_none();
-        let Some(at) = env.alive().into_iter().find(is_next) else { return };
-        self.cluster.begin_fault(at, Point::Rolling);
-        self.cluster.stop(at);
-        self.cluster.end_fault_after(5, 1_000, FaultEnd::RollingRestart(at));
+        let is_next = |index: &NodeIndex| from <= *index && nodes[*index].paused.is_none();
+        let Some(index) = env.alive().into_iter().find(is_next) else { return };
+        self.cluster.begin_fault(index, Point::Rolling);
+        self.cluster.stop(index);
+        self.cluster.end_fault_after(5, 1_000, FaultEnd::RollingRestart(index));
     }
 
-    fn some_core(&mut self, at: NodeIndex) -> CoreId {
-        let count = self.cluster.nodes[at].cores.count;
+    fn some_core(&mut self, index: NodeIndex) -> CoreId {
+        let count = self.cluster.nodes[index].cores.count;
         CoreId(u16::try_from(self.cluster.env.random.below(count.into())).expect("a core of the node"))
     }
 
     fn two_nodes(&mut self) -> Option<(NodeIndex, NodeIndex)> {
         let Cluster { env, nodes, .. } = &mut *self.cluster;
-        let all: Vec<NodeIndex> = (0..nodes.len()).filter(|at| !nodes[*at].is_gone).collect();
+        let all: Vec<NodeIndex> = (0..nodes.len()).filter(|index| !nodes[*index].is_gone).collect();
         if all.len() < 2 {
             return None;
         }
@@ -152,8 +152,8 @@ impl Faults<'_> {
             0 | 1 => self.cut(vec![(one, other)], one, Point::CutOneWay),
             2 | 3 => self.cut(vec![(one, other), (other, one)], one, Point::CutTwoWays),
             4 => {
-                let others = (0..self.cluster.nodes.len()).filter(|at| *at != one);
-                let links = others.flat_map(|at| [(one, at), (at, one)]).collect();
+                let others = (0..self.cluster.nodes.len()).filter(|index| *index != one);
+                let links = others.flat_map(|index| [(one, index), (index, one)]).collect();
                 self.cut(links, one, Point::Isolated);
             }
             5 => {
@@ -174,20 +174,24 @@ impl Faults<'_> {
                 self.cluster.begin_fault(one, Point::Reset);
                 let env = &mut self.cluster.env;
                 env.break_connections(one);
-                env.alive().into_iter().for_each(|at| env.link(one, at));
+                for at in env.alive() {
+                    env.link(one, at);
+                }
             }
             _ => self.disturb_network(),
         }
     }
 
-    fn cut(&mut self, links: Vec<(NodeIndex, NodeIndex)>, at: NodeIndex, fault: Point) {
-        self.cluster.begin_fault(at, fault);
-        links.iter().for_each(|(_, other)| self.cluster.disturb(*other));
+    fn cut(&mut self, links: Vec<(NodeIndex, NodeIndex)>, index: NodeIndex, fault: Point) {
+        self.cluster.begin_fault(index, fault);
+        for (_, other) in &links {
+            self.cluster.disturb(*other);
+        }
         self.cluster.env.network.cut.extend(links.iter().copied());
         self.cluster.end_fault_after(20, 4_000, FaultEnd::Reconnect(links));
     }
 
-    /// Some messages between all nodes are lost, late or doubled for a while.
+    /// Drops, delays and duplicates a share of all messages for a while.
     fn disturb_network(&mut self) {
         let env = &mut self.cluster.env;
         env.coverage.hit(Point::MessageFaults);
@@ -201,140 +205,143 @@ impl Faults<'_> {
     }
 
     fn begin_disk_fault(&mut self) {
-        let Some(at) = self.some_node() else { return };
+        let Some(index) = self.some_node() else { return };
         match self.cluster.env.random.below(12) {
-            0 | 1 => self.slow_disk(at, Duration::from_millis(400)),
+            0 | 1 => self.slow_disk(index, Duration::from_millis(400)),
             2 | 3 => self.slow_all_disks(),
             4..7 => {
-                self.cluster.begin_fault(at, Point::FullDisk);
-                self.cluster.nodes[at].store.is_full = true;
-                self.cluster.end_fault_after(20, 3_000, FaultEnd::FreeDisk(at));
+                self.cluster.begin_fault(index, Point::FullDisk);
+                self.cluster.nodes[index].store.is_full = true;
+                self.cluster.end_fault_after(20, 3_000, FaultEnd::FreeDisk(index));
             }
             7 | 8 => {
-                self.cluster.begin_fault(at, Point::SlowNode);
+                self.cluster.begin_fault(index, Point::SlowNode);
                 let env = &mut self.cluster.env;
-                env.endpoints[at].lag = env.random.time(Duration::from_millis(1), Duration::from_millis(300));
-                self.cluster.end_fault_after(20, 2_000, FaultEnd::SpeedUp(at));
+                env.endpoints[index].lag = env.random.time(Duration::from_millis(1), Duration::from_millis(300));
+                self.cluster.end_fault_after(20, 2_000, FaultEnd::SpeedUp(index));
             }
             9 => {
-                self.cluster.begin_fault(at, Point::StoreHang);
-                self.cluster.nodes[at].store.hangs = true;
-                self.cluster.env.checker.model.nodes[at].has_hung_store = true;
-                self.cluster.end_fault_after(2_000, 20_000, FaultEnd::SpeedUp(at));
+                self.cluster.begin_fault(index, Point::StoreHang);
+                self.cluster.nodes[index].store.hangs = true;
+                self.cluster.env.checker.model.nodes[index].has_hung_store = true;
+                self.cluster.end_fault_after(2_000, 20_000, FaultEnd::SpeedUp(index));
             }
             10 => {
-                self.cluster.begin_fault(at, Point::WrongTree);
-                self.cluster.end(at, false);
+                self.cluster.begin_fault(index, Point::WrongTree);
+                self.cluster.end(index, false);
                 let Cluster { env, nodes, .. } = &mut *self.cluster;
-                nodes[at].change_tree(env);
-                self.cluster.end_fault_after(5, 500, FaultEnd::Restart(at));
+                nodes[index].change_tree(env);
+                self.cluster.end_fault_after(5, 500, FaultEnd::Restart(index));
             }
             _ => {
-                self.cluster.begin_fault(at, Point::BrokenLog);
-                let core = self.some_core(at);
-                self.cluster.nodes[at].break_log(core);
+                self.cluster.begin_fault(index, Point::BrokenLog);
+                let core = self.some_core(index);
+                self.cluster.nodes[index].break_log(core);
                 // The operator restarts a node that reports a failed log.
-                self.cluster.end_fault_after(500, 3_000, FaultEnd::Restart(at));
+                self.cluster.end_fault_after(500, 3_000, FaultEnd::Restart(index));
             }
         }
     }
 
-    fn slow_disk(&mut self, at: NodeIndex, most: Duration) {
-        self.cluster.begin_fault(at, Point::SlowDisk);
-        self.cluster.nodes[at].store.lag = self.cluster.env.random.time(Duration::from_millis(1), most);
-        self.cluster.end_fault_after(20, 2_000, FaultEnd::SpeedUp(at));
+    fn slow_disk(&mut self, index: NodeIndex, most: Duration) {
+        self.cluster.begin_fault(index, Point::SlowDisk);
+        self.cluster.nodes[index].store.lag = self.cluster.env.random.time(Duration::from_millis(1), most);
+        self.cluster.end_fault_after(20, 2_000, FaultEnd::SpeedUp(index));
     }
 
-    /// All disks are slow, as if they shared a storage system. The operator may change the cluster meanwhile.
+    /// Slows down all disks, as if they shared a storage system. The operator may change the layout meanwhile.
     fn slow_all_disks(&mut self) {
-        self.cluster.env.alive().into_iter().for_each(|at| self.slow_disk(at, Duration::from_secs(1)));
-        if 0 < self.cluster.env.config.fault_mix.members {
+        for at in self.cluster.env.alive() {
+            self.slow_disk(at, Duration::from_secs(1));
+        }
+        if self.cluster.env.config.fault_mix.members > 0 {
             self.operator.stage_something(self.cluster);
         }
     }
 
     fn begin_clock_fault(&mut self) {
-        let Some(at) = self.some_node() else { return };
+        let Some(index) = self.some_node() else { return };
         let env = &mut self.cluster.env;
         let mut drawn = |most: i64| env.random.below(2 * most.unsigned_abs()).cast_signed() - most;
         let (off_ms, drift_ppm) = (drawn(HOUR_MS), drawn(DRIFT_PPM_MAX));
         if env.random.per_mille(500) {
-            env.endpoints[at].clock.jump(off_ms);
-            self.cluster.begin_fault(at, Point::ClockJump);
+            env.endpoints[index].clock.jump(off_ms);
+            self.cluster.begin_fault(index, Point::ClockJump);
         } else {
-            env.endpoints[at].clock.drift(env.now, drift_ppm);
-            self.cluster.begin_fault(at, Point::ClockDrift);
+            env.endpoints[index].clock.drift(env.now, drift_ppm);
+            self.cluster.begin_fault(index, Point::ClockDrift);
         }
     }
 
-    /// Loses one copy of the data. The others must exist, so the cluster must have come to rest since the last loss.
+    /// Destroys one replica's data. The other copies must be intact, so this happens at most once between quiescent
+    /// states.
     fn lose_something(&mut self) {
-        if 0 < self.cluster.env.checker.model.losses || self.operator.is_replacing() {
+        if self.cluster.env.checker.model.losses > 0 || self.operator.is_replacing() {
             return;
         }
-        let Some(at) = self.some_node() else { return };
+        let Some(index) = self.some_node() else { return };
         if self.cluster.env.alive().len() < 3 {
             return;
         }
         let Cluster { env, nodes, .. } = &mut *self.cluster;
         match env.random.below(5) {
-            0 if nodes[at].flip_bit(env) => {
-                self.cluster.begin_fault(at, Point::BitFlip);
-                self.cluster.end(at, false);
-                self.cluster.end_fault_after(5, 500, FaultEnd::Restart(at));
+            0 if nodes[index].flip_bit(env) => {
+                self.cluster.begin_fault(index, Point::BitFlip);
+                self.cluster.end(index, false);
+                self.cluster.end_fault_after(5, 500, FaultEnd::Restart(index));
             }
-            4 if nodes[at].damage_block(env) => {
-                self.cluster.begin_fault(at, Point::BlockDamage);
-                self.cluster.end_fault_after(500, 4_000, FaultEnd::Restart(at));
+            4 if nodes[index].damage_block(env) => {
+                self.cluster.begin_fault(index, Point::BlockDamage);
+                self.cluster.end_fault_after(500, 4_000, FaultEnd::Restart(index));
             }
             0 | 4 => return,
             1 => {
-                self.cluster.begin_fault(at, Point::DiskLost);
-                self.cluster.lose_disk(at);
-                self.operator.replace(at);
+                self.cluster.begin_fault(index, Point::DiskLost);
+                self.cluster.lose_disk(index);
+                self.operator.replace(index);
             }
             _ => {
-                self.silence(at);
-                self.operator.remove(at);
+                self.silence(index);
+                self.operator.remove(index);
             }
         }
         self.cluster.env.checker.model.losses += 1;
     }
 
-    /// Silences a node, which the operator then removes. The node may only be paused: when it continues, it does not
-    /// know that it was removed. If only its control thread is paused, its cores still respond.
-    fn silence(&mut self, at: NodeIndex) {
+    /// Makes a node unresponsive so that the operator can remove it. It may only be paused, and later resume without
+    /// knowing of its removal. If only its control thread is paused, its shards still respond.
+    fn silence(&mut self, index: NodeIndex) {
         match self.cluster.env.random.below(4) {
             0 => {
-                self.cluster.begin_fault(at, Point::Crash);
-                self.cluster.end(at, false);
+                self.cluster.begin_fault(index, Point::Crash);
+                self.cluster.end(index, false);
             }
-            1 => self.cluster.pause(at, Part::All),
-            _ => self.cluster.pause(at, Part::Control),
+            1 => self.cluster.pause(index, Part::All),
+            _ => self.cluster.pause(index, Part::Control),
         }
     }
 
-    /// Starts each node that has lost its disk, with the list of the nodes that founded the cluster. Sometimes the
-    /// network of the node is not up yet. Even if no node of the list answers, it must not found a second cluster.
+    /// Starts each node that has lost its disk, with the original `join` list and sometimes without a network. Even if
+    /// no node on the list responds, it must not bootstrap a second cluster.
     fn start_on_lost_disks(&mut self) {
         let founders = self.cluster.env.config.nodes;
-        for at in 0..founders {
+        for index in 0..founders {
             let Cluster { env, nodes, .. } = &mut *self.cluster;
-            let node = &nodes[at];
+            let node = &nodes[index];
             if node.is_gone || node.is_alive() || node.has_joined() {
                 continue;
             }
             let has_network = !env.random.per_mille(OFFLINE_PER_MILLE);
             let cut = &env.network.cut;
-            let is_cut = |other: NodeIndex| cut.contains(&(at, other)) || cut.contains(&(other, at));
+            let is_cut = |other: NodeIndex| cut.contains(&(index, other)) || cut.contains(&(other, index));
             let answers = |other: &NodeIndex| has_network && nodes[*other].is_well() && !is_cut(*other);
-            let others: Vec<NodeIndex> = (0..founders).filter(|other| *other != at).collect();
+            let others: Vec<NodeIndex> = (0..founders).filter(|other| *other != index).collect();
             if others.iter().any(answers) {
                 // The node finds its cluster, which refuses it until an operator replaces it.
                 continue;
             }
             if node.candidate().decide(&vec![None; others.len()]) == Decision::Bootstrap {
-                let what = format!("n{at} founds a second cluster on its empty disk");
+                let what = format!("n{index} founds a second cluster on its empty disk");
                 env.checker.report(env.now, "one_cluster", what);
             }
         }
@@ -342,56 +349,63 @@ impl Faults<'_> {
 
     pub(super) fn end_fault(&mut self, end: FaultEnd) {
         match end {
-            FaultEnd::Restart(at) => self.restart(at),
-            FaultEnd::RollingRestart(at) => {
-                self.restart(at);
+            FaultEnd::Restart(index) => self.restart(index),
+            FaultEnd::RollingRestart(index) => {
+                self.restart(index);
                 if self.cluster.has_schedule {
-                    self.restart_next(at + 1);
+                    self.restart_next(index + 1);
                 }
             }
-            FaultEnd::Resume(at) => self.resume(at),
-            FaultEnd::Reconnect(links) => links.into_iter().for_each(|(from, to)| self.reconnect(from, to)),
-            FaultEnd::FreeDisk(at) => {
-                self.cluster.nodes[at].store.is_full = false;
-                self.cluster.disturb(at);
+            FaultEnd::Resume(index) => self.resume(index),
+            FaultEnd::Reconnect(links) => {
+                for (from, to) in links {
+                    self.reconnect(from, to);
+                }
             }
-            FaultEnd::SpeedUp(at) => {
-                let store = &mut self.cluster.nodes[at].store;
-                (store.lag, store.hangs) = (Duration::ZERO, false);
-                self.cluster.env.checker.model.nodes[at].has_hung_store = false;
-                self.cluster.env.endpoints[at].lag = Duration::ZERO;
-                self.cluster.disturb(at);
+            FaultEnd::FreeDisk(index) => {
+                self.cluster.nodes[index].store.is_full = false;
+                self.cluster.disturb(index);
+            }
+            FaultEnd::SpeedUp(index) => {
+                let store = &mut self.cluster.nodes[index].store;
+                store.lag = Duration::ZERO;
+                store.hangs = false;
+                self.cluster.env.checker.model.nodes[index].has_hung_store = false;
+                self.cluster.env.endpoints[index].lag = Duration::ZERO;
+                self.cluster.disturb(index);
             }
             FaultEnd::CalmNetwork => {
                 let env = &mut self.cluster.env;
-                (env.network.lost, env.network.late, env.network.doubled) = (0, 0, 0);
+                env.network.lost = 0;
+                env.network.late = 0;
+                env.network.doubled = 0;
                 env.checker.model.disturb_all(env.now);
             }
         }
     }
 
-    fn restart(&mut self, at: NodeIndex) {
+    fn restart(&mut self, index: NodeIndex) {
         // An operator restarts a node that reports a failed log or damage.
-        let node = &self.cluster.nodes[at];
+        let node = &self.cluster.nodes[index];
         if node.has_failed() || !node.store.damaged.is_empty() {
-            self.cluster.end(at, false);
+            self.cluster.end(index, false);
         }
-        if self.cluster.nodes[at].has_joined() && !self.operator.keeps_down(at) {
-            self.start(at);
+        if self.cluster.nodes[index].has_joined() && !self.operator.keeps_down(index) {
+            self.start(index);
         }
     }
 
-    fn resume(&mut self, at: NodeIndex) {
-        if !self.cluster.nodes[at].is_gone || self.cluster.removed().all(|removed| removed != at) {
-            return self.cluster.resume(at);
+    fn resume(&mut self, index: NodeIndex) {
+        if !self.cluster.nodes[index].is_gone || self.cluster.removed().all(|removed| removed != index) {
+            return self.cluster.resume(index);
         }
-        // The operator promises that a removed node does not continue before it has left the layout.
+        // Operators must not let a removed node resume before it has left the layout.
         if self.cluster.has_schedule {
-            return self.cluster.end_fault_after(10, 500, FaultEnd::Resume(at));
+            return self.cluster.end_fault_after(10, 500, FaultEnd::Resume(index));
         }
-        self.cluster.end(at, false);
+        self.cluster.end(index, false);
         let env = &mut self.cluster.env;
-        env.checker.model.lose_disk(env.now, at);
+        env.checker.model.lose_disk(env.now, index);
     }
 
     fn reconnect(&mut self, from: NodeIndex, to: NodeIndex) {
@@ -404,20 +418,22 @@ impl Faults<'_> {
         self.cluster.disturb(to);
     }
 
-    /// All faults end, and no new ones begin.
+    /// Ends all faults and stops the schedule.
     pub(super) fn end_all(&mut self) {
         self.cluster.has_schedule = false;
-        self.cluster.nodes.iter_mut().for_each(Node::keep_log);
+        for node in &mut self.cluster.nodes {
+            node.keep_log();
+        }
         self.cluster.env.note(|_| "-- all faults end".to_owned());
         self.cluster.env.network = Network::default();
         let nodes = self.cluster.nodes.len();
-        for at in 0..nodes {
-            self.end_fault(FaultEnd::FreeDisk(at));
-            self.end_fault(FaultEnd::SpeedUp(at));
-            self.end_fault(FaultEnd::Resume(at));
-            self.end_fault(FaultEnd::Restart(at));
+        for index in 0..nodes {
+            self.end_fault(FaultEnd::FreeDisk(index));
+            self.end_fault(FaultEnd::SpeedUp(index));
+            self.end_fault(FaultEnd::Resume(index));
+            self.end_fault(FaultEnd::Restart(index));
             // A log write in flight may still fail.
-            self.cluster.end_fault_after(1_000, 3_000, FaultEnd::Restart(at));
+            self.cluster.end_fault_after(1_000, 3_000, FaultEnd::Restart(index));
         }
         for (one, other) in (0..nodes).flat_map(|one| (0..one).map(move |other| (one, other))) {
             self.cluster.env.link(one, other);

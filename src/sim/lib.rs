@@ -1,26 +1,26 @@
-//! Simulates whole clusters in one thread, on virtual time, with random faults that a seed repeats
-//! (docs/SIMULATION.md).
+//! Deterministic simulation testing in the style of FoundationDB: whole clusters run in one thread on virtual time,
+//! under random faults that are reproducible from a seed (docs/SIMULATION.md).
 //!
 //! Each module uses only the modules above it:
 //! ```text
-//!   event        everything that can happen, and to whom
-//!   chance       the random decisions of a run
-//!   coverage     what a run has reached
-//!   trace        the lines that a run prints
-//!   run_config   sizes, times and fault rates of a run
-//!   checker      the model of what is true, and the invariants
-//!   describe     requests and responses in a few words
-//!   cluster      nodes, disks and the network between them
-//!   clients      the requests of clients
-//!   operator     changes of the cluster's members
-//!   faults       the fault schedule
-//!   world        the cluster, its clients and its operator
-//!   run          one run from its beginning to its end, and many of them
-//!   scenes       short scripted runs, as tests
+//!   event          the events of the simulation
+//!   rng            the source of all random decisions
+//!   coverage       counters of the faults and states that a run has reached
+//!   trace          the event log of a run
+//!   run_config     sizes, latencies and fault rates, drawn from the seed
+//!   checker        the model and the invariants
+//!   trace_format   one-line descriptions of messages
+//!   cluster        nodes, disks and the network
+//!   clients        the workload
+//!   operator       admin commands that change the membership
+//!   faults         fault injection
+//!   world          the event loop
+//!   run            the phases of a run, and sweeps over many seeds
+//!   scripts        short scripted tests
 //! ```
-//! The protocol, the wire format, the log, its recovery and the memtable are the daemon's own code. The LSM tree is a
-//! model: after a crash each flush is there as a whole or not at all. Only the seed decides: the simulator reads no
-//! clock and no other source of random numbers.
+//! The protocol, the wire format, the WAL, crash recovery and the memtable are the production code. The LSM tree is a
+//! model in which each flush is atomic. The simulator reads no clock and has no source of randomness other than the
+//! seed.
 
 mod event;
 pub mod chance;

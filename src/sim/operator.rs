@@ -1,4 +1,4 @@
-//! The operator of a cluster: stages changes, commits them, and repeats an order until it is done.
+//! A simulated operator who stages and commits layout changes, and repeats each admin command until it succeeds.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -9,29 +9,29 @@ use crate::cluster::{Cluster, Env};
 use crate::coverage::Point;
 use crate::event::{Event, FaultEnd, MembersEvent, NodeIndex, WorldEvent};
 
-/// Time between two checks of an order's outcome.
+/// Interval at which the operator polls for the outcome of a command.
 const POLL: Duration = Duration::from_millis(200);
 
-/// After this many checks without an outcome, the operator repeats the order: the node that got it has probably died.
+/// Number of polls without an outcome after which the operator assumes that the node has died, and repeats the command.
 const LOST_AFTER: u32 = 20;
 
-/// The operator accepts a refusal after this many tries. Before, the node may just not know of the latest change.
+/// Number of attempts after which the operator believes a rejection. Earlier, the node may just be behind on gossip.
 const ACCEPTED_AFTER: u32 = 15;
 
-/// The operator gives up a goal after this many tries, unless data depends on it.
+/// Number of attempts after which the operator abandons a goal, unless data depends on it.
 const TRIES: u32 = 60;
 
-/// The operator of a cluster, and its goals.
+/// The operator's state: a queue of goals, and the command in flight.
 #[derive(Debug, Default)]
 pub(super) struct Operator {
     goals: VecDeque<Goal>,
-    /// The order that has no outcome yet.
+    /// The command in flight.
     sent: Option<Sent>,
     tries: u32,
     orders: u64,
-    /// The next check is scheduled.
+    /// Whether the next poll is scheduled.
     is_busy: bool,
-    /// Something is staged and not committed.
+    /// Whether changes are staged but not committed.
     must_commit: bool,
 }
 
@@ -47,40 +47,40 @@ enum Goal {
     Join(NodeIndex),
     Leave(NodeIndex),
     Remove(NodeIndex),
-    /// The node was removed before, and the members have lost that order.
+    /// Repeats a removal that the members have lost.
     RemoveAgain(NodeIndex),
-    /// The members accept a new node under the name of this one. [`Goal::Rejoin`] follows.
+    /// Lets a new node take over this node's name. [`Goal::Rejoin`] follows.
     Replace(NodeIndex),
-    /// The node starts again on an empty disk.
+    /// Restarts the node on an empty disk.
     Rejoin(NodeIndex),
     Weight(NodeIndex, u32),
     Zone(NodeIndex, u32),
     Commit,
-    /// The members forget all staged changes, because they cannot be committed.
+    /// Discards all staged changes, because they cannot be committed.
     Clear,
 }
 
 impl Operator {
-    /// Orders the removal of a node that will not come back.
-    pub(super) fn remove(&mut self, at: NodeIndex) {
-        self.forget(at);
-        self.goals.push_front(Goal::Remove(at));
+    /// Schedules the removal of a node that will not come back.
+    pub(super) fn remove(&mut self, index: NodeIndex) {
+        self.forget(index);
+        self.goals.push_front(Goal::Remove(index));
     }
 
-    /// Orders the replacement of a node that has lost its disk.
-    pub(super) fn replace(&mut self, at: NodeIndex) {
-        self.forget(at);
-        self.goals.push_front(Goal::Replace(at));
+    /// Schedules the replacement of a node that has lost its disk.
+    pub(super) fn replace(&mut self, index: NodeIndex) {
+        self.forget(index);
+        self.goals.push_front(Goal::Replace(index));
     }
 
     /// Drops the goals that make no sense for a dead node.
-    fn forget(&mut self, at: NodeIndex) {
+    fn forget(&mut self, index: NodeIndex) {
         let is_of =
-            |goal: &Goal| matches!(goal, Goal::Leave(of) | Goal::Weight(of, _) | Goal::Zone(of, _) if *of == at);
+            |goal: &Goal| matches!(goal, Goal::Leave(of) | Goal::Weight(of, _) | Goal::Zone(of, _) if *of == index);
         self.goals.retain(|goal| !is_of(goal));
     }
 
-    /// Whether the operator removes or replaces a node.
+    /// Whether a removal or a replacement is pending.
     pub(super) fn is_replacing(&self) -> bool {
         self.goals.iter().any(|goal| matches!(goal, Goal::Remove(_) | Goal::Replace(_) | Goal::Rejoin(_)))
     }
@@ -90,27 +90,27 @@ impl Operator {
     }
 
     /// Whether a node must stay down, because the operator removes or replaces it.
-    pub(super) fn keeps_down(&self, at: NodeIndex) -> bool {
-        self.goals.iter().any(|goal| [Goal::Remove(at), Goal::Replace(at), Goal::Rejoin(at)].contains(goal))
+    pub(super) fn keeps_down(&self, index: NodeIndex) -> bool {
+        self.goals.iter().any(|goal| [Goal::Remove(index), Goal::Replace(index), Goal::Rejoin(index)].contains(goal))
     }
 
-    /// The operator decides to change something.
+    /// Schedules a random layout change.
     pub(super) fn stage_something(&mut self, cluster: &mut Cluster) {
-        if 3 < self.goals.len() {
+        if self.goals.len() > 3 {
             return;
         }
         let members = well_members(cluster);
         if members.is_empty() {
             return;
         }
-        let at = members[cluster.env.random.index(members.len())];
+        let index = members[cluster.env.random.index(members.len())];
         let copies = usize::from(cluster.env.config.wanted.n);
         let nodes_max = cluster.env.config.nodes + cluster.env.config.spares;
         let (goal, fault) = match cluster.env.random.below(10) {
             0..4 if cluster.nodes.len() < nodes_max => (Goal::Join(cluster.add()), Point::Join),
-            4 | 5 if copies < members.len() => (Goal::Leave(at), Point::Leave),
-            6 | 7 => (Goal::Weight(at, cluster.env.random.between(1, 4) as u32), Point::Weight),
-            8 => (Goal::Zone(at, cluster.env.random.below(3) as u32), Point::Zone),
+            4 | 5 if copies < members.len() => (Goal::Leave(index), Point::Leave),
+            6 | 7 => (Goal::Weight(index, cluster.env.random.between(1, 4) as u32), Point::Weight),
+            8 => (Goal::Zone(index, cluster.env.random.below(3) as u32), Point::Zone),
             _ => return,
         };
         cluster.env.coverage.hit(fault);
@@ -119,14 +119,14 @@ impl Operator {
         self.wake(&mut cluster.env);
     }
 
-    /// The operator starts to work on its goals, unless it already does.
+    /// Schedules the next poll, unless one is scheduled already.
     pub(super) fn wake(&mut self, env: &mut Env) {
         if !std::mem::replace(&mut self.is_busy, true) {
             env.after(Duration::from_millis(1), Event::World(WorldEvent::Operate));
         }
     }
 
-    /// Checks the outcome of the last order, and gives the next one.
+    /// Checks the outcome of the last command and issues the next one.
     pub(super) fn operate(&mut self, cluster: &mut Cluster) {
         self.is_busy = false;
         self.check_outcome(cluster);
@@ -176,33 +176,33 @@ impl Operator {
             (Goal::Commit, Err(CommandError::NothingStaged)) => {
                 self.tries += 1;
                 let is_left = cluster.has_removed() || cluster.has_lost_data();
-                let is_sure = !cluster.has_schedule && ACCEPTED_AFTER < self.tries && !is_left;
+                let is_sure = !cluster.has_schedule && self.tries > ACCEPTED_AFTER && !is_left;
                 self.must_commit = !is_sure;
             }
             // Another node must join before this one can go.
             (Goal::Commit, Err(CommandError::TooFewNodes { .. })) if cluster.has_removed() => {
-                let at = cluster.add();
-                self.goals.push_front(Goal::Join(at));
+                let index = cluster.add();
+                self.goals.push_front(Goal::Join(index));
             }
             (Goal::Commit, Err(CommandError::TooFewNodes { .. })) => self.goals.push_front(Goal::Clear),
             // The node to remove was only paused, and the member that staged its removal has died.
-            (Goal::Commit, Err(CommandError::StillUp { .. })) if ACCEPTED_AFTER < self.tries => {
+            (Goal::Commit, Err(CommandError::StillUp { .. })) if self.tries > ACCEPTED_AFTER => {
                 self.goals.push_front(Goal::Clear);
             }
             // The node was leaving, so it needs no replacement.
-            (Goal::Replace(at), Err(CommandError::NotInLayout { .. })) if cluster.is_placed(at) => {
+            (Goal::Replace(index), Err(CommandError::NotInLayout { .. })) if cluster.is_placed(index) => {
                 self.goals.retain(|other| *other != goal);
-                self.goals.push_front(Goal::Remove(at));
+                self.goals.push_front(Goal::Remove(index));
             }
             // The node was only paused.
-            (Goal::Remove(at), Err(CommandError::StillUp { .. })) if cluster.nodes[at].is_well() => {
+            (Goal::Remove(index), Err(CommandError::StillUp { .. })) if cluster.nodes[index].is_well() => {
                 self.goals.retain(|other| *other != goal);
             }
-            // The node had no place yet, or the member that got the order has not heard of it.
+            // The node was not in the layout yet, or the member that got the command has not heard of it.
             (
-                Goal::Replace(at) | Goal::Remove(at),
+                Goal::Replace(index) | Goal::Remove(index),
                 Err(CommandError::NoSuchNode | CommandError::NotInLayout { .. }),
-            ) if !cluster.is_placed(at) && ACCEPTED_AFTER < self.tries => {
+            ) if !cluster.is_placed(index) && self.tries > ACCEPTED_AFTER => {
                 self.done(goal, cluster);
             }
             (_, Ok(())) => self.done(goal, cluster),
@@ -213,7 +213,7 @@ impl Operator {
     fn count_try(&mut self, goal: Goal) {
         self.tries += 1;
         let protects_data = matches!(goal, Goal::Remove(_) | Goal::Replace(_) | Goal::Rejoin(_) | Goal::Commit);
-        if TRIES <= self.tries && !protects_data {
+        if self.tries >= TRIES && !protects_data {
             self.tries = 0;
             self.goals.retain(|other| *other != goal);
         }
@@ -225,22 +225,26 @@ impl Operator {
         self.must_commit = true;
         self.goals.retain(|other| *other != goal);
         match goal {
-            Goal::Remove(at) => {
-                self.goals.retain(|other| ![Goal::Replace(at), Goal::Rejoin(at)].contains(other));
-                cluster.nodes[at].is_gone = true;
-                cluster.env.checker.model.nodes[at].is_removed = true;
-                if cluster.nodes[at].paused.is_some() {
-                    cluster.end_fault_after(200, 4_000, FaultEnd::Resume(at));
+            Goal::Remove(index) => {
+                self.goals.retain(|other| ![Goal::Replace(index), Goal::Rejoin(index)].contains(other));
+                cluster.nodes[index].is_gone = true;
+                cluster.env.checker.model.nodes[index].is_removed = true;
+                if cluster.nodes[index].paused.is_some() {
+                    cluster.end_fault_after(200, 4_000, FaultEnd::Resume(index));
                 } else {
                     // The node may have restarted meanwhile. The operator shuts it down.
-                    cluster.end(at, false);
-                    cluster.env.checker.model.lose_disk(cluster.env.now, at);
+                    cluster.end(index, false);
+                    cluster.env.checker.model.lose_disk(cluster.env.now, index);
                 }
                 cluster.env.coverage.hit(Point::Remove);
             }
-            Goal::Replace(at) => self.goals.push_front(Goal::Rejoin(at)),
+            Goal::Replace(index) => self.goals.push_front(Goal::Rejoin(index)),
             Goal::Rejoin(_) => cluster.env.coverage.hit(Point::Replace),
-            Goal::Clear => cluster.removed().for_each(|at| self.goals.push_front(Goal::RemoveAgain(at))),
+            Goal::Clear => {
+                for at in cluster.removed() {
+                    self.goals.push_front(Goal::RemoveAgain(at));
+                }
+            }
             _ => {}
         }
     }
@@ -252,21 +256,21 @@ impl Operator {
             }
             return;
         };
-        let id = |at: NodeIndex| cluster.env.endpoints[at].id;
+        let id = |index: NodeIndex| cluster.env.endpoints[index].id;
         let order = match goal {
-            Goal::Join(at) | Goal::Rejoin(at) => return self.let_join(at, goal, cluster),
-            Goal::Leave(at) => AdminCommand::Leave(id(at)),
-            Goal::Remove(at) | Goal::RemoveAgain(at) => AdminCommand::Remove(id(at)),
-            Goal::Replace(at) => AdminCommand::Replace { node: id(at), by: None },
-            Goal::Weight(at, weight) => AdminCommand::Weight(id(at), weight),
-            Goal::Zone(at, zone) => AdminCommand::Zone(id(at), format!("z{zone}").into()),
+            Goal::Join(index) | Goal::Rejoin(index) => return self.let_join(index, goal, cluster),
+            Goal::Leave(index) => AdminCommand::Leave(id(index)),
+            Goal::Remove(index) | Goal::RemoveAgain(index) => AdminCommand::Remove(id(index)),
+            Goal::Replace(index) => AdminCommand::Replace { node: id(index), by: None },
+            Goal::Weight(index, weight) => AdminCommand::Weight(id(index), weight),
+            Goal::Zone(index, zone) => AdminCommand::Zone(id(index), format!("z{zone}").into()),
             Goal::Commit => AdminCommand::Commit,
             Goal::Clear => AdminCommand::Clear,
         };
         self.order(goal, order, cluster);
     }
 
-    /// Gives an order to some member.
+    /// Sends a command to a random member.
     fn order(&mut self, goal: Goal, order: AdminCommand, cluster: &mut Cluster) {
         let Some(member) = some_member(cluster, None) else { return };
         self.orders += 1;
@@ -277,38 +281,38 @@ impl Operator {
         self.sent = Some(Sent { id, goal, checks: 0 });
     }
 
-    /// A node asks a member for a place, and starts.
-    fn let_join(&mut self, at: NodeIndex, goal: Goal, cluster: &mut Cluster) {
-        let member = some_member(cluster, Some(at));
+    /// Joins a node through a random member and starts it.
+    fn let_join(&mut self, index: NodeIndex, goal: Goal, cluster: &mut Cluster) {
+        let member = some_member(cluster, Some(index));
         let known = member.and_then(|member| cluster.nodes[member].knowledge());
-        let Some(known) = known.filter(|_| !cluster.nodes[at].is_alive()) else {
+        let Some(known) = known.filter(|_| !cluster.nodes[index].is_alive()) else {
             return self.count_try(goal);
         };
-        if cluster.nodes[at].join(known).is_none() {
-            if goal == Goal::Rejoin(at) && cluster.is_placed(at) {
-                // The node had no place when the members accepted its replacement, and has got one since.
-                self.goals.push_front(Goal::Replace(at));
-            } else if goal == Goal::Rejoin(at) && ACCEPTED_AFTER < self.tries {
+        if cluster.nodes[index].join(known).is_none() {
+            if goal == Goal::Rejoin(index) && cluster.is_placed(index) {
+                // The node was not in the layout when the members accepted its replacement, but has been added since.
+                self.goals.push_front(Goal::Replace(index));
+            } else if goal == Goal::Rejoin(index) && self.tries > ACCEPTED_AFTER {
                 // The node was leaving, so it needs no replacement.
                 self.goals.retain(|other| *other != goal);
-                return self.goals.push_front(Goal::Remove(at));
+                return self.goals.push_front(Goal::Remove(index));
             }
             return self.count_try(goal);
         }
         self.done(goal, cluster);
-        if !cluster.start(at) {
-            self.replace(at);
+        if !cluster.start(index) {
+            self.replace(index);
         }
     }
 }
 
 fn well_members(cluster: &Cluster) -> Vec<NodeIndex> {
-    cluster.members().into_iter().filter(|at| cluster.nodes[*at].is_well()).collect()
+    cluster.members().into_iter().filter(|index| cluster.nodes[*index].is_well()).collect()
 }
 
-/// Some member that is well, except this one.
+/// Picks a random healthy member other than `except`.
 fn some_member(cluster: &mut Cluster, except: Option<NodeIndex>) -> Option<NodeIndex> {
     let mut members = well_members(cluster);
-    members.retain(|at| Some(*at) != except);
+    members.retain(|index| Some(*index) != except);
     (!members.is_empty()).then(|| members[cluster.env.random.index(members.len())])
 }

@@ -1,5 +1,5 @@
-//! One run: a cluster forms, works under faults, and must come to rest when the faults end. This repeats a few times. A
-//! sweep makes many runs.
+//! The phases of a run: a cluster forms, serves clients under faults, and must become quiescent once the faults end.
+//! That repeats for a few rounds. A sweep runs many seeds.
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -22,42 +22,46 @@ use crate::run_config::{RunConfig, Scenario};
 use crate::trace::Trace;
 use crate::world::World;
 
-/// A cluster must form within this time.
+/// Time limit for forming a cluster.
 const FOUNDED: Duration = Duration::from_secs(60);
 
-/// Longest time of a round of faults.
+/// Maximum duration of a round of faults.
 const ROUND: Duration = Duration::from_secs(60);
 
-/// After a pause or a restart, nodes are connected again within this time.
+/// Time for nodes to reconnect after a pause or a restart.
 const LINKS: Duration = Duration::from_millis(100);
 
-/// After the end of all faults, a cluster must be at rest within this time.
+/// Time limit for becoming quiescent after the last fault.
 const RESTS: Duration = Duration::from_secs(240);
 
-/// Time without faults before a single node is paused.
+/// Fault-free time before the phase in which a single node is paused.
 const QUIET: Duration = Duration::from_millis(5_500);
 
-/// Longest pause of that node, and the number of requests during the pause.
+/// Maximum duration of a phase with a single paused or slow node.
 const PAUSE: Duration = Duration::from_secs(4);
+
+/// Number of requests during such a phase.
 const CALLS_MEANWHILE: u64 = 60;
 
-/// Instead, a node may be slow: the additional time of every message to it.
+/// Range of the extra latency of a slow node.
 const LAG: (Duration, Duration) = (Duration::from_millis(300), Duration::from_millis(600));
 
-/// Longest time between the starts of two nodes of a new cluster, and the number of requests meanwhile.
+/// Maximum gap between the starts of two nodes of a new cluster.
 const START_GAP: Duration = Duration::from_millis(1_500);
+
+/// Number of requests during such a gap.
 const CALLS_PER_START: u64 = 20;
 
-/// An image must be rejected if it lacks a write that the node stored at least this long before it was killed.
+/// A disk image must be rejected if it lacks a write that the node stored at least this long before it was killed.
 const IMAGE_AGE: Duration = Duration::from_secs(3);
 
-/// Time between the kill of a node and its start from an image. All of its packets arrive meanwhile.
+/// Time between killing a node and starting it from an image, long enough for all its packets to arrive.
 const RESTORE_TIME: Duration = Duration::from_millis(200);
 
-/// What to run.
+/// The inputs of a run.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The random decisions.
+    /// The source of random decisions.
     pub random: Random,
     /// Which kinds of faults the run has.
     pub scenario: Scenario,
@@ -70,20 +74,20 @@ pub struct Options {
 pub struct Report {
     /// The first guarantee that was violated.
     pub violation: Option<Violation>,
-    /// What the run has reached.
+    /// The faults and states that the run has reached.
     pub coverage: Coverage,
-    /// Requests of clients that have ended.
+    /// Number of finished client requests.
     pub calls: u64,
-    /// Virtual time.
+    /// Elapsed virtual time.
     pub time: Duration,
-    /// Every line, if [`Options::traced`].
+    /// The event log, which is empty unless [`Options::traced`] is set.
     pub trace: Trace,
-    /// The names in the trace of the key that the violation concerns, and of its partition.
+    /// How the trace spells the key of the violation and its partition.
     pub names: Vec<String>,
 }
 
 impl Report {
-    /// Returns the report of a run that has panicked in a build that cannot unwind, and so has lost everything else.
+    /// Returns the report of a run that panicked in a build without unwinding, where everything else is lost.
     pub fn of_panic(what: String) -> Report {
         let violation = Some(Violation { invariant: "panic", what, key: None, at: Instant(0) });
         let (coverage, trace) = (Coverage::default(), Trace::off());
@@ -91,7 +95,7 @@ impl Report {
     }
 }
 
-/// Runs one cluster. A panic counts as a violation.
+/// Runs one simulation. A panic is reported as a violation.
 pub fn run(options: Options) -> Report {
     let Options { mut random, scenario, traced } = options;
     let config = RunConfig::draw(scenario, &mut random);
@@ -117,7 +121,7 @@ pub fn run(options: Options) -> Report {
     }
 }
 
-/// What to run with each seed.
+/// Runs one scenario with many seeds.
 #[derive(Clone, Copy, Debug)]
 pub struct Sweep {
     /// Which kinds of faults the runs have.
@@ -130,7 +134,7 @@ impl Sweep {
         run(Options { random: Random::new(seed), scenario: self.scenario, traced })
     }
 
-    /// Runs one seed after the other, until a guarantee is violated.
+    /// Runs the seeds in order, and stops at the first violation.
     pub fn run(self, seeds: impl IntoIterator<Item = u64>) -> Totals {
         let mut totals = Totals::default();
         for seed in seeds {
@@ -147,11 +151,11 @@ impl Sweep {
 pub struct Totals {
     /// Number of seeds.
     pub seeds: u64,
-    /// Requests of clients that have ended.
+    /// Number of finished client requests.
     pub calls: u64,
-    /// Virtual time.
+    /// Elapsed virtual time.
     pub time: Duration,
-    /// What the runs have reached.
+    /// The faults and states that the runs have reached.
     pub coverage: Coverage,
     /// The first seed with a violation.
     pub found: Option<(u64, Violation)>,
@@ -176,7 +180,7 @@ fn message_of(panic: &(dyn Any + Send)) -> String {
     text.or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned())).unwrap_or_default()
 }
 
-/// The name of the invariant `liveness`, and what did not happen in time.
+/// The name of a violated liveness invariant, and what failed to happen in time.
 type Stuck = (&'static str, String);
 
 fn simulate(world: &mut World) -> Result<(), Stuck> {
@@ -188,7 +192,7 @@ fn simulate(world: &mut World) -> Result<(), Stuck> {
     if world.cluster.env.checker.violation.is_some() {
         return Ok(());
     }
-    let has_process_faults = 0 < world.cluster.env.config.fault_mix.processes;
+    let has_process_faults = world.cluster.env.config.fault_mix.processes > 0;
     if has_process_faults && world.cluster.env.random.per_mille(500) {
         slow_down_one(world)?;
     }
@@ -213,54 +217,54 @@ fn simulate(world: &mut World) -> Result<(), Stuck> {
     if has_process_faults && world.run(QUIET) { pause_one(world) } else { Ok(()) }
 }
 
-/// One node is slow, and all others are well. Reads at the other nodes must stay fast. This comes before all faults,
-/// because coordinators remember for some hundred reads how slow a replica was.
+/// Slows down one node in a healthy cluster; reads at the other nodes must stay fast. This phase runs before any other
+/// fault, because coordinators remember a replica's latency for several hundred reads.
 fn slow_down_one(world: &mut World) -> Result<(), Stuck> {
-    let at = some_member(world);
+    let index = some_member(world);
     let lag = world.cluster.env.random.time(LAG.0, LAG.1);
-    world.cluster.slow_down(at, lag);
+    world.cluster.slow_down(index, lag);
     run_clients(world);
-    world.cluster.slow_down(at, Duration::ZERO);
+    world.cluster.slow_down(index, Duration::ZERO);
     come_to_rest(world)
 }
 
-/// One node is paused, and all others are well. Only requests that need the paused node may fail.
+/// Pauses one node in a healthy cluster. Only requests that need this node may fail.
 fn pause_one(world: &mut World) -> Result<(), Stuck> {
-    let at = some_member(world);
-    world.cluster.pause(at, Part::All);
+    let index = some_member(world);
+    world.cluster.pause(index, Part::All);
     run_clients(world);
-    world.cluster.resume(at);
+    world.cluster.resume(index);
     come_to_rest(world)
 }
 
-/// One node is killed, and started from an image of its last run. The cluster must reject the image unless it is very
-/// recent. Then the node has lost a few writes, which the other replicas must restore.
+/// Kills a node and restarts it from a disk image of its last run. The cluster must reject the image unless it is very
+/// recent, in which case the other replicas must restore the few writes that it lacks.
 fn restart_from_image(world: &mut World) -> Result<(), Stuck> {
-    let at = some_member(world);
-    let image = world.cluster.nodes[at].take_image(&mut world.cluster.env);
-    let before = world.cluster.env.checker.model.nodes[at].sets.clone();
+    let index = some_member(world);
+    let image = world.cluster.nodes[index].take_image(&mut world.cluster.env);
+    let before = world.cluster.env.checker.model.nodes[index].sets.clone();
     run_clients(world);
-    let has_written = world.cluster.env.checker.model.nodes[at].sets != before;
+    let has_written = world.cluster.env.checker.model.nodes[index].sets != before;
     let is_old = world.cluster.env.random.per_mille(500);
     if is_old {
         world.run(IMAGE_AGE);
     }
-    world.cluster.begin_fault(at, Point::OldImage);
-    world.cluster.end(at, false);
+    world.cluster.begin_fault(index, Point::OldImage);
+    world.cluster.end(index, false);
     // The end of an earlier fault may start the node meanwhile.
-    if !world.run(RESTORE_TIME) || world.cluster.nodes[at].is_alive() {
+    if !world.run(RESTORE_TIME) || world.cluster.nodes[index].is_alive() {
         return come_to_rest(world);
     }
     let mut peers = world.cluster.nodes.iter().filter_map(|node| node.knowledge());
     if peers.any(|known| image.past.check_restart(&known).is_err()) {
         world.cluster.env.coverage.hit(Point::ImageRejected);
     } else if is_old && has_written {
-        return Err(("rollback", format!("n{at} may start from an image that lacks writes of {IMAGE_AGE:?} ago")));
+        return Err(("rollback", format!("n{index} may start from an image that lacks writes of {IMAGE_AGE:?} ago")));
     } else {
         world.cluster.env.coverage.hit(Point::ImageStarted);
-        world.cluster.nodes[at].restore(image, &mut world.cluster.env);
+        world.cluster.nodes[index].restore(image, &mut world.cluster.env);
     }
-    world.start(at);
+    world.start(index);
     come_to_rest(world)
 }
 
@@ -281,31 +285,31 @@ fn bootstrap(world: &mut World) -> Result<(), Stuck> {
     let RunConfig { nodes, cluster, context_key, partitions, wanted, .. } = world.cluster.env.config;
     let mut candidates = Vec::new();
     for _ in 0..nodes {
-        let at = world.cluster.add();
-        candidates.push(world.cluster.nodes[at].candidate());
+        let index = world.cluster.add();
+        candidates.push(world.cluster.nodes[index].candidate());
     }
     let known = candidates[0].bootstrap(&candidates[1..], cluster, context_key, partitions, wanted);
     world.cluster.nodes[0].join(known).expect("the first layout has a place for it");
     world.start(0);
     world.cluster.env.coverage.hit(Point::Bootstrap);
     let has_restarts = world.cluster.env.config.fault_mix.processes > 0;
-    for at in 1..nodes {
+    for index in 1..nodes {
         world.clients.start(CALLS_PER_START, &mut world.cluster.env);
         let gap = world.cluster.env.random.time(Duration::from_millis(1), START_GAP);
         if !world.run(gap) {
             return Ok(());
         }
-        let seed = world.cluster.env.random.index(at);
+        let seed = world.cluster.env.random.index(index);
         if has_restarts && world.cluster.env.random.per_mille(300) {
             world.cluster.begin_fault(seed, Point::PowerLoss);
             world.cluster.end(seed, true);
             world.start(seed);
             // A candidate keeps nothing across a restart.
-            world.cluster.nodes[at].lose_disk(&mut world.cluster.env);
+            world.cluster.nodes[index].lose_disk(&mut world.cluster.env);
         }
         let known = world.cluster.nodes[seed].knowledge().expect("it runs");
-        world.cluster.nodes[at].join(known).ok_or(("liveness", format!("n{at} cannot take its place")))?;
-        world.start(at);
+        world.cluster.nodes[index].join(known).ok_or(("liveness", format!("n{index} cannot take its place")))?;
+        world.start(index);
     }
     world.clients.stop();
     let agreed = world.wait(FOUNDED, |world| has_one_layout(world) && world.cluster.members().len() == nodes);
@@ -321,10 +325,10 @@ pub(super) fn form_cluster(world: &mut World) -> Result<(), Stuck> {
     let founded = world.wait(FOUNDED, |world| world.cluster.nodes[founder].view().is_some());
     founded.ok_or(("liveness", "no cluster was founded".to_owned()))?;
     for _ in 1..nodes {
-        let at = world.cluster.add();
+        let index = world.cluster.add();
         let known = world.cluster.nodes[founder].knowledge().expect("it runs");
-        world.cluster.nodes[at].join(known).expect("no other node has its name");
-        world.start(at);
+        world.cluster.nodes[index].join(known).expect("no other node has its name");
+        world.start(index);
     }
     let agreed = world.wait(FOUNDED, |world| has_one_layout(world) && world.cluster.members().len() == nodes);
     stuck_unless(world, agreed, || "the founders have not formed one cluster".to_owned())
@@ -338,7 +342,7 @@ fn stuck_unless(world: &World, took: Option<Duration>, what: impl FnOnce() -> St
     }
 }
 
-/// Whether all running nodes use one layout, and no change is in flight.
+/// Whether all running nodes use the same layout and no change is in progress.
 pub(super) fn has_one_layout(world: &World) -> bool {
     let mut views = world.cluster.nodes.iter().filter(|node| node.is_alive()).map(|node| node.view());
     let Some(Some(first)) = views.next() else { return false };
@@ -347,10 +351,10 @@ pub(super) fn has_one_layout(world: &World) -> bool {
     agrees(Some(first)) && views.all(agrees)
 }
 
-/// All faults have ended: everything in flight must end, and the cluster must come to rest.
+/// Waits, after all faults have ended, until the cluster is quiescent, and then checks the invariants of that state.
 fn come_to_rest(world: &mut World) -> Result<(), Stuck> {
     world.operator.wake(&mut world.cluster.env);
-    let _found_each_other = world.wait(LINKS, |_| false);
+    let _reconnected = world.wait(LINKS, |_| false);
     let done = world.wait(RESTS, |world| world.clients.are_done() && world.operator.is_done());
     stuck_unless(world, done, || format!("requests or orders never end: {:?}", world.operator))?;
     let agreed = world.wait(RESTS, has_one_layout);
@@ -362,7 +366,7 @@ fn come_to_rest(world: &mut World) -> Result<(), Stuck> {
         return Ok(());
     }
     world.cluster.env.coverage.hit(Point::CameToRest);
-    if world.cluster.nodes.iter().flat_map(|node| node.stats()).any(|stats| 0 < stats.tombstones_purged) {
+    if world.cluster.nodes.iter().flat_map(|node| node.stats()).any(|stats| stats.tombstones_purged > 0) {
         world.cluster.env.coverage.hit(Point::TombstonesForgotten);
     }
     let rest = at_rest(world);
@@ -376,12 +380,12 @@ fn wait_for_rest(world: &mut World) -> Result<(), Stuck> {
     stuck_unless(world, rested, || format!("not at rest: {}", not_at_rest(world).unwrap_or_default()))
 }
 
-/// The layout and the step of each node.
+/// Describes the layout and the change step of each node.
 fn steps(world: &World) -> String {
-    let step = |at: NodeIndex| {
-        let view = world.cluster.nodes[at].view()?;
+    let step = |index: NodeIndex| {
+        let view = world.cluster.nodes[index].view()?;
         Some(format!(
-            "n{at}: {:?} {:?}",
+            "n{index}: {:?} {:?}",
             view.newest_layout_id().number,
             view.change.as_ref().map(|change| change.step)
         ))
@@ -389,7 +393,7 @@ fn steps(world: &World) -> String {
     (0..world.cluster.nodes.len()).filter_map(step).collect::<Vec<_>>().join(", ")
 }
 
-/// Every key can be read.
+/// Checks that every key can be read.
 fn read_all(world: &mut World) -> Result<(), Stuck> {
     let keys: Vec<_> = world.cluster.env.checker.model.keys.keys().cloned().collect();
     for key in keys {
@@ -407,13 +411,13 @@ fn read_all(world: &mut World) -> Result<(), Stuck> {
     Ok(())
 }
 
-/// What is not at rest yet, if anything.
+/// Returns the reason why the cluster is not quiescent, if there is one.
 pub(super) fn not_at_rest(world: &World) -> Option<String> {
     let members = world.cluster.members();
-    for at in &members {
-        let node = &world.cluster.nodes[*at];
+    for index in &members {
+        let node = &world.cluster.nodes[*index];
         if !node.is_alive() {
-            return Some(format!("n{at} does not run"));
+            return Some(format!("n{index} does not run"));
         }
         let sees = |other: &NodeIndex| {
             let view = node.view();
@@ -421,26 +425,26 @@ pub(super) fn not_at_rest(world: &World) -> Option<String> {
             seen.is_some_and(|member| member.liveness == Liveness::Up)
         };
         if let Some(other) = members.iter().find(|other| !sees(other)) {
-            return Some(format!("n{at} does not see n{other} up"));
+            return Some(format!("n{index} does not see n{other} up"));
         }
         let leftovers: u64 = node.stats().map(|stats| stats.unowned_partitions).sum();
-        if 0 < leftovers {
-            return Some(format!("n{at} has not cleaned up {leftovers} partitions"));
+        if leftovers > 0 {
+            return Some(format!("n{index} has not cleaned up {leftovers} partitions"));
         }
         let missing: u64 = node.stats().map(|stats| stats.partitions_missing).sum();
-        if 0 < missing {
-            return Some(format!("n{at} has not copied {missing} partitions"));
+        if missing > 0 {
+            return Some(format!("n{index} has not copied {missing} partitions"));
         }
     }
     // A node that has left still holds hints.
-    for (at, node) in world.cluster.nodes.iter().enumerate() {
+    for (index, node) in world.cluster.nodes.iter().enumerate() {
         let hints: u64 = node.stats().map(|stats| stats.hints_pending).sum();
-        if 0 < hints {
-            return Some(format!("n{at} has {hints} hints"));
+        if hints > 0 {
+            return Some(format!("n{index} has {hints} hints"));
         }
-        // A write that began while the disk was slow can take long.
-        if 0 < node.unsynced() {
-            return Some(format!("n{at} has {} appends that are not durable", node.unsynced()));
+        // A write that started while the disk was slow can take a long time.
+        if node.unsynced() > 0 {
+            return Some(format!("n{index} has {} appends that are not durable", node.unsynced()));
         }
     }
     let view = world.cluster.nodes[*members.first()?].view()?.clone();
@@ -448,43 +452,43 @@ pub(super) fn not_at_rest(world: &World) -> Option<String> {
     for partition in (0..world.cluster.env.config.partitions).map(Partition) {
         let owners: Vec<NodeIndex> =
             view.layout.replicas(partition).filter_map(|owner| world.cluster.env.at(owner)).collect();
-        if let Some(at) = owners.iter().find(|at| !world.cluster.nodes[**at].is_alive()) {
-            return Some(format!("n{at} owns {partition:?}, and does not run"));
+        if let Some(index) = owners.iter().find(|index| !world.cluster.nodes[**index].is_alive()) {
+            return Some(format!("n{index} owns {partition:?}, and does not run"));
         }
-        let sums: Vec<_> = owners.iter().map(|at| world.cluster.nodes[*at].sum(partition)).collect();
+        let sums: Vec<_> = owners.iter().map(|index| world.cluster.nodes[*index].sum(partition)).collect();
         if sums.windows(2).any(|pair| pair[0].root != pair[1].root) {
             return Some(format!("the owners {owners:?} of {partition:?} are out of sync: {sums:?}"));
         }
-        let mut others = members.iter().filter(|at| !owners.contains(at));
-        if let Some(at) = others.find(|at| 0 < world.cluster.nodes[**at].sum(partition).keys) {
-            return Some(format!("n{at} holds keys of {partition:?}, which it does not own"));
+        let mut others = members.iter().filter(|index| !owners.contains(index));
+        if let Some(index) = others.find(|index| world.cluster.nodes[**index].sum(partition).keys > 0) {
+            return Some(format!("n{index} holds keys of {partition:?}, which it does not own"));
         }
         is_disputed |= sums.windows(2).any(|pair| pair[0].expiring != pair[1].expiring);
         let is_collected = world.cluster.env.config.tombstone_grace <= Duration::from_secs(60);
         if is_collected
-            && sums.iter().any(|sum| 0 < sum.tombstones + sum.expiring)
+            && sums.iter().any(|sum| sum.tombstones + sum.expiring > 0)
             && let Some(key) = key_to_collect(world, partition, &owners)
         {
             return Some(format!("{key} was deleted or has expired, and is not garbage-collected: {sums:?}"));
         }
     }
     // An owner may have dropped a value that others still keep. Until they drop it too, garbage collection continues.
-    let busy = members.iter().find(|at| !is_disputed && 0 < world.cluster.nodes[**at].in_flight());
-    busy.map(|at| format!("n{at} still has entries for requests that have ended"))
+    let busy = members.iter().find(|index| !is_disputed && world.cluster.nodes[**index].in_flight() > 0);
+    busy.map(|index| format!("n{index} still has entries for requests that have ended"))
 }
 
-/// A key that one of the owners still holds, although it was deleted, or its values have expired.
+/// Returns a deleted or expired key that one of the replicas still stores.
 fn key_to_collect(world: &World, partition: Partition, owners: &[NodeIndex]) -> Option<Key> {
     let model = &world.cluster.env.checker.model;
     let now = world.cluster.env.cluster_time();
-    // Deleted keys have expired at 0. Without a cluster time, only these count.
+    // Deleted keys count as expired at time 0. Without a cluster time, only they are due.
     let is_over = |set: &VersionSet| set.expires_at().is_some_and(|at| at <= now.unwrap_or(WallTime(0)));
     // An owner whose clock was ahead may have dropped a value that the others still keep.
     let is_kept = |key: &Key| {
-        let mut sets = owners.iter().filter_map(|at| model.nodes[*at].sets.get(key));
+        let mut sets = owners.iter().filter_map(|index| model.nodes[*index].sets.get(key));
         now.is_some() && sets.any(|set| !is_over(set))
     };
-    let mut sets = owners.iter().flat_map(|at| &model.nodes[*at].sets);
+    let mut sets = owners.iter().flat_map(|index| &model.nodes[*index].sets);
     let found = sets.find(|(key, set)| model.ring.partition(key) == partition && is_over(set) && !is_kept(key));
     found.map(|(key, _)| key.clone())
 }

@@ -14,10 +14,10 @@ use sloop_wire::types::ClusterId;
 
 use crate::chance::Random;
 
-/// Time between two ticks of a busy core.
+/// Tick interval of a busy shard.
 pub(super) const TICK: Duration = Duration::from_millis(10);
 
-/// The largest drift of a clock. A kernel that corrects a clock changes its speed by a twentieth of this at most.
+/// Maximum clock drift in parts per million: twenty times the rate at which the kernel slews a clock.
 pub(super) const DRIFT_PPM_MAX: i64 = 10_000;
 
 /// Which kinds of faults a run has.
@@ -25,7 +25,7 @@ pub(super) const DRIFT_PPM_MAX: i64 = 10_000;
 pub enum Scenario {
     /// All kinds of faults, as the seed decides.
     Default,
-    /// As the default, with five nodes and N 3.
+    /// Like the default, with five nodes and N = 3.
     Five,
     /// No faults.
     Calm,
@@ -39,7 +39,7 @@ pub enum Scenario {
     Changes,
     /// Many deletes, whose tombstones are garbage-collected soon.
     Deletes,
-    /// All kinds of faults, in a few requests.
+    /// All kinds of faults in a run of only a few requests.
     Small,
 }
 
@@ -50,7 +50,7 @@ impl Scenario {
         &[Default, Five, Calm, Network, Disks, Processes, Changes, Deletes, Small]
     };
 
-    /// Its name on the command line.
+    /// Returns its name on the command line.
     pub fn name(self) -> &'static str {
         match self {
             Scenario::Default => "default",
@@ -66,8 +66,8 @@ impl Scenario {
     }
 }
 
-/// Sizes of the store of a core, as in [`EngineConfig`] and [`WalConfig`]. They are small, so that a short run
-/// exercises everything.
+/// Size limits of a shard's store, as in [`EngineConfig`] and [`WalConfig`]. They are small, so that even a short run
+/// flushes, evicts and recycles segments.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct StoreSizes {
     pub memtable_bytes_max: u64,
@@ -81,7 +81,7 @@ pub(crate) struct StoreSizes {
     pub segment_bytes_max: u64,
 }
 
-/// Replaced operations that a core remembers: more than any run creates, because the invariants expect all of them.
+/// Capacity of a shard's deduplication table. The invariants expect no evictions, so it exceeds what any run needs.
 pub(crate) const OPERATIONS_MAX: u32 = 65_536;
 
 impl StoreSizes {
@@ -109,12 +109,12 @@ impl StoreSizes {
     }
 }
 
-/// How often each kind of fault begins, relative to the others.
+/// Relative weights of the kinds of faults.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct FaultMix {
     /// Crashes, power losses, pauses, restarts.
     pub processes: u64,
-    /// Cut, slow and full connections, and lost messages.
+    /// Partitions, slow and congested links, and lost messages.
     pub network: u64,
     /// Slow, full and failing disks.
     pub disks: u64,
@@ -138,18 +138,17 @@ pub(crate) struct RunConfig {
     pub nodes: usize,
     /// Nodes that may join later.
     pub spares: usize,
-    /// Cores of a node, at most.
+    /// Maximum number of cores per node.
     pub cores: u16,
-    /// Whether nodes that join get their share without a commit.
+    /// Whether joining nodes are added to the layout without a commit.
     pub auto_join: bool,
-    /// Shortest time of a message. The longest is twice as much.
+    /// Minimum one-way network latency. The maximum is twice as long.
     pub hop: Duration,
-    /// Shortest time of a sync. The longest is twice as much.
+    /// Minimum fsync latency. The maximum is twice as long.
     pub sync: Duration,
-    /// Longest time of a read from the LSM tree.
+    /// Maximum latency of a read from the LSM tree.
     pub read: Duration,
     pub store: StoreSizes,
-    // The next four are settings of each shard.
     pub background_rate: u64,
     pub anti_entropy_interval: Duration,
     pub keeps_hints: bool,
@@ -157,12 +156,12 @@ pub(crate) struct RunConfig {
     pub hints_bytes_max: usize,
     pub tombstone_grace: Duration,
     pub clients: usize,
-    /// Longest pause of a client between two requests.
+    /// Maximum think time of a client between requests.
     pub think: Duration,
     pub keys: u64,
-    /// Requests of all clients in one round of faults.
+    /// Total number of client requests in one round of faults.
     pub calls: u64,
-    /// Rounds of faults. After each, the cluster must come to rest.
+    /// Number of rounds of faults. The cluster must become quiescent after each.
     pub rounds: u64,
     /// Deletes per thousand writes.
     pub deletes: u64,
@@ -170,12 +169,12 @@ pub(crate) struct RunConfig {
     pub expiring: u64,
     /// The smallest W that clients ask for.
     pub least_w: u8,
-    /// Longest time between two faults; zero for none.
+    /// Maximum interval between faults, or zero to inject none.
     pub fault_interval: Duration,
-    /// Faults at the same time, at most.
+    /// Maximum number of concurrent faults.
     pub faults_max: usize,
     pub fault_mix: FaultMix,
-    /// Maximum number of messages per thousand that are lost, late or doubled while the network is disturbed.
+    /// Maximum rates per thousand at which messages are dropped, delayed and duplicated during a network fault.
     pub message_faults: (u64, u64, u64),
 }
 
@@ -232,7 +231,7 @@ impl RunConfig {
             message_faults: (random.below(20), random.below(60), random.below(20)),
         };
         config.adapt_to(scenario, random);
-        if 0 < config.fault_mix.losses {
+        if config.fault_mix.losses > 0 {
             // Data on a single node would be lost with its disk.
             config.least_w = 2;
         }
@@ -245,15 +244,18 @@ impl RunConfig {
         match scenario {
             Scenario::Default => self.draw_faults(random),
             Scenario::Five => {
-                (self.wanted, self.nodes) = (ReplicationConfig { n: 3, r: 2, w: 2 }, 5);
+                self.wanted = ReplicationConfig { n: 3, r: 2, w: 2 };
+                self.nodes = 5;
                 self.draw_faults(random);
             }
             Scenario::Calm => {
-                (self.fault_mix, self.message_faults, self.fault_interval) = (none, (0, 0, 0), Duration::ZERO)
+                self.fault_mix = none;
+                self.message_faults = (0, 0, 0);
+                self.fault_interval = Duration::ZERO;
             }
             Scenario::Network => self.fault_mix = FaultMix { network: all.network, ..none },
             Scenario::Disks => {
-                self.fault_mix = FaultMix { disks: all.disks, losses: if 2 <= self.wanted.w { 1 } else { 0 }, ..none };
+                self.fault_mix = FaultMix { disks: all.disks, losses: if self.wanted.w >= 2 { 1 } else { 0 }, ..none };
             }
             Scenario::Processes => self.fault_mix = FaultMix { processes: all.processes, clocks: all.clocks, ..none },
             Scenario::Changes => {
@@ -278,33 +280,40 @@ impl RunConfig {
         }
         // In some runs the layout changes all the time.
         if random.per_mille(400) {
-            (self.fault_mix.members, self.spares) = (12, 3);
+            self.fault_mix.members = 12;
+            self.spares = 3;
         }
     }
 
     /// Three nodes and few requests, but as many faults per second as in other scenarios.
     fn shrink(&mut self, random: &mut Random) {
-        (self.wanted, self.nodes, self.spares) = (ReplicationConfig { n: 3, r: 2, w: 2 }, 3, random.index(2));
-        (self.partitions, self.clients, self.keys) = (8, 3, 3);
-        (self.calls, self.rounds) = (random.between(20, 80), 1);
-        (self.think, self.fault_interval) = (Duration::from_millis(20), Duration::from_millis(20));
+        self.wanted = ReplicationConfig { n: 3, r: 2, w: 2 };
+        self.nodes = 3;
+        self.spares = random.index(2);
+        self.partitions = 8;
+        self.clients = 3;
+        self.keys = 3;
+        self.calls = random.between(20, 80);
+        self.rounds = 1;
+        self.think = Duration::from_millis(20);
+        self.fault_interval = Duration::from_millis(20);
     }
 
-    /// How long a read from the LSM tree takes.
+    /// Draws the latency of a read from the LSM tree.
     pub(crate) fn read_time(&self, random: &mut Random) -> Duration {
         random.time(self.read / 4, self.read)
     }
 
-    /// How long a flush takes.
+    /// Draws the duration of a flush.
     pub(crate) fn flush_time(&self, random: &mut Random) -> Duration {
         random.time(self.sync, 20 * self.sync)
     }
 }
 
-/// Mostly N 3, R 2, W 2.
+/// Draws N, R and W, favouring (3, 2, 2).
 fn wanted(random: &mut Random) -> ReplicationConfig {
-    let most = (3, 2, 2);
+    let usual = (3, 2, 2);
     let (n, r, w) =
-        random.pick(&[most, most, most, most, (3, 1, 3), (3, 3, 1), (2, 1, 2), (2, 2, 1), (5, 3, 3), (1, 1, 1)]);
+        random.pick(&[usual, usual, usual, usual, (3, 1, 3), (3, 3, 1), (2, 1, 2), (2, 2, 1), (5, 3, 3), (1, 1, 1)]);
     ReplicationConfig { n, r, w }
 }

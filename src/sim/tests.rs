@@ -1,4 +1,4 @@
-//! Whole clusters with random faults.
+//! Short sweeps of whole clusters under random faults.
 
 use super::coverage::{Coverage, Kind};
 use super::run::Sweep;

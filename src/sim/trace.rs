@@ -1,4 +1,4 @@
-//! The trace of a run: one line for each thing that happens.
+//! The trace of a run: an event log with one line per event.
 
 use std::collections::BTreeSet;
 
@@ -12,17 +12,17 @@ pub struct Trace {
 }
 
 impl Trace {
-    /// A trace that keeps nothing.
+    /// Creates a trace that discards its lines.
     pub fn off() -> Trace {
         Trace::default()
     }
 
-    /// A trace that keeps all lines.
+    /// Creates a trace that records its lines.
     pub fn on() -> Trace {
         Trace { lines: Some(Vec::new()), digest: 0 }
     }
 
-    /// Whether the trace keeps lines.
+    /// Whether the trace records lines.
     pub fn is_on(&self) -> bool {
         self.lines.is_some()
     }
@@ -35,19 +35,19 @@ impl Trace {
         lines.push(line);
     }
 
-    /// All lines, the oldest first; none if the trace is off.
+    /// Returns all lines, oldest first. There are none if the trace is off.
     pub fn lines(&self) -> &[String] {
         self.lines.as_deref().unwrap_or_default()
     }
 
-    /// A digest of all lines.
+    /// Returns a hash of all lines.
     pub fn digest(&self) -> u64 {
         self.digest
     }
 
-    /// The lines about a key: the last `most` lines that name the key or respond to such a line, and between them the
-    /// last `most` faults, layout changes and messages about the whole partition. `names` are the names of the key and
-    /// of its partition in the trace.
+    /// Returns the last `max` lines that mention a key or respond to such a line, interleaved with up to `max` faults,
+    /// layout changes and messages about its partition. `names` holds the key and its partition as the trace spells
+    /// them.
     pub fn about(&self, names: &[String], most: usize) -> Vec<&str> {
         let mut filter = Filter::new(names);
         let mut relevant: Vec<(Relevance, &str)> = Vec::new();
@@ -65,7 +65,7 @@ impl Trace {
     }
 }
 
-/// A line without its time.
+/// Strips the timestamp from a line.
 fn text(line: &str) -> &str {
     line.trim_start().split_once(' ').map_or("", |(_, text)| text)
 }
@@ -83,10 +83,10 @@ enum Relevance {
 struct Filter<'a> {
     key: Option<&'a str>,
     partition: Option<&'a str>,
-    /// Requests between nodes without a response: the sender, and the number of the request.
+    /// Peer requests that await a response, by sender and request number.
     requests: BTreeSet<(String, String)>,
     clients: BTreeSet<String>,
-    /// The previous line was about the key.
+    /// Whether the previous line was about the key.
     is_on: bool,
 }
 
@@ -100,14 +100,16 @@ impl Filter<'_> {
     fn check(&mut self, text: &str) -> Option<Relevance> {
         let is_named = self.key.is_some_and(|key| text.contains(key));
         let mut words = text.split(' ').map(|word| word.trim_end_matches(':'));
-        let (who, verb) = (words.next().unwrap_or(""), words.next().unwrap_or(""));
-        let (whom, number) = (words.next().unwrap_or(""), words.next().unwrap_or(""));
+        let (sender, verb) = (words.next().unwrap_or(""), words.next().unwrap_or(""));
+        let (receiver, number) = (words.next().unwrap_or(""), words.next().unwrap_or(""));
         self.is_on = match verb {
-            "asks" if number.starts_with('#') => insert_if(&mut self.requests, (who.into(), number.into()), is_named),
-            "asks" => insert_if(&mut self.clients, who.into(), is_named),
-            "tells" => is_named || self.requests.remove(&(whom.into(), number.into())),
-            "hears" => is_named || self.clients.remove(who),
-            _ => is_named || (who == ".." && self.is_on),
+            "asks" if number.starts_with('#') => {
+                insert_if(&mut self.requests, (sender.into(), number.into()), is_named)
+            }
+            "asks" => insert_if(&mut self.clients, sender.into(), is_named),
+            "tells" => is_named || self.requests.remove(&(receiver.into(), number.into())),
+            "hears" => is_named || self.clients.remove(sender),
+            _ => is_named || (sender == ".." && self.is_on),
         };
         if self.is_on {
             return Some(Relevance::Key);
@@ -115,7 +117,7 @@ impl Filter<'_> {
         let is_about_partition = ["asks", "tells"].contains(&verb)
             && self.partition.is_some_and(|partition| text.contains(partition))
             && ["collect ", "pull "].iter().any(|verb| text.contains(verb));
-        let is_event = who == "--"
+        let is_event = sender == "--"
             || ["starts", "does", "must"].contains(&verb)
             || (verb == "notes" && text.to_ascii_lowercase().contains("layout"));
         (is_about_partition || is_event).then_some(Relevance::Context)
@@ -155,10 +157,12 @@ mod tests {
 
     fn about(names: &[&str], most: usize) -> Vec<usize> {
         let mut trace = Trace::on();
-        LINES.iter().for_each(|line| trace.put(Instant(1_500_000), line));
+        for line in LINES {
+            trace.put(Instant(1_500_000), line);
+        }
         let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
-        let at = |line| trace.lines().iter().position(|other| other == line).unwrap();
-        trace.about(&names, most).into_iter().map(at).collect()
+        let position = |line| trace.lines().iter().position(|other| other == line).unwrap();
+        trace.about(&names, most).into_iter().map(position).collect()
     }
 
     #[test]

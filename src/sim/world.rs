@@ -1,4 +1,4 @@
-//! A cluster with its clients and its operator, and faults: one event after the other.
+//! The event loop of the simulation, which drives the cluster, its clients, the operator and the faults.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use crate::operator::Operator;
 use crate::run_config::RunConfig;
 use crate::trace::Trace;
 
-/// Time between two checks of a condition.
+/// Polling interval of [`World::wait`], in virtual time.
 const POLL: Duration = Duration::from_millis(50);
 
 /// Everything that takes part in a run.
@@ -27,16 +27,16 @@ impl World {
         World { cluster: Cluster::new(random, config, trace), clients, operator: Operator::default() }
     }
 
-    /// Starts a node that does not run.
-    pub(super) fn start(&mut self, at: NodeIndex) {
-        self.faults().start(at);
+    /// Starts a stopped node.
+    pub(super) fn start(&mut self, index: NodeIndex) {
+        self.faults().start(index);
     }
 
     pub(super) fn faults(&mut self) -> Faults<'_> {
         Faults { cluster: &mut self.cluster, operator: &mut self.operator }
     }
 
-    /// Runs the cluster for this time. Returns false at the first violation.
+    /// Advances virtual time. Returns false at the first violation.
     pub(super) fn run(&mut self, time: Duration) -> bool {
         let until = self.cluster.env.now + time;
         while self.cluster.env.checker.violation.is_none() {
@@ -64,7 +64,7 @@ impl World {
     fn on_event(&mut self, event: Event) {
         match event {
             Event::Core(place, _) => self.cluster.on_event(place.node, event),
-            Event::Members(at, ..) => self.cluster.on_event(at, event),
+            Event::Members(index, ..) => self.cluster.on_event(index, event),
             Event::Client(client, event) => self.clients.on_event(client, event, &mut self.cluster.env),
             Event::World(WorldEvent::NextFault) => self.faults().next(),
             Event::World(WorldEvent::EndFault(end)) => {

@@ -48,19 +48,25 @@ impl Sim {
             if !self.digest {
                 output.bytes(output::summary(work, &totals, taken));
             }
-            found.iter().for_each(|found| output.bytes(found.text()));
+            if let Some(found) = &found {
+                output.bytes(found.text());
+            }
         }
         output.or_fail(found.map(|found| CliError::failure(found.headline())))
     }
 }
 
-/// Prints the trace of one seed. The output is the same each time.
+/// Prints the trace of one seed, which is the same on every run.
 fn trace(work: &Work) -> Result<CommandOutput, CliError> {
     let report = pool::one(work, work.from)?;
     let mut output = CommandOutput::default();
-    report.trace.lines().iter().for_each(|line| output.line(line));
+    for line in report.trace.lines() {
+        output.line(line);
+    }
     output.line(&format!("digest {:016x}", report.trace.digest()));
     let found = output::Found::of(work, work.from, &report);
-    found.iter().for_each(|found| output.bytes(found.text()));
+    if let Some(found) = &found {
+        output.bytes(found.text());
+    }
     output.or_fail(found.map(|found| CliError::failure(found.headline())))
 }

@@ -11,7 +11,7 @@ use crate::options::{check_range, parse_bounded_duration, parse_choice};
 
 const SEEDS: u64 = 100;
 
-/// Random first seeds are below this, so that people can read them to each other.
+/// Upper bound of a random first seed, which keeps seeds short enough to read out.
 const DRAWN_BELOW: u64 = 1_000_000_000;
 
 const DURATION_MAX: Duration = Duration::from_secs(7 * 86_400);
@@ -54,7 +54,7 @@ pub(crate) struct Sim {
 /// The parsed options.
 #[derive(Debug)]
 pub(super) struct Setup {
-    /// The first seed is random.
+    /// Whether the first seed was chosen at random.
     pub(super) is_drawn: bool,
     /// The simulations to run.
     pub(super) work: Work,

@@ -11,10 +11,10 @@ use sloop_sim::{Coverage, Report, Scenario, Totals, Violation};
 use super::pool::{self, Work, now};
 use crate::command::CliError;
 
-/// Number of lines about the key that a report of a violation shows.
+/// Number of trace lines about the key that are printed with a violation.
 const EVENTS: usize = 40;
 
-/// When the command began: real time and CPU time.
+/// The wall-clock time and the CPU time at the start of the command.
 pub(super) struct Stopwatch {
     begun: Instant,
     busy: Duration,
@@ -39,12 +39,12 @@ impl Stopwatch {
     }
 }
 
-/// CPU time of this process.
+/// Returns the CPU time of this process.
 fn busy() -> Duration {
     clock_gettime(ClockId::ProcessCPUTime).try_into().unwrap_or_default()
 }
 
-/// The progress so far.
+/// Formats a progress report.
 pub(super) fn progress(totals: &Totals, taken: Taken) -> String {
     let outcomes = listed(outcomes(&totals.coverage));
     format!(
@@ -56,16 +56,16 @@ pub(super) fn progress(totals: &Totals, taken: Taken) -> String {
     )
 }
 
-/// The summary at the end.
+/// Formats the final summary.
 pub(super) fn summary(work: &Work, totals: &Totals, taken: Taken) -> String {
     let coverage = &totals.coverage;
     let what = format!("{} from seed {}", work.sweep.scenario.name(), work.from);
     let mut text = format!("{what}: {}\n", headline(totals, taken));
     let rate = |count: u64| count as f64 / taken.cpu;
-    let _ = writeln!(text, "operations {}, {:.0} a second of CPU time", totals.calls, rate(totals.calls));
+    let _ = writeln!(text, "operations {}, {:.0} per CPU second", totals.calls, rate(totals.calls));
     rows(&mut text, outcomes(coverage));
     let faults = coverage.faults();
-    let _ = writeln!(text, "faults {faults}, {:.0} a second of CPU time", rate(faults));
+    let _ = writeln!(text, "faults {faults}, {:.0} per CPU second", rate(faults));
     rows(&mut text, coverage.of(Kind::Fault));
     let never: Vec<String> = coverage.never().map(|point| format!("  {}\n", long(point))).collect();
     if !never.is_empty() {
@@ -74,7 +74,7 @@ pub(super) fn summary(work: &Work, totals: &Totals, taken: Taken) -> String {
     text
 }
 
-/// All results as one JSON object.
+/// Returns all results as one JSON object.
 pub(super) fn json(work: &Work, totals: &Totals, taken: Taken, found: Option<&Found>) -> Json {
     let coverage = &totals.coverage;
     json!({
@@ -99,7 +99,7 @@ pub(super) fn json(work: &Work, totals: &Totals, taken: Taken, found: Option<&Fo
 fn headline(totals: &Totals, taken: Taken) -> String {
     let simulated = totals.time.as_secs_f64();
     format!(
-        "{} seeds in {:.1} s, {:.1} a second; {:.1} min of virtual time, {:.0} times as fast as real time",
+        "{} seeds in {:.1} s, {:.1} per second; {:.1} min of virtual time, {:.0} times as fast as real time",
         totals.seeds,
         taken.wall,
         totals.seeds as f64 / taken.wall,
@@ -113,7 +113,7 @@ fn outcomes(coverage: &Coverage) -> impl Iterator<Item = (Point, u64)> {
 }
 
 fn listed(counts: impl Iterator<Item = (Point, u64)>) -> String {
-    let some = counts.filter(|(_, count)| 0 < *count);
+    let some = counts.filter(|(_, count)| *count > 0);
     some.map(|(point, count)| format!("{} {count}", point.name())).collect::<Vec<_>>().join(", ")
 }
 
@@ -123,12 +123,12 @@ fn rows(text: &mut String, counts: impl Iterator<Item = (Point, u64)>) {
     }
 }
 
-/// The name of a point, with its kind.
+/// Formats the name of a point with its category.
 fn long(point: Point) -> String {
     format!("{}: {}", format!("{:?}", point.kind()).to_lowercase(), point.name())
 }
 
-/// A violation, and the events before it.
+/// A violation with the events that led to it.
 pub(super) struct Found {
     seed: u64,
     violation: Violation,
@@ -141,10 +141,10 @@ impl Found {
     pub(super) fn again(work: &Work, seed: u64) -> Result<Found, CliError> {
         let report = pool::one(work, seed)?;
         Found::of(work, seed, &report)
-            .ok_or_else(|| CliError::failure(format!("seed {seed} broke a promise, but not in a second run")))
+            .ok_or_else(|| CliError::failure(format!("seed {seed} violated an invariant, but not in a second run")))
     }
 
-    /// The violation in a report with a trace.
+    /// Extracts the violation from a traced report.
     pub(super) fn of(work: &Work, seed: u64, report: &Report) -> Option<Found> {
         let violation = report.violation.clone()?;
         let events = report.trace.about(&report.names, EVENTS).into_iter().map(str::to_owned).collect();
@@ -155,9 +155,9 @@ impl Found {
         Some(Found { seed, violation, events, repeat: format!("{repeat} --trace") })
     }
 
-    /// The violation in one line.
+    /// Summarises the violation in one line.
     pub(super) fn headline(&self) -> String {
-        format!("seed {} breaks {}", self.seed, self.violation.invariant)
+        format!("seed {} violates {}", self.seed, self.violation.invariant)
     }
 
     pub(super) fn text(&self) -> String {
@@ -187,7 +187,24 @@ impl Found {
     }
 }
 
-/// The time of a violation, as in a trace.
+/// Formats the time of a violation as in a trace.
 fn seconds(violation: &Violation) -> String {
     format!("{}.{:06}", violation.at.0 / 1_000_000, violation.at.0 % 1_000_000)
+}
+
+#[cfg(test)]
+mod tests {
+    use sloop_sim::Sweep;
+
+    use super::super::pool::Limit;
+    use super::*;
+
+    #[test]
+    fn violation_includes_the_command_that_reproduces_it() {
+        let sweep = Sweep { scenario: Scenario::Small };
+        let work = Work { sweep, from: 1, limit: Limit::Seeds(9), threads: 1, is_traced: false };
+        let text = Found::of(&work, 7, &Report::of_panic("boom".to_owned())).unwrap().text();
+        assert!(text.starts_with("\nseed 7 violates panic ") && text.contains("\n  boom\n"), "{text}");
+        assert!(text.ends_with("all events: sloop sim --seed 7 --scenario small --trace\n"), "{text}");
+    }
 }

@@ -13,10 +13,10 @@ use std::{io, panic};
 
 use sloop_sim::{Report, Sweep};
 
-/// Time between two reports of the progress.
+/// Interval between progress reports.
 const SHOW_EVERY: Duration = Duration::from_secs(5);
 
-/// Takes the report of each seed, with the index of the seed.
+/// The channel that carries each seed's report, with the index of the seed.
 type Reports = Sender<(u64, Report)>;
 
 thread_local! {
@@ -26,22 +26,22 @@ thread_local! {
     static PANIC: Cell<Option<String>> = const { Cell::new(None) };
 }
 
-/// Real time, for the progress and the summary.
+/// Returns the wall-clock time, for the progress and the summary.
 #[expect(clippy::disallowed_methods, reason = "a command tells people how long it took")]
 pub(super) fn now() -> Instant {
     Instant::now()
 }
 
-/// How much to run.
+/// When a sweep ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Limit {
     /// A number of seeds.
     Seeds(u64),
-    /// Seeds that begin within this time.
+    /// As many seeds as can be started within this time.
     Time(Duration),
 }
 
-/// What to run: the simulation of each seed, from the first seed on.
+/// The configuration of a sweep over consecutive seeds.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Work {
     pub(super) sweep: Sweep,
@@ -52,7 +52,7 @@ pub(super) struct Work {
     pub(super) is_traced: bool,
 }
 
-/// From now on, panics of simulation threads are not printed: they are part of the report.
+/// Installs a panic hook that puts the panics of simulation threads into their reports instead of printing them.
 pub(super) fn keep_panics() {
     let others = panic::take_hook();
     panic::set_hook(Box::new(move |info| {

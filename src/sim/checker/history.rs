@@ -1,10 +1,10 @@
-//! The causality of one key, as an observer of all replies knows it: the versions that clients were shown, and the
-//! versions that each author had seen. The history decodes contexts with the code of the store, but shares none of the
-//! store's rules. So it can find mistakes of the store.
+//! The causal history of one key as an outside observer sees it: which versions each reply returned, and which versions
+//! the author of each write had seen. Apart from decoding contexts, it shares no logic with the store, so it can find
+//! bugs in the store's causality tracking.
 //!
-//! A client replaces versions with a context, which came with a reply. The history remembers what that reply showed,
-//! and finds the request of each new version by its value. A delete has no value: if several deletes have neither
-//! context nor operation id, nobody can tell which of them a tombstone came from. Then `is_certain` is false.
+//! A client replaces versions by sending the context of an earlier reply. The history records what that reply returned,
+//! and matches each new version to its request by value. Deletes have no value, so several deletes without a context or
+//! an operation id cannot be told apart; `is_certain` is false for their tombstones.
 
 use std::borrow::Cow;
 use std::collections::btree_map::Entry;
@@ -20,23 +20,24 @@ use sloop_wire::types::{Dot, Instant, Key, OperationId, Value};
 pub(crate) struct History {
     /// Every version that was ever created.
     versions: BTreeMap<Dot, Created>,
-    /// By operation: the versions that its tries created.
+    /// The versions created by the attempts of each operation.
     operations: BTreeMap<Operation, Vec<Dot>>,
-    /// By context: what the reply with this context showed.
+    /// What each reply returned, keyed by its context.
     shown: BTreeMap<Bytes, Shown>,
-    /// By what they write: the authors of requests.
+    /// The author of each write request.
     requests: BTreeMap<Writes, Author>,
 }
 
-/// What a reply showed.
+/// The versions that a reply returned.
 #[derive(Clone, Debug, Default)]
 struct Shown {
     versions: BTreeSet<Dot>,
-    /// The reply says that an operation was replaced, and not in which of its copies: `versions` may hold too many.
+    /// Whether `versions` may be a superset: the reply to a retry says that the operation was replaced, but not which
+    /// attempt.
     is_vague: bool,
 }
 
-/// A version, and how it came to be.
+/// A version with its creation time and author.
 #[derive(Clone, Debug)]
 pub(super) struct Created {
     pub version: Version,
@@ -44,14 +45,14 @@ pub(super) struct Created {
     pub author: Author,
 }
 
-/// What the author of a write had seen when the author sent it.
+/// The causal past of a write at the time its client sent it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Author {
-    /// The versions that the author was shown. For a blind write, also what the coordinator had seen.
+    /// The versions that the client had read. For a blind write, also those that its coordinator had seen.
     pub saw: BTreeSet<Dot>,
-    /// What the request says about these versions. A blind write replaces what its coordinator has seen.
+    /// The write mode of the request.
     pub causality: WriteMode,
-    /// No other request can have led to the version.
+    /// Whether the version can only have come from this request.
     pub is_certain: bool,
     /// Whether the client has sent the request more than once.
     pub is_retried: bool,
@@ -65,7 +66,7 @@ enum Writes {
 }
 
 impl History {
-    /// A client sends a request.
+    /// Records that a client has sent a request.
     pub(super) fn requested(&mut self, request: &Request) {
         let (writes, causality) = match request {
             Request::Put(put) => (Writes::Value(put.value.clone()), &put.mode),
@@ -95,16 +96,16 @@ impl History {
         self.requests.get(&Writes::Value(value.clone())).is_some_and(|author| author.is_retried)
     }
 
-    /// Whether a client asked to write this value, or to delete the key.
+    /// Whether a client has requested a put of `value`, or a delete if it is `None`.
     pub(super) fn was_requested(&self, value: Option<&Value>) -> bool {
         match value {
             Some(value) => self.requests.contains_key(&Writes::Value(value.clone())),
-            // Deletes come after all values.
+            // Deletes sort after all values.
             None => matches!(self.requests.last_key_value(), Some((Writes::Delete(_), _))),
         }
     }
 
-    /// Records a reply to a client. A later write with the context of this reply has seen the versions in the reply.
+    /// Records a reply. A later write that carries its context has seen the versions that it returned.
     pub(super) fn answered(&mut self, context_key: ContextKey, key: &Key, request: &Request, outcome: &Outcome) {
         let (context, mut shown) = match outcome {
             Ok(Reply::Read(found)) => {
@@ -128,8 +129,8 @@ impl History {
         known.is_vague |= shown.is_vague;
     }
 
-    /// The versions that the tries of a write created. If the client did not name the write, its first node did, and
-    /// all versions with that value may be meant.
+    /// Returns the versions created by the attempts of a write. If the client sent no operation id, a node generated
+    /// one, so any version with the same value may belong to it.
     fn tries_of(&self, request: &Request) -> Vec<Dot> {
         if let Some(operation) = named_operation(request) {
             return self.versions_of(&operation).to_vec();
@@ -140,13 +141,13 @@ impl History {
         all.map(|(dot, _)| *dot).collect()
     }
 
-    /// What a client that sends this context has seen.
+    /// Returns what a client that sends the context in `mode` has seen.
     fn shown_with(&self, causality: &WriteMode) -> Shown {
         causality.context().and_then(|token| self.shown.get(token)).cloned().unwrap_or_default()
     }
 
-    /// The versions that a reply shows. Its context also covers tombstones, expired values, and other copies of the
-    /// siblings.
+    /// Returns the versions that a read observed: its siblings, plus the tombstones, expired values and duplicates that
+    /// its context covers.
     fn shown_by(&self, context_key: ContextKey, key: &Key, found: &ReadResult) -> BTreeSet<Dot> {
         let mut shown: BTreeSet<Dot> = found.siblings.iter().map(|sibling| sibling.dot).collect();
         let Ok(context) = Context::decode(&found.context, context_key, key) else { return shown };
@@ -162,7 +163,7 @@ impl History {
         shown
     }
 
-    /// Records that a coordinator has appended a version as part of `delta`. Returns false if it existed before.
+    /// Records that a coordinator has appended a version as part of `delta`. Returns false if it was already known.
     pub(super) fn created(&mut self, at: Instant, version: &Version, delta: &VersionSet) -> bool {
         if self.versions.contains_key(&version.dot) {
             return false;
@@ -202,12 +203,12 @@ impl History {
         self.versions.get(&dot)
     }
 
-    /// Versions that a set has seen, whether the set still holds them or not.
+    /// Returns the versions in the causal history of `versions`, including those that were superseded.
     pub(super) fn covered_by(&self, set: &VersionSet) -> BTreeSet<Dot> {
         self.versions.keys().copied().filter(|dot| set.history().covers(*dot)).collect()
     }
 
-    /// The versions that the author of this one has certainly seen.
+    /// Returns the versions that the author of `dot` has certainly seen.
     pub(super) fn replaced_by(&self, dot: Dot) -> impl Iterator<Item = Dot> {
         let author = self.versions.get(&dot).map(|created| &created.author);
         author.filter(|author| author.is_certain).into_iter().flat_map(|author| &author.saw).copied()
@@ -218,20 +219,19 @@ impl History {
         self.operations.get(operation).map_or(&[], |versions| &versions[..])
     }
 
-    /// Other versions of the same operation.
+    /// Returns the other versions that were created by the same operation as `dot`.
     pub(super) fn copies(&self, dot: Dot) -> impl Iterator<Item = Dot> {
         let operation = self.versions.get(&dot).map(|created| operation_of(&created.version));
         let copies = operation.map_or(&[][..], |operation| self.versions_of(&operation));
         copies.iter().copied().filter(move |copy| *copy != dot)
     }
 
-    /// Whether one of the versions `from` is `to` or a copy of it, or whether their authors had seen it, directly or
-    /// through other versions.
+    /// Whether `to`, or a duplicate of it, is in `from` or in the causal past of one of those versions.
     pub(super) fn leads_to(&self, from: impl IntoIterator<Item = Dot>, to: Dot) -> bool {
         self.first_apart(from, [to]).is_none()
     }
 
-    /// The first of the versions `to` that `from` does not lead to. All of them share one search.
+    /// Returns the first version in `to` that `from` does not descend from, using a single graph search.
     pub(super) fn first_apart(
         &self,
         from: impl IntoIterator<Item = Dot>,
@@ -257,12 +257,12 @@ impl History {
     }
 }
 
-/// The operation that a version shares with its copies.
+/// Returns the operation that a version shares with its duplicates.
 fn operation_of(version: &Version) -> Cow<'_, Operation> {
     version.operation().map_or_else(|| Cow::Owned(Operation::implicit(version.dot)), Cow::Borrowed)
 }
 
-/// The operation of a request, if the client named it.
+/// Returns the operation of a request, if the client sent an operation id.
 pub(super) fn named_operation(request: &Request) -> Option<Operation> {
     match request {
         Request::Put(put) => {
@@ -273,7 +273,7 @@ pub(super) fn named_operation(request: &Request) -> Option<Operation> {
     }
 }
 
-/// What a write is meant to replace.
+/// Returns the mode of a write, or `None` for other requests.
 pub(super) fn causality(request: &Request) -> Option<&WriteMode> {
     match request {
         Request::Put(put) => Some(&put.mode),

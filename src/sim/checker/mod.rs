@@ -1,5 +1,5 @@
-//! Observes everything that happens in a run, keeps the model up to date, and asks each invariant about each
-//! observation.
+//! The checker observes everything that happens in a run, maintains the model, and passes each observation to the
+//! invariants.
 
 mod history;
 pub(crate) mod model;
@@ -23,12 +23,12 @@ pub(crate) use self::observation::{Observation, Rest};
 use crate::event::{Caller, NodeIndex};
 use crate::run_config::RunConfig;
 
-/// Whether a reply to a retry says that another write has replaced the version. Such a reply names no version.
+/// Whether a reply to a retry says that the write has since been superseded. Such a reply contains no version.
 fn is_outdated(outcome: &Outcome) -> bool {
     matches!(outcome, Ok(Reply::Write(written)) if written.dot == Dot::NONE)
 }
 
-/// The model, and the invariants that use it.
+/// The model and the invariants that are checked against it.
 pub(super) struct Checker {
     pub model: Model,
     invariants: Invariants,
@@ -41,7 +41,7 @@ impl Checker {
         Checker { model: Model::new(config), invariants: invariants::all(), violation: None }
     }
 
-    /// Shows an observation to the invariants. The model does not change.
+    /// Passes an observation to the invariants, without changing the model.
     pub(super) fn observe(&mut self, now: Instant, seen: &Observation<'_>) {
         if self.violation.is_some() {
             return;
@@ -59,7 +59,7 @@ impl Checker {
         self.model.calls.insert(caller, call);
     }
 
-    /// A node has received a request, and must reply within the time that is left; `None` if the request is too late.
+    /// Records that a node has received a request. `left` is the time until its deadline, or `None` if it has expired.
     pub(super) fn arrived(
         &mut self,
         now: Instant,
@@ -68,7 +68,8 @@ impl Checker {
         left: Option<Duration>,
     ) {
         let Some(call) = self.model.calls.get_mut(&caller) else { return };
-        (call.node, call.deadline) = (node, Some(now + left.unwrap_or_default()));
+        call.node = node;
+        call.deadline = Some(now + left.unwrap_or_default());
         let call = call.clone();
         self.observe(now, &Observation::Arrived { caller, core, call: &call, is_begun: left.is_some() });
     }
@@ -82,7 +83,7 @@ impl Checker {
         }
     }
 
-    /// A client gets a reply, or learns that there will be none.
+    /// Records that a client has received a reply, or has given up on it.
     pub(super) fn received(&mut self, now: Instant, caller: Caller, outcome: Option<&Outcome>) {
         let Some(call) = self.model.calls.remove(&caller) else { return };
         if let (Some(outcome), Some(key)) = (outcome, call.request.key()) {
@@ -94,7 +95,7 @@ impl Checker {
         self.model.received(now, &call, outcome);
     }
 
-    /// A core with this view appends to its log.
+    /// Records that a shard with this view has appended to its log.
     pub(super) fn appended(&mut self, now: Instant, node: NodeIndex, view: &View, append: &Append) {
         let mut is_new = false;
         match &append.mutation {
@@ -128,7 +129,8 @@ impl Checker {
     pub(super) fn ended(&mut self, now: Instant, node: NodeIndex) {
         self.model.disturb(now, node);
         let of_node = &mut self.model.nodes[node];
-        (of_node.is_alive, of_node.is_paused) = (false, false);
+        of_node.is_alive = false;
+        of_node.is_paused = false;
         of_node.damaged.clear();
     }
 
@@ -137,7 +139,7 @@ impl Checker {
         self.model.losses = 0;
     }
 
-    /// Reports a violation that the simulator has found itself, under the name of an invariant.
+    /// Reports a violation that was detected outside the invariants.
     pub(super) fn report(&mut self, now: Instant, invariant: &'static str, what: String) {
         self.violation.get_or_insert(Violation { invariant, what, key: None, at: now });
     }

@@ -1,4 +1,4 @@
-//! The model: what is true in the cluster, as an observer of all nodes and clients knows it.
+//! The model: the true state of the cluster, as an observer of all nodes and clients knows it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,28 +17,29 @@ use super::history::History;
 use crate::event::{Caller, NodeIndex};
 use crate::run_config::RunConfig;
 
-/// Everything that invariants compare observations with.
+/// The ground truth that invariants compare observations with.
 #[derive(Debug)]
 pub(crate) struct Model {
     pub config: RunConfig,
     pub ring: Ring,
-    /// Requests without a reply.
+    /// Requests in flight.
     pub calls: BTreeMap<Caller, Call>,
     pub keys: BTreeMap<Key, KeyModel>,
     pub nodes: Vec<NodeModel>,
     /// Number of writes that were acknowledged to clients.
     pub acknowledged: u64,
-    /// Copies of the data that were lost since the cluster was last at rest.
+    /// Number of disks or replicas lost since the cluster was last quiescent.
     pub losses: u32,
     pub disk_lost_at: Instant,
     /// When a node last switched to another layout, or to another step of a layout change.
     pub changed_at: Instant,
-    /// The only node that is slow while all others are well, and since when.
+    /// The one slow node in an otherwise healthy cluster, and since when it has been slow.
     pub slow: Option<(NodeIndex, Instant)>,
     /// The median of all clocks. `None` if some node may not know it yet.
     pub cluster_time: Option<WallTime>,
 }
 
+/// A client request in flight.
 #[derive(Clone, Debug)]
 pub(crate) struct Call {
     /// The node that it was sent to.
@@ -55,7 +56,7 @@ pub(crate) struct Call {
 }
 
 impl Call {
-    /// The key of a request that is no listing.
+    /// Returns the key of the request. Panics for a listing.
     pub(crate) fn key(&self) -> &Key {
         self.request.key().expect("only a listing has no key")
     }
@@ -64,26 +65,26 @@ impl Call {
 /// Everything that happened to one key.
 #[derive(Debug, Default)]
 pub(crate) struct KeyModel {
-    /// What clients were shown, and what the author of each version had seen.
+    /// The causal history of the key.
     pub history: History,
     /// Every version that was acknowledged to a client.
     pub acknowledged: BTreeMap<Dot, Acknowledged>,
-    /// By W: what so many owners have acknowledged.
+    /// The acknowledged writes, grouped by the number of replicas that they required.
     pub known: BTreeMap<u8, Known>,
-    /// Versions that owners had seen when they garbage-collected the key.
+    /// Every version in the causal history of the key at the time it was garbage-collected.
     pub forgotten: BTreeSet<Dot>,
-    /// Those of them that the collected sets still held: tombstones and expired values.
+    /// The subset that was still stored at that time: tombstones and expired values.
     pub collected: BTreeSet<Dot>,
-    /// By operation: the version that W owners acknowledged.
+    /// The version that W replicas acknowledged for each operation.
     pub done: BTreeMap<OperationId, Dot>,
 }
 
-/// The acknowledged writes of one key, together.
+/// The writes to one key that were acknowledged with the same W.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Known {
-    /// Their versions: when each was acknowledged, and as which write of all.
+    /// Their versions, each with the time and the global sequence number of its acknowledgement.
     pub dots: BTreeMap<Dot, (Instant, u64)>,
-    /// What their authors had seen, and the number of the first of these writes.
+    /// The versions that they superseded, each with the sequence number of the first write that did.
     pub replaced: BTreeMap<Dot, u64>,
 }
 
@@ -93,7 +94,7 @@ impl Known {
         self.dots.iter().filter(|(_, (_, number))| *number <= call.acknowledged).map(|(dot, _)| *dot)
     }
 
-    /// Whether the author of one of these versions had seen `dot`.
+    /// Whether a write that was acknowledged before this request had superseded `dot`.
     pub(crate) fn had_replaced(&self, call: &Call, dot: Dot) -> bool {
         self.replaced.get(&dot).is_some_and(|number| *number <= call.acknowledged)
     }
@@ -103,7 +104,7 @@ impl Known {
 pub(crate) struct Acknowledged {
     /// When the client got the reply.
     pub at: Instant,
-    /// Whether W owners had it, without fallbacks.
+    /// Whether W replicas stored it, not counting fallbacks.
     pub by_owners: bool,
 }
 
@@ -115,49 +116,49 @@ pub(crate) struct NodeModel {
     pub is_paused: bool,
     /// Whether the threads that read its LSM tree hang.
     pub has_hung_store: bool,
-    /// A partition whose Merkle tree a fault has changed.
+    /// A partition whose Merkle tree has been corrupted by an injected fault.
     pub wrong_tree: Option<Partition>,
-    /// Partitions that it copies from other owners, because damage has destroyed its own copies.
+    /// Partitions that it lost to corruption and is copying from other replicas.
     pub missing: BTreeSet<Partition>,
-    /// Partitions that its next start leaves out, as far as the node knows.
+    /// Partitions that it knows to be corrupt, and will discard at its next start.
     pub damaged: BTreeSet<Partition>,
     pub is_removed: bool,
     /// Whether its disk was overwritten with an old image since its last start.
     pub is_restored: bool,
     /// When a fault last affected the node.
     pub disturbed_at: Instant,
-    /// The sets that it holds durably.
+    /// Its durable data.
     pub sets: BTreeMap<Key, Arc<VersionSet>>,
-    /// What it had seen of keys that it does not hold any more.
+    /// The causal histories of the keys that it no longer stores.
     pub gone: BTreeMap<Key, CausalHistory>,
     /// The hints that it holds durably.
     pub hints: BTreeMap<(Key, NodeId), Hint>,
     pub view: Option<Arc<View>>,
     /// When it last switched to another layout, or to another step of a layout change.
     pub viewed_at: Instant,
-    /// When it last continued after a pause.
+    /// When it last resumed from a pause.
     pub resumed_at: Instant,
-    /// The latest cluster time that one of its cores has used.
+    /// The latest cluster time that one of its shards has used.
     pub latest_time: WallTime,
     pub cores: ShardMap,
 }
 
-/// The partition that a request of a peer is about.
+/// The partition that a peer request accesses, and how.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct AboutPartition {
     pub partition: Partition,
     /// Whether the peer reads the node's copy.
     pub is_read: bool,
-    /// Whether the node knew at the arrival of the request that its copy is damaged.
+    /// Whether the node knew that its copy was corrupt when the request arrived.
     pub is_damaged: bool,
 }
 
-/// What a node finds on its disk at its start.
+/// The state that a node recovers from its disk at startup.
 #[derive(Debug, Default)]
 pub(crate) struct Found {
     pub sets: BTreeMap<Key, Arc<VersionSet>>,
     pub trees: MerkleTrees,
-    /// Whether the garbage collection queues differ from those of the sets.
+    /// Whether the garbage collection queues are inconsistent with the data.
     pub has_wrong_queues: bool,
     pub hints: Vec<(Key, Hint)>,
 }
@@ -179,7 +180,7 @@ impl Model {
         }
     }
 
-    /// The model of a key. Creates it if necessary.
+    /// Returns the model of a key, creating it if necessary.
     pub(crate) fn key(&mut self, key: &Key) -> &mut KeyModel {
         if !self.keys.contains_key(key) {
             self.keys.insert(key.clone(), KeyModel::default());
@@ -187,18 +188,19 @@ impl Model {
         self.keys.get_mut(key).expect("the key was just inserted")
     }
 
-    /// The key of a request, and everything that happened to it.
+    /// Returns the key of a request and its model.
     pub(crate) fn key_of<'a>(&'a self, call: &'a Call) -> (&'a Key, &'a KeyModel) {
         (call.key(), &self.keys[call.key()])
     }
 
-    /// The index of a node.
+    /// Returns the index of a node.
     pub(crate) fn at(&self, id: NodeId) -> Option<NodeIndex> {
         self.nodes.iter().position(|node| node.id == id)
     }
 
-    /// Whether a reply must be correct. A removed node that was only paused may reply from its old data until it learns
-    /// of the removal (docs/PROMISES.md). Other nodes refuse its requests, so replies of several nodes must be correct.
+    /// Whether the guarantees apply to a reply. A removed node that was only paused may serve stale data until it
+    /// learns of its removal (docs/PROMISES.md). Other nodes reject its requests, so replies that involve several nodes
+    /// are always covered.
     pub(crate) fn is_binding(&self, call: &Call, outcome: &Outcome) -> bool {
         let level = match outcome {
             Ok(Reply::Read(found)) => Some(found.quorum),
@@ -206,7 +208,7 @@ impl Model {
             Ok(Reply::Keys(page)) => Some(page.quorum),
             _ => None,
         };
-        !self.nodes[call.node].is_removed || level.is_some_and(|level| 1 < level.required.min(level.replicas))
+        !self.nodes[call.node].is_removed || level.is_some_and(|level| level.required.min(level.replicas) > 1)
     }
 
     pub(crate) fn call(&mut self, now: Instant, node: NodeIndex, request: &Request) -> Call {
@@ -220,7 +222,7 @@ impl Model {
         Call { node, request: request.clone(), begun: now, deadline: None, acknowledged, done }
     }
 
-    /// A client gets a reply, or learns that there will be none.
+    /// Records that a client has received a reply, or has given up on it.
     pub(crate) fn received(&mut self, now: Instant, call: &Call, outcome: Option<&Outcome>) {
         let Some(Ok(Reply::Write(WriteResult { dot, quorum: level, .. }))) = outcome else { return };
         self.acknowledged += 1;
@@ -240,7 +242,7 @@ impl Model {
         }
     }
 
-    /// An append is durable on a node.
+    /// Records that an append has become durable.
     pub(crate) fn keep(&mut self, node: NodeIndex, append: &Append) {
         let of_node = &mut self.nodes[node];
         match &append.mutation {
@@ -258,8 +260,8 @@ impl Model {
         }
     }
 
-    /// A core with this view deletes the set of a key. If it is an owner, this is garbage collection: the data must not
-    /// return.
+    /// Records that a shard has deleted a key. On a replica this is garbage collection, and the data must not come
+    /// back.
     pub(crate) fn drops(&mut self, node: NodeIndex, view: &View, key: &Key) {
         let is_owner = view.is_write_replica(view.me, self.ring.partition(key));
         let tombstones = self.nodes[node].sets.get(key).filter(|set| is_owner && set.expires_at().is_some()).cloned();
@@ -270,14 +272,16 @@ impl Model {
         }
     }
 
-    /// A node has started with this data: the durable appends, and perhaps some that were in flight.
+    /// Records that a node has restarted with its durable appends, and possibly some that were in flight.
     pub(crate) fn restart(&mut self, node: NodeIndex, now: Instant, found: &Found) {
         self.disturb(now, node);
         let of_node = &mut self.nodes[node];
         of_node.is_alive = true;
         of_node.is_restored = false;
         let dropped: Vec<Key> = of_node.sets.keys().filter(|key| !found.sets.contains_key(*key)).cloned().collect();
-        dropped.iter().for_each(|key| of_node.lose(key));
+        for key in &dropped {
+            of_node.lose(key);
+        }
         of_node.sets.clone_from(&found.sets);
         of_node.hints = found.hints.iter().map(|(key, hint)| ((key.clone(), hint.target), *hint)).collect();
     }
@@ -301,7 +305,9 @@ impl Model {
         self.disk_lost_at = now;
         let of_node = &mut self.nodes[node];
         let keys: Vec<Key> = of_node.sets.keys().cloned().collect();
-        keys.iter().for_each(|key| of_node.lose(key));
+        for key in &keys {
+            of_node.lose(key);
+        }
         of_node.hints.clear();
         of_node.missing.clear();
     }
@@ -312,17 +318,19 @@ impl Model {
     }
 
     pub(crate) fn disturb_all(&mut self, now: Instant) {
-        self.nodes.iter_mut().for_each(|node| node.disturbed_at = now);
+        for node in &mut self.nodes {
+            node.disturbed_at = now;
+        }
         self.cluster_time = None;
     }
 
-    /// Whether some running node knows of a layout change in flight.
+    /// Whether any running node knows of a layout change in progress.
     pub(crate) fn is_changing(&self) -> bool {
         let views = self.nodes.iter().filter(|node| node.is_alive).filter_map(|node| node.view.as_ref());
         views.into_iter().any(|view| view.change.is_some())
     }
 
-    /// The number of nodes that have seen a version. Lost disks count too.
+    /// Returns the number of nodes that have ever stored a version, including those that have lost their disk since.
     pub(crate) fn holders(&self, key: &Key, dot: Dot) -> usize {
         self.nodes.iter().filter(|node| node.has_seen(key, dot)).count()
     }
@@ -359,19 +367,19 @@ impl NodeModel {
         }
     }
 
-    /// Whether the node runs, and no fault has affected it since `quiet` before `begun`.
+    /// Whether the node is running and has been free of faults since `quiet` before `started_at`.
     pub(crate) fn is_well_since(&self, begun: Instant, quiet: Duration) -> bool {
         self.is_alive && !self.is_paused && !self.has_hung_store && self.disturbed_at + quiet < begun
     }
 
-    /// Whether the node has, or had, seen a version.
+    /// Whether the node has ever stored a version or a successor of it.
     pub(crate) fn has_seen(&self, key: &Key, dot: Dot) -> bool {
         self.sets.get(key).is_some_and(|set| set.history().covers(dot))
             || self.gone.get(key).is_some_and(|gone| gone.covers(dot))
     }
 }
 
-/// The layouts of a view, and the step of its change.
+/// Returns the read layout, the newest layout and the current step of a view.
 pub(crate) fn layouts_of(view: &View) -> (LayoutId, LayoutId, Option<ChangeStep>) {
     (view.layout.id(), view.newest_layout_id(), view.change.as_ref().map(|change| change.step))
 }

@@ -1,4 +1,4 @@
-//! What the checker shows to invariants, and what they return.
+//! The inputs and results of invariants.
 
 use std::collections::BTreeMap;
 
@@ -16,43 +16,43 @@ use sloop_wire::types::{CoreId, Instant, Key};
 use super::model::{AboutPartition, Call, Found, Model};
 use crate::event::{Caller, NodeIndex};
 
-/// Something that happened. The [`Model`] already includes it, except for [`Observation::Durable`]: there the model
-/// still shows the key as it was before.
+/// An event in the cluster. The [`Model`] already reflects it, except that for [`Observation::Durable`] it still has
+/// the previous state of the key.
 pub(crate) enum Observation<'a> {
     /// A node appends to its log.
     Appended {
         node: NodeIndex,
         append: &'a Append,
-        /// The append created a new version. Otherwise the version came from a peer.
+        /// Whether the append created the version, rather than receiving it from a peer.
         is_new: bool,
     },
     /// An append is durable.
     Durable { node: NodeIndex, append: &'a Append },
-    /// A request of a client arrives at a node.
+    /// A client request arrives at a node.
     Arrived {
         caller: Caller,
         core: CoreId,
         call: &'a Call,
-        /// Whether the node begins the request. Otherwise it is too late.
+        /// Whether the node starts the request, rather than rejecting it as expired.
         is_begun: bool,
     },
     /// A node replies to a request.
     Answered { call: &'a Call, outcome: &'a Outcome },
-    /// A node replies to a retry: an earlier try did the write, and another write has replaced it since.
+    /// A node replies to a retry that an earlier attempt was applied and has since been superseded.
     Outdated { call: &'a Call },
     /// A client gets a reply. The outcome is `None` if the connection ended or the client gave up.
     Received { call: &'a Call, outcome: Option<&'a Outcome> },
     /// A node sends a request to a peer.
     PeerRequest { node: NodeIndex, request: &'a PeerRequest },
-    /// A node responds to a request of a peer.
+    /// A node responds to a peer request.
     PeerResponse { node: NodeIndex, about: AboutPartition, response: &'a PeerResponse },
-    /// A node uses another view.
+    /// A node switches to a new view.
     Viewed { node: NodeIndex, view: &'a View },
-    /// A node has started, and found this on its disk.
+    /// A node has restarted and recovered this state.
     Restarted { node: NodeIndex, found: &'a Found },
-    /// A core is about to continue after a pause.
+    /// A shard is about to resume from a pause.
     Resumes { node: NodeIndex, core: CoreId, shard: &'a Shard },
-    /// A core has done its work for this tick.
+    /// A shard has finished a tick.
     Core {
         node: NodeIndex,
         core: CoreId,
@@ -62,11 +62,11 @@ pub(crate) enum Observation<'a> {
         /// The partitions that are out of sync with other owners.
         differences: &'a [OutOfSync],
     },
-    /// All faults have ended, and the cluster is at rest.
+    /// All faults have ended and the cluster is quiescent.
     AtRest(&'a Rest),
 }
 
-/// A cluster at rest.
+/// A quiescent cluster: no faults, requests, hints or repairs remain.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Rest {
     /// Nodes that are members.
@@ -76,7 +76,7 @@ pub(crate) struct Rest {
 }
 
 impl Rest {
-    /// The set that each owner holds of each key.
+    /// Iterates over the versions that each replica stores for each key.
     pub(crate) fn held<'a>(&'a self, model: &'a Model) -> impl Iterator<Item = (&'a Key, NodeIndex, &'a VersionSet)> {
         self.owners.iter().flat_map(move |(key, owners)| {
             owners.iter().filter_map(move |owner| Some((key, *owner, &**model.nodes[*owner].sets.get(key)?)))
@@ -87,32 +87,32 @@ impl Rest {
 /// A guarantee that was violated.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
-    /// The name of the invariant. docs/PROMISES.md gives the guarantee under this name.
+    /// The name of the invariant, as listed in docs/PROMISES.md.
     pub invariant: &'static str,
-    /// What happened.
+    /// A description of the violation.
     pub what: String,
-    /// The key, if it concerns one.
+    /// The affected key, if any.
     pub key: Option<Key>,
-    /// When the checker saw it.
+    /// The virtual time of the violation.
     pub at: Instant,
 }
 
-/// What an invariant says about an observation.
+/// The verdict of an invariant on one observation.
 pub(crate) type Checked = Result<(), Problem>;
 
-/// What is wrong, and with which key.
+/// A failed check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Problem {
     pub what: String,
     pub key: Option<Key>,
 }
 
-/// Something is wrong with a key, or with a request that may have none.
+/// Fails a check, naming the affected key if there is one.
 pub(crate) fn about<'a>(key: impl Into<Option<&'a Key>>, what: impl Into<String>) -> Checked {
     Err(Problem { what: what.into(), key: key.into().cloned() })
 }
 
-/// Something is wrong, with no key in particular.
+/// Fails a check that is not about a particular key.
 pub(crate) fn problem(what: impl Into<String>) -> Checked {
     Err(Problem { what: what.into(), key: None })
 }

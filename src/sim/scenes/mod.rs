@@ -1,6 +1,6 @@
-//! Scenes of whole clusters: commands, and under each command the messages that it causes. The nodes write the
-//! messages, and a developer reviews them as a diff: `SLOOP_BLESS=1 cargo test --lib -- scenes` rewrites the files in
-//! this folder (docs/SIMULATION.md). The scenes in tests check only the results of commands, without messages.
+//! Scripted cluster tests. A script is a list of commands, each followed by the messages that it causes. The messages
+//! are generated, and reviewed as a diff: `SLOOP_BLESS=1 cargo test --lib -- scripts` rewrites the files in this
+//! directory (docs/SIMULATION.md). The scripts in `tests` only check the results of commands.
 //!
 //! ```text
 //! # What the scene is about.
@@ -26,11 +26,11 @@
 //! > step at owner1 -> write     the node's step in a layout change
 //!   client -> owner1: put k 1   lines that begin with two spaces are messages
 //! ```
-//! A scene shows only messages about one key, `k`. The names of nodes are their roles for this key when the cluster was
-//! founded: `owner1` is the first owner, `spare1` the first node that does not own the key, `new1` the first node that
-//! joined later. `#1` is the first version in the scene. Equal messages to several nodes, or from several nodes to one,
-//! are one line. Gossip, comparisons and times are left out. All messages take the same time, so small changes of the
-//! protocol change few lines.
+//! A script only shows messages about the key `k`. Nodes are named after their initial role for that key: `owner1` is
+//! its first replica, `spare1` the first node that is not a replica, and `new1` the first node that joins later. `#1`
+//! is the first version in the script. Identical messages to or from several nodes share a line. Gossip, anti-entropy
+//! comparisons and timestamps are omitted, and all messages have the same latency, so a small change to the protocol
+//! changes few lines.
 
 mod script;
 mod transcript;
@@ -39,10 +39,10 @@ mod tests;
 
 use script::{Output, Script};
 
-/// Plays a scene, and returns it with its present messages.
+/// Runs a script, and returns its text with the messages that it causes now.
 ///
 /// # Panics
-/// If a command is unknown or has another result than the scene says, or if a guarantee is violated.
+/// If a command is unknown or has an unexpected result, or if an invariant is violated.
 fn play(scene: &str) -> String {
     let mut script: Option<Script> = None;
     let mut played = String::new();
@@ -61,7 +61,9 @@ fn play(scene: &str) -> String {
             (["cluster", settings @ ..], None) => script = Some(Script::begin(settings)),
             ([">", command @ ..], Some(script)) => {
                 let Output { messages, shown } = script.perform(command);
-                messages.iter().for_each(|message| put(&format!("  {message}")));
+                for message in messages {
+                    put(&format!("  {message}"));
+                }
                 assert!(want.is_none_or(|want| says(&shown, want)), "{line}\nbut the result is: {shown}");
             }
             _ => panic!("unknown command: {line}"),
@@ -70,7 +72,7 @@ fn play(scene: &str) -> String {
     played
 }
 
-/// Whether these words are in a text. Punctuation and the order of siblings do not matter.
+/// Whether `text` contains `words`, ignoring punctuation and the order of siblings.
 fn says(text: &str, words: &str) -> bool {
     let word = |word: &str| {
         let mut siblings: Vec<&str> = word.split('|').collect();

@@ -1,4 +1,4 @@
-//! Carries out the commands of a scene, on a cluster without random faults.
+//! Interprets the commands of a script on a cluster without random faults.
 
 use std::time::Duration;
 
@@ -18,21 +18,21 @@ use crate::trace::Trace;
 use crate::world::World;
 use crate::{Random, Scenario, describe};
 
-/// All effects of a request or an order happen within this time.
+/// Time for all effects of a request or an admin command to play out.
 const TURN: Duration = Duration::from_millis(500);
 
-/// Time between two checks of a condition. Everything that a scene waits for lasts longer.
+/// Polling interval for conditions. Every state that a script waits for lasts longer than this.
 const POLL: Duration = Duration::from_micros(100);
 
-/// Longest time that a scene waits for something.
+/// Time limit for a wait.
 const LIMIT: Duration = Duration::from_secs(240);
 
 const CLIENTS: [&str; 3] = ["client", "ann", "bob"];
 
-/// Number of clients. Most of them have no name.
+/// Number of clients. Scripts can refer to the first few by name.
 pub(super) const CALLERS: usize = 32;
 
-/// The key whose messages the scene shows.
+/// The key whose messages appear in the transcript.
 const TOPIC: &str = "k";
 
 /// The outcome of a command.
@@ -46,7 +46,7 @@ pub(super) struct Output {
 pub(super) struct Script {
     pub(super) world: World,
     transcript: Transcript,
-    /// By index of the node: its name in the scene.
+    /// The name of each node in the script.
     names: Vec<String>,
     orders: u64,
 }
@@ -64,15 +64,15 @@ impl Script {
         let mut script = Script { world, transcript, names: Vec::new(), orders: 0 };
         let owners = script.owners();
         let mut spares = 0;
-        for at in 0..script.world.cluster.nodes.len() {
-            let name = match owners.iter().position(|owner| *owner == at) {
+        for index in 0..script.world.cluster.nodes.len() {
+            let name = match owners.iter().position(|owner| *owner == index) {
                 Some(place) => format!("owner{}", place + 1),
                 None => {
                     spares += 1;
                     format!("spare{spares}")
                 }
             };
-            script.name_node(at, name);
+            script.name_node(index, name);
         }
         for (client, name) in CLIENTS.iter().enumerate() {
             script.transcript.call(format!("c{client}"), name);
@@ -80,8 +80,8 @@ impl Script {
         script
     }
 
-    fn name_node(&mut self, at: NodeIndex, name: String) {
-        self.transcript.call(self.world.cluster.nodes[at].name.clone(), &name);
+    fn name_node(&mut self, index: NodeIndex, name: String) {
+        self.transcript.call(self.world.cluster.nodes[index].name.clone(), &name);
         self.names.push(name);
     }
 
@@ -130,26 +130,26 @@ impl Script {
         Output { messages, shown }
     }
 
-    /// Begins or ends a fault.
+    /// Starts or ends a fault.
     fn change_world(&mut self, command: &[&str]) {
         match command {
-            ["kill", nodes @ ..] => self.each(nodes, |world, at| world.cluster.end(at, false)),
-            ["stop", nodes @ ..] => self.each(nodes, |world, at| world.cluster.stop(at)),
+            ["kill", nodes @ ..] => self.each(nodes, |world, index| world.cluster.end(index, false)),
+            ["stop", nodes @ ..] => self.each(nodes, |world, index| world.cluster.stop(index)),
             ["start", nodes @ ..] => self.each(nodes, World::start),
             ["pause", "the", "membership", "of", node] => {
-                self.each(&[node], |world, at| world.cluster.pause(at, Part::Control))
+                self.each(&[node], |world, index| world.cluster.pause(index, Part::Control))
             }
-            ["pause", nodes @ ..] => self.each(nodes, |world, at| world.cluster.pause(at, Part::All)),
-            ["resume", nodes @ ..] => self.each(nodes, |world, at| world.cluster.resume(at)),
-            ["lose", "the", "disk", "of", node] => self.each(&[node], |world, at| world.cluster.lose_disk(at)),
+            ["pause", nodes @ ..] => self.each(nodes, |world, index| world.cluster.pause(index, Part::All)),
+            ["resume", nodes @ ..] => self.each(nodes, |world, index| world.cluster.resume(index)),
+            ["lose", "the", "disk", "of", node] => self.each(&[node], |world, index| world.cluster.lose_disk(index)),
             ["fill", "the", "disk", "of", nodes @ ..] => {
-                self.each(nodes, |world, at| world.cluster.nodes[at].store.is_full = true)
+                self.each(nodes, |world, index| world.cluster.nodes[index].store.is_full = true)
             }
             ["damage", key, "at", node] => self.damage(key, node),
             ["clock", "of", node, "is", time, "ahead"] => {
                 let ahead = i64::try_from(duration(time).as_millis()).expect("a short time");
-                self.each(&[node], |world, at| world.cluster.env.endpoints[at].clock.jump(ahead));
-                self.each(&[node], |world, at| world.cluster.disturb(at));
+                self.each(&[node], |world, index| world.cluster.env.endpoints[index].clock.jump(ahead));
+                self.each(&[node], |world, index| world.cluster.disturb(index));
             }
             ["cut", node, "from", others @ ..] => {
                 let links = self.links(node, others);
@@ -171,7 +171,9 @@ impl Script {
 
     fn each(&mut self, nodes: &[&str], change: impl Fn(&mut World, NodeIndex)) {
         let nodes: Vec<NodeIndex> = nodes.iter().map(|node| self.node(node)).collect();
-        nodes.into_iter().for_each(|node| change(&mut self.world, node));
+        for node in nodes {
+            change(&mut self.world, node);
+        }
     }
 
     fn node(&self, name: &str) -> NodeIndex {
@@ -179,7 +181,7 @@ impl Script {
     }
 
     fn call(&mut self, words: &[&str]) -> usize {
-        let after = |word: &str| words.iter().position(|other| *other == word).map(|at| words[at + 1]);
+        let after = |word: &str| words.iter().position(|other| *other == word).map(|index| words[index + 1]);
         let node = self.node(after("at").expect("a request names its node"));
         let client = after("by").map_or(0, client);
         let (key, terms) = (key(words[1]), terms(words));
@@ -209,7 +211,7 @@ impl Script {
         client
     }
 
-    /// The reply that a client gets.
+    /// Waits for a client's reply and returns its description.
     fn reply(&mut self, client: usize) -> String {
         self.wait(|world| !world.clients.is_waiting(client));
         let start = format!(" c{client} hears: ");
@@ -227,11 +229,11 @@ impl Script {
         );
     }
 
-    /// Lets time pass until a node shows this.
-    fn wait_until(&mut self, shows: impl Fn(&Script) -> String, wanted: &str) {
+    /// Advances time until `describe` returns `expected`.
+    fn wait_until(&mut self, describe: impl Fn(&Script) -> String, expected: &str) {
         let until = self.world.cluster.env.now + LIMIT;
-        while shows(self) != wanted {
-            assert!(self.world.cluster.env.now < until, "the node shows {}, and not {wanted}", shows(self));
+        while describe(self) != expected {
+            assert!(self.world.cluster.env.now < until, "the node shows {}, and not {expected}", describe(self));
             self.world.run(POLL);
         }
     }
@@ -248,24 +250,24 @@ impl Script {
         }
     }
 
-    /// Makes a key unreadable on the disk of a node. The node restarts first, so that it has nothing in memory. A later
-    /// start would repair the damage.
+    /// Corrupts a key on a node's disk. The node is restarted first so that it has nothing cached, and because a later
+    /// start would discard the corrupt data.
     fn damage(&mut self, name: &str, node: &str) {
-        let at = self.node(node);
-        self.world.cluster.end(at, false);
-        self.world.start(at);
-        self.world.cluster.nodes[at].store.damaged.insert(key(name));
+        let index = self.node(node);
+        self.world.cluster.end(index, false);
+        self.world.start(index);
+        self.world.cluster.nodes[index].store.damaged.insert(key(name));
     }
 
     fn join(&mut self, node: &str, member: &str) {
         if node.starts_with("new") {
-            let at = self.world.cluster.add();
-            self.name_node(at, node.to_owned());
+            let index = self.world.cluster.add();
+            self.name_node(index, node.to_owned());
         }
-        let (at, member) = (self.node(node), self.node(member));
+        let (index, member) = (self.node(node), self.node(member));
         let known = self.world.cluster.nodes[member].knowledge().expect("the member runs");
-        self.world.cluster.nodes[at].join(known).expect("its name is free");
-        self.world.start(at);
+        self.world.cluster.nodes[index].join(known).expect("its name is free");
+        self.world.start(index);
     }
 
     fn order(&mut self, order: &[&str], member: &str) {
@@ -279,13 +281,13 @@ impl Script {
             _ => panic!("no such order: {}", order.join(" ")),
         };
         if let AdminCommand::Remove(removed) = &order {
-            let at = self.world.cluster.env.at(*removed).expect("it was named");
-            self.world.cluster.env.checker.model.nodes[at].is_removed = true;
+            let index = self.world.cluster.env.at(*removed).expect("it was named");
+            self.world.cluster.env.checker.model.nodes[index].is_removed = true;
         }
         self.orders += 1;
-        let (id, at) = (CommandId(self.orders), self.node(member));
-        let pid = self.world.cluster.env.endpoints[at].pid.expect("the member runs");
-        self.world.cluster.env.after(Duration::ZERO, Event::Members(at, pid, MembersEvent::Order(id, order)));
+        let (id, index) = (CommandId(self.orders), self.node(member));
+        let pid = self.world.cluster.env.endpoints[index].pid.expect("the member runs");
+        self.world.cluster.env.after(Duration::ZERO, Event::Members(index, pid, MembersEvent::Order(id, order)));
         while !self.world.cluster.env.ordered.contains_key(&id) {
             assert!(self.world.run(POLL), "a guarantee is violated");
         }
@@ -294,7 +296,7 @@ impl Script {
         }
     }
 
-    /// The values that a node holds of a key; `!` stands for a tombstone.
+    /// Describes the values that a node stores for a key, with `!` for a tombstone.
     fn copy(&self, name: &str, node: &str) -> String {
         let set = self.world.cluster.env.checker.model.nodes[self.node(node)].sets.get(&key(name));
         let versions = set.map_or(&[][..], |set| set.as_slice()).iter();
@@ -303,22 +305,22 @@ impl Script {
         describe::joined(values.into_iter())
     }
 
-    /// The step of a node in a layout change.
+    /// Describes a node's current step in a layout change.
     fn step(&self, node: &str) -> String {
         let change = self.world.cluster.nodes[self.node(node)].view().and_then(|view| view.change.as_ref());
         change.map_or("no change".to_owned(), |change| format!("{:?}", change.step).to_lowercase())
     }
 
-    /// Which nodes hold the key, and which hold hints for it.
+    /// Describes which nodes store the key and which hold hints for it.
     fn copies(&mut self) -> Vec<String> {
         let key = key(TOPIC);
         let (mut held, mut hints) = (Vec::new(), Vec::new());
-        for (at, node) in self.world.cluster.env.checker.model.nodes.iter().enumerate() {
+        for (index, node) in self.world.cluster.env.checker.model.nodes.iter().enumerate() {
             if let Some(set) = node.sets.get(&key) {
                 let versions = set.as_slice().iter().map(describe::version).collect::<Vec<_>>();
-                held.push((at, format!("holds {}", versions.join(" | "))));
+                held.push((index, format!("holds {}", versions.join(" | "))));
             }
-            hints.extend(node.hints.keys().map(|(_, target)| (at, format!("owes k to {target}"))));
+            hints.extend(node.hints.keys().map(|(_, target)| (index, format!("owes k to {target}"))));
         }
         if held.is_empty() && hints.is_empty() {
             return vec!["nobody holds k".to_owned()];
@@ -328,11 +330,11 @@ impl Script {
     }
 }
 
-/// A configuration without random faults.
+/// Builds a fault-free configuration from the settings of a `cluster` line.
 fn config(settings: &[&str]) -> RunConfig {
     let setting = |name: &str| settings.iter().find_map(|word| word.strip_prefix(name)?.strip_prefix('='));
-    let number = |name: &str, usual: u8| setting(name).map_or(usual, |number| number.parse().expect("a number"));
-    let time = |name: &str, usual: Duration| setting(name).map_or(usual, duration);
+    let number = |name: &str, default: u8| setting(name).map_or(default, |number| number.parse().expect("a number"));
+    let time = |name: &str, default: Duration| setting(name).map_or(default, duration);
     let ms = Duration::from_millis;
     let calm = RunConfig::draw(Scenario::Calm, &mut Random::new(1));
     RunConfig {

@@ -1,4 +1,5 @@
-//! Checks the messages of every scene in this folder, and the results of the scenes in tests.
+//! Compares every script in this directory with its recorded messages. The submodules hold scripts that only check
+//! results.
 
 mod changes;
 mod expiry;
@@ -13,7 +14,7 @@ use std::path::{Path, PathBuf};
 
 use super::play;
 
-/// If this variable is set, the test writes the present messages into the scenes. Review the difference.
+/// If this environment variable is set, the test rewrites the scripts with the current messages.
 const BLESS: &str = "SLOOP_BLESS";
 
 fn scenes() -> Vec<PathBuf> {
@@ -25,27 +26,27 @@ fn scenes() -> Vec<PathBuf> {
     scenes
 }
 
-/// Plays a scene, and checks only the results that it states.
+/// Runs a script and checks the results that it expects.
 fn holds(scene: &str) {
     let lines: Vec<&str> = scene.lines().map(str::trim).collect();
     play(&lines.join("\n"));
 }
 
-/// The lines that differ, from the first to the last.
-fn difference(written: &str, played: &str) -> String {
-    let (written, played): (Vec<&str>, Vec<&str>) = (written.lines().collect(), played.lines().collect());
-    let most = written.len().min(played.len());
-    let same = (0..most).take_while(|at| written[*at] == played[*at]).count();
-    let tail = (0..most - same).take_while(|back| {
+/// Returns a diff that spans from the first to the last differing line.
+fn difference(expected: &str, actual: &str) -> String {
+    let (expected, actual): (Vec<&str>, Vec<&str>) = (expected.lines().collect(), actual.lines().collect());
+    let shorter = expected.len().min(actual.len());
+    let same = (0..shorter).take_while(|i| expected[*i] == actual[*i]).count();
+    let tail = (0..shorter - same).take_while(|back| {
         let of = |lines: &[&str]| lines[lines.len() - 1 - back].to_owned();
-        of(&written) == of(&played)
+        of(&expected) == of(&actual)
     });
     let tail = tail.count();
     let lines = |mark: char, lines: &[&str]| {
         let marked = lines[same..lines.len() - tail].iter().map(|line| format!("{mark} {line}\n"));
         marked.collect::<String>()
     };
-    format!("from line {}:\n{}{}", same + 1, lines('-', &written), lines('+', &played))
+    format!("from line {}:\n{}{}", same + 1, lines('-', &expected), lines('+', &actual))
 }
 
 #[test]
@@ -53,15 +54,15 @@ fn scenes_match_their_files() {
     let blesses = std::env::var_os(BLESS).is_some();
     let mut failed = Vec::new();
     for path in scenes() {
-        let written = fs::read_to_string(&path).expect("a scene is text");
+        let expected = fs::read_to_string(&path).expect("a scene is text");
         // Shown if the test fails.
         println!("{}", path.display());
-        let played = play(&written);
+        let actual = play(&expected);
         if blesses {
-            fs::write(&path, &played).expect("the folder is writable");
-        } else if written != played {
+            fs::write(&path, &actual).expect("the folder is writable");
+        } else if expected != actual {
             let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-            failed.push(format!("{name} has other messages, {}", difference(&written, &played)));
+            failed.push(format!("{name} has other messages, {}", difference(&expected, &actual)));
         }
     }
     assert!(failed.is_empty(), "\n{}\n{BLESS}=1 rewrites the scenes", failed.join("\n"));

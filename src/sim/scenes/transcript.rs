@@ -1,5 +1,5 @@
-//! Turns the lines of a trace into the messages of a scene: only those about one key, with stable names, and equal ones
-//! in one line.
+//! Converts a trace into the messages of a script: it selects those about one key, gives nodes and versions stable
+//! names, and merges identical messages into one line.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,28 +7,28 @@ use sloop_wire::ring::Partition;
 use sloop_wire::types::NodeId;
 
 pub(super) struct Transcript {
-    /// By name in the trace: the names of nodes and clients in the scene.
+    /// Maps the names of nodes and clients in the trace to those in the script.
     names: BTreeMap<String, String>,
-    /// By name in the trace: the key and its partition.
+    /// Maps the key and its partition in the trace to their names in the script.
     topics: Vec<(String, &'static str)>,
-    /// Versions in the order in which the scene shows them.
+    /// Versions in the order of their first appearance.
     dots: Vec<String>,
-    /// Requests between nodes that the scene shows: the sender, and the number of the request.
+    /// The selected peer requests that await a response, by sender and request number.
     requests: BTreeSet<(String, String)>,
     /// The node that each client asked last.
     called: BTreeMap<String, String>,
-    /// Number of lines that were translated.
+    /// Number of trace lines consumed so far.
     read: usize,
 }
 
 /// The kind of a line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
-    /// A node or a client sends something to another one.
+    /// A message from a node or a client to another.
     Sent,
-    /// A node sees other nodes as up or down.
+    /// A node marks other nodes as up or down.
     Liveness,
-    /// Something happens on a node.
+    /// A local event on a node.
     Note,
 }
 
@@ -71,7 +71,7 @@ impl Message {
 }
 
 impl Transcript {
-    /// Begins after so many lines of the trace. The key is `k`, in this partition.
+    /// Creates a transcript that skips the first `read` lines of the trace. The key `k` is in `partition`.
     pub(super) fn new(read: usize, partition: Partition) -> Transcript {
         let topics = vec![("\"k\"".to_owned(), "k"), (format!("{partition:?}"), "its partition")];
         let (names, dots, requests, called) = Default::default();
@@ -104,10 +104,10 @@ impl Transcript {
         gather(response).iter().map(Message::line).collect()
     }
 
-    /// Lines for notes about nodes, which have an index.
+    /// Formats notes about nodes, which are given by index.
     pub(super) fn say(&mut self, notes: &[(usize, String)]) -> Vec<String> {
-        let message = |(at, text): &(usize, String)| {
-            let name = self.names[&format!("n{at}")].clone();
+        let message = |(index, text): &(usize, String)| {
+            let name = self.names[&format!("n{index}")].clone();
             Message::new(Kind::Note, name, None, self.rename(text))
         };
         gather(notes.iter().map(message).collect()).iter().map(Message::line).collect()
@@ -115,24 +115,24 @@ impl Transcript {
 
     /// Translates a line, if it is about the key.
     fn translate_line(&mut self, line: &str) -> Option<Message> {
-        let (who, rest) = line.split_once(' ')?;
+        let (sender, rest) = line.split_once(' ')?;
         let (verb, rest) = rest.split_once(' ').unwrap_or((rest, ""));
         let (head, text) = rest.split_once(": ").unwrap_or((rest, ""));
-        let name = self.name(who)?;
-        let (whom, number) = head.split_once(' ').unwrap_or((head, ""));
-        let request = |who: &str| (who.to_owned(), number.to_owned());
+        let name = self.name(sender)?;
+        let (receiver, number) = head.split_once(' ').unwrap_or((head, ""));
+        let request = |sender: &str| (sender.to_owned(), number.to_owned());
         match verb {
             "asks" if number.is_empty() => {
-                self.called.insert(name.clone(), self.name(whom)?);
+                self.called.insert(name.clone(), self.name(receiver)?);
             }
             "asks" => {
-                self.requests.remove(&request(who));
+                self.requests.remove(&request(sender));
                 if !self.is_about(text) {
                     return None;
                 }
-                self.requests.insert(request(who));
+                self.requests.insert(request(sender));
             }
-            "tells" if self.requests.remove(&request(whom)) => {}
+            "tells" if self.requests.remove(&request(receiver)) => {}
             "hears" | "hears:" => {
                 let from = self.called.get(&name)?.clone();
                 let text = self.rename(rest);
@@ -144,23 +144,25 @@ impl Transcript {
             }
             "notes:" => return self.note(name, rest),
             "must" | "does" => {
-                // The text behind the second colon is advice for operators.
+                // The text after the second colon is advice for operators.
                 let text = self.rename(line.split_once(' ')?.1);
-                let short = text.match_indices(": ").nth(1).map_or(text.len(), |(at, _)| at);
+                let short = text.match_indices(": ").nth(1).map_or(text.len(), |(index, _)| index);
                 return Some(Message::new(Kind::Note, name, None, text[..short].to_owned()));
             }
             _ => return None,
         }
-        let (whom, text) = (self.name(whom)?, self.rename(text));
-        Some(Message::new(Kind::Sent, name, Some(whom), text))
+        let (receiver, text) = (self.name(receiver)?, self.rename(text));
+        Some(Message::new(Kind::Sent, name, Some(receiver), text))
     }
 
-    /// Translates a note of a membership, except for suspicions.
+    /// Translates a membership event. Suspicions are omitted.
     fn note(&mut self, name: String, text: &str) -> Option<Message> {
-        let seen = text.split_once(" is ").and_then(|(whom, how)| Some((self.name(whom)?, how)));
+        let seen = text.split_once(" is ").and_then(|(receiver, how)| Some((self.name(receiver)?, how)));
         match seen {
             Some((_, "silent")) => None,
-            Some((whom, how @ ("up" | "down"))) => Some(Message::new(Kind::Liveness, name, Some(whom), how.to_owned())),
+            Some((receiver, how @ ("up" | "down"))) => {
+                Some(Message::new(Kind::Liveness, name, Some(receiver), how.to_owned()))
+            }
             _ => Some(Message::new(Kind::Note, name, None, self.rename(text))),
         }
     }
@@ -184,12 +186,12 @@ impl Transcript {
         let is_word = |c: char| c.is_ascii_alphanumeric() || c == ':';
         let mut renamed = String::new();
         let mut rest = text.as_str();
-        while let Some(at) = rest.find(is_word) {
-            renamed += &rest[..at];
-            let end = rest[at..].find(|c| !is_word(c)).map_or(rest.len(), |length| at + length);
-            let word = rest[at..end].trim_end_matches(':');
+        while let Some(index) = rest.find(is_word) {
+            renamed += &rest[..index];
+            let end = rest[index..].find(|c| !is_word(c)).map_or(rest.len(), |length| index + length);
+            let word = rest[index..end].trim_end_matches(':');
             renamed += &self.word(word);
-            rest = &rest[at + word.len().max(1)..];
+            rest = &rest[index + word.len().max(1)..];
         }
         renamed + rest
     }
@@ -202,18 +204,18 @@ impl Transcript {
             return if word.is_empty() { ":".to_owned() } else { word.to_owned() };
         }
         let known = self.dots.iter().position(|dot| dot == word);
-        let at = known.unwrap_or_else(|| {
+        let index = known.unwrap_or_else(|| {
             self.dots.push(word.to_owned());
             self.dots.len() - 1
         });
-        format!("#{}", at + 1)
+        format!("#{}", index + 1)
     }
 }
 
-/// Removes the number of a garbage collection, which depends on a clock.
+/// Removes the number of a collection round, which depends on a clock.
 fn without_round(text: &str) -> String {
     match text.split_once(" round ") {
-        Some((before, behind)) => before.to_owned() + behind.trim_start_matches(|c: char| c.is_ascii_digit()),
+        Some((before, after)) => before.to_owned() + after.trim_start_matches(|c: char| c.is_ascii_digit()),
         None => text.to_owned(),
     }
 }
@@ -224,26 +226,26 @@ fn is_dot(word: &str) -> bool {
     word.split_once(':').is_some_and(|(actor, counter)| is_actor(actor) && is_counter(counter))
 }
 
-/// Joins equal messages that follow each other. Joins equal notes wherever they are, at the place of the last one.
+/// Merges adjacent identical messages. Identical notes are merged wherever they are, at the position of the last one.
 fn gather(response: Vec<Message>) -> Vec<Message> {
     let mut settled: Vec<Message> = Vec::new();
     for mut message in response {
         drop_older_liveness(&mut settled, &message);
         let is_same = |earlier: &Message| earlier.is_like(&message) && earlier.to == message.to;
         if message.kind != Kind::Sent
-            && let Some(at) = settled.iter().position(is_same)
+            && let Some(index) = settled.iter().position(is_same)
         {
-            message.join(&settled.remove(at));
+            message.join(&settled.remove(index));
         }
         settled.push(message);
     }
     let mut gathered: Vec<Message> = Vec::new();
     for mut message in settled {
         if message.kind == Kind::Liveness
-            && let Some(at) =
+            && let Some(index) =
                 gathered.iter().position(|earlier| earlier.is_like(&message) && earlier.from == message.from)
         {
-            message.join(&gathered.remove(at));
+            message.join(&gathered.remove(index));
         }
         if !gathered.last_mut().is_some_and(|last| last.join(&message)) {
             gathered.push(message);
@@ -252,13 +254,14 @@ fn gather(response: Vec<Message>) -> Vec<Message> {
     gathered
 }
 
-/// Keeps only the last state in which a node sees another one. A node that restarts first sees the others as down.
+/// Retains only the last liveness that a node reports for another, because a restarting node first sees all others as
+/// down.
 fn drop_older_liveness(response: &mut Vec<Message>, newest: &Message) {
     if newest.kind != Kind::Liveness {
         return;
     }
     for earlier in response.iter_mut().filter(|earlier| earlier.kind == Kind::Liveness && earlier.to == newest.to) {
-        earlier.from.retain(|who| !newest.from.contains(who));
+        earlier.from.retain(|sender| !newest.from.contains(sender));
     }
     response.retain(|message| !message.from.is_empty());
 }

@@ -18,7 +18,7 @@ fn a_clean_run_prints_what_was_done() {
     let end = sim(&["--from", "1", "--seeds", "1", "--scenario", "calm"]);
     let stdout = text(&end.stdout);
     assert_eq!(end.status.code(), Some(0), "{stdout}{}", text(&end.stderr));
-    assert!(stdout.contains("calm from seed 1: 1 seeds in ") && stdout.contains(" a second of CPU time"), "{stdout}");
+    assert!(stdout.contains("calm from seed 1: 1 seeds in ") && stdout.contains(" per CPU second"), "{stdout}");
     assert!(stdout.contains("never reached\n  fault: message lost\n"), "{stdout}");
 }
 

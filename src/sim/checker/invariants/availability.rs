@@ -1,4 +1,4 @@
-//! A request does not fail for lack of owners if enough owners have been well for a while.
+//! Availability: a request does not miss its quorum if enough replicas have been healthy for a while.
 
 use std::time::Duration;
 
@@ -7,10 +7,10 @@ use sloop_wire::message::{Request, RequestOptions, ServerError};
 use super::retry::is_reused;
 use super::{Call, Checked, Instant, Model, Observation, about};
 
-/// So long after the end of a fault every node knows that the affected node is back.
+/// Time after the end of a fault by which every node has noticed the recovery.
 const QUIET: Duration = Duration::from_secs(5);
 
-/// With a shorter deadline, a request may lack the time for a detour.
+/// Shorter timeouts may leave no time for a hedge or a fallback, so such requests are not checked.
 const PATIENCE_MIN: Duration = Duration::from_secs(1);
 
 pub(super) fn observe(model: &Model, _: Instant, seen: &Observation<'_>) -> Checked {
@@ -27,11 +27,12 @@ pub(super) fn observe(model: &Model, _: Instant, seen: &Observation<'_>) -> Chec
 fn failed(model: &Model, call: &Call, needed: u8, got: u8) -> Checked {
     let (node, request) = (&model.nodes[call.node], &call.request);
     if matches!(request, Request::Get(get) if get.after.is_some()) {
-        // What the client has seen may be garbage-collected. Then only all owners together know it.
+        // The context may refer to garbage-collected versions, which takes all replicas to establish.
         return Ok(());
     }
     if is_reused(model, call) {
-        // One node refuses the operation id. Another may have done the write, so the reply leaves that open.
+        // One node rejects the operation id, but another may have applied the write, so the outcome is reported as
+        // unknown.
         return Ok(());
     }
     let is_read = matches!(request, Request::Get(_) | Request::ListKeys(_));
@@ -45,10 +46,10 @@ fn failed(model: &Model, call: &Call, needed: u8, got: u8) -> Checked {
     let owners = view.layout.replicas(partition).filter(|owner| view.has_data(&view.layout, *owner));
     let is_well = |at: &usize| model.nodes[*at].is_well_since(call.begun, QUIET);
     let well: Vec<usize> = owners.filter_map(|owner| model.at(owner)).filter(is_well).collect();
-    // A write that was forwarded twice is a retry, which first asks more owners for the earlier try. A delete reads
-    // first.
+    // A write that was forwarded twice is a retry, which first asks more replicas about the earlier attempt. A delete
+    // starts with a read.
     let copies = u8::try_from(view.layout.replicas(partition).count()).unwrap_or(u8::MAX);
-    // If fewer owners cannot prove the staleness that the client accepts, the read needs the cluster's R.
+    // If fewer replicas cannot prove the requested staleness bound, the read needs the cluster's R.
     let is_bounded =
         request.options().max_staleness_ms.is_some_and(|stale_ms| stale_ms != RequestOptions::ANY_STALENESS);
     let needed = if is_bounded { needed.max(view.layout.replication().r) } else { needed };
@@ -60,15 +61,15 @@ fn failed(model: &Model, call: &Call, needed: u8, got: u8) -> Checked {
     about(request.key(), format!("n{} got {got} of {needed}, and the owners {well:?} are well", call.node))
 }
 
-/// A read that has heard R owners does not fail, whatever else it waits for.
+/// A read that has R responses succeeds, even if it was waiting for more.
 pub(super) fn answered(_: &Model, _: Instant, seen: &Observation<'_>) -> Checked {
     let Observation::Answered { call, outcome: Err(ServerError::QuorumNotMet { needed, got }) } = seen else {
         return Ok(());
     };
     match &call.request {
-        // A client that asks for a fresher read than R owners prove may get none.
+        // A read with a staleness bound may fail if R replicas cannot prove it.
         Request::Get(get) if needed <= got && get.options.max_staleness_ms.is_none() => {
-            about(&get.key, format!("n{} has heard {got} owners, needs {needed}, and fails a read", call.node))
+            about(&get.key, format!("n{} fails a read with {got} responses, although it needs {needed}", call.node))
         }
         _ => Ok(()),
     }

@@ -10,20 +10,21 @@ use sloop_wire::message::Request;
 
 use super::{Checked, Instant, Invariant, Model, NodeIndex, Observation, about, problem};
 
-/// Entries that a core may have in flight for each client, key and partition: a few peer requests, a write, a read from
-/// the store; and the bytes of a write that waits.
+/// Upper bound on a shard's in-flight entries (peer requests, writes and store reads) per client, key and partition.
 const IN_FLIGHT_EACH: usize = 64;
+
+/// Upper bound on the bytes of one client's queued write.
 const WRITE_BYTES: usize = 4 * 1_024;
 
-/// Memory may exceed its bounds by so much: by writes that were admitted just before, and by data from peers.
+/// Tolerance for the memory limits, in bytes. It covers writes that were just admitted and data from peers.
 const SLACK: u64 = 256 * 1_024;
 
-/// A core may be this late when it checks answered writes.
+/// How late a shard may be in cleaning up writes that it has already acknowledged.
 const LATE: Duration = Duration::from_millis(100);
 
 #[derive(Default)]
 pub(super) struct Bounds {
-    /// Requests that clients have given up. The node may still work on these requests.
+    /// Requests that have timed out at the client. The node may still be processing them.
     given_up: Vec<(NodeIndex, Request)>,
 }
 
@@ -35,10 +36,10 @@ impl Invariant for Bounds {
             Observation::PeerRequest { node, request: PeerRequest::Forward(request) } => {
                 let open = model.calls.values().map(|call| (call.node, &call.request));
                 let given_up = self.given_up.iter().map(|(node, request)| (*node, request));
-                match open.chain(given_up).any(|(at, other)| at == *node && is_same(request, other)) {
-                    true => Ok(()),
-                    false => about(request.key(), format!("n{node} forwards a request that no client has sent to it")),
+                if open.chain(given_up).any(|(sender, other)| sender == *node && is_same(request, other)) {
+                    return Ok(());
                 }
+                about(request.key(), format!("n{node} forwards a request that no client has sent to it"))
             }
             Observation::Received { call, outcome: None } => {
                 self.given_up.push((call.node, call.request.clone()));
@@ -63,15 +64,15 @@ fn check(model: &Model, node: NodeIndex, shard: &Shard, engine: &Engine) -> Chec
 }
 
 fn within(model: &Model, node: NodeIndex, stats: EngineStats) -> Checked {
-    let (EngineStats { queue_bytes, memtable_bytes, frozen_bytes, .. }, most) = (stats, model.config.store);
+    let (EngineStats { queue_bytes, memtable_bytes, frozen_bytes, .. }, limits) = (stats, model.config.store);
     let held = queue_bytes + memtable_bytes + frozen_bytes;
-    if most.queue_bytes_max + SLACK < queue_bytes || most.memtable_bytes_max + SLACK < held {
+    if limits.queue_bytes_max + SLACK < queue_bytes || limits.memtable_bytes_max + SLACK < held {
         return problem(format!("n{node} holds {queue_bytes}, {memtable_bytes} and {frozen_bytes} bytes in memory"));
     }
     Ok(())
 }
 
-/// Whether two requests are the same, except for the operation id and the terms that the forwarding node adds.
+/// Whether two requests are equal, ignoring the operation id and the options that a forwarding node adds.
 fn is_same(one: &Request, other: &Request) -> bool {
     match (one, other) {
         (Request::Get(one), Request::Get(other)) => one.key == other.key,

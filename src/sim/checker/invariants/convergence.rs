@@ -1,4 +1,5 @@
-//! When the cluster is at rest, all owners of a key hold the same data. No other node holds data or hints.
+//! Convergence: in a quiescent cluster, all replicas of a key hold the same data, no other node holds it, and no hints
+//! remain.
 
 use super::{Checked, Instant, Model, Observation, Rest, about};
 
@@ -21,7 +22,7 @@ pub(super) fn observe(model: &Model, _: Instant, seen: &Observation<'_>) -> Chec
 fn agree(model: &Model, rest: &Rest) -> Checked {
     for (key, owners) in &rest.owners {
         let held = |at: usize| model.nodes[at].sets.get(key);
-        // An owner may have dropped an expired value already. The digest does not cover that.
+        // The digest ignores whether an expired value has already been dropped.
         let digest = |at: usize| held(at).map(|set| set.digest());
         if let Some(pair) = owners.windows(2).find(|pair| digest(pair[0]) != digest(pair[1])) {
             let (one, other) = (held(pair[0]), held(pair[1]));

@@ -1,5 +1,5 @@
-//! A node replies to every request by its deadline, or a little later, unless the node was paused or ended. It does not
-//! begin a request that is too late.
+//! Deadlines: unless it is paused or killed, a node replies to every request by its deadline, within a small tolerance.
+//! It does not start a request that has already expired.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,8 +9,10 @@ use sloop_wire::types::CoreId;
 use super::{Call, Checked, Instant, Invariant, Model, NodeIndex, Observation, about};
 use crate::run_config::{DRIFT_PPM_MAX, TICK};
 
-/// A busy core looks at the clock on each tick, and the clock of a node may run slow.
+/// Tolerance for a busy shard, which only reads the clock once per tick.
 const LATE: Duration = Duration::from_millis(2 * TICK.as_millis() as u64);
+
+/// The clock of a node may run slow by one part in this many.
 const SLOWER: u32 = 1_000_000 / DRIFT_PPM_MAX as u32;
 
 pub(super) fn observe(model: &Model, now: Instant, seen: &Observation<'_>) -> Checked {
@@ -28,16 +30,16 @@ pub(super) fn observe(model: &Model, now: Instant, seen: &Observation<'_>) -> Ch
     about(call.request.key(), format!("n{} {how} {late:?} behind the deadline", call.node))
 }
 
-/// The node compares the delay of a request with those of earlier requests on the same connection, up to this age.
+/// Window in which a node compares a request's delay with those of earlier requests on its connection.
 const COMPARED: Duration = Duration::from_secs(10);
 
-/// Clocks are read to the millisecond.
+/// Tolerance for clocks that have millisecond resolution.
 const SLACK: Duration = Duration::from_millis(5);
 
-/// A node does not begin a request that arrives after its client has stopped waiting.
+/// A node does not start a request that arrives after its client has timed out.
 #[derive(Default)]
 pub(super) struct TooLate {
-    /// By client and core: when requests arrived, and how long they had been in flight.
+    /// Arrival time and network delay of recent requests, per connection.
     delays: BTreeMap<(usize, NodeIndex, CoreId), Vec<(Instant, Duration)>>,
 }
 
@@ -48,7 +50,7 @@ impl Invariant for TooLate {
                 return self.arrives(now, (caller.client, *core), call, *is_begun);
             }
             // Connections end with the process.
-            Observation::Restarted { node, .. } => self.delays.retain(|(_, at, _), _| at != node),
+            Observation::Restarted { node, .. } => self.delays.retain(|(_, index, _), _| index != node),
             _ => {}
         }
         Ok(())
@@ -65,15 +67,15 @@ impl TooLate {
         let drift = |at: Instant| now.since(at) * (4 * DRIFT_PPM_MAX as u32) / 1_000_000;
         let fastest = delays.iter().map(|(at, delay)| *delay + drift(*at)).min();
         delays.push((now, delay));
-        let patience = match sent.max_delay_ms {
+        let timeout = match sent.max_delay_ms {
             0 => call.request.timeout(),
             begin_ms => call.request.timeout().min(Duration::from_millis(begin_ms.into())),
         };
         match fastest {
-            Some(fastest) if is_begun && fastest + patience + SLACK < delay => {
+            Some(fastest) if is_begun && fastest + timeout + SLACK < delay => {
                 let node = call.node;
                 let what = format!("n{node} begins a request {delay:?} after it was sent");
-                let why = format!("the client waits for {patience:?}, and the fastest request took {fastest:?}");
+                let why = format!("the client waits for {timeout:?}, and the fastest request took {fastest:?}");
                 about(call.request.key(), format!("{what}: {why}"))
             }
             _ => Ok(()),

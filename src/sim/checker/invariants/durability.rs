@@ -1,5 +1,5 @@
-//! When a client gets an acknowledgement, as many nodes as it says hold the write durably. When the cluster is at rest,
-//! the write is still there, or a write that replaced it.
+//! Durability: when a write is acknowledged, it is on the disks of as many nodes as the reply claims. In a quiescent
+//! cluster, the write is either still there or has been superseded.
 
 use sloop_protocol::causality::{Version, VersionSet};
 use sloop_wire::message::{Reply, WriteResult};
@@ -23,8 +23,7 @@ fn answered(model: &Model, call: &Call, WriteResult { dot, quorum: level, .. }: 
     about(call.key(), format!("{dot} was acknowledged with {level:?}, and {copies} nodes hold it durably"))
 }
 
-/// A chain of writes must lead from a present version, or from a garbage-collected tombstone, to each acknowledged
-/// version. The author of each write in the chain had seen the next one.
+/// Checks that every acknowledged version is in the causal past of a stored version or a garbage-collected tombstone.
 fn rested(model: &Model, rest: &Rest) -> Checked {
     let nothing = VersionSet::default();
     for (key, owners) in &rest.owners {
@@ -53,7 +52,7 @@ mod tests {
         observe(&fixture.model, Instant(1), seen)
     }
 
-    /// Checks a reply that says that this number of owners has the first version.
+    /// Checks a reply which claims that `quorum` replicas have stored the first version.
     fn says(fixture: &Fixture, quorum: u8) -> Checked {
         let level = QuorumReport { n: 3, required: quorum, replicas: quorum, fallbacks: 0, ..QuorumReport::default() };
         let outcome = Ok(Reply::Write(WriteResult { quorum: level, ..written(dot(1, 1), &[], false) }));

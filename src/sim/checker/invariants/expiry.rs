@@ -1,6 +1,6 @@
-//! A value is shown until it expires, and not later; and no owner drops the value before. The time is the median of all
-//! clocks. Nodes need some seconds after a fault to know it, so the invariant checks nothing in that time, and no
-//! values that an owner dropped then.
+//! Expiry: reads return a value until its TTL ends and no longer, and no replica drops it early. Cluster time is the
+//! median of all clocks. Nodes need a few seconds after a fault to agree on it, so nothing is checked during that time,
+//! and values dropped then are exempt.
 
 use std::collections::BTreeSet;
 
@@ -11,8 +11,8 @@ use sloop_wire::types::{Dot, Key, WallTime};
 
 use super::{Call, Checked, Instant, Invariant, Model, NodeIndex, Observation, about};
 
-/// How much the time of a node may differ from the median: offsets below a second count as none, and so do changes of
-/// the offset below a second.
+/// Maximum difference between a node's time and the median. Nodes ignore offsets below a second, and changes of an
+/// offset below a second.
 const TOLERANCE_MS: i64 = 2_000;
 
 #[derive(Default)]
@@ -55,7 +55,7 @@ impl Expiry {
         let Ok(context) = Context::decode(&found.context, model.config.context_key, key) else { return Ok(()) };
         let mut sets = model.nodes.iter().filter_map(|node| node.sets.get(key));
         let Some(first) = sets.next() else { return Ok(()) };
-        // A read must show each version that it has seen and that all holders have, or a copy of the version.
+        // A read must return every version that its context covers and that all holders have, or a duplicate of it.
         let is_checked =
             |version: &Version| context.history().covers(version.dot) && !self.unchecked.contains(&version.dot);
         for (version, _) in first.with_values().filter(|(version, _)| is_checked(version)) {
@@ -70,7 +70,7 @@ impl Expiry {
         Ok(())
     }
 
-    /// An owner drops a value, and keeps its version, only once the value has expired.
+    /// Checks that a replica only strips the value from a version once it has expired.
     fn is_over(&self, now: WallTime, node: NodeIndex, key: &Key, came: &VersionSet) -> Checked {
         match emptied(came).find(|version| is_early(now, version) && !self.unchecked.contains(&version.dot)) {
             Some(version) => {
@@ -82,17 +82,17 @@ impl Expiry {
     }
 }
 
-/// Whether a version expires, and certainly not yet.
+/// Whether a version has a TTL that has certainly not ended yet.
 fn is_early(now: WallTime, version: &Version) -> bool {
     version.expires_at().is_some_and(|at| now < at.offset_by(-TOLERANCE_MS))
 }
 
-/// The versions without a value that once expired: an owner has dropped the value.
+/// Returns the versions whose expired value a replica has stripped.
 fn emptied(set: &VersionSet) -> impl Iterator<Item = &Version> {
     set.as_slice().iter().filter(|version| version.is_tombstone() && version.expires_at().is_some())
 }
 
-/// The coordinator of a write that expires knows the time.
+/// Checks that the coordinator of a write with a TTL used the cluster time.
 fn written(now: WallTime, node: NodeIndex, key: &Key, came: &VersionSet) -> Checked {
     let is_off = |version: &&Version| TOLERANCE_MS.unsigned_abs() < version.written_at.0.abs_diff(now.0);
     let mut expiring = came.as_slice().iter().filter(|version| version.expires_at().is_some());
@@ -104,8 +104,8 @@ fn written(now: WallTime, node: NodeIndex, key: &Key, came: &VersionSet) -> Chec
     }
 }
 
-/// An owner deletes a key for good only if its values have expired, also by the owner's own time. Other nodes may
-/// delete the key at any time. During a layout change, a core may not know yet that its node is an owner again.
+/// Checks that a replica only purges a key whose values have expired, by its own clock as well. Other nodes may delete
+/// the key at any time. During a layout change, a shard may not know yet that it is a replica again.
 fn dropped(model: &Model, now: Option<WallTime>, node: NodeIndex, key: &Key) -> Checked {
     let of_node = &model.nodes[node];
     let is_owner = of_node.view.as_ref().is_some_and(|view| view.is_write_replica(view.me, model.ring.partition(key)));
@@ -133,14 +133,15 @@ mod tests {
     use super::super::fixture::{Fixture, append, dot, found, get, key, set};
     use super::*;
 
-    /// The first version, which expires after 10 s.
+    /// Returns a first version that expires after 10 s.
     fn expiring(fixture: &mut Fixture) -> Version {
         let extras = VersionExtras { expires_at: Some(WallTime(10_000)), ..VersionExtras::default() }.boxed();
         Version { extras, ..fixture.create(dot(1, 1), &[], Some("a")) }
     }
 
     fn check(fixture: &mut Fixture, at_ms: u64, seen: &Observation<'_>) -> Checked {
-        (fixture.model.cluster_time, fixture.model.nodes[0].latest_time) = (Some(WallTime(at_ms)), WallTime(at_ms));
+        fixture.model.cluster_time = Some(WallTime(at_ms));
+        fixture.model.nodes[0].latest_time = WallTime(at_ms);
         Expiry::default().observe(&fixture.model, Instant(1), seen)
     }
 
@@ -171,7 +172,8 @@ mod tests {
         assert!(check(&mut fixture, 1_000, &seen).is_err());
         assert_eq!(check(&mut fixture, 20_000, &seen), Ok(()));
         // The cluster time is not known, so the owner's own time decides.
-        (fixture.model.cluster_time, fixture.model.nodes[0].latest_time) = (None, WallTime(1_000));
+        fixture.model.cluster_time = None;
+        fixture.model.nodes[0].latest_time = WallTime(1_000);
         assert!(Expiry::default().observe(&fixture.model, Instant(1), &seen).is_err());
         assert_eq!(fixture.model.nodes[0].sets.len(), 1, "{}", key());
     }

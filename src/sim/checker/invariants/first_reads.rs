@@ -1,5 +1,5 @@
-//! Where a node's copy of a partition may lack acknowledged writes, the first read of a key there hears one replica
-//! more than R, and so does the first read after some seconds.
+//! If a node's copy of a partition may be missing acknowledged writes, the first read of each key waits for R + 1
+//! replicas. The key then counts as verified for a few seconds only.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,19 +11,19 @@ use sloop_wire::types::{CoreId, Key};
 
 use super::{Call, Checked, Instant, Invariant, Model, NodeIndex, Observation, about};
 
-/// An owner responds again within this time after a fault.
+/// Time after a fault by which a replica responds again.
 const QUIET: Duration = Duration::from_secs(5);
 
-/// A core reads its clock on each tick, and the clock may run slow.
+/// Tolerance for a shard that reads its clock once per tick, and for clock drift.
 const SLACK: Duration = Duration::from_millis(500);
 
 #[derive(Default)]
 pub(super) struct FirstReads {
-    /// For each coordinating core: the keys that need more responses at their next read, and since when.
+    /// Per shard: the keys whose next read needs an extra response, and since when.
     keys: BTreeMap<(NodeIndex, CoreId), BTreeMap<Key, Instant>>,
-    /// For each core: the marks of keys that count as up to date, and since when.
+    /// Per shard: the keys that count as verified, and since when.
     marks: BTreeMap<(NodeIndex, CoreId), BTreeMap<Key, (u32, Instant)>>,
-    /// A read with too few responses. It is checked at the next observation of its core.
+    /// A read with too few responses, to be confirmed at the next observation of its shard.
     suspect: Option<((NodeIndex, CoreId), Key, u8)>,
 }
 
@@ -38,8 +38,8 @@ impl Invariant for FirstReads {
                 self.answered(model, now, call, found);
             }
             Observation::Restarted { node, .. } => {
-                self.keys.retain(|(at, _), _| at != node);
-                self.marks.retain(|(at, _), _| at != node);
+                self.keys.retain(|(index, _), _| index != node);
+                self.marks.retain(|(index, _), _| index != node);
             }
             _ => {}
         }
@@ -71,7 +71,7 @@ impl FirstReads {
         }
     }
 
-    /// A key counts as up to date for some seconds only: it may fall behind again.
+    /// Checks that no key stays verified for longer than a few seconds, because it may fall behind again.
     fn check_marks(
         &mut self,
         model: &Model,
@@ -83,7 +83,7 @@ impl FirstReads {
         let mut marks = BTreeMap::new();
         for (key, mark) in model.keys.keys().filter_map(|key| Some((key, mark_of(key)?))) {
             let since = before.get(key).filter(|(old, _)| *old == mark).map_or(now, |(_, since)| *since);
-            if VERIFICATION_TTL + SLACK < now.since(since) {
+            if now.since(since) > MARK_MAX_AGE + SLACK {
                 return about(key, format!("n{} has treated its copy as up to date for too long", place.0));
             }
             marks.insert(key.clone(), (mark, since));
@@ -92,7 +92,7 @@ impl FirstReads {
         Ok(())
     }
 
-    /// A read needs more responses only if all other owners are well.
+    /// Flags a read with too few responses, provided that all other replicas are healthy.
     fn answered(&mut self, model: &Model, now: Instant, call: &Call, found: &ReadResult) {
         let (key, level, wanted) = (call.key(), found.quorum, model.config.wanted);
         let is_below = level.n == wanted.n && level.required + wanted.w <= wanted.n && level.replicas <= level.required;
@@ -106,7 +106,7 @@ impl FirstReads {
             return;
         }
         let Some(view) = &node.view else { return };
-        let is_well = |at: usize| model.nodes[at].is_well_since(call.begun, QUIET);
+        let is_well = |index: usize| model.nodes[index].is_well_since(call.begun, QUIET);
         let mut others = view.layout.replicas(partition).filter(|owner| *owner != node.id);
         if model.changed_at + QUIET < call.begun && others.all(|owner| model.at(owner).is_some_and(is_well)) {
             self.suspect = Some((place, key.clone(), level.replicas));
@@ -116,18 +116,20 @@ impl FirstReads {
 
 #[cfg(test)]
 mod tests {
+    use sloop_wire::message::QuorumReport;
+
     use super::super::fixture::{Fixture, dot, found, get, key};
     use super::*;
 
     const BEGUN: Instant = Instant(20_000_000);
 
-    /// Whether this number of owners may answer a read of R 1, if the core needs more before and after it.
+    /// Whether a read with R = 1 may be answered by `replicas` nodes, given the shard's state before and after it.
     fn may_answer(owners: u8, took: Duration, needs_more: [bool; 2]) -> bool {
         let mut fixture = Fixture::new(3);
         fixture.create(dot(1, 1), &[], Some("a"));
         let place = (0, fixture.model.nodes[0].cores.core_of(fixture.model.ring.partition(&key())));
         let mut reply = found(fixture.context_key, &[], 1);
-        (reply.quorum.n, reply.quorum.required, reply.quorum.replicas) = (3, 1, owners);
+        reply.quorum = QuorumReport { n: 3, required: 1, replicas: owners, ..reply.quorum };
         let call = Call { begun: BEGUN, ..fixture.call(get()) };
         let mut reads = FirstReads::default();
         reads.check(&fixture.model, BEGUN, place, |_| needs_more[0]).unwrap();

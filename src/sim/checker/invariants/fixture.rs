@@ -1,4 +1,4 @@
-//! A model for the tests of invariants.
+//! A hand-built model for unit tests of the invariants.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -25,7 +25,7 @@ use crate::run_config::{RunConfig, Scenario};
 
 const CORES: ShardMap = ShardMap { count: 1, salt: 0 };
 
-/// A cluster without faults. Up to three nodes own everything.
+/// A fault-free cluster in which the first three nodes replicate every partition.
 pub(super) struct Fixture {
     pub(super) model: Model,
     pub(super) context_key: ContextKey,
@@ -53,18 +53,18 @@ impl Fixture {
         Fixture { model, context_key: config.context_key }
     }
 
-    /// Creates a version whose author had seen what `upon` covers.
-    pub(super) fn create(&mut self, dot: Dot, upon: &[(u64, u64)], value: Option<&'static str>) -> Version {
+    /// Creates a version whose author had seen the version vector `seen`.
+    pub(super) fn create(&mut self, dot: Dot, seen: &[(u64, u64)], value: Option<&'static str>) -> Version {
         let value = value.map(|value| Value::new(value).unwrap());
         let version = Version { dot, value, written_at: WallTime(0), logical_time: 2, extras: None };
-        let upon: CausalHistory = upon.iter().map(|(actor, counter)| up_to(*actor, *counter)).collect();
+        let seen: CausalHistory = seen.iter().map(|(actor, counter)| up_to(*actor, *counter)).collect();
         let history = &mut self.model.key(&key()).history;
-        let saw = history.versions().keys().copied().filter(|dot| upon.covers(*dot)).collect();
+        let saw = history.versions().keys().copied().filter(|dot| seen.covers(*dot)).collect();
         history.add_version(version.clone(), saw, WriteMode::Blind);
         version
     }
 
-    /// Creates a version that this request asked for.
+    /// Creates the version that a put with an operation id would write.
     pub(super) fn name(&mut self, dot: Dot, request: Request) -> Version {
         let Request::Put(put) = request else { panic!("only puts are supported") };
         let operation = Operation::from_request(put.operation, Some(&put.value), &put.mode, None);
@@ -74,7 +74,7 @@ impl Fixture {
         version
     }
 
-    /// This number of owners acknowledges a version, and a client gets the reply.
+    /// Records that the client received an acknowledgement from `replicas` nodes.
     pub(super) fn acknowledge(&mut self, dot: Dot, owners: u8) {
         let level = QuorumReport { n: 3, required: owners, replicas: owners, fallbacks: 0, ..QuorumReport::default() };
         let reply = Reply::Write(WriteResult { quorum: level, ..written(dot, &[], false) });
@@ -82,12 +82,12 @@ impl Fixture {
         self.model.received(Instant(10), &call, Some(&Ok(reply)));
     }
 
-    /// A node holds this set durably.
+    /// Records that a node has durably stored `versions`.
     pub(super) fn hold(&mut self, node: NodeIndex, set: &Arc<VersionSet>) {
         self.model.nodes[node].sets.insert(key(), Arc::clone(set));
     }
 
-    /// A request to the first node that begins now.
+    /// Returns a request to the first node that starts now.
     pub(super) fn call(&self, request: Request) -> Call {
         let acknowledged = self.model.acknowledged;
         Call { node: 0, request, begun: Instant(11), deadline: None, acknowledged, done: None }
@@ -101,7 +101,7 @@ impl Fixture {
     }
 }
 
-/// A layout, valid or not.
+/// Builds a layout without validating its placement.
 pub(super) fn layout(wanted: ReplicationConfig, rows: Vec<LayoutNode>, owners: Vec<u16>) -> Layout {
     let fixture = |hash| Layout::from_parts(LayoutId { number: 2, hash }, wanted, rows.clone(), owners.clone());
     match fixture(0) {
@@ -110,7 +110,7 @@ pub(super) fn layout(wanted: ReplicationConfig, rows: Vec<LayoutNode>, owners: V
     }
 }
 
-/// The key of all these tests.
+/// The key that all these tests use.
 pub(super) fn key() -> Key {
     Key::new("key").unwrap()
 }
@@ -139,7 +139,7 @@ pub(super) fn append_version(version: &Version) -> Append {
     append_set(&state, &state)
 }
 
-/// An append of `came`, after which the node holds `state`.
+/// An append of `incoming` that results in `state`.
 pub(super) fn append_set(state: &Arc<VersionSet>, came: &Arc<VersionSet>) -> Append {
     append_of(key(), state, came)
 }
@@ -181,7 +181,7 @@ pub(super) fn written(dot: Dot, superseded: &[Dot], remembered: bool) -> WriteRe
     }
 }
 
-/// A read from R of three owners that shows these versions.
+/// The reply to a read from `r` of three replicas that returns these versions.
 pub(super) fn found(context_key: ContextKey, shown: &[(Dot, &'static str)], r: u8) -> ReadResult {
     let sibling = |(dot, value): &(Dot, &'static str)| Sibling {
         dot: *dot,

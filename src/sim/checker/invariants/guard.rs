@@ -1,7 +1,7 @@
-//! If a conditional write succeeds, its author had seen every write that W owners had acknowledged before. If a
-//! conditional write is refused, it has written nothing.
+//! Conditional writes (compare-and-set): if one succeeds, its author had seen every write that W replicas had
+//! acknowledged. If it is rejected, it has written nothing.
 //!
-//! Two conditional writes at the same time may both succeed: that is not a violation.
+//! Two concurrent conditional writes may both succeed, which is not a violation.
 
 use std::collections::BTreeSet;
 
@@ -42,8 +42,8 @@ fn done(model: &Model, call: &Call, WriteResult { dot: by, quorum: level, .. }: 
     };
     let (key, of_key) = model.key_of(call);
     let (n, r) = (level.n, reads_before_write(model, level.n));
-    // A removed node that was only paused may check the condition on its own old copy. With R 2 it would need another
-    // owner, and owners refuse its reads.
+    // A removed node that was only paused may check the precondition against its own stale copy. With R = 2 it would
+    // need another replica, and those reject its reads.
     if r == 1 && model.nodes[call.node].is_removed {
         return Ok(());
     }
@@ -83,14 +83,14 @@ pub(super) fn deleted(model: &Model, _: Instant, seen: &Observation<'_>) -> Chec
     Ok(())
 }
 
-/// How many owners a write reads from first, if it depends on what is stored. A cluster with fewer nodes than N uses
-/// majorities.
+/// Returns the size of the read quorum that precedes a write which depends on the stored state. A cluster with fewer
+/// than N nodes uses a majority.
 fn reads_before_write(model: &Model, n: u8) -> u8 {
     if n < model.config.wanted.n { n / 2 + 1 } else { model.config.wanted.r }
 }
 
 impl Guards {
-    /// No version of the write exists, and none may appear later.
+    /// Checks that no version of a rejected write exists, and remembers that none may appear later.
     fn refused(&mut self, model: &Model, call: &Call) -> Checked {
         let Request::Put(put) = &call.request else { return Ok(()) };
         // The client has sent the write before, so an earlier try may have written.
@@ -105,7 +105,7 @@ impl Guards {
         Ok(())
     }
 
-    /// A retry may succeed later, when the key has changed again.
+    /// Checks that a rejected write does not appear later. A retry may, because the key can have changed again.
     fn created(&self, append: &Append) -> Checked {
         let Mutation::Merge { incoming: came, .. } = &append.mutation else { return Ok(()) };
         let is_first_try = |version: &&Version| !version.is_retry();
@@ -119,12 +119,12 @@ impl Guards {
     }
 }
 
-/// Whether the guard allows a write although a version exists: the writer had seen the version, or what replaced it. A
-/// writer with the guard [`Guard::Absent`] needs a delete or an expiry that ended the version.
+/// Whether a precondition permits the write `by` although `dot` exists. `Unchanged` requires that the writer had seen
+/// `dot` or a successor; `Absent` requires a delete or an expiry that ended it.
 fn is_allowed(of_key: &KeyModel, guard: Precondition, dot: Dot, by: Dot) -> bool {
     let history = &of_key.history;
     let Some(created) = history.get(by).filter(|created| created.author.is_certain) else { return true };
-    // A delete that asked for a sibling has deleted nothing.
+    // A delete in sibling mode deletes nothing.
     let is_nothing = |other: &Created| other.version.is_tombstone() && other.author.causality == WriteMode::Sibling;
     if of_key.forgotten.contains(&dot)
         || history.copies(dot).any(|copy| of_key.forgotten.contains(&copy))
@@ -156,7 +156,7 @@ mod tests {
         guards.observe(&fixture.model, Instant(12), &Observation::Answered { call: &fixture.call(request), outcome })
     }
 
-    /// Checks a write if absent, which became 2:1.
+    /// Checks a put-if-absent that created the dot 2:1.
     fn absent(fixture: &Fixture) -> Checked {
         let level = QuorumReport { n: 3, required: 2, replicas: 2, ..QuorumReport::default() };
         let outcome = Ok(Reply::Write(WriteResult { quorum: level, ..written(dot(2, 1), &[], false) }));

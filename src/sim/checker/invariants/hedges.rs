@@ -1,5 +1,5 @@
-//! The budget for hedges to slow owners grows with successful requests. Hedges keep reads fast while one node is slow.
-//! A core that was paused sends no hedges for responses that are in its sockets.
+//! Hedged requests: the hedge budget grows only with successful requests, hedges keep reads fast while one node is
+//! slow, and a shard that resumes from a pause does not hedge requests whose responses are already in its sockets.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use sloop_wire::types::{CoreId, Key};
 
 use super::{Call, Checked, Instant, Invariant, Model, NodeIndex, Observation, RunConfig, about, problem};
 
-/// All responses of healthy peers arrive within this time.
+/// After a pause this long, all responses from healthy peers have arrived.
 const PAUSE_MIN: Duration = Duration::from_millis(500);
 
 /// Delayed requests can be in flight for this long after the end of a fault.
@@ -22,16 +22,16 @@ const QUIET: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
 pub(super) struct Hedges {
-    /// Cores that continue after a pause in which all peers were well: since when, and how many hedges they had sent.
+    /// Shards that resume from a pause during which all peers were healthy, with the time and their hedge count.
     resumed: BTreeMap<(NodeIndex, CoreId), (Instant, u64)>,
 }
 
 impl Hedges {
     fn resumes(&mut self, model: &Model, now: Instant, node: NodeIndex, core: CoreId, stats: Stats) {
         let paused_at = model.nodes[node].disturbed_at;
-        let mut others = model.nodes.iter().enumerate().filter(|(at, other)| *at != node && !other.is_removed);
+        let mut others = model.nodes.iter().enumerate().filter(|(index, other)| *index != node && !other.is_removed);
         let is_quiet = others.all(|(_, other)| other.is_well_since(paused_at, QUIET));
-        if PAUSE_MIN < now.since(paused_at) && is_quiet && !model.is_changing() {
+        if now.since(paused_at) > PAUSE_MIN && is_quiet && !model.is_changing() {
             self.resumed.insert((node, core), (now, stats.hedges));
         }
     }
@@ -66,15 +66,15 @@ impl Invariant for Hedges {
     }
 }
 
-/// After this time all coordinators know that a node is slow.
+/// Time by which all coordinators have noticed that a node is slow.
 const NOTICED: Duration = Duration::from_millis(200);
 
-/// While one node is slow and all others are well, reads that other owners coordinate do not wait for the slow one.
+/// While exactly one node is slow, reads coordinated by other replicas do not wait for it.
 #[derive(Default)]
 pub(super) struct OneSlow {
-    /// How often the budget of each core has denied a hedge, and when it last did.
+    /// Per shard: the number of hedges that its budget has denied, and the time of the last one.
     denied: BTreeMap<(NodeIndex, CoreId), (u64, Instant)>,
-    /// A read that took too long. It is checked at the next observation of its core: the budget may have denied its
+    /// A read that took too long. It is confirmed at the next observation of its shard, unless the budget denied its
     /// hedge.
     suspect: Option<Suspect>,
 }
@@ -86,10 +86,9 @@ struct Suspect {
     what: String,
 }
 
-/// Longest time of a read from healthy owners, one hedge included.
+/// Returns the maximum latency of a read from healthy replicas, including one hedge.
 fn longest_read(config: &RunConfig) -> Duration {
-    // The client's request and reply, a read of the own copy, a request to a peer, a hedge, and a request to another
-    // peer.
+    // The client's round trip, a local read, a peer request, the hedge delay and a second peer request.
     let healthy = 10 * config.hop + 3 * config.read;
     2 * DEFAULT_HEDGE_DELAY + 2 * healthy
 }
@@ -115,7 +114,7 @@ impl OneSlow {
         });
     }
 
-    /// Updates the number of hedges that a core has denied, and checks the suspect.
+    /// Updates a shard's count of denied hedges, and confirms or clears the suspect read.
     fn check(&mut self, now: Instant, place: (NodeIndex, CoreId), denied: u64) -> Checked {
         let known = self.denied.entry(place).or_insert((denied, now));
         if known.0 != denied {
@@ -128,7 +127,7 @@ impl OneSlow {
     }
 }
 
-/// A slow owner does not raise the time after which reads are late. One partition of each core suffices.
+/// Checks that a slow replica does not raise the hedge delay. One partition per shard is enough.
 fn pace(model: &Model, (node, core): (NodeIndex, CoreId), shard: &Shard) -> Checked {
     let mut partitions = (0..model.ring.partitions()).map(Partition);
     let partition = partitions.find(|partition| model.nodes[node].cores.core_of(*partition) == core);

@@ -1,5 +1,6 @@
-//! A hint that counted towards W must not be lost. The reply says how many fallbacks hold a hint. A fallback deletes
-//! its hint only when the target has the data, or when the present owners have the data or hints.
+//! Hinted handoff: a hint that counted towards W is not lost. As many fallbacks hold a hint as the reply claims, and a
+//! fallback deletes its hint only when the target has the data, or when the current replicas have the data or hints for
+//! it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,14 +13,14 @@ use sloop_wire::types::{Dot, Key, NodeId};
 
 use super::{Call, Checked, Instant, Invariant, Model, NodeIndex, Observation, about};
 
-/// A node that has just switched to another layout may still finish what it decided before.
+/// Time for which a node may still act on the previous layout after switching to a new one.
 const SETTLED: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 pub(super) struct Hints {
-    /// By holder, key and target: what the holder had seen when it last stored a hint that counts.
+    /// The causal history that the holder had when it last stored a counted hint, by holder, key and target.
     hinted: BTreeMap<(NodeIndex, Key, NodeId), CausalHistory>,
-    /// Targets for which a node ever stored a hint of this key that counts.
+    /// All targets for which a node has ever stored a counted hint for the key.
     kept_for: BTreeMap<(NodeIndex, Key), BTreeSet<NodeId>>,
 }
 
@@ -35,14 +36,15 @@ impl Invariant for Hints {
                 }
                 _ => {}
             },
-            Observation::Answered { call, outcome: Ok(Reply::Write(written)) } if 0 < written.quorum.fallbacks => {
+            Observation::Answered { call, outcome: Ok(Reply::Write(written)) } if written.quorum.fallbacks > 0 => {
                 return self.written(model, call, written);
             }
-            // Hints that a node finds at its start still count.
+            // Hints that are recovered at startup still count.
             Observation::Restarted { node, found } => {
                 self.hinted.retain(|(holder, ..), _| holder != node);
-                let counted = found.hints.iter().filter(|(_, hint)| hint.counted);
-                counted.for_each(|(key, hint)| self.store(*node, key, hint.target, &found.sets));
+                for (key, hint) in found.hints.iter().filter(|(_, hint)| hint.counted) {
+                    self.store(*node, key, hint.target, &found.sets);
+                }
             }
             _ => {}
         }
@@ -57,26 +59,28 @@ impl Hints {
         self.kept_for.entry((node, key.clone())).or_default().insert(target);
     }
 
-    /// The reply says how many fallbacks have stored a hint. This number of nodes must hold a hint, or have delivered
-    /// it.
+    /// Checks that as many nodes hold or have delivered a hint as the reply reports fallbacks.
     fn written(&self, model: &Model, call: &Call, WriteResult { dot, quorum: level, .. }: &WriteResult) -> Checked {
-        let (wanted, key) = (usize::from(level.fallbacks), call.key());
-        let keeps = |at: &NodeIndex| model.nodes[*at].has_seen(key, *dot) && self.has_hint(model, *at, key, *dot);
+        let (expected, key) = (usize::from(level.fallbacks), call.key());
+        let keeps =
+            |index: &NodeIndex| model.nodes[*index].has_seen(key, *dot) && self.has_hint(model, *index, key, *dot);
         let found = (0..model.nodes.len()).filter(keeps).count();
-        if wanted <= found {
+        if expected <= found {
             return Ok(());
         }
-        about(key, format!("{dot} was acknowledged by {wanted} fallbacks, and {found} have a hint"))
+        about(key, format!("{dot} was acknowledged by {expected} fallbacks, and {found} have a hint"))
     }
 
-    fn has_hint(&self, model: &Model, at: NodeIndex, key: &Key, dot: Dot) -> bool {
-        let Some(targets) = self.kept_for.get(&(at, key.clone())) else { return false };
-        let has_arrived = |target: &NodeId| model.at(*target).is_some_and(|at| model.nodes[at].has_seen(key, dot));
-        targets.iter().any(|target| self.hinted.contains_key(&(at, key.clone(), *target)) || has_arrived(target))
+    fn has_hint(&self, model: &Model, index: NodeIndex, key: &Key, dot: Dot) -> bool {
+        let Some(targets) = self.kept_for.get(&(index, key.clone())) else { return false };
+        let has_arrived =
+            |target: &NodeId| model.at(*target).is_some_and(|index| model.nodes[index].has_seen(key, dot));
+        targets.iter().any(|target| self.hinted.contains_key(&(index, key.clone(), *target)) || has_arrived(target))
     }
 }
 
-/// The target has the data. Or the target does not own the key any more, and the owners have the data or hints for it.
+/// Checks that the target has the data, or else that it is no longer a replica and the current replicas have the data
+/// or hints for it.
 fn delivered(
     model: &Model,
     now: Instant,
@@ -84,9 +88,9 @@ fn delivered(
     hinted: &CausalHistory,
 ) -> Checked {
     let Some(view) = &model.nodes[node].view else { return Ok(()) };
-    let lacks = |at: NodeIndex| hinted.dots().find(|dot| !model.nodes[at].has_seen(key, *dot));
+    let lacks = |index: NodeIndex| hinted.dots().find(|dot| !model.nodes[index].has_seen(key, *dot));
     let partition = model.ring.partition(key);
-    // A core that was paused processes old views one after the other when it continues.
+    // A shard that resumes from a pause first works through the views that it missed.
     let holder = &model.nodes[node];
     if holder.is_paused || now.since(holder.viewed_at.max(holder.resumed_at)) < SETTLED {
         return Ok(());
@@ -113,7 +117,7 @@ mod tests {
 
     const LATER: Instant = Instant(10_000_000);
 
-    /// Three nodes own everything. The first holds a hint for the last.
+    /// Three replicas, of which the first holds a hint for the last.
     fn with_hint() -> (Fixture, Hints, NodeId) {
         let (mut fixture, mut hints) = (Fixture::new(3), Hints::default());
         let version = fixture.create(dot(1, 1), &[], Some("a"));
@@ -143,11 +147,11 @@ mod tests {
     fn a_reply_counts_only_fallbacks_that_keep_a_hint() {
         let (fixture, mut hints, _) = with_hint();
         let call = fixture.call(put("a", WriteMode::Blind, None));
-        for (fallbacks, is_so) in [(0, true), (1, true), (2, false)] {
+        for (fallbacks, is_valid) in [(0, true), (1, true), (2, false)] {
             let level = QuorumReport { n: 3, required: 2, replicas: 1, fallbacks, ..QuorumReport::default() };
             let outcome = Ok(Reply::Write(WriteResult { quorum: level, ..written(dot(1, 1), &[], false) }));
             let answered = Observation::Answered { call: &call, outcome: &outcome };
-            assert_eq!(hints.observe(&fixture.model, LATER, &answered).is_ok(), is_so);
+            assert_eq!(hints.observe(&fixture.model, LATER, &answered).is_ok(), is_valid);
         }
     }
 }

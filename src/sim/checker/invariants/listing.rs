@@ -1,6 +1,6 @@
-//! A listing shows the keys for which a read from as many owners would show a value. If W owners had acknowledged a key
-//! before, and no write has replaced it since, the key is on its page. If they had acknowledged its delete, the key is
-//! on no page. Each page begins where the previous one has ended, so a key is on at most one page.
+//! A listing contains the keys for which a read with the same quorum would return a value. A key that W replicas had
+//! acknowledged is on its page unless a write has replaced it, and a key whose delete they had acknowledged is on none.
+//! Each page starts where the previous one ended, so no key appears twice.
 
 use std::collections::BTreeSet;
 
@@ -13,15 +13,15 @@ use super::{Call, Checked, Instant, KeyModel, Known, Model, Observation, about, 
 
 pub(super) fn observe(model: &Model, _: Instant, seen: &Observation<'_>) -> Checked {
     let Observation::Answered { call, outcome: Ok(Reply::Keys(page)) } = seen else { return Ok(()) };
-    let Request::ListKeys(wanted) = &call.request else { return problem("only a listing is answered with a page") };
+    let Request::ListKeys(list) = &call.request else { return problem("only a listing is answered with a page") };
     if !page.keys.is_sorted_by(|one, other| one < other) {
         return problem(format!("a page is not in order: {page:?}"));
     }
-    let belongs = |key: &Key| covers(model.ring, wanted, page, key) && model.keys.contains_key(key);
+    let belongs = |key: &Key| covers(model.ring, list, page, key) && model.keys.contains_key(key);
     if let Some(key) = page.keys.iter().find(|key| !belongs(key)) {
         return about(key, "the key is on a page to which it does not belong");
     }
-    for (key, of_key) in model.keys.iter().filter(|(key, _)| covers(model.ring, wanted, page, key)) {
+    for (key, of_key) in model.keys.iter().filter(|(key, _)| covers(model.ring, list, page, key)) {
         let (n, r) = (page.quorum.n, page.quorum.required);
         let is_listed = page.keys.binary_search(key).is_ok();
         for (w, known) in of_key.known.iter().filter(|(w, _)| n < r + **w) {
@@ -33,11 +33,11 @@ pub(super) fn observe(model: &Model, _: Instant, seen: &Observation<'_>) -> Chec
     Ok(())
 }
 
-/// Whether a key belongs on the page if it has a value.
-fn covers(ring: Ring, wanted: &ListKeys, page: &Page, key: &Key) -> bool {
-    ring.partition(key) == wanted.partition
-        && key.as_bytes().starts_with(&wanted.prefix)
-        && wanted.after.as_ref().is_none_or(|after| after < key)
+/// Whether a key is in the range that the page covers.
+fn covers(ring: Ring, list: &ListKeys, page: &Page, key: &Key) -> bool {
+    ring.partition(key) == list.partition
+        && key.as_bytes().starts_with(&list.prefix)
+        && list.after.as_ref().is_none_or(|after| after < key)
         && page.next.as_ref().is_none_or(|next| key <= next)
 }
 
@@ -52,7 +52,7 @@ fn mistake(of_key: &KeyModel, call: &Call, known: &Known, is_listed: bool) -> Op
     is_deleted.then(|| "shows the key in spite of a delete".to_owned())
 }
 
-/// Whether a version has a value that does not expire, and no write can have replaced it.
+/// Whether a version has a value without a TTL that no write can have replaced.
 fn is_lasting(of_key: &KeyModel, dot: Dot) -> bool {
     let history = &of_key.history;
     let copies: BTreeSet<Dot> = history.copies(dot).chain([dot]).collect();
@@ -72,7 +72,7 @@ mod tests {
     use super::super::fixture::{Fixture, dot, key};
     use super::*;
 
-    /// Checks a page of R owners that begins after a key.
+    /// Checks a page that was read from `r` replicas.
     fn check(fixture: &Fixture, keys: &[Key], r: u8, after: Option<Key>) -> Checked {
         let partition = fixture.model.ring.partition(&key());
         let request =

@@ -1,5 +1,5 @@
-//! The invariants. The checker shows every observation to each invariant, which reports violations. The tables in
-//! docs/SIMULATION.md and docs/PROMISES.md explain the invariants.
+//! The invariants. The checker passes every observation to each of them. docs/SIMULATION.md and docs/PROMISES.md
+//! explain what they guarantee.
 
 mod durability;
 mod write_quorum;
@@ -51,7 +51,7 @@ impl<F: FnMut(&Model, Instant, &Observation<'_>) -> Checked> Invariant for F {
     }
 }
 
-/// Invariants, and the names under which docs/PROMISES.md gives their guarantees.
+/// Invariants with the names that docs/PROMISES.md uses for them.
 pub(super) type Invariants = Vec<(&'static str, Box<dyn Invariant>)>;
 
 /// All invariants.

@@ -1,4 +1,4 @@
-//! If the reply to a write says that nothing was written, then no version of the write exists, and none appears later.
+//! If the reply to a write says that nothing was written, no version of the write exists or appears later.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +11,7 @@ use super::{Call, Checked, Instant, Invariant, Model, Observation, about};
 
 #[derive(Default)]
 pub(super) struct NothingWritten {
-    /// The values that were not written. Clients write each value once, and may retry.
+    /// Values of rejected writes. Clients write each value only once, apart from retries.
     refused: BTreeSet<(Key, Value)>,
 }
 

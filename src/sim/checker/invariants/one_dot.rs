@@ -1,4 +1,5 @@
-//! A dot names one version of one key, on every node and for ever. A client asked for this version, and got it once.
+//! A dot identifies exactly one version of one key, on every node and at all times. Every version was requested by a
+//! client, and a request creates only one.
 
 use std::collections::BTreeMap;
 
@@ -24,10 +25,16 @@ impl Invariant for OneDot {
                 append: Append { key, mutation: Mutation::Merge { incoming: came, .. }, .. },
                 is_new,
                 ..
-            } => came.as_slice().iter().try_for_each(|version| match is_new {
-                true => self.created(model, key, version),
-                false => is_same(model, key, version),
-            }),
+            } => {
+                for version in came.as_slice() {
+                    if *is_new {
+                        self.created(model, key, version)?;
+                    } else {
+                        is_same(model, key, version)?;
+                    }
+                }
+                Ok(())
+            }
             Observation::Answered { call, outcome } => answered(model, call, outcome),
             _ => Ok(()),
         }
@@ -35,7 +42,7 @@ impl Invariant for OneDot {
 }
 
 impl OneDot {
-    /// A client asked for the version, and it is new.
+    /// Checks that a version is new and that a client requested it.
     fn created(&mut self, model: &Model, key: &Key, version: &Version) -> Checked {
         let (history, dot) = (&model.keys[key].history, version.dot);
         if let Some(other) = self.keys.insert(dot, key.clone()) {
@@ -56,7 +63,7 @@ impl OneDot {
     }
 }
 
-/// The version equals the one that was created. Its value is gone if it has expired.
+/// Checks that a version equals the original, except that an expired value may have been stripped.
 fn is_same(model: &Model, key: &Key, version: &Version) -> Checked {
     match model.keys[key].history.get(version.dot).map(|created| &created.version) {
         Some(created) if created == version => Ok(()),
@@ -92,10 +99,12 @@ mod tests {
     use super::super::fixture::{Fixture, append_set, append_version, dot, found, get, key, put, set, written};
     use super::*;
 
-    /// Adds requests of clients to write these values.
+    /// Records client requests to write these values.
     fn requested(fixture: &mut Fixture, values: &[&'static str]) {
         let history = &mut fixture.model.key(&key()).history;
-        values.iter().copied().for_each(|value| history.requested(&put(value, WriteMode::Blind, None)));
+        for &value in values {
+            history.requested(&put(value, WriteMode::Blind, None));
+        }
     }
 
     fn creates(fixture: &Fixture, check: &mut OneDot, version: &Version) -> Checked {

@@ -1,5 +1,5 @@
-//! Every layout gives each partition N distinct owners, in distinct zones if there are enough, and spreads the
-//! partitions evenly over equal nodes. The invariant counts without the code that computes layouts.
+//! Replica placement: every layout gives each partition N distinct replicas, in distinct zones if there are enough, and
+//! balances the partitions over equal nodes. The check is independent of the code that computes layouts.
 
 use std::collections::BTreeSet;
 
@@ -11,16 +11,16 @@ use super::{Checked, Instant, Invariant, Model, Observation, Problem, problem};
 
 #[derive(Default)]
 pub(super) struct Placement {
-    /// Layouts that were verified.
-    known: BTreeSet<LayoutId>,
+    /// Layouts that have already been checked.
+    checked: BTreeSet<LayoutId>,
 }
 
 impl Invariant for Placement {
     fn observe(&mut self, model: &Model, _: Instant, seen: &Observation<'_>) -> Checked {
         let Observation::Viewed { node, view } = seen else { return Ok(()) };
-        let known = &mut self.known;
+        let checked = &mut self.known;
         let all = view.change.iter().flat_map(|change| [&change.current, &change.pending]).chain([&view.layout]);
-        let mut new = all.filter(|layout| known.insert(layout.id()));
+        let mut new = all.filter(|layout| checked.insert(layout.id()));
         new.try_for_each(|layout| check_layout(model, layout))
             .map_err(|problem| Problem { what: format!("n{node} uses this layout: {}", problem.what), ..problem })
     }
@@ -30,8 +30,8 @@ fn check_layout(model: &Model, layout: &Layout) -> Checked {
     if layout.partitions() != model.ring.partitions() {
         return problem(format!("layout {:?} has {} partitions", layout.id(), layout.partitions()));
     }
-    let zones: BTreeSet<&str> = layout.nodes().iter().map(|row| &*row.zone).collect();
-    let zone_of = |node: &NodeId| layout.nodes().iter().find(|row| row.id == *node).map(|row| &*row.zone);
+    let zones: BTreeSet<&str> = layout.nodes().iter().map(|node| &*node.zone).collect();
+    let zone_of = |node: &NodeId| layout.nodes().iter().find(|node| node.id == *node).map(|node| &*node.zone);
     let copies = layout.nodes().len().min(layout.replication().n.into());
     for partition in (0..layout.partitions()).map(Partition) {
         let owners: BTreeSet<NodeId> = layout.replicas(partition).collect();
@@ -40,12 +40,12 @@ fn check_layout(model: &Model, layout: &Layout) -> Checked {
             return problem(format!("{:?} gives {partition:?} to {owners:?} in {owner_zones:?}", layout.id()));
         }
     }
-    let rows = layout.nodes();
-    if rows.windows(2).any(|pair| (pair[0].weight, &pair[0].zone) != (pair[1].weight, &pair[1].zone)) {
+    let nodes = layout.nodes();
+    if nodes.windows(2).any(|pair| (pair[0].weight, &pair[0].zone) != (pair[1].weight, &pair[1].zone)) {
         return Ok(());
     }
     let load = |node: NodeId| (0..layout.partitions()).filter(|n| layout.is_replica(node, Partition(*n))).count();
-    let loads: Vec<usize> = rows.iter().map(|row| load(row.id)).collect();
+    let loads: Vec<usize> = nodes.iter().map(|node| load(node.id)).collect();
     match (loads.iter().max(), loads.iter().min()) {
         (Some(most), Some(least)) if least + 1 < *most => problem(format!("{:?} loads {loads:?}", layout.id())),
         _ => Ok(()),
@@ -59,16 +59,16 @@ mod tests {
     use super::super::fixture::{Fixture, layout};
     use super::*;
 
-    fn rows(zones: [&str; 3]) -> Vec<LayoutNode> {
-        let row =
+    fn nodes(zones: [&str; 3]) -> Vec<LayoutNode> {
+        let node =
             |(n, zone): (u64, &&str)| LayoutNode { id: NodeId(n), data_dir_id: 1, zone: (*zone).into(), weight: 1 };
-        (1..).zip(&zones).map(row).collect()
+        (1..).zip(&zones).map(node).collect()
     }
 
     fn check(zones: [&str; 3], n: u8, owners: &[u16]) -> Checked {
         let fixture = Fixture::new(1);
         let owners = owners.iter().copied().cycle().take(usize::from(fixture.model.ring.partitions()) * usize::from(n));
-        check_layout(&fixture.model, &layout(ReplicationConfig { n, r: 1, w: 1 }, rows(zones), owners.collect()))
+        check_layout(&fixture.model, &layout(ReplicationConfig { n, r: 1, w: 1 }, nodes(zones), owners.collect()))
     }
 
     #[test]

@@ -1,7 +1,7 @@
-//! A read from R owners sees every write that W owners had acknowledged before, if R + W > N, also during a layout
-//! change. The invariant verifies what each read has seen. Whenever a write is acknowledged, or a node uses another
-//! layout, the invariant also verifies the copies: fewer than R owners may lack an acknowledged write, because a read
-//! may ask just these.
+//! Quorum intersection: if R + W > N, a read from R replicas sees every write that W replicas had acknowledged, even
+//! during a layout change. Besides checking each read, the invariant checks the stored data whenever a write is
+//! acknowledged or a node switches layouts: fewer than R replicas may lack an acknowledged write, because a read could
+//! ask exactly those.
 
 use bytes::Bytes;
 use sloop_protocol::causality::Context;
@@ -21,7 +21,7 @@ pub(super) fn observe(model: &Model, _: Instant, seen: &Observation<'_>) -> Chec
     }
 }
 
-/// Every later read sees this write, whichever node coordinates the read.
+/// Checks that every later read would see this write, whichever node coordinates it.
 fn acknowledged(model: &Model, call: &Call, WriteResult { dot, quorum: level, .. }: &WriteResult) -> Checked {
     if level.replicas < level.required {
         return Ok(());
@@ -30,7 +30,7 @@ fn acknowledged(model: &Model, call: &Call, WriteResult { dot, quorum: level, ..
     views.try_for_each(|view| are_visible(model, view, call.key(), [*dot], level.required))
 }
 
-/// A node that now reads from other owners still sees all acknowledged writes.
+/// Checks that a node which now reads from other replicas still sees all acknowledged writes.
 fn viewed(model: &Model, node: &NodeModel, view: &View) -> Checked {
     let is_same = node.view.as_ref().is_some_and(|before| layouts_of(before) == layouts_of(view));
     if node.is_removed || is_same || !coordinates(view) {
@@ -44,23 +44,22 @@ fn viewed(model: &Model, node: &NodeModel, view: &View) -> Checked {
     Ok(())
 }
 
-/// The view that a node uses for reads, if clients may trust it.
+/// Returns the view that a node uses for reads, if the guarantee applies to it.
 fn view_for_reads(node: &NodeModel) -> Option<&View> {
     node.view.as_deref().filter(|view| node.is_alive && !node.is_removed && coordinates(view))
 }
 
-/// Whether a node with this view coordinates reads itself. A node without a place in the layout forwards them.
+/// Whether a node with this view coordinates reads. A node that is not in the layout forwards them.
 fn coordinates(view: &View) -> bool {
     view.write_layouts().any(|layout| layout.contains(view.me))
 }
 
-/// Whether every read by this view sees these writes, which W owners have acknowledged. The read asks as few owners as
-/// suffice.
+/// Checks that the smallest sufficient read quorum under `view` sees `dots`, which `w` replicas have acknowledged.
 fn are_visible(model: &Model, view: &View, key: &Key, dots: impl IntoIterator<Item = Dot>, w: u8) -> Checked {
     let partition = model.ring.partition(key);
     let answers = |node: &NodeModel| {
         let own = if node.id == view.me { Some(view) } else { node.view.as_deref() };
-        // An owner with a newer layout refuses requests under an older one.
+        // A replica with a newer layout rejects requests that use an older one.
         let is_there = node.is_alive && !node.missing.contains(&partition);
         is_there
             && own.is_some_and(|own| {
@@ -71,12 +70,12 @@ fn are_visible(model: &Model, view: &View, key: &Key, dots: impl IntoIterator<It
     let is_asked =
         |owner: &NodeId| view.has_data(layout, *owner) && view.member(*owner).is_none_or(|member| !member.is_removed);
     let owners = layout.replicas(partition).filter(is_asked).filter_map(|owner| model.at(owner));
-    let owners: Vec<usize> = owners.filter(|at| answers(&model.nodes[*at])).collect();
+    let owners: Vec<usize> = owners.filter(|index| answers(&model.nodes[*index])).collect();
     let r = (layout.replica_count() + 1).saturating_sub(usize::from(w));
     for dot in dots {
-        let lacks = |at: &usize| model.nodes[*at].sets.get(key).is_none_or(|set| !set.history().covers(dot));
+        let lacks = |index: &usize| model.nodes[*index].sets.get(key).is_none_or(|set| !set.history().covers(dot));
         let lacking: Vec<usize> = owners.iter().copied().filter(lacks).collect();
-        if 0 < r && r <= lacking.len() && !model.keys[key].forgotten.contains(&dot) {
+        if r > 0 && r <= lacking.len() && !model.keys[key].forgotten.contains(&dot) {
             let reader = model.at(view.me).unwrap_or_default();
             let what = format!("a read of R {r} by n{reader} may miss {dot}, which {w} owners have acknowledged");
             return about(key, format!("{what}: the nodes {lacking:?} lack it"));
@@ -103,15 +102,15 @@ fn read(model: &Model, call: &Call, found: &ReadResult) -> Checked {
     Ok(())
 }
 
-/// Whether an owner that has seen a version holds only tombstones and expiring values. In the last step of a garbage
-/// collection, reads do not see these.
+/// Whether a replica that has seen `dot` holds only tombstones and expiring values. The last step of garbage collection
+/// hides those from reads.
 pub(super) fn has_no_value(model: &Model, key: &Key, dot: Dot) -> bool {
     let mut sets = model.nodes.iter().filter_map(|node| node.sets.get(key));
     sets.any(|set| set.history().covers(dot) && set.expires_at().is_some())
 }
 
-/// A read with a context shows everything that the context has seen. Otherwise the reply says that something is unseen,
-/// and all owners have replied, or the client accepts any staleness.
+/// Session guarantee: a read with a context returns everything that the context has seen. Otherwise its reply says so,
+/// and either all replicas have responded or the client accepts any staleness.
 pub(super) fn session(model: &Model, _: Instant, seen: &Observation<'_>) -> Checked {
     let Observation::Answered { call, outcome: Ok(Reply::Read(found)) } = seen else { return Ok(()) };
     let Request::Get(get) = &call.request else { return Ok(()) };

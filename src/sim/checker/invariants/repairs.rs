@@ -1,5 +1,5 @@
-//! Repairs of copies that differ: each difference has its turn, a slow owner delays no repair with other owners, the
-//! age of a difference is correct, and all background work counts towards the budget.
+//! Anti-entropy: no divergent partition is starved, a slow replica does not delay repairs with other replicas, the
+//! reported age of a divergence is correct, and all background work is charged to the throttle.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,23 +13,23 @@ use sloop_wire::types::{CoreId, NodeId};
 use super::trees::tree_of;
 use super::{Checked, Instant, Invariant, Model, NodeIndex, Observation, problem};
 
-/// One core of one node.
+/// A shard, identified by its node and core.
 type Place = (NodeIndex, CoreId);
 
-/// A difference is skipped while another repair of its partition is in flight. That takes as long as a few repairs.
+/// A divergence is skipped while another repair of its partition runs, which lasts as long as a few repairs.
 const PASSED_SLACK: u64 = 2 * OLDEST_ONE_IN;
 
-/// Every fourth repair with a core of another node takes the oldest difference. So a difference waits only for a
-/// bounded number of more urgent ones.
+/// Every fourth repair with a peer shard takes the oldest divergence, so each one waits for a bounded number of more
+/// urgent ones.
 #[derive(Default)]
 pub(super) struct Turns(BTreeMap<Place, BTreeMap<(Partition, NodeId), Waiting>>);
 
-/// A difference that can be repaired, and waits for its turn.
+/// A divergence that is ready to be repaired.
 struct Waiting {
     since: Instant,
-    /// Repairs with the core of the other owner at that time.
+    /// Number of repairs with the peer shard at that time.
     repairs: u64,
-    /// Partitions whose differences were older at some time since.
+    /// Partitions whose divergence has been older than this one at some point since then.
     older: BTreeSet<Partition>,
 }
 
@@ -37,7 +37,7 @@ impl Invariant for Turns {
     fn observe(&mut self, _: &Model, now: Instant, seen: &Observation<'_>) -> Checked {
         let Observation::Core { node, core, shard, differences, .. } = seen else { return forget(&mut self.0, seen) };
         let passed = shard.max_repairs_skipped();
-        if OLDEST_ONE_IN <= passed {
+        if passed >= OLDEST_ONE_IN {
             return problem(format!("n{node} has passed over its oldest difference in {passed} repairs in a row"));
         }
         let repairs = |partition, owner| shard.repairs_with(partition, owner);
@@ -46,8 +46,8 @@ impl Invariant for Turns {
 }
 
 impl Turns {
-    /// Checks the differences of a core, the oldest first. `repairs` is the number of repairs that it has started with
-    /// an owner.
+    /// Checks a shard's divergences, which are sorted oldest first. `repairs` returns the number of repairs that it has
+    /// started with a replica.
     fn check(
         &mut self,
         place: Place,
@@ -57,23 +57,24 @@ impl Turns {
     ) -> Checked {
         let mut before = self.0.remove(&place).unwrap_or_default();
         let mut waiting = BTreeMap::new();
-        for this in differences.iter().filter(|this| this.state == RepairState::Waiting) {
-            let (pair, repairs) = ((this.partition, this.replica), repairs(this.partition, this.replica));
+        for divergence in differences.iter().filter(|divergence| divergence.state == RepairState::Waiting) {
+            let (pair, repairs) =
+                ((divergence.partition, divergence.replica), repairs(divergence.partition, divergence.replica));
             let is_same = |kept: &Waiting| kept.repairs <= repairs;
             let kept = before.remove(&pair).filter(is_same);
             let mut kept = kept.unwrap_or(Waiting { since: now, repairs, older: BTreeSet::new() });
-            // Of differences that are equally old, any may come first.
+            // Divergences of equal age may be repaired in any order.
             let is_older = |other: &&OutOfSync| {
-                (other.replica, other.core) == (this.replica, this.core)
-                    && this.age <= other.age
-                    && other.partition != this.partition
+                (other.replica, other.core) == (divergence.replica, divergence.core)
+                    && divergence.age <= other.age
+                    && other.partition != divergence.partition
             };
             kept.older.extend(differences.iter().filter(is_older).map(|other| other.partition));
-            // An older difference can be repaired again after a second.
+            // An older divergence can come up for repair again after a second.
             let older = kept.older.len() as u64 * (1 + now.since(kept.since).as_secs());
             let passed = repairs - kept.repairs;
             if OLDEST_ONE_IN * (older + 1) + PASSED_SLACK < passed {
-                let (node, partition) = (place.0, this.partition.0);
+                let (node, partition) = (place.0, divergence.partition.0);
                 return problem(format!(
                     "n{node} has made {passed} repairs while partition {partition} waited, and {older} were older"
                 ));
@@ -85,14 +86,14 @@ impl Turns {
     }
 }
 
-/// A core starts repairs with each tick. An idle core ticks every 100 ms.
+/// Maximum delay before a repair starts. A shard starts repairs on each tick, at least every 100 ms.
 const IDLE_MAX: Duration = Duration::from_secs(1);
 
-/// A core of another node.
+/// A shard on another node.
 type Peer = (NodeId, CoreId);
 
-/// A slow owner delays no repair with other owners. The map says since when a core could repair a partition with a
-/// peer, and does not.
+/// A slow replica does not delay repairs with other replicas. The map records since when a shard could have started a
+/// repair with a peer but has not.
 #[derive(Default)]
 pub(super) struct Apart(BTreeMap<Place, BTreeMap<Peer, Instant>>);
 
@@ -109,7 +110,7 @@ impl Invariant for Apart {
 }
 
 impl Apart {
-    /// `syncs` are those in flight, each with its peers; `None` if the core may start no further repair.
+    /// `syncs` are the sessions in flight with their peers, or `None` if the shard may not start another.
     fn check(
         &mut self,
         place: Place,
@@ -120,17 +121,17 @@ impl Apart {
         let before = self.0.remove(&place).unwrap_or_default();
         let Some(syncs) = syncs else { return Ok(()) };
         let busy: BTreeSet<Peer> = syncs.iter().flat_map(|(_, peers)| peers.iter().copied()).collect();
-        let could_start = |this: &&OutOfSync| {
-            this.state == RepairState::Waiting
-                && !busy.contains(&(this.replica, this.core))
-                && syncs.iter().all(|(partition, _)| *partition != this.partition)
+        let could_start = |divergence: &&OutOfSync| {
+            divergence.state == RepairState::Waiting
+                && !busy.contains(&(divergence.replica, divergence.core))
+                && syncs.iter().all(|(partition, _)| *partition != divergence.partition)
         };
         let mut idle = BTreeMap::new();
-        for this in differences.iter().filter(could_start) {
-            let peer = (this.replica, this.core);
+        for divergence in differences.iter().filter(could_start) {
+            let peer = (divergence.replica, divergence.core);
             let since = before.get(&peer).copied().unwrap_or(now);
-            if IDLE_MAX < now.since(since) {
-                let (node, partition, owner) = (place.0, this.partition.0, this.replica);
+            if now.since(since) > IDLE_MAX {
+                let (node, partition, owner) = (place.0, divergence.partition.0, divergence.replica);
                 return problem(format!("n{node} repairs nothing with {owner}, although partition {partition} waits"));
             }
             idle.insert(peer, since);
@@ -140,27 +141,26 @@ impl Apart {
     }
 }
 
-/// Time between two checks of the age of a core's differences.
+/// Interval between checks of a shard's divergence ages.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// A comparison does not read both copies at the same time.
+/// Tolerance because a comparison does not read both replicas at the same instant.
 const SLACK: Duration = Duration::from_millis(500);
 
 /// The clock of a node runs at most one part in this many fast or slow.
 const DRIFT_ONE_IN: u32 = 50;
 
-/// The age of a difference, which operators see, grows until that difference is repaired. Other repairs do not reset
-/// it.
+/// The reported age of a divergence grows until that divergence is repaired. Other repairs do not reset it.
 #[derive(Default)]
 pub(super) struct Age(BTreeMap<Place, Seen>);
 
-/// Leaves in which a core's copies differ from those of other owners, and since when the core has known.
+/// The Merkle leaves in which a shard differs from other replicas, and since when it has known.
 struct Seen {
     at: Instant,
     leaves: BTreeMap<(Partition, NodeId), BTreeMap<Leaf, Instant>>,
 }
 
-/// A leaf that differs: its place in the Merkle tree, and both digests.
+/// A mismatched leaf: its index in the Merkle tree and both digests.
 type Leaf = (usize, u64, u64);
 
 impl Invariant for Age {
@@ -185,7 +185,8 @@ impl Age {
     ) -> Checked {
         let before = self.0.remove(&place).filter(|seen| model.nodes[place.0].viewed_at < seen.at);
         let before = before.map_or_else(BTreeMap::new, |seen| seen.leaves);
-        let reported: BTreeMap<_, _> = reported.iter().map(|this| ((this.partition, this.replica), this.age)).collect();
+        let reported: BTreeMap<_, _> =
+            reported.iter().map(|divergence| ((divergence.partition, divergence.replica), divergence.age)).collect();
         let pairs: BTreeSet<_> = reported.keys().chain(before.keys()).copied().collect();
         let mut leaves = BTreeMap::new();
         for pair in pairs {
@@ -215,38 +216,38 @@ impl Age {
     }
 }
 
-/// The leaves in which two durable copies of a partition differ.
+/// Returns the leaves in which the durable data of two replicas differs.
 fn differing(model: &Model, node: NodeIndex, (partition, owner): (Partition, NodeId)) -> Vec<Leaf> {
     let Some(owner) = model.at(owner) else { return Vec::new() };
-    if [node, owner].iter().any(|at| model.nodes[*at].wrong_tree == Some(partition)) {
+    if [node, owner].iter().any(|index| model.nodes[*index].wrong_tree == Some(partition)) {
         return Vec::new();
     }
-    let leaves = |at: NodeIndex| tree_of(model.ring, &model.nodes[at], partition).leaves(&[partition]);
+    let leaves = |index: NodeIndex| tree_of(model.ring, &model.nodes[index], partition).leaves(&[partition]);
     let both = leaves(node).into_iter().zip(leaves(owner)).enumerate();
     both.filter(|(_, (mine, theirs))| mine != theirs).map(|(leaf, (mine, theirs))| (leaf, mine, theirs)).collect()
 }
 
-/// The cores of a restarted node begin with empty tables.
+/// Clears the state of a restarted node's shards.
 fn forget<T>(cores: &mut BTreeMap<Place, T>, seen: &Observation<'_>) -> Checked {
     if let Observation::Restarted { node, .. } = seen {
-        cores.retain(|(at, _), _| at != node);
+        cores.retain(|(index, _), _| index != node);
     }
     Ok(())
 }
 
-/// A core charges its budget for each set that it copies from another node, or sends to one.
+/// A shard charges its throttle for every key that it copies from or to another node.
 pub(super) fn budget(_: &Model, _: Instant, seen: &Observation<'_>) -> Checked {
     let Observation::Core { node, stats, .. } = seen else { return Ok(()) };
     pays(*node, stats)
 }
 
 fn pays(node: NodeIndex, stats: &Stats) -> Checked {
-    let sets = stats.transferred_keys + stats.repairs_pulled + stats.repairs_pushed;
-    let paid: u64 = stats.background_bytes.iter().sum();
-    match sets * KEY_COST <= paid {
-        true => Ok(()),
-        false => problem(format!("n{node} has copied {sets} sets, and has paid for {} only", paid / KEY_COST)),
+    let keys = stats.transferred_keys + stats.repairs_pulled + stats.repairs_pushed;
+    let charged: u64 = stats.background_bytes.iter().sum();
+    if paid < sets * KEY_COST {
+        return problem(format!("n{node} has copied {sets} keys, but was charged for only {}", paid / KEY_COST));
     }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -256,13 +257,13 @@ mod tests {
 
     const CORE: CoreId = CoreId(0);
 
-    /// A difference that waits for its repair.
+    /// A divergence that is waiting for its repair.
     fn waits(partition: Partition, owner: NodeId, age: Duration) -> OutOfSync {
         let state = RepairState::Waiting;
         OutOfSync { partition, replica: owner, core: CORE, age, leaves: 1, is_outlier: false, repairs: 0, state }
     }
 
-    /// Whether the last of these partitions may wait for this number of repairs.
+    /// Whether the last of `partitions` may wait while `repairs` other repairs run.
     fn may_wait(partitions: u16, repairs: u64) -> bool {
         let difference = |n| waits(Partition(n), NodeId(1), Duration::from_secs(60 - u64::from(n)));
         let differences: Vec<OutOfSync> = (0..partitions).map(difference).collect();
@@ -310,9 +311,9 @@ mod tests {
 
     #[test]
     fn each_copied_set_is_paid_for() {
-        let stats = |paid| {
+        let stats = |charged| {
             let mut stats = Stats { transferred_keys: 2, repairs_pulled: 1, ..Stats::default() };
-            stats.background_bytes[0] = paid;
+            stats.background_bytes[0] = charged;
             stats
         };
         assert!(pays(0, &stats(3 * KEY_COST)).is_ok() && pays(0, &stats(3 * KEY_COST - 1)).is_err());

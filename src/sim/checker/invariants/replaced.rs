@@ -1,6 +1,6 @@
-//! An acknowledged write replaces everything that its author had seen: if R + W > N, no read from R owners shows it,
-//! and no owner holds it when the cluster is at rest. This includes copies of the same operation that late retries
-//! created.
+//! An acknowledged write supersedes everything that its author had seen. If R + W > N, no read from R replicas returns
+//! a superseded version, and no replica holds one in a quiescent cluster. That includes duplicates created by late
+//! retries.
 
 use sloop_protocol::causality::VersionSet;
 use sloop_wire::message::{ReadResult, Reply};
@@ -24,8 +24,9 @@ fn read(model: &Model, call: &Call, found: &ReadResult) -> Checked {
     for sibling in &found.siblings {
         for (w, known) in of_key.known.iter().filter(|(w, _)| n < r + **w) {
             let copies = of_key.history.copies(sibling.dot).filter(|copy| is_named(of_key, *copy));
-            if let Some(gone) = copies.chain([sibling.dot]).find(|copy| known.had_replaced(call, *copy)) {
-                let what = format!("a read of R {r} shows {}, a copy of {gone}, which a write replaced", sibling.dot);
+            if let Some(superseded) = copies.chain([sibling.dot]).find(|copy| known.had_replaced(call, *copy)) {
+                let what =
+                    format!("a read of R {r} shows {}, a copy of {superseded}, which a write replaced", sibling.dot);
                 return about(key, format!("{what} that W {w} acknowledged"));
             }
         }
@@ -40,12 +41,14 @@ fn is_over(model: &Model, key: &Key, owner: NodeIndex, set: &VersionSet) -> Chec
         let copies: Vec<Dot> = history.copies(held).collect();
         let others = of_key.acknowledged.iter().filter(|(by, _)| **by != held && !copies.contains(*by));
         for (by, acknowledged) in others {
-            let is_gone = |gone: &Dot| {
-                let is_known = || is_named(of_key, *gone) || is_remembered(model, of_key, *gone, held, acknowledged);
-                *gone == held || (copies.contains(gone) && is_known())
+            let is_gone = |superseded: &Dot| {
+                let is_known =
+                    || is_named(of_key, *superseded) || is_remembered(model, of_key, *superseded, held, acknowledged);
+                *superseded == held || (copies.contains(superseded) && is_known())
             };
-            if let Some(gone) = history.replaced_by(*by).find(is_gone) {
-                let what = format!("n{owner} holds {held}, a copy of {gone}, which the author of {by} had replaced");
+            if let Some(superseded) = history.replaced_by(*by).find(is_gone) {
+                let what =
+                    format!("n{owner} holds {held}, a copy of {superseded}, which the author of {by} had replaced");
                 return about(key, what);
             }
         }
@@ -53,26 +56,28 @@ fn is_over(model: &Model, key: &Key, owner: NodeIndex, set: &VersionSet) -> Chec
     Ok(())
 }
 
-/// Whether the key's history names the operation of a replaced version: a retry wrote it, and its tombstone still
-/// exists. If two nodes did a blind write and held different sets, one copy may stay (docs/ARCHITECTURE.md).
-fn is_named(of_key: &KeyModel, gone: Dot) -> bool {
+/// Whether the key's history records the operation of a superseded version, which is the case if a retry wrote it and
+/// its tombstone still exists. If two nodes with different data applied the same blind write, one duplicate may remain
+/// (docs/ARCHITECTURE.md).
+fn is_named(of_key: &KeyModel, superseded: Dot) -> bool {
     let is_retry = |created: &Created| created.version.is_retry();
-    is_checked(of_key, gone) && of_key.history.get(gone).is_some_and(is_retry)
+    is_checked(of_key, superseded) && of_key.history.get(superseded).is_some_and(is_retry)
 }
 
-/// Whether the owners remember that the first try was replaced. They do if the owners have not changed since a copy of
-/// it was written, and if they acknowledged the write that replaced it. If only fallbacks acknowledged the first try,
-/// no owner may ever have seen it.
-fn is_remembered(model: &Model, of_key: &KeyModel, gone: Dot, copy: Dot, by: &Acknowledged) -> bool {
-    let written_at = [gone, copy].into_iter().filter_map(|dot| of_key.history.get(dot)).map(|created| created.at).min();
+/// Whether the replicas' deduplication tables know that the first attempt was superseded. That requires an unchanged
+/// replica set, and that the replicas acknowledged the superseding write. If only fallbacks acknowledged the first
+/// attempt, no replica may ever have seen it.
+fn is_remembered(model: &Model, of_key: &KeyModel, superseded: Dot, copy: Dot, by: &Acknowledged) -> bool {
+    let written_at =
+        [superseded, copy].into_iter().filter_map(|dot| of_key.history.get(dot)).map(|created| created.at).min();
     let is_settled = written_at.is_some_and(|at| model.changed_at < at && model.disk_lost_at < at);
-    let was_seen = of_key.acknowledged.get(&gone).is_none_or(|first| first.by_owners);
-    is_checked(of_key, gone) && was_seen && by.by_owners && is_settled
+    let was_seen = of_key.acknowledged.get(&superseded).is_none_or(|first| first.by_owners);
+    is_checked(of_key, superseded) && was_seen && by.by_owners && is_settled
 }
 
-fn is_checked(of_key: &KeyModel, gone: Dot) -> bool {
+fn is_checked(of_key: &KeyModel, superseded: Dot) -> bool {
     let is_blind = |created: &Created| created.author.causality.is_blind() || !created.author.is_certain;
-    !of_key.forgotten.contains(&gone) && !of_key.history.get(gone).is_none_or(is_blind)
+    !of_key.forgotten.contains(&superseded) && !of_key.history.get(superseded).is_none_or(is_blind)
 }
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
-//! The data on the disk of a node. After a restart, each core finds everything that was confirmed as durable, and a
-//! prefix of the later appends.
+//! Crash recovery: after a restart, each shard has everything that was reported as durable, plus a prefix of its later
+//! appends.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -13,19 +13,19 @@ use sloop_wire::types::{CoreId, Key, NodeId};
 use super::{Checked, Found, Instant, Invariant, Model, NodeIndex, Observation, about, problem};
 use crate::checker::AboutPartition;
 
-/// A node can read every set that it has logged, so that it can start again.
+/// Everything that a node logs can be decoded, so that the node can restart.
 pub(super) fn readable(_: &Model, _: Instant, seen: &Observation<'_>) -> Checked {
     let Observation::Durable { node, append } = seen else { return Ok(()) };
     let Mutation::Merge { incoming: came, .. } = &append.mutation else { return Ok(()) };
-    // Decoding a set ends with this check.
+    // Decoding ends with this validation.
     match VersionSet::new(came.history().clone(), came.as_slice()) {
         Ok(_) => Ok(()),
         Err(error) => about(&append.key, format!("n{node} logs a set that it cannot read again: {error}")),
     }
 }
 
-/// A node serves no reads from a partition that it has lost to damage, until it has copied the partition again. It
-/// stores no copies in a partition that its next start leaves out.
+/// A node serves no reads from a partition that it lost to corruption until it has copied it again, and accepts no
+/// writes to a partition that it will discard at its next start.
 pub(super) fn damage(model: &Model, _: Instant, seen: &Observation<'_>) -> Checked {
     let Observation::PeerResponse { node, about, response } = seen else { return Ok(()) };
     let AboutPartition { partition, is_read, is_damaged } = about;
@@ -48,18 +48,18 @@ pub(super) fn damage(model: &Model, _: Instant, seen: &Observation<'_>) -> Check
 
 #[derive(Default)]
 pub(super) struct Restart {
-    /// Appends that were not confirmed as durable, in order.
+    /// Appends that are not known to be durable yet, in log order.
     pending: BTreeMap<(NodeIndex, CoreId), VecDeque<Pending>>,
 }
 
-/// A value that an append can change.
+/// A stored item that an append can change.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Cell {
     Set(Key),
     Hint(Key, NodeId),
 }
 
-/// The state of a cell.
+/// The content of a [`Cell`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Value {
     Set(Option<Arc<VersionSet>>),
@@ -72,7 +72,7 @@ struct Pending {
     change: Option<(Cell, Value)>,
 }
 
-/// The sets and the hints of a node.
+/// The versions and hints that a node stores.
 #[derive(Clone, Copy)]
 struct Held<'a>(&'a BTreeMap<Key, Arc<VersionSet>>, &'a BTreeMap<(Key, NodeId), Hint>);
 
@@ -94,10 +94,10 @@ impl Invariant for Restart {
             }
             Observation::Durable { node, append } => {
                 let first = self.of_core(model, *node, &append.key).pop_front();
-                match first.is_some_and(|first| first.id == append.lsn) {
-                    true => Ok(()),
-                    false => about(&append.key, format!("n{node} confirms {:?} as durable out of order", append.lsn)),
+                if first.is_none_or(|first| first.id != append.lsn) {
+                    return about(&append.key, format!("n{node} reports {:?} as durable out of order", append.lsn));
                 }
+                Ok(())
             }
             Observation::Restarted { node, found } => {
                 let verdict = if model.nodes[*node].is_restored { Ok(()) } else { self.restarted(model, *node, found) };
@@ -130,37 +130,36 @@ impl Restart {
     fn restarted(&self, model: &Model, node: NodeIndex, found: &Found) -> Checked {
         let (sets, hints) = (&model.nodes[node].sets, &model.nodes[node].hints);
         let found_hints = found.hints.iter().map(|(key, hint)| ((key.clone(), hint.target), *hint)).collect();
-        let (had, has) = (Held(sets, hints), Held(&found.sets, &found_hints));
+        let (before, after) = (Held(sets, hints), Held(&found.sets, &found_hints));
         let mut open = BTreeSet::new();
         for ((_, core), pending) in self.pending.range((node, CoreId(0))..=(node, CoreId(u16::MAX))) {
             open.extend(pending.iter().filter_map(|pending| Some(&pending.change.as_ref()?.0)));
-            if !is_prefix(pending, had, has) {
+            if !is_prefix(pending, before, after) {
                 return problem(format!("n{node}/{core} does not find a prefix of its appends"));
             }
         }
         let sets = sets.keys().chain(found.sets.keys()).cloned().map(Cell::Set);
         let hints = hints.keys().chain(found_hints.keys()).cloned().map(|(key, target)| Cell::Hint(key, target));
         for cell in sets.chain(hints).filter(|cell| !open.contains(cell)) {
-            let (had, has) = (had.value(&cell), has.value(&cell));
-            if had != has {
+            let (before, after) = (before.value(&cell), after.value(&cell));
+            if before != after {
                 let (Cell::Set(key) | Cell::Hint(key, _)) = &cell;
-                return about(key, format!("n{node} held {had:?}, and finds {has:?}"));
+                return about(key, format!("n{node} held {before:?}, and finds {after:?}"));
             }
         }
         Ok(())
     }
 }
 
-/// Whether the node finds the state after some prefix of its pending appends. `had` is its state before them, `has` is
-/// what it finds.
-fn is_prefix(pending: &VecDeque<Pending>, had: Held<'_>, has: Held<'_>) -> bool {
+/// Whether the recovered state `after` results from applying some prefix of the pending appends to `before`.
+fn is_prefix(pending: &VecDeque<Pending>, before: Held<'_>, after: Held<'_>) -> bool {
     let cells: BTreeSet<&Cell> = pending.iter().filter_map(|pending| Some(&pending.change.as_ref()?.0)).collect();
-    // By length of the prefix: the number of cells that the prefix explains.
+    // For each prefix length, the number of cells that the prefix explains.
     let mut fits = vec![0; pending.len() + 1];
     for cell in &cells {
-        let (found, mut value) = (has.value(cell), had.value(cell));
+        let (found, mut value) = (after.value(cell), before.value(cell));
         for (length, fits) in fits.iter_mut().enumerate() {
-            let last = length.checked_sub(1).and_then(|at| pending[at].change.as_ref());
+            let last = length.checked_sub(1).and_then(|i| pending[i].change.as_ref());
             if let Some((_, new)) = last.filter(|(changed, _)| changed == *cell) {
                 value = new.clone();
             }

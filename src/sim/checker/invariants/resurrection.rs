@@ -1,5 +1,5 @@
-//! Data of a key does not return after its owners have garbage-collected the key: no node accepts it, no read shows it,
-//! and no owner holds it when the cluster is at rest.
+//! No resurrection: once a key has been garbage-collected, no node stores its old data, no read returns it, and no
+//! replica holds it in a quiescent cluster.
 
 use sloop_protocol::io::{Append, Mutation};
 use sloop_wire::message::{ReadResult, Reply};
@@ -29,8 +29,9 @@ fn read(model: &Model, call: &Call, found: &ReadResult) -> Checked {
     }
 }
 
-/// A node must not store a value that a garbage-collected set had replaced. The set itself may return, with its expired
-/// values, from an owner that has not dropped it durably. It must then stay invisible, and be collected again.
+/// Checks that a node stores no value that the garbage-collected versions had superseded. Those versions themselves may
+/// come back, with their expired values, from a replica that has not durably purged them yet. They must then stay
+/// invisible and be collected again.
 fn durable(model: &Model, node: NodeIndex, Append { key, mutation: change, .. }: &Append) -> Checked {
     let Mutation::Merge { merged: state, .. } = change else { return Ok(()) };
     let (forgotten, before) = (&model.keys[key].forgotten, model.nodes[node].sets.get(key));

@@ -1,4 +1,5 @@
-//! A retry of an acknowledged write creates no second version. The id and the key identify an operation.
+//! Idempotency: a retry of an acknowledged write creates no second version. An operation is identified by its id and
+//! its key.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -11,12 +12,12 @@ use sloop_wire::types::{Dot, Key};
 use super::{Call, Checked, Instant, Invariant, KeyModel, Model, Observation, about};
 use crate::checker::history::named_operation;
 
-/// Replicas remember operations at least for this time.
+/// Lower bound on the deduplication window.
 const REMEMBERED: Duration = Duration::from_secs(DEDUP_WINDOW.as_secs() / 2);
 
 #[derive(Default)]
 pub(super) struct Retry {
-    /// Writes that were acknowledged as new, not as remembered.
+    /// Writes that were acknowledged as new rather than deduplicated.
     fresh: BTreeSet<(Key, Dot)>,
 }
 
@@ -24,9 +25,9 @@ impl Invariant for Retry {
     fn observe(&mut self, model: &Model, now: Instant, seen: &Observation<'_>) -> Checked {
         match seen {
             Observation::Answered { call, outcome: Ok(Reply::Write(written)) } => {
-                if let Some(named) = named_operation(&call.request) {
-                    names_its_version(model, call, &named, written)?;
-                    is_remembered(model, now, call, &named, written)?;
+                if let Some(requested) = named_operation(&call.request) {
+                    names_its_version(model, call, &requested, written)?;
+                    is_remembered(model, now, call, &requested, written)?;
                 }
                 is_first_attempt_new(model, call, written)?;
                 // Each version is acknowledged as new only once.
@@ -35,13 +36,13 @@ impl Invariant for Retry {
                 }
                 about(call.key(), format!("{} was acknowledged as a new write twice", written.dot))
             }
-            // A node refuses an operation id only if it was used on this key for something else.
+            // A node only rejects an operation id that was used for a different write to the same key.
             Observation::Answered { call, outcome: Err(ServerError::OperationReused) } => {
                 if is_reused(model, call) {
                     return Ok(());
                 }
-                let named = named_operation(&call.request);
-                about(call.key(), format!("{named:?} is refused as reused, and was not used on this key before"))
+                let requested = named_operation(&call.request);
+                about(call.key(), format!("{requested:?} is refused as reused, and was not used on this key before"))
             }
             Observation::Outdated { call } => is_outdated(model, call),
             _ => Ok(()),
@@ -49,7 +50,7 @@ impl Invariant for Retry {
     }
 }
 
-/// A put that the client has sent once is not reported as a duplicate.
+/// Checks that a put which was sent only once is not reported as a duplicate.
 fn is_first_attempt_new(model: &Model, call: &Call, written: &WriteResult) -> Checked {
     match &call.request {
         Request::Put(put)
@@ -61,32 +62,32 @@ fn is_first_attempt_new(model: &Model, call: &Call, written: &WriteResult) -> Ch
     }
 }
 
-/// A reply says that an operation was done and replaced only if both happened.
+/// Checks that an operation which a reply reports as applied and superseded really was both.
 fn is_outdated(model: &Model, call: &Call) -> Checked {
     let (key, of_key) = model.key_of(call);
-    let Some(named) = named_operation(&call.request) else { return Ok(()) };
-    let copies = of_key.history.versions_of(&named);
+    let Some(requested) = named_operation(&call.request) else { return Ok(()) };
+    let copies = of_key.history.versions_of(&requested);
     let mut authors = of_key.history.versions().values().map(|created| &created.author);
     if authors.any(|author| copies.iter().any(|copy| author.saw.contains(copy))) {
         return Ok(());
     }
-    about(key, format!("the reply says that {named:?} was replaced, and no write replaced it"))
+    about(key, format!("the reply says that {requested:?} was replaced, and no write replaced it"))
 }
 
-/// The reply names a version of this very operation.
-fn names_its_version(model: &Model, call: &Call, named: &Operation, written: &WriteResult) -> Checked {
+/// Checks that the version in a reply belongs to the requested operation.
+fn names_its_version(model: &Model, call: &Call, requested: &Operation, written: &WriteResult) -> Checked {
     let (key, of_key) = model.key_of(call);
     match of_key.history.get(written.dot).map(|created| created.version.operation()) {
-        Some(other) if other != Some(named) => {
-            about(key, format!("{} is of {other:?}, and {named:?} was asked for", written.dot))
+        Some(other) if other != Some(requested) => {
+            about(key, format!("{} is of {other:?}, and {requested:?} was asked for", written.dot))
         }
         _ => Ok(()),
     }
 }
 
-/// A retry of an acknowledged write gets the reply that it was done before, as long as the owners are the same. If the
-/// key was deleted and garbage-collected, the reply names no version.
-fn is_remembered(model: &Model, now: Instant, call: &Call, named: &Operation, written: &WriteResult) -> Checked {
+/// Checks that a retry of an acknowledged write is deduplicated, provided that the replica set has not changed. If the
+/// key was deleted and garbage-collected, the reply contains no version.
+fn is_remembered(model: &Model, now: Instant, call: &Call, requested: &Operation, written: &WriteResult) -> Checked {
     let ((key, of_key), terms) = (model.key_of(call), call.request.options());
     let Some(done) = call.done.filter(|_| terms.retry && terms.strict) else { return Ok(()) };
     let Some(acknowledged) = of_key.acknowledged.get(&done) else { return Ok(()) };
@@ -94,33 +95,33 @@ fn is_remembered(model: &Model, now: Instant, call: &Call, named: &Operation, wr
     let is_checked = model.changed_at < acknowledged.at
         && now.since(acknowledged.at) < REMEMBERED
         && !model.is_changing()
-        && !is_forgotten(of_key, named)
-        && !is_ambiguous(of_key, named);
+        && !is_forgotten(of_key, requested)
+        && !is_ambiguous(of_key, requested);
     if !is_checked || (written.deduplicated && is_it) {
         return Ok(());
     }
-    about(key, format!("{} was written for {named:?}, which was already acknowledged as {done}", written.dot))
+    about(key, format!("{} was written for {requested:?}, which was already acknowledged as {done}", written.dot))
 }
 
 /// Whether a version of the operation was deleted and garbage-collected.
-fn is_forgotten(of_key: &KeyModel, named: &Operation) -> bool {
-    let is_it = |operation: Option<&Operation>| operation.is_some_and(|operation| operation.id == named.id);
+fn is_forgotten(of_key: &KeyModel, requested: &Operation) -> bool {
+    let is_it = |operation: Option<&Operation>| operation.is_some_and(|operation| operation.id == requested.id);
     let mut versions = of_key.history.versions().iter();
     versions.any(|(dot, created)| of_key.forgotten.contains(dot) && is_it(created.version.operation()))
 }
 
-/// Whether the request's operation id was used on its key for something else.
+/// Whether the request's operation id was used for a different write to its key.
 pub(super) fn is_reused(model: &Model, call: &Call) -> bool {
-    named_operation(&call.request).is_some_and(|named| is_ambiguous(model.key_of(call).1, &named))
+    named_operation(&call.request).is_some_and(|requested| is_ambiguous(model.key_of(call).1, &requested))
 }
 
-/// Whether the id was used on this key for something else.
-fn is_ambiguous(of_key: &KeyModel, named: &Operation) -> bool {
+/// Whether the operation's id was used for a different write to this key.
+fn is_ambiguous(of_key: &KeyModel, requested: &Operation) -> bool {
     let mut operations = of_key.history.versions().values().filter_map(|created| created.version.operation());
-    operations.any(|operation| operation.id == named.id && operation.digest != named.digest)
+    operations.any(|operation| operation.id == requested.id && operation.digest != requested.digest)
 }
 
-/// A read shows one version of an operation, even if retries have left several copies of it.
+/// A read returns one version per operation, even if retries have left duplicates.
 pub(super) fn one_version(model: &Model, _: Instant, seen: &Observation<'_>) -> Checked {
     let Observation::Answered { call, outcome: Ok(Reply::Read(found)) } = seen else { return Ok(()) };
     let (key, of_key) = model.key_of(call);
@@ -144,7 +145,8 @@ mod tests {
     fn check(fixture: &Fixture, name: &str, reply: WriteResult) -> bool {
         let mut request = put("a", WriteMode::Blind, Some(name));
         let terms = request.options_mut().unwrap();
-        (terms.retry, terms.strict) = (true, true);
+        terms.retry = true;
+        terms.strict = true;
         let call = Call { done: Some(dot(1, 1)), ..fixture.call(request) };
         let outcome = Ok(Reply::Write(reply));
         let answered = Observation::Answered { call: &call, outcome: &outcome };

@@ -1,6 +1,6 @@
-//! If a reply names a bound on its staleness, the read shows everything that W owners had acknowledged before that
-//! time. Fewer than R owners reply only to a client that accepts staleness. Whenever a core could name a bound for its
-//! own copy, the invariant checks that copy, too.
+//! Bounded staleness (SAC): a read that reports a staleness bound returns everything that W replicas had acknowledged
+//! before that bound. Only clients that accept staleness get replies from fewer than R replicas. The invariant also
+//! checks every bound that a shard could report for its local copy.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use sloop_wire::types::{CoreId, Dot};
 use super::reading::has_no_value;
 use super::{Checked, Instant, KeyModel, Model, NodeIndex, Observation, about};
 
-/// Without faults a request takes no longer than this. Clocks are read to the millisecond.
+/// Tolerance for the latency of a fault-free request and for millisecond clocks.
 const SLACK: Duration = Duration::from_millis(5);
 
 pub(super) fn observe(model: &Model, now: Instant, seen: &Observation<'_>) -> Checked {
@@ -47,14 +47,14 @@ pub(super) fn observe(model: &Model, now: Instant, seen: &Observation<'_>) -> Ch
     }
 }
 
-/// A write of this key that W owners had acknowledged when the bound began, and that the copy lacks.
+/// Returns a write that W replicas had acknowledged more than `bound` before `now`, but for which `has` is false.
 fn missed(
     model: &Model,
     of_key: &KeyModel,
     (now, bound): (Instant, Duration),
     has: impl Fn(Dot) -> bool,
 ) -> Option<Dot> {
-    // The clock of a node runs up to a tenth too fast or too slow.
+    // Allow for clocks that run up to 10% fast or slow.
     let bound = bound + bound / 10 + SLACK;
     let until = now.0.saturating_sub(bound.as_micros() as u64);
     let by_w = of_key.known.iter().filter(|(w, _)| model.config.wanted.w <= **w).flat_map(|(_, known)| &known.dots);
@@ -62,7 +62,7 @@ fn missed(
     old.find(|dot| !has(*dot) && !of_key.forgotten.contains(dot))
 }
 
-/// Checks the own copy of a core for each of its keys, as if a client read it.
+/// Checks a shard's local copy of each key as if a client had read it.
 fn check_copies(model: &Model, now: Instant, (node, core): (NodeIndex, CoreId), shard: &Shard) -> Checked {
     let (of_node, stamp) = (&model.nodes[node], shard.view().newest_layout_id());
     // A removed node that was only paused may not know of newer writes (docs/PROMISES.md).
@@ -71,7 +71,7 @@ fn check_copies(model: &Model, now: Instant, (node, core): (NodeIndex, CoreId), 
     }
     let mut views = model.nodes.iter().filter(|other| other.is_alive).filter_map(|other| other.view.as_deref());
     let is_settled = |view: &View| view.newest_layout_id() == stamp && view.change.is_none();
-    // No client asks a node that has not joined yet. While the layout changes, only real reads are checked.
+    // Clients cannot read from a node that has not joined. During a layout change, only actual reads are checked.
     let has_joined =
         shard.view().epoch > 0 && shard.view().layout.replica_count() == usize::from(model.config.wanted.n);
     if !has_joined || !views.all(is_settled) {
@@ -83,7 +83,7 @@ fn check_copies(model: &Model, now: Instant, (node, core): (NodeIndex, CoreId), 
             continue;
         }
         let Some(bound) = shard.staleness_of_own_copy(partition) else { continue };
-        // `missed` calls `has_seen` for every acknowledged write. So both maps are searched once, before it.
+        // `missed` calls `has_seen` for every acknowledged write, so both lookups are hoisted out of it.
         let (held, gone) = (of_node.sets.get(key).map(|set| set.history()), of_node.gone.get(key));
         let has_seen = |dot| held.into_iter().chain(gone).any(|history| history.covers(dot));
         if let Some(dot) = missed(model, of_key, (now, bound), has_seen) {

@@ -1,5 +1,5 @@
-//! A write replaces what its author has seen. A blind write replaces what its replicas held. Nothing else
-//! disappears.
+//! No lost updates: a write supersedes only what its author had seen, or, if it is blind, what its replicas held. No
+//! other version disappears.
 
 use sloop_protocol::causality::{Context, Version, VersionSet};
 use sloop_protocol::io::{Append, Mutation};
@@ -17,7 +17,8 @@ pub(super) fn observe(model: &Model, _: Instant, seen: &Observation<'_>) -> Chec
     }
 }
 
-/// The reply names only versions that the author had seen, or, for a blind write, the coordinator.
+/// Checks that the reply lists as superseded only versions that the author had seen (the coordinator, for a blind
+/// write).
 fn answered(model: &Model, call: &Call, WriteResult { dot, superseded, .. }: &WriteResult) -> Checked {
     let (key, of_key) = model.key_of(call);
     if let Some(token) = causality(&call.request).and_then(WriteMode::context)
@@ -33,7 +34,7 @@ fn answered(model: &Model, call: &Call, WriteResult { dot, superseded, .. }: &Wr
     }
 }
 
-/// Every version that the node held or received is still there, or was replaced.
+/// Checks that every version which the node held or received is either still there or superseded.
 fn durable(model: &Model, node: NodeIndex, Append { key, mutation: change, .. }: &Append) -> Checked {
     let Mutation::Merge { merged: after, incoming: came, .. } = change else { return Ok(()) };
     let before = model.nodes[node].sets.get(key);
@@ -52,20 +53,20 @@ fn durable(model: &Model, node: NodeIndex, Append { key, mutation: change, .. }:
     }
 }
 
-/// Whether a write that the set has seen replaced this version or another copy of it. A tombstone or an expired value
-/// that another owner has garbage-collected needs no such write.
+/// Whether a write in the history of `after` superseded this version or a duplicate of it. Tombstones and expired
+/// values that another replica has garbage-collected need no such write.
 fn is_replaced(of_key: &KeyModel, gone: &Version, after: &VersionSet) -> bool {
     let is_collected = gone.is_tombstone() || gone.expires_at().is_some();
     let is_forgotten = is_collected && of_key.forgotten.contains(&gone.dot);
     let history = &of_key.history;
-    // The retry came after the garbage collection of the write that had replaced the first try.
+    // The retry arrived after the write that superseded its first attempt had been garbage-collected.
     let is_late_retry = history.copies(gone.dot).any(|copy| of_key.forgotten.contains(&copy));
     let copies: Vec<Dot> = history.copies(gone.dot).chain([gone.dot]).collect();
     let saw_it = |created: &Created| copies.iter().any(|copy| created.author.saw.contains(copy));
     let replaced_it = |dot: &Dot| after.history().covers(*dot) && history.get(*dot).is_some_and(saw_it);
     is_forgotten
         || is_late_retry
-        // Mostly, the set still has the version that replaced this one. So its own versions are checked first.
+        // The superseding version is usually still there, so check the stored versions first.
         || after.as_slice().iter().any(|version| replaced_it(&version.dot))
         || history.versions().keys().any(replaced_it)
 }

@@ -1,5 +1,5 @@
-//! The Merkle trees of a node match the sets that it holds durably, at each start and at all times. So do its
-//! garbage collection queues at each start.
+//! A node's Merkle trees always match the data that it has stored durably. After a restart, so do its garbage
+//! collection queues.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use sloop_wire::types::{CoreId, Key};
 
 use super::{Checked, Found, Instant, Invariant, Model, NodeIndex, NodeModel, Observation, problem};
 
-/// One in this many observations of a core compares a tree.
+/// A tree is checked at one in this many observations of a shard.
 const ONE_IN: u64 = 16;
 
 #[derive(Default)]
@@ -53,14 +53,16 @@ impl Trees {
     }
 }
 
-/// The Merkle trees of these sets.
+/// Computes the Merkle trees of these keys.
 fn trees_of<'a>(ring: Ring, sets: impl Iterator<Item = (&'a Key, &'a Arc<VersionSet>)>) -> MerkleTrees {
     let mut trees = MerkleTrees::default();
-    sets.for_each(|(key, set)| trees.apply_delta(ring, key, LeafDelta::between(key, None, Some(set))));
+    for (key, set) in sets {
+        trees.apply_delta(ring, key, LeafDelta::between(key, None, Some(set)));
+    }
     trees
 }
 
-/// The Merkle tree of what a node holds durably of a partition.
+/// Computes the Merkle tree of a node's durable data in one partition.
 pub(super) fn tree_of(ring: Ring, of_node: &NodeModel, partition: Partition) -> MerkleTrees {
     trees_of(ring, of_node.sets.iter().filter(|(key, _)| ring.partition(key) == partition))
 }

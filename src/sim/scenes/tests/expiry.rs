@@ -1,4 +1,4 @@
-//! Values that expire: all nodes use the same cluster time, and garbage-collect the values together.
+//! TTLs: all nodes expire values by the same cluster time, and garbage-collect them together.
 
 use sloop_protocol::background_work::BackgroundWork;
 
@@ -40,7 +40,7 @@ fn an_expired_value_is_collected_and_what_it_replaced_does_not_return() {
     );
 }
 
-/// A garbage collection needs all members. But nodes free the space of expired values before.
+/// Garbage collection needs all members, but nodes free the space of expired values without it.
 #[test]
 fn a_member_that_is_down_does_not_keep_expired_values_on_the_disks_of_the_others() {
     holds(
@@ -126,7 +126,7 @@ fn values_survive_repeated_restarts_with_a_clock_that_is_ahead() {
     ));
 }
 
-/// The budget alone pays for one key per second.
+/// The background throttle alone would allow only one key per second.
 #[test]
 fn collection_keeps_up_with_writes_beyond_the_background_budget() {
     let puts: String = (0..120).map(|i| format!("> put key{i} {i} ttl=1s at owner1 at once\n> wait 100ms\n")).collect();
@@ -146,7 +146,8 @@ fn idle_nodes_do_not_read_values_that_expire_later() {
     assert_eq!(cost_after("5s"), cost_after("20s"));
 }
 
-/// The leader of a garbage collection drops its own copy last. A write that it coordinates meanwhile reads that copy.
+/// The leader of a collection round purges its own copy last, and a write that it coordinates meanwhile reads that
+/// copy.
 #[test]
 fn a_write_during_a_garbage_collection_does_not_bring_the_key_back() {
     holds(

@@ -1,4 +1,4 @@
-//! Conditional writes: which are refused, and what a guard cannot prevent.
+//! Conditional writes: which ones are rejected, and what a precondition cannot prevent.
 
 use super::holds;
 
@@ -50,7 +50,7 @@ fn a_conditional_retry_finds_only_its_own_first_try() {
     );
 }
 
-/// As documented, a guard is not a lock.
+/// As documented, a conditional write is not a lock.
 #[test]
 fn two_writers_at_once_may_both_succeed() {
     holds(

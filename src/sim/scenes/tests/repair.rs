@@ -1,5 +1,5 @@
-//! Anti-entropy, transfers and cleanup: they make copies equal even if a store hangs, keep to their rate, and report
-//! how long copies have been out of sync.
+//! Anti-entropy, transfers and cleanup: they make progress even if a store hangs, respect their rate limit, and report
+//! how long replicas have been out of sync.
 
 use std::time::Duration;
 
@@ -37,7 +37,7 @@ fn key(n: usize) -> Key {
     Key::new(format!("key {n}")).unwrap()
 }
 
-/// Writes keys with W 1 through this node.
+/// Writes keys with W = 1 through a node.
 fn write(script: &mut Script, node: NodeIndex, keys: impl Iterator<Item = usize>, bytes: usize) {
     let keys: Vec<usize> = keys.collect();
     for some in keys.chunks(CALLERS) {
@@ -62,7 +62,7 @@ fn stats(script: &Script, node: NodeIndex) -> Stats {
     script.world.cluster.nodes[node].stats().next().expect("it runs, on one core")
 }
 
-/// Whether a node owns a key in its present layout.
+/// Whether a node is a replica of a key in its current layout.
 fn owns(script: &Script, node: NodeIndex, n: usize) -> bool {
     let partition = script.world.cluster.env.ring().partition(&key(n));
     let view = script.world.cluster.nodes[node].view().expect("it runs");
@@ -87,7 +87,7 @@ fn a_partition_with_a_dropped_hint_is_repaired_at_once() {
     script.world.cluster.end(2, false);
     write(&mut script, 0, 0..100, 100);
     script.world.run(SECOND);
-    assert!(0 < stats(&script, 0).hints_dropped && 0 < stats(&script, 0).partitions_with_lost_hints);
+    assert!(stats(&script, 0).hints_dropped > 0 && stats(&script, 0).partitions_with_lost_hints > 0);
 
     script.world.start(2);
     // Two comparisons that confirm a difference take longer.
@@ -102,12 +102,18 @@ fn a_hung_store_delays_no_repair_between_the_other_owners() {
     for hung in 0..3 {
         let mut script = cluster("nodes=3 r=1 w=1 hints=off compare=1s partitions=64");
         perform(&mut script, "cut owner1 from owner2 owner3 / cut owner2 from owner3");
-        (0..3).for_each(|node| write(&mut script, node, (node..keys).step_by(3), 10));
-        // Every difference is known before the first repair can begin.
-        (0..3).for_each(|node| script.world.cluster.nodes[node].store.hangs = true);
+        for node in 0..3 {
+            write(&mut script, node, (node..keys).step_by(3), 10);
+        }
+        // Let the nodes find every divergence before the first repair can start.
+        for node in &mut script.world.cluster.nodes {
+            node.store.hangs = true;
+        }
         perform(&mut script, "heal / wait 5s");
         let others: Vec<NodeIndex> = (0..3).filter(|node| *node != hung).collect();
-        others.iter().for_each(|node| script.world.cluster.nodes[*node].store.hangs = false);
+        for node in &others {
+            script.world.cluster.nodes[*node].store.hangs = false;
+        }
         script.world.run(10 * SECOND);
         let lack = (0..keys).filter(|n| n % 3 != hung && !others.iter().all(|node| holds_key(&script, *node, *n)));
         assert_eq!(lack.count(), 0, "n{hung} delays the others");
@@ -159,8 +165,8 @@ fn a_transfer_keeps_to_its_rate() {
         script.world.run(SECOND);
         // One page for each partition in flight may exceed the rate.
         let most = rate * second + rate / 8 + MAX_CONCURRENT_SESSIONS as u64 * PAGE_BYTES as u64;
-        let came = stats(&script, 2).transferred_bytes;
-        assert!(rate * second / 2 <= came && came <= most, "{came} bytes in {second} s");
+        let received = stats(&script, 2).transferred_bytes;
+        assert!(rate * second / 2 <= received && received <= most, "{received} bytes in {second} s");
     }
     assert!(!has_one_layout(&script.world), "the transfer has not ended");
 }
@@ -172,15 +178,15 @@ fn an_interrupted_transfer_continues_where_it_stopped() {
         let mut script = cluster("nodes=2 n=2 rate=65536");
         write(&mut script, 0, 0..keys, 1_000);
         perform(&mut script, "join new1 by owner1 / wait 1s / order commit at owner1 / wait 3s");
-        let came = stats(&script, 2).transferred_keys;
+        let received = stats(&script, 2).transferred_keys;
         script.world.cluster.end(dies, false);
         script.world.run(SECOND);
         script.world.start(dies);
         script.wait(has_one_layout);
         let gained = (0..keys).filter(|n| owns(&script, 2, *n)).count() as u64;
-        // A new process begins to count at 0.
-        let all = stats(&script, 2).transferred_keys + if dies == 2 { came } else { 0 };
-        assert!(0 < came && came < gained, "{came} of {gained} sets had arrived when a node was killed");
+        // The counters of a restarted process start at 0.
+        let all = stats(&script, 2).transferred_keys + if dies == 2 { received } else { 0 };
+        assert!(received > 0 && received < gained, "{received} of {gained} sets had arrived when a node was killed");
         assert!(gained <= all && all <= gained * 11 / 10, "{all} sets were sent for {gained}");
     }
 }
@@ -222,7 +228,7 @@ fn a_key_under_constant_writes_raises_no_alarm() {
         assert!(stats.differing_since.is_none_or(|since| now.since(since) < alarm), "{:?}", stats.differing_since);
         assert!(now.since(stats.agreed_at.unwrap_or_default()) < alarm, "{:?}", stats.agreed_at);
     }
-    assert!(0 < differed, "every comparison found the copies equal");
+    assert!(differed > 0, "every comparison found the copies equal");
 }
 
 /// A cluster of two nodes in which a write takes 300 ms to reach the other one.
@@ -232,7 +238,7 @@ fn slow_pair() -> Script {
     script
 }
 
-/// Writes to one leaf through both nodes for this long, so often that some write is always in flight.
+/// Writes to one Merkle leaf through both nodes for `duration`, so often that a write is always in flight.
 fn write_constantly(script: &mut Script, duration: Duration) {
     const PAUSE: Duration = Duration::from_millis(200);
     for _ in 0..duration.as_millis() / PAUSE.as_millis() {
@@ -278,7 +284,7 @@ fn lost_write_in_a_constantly_written_leaf_is_repaired() {
     assert!(is_repaired(&script));
 }
 
-/// Number of sets that each of two nodes has sent and fetched in repairs. Both nodes repair at the same time.
+/// Returns the number of keys that each of two nodes has sent or fetched in repairs. Both repair concurrently.
 fn moved(script: &Script) -> [u64; 2] {
     [0, 1].map(|node| stats(script, node)).map(|stats| stats.repairs_pulled + stats.repairs_pushed)
 }
@@ -288,7 +294,9 @@ fn a_repair_copies_only_the_keys_that_differ() {
     let keys = DIGESTS_PER_PAGE + 400;
     let mut script = cluster("nodes=2 n=2 r=1 w=1 hints=off compare=5s partitions=1");
     perform(&mut script, "cut owner1 from owner2");
-    (0..2).for_each(|node| write(&mut script, node, (node..keys).step_by(2), 10));
+    for node in 0..2 {
+        write(&mut script, node, (node..keys).step_by(2), 10);
+    }
     perform(&mut script, "heal / wait until rest");
     assert!((0..keys).all(|n| (0..2).all(|node| holds_key(&script, node, n))));
     let all = moved(&script);
@@ -310,7 +318,9 @@ fn a_comparison_of_equal_copies_is_one_short_request() {
     script.world.run(5 * SECOND);
     assert!(before + 4 <= stats(&script, 0).comparisons_equal);
     let asked = script.world.cluster.env.trace.lines()[lines..].iter().filter(|line| line.contains(" asks "));
-    asked.for_each(|line| assert!(line.ends_with(": compare 1024 partitions"), "{line}"));
+    for line in asked {
+        assert!(line.ends_with(": compare 1024 partitions"), "{line}");
+    }
 
     let compare = Compare { partitions: (0..1_024).map(Partition).collect(), level: TreeLevel::Root, digest: 1 };
     let mut frame = BytesMut::new();

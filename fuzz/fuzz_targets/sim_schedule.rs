@@ -4,10 +4,10 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use sloop_sim::{Options, Random, Scenario, run};
+use sloop_sim::{Options, SimRng, Scenario, run};
 
 fuzz_target!(|bytes: &[u8]| {
-    let random = Random::scripted(bytes);
-    let report = run(Options { random, scenario: Scenario::Small, traced: false });
+    let rng = SimRng::scripted(bytes);
+    let report = run(Options { rng, scenario: Scenario::Small, traced: false });
     assert_eq!(report.violation, None);
 });

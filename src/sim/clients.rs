@@ -12,23 +12,23 @@ use sloop_wire::message::{
 use sloop_wire::types::{Key, OperationId, Value};
 use sloop_wire::{decode_response, encode_request};
 
-use crate::chance::Random;
 use crate::cluster::Env;
-use crate::coverage::Point;
-use crate::describe;
-use crate::event::{Caller, ClientEvent, CoreEvent, Event, NodeIndex, Place};
+use crate::coverage::CoveragePoint;
+use crate::event::{CallId, ClientEvent, CoreAddr, CoreEvent, Event, NodeIndex};
+use crate::rng::SimRng;
+use crate::trace_format;
 
 /// How long a client waits for a reply beyond the request's deadline.
-const GRACE: Duration = Duration::from_millis(500);
+const REPLY_GRACE: Duration = Duration::from_millis(500);
 
 /// Delay before a client reconnects if no node accepts connections.
-const CONNECT_AGAIN: Duration = Duration::from_millis(20);
+const RECONNECT_DELAY: Duration = Duration::from_millis(20);
 
 /// Number of contexts that a client retains per key. It usually sends the newest.
-const CONTEXTS: usize = 4;
+const MAX_CONTEXTS: usize = 4;
 
 /// Number of recent writes with an operation id that a client retains for retries.
-const NAMED: usize = 8;
+const MAX_RETRYABLE: usize = 8;
 
 pub(super) struct Clients {
     clients: Vec<Client>,
@@ -49,7 +49,7 @@ struct Client {
     /// Recent contexts of each key, newest first.
     contexts: BTreeMap<Key, VecDeque<Bytes>>,
     /// Recent writes with an operation id, newest first.
-    named: VecDeque<Request>,
+    retryable: VecDeque<Request>,
     planned: VecDeque<Planned>,
 }
 
@@ -64,8 +64,8 @@ enum Planned {
 }
 
 impl Clients {
-    pub(super) fn new(clients: usize, random: &Random) -> Clients {
-        let lister = Lister::new(clients, random);
+    pub(super) fn new(clients: usize, rng: &SimRng) -> Clients {
+        let lister = Lister::new(clients, rng);
         Clients { clients: (0..clients).map(|_| Client::default()).collect(), lister, left: 0, values: 0, ended: 0 }
     }
 
@@ -106,7 +106,7 @@ impl Clients {
             ClientEvent::Next if client < self.clients.len() => return self.begin(client, env),
             ClientEvent::Next => return self.lister.as_mut().expect("no other client has this index").begin(env),
             ClientEvent::Reply(number, frame) => (number, read(frame)),
-            ClientEvent::GiveUp(number) => (number, Err(Point::GivenUp)),
+            ClientEvent::Timeout(number) => (number, Err(CoveragePoint::TimedOut)),
         };
         match &mut self.lister {
             Some(lister) if client == lister.client => lister.end(number, outcome, env),
@@ -120,7 +120,7 @@ impl Clients {
         }
         let mut serving = env.serving();
         if serving.is_empty() {
-            return env.after(CONNECT_AGAIN, Event::Client(client, ClientEvent::Next));
+            return env.after(RECONNECT_DELAY, Event::Client(client, ClientEvent::Next));
         }
         self.left -= 1;
         let planned = self.clients[client].planned.pop_front();
@@ -129,7 +129,7 @@ impl Clients {
         {
             serving.retain(|node| node != last);
         }
-        let mut node = serving[env.random.index(serving.len())];
+        let mut node = serving[env.rng.index(serving.len())];
         // Half of the clients use a removed node as long as it runs, because they do not know of the removal.
         let nodes = &env.checker.model.nodes;
         if client.is_multiple_of(2)
@@ -141,7 +141,7 @@ impl Clients {
             Some(Planned::Retry(request, _)) => retry(request),
             Some(Planned::Read(key)) => {
                 self.clients[client].planned.push_front(Planned::Replace(key.clone()));
-                Request::Get(Get { options: terms(env, false), ..Get::new(key) })
+                Request::Get(Get { options: options(env, false), ..Get::new(key) })
             }
             Some(Planned::Replace(key)) => {
                 let newest = self.context(client, &key).cloned();
@@ -158,11 +158,11 @@ impl Clients {
         if request.operation().is_none() {
             return;
         }
-        let retries = is_done.is_none() && env.random.below(3) == 0;
+        let retries = is_done.is_none() && env.rng.below(3) == 0;
         if retries {
             self.clients[client].planned.push_back(Planned::Retry(request.clone(), node));
         }
-        if (retries || is_done == Some(true) && request.options().retry) && env.random.below(2) == 0 {
+        if (retries || is_done == Some(true) && request.options().retry) && env.rng.below(2) == 0 {
             let other = (client + 1) % self.clients.len();
             let key = request.key().expect("a write has a key").clone();
             self.clients[other].planned.push_back(Planned::Read(key));
@@ -170,32 +170,32 @@ impl Clients {
     }
 
     pub(super) fn send(&mut self, client: usize, node: NodeIndex, mut request: Request, env: &mut Env) {
-        let sent = env.random.per_mille(700).then(|| {
+        let sent = env.rng.per_mille(700).then(|| {
             // A client that hedges a write limits how late the first node may start it.
-            let begin_ms = env.random.pick(&[0, 20, 50, 200]);
-            SendTime { sent_at_ms: (env.now.0 / 1_000) as u32, max_delay_ms: begin_ms }
+            let max_delay_ms = env.rng.pick(&[0, 20, 50, 200]);
+            SendTime { sent_at_ms: (env.now.0 / 1_000) as u32, max_delay_ms }
         });
-        if let Some(terms) = request.options_mut() {
-            terms.send_time = sent;
+        if let Some(options) = request.options_mut() {
+            options.send_time = sent;
         }
         let state = &mut self.clients[client];
         state.calls += 1;
-        let hop = env.config.hop;
-        let delay = env.random.time(hop, 2 * hop);
-        post(env, Caller { client, number: state.calls }, node, &request, delay);
+        let hop = env.config.network_latency;
+        let delay = env.rng.duration(hop, 2 * hop);
+        send_to_node(env, CallId { client, number: state.calls }, node, &request, delay);
         state.pending = Some((state.calls, request, node));
     }
 
-    fn end(&mut self, client: usize, number: u64, outcome: Result<Outcome, Point>, env: &mut Env) {
+    fn end(&mut self, client: usize, number: u64, outcome: Result<Outcome, CoveragePoint>, env: &mut Env) {
         let state = &mut self.clients[client];
         let Some((_, request, node)) = state.pending.take_if(|(pending, ..)| *pending == number) else { return };
         self.ended += 1;
-        on_reply(env, Caller { client, number }, &outcome);
+        on_reply(env, CallId { client, number }, &outcome);
         if let Ok(Ok(Reply::Read(ReadResult { context, .. }) | Reply::Write(WriteResult { context, .. }))) = &outcome {
             let key = request.key().expect("only a listing has no key").clone();
             let contexts = state.contexts.entry(key).or_default();
             contexts.push_front(context.clone());
-            contexts.truncate(CONTEXTS);
+            contexts.truncate(MAX_CONTEXTS);
         }
         let is_done = match &outcome {
             Ok(Ok(_)) => Some(true),
@@ -203,71 +203,71 @@ impl Clients {
             Ok(Err(_)) | Err(_) => None,
         };
         self.plan(client, node, &request, is_done, env);
-        let think = env.config.think;
-        let wait = env.random.time(Duration::from_micros(50), think);
+        let think = env.config.think_time;
+        let wait = env.rng.duration(Duration::from_micros(50), think);
         env.after(wait, Event::Client(client, ClientEvent::Next));
     }
 
     fn request(&mut self, client: usize, env: &mut Env) -> Request {
         // One key gets most requests.
         let keys = env.config.keys;
-        let n = if env.random.per_mille(300) { 0 } else { env.random.below(keys) };
+        let n = if env.rng.per_mille(300) { 0 } else { env.rng.below(keys) };
         let key = Key::new(format!("k{n}")).expect("a short key");
-        let named = &self.clients[client].named;
-        match env.random.below(100) {
+        let retryable = &self.clients[client].retryable;
+        match env.rng.below(100) {
             0..40 => {
                 // Some reads must show what the client has seen before.
-                let after = self.context(client, &key).filter(|_| env.random.per_mille(300)).cloned();
-                Request::Get(Get { key, options: terms(env, false), after })
+                let after = self.context(client, &key).filter(|_| env.rng.per_mille(300)).cloned();
+                Request::Get(Get { key, options: options(env, false), after })
             }
-            40..47 if !named.is_empty() => retry(named[env.random.index(named.len())].clone()),
+            40..47 if !retryable.is_empty() => retry(retryable[env.rng.index(retryable.len())].clone()),
             _ => {
-                let causality = self.causality(client, &key, env);
-                self.write(client, key, causality, env)
+                let mode = self.mode(client, &key, env);
+                self.write(client, key, mode, env)
             }
         }
     }
 
-    fn write(&mut self, client: usize, key: Key, causality: WriteMode, env: &mut Env) -> Request {
+    fn write(&mut self, client: usize, key: Key, mode: WriteMode, env: &mut Env) -> Request {
         self.values += 1;
-        let named = &mut self.clients[client].named;
-        let is_named = env.random.per_mille(400);
-        let mut operation = is_named.then(|| OperationId::new(format!("o{}", self.values)).expect("a short id"));
-        if env.random.per_mille(10) {
+        let retryable = &mut self.clients[client].retryable;
+        let has_id = env.rng.per_mille(400);
+        let mut operation = has_id.then(|| OperationId::new(format!("o{}", self.values)).expect("a short id"));
+        if env.rng.per_mille(10) {
             // Reuse an operation id for a different write or key.
-            operation = named.iter().find_map(|named| named.operation().cloned()).or(operation);
+            operation = retryable.iter().find_map(|retryable| retryable.operation().cloned()).or(operation);
         }
-        let terms = terms(env, true);
-        let request = if env.random.per_mille(env.config.deletes) {
-            let causality = match causality {
+        let options = options(env, true);
+        let request = if env.rng.per_mille(env.config.deletes) {
+            let mode = match mode {
                 // These are valid only for a put.
                 WriteMode::Sibling | WriteMode::Absent => WriteMode::Blind,
-                causality => causality,
+                mode => mode,
             };
-            Request::Delete(Delete { key, mode: causality, operation, options: terms })
+            Request::Delete(Delete { key, mode, operation, options })
         } else {
-            let size = if env.random.per_mille(20) { 3_000 } else { env.random.below(60) };
+            let size = if env.rng.per_mille(20) { 3_000 } else { env.rng.below(60) };
             let mut bytes = self.values.to_string().into_bytes();
             bytes.resize(bytes.len() + usize::try_from(size).expect("small"), b'.');
             let value = Value::new(bytes).expect("a small value");
             // Some values expire during the run, and some after its end.
-            let expires = env.random.per_mille(env.config.expiring);
-            let expiry = expires.then(|| Expiry::After(env.random.pick(&[1_000, 3_000, 8_000, 1_800_000])));
-            Request::Put(Put { key, value, mode: causality, operation, options: RequestOptions { expiry, ..terms } })
+            let expires = env.rng.per_mille(env.config.expiring);
+            let expiry = expires.then(|| Expiry::After(env.rng.pick(&[1_000, 3_000, 8_000, 1_800_000])));
+            Request::Put(Put { key, value, mode, operation, options: RequestOptions { expiry, ..options } })
         };
-        if is_named {
-            named.push_front(request.clone());
-            named.truncate(NAMED);
+        if has_id {
+            retryable.push_front(request.clone());
+            retryable.truncate(MAX_RETRYABLE);
         }
         request
     }
 
-    fn causality(&self, client: usize, key: &Key, env: &mut Env) -> WriteMode {
+    fn mode(&self, client: usize, key: &Key, env: &mut Env) -> WriteMode {
         let all = &self.clients[client].contexts;
-        match (env.random.below(100), all.get(key)) {
+        match (env.rng.below(100), all.get(key)) {
             (0..15, _) => WriteMode::Sibling,
             (15..50, Some(contexts)) => WriteMode::Context(contexts[0].clone()),
-            (50..58, Some(contexts)) => WriteMode::Context(contexts[env.random.index(contexts.len())].clone()),
+            (50..58, Some(contexts)) => WriteMode::Context(contexts[env.rng.index(contexts.len())].clone()),
             // The context of another key.
             (58..60, _) => match all.iter().rfind(|(other, _)| *other != key) {
                 Some((_, contexts)) => WriteMode::Context(contexts[0].clone()),
@@ -284,7 +284,7 @@ impl Clients {
 struct Lister {
     /// Its index among the clients.
     client: usize,
-    random: Random,
+    rng: SimRng,
     calls: u64,
     pending: Option<(u64, ListKeys)>,
     /// The next page, if the last one did not reach the end of its partition.
@@ -293,9 +293,9 @@ struct Lister {
 
 impl Lister {
     /// Returns a lister in half of the runs.
-    fn new(client: usize, random: &Random) -> Option<Lister> {
-        let mut random = Random::new(random.clone().bits());
-        random.per_mille(500).then(|| Lister { client, random, calls: 0, pending: None, next: None })
+    fn new(client: usize, rng: &SimRng) -> Option<Lister> {
+        let mut rng = SimRng::new(rng.clone().next_u64());
+        rng.per_mille(500).then(|| Lister { client, rng, calls: 0, pending: None, next: None })
     }
 
     fn begin(&mut self, env: &mut Env) {
@@ -304,47 +304,47 @@ impl Lister {
         }
         let serving = env.serving();
         if serving.is_empty() {
-            return env.after(CONNECT_AGAIN, Event::Client(self.client, ClientEvent::Next));
+            return env.after(RECONNECT_DELAY, Event::Client(self.client, ClientEvent::Next));
         }
-        let node = serving[self.random.index(serving.len())];
+        let node = serving[self.rng.index(serving.len())];
         let keys = self.next.take().unwrap_or_else(|| self.first_page(env));
         self.calls += 1;
         self.pending = Some((self.calls, keys.clone()));
-        let hop = env.config.hop;
-        let delay = self.random.time(hop, 2 * hop);
-        let caller = Caller { client: self.client, number: self.calls };
-        post(env, caller, node, &Request::ListKeys(keys), delay);
+        let hop = env.config.network_latency;
+        let delay = self.rng.duration(hop, 2 * hop);
+        let caller = CallId { client: self.client, number: self.calls };
+        send_to_node(env, caller, node, &Request::ListKeys(keys), delay);
     }
 
     /// Returns a request for the first page of a non-empty partition.
     fn first_page(&mut self, env: &Env) -> ListKeys {
-        let key = Key::new(format!("k{}", self.random.below(env.config.keys))).expect("a short key");
-        let n = env.config.wanted.n;
-        let quorum = if self.random.per_mille(600) { 0 } else { self.random.between(1, n.into()) as u8 };
+        let key = Key::new(format!("k{}", self.rng.below(env.config.keys))).expect("a short key");
+        let n = env.config.replication.n;
+        let quorum = if self.rng.per_mille(600) { 0 } else { self.rng.between(1, n.into()) as u8 };
         ListKeys {
             partition: env.ring().partition(&key),
             prefix: Bytes::new(),
             after: None,
-            limit: self.random.between(1, 3) as u16,
+            limit: self.rng.between(1, 3) as u16,
             options: RequestOptions { quorum, ..RequestOptions::default() },
         }
     }
 
-    fn end(&mut self, number: u64, outcome: Result<Outcome, Point>, env: &mut Env) {
+    fn end(&mut self, number: u64, outcome: Result<Outcome, CoveragePoint>, env: &mut Env) {
         let Some((_, keys)) = self.pending.take_if(|(pending, _)| *pending == number) else { return };
-        on_reply(env, Caller { client: self.client, number }, &outcome);
+        on_reply(env, CallId { client: self.client, number }, &outcome);
         if let Ok(Ok(Reply::Keys(Page { next: after @ Some(_), .. }))) = outcome {
             self.next = Some(ListKeys { after, ..keys });
         }
-        let think = env.config.think;
-        env.after(self.random.time(think, 4 * think), Event::Client(self.client, ClientEvent::Next));
+        let think = env.config.think_time;
+        env.after(self.rng.duration(think, 4 * think), Event::Client(self.client, ClientEvent::Next));
     }
 }
 
 /// Sends a client request to the shard of its partition, where it arrives after `delay`.
-fn post(env: &mut Env, caller: Caller, node: NodeIndex, request: &Request, delay: Duration) {
-    let Caller { client, number } = caller;
-    env.note(|_| format!("c{client} asks n{node}: {}", describe::request(request)));
+fn send_to_node(env: &mut Env, caller: CallId, node: NodeIndex, request: &Request, delay: Duration) {
+    let CallId { client, number } = caller;
+    env.note(|_| format!("c{client} asks n{node}: {}", trace_format::request(request)));
     env.checker.invoked(env.now, caller, node, request);
     let mut frame = BytesMut::new();
     encode_request(&mut frame, CorrelationId(number), &ClientRequest::Single(request.clone()))
@@ -352,29 +352,31 @@ fn post(env: &mut Env, caller: Caller, node: NodeIndex, request: &Request, delay
     let partition = request.partition(env.ring());
     let endpoint = &env.endpoints[node];
     let pid = endpoint.pid.expect("only nodes that run are called");
-    let place = Place { node, pid, core: endpoint.cores.core_of(partition) };
+    let addr = CoreAddr { node, pid, core: endpoint.cores.core_of(partition) };
     let delay = delay + endpoint.lag;
-    env.after(delay, Event::Core(place, CoreEvent::ClientRequest { caller, frame: frame.freeze() }));
-    env.after(request.timeout() + GRACE, Event::Client(client, ClientEvent::GiveUp(number)));
+    env.after(delay, Event::Core(addr, CoreEvent::ClientRequest { caller, frame: frame.freeze() }));
+    env.after(request.timeout() + REPLY_GRACE, Event::Client(client, ClientEvent::Timeout(number)));
 }
 
 /// Decodes a reply. Fails if the connection was closed instead.
-fn read(frame: Option<Bytes>) -> Result<Outcome, Point> {
-    match decode_response(Frame::owned(&frame.ok_or(Point::HungUp)?)).expect("nodes encode valid replies") {
+fn read(frame: Option<Bytes>) -> Result<Outcome, CoveragePoint> {
+    match decode_response(Frame::owned(&frame.ok_or(CoveragePoint::ConnectionLost)?))
+        .expect("nodes encode valid replies")
+    {
         ClientResponse::Single(outcome) => Ok(outcome),
         other => panic!("one call was answered by {other:?}"),
     }
 }
 
 /// Records that a client has received a reply, or has given up on it.
-fn on_reply(env: &mut Env, caller: Caller, outcome: &Result<Outcome, Point>) {
+fn on_reply(env: &mut Env, caller: CallId, outcome: &Result<Outcome, CoveragePoint>) {
     match outcome {
         Ok(outcome) => env.coverage.outcome(outcome),
         Err(point) => env.coverage.hit(*point),
     }
     env.note(|_| {
-        let shown = outcome.as_ref().map_or_else(|point| point.name().to_owned(), describe::outcome);
-        format!("c{} hears: {shown}", caller.client)
+        let description = outcome.as_ref().map_or_else(|point| point.name().to_owned(), trace_format::outcome);
+        format!("c{} hears: {description}", caller.client)
     });
     env.checker.received(env.now, caller, outcome.as_ref().ok());
 }
@@ -385,31 +387,31 @@ fn retry(mut request: Request) -> Request {
     request
 }
 
-fn terms(env: &mut Env, is_write: bool) -> RequestOptions {
-    let wanted = env.config.wanted;
-    let least = if is_write { env.config.least_w.min(wanted.n) } else { 1 };
-    let quorum = match env.random.below(100) {
+fn options(env: &mut Env, is_write: bool) -> RequestOptions {
+    let replication = env.config.replication;
+    let min = if is_write { env.config.min_w.min(replication.n) } else { 1 };
+    let quorum = match env.rng.below(100) {
         0..60 => 0,
-        60..98 => u8::try_from(env.random.between(least.into(), wanted.n.into())).expect("a small number"),
-        _ => wanted.n + 1,
+        60..98 => u8::try_from(env.rng.between(min.into(), replication.n.into())).expect("a small number"),
+        _ => replication.n + 1,
     };
-    let deadline_ms = match env.random.below(10) {
-        0 => u32::try_from(env.random.between(1, 200)).expect("small"),
+    let timeout_ms = match env.rng.below(10) {
+        0 => u32::try_from(env.rng.between(1, 200)).expect("small"),
         1..4 => 1_000,
         _ => 0,
     };
-    let strict = env.random.per_mille(300);
-    let stale_ms = match env.random.below(8) {
+    let strict = env.rng.per_mille(300);
+    let max_staleness_ms = match env.rng.below(8) {
         0 if !is_write => Some(RequestOptions::ANY_STALENESS),
-        1 | 2 if !is_write => Some(u32::try_from(env.random.between(1, 8_000)).expect("small")),
+        1 | 2 if !is_write => Some(u32::try_from(env.rng.between(1, 8_000)).expect("small")),
         _ => None,
     };
     RequestOptions {
         quorum,
         strict,
         retry: false,
-        timeout_ms: deadline_ms,
-        max_staleness_ms: stale_ms,
+        timeout_ms,
+        max_staleness_ms,
         send_time: None,
         expiry: None,
         replica_names: false,

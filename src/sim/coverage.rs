@@ -13,32 +13,32 @@ macro_rules! points {
         /// A fault, reply or protocol state whose occurrences are counted.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
         #[expect(missing_docs, reason = "their names say it")]
-        pub enum Point {
+        pub enum CoveragePoint {
             $($($variant,)*)*
         }
 
-        /// The kind of a [`Point`].
+        /// The kind of a [`CoveragePoint`].
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
         #[expect(missing_docs, reason = "their names say it")]
-        pub enum Kind {
+        pub enum CoverageKind {
             $($kind,)*
         }
 
-        impl Point {
+        impl CoveragePoint {
             /// All points, in the order of reports.
-            pub const ALL: &[Point] = &[$($(Point::$variant,)*)*];
+            pub const ALL: &[CoveragePoint] = &[$($(CoveragePoint::$variant,)*)*];
 
             /// Returns its name in reports.
             pub fn name(self) -> &'static str {
                 match self {
-                    $($(Point::$variant => $name,)*)*
+                    $($(CoveragePoint::$variant => $name,)*)*
                 }
             }
 
             /// Returns its category.
-            pub fn kind(self) -> Kind {
+            pub fn kind(self) -> CoverageKind {
                 match self {
-                    $($(Point::$variant => Kind::$kind,)*)*
+                    $($(CoveragePoint::$variant => CoverageKind::$kind,)*)*
                 }
             }
         }
@@ -49,9 +49,9 @@ points! {
     Fault {
         Lost "message lost",
         Late "message late",
-        Doubled "message doubled",
-        Swallowed "message lost on a cut link",
-        Clogged "message delayed by a full link",
+        Duplicated "message duplicated",
+        LostOnCutLink "message lost on a cut link",
+        Congested "message delayed by a full link",
         Crash "process killed",
         PowerLoss "power lost",
         Pause "process paused",
@@ -68,11 +68,11 @@ points! {
         SlowNode "slow node",
         SlowDisk "slow disk",
         FullDisk "full disk",
-        BrokenLog "log write failed",
+        WalFailure "log write failed",
         StoreHang "store thread hangs",
-        WrongTree "Merkle tree changed",
+        TreeCorruption "Merkle tree corrupted",
         BitFlip "bit flipped in a log",
-        BlockDamage "block of the LSM tree damaged",
+        BlockCorruption "LSM tree block corrupted",
         DiskLost "disk lost",
         OldImage "restart from an old image",
         ClockJump "clock jumped",
@@ -86,117 +86,117 @@ points! {
         MessageFaults "random message faults",
     }
     Failure {
-        ContextRefused "a context refused",
-        OperationReused "an operation id reused",
-        QuorumImpossible "a quorum impossible",
-        QuorumNotMet "a quorum not met",
-        GuardRefused "a conditional write refused",
-        GuardUnchecked "a conditional write not decided",
+        ContextRejected "context rejected",
+        OperationReused "operation id reused",
+        QuorumImpossible "quorum impossible",
+        QuorumNotMet "quorum not met",
+        PreconditionFailed "precondition failed",
+        PreconditionUnchecked "precondition not checked",
         Overloaded "overloaded",
-        TooLate "too late to begin",
+        TooLate "expired on arrival",
         TooStale "too stale",
         BehindContext "behind the context of a read",
         DiskFull "disk full",
         WritesStopped "writes stopped",
-        HungUp "connection lost",
-        GivenUp "no reply in time",
+        ConnectionLost "connection lost",
+        TimedOut "client timeout",
     }
     Reply {
-        Found "a value found",
+        Found "value found",
         Nothing "nothing found",
         Siblings "siblings found",
-        Written "written by owners",
+        Written "written by replicas",
         WithFallbacks "written with fallbacks",
-        Remembered "remembered from an earlier try",
+        Deduplicated "deduplicated",
         Listed "listed",
     }
     PeerRequest {
         RequestMerge "merge",
         RequestFetch "fetch",
-        RequestRecall "recall",
+        RequestFindOperation "find operation",
         RequestForward "forward",
         RequestCompare "compare",
         RequestLeaves "leaves",
         RequestPull "pull",
         RequestList "list",
-        RoundAgree "round of tombstones: agree",
-        RoundDrain "round of tombstones: drain",
-        RoundFence "round of tombstones: fence",
-        RoundRetire "round of tombstones: retire",
-        RoundForget "round of tombstones: forget",
+        RoundAgree "gc round: agree",
+        RoundDrain "gc round: drain",
+        RoundFence "gc round: fence",
+        RoundHide "gc round: hide",
+        RoundPurge "gc round: purge",
     }
     PeerResponse {
-        RefusedLayout "refused: another layout",
-        RefusedRound "refused: an older round",
-        RefusedLostData "refused: lost data",
-        RefusedOverloaded "refused: overloaded",
-        RefusedDiskFull "refused: disk full",
-        RefusedStopped "refused: writes stopped",
-        RefusedTooLate "refused: too late",
+        RejectedLayout "rejected: another layout",
+        RejectedRound "rejected: an older round",
+        RejectedLostData "rejected: lost data",
+        RejectedOverloaded "rejected: overloaded",
+        RejectedDiskFull "rejected: disk full",
+        RejectedWalFailed "rejected: writes stopped",
+        RejectedTooLate "rejected: too late",
         NotSent "not sent",
         NotTaken "not taken",
         RequestLost "lost",
     }
     State {
-        StepWrite "change: writes by both",
-        StepHold "change: holds all",
-        StepRead "change: reads by the next",
+        StepWrite "change: write step",
+        StepTransfer "change: transfer step",
+        StepRead "change: read step",
         ChangeDone "change: done",
-        LayoutOutdone "change: superseded by another",
+        LayoutSuperseded "change: superseded by another",
         MemberSuspect "member suspected",
         MemberDown "member down",
         OwnLoopLate "own control loop late",
-        HintKept "hint kept",
-        CountedHint "hint that counted kept",
+        HintKept "hint stored",
+        CountedHint "counted hint stored",
         HintDelivered "hint delivered",
         OperationsLearned "operations learned from a hint",
-        SetDropped "set dropped",
-        TailCut "torn log tail cut at a start",
-        LogReplayed "log replayed at a start",
-        Damage "damage found at a start",
+        KeyPurged "key purged",
+        TornTail "torn WAL tail truncated",
+        LogReplayed "WAL replayed",
+        Corruption "corruption found at startup",
         Bootstrap "requests during the bootstrap",
         ImageRejected "old image rejected",
         ImageStarted "recent image started",
         NodeLeft "node left",
-        OrderDone "order done",
-        OrderRefused "order refused",
-        CameToRest "cluster came to rest",
-        TombstonesForgotten "tombstones garbage-collected",
+        CommandDone "admin command done",
+        CommandRejected "admin command rejected",
+        Quiesced "cluster became quiescent",
+        TombstonesPurged "tombstones garbage-collected",
     }
 }
 
 /// How often runs have reached each point.
 #[derive(Clone, Debug)]
 pub struct Coverage {
-    counts: [u64; Point::ALL.len()],
+    counts: [u64; CoveragePoint::ALL.len()],
 }
 
 impl Default for Coverage {
     fn default() -> Coverage {
-        Coverage { counts: [0; Point::ALL.len()] }
+        Coverage { counts: [0; CoveragePoint::ALL.len()] }
     }
 }
 
 impl Coverage {
     /// Counts one occurrence of a point.
-    pub fn hit(&mut self, point: Point) {
+    pub fn hit(&mut self, point: CoveragePoint) {
         self.counts[point as usize] += 1;
     }
 
     /// Returns the number of occurrences of a point.
-    pub fn hits(&self, point: Point) -> u64 {
+    pub fn hits(&self, point: CoveragePoint) -> u64 {
         self.counts[point as usize]
     }
 
     /// Iterates over the points of one category with their counts.
-    pub fn of(&self, kind: Kind) -> impl Iterator<Item = (Point, u64)> {
-        let all = Point::ALL.iter().filter(move |point| point.kind() == kind);
+    pub fn of(&self, kind: CoverageKind) -> impl Iterator<Item = (CoveragePoint, u64)> {
+        let all = CoveragePoint::ALL.iter().filter(move |point| point.kind() == kind);
         all.map(|point| (*point, self.hits(*point)))
     }
 
     /// Returns the total number of injected faults.
     pub fn faults(&self) -> u64 {
-        self.of(Kind::Fault).map(|(_, count)| count).sum()
+        self.of(CoverageKind::Fault).map(|(_, count)| count).sum()
     }
 
     /// Adds the counts of other runs.
@@ -207,28 +207,28 @@ impl Coverage {
     }
 
     /// Iterates over the points that were never reached.
-    pub fn never(&self) -> impl Iterator<Item = Point> {
-        Point::ALL.iter().copied().filter(|point| self.hits(*point) == 0)
+    pub fn never(&self) -> impl Iterator<Item = CoveragePoint> {
+        CoveragePoint::ALL.iter().copied().filter(|point| self.hits(*point) == 0)
     }
 
     pub(super) fn peer_request(&mut self, request: &PeerRequest) {
         self.hit(match request {
-            PeerRequest::Merge(_) => Point::RequestMerge,
-            PeerRequest::Fetch { .. } => Point::RequestFetch,
-            PeerRequest::FindOperation { .. } => Point::RequestRecall,
-            PeerRequest::Forward(_) => Point::RequestForward,
+            PeerRequest::Merge(_) => CoveragePoint::RequestMerge,
+            PeerRequest::Fetch { .. } => CoveragePoint::RequestFetch,
+            PeerRequest::FindOperation { .. } => CoveragePoint::RequestFindOperation,
+            PeerRequest::Forward(_) => CoveragePoint::RequestForward,
             PeerRequest::Compare(compare) => match compare.level {
-                TreeLevel::Root => Point::RequestCompare,
-                TreeLevel::Leaves => Point::RequestLeaves,
+                TreeLevel::Root => CoveragePoint::RequestCompare,
+                TreeLevel::Leaves => CoveragePoint::RequestLeaves,
             },
-            PeerRequest::Pull(_) => Point::RequestPull,
-            PeerRequest::List(_) => Point::RequestList,
+            PeerRequest::Pull(_) => CoveragePoint::RequestPull,
+            PeerRequest::List(_) => CoveragePoint::RequestList,
             PeerRequest::Gc(collect) => match collect.step {
-                GcStep::Agree(_) => Point::RoundAgree,
-                GcStep::Drain => Point::RoundDrain,
-                GcStep::Fence => Point::RoundFence,
-                GcStep::Hide(_) => Point::RoundRetire,
-                GcStep::Purge(_) => Point::RoundForget,
+                GcStep::Agree(_) => CoveragePoint::RoundAgree,
+                GcStep::Drain => CoveragePoint::RoundDrain,
+                GcStep::Fence => CoveragePoint::RoundFence,
+                GcStep::Hide(_) => CoveragePoint::RoundHide,
+                GcStep::Purge(_) => CoveragePoint::RoundPurge,
             },
         });
     }
@@ -236,18 +236,18 @@ impl Coverage {
     pub(super) fn response(&mut self, response: &Result<PeerResponse, RpcError>) {
         let point = match response {
             Ok(PeerResponse::Rejected(refused)) => match refused {
-                Rejection::LayoutMismatch(_) => Point::RefusedLayout,
-                Rejection::StaleRound(_) => Point::RefusedRound,
-                Rejection::NoData => Point::RefusedLostData,
-                Rejection::Overloaded => Point::RefusedOverloaded,
-                Rejection::DiskFull => Point::RefusedDiskFull,
-                Rejection::WritesStopped => Point::RefusedStopped,
-                Rejection::Timeout => Point::RefusedTooLate,
+                Rejection::LayoutMismatch(_) => CoveragePoint::RejectedLayout,
+                Rejection::StaleRound(_) => CoveragePoint::RejectedRound,
+                Rejection::NoData => CoveragePoint::RejectedLostData,
+                Rejection::Overloaded => CoveragePoint::RejectedOverloaded,
+                Rejection::DiskFull => CoveragePoint::RejectedDiskFull,
+                Rejection::WritesStopped => CoveragePoint::RejectedWalFailed,
+                Rejection::Timeout => CoveragePoint::RejectedTooLate,
                 Rejection::HintsFull | Rejection::Unreadable | Rejection::Undecodable | Rejection::Stopping => return,
             },
-            Err(RpcError::NotConnected) => Point::NotSent,
-            Err(RpcError::NotAccepted) => Point::NotTaken,
-            Err(RpcError::Lost) => Point::RequestLost,
+            Err(RpcError::NotConnected) => CoveragePoint::NotSent,
+            Err(RpcError::NotAccepted) => CoveragePoint::NotTaken,
+            Err(RpcError::Lost) => CoveragePoint::RequestLost,
             Ok(_) => return,
         };
         self.hit(point);
@@ -256,26 +256,26 @@ impl Coverage {
     pub(super) fn outcome(&mut self, outcome: &Outcome) {
         let point = match outcome {
             Ok(Reply::Read(found)) => match found.siblings.len() {
-                0 => Point::Nothing,
-                1 => Point::Found,
-                _ => Point::Siblings,
+                0 => CoveragePoint::Nothing,
+                1 => CoveragePoint::Found,
+                _ => CoveragePoint::Siblings,
             },
-            Ok(Reply::Keys(_)) => Point::Listed,
-            Ok(Reply::Write(written)) if written.deduplicated => Point::Remembered,
-            Ok(Reply::Write(written)) if written.quorum.fallbacks > 0 => Point::WithFallbacks,
-            Ok(_) => Point::Written,
-            Err(ServerError::Context(_)) => Point::ContextRefused,
-            Err(ServerError::OperationReused) => Point::OperationReused,
-            Err(ServerError::QuorumImpossible { .. }) => Point::QuorumImpossible,
-            Err(ServerError::QuorumNotMet { .. }) => Point::QuorumNotMet,
-            Err(ServerError::PreconditionFailed { .. }) => Point::GuardRefused,
-            Err(ServerError::PreconditionUnchecked { .. }) => Point::GuardUnchecked,
-            Err(ServerError::Overloaded { .. }) => Point::Overloaded,
-            Err(ServerError::TooLate { .. }) => Point::TooLate,
-            Err(ServerError::TooStale { .. }) => Point::TooStale,
-            Err(ServerError::BehindContext { .. }) => Point::BehindContext,
-            Err(ServerError::DiskFull) => Point::DiskFull,
-            Err(ServerError::WalFailed { .. }) => Point::WritesStopped,
+            Ok(Reply::Keys(_)) => CoveragePoint::Listed,
+            Ok(Reply::Write(written)) if written.deduplicated => CoveragePoint::Deduplicated,
+            Ok(Reply::Write(written)) if written.quorum.fallbacks > 0 => CoveragePoint::WithFallbacks,
+            Ok(_) => CoveragePoint::Written,
+            Err(ServerError::Context(_)) => CoveragePoint::ContextRejected,
+            Err(ServerError::OperationReused) => CoveragePoint::OperationReused,
+            Err(ServerError::QuorumImpossible { .. }) => CoveragePoint::QuorumImpossible,
+            Err(ServerError::QuorumNotMet { .. }) => CoveragePoint::QuorumNotMet,
+            Err(ServerError::PreconditionFailed { .. }) => CoveragePoint::PreconditionFailed,
+            Err(ServerError::PreconditionUnchecked { .. }) => CoveragePoint::PreconditionUnchecked,
+            Err(ServerError::Overloaded { .. }) => CoveragePoint::Overloaded,
+            Err(ServerError::TooLate { .. }) => CoveragePoint::TooLate,
+            Err(ServerError::TooStale { .. }) => CoveragePoint::TooStale,
+            Err(ServerError::BehindContext { .. }) => CoveragePoint::BehindContext,
+            Err(ServerError::DiskFull) => CoveragePoint::DiskFull,
+            Err(ServerError::WalFailed { .. }) => CoveragePoint::WritesStopped,
             Err(_) => return,
         };
         self.hit(point);
@@ -283,19 +283,19 @@ impl Coverage {
 
     pub(super) fn reached(&mut self, step: ChangeStep) {
         self.hit(match step {
-            ChangeStep::Write => Point::StepWrite,
-            ChangeStep::Transfer => Point::StepHold,
-            ChangeStep::Read => Point::StepRead,
+            ChangeStep::Write => CoveragePoint::StepWrite,
+            ChangeStep::Transfer => CoveragePoint::StepTransfer,
+            ChangeStep::Read => CoveragePoint::StepRead,
         });
     }
 
     pub(super) fn appended(&mut self, append: &Append) {
         let point = match &append.mutation {
-            Mutation::Hint(hint) if hint.counted => Point::CountedHint,
-            Mutation::Hint(_) => Point::HintKept,
-            Mutation::HintDelivered { .. } => Point::HintDelivered,
-            Mutation::Remove { .. } => Point::SetDropped,
-            Mutation::Replaced(_) => Point::OperationsLearned,
+            Mutation::Hint(hint) if hint.counted => CoveragePoint::CountedHint,
+            Mutation::Hint(_) => CoveragePoint::HintKept,
+            Mutation::HintDelivered { .. } => CoveragePoint::HintDelivered,
+            Mutation::Remove { .. } => CoveragePoint::KeyPurged,
+            Mutation::Replaced(_) => CoveragePoint::OperationsLearned,
             Mutation::Merge { .. } => return,
         };
         self.hit(point);
@@ -303,20 +303,20 @@ impl Coverage {
 
     pub(super) fn replayed(&mut self, replayed: &Replay) {
         if !replayed.torn_tails.is_empty() {
-            self.hit(Point::TailCut);
+            self.hit(CoveragePoint::TornTail);
         }
         if replayed.logs.values().any(|records| !records.is_empty()) {
-            self.hit(Point::LogReplayed);
+            self.hit(CoveragePoint::LogReplayed);
         }
     }
 
     pub(super) fn noted(&mut self, note: &MembershipEvent) {
         let point = match note {
-            MembershipEvent::Liveness { liveness: Liveness::Suspect, .. } => Point::MemberSuspect,
-            MembershipEvent::Liveness { liveness: Liveness::Down, .. } => Point::MemberDown,
-            MembershipEvent::ChangeCompleted { .. } => Point::ChangeDone,
-            MembershipEvent::ChangeSuperseded { .. } => Point::LayoutOutdone,
-            MembershipEvent::EventLoopStalled { .. } => Point::OwnLoopLate,
+            MembershipEvent::Liveness { liveness: Liveness::Suspect, .. } => CoveragePoint::MemberSuspect,
+            MembershipEvent::Liveness { liveness: Liveness::Down, .. } => CoveragePoint::MemberDown,
+            MembershipEvent::ChangeCompleted { .. } => CoveragePoint::ChangeDone,
+            MembershipEvent::ChangeSuperseded { .. } => CoveragePoint::LayoutSuperseded,
+            MembershipEvent::EventLoopStalled { .. } => CoveragePoint::OwnLoopLate,
             _ => return,
         };
         self.hit(point);

@@ -22,14 +22,14 @@ pub(super) type Pid = u64;
 
 /// The address of a shard in one process of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Place {
+pub(super) struct CoreAddr {
     pub node: NodeIndex,
     pub pid: Pid,
     pub core: CoreId,
 }
 
 /// Formats the address as it appears in traces.
-impl fmt::Display for Place {
+impl fmt::Display for CoreAddr {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "n{}/{}", self.node, self.core)
     }
@@ -37,7 +37,7 @@ impl fmt::Display for Place {
 
 #[derive(Debug)]
 pub(super) enum Event {
-    Core(Place, CoreEvent),
+    Core(CoreAddr, CoreEvent),
     Members(NodeIndex, Pid, MembersEvent),
     Client(usize, ClientEvent),
     /// An event of the fault injector or the operator.
@@ -71,7 +71,7 @@ pub(super) enum CoreEvent {
     /// A connection to a peer is ready.
     Linked(NodeId),
     ClientRequest {
-        caller: Caller,
+        caller: CallId,
         frame: Bytes,
     },
     /// A peer sends a request.
@@ -120,7 +120,7 @@ pub(super) enum ClientEvent {
     /// The reply to a request; `None` if the connection ended.
     Reply(u64, Option<Bytes>),
     /// The client stops waiting for a reply.
-    GiveUp(u64),
+    Timeout(u64),
 }
 
 /// An event that belongs to no node or client.
@@ -148,12 +148,12 @@ pub(super) enum FaultEnd {
     /// The node, its disk and its store threads return to normal speed.
     SpeedUp(NodeIndex),
     /// The network stops dropping, delaying and duplicating messages.
-    CalmNetwork,
+    HealNetwork,
 }
 
 /// Identifies a client request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Caller {
+pub(super) struct CallId {
     pub client: usize,
     pub number: u64,
 }
@@ -162,7 +162,7 @@ pub(super) struct Caller {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ReplyTo {
     /// The shard that sent the request.
-    pub place: Place,
+    pub addr: CoreAddr,
     /// The simulator's id of the request. A duplicate gets a second id, and its response is dropped.
     pub ticket: TicketId,
     /// The sender's id of the request.

@@ -6,13 +6,13 @@ use sloop_protocol::membership::Decision;
 use sloop_wire::types::CoreId;
 
 use crate::cluster::{Cluster, Network, Node, Part};
-use crate::coverage::Point;
+use crate::coverage::CoveragePoint;
 use crate::event::{Event, FaultEnd, NodeIndex, WorldEvent};
 use crate::operator::Operator;
-use crate::run_config::{DRIFT_PPM_MAX, FaultMix};
+use crate::run_config::{FaultMix, MAX_DRIFT_PPM};
 
 /// Maximum number of nodes that are down or paused at the same time. Sometimes there is one more.
-const DOWN_MAX: usize = 2;
+const MAX_DOWN: usize = 2;
 
 /// Maximum offset of a wall clock.
 const HOUR_MS: i64 = 3_600_000;
@@ -45,7 +45,7 @@ impl Faults<'_> {
         self.start_on_lost_disks();
         self.begin_one();
         let env = &mut self.cluster.env;
-        let wait = env.random.time(Duration::from_millis(1), env.config.fault_interval);
+        let wait = env.rng.duration(Duration::from_millis(1), env.config.fault_interval);
         env.after(wait, Event::World(WorldEvent::NextFault));
     }
 
@@ -55,15 +55,15 @@ impl Faults<'_> {
             (processes, Self::begin_process_fault),
             (network, Self::begin_network_fault),
             (disks, Self::begin_disk_fault),
-            (losses, Self::lose_something),
+            (losses, Self::lose_data),
             (clocks, Self::begin_clock_fault),
-            (members, |faults| faults.operator.stage_something(faults.cluster)),
+            (members, |faults| faults.operator.stage_random_change(faults.cluster)),
         ];
         let all: u64 = kinds.iter().map(|(weight, _)| weight).sum();
-        if all == 0 || self.cluster.env.config.faults_max <= self.cluster.faults {
+        if all == 0 || self.cluster.env.config.max_faults <= self.cluster.faults {
             return;
         }
-        let mut drawn = self.cluster.env.random.below(all);
+        let mut drawn = self.cluster.env.rng.below(all);
         for (weight, begin) in kinds {
             if drawn < weight {
                 return begin(self);
@@ -80,39 +80,39 @@ impl Faults<'_> {
     }
 
     /// Picks a random node that is running and not paused.
-    fn some_node(&mut self) -> Option<NodeIndex> {
+    fn random_node(&mut self) -> Option<NodeIndex> {
         let Cluster { env, nodes, .. } = &mut *self.cluster;
         let alive: Vec<NodeIndex> = env.alive().into_iter().filter(|index| nodes[*index].paused.is_none()).collect();
-        (!alive.is_empty()).then(|| alive[env.random.index(alive.len())])
+        (!alive.is_empty()).then(|| alive[env.rng.index(alive.len())])
     }
 
     fn begin_process_fault(&mut self) {
-        let Some(index) = self.some_node() else { return };
+        let Some(index) = self.random_node() else { return };
         let is_down = |node: &&Node| !node.is_gone && (!node.is_alive() || node.paused.is_some());
         let down = self.cluster.nodes.iter().filter(is_down).count();
-        if down >= DOWN_MAX && !self.cluster.env.random.per_mille(100) {
+        if down >= MAX_DOWN && !self.cluster.env.rng.per_mille(100) {
             return;
         }
-        match self.cluster.env.random.below(21) {
+        match self.cluster.env.rng.below(21) {
             0..6 => {
-                self.cluster.begin_fault(index, Point::Crash);
+                self.cluster.begin_fault(index, CoveragePoint::Crash);
                 self.cluster.end(index, false);
             }
             6..12 => {
-                self.cluster.begin_fault(index, Point::PowerLoss);
+                self.cluster.begin_fault(index, CoveragePoint::PowerLoss);
                 self.cluster.end(index, true);
             }
             12..18 => {
-                let part = match self.cluster.env.random.below(4) {
+                let part = match self.cluster.env.rng.below(4) {
                     0 => Part::Control,
-                    1 => Part::Core(self.some_core(index)),
+                    1 => Part::Core(self.random_core(index)),
                     _ => Part::All,
                 };
                 self.cluster.pause(index, part);
                 return self.cluster.end_fault_after(5, 4_000, FaultEnd::Resume(index));
             }
             18..20 => {
-                self.cluster.begin_fault(index, Point::Restart);
+                self.cluster.begin_fault(index, CoveragePoint::Restart);
                 self.cluster.stop(index);
             }
             _ => return self.restart_next(0),
@@ -125,14 +125,14 @@ impl Faults<'_> {
         let Cluster { env, nodes, .. } = &*self.cluster;
         let is_next = |index: &NodeIndex| from <= *index && nodes[*index].paused.is_none();
         let Some(index) = env.alive().into_iter().find(is_next) else { return };
-        self.cluster.begin_fault(index, Point::Rolling);
+        self.cluster.begin_fault(index, CoveragePoint::Rolling);
         self.cluster.stop(index);
         self.cluster.end_fault_after(5, 1_000, FaultEnd::RollingRestart(index));
     }
 
-    fn some_core(&mut self, index: NodeIndex) -> CoreId {
+    fn random_core(&mut self, index: NodeIndex) -> CoreId {
         let count = self.cluster.nodes[index].cores.count;
-        CoreId(u16::try_from(self.cluster.env.random.below(count.into())).expect("a core of the node"))
+        CoreId(u16::try_from(self.cluster.env.rng.below(count.into())).expect("a core of the node"))
     }
 
     fn two_nodes(&mut self) -> Option<(NodeIndex, NodeIndex)> {
@@ -141,101 +141,101 @@ impl Faults<'_> {
         if all.len() < 2 {
             return None;
         }
-        let one = env.random.index(all.len());
-        let other = (one + 1 + env.random.index(all.len() - 1)) % all.len();
+        let one = env.rng.index(all.len());
+        let other = (one + 1 + env.rng.index(all.len() - 1)) % all.len();
         Some((all[one], all[other]))
     }
 
     fn begin_network_fault(&mut self) {
         let Some((one, other)) = self.two_nodes() else { return };
-        match self.cluster.env.random.below(10) {
-            0 | 1 => self.cut(vec![(one, other)], one, Point::CutOneWay),
-            2 | 3 => self.cut(vec![(one, other), (other, one)], one, Point::CutTwoWays),
+        match self.cluster.env.rng.below(10) {
+            0 | 1 => self.cut(vec![(one, other)], one, CoveragePoint::CutOneWay),
+            2 | 3 => self.cut(vec![(one, other), (other, one)], one, CoveragePoint::CutTwoWays),
             4 => {
                 let others = (0..self.cluster.nodes.len()).filter(|index| *index != one);
                 let links = others.flat_map(|index| [(one, index), (index, one)]).collect();
-                self.cut(links, one, Point::Isolated);
+                self.cut(links, one, CoveragePoint::Isolated);
             }
             5 => {
-                self.cluster.begin_fault(one, Point::SlowLink);
-                self.cluster.disturb(other);
+                self.cluster.begin_fault(one, CoveragePoint::SlowLink);
+                self.cluster.record_fault(other);
                 let env = &mut self.cluster.env;
-                let by = env.random.time(Duration::from_millis(1), Duration::from_millis(3_000));
+                let by = env.rng.duration(Duration::from_millis(1), Duration::from_millis(3_000));
                 env.network.slow.insert((one, other), by);
                 self.cluster.end_fault_after(10, 3_000, FaultEnd::Reconnect(vec![(one, other)]));
             }
             6 => {
-                self.cluster.begin_fault(one, Point::FullLink);
-                self.cluster.disturb(other);
+                self.cluster.begin_fault(one, CoveragePoint::FullLink);
+                self.cluster.record_fault(other);
                 self.cluster.env.network.clogged.insert((one, other));
                 self.cluster.end_fault_after(10, 2_000, FaultEnd::Reconnect(vec![(one, other)]));
             }
             7 => {
-                self.cluster.begin_fault(one, Point::Reset);
+                self.cluster.begin_fault(one, CoveragePoint::Reset);
                 let env = &mut self.cluster.env;
                 env.break_connections(one);
                 for at in env.alive() {
                     env.link(one, at);
                 }
             }
-            _ => self.disturb_network(),
+            _ => self.begin_message_faults(),
         }
     }
 
-    fn cut(&mut self, links: Vec<(NodeIndex, NodeIndex)>, index: NodeIndex, fault: Point) {
+    fn cut(&mut self, links: Vec<(NodeIndex, NodeIndex)>, index: NodeIndex, fault: CoveragePoint) {
         self.cluster.begin_fault(index, fault);
         for (_, other) in &links {
-            self.cluster.disturb(*other);
+            self.cluster.record_fault(*other);
         }
         self.cluster.env.network.cut.extend(links.iter().copied());
         self.cluster.end_fault_after(20, 4_000, FaultEnd::Reconnect(links));
     }
 
     /// Drops, delays and duplicates a share of all messages for a while.
-    fn disturb_network(&mut self) {
+    fn begin_message_faults(&mut self) {
         let env = &mut self.cluster.env;
-        env.coverage.hit(Point::MessageFaults);
-        env.checker.model.disturb_all(env.now);
+        env.coverage.hit(CoveragePoint::MessageFaults);
+        env.checker.model.record_global_fault(env.now);
         let (lost, late, doubled) = env.config.message_faults;
-        env.network.lost = env.random.below(lost + 1);
-        env.network.late = env.random.below(late + 1);
-        env.network.doubled = env.random.below(doubled + 1);
-        env.network.lateness = env.random.time(Duration::from_millis(1), Duration::from_millis(800));
-        self.cluster.end_fault_after(50, 3_000, FaultEnd::CalmNetwork);
+        env.network.lost = env.rng.below(lost + 1);
+        env.network.late = env.rng.below(late + 1);
+        env.network.doubled = env.rng.below(doubled + 1);
+        env.network.lateness = env.rng.duration(Duration::from_millis(1), Duration::from_millis(800));
+        self.cluster.end_fault_after(50, 3_000, FaultEnd::HealNetwork);
     }
 
     fn begin_disk_fault(&mut self) {
-        let Some(index) = self.some_node() else { return };
-        match self.cluster.env.random.below(12) {
+        let Some(index) = self.random_node() else { return };
+        match self.cluster.env.rng.below(12) {
             0 | 1 => self.slow_disk(index, Duration::from_millis(400)),
             2 | 3 => self.slow_all_disks(),
             4..7 => {
-                self.cluster.begin_fault(index, Point::FullDisk);
+                self.cluster.begin_fault(index, CoveragePoint::FullDisk);
                 self.cluster.nodes[index].store.is_full = true;
                 self.cluster.end_fault_after(20, 3_000, FaultEnd::FreeDisk(index));
             }
             7 | 8 => {
-                self.cluster.begin_fault(index, Point::SlowNode);
+                self.cluster.begin_fault(index, CoveragePoint::SlowNode);
                 let env = &mut self.cluster.env;
-                env.endpoints[index].lag = env.random.time(Duration::from_millis(1), Duration::from_millis(300));
+                env.endpoints[index].lag = env.rng.duration(Duration::from_millis(1), Duration::from_millis(300));
                 self.cluster.end_fault_after(20, 2_000, FaultEnd::SpeedUp(index));
             }
             9 => {
-                self.cluster.begin_fault(index, Point::StoreHang);
+                self.cluster.begin_fault(index, CoveragePoint::StoreHang);
                 self.cluster.nodes[index].store.hangs = true;
                 self.cluster.env.checker.model.nodes[index].has_hung_store = true;
                 self.cluster.end_fault_after(2_000, 20_000, FaultEnd::SpeedUp(index));
             }
             10 => {
-                self.cluster.begin_fault(index, Point::WrongTree);
+                self.cluster.begin_fault(index, CoveragePoint::TreeCorruption);
                 self.cluster.end(index, false);
                 let Cluster { env, nodes, .. } = &mut *self.cluster;
                 nodes[index].change_tree(env);
                 self.cluster.end_fault_after(5, 500, FaultEnd::Restart(index));
             }
             _ => {
-                self.cluster.begin_fault(index, Point::BrokenLog);
-                let core = self.some_core(index);
+                self.cluster.begin_fault(index, CoveragePoint::WalFailure);
+                let core = self.random_core(index);
                 self.cluster.nodes[index].break_log(core);
                 // The operator restarts a node that reports a failed log.
                 self.cluster.end_fault_after(500, 3_000, FaultEnd::Restart(index));
@@ -243,9 +243,9 @@ impl Faults<'_> {
         }
     }
 
-    fn slow_disk(&mut self, index: NodeIndex, most: Duration) {
-        self.cluster.begin_fault(index, Point::SlowDisk);
-        self.cluster.nodes[index].store.lag = self.cluster.env.random.time(Duration::from_millis(1), most);
+    fn slow_disk(&mut self, index: NodeIndex, max: Duration) {
+        self.cluster.begin_fault(index, CoveragePoint::SlowDisk);
+        self.cluster.nodes[index].store.lag = self.cluster.env.rng.duration(Duration::from_millis(1), max);
         self.cluster.end_fault_after(20, 2_000, FaultEnd::SpeedUp(index));
     }
 
@@ -255,53 +255,53 @@ impl Faults<'_> {
             self.slow_disk(at, Duration::from_secs(1));
         }
         if self.cluster.env.config.fault_mix.members > 0 {
-            self.operator.stage_something(self.cluster);
+            self.operator.stage_random_change(self.cluster);
         }
     }
 
     fn begin_clock_fault(&mut self) {
-        let Some(index) = self.some_node() else { return };
+        let Some(index) = self.random_node() else { return };
         let env = &mut self.cluster.env;
-        let mut drawn = |most: i64| env.random.below(2 * most.unsigned_abs()).cast_signed() - most;
-        let (off_ms, drift_ppm) = (drawn(HOUR_MS), drawn(DRIFT_PPM_MAX));
-        if env.random.per_mille(500) {
+        let mut drawn = |max: i64| env.rng.below(2 * max.unsigned_abs()).cast_signed() - max;
+        let (off_ms, drift_ppm) = (drawn(HOUR_MS), drawn(MAX_DRIFT_PPM));
+        if env.rng.per_mille(500) {
             env.endpoints[index].clock.jump(off_ms);
-            self.cluster.begin_fault(index, Point::ClockJump);
+            self.cluster.begin_fault(index, CoveragePoint::ClockJump);
         } else {
             env.endpoints[index].clock.drift(env.now, drift_ppm);
-            self.cluster.begin_fault(index, Point::ClockDrift);
+            self.cluster.begin_fault(index, CoveragePoint::ClockDrift);
         }
     }
 
     /// Destroys one replica's data. The other copies must be intact, so this happens at most once between quiescent
     /// states.
-    fn lose_something(&mut self) {
+    fn lose_data(&mut self) {
         if self.cluster.env.checker.model.losses > 0 || self.operator.is_replacing() {
             return;
         }
-        let Some(index) = self.some_node() else { return };
+        let Some(index) = self.random_node() else { return };
         if self.cluster.env.alive().len() < 3 {
             return;
         }
         let Cluster { env, nodes, .. } = &mut *self.cluster;
-        match env.random.below(5) {
+        match env.rng.below(5) {
             0 if nodes[index].flip_bit(env) => {
-                self.cluster.begin_fault(index, Point::BitFlip);
+                self.cluster.begin_fault(index, CoveragePoint::BitFlip);
                 self.cluster.end(index, false);
                 self.cluster.end_fault_after(5, 500, FaultEnd::Restart(index));
             }
             4 if nodes[index].damage_block(env) => {
-                self.cluster.begin_fault(index, Point::BlockDamage);
+                self.cluster.begin_fault(index, CoveragePoint::BlockCorruption);
                 self.cluster.end_fault_after(500, 4_000, FaultEnd::Restart(index));
             }
             0 | 4 => return,
             1 => {
-                self.cluster.begin_fault(index, Point::DiskLost);
+                self.cluster.begin_fault(index, CoveragePoint::DiskLost);
                 self.cluster.lose_disk(index);
                 self.operator.replace(index);
             }
             _ => {
-                self.silence(index);
+                self.make_unresponsive(index);
                 self.operator.remove(index);
             }
         }
@@ -310,10 +310,10 @@ impl Faults<'_> {
 
     /// Makes a node unresponsive so that the operator can remove it. It may only be paused, and later resume without
     /// knowing of its removal. If only its control thread is paused, its shards still respond.
-    fn silence(&mut self, index: NodeIndex) {
-        match self.cluster.env.random.below(4) {
+    fn make_unresponsive(&mut self, index: NodeIndex) {
+        match self.cluster.env.rng.below(4) {
             0 => {
-                self.cluster.begin_fault(index, Point::Crash);
+                self.cluster.begin_fault(index, CoveragePoint::Crash);
                 self.cluster.end(index, false);
             }
             1 => self.cluster.pause(index, Part::All),
@@ -324,24 +324,24 @@ impl Faults<'_> {
     /// Starts each node that has lost its disk, with the original `join` list and sometimes without a network. Even if
     /// no node on the list responds, it must not bootstrap a second cluster.
     fn start_on_lost_disks(&mut self) {
-        let founders = self.cluster.env.config.nodes;
-        for index in 0..founders {
+        let initial_nodes = self.cluster.env.config.nodes;
+        for index in 0..initial_nodes {
             let Cluster { env, nodes, .. } = &mut *self.cluster;
             let node = &nodes[index];
             if node.is_gone || node.is_alive() || node.has_joined() {
                 continue;
             }
-            let has_network = !env.random.per_mille(OFFLINE_PER_MILLE);
+            let has_network = !env.rng.per_mille(OFFLINE_PER_MILLE);
             let cut = &env.network.cut;
             let is_cut = |other: NodeIndex| cut.contains(&(index, other)) || cut.contains(&(other, index));
-            let answers = |other: &NodeIndex| has_network && nodes[*other].is_well() && !is_cut(*other);
-            let others: Vec<NodeIndex> = (0..founders).filter(|other| *other != index).collect();
+            let answers = |other: &NodeIndex| has_network && nodes[*other].is_healthy() && !is_cut(*other);
+            let others: Vec<NodeIndex> = (0..initial_nodes).filter(|other| *other != index).collect();
             if others.iter().any(answers) {
-                // The node finds its cluster, which refuses it until an operator replaces it.
+                // The node finds its cluster, which rejects it until an operator replaces it.
                 continue;
             }
             if node.candidate().decide(&vec![None; others.len()]) == Decision::Bootstrap {
-                let what = format!("n{index} founds a second cluster on its empty disk");
+                let what = format!("n{index} bootstraps a second cluster on its empty disk");
                 env.checker.report(env.now, "one_cluster", what);
             }
         }
@@ -364,7 +364,7 @@ impl Faults<'_> {
             }
             FaultEnd::FreeDisk(index) => {
                 self.cluster.nodes[index].store.is_full = false;
-                self.cluster.disturb(index);
+                self.cluster.record_fault(index);
             }
             FaultEnd::SpeedUp(index) => {
                 let store = &mut self.cluster.nodes[index].store;
@@ -372,14 +372,14 @@ impl Faults<'_> {
                 store.hangs = false;
                 self.cluster.env.checker.model.nodes[index].has_hung_store = false;
                 self.cluster.env.endpoints[index].lag = Duration::ZERO;
-                self.cluster.disturb(index);
+                self.cluster.record_fault(index);
             }
-            FaultEnd::CalmNetwork => {
+            FaultEnd::HealNetwork => {
                 let env = &mut self.cluster.env;
                 env.network.lost = 0;
                 env.network.late = 0;
                 env.network.doubled = 0;
-                env.checker.model.disturb_all(env.now);
+                env.checker.model.record_global_fault(env.now);
             }
         }
     }
@@ -414,8 +414,8 @@ impl Faults<'_> {
         network.clogged.remove(&(from, to));
         network.slow.remove(&(from, to));
         self.cluster.env.link(from, to);
-        self.cluster.disturb(from);
-        self.cluster.disturb(to);
+        self.cluster.record_fault(from);
+        self.cluster.record_fault(to);
     }
 
     /// Ends all faults and stops the schedule.

@@ -23,12 +23,12 @@
 //! seed.
 
 mod event;
-pub mod chance;
+pub mod rng;
 pub mod coverage;
 pub mod trace;
 mod run_config;
 mod checker;
-mod describe;
+mod trace_format;
 mod cluster;
 mod clients;
 mod operator;
@@ -40,8 +40,8 @@ mod scenes;
 #[cfg(test)]
 mod tests;
 
-pub use chance::Random;
 pub use checker::Violation;
 pub use coverage::Coverage;
+pub use rng::SimRng;
 pub use run::{Options, Report, Sweep, Totals, run};
 pub use run_config::Scenario;

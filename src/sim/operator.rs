@@ -6,29 +6,29 @@ use std::time::Duration;
 use sloop_protocol::membership::{AdminCommand, CommandError, CommandId};
 
 use crate::cluster::{Cluster, Env};
-use crate::coverage::Point;
+use crate::coverage::CoveragePoint;
 use crate::event::{Event, FaultEnd, MembersEvent, NodeIndex, WorldEvent};
 
 /// Interval at which the operator polls for the outcome of a command.
-const POLL: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Number of polls without an outcome after which the operator assumes that the node has died, and repeats the command.
-const LOST_AFTER: u32 = 20;
+const MAX_POLLS: u32 = 20;
 
 /// Number of attempts after which the operator believes a rejection. Earlier, the node may just be behind on gossip.
-const ACCEPTED_AFTER: u32 = 15;
+const ATTEMPTS_BEFORE_GIVING_UP: u32 = 15;
 
 /// Number of attempts after which the operator abandons a goal, unless data depends on it.
-const TRIES: u32 = 60;
+const MAX_ATTEMPTS: u32 = 60;
 
 /// The operator's state: a queue of goals, and the command in flight.
 #[derive(Debug, Default)]
 pub(super) struct Operator {
     goals: VecDeque<Goal>,
     /// The command in flight.
-    sent: Option<Sent>,
-    tries: u32,
-    orders: u64,
+    pending: Option<PendingCommand>,
+    attempts: u32,
+    commands: u64,
     /// Whether the next poll is scheduled.
     is_busy: bool,
     /// Whether changes are staged but not committed.
@@ -36,7 +36,7 @@ pub(super) struct Operator {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Sent {
+struct PendingCommand {
     id: CommandId,
     goal: Goal,
     checks: u32,
@@ -63,18 +63,18 @@ enum Goal {
 impl Operator {
     /// Schedules the removal of a node that will not come back.
     pub(super) fn remove(&mut self, index: NodeIndex) {
-        self.forget(index);
+        self.drop_goals_for(index);
         self.goals.push_front(Goal::Remove(index));
     }
 
     /// Schedules the replacement of a node that has lost its disk.
     pub(super) fn replace(&mut self, index: NodeIndex) {
-        self.forget(index);
+        self.drop_goals_for(index);
         self.goals.push_front(Goal::Replace(index));
     }
 
     /// Drops the goals that make no sense for a dead node.
-    fn forget(&mut self, index: NodeIndex) {
+    fn drop_goals_for(&mut self, index: NodeIndex) {
         let is_of =
             |goal: &Goal| matches!(goal, Goal::Leave(of) | Goal::Weight(of, _) | Goal::Zone(of, _) if *of == index);
         self.goals.retain(|goal| !is_of(goal));
@@ -95,22 +95,22 @@ impl Operator {
     }
 
     /// Schedules a random layout change.
-    pub(super) fn stage_something(&mut self, cluster: &mut Cluster) {
+    pub(super) fn stage_random_change(&mut self, cluster: &mut Cluster) {
         if self.goals.len() > 3 {
             return;
         }
-        let members = well_members(cluster);
+        let members = healthy_members(cluster);
         if members.is_empty() {
             return;
         }
-        let index = members[cluster.env.random.index(members.len())];
-        let copies = usize::from(cluster.env.config.wanted.n);
-        let nodes_max = cluster.env.config.nodes + cluster.env.config.spares;
-        let (goal, fault) = match cluster.env.random.below(10) {
-            0..4 if cluster.nodes.len() < nodes_max => (Goal::Join(cluster.add()), Point::Join),
-            4 | 5 if copies < members.len() => (Goal::Leave(index), Point::Leave),
-            6 | 7 => (Goal::Weight(index, cluster.env.random.between(1, 4) as u32), Point::Weight),
-            8 => (Goal::Zone(index, cluster.env.random.below(3) as u32), Point::Zone),
+        let index = members[cluster.env.rng.index(members.len())];
+        let replication_factor = usize::from(cluster.env.config.replication.n);
+        let max_nodes = cluster.env.config.nodes + cluster.env.config.spares;
+        let (goal, fault) = match cluster.env.rng.below(10) {
+            0..4 if cluster.nodes.len() < max_nodes => (Goal::Join(cluster.add()), CoveragePoint::Join),
+            4 | 5 if replication_factor < members.len() => (Goal::Leave(index), CoveragePoint::Leave),
+            6 | 7 => (Goal::Weight(index, cluster.env.rng.between(1, 4) as u32), CoveragePoint::Weight),
+            8 => (Goal::Zone(index, cluster.env.rng.below(3) as u32), CoveragePoint::Zone),
             _ => return,
         };
         cluster.env.coverage.hit(fault);
@@ -132,24 +132,24 @@ impl Operator {
         self.check_outcome(cluster);
         // A change that began earlier can win over a staged removal or replacement: then it has to be committed again.
         self.must_commit |= !cluster.has_schedule && (cluster.has_removed() || cluster.has_lost_data());
-        if self.sent.is_none() {
-            self.next_order(cluster);
+        if self.pending.is_none() {
+            self.next_command(cluster);
         }
-        if !self.is_done() || self.sent.is_some() {
+        if !self.is_done() || self.pending.is_some() {
             self.is_busy = true;
-            cluster.env.after(POLL, Event::World(WorldEvent::Operate));
+            cluster.env.after(POLL_INTERVAL, Event::World(WorldEvent::Operate));
         }
     }
 
     fn check_outcome(&mut self, cluster: &mut Cluster) {
-        let Some(Sent { id, goal, checks }) = &mut self.sent else { return };
+        let Some(PendingCommand { id, goal, checks }) = &mut self.pending else { return };
         let (outcome, goal) = (cluster.env.ordered.remove(id), *goal);
         *checks += 1;
         match outcome {
-            None if *checks < LOST_AFTER => {}
-            None => self.sent = None,
+            None if *checks < MAX_POLLS => {}
+            None => self.pending = None,
             Some(outcome) => {
-                self.sent = None;
+                self.pending = None;
                 if let Err(why) = &outcome {
                     cluster.env.note(|_| format!("-- operator is refused: {why}"));
                 }
@@ -174,9 +174,9 @@ impl Operator {
             }
             // The node may not have heard of the staged change yet.
             (Goal::Commit, Err(CommandError::NothingStaged)) => {
-                self.tries += 1;
+                self.attempts += 1;
                 let is_left = cluster.has_removed() || cluster.has_lost_data();
-                let is_sure = !cluster.has_schedule && self.tries > ACCEPTED_AFTER && !is_left;
+                let is_sure = !cluster.has_schedule && self.attempts > ATTEMPTS_BEFORE_GIVING_UP && !is_left;
                 self.must_commit = !is_sure;
             }
             // Another node must join before this one can go.
@@ -186,7 +186,7 @@ impl Operator {
             }
             (Goal::Commit, Err(CommandError::TooFewNodes { .. })) => self.goals.push_front(Goal::Clear),
             // The node to remove was only paused, and the member that staged its removal has died.
-            (Goal::Commit, Err(CommandError::StillUp { .. })) if self.tries > ACCEPTED_AFTER => {
+            (Goal::Commit, Err(CommandError::StillUp { .. })) if self.attempts > ATTEMPTS_BEFORE_GIVING_UP => {
                 self.goals.push_front(Goal::Clear);
             }
             // The node was leaving, so it needs no replacement.
@@ -195,32 +195,32 @@ impl Operator {
                 self.goals.push_front(Goal::Remove(index));
             }
             // The node was only paused.
-            (Goal::Remove(index), Err(CommandError::StillUp { .. })) if cluster.nodes[index].is_well() => {
+            (Goal::Remove(index), Err(CommandError::StillUp { .. })) if cluster.nodes[index].is_healthy() => {
                 self.goals.retain(|other| *other != goal);
             }
             // The node was not in the layout yet, or the member that got the command has not heard of it.
             (
                 Goal::Replace(index) | Goal::Remove(index),
                 Err(CommandError::NoSuchNode | CommandError::NotInLayout { .. }),
-            ) if !cluster.is_placed(index) && self.tries > ACCEPTED_AFTER => {
+            ) if !cluster.is_placed(index) && self.attempts > ATTEMPTS_BEFORE_GIVING_UP => {
                 self.done(goal, cluster);
             }
             (_, Ok(())) => self.done(goal, cluster),
-            (_, Err(_)) => self.count_try(goal),
+            (_, Err(_)) => self.count_attempt(goal),
         }
     }
 
-    fn count_try(&mut self, goal: Goal) {
-        self.tries += 1;
+    fn count_attempt(&mut self, goal: Goal) {
+        self.attempts += 1;
         let protects_data = matches!(goal, Goal::Remove(_) | Goal::Replace(_) | Goal::Rejoin(_) | Goal::Commit);
-        if self.tries >= TRIES && !protects_data {
-            self.tries = 0;
+        if self.attempts >= MAX_ATTEMPTS && !protects_data {
+            self.attempts = 0;
             self.goals.retain(|other| *other != goal);
         }
     }
 
     fn done(&mut self, goal: Goal, cluster: &mut Cluster) {
-        self.tries = 0;
+        self.attempts = 0;
         // Also after `Clear`: nodes that came back on an empty disk stay staged.
         self.must_commit = true;
         self.goals.retain(|other| *other != goal);
@@ -236,10 +236,10 @@ impl Operator {
                     cluster.end(index, false);
                     cluster.env.checker.model.lose_disk(cluster.env.now, index);
                 }
-                cluster.env.coverage.hit(Point::Remove);
+                cluster.env.coverage.hit(CoveragePoint::Remove);
             }
             Goal::Replace(index) => self.goals.push_front(Goal::Rejoin(index)),
-            Goal::Rejoin(_) => cluster.env.coverage.hit(Point::Replace),
+            Goal::Rejoin(_) => cluster.env.coverage.hit(CoveragePoint::Replace),
             Goal::Clear => {
                 for at in cluster.removed() {
                     self.goals.push_front(Goal::RemoveAgain(at));
@@ -249,16 +249,16 @@ impl Operator {
         }
     }
 
-    fn next_order(&mut self, cluster: &mut Cluster) {
+    fn next_command(&mut self, cluster: &mut Cluster) {
         let Some(goal) = self.goals.front().copied() else {
             if self.must_commit {
-                self.order(Goal::Commit, AdminCommand::Commit, cluster);
+                self.command(Goal::Commit, AdminCommand::Commit, cluster);
             }
             return;
         };
         let id = |index: NodeIndex| cluster.env.endpoints[index].id;
-        let order = match goal {
-            Goal::Join(index) | Goal::Rejoin(index) => return self.let_join(index, goal, cluster),
+        let command = match goal {
+            Goal::Join(index) | Goal::Rejoin(index) => return self.join(index, goal, cluster),
             Goal::Leave(index) => AdminCommand::Leave(id(index)),
             Goal::Remove(index) | Goal::RemoveAgain(index) => AdminCommand::Remove(id(index)),
             Goal::Replace(index) => AdminCommand::Replace { node: id(index), by: None },
@@ -267,37 +267,37 @@ impl Operator {
             Goal::Commit => AdminCommand::Commit,
             Goal::Clear => AdminCommand::Clear,
         };
-        self.order(goal, order, cluster);
+        self.command(goal, command, cluster);
     }
 
     /// Sends a command to a random member.
-    fn order(&mut self, goal: Goal, order: AdminCommand, cluster: &mut Cluster) {
-        let Some(member) = some_member(cluster, None) else { return };
-        self.orders += 1;
-        let id = CommandId(self.orders);
+    fn command(&mut self, goal: Goal, command: AdminCommand, cluster: &mut Cluster) {
+        let Some(member) = random_member(cluster, None) else { return };
+        self.commands += 1;
+        let id = CommandId(self.commands);
         let pid = cluster.env.endpoints[member].pid.expect("the member runs");
-        cluster.env.note(|_| format!("-- operator tells n{member}: {order:?}"));
-        cluster.env.after(Duration::from_millis(1), Event::Members(member, pid, MembersEvent::Order(id, order)));
-        self.sent = Some(Sent { id, goal, checks: 0 });
+        cluster.env.note(|_| format!("-- operator tells n{member}: {command:?}"));
+        cluster.env.after(Duration::from_millis(1), Event::Members(member, pid, MembersEvent::Order(id, command)));
+        self.pending = Some(PendingCommand { id, goal, checks: 0 });
     }
 
     /// Joins a node through a random member and starts it.
-    fn let_join(&mut self, index: NodeIndex, goal: Goal, cluster: &mut Cluster) {
-        let member = some_member(cluster, Some(index));
+    fn join(&mut self, index: NodeIndex, goal: Goal, cluster: &mut Cluster) {
+        let member = random_member(cluster, Some(index));
         let known = member.and_then(|member| cluster.nodes[member].knowledge());
         let Some(known) = known.filter(|_| !cluster.nodes[index].is_alive()) else {
-            return self.count_try(goal);
+            return self.count_attempt(goal);
         };
         if cluster.nodes[index].join(known).is_none() {
             if goal == Goal::Rejoin(index) && cluster.is_placed(index) {
                 // The node was not in the layout when the members accepted its replacement, but has been added since.
                 self.goals.push_front(Goal::Replace(index));
-            } else if goal == Goal::Rejoin(index) && self.tries > ACCEPTED_AFTER {
+            } else if goal == Goal::Rejoin(index) && self.attempts > ATTEMPTS_BEFORE_GIVING_UP {
                 // The node was leaving, so it needs no replacement.
                 self.goals.retain(|other| *other != goal);
                 return self.goals.push_front(Goal::Remove(index));
             }
-            return self.count_try(goal);
+            return self.count_attempt(goal);
         }
         self.done(goal, cluster);
         if !cluster.start(index) {
@@ -306,13 +306,13 @@ impl Operator {
     }
 }
 
-fn well_members(cluster: &Cluster) -> Vec<NodeIndex> {
-    cluster.members().into_iter().filter(|index| cluster.nodes[*index].is_well()).collect()
+fn healthy_members(cluster: &Cluster) -> Vec<NodeIndex> {
+    cluster.members().into_iter().filter(|index| cluster.nodes[*index].is_healthy()).collect()
 }
 
 /// Picks a random healthy member other than `except`.
-fn some_member(cluster: &mut Cluster, except: Option<NodeIndex>) -> Option<NodeIndex> {
-    let mut members = well_members(cluster);
+fn random_member(cluster: &mut Cluster, except: Option<NodeIndex>) -> Option<NodeIndex> {
+    let mut members = healthy_members(cluster);
     members.retain(|index| Some(*index) != except);
-    (!members.is_empty()).then(|| members[cluster.env.random.index(members.len())])
+    (!members.is_empty()).then(|| members[cluster.env.rng.index(members.len())])
 }

@@ -13,35 +13,35 @@ use sloop_wire::message::{Get, Request, RequestOptions};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Instant, Key, WallTime};
 
-use crate::chance::Random;
-use crate::checker::{Rest, Violation};
+use crate::checker::{QuiescentState, Violation};
 use crate::cluster::Part;
-use crate::coverage::{Coverage, Point};
+use crate::coverage::{Coverage, CoveragePoint};
 use crate::event::NodeIndex;
+use crate::rng::SimRng;
 use crate::run_config::{RunConfig, Scenario};
 use crate::trace::Trace;
 use crate::world::World;
 
 /// Time limit for forming a cluster.
-const FOUNDED: Duration = Duration::from_secs(60);
+const FORMATION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Maximum duration of a round of faults.
-const ROUND: Duration = Duration::from_secs(60);
+const MAX_ROUND_TIME: Duration = Duration::from_secs(60);
 
 /// Time for nodes to reconnect after a pause or a restart.
-const LINKS: Duration = Duration::from_millis(100);
+const RECONNECT_TIME: Duration = Duration::from_millis(100);
 
 /// Time limit for becoming quiescent after the last fault.
-const RESTS: Duration = Duration::from_secs(240);
+const QUIESCENCE_TIMEOUT: Duration = Duration::from_secs(240);
 
 /// Fault-free time before the phase in which a single node is paused.
-const QUIET: Duration = Duration::from_millis(5_500);
+const QUIET_PERIOD: Duration = Duration::from_millis(5_500);
 
 /// Maximum duration of a phase with a single paused or slow node.
 const PAUSE: Duration = Duration::from_secs(4);
 
 /// Number of requests during such a phase.
-const CALLS_MEANWHILE: u64 = 60;
+const CALLS_PER_PHASE: u64 = 60;
 
 /// Range of the extra latency of a slow node.
 const LAG: (Duration, Duration) = (Duration::from_millis(300), Duration::from_millis(600));
@@ -62,7 +62,7 @@ const RESTORE_TIME: Duration = Duration::from_millis(200);
 #[derive(Clone, Debug)]
 pub struct Options {
     /// The source of random decisions.
-    pub random: Random,
+    pub rng: SimRng,
     /// Which kinds of faults the run has.
     pub scenario: Scenario,
     /// Whether the report includes the trace.
@@ -88,8 +88,8 @@ pub struct Report {
 
 impl Report {
     /// Returns the report of a run that panicked in a build without unwinding, where everything else is lost.
-    pub fn of_panic(what: String) -> Report {
-        let violation = Some(Violation { invariant: "panic", what, key: None, at: Instant(0) });
+    pub fn of_panic(message: String) -> Report {
+        let violation = Some(Violation { invariant: "panic", message, key: None, at: Instant(0) });
         let (coverage, trace) = (Coverage::default(), Trace::off());
         Report { violation, coverage, calls: 0, time: Duration::ZERO, trace, names: vec![] }
     }
@@ -97,16 +97,16 @@ impl Report {
 
 /// Runs one simulation. A panic is reported as a violation.
 pub fn run(options: Options) -> Report {
-    let Options { mut random, scenario, traced } = options;
-    let config = RunConfig::draw(scenario, &mut random);
+    let Options { mut rng, scenario, traced } = options;
+    let config = RunConfig::draw(scenario, &mut rng);
     let trace = if traced { Trace::on() } else { Trace::off() };
-    let mut world = World::new(random, config, trace);
-    let begun = world.cluster.env.now;
+    let mut world = World::new(rng, config, trace);
+    let started_at = world.cluster.env.now;
     world.cluster.env.note(|env| format!("{:?}", env.config));
     let result = catch_unwind(AssertUnwindSafe(|| simulate(&mut world)));
-    if let Err((invariant, what)) = result.unwrap_or_else(|panic| Err(("panic", message_of(&*panic)))) {
+    if let Err((invariant, message)) = result.unwrap_or_else(|panic| Err(("panic", message_of(&*panic)))) {
         let now = world.cluster.env.now;
-        world.cluster.env.checker.report(now, invariant, what);
+        world.cluster.env.checker.report(now, invariant, message);
     }
     let violation = world.cluster.env.checker.violation.clone();
     let key = violation.as_ref().and_then(|violation| violation.key.as_ref());
@@ -116,7 +116,7 @@ pub fn run(options: Options) -> Report {
         violation,
         coverage: world.cluster.env.coverage.clone(),
         calls: world.clients.ended,
-        time: world.cluster.env.now.since(begun),
+        time: world.cluster.env.now.since(started_at),
         trace: std::mem::take(&mut world.cluster.env.trace),
     }
 }
@@ -131,7 +131,7 @@ pub struct Sweep {
 impl Sweep {
     /// Runs one seed.
     pub fn one(self, seed: u64, traced: bool) -> Report {
-        run(Options { random: Random::new(seed), scenario: self.scenario, traced })
+        run(Options { rng: SimRng::new(seed), scenario: self.scenario, traced })
     }
 
     /// Runs the seeds in order, and stops at the first violation.
@@ -181,10 +181,10 @@ fn message_of(panic: &(dyn Any + Send)) -> String {
 }
 
 /// The name of a violated liveness invariant, and what failed to happen in time.
-type Stuck = (&'static str, String);
+type LivenessFailure = (&'static str, String);
 
-fn simulate(world: &mut World) -> Result<(), Stuck> {
-    if world.cluster.env.random.per_mille(750) {
+fn simulate(world: &mut World) -> Result<(), LivenessFailure> {
+    if world.cluster.env.rng.per_mille(750) {
         bootstrap(world)?;
     } else {
         form_cluster(world)?;
@@ -193,7 +193,7 @@ fn simulate(world: &mut World) -> Result<(), Stuck> {
         return Ok(());
     }
     let has_process_faults = world.cluster.env.config.fault_mix.processes > 0;
-    if has_process_faults && world.cluster.env.random.per_mille(500) {
+    if has_process_faults && world.cluster.env.rng.per_mille(500) {
         slow_down_one(world)?;
     }
     for _ in 0..world.cluster.env.config.rounds {
@@ -201,107 +201,107 @@ fn simulate(world: &mut World) -> Result<(), Stuck> {
         world.clients.start(calls, &mut world.cluster.env);
         world.faults().start_schedule();
         // If no node replies, clients wait longer than this.
-        let _all = world.wait(ROUND, |world| world.clients.are_done());
+        let _all = world.wait(MAX_ROUND_TIME, |world| world.clients.are_done());
         if world.cluster.env.checker.violation.is_none() {
             world.clients.stop();
             world.faults().end_all();
-            come_to_rest(world)?;
+            quiesce(world)?;
         }
         if world.cluster.env.checker.violation.is_some() {
             return Ok(());
         }
     }
-    if world.cluster.env.config.fault_mix.losses > 0 && world.cluster.env.random.per_mille(500) {
+    if world.cluster.env.config.fault_mix.losses > 0 && world.cluster.env.rng.per_mille(500) {
         restart_from_image(world)?;
     }
-    if has_process_faults && world.run(QUIET) { pause_one(world) } else { Ok(()) }
+    if has_process_faults && world.run(QUIET_PERIOD) { pause_one(world) } else { Ok(()) }
 }
 
 /// Slows down one node in a healthy cluster; reads at the other nodes must stay fast. This phase runs before any other
 /// fault, because coordinators remember a replica's latency for several hundred reads.
-fn slow_down_one(world: &mut World) -> Result<(), Stuck> {
-    let index = some_member(world);
-    let lag = world.cluster.env.random.time(LAG.0, LAG.1);
+fn slow_down_one(world: &mut World) -> Result<(), LivenessFailure> {
+    let index = random_member(world);
+    let lag = world.cluster.env.rng.duration(LAG.0, LAG.1);
     world.cluster.slow_down(index, lag);
     run_clients(world);
     world.cluster.slow_down(index, Duration::ZERO);
-    come_to_rest(world)
+    quiesce(world)
 }
 
 /// Pauses one node in a healthy cluster. Only requests that need this node may fail.
-fn pause_one(world: &mut World) -> Result<(), Stuck> {
-    let index = some_member(world);
+fn pause_one(world: &mut World) -> Result<(), LivenessFailure> {
+    let index = random_member(world);
     world.cluster.pause(index, Part::All);
     run_clients(world);
     world.cluster.resume(index);
-    come_to_rest(world)
+    quiesce(world)
 }
 
 /// Kills a node and restarts it from a disk image of its last run. The cluster must reject the image unless it is very
 /// recent, in which case the other replicas must restore the few writes that it lacks.
-fn restart_from_image(world: &mut World) -> Result<(), Stuck> {
-    let index = some_member(world);
+fn restart_from_image(world: &mut World) -> Result<(), LivenessFailure> {
+    let index = random_member(world);
     let image = world.cluster.nodes[index].take_image(&mut world.cluster.env);
-    let before = world.cluster.env.checker.model.nodes[index].sets.clone();
+    let before = world.cluster.env.checker.model.nodes[index].data.clone();
     run_clients(world);
-    let has_written = world.cluster.env.checker.model.nodes[index].sets != before;
-    let is_old = world.cluster.env.random.per_mille(500);
+    let has_written = world.cluster.env.checker.model.nodes[index].data != before;
+    let is_old = world.cluster.env.rng.per_mille(500);
     if is_old {
         world.run(IMAGE_AGE);
     }
-    world.cluster.begin_fault(index, Point::OldImage);
+    world.cluster.begin_fault(index, CoveragePoint::OldImage);
     world.cluster.end(index, false);
     // The end of an earlier fault may start the node meanwhile.
     if !world.run(RESTORE_TIME) || world.cluster.nodes[index].is_alive() {
-        return come_to_rest(world);
+        return quiesce(world);
     }
     let mut peers = world.cluster.nodes.iter().filter_map(|node| node.knowledge());
     if peers.any(|known| image.past.check_restart(&known).is_err()) {
-        world.cluster.env.coverage.hit(Point::ImageRejected);
+        world.cluster.env.coverage.hit(CoveragePoint::ImageRejected);
     } else if is_old && has_written {
         return Err(("rollback", format!("n{index} may start from an image that lacks writes of {IMAGE_AGE:?} ago")));
     } else {
-        world.cluster.env.coverage.hit(Point::ImageStarted);
+        world.cluster.env.coverage.hit(CoveragePoint::ImageStarted);
         world.cluster.nodes[index].restore(image, &mut world.cluster.env);
     }
     world.start(index);
-    come_to_rest(world)
+    quiesce(world)
 }
 
-fn some_member(world: &mut World) -> NodeIndex {
+fn random_member(world: &mut World) -> NodeIndex {
     let members = world.cluster.members();
-    members[world.cluster.env.random.index(members.len())]
+    members[world.cluster.env.rng.index(members.len())]
 }
 
 fn run_clients(world: &mut World) {
-    world.clients.start(CALLS_MEANWHILE, &mut world.cluster.env);
+    world.clients.start(CALLS_PER_PHASE, &mut world.cluster.env);
     let _all = world.wait(PAUSE, |world| world.clients.are_done());
     world.clients.stop();
 }
 
 /// Starts nodes with the same `join` list one after the other, while clients already send requests. Real nodes make
 /// clients wait until all have started, but the quorums must hold even without that.
-fn bootstrap(world: &mut World) -> Result<(), Stuck> {
-    let RunConfig { nodes, cluster, context_key, partitions, wanted, .. } = world.cluster.env.config;
+fn bootstrap(world: &mut World) -> Result<(), LivenessFailure> {
+    let RunConfig { nodes, cluster, context_key, partitions, replication, .. } = world.cluster.env.config;
     let mut candidates = Vec::new();
     for _ in 0..nodes {
         let index = world.cluster.add();
         candidates.push(world.cluster.nodes[index].candidate());
     }
-    let known = candidates[0].bootstrap(&candidates[1..], cluster, context_key, partitions, wanted);
+    let known = candidates[0].bootstrap(&candidates[1..], cluster, context_key, partitions, replication);
     world.cluster.nodes[0].join(known).expect("the first layout has a place for it");
     world.start(0);
-    world.cluster.env.coverage.hit(Point::Bootstrap);
+    world.cluster.env.coverage.hit(CoveragePoint::Bootstrap);
     let has_restarts = world.cluster.env.config.fault_mix.processes > 0;
     for index in 1..nodes {
         world.clients.start(CALLS_PER_START, &mut world.cluster.env);
-        let gap = world.cluster.env.random.time(Duration::from_millis(1), START_GAP);
+        let gap = world.cluster.env.rng.duration(Duration::from_millis(1), START_GAP);
         if !world.run(gap) {
             return Ok(());
         }
-        let seed = world.cluster.env.random.index(index);
-        if has_restarts && world.cluster.env.random.per_mille(300) {
-            world.cluster.begin_fault(seed, Point::PowerLoss);
+        let seed = world.cluster.env.rng.index(index);
+        if has_restarts && world.cluster.env.rng.per_mille(300) {
+            world.cluster.begin_fault(seed, CoveragePoint::PowerLoss);
             world.cluster.end(seed, true);
             world.start(seed);
             // A candidate keeps nothing across a restart.
@@ -312,33 +312,37 @@ fn bootstrap(world: &mut World) -> Result<(), Stuck> {
         world.start(index);
     }
     world.clients.stop();
-    let agreed = world.wait(FOUNDED, |world| has_one_layout(world) && world.cluster.members().len() == nodes);
-    stuck_unless(world, agreed, || "not every node of the join list has become a member".to_owned())?;
-    come_to_rest(world)
+    let agreed = world.wait(FORMATION_TIMEOUT, |world| has_one_layout(world) && world.cluster.members().len() == nodes);
+    require_finished(world, agreed, || "not every node of the join list has become a member".to_owned())?;
+    quiesce(world)
 }
 
 /// Starts one node alone, and lets the others join it before any client sends a request.
-pub(super) fn form_cluster(world: &mut World) -> Result<(), Stuck> {
+pub(super) fn form_cluster(world: &mut World) -> Result<(), LivenessFailure> {
     let nodes = world.cluster.env.config.nodes;
-    let founder = world.cluster.add();
-    world.start(founder);
-    let founded = world.wait(FOUNDED, |world| world.cluster.nodes[founder].view().is_some());
-    founded.ok_or(("liveness", "no cluster was founded".to_owned()))?;
+    let first = world.cluster.add();
+    world.start(first);
+    let formed = world.wait(FORMATION_TIMEOUT, |world| world.cluster.nodes[first].view().is_some());
+    formed.ok_or(("liveness", "no cluster was bootstrapped".to_owned()))?;
     for _ in 1..nodes {
         let index = world.cluster.add();
-        let known = world.cluster.nodes[founder].knowledge().expect("it runs");
+        let known = world.cluster.nodes[first].knowledge().expect("it runs");
         world.cluster.nodes[index].join(known).expect("no other node has its name");
         world.start(index);
     }
-    let agreed = world.wait(FOUNDED, |world| has_one_layout(world) && world.cluster.members().len() == nodes);
-    stuck_unless(world, agreed, || "the founders have not formed one cluster".to_owned())
+    let agreed = world.wait(FORMATION_TIMEOUT, |world| has_one_layout(world) && world.cluster.members().len() == nodes);
+    require_finished(world, agreed, || "the initial nodes have not formed one cluster".to_owned())
 }
 
-fn stuck_unless(world: &World, took: Option<Duration>, what: impl FnOnce() -> String) -> Result<(), Stuck> {
+fn require_finished(
+    world: &World,
+    took: Option<Duration>,
+    message: impl FnOnce() -> String,
+) -> Result<(), LivenessFailure> {
     match took {
         Some(_) => Ok(()),
         None if world.cluster.env.checker.violation.is_some() => Ok(()),
-        None => Err(("liveness", what())),
+        None => Err(("liveness", message())),
     }
 }
 
@@ -346,38 +350,39 @@ fn stuck_unless(world: &World, took: Option<Duration>, what: impl FnOnce() -> St
 pub(super) fn has_one_layout(world: &World) -> bool {
     let mut views = world.cluster.nodes.iter().filter(|node| node.is_alive()).map(|node| node.view());
     let Some(Some(first)) = views.next() else { return false };
-    let stamp = first.layout.id();
-    let agrees = |view: Option<&Arc<View>>| view.is_some_and(|view| view.change.is_none() && view.layout.id() == stamp);
+    let layout_id = first.layout.id();
+    let agrees =
+        |view: Option<&Arc<View>>| view.is_some_and(|view| view.change.is_none() && view.layout.id() == layout_id);
     agrees(Some(first)) && views.all(agrees)
 }
 
 /// Waits, after all faults have ended, until the cluster is quiescent, and then checks the invariants of that state.
-fn come_to_rest(world: &mut World) -> Result<(), Stuck> {
+fn quiesce(world: &mut World) -> Result<(), LivenessFailure> {
     world.operator.wake(&mut world.cluster.env);
-    let _reconnected = world.wait(LINKS, |_| false);
-    let done = world.wait(RESTS, |world| world.clients.are_done() && world.operator.is_done());
-    stuck_unless(world, done, || format!("requests or orders never end: {:?}", world.operator))?;
-    let agreed = world.wait(RESTS, has_one_layout);
-    stuck_unless(world, agreed, || format!("layout changes never end: {}", steps(world)))?;
-    wait_for_rest(world)?;
+    let _reconnected = world.wait(RECONNECT_TIME, |_| false);
+    let done = world.wait(QUIESCENCE_TIMEOUT, |world| world.clients.are_done() && world.operator.is_done());
+    require_finished(world, done, || format!("requests or admin commands never end: {:?}", world.operator))?;
+    let agreed = world.wait(QUIESCENCE_TIMEOUT, has_one_layout);
+    require_finished(world, agreed, || format!("layout changes never end: {}", steps(world)))?;
+    wait_for_quiescence(world)?;
     read_all(world)?;
-    wait_for_rest(world)?;
+    wait_for_quiescence(world)?;
     if world.cluster.env.checker.violation.is_some() {
         return Ok(());
     }
-    world.cluster.env.coverage.hit(Point::CameToRest);
+    world.cluster.env.coverage.hit(CoveragePoint::Quiesced);
     if world.cluster.nodes.iter().flat_map(|node| node.stats()).any(|stats| stats.tombstones_purged > 0) {
-        world.cluster.env.coverage.hit(Point::TombstonesForgotten);
+        world.cluster.env.coverage.hit(CoveragePoint::TombstonesPurged);
     }
-    let rest = at_rest(world);
+    let state = quiescent_state(world);
     let now = world.cluster.env.now;
-    world.cluster.env.checker.rested(now, &rest);
+    world.cluster.env.checker.on_quiescent(now, &state);
     Ok(())
 }
 
-fn wait_for_rest(world: &mut World) -> Result<(), Stuck> {
-    let rested = world.wait(RESTS, |world| not_at_rest(world).is_none());
-    stuck_unless(world, rested, || format!("not at rest: {}", not_at_rest(world).unwrap_or_default()))
+fn wait_for_quiescence(world: &mut World) -> Result<(), LivenessFailure> {
+    let on_quiescent = world.wait(QUIESCENCE_TIMEOUT, |world| pending_work(world).is_none());
+    require_finished(world, on_quiescent, || format!("not quiescent: {}", pending_work(world).unwrap_or_default()))
 }
 
 /// Describes the layout and the change step of each node.
@@ -394,17 +399,17 @@ fn steps(world: &World) -> String {
 }
 
 /// Checks that every key can be read.
-fn read_all(world: &mut World) -> Result<(), Stuck> {
+fn read_all(world: &mut World) -> Result<(), LivenessFailure> {
     let keys: Vec<_> = world.cluster.env.checker.model.keys.keys().cloned().collect();
     for key in keys {
-        let node = some_member(world);
-        let terms = RequestOptions { strict: true, ..RequestOptions::default() };
-        let request = Request::Get(Get { options: terms, ..Get::new(key.clone()) });
-        let failed = world.cluster.env.coverage.hits(Point::QuorumNotMet);
+        let node = random_member(world);
+        let options = RequestOptions { strict: true, ..RequestOptions::default() };
+        let request = Request::Get(Get { options, ..Get::new(key.clone()) });
+        let failed = world.cluster.env.coverage.hits(CoveragePoint::QuorumNotMet);
         world.clients.send(0, node, request, &mut world.cluster.env);
         let answered = world.wait(Duration::from_secs(6), |world| world.clients.are_done());
-        stuck_unless(world, answered, || format!("a read of {key} at n{node} never ends"))?;
-        if failed < world.cluster.env.coverage.hits(Point::QuorumNotMet) {
+        require_finished(world, answered, || format!("a read of {key} at n{node} never ends"))?;
+        if failed < world.cluster.env.coverage.hits(CoveragePoint::QuorumNotMet) {
             return Err(("liveness", format!("a read of {key} at n{node} fails without a fault")));
         }
     }
@@ -412,7 +417,7 @@ fn read_all(world: &mut World) -> Result<(), Stuck> {
 }
 
 /// Returns the reason why the cluster is not quiescent, if there is one.
-pub(super) fn not_at_rest(world: &World) -> Option<String> {
+pub(super) fn pending_work(world: &World) -> Option<String> {
     let members = world.cluster.members();
     for index in &members {
         let node = &world.cluster.nodes[*index];
@@ -427,9 +432,9 @@ pub(super) fn not_at_rest(world: &World) -> Option<String> {
         if let Some(other) = members.iter().find(|other| !sees(other)) {
             return Some(format!("n{index} does not see n{other} up"));
         }
-        let leftovers: u64 = node.stats().map(|stats| stats.unowned_partitions).sum();
-        if leftovers > 0 {
-            return Some(format!("n{index} has not cleaned up {leftovers} partitions"));
+        let unowned: u64 = node.stats().map(|stats| stats.unowned_partitions).sum();
+        if unowned > 0 {
+            return Some(format!("n{index} has not cleaned up {unowned} partitions"));
         }
         let missing: u64 = node.stats().map(|stats| stats.partitions_missing).sum();
         if missing > 0 {
@@ -450,56 +455,57 @@ pub(super) fn not_at_rest(world: &World) -> Option<String> {
     let view = world.cluster.nodes[*members.first()?].view()?.clone();
     let mut is_disputed = false;
     for partition in (0..world.cluster.env.config.partitions).map(Partition) {
-        let owners: Vec<NodeIndex> =
-            view.layout.replicas(partition).filter_map(|owner| world.cluster.env.at(owner)).collect();
-        if let Some(index) = owners.iter().find(|index| !world.cluster.nodes[**index].is_alive()) {
+        let replicas: Vec<NodeIndex> =
+            view.layout.replicas(partition).filter_map(|replica| world.cluster.env.at(replica)).collect();
+        if let Some(index) = replicas.iter().find(|index| !world.cluster.nodes[**index].is_alive()) {
             return Some(format!("n{index} owns {partition:?}, and does not run"));
         }
-        let sums: Vec<_> = owners.iter().map(|index| world.cluster.nodes[*index].sum(partition)).collect();
-        if sums.windows(2).any(|pair| pair[0].root != pair[1].root) {
-            return Some(format!("the owners {owners:?} of {partition:?} are out of sync: {sums:?}"));
+        let summaries: Vec<_> = replicas.iter().map(|index| world.cluster.nodes[*index].sum(partition)).collect();
+        if summaries.windows(2).any(|pair| pair[0].root != pair[1].root) {
+            return Some(format!("the replicas {replicas:?} of {partition:?} are out of sync: {summaries:?}"));
         }
-        let mut others = members.iter().filter(|index| !owners.contains(index));
+        let mut others = members.iter().filter(|index| !replicas.contains(index));
         if let Some(index) = others.find(|index| world.cluster.nodes[**index].sum(partition).keys > 0) {
             return Some(format!("n{index} holds keys of {partition:?}, which it does not own"));
         }
-        is_disputed |= sums.windows(2).any(|pair| pair[0].expiring != pair[1].expiring);
+        is_disputed |= summaries.windows(2).any(|pair| pair[0].expiring != pair[1].expiring);
         let is_collected = world.cluster.env.config.tombstone_grace <= Duration::from_secs(60);
         if is_collected
-            && sums.iter().any(|sum| sum.tombstones + sum.expiring > 0)
-            && let Some(key) = key_to_collect(world, partition, &owners)
+            && summaries.iter().any(|sum| sum.tombstones + sum.expiring > 0)
+            && let Some(key) = key_to_collect(world, partition, &replicas)
         {
-            return Some(format!("{key} was deleted or has expired, and is not garbage-collected: {sums:?}"));
+            return Some(format!("{key} was deleted or has expired, and is not garbage-collected: {summaries:?}"));
         }
     }
-    // An owner may have dropped a value that others still keep. Until they drop it too, garbage collection continues.
+    // A replica may have dropped a value that others still keep. Until they drop it too, garbage collection continues.
     let busy = members.iter().find(|index| !is_disputed && world.cluster.nodes[**index].in_flight() > 0);
     busy.map(|index| format!("n{index} still has entries for requests that have ended"))
 }
 
 /// Returns a deleted or expired key that one of the replicas still stores.
-fn key_to_collect(world: &World, partition: Partition, owners: &[NodeIndex]) -> Option<Key> {
+fn key_to_collect(world: &World, partition: Partition, replicas: &[NodeIndex]) -> Option<Key> {
     let model = &world.cluster.env.checker.model;
     let now = world.cluster.env.cluster_time();
     // Deleted keys count as expired at time 0. Without a cluster time, only they are due.
-    let is_over = |set: &VersionSet| set.expires_at().is_some_and(|at| at <= now.unwrap_or(WallTime(0)));
-    // An owner whose clock was ahead may have dropped a value that the others still keep.
+    let is_expired = |versions: &VersionSet| versions.expires_at().is_some_and(|at| at <= now.unwrap_or(WallTime(0)));
+    // A replica whose clock was ahead may have dropped a value that the others still keep.
     let is_kept = |key: &Key| {
-        let mut sets = owners.iter().filter_map(|index| model.nodes[*index].sets.get(key));
-        now.is_some() && sets.any(|set| !is_over(set))
+        let mut sets = replicas.iter().filter_map(|index| model.nodes[*index].data.get(key));
+        now.is_some() && sets.any(|versions| !is_expired(versions))
     };
-    let mut sets = owners.iter().flat_map(|index| &model.nodes[*index].sets);
-    let found = sets.find(|(key, set)| model.ring.partition(key) == partition && is_over(set) && !is_kept(key));
+    let mut sets = replicas.iter().flat_map(|index| &model.nodes[*index].data);
+    let found =
+        sets.find(|(key, versions)| model.ring.partition(key) == partition && is_expired(versions) && !is_kept(key));
     found.map(|(key, _)| key.clone())
 }
 
-fn at_rest(world: &mut World) -> Rest {
+fn quiescent_state(world: &mut World) -> QuiescentState {
     let members = world.cluster.members();
-    let view = world.cluster.nodes[members[0]].view().expect("it is at rest").clone();
+    let view = world.cluster.nodes[members[0]].view().expect("it is quiescent").clone();
     let ring = world.cluster.env.ring();
-    let owners =
-        |key| view.layout.replicas(ring.partition(key)).filter_map(|owner| world.cluster.env.at(owner)).collect();
+    let replicas =
+        |key| view.layout.replicas(ring.partition(key)).filter_map(|replica| world.cluster.env.at(replica)).collect();
     let keys = world.cluster.env.checker.model.keys.keys();
-    let owners: BTreeMap<_, Vec<NodeIndex>> = keys.map(|key| (key.clone(), owners(key))).collect();
-    Rest { members, owners }
+    let replicas: BTreeMap<_, Vec<NodeIndex>> = keys.map(|key| (key.clone(), replicas(key))).collect();
+    QuiescentState { members, replicas }
 }

@@ -12,13 +12,13 @@ use sloop_store::wal::log::WalConfig;
 use sloop_wire::ring::Ring;
 use sloop_wire::types::ClusterId;
 
-use crate::chance::Random;
+use crate::rng::SimRng;
 
 /// Tick interval of a busy shard.
 pub(super) const TICK: Duration = Duration::from_millis(10);
 
 /// Maximum clock drift in parts per million: twenty times the rate at which the kernel slews a clock.
-pub(super) const DRIFT_PPM_MAX: i64 = 10_000;
+pub(super) const MAX_DRIFT_PPM: i64 = 10_000;
 
 /// Which kinds of faults a run has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -82,7 +82,7 @@ pub(crate) struct StoreSizes {
 }
 
 /// Capacity of a shard's deduplication table. The invariants expect no evictions, so it exceeds what any run needs.
-pub(crate) const OPERATIONS_MAX: u32 = 65_536;
+pub(crate) const DEDUP_CAPACITY: u32 = 65_536;
 
 impl StoreSizes {
     pub(crate) fn engine_config(self, id: LogId, ring: Ring, seed: u64) -> EngineConfig {
@@ -94,7 +94,7 @@ impl StoreSizes {
             flush_bytes: self.flush_bytes,
             flush_age: self.flush_age,
             max_log_bytes: self.log_bytes_max,
-            dedup_capacity: OPERATIONS_MAX,
+            dedup_capacity: DEDUP_CAPACITY,
             retry_delay: retry,
             ring,
             seed,
@@ -133,7 +133,7 @@ pub(crate) struct RunConfig {
     pub context_key: ContextKey,
     pub secret: Secret,
     pub partitions: u16,
-    pub wanted: ReplicationConfig,
+    pub replication: ReplicationConfig,
     /// Nodes that form the cluster.
     pub nodes: usize,
     /// Nodes that may join later.
@@ -143,11 +143,11 @@ pub(crate) struct RunConfig {
     /// Whether joining nodes are added to the layout without a commit.
     pub auto_join: bool,
     /// Minimum one-way network latency. The maximum is twice as long.
-    pub hop: Duration,
+    pub network_latency: Duration,
     /// Minimum fsync latency. The maximum is twice as long.
-    pub sync: Duration,
+    pub fsync_latency: Duration,
     /// Maximum latency of a read from the LSM tree.
-    pub read: Duration,
+    pub read_latency: Duration,
     pub store: StoreSizes,
     pub background_rate: u64,
     pub anti_entropy_interval: Duration,
@@ -157,7 +157,7 @@ pub(crate) struct RunConfig {
     pub tombstone_grace: Duration,
     pub clients: usize,
     /// Maximum think time of a client between requests.
-    pub think: Duration,
+    pub think_time: Duration,
     pub keys: u64,
     /// Total number of client requests in one round of faults.
     pub calls: u64,
@@ -168,11 +168,11 @@ pub(crate) struct RunConfig {
     /// Puts with an expiry per thousand.
     pub expiring: u64,
     /// The smallest W that clients ask for.
-    pub least_w: u8,
+    pub min_w: u8,
     /// Maximum interval between faults, or zero to inject none.
     pub fault_interval: Duration,
     /// Maximum number of concurrent faults.
-    pub faults_max: usize,
+    pub max_faults: usize,
     pub fault_mix: FaultMix,
     /// Maximum rates per thousand at which messages are dropped, delayed and duplicated during a network fault.
     pub message_faults: (u64, u64, u64),
@@ -180,73 +180,73 @@ pub(crate) struct RunConfig {
 
 impl RunConfig {
     /// Draws the configuration of a run.
-    pub(crate) fn draw(scenario: Scenario, random: &mut Random) -> RunConfig {
+    pub(crate) fn draw(scenario: Scenario, rng: &mut SimRng) -> RunConfig {
         let ms = Duration::from_millis;
-        let wanted = wanted(random);
+        let replication = replication(rng);
         let kib = 1_024;
-        let nodes = usize::from(wanted.n) + random.index(3);
+        let nodes = usize::from(replication.n) + rng.index(3);
         // One flush fills while another is written, as on a real node.
-        let flush_bytes = random.pick(&[6, 16, 64]) * kib;
-        let memtable_bytes_max = (random.pick(&[64, 128, 512]) * kib).max(2 * flush_bytes);
+        let flush_bytes = rng.pick(&[6, 16, 64]) * kib;
+        let memtable_bytes_max = (rng.pick(&[64, 128, 512]) * kib).max(2 * flush_bytes);
         let mut config = RunConfig {
-            cluster: ClusterId(u128::from(random.bits())),
+            cluster: ClusterId(u128::from(rng.next_u64())),
             context_key: ContextKey::new(7),
             secret: Secret::new(b"simulation"),
-            partitions: random.pick(&[8, 16, 32]),
-            wanted,
+            partitions: rng.pick(&[8, 16, 32]),
+            replication,
             nodes,
-            spares: random.index(3),
-            cores: random.pick(&[1, 1, 2, 3]),
-            auto_join: random.per_mille(300),
-            hop: Duration::from_micros(random.between(50, 400)),
-            sync: Duration::from_micros(random.between(100, 1_500)),
-            read: Duration::from_micros(random.between(20, 3_000)),
+            spares: rng.index(3),
+            cores: rng.pick(&[1, 1, 2, 3]),
+            auto_join: rng.per_mille(300),
+            network_latency: Duration::from_micros(rng.between(50, 400)),
+            fsync_latency: Duration::from_micros(rng.between(100, 1_500)),
+            read_latency: Duration::from_micros(rng.between(20, 3_000)),
             store: StoreSizes {
                 memtable_bytes_max,
-                queue_bytes_max: random.pick(&[32, 128]) * kib,
-                cache_bytes: random.pick(&[4, 16, 64]) * kib,
+                queue_bytes_max: rng.pick(&[32, 128]) * kib,
+                cache_bytes: rng.pick(&[4, 16, 64]) * kib,
                 flush_bytes,
-                flush_age: ms(random.pick(&[40, 300, 2_000])),
-                log_bytes_max: random.pick(&[48, 96, 256]) * kib,
+                flush_age: ms(rng.pick(&[40, 300, 2_000])),
+                log_bytes_max: rng.pick(&[48, 96, 256]) * kib,
                 write_bytes_max: 8 * 1_024,
                 segment_bytes_min: 12 * kib,
-                segment_bytes_max: random.pick(&[32, 64]) * kib,
+                segment_bytes_max: rng.pick(&[32, 64]) * kib,
             },
-            background_rate: random.pick(&[64 * kib, 1_024 * kib]),
-            anti_entropy_interval: ms(random.pick(&[1_000, 3_000, 5_000])),
-            keeps_hints: !random.per_mille(250),
+            background_rate: rng.pick(&[64 * kib, 1_024 * kib]),
+            anti_entropy_interval: ms(rng.pick(&[1_000, 3_000, 5_000])),
+            keeps_hints: !rng.per_mille(250),
             hints_bytes_max: MIN_HINT_BYTES,
-            tombstone_grace: ms(random.pick(&[3_000, 3_000, 10_000, 3_600_000])),
-            clients: 2 + random.index(8),
-            think: Duration::from_micros(random.pick(&[500, 2_000, 8_000])),
-            keys: random.pick(&[4, 12, 60]),
-            calls: random.between(300, 1_500),
-            rounds: random.between(1, 2),
-            deletes: random.pick(&[50, 150, 400]),
-            expiring: random.pick(&[0, 100, 300]),
-            least_w: 1,
-            fault_interval: ms(random.pick(&[20, 60, 200])),
-            faults_max: random.pick(&[1, 2, 3, 5]),
+            tombstone_grace: ms(rng.pick(&[3_000, 3_000, 10_000, 3_600_000])),
+            clients: 2 + rng.index(8),
+            think_time: Duration::from_micros(rng.pick(&[500, 2_000, 8_000])),
+            keys: rng.pick(&[4, 12, 60]),
+            calls: rng.between(300, 1_500),
+            rounds: rng.between(1, 2),
+            deletes: rng.pick(&[50, 150, 400]),
+            expiring: rng.pick(&[0, 100, 300]),
+            min_w: 1,
+            fault_interval: ms(rng.pick(&[20, 60, 200])),
+            max_faults: rng.pick(&[1, 2, 3, 5]),
             fault_mix: FaultMix { processes: 8, network: 8, disks: 4, losses: 1, clocks: 2, members: 3 },
-            message_faults: (random.below(20), random.below(60), random.below(20)),
+            message_faults: (rng.below(20), rng.below(60), rng.below(20)),
         };
-        config.adapt_to(scenario, random);
+        config.adapt_to(scenario, rng);
         if config.fault_mix.losses > 0 {
             // Data on a single node would be lost with its disk.
-            config.least_w = 2;
+            config.min_w = 2;
         }
         config
     }
 
-    fn adapt_to(&mut self, scenario: Scenario, random: &mut Random) {
+    fn adapt_to(&mut self, scenario: Scenario, rng: &mut SimRng) {
         let none = FaultMix::default();
         let all = self.fault_mix;
         match scenario {
-            Scenario::Default => self.draw_faults(random),
+            Scenario::Default => self.draw_faults(rng),
             Scenario::Five => {
-                self.wanted = ReplicationConfig { n: 3, r: 2, w: 2 };
+                self.replication = ReplicationConfig { n: 3, r: 2, w: 2 };
                 self.nodes = 5;
-                self.draw_faults(random);
+                self.draw_faults(rng);
             }
             Scenario::Calm => {
                 self.fault_mix = none;
@@ -255,7 +255,8 @@ impl RunConfig {
             }
             Scenario::Network => self.fault_mix = FaultMix { network: all.network, ..none },
             Scenario::Disks => {
-                self.fault_mix = FaultMix { disks: all.disks, losses: if self.wanted.w >= 2 { 1 } else { 0 }, ..none };
+                self.fault_mix =
+                    FaultMix { disks: all.disks, losses: if self.replication.w >= 2 { 1 } else { 0 }, ..none };
             }
             Scenario::Processes => self.fault_mix = FaultMix { processes: all.processes, clocks: all.clocks, ..none },
             Scenario::Changes => {
@@ -267,53 +268,53 @@ impl RunConfig {
                 self.deletes = 500;
                 self.tombstone_grace = Duration::from_secs(3);
             }
-            Scenario::Small => self.shrink(random),
+            Scenario::Small => self.shrink(rng),
         }
     }
 
-    fn draw_faults(&mut self, random: &mut Random) {
+    fn draw_faults(&mut self, rng: &mut SimRng) {
         // Lost disks require W 2, so many runs are without them.
-        if self.wanted.w < 2 || random.per_mille(300) {
+        if self.replication.w < 2 || rng.per_mille(300) {
             self.fault_mix.losses = 0;
-        } else if random.per_mille(500) {
+        } else if rng.per_mille(500) {
             self.fault_mix.losses = 6;
         }
         // In some runs the layout changes all the time.
-        if random.per_mille(400) {
+        if rng.per_mille(400) {
             self.fault_mix.members = 12;
             self.spares = 3;
         }
     }
 
     /// Three nodes and few requests, but as many faults per second as in other scenarios.
-    fn shrink(&mut self, random: &mut Random) {
-        self.wanted = ReplicationConfig { n: 3, r: 2, w: 2 };
+    fn shrink(&mut self, rng: &mut SimRng) {
+        self.replication = ReplicationConfig { n: 3, r: 2, w: 2 };
         self.nodes = 3;
-        self.spares = random.index(2);
+        self.spares = rng.index(2);
         self.partitions = 8;
         self.clients = 3;
         self.keys = 3;
-        self.calls = random.between(20, 80);
+        self.calls = rng.between(20, 80);
         self.rounds = 1;
-        self.think = Duration::from_millis(20);
+        self.think_time = Duration::from_millis(20);
         self.fault_interval = Duration::from_millis(20);
     }
 
     /// Draws the latency of a read from the LSM tree.
-    pub(crate) fn read_time(&self, random: &mut Random) -> Duration {
-        random.time(self.read / 4, self.read)
+    pub(crate) fn read_time(&self, rng: &mut SimRng) -> Duration {
+        rng.duration(self.read_latency / 4, self.read_latency)
     }
 
     /// Draws the duration of a flush.
-    pub(crate) fn flush_time(&self, random: &mut Random) -> Duration {
-        random.time(self.sync, 20 * self.sync)
+    pub(crate) fn flush_time(&self, rng: &mut SimRng) -> Duration {
+        rng.duration(self.fsync_latency, 20 * self.fsync_latency)
     }
 }
 
 /// Draws N, R and W, favouring (3, 2, 2).
-fn wanted(random: &mut Random) -> ReplicationConfig {
+fn replication(rng: &mut SimRng) -> ReplicationConfig {
     let usual = (3, 2, 2);
     let (n, r, w) =
-        random.pick(&[usual, usual, usual, usual, (3, 1, 3), (3, 3, 1), (2, 1, 2), (2, 2, 1), (5, 3, 3), (1, 1, 1)]);
+        rng.pick(&[usual, usual, usual, usual, (3, 1, 3), (3, 3, 1), (2, 1, 2), (2, 2, 1), (5, 3, 3), (1, 1, 1)]);
     ReplicationConfig { n, r, w }
 }

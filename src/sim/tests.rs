@@ -1,6 +1,6 @@
 //! Short sweeps of whole clusters under random faults.
 
-use super::coverage::{Coverage, Kind};
+use super::coverage::{Coverage, CoverageKind};
 use super::run::Sweep;
 use super::run_config::Scenario;
 
@@ -16,7 +16,7 @@ fn a_cluster_without_faults_has_no_violation() {
 
 /// The first seed of each scenario. `.ci/run` runs many others, in a faster build.
 #[test]
-fn no_promise_is_broken_in_any_scenario() {
+fn every_scenario_passes_its_first_seed() {
     for scenario in Scenario::ALL {
         let totals = sweep(*scenario).run(0..1);
         assert_eq!((totals.seeds, totals.found), (1, None), "{}", scenario.name());
@@ -38,8 +38,10 @@ fn a_seed_repeats_a_run_exactly() {
 fn docs_list_every_scenario_and_fault() {
     let text = include_str!("../../docs/SIMULATION.md");
     let scenarios = Scenario::ALL.iter().map(|scenario| format!("| `{}` |", scenario.name()));
-    let faults =
-        Coverage::default().of(Kind::Fault).map(|(fault, _)| format!("| {} |", fault.name())).collect::<Vec<_>>();
+    let faults = Coverage::default()
+        .of(CoverageKind::Fault)
+        .map(|(fault, _)| format!("| {} |", fault.name()))
+        .collect::<Vec<_>>();
     let missing: Vec<String> = scenarios.chain(faults).filter(|row| !text.contains(row)).collect();
     assert!(missing.is_empty(), "docs/SIMULATION.md lacks {missing:#?}");
 }

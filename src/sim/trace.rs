@@ -28,7 +28,7 @@ impl Trace {
     }
 
     /// Adds a line.
-    pub fn put(&mut self, now: Instant, line: &str) {
+    pub fn push(&mut self, now: Instant, line: &str) {
         let Some(lines) = &mut self.lines else { return };
         let line = format!("{:>4}.{:06} {line}", now.0 / 1_000_000, now.0 % 1_000_000);
         self.digest = seahash::hash_seeded(line.as_bytes(), self.digest, 1, 2, 3);
@@ -48,7 +48,7 @@ impl Trace {
     /// Returns the last `max` lines that mention a key or respond to such a line, interleaved with up to `max` faults,
     /// layout changes and messages about its partition. `names` holds the key and its partition as the trace spells
     /// them.
-    pub fn about(&self, names: &[String], most: usize) -> Vec<&str> {
+    pub fn lines_about(&self, names: &[String], max: usize) -> Vec<&str> {
         let mut filter = Filter::new(names);
         let mut relevant: Vec<(Relevance, &str)> = Vec::new();
         for line in self.lines() {
@@ -56,7 +56,7 @@ impl Trace {
                 relevant.push((relevance, line));
             }
         }
-        let last = |of: Relevance| relevant.iter().enumerate().rev().filter(move |(_, (is, _))| *is == of).take(most);
+        let last = |of: Relevance| relevant.iter().enumerate().rev().filter(move |(_, (is, _))| *is == of).take(max);
         let first = last(Relevance::Key).last().map_or(0, |(n, _)| n);
         let mut shown: Vec<usize> = last(Relevance::Key).chain(last(Relevance::Context)).map(|(n, _)| n).collect();
         shown.retain(|n| first <= *n);
@@ -155,18 +155,18 @@ mod tests {
         "n1 notes: n2 is down",
     ];
 
-    fn about(names: &[&str], most: usize) -> Vec<usize> {
+    fn about(names: &[&str], max: usize) -> Vec<usize> {
         let mut trace = Trace::on();
         for line in LINES {
-            trace.put(Instant(1_500_000), line);
+            trace.push(Instant(1_500_000), line);
         }
         let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
         let position = |line| trace.lines().iter().position(|other| other == line).unwrap();
-        trace.about(&names, most).into_iter().map(position).collect()
+        trace.lines_about(&names, max).into_iter().map(position).collect()
     }
 
     #[test]
-    fn the_lines_about_a_key_include_responses_and_faults() {
+    fn key_filter_includes_responses_and_faults() {
         assert_eq!(about(&["\"k1\"", "Partition(3)"], 40), [1, 3, 6, 7, 8, 11, 12]);
         assert_eq!(about(&["\"k1\"", "Partition(4)"], 3), [7, 8, 12]);
     }

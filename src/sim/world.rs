@@ -2,17 +2,17 @@
 
 use std::time::Duration;
 
-use crate::chance::Random;
 use crate::clients::Clients;
 use crate::cluster::Cluster;
 use crate::event::{Event, NodeIndex, WorldEvent};
 use crate::faults::Faults;
 use crate::operator::Operator;
+use crate::rng::SimRng;
 use crate::run_config::RunConfig;
 use crate::trace::Trace;
 
 /// Polling interval of [`World::wait`], in virtual time.
-const POLL: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Everything that takes part in a run.
 pub(super) struct World {
@@ -22,9 +22,9 @@ pub(super) struct World {
 }
 
 impl World {
-    pub(super) fn new(random: Random, config: RunConfig, trace: Trace) -> World {
-        let clients = Clients::new(config.clients, &random);
-        World { cluster: Cluster::new(random, config, trace), clients, operator: Operator::default() }
+    pub(super) fn new(rng: SimRng, config: RunConfig, trace: Trace) -> World {
+        let clients = Clients::new(config.clients, &rng);
+        World { cluster: Cluster::new(rng, config, trace), clients, operator: Operator::default() }
     }
 
     /// Starts a stopped node.
@@ -52,18 +52,18 @@ impl World {
     /// Runs the cluster until the condition holds, and returns how long that took. `None` if that takes longer than
     /// `limit`, or after a violation.
     pub(super) fn wait(&mut self, limit: Duration, is_met: impl Fn(&World) -> bool) -> Option<Duration> {
-        let begun = self.cluster.env.now;
+        let started_at = self.cluster.env.now;
         while !is_met(self) {
-            if limit < self.cluster.env.now.since(begun) || !self.run(POLL) {
+            if limit < self.cluster.env.now.since(started_at) || !self.run(POLL_INTERVAL) {
                 return None;
             }
         }
-        Some(self.cluster.env.now.since(begun))
+        Some(self.cluster.env.now.since(started_at))
     }
 
     fn on_event(&mut self, event: Event) {
         match event {
-            Event::Core(place, _) => self.cluster.on_event(place.node, event),
+            Event::Core(addr, _) => self.cluster.on_event(addr.node, event),
             Event::Members(index, ..) => self.cluster.on_event(index, event),
             Event::Client(client, event) => self.clients.on_event(client, event, &mut self.cluster.env),
             Event::World(WorldEvent::NextFault) => self.faults().next(),

@@ -11,27 +11,27 @@ use sloop_sim::Totals;
 use self::options::Setup;
 pub(crate) use self::options::Sim;
 use self::output::Stopwatch;
-use self::pool::Work;
+use self::pool::SweepConfig;
 use super::command::{CliError, CommandOutput, print_stderr};
 
 impl Sim {
     /// Runs the simulation. Fails if an invariant is violated.
     pub(crate) fn run(self) -> Result<CommandOutput, CliError> {
         let setup = self.setup()?;
-        pool::keep_panics();
-        if self.trace { trace(&setup.work) } else { self.sweep(&setup, &setup.work) }
+        pool::capture_panics();
+        if self.trace { trace(&setup.config) } else { self.sweep(&setup, &setup.config) }
     }
 
-    fn sweep(&self, setup: &Setup, work: &Work) -> Result<CommandOutput, CliError> {
-        if setup.is_drawn {
-            print_stderr(&format!("the first seed is {}", work.from));
+    fn sweep(&self, setup: &Setup, config: &SweepConfig) -> Result<CommandOutput, CliError> {
+        if setup.is_random_start {
+            print_stderr(&format!("the first seed is {}", config.from));
         }
         let mut totals = Totals::default();
-        let stopwatch = Stopwatch::begin();
+        let stopwatch = Stopwatch::start();
         let mut digests = CommandOutput::default();
-        pool::run(work, |result| {
+        pool::run(config, |result| {
             let Some((seed, report)) = result else {
-                print_stderr(&output::progress(&totals, stopwatch.taken()));
+                print_stderr(&output::progress(&totals, stopwatch.elapsed()));
                 return ControlFlow::Continue(());
             };
             if self.digest {
@@ -39,14 +39,14 @@ impl Sim {
             }
             if totals.add(seed, &report) { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         })?;
-        let taken = stopwatch.taken();
-        let found = totals.found.as_ref().map(|(seed, _)| output::Found::again(work, *seed)).transpose()?;
+        let elapsed = stopwatch.elapsed();
+        let found = totals.found.as_ref().map(|(seed, _)| output::ViolationReport::rerun(config, *seed)).transpose()?;
         let mut output = digests;
         if self.json {
-            output.line(&output::json(work, &totals, taken, found.as_ref()).to_string());
+            output.line(&output::json(config, &totals, elapsed, found.as_ref()).to_string());
         } else {
             if !self.digest {
-                output.bytes(output::summary(work, &totals, taken));
+                output.bytes(output::summary(config, &totals, elapsed));
             }
             if let Some(found) = &found {
                 output.bytes(found.text());
@@ -57,14 +57,14 @@ impl Sim {
 }
 
 /// Prints the trace of one seed, which is the same on every run.
-fn trace(work: &Work) -> Result<CommandOutput, CliError> {
-    let report = pool::one(work, work.from)?;
+fn trace(config: &SweepConfig) -> Result<CommandOutput, CliError> {
+    let report = pool::one(config, config.from)?;
     let mut output = CommandOutput::default();
     for line in report.trace.lines() {
         output.line(line);
     }
     output.line(&format!("digest {:016x}", report.trace.digest()));
-    let found = output::Found::of(work, work.from, &report);
+    let found = output::ViolationReport::of(config, config.from, &report);
     if let Some(found) = &found {
         output.bytes(found.text());
     }

@@ -5,17 +5,17 @@ use std::time::Duration;
 use argh::FromArgs;
 use sloop_sim::{Scenario, Sweep};
 
-use super::pool::{Limit, Work};
+use super::pool::{Limit, SweepConfig};
 use crate::command::CliError;
 use crate::options::{check_range, parse_bounded_duration, parse_choice};
 
-const SEEDS: u64 = 100;
+const DEFAULT_SEEDS: u64 = 100;
 
 /// Upper bound of a random first seed, which keeps seeds short enough to read out.
-const DRAWN_BELOW: u64 = 1_000_000_000;
+const MAX_RANDOM_SEED: u64 = 1_000_000_000;
 
-const DURATION_MAX: Duration = Duration::from_secs(7 * 86_400);
-const THREADS_MAX: usize = 256;
+const MAX_DURATION: Duration = Duration::from_secs(7 * 86_400);
+const MAX_THREADS: usize = 256;
 
 /// Simulate whole clusters with random faults, reproducibly from a seed, and check every guarantee. Without options, it
 /// runs 100 random seeds.
@@ -55,9 +55,9 @@ pub(crate) struct Sim {
 #[derive(Debug)]
 pub(super) struct Setup {
     /// Whether the first seed was chosen at random.
-    pub(super) is_drawn: bool,
+    pub(super) is_random_start: bool,
     /// The simulations to run.
-    pub(super) work: Work,
+    pub(super) config: SweepConfig,
 }
 
 impl Sim {
@@ -70,24 +70,24 @@ impl Sim {
             .map_or(Ok(Scenario::Default), |name| parse_choice("--scenario", name, scenarios))?;
         let from = match self.seed.or(self.from) {
             Some(seed) => seed,
-            None => getrandom::u64().map_err(CliError::failure)? % DRAWN_BELOW,
+            None => getrandom::u64().map_err(CliError::failure)? % MAX_RANDOM_SEED,
         };
-        let cpus = std::thread::available_parallelism().map_or(1, |cpus| cpus.get().min(THREADS_MAX));
-        let work = Work {
+        let cpus = std::thread::available_parallelism().map_or(1, |cpus| cpus.get().min(MAX_THREADS));
+        let config = SweepConfig {
             sweep: Sweep { scenario },
             from,
             limit: self.limit()?,
             threads: self.threads.unwrap_or(cpus),
             is_traced: self.digest,
         };
-        Ok(Setup { is_drawn: self.seed.is_none() && self.from.is_none(), work })
+        Ok(Setup { is_random_start: self.seed.is_none() && self.from.is_none(), config })
     }
 
     fn limit(&self) -> Result<Limit, CliError> {
         match (self.seed, &self.duration) {
             (Some(_), _) => Ok(Limit::Seeds(1)),
-            (None, Some(duration)) => Ok(Limit::Time(parse_bounded_duration("--duration", duration, DURATION_MAX)?)),
-            (None, None) => Ok(Limit::Seeds(self.seeds.unwrap_or(SEEDS))),
+            (None, Some(duration)) => Ok(Limit::Time(parse_bounded_duration("--duration", duration, MAX_DURATION)?)),
+            (None, None) => Ok(Limit::Seeds(self.seeds.unwrap_or(DEFAULT_SEEDS))),
         }
     }
 
@@ -107,7 +107,7 @@ impl Sim {
         if self.trace && self.seed.is_none() {
             return Err(CliError::usage("--trace needs one seed: add --seed"));
         }
-        self.threads.map_or(Ok(()), |threads| check_range("--threads", threads as u64, 1, THREADS_MAX as u64))
+        self.threads.map_or(Ok(()), |threads| check_range("--threads", threads as u64, 1, MAX_THREADS as u64))
     }
 }
 
@@ -120,23 +120,23 @@ mod tests {
     }
 
     #[test]
-    fn the_default_is_a_hundred_random_seeds() {
+    fn default_is_a_hundred_random_seeds() {
         let setup = setup(&[]).unwrap();
-        let Work { sweep, limit, from, .. } = setup.work;
-        assert_eq!((sweep.scenario, limit, setup.is_drawn), (Scenario::Default, Limit::Seeds(100), true));
-        assert!(from < DRAWN_BELOW);
+        let SweepConfig { sweep, limit, from, .. } = setup.config;
+        assert_eq!((sweep.scenario, limit, setup.is_random_start), (Scenario::Default, Limit::Seeds(100), true));
+        assert!(from < MAX_RANDOM_SEED);
     }
 
     #[test]
     fn options_choose_seeds_and_scenario() {
         let words = ["--from", "7", "--seeds", "9", "--scenario", "changes"];
         let setup = setup(&words).unwrap();
-        assert_eq!((setup.work.from, setup.work.limit, setup.is_drawn), (7, Limit::Seeds(9), false));
-        assert_eq!(setup.work.sweep.scenario, Scenario::Changes);
+        assert_eq!((setup.config.from, setup.config.limit, setup.is_random_start), (7, Limit::Seeds(9), false));
+        assert_eq!(setup.config.sweep.scenario, Scenario::Changes);
     }
 
     #[test]
-    fn invalid_options_are_wrong_use() {
+    fn invalid_options_are_usage_errors() {
         let cases: [(&[&str], &str); 7] = [
             (&["--scenario", "storm"], "--scenario storm: choose default, five, calm, network"),
             (&["--seed", "1", "--seeds", "2"], "--seed and --seeds: choose one"),

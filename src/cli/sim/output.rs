@@ -5,69 +5,69 @@ use std::time::{Duration, Instant};
 
 use rustix::time::{ClockId, clock_gettime};
 use serde_json::{Map, Value as Json, json};
-use sloop_sim::coverage::{Kind, Point};
+use sloop_sim::coverage::{CoverageKind, CoveragePoint};
 use sloop_sim::{Coverage, Report, Scenario, Totals, Violation};
 
-use super::pool::{self, Work, now};
+use super::pool::{self, SweepConfig, now};
 use crate::command::CliError;
 
 /// Number of trace lines about the key that are printed with a violation.
-const EVENTS: usize = 40;
+const MAX_EVENTS: usize = 40;
 
 /// The wall-clock time and the CPU time at the start of the command.
 pub(super) struct Stopwatch {
-    begun: Instant,
-    busy: Duration,
+    started_at: Instant,
+    cpu_time: Duration,
 }
 
 /// How long a run took.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Taken {
+pub(super) struct Elapsed {
     wall: f64,
     /// CPU time of all threads.
     cpu: f64,
 }
 
 impl Stopwatch {
-    pub(super) fn begin() -> Stopwatch {
-        Stopwatch { begun: now(), busy: busy() }
+    pub(super) fn start() -> Stopwatch {
+        Stopwatch { started_at: now(), cpu_time: cpu_time() }
     }
 
-    pub(super) fn taken(&self) -> Taken {
-        let (wall, cpu) = (now().duration_since(self.begun), busy().saturating_sub(self.busy));
-        Taken { wall: wall.as_secs_f64().max(1e-9), cpu: cpu.as_secs_f64().max(1e-9) }
+    pub(super) fn elapsed(&self) -> Elapsed {
+        let (wall, cpu) = (now().duration_since(self.started_at), cpu_time().saturating_sub(self.cpu_time));
+        Elapsed { wall: wall.as_secs_f64().max(1e-9), cpu: cpu.as_secs_f64().max(1e-9) }
     }
 }
 
 /// Returns the CPU time of this process.
-fn busy() -> Duration {
+fn cpu_time() -> Duration {
     clock_gettime(ClockId::ProcessCPUTime).try_into().unwrap_or_default()
 }
 
 /// Formats a progress report.
-pub(super) fn progress(totals: &Totals, taken: Taken) -> String {
-    let outcomes = listed(outcomes(&totals.coverage));
+pub(super) fn progress(totals: &Totals, elapsed: Elapsed) -> String {
+    let outcomes = format_counts(outcomes(&totals.coverage));
     format!(
         "{}\n  operations {}: {outcomes}\n  faults {}: {}",
-        headline(totals, taken),
+        headline(totals, elapsed),
         totals.calls,
         totals.coverage.faults(),
-        listed(totals.coverage.of(Kind::Fault))
+        format_counts(totals.coverage.of(CoverageKind::Fault))
     )
 }
 
 /// Formats the final summary.
-pub(super) fn summary(work: &Work, totals: &Totals, taken: Taken) -> String {
+pub(super) fn summary(config: &SweepConfig, totals: &Totals, elapsed: Elapsed) -> String {
     let coverage = &totals.coverage;
-    let what = format!("{} from seed {}", work.sweep.scenario.name(), work.from);
-    let mut text = format!("{what}: {}\n", headline(totals, taken));
-    let rate = |count: u64| count as f64 / taken.cpu;
+    let message = format!("{} from seed {}", config.sweep.scenario.name(), config.from);
+    let mut text = format!("{message}: {}\n", headline(totals, elapsed));
+    let rate = |count: u64| count as f64 / elapsed.cpu;
     let _ = writeln!(text, "operations {}, {:.0} per CPU second", totals.calls, rate(totals.calls));
     rows(&mut text, outcomes(coverage));
     let faults = coverage.faults();
     let _ = writeln!(text, "faults {faults}, {:.0} per CPU second", rate(faults));
-    rows(&mut text, coverage.of(Kind::Fault));
-    let never: Vec<String> = coverage.never().map(|point| format!("  {}\n", long(point))).collect();
+    rows(&mut text, coverage.of(CoverageKind::Fault));
+    let never: Vec<String> = coverage.never().map(|point| format!("  {}\n", qualified_name(point))).collect();
     if !never.is_empty() {
         let _ = write!(text, "never reached\n{}", never.concat());
     }
@@ -75,84 +75,84 @@ pub(super) fn summary(work: &Work, totals: &Totals, taken: Taken) -> String {
 }
 
 /// Returns all results as one JSON object.
-pub(super) fn json(work: &Work, totals: &Totals, taken: Taken, found: Option<&Found>) -> Json {
+pub(super) fn json(config: &SweepConfig, totals: &Totals, elapsed: Elapsed, found: Option<&ViolationReport>) -> Json {
     let coverage = &totals.coverage;
     json!({
-        "scenario": work.sweep.scenario.name(),
-        "from": work.from,
+        "scenario": config.sweep.scenario.name(),
+        "from": config.from,
         "seeds": totals.seeds,
-        "seconds": taken.wall,
-        "cpuSeconds": taken.cpu,
+        "seconds": elapsed.wall,
+        "cpuSeconds": elapsed.cpu,
         "virtualSeconds": totals.time.as_secs_f64(),
-        "seedsPerSecond": totals.seeds as f64 / taken.wall,
-        "virtualPerReal": totals.time.as_secs_f64() / taken.wall,
+        "seedsPerSecond": totals.seeds as f64 / elapsed.wall,
+        "virtualPerReal": totals.time.as_secs_f64() / elapsed.wall,
         "operations": totals.calls,
-        "operationsPerCpuSecond": totals.calls as f64 / taken.cpu,
+        "operationsPerCpuSecond": totals.calls as f64 / elapsed.cpu,
         "faults": coverage.faults(),
-        "faultsPerCpuSecond": coverage.faults() as f64 / taken.cpu,
-        "reached": Point::ALL.iter().map(|point| (long(*point), json!(coverage.hits(*point)))).collect::<Map<_, _>>(),
-        "never": coverage.never().map(long).collect::<Vec<_>>(),
-        "violation": found.map(Found::json),
+        "faultsPerCpuSecond": coverage.faults() as f64 / elapsed.cpu,
+        "reached": CoveragePoint::ALL.iter().map(|point| (qualified_name(*point), json!(coverage.hits(*point)))).collect::<Map<_, _>>(),
+        "never": coverage.never().map(qualified_name).collect::<Vec<_>>(),
+        "violation": found.map(ViolationReport::json),
     })
 }
 
-fn headline(totals: &Totals, taken: Taken) -> String {
+fn headline(totals: &Totals, elapsed: Elapsed) -> String {
     let simulated = totals.time.as_secs_f64();
     format!(
         "{} seeds in {:.1} s, {:.1} per second; {:.1} min of virtual time, {:.0} times as fast as real time",
         totals.seeds,
-        taken.wall,
-        totals.seeds as f64 / taken.wall,
+        elapsed.wall,
+        totals.seeds as f64 / elapsed.wall,
         simulated / 60.0,
-        simulated / taken.wall
+        simulated / elapsed.wall
     )
 }
 
-fn outcomes(coverage: &Coverage) -> impl Iterator<Item = (Point, u64)> {
-    coverage.of(Kind::Reply).chain(coverage.of(Kind::Failure))
+fn outcomes(coverage: &Coverage) -> impl Iterator<Item = (CoveragePoint, u64)> {
+    coverage.of(CoverageKind::Reply).chain(coverage.of(CoverageKind::Failure))
 }
 
-fn listed(counts: impl Iterator<Item = (Point, u64)>) -> String {
+fn format_counts(counts: impl Iterator<Item = (CoveragePoint, u64)>) -> String {
     let some = counts.filter(|(_, count)| *count > 0);
     some.map(|(point, count)| format!("{} {count}", point.name())).collect::<Vec<_>>().join(", ")
 }
 
-fn rows(text: &mut String, counts: impl Iterator<Item = (Point, u64)>) {
+fn rows(text: &mut String, counts: impl Iterator<Item = (CoveragePoint, u64)>) {
     for (point, count) in counts {
         let _ = writeln!(text, "  {:36}{count:>10}", point.name());
     }
 }
 
 /// Formats the name of a point with its category.
-fn long(point: Point) -> String {
+fn qualified_name(point: CoveragePoint) -> String {
     format!("{}: {}", format!("{:?}", point.kind()).to_lowercase(), point.name())
 }
 
 /// A violation with the events that led to it.
-pub(super) struct Found {
+pub(super) struct ViolationReport {
     seed: u64,
     violation: Violation,
     events: Vec<String>,
     repeat: String,
 }
 
-impl Found {
+impl ViolationReport {
     /// Runs the seed again, with its trace.
-    pub(super) fn again(work: &Work, seed: u64) -> Result<Found, CliError> {
-        let report = pool::one(work, seed)?;
-        Found::of(work, seed, &report)
+    pub(super) fn rerun(config: &SweepConfig, seed: u64) -> Result<ViolationReport, CliError> {
+        let report = pool::one(config, seed)?;
+        ViolationReport::of(config, seed, &report)
             .ok_or_else(|| CliError::failure(format!("seed {seed} violated an invariant, but not in a second run")))
     }
 
     /// Extracts the violation from a traced report.
-    pub(super) fn of(work: &Work, seed: u64, report: &Report) -> Option<Found> {
+    pub(super) fn of(config: &SweepConfig, seed: u64, report: &Report) -> Option<ViolationReport> {
         let violation = report.violation.clone()?;
-        let events = report.trace.about(&report.names, EVENTS).into_iter().map(str::to_owned).collect();
+        let events = report.trace.lines_about(&report.names, MAX_EVENTS).into_iter().map(str::to_owned).collect();
         let mut repeat = format!("sloop sim --seed {seed}");
-        if work.sweep.scenario != Scenario::Default {
-            let _ = write!(repeat, " --scenario {}", work.sweep.scenario.name());
+        if config.sweep.scenario != Scenario::Default {
+            let _ = write!(repeat, " --scenario {}", config.sweep.scenario.name());
         }
-        Some(Found { seed, violation, events, repeat: format!("{repeat} --trace") })
+        Some(ViolationReport { seed, violation, events, repeat: format!("{repeat} --trace") })
     }
 
     /// Summarises the violation in one line.
@@ -161,7 +161,7 @@ impl Found {
     }
 
     pub(super) fn text(&self) -> String {
-        let Found { violation, events, repeat, .. } = self;
+        let ViolationReport { violation, events, repeat, .. } = self;
         let key = violation.key.as_ref().map_or(String::new(), |key| format!(", key {key}"));
         let events: String = events.iter().map(|event| format!("{event}\n")).collect();
         format!(
@@ -169,16 +169,16 @@ impl Found {
              {repeat}\n",
             self.headline(),
             seconds(violation),
-            violation.what
+            violation.message
         )
     }
 
     fn json(&self) -> Json {
-        let Found { seed, violation, events, repeat } = self;
+        let ViolationReport { seed, violation, events, repeat } = self;
         json!({
             "seed": seed,
             "invariant": violation.invariant,
-            "what": violation.what,
+            "message": violation.message,
             "key": violation.key.as_ref().map(ToString::to_string),
             "virtualMicros": violation.at.0,
             "events": events,
@@ -202,8 +202,8 @@ mod tests {
     #[test]
     fn violation_includes_the_command_that_reproduces_it() {
         let sweep = Sweep { scenario: Scenario::Small };
-        let work = Work { sweep, from: 1, limit: Limit::Seeds(9), threads: 1, is_traced: false };
-        let text = Found::of(&work, 7, &Report::of_panic("boom".to_owned())).unwrap().text();
+        let config = SweepConfig { sweep, from: 1, limit: Limit::Seeds(9), threads: 1, is_traced: false };
+        let text = ViolationReport::of(&config, 7, &Report::of_panic("boom".to_owned())).unwrap().text();
         assert!(text.starts_with("\nseed 7 violates panic ") && text.contains("\n  boom\n"), "{text}");
         assert!(text.ends_with("all events: sloop sim --seed 7 --scenario small --trace\n"), "{text}");
     }

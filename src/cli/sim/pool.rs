@@ -14,7 +14,7 @@ use std::{io, panic};
 use sloop_sim::{Report, Sweep};
 
 /// Interval between progress reports.
-const SHOW_EVERY: Duration = Duration::from_secs(5);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The channel that carries each seed's report, with the index of the seed.
 type Reports = Sender<(u64, Report)>;
@@ -43,7 +43,7 @@ pub(super) enum Limit {
 
 /// The configuration of a sweep over consecutive seeds.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Work {
+pub(super) struct SweepConfig {
     pub(super) sweep: Sweep,
     pub(super) from: u64,
     pub(super) limit: Limit,
@@ -53,17 +53,17 @@ pub(super) struct Work {
 }
 
 /// Installs a panic hook that puts the panics of simulation threads into their reports instead of printing them.
-pub(super) fn keep_panics() {
+pub(super) fn capture_panics() {
     let others = panic::take_hook();
     panic::set_hook(Box::new(move |info| {
         let Some((index, reports)) = CURRENT.take() else { return others(info) };
         let location = info.location().map_or_else(|| "an unknown place".to_owned(), ToString::to_string);
-        let what = format!("{} ({location})", info.payload_as_str().unwrap_or_default());
+        let message = format!("{} ({location})", info.payload_as_str().unwrap_or_default());
         if cfg!(panic = "unwind") {
-            return PANIC.set(Some(what));
+            return PANIC.set(Some(message));
         }
         // The process aborts if this hook returns, so the thread reports from here and never continues.
-        let _ = reports.send((index, Report::of_panic(format!("{what}; only a debug build has its trace"))));
+        let _ = reports.send((index, Report::of_panic(format!("{message}; only a debug build has its trace"))));
         loop {
             thread::park();
         }
@@ -71,9 +71,9 @@ pub(super) fn keep_panics() {
 }
 
 /// Runs one seed, with its trace.
-pub(super) fn one(work: &Work, seed: u64) -> io::Result<Report> {
+pub(super) fn one(config: &SweepConfig, seed: u64) -> io::Result<Report> {
     let mut report = None;
-    run(&Work { from: seed, limit: Limit::Seeds(1), threads: 1, is_traced: true, ..*work }, |result| {
+    run(&SweepConfig { from: seed, limit: Limit::Seeds(1), threads: 1, is_traced: true, ..*config }, |result| {
         report = result.map(|(_, report)| report);
         if report.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     })?;
@@ -82,34 +82,37 @@ pub(super) fn one(work: &Work, seed: u64) -> io::Result<Report> {
 
 /// Runs seeds until `on_result` returns a break. It gets each report in the order of the seeds, and `None` every few
 /// seconds.
-pub(super) fn run(work: &Work, on_result: impl FnMut(Option<(u64, Report)>) -> ControlFlow<()>) -> io::Result<()> {
-    let (next, begun) = (Arc::new(AtomicU64::new(0)), now());
+pub(super) fn run(
+    config: &SweepConfig,
+    on_result: impl FnMut(Option<(u64, Report)>) -> ControlFlow<()>,
+) -> io::Result<()> {
+    let (next, started_at) = (Arc::new(AtomicU64::new(0)), now());
     let (reports, results) = channel();
-    for _ in 0..work.threads {
-        let (work, next, reports) = (*work, Arc::clone(&next), reports.clone());
-        Builder::new().name("simulation".to_owned()).spawn(move || run_seeds(&work, begun, &next, &reports))?;
+    for _ in 0..config.threads {
+        let (config, next, reports) = (*config, Arc::clone(&next), reports.clone());
+        Builder::new().name("simulation".to_owned()).spawn(move || run_seeds(&config, started_at, &next, &reports))?;
     }
     drop(reports);
-    in_order(work.from, &results, on_result);
+    in_order(config.from, &results, on_result);
     Ok(())
 }
 
 /// Runs seeds until the limit is reached, or nobody receives the reports any more.
-fn run_seeds(work: &Work, begun: Instant, next: &AtomicU64, reports: &Reports) {
+fn run_seeds(config: &SweepConfig, started_at: Instant, next: &AtomicU64, reports: &Reports) {
     loop {
         let index = next.fetch_add(1, Ordering::Relaxed);
-        let is_done = match work.limit {
+        let is_done = match config.limit {
             Limit::Seeds(seeds) => index >= seeds,
-            Limit::Time(time) => now().duration_since(begun) >= time,
+            Limit::Time(time) => now().duration_since(started_at) >= time,
         };
         if is_done {
             return;
         }
         CURRENT.set(Some((index, reports.clone())));
-        let mut report = work.sweep.one(work.from.wrapping_add(index), work.is_traced);
+        let mut report = config.sweep.one(config.from.wrapping_add(index), config.is_traced);
         CURRENT.set(None);
-        if let (Some(violation), Some(what)) = (&mut report.violation, PANIC.take()) {
-            violation.what = what;
+        if let (Some(violation), Some(message)) = (&mut report.violation, PANIC.take()) {
+            violation.message = message;
         }
         if reports.send((index, report)).is_err() {
             return;
@@ -123,12 +126,12 @@ fn in_order(
     mut on_result: impl FnMut(Option<(u64, Report)>) -> ControlFlow<()>,
 ) {
     let (mut early, mut expected) = (BTreeMap::new(), 0_u64);
-    let mut shown = now();
+    let mut last_progress = now();
     loop {
-        match results.recv_timeout(SHOW_EVERY.saturating_sub(now().duration_since(shown))) {
+        match results.recv_timeout(PROGRESS_INTERVAL.saturating_sub(now().duration_since(last_progress))) {
             Ok((n, report)) => drop(early.insert(n, report)),
             Err(RecvTimeoutError::Timeout) => {
-                shown = now();
+                last_progress = now();
                 if on_result(None).is_break() {
                     return;
                 }

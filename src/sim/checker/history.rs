@@ -19,27 +19,27 @@ use sloop_wire::types::{Dot, Instant, Key, OperationId, Value};
 #[derive(Debug, Default)]
 pub(crate) struct History {
     /// Every version that was ever created.
-    versions: BTreeMap<Dot, Created>,
+    versions: BTreeMap<Dot, CreatedVersion>,
     /// The versions created by the attempts of each operation.
     operations: BTreeMap<Operation, Vec<Dot>>,
     /// What each reply returned, keyed by its context.
-    shown: BTreeMap<Bytes, Shown>,
+    shown: BTreeMap<Bytes, Observed>,
     /// The author of each write request.
-    requests: BTreeMap<Writes, Author>,
+    requests: BTreeMap<WriteId, Author>,
 }
 
 /// The versions that a reply returned.
 #[derive(Clone, Debug, Default)]
-struct Shown {
+struct Observed {
     versions: BTreeSet<Dot>,
     /// Whether `versions` may be a superset: the reply to a retry says that the operation was replaced, but not which
     /// attempt.
-    is_vague: bool,
+    is_approximate: bool,
 }
 
 /// A version with its creation time and author.
 #[derive(Clone, Debug)]
-pub(super) struct Created {
+pub(super) struct CreatedVersion {
     pub version: Version,
     pub at: Instant,
     pub author: Author,
@@ -51,7 +51,7 @@ pub(super) struct Author {
     /// The versions that the client had read. For a blind write, also those that its coordinator had seen.
     pub saw: BTreeSet<Dot>,
     /// The write mode of the request.
-    pub causality: WriteMode,
+    pub mode: WriteMode,
     /// Whether the version can only have come from this request.
     pub is_certain: bool,
     /// Whether the client has sent the request more than once.
@@ -60,7 +60,7 @@ pub(super) struct Author {
 
 /// Identifies a write: clients write each value once, and retry under the same operation id.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Writes {
+enum WriteId {
     Value(Value),
     Delete(Option<OperationId>),
 }
@@ -68,22 +68,22 @@ enum Writes {
 impl History {
     /// Records that a client has sent a request.
     pub(super) fn requested(&mut self, request: &Request) {
-        let (writes, causality) = match request {
-            Request::Put(put) => (Writes::Value(put.value.clone()), &put.mode),
-            Request::Delete(delete) => (Writes::Delete(delete.operation.clone()), &delete.mode),
+        let (writes, mode) = match request {
+            Request::Put(put) => (WriteId::Value(put.value.clone()), &put.mode),
+            Request::Delete(delete) => (WriteId::Delete(delete.operation.clone()), &delete.mode),
             _ => return,
         };
-        let Shown { versions: saw, is_vague } = self.shown_with(causality);
+        let Observed { versions: saw, is_approximate } = self.seen_with(mode);
         match self.requests.entry(writes) {
             Entry::Vacant(vacant) => {
-                vacant.insert(Author { saw, causality: causality.clone(), is_certain: !is_vague, is_retried: false });
+                vacant.insert(Author { saw, mode: mode.clone(), is_certain: !is_approximate, is_retried: false });
             }
-            Entry::Occupied(mut other) if other.get().causality != *causality => {
+            Entry::Occupied(mut other) if other.get().mode != *mode => {
                 let other = other.get_mut();
                 other.is_retried = true;
                 other.saw.extend(saw);
-                if causality.is_blind() {
-                    other.causality = WriteMode::Blind;
+                if mode.is_blind() {
+                    other.mode = WriteMode::Blind;
                 }
                 other.is_certain = false;
             }
@@ -93,30 +93,31 @@ impl History {
 
     /// Whether a client has sent the write of this value more than once.
     pub(super) fn is_retried(&self, value: &Value) -> bool {
-        self.requests.get(&Writes::Value(value.clone())).is_some_and(|author| author.is_retried)
+        self.requests.get(&WriteId::Value(value.clone())).is_some_and(|author| author.is_retried)
     }
 
     /// Whether a client has requested a put of `value`, or a delete if it is `None`.
     pub(super) fn was_requested(&self, value: Option<&Value>) -> bool {
         match value {
-            Some(value) => self.requests.contains_key(&Writes::Value(value.clone())),
+            Some(value) => self.requests.contains_key(&WriteId::Value(value.clone())),
             // Deletes sort after all values.
-            None => matches!(self.requests.last_key_value(), Some((Writes::Delete(_), _))),
+            None => matches!(self.requests.last_key_value(), Some((WriteId::Delete(_), _))),
         }
     }
 
     /// Records a reply. A later write that carries its context has seen the versions that it returned.
     pub(super) fn answered(&mut self, context_key: ContextKey, key: &Key, request: &Request, outcome: &Outcome) {
         let (context, mut shown) = match outcome {
-            Ok(Reply::Read(found)) => {
-                (&found.context, Shown { versions: self.shown_by(context_key, key, found), is_vague: false })
-            }
+            Ok(Reply::Read(result)) => (
+                &result.context,
+                Observed { versions: self.observed_by(context_key, key, result), is_approximate: false },
+            ),
             Ok(Reply::Write(written)) => {
-                let causality = causality(request).expect("only a write has this reply");
-                let mut shown = self.shown_with(causality);
+                let mode = mode(request).expect("only a write has this reply");
+                let mut shown = self.seen_with(mode);
                 if written.dot == Dot::NONE {
-                    shown.versions.extend(self.tries_of(request));
-                    shown.is_vague |= causality.is_blind() || named_operation(request).is_none();
+                    shown.versions.extend(self.attempts_of(request));
+                    shown.is_approximate |= mode.is_blind() || client_operation(request).is_none();
                 } else {
                     shown.versions.insert(written.dot);
                 }
@@ -126,13 +127,13 @@ impl History {
         };
         let known = self.shown.entry(context.clone()).or_default();
         known.versions.append(&mut shown.versions);
-        known.is_vague |= shown.is_vague;
+        known.is_approximate |= shown.is_approximate;
     }
 
     /// Returns the versions created by the attempts of a write. If the client sent no operation id, a node generated
     /// one, so any version with the same value may belong to it.
-    fn tries_of(&self, request: &Request) -> Vec<Dot> {
-        if let Some(operation) = named_operation(request) {
+    fn attempts_of(&self, request: &Request) -> Vec<Dot> {
+        if let Some(operation) = client_operation(request) {
             return self.versions_of(&operation).to_vec();
         }
         let value = if let Request::Put(put) = request { Some(&put.value) } else { None };
@@ -142,20 +143,20 @@ impl History {
     }
 
     /// Returns what a client that sends the context in `mode` has seen.
-    fn shown_with(&self, causality: &WriteMode) -> Shown {
-        causality.context().and_then(|token| self.shown.get(token)).cloned().unwrap_or_default()
+    fn seen_with(&self, mode: &WriteMode) -> Observed {
+        mode.context().and_then(|token| self.shown.get(token)).cloned().unwrap_or_default()
     }
 
     /// Returns the versions that a read observed: its siblings, plus the tombstones, expired values and duplicates that
     /// its context covers.
-    fn shown_by(&self, context_key: ContextKey, key: &Key, found: &ReadResult) -> BTreeSet<Dot> {
-        let mut shown: BTreeSet<Dot> = found.siblings.iter().map(|sibling| sibling.dot).collect();
-        let Ok(context) = Context::decode(&found.context, context_key, key) else { return shown };
-        let is_shown = |copy: &Dot| found.siblings.iter().any(|sibling| sibling.dot == *copy);
-        let is_hidden = |Created { version, .. }: &Created| {
+    fn observed_by(&self, context_key: ContextKey, key: &Key, result: &ReadResult) -> BTreeSet<Dot> {
+        let mut shown: BTreeSet<Dot> = result.siblings.iter().map(|sibling| sibling.dot).collect();
+        let Ok(context) = Context::decode(&result.context, context_key, key) else { return shown };
+        let is_returned = |duplicate: &Dot| result.siblings.iter().any(|sibling| sibling.dot == *duplicate);
+        let is_hidden = |CreatedVersion { version, .. }: &CreatedVersion| {
             let has_no_value = version.is_tombstone() || version.expires_at().is_some();
             has_no_value
-                || version.operation().is_some_and(|operation| self.versions_of(operation).iter().any(is_shown))
+                || version.operation().is_some_and(|operation| self.versions_of(operation).iter().any(is_returned))
         };
         let hidden =
             self.versions.iter().filter(|(dot, created)| context.history().covers(**dot) && is_hidden(created));
@@ -170,18 +171,18 @@ impl History {
         }
         let id = version.operation().map(|operation| operation.id.clone());
         let author = match &version.value {
-            Some(value) => self.requests.get(&Writes::Value(value.clone())),
-            None => self.requests.get(&Writes::Delete(id)).or_else(|| self.requests.get(&Writes::Delete(None))),
+            Some(value) => self.requests.get(&WriteId::Value(value.clone())),
+            None => self.requests.get(&WriteId::Delete(id)).or_else(|| self.requests.get(&WriteId::Delete(None))),
         };
         let mut author = author.cloned().unwrap_or_default();
-        if author.causality.is_blind() {
+        if author.mode.is_blind() {
             author.saw.append(&mut self.covered_by(delta));
         }
-        self.insert(Created { version: version.clone(), at, author });
+        self.insert(CreatedVersion { version: version.clone(), at, author });
         true
     }
 
-    fn insert(&mut self, created: Created) {
+    fn insert(&mut self, created: CreatedVersion) {
         let Version { dot, .. } = created.version;
         self.operations.entry(operation_of(&created.version).into_owned()).or_default().push(dot);
         self.versions.insert(dot, created);
@@ -189,17 +190,17 @@ impl History {
 
     /// Adds a version for a test.
     #[cfg(test)]
-    pub(super) fn add_version(&mut self, version: Version, saw: BTreeSet<Dot>, causality: WriteMode) {
-        let author = Author { saw, causality, is_certain: true, is_retried: false };
-        self.insert(Created { version, at: Instant(1), author });
+    pub(super) fn add_version(&mut self, version: Version, saw: BTreeSet<Dot>, mode: WriteMode) {
+        let author = Author { saw, mode, is_certain: true, is_retried: false };
+        self.insert(CreatedVersion { version, at: Instant(1), author });
     }
 
     /// Every version that was ever created.
-    pub(super) fn versions(&self) -> &BTreeMap<Dot, Created> {
+    pub(super) fn versions(&self) -> &BTreeMap<Dot, CreatedVersion> {
         &self.versions
     }
 
-    pub(super) fn get(&self, dot: Dot) -> Option<&Created> {
+    pub(super) fn get(&self, dot: Dot) -> Option<&CreatedVersion> {
         self.versions.get(&dot)
     }
 
@@ -220,27 +221,27 @@ impl History {
     }
 
     /// Returns the other versions that were created by the same operation as `dot`.
-    pub(super) fn copies(&self, dot: Dot) -> impl Iterator<Item = Dot> {
+    pub(super) fn duplicates(&self, dot: Dot) -> impl Iterator<Item = Dot> {
         let operation = self.versions.get(&dot).map(|created| operation_of(&created.version));
-        let copies = operation.map_or(&[][..], |operation| self.versions_of(&operation));
-        copies.iter().copied().filter(move |copy| *copy != dot)
+        let duplicates = operation.map_or(&[][..], |operation| self.versions_of(&operation));
+        duplicates.iter().copied().filter(move |duplicate| *duplicate != dot)
     }
 
     /// Whether `to`, or a duplicate of it, is in `from` or in the causal past of one of those versions.
-    pub(super) fn leads_to(&self, from: impl IntoIterator<Item = Dot>, to: Dot) -> bool {
-        self.first_apart(from, [to]).is_none()
+    pub(super) fn descends_from(&self, from: impl IntoIterator<Item = Dot>, to: Dot) -> bool {
+        self.first_not_descended(from, [to]).is_none()
     }
 
     /// Returns the first version in `to` that `from` does not descend from, using a single graph search.
-    pub(super) fn first_apart(
+    pub(super) fn first_not_descended(
         &self,
         from: impl IntoIterator<Item = Dot>,
         to: impl IntoIterator<Item = Dot>,
     ) -> Option<Dot> {
         let mut next: Vec<Dot> = from.into_iter().collect();
         let mut left: Vec<Vec<Dot>> =
-            to.into_iter().map(|dot| [dot].into_iter().chain(self.copies(dot)).collect()).collect();
-        left.retain(|copies| !next.iter().any(|dot| copies.contains(dot)));
+            to.into_iter().map(|dot| [dot].into_iter().chain(self.duplicates(dot)).collect()).collect();
+        left.retain(|duplicates| !next.iter().any(|dot| duplicates.contains(dot)));
         let mut visited = BTreeSet::new();
         while !left.is_empty()
             && let Some(dot) = next.pop()
@@ -248,12 +249,12 @@ impl History {
             if !visited.insert(dot) {
                 continue;
             }
-            next.extend(self.copies(dot));
-            let Some(Created { author, .. }) = self.versions.get(&dot) else { continue };
-            left.retain(|copies| !copies.iter().any(|dot| author.saw.contains(dot)));
-            next.extend(author.saw.difference(&visited));
+            next.extend(self.duplicates(dot));
+            let Some(CreatedVersion { author, .. }) = self.versions.get(&dot) else { continue };
+            left.retain(|duplicates| !duplicates.iter().any(|dot| author.saw.contains(dot)));
+            next.extend(author.saw.divergence(&visited));
         }
-        left.first().map(|copies| copies[0])
+        left.first().map(|duplicates| duplicates[0])
     }
 }
 
@@ -263,7 +264,7 @@ fn operation_of(version: &Version) -> Cow<'_, Operation> {
 }
 
 /// Returns the operation of a request, if the client sent an operation id.
-pub(super) fn named_operation(request: &Request) -> Option<Operation> {
+pub(super) fn client_operation(request: &Request) -> Option<Operation> {
     match request {
         Request::Put(put) => {
             Operation::from_request(put.operation.clone(), Some(&put.value), &put.mode, put.options.expiry)
@@ -274,7 +275,7 @@ pub(super) fn named_operation(request: &Request) -> Option<Operation> {
 }
 
 /// Returns the mode of a write, or `None` for other requests.
-pub(super) fn causality(request: &Request) -> Option<&WriteMode> {
+pub(super) fn mode(request: &Request) -> Option<&WriteMode> {
     match request {
         Request::Put(put) => Some(&put.mode),
         Request::Delete(delete) => Some(&delete.mode),

@@ -16,15 +16,15 @@ use sloop_wire::types::{CoreId, Dot, Instant};
 
 use self::invariants::Invariants;
 use self::model::Model;
-pub(crate) use self::model::{AboutPartition, Found};
-use self::observation::Problem;
+pub(crate) use self::model::{PartitionAccess, RecoveredState};
+use self::observation::Failure;
 pub use self::observation::Violation;
-pub(crate) use self::observation::{Observation, Rest};
-use crate::event::{Caller, NodeIndex};
+pub(crate) use self::observation::{Observation, QuiescentState};
+use crate::event::{CallId, NodeIndex};
 use crate::run_config::RunConfig;
 
 /// Whether a reply to a retry says that the write has since been superseded. Such a reply contains no version.
-fn is_outdated(outcome: &Outcome) -> bool {
+fn is_superseded(outcome: &Outcome) -> bool {
     matches!(outcome, Ok(Reply::Write(written)) if written.dot == Dot::NONE)
 }
 
@@ -42,19 +42,19 @@ impl Checker {
     }
 
     /// Passes an observation to the invariants, without changing the model.
-    pub(super) fn observe(&mut self, now: Instant, seen: &Observation<'_>) {
+    pub(super) fn observe(&mut self, now: Instant, observation: &Observation<'_>) {
         if self.violation.is_some() {
             return;
         }
         for (name, invariant) in &mut self.invariants {
-            if let Err(Problem { what, key }) = invariant.observe(&self.model, now, seen) {
-                self.violation = Some(Violation { invariant: name, what, key, at: now });
+            if let Err(Failure { message, key }) = invariant.observe(&self.model, now, observation) {
+                self.violation = Some(Violation { invariant: name, message, key, at: now });
                 return;
             }
         }
     }
 
-    pub(super) fn invoked(&mut self, now: Instant, caller: Caller, node: NodeIndex, request: &Request) {
+    pub(super) fn invoked(&mut self, now: Instant, caller: CallId, node: NodeIndex, request: &Request) {
         let call = self.model.call(now, node, request);
         self.model.calls.insert(caller, call);
     }
@@ -63,7 +63,7 @@ impl Checker {
     pub(super) fn arrived(
         &mut self,
         now: Instant,
-        caller: Caller,
+        caller: CallId,
         (node, core): (NodeIndex, CoreId),
         left: Option<Duration>,
     ) {
@@ -71,26 +71,26 @@ impl Checker {
         call.node = node;
         call.deadline = Some(now + left.unwrap_or_default());
         let call = call.clone();
-        self.observe(now, &Observation::Arrived { caller, core, call: &call, is_begun: left.is_some() });
+        self.observe(now, &Observation::Arrived { caller, core, call: &call, is_started: left.is_some() });
     }
 
-    pub(super) fn answered(&mut self, now: Instant, caller: Caller, outcome: &Outcome) {
+    pub(super) fn answered(&mut self, now: Instant, caller: CallId, outcome: &Outcome) {
         let Some(call) = self.model.calls.get(&caller).cloned() else { return };
-        if is_outdated(outcome) {
-            self.observe(now, &Observation::Outdated { call: &call });
-        } else if self.model.is_binding(&call, outcome) {
-            self.observe(now, &Observation::Answered { call: &call, outcome });
+        if is_superseded(outcome) {
+            self.observe(now, &Observation::Superseded { call: &call });
+        } else if self.model.is_guaranteed(&call, outcome) {
+            self.observe(now, &Observation::Replied { call: &call, outcome });
         }
     }
 
     /// Records that a client has received a reply, or has given up on it.
-    pub(super) fn received(&mut self, now: Instant, caller: Caller, outcome: Option<&Outcome>) {
+    pub(super) fn received(&mut self, now: Instant, caller: CallId, outcome: Option<&Outcome>) {
         let Some(call) = self.model.calls.remove(&caller) else { return };
         if let (Some(outcome), Some(key)) = (outcome, call.request.key()) {
             let context_key = self.model.config.context_key;
             self.model.key(key).history.answered(context_key, key, &call.request, outcome);
         }
-        let outcome = outcome.filter(|outcome| !is_outdated(outcome) && self.model.is_binding(&call, outcome));
+        let outcome = outcome.filter(|outcome| !is_superseded(outcome) && self.model.is_guaranteed(&call, outcome));
         self.observe(now, &Observation::Received { call: &call, outcome });
         self.model.received(now, &call, outcome);
     }
@@ -99,13 +99,13 @@ impl Checker {
     pub(super) fn appended(&mut self, now: Instant, node: NodeIndex, view: &View, append: &Append) {
         let mut is_new = false;
         match &append.mutation {
-            Mutation::Merge { incoming: came, .. } => {
+            Mutation::Merge { incoming, .. } => {
                 let history = &mut self.model.key(&append.key).history;
-                for version in came.as_slice() {
-                    is_new |= history.created(now, version, came);
+                for version in incoming.as_slice() {
+                    is_new |= history.created(now, version, incoming);
                 }
             }
-            Mutation::Remove { .. } => self.model.drops(node, view, &append.key),
+            Mutation::Remove { .. } => self.model.on_purge(node, view, &append.key),
             _ => {}
         }
         self.observe(now, &Observation::Appended { node, append, is_new });
@@ -113,34 +113,34 @@ impl Checker {
 
     pub(super) fn durable(&mut self, now: Instant, node: NodeIndex, append: &Append) {
         self.observe(now, &Observation::Durable { node, append });
-        self.model.keep(node, append);
+        self.model.on_durable(node, append);
     }
 
     pub(super) fn viewed(&mut self, now: Instant, node: NodeIndex, view: &Arc<View>) {
-        self.observe(now, &Observation::Viewed { node, view });
+        self.observe(now, &Observation::ViewChanged { node, view });
         self.model.view(node, now, view);
     }
 
-    pub(super) fn restarted(&mut self, now: Instant, node: NodeIndex, found: &Found) {
+    pub(super) fn restarted(&mut self, now: Instant, node: NodeIndex, found: &RecoveredState) {
         self.observe(now, &Observation::Restarted { node, found });
         self.model.restart(node, now, found);
     }
 
     pub(super) fn ended(&mut self, now: Instant, node: NodeIndex) {
-        self.model.disturb(now, node);
-        let of_node = &mut self.model.nodes[node];
-        of_node.is_alive = false;
-        of_node.is_paused = false;
-        of_node.damaged.clear();
+        self.model.record_fault(now, node);
+        let node_model = &mut self.model.nodes[node];
+        node_model.is_alive = false;
+        node_model.is_paused = false;
+        node_model.damaged.clear();
     }
 
-    pub(super) fn rested(&mut self, now: Instant, rest: &Rest) {
-        self.observe(now, &Observation::AtRest(rest));
+    pub(super) fn on_quiescent(&mut self, now: Instant, quiescent: &QuiescentState) {
+        self.observe(now, &Observation::Quiescent(quiescent));
         self.model.losses = 0;
     }
 
     /// Reports a violation that was detected outside the invariants.
-    pub(super) fn report(&mut self, now: Instant, invariant: &'static str, what: String) {
-        self.violation.get_or_insert(Violation { invariant, what, key: None, at: now });
+    pub(super) fn report(&mut self, now: Instant, invariant: &'static str, message: String) {
+        self.violation.get_or_insert(Violation { invariant, message, key: None, at: now });
     }
 }

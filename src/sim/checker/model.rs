@@ -14,7 +14,7 @@ use sloop_wire::ring::{LayoutId, Partition, Ring, ShardMap};
 use sloop_wire::types::{Dot, Instant, Key, NodeId, OperationId, WallTime};
 
 use super::history::History;
-use crate::event::{Caller, NodeIndex};
+use crate::event::{CallId, NodeIndex};
 use crate::run_config::RunConfig;
 
 /// The ground truth that invariants compare observations with.
@@ -23,7 +23,7 @@ pub(crate) struct Model {
     pub config: RunConfig,
     pub ring: Ring,
     /// Requests in flight.
-    pub calls: BTreeMap<Caller, Call>,
+    pub calls: BTreeMap<CallId, Call>,
     pub keys: BTreeMap<Key, KeyModel>,
     pub nodes: Vec<NodeModel>,
     /// Number of writes that were acknowledged to clients.
@@ -46,12 +46,12 @@ pub(crate) struct Call {
     pub node: NodeIndex,
     pub request: Request,
     /// When the client sent it.
-    pub begun: Instant,
+    pub started_at: Instant,
     /// When the node must have replied. `None` before the node has received it.
     pub deadline: Option<Instant>,
     /// Number of writes that had been acknowledged when the client sent it.
     pub acknowledged: u64,
-    /// The version of an earlier try under the same operation id, if W owners had acknowledged it.
+    /// The version of an earlier attempt under the same operation id, if W replicas had acknowledged it.
     pub done: Option<Dot>,
 }
 
@@ -70,9 +70,9 @@ pub(crate) struct KeyModel {
     /// Every version that was acknowledged to a client.
     pub acknowledged: BTreeMap<Dot, Acknowledged>,
     /// The acknowledged writes, grouped by the number of replicas that they required.
-    pub known: BTreeMap<u8, Known>,
+    pub acked_by_quorum: BTreeMap<u8, AckedWrites>,
     /// Every version in the causal history of the key at the time it was garbage-collected.
-    pub forgotten: BTreeSet<Dot>,
+    pub purged: BTreeSet<Dot>,
     /// The subset that was still stored at that time: tombstones and expired values.
     pub collected: BTreeSet<Dot>,
     /// The version that W replicas acknowledged for each operation.
@@ -81,14 +81,14 @@ pub(crate) struct KeyModel {
 
 /// The writes to one key that were acknowledged with the same W.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Known {
+pub(crate) struct AckedWrites {
     /// Their versions, each with the time and the global sequence number of its acknowledgement.
     pub dots: BTreeMap<Dot, (Instant, u64)>,
     /// The versions that they superseded, each with the sequence number of the first write that did.
     pub replaced: BTreeMap<Dot, u64>,
 }
 
-impl Known {
+impl AckedWrites {
     /// The versions that had been acknowledged when the client sent this request.
     pub(crate) fn dots_before(&self, call: &Call) -> impl Iterator<Item = Dot> {
         self.dots.iter().filter(|(_, (_, number))| *number <= call.acknowledged).map(|(dot, _)| *dot)
@@ -105,7 +105,7 @@ pub(crate) struct Acknowledged {
     /// When the client got the reply.
     pub at: Instant,
     /// Whether W replicas stored it, not counting fallbacks.
-    pub by_owners: bool,
+    pub by_replicas: bool,
 }
 
 #[derive(Debug)]
@@ -117,7 +117,7 @@ pub(crate) struct NodeModel {
     /// Whether the threads that read its LSM tree hang.
     pub has_hung_store: bool,
     /// A partition whose Merkle tree has been corrupted by an injected fault.
-    pub wrong_tree: Option<Partition>,
+    pub corrupt_tree: Option<Partition>,
     /// Partitions that it lost to corruption and is copying from other replicas.
     pub missing: BTreeSet<Partition>,
     /// Partitions that it knows to be corrupt, and will discard at its next start.
@@ -126,11 +126,11 @@ pub(crate) struct NodeModel {
     /// Whether its disk was overwritten with an old image since its last start.
     pub is_restored: bool,
     /// When a fault last affected the node.
-    pub disturbed_at: Instant,
+    pub last_fault_at: Instant,
     /// Its durable data.
-    pub sets: BTreeMap<Key, Arc<VersionSet>>,
+    pub data: BTreeMap<Key, Arc<VersionSet>>,
     /// The causal histories of the keys that it no longer stores.
-    pub gone: BTreeMap<Key, CausalHistory>,
+    pub dropped: BTreeMap<Key, CausalHistory>,
     /// The hints that it holds durably.
     pub hints: BTreeMap<(Key, NodeId), Hint>,
     pub view: Option<Arc<View>>,
@@ -145,21 +145,21 @@ pub(crate) struct NodeModel {
 
 /// The partition that a peer request accesses, and how.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct AboutPartition {
+pub(crate) struct PartitionAccess {
     pub partition: Partition,
     /// Whether the peer reads the node's copy.
     pub is_read: bool,
     /// Whether the node knew that its copy was corrupt when the request arrived.
-    pub is_damaged: bool,
+    pub is_corrupt: bool,
 }
 
 /// The state that a node recovers from its disk at startup.
 #[derive(Debug, Default)]
-pub(crate) struct Found {
-    pub sets: BTreeMap<Key, Arc<VersionSet>>,
+pub(crate) struct RecoveredState {
+    pub data: BTreeMap<Key, Arc<VersionSet>>,
     pub trees: MerkleTrees,
     /// Whether the garbage collection queues are inconsistent with the data.
-    pub has_wrong_queues: bool,
+    pub has_inconsistent_queues: bool,
     pub hints: Vec<(Key, Hint)>,
 }
 
@@ -194,132 +194,132 @@ impl Model {
     }
 
     /// Returns the index of a node.
-    pub(crate) fn at(&self, id: NodeId) -> Option<NodeIndex> {
+    pub(crate) fn index_of(&self, id: NodeId) -> Option<NodeIndex> {
         self.nodes.iter().position(|node| node.id == id)
     }
 
     /// Whether the guarantees apply to a reply. A removed node that was only paused may serve stale data until it
     /// learns of its removal (docs/PROMISES.md). Other nodes reject its requests, so replies that involve several nodes
     /// are always covered.
-    pub(crate) fn is_binding(&self, call: &Call, outcome: &Outcome) -> bool {
-        let level = match outcome {
+    pub(crate) fn is_guaranteed(&self, call: &Call, outcome: &Outcome) -> bool {
+        let quorum = match outcome {
             Ok(Reply::Read(found)) => Some(found.quorum),
             Ok(Reply::Write(written)) => Some(written.quorum),
             Ok(Reply::Keys(page)) => Some(page.quorum),
             _ => None,
         };
-        !self.nodes[call.node].is_removed || level.is_some_and(|level| level.required.min(level.replicas) > 1)
+        !self.nodes[call.node].is_removed || quorum.is_some_and(|quorum| quorum.required.min(quorum.replicas) > 1)
     }
 
     pub(crate) fn call(&mut self, now: Instant, node: NodeIndex, request: &Request) -> Call {
         let mut done = None;
         if let Some(key) = request.key() {
-            let of_key = self.key(key);
-            of_key.history.requested(request);
-            done = request.operation().and_then(|id| of_key.done.get(id)).copied();
+            let key_model = self.key(key);
+            key_model.history.requested(request);
+            done = request.operation().and_then(|id| key_model.done.get(id)).copied();
         }
         let acknowledged = self.acknowledged;
-        Call { node, request: request.clone(), begun: now, deadline: None, acknowledged, done }
+        Call { node, request: request.clone(), started_at: now, deadline: None, acknowledged, done }
     }
 
     /// Records that a client has received a reply, or has given up on it.
     pub(crate) fn received(&mut self, now: Instant, call: &Call, outcome: Option<&Outcome>) {
-        let Some(Ok(Reply::Write(WriteResult { dot, quorum: level, .. }))) = outcome else { return };
+        let Some(Ok(Reply::Write(WriteResult { dot, quorum, .. }))) = outcome else { return };
         self.acknowledged += 1;
         let number = self.acknowledged;
-        let of_key = self.key(call.key());
-        let by_owners = level.required <= level.replicas;
-        of_key.acknowledged.entry(*dot).or_insert(Acknowledged { at: now, by_owners });
-        if by_owners {
-            let known = of_key.known.entry(level.required).or_default();
+        let key_model = self.key(call.key());
+        let by_replicas = quorum.required <= quorum.replicas;
+        key_model.acknowledged.entry(*dot).or_insert(Acknowledged { at: now, by_replicas });
+        if by_replicas {
+            let known = key_model.acked_by_quorum.entry(quorum.required).or_default();
             known.dots.entry(*dot).or_insert((now, number));
-            for replaced in of_key.history.replaced_by(*dot) {
+            for replaced in key_model.history.replaced_by(*dot) {
                 known.replaced.entry(replaced).or_insert(number);
             }
             if let Some(id) = call.request.operation() {
-                of_key.done.entry(id.clone()).or_insert(*dot);
+                key_model.done.entry(id.clone()).or_insert(*dot);
             }
         }
     }
 
     /// Records that an append has become durable.
-    pub(crate) fn keep(&mut self, node: NodeIndex, append: &Append) {
-        let of_node = &mut self.nodes[node];
+    pub(crate) fn on_durable(&mut self, node: NodeIndex, append: &Append) {
+        let node_model = &mut self.nodes[node];
         match &append.mutation {
             Mutation::Merge { merged: state, .. } => {
-                of_node.sets.insert(append.key.clone(), Arc::clone(state));
+                node_model.data.insert(append.key.clone(), Arc::clone(state));
             }
-            Mutation::Remove { .. } => of_node.lose(&append.key),
+            Mutation::Remove { .. } => node_model.lose(&append.key),
             Mutation::Replaced(_) => {}
             Mutation::Hint(hint) => {
-                of_node.hints.insert((append.key.clone(), hint.target), *hint);
+                node_model.hints.insert((append.key.clone(), hint.target), *hint);
             }
             Mutation::HintDelivered { target } => {
-                of_node.hints.remove(&(append.key.clone(), *target));
+                node_model.hints.remove(&(append.key.clone(), *target));
             }
         }
     }
 
     /// Records that a shard has deleted a key. On a replica this is garbage collection, and the data must not come
     /// back.
-    pub(crate) fn drops(&mut self, node: NodeIndex, view: &View, key: &Key) {
-        let is_owner = view.is_write_replica(view.me, self.ring.partition(key));
-        let tombstones = self.nodes[node].sets.get(key).filter(|set| is_owner && set.expires_at().is_some()).cloned();
+    pub(crate) fn on_purge(&mut self, node: NodeIndex, view: &View, key: &Key) {
+        let is_replica = view.is_write_replica(view.me, self.ring.partition(key));
+        let tombstones = self.nodes[node].data.get(key).filter(|set| is_replica && set.expires_at().is_some()).cloned();
         if let Some(set) = tombstones {
-            let of_key = self.key(key);
-            of_key.forgotten.extend(of_key.history.covered_by(&set));
-            of_key.collected.extend(set.as_slice().iter().map(|version| version.dot));
+            let key_model = self.key(key);
+            key_model.purged.extend(key_model.history.covered_by(&set));
+            key_model.collected.extend(set.as_slice().iter().map(|version| version.dot));
         }
     }
 
     /// Records that a node has restarted with its durable appends, and possibly some that were in flight.
-    pub(crate) fn restart(&mut self, node: NodeIndex, now: Instant, found: &Found) {
-        self.disturb(now, node);
-        let of_node = &mut self.nodes[node];
-        of_node.is_alive = true;
-        of_node.is_restored = false;
-        let dropped: Vec<Key> = of_node.sets.keys().filter(|key| !found.sets.contains_key(*key)).cloned().collect();
+    pub(crate) fn restart(&mut self, node: NodeIndex, now: Instant, found: &RecoveredState) {
+        self.record_fault(now, node);
+        let node_model = &mut self.nodes[node];
+        node_model.is_alive = true;
+        node_model.is_restored = false;
+        let dropped: Vec<Key> = node_model.data.keys().filter(|key| !found.data.contains_key(*key)).cloned().collect();
         for key in &dropped {
-            of_node.lose(key);
+            node_model.lose(key);
         }
-        of_node.sets.clone_from(&found.sets);
-        of_node.hints = found.hints.iter().map(|(key, hint)| ((key.clone(), hint.target), *hint)).collect();
+        node_model.data.clone_from(&found.data);
+        node_model.hints = found.hints.iter().map(|(key, hint)| ((key.clone(), hint.target), *hint)).collect();
     }
 
     pub(crate) fn view(&mut self, node: NodeIndex, now: Instant, view: &Arc<View>) {
-        let of_node = &mut self.nodes[node];
-        if of_node.view.as_ref().is_none_or(|before| layouts_of(before) != layouts_of(view)) {
-            of_node.viewed_at = now;
+        let node_model = &mut self.nodes[node];
+        if node_model.view.as_ref().is_none_or(|before| layouts_of(before) != layouts_of(view)) {
+            node_model.viewed_at = now;
             self.changed_at = now;
         }
-        of_node.view = Some(Arc::clone(view));
+        node_model.view = Some(Arc::clone(view));
     }
 
-    pub(crate) fn about(&self, node: NodeIndex, request: &PeerRequest) -> AboutPartition {
+    pub(crate) fn access_of(&self, node: NodeIndex, request: &PeerRequest) -> PartitionAccess {
         let partition = request.partition(self.ring);
-        let is_damaged = self.nodes[node].damaged.contains(&partition);
-        AboutPartition { partition, is_read: request.is_read(), is_damaged }
+        let is_corrupt = self.nodes[node].damaged.contains(&partition);
+        PartitionAccess { partition, is_read: request.is_read(), is_corrupt }
     }
 
     pub(crate) fn lose_disk(&mut self, now: Instant, node: NodeIndex) {
         self.disk_lost_at = now;
-        let of_node = &mut self.nodes[node];
-        let keys: Vec<Key> = of_node.sets.keys().cloned().collect();
+        let node_model = &mut self.nodes[node];
+        let keys: Vec<Key> = node_model.data.keys().cloned().collect();
         for key in &keys {
-            of_node.lose(key);
+            node_model.lose(key);
         }
-        of_node.hints.clear();
-        of_node.missing.clear();
+        node_model.hints.clear();
+        node_model.missing.clear();
     }
 
-    pub(crate) fn disturb(&mut self, now: Instant, node: NodeIndex) {
-        self.nodes[node].disturbed_at = now;
+    pub(crate) fn record_fault(&mut self, now: Instant, node: NodeIndex) {
+        self.nodes[node].last_fault_at = now;
         self.cluster_time = None;
     }
 
-    pub(crate) fn disturb_all(&mut self, now: Instant) {
+    pub(crate) fn record_global_fault(&mut self, now: Instant) {
         for node in &mut self.nodes {
-            node.disturbed_at = now;
+            node.last_fault_at = now;
         }
         self.cluster_time = None;
     }
@@ -344,14 +344,14 @@ impl NodeModel {
             is_alive: false,
             is_paused: false,
             has_hung_store: false,
-            wrong_tree: None,
+            corrupt_tree: None,
             missing: BTreeSet::new(),
             damaged: BTreeSet::new(),
             is_removed: false,
             is_restored: false,
-            disturbed_at: Instant(0),
-            sets: BTreeMap::new(),
-            gone: BTreeMap::new(),
+            last_fault_at: Instant(0),
+            data: BTreeMap::new(),
+            dropped: BTreeMap::new(),
             hints: BTreeMap::new(),
             view: None,
             viewed_at: Instant(0),
@@ -362,20 +362,20 @@ impl NodeModel {
     }
 
     fn lose(&mut self, key: &Key) {
-        if let Some(set) = self.sets.remove(key) {
-            self.gone.entry(key.clone()).or_default().join(set.history());
+        if let Some(set) = self.data.remove(key) {
+            self.dropped.entry(key.clone()).or_default().join(set.history());
         }
     }
 
     /// Whether the node is running and has been free of faults since `quiet` before `started_at`.
-    pub(crate) fn is_well_since(&self, begun: Instant, quiet: Duration) -> bool {
-        self.is_alive && !self.is_paused && !self.has_hung_store && self.disturbed_at + quiet < begun
+    pub(crate) fn is_healthy_since(&self, started_at: Instant, quiet: Duration) -> bool {
+        self.is_alive && !self.is_paused && !self.has_hung_store && self.last_fault_at + quiet < started_at
     }
 
     /// Whether the node has ever stored a version or a successor of it.
     pub(crate) fn has_seen(&self, key: &Key, dot: Dot) -> bool {
-        self.sets.get(key).is_some_and(|set| set.history().covers(dot))
-            || self.gone.get(key).is_some_and(|gone| gone.covers(dot))
+        self.data.get(key).is_some_and(|set| set.history().covers(dot))
+            || self.dropped.get(key).is_some_and(|gone| gone.covers(dot))
     }
 }
 

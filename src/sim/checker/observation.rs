@@ -13,8 +13,8 @@ use sloop_store::Engine;
 use sloop_wire::message::Outcome;
 use sloop_wire::types::{CoreId, Instant, Key};
 
-use super::model::{AboutPartition, Call, Found, Model};
-use crate::event::{Caller, NodeIndex};
+use super::model::{Call, Model, PartitionAccess, RecoveredState};
+use crate::event::{CallId, NodeIndex};
 
 /// An event in the cluster. The [`Model`] already reflects it, except that for [`Observation::Durable`] it still has
 /// the previous state of the key.
@@ -30,56 +30,56 @@ pub(crate) enum Observation<'a> {
     Durable { node: NodeIndex, append: &'a Append },
     /// A client request arrives at a node.
     Arrived {
-        caller: Caller,
+        caller: CallId,
         core: CoreId,
         call: &'a Call,
         /// Whether the node starts the request, rather than rejecting it as expired.
-        is_begun: bool,
+        is_started: bool,
     },
     /// A node replies to a request.
-    Answered { call: &'a Call, outcome: &'a Outcome },
+    Replied { call: &'a Call, outcome: &'a Outcome },
     /// A node replies to a retry that an earlier attempt was applied and has since been superseded.
-    Outdated { call: &'a Call },
+    Superseded { call: &'a Call },
     /// A client gets a reply. The outcome is `None` if the connection ended or the client gave up.
     Received { call: &'a Call, outcome: Option<&'a Outcome> },
     /// A node sends a request to a peer.
     PeerRequest { node: NodeIndex, request: &'a PeerRequest },
     /// A node responds to a peer request.
-    PeerResponse { node: NodeIndex, about: AboutPartition, response: &'a PeerResponse },
+    PeerResponse { node: NodeIndex, access: PartitionAccess, response: &'a PeerResponse },
     /// A node switches to a new view.
-    Viewed { node: NodeIndex, view: &'a View },
+    ViewChanged { node: NodeIndex, view: &'a View },
     /// A node has restarted and recovered this state.
-    Restarted { node: NodeIndex, found: &'a Found },
+    Restarted { node: NodeIndex, found: &'a RecoveredState },
     /// A shard is about to resume from a pause.
-    Resumes { node: NodeIndex, core: CoreId, shard: &'a Shard },
+    Resuming { node: NodeIndex, core: CoreId, shard: &'a Shard },
     /// A shard has finished a tick.
-    Core {
+    Tick {
         node: NodeIndex,
         core: CoreId,
         shard: &'a Shard,
         engine: &'a Engine,
         stats: &'a Stats,
-        /// The partitions that are out of sync with other owners.
-        differences: &'a [OutOfSync],
+        /// The partitions that are out of sync with other replicas.
+        divergences: &'a [OutOfSync],
     },
     /// All faults have ended and the cluster is quiescent.
-    AtRest(&'a Rest),
+    Quiescent(&'a QuiescentState),
 }
 
 /// A quiescent cluster: no faults, requests, hints or repairs remain.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Rest {
+pub(crate) struct QuiescentState {
     /// Nodes that are members.
     pub members: Vec<NodeIndex>,
-    /// The owners of each key that was ever written.
-    pub owners: BTreeMap<Key, Vec<NodeIndex>>,
+    /// The replicas of each key that was ever written.
+    pub replicas: BTreeMap<Key, Vec<NodeIndex>>,
 }
 
-impl Rest {
+impl QuiescentState {
     /// Iterates over the versions that each replica stores for each key.
     pub(crate) fn held<'a>(&'a self, model: &'a Model) -> impl Iterator<Item = (&'a Key, NodeIndex, &'a VersionSet)> {
-        self.owners.iter().flat_map(move |(key, owners)| {
-            owners.iter().filter_map(move |owner| Some((key, *owner, &**model.nodes[*owner].sets.get(key)?)))
+        self.replicas.iter().flat_map(move |(key, replicas)| {
+            replicas.iter().filter_map(move |replica| Some((key, *replica, &**model.nodes[*replica].data.get(key)?)))
         })
     }
 }
@@ -90,7 +90,7 @@ pub struct Violation {
     /// The name of the invariant, as listed in docs/PROMISES.md.
     pub invariant: &'static str,
     /// A description of the violation.
-    pub what: String,
+    pub message: String,
     /// The affected key, if any.
     pub key: Option<Key>,
     /// The virtual time of the violation.
@@ -98,21 +98,21 @@ pub struct Violation {
 }
 
 /// The verdict of an invariant on one observation.
-pub(crate) type Checked = Result<(), Problem>;
+pub(crate) type CheckResult = Result<(), Failure>;
 
 /// A failed check.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Problem {
-    pub what: String,
+pub(crate) struct Failure {
+    pub message: String,
     pub key: Option<Key>,
 }
 
 /// Fails a check, naming the affected key if there is one.
-pub(crate) fn about<'a>(key: impl Into<Option<&'a Key>>, what: impl Into<String>) -> Checked {
-    Err(Problem { what: what.into(), key: key.into().cloned() })
+pub(crate) fn fail_on_key<'a>(key: impl Into<Option<&'a Key>>, message: impl Into<String>) -> CheckResult {
+    Err(Failure { message: message.into(), key: key.into().cloned() })
 }
 
 /// Fails a check that is not about a particular key.
-pub(crate) fn problem(what: impl Into<String>) -> Checked {
-    Err(Problem { what: what.into(), key: None })
+pub(crate) fn fail(message: impl Into<String>) -> CheckResult {
+    Err(Failure { message: message.into(), key: None })
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use sloop_wire::types::{Instant, Now, WallTime};
 
-use crate::run_config::DRIFT_PPM_MAX;
+use crate::run_config::MAX_DRIFT_PPM;
 
 /// The wall clock at the beginning of a run: 2026.
 const WALL_MS: u64 = 1_767_225_600_000;
@@ -29,7 +29,7 @@ impl Clock {
 
     /// Sets how much too fast both clocks run, in parts per million.
     pub(crate) fn drift(&mut self, now: Instant, ppm: i64) {
-        assert!(ppm.abs() <= DRIFT_PPM_MAX, "no clock drifts by {ppm} ppm");
+        assert!(ppm.abs() <= MAX_DRIFT_PPM, "no clock drifts by {ppm} ppm");
         (self.shown, self.at, self.drift_ppm) = (self.instant(now), now, ppm);
     }
 
@@ -70,9 +70,9 @@ mod tests {
         let second = Instant(1_000_000);
         let mut clock = Clock::default();
         assert_eq!((clock.instant(second), clock.now(second).wall), (second, WallTime(WALL_MS + 1_000)));
-        clock.drift(second, DRIFT_PPM_MAX);
+        clock.drift(second, MAX_DRIFT_PPM);
         assert_eq!((clock.instant(second), clock.instant(Instant(2_000_000))), (second, Instant(2_010_000)));
-        clock.drift(Instant(2_000_000), -DRIFT_PPM_MAX);
+        clock.drift(Instant(2_000_000), -MAX_DRIFT_PPM);
         assert_eq!(clock.instant(Instant(3_000_000)), Instant(3_000_000));
         clock.jump(-500);
         assert_eq!(clock.now(Instant(3_000_000)).wall, WallTime(WALL_MS + 2_500));
@@ -80,7 +80,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_wait_ends_when_the_clock_has_advanced_by_it(ppm in -DRIFT_PPM_MAX..=DRIFT_PPM_MAX, at: u32, wait: u32) {
+        fn a_wait_ends_when_the_clock_has_advanced_by_it(ppm in -MAX_DRIFT_PPM..=MAX_DRIFT_PPM, at: u32, wait: u32) {
             let (at, wait) = (Instant(at.into()), Duration::from_micros(wait.into()));
             let mut clock = Clock::default();
             clock.drift(at, ppm);

@@ -23,11 +23,11 @@ use sloop_wire::types::{ActorId, Instant, Key, NodeId};
 use sloop_wire::{decode_request, encode_response};
 
 use super::disk::Store;
-use super::stage::Env;
-use crate::checker::{AboutPartition, Observation};
-use crate::describe;
-use crate::event::{Caller, ClientEvent, CoreEvent, Event, MembersEvent, Place, ReplyTo};
+use super::env::Env;
+use crate::checker::{Observation, PartitionAccess};
+use crate::event::{CallId, ClientEvent, CoreAddr, CoreEvent, Event, MembersEvent, ReplyTo};
 use crate::run_config::TICK;
+use crate::trace_format;
 
 /// Time between two ticks of an idle core.
 const TICK_IDLE: Duration = Duration::from_millis(100);
@@ -42,11 +42,11 @@ const COMPARED_AGAIN: Duration = Duration::from_millis(100);
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Sender {
     Client(usize),
-    Peer(Place),
+    Peer(CoreAddr),
 }
 
 pub(super) struct Core {
-    place: Place,
+    place: CoreAddr,
     pub(super) shard: Shard,
     pub(super) engine: Engine,
     inputs: VecDeque<Input>,
@@ -61,13 +61,13 @@ pub(super) struct Core {
     flushing: bool,
     fetching: BTreeMap<Key, Vec<LoadId>>,
     /// Calls that have no answer yet, and when each came.
-    calls: BTreeMap<RequestId, (Caller, Instant)>,
+    calls: BTreeMap<RequestId, (CallId, Instant)>,
     /// Partitions that the node has copied again, but that the disk still lists as missing.
     restored: Vec<Partition>,
     /// Calls that were answered since the last tick.
     served: LoadSample,
     requests: u64,
-    tickets: BTreeMap<TicketId, (ReplyTo, AboutPartition)>,
+    tickets: BTreeMap<TicketId, (ReplyTo, PartitionAccess)>,
     /// How long requests wait in the sockets of each sender.
     delays: BTreeMap<Sender, QueueingDelay>,
     is_saturated: bool,
@@ -82,7 +82,7 @@ pub(super) struct Core {
 }
 
 impl Core {
-    pub(super) fn new(place: Place, shard: Shard, engine: Engine, env: &mut Env) -> Core {
+    pub(super) fn new(place: CoreAddr, shard: Shard, engine: Engine, env: &mut Env) -> Core {
         env.after_by_its_clock(place.node, TICK, Event::Core(place, CoreEvent::Tick(0)));
         Core {
             place,
@@ -171,7 +171,7 @@ impl Core {
     }
 
     /// Clients that wait for a reply of this core.
-    pub(super) fn callers(&self) -> impl Iterator<Item = Caller> {
+    pub(super) fn callers(&self) -> impl Iterator<Item = CallId> {
         self.calls.values().map(|(caller, _)| *caller)
     }
 
@@ -192,9 +192,9 @@ impl Core {
         env.checker.model.cluster_time = env.cluster_time();
         let latest = &mut env.checker.model.nodes[self.place.node].latest_time;
         *latest = self.shard.cluster_time().max(*latest);
-        let (Place { node, core, .. }, shard, engine) = (self.place, &self.shard, &self.engine);
+        let (CoreAddr { node, core, .. }, shard, engine) = (self.place, &self.shard, &self.engine);
         let (stats, differences) = (&shard.stats(), &shard.out_of_sync());
-        env.checker.observe(env.now, &Observation::Core { node, core, shard, engine, stats, differences });
+        env.checker.observe(env.now, &Observation::Tick { node, core, shard, engine, stats, differences });
     }
 
     /// A slow node counts as saturated.
@@ -229,7 +229,7 @@ impl Core {
         }
     }
 
-    fn on_called(&mut self, caller: Caller, frame: &Bytes, env: &mut Env) {
+    fn on_called(&mut self, caller: CallId, frame: &Bytes, env: &mut Env) {
         self.wake(env);
         let call = decode_request(Frame::owned(frame)).expect("clients encode valid requests");
         let ClientRequest::Single(request) = call else { unreachable!("simulated clients send no batches") };
@@ -262,7 +262,7 @@ impl Core {
         self.wake(env);
         let peer::PeerEnvelope { sender, timeout_ms: deadline_ms, request } =
             peer::decode_peer_request(Frame::owned(frame)).expect("nodes encode valid requests");
-        let about = env.checker.model.about(self.place.node, &request);
+        let about = env.checker.model.access_of(self.place.node, &request);
         self.tickets.insert(reply_to.ticket, (reply_to, about));
         env.coverage.peer_request(&request);
         if request.is_write()
@@ -272,7 +272,7 @@ impl Core {
         }
         let mut left = Duration::from_millis(deadline_ms.into()).min(MAX_TIMEOUT);
         if let PeerRequest::Forward(request) = &request {
-            match request.time_left(self.delay_of(Sender::Peer(reply_to.place), request, env)) {
+            match request.time_left(self.delay_of(Sender::Peer(reply_to.addr), request, env)) {
                 Ok(time) => left = time,
                 Err(_too_late) => {
                     return self.respond(reply_to.ticket, &PeerResponse::Rejected(Rejection::Timeout), env);
@@ -300,10 +300,10 @@ impl Core {
     fn on_written(&mut self, is_durable: bool, store: &mut Store, env: &mut Env) {
         let write = self.writing.take().expect("a write ends once");
         if !is_durable {
-            store.disk.fail(write.segment, env.random.rng());
+            store.disk.fail(write.segment, env.rng.inner());
             self.engine.on_write_failed();
             self.unsynced.clear();
-            let actor = ActorId(env.random.bits());
+            let actor = ActorId(env.rng.next_u64());
             return self.feed(Input::AppendsFailed { actor }, env);
         }
         store.disk.sync_segment(write.segment);
@@ -318,7 +318,7 @@ impl Core {
     }
 
     fn note_durable(&mut self, append: &Append, env: &mut Env) {
-        env.note(|_| format!("{} {}", self.place, describe::append(append)));
+        env.note(|_| format!("{} {}", self.place, trace_format::append(append)));
         env.checker.durable(env.now, self.place.node, append);
     }
 
@@ -340,9 +340,9 @@ impl Core {
     fn on_scrubbed(&mut self, partition: Partition, store: &mut Store, env: &mut Env) {
         let (stored, found) = store.tree.verify_partition(env.ring(), partition);
         let end = |wrong: &mut Option<Partition>| _ = wrong.take_if(|wrong| *wrong == partition);
-        end(&mut env.checker.model.nodes[self.place.node].wrong_tree);
+        end(&mut env.checker.model.nodes[self.place.node].corrupt_tree);
         if stored == found {
-            return end(&mut store.wrong_tree);
+            return end(&mut store.corrupt_tree);
         }
         self.engine.correct_merkle_tree(partition, &stored, &found);
         env.after(SCRUB_AGAIN, Event::Core(self.place, CoreEvent::Scrubbed(partition)));
@@ -427,12 +427,12 @@ impl Core {
             }
             Effect::Scan { scan, of } => {
                 let newer = self.engine.scan_unflushed(&of);
-                let took = env.config.read_time(&mut env.random);
+                let took = env.config.read_time(&mut env.rng);
                 env.after(took, Event::Core(self.place, CoreEvent::Scanned(scan, Box::new(of), newer)));
             }
             Effect::ReadQueue(range) => {
                 let read = Box::new(self.engine.read_queue(range));
-                let took = env.config.read_time(&mut env.random);
+                let took = env.config.read_time(&mut env.rng);
                 env.after(took, Event::Core(self.place, CoreEvent::QueueRead(read)));
             }
             Effect::SaveClock { time, flush } => self.engine.save_clock(time, flush),
@@ -470,14 +470,14 @@ impl Core {
             (Ok(()), None) => Some(RpcError::NotConnected),
             (Ok(()), Some(node)) => {
                 let core = env.endpoints[node].cores.core_of(partition);
-                env.note(|_| format!("{} asks n{node} #{}: {}", self.place, id.0, describe::peer_request(request)));
+                env.note(|_| format!("{} asks n{node} #{}: {}", self.place, id.0, trace_format::peer_request(request)));
                 // A write that was refused could succeed if it arrived twice. Real connections never deliver twice.
                 let repeatable = !matches!(request, PeerRequest::Forward(request) if request.is_write());
                 env.send_request(self.place, (node, core), id, frame.freeze(), repeatable)
             }
         };
         if let Some(no_response) = no_response {
-            env.note(|_| format!(".. {}", describe::no_response(no_response)));
+            env.note(|_| format!(".. {}", trace_format::no_response(no_response)));
             env.coverage.response(&Err(no_response));
             self.inputs.push_back(Input::PeerResponse { request: id, response: Err(no_response) });
         }
@@ -485,9 +485,9 @@ impl Core {
 
     fn respond(&mut self, ticket: TicketId, response: &PeerResponse, env: &mut Env) {
         let (reply_to, about) = self.tickets.remove(&ticket).expect("a request gets one response");
-        env.checker.observe(env.now, &Observation::PeerResponse { node: self.place.node, about, response });
-        let (place, number) = (reply_to.place, reply_to.request.0);
-        env.note(|_| format!("{} tells {place} #{number}: {}", self.place, describe::peer_response(response)));
+        env.checker.observe(env.now, &Observation::PeerResponse { node: self.place.node, access, response });
+        let (place, number) = (reply_to.addr, reply_to.request.0);
+        env.note(|_| format!("{} tells {place} #{number}: {}", self.place, trace_format::peer_response(response)));
         let mut frame = BytesMut::new();
         peer::encode_peer_response(&mut frame, CorrelationId(number + 1), response, self.is_saturated);
         env.send_response(self.place.node, reply_to, frame.freeze());
@@ -501,8 +501,8 @@ impl Core {
         env.checker.answered(env.now, caller, &outcome);
         let mut frame = BytesMut::new();
         encode_response(&mut frame, CorrelationId(caller.number), &ClientResponse::Single(outcome));
-        let hop = env.config.hop;
-        let delay = env.random.time(hop, 2 * hop);
+        let hop = env.config.network_latency;
+        let delay = env.rng.duration(hop, 2 * hop);
         env.after(delay, Event::Client(caller.client, ClientEvent::Reply(caller.number, Some(frame.freeze()))));
     }
 
@@ -515,7 +515,7 @@ impl Core {
     }
 
     fn notify_members(&self, event: MembersEvent, env: &mut Env) {
-        let took = env.random.time(Duration::from_micros(20), Duration::from_micros(500));
+        let took = env.rng.duration(Duration::from_micros(20), Duration::from_micros(500));
         env.after(took, Event::Members(self.place.node, self.place.pid, event));
     }
 
@@ -532,7 +532,7 @@ impl Core {
     }
 
     fn fetch(&self, key: Key, env: &mut Env) {
-        let took = env.config.read_time(&mut env.random);
+        let took = env.config.read_time(&mut env.rng);
         env.after(took, Event::Core(self.place, CoreEvent::Fetched(key)));
     }
 
@@ -543,7 +543,7 @@ impl Core {
             env.checker.model.nodes[self.place.node].missing.remove(&partition);
         }
         if self.writing.is_none()
-            && let Some(write) = self.engine.next_write(|| LogLife(env.random.bits()))
+            && let Some(write) = self.engine.next_write(|| LogLife(env.rng.next_u64()))
         {
             store.disk.write(&write);
             self.begun = Some(write.segment);
@@ -557,7 +557,7 @@ impl Core {
         {
             store.tree.start_flush(flush);
             self.flushing = true;
-            let took = env.config.flush_time(&mut env.random);
+            let took = env.config.flush_time(&mut env.rng);
             env.after(took, Event::Core(self.place, CoreEvent::Flushed));
         }
         if !self.preparing

@@ -12,7 +12,7 @@ use sloop_store::{KeyVersions, PartitionKey as StorePlace};
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::Key;
 
-use super::stage::Env;
+use super::env::Env;
 
 /// The log files and the LSM tree of one node.
 #[derive(Clone, Debug, Default)]
@@ -31,7 +31,7 @@ pub(crate) struct Store {
     /// Partitions that a start has dropped because of such keys. The node has not copied these partitions again yet.
     pub missing: BTreeSet<Partition>,
     /// A partition with a wrong Merkle tree, because of a fault. No scrub has corrected the tree on the disk yet.
-    pub wrong_tree: Option<Partition>,
+    pub corrupt_tree: Option<Partition>,
     /// A log write has ended since the membership was last told.
     pub has_appended: bool,
     segments: u32,
@@ -72,15 +72,15 @@ impl Store {
     }
 
     pub(crate) fn sync_time(&self, env: &mut Env) -> Duration {
-        let sync = env.config.sync;
+        let sync = env.config.fsync_latency;
         let lag = self.lag;
-        env.random.time(sync, 2 * sync) + env.random.time(lag / 2, lag)
+        env.rng.duration(sync, 2 * sync) + env.rng.duration(lag / 2, lag)
     }
 
     /// The power fails. Only some of the writes in flight survive.
     pub(crate) fn crash(&mut self, env: &mut Env) {
-        self.disk.crash(env.random.rng());
-        self.tree.crash(env.random.rng());
+        self.disk.crash(env.rng.inner());
+        self.tree.crash(env.rng.inner());
     }
 
     /// The process ends, but not the machine. All writes in flight are completed.

@@ -18,10 +18,10 @@ use sloop_protocol::membership::{
 use sloop_protocol::ring::View;
 use sloop_wire::types::{CoreId, Instant, NodeId};
 
-use super::stage::{Env, address};
-use crate::coverage::Point;
-use crate::describe;
-use crate::event::{CoreEvent, Event, MembersEvent, NodeIndex, Pid, Place};
+use super::env::{Env, address};
+use crate::coverage::CoveragePoint;
+use crate::event::{CoreAddr, CoreEvent, Event, MembersEvent, NodeIndex, Pid};
+use crate::trace_format;
 
 /// How long a node waits for the answer to a request.
 const PATIENCE: Duration = Duration::from_secs(3);
@@ -172,25 +172,29 @@ impl Members {
                 }
                 Effect::Persist(durable) => {
                     self.writing = Some(*durable);
-                    let sync = env.config.sync;
-                    let took = env.random.time(2 * sync, 8 * sync);
+                    let sync = env.config.fsync_latency;
+                    let took = env.rng.duration(2 * sync, 8 * sync);
                     env.after(took, Event::Members(self.at, self.pid, MembersEvent::Persisted));
                 }
                 Effect::CommandDone { id, result: outcome } => {
-                    env.coverage.hit(if outcome.is_ok() { Point::OrderDone } else { Point::OrderRefused });
+                    env.coverage.hit(if outcome.is_ok() {
+                        CoveragePoint::CommandDone
+                    } else {
+                        CoveragePoint::CommandRejected
+                    });
                     env.ordered.insert(id, outcome.map(|_| ()));
                 }
                 Effect::View(view) => self.show(view, env),
                 Effect::Stop(refusal) => {
                     env.note(|_| format!("n{} must end: {refusal}", self.at));
                     if matches!(refusal, NodeRejection::Left { .. }) {
-                        env.coverage.hit(Point::NodeLeft);
+                        env.coverage.hit(CoveragePoint::NodeLeft);
                     }
                     is_refused = true;
                 }
                 Effect::Event(note) => {
                     env.coverage.noted(&note);
-                    env.note(|_| format!("n{} notes: {}", self.at, describe::note(&note)));
+                    env.note(|_| format!("n{} notes: {}", self.at, trace_format::note(&note)));
                 }
             }
         }
@@ -231,9 +235,9 @@ impl Members {
     fn show(&mut self, view: Arc<View>, env: &mut Env) {
         env.checker.viewed(env.now, self.at, &view);
         for core in (0..env.endpoints[self.at].cores.count).map(CoreId) {
-            let place = Place { node: self.at, pid: self.pid, core };
+            let place = CoreAddr { node: self.at, pid: self.pid, core };
             // Views must arrive in order: a core never goes back to an older one.
-            let took = env.random.time(Duration::from_micros(20), Duration::from_micros(500));
+            let took = env.rng.duration(Duration::from_micros(20), Duration::from_micros(500));
             self.shown = self.shown.max(env.now + took);
             env.after(self.shown.since(env.now), Event::Core(place, CoreEvent::View(Arc::clone(&view))));
         }

@@ -12,8 +12,8 @@
 //! The daemon's own code encodes and decodes every byte that goes between nodes, to a log or into the LSM tree.
 
 mod clock;
-mod stage;
-mod delivery;
+mod env;
+mod network;
 mod disk;
 mod core;
 mod members;
@@ -25,15 +25,15 @@ use std::time::Duration;
 use sloop_protocol::ring::View;
 use sloop_wire::ring::ShardMap;
 
+use self::env::Endpoint;
+pub(super) use self::env::{Env, Network};
 use self::node::Paused;
 pub(super) use self::node::{Node, Part};
-use self::stage::Endpoint;
-pub(super) use self::stage::{Env, Network};
-use crate::chance::Random;
 use crate::checker::Observation;
 use crate::checker::model::NodeModel;
-use crate::coverage::Point;
+use crate::coverage::CoveragePoint;
 use crate::event::{CoreEvent, Event, FaultEnd, NodeIndex, WorldEvent};
+use crate::rng::SimRng;
 use crate::run_config::RunConfig;
 use crate::trace::Trace;
 
@@ -49,8 +49,8 @@ pub(super) struct Cluster {
 }
 
 impl Cluster {
-    pub(super) fn new(random: Random, config: RunConfig, trace: Trace) -> Cluster {
-        Cluster { env: Env::new(random, config, trace), nodes: Vec::new(), has_schedule: false, faults: 0 }
+    pub(super) fn new(rng: SimRng, config: RunConfig, trace: Trace) -> Cluster {
+        Cluster { env: Env::new(rng, config, trace), nodes: Vec::new(), has_schedule: false, faults: 0 }
     }
 
     /// Adds a machine without a process.
@@ -58,8 +58,8 @@ impl Cluster {
         let at = self.nodes.len();
         let name = format!("n{at}");
         let most = self.env.config.cores;
-        let count = u16::try_from(self.env.random.between(1, most.into())).expect("a few cores");
-        let cores = ShardMap { count, salt: self.env.random.bits() };
+        let count = u16::try_from(self.env.rng.between(1, most.into())).expect("a few cores");
+        let cores = ShardMap { count, salt: self.env.rng.next_u64() };
         let node = Node::new(at, &name, cores, &mut self.env);
         self.env.endpoints.push(Endpoint::new(node.id(), cores));
         self.env.checker.model.nodes.push(NodeModel::new(node.id(), cores));
@@ -83,7 +83,7 @@ impl Cluster {
             env.checker.report(env.now, "restart", format!("n{at} reports damage that does not exist: {what}"));
             return true;
         }
-        env.coverage.hit(Point::Damage);
+        env.coverage.hit(CoveragePoint::Corruption);
         self.lose_disk(at);
         false
     }
@@ -107,9 +107,9 @@ impl Cluster {
     /// A node, or a part of it, is paused: its events wait.
     pub(super) fn pause(&mut self, at: NodeIndex, part: Part) {
         let fault = match part {
-            Part::All => Point::Pause,
-            Part::Control => Point::ControlPause,
-            Part::Core(_) => Point::CorePause,
+            Part::All => CoveragePoint::Pause,
+            Part::Control => CoveragePoint::ControlPause,
+            Part::Core(_) => CoveragePoint::CorePause,
         };
         self.begin_fault(at, fault);
         self.nodes[at].paused = Some(Paused { part, waiting: Vec::new() });
@@ -119,10 +119,10 @@ impl Cluster {
     pub(super) fn resume(&mut self, at: NodeIndex) {
         if self.nodes[at].paused.as_ref().is_some_and(|paused| paused.part != Part::Control) {
             for (core, shard) in self.nodes[at].shards() {
-                self.env.checker.observe(self.env.now, &Observation::Resumes { node: at, core, shard });
+                self.env.checker.observe(self.env.now, &Observation::Resuming { node: at, core, shard });
             }
         }
-        self.disturb(at);
+        self.record_fault(at);
         let of_node = &mut self.env.checker.model.nodes[at];
         (of_node.is_paused, of_node.resumed_at) = (false, self.env.now);
         let Some(paused) = self.nodes[at].paused.take() else { return };
@@ -139,25 +139,25 @@ impl Cluster {
     /// Delays every message to a node by this time. Zero ends the fault.
     pub(super) fn slow_down(&mut self, at: NodeIndex, lag: Duration) {
         self.env.endpoints[at].lag = lag;
-        self.disturb(at);
+        self.record_fault(at);
         let now = self.env.now;
         self.env.checker.model.slow = (lag != Duration::ZERO).then_some((at, now));
     }
 
-    pub(super) fn begin_fault(&mut self, at: NodeIndex, fault: Point) {
+    pub(super) fn begin_fault(&mut self, at: NodeIndex, fault: CoveragePoint) {
         self.env.coverage.hit(fault);
-        self.disturb(at);
+        self.record_fault(at);
         self.env.note(|_| format!("-- n{at}: {}", fault.name()));
     }
 
     /// A fault affects this node, too.
-    pub(super) fn disturb(&mut self, at: NodeIndex) {
+    pub(super) fn record_fault(&mut self, at: NodeIndex) {
         let now = self.env.now;
-        self.env.checker.model.disturb(now, at);
+        self.env.checker.model.record_fault(now, at);
     }
 
     pub(super) fn end_fault_after(&mut self, least_ms: u64, most_ms: u64, end: FaultEnd) {
-        let wait = self.env.random.time(Duration::from_millis(least_ms), Duration::from_millis(most_ms));
+        let wait = self.env.rng.duration(Duration::from_millis(least_ms), Duration::from_millis(most_ms));
         self.faults += 1;
         self.env.after(wait, Event::World(WorldEvent::EndFault(end)));
     }

@@ -28,11 +28,11 @@ use sloop_wire::types::{ActorId, CoreId, Key, NodeId};
 
 use super::core::Core;
 use super::disk::Store;
+use super::env::{Env, address};
 use super::members::Members;
-use super::stage::{Env, address};
-use crate::checker::Found;
-use crate::event::{CoreEvent, Event, MembersEvent, NodeIndex, Pid, Place};
-use crate::run_config::OPERATIONS_MAX;
+use crate::checker::RecoveredState;
+use crate::event::{CoreAddr, CoreEvent, Event, MembersEvent, NodeIndex, Pid};
+use crate::run_config::DEDUP_CAPACITY;
 
 /// One node, whether it runs or not.
 pub(crate) struct Node {
@@ -76,7 +76,7 @@ impl Node {
             at,
             name: name.to_owned(),
             cores,
-            incarnation: u128::from(env.random.bits()),
+            incarnation: u128::from(env.rng.next_u64()),
             starts: 0,
             stamp: 0,
             store: Store::default(),
@@ -159,7 +159,7 @@ impl Node {
     pub(crate) fn start(&mut self, env: &mut Env) -> Result<(), String> {
         let (files, known) = (self.store.disk.files(), self.store.tree.flushed_positions());
         let replayed = replay(&files, &known).map_err(|error| error.to_string())?;
-        let (ring, seed) = (env.ring(), env.random.bits());
+        let (ring, seed) = (env.ring(), env.rng.next_u64());
         let trees = self.store.tree.merkle_trees();
         let set = |key: &Key| self.store.tree.get(&StorePlace::of(ring, key));
         let tree = |partition| Ok(trees.tree(partition).cloned());
@@ -170,7 +170,7 @@ impl Node {
         self.store.tree.start_flush(Arc::new(flush));
         self.store.tree.finish_flushes();
         self.starts = start;
-        self.stamp = env.random.bits();
+        self.stamp = env.rng.next_u64();
         self.pid += 1;
         self.begin(files.into_iter().filter_map(|file| SpareSegment::new(file.id, file.bytes.len() as u64)), env);
         Ok(())
@@ -181,7 +181,7 @@ impl Node {
         let endpoint = &mut env.endpoints[at];
         (endpoint.pid, endpoint.open, endpoint.cores) = (Some(pid), 0, self.cores);
         let mut found = self.found();
-        env.checker.model.nodes[at].wrong_tree = self.store.wrong_tree;
+        env.checker.model.nodes[at].corrupt_tree = self.store.corrupt_tree;
         env.checker.restarted(env.now, at, &found);
         if !self.store.damaged.is_empty() && self.has_other_owners() {
             // A real node does the same when it starts.
@@ -199,7 +199,7 @@ impl Node {
         let mut blocks: BTreeMap<_, _> = blocks.into_iter().map(|block| (block.id, block.operations)).collect();
         let ids: Vec<_> = blocks.keys().copied().collect();
         let mut operations =
-            LoadedOperations::load(&ids, self.cores, OPERATIONS_MAX, |id| blocks.remove(&id).ok_or(id))
+            LoadedOperations::load(&ids, self.cores, DEDUP_CAPACITY, |id| blocks.remove(&id).ok_or(id))
                 .expect("each block is read once");
         let mut cores = Vec::new();
         for (id, spares) in (0..).map(CoreId).zip(of_core) {
@@ -209,17 +209,17 @@ impl Node {
             let part = found.trees.filtered(|partition| self.cores.core_of(partition) == id);
             let shard = self.shard(id, replaced, hints, env);
             let log = LogId { start: self.starts, core: id };
-            let config = env.config.store.engine_config(log, env.ring(), env.random.bits());
+            let config = env.config.store.engine_config(log, env.ring(), env.rng.next_u64());
             let mut engine = Engine::new(config, spares, part);
             engine.inherit_dedup_blocks(env.clocks(at).instant, std::mem::take(&mut operations.blocks));
-            cores.push(Core::new(Place { node: at, pid, core: id }, shard, engine, env));
+            cores.push(Core::new(CoreAddr { node: at, pid, core: id }, shard, engine, env));
         }
         // A scrub may take a week to reach the partition. Until then, only repairs that find nothing to copy reveal it.
-        if let Some(partition) = self.store.wrong_tree
-            && (!self.has_other_owners() || env.random.per_mille(500))
+        if let Some(partition) = self.store.corrupt_tree
+            && (!self.has_other_owners() || env.rng.per_mille(500))
         {
-            let place = Place { node: at, pid, core: self.cores.core_of(partition) };
-            let wait = env.random.time(Duration::from_millis(100), Duration::from_secs(2));
+            let place = CoreAddr { node: at, pid, core: self.cores.core_of(partition) };
+            let wait = env.rng.duration(Duration::from_millis(100), Duration::from_secs(2));
             env.after(wait, Event::Core(place, CoreEvent::Scrubbed(partition)));
         }
         self.kept_actors.clear();
@@ -229,19 +229,19 @@ impl Node {
 
     fn shard(&self, id: CoreId, replaced: Vec<ReplacedOperation>, hints: Vec<(Key, Hint)>, env: &mut Env) -> Shard {
         let kept = self.kept_actors.get(id.index()).copied();
-        let (actor, counter) = kept.unwrap_or_else(|| (ActorId(env.random.bits()), 0));
+        let (actor, counter) = kept.unwrap_or_else(|| (ActorId(env.rng.next_u64()), 0));
         let shard_config = ShardConfig {
             context_key: env.config.context_key,
             core: id,
             actor,
             counter,
-            spare_actor: ActorId(env.random.bits()),
+            spare_actor: ActorId(env.rng.next_u64()),
             view: Arc::new(View::standalone(&self.name, self.cores, env.config.partitions)),
             replaced,
-            dedup_capacity: OPERATIONS_MAX,
+            dedup_capacity: DEDUP_CAPACITY,
             hints,
             missing: self.store.missing.iter().copied().filter(|missing| self.cores.core_of(*missing) == id).collect(),
-            seed: env.random.bits(),
+            seed: env.rng.next_u64(),
             background_rate: env.config.background_rate,
             anti_entropy_interval: env.config.anti_entropy_interval,
             repair_order: RepairOrder::Urgency,
@@ -260,7 +260,7 @@ impl Node {
     }
 
     /// Everything in the tree, except for the replaced operations.
-    fn found(&self) -> Found {
+    fn found(&self) -> RecoveredState {
         let tree = &self.store.tree;
         let read = |place: StorePlace| {
             let set = tree.get(&place).expect("flushed sets can be read");
@@ -268,10 +268,10 @@ impl Node {
         };
         let hints = self.kept(keyspace::hint_prefix(), keyspace::decode_hint);
         let hints = hints.into_iter().map(|(place, hint)| (place.key, hint)).collect();
-        Found {
+        RecoveredState {
             sets: tree.keys().into_iter().map(read).collect(),
             trees: tree.merkle_trees(),
-            has_wrong_queues: !tree.queues_match_data(),
+            has_inconsistent_queues: !tree.queues_match_data(),
             hints,
         }
     }
@@ -292,10 +292,10 @@ impl Node {
             zone: None,
             weight: None,
             persisted: self.known.clone(),
-            replication: env.config.wanted,
+            replication: env.config.replication,
             auto_join: env.config.auto_join,
             seeds: vec![],
-            seed: env.random.bits(),
+            seed: env.rng.next_u64(),
         }
     }
 
@@ -317,7 +317,7 @@ impl Node {
         } else {
             self.store.settle();
         }
-        let keeps_file = !loses_power || env.random.per_mille(500);
+        let keeps_file = !loses_power || env.rng.per_mille(500);
         if let Some(written) = process.members.into_written().filter(|_| keeps_file || self.known.is_none()) {
             self.known = Some(written);
         }
@@ -333,7 +333,7 @@ impl Node {
 
     /// An event for a process of the node.
     pub(crate) fn on_event(&mut self, event: Event, env: &mut Env) {
-        let (Event::Core(Place { pid, .. }, _) | Event::Members(_, pid, _)) = event else { return };
+        let (Event::Core(CoreAddr { pid, .. }, _) | Event::Members(_, pid, _)) = event else { return };
         let Some(Process { cores, members }) = self.process.as_mut().filter(|_| pid == self.pid) else {
             if let Event::Core(_, CoreEvent::ClientRequest { caller, .. }) = event {
                 env.hang_up(caller);
@@ -394,7 +394,7 @@ impl Node {
     }
 
     /// Whether the process runs, and no part of it is paused.
-    pub(crate) fn is_well(&self) -> bool {
+    pub(crate) fn is_healthy(&self) -> bool {
         self.process.is_some() && self.paused.is_none()
     }
 
@@ -431,13 +431,13 @@ impl Node {
             if files.is_empty() {
                 return false;
             }
-            let file = &files[env.random.index(files.len())];
+            let file = &files[env.rng.index(files.len())];
             if file.bytes.is_empty() {
                 continue;
             }
-            let at = env.random.index(file.bytes.len());
+            let at = env.rng.index(file.bytes.len());
             if file.bytes[at] != 0 {
-                self.store.disk.flip_bit(file.id, at * 8 + env.random.index(8));
+                self.store.disk.flip_bit(file.id, at * 8 + env.rng.index(8));
                 self.has_bit_flip = true;
                 return true;
             }
@@ -451,7 +451,7 @@ impl Node {
         if places.is_empty() || !self.has_other_owners() {
             return false;
         }
-        let place = &places[env.random.index(places.len())];
+        let place = &places[env.rng.index(places.len())];
         self.store.damaged.insert(place.key.clone())
     }
 
@@ -459,15 +459,15 @@ impl Node {
     pub(crate) fn change_tree(&mut self, env: &mut Env) {
         let trees = self.store.tree.merkle_trees();
         let all: Vec<_> = trees.iter().collect();
-        if self.store.wrong_tree.is_some() || all.is_empty() {
+        if self.store.corrupt_tree.is_some() || all.is_empty() {
             return;
         }
-        let (partition, tree) = all[env.random.index(all.len())];
+        let (partition, tree) = all[env.rng.index(all.len())];
         let mut tree = tree.clone();
-        let leaf = LeafIndex(u8::try_from(env.random.index(LEAVES_PER_TREE)).expect("a leaf"));
-        tree.apply(leaf, LeafDelta { digest: env.random.bits() | 1, ..LeafDelta::default() });
+        let leaf = LeafIndex(u8::try_from(env.rng.index(LEAVES_PER_TREE)).expect("a leaf"));
+        tree.apply(leaf, LeafDelta { digest: env.rng.next_u64() | 1, ..LeafDelta::default() });
         self.store.tree.put_merkle_tree(partition, &tree);
-        self.store.wrong_tree = Some(partition);
+        self.store.corrupt_tree = Some(partition);
     }
 
     /// Number of entries in the tables of its cores.

@@ -12,17 +12,17 @@ use sloop_wire::types::{Key, OperationId, Value};
 use super::transcript::Transcript;
 use crate::cluster::{Network, Part};
 use crate::event::{Event, MembersEvent, NodeIndex};
-use crate::run::{form_cluster, has_one_layout, not_at_rest};
+use crate::run::{form_cluster, has_one_layout, pending_work};
 use crate::run_config::{RunConfig, StoreSizes};
 use crate::trace::Trace;
 use crate::world::World;
-use crate::{Random, Scenario, describe};
+use crate::{Scenario, SimRng, trace_format};
 
 /// Time for all effects of a request or an admin command to play out.
 const TURN: Duration = Duration::from_millis(500);
 
 /// Polling interval for conditions. Every state that a script waits for lasts longer than this.
-const POLL: Duration = Duration::from_micros(100);
+const POLL_INTERVAL: Duration = Duration::from_micros(100);
 
 /// Time limit for a wait.
 const LIMIT: Duration = Duration::from_secs(240);
@@ -54,18 +54,18 @@ pub(super) struct Script {
 impl Script {
     /// Forms a cluster.
     pub(super) fn begin(settings: &[&str]) -> Script {
-        let random = Random::fastest(1);
+        let rng = SimRng::with_min_delays(1);
         let config = config(settings);
         let partition = Ring::new(config.partitions).partition(&key(TOPIC));
-        let mut world = World::new(random, config, Trace::on());
+        let mut world = World::new(rng, config, Trace::on());
         form_cluster(&mut world).unwrap_or_else(|(_, what)| panic!("{what}"));
         world.run(TURN);
         let transcript = Transcript::new(world.cluster.env.trace.lines().len(), partition);
         let mut script = Script { world, transcript, names: Vec::new(), orders: 0 };
-        let owners = script.owners();
+        let replicas = script.replicas();
         let mut spares = 0;
         for index in 0..script.world.cluster.nodes.len() {
-            let name = match owners.iter().position(|owner| *owner == index) {
+            let name = match replicas.iter().position(|replica| *replica == index) {
                 Some(place) => format!("owner{}", place + 1),
                 None => {
                     spares += 1;
@@ -85,11 +85,11 @@ impl Script {
         self.names.push(name);
     }
 
-    fn owners(&self) -> Vec<NodeIndex> {
+    fn replicas(&self) -> Vec<NodeIndex> {
         let world = &self.world;
         let view = world.cluster.nodes.iter().find_map(|node| node.view()).expect("a cluster was founded");
-        let owners = view.layout.replicas(world.cluster.env.ring().partition(&key(TOPIC)));
-        owners.filter_map(|owner| world.cluster.env.at(owner)).collect()
+        let replicas = view.layout.replicas(world.cluster.env.ring().partition(&key(TOPIC)));
+        replicas.filter_map(|replica| world.cluster.env.at(replica)).collect()
     }
 
     pub(super) fn perform(&mut self, command: &[&str]) -> Output {
@@ -114,7 +114,7 @@ impl Script {
             ["step", "at", node] => shown = self.step(node),
             ["order", order @ .., "at", member] => self.order(order, member),
             ["join", node, "by", member] => self.join(node, member),
-            ["wait", "until", "rest"] => self.wait(|world| has_one_layout(world) && not_at_rest(world).is_none()),
+            ["wait", "until", "rest"] => self.wait(|world| has_one_layout(world) && pending_work(world).is_none()),
             ["wait", "until", node, "is", "at", step] => self.wait_until(|script| script.step(node), step),
             ["wait", "until", node, "has", "forgotten", key] => {
                 self.wait_until(|script| script.copy(key, node), "nothing");
@@ -149,7 +149,7 @@ impl Script {
             ["clock", "of", node, "is", time, "ahead"] => {
                 let ahead = i64::try_from(duration(time).as_millis()).expect("a short time");
                 self.each(&[node], |world, index| world.cluster.env.endpoints[index].clock.jump(ahead));
-                self.each(&[node], |world, index| world.cluster.disturb(index));
+                self.each(&[node], |world, index| world.cluster.record_fault(index));
             }
             ["cut", node, "from", others @ ..] => {
                 let links = self.links(node, others);
@@ -184,10 +184,10 @@ impl Script {
         let after = |word: &str| words.iter().position(|other| *other == word).map(|index| words[index + 1]);
         let node = self.node(after("at").expect("a request names its node"));
         let client = after("by").map_or(0, client);
-        let (key, terms) = (key(words[1]), terms(words));
+        let (key, options) = (key(words[1]), options(words));
         let operation = after("named").map(|id| OperationId::new(id).expect("a short id"));
         let context = || self.world.clients.context(client, &key).expect("the client has a context of the key").clone();
-        let causality = if words.contains(&"context") {
+        let mode = if words.contains(&"context") {
             WriteMode::Context(context())
         } else if words.contains(&"if-unchanged") {
             WriteMode::Unchanged(context())
@@ -199,11 +199,11 @@ impl Script {
             WriteMode::Blind
         };
         let request = match words[0] {
-            "get" => Request::Get(Get { key, options: terms, after: None }),
-            "delete" => Request::Delete(Delete { key, mode: causality, operation, options: terms }),
+            "get" => Request::Get(Get { key, options, after: None }),
+            "delete" => Request::Delete(Delete { key, mode, operation, options }),
             _ => {
                 let value = Value::new(words[2].as_bytes().to_vec()).expect("a short value");
-                Request::Put(Put { key, value, mode: causality, operation, options: terms })
+                Request::Put(Put { key, value, mode, operation, options })
             }
         };
         self.wait(|world| world.cluster.env.serves(node));
@@ -224,7 +224,7 @@ impl Script {
         assert!(
             waited.is_some(),
             "the scene waits for too long: {:?}, {:?}",
-            not_at_rest(&self.world),
+            pending_work(&self.world),
             self.world.cluster.env.checker.violation
         );
     }
@@ -234,7 +234,7 @@ impl Script {
         let until = self.world.cluster.env.now + LIMIT;
         while describe(self) != expected {
             assert!(self.world.cluster.env.now < until, "the node shows {}, and not {expected}", describe(self));
-            self.world.run(POLL);
+            self.world.run(POLL_INTERVAL);
         }
     }
 
@@ -289,7 +289,7 @@ impl Script {
         let pid = self.world.cluster.env.endpoints[index].pid.expect("the member runs");
         self.world.cluster.env.after(Duration::ZERO, Event::Members(index, pid, MembersEvent::Order(id, order)));
         while !self.world.cluster.env.ordered.contains_key(&id) {
-            assert!(self.world.run(POLL), "a guarantee is violated");
+            assert!(self.world.run(POLL_INTERVAL), "a guarantee is violated");
         }
         if let Some(Err(why)) = self.world.cluster.env.ordered.remove(&id) {
             panic!("the order is refused: {why}");
@@ -298,11 +298,11 @@ impl Script {
 
     /// Describes the values that a node stores for a key, with `!` for a tombstone.
     fn copy(&self, name: &str, node: &str) -> String {
-        let set = self.world.cluster.env.checker.model.nodes[self.node(node)].sets.get(&key(name));
+        let set = self.world.cluster.env.checker.model.nodes[self.node(node)].data.get(&key(name));
         let versions = set.map_or(&[][..], |set| set.as_slice()).iter();
-        let mut values: Vec<String> = versions.map(|version| describe::value(version.value.as_ref())).collect();
+        let mut values: Vec<String> = versions.map(|version| trace_format::value(version.value.as_ref())).collect();
         values.sort_unstable();
-        describe::joined(values.into_iter())
+        trace_format::joined(values.into_iter())
     }
 
     /// Describes a node's current step in a layout change.
@@ -316,8 +316,8 @@ impl Script {
         let key = key(TOPIC);
         let (mut held, mut hints) = (Vec::new(), Vec::new());
         for (index, node) in self.world.cluster.env.checker.model.nodes.iter().enumerate() {
-            if let Some(set) = node.sets.get(&key) {
-                let versions = set.as_slice().iter().map(describe::version).collect::<Vec<_>>();
+            if let Some(set) = node.data.get(&key) {
+                let versions = set.as_slice().iter().map(trace_format::version).collect::<Vec<_>>();
                 held.push((index, format!("holds {}", versions.join(" | "))));
             }
             hints.extend(node.hints.keys().map(|(_, target)| (index, format!("owes k to {target}"))));
@@ -336,17 +336,17 @@ fn config(settings: &[&str]) -> RunConfig {
     let number = |name: &str, default: u8| setting(name).map_or(default, |number| number.parse().expect("a number"));
     let time = |name: &str, default: Duration| setting(name).map_or(default, duration);
     let ms = Duration::from_millis;
-    let calm = RunConfig::draw(Scenario::Calm, &mut Random::new(1));
+    let calm = RunConfig::draw(Scenario::Calm, &mut SimRng::new(1));
     RunConfig {
         partitions: setting("partitions").map_or(8, |number| number.parse().expect("a number")),
-        wanted: ReplicationConfig { n: number("n", 3), r: number("r", 2), w: number("w", 2) },
+        replication: ReplicationConfig { n: number("n", 3), r: number("r", 2), w: number("w", 2) },
         nodes: number("nodes", 3).into(),
         spares: 0,
         cores: 1,
         auto_join: false,
-        hop: ms(1),
-        sync: ms(1),
-        read: ms(1),
+        network_latency: ms(1),
+        fsync_latency: ms(1),
+        read_latency: ms(1),
         anti_entropy_interval: time("compare", Duration::from_secs(3_600)),
         keeps_hints: setting("hints") != Some("off"),
         hints_bytes_max: setting("hint-bytes").map_or(calm.hints_bytes_max, |bytes| bytes.parse().expect("a number")),
@@ -366,7 +366,7 @@ fn client(name: &str) -> usize {
     CLIENTS.iter().position(|known| *known == name).unwrap_or_else(|| panic!("no client is called {name}"))
 }
 
-fn terms(words: &[&str]) -> RequestOptions {
+fn options(words: &[&str]) -> RequestOptions {
     let number = |name: &str| words.iter().find_map(|word| word.strip_prefix(name)?.parse().ok()).unwrap_or(0);
     RequestOptions {
         quorum: u8::try_from(number("q=")).expect("a quorum"),

@@ -3,7 +3,7 @@
 
 mod changes;
 mod expiry;
-mod guards;
+mod conditional_writes;
 mod overwrites;
 mod repair;
 mod requests;

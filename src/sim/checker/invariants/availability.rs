@@ -5,16 +5,16 @@ use std::time::Duration;
 use sloop_wire::message::{Request, RequestOptions, ServerError};
 
 use super::retry::is_reused;
-use super::{Call, Checked, Instant, Model, Observation, about};
+use super::{Call, CheckResult, Instant, Model, Observation, fail_on_key};
 
 /// Time after the end of a fault by which every node has noticed the recovery.
-const QUIET: Duration = Duration::from_secs(5);
+const QUIET_PERIOD: Duration = Duration::from_secs(5);
 
 /// Shorter timeouts may leave no time for a hedge or a fallback, so such requests are not checked.
-const PATIENCE_MIN: Duration = Duration::from_secs(1);
+const MIN_TIMEOUT: Duration = Duration::from_secs(1);
 
-pub(super) fn observe(model: &Model, _: Instant, seen: &Observation<'_>) -> Checked {
-    let Observation::Answered { call, outcome: Err(failure) } = seen else { return Ok(()) };
+pub(super) fn observe(model: &Model, _: Instant, observation: &Observation<'_>) -> CheckResult {
+    let Observation::Replied { call, outcome: Err(failure) } = observation else { return Ok(()) };
     match failure {
         ServerError::QuorumNotMet { needed, got } | ServerError::PreconditionUnchecked { needed, got } => {
             failed(model, call, *needed, *got)
@@ -24,7 +24,7 @@ pub(super) fn observe(model: &Model, _: Instant, seen: &Observation<'_>) -> Chec
     }
 }
 
-fn failed(model: &Model, call: &Call, needed: u8, got: u8) -> Checked {
+fn failed(model: &Model, call: &Call, needed: u8, got: u8) -> CheckResult {
     let (node, request) = (&model.nodes[call.node], &call.request);
     if matches!(request, Request::Get(get) if get.after.is_some()) {
         // The context may refer to garbage-collected versions, which takes all replicas to establish.
@@ -36,41 +36,50 @@ fn failed(model: &Model, call: &Call, needed: u8, got: u8) -> Checked {
         return Ok(());
     }
     let is_read = matches!(request, Request::Get(_) | Request::ListKeys(_));
-    let is_checked = request.timeout() >= PATIENCE_MIN && (is_read || !request.options().strict);
-    let is_settled = !model.is_changing() && model.changed_at + QUIET < call.begun;
+    let is_checked = request.timeout() >= MIN_TIMEOUT && (is_read || !request.options().strict);
+    let is_settled = !model.is_changing() && model.changed_at + QUIET_PERIOD < call.started_at;
     let Some(view) = node.view.as_ref().filter(|_| is_checked && is_settled) else { return Ok(()) };
-    if !node.is_well_since(call.begun, QUIET) {
+    if !node.is_healthy_since(call.started_at, QUIET_PERIOD) {
         return Ok(());
     }
     let partition = request.partition(model.ring);
-    let owners = view.layout.replicas(partition).filter(|owner| view.has_data(&view.layout, *owner));
-    let is_well = |at: &usize| model.nodes[*at].is_well_since(call.begun, QUIET);
-    let well: Vec<usize> = owners.filter_map(|owner| model.at(owner)).filter(is_well).collect();
+    let replicas = view.layout.replicas(partition).filter(|replica| view.has_data(&view.layout, *replica));
+    let is_healthy = |index: &usize| model.nodes[*index].is_healthy_since(call.started_at, QUIET_PERIOD);
+    let healthy: Vec<usize> = replicas.filter_map(|replica| model.index_of(replica)).filter(is_healthy).collect();
     // A write that was forwarded twice is a retry, which first asks more replicas about the earlier attempt. A delete
     // starts with a read.
-    let copies = u8::try_from(view.layout.replicas(partition).count()).unwrap_or(u8::MAX);
+    let duplicates = u8::try_from(view.layout.replicas(partition).count()).unwrap_or(u8::MAX);
     // If fewer replicas cannot prove the requested staleness bound, the read needs the cluster's R.
-    let is_bounded =
-        request.options().max_staleness_ms.is_some_and(|stale_ms| stale_ms != RequestOptions::ANY_STALENESS);
+    let is_bounded = request
+        .options()
+        .max_staleness_ms
+        .is_some_and(|max_staleness_ms| max_staleness_ms != RequestOptions::ANY_STALENESS);
     let needed = if is_bounded { needed.max(view.layout.replication().r) } else { needed };
-    let enough =
-        if is_read { needed } else { needed.max((copies + 1).saturating_sub(needed)).max(view.layout.replication().r) };
-    if well.len() < usize::from(enough) {
+    let enough = if is_read {
+        needed
+    } else {
+        needed.max((duplicates + 1).saturating_sub(needed)).max(view.layout.replication().r)
+    };
+    if healthy.len() < usize::from(enough) {
         return Ok(());
     }
-    about(request.key(), format!("n{} got {got} of {needed}, and the owners {well:?} are well", call.node))
+    fail_on_key(
+        request.key(),
+        format!("n{} got {got} of {needed}, and the replicas {healthy:?} are healthy", call.node),
+    )
 }
 
 /// A read that has R responses succeeds, even if it was waiting for more.
-pub(super) fn answered(_: &Model, _: Instant, seen: &Observation<'_>) -> Checked {
-    let Observation::Answered { call, outcome: Err(ServerError::QuorumNotMet { needed, got }) } = seen else {
+pub(super) fn answered(_: &Model, _: Instant, observation: &Observation<'_>) -> CheckResult {
+    let Observation::Replied { call, outcome: Err(ServerError::QuorumNotMet { needed, got }) } = observation else {
         return Ok(());
     };
     match &call.request {
         // A read with a staleness bound may fail if R replicas cannot prove it.
-        Request::Get(get) if needed <= got && get.options.max_staleness_ms.is_none() => {
-            about(&get.key, format!("n{} fails a read with {got} responses, although it needs {needed}", call.node))
-        }
+        Request::Get(get) if needed <= got && get.options.max_staleness_ms.is_none() => fail_on_key(
+            &get.key,
+            format!("n{} fails a read with {got} responses, although it needs {needed}", call.node),
+        ),
         _ => Ok(()),
     }
 }
@@ -82,34 +91,34 @@ mod tests {
     use super::super::fixture::{Fixture, dot, get, put};
     use super::*;
 
-    const BEGUN: Instant = Instant(60_000_000);
+    const STARTED_AT: Instant = Instant(60_000_000);
 
     fn check(fixture: &Fixture) -> bool {
         check_request(fixture, get())
     }
 
     fn check_request(fixture: &Fixture, request: Request) -> bool {
-        let call = Call { begun: BEGUN, ..fixture.call(request) };
+        let call = Call { started_at: STARTED_AT, ..fixture.call(request) };
         let outcome = Err(ServerError::QuorumNotMet { needed: 2, got: 1 });
-        observe(&fixture.model, BEGUN, &Observation::Answered { call: &call, outcome: &outcome }).is_ok()
+        observe(&fixture.model, STARTED_AT, &Observation::Replied { call: &call, outcome: &outcome }).is_ok()
     }
 
     #[test]
-    fn requests_succeed_if_enough_owners_are_well() {
+    fn requests_succeed_with_enough_healthy_replicas() {
         let mut fixture = Fixture::new(3);
         assert!(!check(&fixture));
-        fixture.model.disturb(BEGUN, 2);
-        assert!(!check(&fixture), "two of three owners suffice");
+        fixture.model.record_fault(STARTED_AT, 2);
+        assert!(!check(&fixture), "two of three replicas suffice");
         fixture.model.nodes[1].is_paused = true;
-        assert!(check(&fixture), "two of three owners have a fault");
+        assert!(check(&fixture), "two of three replicas have a fault");
         fixture.model.nodes[1].is_paused = false;
         assert!(!check(&fixture));
         fixture.model.nodes[1].is_alive = false;
-        assert!(check(&fixture), "a dead owner counts like a paused one");
+        assert!(check(&fixture), "a dead replica counts like a paused one");
     }
 
     #[test]
-    fn a_write_whose_operation_id_was_used_for_another_may_fail() {
+    fn write_with_reused_operation_id_may_fail() {
         let mut fixture = Fixture::new(3);
         let write = |value| put(value, WriteMode::Blind, Some("id"));
         fixture.name(dot(1, 1), write("a"));
@@ -118,22 +127,22 @@ mod tests {
     }
 
     #[test]
-    fn requests_may_fail_after_a_fault_or_a_layout_change() {
+    fn requests_may_fail_after_faults_or_layout_changes() {
         let mut fixture = Fixture::new(3);
-        fixture.model.disturb(BEGUN, 0);
+        fixture.model.record_fault(STARTED_AT, 0);
         assert!(check(&fixture));
         let mut fixture = Fixture::new(3);
-        fixture.model.changed_at = BEGUN;
+        fixture.model.changed_at = STARTED_AT;
         assert!(check(&fixture));
     }
 
     #[test]
-    fn a_read_fails_only_if_too_few_owners_have_answered() {
+    fn read_fails_only_below_quorum() {
         let fixture = Fixture::new(3);
         let call = fixture.call(get());
         let fails = |got| {
             let outcome = Err(ServerError::QuorumNotMet { needed: 2, got });
-            answered(&fixture.model, Instant(12), &Observation::Answered { call: &call, outcome: &outcome })
+            answered(&fixture.model, Instant(12), &Observation::Replied { call: &call, outcome: &outcome })
         };
         assert!(fails(1).is_ok() && fails(2).is_err());
     }

@@ -8,41 +8,41 @@ use sloop_protocol::shard::Shard;
 use sloop_store::{Engine, EngineStats};
 use sloop_wire::message::Request;
 
-use super::{Checked, Instant, Invariant, Model, NodeIndex, Observation, about, problem};
+use super::{CheckResult, Instant, Invariant, Model, NodeIndex, Observation, fail, fail_on_key};
 
 /// Upper bound on a shard's in-flight entries (peer requests, writes and store reads) per client, key and partition.
-const IN_FLIGHT_EACH: usize = 64;
+const MAX_IN_FLIGHT_EACH: usize = 64;
 
 /// Upper bound on the bytes of one client's queued write.
 const WRITE_BYTES: usize = 4 * 1_024;
 
 /// Tolerance for the memory limits, in bytes. It covers writes that were just admitted and data from peers.
-const SLACK: u64 = 256 * 1_024;
+const TOLERANCE: u64 = 256 * 1_024;
 
 /// How late a shard may be in cleaning up writes that it has already acknowledged.
-const LATE: Duration = Duration::from_millis(100);
+const MAX_LATENESS: Duration = Duration::from_millis(100);
 
 #[derive(Default)]
 pub(super) struct Bounds {
     /// Requests that have timed out at the client. The node may still be processing them.
-    given_up: Vec<(NodeIndex, Request)>,
+    timed_out: Vec<(NodeIndex, Request)>,
 }
 
 impl Invariant for Bounds {
-    fn observe(&mut self, model: &Model, _: Instant, seen: &Observation<'_>) -> Checked {
-        match seen {
-            Observation::Core { node, shard, engine, .. } => check(model, *node, shard, engine),
+    fn observe(&mut self, model: &Model, _: Instant, observation: &Observation<'_>) -> CheckResult {
+        match observation {
+            Observation::Tick { node, shard, engine, .. } => check(model, *node, shard, engine),
             // A node forwards only what a client has sent to it.
             Observation::PeerRequest { node, request: PeerRequest::Forward(request) } => {
                 let open = model.calls.values().map(|call| (call.node, &call.request));
-                let given_up = self.given_up.iter().map(|(node, request)| (*node, request));
-                if open.chain(given_up).any(|(sender, other)| sender == *node && is_same(request, other)) {
+                let timed_out = self.timed_out.iter().map(|(node, request)| (*node, request));
+                if open.chain(timed_out).any(|(sender, other)| sender == *node && is_same(request, other)) {
                     return Ok(());
                 }
-                about(request.key(), format!("n{node} forwards a request that no client has sent to it"))
+                fail_on_key(request.key(), format!("n{node} forwards a request that no client has sent to it"))
             }
             Observation::Received { call, outcome: None } => {
-                self.given_up.push((call.node, call.request.clone()));
+                self.timed_out.push((call.node, call.request.clone()));
                 Ok(())
             }
             _ => Ok(()),
@@ -50,24 +50,24 @@ impl Invariant for Bounds {
     }
 }
 
-fn check(model: &Model, node: NodeIndex, shard: &Shard, engine: &Engine) -> Checked {
-    if shard.has_stragglers_older_than(STRAGGLER_TIMEOUT + LATE) {
-        return problem(format!("n{node} still waits for silent owners of a write that it has answered"));
+fn check(model: &Model, node: NodeIndex, shard: &Shard, engine: &Engine) -> CheckResult {
+    if shard.has_stragglers_older_than(STRAGGLER_TIMEOUT + MAX_LATENESS) {
+        return fail(format!("n{node} still waits for silent replicas of a write that it has answered"));
     }
     let (config, in_flight) = (&model.config, shard.table_entries());
     let keys = usize::try_from(config.keys).expect("a few keys");
     let each = config.clients + keys + usize::from(config.partitions);
-    if IN_FLIGHT_EACH * each + WRITE_BYTES * config.clients < in_flight {
-        return problem(format!("n{node} has {in_flight} entries in flight"));
+    if MAX_IN_FLIGHT_EACH * each + WRITE_BYTES * config.clients < in_flight {
+        return fail(format!("n{node} has {in_flight} entries in flight"));
     }
     within(model, node, engine.stats())
 }
 
-fn within(model: &Model, node: NodeIndex, stats: EngineStats) -> Checked {
+fn within(model: &Model, node: NodeIndex, stats: EngineStats) -> CheckResult {
     let (EngineStats { queue_bytes, memtable_bytes, frozen_bytes, .. }, limits) = (stats, model.config.store);
     let held = queue_bytes + memtable_bytes + frozen_bytes;
-    if limits.queue_bytes_max + SLACK < queue_bytes || limits.memtable_bytes_max + SLACK < held {
-        return problem(format!("n{node} holds {queue_bytes}, {memtable_bytes} and {frozen_bytes} bytes in memory"));
+    if limits.queue_bytes_max + TOLERANCE < queue_bytes || limits.memtable_bytes_max + TOLERANCE < held {
+        return fail(format!("n{node} holds {queue_bytes}, {memtable_bytes} and {frozen_bytes} bytes in memory"));
     }
     Ok(())
 }
@@ -91,14 +91,14 @@ mod tests {
 
     use super::super::fixture::{Fixture, put};
     use super::*;
-    use crate::event::Caller;
+    use crate::event::CallId;
 
     #[test]
-    fn a_node_forwards_only_requests_of_its_clients() {
+    fn node_forwards_only_client_requests() {
         let mut fixture = Fixture::new(2);
         let mut bounds = Bounds::default();
         let call = fixture.call(put("a", WriteMode::Blind, None));
-        fixture.model.calls.insert(Caller { client: 0, number: 1 }, call.clone());
+        fixture.model.calls.insert(CallId { client: 0, number: 1 }, call.clone());
         let forwards = |fixture: &Fixture, bounds: &mut Bounds, node, value| {
             let request = PeerRequest::Forward(Box::new(put(value, WriteMode::Blind, None)));
             bounds.observe(&fixture.model, Instant(1), &Observation::PeerRequest { node, request: &request }).is_ok()
@@ -112,10 +112,10 @@ mod tests {
     }
 
     #[test]
-    fn the_memory_of_a_store_is_bounded() {
+    fn store_memory_is_bounded() {
         let fixture = Fixture::new(1);
         let sizes = fixture.model.config.store;
-        let most = sizes.queue_bytes_max + SLACK;
+        let most = sizes.queue_bytes_max + TOLERANCE;
         let stats = |queue_bytes| EngineStats { queue_bytes, ..EngineStats::default() };
         let holds = |queue_bytes| within(&fixture.model, 0, stats(queue_bytes)).is_ok();
         assert!(holds(most.min(sizes.memtable_bytes_max)) && !holds(most + 1));

@@ -9,7 +9,7 @@ use sloop_protocol::io::{Append, Mutation};
 use sloop_wire::message::{ReadResult, Reply};
 use sloop_wire::types::{Dot, Key, WallTime};
 
-use super::{Call, Checked, Instant, Invariant, Model, NodeIndex, Observation, about};
+use super::{Call, CheckResult, Instant, Invariant, Model, NodeIndex, Observation, fail_on_key};
 
 /// Maximum difference between a node's time and the median. Nodes ignore offsets below a second, and changes of an
 /// offset below a second.
@@ -17,25 +17,25 @@ const TOLERANCE_MS: i64 = 2_000;
 
 #[derive(Default)]
 pub(super) struct Expiry {
-    /// Values that an owner dropped while the time was not known.
+    /// Values that a replica dropped while the time was not known.
     unchecked: BTreeSet<Dot>,
 }
 
 impl Invariant for Expiry {
-    fn observe(&mut self, model: &Model, _: Instant, seen: &Observation<'_>) -> Checked {
-        match (seen, model.cluster_time) {
-            (Observation::Answered { call, outcome: Ok(Reply::Read(found)) }, Some(now)) => {
-                self.read(model, now, call, found)
+    fn observe(&mut self, model: &Model, _: Instant, observation: &Observation<'_>) -> CheckResult {
+        match (observation, model.cluster_time) {
+            (Observation::Replied { call, outcome: Ok(Reply::Read(result)) }, Some(now)) => {
+                self.read(model, now, call, result)
             }
             (Observation::Appended { node, append: Append { key, mutation: change, .. }, is_new }, now) => {
                 match (change, now) {
                     (Mutation::Remove { .. }, now) => dropped(model, now, *node, key),
-                    (Mutation::Merge { incoming: came, .. }, None) => {
-                        self.unchecked.extend(emptied(came).map(|version| version.dot));
+                    (Mutation::Merge { incoming, .. }, None) => {
+                        self.unchecked.extend(stripped(incoming).map(|version| version.dot));
                         Ok(())
                     }
-                    (Mutation::Merge { incoming: came, .. }, Some(now)) if *is_new => written(now, *node, key, came),
-                    (Mutation::Merge { incoming: came, .. }, Some(now)) => self.is_over(now, *node, key, came),
+                    (Mutation::Merge { incoming, .. }, Some(now)) if *is_new => written(now, *node, key, incoming),
+                    (Mutation::Merge { incoming, .. }, Some(now)) => self.is_expired(now, *node, key, incoming),
                     _ => Ok(()),
                 }
             }
@@ -45,37 +45,44 @@ impl Invariant for Expiry {
 }
 
 impl Expiry {
-    fn read(&self, model: &Model, now: WallTime, call: &Call, found: &ReadResult) -> Checked {
-        let (key, of_key) = model.key_of(call);
+    fn read(&self, model: &Model, now: WallTime, call: &Call, result: &ReadResult) -> CheckResult {
+        let (key, key_model) = model.key_of(call);
         let is_late = |expires_at: Option<WallTime>| expires_at.is_some_and(|at| at.offset_by(TOLERANCE_MS) < now);
-        if let Some(sibling) = found.siblings.iter().find(|sibling| is_late(sibling.expires_at)) {
+        if let Some(sibling) = result.siblings.iter().find(|sibling| is_late(sibling.expires_at)) {
             let (dot, expires_at) = (sibling.dot, sibling.expires_at);
-            return about(key, format!("a read at {now:?} shows {dot}, which expired at {expires_at:?}"));
+            return fail_on_key(key, format!("a read at {now:?} shows {dot}, which expired at {expires_at:?}"));
         }
-        let Ok(context) = Context::decode(&found.context, model.config.context_key, key) else { return Ok(()) };
-        let mut sets = model.nodes.iter().filter_map(|node| node.sets.get(key));
-        let Some(first) = sets.next() else { return Ok(()) };
+        let Ok(context) = Context::decode(&result.context, model.config.context_key, key) else { return Ok(()) };
+        let mut data = model.nodes.iter().filter_map(|node| node.data.get(key));
+        let Some(first) = data.next() else { return Ok(()) };
         // A read must return every version that its context covers and that all holders have, or a duplicate of it.
         let is_checked =
             |version: &Version| context.history().covers(version.dot) && !self.unchecked.contains(&version.dot);
         for (version, _) in first.with_values().filter(|(version, _)| is_checked(version)) {
-            let is_shown = |dot| found.siblings.iter().any(|sibling| sibling.dot == dot);
+            let is_returned = |dot| result.siblings.iter().any(|sibling| sibling.dot == dot);
             let is_held =
-                || model.nodes.iter().filter_map(|node| node.sets.get(key)).all(|set| set.contains(version.dot));
+                || model.nodes.iter().filter_map(|node| node.data.get(key)).all(|set| set.contains(version.dot));
             let (dot, expires_at) = (version.dot, version.expires_at());
-            if is_early(now, version) && !is_shown(dot) && !of_key.history.copies(dot).any(is_shown) && is_held() {
-                return about(key, format!("a read at {now:?} hides {dot}, which expires at {expires_at:?}"));
+            if is_early(now, version)
+                && !is_returned(dot)
+                && !key_model.history.duplicates(dot).any(is_returned)
+                && is_held()
+            {
+                return fail_on_key(key, format!("a read at {now:?} hides {dot}, which expires at {expires_at:?}"));
             }
         }
         Ok(())
     }
 
     /// Checks that a replica only strips the value from a version once it has expired.
-    fn is_over(&self, now: WallTime, node: NodeIndex, key: &Key, came: &VersionSet) -> Checked {
-        match emptied(came).find(|version| is_early(now, version) && !self.unchecked.contains(&version.dot)) {
+    fn is_expired(&self, now: WallTime, node: NodeIndex, key: &Key, incoming: &VersionSet) -> CheckResult {
+        match stripped(incoming).find(|version| is_early(now, version) && !self.unchecked.contains(&version.dot)) {
             Some(version) => {
                 let (dot, expires_at) = (version.dot, version.expires_at());
-                about(key, format!("n{node} drops the value of {dot} at {now:?}, and it expires at {expires_at:?}"))
+                fail_on_key(
+                    key,
+                    format!("n{node} drops the value of {dot} at {now:?}, and it expires at {expires_at:?}"),
+                )
             }
             None => Ok(()),
         }
@@ -88,38 +95,40 @@ fn is_early(now: WallTime, version: &Version) -> bool {
 }
 
 /// Returns the versions whose expired value a replica has stripped.
-fn emptied(set: &VersionSet) -> impl Iterator<Item = &Version> {
+fn stripped(set: &VersionSet) -> impl Iterator<Item = &Version> {
     set.as_slice().iter().filter(|version| version.is_tombstone() && version.expires_at().is_some())
 }
 
 /// Checks that the coordinator of a write with a TTL used the cluster time.
-fn written(now: WallTime, node: NodeIndex, key: &Key, came: &VersionSet) -> Checked {
+fn written(now: WallTime, node: NodeIndex, key: &Key, incoming: &VersionSet) -> CheckResult {
     let is_off = |version: &&Version| TOLERANCE_MS.unsigned_abs() < version.written_at.0.abs_diff(now.0);
-    let mut expiring = came.as_slice().iter().filter(|version| version.expires_at().is_some());
+    let mut expiring = incoming.as_slice().iter().filter(|version| version.expires_at().is_some());
     match expiring.find(is_off) {
-        Some(Version { dot, written_at, .. }) => {
-            about(key, format!("n{node} writes {dot}, which expires, at {now:?}, and uses the time {written_at:?}"))
-        }
+        Some(Version { dot, written_at, .. }) => fail_on_key(
+            key,
+            format!("n{node} writes {dot}, which expires, at {now:?}, and uses the time {written_at:?}"),
+        ),
         None => Ok(()),
     }
 }
 
 /// Checks that a replica only purges a key whose values have expired, by its own clock as well. Other nodes may delete
 /// the key at any time. During a layout change, a shard may not know yet that it is a replica again.
-fn dropped(model: &Model, now: Option<WallTime>, node: NodeIndex, key: &Key) -> Checked {
-    let of_node = &model.nodes[node];
-    let is_owner = of_node.view.as_ref().is_some_and(|view| view.is_write_replica(view.me, model.ring.partition(key)));
-    let Some(set) = of_node.sets.get(key).filter(|_| is_owner && !model.is_changing()) else { return Ok(()) };
-    let (ends, latest) = (set.expires_at(), of_node.latest_time);
+fn dropped(model: &Model, now: Option<WallTime>, node: NodeIndex, key: &Key) -> CheckResult {
+    let node_model = &model.nodes[node];
+    let is_replica =
+        node_model.view.as_ref().is_some_and(|view| view.is_write_replica(view.me, model.ring.partition(key)));
+    let Some(set) = node_model.data.get(key).filter(|_| is_replica && !model.is_changing()) else { return Ok(()) };
+    let (ends, latest) = (set.expires_at(), node_model.latest_time);
     if let Some(ends) = ends.filter(|ends| latest < ends.offset_by(-TOLERANCE_MS)) {
-        return about(
+        return fail_on_key(
             key,
             format!("n{node} drops the key, whose values expire at {ends:?}, and its time is {latest:?}"),
         );
     }
     match now {
         Some(now) if ends.is_none_or(|ends| now < ends.offset_by(-TOLERANCE_MS)) => {
-            about(key, format!("n{node} drops the key at {now:?}, and its values expire at {ends:?}"))
+            fail_on_key(key, format!("n{node} drops the key at {now:?}, and its values expire at {ends:?}"))
         }
         _ => Ok(()),
     }
@@ -130,7 +139,7 @@ mod tests {
     use sloop_protocol::causality::VersionExtras;
     use sloop_protocol::merkle::LeafDelta;
 
-    use super::super::fixture::{Fixture, append, dot, found, get, key, set};
+    use super::super::fixture::{Fixture, append, dot, found, get, key, version_set};
     use super::*;
 
     /// Returns a first version that expires after 10 s.
@@ -139,23 +148,23 @@ mod tests {
         Version { extras, ..fixture.create(dot(1, 1), &[], Some("a")) }
     }
 
-    fn check(fixture: &mut Fixture, at_ms: u64, seen: &Observation<'_>) -> Checked {
+    fn check(fixture: &mut Fixture, at_ms: u64, observation: &Observation<'_>) -> CheckResult {
         fixture.model.cluster_time = Some(WallTime(at_ms));
         fixture.model.nodes[0].latest_time = WallTime(at_ms);
-        Expiry::default().observe(&fixture.model, Instant(1), seen)
+        Expiry::default().observe(&fixture.model, Instant(1), observation)
     }
 
     #[test]
-    fn a_value_is_shown_until_it_expires() {
+    fn value_is_returned_until_it_expires() {
         let mut fixture = Fixture::new(1);
         let version = expiring(&mut fixture);
-        fixture.hold(0, &set(&[(1, 1)], &[&version]));
-        let mut reads = |at_ms, is_shown: bool| {
+        fixture.hold(0, &version_set(&[(1, 1)], &[&version]));
+        let mut reads = |at_ms, is_returned: bool| {
             let mut reply = found(fixture.context_key, &[(dot(1, 1), "a")], 1);
             reply.siblings[0].expires_at = version.expires_at();
-            reply.siblings.truncate(usize::from(is_shown));
+            reply.siblings.truncate(usize::from(is_returned));
             let (call, outcome) = (fixture.call(get()), Ok(Reply::Read(reply)));
-            check(&mut fixture, at_ms, &Observation::Answered { call: &call, outcome: &outcome }).is_ok()
+            check(&mut fixture, at_ms, &Observation::Replied { call: &call, outcome: &outcome }).is_ok()
         };
         assert!(reads(1_000, true) && !reads(1_000, false));
         assert!(reads(10_000, true) && reads(10_000, false), "clocks differ a little");
@@ -163,18 +172,18 @@ mod tests {
     }
 
     #[test]
-    fn an_owner_drops_a_key_only_when_its_values_have_expired() {
+    fn replica_purges_only_expired_keys() {
         let mut fixture = Fixture::new(1);
         let version = expiring(&mut fixture);
-        fixture.hold(0, &set(&[(1, 1)], &[&version]));
+        fixture.hold(0, &version_set(&[(1, 1)], &[&version]));
         let drop = append(Mutation::Remove { leaf_delta: LeafDelta::default() });
-        let seen = Observation::Appended { node: 0, append: &drop, is_new: false };
-        assert!(check(&mut fixture, 1_000, &seen).is_err());
-        assert_eq!(check(&mut fixture, 20_000, &seen), Ok(()));
-        // The cluster time is not known, so the owner's own time decides.
+        let observation = Observation::Appended { node: 0, append: &drop, is_new: false };
+        assert!(check(&mut fixture, 1_000, &observation).is_err());
+        assert_eq!(check(&mut fixture, 20_000, &observation), Ok(()));
+        // The cluster time is not known, so the replica's own time decides.
         fixture.model.cluster_time = None;
         fixture.model.nodes[0].latest_time = WallTime(1_000);
-        assert!(Expiry::default().observe(&fixture.model, Instant(1), &seen).is_err());
-        assert_eq!(fixture.model.nodes[0].sets.len(), 1, "{}", key());
+        assert!(Expiry::default().observe(&fixture.model, Instant(1), &observation).is_err());
+        assert_eq!(fixture.model.nodes[0].data.len(), 1, "{}", key());
     }
 }

@@ -9,13 +9,13 @@ use sloop_protocol::limits::MAX_EXTRA_REPLICA_WAIT;
 use sloop_wire::message::{ReadResult, Reply};
 use sloop_wire::types::{CoreId, Key};
 
-use super::{Call, Checked, Instant, Invariant, Model, NodeIndex, Observation, about};
+use super::{Call, CheckResult, Instant, Invariant, Model, NodeIndex, Observation, fail_on_key};
 
 /// Time after a fault by which a replica responds again.
-const QUIET: Duration = Duration::from_secs(5);
+const QUIET_PERIOD: Duration = Duration::from_secs(5);
 
 /// Tolerance for a shard that reads its clock once per tick, and for clock drift.
-const SLACK: Duration = Duration::from_millis(500);
+const TOLERANCE: Duration = Duration::from_millis(500);
 
 #[derive(Default)]
 pub(super) struct FirstReads {
@@ -28,14 +28,14 @@ pub(super) struct FirstReads {
 }
 
 impl Invariant for FirstReads {
-    fn observe(&mut self, model: &Model, now: Instant, seen: &Observation<'_>) -> Checked {
-        match seen {
-            Observation::Core { node, core, shard, .. } => {
+    fn observe(&mut self, model: &Model, now: Instant, observation: &Observation<'_>) -> CheckResult {
+        match observation {
+            Observation::Tick { node, core, shard, .. } => {
                 self.check(model, now, (*node, *core), |key| shard.needs_extra_replica(key))?;
                 return self.check_marks(model, now, (*node, *core), |key| shard.verification_of(key));
             }
-            Observation::Answered { call, outcome: Ok(Reply::Read(found)) } => {
-                self.answered(model, now, call, found);
+            Observation::Replied { call, outcome: Ok(Reply::Read(result)) } => {
+                self.answered(model, now, call, result);
             }
             Observation::Restarted { node, .. } => {
                 self.keys.retain(|(index, _), _| index != node);
@@ -52,21 +52,22 @@ impl FirstReads {
         &mut self,
         model: &Model,
         now: Instant,
-        place: (NodeIndex, CoreId),
+        shard_id: (NodeIndex, CoreId),
         needs_more: impl Fn(&Key) -> bool,
-    ) -> Checked {
-        let cores = model.nodes[place.0].cores;
-        let here = model.keys.keys().filter(|key| cores.core_of(model.ring.partition(key)) == place.1);
-        let before = self.keys.remove(&place).unwrap_or_default();
+    ) -> CheckResult {
+        let cores = model.nodes[shard_id.0].cores;
+        let here = model.keys.keys().filter(|key| cores.core_of(model.ring.partition(key)) == shard_id.1);
+        let before = self.keys.remove(&shard_id).unwrap_or_default();
         let since = |key: &Key| (key.clone(), before.get(key).copied().unwrap_or(now));
         let keys: BTreeMap<Key, Instant> = here.filter(|key| needs_more(key)).map(since).collect();
-        let suspect = self.suspect.take_if(|(at, ..)| *at == place);
+        let suspect = self.suspect.take_if(|(at, ..)| *at == shard_id);
         let confirmed = suspect.filter(|(_, key, _)| keys.contains_key(key));
-        self.keys.insert(place, keys);
+        self.keys.insert(shard_id, keys);
         match confirmed {
-            Some(((node, _), key, owners)) => {
-                about(&key, format!("n{node} may lack writes of it, and only {owners} owners answer a first read"))
-            }
+            Some(((node, _), key, replicas)) => fail_on_key(
+                &key,
+                format!("n{node} may lack writes of it, and only {replicas} replicas answer a first read"),
+            ),
             None => Ok(()),
         }
     }
@@ -76,40 +77,45 @@ impl FirstReads {
         &mut self,
         model: &Model,
         now: Instant,
-        place: (NodeIndex, CoreId),
+        shard_id: (NodeIndex, CoreId),
         mark_of: impl Fn(&Key) -> Option<u32>,
-    ) -> Checked {
-        let before = self.marks.remove(&place).unwrap_or_default();
+    ) -> CheckResult {
+        let before = self.marks.remove(&shard_id).unwrap_or_default();
         let mut marks = BTreeMap::new();
         for (key, mark) in model.keys.keys().filter_map(|key| Some((key, mark_of(key)?))) {
             let since = before.get(key).filter(|(old, _)| *old == mark).map_or(now, |(_, since)| *since);
-            if now.since(since) > MARK_MAX_AGE + SLACK {
-                return about(key, format!("n{} has treated its copy as up to date for too long", place.0));
+            if now.since(since) > MARK_MAX_AGE + TOLERANCE {
+                return fail_on_key(key, format!("n{} has treated its copy as up to date for too long", shard_id.0));
             }
             marks.insert(key.clone(), (mark, since));
         }
-        self.marks.insert(place, marks);
+        self.marks.insert(shard_id, marks);
         Ok(())
     }
 
     /// Flags a read with too few responses, provided that all other replicas are healthy.
-    fn answered(&mut self, model: &Model, now: Instant, call: &Call, found: &ReadResult) {
-        let (key, level, wanted) = (call.key(), found.quorum, model.config.wanted);
-        let is_below = level.n == wanted.n && level.required + wanted.w <= wanted.n && level.replicas <= level.required;
+    fn answered(&mut self, model: &Model, now: Instant, call: &Call, result: &ReadResult) {
+        let (key, quorum, replication) = (call.key(), result.quorum, model.config.replication);
+        let is_below = quorum.n == replication.n
+            && quorum.required + replication.w <= replication.n
+            && quorum.replicas <= quorum.required;
         let longest = MAX_EXTRA_REPLICA_WAIT.min(call.request.timeout());
-        let is_soon = now.since(call.begun) < longest * 3 / 4;
+        let is_soon = now.since(call.started_at) < longest * 3 / 4;
         let node = &model.nodes[call.node];
         let partition = model.ring.partition(key);
-        let place = (call.node, node.cores.core_of(partition));
-        let is_due = self.keys.get(&place).and_then(|keys| keys.get(key)).is_some_and(|since| *since <= call.begun);
+        let shard_id = (call.node, node.cores.core_of(partition));
+        let is_due =
+            self.keys.get(&shard_id).and_then(|keys| keys.get(key)).is_some_and(|since| *since <= call.started_at);
         if !is_below || !is_soon || !is_due || call.request.options().max_staleness_ms.is_some() {
             return;
         }
         let Some(view) = &node.view else { return };
-        let is_well = |index: usize| model.nodes[index].is_well_since(call.begun, QUIET);
-        let mut others = view.layout.replicas(partition).filter(|owner| *owner != node.id);
-        if model.changed_at + QUIET < call.begun && others.all(|owner| model.at(owner).is_some_and(is_well)) {
-            self.suspect = Some((place, key.clone(), level.replicas));
+        let is_healthy = |index: usize| model.nodes[index].is_healthy_since(call.started_at, QUIET_PERIOD);
+        let mut others = view.layout.replicas(partition).filter(|replica| *replica != node.id);
+        if model.changed_at + QUIET_PERIOD < call.started_at
+            && others.all(|replica| model.index_of(replica).is_some_and(is_healthy))
+        {
+            self.suspect = Some((shard_id, key.clone(), quorum.replicas));
         }
     }
 }
@@ -121,36 +127,36 @@ mod tests {
     use super::super::fixture::{Fixture, dot, found, get, key};
     use super::*;
 
-    const BEGUN: Instant = Instant(20_000_000);
+    const STARTED_AT: Instant = Instant(20_000_000);
 
     /// Whether a read with R = 1 may be answered by `replicas` nodes, given the shard's state before and after it.
-    fn may_answer(owners: u8, took: Duration, needs_more: [bool; 2]) -> bool {
+    fn may_answer(replicas: u8, took: Duration, needs_more: [bool; 2]) -> bool {
         let mut fixture = Fixture::new(3);
         fixture.create(dot(1, 1), &[], Some("a"));
-        let place = (0, fixture.model.nodes[0].cores.core_of(fixture.model.ring.partition(&key())));
+        let shard_id = (0, fixture.model.nodes[0].cores.core_of(fixture.model.ring.partition(&key())));
         let mut reply = found(fixture.context_key, &[], 1);
-        reply.quorum = QuorumReport { n: 3, required: 1, replicas: owners, ..reply.quorum };
-        let call = Call { begun: BEGUN, ..fixture.call(get()) };
+        reply.quorum = QuorumReport { n: 3, required: 1, replicas, ..reply.quorum };
+        let call = Call { started_at: STARTED_AT, ..fixture.call(get()) };
         let mut reads = FirstReads::default();
-        reads.check(&fixture.model, BEGUN, place, |_| needs_more[0]).unwrap();
-        reads.answered(&fixture.model, BEGUN + took, &call, &reply);
-        reads.check(&fixture.model, BEGUN + took, place, |_| needs_more[1]).is_ok()
+        reads.check(&fixture.model, STARTED_AT, shard_id, |_| needs_more[0]).unwrap();
+        reads.answered(&fixture.model, STARTED_AT + took, &call, &reply);
+        reads.check(&fixture.model, STARTED_AT + took, shard_id, |_| needs_more[1]).is_ok()
     }
 
     #[test]
-    fn a_key_counts_as_up_to_date_for_some_seconds() {
+    fn key_stays_verified_only_briefly() {
         let mut fixture = Fixture::new(3);
         fixture.create(dot(1, 1), &[], Some("a"));
         let may_stay = |marks: [u32; 2]| {
             let mut reads = FirstReads::default();
             let mut check = |at, mark| reads.check_marks(&fixture.model, at, (0, CoreId(0)), |_| Some(mark)).is_ok();
-            check(BEGUN, marks[0]) && check(BEGUN + 2 * VERIFICATION_TTL, marks[1])
+            check(STARTED_AT, marks[0]) && check(STARTED_AT + 2 * VERIFICATION_TTL, marks[1])
         };
         assert!(may_stay([1, 3]) && !may_stay([1, 1]));
     }
 
     #[test]
-    fn a_copy_that_may_be_behind_answers_alone_only_if_the_others_are_late() {
+    fn divergent_replica_answers_alone_only_after_waiting() {
         let soon = Duration::from_millis(2);
         assert!(!may_answer(1, soon, [true, true]));
         assert!(may_answer(2, soon, [true, true]) && may_answer(1, MAX_EXTRA_REPLICA_WAIT, [true, true]));

@@ -18,7 +18,7 @@ use sloop_wire::ring::{InvalidLayout, LayoutId, ShardMap};
 use sloop_wire::types::{ActorId, CoreId, Dot, Instant, Key, OperationId, Value, WallTime};
 use smallvec::SmallVec;
 
-use crate::Random;
+use crate::SimRng;
 use crate::checker::model::{Call, Model, NodeModel};
 use crate::event::NodeIndex;
 use crate::run_config::{RunConfig, Scenario};
@@ -33,16 +33,16 @@ pub(super) struct Fixture {
 
 impl Fixture {
     pub(super) fn new(nodes: u64) -> Fixture {
-        let wanted = ReplicationConfig { n: 3, r: 2, w: 2 };
-        let config = RunConfig { wanted, ..RunConfig::draw(Scenario::Calm, &mut Random::new(1)) };
+        let replication = ReplicationConfig { n: 3, r: 2, w: 2 };
+        let config = RunConfig { replication, ..RunConfig::draw(Scenario::Calm, &mut SimRng::new(1)) };
         let mut model = Model::new(&config);
         let views: Vec<View> =
             (0..nodes).map(|n| View::standalone(&format!("n{n}"), CORES, config.partitions)).collect();
         let row = |view: &View| LayoutNode { id: view.me, data_dir_id: 0, zone: "".into(), weight: 1 };
         let mut rows: Vec<LayoutNode> = views.iter().map(row).collect();
         rows.sort_by_key(|row| row.id);
-        let owners = (0..config.partitions).flat_map(|_| 0..rows.len().min(3) as u16).collect();
-        let layout = Arc::new(layout(wanted, rows, owners));
+        let replicas = (0..config.partitions).flat_map(|_| 0..rows.len().min(3) as u16).collect();
+        let layout = Arc::new(layout(replication, rows, replicas));
         for view in views {
             let mut node = NodeModel::new(view.me, CORES);
             node.view = Some(Arc::new(View { layout: Arc::clone(&layout), ..view }));
@@ -53,13 +53,13 @@ impl Fixture {
         Fixture { model, context_key: config.context_key }
     }
 
-    /// Creates a version whose author had seen the version vector `seen`.
-    pub(super) fn create(&mut self, dot: Dot, seen: &[(u64, u64)], value: Option<&'static str>) -> Version {
+    /// Creates a version whose author had seen the version vector `observation`.
+    pub(super) fn create(&mut self, dot: Dot, observation: &[(u64, u64)], value: Option<&'static str>) -> Version {
         let value = value.map(|value| Value::new(value).unwrap());
         let version = Version { dot, value, written_at: WallTime(0), logical_time: 2, extras: None };
-        let seen: CausalHistory = seen.iter().map(|(actor, counter)| up_to(*actor, *counter)).collect();
+        let observation: CausalHistory = observation.iter().map(|(actor, counter)| up_to(*actor, *counter)).collect();
         let history = &mut self.model.key(&key()).history;
-        let saw = history.versions().keys().copied().filter(|dot| seen.covers(*dot)).collect();
+        let saw = history.versions().keys().copied().filter(|dot| observation.covers(*dot)).collect();
         history.add_version(version.clone(), saw, WriteMode::Blind);
         version
     }
@@ -75,22 +75,22 @@ impl Fixture {
     }
 
     /// Records that the client received an acknowledgement from `replicas` nodes.
-    pub(super) fn acknowledge(&mut self, dot: Dot, owners: u8) {
-        let level = QuorumReport { n: 3, required: owners, replicas: owners, fallbacks: 0, ..QuorumReport::default() };
-        let reply = Reply::Write(WriteResult { quorum: level, ..written(dot, &[], false) });
+    pub(super) fn acknowledge(&mut self, dot: Dot, replicas: u8) {
+        let quorum = QuorumReport { n: 3, required: replicas, replicas, fallbacks: 0, ..QuorumReport::default() };
+        let reply = Reply::Write(WriteResult { quorum, ..written(dot, &[], false) });
         let call = self.call(put("", WriteMode::Blind, None));
         self.model.received(Instant(10), &call, Some(&Ok(reply)));
     }
 
     /// Records that a node has durably stored `versions`.
     pub(super) fn hold(&mut self, node: NodeIndex, set: &Arc<VersionSet>) {
-        self.model.nodes[node].sets.insert(key(), Arc::clone(set));
+        self.model.nodes[node].data.insert(key(), Arc::clone(set));
     }
 
     /// Returns a request to the first node that starts now.
     pub(super) fn call(&self, request: Request) -> Call {
         let acknowledged = self.model.acknowledged;
-        Call { node: 0, request, begun: Instant(11), deadline: None, acknowledged, done: None }
+        Call { node: 0, request, started_at: Instant(11), deadline: None, acknowledged, done: None }
     }
 
     /// An empty store.
@@ -102,10 +102,10 @@ impl Fixture {
 }
 
 /// Builds a layout without validating its placement.
-pub(super) fn layout(wanted: ReplicationConfig, rows: Vec<LayoutNode>, owners: Vec<u16>) -> Layout {
-    let fixture = |hash| Layout::from_parts(LayoutId { number: 2, hash }, wanted, rows.clone(), owners.clone());
+pub(super) fn layout(replication: ReplicationConfig, rows: Vec<LayoutNode>, replicas: Vec<u16>) -> Layout {
+    let fixture = |hash| Layout::from_parts(LayoutId { number: 2, hash }, replication, rows.clone(), replicas.clone());
     match fixture(0) {
-        Err(InvalidLayout::Hash { found, .. }) => fixture(found).unwrap(),
+        Err(InvalidLayout::Hash { result, .. }) => fixture(result).unwrap(),
         other => other.unwrap(),
     }
 }
@@ -123,7 +123,7 @@ fn up_to(actor: u64, counter: u64) -> DotRange {
     DotRange::up_to(dot(actor, counter))
 }
 
-pub(super) fn set(vector: &[(u64, u64)], versions: &[&Version]) -> Arc<VersionSet> {
+pub(super) fn version_set(vector: &[(u64, u64)], versions: &[&Version]) -> Arc<VersionSet> {
     let history = vector.iter().map(|(actor, counter)| up_to(*actor, *counter)).collect();
     let versions: Vec<Version> = versions.iter().copied().cloned().collect();
     Arc::new(VersionSet::new(history, versions).unwrap())
@@ -135,21 +135,21 @@ pub(super) fn append(change: Mutation) -> Append {
 
 /// An append of this version, which replaces all others.
 pub(super) fn append_version(version: &Version) -> Append {
-    let state = set(&[(version.dot.actor.0, version.dot.counter)], &[version]);
+    let state = version_set(&[(version.dot.actor.0, version.dot.counter)], &[version]);
     append_set(&state, &state)
 }
 
 /// An append of `incoming` that results in `state`.
-pub(super) fn append_set(state: &Arc<VersionSet>, came: &Arc<VersionSet>) -> Append {
-    append_of(key(), state, came)
+pub(super) fn append_set(state: &Arc<VersionSet>, incoming: &Arc<VersionSet>) -> Append {
+    append_of(key(), state, incoming)
 }
 
-pub(super) fn append_of(key: Key, state: &Arc<VersionSet>, came: &Arc<VersionSet>) -> Append {
-    let (state, came, shift) = (Arc::clone(state), Arc::clone(came), LeafDelta::default());
+pub(super) fn append_of(key: Key, state: &Arc<VersionSet>, incoming: &Arc<VersionSet>) -> Append {
+    let (state, incoming, shift) = (Arc::clone(state), Arc::clone(incoming), LeafDelta::default());
     Append {
         lsn: Lsn(1),
         key,
-        mutation: Mutation::Merge { merged: state, incoming: came, replaced: SmallVec::new(), leaf_delta: shift },
+        mutation: Mutation::Merge { merged: state, incoming, replaced: SmallVec::new(), leaf_delta: shift },
     }
 }
 
@@ -161,24 +161,19 @@ pub(super) fn get() -> Request {
     Request::Get(Get::new(key()))
 }
 
-pub(super) fn put(value: &'static str, causality: WriteMode, name: Option<&str>) -> Request {
+pub(super) fn put(value: &'static str, mode: WriteMode, name: Option<&str>) -> Request {
     let operation = name.map(|name| OperationId::new(name).unwrap());
     Request::Put(Put {
         key: key(),
         value: Value::new(value).unwrap(),
-        mode: causality,
+        mode,
         operation,
         options: RequestOptions::default(),
     })
 }
 
-pub(super) fn written(dot: Dot, superseded: &[Dot], remembered: bool) -> WriteResult {
-    WriteResult {
-        dot,
-        superseded: superseded.iter().copied().collect(),
-        deduplicated: remembered,
-        ..WriteResult::default()
-    }
+pub(super) fn written(dot: Dot, superseded: &[Dot], deduplicated: bool) -> WriteResult {
+    WriteResult { dot, superseded: superseded.iter().copied().collect(), deduplicated, ..WriteResult::default() }
 }
 
 /// The reply to a read from `r` of three replicas that returns these versions.
@@ -191,6 +186,6 @@ pub(super) fn found(context_key: ContextKey, shown: &[(Dot, &'static str)], r: u
     };
     let context =
         Context::from_history(shown.iter().map(|(dot, _)| DotRange::up_to(*dot)).collect()).encode(context_key, &key());
-    let level = QuorumReport { n: 3, required: r, replicas: r, fallbacks: 0, ..QuorumReport::default() };
-    ReadResult { siblings: shown.iter().map(sibling).collect(), context, quorum: level, replica_names: vec![] }
+    let quorum = QuorumReport { n: 3, required: r, replicas: r, fallbacks: 0, ..QuorumReport::default() };
+    ReadResult { siblings: shown.iter().map(sibling).collect(), context, quorum, replica_names: vec![] }
 }

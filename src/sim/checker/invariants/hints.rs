@@ -11,24 +11,24 @@ use sloop_protocol::io::{Append, Mutation};
 use sloop_wire::message::{Reply, WriteResult};
 use sloop_wire::types::{Dot, Key, NodeId};
 
-use super::{Call, Checked, Instant, Invariant, Model, NodeIndex, Observation, about};
+use super::{Call, CheckResult, Instant, Invariant, Model, NodeIndex, Observation, fail_on_key};
 
 /// Time for which a node may still act on the previous layout after switching to a new one.
-const SETTLED: Duration = Duration::from_secs(1);
+const SETTLING_TIME: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 pub(super) struct Hints {
     /// The causal history that the holder had when it last stored a counted hint, by holder, key and target.
     hinted: BTreeMap<(NodeIndex, Key, NodeId), CausalHistory>,
     /// All targets for which a node has ever stored a counted hint for the key.
-    kept_for: BTreeMap<(NodeIndex, Key), BTreeSet<NodeId>>,
+    all_targets: BTreeMap<(NodeIndex, Key), BTreeSet<NodeId>>,
 }
 
 impl Invariant for Hints {
-    fn observe(&mut self, model: &Model, now: Instant, seen: &Observation<'_>) -> Checked {
-        match seen {
+    fn observe(&mut self, model: &Model, now: Instant, observation: &Observation<'_>) -> CheckResult {
+        match observation {
             Observation::Durable { node, append: Append { key, mutation: change, .. } } => match change {
-                Mutation::Hint(hint) if hint.counted => self.store(*node, key, hint.target, &model.nodes[*node].sets),
+                Mutation::Hint(hint) if hint.counted => self.store(*node, key, hint.target, &model.nodes[*node].data),
                 Mutation::HintDelivered { target } => {
                     if let Some(hinted) = self.hinted.remove(&(*node, key.clone(), *target)) {
                         return delivered(model, now, (*node, key, *target), &hinted);
@@ -36,14 +36,14 @@ impl Invariant for Hints {
                 }
                 _ => {}
             },
-            Observation::Answered { call, outcome: Ok(Reply::Write(written)) } if written.quorum.fallbacks > 0 => {
+            Observation::Replied { call, outcome: Ok(Reply::Write(written)) } if written.quorum.fallbacks > 0 => {
                 return self.written(model, call, written);
             }
             // Hints that are recovered at startup still count.
             Observation::Restarted { node, found } => {
                 self.hinted.retain(|(holder, ..), _| holder != node);
                 for (key, hint) in found.hints.iter().filter(|(_, hint)| hint.counted) {
-                    self.store(*node, key, hint.target, &found.sets);
+                    self.store(*node, key, hint.target, &found.data);
                 }
             }
             _ => {}
@@ -53,28 +53,28 @@ impl Invariant for Hints {
 }
 
 impl Hints {
-    fn store(&mut self, node: NodeIndex, key: &Key, target: NodeId, sets: &BTreeMap<Key, Arc<VersionSet>>) {
-        let held = sets.get(key).map(|set| set.history().clone());
+    fn store(&mut self, node: NodeIndex, key: &Key, target: NodeId, data: &BTreeMap<Key, Arc<VersionSet>>) {
+        let held = data.get(key).map(|set| set.history().clone());
         self.hinted.insert((node, key.clone(), target), held.unwrap_or_default());
-        self.kept_for.entry((node, key.clone())).or_default().insert(target);
+        self.all_targets.entry((node, key.clone())).or_default().insert(target);
     }
 
     /// Checks that as many nodes hold or have delivered a hint as the reply reports fallbacks.
-    fn written(&self, model: &Model, call: &Call, WriteResult { dot, quorum: level, .. }: &WriteResult) -> Checked {
-        let (expected, key) = (usize::from(level.fallbacks), call.key());
+    fn written(&self, model: &Model, call: &Call, WriteResult { dot, quorum, .. }: &WriteResult) -> CheckResult {
+        let (expected, key) = (usize::from(quorum.fallbacks), call.key());
         let keeps =
             |index: &NodeIndex| model.nodes[*index].has_seen(key, *dot) && self.has_hint(model, *index, key, *dot);
         let found = (0..model.nodes.len()).filter(keeps).count();
         if expected <= found {
             return Ok(());
         }
-        about(key, format!("{dot} was acknowledged by {expected} fallbacks, and {found} have a hint"))
+        fail_on_key(key, format!("{dot} was acknowledged by {expected} fallbacks, and {found} have a hint"))
     }
 
     fn has_hint(&self, model: &Model, index: NodeIndex, key: &Key, dot: Dot) -> bool {
-        let Some(targets) = self.kept_for.get(&(index, key.clone())) else { return false };
+        let Some(targets) = self.all_targets.get(&(index, key.clone())) else { return false };
         let has_arrived =
-            |target: &NodeId| model.at(*target).is_some_and(|index| model.nodes[index].has_seen(key, dot));
+            |target: &NodeId| model.index_of(*target).is_some_and(|index| model.nodes[index].has_seen(key, dot));
         targets.iter().any(|target| self.hinted.contains_key(&(index, key.clone(), *target)) || has_arrived(target))
     }
 }
@@ -86,23 +86,26 @@ fn delivered(
     now: Instant,
     (node, key, target): (NodeIndex, &Key, NodeId),
     hinted: &CausalHistory,
-) -> Checked {
+) -> CheckResult {
     let Some(view) = &model.nodes[node].view else { return Ok(()) };
     let lacks = |index: NodeIndex| hinted.dots().find(|dot| !model.nodes[index].has_seen(key, *dot));
     let partition = model.ring.partition(key);
     // A shard that resumes from a pause first works through the views that it missed.
     let holder = &model.nodes[node];
-    if holder.is_paused || now.since(holder.viewed_at.max(holder.resumed_at)) < SETTLED {
+    if holder.is_paused || now.since(holder.viewed_at.max(holder.resumed_at)) < SETTLING_TIME {
         return Ok(());
     }
-    let Some(lacked) = model.at(target).and_then(lacks) else { return Ok(()) };
+    let Some(lacked) = model.index_of(target).and_then(lacks) else { return Ok(()) };
     if view.is_write_replica(target, partition) {
-        return about(key, format!("n{node} deletes its hint for {target}, which has not seen {lacked}"));
+        return fail_on_key(key, format!("n{node} deletes its hint for {target}, which has not seen {lacked}"));
     }
-    let others = view.layout.replicas(partition).filter(|owner| *owner != view.me);
-    let is_hinted = |owner: NodeId| model.nodes[node].hints.contains_key(&(key.clone(), owner));
-    match others.into_iter().find(|owner| !is_hinted(*owner) && model.at(*owner).and_then(lacks).is_some()) {
-        Some(owner) => about(key, format!("n{node} deletes its hint for {target}, and stores none for {owner}")),
+    let others = view.layout.replicas(partition).filter(|replica| *replica != view.me);
+    let is_hinted = |replica: NodeId| model.nodes[node].hints.contains_key(&(key.clone(), replica));
+    match others.into_iter().find(|replica| !is_hinted(*replica) && model.index_of(*replica).and_then(lacks).is_some())
+    {
+        Some(replica) => {
+            fail_on_key(key, format!("n{node} deletes its hint for {target}, and stores none for {replica}"))
+        }
         None => Ok(()),
     }
 }
@@ -112,7 +115,7 @@ mod tests {
     use sloop_protocol::io::Hint;
     use sloop_wire::message::{QuorumReport, WriteMode};
 
-    use super::super::fixture::{Fixture, append, dot, key, put, set, written};
+    use super::super::fixture::{Fixture, append, dot, key, put, version_set, written};
     use super::*;
 
     const LATER: Instant = Instant(10_000_000);
@@ -122,20 +125,20 @@ mod tests {
         let (mut fixture, mut hints) = (Fixture::new(3), Hints::default());
         let version = fixture.create(dot(1, 1), &[], Some("a"));
         fixture.acknowledge(dot(1, 1), 2);
-        fixture.hold(0, &set(&[(1, 1)], &[&version]));
+        fixture.hold(0, &version_set(&[(1, 1)], &[&version]));
         let target = fixture.model.nodes[2].id;
         let hint = append(Mutation::Hint(Hint { target, counted: true }));
         assert_eq!(hints.observe(&fixture.model, LATER, &Observation::Durable { node: 0, append: &hint }), Ok(()));
-        fixture.model.keep(0, &hint);
+        fixture.model.on_durable(0, &hint);
         (fixture, hints, target)
     }
 
     #[test]
-    fn a_hint_is_deleted_only_after_its_target_has_the_data() {
+    fn hint_is_deleted_only_after_delivery() {
         for has_arrived in [false, true] {
             let (mut fixture, mut hints, target) = with_hint();
             if has_arrived {
-                fixture.hold(2, &fixture.model.nodes[0].sets[&key()].clone());
+                fixture.hold(2, &fixture.model.nodes[0].data[&key()].clone());
             }
             let gone = append(Mutation::HintDelivered { target });
             let verdict = hints.observe(&fixture.model, LATER, &Observation::Durable { node: 0, append: &gone });
@@ -144,13 +147,13 @@ mod tests {
     }
 
     #[test]
-    fn a_reply_counts_only_fallbacks_that_keep_a_hint() {
+    fn reply_counts_only_fallbacks_with_hints() {
         let (fixture, mut hints, _) = with_hint();
         let call = fixture.call(put("a", WriteMode::Blind, None));
         for (fallbacks, is_valid) in [(0, true), (1, true), (2, false)] {
-            let level = QuorumReport { n: 3, required: 2, replicas: 1, fallbacks, ..QuorumReport::default() };
-            let outcome = Ok(Reply::Write(WriteResult { quorum: level, ..written(dot(1, 1), &[], false) }));
-            let answered = Observation::Answered { call: &call, outcome: &outcome };
+            let quorum = QuorumReport { n: 3, required: 2, replicas: 1, fallbacks, ..QuorumReport::default() };
+            let outcome = Ok(Reply::Write(WriteResult { quorum, ..written(dot(1, 1), &[], false) }));
+            let answered = Observation::Replied { call: &call, outcome: &outcome };
             assert_eq!(hints.observe(&fixture.model, LATER, &answered).is_ok(), is_valid);
         }
     }

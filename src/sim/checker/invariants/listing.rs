@@ -9,24 +9,24 @@ use sloop_wire::message::{ListKeys, Page, Reply, Request};
 use sloop_wire::ring::Ring;
 use sloop_wire::types::{Dot, Key};
 
-use super::{Call, Checked, Instant, KeyModel, Known, Model, Observation, about, problem};
+use super::{AckedWrites, Call, CheckResult, Instant, KeyModel, Model, Observation, fail, fail_on_key};
 
-pub(super) fn observe(model: &Model, _: Instant, seen: &Observation<'_>) -> Checked {
-    let Observation::Answered { call, outcome: Ok(Reply::Keys(page)) } = seen else { return Ok(()) };
-    let Request::ListKeys(list) = &call.request else { return problem("only a listing is answered with a page") };
+pub(super) fn observe(model: &Model, _: Instant, observation: &Observation<'_>) -> CheckResult {
+    let Observation::Replied { call, outcome: Ok(Reply::Keys(page)) } = observation else { return Ok(()) };
+    let Request::ListKeys(list) = &call.request else { return fail("only a listing is answered with a page") };
     if !page.keys.is_sorted_by(|one, other| one < other) {
-        return problem(format!("a page is not in order: {page:?}"));
+        return fail(format!("a page is not in order: {page:?}"));
     }
     let belongs = |key: &Key| covers(model.ring, list, page, key) && model.keys.contains_key(key);
     if let Some(key) = page.keys.iter().find(|key| !belongs(key)) {
-        return about(key, "the key is on a page to which it does not belong");
+        return fail_on_key(key, "the key is on a page to which it does not belong");
     }
-    for (key, of_key) in model.keys.iter().filter(|(key, _)| covers(model.ring, list, page, key)) {
+    for (key, key_model) in model.keys.iter().filter(|(key, _)| covers(model.ring, list, page, key)) {
         let (n, r) = (page.quorum.n, page.quorum.required);
         let is_listed = page.keys.binary_search(key).is_ok();
-        for (w, known) in of_key.known.iter().filter(|(w, _)| n < r + **w) {
-            if let Some(what) = mistake(of_key, call, known, is_listed) {
-                return about(key, format!("a listing of R {r} {what}, which {w} owners had acknowledged"));
+        for (w, known) in key_model.acked_by_quorum.iter().filter(|(w, _)| n < r + **w) {
+            if let Some(message) = find_error(key_model, call, known, is_listed) {
+                return fail_on_key(key, format!("a listing of R {r} {message}, which {w} replicas had acknowledged"));
             }
         }
     }
@@ -41,27 +41,27 @@ fn covers(ring: Ring, list: &ListKeys, page: &Page, key: &Key) -> bool {
         && page.next.as_ref().is_none_or(|next| key <= next)
 }
 
-fn mistake(of_key: &KeyModel, call: &Call, known: &Known, is_listed: bool) -> Option<String> {
+fn find_error(key_model: &KeyModel, call: &Call, known: &AckedWrites, is_listed: bool) -> Option<String> {
     if !is_listed {
-        let missed = known.dots_before(call).find(|dot| is_lasting(of_key, *dot));
+        let missed = known.dots_before(call).find(|dot| is_permanent(key_model, *dot));
         return missed.map(|dot| format!("misses {dot}"));
     }
-    let mut created = of_key.history.versions().values().map(|created| &created.version);
+    let mut created = key_model.history.versions().values().map(|created| &created.version);
     let is_gone = |version: &Version| version.is_tombstone() || known.had_replaced(call, version.dot);
     let is_deleted = known.dots_before(call).next().is_some() && created.all(is_gone);
     is_deleted.then(|| "shows the key in spite of a delete".to_owned())
 }
 
 /// Whether a version has a value without a TTL that no write can have replaced.
-fn is_lasting(of_key: &KeyModel, dot: Dot) -> bool {
-    let history = &of_key.history;
-    let copies: BTreeSet<Dot> = history.copies(dot).chain([dot]).collect();
-    let mut others = history.versions().values().filter(|created| !copies.contains(&created.version.dot));
+fn is_permanent(key_model: &KeyModel, dot: Dot) -> bool {
+    let history = &key_model.history;
+    let duplicates: BTreeSet<Dot> = history.duplicates(dot).chain([dot]).collect();
+    let mut others = history.versions().values().filter(|created| !duplicates.contains(&created.version.dot));
     let has_value = |dot| {
         let version = history.get(dot).map(|created| &created.version);
         version.is_some_and(|version| !version.is_tombstone() && version.expires_at().is_none())
     };
-    has_value(dot) && others.all(|created| created.author.saw.is_disjoint(&copies))
+    has_value(dot) && others.all(|created| created.author.saw.is_disjoint(&duplicates))
 }
 
 #[cfg(test)]
@@ -73,25 +73,25 @@ mod tests {
     use super::*;
 
     /// Checks a page that was read from `r` replicas.
-    fn check(fixture: &Fixture, keys: &[Key], r: u8, after: Option<Key>) -> Checked {
+    fn check(fixture: &Fixture, keys: &[Key], r: u8, after: Option<Key>) -> CheckResult {
         let partition = fixture.model.ring.partition(&key());
         let request =
             ListKeys { partition, prefix: Bytes::new(), after, limit: 10, options: RequestOptions::default() };
         let call = fixture.call(Request::ListKeys(request));
-        let level = QuorumReport { n: 3, required: r, replicas: r, ..QuorumReport::default() };
-        let outcome = Ok(Reply::Keys(Page { keys: keys.to_vec(), next: None, quorum: level }));
-        observe(&fixture.model, Instant(1), &Observation::Answered { call: &call, outcome: &outcome })
+        let quorum = QuorumReport { n: 3, required: r, replicas: r, ..QuorumReport::default() };
+        let outcome = Ok(Reply::Keys(Page { keys: keys.to_vec(), next: None, quorum }));
+        observe(&fixture.model, Instant(1), &Observation::Replied { call: &call, outcome: &outcome })
     }
 
     #[test]
-    fn an_acknowledged_key_is_listed_until_a_write_may_have_replaced_it() {
+    fn acknowledged_key_is_listed_until_superseded() {
         let mut fixture = Fixture::new(3);
         fixture.create(dot(1, 1), &[], Some("a"));
         assert_eq!(check(&fixture, &[], 2, None), Ok(()), "the key was not acknowledged");
         fixture.acknowledge(dot(1, 1), 2);
         assert!(check(&fixture, &[], 2, None).is_err());
         assert_eq!(check(&fixture, &[key()], 2, None), Ok(()));
-        assert_eq!(check(&fixture, &[], 1, None), Ok(()), "the owner that was asked may lack it");
+        assert_eq!(check(&fixture, &[], 1, None), Ok(()), "the replica that was asked may lack it");
         assert_eq!(check(&fixture, &[], 2, Some(key())), Ok(()), "the key was on an earlier page");
         assert!(check(&fixture, &[key()], 2, Some(key())).is_err(), "the key is on two pages");
         fixture.create(dot(1, 2), &[(1, 1)], None);

@@ -6,21 +6,21 @@ mod write_quorum;
 mod hints;
 mod restart;
 mod superseded;
-mod guard;
+mod precondition;
 mod expiry;
 mod replaced;
 mod overwritten;
 mod resurrection;
-mod one_dot;
+mod unique_dot;
 mod nothing_written;
-mod reading;
+mod quorum_read;
 mod listing;
 mod staleness;
 mod first_reads;
 mod repairs;
 mod retry;
 mod convergence;
-mod trees;
+mod merkle_trees;
 mod deadline;
 mod hedges;
 mod availability;
@@ -31,8 +31,8 @@ mod fixture;
 
 use sloop_wire::types::Instant;
 
-use crate::checker::model::{Call, Found, KeyModel, Known, Model, NodeModel};
-use crate::checker::observation::{Checked, Observation, Problem, Rest, about, problem};
+use crate::checker::model::{AckedWrites, Call, KeyModel, Model, NodeModel, RecoveredState};
+use crate::checker::observation::{CheckResult, Failure, Observation, QuiescentState, fail, fail_on_key};
 use crate::event::NodeIndex;
 use crate::run_config::RunConfig;
 
@@ -42,12 +42,12 @@ pub(super) trait Invariant {
     ///
     /// # Errors
     /// If the observation violates the guarantee.
-    fn observe(&mut self, model: &Model, now: Instant, seen: &Observation<'_>) -> Checked;
+    fn observe(&mut self, model: &Model, now: Instant, observation: &Observation<'_>) -> CheckResult;
 }
 
-impl<F: FnMut(&Model, Instant, &Observation<'_>) -> Checked> Invariant for F {
-    fn observe(&mut self, model: &Model, now: Instant, seen: &Observation<'_>) -> Checked {
-        self(model, now, seen)
+impl<F: FnMut(&Model, Instant, &Observation<'_>) -> CheckResult> Invariant for F {
+    fn observe(&mut self, model: &Model, now: Instant, observation: &Observation<'_>) -> CheckResult {
+        self(model, now, observation)
     }
 }
 
@@ -62,34 +62,34 @@ pub(super) fn all() -> Invariants {
         ("hints", Box::new(hints::Hints::default())),
         ("restart", Box::new(restart::Restart::default())),
         ("readable", Box::new(restart::readable)),
-        ("damage", Box::new(restart::damage)),
+        ("corruption", Box::new(restart::corruption)),
         ("superseded", Box::new(superseded::observe)),
-        ("guard", Box::new(guard::Guards::default())),
-        ("deleted", Box::new(guard::deleted)),
+        ("precondition", Box::new(precondition::Preconditions::default())),
+        ("deleted", Box::new(precondition::deleted)),
         ("expiry", Box::new(expiry::Expiry::default())),
         ("replaced", Box::new(replaced::observe)),
         ("overwritten", Box::new(overwritten::Overwritten::default())),
-        ("one_version", Box::new(retry::one_version)),
+        ("one_version", Box::new(retry::one_version_per_operation)),
         ("resurrection", Box::new(resurrection::observe)),
-        ("one_dot", Box::new(one_dot::OneDot::default())),
+        ("unique_dot", Box::new(unique_dot::UniqueDot::default())),
         ("nothing_written", Box::new(nothing_written::NothingWritten::default())),
-        ("reading", Box::new(reading::observe)),
+        ("quorum_read", Box::new(quorum_read::observe)),
         ("listing", Box::new(listing::observe)),
         ("staleness", Box::new(staleness::observe)),
-        ("session", Box::new(reading::session)),
+        ("session", Box::new(quorum_read::session)),
         ("first_reads", Box::new(first_reads::FirstReads::default())),
-        ("turns", Box::new(repairs::Turns::default())),
-        ("apart", Box::new(repairs::Apart::default())),
-        ("age", Box::new(repairs::Age::default())),
-        ("budget", Box::new(repairs::budget)),
-        ("answered", Box::new(availability::answered)),
+        ("repair_fairness", Box::new(repairs::RepairFairness::default())),
+        ("repair_isolation", Box::new(repairs::RepairIsolation::default())),
+        ("divergence_age", Box::new(repairs::DivergenceAge::default())),
+        ("throttle", Box::new(repairs::throttle)),
+        ("quorum_reached", Box::new(availability::answered)),
         ("retry", Box::new(retry::Retry::default())),
         ("convergence", Box::new(convergence::observe)),
-        ("trees", Box::new(trees::Trees::default())),
+        ("merkle_trees", Box::new(merkle_trees::Trees::default())),
         ("deadline", Box::new(deadline::observe)),
-        ("too_late", Box::new(deadline::TooLate::default())),
+        ("expired_request", Box::new(deadline::ExpiredRequests::default())),
         ("hedges", Box::new(hedges::Hedges::default())),
-        ("one_slow", Box::new(hedges::OneSlow::default())),
+        ("slow_node_isolation", Box::new(hedges::SlowNodeIsolation::default())),
         ("availability", Box::new(availability::observe)),
         ("placement", Box::new(placement::Placement::default())),
         ("bounds", Box::new(bounds::Bounds::default())),
@@ -101,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_promises_name_every_invariant() {
+    fn docs_list_every_invariant() {
         let promises = include_str!("../../../../docs/PROMISES.md");
         let unnamed = all().iter().map(|(name, _)| *name).find(|name| {
             let name = format!("`{name}`");

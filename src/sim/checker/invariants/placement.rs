@@ -7,7 +7,7 @@ use sloop_protocol::ring::Layout;
 use sloop_wire::ring::{LayoutId, Partition};
 use sloop_wire::types::NodeId;
 
-use super::{Checked, Instant, Invariant, Model, Observation, Problem, problem};
+use super::{CheckResult, Failure, Instant, Invariant, Model, Observation, fail};
 
 #[derive(Default)]
 pub(super) struct Placement {
@@ -16,28 +16,28 @@ pub(super) struct Placement {
 }
 
 impl Invariant for Placement {
-    fn observe(&mut self, model: &Model, _: Instant, seen: &Observation<'_>) -> Checked {
-        let Observation::Viewed { node, view } = seen else { return Ok(()) };
+    fn observe(&mut self, model: &Model, _: Instant, observation: &Observation<'_>) -> CheckResult {
+        let Observation::ViewChanged { node, view } = observation else { return Ok(()) };
         let checked = &mut self.known;
         let all = view.change.iter().flat_map(|change| [&change.current, &change.pending]).chain([&view.layout]);
         let mut new = all.filter(|layout| checked.insert(layout.id()));
         new.try_for_each(|layout| check_layout(model, layout))
-            .map_err(|problem| Problem { what: format!("n{node} uses this layout: {}", problem.what), ..problem })
+            .map_err(|fail| Failure { message: format!("n{node} uses this layout: {}", fail.message), ..fail })
     }
 }
 
-fn check_layout(model: &Model, layout: &Layout) -> Checked {
+fn check_layout(model: &Model, layout: &Layout) -> CheckResult {
     if layout.partitions() != model.ring.partitions() {
-        return problem(format!("layout {:?} has {} partitions", layout.id(), layout.partitions()));
+        return fail(format!("layout {:?} has {} partitions", layout.id(), layout.partitions()));
     }
     let zones: BTreeSet<&str> = layout.nodes().iter().map(|node| &*node.zone).collect();
     let zone_of = |node: &NodeId| layout.nodes().iter().find(|node| node.id == *node).map(|node| &*node.zone);
-    let copies = layout.nodes().len().min(layout.replication().n.into());
+    let duplicates = layout.nodes().len().min(layout.replication().n.into());
     for partition in (0..layout.partitions()).map(Partition) {
-        let owners: BTreeSet<NodeId> = layout.replicas(partition).collect();
-        let owner_zones: BTreeSet<&str> = owners.iter().filter_map(zone_of).collect();
-        if owners.len() != copies || owner_zones.len() < zones.len().min(copies) {
-            return problem(format!("{:?} gives {partition:?} to {owners:?} in {owner_zones:?}", layout.id()));
+        let replicas: BTreeSet<NodeId> = layout.replicas(partition).collect();
+        let replica_zones: BTreeSet<&str> = replicas.iter().filter_map(zone_of).collect();
+        if replicas.len() != duplicates || replica_zones.len() < zones.len().min(duplicates) {
+            return fail(format!("{:?} gives {partition:?} to {replicas:?} in {replica_zones:?}", layout.id()));
         }
     }
     let nodes = layout.nodes();
@@ -47,7 +47,7 @@ fn check_layout(model: &Model, layout: &Layout) -> Checked {
     let load = |node: NodeId| (0..layout.partitions()).filter(|n| layout.is_replica(node, Partition(*n))).count();
     let loads: Vec<usize> = nodes.iter().map(|node| load(node.id)).collect();
     match (loads.iter().max(), loads.iter().min()) {
-        (Some(most), Some(least)) if least + 1 < *most => problem(format!("{:?} loads {loads:?}", layout.id())),
+        (Some(most), Some(least)) if least + 1 < *most => fail(format!("{:?} loads {loads:?}", layout.id())),
         _ => Ok(()),
     }
 }
@@ -65,17 +65,18 @@ mod tests {
         (1..).zip(&zones).map(node).collect()
     }
 
-    fn check(zones: [&str; 3], n: u8, owners: &[u16]) -> Checked {
+    fn check(zones: [&str; 3], n: u8, replicas: &[u16]) -> CheckResult {
         let fixture = Fixture::new(1);
-        let owners = owners.iter().copied().cycle().take(usize::from(fixture.model.ring.partitions()) * usize::from(n));
-        check_layout(&fixture.model, &layout(ReplicationConfig { n, r: 1, w: 1 }, nodes(zones), owners.collect()))
+        let replicas =
+            replicas.iter().copied().cycle().take(usize::from(fixture.model.ring.partitions()) * usize::from(n));
+        check_layout(&fixture.model, &layout(ReplicationConfig { n, r: 1, w: 1 }, nodes(zones), replicas.collect()))
     }
 
     #[test]
-    fn owners_are_in_distinct_zones_and_own_equal_shares() {
+    fn replicas_are_spread_over_zones_and_balanced() {
         assert_eq!(check(["", "", ""], 3, &[0, 1, 2]), Ok(()));
         assert_eq!(check(["a", "a", "b"], 2, &[0, 2]), Ok(()));
-        assert!(check(["a", "a", "b"], 2, &[0, 1]).is_err(), "two owners are in one zone");
+        assert!(check(["a", "a", "b"], 2, &[0, 1]).is_err(), "two replicas are in one zone");
         assert!(check(["", "", ""], 2, &[0, 1]).is_err(), "one node owns nothing");
     }
 }

@@ -10,19 +10,19 @@ use sloop_protocol::throttle::KEY_COST;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{CoreId, NodeId};
 
-use super::trees::tree_of;
-use super::{Checked, Instant, Invariant, Model, NodeIndex, Observation, problem};
+use super::merkle_trees::tree_of;
+use super::{CheckResult, Instant, Invariant, Model, NodeIndex, Observation, fail};
 
 /// A shard, identified by its node and core.
-type Place = (NodeIndex, CoreId);
+type ShardId = (NodeIndex, CoreId);
 
 /// A divergence is skipped while another repair of its partition runs, which lasts as long as a few repairs.
-const PASSED_SLACK: u64 = 2 * OLDEST_ONE_IN;
+const SKIP_TOLERANCE: u64 = 2 * OLDEST_ONE_IN;
 
 /// Every fourth repair with a peer shard takes the oldest divergence, so each one waits for a bounded number of more
 /// urgent ones.
 #[derive(Default)]
-pub(super) struct Turns(BTreeMap<Place, BTreeMap<(Partition, NodeId), Waiting>>);
+pub(super) struct RepairFairness(BTreeMap<ShardId, BTreeMap<(Partition, NodeId), Waiting>>);
 
 /// A divergence that is ready to be repaired.
 struct Waiting {
@@ -33,31 +33,33 @@ struct Waiting {
     older: BTreeSet<Partition>,
 }
 
-impl Invariant for Turns {
-    fn observe(&mut self, _: &Model, now: Instant, seen: &Observation<'_>) -> Checked {
-        let Observation::Core { node, core, shard, differences, .. } = seen else { return forget(&mut self.0, seen) };
+impl Invariant for RepairFairness {
+    fn observe(&mut self, _: &Model, now: Instant, observation: &Observation<'_>) -> CheckResult {
+        let Observation::Tick { node, core, shard, divergences, .. } = observation else {
+            return forget(&mut self.0, observation);
+        };
         let passed = shard.max_repairs_skipped();
         if passed >= OLDEST_ONE_IN {
-            return problem(format!("n{node} has passed over its oldest difference in {passed} repairs in a row"));
+            return fail(format!("n{node} has passed over its oldest divergence in {passed} repairs in a row"));
         }
-        let repairs = |partition, owner| shard.repairs_with(partition, owner);
-        self.check((*node, *core), now, differences, repairs)
+        let repairs = |partition, replica| shard.repairs_with(partition, replica);
+        self.check((*node, *core), now, divergences, repairs)
     }
 }
 
-impl Turns {
+impl RepairFairness {
     /// Checks a shard's divergences, which are sorted oldest first. `repairs` returns the number of repairs that it has
     /// started with a replica.
     fn check(
         &mut self,
-        place: Place,
+        shard_id: ShardId,
         now: Instant,
-        differences: &[OutOfSync],
+        divergences: &[OutOfSync],
         repairs: impl Fn(Partition, NodeId) -> u64,
-    ) -> Checked {
-        let mut before = self.0.remove(&place).unwrap_or_default();
+    ) -> CheckResult {
+        let mut before = self.0.remove(&shard_id).unwrap_or_default();
         let mut waiting = BTreeMap::new();
-        for divergence in differences.iter().filter(|divergence| divergence.state == RepairState::Waiting) {
+        for divergence in divergences.iter().filter(|divergence| divergence.state == RepairState::Waiting) {
             let (pair, repairs) =
                 ((divergence.partition, divergence.replica), repairs(divergence.partition, divergence.replica));
             let is_same = |kept: &Waiting| kept.repairs <= repairs;
@@ -69,25 +71,25 @@ impl Turns {
                     && divergence.age <= other.age
                     && other.partition != divergence.partition
             };
-            kept.older.extend(differences.iter().filter(is_older).map(|other| other.partition));
+            kept.older.extend(divergences.iter().filter(is_older).map(|other| other.partition));
             // An older divergence can come up for repair again after a second.
             let older = kept.older.len() as u64 * (1 + now.since(kept.since).as_secs());
             let passed = repairs - kept.repairs;
-            if OLDEST_ONE_IN * (older + 1) + PASSED_SLACK < passed {
-                let (node, partition) = (place.0, divergence.partition.0);
-                return problem(format!(
+            if OLDEST_ONE_IN * (older + 1) + SKIP_TOLERANCE < passed {
+                let (node, partition) = (shard_id.0, divergence.partition.0);
+                return fail(format!(
                     "n{node} has made {passed} repairs while partition {partition} waited, and {older} were older"
                 ));
             }
             waiting.insert(pair, kept);
         }
-        self.0.insert(place, waiting);
+        self.0.insert(shard_id, waiting);
         Ok(())
     }
 }
 
 /// Maximum delay before a repair starts. A shard starts repairs on each tick, at least every 100 ms.
-const IDLE_MAX: Duration = Duration::from_secs(1);
+const MAX_IDLE: Duration = Duration::from_secs(1);
 
 /// A shard on another node.
 type Peer = (NodeId, CoreId);
@@ -95,30 +97,32 @@ type Peer = (NodeId, CoreId);
 /// A slow replica does not delay repairs with other replicas. The map records since when a shard could have started a
 /// repair with a peer but has not.
 #[derive(Default)]
-pub(super) struct Apart(BTreeMap<Place, BTreeMap<Peer, Instant>>);
+pub(super) struct RepairIsolation(BTreeMap<ShardId, BTreeMap<Peer, Instant>>);
 
-impl Invariant for Apart {
-    fn observe(&mut self, model: &Model, now: Instant, seen: &Observation<'_>) -> Checked {
-        let Observation::Core { node, core, shard, differences, .. } = seen else { return forget(&mut self.0, seen) };
+impl Invariant for RepairIsolation {
+    fn observe(&mut self, model: &Model, now: Instant, observation: &Observation<'_>) -> CheckResult {
+        let Observation::Tick { node, core, shard, divergences, .. } = observation else {
+            return forget(&mut self.0, observation);
+        };
         let peers = |(partition, peers): (Partition, &[NodeId])| {
-            let cores = peers.iter().filter_map(|peer| Some((*peer, model.nodes[model.at(*peer)?].cores)));
+            let cores = peers.iter().filter_map(|peer| Some((*peer, model.nodes[model.index_of(*peer)?].cores)));
             (partition, cores.map(|(peer, cores)| (peer, cores.core_of(partition))).collect())
         };
         let syncs = shard.sessions().map(|syncs| syncs.into_iter().map(peers).collect::<Vec<_>>());
-        self.check((*node, *core), now, differences, syncs.as_deref())
+        self.check((*node, *core), now, divergences, syncs.as_deref())
     }
 }
 
-impl Apart {
+impl RepairIsolation {
     /// `syncs` are the sessions in flight with their peers, or `None` if the shard may not start another.
     fn check(
         &mut self,
-        place: Place,
+        shard_id: ShardId,
         now: Instant,
-        differences: &[OutOfSync],
+        divergences: &[OutOfSync],
         syncs: Option<&[(Partition, Vec<Peer>)]>,
-    ) -> Checked {
-        let before = self.0.remove(&place).unwrap_or_default();
+    ) -> CheckResult {
+        let before = self.0.remove(&shard_id).unwrap_or_default();
         let Some(syncs) = syncs else { return Ok(()) };
         let busy: BTreeSet<Peer> = syncs.iter().flat_map(|(_, peers)| peers.iter().copied()).collect();
         let could_start = |divergence: &&OutOfSync| {
@@ -127,16 +131,16 @@ impl Apart {
                 && syncs.iter().all(|(partition, _)| *partition != divergence.partition)
         };
         let mut idle = BTreeMap::new();
-        for divergence in differences.iter().filter(could_start) {
+        for divergence in divergences.iter().filter(could_start) {
             let peer = (divergence.replica, divergence.core);
             let since = before.get(&peer).copied().unwrap_or(now);
-            if now.since(since) > IDLE_MAX {
-                let (node, partition, owner) = (place.0, divergence.partition.0, divergence.replica);
-                return problem(format!("n{node} repairs nothing with {owner}, although partition {partition} waits"));
+            if now.since(since) > MAX_IDLE {
+                let (node, partition, replica) = (shard_id.0, divergence.partition.0, divergence.replica);
+                return fail(format!("n{node} repairs nothing with {replica}, although partition {partition} waits"));
             }
             idle.insert(peer, since);
         }
-        self.0.insert(place, idle);
+        self.0.insert(shard_id, idle);
         Ok(())
     }
 }
@@ -145,17 +149,17 @@ impl Apart {
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Tolerance because a comparison does not read both replicas at the same instant.
-const SLACK: Duration = Duration::from_millis(500);
+const TOLERANCE: Duration = Duration::from_millis(500);
 
 /// The clock of a node runs at most one part in this many fast or slow.
 const DRIFT_ONE_IN: u32 = 50;
 
 /// The reported age of a divergence grows until that divergence is repaired. Other repairs do not reset it.
 #[derive(Default)]
-pub(super) struct Age(BTreeMap<Place, Seen>);
+pub(super) struct DivergenceAge(BTreeMap<ShardId, LastCheck>);
 
 /// The Merkle leaves in which a shard differs from other replicas, and since when it has known.
-struct Seen {
+struct LastCheck {
     at: Instant,
     leaves: BTreeMap<(Partition, NodeId), BTreeMap<Leaf, Instant>>,
 }
@@ -163,28 +167,30 @@ struct Seen {
 /// A mismatched leaf: its index in the Merkle tree and both digests.
 type Leaf = (usize, u64, u64);
 
-impl Invariant for Age {
-    fn observe(&mut self, model: &Model, now: Instant, seen: &Observation<'_>) -> Checked {
-        let Observation::Core { node, core, shard, differences, .. } = seen else { return forget(&mut self.0, seen) };
-        let place = (*node, *core);
-        if self.0.get(&place).is_some_and(|seen| now.since(seen.at) < INTERVAL) {
+impl Invariant for DivergenceAge {
+    fn observe(&mut self, model: &Model, now: Instant, observation: &Observation<'_>) -> CheckResult {
+        let Observation::Tick { node, core, shard, divergences, .. } = observation else {
+            return forget(&mut self.0, observation);
+        };
+        let shard_id = (*node, *core);
+        if self.0.get(&shard_id).is_some_and(|observation| now.since(observation.at) < INTERVAL) {
             return Ok(());
         }
-        self.check(model, place, now, differences, |partition, owner| shard.has_compared(partition, owner))
+        self.check(model, shard_id, now, divergences, |partition, replica| shard.has_compared(partition, replica))
     }
 }
 
-impl Age {
+impl DivergenceAge {
     fn check(
         &mut self,
         model: &Model,
-        place: Place,
+        shard_id: ShardId,
         now: Instant,
         reported: &[OutOfSync],
         has_compared: impl Fn(Partition, NodeId) -> bool,
-    ) -> Checked {
-        let before = self.0.remove(&place).filter(|seen| model.nodes[place.0].viewed_at < seen.at);
-        let before = before.map_or_else(BTreeMap::new, |seen| seen.leaves);
+    ) -> CheckResult {
+        let before = self.0.remove(&shard_id).filter(|observation| model.nodes[shard_id.0].viewed_at < observation.at);
+        let before = before.map_or_else(BTreeMap::new, |observation| observation.leaves);
         let reported: BTreeMap<_, _> =
             reported.iter().map(|divergence| ((divergence.partition, divergence.replica), divergence.age)).collect();
         let pairs: BTreeSet<_> = reported.keys().chain(before.keys()).copied().collect();
@@ -197,94 +203,94 @@ impl Age {
                 Some((leaf, since.or(is_known.then_some(now))?))
             };
             let differing: BTreeMap<Leaf, Instant> =
-                differing(model, place.0, pair).into_iter().filter_map(since).collect();
+                differing(model, shard_id.0, pair).into_iter().filter_map(since).collect();
             let age = differing.values().min().map_or(Duration::ZERO, |since| now.since(*since));
             if let Some(reported) = reported.get(&pair)
-                && *reported + SLACK + age / DRIFT_ONE_IN < age
+                && *reported + TOLERANCE + age / DRIFT_ONE_IN < age
             {
-                let ((partition, owner), node) = (pair, place.0);
-                return problem(format!(
-                    "n{node} reports {reported:?} as the age of a difference of {partition:?} to {owner}, not {age:?}"
+                let ((partition, replica), node) = (pair, shard_id.0);
+                return fail(format!(
+                    "n{node} reports {reported:?} as the age of a divergence of {partition:?} to {replica}, not {age:?}"
                 ));
             }
             if !differing.is_empty() {
                 leaves.insert(pair, differing);
             }
         }
-        self.0.insert(place, Seen { at: now, leaves });
+        self.0.insert(shard_id, LastCheck { at: now, leaves });
         Ok(())
     }
 }
 
 /// Returns the leaves in which the durable data of two replicas differs.
-fn differing(model: &Model, node: NodeIndex, (partition, owner): (Partition, NodeId)) -> Vec<Leaf> {
-    let Some(owner) = model.at(owner) else { return Vec::new() };
-    if [node, owner].iter().any(|index| model.nodes[*index].wrong_tree == Some(partition)) {
+fn differing(model: &Model, node: NodeIndex, (partition, replica): (Partition, NodeId)) -> Vec<Leaf> {
+    let Some(replica) = model.index_of(replica) else { return Vec::new() };
+    if [node, replica].iter().any(|index| model.nodes[*index].corrupt_tree == Some(partition)) {
         return Vec::new();
     }
     let leaves = |index: NodeIndex| tree_of(model.ring, &model.nodes[index], partition).leaves(&[partition]);
-    let both = leaves(node).into_iter().zip(leaves(owner)).enumerate();
+    let both = leaves(node).into_iter().zip(leaves(replica)).enumerate();
     both.filter(|(_, (mine, theirs))| mine != theirs).map(|(leaf, (mine, theirs))| (leaf, mine, theirs)).collect()
 }
 
 /// Clears the state of a restarted node's shards.
-fn forget<T>(cores: &mut BTreeMap<Place, T>, seen: &Observation<'_>) -> Checked {
-    if let Observation::Restarted { node, .. } = seen {
+fn forget<T>(cores: &mut BTreeMap<ShardId, T>, observation: &Observation<'_>) -> CheckResult {
+    if let Observation::Restarted { node, .. } = observation {
         cores.retain(|(index, _), _| index != node);
     }
     Ok(())
 }
 
 /// A shard charges its throttle for every key that it copies from or to another node.
-pub(super) fn budget(_: &Model, _: Instant, seen: &Observation<'_>) -> Checked {
-    let Observation::Core { node, stats, .. } = seen else { return Ok(()) };
-    pays(*node, stats)
+pub(super) fn throttle(_: &Model, _: Instant, observation: &Observation<'_>) -> CheckResult {
+    let Observation::Tick { node, stats, .. } = observation else { return Ok(()) };
+    check_charged(*node, stats)
 }
 
-fn pays(node: NodeIndex, stats: &Stats) -> Checked {
+fn check_charged(node: NodeIndex, stats: &Stats) -> CheckResult {
     let keys = stats.transferred_keys + stats.repairs_pulled + stats.repairs_pushed;
     let charged: u64 = stats.background_bytes.iter().sum();
-    if paid < sets * KEY_COST {
-        return problem(format!("n{node} has copied {sets} keys, but was charged for only {}", paid / KEY_COST));
+    if paid < data * KEY_COST {
+        return fail(format!("n{node} has copied {data} keys, but was charged for only {}", paid / KEY_COST));
     }
     Ok(())
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::fixture::{Fixture, dot, key, set};
+    use super::super::fixture::{Fixture, dot, key, version_set};
     use super::*;
 
     const CORE: CoreId = CoreId(0);
 
     /// A divergence that is waiting for its repair.
-    fn waits(partition: Partition, owner: NodeId, age: Duration) -> OutOfSync {
+    fn waits(partition: Partition, replica: NodeId, age: Duration) -> OutOfSync {
         let state = RepairState::Waiting;
-        OutOfSync { partition, replica: owner, core: CORE, age, leaves: 1, is_outlier: false, repairs: 0, state }
+        OutOfSync { partition, replica, core: CORE, age, leaves: 1, is_outlier: false, repairs: 0, state }
     }
 
     /// Whether the last of `partitions` may wait while `repairs` other repairs run.
     fn may_wait(partitions: u16, repairs: u64) -> bool {
-        let difference = |n| waits(Partition(n), NodeId(1), Duration::from_secs(60 - u64::from(n)));
-        let differences: Vec<OutOfSync> = (0..partitions).map(difference).collect();
-        let mut turns = Turns::default();
-        let mut check = |repairs| turns.check((0, CORE), Instant(0), &differences[..], |_, _| repairs).is_ok();
+        let divergence = |n| waits(Partition(n), NodeId(1), Duration::from_secs(60 - u64::from(n)));
+        let divergences: Vec<OutOfSync> = (0..partitions).map(divergence).collect();
+        let mut fairness = RepairFairness::default();
+        let mut check = |repairs| fairness.check((0, CORE), Instant(0), &divergences[..], |_, _| repairs).is_ok();
         check(7) && check(7 + repairs)
     }
 
     #[test]
-    fn a_difference_waits_for_older_ones_and_a_few_others() {
-        assert!(may_wait(1, OLDEST_ONE_IN + PASSED_SLACK) && !may_wait(1, OLDEST_ONE_IN + PASSED_SLACK + 1));
-        assert!(!may_wait(3, 3 * OLDEST_ONE_IN + PASSED_SLACK), "the first of three partitions is the oldest");
+    fn divergence_waits_a_bounded_number_of_repairs() {
+        assert!(may_wait(1, OLDEST_ONE_IN + SKIP_TOLERANCE) && !may_wait(1, OLDEST_ONE_IN + SKIP_TOLERANCE + 1));
+        assert!(!may_wait(3, 3 * OLDEST_ONE_IN + SKIP_TOLERANCE), "the first of three partitions is the oldest");
     }
 
     #[test]
-    fn a_difference_waits_for_its_own_peer_only() {
+    fn divergence_waits_only_for_its_peer() {
         let may_wait = |syncs: Option<&[(Partition, Vec<Peer>)]>| {
-            let mut apart = Apart::default();
-            let differences = [waits(Partition(3), NodeId(1), Duration::ZERO)];
-            apart.check((0, CORE), Instant(0), &differences, syncs).unwrap();
-            apart.check((0, CORE), Instant(0) + 2 * IDLE_MAX, &differences, syncs).is_ok()
+            let mut isolation = RepairIsolation::default();
+            let divergences = [waits(Partition(3), NodeId(1), Duration::ZERO)];
+            isolation.check((0, CORE), Instant(0), &divergences, syncs).unwrap();
+            isolation.check((0, CORE), Instant(0) + 2 * MAX_IDLE, &divergences, syncs).is_ok()
         };
         let with = |partition, peer| vec![(Partition(partition), vec![(NodeId(peer), CORE)])];
         assert!(may_wait(None) && may_wait(Some(&with(5, 1))) && may_wait(Some(&with(3, 2))));
@@ -292,30 +298,30 @@ mod tests {
     }
 
     #[test]
-    fn a_difference_gets_no_younger() {
+    fn divergence_age_never_decreases() {
         let mut fixture = Fixture::new(2);
         let version = fixture.create(dot(1, 1), &[], Some("a"));
-        fixture.hold(0, &set(&[(1, 1)], &[&version]));
-        let (partition, owner) = (fixture.model.ring.partition(&key()), fixture.model.nodes[1].id);
-        let begun = Instant(10_000_000);
+        fixture.hold(0, &version_set(&[(1, 1)], &[&version]));
+        let (partition, replica) = (fixture.model.ring.partition(&key()), fixture.model.nodes[1].id);
+        let started_at = Instant(10_000_000);
         let check = |fixture: &Fixture, ages: [u64; 2]| {
-            let mut age = Age::default();
-            let [first, second] = ages.map(|seconds| [waits(partition, owner, Duration::from_secs(seconds))]);
-            age.check(&fixture.model, (0, CORE), begun, &first, |_, _| true).unwrap();
-            age.check(&fixture.model, (0, CORE), begun + 5 * INTERVAL, &second, |_, _| true).is_ok()
+            let mut age = DivergenceAge::default();
+            let [first, second] = ages.map(|seconds| [waits(partition, replica, Duration::from_secs(seconds))]);
+            age.check(&fixture.model, (0, CORE), started_at, &first, |_, _| true).unwrap();
+            age.check(&fixture.model, (0, CORE), started_at + 5 * INTERVAL, &second, |_, _| true).is_ok()
         };
         assert!(check(&fixture, [0, 5]) && !check(&fixture, [0, 3]));
-        fixture.hold(1, &set(&[(1, 1)], &[&version]));
+        fixture.hold(1, &version_set(&[(1, 1)], &[&version]));
         assert!(check(&fixture, [0, 3]), "the copies are equal");
     }
 
     #[test]
-    fn each_copied_set_is_paid_for() {
+    fn copied_keys_are_charged_to_the_throttle() {
         let stats = |charged| {
             let mut stats = Stats { transferred_keys: 2, repairs_pulled: 1, ..Stats::default() };
             stats.background_bytes[0] = charged;
             stats
         };
-        assert!(pays(0, &stats(3 * KEY_COST)).is_ok() && pays(0, &stats(3 * KEY_COST - 1)).is_err());
+        assert!(check_charged(0, &stats(3 * KEY_COST)).is_ok() && check_charged(0, &stats(3 * KEY_COST - 1)).is_err());
     }
 }

@@ -10,37 +10,37 @@ use sloop_protocol::io::{Append, Hint, Mutation};
 use sloop_protocol::peer::PeerResponse;
 use sloop_wire::types::{CoreId, Key, NodeId};
 
-use super::{Checked, Found, Instant, Invariant, Model, NodeIndex, Observation, about, problem};
-use crate::checker::AboutPartition;
+use super::{CheckResult, Instant, Invariant, Model, NodeIndex, Observation, RecoveredState, fail, fail_on_key};
+use crate::checker::PartitionAccess;
 
 /// Everything that a node logs can be decoded, so that the node can restart.
-pub(super) fn readable(_: &Model, _: Instant, seen: &Observation<'_>) -> Checked {
-    let Observation::Durable { node, append } = seen else { return Ok(()) };
-    let Mutation::Merge { incoming: came, .. } = &append.mutation else { return Ok(()) };
+pub(super) fn readable(_: &Model, _: Instant, observation: &Observation<'_>) -> CheckResult {
+    let Observation::Durable { node, append } = observation else { return Ok(()) };
+    let Mutation::Merge { incoming, .. } = &append.mutation else { return Ok(()) };
     // Decoding ends with this validation.
-    match VersionSet::new(came.history().clone(), came.as_slice()) {
+    match VersionSet::new(incoming.history().clone(), incoming.as_slice()) {
         Ok(_) => Ok(()),
-        Err(error) => about(&append.key, format!("n{node} logs a set that it cannot read again: {error}")),
+        Err(error) => fail_on_key(&append.key, format!("n{node} logs versions that it cannot read again: {error}")),
     }
 }
 
 /// A node serves no reads from a partition that it lost to corruption until it has copied it again, and accepts no
 /// writes to a partition that it will discard at its next start.
-pub(super) fn damage(model: &Model, _: Instant, seen: &Observation<'_>) -> Checked {
-    let Observation::PeerResponse { node, about, response } = seen else { return Ok(()) };
-    let AboutPartition { partition, is_read, is_damaged } = about;
+pub(super) fn corruption(model: &Model, _: Instant, observation: &Observation<'_>) -> CheckResult {
+    let Observation::PeerResponse { node, access, response } = observation else { return Ok(()) };
+    let PartitionAccess { partition, is_read, is_corrupt } = access;
     let is_stored = match response {
         PeerResponse::Stored | PeerResponse::Report(_) => true,
         PeerResponse::Replaced { .. } => !is_read,
         _ => false,
     };
     match response {
-        _ if is_stored && *is_damaged => problem(format!(
-            "n{node} stores a copy in partition {partition}, which its next start leaves out because of damage"
+        _ if is_stored && *is_corrupt => fail(format!(
+            "n{node} stores a copy in partition {partition}, which its next start leaves out because it is corrupt"
         )),
         PeerResponse::Rejected(_) => Ok(()),
         _ if *is_read && model.nodes[*node].missing.contains(partition) => {
-            problem(format!("n{node} serves a read of partition {partition}, which it has not copied again yet"))
+            fail(format!("n{node} serves a read of partition {partition}, which it has not copied again yet"))
         }
         _ => Ok(()),
     }
@@ -74,9 +74,9 @@ struct Pending {
 
 /// The versions and hints that a node stores.
 #[derive(Clone, Copy)]
-struct Held<'a>(&'a BTreeMap<Key, Arc<VersionSet>>, &'a BTreeMap<(Key, NodeId), Hint>);
+struct Stored<'a>(&'a BTreeMap<Key, Arc<VersionSet>>, &'a BTreeMap<(Key, NodeId), Hint>);
 
-impl Held<'_> {
+impl Stored<'_> {
     fn value(self, cell: &Cell) -> Value {
         match cell {
             Cell::Set(key) => Value::Set(self.0.get(key).cloned()),
@@ -86,16 +86,19 @@ impl Held<'_> {
 }
 
 impl Invariant for Restart {
-    fn observe(&mut self, model: &Model, _: Instant, seen: &Observation<'_>) -> Checked {
-        match seen {
+    fn observe(&mut self, model: &Model, _: Instant, observation: &Observation<'_>) -> CheckResult {
+        match observation {
             Observation::Appended { node, append, .. } => {
-                self.of_core(model, *node, &append.key).push_back(pending(append));
+                self.pending_of(model, *node, &append.key).push_back(pending(append));
                 Ok(())
             }
             Observation::Durable { node, append } => {
-                let first = self.of_core(model, *node, &append.key).pop_front();
+                let first = self.pending_of(model, *node, &append.key).pop_front();
                 if first.is_none_or(|first| first.id != append.lsn) {
-                    return about(&append.key, format!("n{node} reports {:?} as durable out of order", append.lsn));
+                    return fail_on_key(
+                        &append.key,
+                        format!("n{node} reports {:?} as durable out of order", append.lsn),
+                    );
                 }
                 Ok(())
             }
@@ -122,29 +125,29 @@ fn pending(append: &Append) -> Pending {
 }
 
 impl Restart {
-    fn of_core(&mut self, model: &Model, node: NodeIndex, key: &Key) -> &mut VecDeque<Pending> {
+    fn pending_of(&mut self, model: &Model, node: NodeIndex, key: &Key) -> &mut VecDeque<Pending> {
         let core = model.nodes[node].cores.core_of(model.ring.partition(key));
         self.pending.entry((node, core)).or_default()
     }
 
-    fn restarted(&self, model: &Model, node: NodeIndex, found: &Found) -> Checked {
-        let (sets, hints) = (&model.nodes[node].sets, &model.nodes[node].hints);
+    fn restarted(&self, model: &Model, node: NodeIndex, found: &RecoveredState) -> CheckResult {
+        let (data, hints) = (&model.nodes[node].data, &model.nodes[node].hints);
         let found_hints = found.hints.iter().map(|(key, hint)| ((key.clone(), hint.target), *hint)).collect();
-        let (before, after) = (Held(sets, hints), Held(&found.sets, &found_hints));
+        let (before, after) = (Stored(data, hints), Stored(&found.data, &found_hints));
         let mut open = BTreeSet::new();
         for ((_, core), pending) in self.pending.range((node, CoreId(0))..=(node, CoreId(u16::MAX))) {
             open.extend(pending.iter().filter_map(|pending| Some(&pending.change.as_ref()?.0)));
             if !is_prefix(pending, before, after) {
-                return problem(format!("n{node}/{core} does not find a prefix of its appends"));
+                return fail(format!("n{node}/{core} does not find a prefix of its appends"));
             }
         }
-        let sets = sets.keys().chain(found.sets.keys()).cloned().map(Cell::Set);
+        let data = data.keys().chain(found.data.keys()).cloned().map(Cell::Set);
         let hints = hints.keys().chain(found_hints.keys()).cloned().map(|(key, target)| Cell::Hint(key, target));
-        for cell in sets.chain(hints).filter(|cell| !open.contains(cell)) {
+        for cell in data.chain(hints).filter(|cell| !open.contains(cell)) {
             let (before, after) = (before.value(&cell), after.value(&cell));
             if before != after {
                 let (Cell::Set(key) | Cell::Hint(key, _)) = &cell;
-                return about(key, format!("n{node} held {before:?}, and finds {after:?}"));
+                return fail_on_key(key, format!("n{node} held {before:?}, and finds {after:?}"));
             }
         }
         Ok(())
@@ -152,7 +155,7 @@ impl Restart {
 }
 
 /// Whether the recovered state `after` results from applying some prefix of the pending appends to `before`.
-fn is_prefix(pending: &VecDeque<Pending>, before: Held<'_>, after: Held<'_>) -> bool {
+fn is_prefix(pending: &VecDeque<Pending>, before: Stored<'_>, after: Stored<'_>) -> bool {
     let cells: BTreeSet<&Cell> = pending.iter().filter_map(|pending| Some(&pending.change.as_ref()?.0)).collect();
     // For each prefix length, the number of cells that the prefix explains.
     let mut fits = vec![0; pending.len() + 1];
@@ -173,27 +176,28 @@ fn is_prefix(pending: &VecDeque<Pending>, before: Held<'_>, after: Held<'_>) -> 
 mod tests {
     use sloop_protocol::peer::{PeerRequest, Rejection};
 
-    use super::super::fixture::{Fixture, append, append_of, append_set, dot, key, numbered, set};
+    use super::super::fixture::{Fixture, append, append_of, append_set, dot, key, numbered, version_set};
     use super::*;
 
     fn starts(
         fixture: &Fixture,
         restart: &mut Restart,
-        sets: &[(Key, Arc<VersionSet>)],
+        data: &[(Key, Arc<VersionSet>)],
         hints: &[(Key, Hint)],
     ) -> bool {
-        let found = Found { sets: sets.iter().cloned().collect(), hints: hints.to_vec(), ..Found::default() };
+        let found =
+            RecoveredState { data: data.iter().cloned().collect(), hints: hints.to_vec(), ..RecoveredState::default() };
         restart.observe(&fixture.model, Instant(1), &Observation::Restarted { node: 0, found: &found }).is_ok()
     }
 
     #[test]
-    fn a_restart_finds_all_durable_appends_and_a_prefix_of_the_others() {
+    fn recovery_restores_a_prefix_of_pending_appends() {
         let (one, other) = (Key::new("a").unwrap(), Key::new("b").unwrap());
-        let states: Vec<_> = (1..4).map(|n| set(&[(1, n)], &[])).collect();
+        let states: Vec<_> = (1..4).map(|n| version_set(&[(1, n)], &[])).collect();
         let (a, b) = (|n: usize| (one.clone(), states[n].clone()), |n: usize| (other.clone(), states[n].clone()));
-        let finds = |sets: &[(Key, Arc<VersionSet>)]| {
+        let finds = |data: &[(Key, Arc<VersionSet>)]| {
             let (mut fixture, mut restart) = (Fixture::new(1), Restart::default());
-            fixture.model.nodes[0].sets.insert(one.clone(), states[0].clone());
+            fixture.model.nodes[0].data.insert(one.clone(), states[0].clone());
             for (id, (key, state)) in (1..).zip([a(1), b(1), a(2)]) {
                 let append = numbered(id, append_of(key, &state, &state));
                 restart
@@ -204,7 +208,7 @@ mod tests {
                     )
                     .unwrap();
             }
-            starts(&fixture, &mut restart, sets, &[])
+            starts(&fixture, &mut restart, data, &[])
         };
         for good in [vec![a(0)], vec![a(1)], vec![a(1), b(1)], vec![a(2), b(1)]] {
             assert!(finds(&good), "{good:?}");
@@ -215,37 +219,37 @@ mod tests {
     }
 
     #[test]
-    fn hints_that_were_durable_are_found() {
+    fn durable_hints_are_recovered() {
         let mut fixture = Fixture::new(1);
         let hint = Hint { target: NodeId(7), counted: true };
-        fixture.model.keep(0, &append(Mutation::Hint(hint)));
+        fixture.model.on_durable(0, &append(Mutation::Hint(hint)));
         assert!(starts(&fixture, &mut Restart::default(), &[], &[(key(), hint)]));
         assert!(!starts(&fixture, &mut Restart::default(), &[], &[(key(), Hint { counted: false, ..hint })]));
         assert!(!starts(&fixture, &mut Restart::default(), &[], &[]));
     }
 
     #[test]
-    fn a_set_that_contradicts_itself_is_found() {
+    fn detects_an_inconsistent_version_set() {
         let mut fixture = Fixture::new(1);
         let version = fixture.create(dot(1, 1), &[], Some("a"));
-        let good = set(&[(1, 1)], &[&version]);
+        let good = version_set(&[(1, 1)], &[&version]);
         let bad = Arc::new(VersionSet::unchecked(Default::default(), [version]));
-        let check = |came| {
-            let append = append_set(&good, came);
+        let check = |incoming| {
+            let append = append_set(&good, incoming);
             readable(&fixture.model, Instant(1), &Observation::Durable { node: 0, append: &append })
         };
         assert!(check(&good).is_ok() && check(&bad).is_err());
     }
 
     #[test]
-    fn a_damaged_copy_is_neither_read_nor_written() {
+    fn corrupt_partition_is_neither_read_nor_written() {
         let mut fixture = Fixture::new(1);
         let partition = fixture.model.ring.partition(&key());
         let fetch = PeerRequest::Fetch { key: key(), known: None };
         let is_allowed = |model: &Model, response: &PeerResponse| {
-            let about = model.about(0, &fetch);
-            let seen = Observation::PeerResponse { node: 0, about, response };
-            damage(model, Instant(0), &seen).is_ok()
+            let access = model.access_of(0, &fetch);
+            let observation = Observation::PeerResponse { node: 0, access, response };
+            corruption(model, Instant(0), &observation).is_ok()
         };
         let (set, stored) = (PeerResponse::Versions(None), PeerResponse::Stored);
         assert!(is_allowed(&fixture.model, &set) && is_allowed(&fixture.model, &stored));

@@ -9,11 +9,11 @@ use sloop_protocol::limits::DEDUP_WINDOW;
 use sloop_wire::message::{Reply, Request, ServerError, WriteResult};
 use sloop_wire::types::{Dot, Key};
 
-use super::{Call, Checked, Instant, Invariant, KeyModel, Model, Observation, about};
-use crate::checker::history::named_operation;
+use super::{Call, CheckResult, Instant, Invariant, KeyModel, Model, Observation, fail_on_key};
+use crate::checker::history::client_operation;
 
 /// Lower bound on the deduplication window.
-const REMEMBERED: Duration = Duration::from_secs(DEDUP_WINDOW.as_secs() / 2);
+const MIN_DEDUP_WINDOW: Duration = Duration::from_secs(DEDUP_WINDOW.as_secs() / 2);
 
 #[derive(Default)]
 pub(super) struct Retry {
@@ -22,64 +22,67 @@ pub(super) struct Retry {
 }
 
 impl Invariant for Retry {
-    fn observe(&mut self, model: &Model, now: Instant, seen: &Observation<'_>) -> Checked {
-        match seen {
-            Observation::Answered { call, outcome: Ok(Reply::Write(written)) } => {
-                if let Some(requested) = named_operation(&call.request) {
-                    names_its_version(model, call, &requested, written)?;
-                    is_remembered(model, now, call, &requested, written)?;
+    fn observe(&mut self, model: &Model, now: Instant, observation: &Observation<'_>) -> CheckResult {
+        match observation {
+            Observation::Replied { call, outcome: Ok(Reply::Write(written)) } => {
+                if let Some(requested) = client_operation(&call.request) {
+                    check_operation_of_reply(model, call, &requested, written)?;
+                    is_deduplicated(model, now, call, &requested, written)?;
                 }
                 is_first_attempt_new(model, call, written)?;
                 // Each version is acknowledged as new only once.
                 if written.deduplicated || written.incomplete || self.fresh.insert((call.key().clone(), written.dot)) {
                     return Ok(());
                 }
-                about(call.key(), format!("{} was acknowledged as a new write twice", written.dot))
+                fail_on_key(call.key(), format!("{} was acknowledged as a new write twice", written.dot))
             }
             // A node only rejects an operation id that was used for a different write to the same key.
-            Observation::Answered { call, outcome: Err(ServerError::OperationReused) } => {
+            Observation::Replied { call, outcome: Err(ServerError::OperationReused) } => {
                 if is_reused(model, call) {
                     return Ok(());
                 }
-                let requested = named_operation(&call.request);
-                about(call.key(), format!("{requested:?} is refused as reused, and was not used on this key before"))
+                let requested = client_operation(&call.request);
+                fail_on_key(
+                    call.key(),
+                    format!("{requested:?} is rejected as reused, and was not used on this key before"),
+                )
             }
-            Observation::Outdated { call } => is_outdated(model, call),
+            Observation::Superseded { call } => is_superseded(model, call),
             _ => Ok(()),
         }
     }
 }
 
 /// Checks that a put which was sent only once is not reported as a duplicate.
-fn is_first_attempt_new(model: &Model, call: &Call, written: &WriteResult) -> Checked {
+fn is_first_attempt_new(model: &Model, call: &Call, written: &WriteResult) -> CheckResult {
     match &call.request {
         Request::Put(put)
             if written.deduplicated && !model.key_of(call).1.history.is_retried(&put.value) && !put.options.retry =>
         {
-            about(call.key(), format!("the first attempt of {} was reported as a duplicate", written.dot))
+            fail_on_key(call.key(), format!("the first attempt of {} was reported as a duplicate", written.dot))
         }
         _ => Ok(()),
     }
 }
 
 /// Checks that an operation which a reply reports as applied and superseded really was both.
-fn is_outdated(model: &Model, call: &Call) -> Checked {
-    let (key, of_key) = model.key_of(call);
-    let Some(requested) = named_operation(&call.request) else { return Ok(()) };
-    let copies = of_key.history.versions_of(&requested);
-    let mut authors = of_key.history.versions().values().map(|created| &created.author);
-    if authors.any(|author| copies.iter().any(|copy| author.saw.contains(copy))) {
+fn is_superseded(model: &Model, call: &Call) -> CheckResult {
+    let (key, key_model) = model.key_of(call);
+    let Some(requested) = client_operation(&call.request) else { return Ok(()) };
+    let duplicates = key_model.history.versions_of(&requested);
+    let mut authors = key_model.history.versions().values().map(|created| &created.author);
+    if authors.any(|author| duplicates.iter().any(|duplicate| author.saw.contains(duplicate))) {
         return Ok(());
     }
-    about(key, format!("the reply says that {requested:?} was replaced, and no write replaced it"))
+    fail_on_key(key, format!("the reply says that {requested:?} was replaced, and no write replaced it"))
 }
 
 /// Checks that the version in a reply belongs to the requested operation.
-fn names_its_version(model: &Model, call: &Call, requested: &Operation, written: &WriteResult) -> Checked {
-    let (key, of_key) = model.key_of(call);
-    match of_key.history.get(written.dot).map(|created| created.version.operation()) {
+fn check_operation_of_reply(model: &Model, call: &Call, requested: &Operation, written: &WriteResult) -> CheckResult {
+    let (key, key_model) = model.key_of(call);
+    match key_model.history.get(written.dot).map(|created| created.version.operation()) {
         Some(other) if other != Some(requested) => {
-            about(key, format!("{} is of {other:?}, and {requested:?} was asked for", written.dot))
+            fail_on_key(key, format!("{} is of {other:?}, and {requested:?} was asked for", written.dot))
         }
         _ => Ok(()),
     }
@@ -87,48 +90,59 @@ fn names_its_version(model: &Model, call: &Call, requested: &Operation, written:
 
 /// Checks that a retry of an acknowledged write is deduplicated, provided that the replica set has not changed. If the
 /// key was deleted and garbage-collected, the reply contains no version.
-fn is_remembered(model: &Model, now: Instant, call: &Call, requested: &Operation, written: &WriteResult) -> Checked {
-    let ((key, of_key), terms) = (model.key_of(call), call.request.options());
-    let Some(done) = call.done.filter(|_| terms.retry && terms.strict) else { return Ok(()) };
-    let Some(acknowledged) = of_key.acknowledged.get(&done) else { return Ok(()) };
-    let is_it = written.dot == done || of_key.history.copies(done).any(|copy| copy == written.dot);
+fn is_deduplicated(
+    model: &Model,
+    now: Instant,
+    call: &Call,
+    requested: &Operation,
+    written: &WriteResult,
+) -> CheckResult {
+    let ((key, key_model), options) = (model.key_of(call), call.request.options());
+    let Some(done) = call.done.filter(|_| options.retry && options.strict) else { return Ok(()) };
+    let Some(acknowledged) = key_model.acknowledged.get(&done) else { return Ok(()) };
+    let is_match = written.dot == done || key_model.history.duplicates(done).any(|duplicate| duplicate == written.dot);
     let is_checked = model.changed_at < acknowledged.at
-        && now.since(acknowledged.at) < REMEMBERED
+        && now.since(acknowledged.at) < MIN_DEDUP_WINDOW
         && !model.is_changing()
-        && !is_forgotten(of_key, requested)
-        && !is_ambiguous(of_key, requested);
-    if !is_checked || (written.deduplicated && is_it) {
+        && !is_purged(key_model, requested)
+        && !is_ambiguous(key_model, requested);
+    if !is_checked || (written.deduplicated && is_match) {
         return Ok(());
     }
-    about(key, format!("{} was written for {requested:?}, which was already acknowledged as {done}", written.dot))
+    fail_on_key(key, format!("{} was written for {requested:?}, which was already acknowledged as {done}", written.dot))
 }
 
 /// Whether a version of the operation was deleted and garbage-collected.
-fn is_forgotten(of_key: &KeyModel, requested: &Operation) -> bool {
-    let is_it = |operation: Option<&Operation>| operation.is_some_and(|operation| operation.id == requested.id);
-    let mut versions = of_key.history.versions().iter();
-    versions.any(|(dot, created)| of_key.forgotten.contains(dot) && is_it(created.version.operation()))
+fn is_purged(key_model: &KeyModel, requested: &Operation) -> bool {
+    let is_match = |operation: Option<&Operation>| operation.is_some_and(|operation| operation.id == requested.id);
+    let mut versions = key_model.history.versions().iter();
+    versions.any(|(dot, created)| key_model.purged.contains(dot) && is_match(created.version.operation()))
 }
 
 /// Whether the request's operation id was used for a different write to its key.
 pub(super) fn is_reused(model: &Model, call: &Call) -> bool {
-    named_operation(&call.request).is_some_and(|requested| is_ambiguous(model.key_of(call).1, &requested))
+    client_operation(&call.request).is_some_and(|requested| is_ambiguous(model.key_of(call).1, &requested))
 }
 
 /// Whether the operation's id was used for a different write to this key.
-fn is_ambiguous(of_key: &KeyModel, requested: &Operation) -> bool {
-    let mut operations = of_key.history.versions().values().filter_map(|created| created.version.operation());
+fn is_ambiguous(key_model: &KeyModel, requested: &Operation) -> bool {
+    let mut operations = key_model.history.versions().values().filter_map(|created| created.version.operation());
     operations.any(|operation| operation.id == requested.id && operation.digest != requested.digest)
 }
 
 /// A read returns one version per operation, even if retries have left duplicates.
-pub(super) fn one_version(model: &Model, _: Instant, seen: &Observation<'_>) -> Checked {
-    let Observation::Answered { call, outcome: Ok(Reply::Read(found)) } = seen else { return Ok(()) };
-    let (key, of_key) = model.key_of(call);
-    for sibling in &found.siblings {
-        let mut copies = of_key.history.copies(sibling.dot);
-        if let Some(copy) = copies.find(|copy| found.siblings.iter().any(|other| other.dot == *copy)) {
-            return about(key, format!("a read shows {} and {copy}, which one operation wrote", sibling.dot));
+pub(super) fn one_version_per_operation(model: &Model, _: Instant, observation: &Observation<'_>) -> CheckResult {
+    let Observation::Replied { call, outcome: Ok(Reply::Read(result)) } = observation else { return Ok(()) };
+    let (key, key_model) = model.key_of(call);
+    for sibling in &result.siblings {
+        let mut duplicates = key_model.history.duplicates(sibling.dot);
+        if let Some(duplicate) =
+            duplicates.find(|duplicate| result.siblings.iter().any(|other| other.dot == *duplicate))
+        {
+            return fail_on_key(
+                key,
+                format!("a read returns {} and {duplicate}, which one operation wrote", sibling.dot),
+            );
         }
     }
     Ok(())
@@ -144,12 +158,12 @@ mod tests {
     /// Checks a reply to a retry of "a" under "id", which was acknowledged as 1:1.
     fn check(fixture: &Fixture, name: &str, reply: WriteResult) -> bool {
         let mut request = put("a", WriteMode::Blind, Some(name));
-        let terms = request.options_mut().unwrap();
-        terms.retry = true;
-        terms.strict = true;
+        let options = request.options_mut().unwrap();
+        options.retry = true;
+        options.strict = true;
         let call = Call { done: Some(dot(1, 1)), ..fixture.call(request) };
         let outcome = Ok(Reply::Write(reply));
-        let answered = Observation::Answered { call: &call, outcome: &outcome };
+        let answered = Observation::Replied { call: &call, outcome: &outcome };
         Retry::default().observe(&fixture.model, Instant(20), &answered).is_ok()
     }
 
@@ -162,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn a_retry_of_an_acknowledged_write_is_that_write() {
+    fn retry_of_acknowledged_write_is_deduplicated() {
         let mut fixture = done();
         assert!(check(&fixture, "id", written(dot(1, 1), &[], true)));
         assert!(!check(&fixture, "id", written(dot(1, 1), &[], false)), "the retry did not write it");
@@ -171,34 +185,32 @@ mod tests {
         fixture.name(dot(2, 1), put("a", WriteMode::Blind, Some("id")));
         assert!(!check(&fixture, "id", written(dot(2, 1), &[], false)), "the write was done a second time");
         fixture.model.changed_at = Instant(19);
-        assert!(check(&fixture, "id", written(dot(2, 1), &[], false)), "owners have changed since");
+        assert!(check(&fixture, "id", written(dot(2, 1), &[], false)), "replicas have changed since");
     }
 
     #[test]
-    fn a_version_is_acknowledged_as_new_only_once() {
+    fn version_is_acknowledged_as_new_only_once() {
         let (fixture, mut retry) = (done(), Retry::default());
         let call = fixture.call(put("a", WriteMode::Blind, None));
         let outcome = Ok(Reply::Write(written(dot(1, 2), &[], false)));
         let mut answer = || {
-            retry
-                .observe(&fixture.model, Instant(20), &Observation::Answered { call: &call, outcome: &outcome })
-                .is_ok()
+            retry.observe(&fixture.model, Instant(20), &Observation::Replied { call: &call, outcome: &outcome }).is_ok()
         };
         assert!(answer() && !answer());
     }
 
     #[test]
-    fn copies_of_an_operation_are_not_shown_side_by_side() {
+    fn duplicates_are_not_returned_as_siblings() {
         let mut fixture = Fixture::new(3);
         for (dot, id) in [(dot(1, 1), "id"), (dot(2, 1), "id"), (dot(3, 1), "other")] {
             fixture.name(dot, put("a", WriteMode::Sibling, Some(id)));
         }
         let reads = |other| {
             let outcome = Ok(Reply::Read(found(fixture.context_key, &[(dot(1, 1), "a"), (other, "a")], 2)));
-            one_version(
+            one_version_per_operation(
                 &fixture.model,
                 Instant(1),
-                &Observation::Answered { call: &fixture.call(get()), outcome: &outcome },
+                &Observation::Replied { call: &fixture.call(get()), outcome: &outcome },
             )
         };
         assert_eq!(reads(dot(3, 1)), Ok(()));

@@ -6,12 +6,12 @@ use sloop_protocol::io::{Append, Mutation};
 use sloop_wire::message::{Reply, WriteMode, WriteResult};
 use sloop_wire::types::Dot;
 
-use super::{Call, Checked, Instant, KeyModel, Model, NodeIndex, Observation, about};
-use crate::checker::history::{Created, causality};
+use super::{Call, CheckResult, Instant, KeyModel, Model, NodeIndex, Observation, fail_on_key};
+use crate::checker::history::{CreatedVersion, mode};
 
-pub(super) fn observe(model: &Model, _: Instant, seen: &Observation<'_>) -> Checked {
-    match seen {
-        Observation::Answered { call, outcome: Ok(Reply::Write(written)) } => answered(model, call, written),
+pub(super) fn observe(model: &Model, _: Instant, observation: &Observation<'_>) -> CheckResult {
+    match observation {
+        Observation::Replied { call, outcome: Ok(Reply::Write(written)) } => answered(model, call, written),
         Observation::Durable { node, append } => durable(model, *node, append),
         _ => Ok(()),
     }
@@ -19,35 +19,35 @@ pub(super) fn observe(model: &Model, _: Instant, seen: &Observation<'_>) -> Chec
 
 /// Checks that the reply lists as superseded only versions that the author had seen (the coordinator, for a blind
 /// write).
-fn answered(model: &Model, call: &Call, WriteResult { dot, superseded, .. }: &WriteResult) -> Checked {
-    let (key, of_key) = model.key_of(call);
-    if let Some(token) = causality(&call.request).and_then(WriteMode::context)
+fn answered(model: &Model, call: &Call, WriteResult { dot, superseded, .. }: &WriteResult) -> CheckResult {
+    let (key, key_model) = model.key_of(call);
+    if let Some(token) = mode(&call.request).and_then(WriteMode::context)
         && let Err(error) = Context::decode(token, model.config.context_key, key)
     {
-        return about(key, format!("{dot} was written with an invalid context: {error}"));
+        return fail_on_key(key, format!("{dot} was written with an invalid context: {error}"));
     }
-    let history = &of_key.history;
-    let seen = || history.get(*dot).into_iter().flat_map(|created| created.author.saw.iter().copied());
-    match superseded.iter().find(|other| !history.leads_to(seen(), **other)) {
-        Some(other) => about(key, format!("{dot} replaced {other}, which its writer had not seen")),
+    let history = &key_model.history;
+    let observation = || history.get(*dot).into_iter().flat_map(|created| created.author.saw.iter().copied());
+    match superseded.iter().find(|other| !history.descends_from(observation(), **other)) {
+        Some(other) => fail_on_key(key, format!("{dot} replaced {other}, which its writer had not seen")),
         None => Ok(()),
     }
 }
 
 /// Checks that every version which the node held or received is either still there or superseded.
-fn durable(model: &Model, node: NodeIndex, Append { key, mutation: change, .. }: &Append) -> Checked {
-    let Mutation::Merge { merged: after, incoming: came, .. } = change else { return Ok(()) };
-    let before = model.nodes[node].sets.get(key);
-    let all = before.into_iter().chain([came]).flat_map(|set| set.as_slice());
+fn durable(model: &Model, node: NodeIndex, Append { key, mutation: change, .. }: &Append) -> CheckResult {
+    let Mutation::Merge { merged: after, incoming, .. } = change else { return Ok(()) };
+    let before = model.nodes[node].data.get(key);
+    let all = before.into_iter().chain([incoming]).flat_map(|set| set.as_slice());
     for gone in all.filter(|version| !after.contains(version.dot)) {
         if !is_replaced(&model.keys[key], gone, after) {
-            let what = format!("n{node} held or received {}, and nothing in {after:?} replaces it", gone.dot);
-            return about(key, what);
+            let message = format!("n{node} held or received {}, and nothing in {after:?} replaces it", gone.dot);
+            return fail_on_key(key, message);
         }
     }
     match before {
         Some(before) if !after.history().descends(before.history()) => {
-            about(key, format!("n{node} had seen {:?}, and then {:?}", before.history(), after.history()))
+            fail_on_key(key, format!("n{node} had seen {:?}, and then {:?}", before.history(), after.history()))
         }
         _ => Ok(()),
     }
@@ -55,16 +55,16 @@ fn durable(model: &Model, node: NodeIndex, Append { key, mutation: change, .. }:
 
 /// Whether a write in the history of `after` superseded this version or a duplicate of it. Tombstones and expired
 /// values that another replica has garbage-collected need no such write.
-fn is_replaced(of_key: &KeyModel, gone: &Version, after: &VersionSet) -> bool {
+fn is_replaced(key_model: &KeyModel, gone: &Version, after: &VersionSet) -> bool {
     let is_collected = gone.is_tombstone() || gone.expires_at().is_some();
-    let is_forgotten = is_collected && of_key.forgotten.contains(&gone.dot);
-    let history = &of_key.history;
+    let is_purged = is_collected && key_model.purged.contains(&gone.dot);
+    let history = &key_model.history;
     // The retry arrived after the write that superseded its first attempt had been garbage-collected.
-    let is_late_retry = history.copies(gone.dot).any(|copy| of_key.forgotten.contains(&copy));
-    let copies: Vec<Dot> = history.copies(gone.dot).chain([gone.dot]).collect();
-    let saw_it = |created: &Created| copies.iter().any(|copy| created.author.saw.contains(copy));
+    let is_late_retry = history.duplicates(gone.dot).any(|duplicate| key_model.purged.contains(&duplicate));
+    let duplicates: Vec<Dot> = history.duplicates(gone.dot).chain([gone.dot]).collect();
+    let saw_it = |created: &CreatedVersion| duplicates.iter().any(|duplicate| created.author.saw.contains(duplicate));
     let replaced_it = |dot: &Dot| after.history().covers(*dot) && history.get(*dot).is_some_and(saw_it);
-    is_forgotten
+    is_purged
         || is_late_retry
         // The superseding version is usually still there, so check the stored versions first.
         || after.as_slice().iter().any(|version| replaced_it(&version.dot))
@@ -75,28 +75,28 @@ fn is_replaced(of_key: &KeyModel, gone: &Version, after: &VersionSet) -> bool {
 mod tests {
     use sloop_wire::types::Key;
 
-    use super::super::fixture::{Fixture, append_set, dot, key, put, set, written};
+    use super::super::fixture::{Fixture, append_set, dot, key, put, version_set, written};
     use super::*;
 
-    fn check(fixture: &Fixture, seen: &Observation<'_>) -> Checked {
-        observe(&fixture.model, Instant(1), seen)
+    fn check(fixture: &Fixture, observation: &Observation<'_>) -> CheckResult {
+        observe(&fixture.model, Instant(1), observation)
     }
 
     #[test]
-    fn a_sibling_disappears_only_if_a_write_replaces_it() {
+    fn sibling_disappears_only_when_superseded() {
         let mut fixture = Fixture::new(1);
         let (one, other) = (fixture.create(dot(1, 1), &[], Some("a")), fixture.create(dot(2, 1), &[], Some("b")));
-        fixture.hold(0, &set(&[(1, 1)], &[&one]));
-        let came = set(&[(2, 1)], &[&other]);
-        let whole = append_set(&set(&[(1, 1), (2, 1)], &[&one, &other]), &came);
+        fixture.hold(0, &version_set(&[(1, 1)], &[&one]));
+        let incoming = version_set(&[(2, 1)], &[&other]);
+        let whole = append_set(&version_set(&[(1, 1), (2, 1)], &[&one, &other]), &incoming);
         assert_eq!(check(&fixture, &Observation::Durable { node: 0, append: &whole }), Ok(()));
-        let dropped = append_set(&set(&[(1, 1), (2, 1)], &[&other]), &came);
+        let dropped = append_set(&version_set(&[(1, 1), (2, 1)], &[&other]), &incoming);
         assert!(check(&fixture, &Observation::Durable { node: 0, append: &dropped }).is_err());
 
         let last = fixture.create(dot(2, 2), &[(1, 1), (2, 1)], Some("c"));
-        let replaced = append_set(&set(&[(1, 1), (2, 2)], &[&last]), &set(&[(1, 1), (2, 2)], &[&last]));
+        let replaced = append_set(&version_set(&[(1, 1), (2, 2)], &[&last]), &version_set(&[(1, 1), (2, 2)], &[&last]));
         assert_eq!(check(&fixture, &Observation::Durable { node: 0, append: &replaced }), Ok(()));
-        let forgetful = append_set(&set(&[(2, 2)], &[&last]), &set(&[(2, 2)], &[&last]));
+        let forgetful = append_set(&version_set(&[(2, 2)], &[&last]), &version_set(&[(2, 2)], &[&last]));
         assert!(check(&fixture, &Observation::Durable { node: 0, append: &forgetful }).is_err());
     }
 
@@ -104,15 +104,15 @@ mod tests {
     fn a_tombstone_may_disappear_after_its_garbage_collection() {
         let mut fixture = Fixture::new(1);
         let (tombstone, other) = (fixture.create(dot(1, 1), &[], None), fixture.create(dot(1, 2), &[], Some("a")));
-        fixture.hold(0, &set(&[(1, 1)], &[&tombstone]));
-        let append = append_set(&set(&[(1, 2)], &[&other]), &set(&[(1, 2)], &[&other]));
+        fixture.hold(0, &version_set(&[(1, 1)], &[&tombstone]));
+        let append = append_set(&version_set(&[(1, 2)], &[&other]), &version_set(&[(1, 2)], &[&other]));
         assert!(check(&fixture, &Observation::Durable { node: 0, append: &append }).is_err());
-        fixture.model.key(&key()).forgotten.insert(dot(1, 1));
+        fixture.model.key(&key()).purged.insert(dot(1, 1));
         assert_eq!(check(&fixture, &Observation::Durable { node: 0, append: &append }), Ok(()));
     }
 
     #[test]
-    fn a_reply_names_only_what_its_context_has_seen() {
+    fn write_supersedes_only_its_context() {
         let mut fixture = Fixture::new(1);
         fixture.create(dot(1, 1), &[], Some("a"));
         fixture.create(dot(2, 1), &[], Some("b"));
@@ -120,10 +120,10 @@ mod tests {
         let token = Context::from_history([dot(1, 1)].into_iter().collect()).encode(fixture.context_key, &key());
         let foreign = Context::from_history([dot(1, 1)].into_iter().collect())
             .encode(fixture.context_key, &Key::new("other").unwrap());
-        let of = |causality, superseded: &[Dot]| {
-            let call = fixture.call(put("v", causality, None));
+        let of = |mode, superseded: &[Dot]| {
+            let call = fixture.call(put("v", mode, None));
             let outcome = Ok(Reply::Write(written(dot(3, 1), superseded, false)));
-            check(&fixture, &Observation::Answered { call: &call, outcome: &outcome }).is_ok()
+            check(&fixture, &Observation::Replied { call: &call, outcome: &outcome }).is_ok()
         };
         assert!(of(WriteMode::Context(token.clone()), &[dot(1, 1)]));
         assert!(!of(WriteMode::Context(token), &[dot(2, 1)]));

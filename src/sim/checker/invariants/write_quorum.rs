@@ -3,19 +3,19 @@
 
 use sloop_wire::message::Reply;
 
-use super::{Checked, Instant, Model, Observation, about};
+use super::{CheckResult, Instant, Model, Observation, fail_on_key};
 
-pub(super) fn observe(model: &Model, _: Instant, seen: &Observation<'_>) -> Checked {
-    let Observation::Answered { call, outcome: Ok(Reply::Write(written)) } = seen else { return Ok(()) };
+pub(super) fn observe(model: &Model, _: Instant, observation: &Observation<'_>) -> CheckResult {
+    let Observation::Replied { call, outcome: Ok(Reply::Write(written)) } = observation else { return Ok(()) };
     let w = match call.request.options().quorum {
-        0 => model.config.wanted.w,
+        0 => model.config.replication.w,
         requested => requested,
     };
     let holders = model.holders(call.key(), written.dot);
     if holders >= usize::from(w) {
         return Ok(());
     }
-    about(call.key(), format!("{} was acknowledged while {holders} nodes held it, but W is {w}", written.dot))
+    fail_on_key(call.key(), format!("{} was acknowledged while {holders} nodes held it, but W is {w}", written.dot))
 }
 
 #[cfg(test)]
@@ -25,17 +25,17 @@ mod tests {
     use crate::run_config::RunConfig;
     use crate::trace::Trace;
     use crate::world::World;
-    use crate::{Random, Scenario};
+    use crate::{Scenario, SimRng};
 
     #[test]
-    fn a_node_that_serves_alone_before_the_others_have_joined_violates_the_invariant() {
-        let mut random = Random::new(1);
+    fn detects_a_node_that_serves_before_bootstrap() {
+        let mut rng = SimRng::new(1);
         let config = RunConfig {
-            wanted: ReplicationConfig::default(),
+            replication: ReplicationConfig::default(),
             nodes: 3,
-            ..RunConfig::draw(Scenario::Calm, &mut random)
+            ..RunConfig::draw(Scenario::Calm, &mut rng)
         };
-        let mut world = World::new(random, config, Trace::off());
+        let mut world = World::new(rng, config, Trace::off());
         let first = world.cluster.add();
         world.start(first);
         world.clients.start(50, &mut world.cluster.env);

@@ -3,7 +3,7 @@
 use super::holds;
 
 #[test]
-fn a_change_waits_for_a_member_that_is_down_until_it_is_back_or_removed() {
+fn layout_change_waits_for_a_down_member() {
     for end in ["start owner3", "order remove owner3 at owner1\n> order commit at owner1"] {
         holds(&format!(
             "cluster nodes=5
@@ -24,7 +24,7 @@ fn a_change_waits_for_a_member_that_is_down_until_it_is_back_or_removed() {
 }
 
 #[test]
-fn a_removed_member_that_was_paused_cannot_read_by_an_old_layout() {
+fn removed_member_cannot_read_with_stale_layout() {
     holds(
         "cluster nodes=4
          > put k old at owner1
@@ -48,8 +48,8 @@ fn a_removed_member_that_was_paused_cannot_read_by_an_old_layout() {
 }
 
 #[test]
-fn a_read_starts_again_if_the_layout_changes() {
-    // All owners know of the change before the requests arrive, and refuse them. The change cannot continue while
+fn read_restarts_when_the_layout_changes() {
+    // All replicas know of the change before the requests arrive, and refuse them. The change cannot continue while
     // spare1 is silent.
     holds(
         "cluster nodes=4
@@ -66,8 +66,8 @@ fn a_read_starts_again_if_the_layout_changes() {
 }
 
 #[test]
-fn a_new_owner_also_copies_from_an_owner_that_lost_its_data() {
-    // Reads skip this owner. But with W 1 it may have the only copy of a write.
+fn transfer_includes_a_replica_that_lost_data() {
+    // Reads skip this replica. But with W 1 it may have the only copy of a write.
     holds(
         "cluster nodes=3 r=3 w=1 hints=off
          > lose the disk of owner2

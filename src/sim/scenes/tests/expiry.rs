@@ -6,7 +6,7 @@ use super::holds;
 use crate::scenes::script::Script;
 
 #[test]
-fn a_value_expires_on_all_nodes_at_once_with_one_clock_an_hour_off() {
+fn expiry_is_consistent_despite_clock_skew() {
     for ahead in ["3600s", "0s"] {
         holds(&format!(
             "cluster nodes=3 age=2s
@@ -26,7 +26,7 @@ fn a_value_expires_on_all_nodes_at_once_with_one_clock_an_hour_off() {
 }
 
 #[test]
-fn an_expired_value_is_collected_and_what_it_replaced_does_not_return() {
+fn collecting_an_expired_value_resurrects_nothing() {
     holds(
         "cluster nodes=3 age=2s
          > put k 1 at owner1
@@ -42,7 +42,7 @@ fn an_expired_value_is_collected_and_what_it_replaced_does_not_return() {
 
 /// Garbage collection needs all members, but nodes free the space of expired values without it.
 #[test]
-fn a_member_that_is_down_does_not_keep_expired_values_on_the_disks_of_the_others() {
+fn down_member_does_not_pin_expired_values() {
     holds(
         "cluster nodes=3 age=2s
          > put k 1 ttl=1s at owner1
@@ -57,7 +57,7 @@ fn a_member_that_is_down_does_not_keep_expired_values_on_the_disks_of_the_others
 }
 
 #[test]
-fn expired_values_are_dropped_after_one_grace_period_while_a_member_is_down() {
+fn expired_values_are_dropped_after_grace_period() {
     holds(
         "cluster nodes=3 age=20s
          > put k 1 ttl=1s at owner1
@@ -81,7 +81,7 @@ fn expired_values_are_dropped_while_rounds_fail() {
     script.world.cluster.nodes[2].store.hangs = true;
     script.perform(&["wait", "100s"]);
     for node in &script.world.cluster.env.checker.model.nodes[..2] {
-        assert!(node.sets.values().map(|set| set.with_values().count()).eq([0]));
+        assert!(node.data.values().map(|set| set.with_values().count()).eq([0]));
     }
 }
 
@@ -97,7 +97,7 @@ fn lag_grows_while_a_member_is_down() {
 }
 
 #[test]
-fn values_survive_a_restart_with_a_clock_that_is_ahead() {
+fn values_survive_a_restart_with_fast_clock() {
     holds(
         "cluster nodes=1 n=1 r=1 w=1 age=20s
          > put k 1 ttl=600s at owner1
@@ -114,7 +114,7 @@ fn values_survive_a_restart_with_a_clock_that_is_ahead() {
 }
 
 #[test]
-fn values_survive_repeated_restarts_with_a_clock_that_is_ahead() {
+fn values_survive_repeated_restarts_with_fast_clock() {
     let restart = "> kill owner1\n> start owner1\n> wait 5s\n";
     holds(&format!(
         "cluster nodes=1 n=1 r=1 w=1 age=60s
@@ -128,14 +128,14 @@ fn values_survive_repeated_restarts_with_a_clock_that_is_ahead() {
 
 /// The background throttle alone would allow only one key per second.
 #[test]
-fn collection_keeps_up_with_writes_beyond_the_background_budget() {
+fn collection_keeps_up_despite_the_throttle() {
     let puts: String = (0..120).map(|i| format!("> put key{i} {i} ttl=1s at owner1 at once\n> wait 100ms\n")).collect();
     let checks: String = (0..120).map(|i| format!("> copy key{i} at owner1 -> nothing\n")).collect();
     holds(&format!("cluster nodes=3 age=4s rate=1024\n{puts}> wait 9s\n{checks}"));
 }
 
 #[test]
-fn idle_nodes_do_not_read_values_that_expire_later() {
+fn idle_nodes_do_not_read_unexpired_values() {
     let mut script = Script::begin(&["nodes=3", "age=2s"]);
     script.perform(&["put", "k", "1", "ttl=3600s", "at", "owner1"]);
     let mut cost_after = |wait: &str| -> u64 {
@@ -149,7 +149,7 @@ fn idle_nodes_do_not_read_values_that_expire_later() {
 /// The leader of a collection round purges its own copy last, and a write that it coordinates meanwhile reads that
 /// copy.
 #[test]
-fn a_write_during_a_garbage_collection_does_not_bring_the_key_back() {
+fn write_during_collection_resurrects_nothing() {
     holds(
         "cluster nodes=3 age=2s
          > put k 1 ttl=1s at owner1

@@ -24,7 +24,7 @@ fn put_replaces_a_value_that_its_coordinator_missed() {
 }
 
 #[test]
-fn put_waits_for_a_replica_when_a_fallback_completes_its_quorum() {
+fn sloppy_quorum_put_waits_for_a_replica() {
     holds(
         "cluster nodes=5 hints=off
          > kill owner3
@@ -40,7 +40,7 @@ fn put_waits_for_a_replica_when_a_fallback_completes_its_quorum() {
 }
 
 #[test]
-fn put_replaces_a_value_that_is_only_reported_after_its_rewrite() {
+fn put_replaces_a_value_reported_after_rewrite() {
     holds(
         "cluster nodes=5 hints=off
          > cut owner1 from owner2 owner3 spare1 spare2
@@ -75,7 +75,7 @@ fn retry_finishes_a_put_whose_coordinator_crashed() {
 }
 
 #[test]
-fn retry_keeps_values_that_were_written_after_its_first_attempt() {
+fn retry_preserves_later_values() {
     holds(
         "cluster nodes=3
          > put k 1 named x at owner1 -> written
@@ -100,7 +100,7 @@ fn put_replaces_a_tombstone_that_its_coordinator_missed() {
 }
 
 #[test]
-fn late_attempt_of_a_replaced_put_leaves_newer_values_alone() {
+fn late_attempt_preserves_newer_values() {
     holds(
         "cluster nodes=3 hints=off
          > put k 1 at owner1
@@ -129,8 +129,8 @@ fn later_of_two_pipelined_puts_wins() {
 }
 
 #[test]
-fn first_attempt_is_not_a_duplicate_when_its_forward_is_hedged() {
-    let slow = |owner| format!("> slow {owner} to spare1 by 1s");
+fn hedged_forward_is_not_a_duplicate() {
+    let slow = |replica| format!("> slow {replica} to spare1 by 1s");
     for [one, other] in [["owner1", "owner2"], ["owner1", "owner3"], ["owner2", "owner3"]] {
         holds(&format!(
             "cluster nodes=5

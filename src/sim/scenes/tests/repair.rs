@@ -45,9 +45,9 @@ fn write(script: &mut Script, node: NodeIndex, keys: impl Iterator<Item = usize>
             // Clients write each value once.
             let mut value = format!("{n} at {}", script.world.cluster.env.now.0).into_bytes();
             value.resize(value.len().max(bytes), b'.');
-            let (value, terms) =
+            let (value, options) =
                 (Value::new(value).unwrap(), RequestOptions { quorum: 1, ..RequestOptions::default() });
-            let put = Put { key: key(*n), value, mode: WriteMode::Blind, operation: None, options: terms };
+            let put = Put { key: key(*n), value, mode: WriteMode::Blind, operation: None, options };
             script.world.clients.send(client, node, Request::Put(put), &mut script.world.cluster.env);
         }
         script.wait(|world| world.clients.are_done());
@@ -55,7 +55,7 @@ fn write(script: &mut Script, node: NodeIndex, keys: impl Iterator<Item = usize>
 }
 
 fn holds_key(script: &Script, node: NodeIndex, n: usize) -> bool {
-    script.world.cluster.env.checker.model.nodes[node].sets.contains_key(&key(n))
+    script.world.cluster.env.checker.model.nodes[node].data.contains_key(&key(n))
 }
 
 fn stats(script: &Script, node: NodeIndex) -> Stats {
@@ -82,7 +82,7 @@ fn frequent_comparisons_do_not_delay_a_repair() {
 }
 
 #[test]
-fn a_partition_with_a_dropped_hint_is_repaired_at_once() {
+fn dropped_hint_triggers_an_immediate_repair() {
     let mut script = cluster("nodes=3 hint-bytes=0");
     script.world.cluster.end(2, false);
     write(&mut script, 0, 0..100, 100);
@@ -90,14 +90,14 @@ fn a_partition_with_a_dropped_hint_is_repaired_at_once() {
     assert!(stats(&script, 0).hints_dropped > 0 && stats(&script, 0).partitions_with_lost_hints > 0);
 
     script.world.start(2);
-    // Two comparisons that confirm a difference take longer.
+    // Two comparisons that confirm a divergence take longer.
     script.world.run(RECOMPARE_DELAY);
     assert!((0..100).all(|n| holds_key(&script, 2, n)));
     assert_eq!(stats(&script, 0).partitions_with_lost_hints, 0);
 }
 
 #[test]
-fn a_hung_store_delays_no_repair_between_the_other_owners() {
+fn hung_store_does_not_delay_other_repairs() {
     let keys = 120;
     for hung in 0..3 {
         let mut script = cluster("nodes=3 r=1 w=1 hints=off compare=1s partitions=64");
@@ -125,7 +125,7 @@ fn a_hung_store_delays_no_repair_between_the_other_owners() {
 }
 
 #[test]
-fn a_hung_store_delays_no_transfer_from_the_other_owners() {
+fn hung_store_does_not_delay_other_transfers() {
     let keys = 600;
     let mut script = cluster("nodes=2 n=2 partitions=256");
     write(&mut script, 0, 0..keys, 10);
@@ -137,7 +137,7 @@ fn a_hung_store_delays_no_transfer_from_the_other_owners() {
 }
 
 #[test]
-fn a_hung_store_delays_no_cleanup_of_partitions_of_other_owners() {
+fn hung_store_does_not_delay_other_cleanups() {
     let keys = 600;
     let mut script = cluster("nodes=4 n=2 partitions=256");
     script.world.cluster.nodes[3].store.hangs = true;
@@ -156,7 +156,7 @@ fn a_hung_store_delays_no_cleanup_of_partitions_of_other_owners() {
 }
 
 #[test]
-fn a_transfer_keeps_to_its_rate() {
+fn transfer_respects_its_rate_limit() {
     let rate = 256 * 1_024;
     let mut script = cluster("nodes=2 n=2 rate=262144");
     write(&mut script, 0, 0..700, 8_000);
@@ -172,7 +172,7 @@ fn a_transfer_keeps_to_its_rate() {
 }
 
 #[test]
-fn an_interrupted_transfer_continues_where_it_stopped() {
+fn interrupted_transfer_resumes() {
     let keys = 2_000;
     for dies in [0, 2] {
         let mut script = cluster("nodes=2 n=2 rate=65536");
@@ -192,7 +192,7 @@ fn an_interrupted_transfer_continues_where_it_stopped() {
 }
 
 #[test]
-fn a_difference_keeps_its_age_until_the_copies_are_equal() {
+fn divergence_keeps_its_age_until_repaired() {
     let mut script = cluster("nodes=2 n=2 r=1 w=1 hints=off compare=1s");
     perform(&mut script, "cut owner1 from owner2");
     write(&mut script, 0, 7..8, 10);
@@ -213,7 +213,7 @@ fn a_difference_keeps_its_age_until_the_copies_are_equal() {
 }
 
 #[test]
-fn a_key_under_constant_writes_raises_no_alarm() {
+fn hot_key_raises_no_divergence_alert() {
     let (alarm, pause) = (60 * SECOND, Duration::from_millis(700));
     let mut script = cluster("nodes=2 n=2 r=1 w=1 compare=300ms");
     // Each write arrives after the next one has begun.
@@ -252,8 +252,8 @@ fn write_constantly(script: &mut Script, duration: Duration) {
 
 fn write_key(script: &mut Script, node: NodeIndex, key: &Key) {
     let value = Value::new(format!("{key} at {}", script.world.cluster.env.now.0)).unwrap();
-    let terms = RequestOptions { quorum: 1, ..RequestOptions::default() };
-    let put = Put { key: key.clone(), value, mode: WriteMode::Blind, operation: None, options: terms };
+    let options = RequestOptions { quorum: 1, ..RequestOptions::default() };
+    let put = Put { key: key.clone(), value, mode: WriteMode::Blind, operation: None, options };
     script.world.clients.send(0, node, Request::Put(put), &mut script.world.cluster.env);
     script.wait(|world| world.clients.are_done());
 }
@@ -271,12 +271,12 @@ fn writes_in_flight_start_no_repair() {
 }
 
 #[test]
-fn lost_write_in_a_constantly_written_leaf_is_repaired() {
+fn lost_write_in_a_hot_leaf_is_repaired() {
     let (mut script, lost) = (slow_pair(), Key::new("{tag}lost").unwrap());
     script.world.cluster.env.network.cut.insert((1, 0));
     write_key(&mut script, 1, &lost);
     script.world.cluster.env.network.cut.clear();
-    let is_repaired = |script: &Script| script.world.cluster.env.checker.model.nodes[0].sets.contains_key(&lost);
+    let is_repaired = |script: &Script| script.world.cluster.env.checker.model.nodes[0].data.contains_key(&lost);
     write_constantly(&mut script, 10 * SECOND);
     assert!(!is_repaired(&script), "the writes in flight should hide the lost one at first");
 
@@ -310,7 +310,7 @@ fn a_repair_copies_only_the_keys_that_differ() {
 }
 
 #[test]
-fn a_comparison_of_equal_copies_is_one_short_request() {
+fn comparing_equal_replicas_takes_one_small_request() {
     let mut script = cluster("nodes=2 n=2 compare=1s partitions=1024");
     write(&mut script, 0, 0..500, 10);
     perform(&mut script, "wait until rest / wait 2s");

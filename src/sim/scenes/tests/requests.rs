@@ -5,7 +5,7 @@ use sloop_protocol::limits::MAX_REPLACED_OPERATIONS;
 use super::holds;
 
 #[test]
-fn reads_stay_fast_while_one_of_three_owners_is_dead_or_paused() {
+fn reads_stay_fast_with_one_replica_down() {
     holds(
         "cluster nodes=3
          > put k 1 at owner1
@@ -26,7 +26,7 @@ fn reads_stay_fast_while_one_of_three_owners_is_dead_or_paused() {
 }
 
 #[test]
-fn a_node_that_forwards_requests_waits_for_a_silent_owner_only_once() {
+fn forwarder_waits_only_once_for_unresponsive_replica() {
     holds(
         "cluster nodes=4
          > put k 1 at owner1
@@ -39,7 +39,7 @@ fn a_node_that_forwards_requests_waits_for_a_silent_owner_only_once() {
 }
 
 #[test]
-fn requests_do_not_wait_for_nodes_that_are_down() {
+fn requests_do_not_wait_for_down_nodes() {
     holds(
         "cluster nodes=3
          > put k 1 at owner1
@@ -52,7 +52,7 @@ fn requests_do_not_wait_for_nodes_that_are_down() {
 }
 
 #[test]
-fn a_quorum_that_is_not_met_is_reported_by_the_deadline() {
+fn missed_quorum_is_reported_by_the_deadline() {
     holds(
         "cluster nodes=3
          > kill owner2 owner3
@@ -68,7 +68,7 @@ fn a_quorum_that_is_not_met_is_reported_by_the_deadline() {
 }
 
 #[test]
-fn twelve_owners_serve_quorums_of_all_sizes() {
+fn twelve_replicas_serve_all_quorum_sizes() {
     holds(
         "cluster nodes=12 n=12 r=6 w=6
          > put k 1 at owner1 -> W 6
@@ -81,7 +81,7 @@ fn twelve_owners_serve_quorums_of_all_sizes() {
 }
 
 #[test]
-fn a_strict_write_counts_owners_only() {
+fn strict_write_counts_only_replicas() {
     holds(
         "cluster nodes=5
          > kill owner2 owner3
@@ -91,7 +91,7 @@ fn a_strict_write_counts_owners_only() {
 }
 
 #[test]
-fn writes_succeed_on_fallbacks_alone_and_are_not_lost() {
+fn writes_to_fallbacks_alone_are_not_lost() {
     holds(
         "cluster nodes=5
          > put k 0 at owner1
@@ -107,7 +107,7 @@ fn writes_succeed_on_fallbacks_alone_and_are_not_lost() {
 }
 
 #[test]
-fn a_fallback_waits_for_slow_owners_before_it_creates_a_version() {
+fn fallback_waits_for_slow_replicas_before_coordinating() {
     holds(
         "cluster nodes=4
          > put k 0 at owner1
@@ -124,7 +124,7 @@ fn a_fallback_waits_for_slow_owners_before_it_creates_a_version() {
 }
 
 #[test]
-fn a_node_that_reaches_no_owner_forwards_to_a_fallback_that_does() {
+fn isolated_node_forwards_through_a_fallback() {
     holds(
         "cluster nodes=5
          > clog spare1 to owner1 owner2 owner3
@@ -137,7 +137,7 @@ fn a_node_that_reaches_no_owner_forwards_to_a_fallback_that_does() {
 }
 
 #[test]
-fn a_node_with_a_full_disk_forwards_writes_and_is_no_fallback() {
+fn full_node_forwards_writes_and_rejects_hints() {
     // The log accepts a few more writes before it is full.
     holds(
         "cluster nodes=5
@@ -160,7 +160,7 @@ fn a_node_with_a_full_disk_forwards_writes_and_is_no_fallback() {
 }
 
 #[test]
-fn a_delete_without_a_context_replaces_what_r_owners_hold() {
+fn blind_delete_supersedes_a_read_quorum() {
     for how in ["", "named x retry"] {
         holds(&format!(
             "cluster nodes=3 hints=off
@@ -177,7 +177,7 @@ fn a_delete_without_a_context_replaces_what_r_owners_hold() {
 }
 
 #[test]
-fn a_delete_without_a_context_needs_owners() {
+fn blind_delete_needs_replicas() {
     holds(
         "cluster nodes=5
          > put k 1 at owner1 -> written
@@ -193,7 +193,7 @@ fn a_delete_without_a_context_needs_owners() {
 }
 
 #[test]
-fn a_write_whose_coordinator_cannot_read_the_key_is_done_by_another_owner() {
+fn write_fails_over_from_a_corrupt_coordinator() {
     holds(
         "cluster nodes=3
          > put k 1 at owner1
@@ -215,7 +215,7 @@ fn a_write_whose_coordinator_cannot_read_the_key_is_done_by_another_owner() {
 }
 
 #[test]
-fn a_node_that_was_stopped_does_not_take_new_writes_for_old_ones() {
+fn generated_operation_ids_are_unique_across_restarts() {
     holds(
         "cluster nodes=4
          > put k 1 at owner1 -> written
@@ -230,7 +230,7 @@ fn a_node_that_was_stopped_does_not_take_new_writes_for_old_ones() {
 }
 
 #[test]
-fn retry_is_recognised_when_the_history_of_its_key_is_full() {
+fn retry_is_deduplicated_despite_a_full_history() {
     let retries = (2..=MAX_REPLACED_OPERATIONS + 2).map(|n| format!("> put k {n} named op{n} retry at owner1\n"));
     holds(&format!(
         "cluster nodes=3 hints=off

@@ -3,7 +3,7 @@
 use super::holds;
 
 #[test]
-fn a_tombstone_is_collected_only_after_its_grace_period() {
+fn tombstone_is_collected_only_after_grace_period() {
     holds(
         "cluster nodes=3 age=10s
          > put k 1 at owner1
@@ -58,7 +58,7 @@ fn tombstone_dated_in_the_future_is_collected() {
 }
 
 #[test]
-fn a_clock_that_was_ahead_does_not_hold_tombstones_back() {
+fn corrected_clock_does_not_block_collection() {
     // The leader learns a future round number from its peers, who forget it when they restart.
     holds(
         "cluster nodes=3 age=2s
@@ -82,7 +82,7 @@ fn a_clock_that_was_ahead_does_not_hold_tombstones_back() {
 }
 
 #[test]
-fn a_write_from_before_a_garbage_collection_is_refused_after_it() {
+fn write_delayed_past_collection_is_rejected() {
     // A write from owner1 to owner3 takes 100 s. Meanwhile owner3 gets the same write through a hint, and the delete,
     // and garbage-collects both.
     holds(
@@ -104,7 +104,7 @@ fn a_write_from_before_a_garbage_collection_is_refused_after_it() {
 }
 
 #[test]
-fn a_response_from_before_a_garbage_collection_restores_no_deleted_data() {
+fn response_delayed_past_collection_resurrects_nothing() {
     holds(
         "cluster nodes=3 age=1s
          > put k 1 at owner1

@@ -8,9 +8,9 @@ use sloop_protocol::membership::Transport;
 use sloop_protocol::peer::RpcError;
 use sloop_wire::types::CoreId;
 
-use super::stage::Env;
-use crate::coverage::Point;
-use crate::event::{CoreEvent, Event, MembersEvent, NodeIndex, Place, ReplyTo, WorldEvent};
+use super::env::Env;
+use crate::coverage::CoveragePoint;
+use crate::event::{CoreAddr, CoreEvent, Event, MembersEvent, NodeIndex, ReplyTo, WorldEvent};
 
 /// Shortest and longest time until a node notices a dead connection.
 const FOUND_DEAD: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(4));
@@ -20,7 +20,7 @@ impl Env {
     /// request may arrive twice.
     pub(crate) fn send_request(
         &mut self,
-        from: Place,
+        from: CoreAddr,
         to: (NodeIndex, CoreId),
         request: PeerRequestId,
         frame: Bytes,
@@ -31,12 +31,12 @@ impl Env {
             return Some(RpcError::NotConnected);
         };
         if self.network.clogged.contains(&(from.node, node)) {
-            self.coverage.hit(Point::Clogged);
+            self.coverage.hit(CoveragePoint::Congested);
             return Some(RpcError::NotAccepted);
         }
         let ticket = self.ticket();
-        let reply_to = ReplyTo { place: from, ticket, request };
-        let place = Place { node, pid, core };
+        let reply_to = ReplyTo { addr: from, ticket, request };
+        let place = CoreAddr { node, pid, core };
         if self.is_lost(from.node, node) {
             // The sender notices the dead connection later.
             self.find_lost(from, node, request);
@@ -44,10 +44,10 @@ impl Env {
         }
         self.in_flight.entry(node).or_default().insert(ticket, reply_to);
         let delay = self.delay(from.node, node);
-        if self.random.per_mille(self.network.doubled) && repeatable {
-            self.coverage.hit(Point::Doubled);
+        if self.rng.per_mille(self.network.doubled) && repeatable {
+            self.coverage.hit(CoveragePoint::Duplicated);
             let again = ReplyTo { ticket: self.ticket(), ..reply_to };
-            let later = delay + self.random.time(Duration::ZERO, self.network.lateness);
+            let later = delay + self.rng.duration(Duration::ZERO, self.network.lateness);
             let frame = frame.clone();
             self.after(later, Event::Core(place, CoreEvent::PeerRequest { reply_to: again, frame }));
         }
@@ -58,29 +58,29 @@ impl Env {
     /// Sends a response to a peer. It is dropped if the peer does not wait for it.
     pub(crate) fn send_response(&mut self, from: NodeIndex, reply_to: ReplyTo, frame: Bytes) {
         let waits = self.in_flight.get_mut(&from).and_then(|requests| requests.remove(&reply_to.ticket)).is_some();
-        if !waits || self.endpoints[reply_to.place.node].pid != Some(reply_to.place.pid) {
+        if !waits || self.endpoints[reply_to.addr.node].pid != Some(reply_to.addr.pid) {
             return;
         }
-        if self.is_lost(from, reply_to.place.node) {
-            return self.find_lost(reply_to.place, from, reply_to.request);
+        if self.is_lost(from, reply_to.addr.node) {
+            return self.find_lost(reply_to.addr, from, reply_to.request);
         }
-        let delay = self.delay(from, reply_to.place.node);
+        let delay = self.delay(from, reply_to.addr.node);
         self.after(
             delay,
-            Event::Core(reply_to.place, CoreEvent::PeerResponse { request: reply_to.request, response: Ok(frame) }),
+            Event::Core(reply_to.addr, CoreEvent::PeerResponse { request: reply_to.request, response: Ok(frame) }),
         );
     }
 
     /// Ends all connections to a node. The node may have carried out the requests on them, or not.
     pub(crate) fn break_connections(&mut self, to: NodeIndex) {
         for reply_to in self.in_flight.remove(&to).unwrap_or_default().into_values() {
-            let delay = self.delay(to, reply_to.place.node);
-            self.lose(reply_to.place, to, reply_to.request, delay);
+            let delay = self.delay(to, reply_to.addr.node);
+            self.lose(reply_to.addr, to, reply_to.request, delay);
         }
     }
 
     /// A node notices the end of a connection after this time, and connects again.
-    fn lose(&mut self, reply_to: Place, peer: NodeIndex, request: PeerRequestId, wait: Duration) {
+    fn lose(&mut self, reply_to: CoreAddr, peer: NodeIndex, request: PeerRequestId, wait: Duration) {
         self.after(wait, Event::Core(reply_to, CoreEvent::PeerResponse { request, response: Err(RpcError::Lost) }));
         self.after(wait + Duration::from_millis(1), Event::World(WorldEvent::Reconnect(reply_to.node, peer)));
     }
@@ -93,8 +93,8 @@ impl Env {
                 continue;
             }
             for core in (0..self.endpoints[from].cores.count).map(CoreId) {
-                let delay = self.random.time(Duration::from_millis(1), Duration::from_millis(60));
-                self.after(delay, Event::Core(Place { node: from, pid, core }, CoreEvent::Linked(id)));
+                let delay = self.rng.duration(Duration::from_millis(1), Duration::from_millis(60));
+                self.after(delay, Event::Core(CoreAddr { node: from, pid, core }, CoreEvent::Linked(id)));
             }
         }
     }
@@ -105,9 +105,9 @@ impl Env {
         if self.is_lost(from, to) {
             return;
         }
-        if self.random.per_mille(self.network.doubled) {
-            self.coverage.hit(Point::Doubled);
-            let delay = self.delay(from, to) + self.random.time(Duration::ZERO, self.network.lateness);
+        if self.rng.per_mille(self.network.doubled) {
+            self.coverage.hit(CoveragePoint::Duplicated);
+            let delay = self.delay(from, to) + self.rng.duration(Duration::ZERO, self.network.lateness);
             self.after(delay, Event::Members(to, pid, MembersEvent::Packet(from, Transport::Udp, bytes.clone())));
         }
         let delay = self.delay(from, to);
@@ -122,31 +122,31 @@ impl Env {
 
     fn is_lost(&mut self, from: NodeIndex, to: NodeIndex) -> bool {
         if self.network.cut.contains(&(from, to)) {
-            self.coverage.hit(Point::Swallowed);
+            self.coverage.hit(CoveragePoint::LostOnCutLink);
             return true;
         }
-        let is_lost = self.random.per_mille(self.network.lost);
+        let is_lost = self.rng.per_mille(self.network.lost);
         if is_lost {
-            self.coverage.hit(Point::Lost);
+            self.coverage.hit(CoveragePoint::Lost);
         }
         is_lost
     }
 
-    fn find_lost(&mut self, reply_to: Place, peer: NodeIndex, request: PeerRequestId) {
+    fn find_lost(&mut self, reply_to: CoreAddr, peer: NodeIndex, request: PeerRequestId) {
         self.note(|_| ".. lost".to_owned());
-        let wait = self.random.time(FOUND_DEAD.0, FOUND_DEAD.1);
+        let wait = self.rng.duration(FOUND_DEAD.0, FOUND_DEAD.1);
         self.lose(reply_to, peer, request, wait);
     }
 
     fn delay(&mut self, from: NodeIndex, to: NodeIndex) -> Duration {
-        let hop = self.config.hop;
-        let mut delay = self.random.time(hop, 2 * hop) + self.endpoints[to].lag;
+        let hop = self.config.network_latency;
+        let mut delay = self.rng.duration(hop, 2 * hop) + self.endpoints[to].lag;
         if let Some(slow) = self.network.slow.get(&(from, to)) {
             delay += *slow;
         }
-        if self.random.per_mille(self.network.late) {
-            self.coverage.hit(Point::Late);
-            delay += self.random.time(Duration::ZERO, self.network.lateness);
+        if self.rng.per_mille(self.network.late) {
+            self.coverage.hit(CoveragePoint::Late);
+            delay += self.rng.duration(Duration::ZERO, self.network.lateness);
         }
         delay
     }

@@ -10,10 +10,10 @@ use sloop_wire::ring::{Ring, ShardMap};
 use sloop_wire::types::{Instant, NodeId, Now, WallTime};
 
 use super::clock::Clock;
-use crate::chance::Random;
 use crate::checker::Checker;
 use crate::coverage::Coverage;
-use crate::event::{Caller, ClientEvent, Event, NodeIndex, Pid, ReplyTo};
+use crate::event::{CallId, ClientEvent, Event, NodeIndex, Pid, ReplyTo};
+use crate::rng::SimRng;
 use crate::run_config::RunConfig;
 use crate::trace::Trace;
 
@@ -73,7 +73,7 @@ pub(super) fn address(at: NodeIndex) -> SocketAddr {
 pub(crate) struct Env {
     /// Virtual time.
     pub now: Instant,
-    pub random: Random,
+    pub rng: SimRng,
     pub config: RunConfig,
     /// By index of the node.
     pub endpoints: Vec<Endpoint>,
@@ -92,11 +92,11 @@ pub(crate) struct Env {
 }
 
 impl Env {
-    pub(crate) fn new(random: Random, config: RunConfig, trace: Trace) -> Env {
+    pub(crate) fn new(rng: SimRng, config: RunConfig, trace: Trace) -> Env {
         let checker = Checker::new(&config);
         Env {
             now: Instant(1_000_000),
-            random,
+            rng,
             config,
             endpoints: Vec::new(),
             network: Network::default(),
@@ -143,7 +143,8 @@ impl Env {
     pub(crate) fn cluster_time(&self) -> Option<WallTime> {
         let model = &self.checker.model;
         let is_past = |at: Instant| at + CLOCKS_KNOWN < self.now;
-        if !is_past(model.changed_at) || !model.nodes.iter().all(|node| is_past(node.disturbed_at) && !node.is_paused) {
+        if !is_past(model.changed_at) || !model.nodes.iter().all(|node| is_past(node.last_fault_at) && !node.is_paused)
+        {
             return None;
         }
         let members = (0..self.endpoints.len()).filter(|at| !model.nodes[*at].is_removed);
@@ -189,9 +190,9 @@ impl Env {
     }
 
     /// The connection of a client ends without a reply.
-    pub(crate) fn hang_up(&mut self, caller: Caller) {
-        let hop = self.config.hop;
-        let delay = self.random.time(hop, 2 * hop);
+    pub(crate) fn hang_up(&mut self, caller: CallId) {
+        let hop = self.config.network_latency;
+        let delay = self.rng.duration(hop, 2 * hop);
         self.after(delay, Event::Client(caller.client, ClientEvent::Reply(caller.number, None)));
     }
 
@@ -199,7 +200,7 @@ impl Env {
     pub(crate) fn note(&mut self, line: impl FnOnce(&Env) -> String) {
         if self.trace.is_on() {
             let line = line(self);
-            self.trace.put(self.now, &line);
+            self.trace.push(self.now, &line);
         }
     }
 }

@@ -10,7 +10,7 @@ use sloop_store::Engine;
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{CoreId, Key};
 
-use super::{Checked, Found, Instant, Invariant, Model, NodeIndex, NodeModel, Observation, problem};
+use super::{CheckResult, Instant, Invariant, Model, NodeIndex, NodeModel, Observation, RecoveredState, fail};
 
 /// A tree is checked at one in this many observations of a shard.
 const ONE_IN: u64 = 16;
@@ -21,96 +21,96 @@ pub(super) struct Trees {
 }
 
 impl Invariant for Trees {
-    fn observe(&mut self, model: &Model, _: Instant, seen: &Observation<'_>) -> Checked {
-        match seen {
+    fn observe(&mut self, model: &Model, _: Instant, observation: &Observation<'_>) -> CheckResult {
+        match observation {
             Observation::Restarted { node, found } => restarted(model, *node, found),
-            Observation::Core { node, core, engine, .. } => self.check(model, *node, *core, engine),
+            Observation::Tick { node, core, engine, .. } => self.check(model, *node, *core, engine),
             _ => Ok(()),
         }
     }
 }
 
 impl Trees {
-    fn check(&mut self, model: &Model, node: NodeIndex, core: CoreId, engine: &Engine) -> Checked {
+    fn check(&mut self, model: &Model, node: NodeIndex, core: CoreId, engine: &Engine) -> CheckResult {
         self.observations += 1;
         if !self.observations.is_multiple_of(ONE_IN) {
             return Ok(());
         }
-        let (of_node, partitions) = (&model.nodes[node], u64::from(model.ring.partitions()));
+        let (node_model, partitions) = (&model.nodes[node], u64::from(model.ring.partitions()));
         let first = self.observations / ONE_IN % partitions;
         let all = (first..partitions).chain(0..first).map(|n| Partition(u16::try_from(n).expect("a partition")));
-        let Some(partition) = all.into_iter().find(|partition| of_node.cores.core_of(*partition) == core) else {
+        let Some(partition) = all.into_iter().find(|partition| node_model.cores.core_of(*partition) == core) else {
             return Ok(());
         };
         let Surveyed::Sums(sums) = engine.survey(&Survey::Sums([partition].into())) else {
-            return problem("a survey of sums returned leaves");
+            return fail("a survey of sums returned leaves");
         };
-        let held = tree_of(model.ring, of_node, partition).summary(partition);
-        match sums[0] == held || of_node.wrong_tree == Some(partition) {
+        let held = tree_of(model.ring, node_model, partition).summary(partition);
+        match sums[0] == held || node_model.corrupt_tree == Some(partition) {
             true => Ok(()),
-            false => problem(format!("n{node} has {:?} for {partition:?}, and holds {held:?}", sums[0])),
+            false => fail(format!("n{node} has {:?} for {partition:?}, and holds {held:?}", sums[0])),
         }
     }
 }
 
 /// Computes the Merkle trees of these keys.
-fn trees_of<'a>(ring: Ring, sets: impl Iterator<Item = (&'a Key, &'a Arc<VersionSet>)>) -> MerkleTrees {
+fn trees_of<'a>(ring: Ring, data: impl Iterator<Item = (&'a Key, &'a Arc<VersionSet>)>) -> MerkleTrees {
     let mut trees = MerkleTrees::default();
-    for (key, set) in sets {
+    for (key, set) in data {
         trees.apply_delta(ring, key, LeafDelta::between(key, None, Some(set)));
     }
     trees
 }
 
 /// Computes the Merkle tree of a node's durable data in one partition.
-pub(super) fn tree_of(ring: Ring, of_node: &NodeModel, partition: Partition) -> MerkleTrees {
-    trees_of(ring, of_node.sets.iter().filter(|(key, _)| ring.partition(key) == partition))
+pub(super) fn tree_of(ring: Ring, node_model: &NodeModel, partition: Partition) -> MerkleTrees {
+    trees_of(ring, node_model.data.iter().filter(|(key, _)| ring.partition(key) == partition))
 }
 
-fn restarted(model: &Model, node: NodeIndex, found: &Found) -> Checked {
-    let (ring, wrong) = (model.ring, model.nodes[node].wrong_tree);
-    let trees = trees_of(ring, found.sets.iter());
+fn restarted(model: &Model, node: NodeIndex, found: &RecoveredState) -> CheckResult {
+    let (ring, wrong) = (model.ring, model.nodes[node].corrupt_tree);
+    let trees = trees_of(ring, found.data.iter());
     for partition in (0..ring.partitions()).map(Partition).filter(|partition| Some(*partition) != wrong) {
         let (kept, held) = (found.trees.tree(partition), trees.tree(partition));
         let is_empty = |tree: Option<&_>| tree.is_none_or(MerkleTree::is_empty);
         if kept != held && !(is_empty(kept) && is_empty(held)) {
             let (kept, held) = (found.trees.summary(partition), trees.summary(partition));
-            return problem(format!("n{node} finds {kept:?} for {partition:?}, and holds {held:?}"));
+            return fail(format!("n{node} finds {kept:?} for {partition:?}, and holds {held:?}"));
         }
     }
-    if found.has_wrong_queues {
-        return problem(format!("n{node} finds garbage collection queues that do not match its sets"));
+    if found.has_inconsistent_queues {
+        return fail(format!("n{node} finds garbage collection queues that do not match its data"));
     }
     Ok(())
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::fixture::{Fixture, dot, key, set};
+    use super::super::fixture::{Fixture, dot, key, version_set};
     use super::*;
 
     #[test]
-    fn a_restart_finds_trees_that_match_its_sets() {
+    fn recovered_trees_match_the_data() {
         let mut fixture = Fixture::new(1);
         let version = fixture.create(dot(1, 1), &[], Some("a"));
-        let whole = set(&[(1, 1)], &[&version]);
+        let whole = version_set(&[(1, 1)], &[&version]);
         let ring = fixture.model.ring;
-        let mut found = Found { sets: [(key(), whole.clone())].into(), ..Found::default() };
-        let check = |found: &Found| {
+        let mut found = RecoveredState { data: [(key(), whole.clone())].into(), ..RecoveredState::default() };
+        let check = |found: &RecoveredState| {
             Trees::default().observe(&fixture.model, Instant(1), &Observation::Restarted { node: 0, found })
         };
         assert!(check(&found).is_err());
         found.trees.apply_delta(ring, &key(), LeafDelta::between(&key(), None, Some(&whole)));
         assert_eq!(check(&found), Ok(()));
-        found.has_wrong_queues = true;
+        found.has_inconsistent_queues = true;
         assert!(check(&found).is_err());
-        found.has_wrong_queues = false;
+        found.has_inconsistent_queues = false;
         found.trees.apply_delta(ring, &key(), LeafDelta::between(&key(), None, Some(&whole)));
         assert!(check(&found).is_err(), "the tree counts the key twice");
     }
 
     #[test]
-    fn the_tree_of_a_partition_matches_its_sets() {
+    fn partition_tree_matches_the_data() {
         let mut fixture = Fixture::new(1);
         let engine = fixture.engine();
         let check = |fixture: &Fixture| {
@@ -119,7 +119,7 @@ mod tests {
         };
         assert_eq!(check(&fixture), Ok(()));
         let version = fixture.create(dot(1, 1), &[], Some("a"));
-        fixture.hold(0, &set(&[(1, 1)], &[&version]));
+        fixture.hold(0, &version_set(&[(1, 1)], &[&version]));
         assert!(check(&fixture).is_err());
     }
 }

@@ -8,25 +8,25 @@ use sloop_protocol::io::{Append, Mutation};
 use sloop_wire::message::{Outcome, Reply};
 use sloop_wire::types::{Dot, Key, Value};
 
-use super::{Call, Checked, Instant, Invariant, Model, Observation, about};
+use super::{Call, CheckResult, Instant, Invariant, Model, Observation, fail_on_key};
 
 #[derive(Default)]
-pub(super) struct OneDot {
+pub(super) struct UniqueDot {
     /// The key of every version that was ever created.
     keys: BTreeMap<Dot, Key>,
     /// The first version of each value. Clients write each value once.
     values: BTreeMap<Value, Dot>,
 }
 
-impl Invariant for OneDot {
-    fn observe(&mut self, model: &Model, _: Instant, seen: &Observation<'_>) -> Checked {
-        match seen {
+impl Invariant for UniqueDot {
+    fn observe(&mut self, model: &Model, _: Instant, observation: &Observation<'_>) -> CheckResult {
+        match observation {
             Observation::Appended {
-                append: Append { key, mutation: Mutation::Merge { incoming: came, .. }, .. },
+                append: Append { key, mutation: Mutation::Merge { incoming, .. }, .. },
                 is_new,
                 ..
             } => {
-                for version in came.as_slice() {
+                for version in incoming.as_slice() {
                     if *is_new {
                         self.created(model, key, version)?;
                     } else {
@@ -35,56 +35,60 @@ impl Invariant for OneDot {
                 }
                 Ok(())
             }
-            Observation::Answered { call, outcome } => answered(model, call, outcome),
+            Observation::Replied { call, outcome } => answered(model, call, outcome),
             _ => Ok(()),
         }
     }
 }
 
-impl OneDot {
+impl UniqueDot {
     /// Checks that a version is new and that a client requested it.
-    fn created(&mut self, model: &Model, key: &Key, version: &Version) -> Checked {
+    fn created(&mut self, model: &Model, key: &Key, version: &Version) -> CheckResult {
         let (history, dot) = (&model.keys[key].history, version.dot);
         if let Some(other) = self.keys.insert(dot, key.clone()) {
-            return about(key, format!("{dot} names a version of {other} already"));
+            return fail_on_key(key, format!("{dot} names a version of {other} already"));
         }
         let Some(value) = &version.value else {
             let is_requested = history.was_requested(None);
-            return if is_requested { Ok(()) } else { about(key, format!("{dot}: no client asked for a delete")) };
+            return if is_requested {
+                Ok(())
+            } else {
+                fail_on_key(key, format!("{dot}: no client asked for a delete"))
+            };
         };
         if !history.was_requested(Some(value)) {
-            return about(key, format!("{dot} was created, and no client asked for it"));
+            return fail_on_key(key, format!("{dot} was created, and no client asked for it"));
         }
         let first = *self.values.entry(value.clone()).or_insert(dot);
-        if first == dot || history.copies(dot).any(|copy| copy == first) {
+        if first == dot || history.duplicates(dot).any(|duplicate| duplicate == first) {
             return Ok(());
         }
-        about(key, format!("{dot} was created for a request that had already created {first}"))
+        fail_on_key(key, format!("{dot} was created for a request that had already created {first}"))
     }
 }
 
 /// Checks that a version equals the original, except that an expired value may have been stripped.
-fn is_same(model: &Model, key: &Key, version: &Version) -> Checked {
+fn is_same(model: &Model, key: &Key, version: &Version) -> CheckResult {
     match model.keys[key].history.get(version.dot).map(|created| &created.version) {
         Some(created) if created == version => Ok(()),
         Some(created) if version.expires_at().is_some() && Version { value: None, ..created.clone() } == *version => {
             Ok(())
         }
-        Some(created) => about(key, format!("{version:?} was created as {created:?}")),
-        None => about(key, format!("{} was never created", version.dot)),
+        Some(created) => fail_on_key(key, format!("{version:?} was created as {created:?}")),
+        None => fail_on_key(key, format!("{} was never created", version.dot)),
     }
 }
 
-fn answered(model: &Model, call: &Call, outcome: &Outcome) -> Checked {
+fn answered(model: &Model, call: &Call, outcome: &Outcome) -> CheckResult {
     match outcome {
         Ok(Reply::Write(written)) if model.key_of(call).1.history.get(written.dot).is_none() => {
-            about(call.key(), format!("{} was acknowledged, and was never created for this key", written.dot))
+            fail_on_key(call.key(), format!("{} was acknowledged, and was never created for this key", written.dot))
         }
-        Ok(Reply::Read(found)) => {
-            let (key, of_key) = model.key_of(call);
-            let value = |dot| of_key.history.get(dot).and_then(|created| created.version.value.as_ref());
-            match found.siblings.iter().find(|sibling| value(sibling.dot) != Some(&sibling.value)) {
-                Some(sibling) => about(key, format!("a read shows {sibling:?}, which no client wrote")),
+        Ok(Reply::Read(result)) => {
+            let (key, key_model) = model.key_of(call);
+            let value = |dot| key_model.history.get(dot).and_then(|created| created.version.value.as_ref());
+            match result.siblings.iter().find(|sibling| value(sibling.dot) != Some(&sibling.value)) {
+                Some(sibling) => fail_on_key(key, format!("a read returns {sibling:?}, which no client wrote")),
                 None => Ok(()),
             }
         }
@@ -96,7 +100,7 @@ fn answered(model: &Model, call: &Call, outcome: &Outcome) -> Checked {
 mod tests {
     use sloop_wire::message::{Delete, Request, RequestOptions, WriteMode};
 
-    use super::super::fixture::{Fixture, append_set, append_version, dot, found, get, key, put, set, written};
+    use super::super::fixture::{Fixture, append_set, append_version, dot, found, get, key, put, version_set, written};
     use super::*;
 
     /// Records client requests to write these values.
@@ -107,15 +111,15 @@ mod tests {
         }
     }
 
-    fn creates(fixture: &Fixture, check: &mut OneDot, version: &Version) -> Checked {
+    fn creates(fixture: &Fixture, check: &mut UniqueDot, version: &Version) -> CheckResult {
         let append = append_version(version);
         check.observe(&fixture.model, Instant(1), &Observation::Appended { node: 0, append: &append, is_new: true })
     }
 
-    fn arrives(fixture: &Fixture, version: &Version) -> Checked {
-        let came = set(&[(version.dot.actor.0, version.dot.counter)], &[version]);
-        let append = append_set(&came, &came);
-        OneDot::default().observe(
+    fn arrives(fixture: &Fixture, version: &Version) -> CheckResult {
+        let incoming = version_set(&[(version.dot.actor.0, version.dot.counter)], &[version]);
+        let append = append_set(&incoming, &incoming);
+        UniqueDot::default().observe(
             &fixture.model,
             Instant(1),
             &Observation::Appended { node: 1, append: &append, is_new: false },
@@ -124,7 +128,7 @@ mod tests {
 
     #[test]
     fn a_request_creates_one_version() {
-        let (mut fixture, mut check) = (Fixture::new(1), OneDot::default());
+        let (mut fixture, mut check) = (Fixture::new(1), UniqueDot::default());
         requested(&mut fixture, &["a"]);
         let first = fixture.create(dot(1, 1), &[], Some("a"));
         assert_eq!(creates(&fixture, &mut check, &first), Ok(()));
@@ -134,15 +138,15 @@ mod tests {
         assert!(creates(&fixture, &mut check, &other).is_err(), "no client asked for the value");
         let delete = fixture.create(dot(1, 4), &[], None);
         assert!(creates(&fixture, &mut check, &delete).is_err(), "no client asked for a delete");
-        let (key, causality) = (key(), WriteMode::Blind);
-        let request = Delete { key: key.clone(), mode: causality, operation: None, options: RequestOptions::default() };
+        let (key, mode) = (key(), WriteMode::Blind);
+        let request = Delete { key: key.clone(), mode, operation: None, options: RequestOptions::default() };
         fixture.model.key(&key).history.requested(&Request::Delete(request));
-        assert_eq!(creates(&fixture, &mut OneDot::default(), &delete), Ok(()));
+        assert_eq!(creates(&fixture, &mut UniqueDot::default(), &delete), Ok(()));
     }
 
     #[test]
     fn a_dot_is_created_once() {
-        let (mut fixture, mut check) = (Fixture::new(1), OneDot::default());
+        let (mut fixture, mut check) = (Fixture::new(1), UniqueDot::default());
         requested(&mut fixture, &["a", "b"]);
         let version = fixture.create(dot(1, 1), &[], Some("a"));
         assert_eq!(creates(&fixture, &mut check, &version), Ok(()));
@@ -151,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn a_version_from_a_peer_equals_the_one_that_was_created() {
+    fn replicated_version_equals_the_original() {
         let mut fixture = Fixture::new(2);
         let version = fixture.create(dot(1, 1), &[], Some("a"));
         assert_eq!(arrives(&fixture, &version), Ok(()));
@@ -165,8 +169,8 @@ mod tests {
         fixture.create(dot(1, 1), &[], Some("a"));
         let answers = |reply| {
             let outcome = Ok(reply);
-            let seen = Observation::Answered { call: &fixture.call(get()), outcome: &outcome };
-            OneDot::default().observe(&fixture.model, Instant(1), &seen)
+            let observation = Observation::Replied { call: &fixture.call(get()), outcome: &outcome };
+            UniqueDot::default().observe(&fixture.model, Instant(1), &observation)
         };
         let shows = |dot, value| Reply::Read(found(fixture.context_key, &[(dot, value)], 1));
         assert_eq!(answers(shows(dot(1, 1), "a")), Ok(()));

@@ -6,39 +6,39 @@ use sloop_store::sim_disk::Rng;
 
 /// A deterministic random number generator.
 #[derive(Clone, Debug)]
-pub struct Random {
+pub struct SimRng {
     /// Fuzzer input, which is consumed before the generator is used.
     script: std::vec::IntoIter<u8>,
     rng: Rng,
     /// Whether [`Self::duration`] always returns its lower bound.
-    is_fastest: bool,
+    has_min_delays: bool,
 }
 
-impl Random {
+impl SimRng {
     /// Creates a generator from a seed.
-    pub fn new(seed: u64) -> Random {
-        Random { script: Vec::new().into_iter(), rng: Rng::new(seed), is_fastest: false }
+    pub fn new(seed: u64) -> SimRng {
+        SimRng { script: Vec::new().into_iter(), rng: Rng::new(seed), has_min_delays: false }
     }
 
     /// Creates a generator from a seed, but makes every duration as short as possible.
     #[cfg(test)]
-    pub fn fastest(seed: u64) -> Random {
-        Random { is_fastest: true, ..Random::new(seed) }
+    pub fn with_min_delays(seed: u64) -> SimRng {
+        SimRng { has_min_delays: true, ..SimRng::new(seed) }
     }
 
     /// Creates a generator that takes its decisions from `bytes`, and then continues with their hash as its seed.
-    pub fn scripted(bytes: &[u8]) -> Random {
+    pub fn scripted(bytes: &[u8]) -> SimRng {
         let (script, rng) = (Vec::from(bytes), Rng::new(seahash::hash(bytes)));
-        Random { script: script.into_iter(), rng, is_fastest: false }
+        SimRng { script: script.into_iter(), rng, has_min_delays: false }
     }
 
     /// Returns 64 random bits.
-    pub fn bits(&mut self) -> u64 {
+    pub fn next_u64(&mut self) -> u64 {
         self.rng.bits()
     }
 
     /// Returns the underlying generator, which the simulated disk uses.
-    pub fn rng(&mut self) -> &mut Rng {
+    pub fn inner(&mut self) -> &mut Rng {
         &mut self.rng
     }
 
@@ -61,8 +61,8 @@ impl Random {
     }
 
     /// Returns a number in `min..=max`.
-    pub fn between(&mut self, least: u64, most: u64) -> u64 {
-        least + self.below(most - least + 1)
+    pub fn between(&mut self, min: u64, max: u64) -> u64 {
+        min + self.below(max - min + 1)
     }
 
     /// Returns true with a probability of `chance` / 1,000.
@@ -71,12 +71,12 @@ impl Random {
     }
 
     /// Returns a duration in `min..=max`, with a resolution of 1 µs.
-    pub fn time(&mut self, least: Duration, most: Duration) -> Duration {
-        if self.is_fastest {
-            return least;
+    pub fn duration(&mut self, min: Duration, max: Duration) -> Duration {
+        if self.has_min_delays {
+            return min;
         }
         let micros = |time: Duration| u64::try_from(time.as_micros()).expect("no more than hours");
-        Duration::from_micros(self.between(micros(least), micros(most).max(micros(least))))
+        Duration::from_micros(self.between(micros(min), micros(max).max(micros(min))))
     }
 
     /// Returns one of `values`. Panics if there are none.

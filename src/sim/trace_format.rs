@@ -14,20 +14,20 @@ pub(super) fn request(request: &Request) -> String {
     match request {
         Request::Get(get) => {
             let after = if get.after.is_some() { " after a context" } else { "" };
-            format!("get {}{after}{}", get.key, terms(get.options))
+            format!("get {}{after}{}", get.key, options(get.options))
         }
         Request::Put(put) => {
-            let causality = causality(&put.mode);
-            format!("put {} {}{causality}{}{}", put.key, value(Some(&put.value)), name(request), terms(put.options))
+            let mode = mode(&put.mode);
+            format!("put {} {}{mode}{}{}", put.key, value(Some(&put.value)), name(request), options(put.options))
         }
         Request::Delete(delete) => {
-            let causality = causality(&delete.mode);
-            format!("delete {}{causality}{}{}", delete.key, name(request), terms(delete.options))
+            let mode = mode(&delete.mode);
+            format!("delete {}{mode}{}{}", delete.key, name(request), options(delete.options))
         }
         Request::Siblings(key) => format!("siblings {key}"),
         Request::ListKeys(keys) => {
             let after = keys.after.as_ref().map_or(String::new(), |after| format!(" after {after}"));
-            format!("list {:?}{after}{}", keys.partition, terms(keys.options))
+            format!("list {:?}{after}{}", keys.partition, options(keys.options))
         }
     }
 }
@@ -187,8 +187,8 @@ pub(super) fn value(value: Option<&Value>) -> String {
     text.trim_end_matches('.').to_owned()
 }
 
-fn causality(causality: &WriteMode) -> &'static str {
-    match causality {
+fn mode(mode: &WriteMode) -> &'static str {
+    match mode {
         WriteMode::Blind => "",
         WriteMode::Sibling => " beside",
         WriteMode::Context(_) => " in context",
@@ -206,12 +206,12 @@ fn name(request: &Request) -> String {
     }
 }
 
-fn terms(terms: RequestOptions) -> String {
-    let quorum = if terms.quorum == 0 { String::new() } else { format!(" q={}", terms.quorum) };
-    let strict = if terms.strict { " strict" } else { "" };
-    let retry = if terms.retry { " retry" } else { "" };
-    let deadline = if terms.timeout_ms == 0 { String::new() } else { format!(" ms={}", terms.timeout_ms) };
-    let expiry = match terms.expiry {
+fn options(options: RequestOptions) -> String {
+    let quorum = if options.quorum == 0 { String::new() } else { format!(" q={}", options.quorum) };
+    let strict = if options.strict { " strict" } else { "" };
+    let retry = if options.retry { " retry" } else { "" };
+    let deadline = if options.timeout_ms == 0 { String::new() } else { format!(" ms={}", options.timeout_ms) };
+    let expiry = match options.expiry {
         None => String::new(),
         Some(Expiry::After(ms)) => format!(" ttl={ms}"),
         Some(Expiry::At(time)) => format!(" until={}", time.0),

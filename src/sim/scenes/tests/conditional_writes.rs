@@ -3,7 +3,7 @@
 use super::holds;
 
 #[test]
-fn a_guard_asks_other_owners_too() {
+fn precondition_is_checked_on_a_quorum() {
     holds(
         "cluster nodes=3 hints=off
          > put k 1 at owner1
@@ -23,7 +23,7 @@ fn a_guard_asks_other_owners_too() {
 }
 
 #[test]
-fn a_guard_that_reaches_too_few_owners_writes_nothing() {
+fn precondition_without_quorum_writes_nothing() {
     holds(
         "cluster nodes=5
          > kill owner2 owner3
@@ -41,7 +41,7 @@ fn a_guard_that_reaches_too_few_owners_writes_nothing() {
 }
 
 #[test]
-fn a_conditional_retry_finds_only_its_own_first_try() {
+fn conditional_retry_matches_only_its_own_attempt() {
     holds(
         "cluster nodes=3
          > put k 1 if-absent named x at owner1 -> written
@@ -52,7 +52,7 @@ fn a_conditional_retry_finds_only_its_own_first_try() {
 
 /// As documented, a conditional write is not a lock.
 #[test]
-fn two_writers_at_once_may_both_succeed() {
+fn concurrent_writers_may_both_succeed() {
     holds(
         "cluster nodes=3
          > put k 1 if-absent at owner1 async

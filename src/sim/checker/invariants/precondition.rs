@@ -1,0 +1,213 @@
+//! Conditional writes (compare-and-set): if one succeeds, its author had seen every write that W replicas had
+//! acknowledged. If it is rejected, it has written nothing.
+//!
+//! Two concurrent conditional writes may both succeed, which is not a violation.
+
+use std::collections::BTreeSet;
+
+use sloop_protocol::causality::Version;
+use sloop_protocol::io::{Append, Mutation};
+use sloop_wire::message::{Delete, Precondition, Reply, Request, ServerError, WriteMode, WriteResult};
+use sloop_wire::types::{Dot, Key, Value};
+
+use super::{Call, CheckResult, Instant, Invariant, KeyModel, Model, Observation, fail_on_key};
+use crate::checker::history::{CreatedVersion, mode};
+
+#[derive(Default)]
+pub(super) struct Preconditions {
+    /// Values of writes that were rejected.
+    rejected: BTreeSet<(Key, Value)>,
+}
+
+impl Invariant for Preconditions {
+    fn observe(&mut self, model: &Model, _: Instant, observation: &Observation<'_>) -> CheckResult {
+        match observation {
+            Observation::Replied { call, outcome: Ok(Reply::Write(written)) } if !written.deduplicated => {
+                done(model, call, written)
+            }
+            Observation::Replied { call, outcome: Err(ServerError::PreconditionFailed { is_retry: false, .. }) } => {
+                self.rejected(model, call)
+            }
+            Observation::Appended { append, is_new: true, .. } => self.created(append),
+            _ => Ok(()),
+        }
+    }
+}
+
+fn done(model: &Model, call: &Call, WriteResult { dot: by, quorum, .. }: &WriteResult) -> CheckResult {
+    let precondition = match mode(&call.request) {
+        Some(WriteMode::Absent) => Precondition::Absent,
+        Some(WriteMode::Unchanged(_)) => Precondition::Unchanged,
+        _ => return Ok(()),
+    };
+    let (key, key_model) = model.key_of(call);
+    let (n, r) = (quorum.n, reads_before_write(model, quorum.n));
+    // A removed node that was only paused may check the precondition against its own stale copy. With R = 2 it would
+    // need another replica, and those reject its reads.
+    if r == 1 && model.nodes[call.node].is_removed {
+        return Ok(());
+    }
+    for (w, known) in key_model.acked_by_quorum.iter().filter(|(w, _)| n < r + **w) {
+        if let Some(dot) = known.dots_before(call).find(|dot| !is_allowed(key_model, precondition, *dot, *by)) {
+            return fail_on_key(
+                key,
+                format!("{by} was written {precondition:?}, and {w} replicas had acknowledged {dot}"),
+            );
+        }
+    }
+    Ok(())
+}
+
+/// A delete without a context deletes every value that W replicas had acknowledged before.
+pub(super) fn deleted(model: &Model, _: Instant, observation: &Observation<'_>) -> CheckResult {
+    let Observation::Replied {
+        call,
+        outcome: Ok(Reply::Write(WriteResult { dot: by, quorum, deduplicated: false, .. })),
+    } = observation
+    else {
+        return Ok(());
+    };
+    if !matches!(&call.request, Request::Delete(Delete { mode: WriteMode::Blind, .. })) {
+        return Ok(());
+    }
+    let (key, key_model) = model.key_of(call);
+    let history = &key_model.history;
+    let (r, is_purged) = (reads_before_write(model, quorum.n), |dot: &Dot| key_model.purged.contains(dot));
+    // As for conditional writes, a removed node may still read its own stale copy.
+    if r == 1 && model.nodes[call.node].is_removed {
+        return Ok(());
+    }
+    for (w, known) in key_model.acked_by_quorum.iter().filter(|(w, _)| quorum.n < r + **w) {
+        let stays = |dot: &Dot| !is_purged(dot) && !history.descends_from([*by], *dot);
+        if let Some(dot) = known.dots_before(call).find(stays) {
+            return fail_on_key(key, format!("the delete {by} leaves {dot}, which {w} replicas had acknowledged"));
+        }
+    }
+    Ok(())
+}
+
+/// Returns the size of the read quorum that precedes a write which depends on the stored state. A cluster with fewer
+/// than N nodes uses a majority.
+fn reads_before_write(model: &Model, n: u8) -> u8 {
+    if n < model.config.replication.n { n / 2 + 1 } else { model.config.replication.r }
+}
+
+impl Preconditions {
+    /// Checks that no version of a rejected write exists, and remembers that none may appear later.
+    fn rejected(&mut self, model: &Model, call: &Call) -> CheckResult {
+        let Request::Put(put) = &call.request else { return Ok(()) };
+        // The client has sent the write before, so an earlier attempt may have written.
+        if put.options.retry {
+            return Ok(());
+        }
+        let mut versions = model.keys[&put.key].history.versions().values().map(|created| &created.version);
+        if let Some(Version { dot, .. }) = versions.find(|version| version.value.as_ref() == Some(&put.value)) {
+            return fail_on_key(&put.key, format!("{dot} was written, and the reply says that nothing was written"));
+        }
+        self.rejected.insert((put.key.clone(), put.value.clone()));
+        Ok(())
+    }
+
+    /// Checks that a rejected write does not appear later. A retry may, because the key can have changed again.
+    fn created(&self, append: &Append) -> CheckResult {
+        let Mutation::Merge { incoming, .. } = &append.mutation else { return Ok(()) };
+        let is_first_attempt = |version: &&Version| !version.is_retry();
+        for version in incoming.as_slice().iter().filter(is_first_attempt) {
+            let Some(value) = &version.value else { continue };
+            if self.rejected.contains(&(append.key.clone(), value.clone())) {
+                return fail_on_key(&append.key, format!("{} is written after its rejection", version.dot));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Whether a precondition permits the write `by` although `dot` exists. `Unchanged` requires that the writer had seen
+/// `dot` or a successor; `Absent` requires a delete or an expiry that ended it.
+fn is_allowed(key_model: &KeyModel, precondition: Precondition, dot: Dot, by: Dot) -> bool {
+    let history = &key_model.history;
+    let Some(created) = history.get(by).filter(|created| created.author.is_certain) else { return true };
+    // A delete in sibling mode deletes nothing.
+    let is_nothing = |other: &CreatedVersion| other.version.is_tombstone() && other.author.mode == WriteMode::Sibling;
+    if key_model.purged.contains(&dot)
+        || history.duplicates(dot).any(|duplicate| key_model.purged.contains(&duplicate))
+        || history.duplicates(by).any(|duplicate| duplicate == dot)
+        || history.get(dot).is_some_and(is_nothing)
+    {
+        return true;
+    }
+    match precondition {
+        Precondition::Unchanged => history.descends_from(created.author.saw.iter().copied(), dot),
+        Precondition::Absent => {
+            let is_end = |version: &Version| version.is_tombstone() || version.expires_at().is_some();
+            let ends = history.versions().values().map(|created| &created.version).filter(|version| is_end(version));
+            let ends = ends.map(|version| version.dot).filter(|end| *end != by);
+            history.descends_from(ends, dot)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use sloop_wire::message::{Outcome, QuorumReport};
+
+    use super::super::fixture::{Fixture, append_version, dot, put, written};
+    use super::*;
+
+    fn answers(
+        fixture: &Fixture,
+        preconditions: &mut Preconditions,
+        request: Request,
+        outcome: &Outcome,
+    ) -> CheckResult {
+        preconditions.observe(
+            &fixture.model,
+            Instant(12),
+            &Observation::Replied { call: &fixture.call(request), outcome },
+        )
+    }
+
+    /// Checks a put-if-absent that created the dot 2:1.
+    fn absent(fixture: &Fixture) -> CheckResult {
+        let quorum = QuorumReport { n: 3, required: 2, replicas: 2, ..QuorumReport::default() };
+        let outcome = Ok(Reply::Write(WriteResult { quorum, ..written(dot(2, 1), &[], false) }));
+        answers(fixture, &mut Preconditions::default(), put("b", WriteMode::Absent, None), &outcome)
+    }
+
+    #[test]
+    fn put_if_absent_requires_a_prior_delete() {
+        let mut fixture = Fixture::new(3);
+        fixture.name(dot(2, 1), put("b", WriteMode::Absent, None));
+        assert_eq!(absent(&fixture), Ok(()));
+        fixture.create(dot(1, 1), &[], Some("a"));
+        assert_eq!(absent(&fixture), Ok(()), "the value was not acknowledged");
+        fixture.acknowledge(dot(1, 1), 1);
+        assert_eq!(absent(&fixture), Ok(()), "the two replicas that were asked may lack it");
+        fixture.acknowledge(dot(1, 1), 2);
+        assert!(absent(&fixture).is_err());
+        fixture.create(dot(1, 2), &[(1, 1)], None);
+        assert_eq!(absent(&fixture), Ok(()));
+    }
+
+    #[test]
+    fn rejected_write_never_appears() {
+        let rejected = |is_retry| {
+            Err(ServerError::PreconditionFailed { precondition: Precondition::Absent, is_retry, context: Bytes::new() })
+        };
+        let request = || put("a", WriteMode::Absent, None);
+        let mut fixture = Fixture::new(3);
+        let mut preconditions = Preconditions::default();
+        assert_eq!(answers(&fixture, &mut preconditions, request(), &rejected(false)), Ok(()));
+        let version = fixture.create(dot(1, 1), &[], Some("a"));
+        let append = append_version(&version);
+        let comes = Observation::Appended { node: 0, append: &append, is_new: true };
+        assert!(preconditions.observe(&fixture.model, Instant(13), &comes).is_err());
+        assert!(answers(&fixture, &mut preconditions, request(), &rejected(false)).is_err());
+        assert_eq!(
+            answers(&fixture, &mut preconditions, request(), &rejected(true)),
+            Ok(()),
+            "an earlier attempt may have written"
+        );
+    }
+}

@@ -24,7 +24,7 @@ const MAX_LINE_BYTES: usize = 16 * 1024 * 1024;
 
 /// A history that cannot be read.
 #[derive(Debug, thiserror::Error)]
-#[error("{name}:{line}: {wrong}")]
+#[error("{name}:{line}: {error}")]
 pub struct FileError {
     /// Name of the file, as the caller gave it.
     pub name: String,

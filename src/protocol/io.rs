@@ -316,7 +316,7 @@ impl Mutation {
 impl Append {
     /// Whether `state` holds more than the set that was merged, so that the log alone does not give the state.
     pub fn is_joined(&self) -> bool {
-        matches!(&self.mutation, Mutation::Merge { merged, incoming, .. } if !Arc::ptr_eq(state, came))
+        matches!(&self.mutation, Mutation::Merge { merged, incoming, .. } if !Arc::ptr_eq(merged, incoming))
     }
 
     /// The state that readers see once this append is durable; `None` if the append deletes the set, or leaves it as it

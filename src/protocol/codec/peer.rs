@@ -120,7 +120,7 @@ pub struct PeerEnvelope {
 
 /// The request does not fit into a frame. Nothing was encoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the request has {bytes} bytes, but a frame between nodes holds only {PEER_BYTES_MAX}")]
+#[error("the request has {bytes} bytes, but a frame between nodes holds only {MAX_PEER_FRAME_BYTES}")]
 pub struct PeerRequestTooLarge {
     /// Bytes that the request would take.
     pub bytes: usize,

@@ -343,7 +343,7 @@ mod tests {
                     let mut scan = list.scan();
                     scan.mode = ScanMode::WithoutValues { max_live: limit.into(), max_bytes: *bytes_max };
                     let ScanPage { entries, next, .. } = Scanner::read(Ring::new(1), &scan, owner);
-                    OwnerPage { sets, next }
+                    OwnerPage { sets: entries, next }
                 };
                 let pages: Vec<OwnerPage> = owners.iter().zip(&bytes_max).take(responded).map(read).collect();
                 let horizon = horizon(&pages).cloned();

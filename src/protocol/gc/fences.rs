@@ -12,7 +12,7 @@ use crate::io::{ScanPage, SenderState};
 use crate::merkle::key_digest;
 use crate::peer::PeerRequest;
 use crate::state::ShardState;
-use crate::state::key_queues::State;
+use crate::state::key_queues::KeyVersions;
 
 /// What this core remembers of garbage collection rounds.
 #[derive(Debug, Default)]

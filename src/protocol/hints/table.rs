@@ -28,7 +28,7 @@ const REPLACEMENT_BYTES: usize = size_of::<Replacement>();
 pub(crate) struct HintTable {
     /// Whether this core keeps hints for all writes that an owner misses. If not, it keeps only hints that count
     /// towards W.
-    stores_all: bool,
+    pub(crate) stores_all: bool,
     /// Partitions that lost a hint: an owner lacks data that no hint names.
     pub(crate) incomplete_partitions: BTreeSet<Partition>,
     targets: BTreeMap<NodeId, TargetHints>,

@@ -32,7 +32,7 @@ pub struct TokenRange {
 pub enum TokenRangeError {
     #[error("the range ends at token {end}, before it starts at {start}")]
     Backwards { start: i64, end: i64 },
-    #[error("a hash tree cannot have {leaves} leaves: use a power of two from 1 to {LEAVES_MAX}")]
+    #[error("a hash tree cannot have {leaves} leaves: use a power of two from 1 to {MAX_SNAPSHOT_LEAVES}")]
     Leaves { leaves: usize },
 }
 

@@ -272,7 +272,7 @@ impl ShardState {
     /// Stores a hint durably, and returns its append. A hint that counts towards W is always stored: the caller has
     /// checked that there is room. Any other hint is dropped if there is no room.
     pub(crate) fn store_hint(&mut self, target: NodeId, key: Key, counted: bool) -> Option<Lsn> {
-        if !counted && !self.hints.keeps_all {
+        if !counted && !self.hints.stores_all {
             return None;
         }
         if self.wal_failed || (!counted && !self.hints.has_capacity()) {

@@ -252,7 +252,7 @@ impl History {
             next.extend(self.duplicates(dot));
             let Some(CreatedVersion { author, .. }) = self.versions.get(&dot) else { continue };
             left.retain(|duplicates| !duplicates.iter().any(|dot| author.saw.contains(dot)));
-            next.extend(author.saw.divergence(&visited));
+            next.extend(author.saw.difference(&visited));
         }
         left.first().map(|duplicates| duplicates[0])
     }

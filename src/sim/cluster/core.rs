@@ -194,7 +194,7 @@ impl Core {
         *latest = self.shard.cluster_time().max(*latest);
         let (CoreAddr { node, core, .. }, shard, engine) = (self.place, &self.shard, &self.engine);
         let (stats, differences) = (&shard.stats(), &shard.out_of_sync());
-        env.checker.observe(env.now, &Observation::Tick { node, core, shard, engine, stats, differences });
+        env.checker.observe(env.now, &Observation::Tick { node, core, shard, engine, stats, divergences: differences });
     }
 
     /// A slow node counts as saturated.
@@ -485,7 +485,7 @@ impl Core {
 
     fn respond(&mut self, ticket: TicketId, response: &PeerResponse, env: &mut Env) {
         let (reply_to, about) = self.tickets.remove(&ticket).expect("a request gets one response");
-        env.checker.observe(env.now, &Observation::PeerResponse { node: self.place.node, access, response });
+        env.checker.observe(env.now, &Observation::PeerResponse { node: self.place.node, access: about, response });
         let (place, number) = (reply_to.addr, reply_to.request.0);
         env.note(|_| format!("{} tells {place} #{number}: {}", self.place, trace_format::peer_response(response)));
         let mut frame = BytesMut::new();

@@ -269,7 +269,7 @@ impl Node {
         let hints = self.kept(keyspace::hint_prefix(), keyspace::decode_hint);
         let hints = hints.into_iter().map(|(place, hint)| (place.key, hint)).collect();
         RecoveredState {
-            sets: tree.keys().into_iter().map(read).collect(),
+            data: tree.keys().into_iter().map(read).collect(),
             trees: tree.merkle_trees(),
             has_inconsistent_queues: !tree.queues_match_data(),
             hints,

@@ -402,7 +402,10 @@ fn plain_failure() -> BoxedStrategy<ServerError> {
         Just(ServerError::ReservedKey),
         (wall_time(), wall_time()).prop_map(|(expires_at, now)| ServerError::AlreadyExpired { expires_at, now }),
         Just(ServerError::OperationReused),
-        any::<(u8, u8)>().prop_map(|(requested, replication_factor)| ServerError::QuorumImpossible { requested, replication_factor }),
+        any::<(u8, u8)>().prop_map(|(requested, replication_factor)| ServerError::QuorumImpossible {
+            requested,
+            replication_factor
+        }),
         guard_refused(),
         any::<(u8, u8)>().prop_map(|(needed, got)| ServerError::PreconditionUnchecked { needed, got }),
         any::<(u8, u8)>().prop_map(|(needed, got)| ServerError::QuorumNotMet { needed, got }),

@@ -84,7 +84,7 @@ impl FirstReads {
         let mut marks = BTreeMap::new();
         for (key, mark) in model.keys.keys().filter_map(|key| Some((key, mark_of(key)?))) {
             let since = before.get(key).filter(|(old, _)| *old == mark).map_or(now, |(_, since)| *since);
-            if now.since(since) > MARK_MAX_AGE + TOLERANCE {
+            if now.since(since) > VERIFICATION_TTL + TOLERANCE {
                 return fail_on_key(key, format!("n{} has treated its copy as up to date for too long", shard_id.0));
             }
             marks.insert(key.clone(), (mark, since));

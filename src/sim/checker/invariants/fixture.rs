@@ -105,7 +105,7 @@ impl Fixture {
 pub(super) fn layout(replication: ReplicationConfig, rows: Vec<LayoutNode>, replicas: Vec<u16>) -> Layout {
     let fixture = |hash| Layout::from_parts(LayoutId { number: 2, hash }, replication, rows.clone(), replicas.clone());
     match fixture(0) {
-        Err(InvalidLayout::Hash { result, .. }) => fixture(result).unwrap(),
+        Err(InvalidLayout::Hash { found, .. }) => fixture(found).unwrap(),
         other => other.unwrap(),
     }
 }

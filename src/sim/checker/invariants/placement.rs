@@ -18,7 +18,7 @@ pub(super) struct Placement {
 impl Invariant for Placement {
     fn observe(&mut self, model: &Model, _: Instant, observation: &Observation<'_>) -> CheckResult {
         let Observation::ViewChanged { node, view } = observation else { return Ok(()) };
-        let checked = &mut self.known;
+        let checked = &mut self.checked;
         let all = view.change.iter().flat_map(|change| [&change.current, &change.pending]).chain([&view.layout]);
         let mut new = all.filter(|layout| checked.insert(layout.id()));
         new.try_for_each(|layout| check_layout(model, layout))
@@ -31,7 +31,7 @@ fn check_layout(model: &Model, layout: &Layout) -> CheckResult {
         return fail(format!("layout {:?} has {} partitions", layout.id(), layout.partitions()));
     }
     let zones: BTreeSet<&str> = layout.nodes().iter().map(|node| &*node.zone).collect();
-    let zone_of = |node: &NodeId| layout.nodes().iter().find(|node| node.id == *node).map(|node| &*node.zone);
+    let zone_of = |id: &NodeId| layout.nodes().iter().find(|node| node.id == *id).map(|node| &*node.zone);
     let duplicates = layout.nodes().len().min(layout.replication().n.into());
     for partition in (0..layout.partitions()).map(Partition) {
         let replicas: BTreeSet<NodeId> = layout.replicas(partition).collect();

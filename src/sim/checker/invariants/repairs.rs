@@ -250,8 +250,8 @@ pub(super) fn throttle(_: &Model, _: Instant, observation: &Observation<'_>) -> 
 fn check_charged(node: NodeIndex, stats: &Stats) -> CheckResult {
     let keys = stats.transferred_keys + stats.repairs_pulled + stats.repairs_pushed;
     let charged: u64 = stats.background_bytes.iter().sum();
-    if paid < data * KEY_COST {
-        return fail(format!("n{node} has copied {data} keys, but was charged for only {}", paid / KEY_COST));
+    if charged < keys * KEY_COST {
+        return fail(format!("n{node} has copied {keys} keys, but was charged for only {}", charged / KEY_COST));
     }
     Ok(())
 }

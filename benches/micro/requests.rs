@@ -57,9 +57,8 @@ impl SingleShard {
             let ClientRequest::Single(request) = decode_request(Frame::owned(frame)).unwrap() else {
                 unreachable!("a single request")
             };
-            let held = self.engine.cached(request.key().unwrap());
             let deadline = NOW.instant + DEFAULT_TIMEOUT;
-            self.feed(Input::Request { id: RequestId(id), request, held, deadline });
+            self.feed(Input::Request { id: RequestId(id), request, deadline });
         }
         while let Some(write) = self.engine.next_write(|| SALT) {
             let through = self.engine.on_written(write);
@@ -72,7 +71,7 @@ impl SingleShard {
     }
 
     fn feed(&mut self, input: Input) {
-        self.shard.handle(NOW, input, &mut self.effects);
+        self.shard.handle(NOW, input, &mut self.engine, &mut self.effects);
         let mut loaded = vec![];
         for effect in self.effects.drain(..) {
             match effect {

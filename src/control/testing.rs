@@ -8,11 +8,12 @@ use sloop_protocol::causality::{ContextKey, VersionSet};
 use sloop_protocol::codec::auth::Secret;
 use sloop_protocol::gc_queue::QueuePage;
 use sloop_protocol::ids::RequestId;
-use sloop_protocol::io::{Effect, Effects, Held, Input};
+use sloop_protocol::io::{Effect, Effects, Input};
 use sloop_protocol::merkle::MerkleSnapshot;
 use sloop_protocol::ring::View;
 use sloop_protocol::scan::Scanner;
 use sloop_protocol::shard::{Shard, ShardConfig};
+use sloop_protocol::store::Uncached;
 use sloop_runtime::clients::access::Guard;
 use sloop_runtime::clients::connection::Arrival;
 use sloop_runtime::clock::Clock;
@@ -151,10 +152,11 @@ impl FakeWorker {
     fn handle(&mut self, request: Request) -> Outcome {
         self.requests += 1;
         let id = RequestId(self.requests);
-        let mut inputs = vec![Input::Request { id, request, held: Held::Unknown, deadline: Instant(u64::MAX) }];
+        let mut inputs = vec![Input::Request { id, request, deadline: Instant(u64::MAX) }];
         while let Some(input) = inputs.pop() {
             let mut effects = Effects::new();
-            self.shard.handle(Now { instant: Instant(0), wall: WallTime(WALL) }, input, &mut effects);
+            let now = Now { instant: Instant(0), wall: WallTime(WALL) };
+            self.shard.handle(now, input, &mut Uncached::default(), &mut effects);
             for effect in effects {
                 match effect {
                     Effect::PeerRequest { .. }
@@ -165,7 +167,6 @@ impl FakeWorker {
                     | Effect::StepCompleted { .. } => {
                         unreachable!("a node alone asks nobody")
                     }
-                    Effect::Survey { .. } => unreachable!("no time goes by"),
                     // Without garbage collection queues, no key is ever due.
                     Effect::ReadQueue(range) => {
                         inputs.push(Input::QueueRead { partition: range.partition, page: Ok(QueuePage::default()) });

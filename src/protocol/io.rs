@@ -6,17 +6,17 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use sloop_wire::message::{Outcome, Request, ServerError};
+use sloop_wire::message::{Outcome, Request};
 use sloop_wire::ring::{LayoutId, Partition};
 use sloop_wire::types::{ActorId, Instant, Key, NodeId, WallTime};
 use smallvec::SmallVec;
 
 use super::causality::{Replacement, VersionSet};
 use super::gc_queue::{QueuePage, QueueRange};
-use super::merkle::{LeafDelta, LeafSet, PartitionSummary};
+use super::merkle::{LeafDelta, LeafSet};
 use super::peer::{PeerRequest, PeerResponse, RpcError, Traffic};
 use super::ring::{ChangeStep, View};
-use crate::ids::{LoadId, Lsn, PeerRequestId, RequestId, ScanId, SurveyId, TicketId};
+use crate::ids::{LoadId, Lsn, PeerRequestId, RequestId, ScanId, TicketId};
 
 /// What a shard receives.
 #[derive(Clone, Debug)]
@@ -24,10 +24,7 @@ use crate::ids::{LoadId, Lsn, PeerRequestId, RequestId, ScanId, SurveyId, Ticket
 pub enum Input {
     /// A client's request. The shard answers with exactly one [`Effect::Reply`], at the latest in the first tick after
     /// `deadline`.
-    Request { id: RequestId, request: Request, held: Held, deadline: Instant },
-    /// A client's write that this core's disk cannot take: another owner may do it. If no other node can, the reply is
-    /// `failure`. Answered like [`Input::Request`].
-    Elsewhere { id: RequestId, request: Request, failure: ServerError, deadline: Instant },
+    Request { id: RequestId, request: Request, deadline: Instant },
     /// The result of [`Effect::Load`]: the newest *durable* state of the key; `None` if the key has no set here.
     Loaded { load: LoadId, found: Result<Option<Arc<VersionSet>>, Unreadable> },
     /// The result of every [`Effect::Append`] up to this number: the records are durable.
@@ -36,15 +33,13 @@ pub enum Input {
     /// It continues as `actor`: the appends in flight may be on disk or not, so the old actor must not create further
     /// dots.
     AppendsFailed { actor: ActorId },
-    /// The result of [`Effect::Survey`].
-    Surveyed { survey: SurveyId, found: Surveyed },
     /// The result of [`Effect::Scan`].
     Scanned { scan: ScanId, page: ScanResult },
     /// The result of [`Effect::ReadQueue`].
     QueueRead { partition: Partition, page: Result<QueuePage, Unreadable> },
     /// A peer's request. The shard answers with exactly one [`Effect::PeerResponse`], at the latest in the first tick
     /// after `deadline`.
-    PeerRequest { ticket: TicketId, sender: SenderState, request: PeerRequest, held: Held, deadline: Instant },
+    PeerRequest { ticket: TicketId, sender: SenderState, request: PeerRequest, deadline: Instant },
     /// The result of [`Effect::PeerRequest`].
     PeerResponse { request: PeerRequestId, response: Result<PeerResponse, RpcError> },
     /// A new view of the cluster: another layout, other members, or other liveness.
@@ -100,8 +95,6 @@ pub enum Effect {
     /// Write a record to the log; appends keep their order. Ended by [`Input::Appended`] or [`Input::AppendsFailed`].
     /// Loads see the new state as soon as the record is durable.
     Append(Append),
-    /// Read the Merkle trees, which describe all durable sets. Ended by [`Input::Surveyed`], at once.
-    Survey { survey: SurveyId, of: Survey },
     /// Read the durable sets of a partition, in the order of keys. Ended by [`Input::Scanned`].
     Scan { scan: ScanId, of: Scan },
     /// Read the entries of durable sets from a garbage collection queue. A partition has at most one such read in
@@ -188,34 +181,6 @@ pub struct SenderState {
     pub reads_use_layout: bool,
     /// The last garbage collection round of the partition for which the sender has drained, from 1; 0 for none.
     pub gc_round: u32,
-}
-
-/// What to read from the Merkle trees.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Survey {
-    /// The summaries of these partitions.
-    Sums(Arc<[Partition]>),
-    /// All leaves of the trees of these partitions.
-    Leaves(Arc<[Partition]>),
-}
-
-/// The result of a [`Survey`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Surveyed {
-    /// For [`Survey::Sums`]: one summary for each partition, in the same order.
-    Sums(Vec<PartitionSummary>),
-    /// For [`Survey::Leaves`]: [`LEAVES`](super::merkle::LEAVES) digests for each partition, in the same order.
-    Leaves(Vec<u64>),
-}
-
-impl Surveyed {
-    /// The digests that a comparison covers: one root for each partition, or all leaves.
-    pub(super) fn digests(self) -> Vec<u64> {
-        match self {
-            Surveyed::Sums(sums) => sums.iter().map(|sum| sum.root).collect(),
-            Surveyed::Leaves(leaves) => leaves,
-        }
-    }
 }
 
 /// Which sets of a partition to read.

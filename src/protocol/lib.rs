@@ -24,6 +24,7 @@ pub mod merkle;
 pub mod quorum;
 pub mod peer;
 pub mod io;
+pub mod store;
 pub mod scan;
 pub mod gc_queue;
 pub mod shard;

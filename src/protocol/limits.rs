@@ -94,7 +94,7 @@ pub const LEAF_MISMATCH_TIMEOUT: Duration = Duration::from_secs(60);
 /// Most partitions whose leaves are compared in one request: their digests take 256 KiB.
 pub const MAX_PARTITIONS_PER_COMPARISON: usize = 512;
 
-/// Most surveys of trees and scans of keys that a core has in flight, and most pages of listings that it coordinates.
+/// Most scans of keys that a core has in flight, and most pages of listings that it coordinates.
 /// Beyond this, the core refuses such requests as overloaded. A page holds [`PAGE_BYTES`] of each owner.
 pub const MAX_SCANS_IN_FLIGHT: usize = 64;
 

@@ -19,6 +19,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use sloop_hedging::peers::Health;
+use sloop_wire::message::Request;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{ActorId, Instant, Key, NodeId, Now, WallTime};
 
@@ -27,23 +28,23 @@ use super::coordinator::staleness::bound_of_own_copy;
 use super::coordinator::{Coordinator, owners};
 use super::gc::GarbageCollector;
 use super::hints::delivery;
-use super::io::{Effect, Effects, Held, Input, ScanResult, SenderState, Surveyed, Unreadable};
+use super::io::{Effect, Effects, Held, Input, ScanResult, SenderState, Unreadable};
 use super::limits::MAX_CONCURRENT_SESSIONS;
+use super::merkle::MerkleTrees;
 use super::peer::{GcRequest, GcStep, PeerRequest, PeerResponse, PeerResult, Rejection, RpcError};
 use super::repair::{OutOfSync, Purpose, Repair};
 use super::replica;
 use super::ring::View;
 use super::state::ShardState;
 pub use super::state::config::ShardConfig;
-use super::state::continuations::{
-    InFlight, KeyTask, LoadPurpose, ReplyTo, Requester, RpcPurpose, ScanPurpose, Surveying,
-};
+use super::state::continuations::{InFlight, KeyTask, LoadPurpose, ReplyTo, Requester, RpcPurpose, ScanPurpose};
 use super::state::key_queues::KeyVersions;
 use super::state::pending_responses::{PendingResponse, ReplicaRequest};
 use super::state::rpc::PendingRpc;
 use super::stats::Stats;
+use super::store::{AdmissionError, LocalStore};
 use super::view_change::LayoutChangeProgress;
-use crate::ids::{LoadId, Lsn, ScanId, SurveyId};
+use crate::ids::{LoadId, Lsn, ScanId};
 
 /// The state machine of one core.
 #[derive(Debug)]
@@ -71,27 +72,25 @@ impl Shard {
 
     /// Handles one input, and puts the resulting effects into `effects`, in order.
     #[inline]
-    pub fn handle(&mut self, now: Now, input: Input, effects: &mut Effects) {
+    pub fn handle(&mut self, now: Now, input: Input, store: &mut impl LocalStore, effects: &mut Effects) {
         self.state.now = now;
         std::mem::swap(&mut self.state.effects, effects);
-        self.dispatch(input);
-        self.take_own_steps();
+        self.dispatch(input, store);
+        if self.repair.has_free_slot {
+            self.repair.start_jobs(&mut self.state, store.merkle_trees());
+        }
+        self.take_own_steps(store.merkle_trees());
         std::mem::swap(&mut self.state.effects, effects);
     }
 
-    fn dispatch(&mut self, input: Input) {
+    fn dispatch(&mut self, input: Input, store: &mut impl LocalStore) {
         let Shard { state, coordinator, repair, gc, .. } = self;
-        let client = |id, deadline| ReplyTo { requester: Requester::Client(id), deadline };
         match input {
-            Input::Request { id, request, held, deadline } => {
-                coordinator.on_request(state, client(id, deadline), request, held);
+            Input::Request { id, request, deadline } => {
+                self.on_request(ReplyTo { requester: Requester::Client(id), deadline }, request, store);
             }
-            Input::Elsewhere { id, request, failure, deadline } => match request.validate() {
-                Ok(()) => coordinator.forward(state, client(id, deadline), request, Some(failure)),
-                Err(invalid) => state.reply(Requester::Client(id), Err(invalid)),
-            },
-            Input::PeerRequest { ticket, sender, request, held, deadline } => {
-                self.on_peer_request(ReplyTo { requester: Requester::Peer(ticket), deadline }, sender, request, held);
+            Input::PeerRequest { ticket, sender, request, deadline } => {
+                self.on_peer_request(ReplyTo { requester: Requester::Peer(ticket), deadline }, sender, request, store);
             }
             Input::PeerResponse { request, response } => {
                 if let Some(request) = state.complete_rpc(request, &response) {
@@ -99,7 +98,6 @@ impl Shard {
                 }
             }
             Input::Loaded { load, found } => self.on_loaded(load, found),
-            Input::Surveyed { survey, found } => self.on_surveyed(survey, found),
             Input::Scanned { scan, page } => self.on_scanned(scan, page),
             Input::QueueRead { partition, page } => gc.on_queue_read(state, partition, page),
             Input::Appended { through } => self.on_appended(through),
@@ -117,7 +115,7 @@ impl Shard {
                 self.end_expired();
             }
             Input::LoadSample(served) => state.throttle.on_load_sample(state.now.instant, served),
-            Input::Tick => self.on_tick(),
+            Input::Tick => self.on_tick(store.merkle_trees()),
         }
     }
 
@@ -170,12 +168,42 @@ impl Shard {
         self.repair.out_of_sync(&self.state)
     }
 
+    /// Starts a client request. A write that the local disk cannot take is forwarded to another replica.
+    #[inline]
+    fn on_request(&mut self, reply_to: ReplyTo, request: Request, store: &mut impl LocalStore) {
+        let Shard { state, coordinator, .. } = self;
+        if request.is_write()
+            && let Err(refusal) = store.admit_to(|| request.partition(state.ring), || request.is_delete())
+        {
+            let failure = refusal.failure(state.core);
+            return match (refusal, request.validate()) {
+                (AdmissionError::Overloaded { .. }, _) => state.reply(reply_to.requester, Err(failure)),
+                (_, Err(invalid)) => state.reply(reply_to.requester, Err(invalid)),
+                (_, Ok(())) => coordinator.forward(state, reply_to, request, Some(failure)),
+            };
+        }
+        let held = request.key().map_or(Held::Unknown, |key| store.get(key));
+        coordinator.on_request(state, reply_to, request, held);
+    }
+
     /// A peer's request. If the peer uses an older layout, the response is a refusal that names the newer one.
-    fn on_peer_request(&mut self, reply_to: ReplyTo, sender: SenderState, request: PeerRequest, held: Held) {
+    fn on_peer_request(
+        &mut self,
+        reply_to: ReplyTo,
+        sender: SenderState,
+        request: PeerRequest,
+        store: &mut impl LocalStore,
+    ) {
         let Shard { state, coordinator, repair, .. } = self;
+        if request.is_write()
+            && let Err(refusal) = store.admit_to(|| request.partition(state.ring), || request.is_delete())
+        {
+            return state.respond(reply_to.requester, PeerResponse::Rejected(refusal.into()));
+        }
         if let Some(refused) = refusal(state, sender, &request) {
             return state.respond(reply_to.requester, PeerResponse::Rejected(refused));
         }
+        let held = request.key().map_or(Held::Unknown, |key| store.get(key));
         match request {
             PeerRequest::Forward(request) => coordinator.on_forwarded(state, reply_to, *request, held),
             PeerRequest::Fetch { key, known } => replica::on_fetch(state, reply_to, key, known, held),
@@ -183,7 +211,7 @@ impl Shard {
             PeerRequest::FindOperation { key, operation } => {
                 replica::serve_upon(state, reply_to, ReplicaRequest::FindOperation(key, operation), held);
             }
-            PeerRequest::Compare(compare) => repair.on_compare_request(state, reply_to, compare),
+            PeerRequest::Compare(compare) => repair.on_compare_request(state, reply_to, &compare, store.merkle_trees()),
             PeerRequest::Pull(pull) => repair.on_pull_request(state, reply_to, pull),
             PeerRequest::List(list) => replica::on_list(state, reply_to, *list),
             // Both nodes must use the same layout, without a layout change.
@@ -193,22 +221,22 @@ impl Shard {
                     PeerResponse::Rejected(Rejection::LayoutMismatch(state.view.newest_layout_id())),
                 );
             }
-            PeerRequest::Gc(collect) => self.take_part(Some(reply_to), *collect),
+            PeerRequest::Gc(collect) => self.take_part(Some(reply_to), *collect, store.merkle_trees()),
         }
     }
 
     /// Takes part in the garbage collection rounds that this core itself leads.
-    fn take_own_steps(&mut self) {
+    fn take_own_steps(&mut self, trees: &MerkleTrees) {
         while let Some(collect) = self.gc.own_steps.pop_front() {
-            self.take_part(None, collect);
+            self.take_part(None, collect, trees);
         }
     }
 
     /// Takes a step of garbage collection. Only the drain step has to wait for what is in flight.
-    fn take_part(&mut self, reply_to: Option<ReplyTo>, collect: GcRequest) {
+    fn take_part(&mut self, reply_to: Option<ReplyTo>, collect: GcRequest, trees: &MerkleTrees) {
         let is_drain = collect.step == GcStep::Drain;
         let in_flight = if is_drain { self.in_flight(collect.partition) } else { BTreeSet::new() };
-        self.gc.take_part(&mut self.state, reply_to, collect, in_flight);
+        self.gc.take_part(&mut self.state, reply_to, collect, in_flight, trees);
     }
 
     /// A peer has responded, or will not respond.
@@ -296,17 +324,6 @@ impl Shard {
         }
     }
 
-    /// The store has read Merkle trees.
-    fn on_surveyed(&mut self, survey: SurveyId, found: Surveyed) {
-        let Shard { state, repair, gc, .. } = self;
-        match (state.store_reads.on_surveyed(survey), found) {
-            (Surveying::Drain(partition, round, reply_to), Surveyed::Sums(sums)) => {
-                gc.on_drain_surveyed(state, (partition, round, reply_to), sums[0].keys);
-            }
-            (surveying, found) => repair.on_surveyed(state, surveying, found),
-        }
-    }
-
     /// The store has read a page of a partition's keys.
     fn on_scanned(&mut self, scan: ScanId, page: ScanResult) {
         let Shard { state, coordinator, repair, .. } = self;
@@ -365,7 +382,7 @@ impl Shard {
         progress.report(state, repair.has_transferred_all(state));
     }
 
-    fn on_tick(&mut self) {
+    fn on_tick(&mut self, trees: &MerkleTrees) {
         self.state.keys.dedup.expire(self.state.now.instant);
         while let Some(request) = self.state.next_timed_out() {
             self.on_response(request, Err(RpcError::Lost));
@@ -373,7 +390,7 @@ impl Shard {
         let Shard { state, coordinator, repair, gc, progress } = self;
         coordinator.on_timers(state);
         delivery::deliver(state);
-        repair.on_tick(state);
+        repair.on_tick(state, trees);
         state.finish_restores();
         progress.report(state, repair.has_transferred_all(state));
         gc.on_tick(state);

@@ -14,7 +14,7 @@ use sloop_protocol::merkle::MerkleTrees;
 use sloop_protocol::ring::{ClusterClock, Layout, LayoutNode, Liveness, Member, ReplicationConfig, View};
 use sloop_protocol::shard::{Shard, ShardConfig};
 use sloop_store::wal::log::WalConfig;
-use sloop_store::{Engine, EngineConfig};
+use sloop_store::{Engine, EngineConfig, ShardDriver};
 use sloop_wire::handshake::SUPPORTED_VERSIONS;
 use sloop_wire::message::NodeInfo;
 use sloop_wire::ring::{Ring, ShardMap};
@@ -66,11 +66,12 @@ impl World {
             partitions: ring().partitions(),
             uptime_ms: 0,
         };
+        let shard = Shard::new(clock.instant(), shard_config(id));
+        let engine = Engine::new(engine(id), vec![], MerkleTrees::default());
         let parts = Parts {
             id,
             clock,
-            shard: Shard::new(clock.instant(), shard_config(id)),
-            engine: Engine::new(engine(id), vec![], MerkleTrees::default()),
+            driver: ShardDriver::new(shard, engine, config::LATENCY_OBJECTIVE),
             ring: ring(),
             cores: CORES,
             info,
@@ -80,7 +81,6 @@ impl World {
             maintenance: flume::unbounded().0,
             metrics: CoreMetrics::new(Arc::new(NoopRecorder), id),
             holdings: Arc::new(Holdings::new(CORES.count)),
-            late_after: limits::LATENCY_OBJECTIVE,
             replies_bytes_max: 65_536,
             peer_requests_bytes_max: 1024 * 1024,
             dial_requests: dial_request,

@@ -20,9 +20,10 @@ use std::time::Duration;
 use sloop_protocol::causality::VersionSet;
 use sloop_protocol::gc_queue::QueueRange;
 use sloop_protocol::ids::Lsn;
-use sloop_protocol::io::{Append, Held, Mutation, Scan, ScanMode, Survey, Surveyed};
+use sloop_protocol::io::{Append, Held, Mutation, Scan, ScanMode};
 use sloop_protocol::merkle::{LeafDelta, MerkleTree, MerkleTrees, PartitionSummary};
 use sloop_protocol::scan::Scanner;
+use sloop_protocol::store::{AdmissionError, LocalStore};
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{Instant, Key, WallTime};
 
@@ -34,8 +35,6 @@ use super::wal::{SegmentRequest, SegmentSalt, SpareSegment, Wal, WalWrite};
 use crate::memtable::flush::{Flush, KeyVersions, StoredVersions};
 
 mod admission;
-
-pub use admission::AdmissionError;
 
 /// Age at which the memtable is flushed while the disk is full. Compaction can only act on deletes that are flushed.
 const FLUSH_AGE_WHEN_FULL: Duration = Duration::from_secs(2);
@@ -217,17 +216,9 @@ impl Engine {
         self.memtable.prefetch(keys);
     }
 
-    /// Returns what memory holds of a key, and begins no fetch.
-    #[inline]
-    pub fn cached(&mut self, key: &Key) -> Held {
-        let held = self.memtable.get(key);
-        self.cache_hits += u64::from(matches!(held, Held::Known(_)));
-        held
-    }
-
     /// Returns where the newest durable state of a key is.
     pub fn lookup(&mut self, key: &Key) -> Lookup {
-        if let Held::Known(set) = self.cached(key) {
+        if let Held::Known(set) = self.get(key) {
             return lookup_result(set);
         }
         self.cache_misses += 1;
@@ -433,16 +424,6 @@ impl Engine {
         self.clock
     }
 
-    /// Answers a query about the Merkle trees of all durable data.
-    pub fn survey(&self, of: &Survey) -> Surveyed {
-        match of {
-            Survey::Sums(partitions) => {
-                Surveyed::Sums(partitions.iter().map(|partition| self.merkle_trees.summary(*partition)).collect())
-            }
-            Survey::Leaves(partitions) => Surveyed::Leaves(self.merkle_trees.leaves(partitions)),
-        }
-    }
-
     /// The LSM tree has `stored` as the Merkle tree of a partition, but the tree of its sets is `found`. Corrects the
     /// tree in memory, which may have grown since, and in the LSM tree with the next flush. Returns false for a
     /// second report of the same mistake: it may be from before that flush, and another correction would be wrong.
@@ -570,6 +551,34 @@ impl Engine {
     fn flush_hit_full_disk(&self) -> bool {
         let state = self.frozen.as_ref().map(|frozen| frozen.state);
         matches!(state, Some(FlushState::Failed { full: true, .. }))
+    }
+}
+
+impl LocalStore for Engine {
+    #[inline]
+    fn get(&mut self, key: &Key) -> Held {
+        let held = self.memtable.get(key);
+        self.cache_hits += u64::from(matches!(held, Held::Known(_)));
+        held
+    }
+
+    #[inline]
+    fn merkle_trees(&self) -> &MerkleTrees {
+        &self.merkle_trees
+    }
+
+    /// Deletes may use the reserve of the disk.
+    fn admit_to(
+        &self,
+        partition: impl FnOnce() -> Partition,
+        is_delete: impl FnOnce() -> bool,
+    ) -> Result<(), AdmissionError> {
+        self.admit_write(is_delete)?;
+        if self.corrupt_partitions.is_empty() {
+            return Ok(());
+        }
+        let partition = partition();
+        if self.corrupt_partitions.contains(&partition) { Err(AdmissionError::Corrupt(partition)) } else { Ok(()) }
     }
 }
 

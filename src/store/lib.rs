@@ -12,12 +12,14 @@ pub mod wal;
 mod gc_queue;
 pub mod memtable;
 pub mod engine;
+pub mod driver;
 pub mod recovery;
 pub mod sim_disk;
 #[cfg(any(test, feature = "test-util"))]
 pub mod fixtures;
 
-pub use engine::{AdmissionError, Engine, EngineConfig, EngineStats, Lookup};
+pub use driver::ShardDriver;
+pub use engine::{Engine, EngineConfig, EngineStats, Lookup};
 pub use gc_queue::QueueRead;
 pub use keyspace::{FlushedPositions, PartitionKey};
 pub use memtable::MAX_PREFETCH;

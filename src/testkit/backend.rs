@@ -7,10 +7,11 @@ use std::time::{Duration, SystemTime};
 use sloop_protocol::causality::{ContextKey, VersionSet};
 use sloop_protocol::gc_queue::QueuePage;
 use sloop_protocol::ids::RequestId;
-use sloop_protocol::io::{Effect, Held, Input};
+use sloop_protocol::io::{Effect, Input};
 use sloop_protocol::ring::{ClusterClock, Layout, Member, View};
 use sloop_protocol::scan::Scanner;
 use sloop_protocol::shard::{Shard, ShardConfig};
+use sloop_protocol::store::Uncached;
 use sloop_wire::frame::{MAX_REQUEST_FRAME_BYTES, MAX_RESPONSE_FRAME_BYTES};
 use sloop_wire::handshake::{Features, Limits, SUPPORTED_VERSIONS, Welcome};
 use sloop_wire::limits::{DEFAULT_PARTITIONS, DEFAULT_TIMEOUT};
@@ -182,12 +183,12 @@ impl Backend {
         self.requests += 1;
         let now = self.now();
         let deadline = now.instant + DEFAULT_TIMEOUT;
-        let request = Input::Request { id: RequestId(self.requests), request, held: Held::Unknown, deadline };
+        let request = Input::Request { id: RequestId(self.requests), request, deadline };
         let mut inputs = VecDeque::from([Input::Tick, request]);
         let mut outcome = None;
         while let Some(input) = inputs.pop_front() {
             let mut effects = Vec::new();
-            self.shard.handle(now, input, &mut effects);
+            self.shard.handle(now, input, &mut Uncached::default(), &mut effects);
             for effect in effects {
                 match effect {
                     Effect::PeerRequest { .. }
@@ -217,8 +218,6 @@ impl Backend {
                         let page = Scanner::read(self.ring, &of, &self.data);
                         inputs.push_back(Input::Scanned { scan, page: Ok(page) });
                     }
-                    // Everything is held in memory, without Merkle trees.
-                    Effect::Survey { .. } => {}
                     Effect::Reply { outcome: reply, .. } => outcome = Some(reply),
                 }
             }

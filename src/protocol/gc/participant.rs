@@ -9,12 +9,12 @@ use super::GarbageCollector;
 use super::clock::millis;
 use crate::causality::{Version, VersionSet};
 use crate::ids::Lsn;
-use crate::io::{Held, Mutation, Survey, Unreadable};
+use crate::io::{Held, Mutation, Unreadable};
 use crate::limits::{HIDE_TIMEOUT, MAX_CLOCK_SKEW, MAX_ROUND_LOADS, MIN_ROUND_LOADS, PURGED_HIDE_TIME};
-use crate::merkle::{LeafDelta, key_digest};
+use crate::merkle::{LeafDelta, MerkleTrees, key_digest};
 use crate::peer::{GcRequest, GcStep, PeerResponse, Rejection};
 use crate::state::ShardState;
-use crate::state::continuations::{InFlight, KeyTask, LoadPurpose, ReplyTo, Surveying};
+use crate::state::continuations::{InFlight, KeyTask, LoadPurpose, ReplyTo};
 use crate::state::key_queues::KeyVersions;
 use crate::state::pending_responses::PendingResponse;
 
@@ -84,6 +84,7 @@ impl GarbageCollector {
         reply_to: Option<ReplyTo>,
         collect: GcRequest,
         in_flight: BTreeSet<InFlight>,
+        trees: &MerkleTrees,
     ) {
         let GcRequest { partition, round, step } = collect;
         let request = StepRequest { partition, round, reply_to };
@@ -102,7 +103,7 @@ impl GarbageCollector {
         }
         let is_done = match step {
             GcStep::Agree(keys) => return self.begin_round(state, request, keys),
-            GcStep::Drain => return self.drain(state, request, in_flight),
+            GcStep::Drain => return self.drain(state, request, in_flight, trees),
             GcStep::Purge(flags) => return self.start_step(state, request, Kind::Forget, flags),
             GcStep::Fence => {
                 let has_drained = state.fences.drained_round(partition) == round;
@@ -286,8 +287,14 @@ impl GarbageCollector {
     }
 
     /// Responds whether everything has ended that was in flight when the leader first asked.
-    fn drain(&mut self, state: &mut ShardState, request: StepRequest, in_flight: BTreeSet<InFlight>) {
-        let StepRequest { partition, round, reply_to } = request;
+    fn drain(
+        &mut self,
+        state: &mut ShardState,
+        request: StepRequest,
+        in_flight: BTreeSet<InFlight>,
+        trees: &MerkleTrees,
+    ) {
+        let partition = request.partition;
         let is_owner = state.is_replica(partition);
         let known_round = self.known_rounds.entry(partition).or_default();
         if !is_owner && !state.fences.is_quiet(partition) {
@@ -299,29 +306,12 @@ impl GarbageCollector {
         let drain_start =
             known_round.drain_start.get_or_insert_with(|| DrainStart { in_flight: in_flight.clone(), appended });
         let is_over = drain_start.in_flight.is_disjoint(&in_flight) && drain_start.appended <= state.keys.durable();
-        if !is_owner {
+        let is_done = if is_owner {
+            is_over
+        } else {
             state.fences.watch(partition);
-            if is_over && is_idle {
-                let surveying = Surveying::Drain(partition, round, reply_to);
-                return state.survey(surveying, Survey::Sums([partition].into()));
-            }
-        }
-        self.respond_drained(state, request, is_owner && is_over);
-    }
-
-    /// The store has counted the keys that a member that is no owner holds of the partition.
-    pub(crate) fn on_drain_surveyed(
-        &mut self,
-        state: &mut ShardState,
-        drain: (Partition, u32, Option<ReplyTo>),
-        keys: u64,
-    ) {
-        let (partition, round, reply_to) = drain;
-        let is_empty = keys == 0 && state.fences.is_quiet(partition);
-        self.respond_drained(state, StepRequest { partition, round, reply_to }, is_empty);
-    }
-
-    fn respond_drained(&mut self, state: &mut ShardState, request: StepRequest, is_done: bool) {
+            is_over && is_idle && trees.summary(partition).keys == 0 && state.fences.is_quiet(partition)
+        };
         if is_done {
             state.fences.on_drained(request.partition, request.round);
         }

@@ -13,13 +13,12 @@ use sloop_wire::types::{Instant, NodeId, Now};
 
 use super::divergence::{Certainty, Divergence, Pair};
 use super::{Repair, RepairOrder};
-use crate::io::Survey;
 use crate::limits::{FAST_COMPARE_INTERVAL, MAX_PARTITIONS_PER_COMPARISON, RECOMPARE_DELAY};
-use crate::merkle::{LeafIndex, LeafSet, combine_digests};
+use crate::merkle::{LeafIndex, LeafSet, MerkleTrees, combine_digests};
 use crate::peer::{Compare, PeerRequest, PeerResponse, PeerResult, RpcError, TreeLevel};
 use crate::repair::divergent_keys::DivergentLeaves;
 use crate::state::ShardState;
-use crate::state::continuations::{ComparisonId, RpcPurpose, Surveying};
+use crate::state::continuations::{ComparisonId, RpcPurpose};
 use crate::stats::Stats;
 
 /// The partitions that this core shares with other nodes, and those that are out of sync.
@@ -144,6 +143,14 @@ impl Comparisons {
     }
 }
 
+/// Returns the root, or all leaves, of each partition's Merkle tree.
+pub(super) fn local_digests(trees: &MerkleTrees, partitions: &[Partition], level: TreeLevel) -> Vec<u64> {
+    match level {
+        TreeLevel::Root => partitions.iter().map(|partition| trees.summary(*partition).root).collect(),
+        TreeLevel::Leaves => trees.leaves(partitions),
+    }
+}
+
 /// The request that asks a peer core whether its copies of these partitions have the same digests.
 pub(super) fn compare_request(partitions: &Arc<[Partition]>, level: TreeLevel, digests: &[u64]) -> PeerRequest {
     PeerRequest::Compare(Compare { partitions: Arc::clone(partitions), level, digest: combine_digests(digests) })
@@ -195,7 +202,7 @@ impl Repair {
 
     /// Starts comparisons that are due, and lets the scheduler sync partitions that lost a hint. The comparisons need
     /// no limit: together they cover each of the core's partitions once per other owner.
-    pub(super) fn start_due_comparisons(&mut self, state: &mut ShardState) {
+    pub(super) fn start_due_comparisons(&mut self, state: &mut ShardState, trees: &MerkleTrees) {
         self.schedule_lost_hints(state);
         self.comparisons.checked_at = state.now.instant;
         if state.has_lost_data() {
@@ -207,7 +214,7 @@ impl Repair {
         let due = self.comparisons.groups.iter().filter(|((node, _), group)| is_due(group) && takes_part(*node));
         let due: Vec<PeerCore> = due.map(|(peering, _)| *peering).collect();
         for peering in due {
-            self.start_comparison(state, peering);
+            self.start_comparison(state, peering, trees);
         }
     }
 
@@ -221,7 +228,7 @@ impl Repair {
         self.update_doubts(state, &shared);
     }
 
-    fn start_comparison(&mut self, state: &mut ShardState, peering: PeerCore) {
+    fn start_comparison(&mut self, state: &mut ShardState, peering: PeerCore, trees: &MerkleTrees) {
         self.comparisons_started += 1;
         let id = ComparisonId(peering, self.comparisons_started);
         let Comparisons { groups, differing, .. } = &mut self.comparisons;
@@ -246,23 +253,9 @@ impl Repair {
         if partitions.is_empty() {
             return;
         }
-        let of = match level {
-            TreeLevel::Root => Survey::Sums(Arc::clone(&partitions)),
-            TreeLevel::Leaves => Survey::Leaves(Arc::clone(&partitions)),
-        };
-        group.comparison = Some(Comparison { id, partitions, level, begun: state.now, digests: Vec::new() });
-        state.survey(Surveying::Group(id), of);
-    }
-
-    /// The digests of this node are known: asks the peer whether it has the same.
-    pub(super) fn request_comparison(&mut self, state: &mut ShardState, id: ComparisonId, digests: Vec<u64>) {
-        let ComparisonId(peering, _) = id;
-        let comparison = self.comparisons.groups.get_mut(&peering).and_then(|group| group.comparison.as_mut());
-        // If the group has changed since, this survey is stale.
-        let Some(comparison) = comparison.filter(|comparison| comparison.id == id) else { return };
-        comparison.digests = digests;
-        let request = compare_request(&comparison.partitions, comparison.level, &comparison.digests);
-        state.send(peering.0, comparison.partitions[0], request, RpcPurpose::Compare(id));
+        let digests = local_digests(trees, &partitions, level);
+        state.send(peering.0, partitions[0], compare_request(&partitions, level, &digests), RpcPurpose::Compare(id));
+        group.comparison = Some(Comparison { id, partitions, level, begun: state.now, digests });
     }
 
     /// The peer has responded to a comparison.

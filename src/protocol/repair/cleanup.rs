@@ -13,11 +13,10 @@ use sloop_wire::types::{Instant, Key};
 
 use super::Repair;
 use crate::background_work::BackgroundWork;
-use crate::io::Survey;
 use crate::limits::CLEANUP_INTERVAL;
-use crate::merkle::{PartitionSummary, key_digest};
+use crate::merkle::{MerkleTrees, key_digest};
 use crate::state::ShardState;
-use crate::state::continuations::{SessionId, Surveying};
+use crate::state::continuations::SessionId;
 use crate::state::key_queues::KeyVersions;
 use crate::throttle::KEY_COST;
 
@@ -26,10 +25,9 @@ use crate::throttle::KEY_COST;
 pub(super) struct Cleanup {
     /// All partitions of this core that this node does not own.
     foreign: Arc<[Partition]>,
-    /// When the next survey of these partitions is due.
+    /// When the next check of these partitions is due.
     due: Instant,
-    is_surveying: bool,
-    /// How many of these partitions held keys in the last survey.
+    /// How many of these partitions held keys in the last check.
     pub(super) found: u64,
     /// Those of them whose sync has not ended yet.
     pub(super) unsynced: VecDeque<Partition>,
@@ -48,30 +46,18 @@ impl Repair {
         cleanup.foreign = foreign;
     }
 
-    /// Surveys every [`CLEANUP_INTERVAL`] which of these partitions hold keys.
-    pub(super) fn survey_foreign_partitions(&mut self, state: &mut ShardState) {
-        let is_settled = 0 < state.view.epoch && may_clean_up(state);
+    /// Checks every [`CLEANUP_INTERVAL`] which of these partitions hold keys.
+    pub(super) fn find_unowned_data(&mut self, state: &ShardState, trees: &MerkleTrees) {
+        let is_settled = state.view.epoch > 0 && may_clean_up(state);
         let cleanup = &mut self.cleanup;
-        let is_due = !cleanup.is_surveying && cleanup.due <= state.now.instant && !cleanup.foreign.is_empty();
-        if is_settled && is_due {
-            cleanup.is_surveying = true;
-            cleanup.due = state.now.instant + CLEANUP_INTERVAL;
-            state.survey(Surveying::Cleanup, Survey::Sums(Arc::clone(&cleanup.foreign)));
-        }
-    }
-
-    pub(super) fn on_cleanup_surveyed(&mut self, state: &mut ShardState, sums: &[PartitionSummary]) {
-        let in_progress: Vec<Partition> = self.sessions.values().map(|job| job.partition).collect();
-        let cleanup = &mut self.cleanup;
-        cleanup.is_surveying = false;
-        if sums.len() != cleanup.foreign.len() {
-            cleanup.due = state.now.instant;
+        if !is_settled || state.now.instant < cleanup.due || cleanup.foreign.is_empty() {
             return;
         }
-        let held = cleanup.foreign.iter().zip(sums).filter(|(_, sum)| 0 < sum.keys).map(|(partition, _)| *partition);
-        let held: Vec<Partition> = held.collect();
-        cleanup.found = held.len() as u64;
-        cleanup.unsynced = held.into_iter().filter(|partition| !in_progress.contains(partition)).collect();
+        cleanup.due = state.now.instant + CLEANUP_INTERVAL;
+        cleanup.unsynced =
+            cleanup.foreign.iter().copied().filter(|partition| trees.summary(*partition).keys > 0).collect();
+        cleanup.found = cleanup.unsynced.len() as u64;
+        cleanup.unsynced.retain(|partition| self.sessions.values().all(|job| job.partition != *partition));
     }
 
     /// The newest state of a key that is to be dropped is known. Returns the state after the drop.

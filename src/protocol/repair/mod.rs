@@ -35,7 +35,6 @@ use anti_entropy::Comparisons;
 use backoff::BusyPeers;
 use cleanup::Cleanup;
 pub use priority::OLDEST_ONE_IN;
-use serve::respond_compared;
 use session::Session;
 use sloop_hedging::peers::PeerCore;
 use sloop_wire::types::Instant;
@@ -43,12 +42,12 @@ pub use status::{OutOfSync, RepairState};
 use transfer::{Gains, Transfers};
 
 use super::background_work::BackgroundWork;
-use super::io::Surveyed;
+use super::merkle::MerkleTrees;
 use super::peer::Traffic;
 use super::state::ShardState;
 pub use super::state::config::RepairOrder;
 use super::state::config::ShardConfig;
-use super::state::continuations::{ComparisonId, SessionId, Surveying};
+use super::state::continuations::{ComparisonId, SessionId};
 use super::stats::Stats;
 
 /// What a sync is for.
@@ -90,6 +89,8 @@ pub(crate) struct Repair {
     anti_entropy_interval: Duration,
     repair_order: RepairOrder,
     pub(crate) sessions: BTreeMap<SessionId, Session>,
+    /// Whether a sync has ended since the scheduler last ran.
+    pub(crate) has_free_slot: bool,
     begun: u64,
     busy_peers: BusyPeers,
     /// When this core may ask each peer core for the next page, by kind of work. Most syncs need only one page, so the
@@ -116,20 +117,6 @@ impl Repair {
         Stats { unowned_partitions: self.cleanup.found, transfers, transfers_left, ..stats }
     }
 
-    /// The store has read the Merkle trees.
-    pub(crate) fn on_surveyed(&mut self, state: &mut ShardState, surveying: Surveying, found: Surveyed) {
-        match (surveying, found) {
-            (Surveying::Compare(requester, compare), found) => {
-                respond_compared(state, requester, &compare, found.digests())
-            }
-            (Surveying::Group(comparison), found) => self.request_comparison(state, comparison, found.digests()),
-            (Surveying::Job(job), Surveyed::Leaves(leaves)) => self.on_job_surveyed(state, job, leaves),
-            (Surveying::Gains(comparison), Surveyed::Sums(sums)) => self.compare_gains(state, comparison, &sums),
-            (Surveying::Cleanup, Surveyed::Sums(sums)) => self.on_cleanup_surveyed(state, &sums),
-            (surveying, found) => unreachable!("a survey for {surveying:?} ended with {found:?}"),
-        }
-    }
-
     /// The view has changed: plans comparisons, transfers and cleanup anew.
     pub(crate) fn on_view(&mut self, state: &mut ShardState) {
         self.plan_comparisons(state);
@@ -139,15 +126,15 @@ impl Repair {
     }
 
     /// Starts everything that is due.
-    pub(crate) fn on_tick(&mut self, state: &mut ShardState) {
+    pub(crate) fn on_tick(&mut self, state: &mut ShardState, trees: &MerkleTrees) {
         if state.wal_failed {
             self.sessions.clear();
             return;
         }
-        self.start_due_comparisons(state);
-        self.survey_foreign_partitions(state);
-        self.compare_with_sources(state);
+        self.start_due_comparisons(state, trees);
+        self.find_unowned_data(state, trees);
+        self.compare_with_sources(state, trees);
         self.resume_exchanges(state);
-        self.start_jobs(state);
+        self.start_jobs(state, trees);
     }
 }

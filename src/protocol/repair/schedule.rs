@@ -10,6 +10,7 @@ use super::session::Session;
 use super::{Purpose, Repair};
 use crate::io::Effect;
 use crate::limits::{MAX_CONCURRENT_CLEANUPS, MAX_CONCURRENT_SESSIONS, MIN_SESSION_BACKOFF};
+use crate::merkle::MerkleTrees;
 use crate::state::ShardState;
 
 /// Which peer cores have room for one more sync.
@@ -70,16 +71,17 @@ impl<'a> Room<'a> {
 
 impl Repair {
     /// Starts syncs that are due, as far as there is room.
-    pub(super) fn start_jobs(&mut self, state: &mut ShardState) {
+    pub(crate) fn start_jobs(&mut self, state: &mut ShardState, trees: &MerkleTrees) {
         while !state.wal_failed && state.has_capacity() {
-            let Some((job, choice)) = self.next_job(state) else { return };
+            let Some((job, choice)) = self.next_job(state) else { break };
             let mut leaves = None;
             if let Some(choice) = choice {
                 leaves = self.comparisons.known_leaves(state, choice.pair);
                 self.comparisons.on_begun(state, self.repair_order, &choice);
             }
-            self.start_job(state, job, leaves);
+            self.start_job(state, job, leaves, trees);
         }
+        self.has_free_slot = false;
     }
 
     /// A sync that may start now, and how it was chosen, if it is a repair. Transfers for a layout change come first,
@@ -126,7 +128,7 @@ impl Repair {
         });
     }
 
-    /// A sync has ended: records the result, and starts the syncs that are due.
+    /// A sync has ended: records the result. The shard runs the scheduler once it has handled the current input.
     pub(super) fn on_job_ended(&mut self, state: &mut ShardState, job: &Session, is_done: bool) {
         let (partition, again) = (job.partition, state.now.instant + MIN_SESSION_BACKOFF);
         match (job.purpose, &job.peers[..]) {
@@ -147,13 +149,13 @@ impl Repair {
                 }
             }
             _ => {
-                // The next survey finds what is still there.
+                // The next check finds what is still there.
                 self.cleanup.unsynced.retain(|other| *other != partition);
                 if is_done && !job.kept_any {
                     state.hints.incomplete_partitions.remove(&partition);
                 }
             }
         }
-        self.start_jobs(state);
+        self.has_free_slot = true;
     }
 }

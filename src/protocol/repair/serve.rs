@@ -6,18 +6,27 @@ use bytes::Bytes;
 use sloop_wire::types::Key;
 
 use super::Repair;
+use super::anti_entropy::local_digests;
 use crate::causality::VersionSet;
-use crate::io::{Scan, ScanMode, ScanPage, ScanResult, Survey};
+use crate::io::{Scan, ScanMode, ScanPage, ScanResult};
 use crate::limits::{DIGESTS_SERVED_PER_PAGE, PAGE_BYTES};
-use crate::merkle::{combine_digests, key_digest};
+use crate::merkle::{MerkleTrees, combine_digests, key_digest};
 use crate::peer::{Compare, Page, PeerResponse, Pull, Rejection, TreeLevel};
 use crate::state::ShardState;
-use crate::state::continuations::{ReplyTo, Requester, ScanPurpose, Surveying};
+use crate::state::continuations::{ReplyTo, Requester, ScanPurpose};
 use crate::state::pending_responses::PendingResponse;
 use crate::throttle::{copy_cost, scan_cost};
 
 impl Repair {
-    pub(crate) fn on_compare_request(&mut self, state: &mut ShardState, reply_to: ReplyTo, compare: Compare) {
+    /// Responds to a comparison with the local digests. A copy that is being restored counts as out of sync with every
+    /// other: if both lacked the same write, equal digests would prove that neither lacks any.
+    pub(crate) fn on_compare_request(
+        &self,
+        state: &mut ShardState,
+        reply_to: ReplyTo,
+        compare: &Compare,
+        trees: &MerkleTrees,
+    ) {
         let lacks_data = match compare.level {
             // A node that has lost its data is out of sync with all others, until the next layout change restores the
             // data. Leaves are compared by transfers too, and they copy the writes that the node has taken since.
@@ -28,13 +37,15 @@ impl Repair {
         if lacks_data {
             return state.respond(reply_to.requester, PeerResponse::Rejected(Rejection::NoData));
         }
-        if state.admit_scan(reply_to, PendingResponse::Comparison) {
-            let of = match compare.level {
-                TreeLevel::Root => Survey::Sums(Arc::clone(&compare.partitions)),
-                TreeLevel::Leaves => Survey::Leaves(Arc::clone(&compare.partitions)),
-            };
-            state.survey(Surveying::Compare(reply_to.requester, compare), of);
+        let mut mine = local_digests(trees, &compare.partitions, compare.level);
+        for (partition, digests) in compare.partitions.iter().zip(mine.chunks_mut(compare.level.digests())) {
+            if state.missing.contains(*partition) {
+                digests[0] = !digests[0];
+            }
         }
+        let is_same = combine_digests(&mine) == compare.digest;
+        state
+            .respond(reply_to.requester, if is_same { PeerResponse::DigestMatch } else { PeerResponse::Digests(mine) });
     }
 
     pub(crate) fn on_pull_request(&mut self, state: &mut ShardState, reply_to: ReplyTo, pull: Box<Pull>) {
@@ -76,18 +87,6 @@ impl Repair {
         };
         state.respond_to_waiting(requester, response);
     }
-}
-
-/// Responds to a comparison with the digests of this node. A copy that is being restored counts as out of sync with
-/// every other: if both lacked the same write, equal digests would prove that neither lacks any.
-pub(super) fn respond_compared(state: &mut ShardState, requester: Requester, compare: &Compare, mut mine: Vec<u64>) {
-    for (partition, digests) in compare.partitions.iter().zip(mine.chunks_mut(compare.level.digests())) {
-        if state.missing.contains(*partition) {
-            digests[0] = !digests[0];
-        }
-    }
-    let is_same = combine_digests(&mine) == compare.digest;
-    state.respond_to_waiting(requester, if is_same { PeerResponse::DigestMatch } else { PeerResponse::Digests(mine) });
 }
 
 fn page(state: &ShardState, pull: &Pull, found: ScanPage) -> Page {

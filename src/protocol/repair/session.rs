@@ -16,12 +16,12 @@ use super::exchange::Exchange;
 use super::{Purpose, Repair};
 use crate::background_work::BackgroundWork;
 use crate::ids::Lsn;
-use crate::io::{Held, KeyDigest, Scan, ScanMode, ScanPage, ScanResult, Survey};
+use crate::io::{Held, KeyDigest, Scan, ScanMode, ScanPage, ScanResult};
 use crate::limits::DIGESTS_PER_PAGE;
-use crate::merkle::{LeafIndex, LeafSet};
+use crate::merkle::{LeafIndex, LeafSet, MerkleTrees};
 use crate::peer::{PeerResponse, PeerResult, Rejection, RpcError, TreeLevel};
 use crate::state::ShardState;
-use crate::state::continuations::{KeyTask, RpcPurpose, ScanPurpose, SessionId, Surveying};
+use crate::state::continuations::{KeyTask, RpcPurpose, ScanPurpose, SessionId};
 use crate::throttle::scan_cost;
 
 /// One sync of a partition.
@@ -61,7 +61,7 @@ pub(super) struct Window {
 
 #[derive(Debug)]
 enum Stage {
-    /// The store reads the leaves of this node. Once they are known, the peer compares them with its own.
+    /// The peer compares these leaves of the local Merkle tree with its own.
     Leaves(Vec<u64>),
     /// The store reads the names of the next window.
     Names,
@@ -111,28 +111,27 @@ impl Session {
 
 impl Repair {
     /// Starts a sync of a partition. Without known `leaves`, it first finds out which of them differ.
-    pub(super) fn start_job(&mut self, state: &mut ShardState, mut job: Session, leaves: Option<LeafSet>) {
+    pub(super) fn start_job(
+        &mut self,
+        state: &mut ShardState,
+        mut job: Session,
+        leaves: Option<LeafSet>,
+        trees: &MerkleTrees,
+    ) {
         self.begun += 1;
         let (id, partition) = (SessionId(self.begun), job.partition);
-        let begins_with_keys = job.purpose == Purpose::Cleanup || leaves.is_some();
         job.leaves = leaves.unwrap_or(LeafSet::ALL);
-        self.sessions.insert(id, job);
-        match begins_with_keys {
-            true => self.next_window(state, id, None),
-            false => state.survey(Surveying::Job(id), Survey::Leaves([partition].into())),
-        }
-    }
-
-    /// The store has read the leaves of this node's Merkle tree.
-    pub(super) fn on_job_surveyed(&mut self, state: &mut ShardState, id: SessionId, leaves: Vec<u64>) {
-        let Some(job) = self.sessions.get_mut(&id) else { return };
-        if leaves.iter().all(|leaf| *leaf == 0) {
-            // This node holds nothing of the partition, so it lacks all keys of the peer.
+        let digests = trees.leaves(&[partition]);
+        // A node that holds nothing of the partition lacks all keys of the peer.
+        let is_empty = digests.iter().all(|digest| *digest == 0);
+        if job.purpose == Purpose::Cleanup || leaves.is_some() || is_empty {
+            self.sessions.insert(id, job);
             return self.next_window(state, id, None);
         }
-        let request = compare_request(&[job.partition].into(), TreeLevel::Leaves, &leaves);
-        job.stage = Stage::Leaves(leaves);
-        state.send(job.peer(), job.partition, request, RpcPurpose::Session(id, job.purpose.traffic()));
+        let request = compare_request(&[partition].into(), TreeLevel::Leaves, &digests);
+        job.stage = Stage::Leaves(digests);
+        state.send(job.peer(), partition, request, RpcPurpose::Session(id, job.purpose.traffic()));
+        self.sessions.insert(id, job);
     }
 
     /// The peer has compared the leaves, or has sent a page of keys.

@@ -13,14 +13,13 @@ use sloop_wire::ring::{LayoutId, Partition};
 use sloop_wire::types::{Instant, NodeId};
 
 use super::Repair;
-use super::anti_entropy::{compare_request, peer_digests};
-use crate::io::Survey;
+use super::anti_entropy::{compare_request, local_digests, peer_digests};
 use crate::limits::PEER_REQUEST_TIMEOUT;
-use crate::merkle::PartitionSummary;
+use crate::merkle::MerkleTrees;
 use crate::peer::{PeerResult, TreeLevel};
 use crate::ring::{ChangeStep, LayoutChange};
 use crate::state::ShardState;
-use crate::state::continuations::{ComparisonId, RpcPurpose, Surveying};
+use crate::state::continuations::{ComparisonId, RpcPurpose};
 
 /// A partition, and an owner that it is copied from.
 type Source = (Partition, NodeId);
@@ -86,29 +85,18 @@ impl Transfers {
 impl Repair {
     /// Compares with the sources first, in one request to each of their cores. Partitions that are equal already need
     /// no transfer. Such partitions hold nothing, or were copied before a restart.
-    pub(super) fn compare_with_sources(&mut self, state: &mut ShardState) {
+    pub(super) fn compare_with_sources(&mut self, state: &mut ShardState, trees: &MerkleTrees) {
         let Some(transfers) = &mut self.transfers else { return };
         let (stamp, uncompared) = (transfers.stamp, std::mem::take(&mut transfers.uncompared));
         for (from, partitions) in uncompared {
             let partitions: Arc<[Partition]> = partitions.into();
-            let gains = Gains { stamp, from, partitions: Arc::clone(&partitions), roots: Vec::new() };
+            let roots = local_digests(trees, &partitions, TreeLevel::Root);
             self.comparisons_started += 1;
             let comparison = ComparisonId(from, self.comparisons_started);
-            self.gains.insert(comparison, gains);
-            state.survey(Surveying::Gains(comparison), Survey::Sums(partitions));
+            let request = compare_request(&partitions, TreeLevel::Root, &roots);
+            state.send(from.0, partitions[0], request, RpcPurpose::TransferCheck(comparison));
+            self.gains.insert(comparison, Gains { stamp, from, partitions, roots });
         }
-    }
-
-    pub(super) fn compare_gains(
-        &mut self,
-        state: &mut ShardState,
-        comparison: ComparisonId,
-        sums: &[PartitionSummary],
-    ) {
-        let Some(gains) = self.gains.get_mut(&comparison) else { return };
-        gains.roots = sums.iter().map(|sum| sum.root).collect();
-        let request = compare_request(&gains.partitions, TreeLevel::Root, &gains.roots);
-        state.send(gains.from.0, gains.partitions[0], request, RpcPurpose::TransferCheck(comparison));
     }
 
     /// The source has responded. Where the roots are equal, this node already holds everything that the source holds.

@@ -23,7 +23,29 @@ use crate::gc_queue::QueuePage;
 use crate::ids::RequestId;
 use crate::io::{Append, Hint, Mutation};
 use crate::limits::{DEDUP_WINDOW, MAX_PENDING_REQUESTS, MAX_PENDING_WRITE_BYTES};
+use crate::merkle::MerkleTrees;
 use crate::scan::Scanner;
+use crate::store::Uncached;
+
+/// The part of a [`World`] that the shard reads directly. Without `cache`, every key is a cache miss.
+struct Memory<'a> {
+    cache: Option<&'a BTreeMap<Key, Arc<VersionSet>>>,
+    trees: MerkleTrees,
+}
+
+impl LocalStore for Memory<'_> {
+    fn get(&mut self, key: &Key) -> Held {
+        self.cache.map_or(Held::Unknown, |cache| Held::Known(cache.get(key).cloned()))
+    }
+
+    fn merkle_trees(&self) -> &MerkleTrees {
+        &self.trees
+    }
+
+    fn admit_to(&self, _: impl FnOnce() -> Partition, _: impl FnOnce() -> bool) -> Result<(), AdmissionError> {
+        Ok(())
+    }
+}
 
 /// One shard in a world of its own.
 struct World {
@@ -69,9 +91,10 @@ impl World {
 
     fn feed(&mut self, input: Input) {
         let mut effects = Effects::new();
-        self.shard.handle(Now { instant: self.now, wall: WallTime(self.now.0) }, input, &mut effects);
+        let mut memory = Memory { cache: self.knows.then_some(&self.durable), trees: MerkleTrees::default() };
+        self.shard.handle(Now { instant: self.now, wall: WallTime(self.now.0) }, input, &mut memory, &mut effects);
         for effect in effects {
-            if !matches!(effect, Effect::Load { .. } | Effect::Survey { .. }) {
+            if !matches!(effect, Effect::Load { .. }) {
                 self.effects.push(format!("{effect:?}"));
             }
             match effect {
@@ -99,7 +122,7 @@ impl World {
                     let page = Scanner::read(self.shard.state.ring, &of, &self.durable);
                     self.feed(Input::Scanned { scan, page: Ok(page) });
                 }
-                Effect::Survey { .. } | Effect::PeerResponse { .. } => {}
+                Effect::PeerResponse { .. } => {}
             }
         }
     }
@@ -107,11 +130,7 @@ impl World {
     fn request(&mut self, request: Request) -> RequestId {
         self.requests += 1;
         let id = RequestId(self.requests);
-        let held = match request.key() {
-            Some(key) if self.knows => Held::Known(self.durable.get(key).cloned()),
-            _ => Held::Unknown,
-        };
-        self.feed(Input::Request { id, request, held, deadline: self.now + DEFAULT_TIMEOUT });
+        self.feed(Input::Request { id, request, deadline: self.now + DEFAULT_TIMEOUT });
         id
     }
 

@@ -10,7 +10,7 @@ use sloop_wire::types::{Instant, Key, NodeId};
 use crate::causality::VersionSet;
 use crate::hints::table::DueHint;
 use crate::ids::{LoadId, PeerRequestId, RequestId, TicketId};
-use crate::peer::{Compare, Pull, Traffic};
+use crate::peer::{Pull, Traffic};
 
 /// Who gets the reply or response to a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -110,24 +110,6 @@ impl KeyTask {
             | KeyTask::DropValues => None,
         }
     }
-}
-
-/// What a survey of the Merkle trees is for.
-#[derive(Debug)]
-pub(crate) enum Surveying {
-    /// A peer compares partitions.
-    Compare(Requester, Compare),
-    /// A comparison that this core has started.
-    Group(ComparisonId),
-    /// A sync that this core has started.
-    Job(SessionId),
-    /// A comparison of the partitions that this core gains in a layout change.
-    Gains(ComparisonId),
-    /// Cleanup: a search for data of partitions that this node does not own.
-    Cleanup,
-    /// The drain step of a garbage collection round: does this node, which is no owner, hold nothing of the partition?
-    /// `None` if this core itself leads the round.
-    Drain(Partition, u32, Option<ReplyTo>),
 }
 
 /// What a scan of a partition's keys is for.

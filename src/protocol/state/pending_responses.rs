@@ -17,7 +17,7 @@ pub(crate) enum PendingResponse {
     Load(Box<ReplicaRequest>),
     /// An append has to become durable; this is the response.
     Durable(PeerResponse),
-    /// The store has to read Merkle trees or keys.
+    /// The store has to read keys for a repair.
     Comparison,
     /// The store has to read this partition for a listing.
     Listing(Partition),
@@ -63,7 +63,7 @@ impl ShardState {
         }
     }
 
-    /// Lets a peer wait for a scan or a survey. If too many are in flight, refuses the request as overloaded.
+    /// Lets a peer wait for a scan. If too many are in flight, refuses the request as overloaded.
     pub(crate) fn admit_scan(&mut self, reply_to: ReplyTo, served: PendingResponse) -> bool {
         let has_room = self.store_reads.scans_in_flight() < MAX_SCANS_IN_FLIGHT;
         if has_room {

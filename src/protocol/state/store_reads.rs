@@ -1,4 +1,4 @@
-//! What this core reads from its store: states of keys, Merkle trees, and pages of keys.
+//! What this core reads from its store: states of keys, and pages of keys.
 
 use std::collections::BTreeMap;
 
@@ -6,16 +6,15 @@ use sloop_wire::ring::Partition;
 use sloop_wire::types::Key;
 
 use super::ShardState;
-use super::continuations::{LoadPurpose, ScanPurpose, Surveying};
-use crate::ids::{LoadId, ScanId, SurveyId};
-use crate::io::{Effect, Scan, Survey};
+use super::continuations::{LoadPurpose, ScanPurpose};
+use crate::ids::{LoadId, ScanId};
+use crate::io::{Effect, Scan};
 use crate::table::Table;
 
 /// Reads of the store that are in flight.
 #[derive(Debug)]
 pub(crate) struct StoreReads {
     loads: Table<LoadId, (Partition, LoadPurpose)>,
-    surveys: BTreeMap<SurveyId, Surveying>,
     scans: BTreeMap<ScanId, ScanPurpose>,
     last_id: u64,
 }
@@ -23,7 +22,7 @@ pub(crate) struct StoreReads {
 impl StoreReads {
     /// No reads in flight. The table hashes by `seed`.
     pub(crate) fn new(seed: u64) -> StoreReads {
-        StoreReads { loads: Table::new(seed), surveys: BTreeMap::new(), scans: BTreeMap::new(), last_id: 0 }
+        StoreReads { loads: Table::new(seed), scans: BTreeMap::new(), last_id: 0 }
     }
 
     /// The number of loads in flight.
@@ -31,9 +30,9 @@ impl StoreReads {
         self.loads.len()
     }
 
-    /// The number of surveys and scans in flight.
+    /// The number of scans in flight.
     pub(crate) fn scans_in_flight(&self) -> usize {
-        self.surveys.len() + self.scans.len()
+        self.scans.len()
     }
 
     pub(crate) fn loads_of(&self, partition: Partition) -> Vec<LoadId> {
@@ -43,10 +42,6 @@ impl StoreReads {
     pub(crate) fn on_loaded(&mut self, load: LoadId) -> LoadPurpose {
         let ended = self.loads.remove(&load);
         ended.unwrap_or_else(|| unreachable!("load {load:?} ended twice")).1
-    }
-
-    pub(crate) fn on_surveyed(&mut self, survey: SurveyId) -> Surveying {
-        self.surveys.remove(&survey).unwrap_or_else(|| unreachable!("survey {survey:?} ended twice"))
     }
 
     pub(crate) fn on_scanned(&mut self, scan: ScanId) -> ScanPurpose {
@@ -65,13 +60,6 @@ impl ShardState {
         let id = LoadId(self.store_reads.next());
         self.store_reads.loads.insert(id, (self.ring.partition(&key), load));
         self.effects.push(Effect::Load { load: id, key });
-    }
-
-    /// Reads Merkle trees.
-    pub(crate) fn survey(&mut self, why: Surveying, of: Survey) {
-        let survey = SurveyId(self.store_reads.next());
-        self.store_reads.surveys.insert(survey, why);
-        self.effects.push(Effect::Survey { survey, of });
     }
 
     /// Reads a page of a partition's keys.

@@ -7,7 +7,7 @@ use std::mem;
 use std::time::Duration;
 
 use sloop_protocol::ids::RequestId;
-use sloop_protocol::io::{Held, Input};
+use sloop_protocol::io::Input;
 use sloop_protocol::limits::MAX_PENDING_WRITE_BYTES;
 use sloop_wire::message::{Request, ServerError};
 use sloop_wire::types::Instant;
@@ -147,9 +147,7 @@ impl Core {
         self.admission.pages.set_capacity(capacity);
         self.admission.pages.enqueue(tenant, 1, WaitingPage { id, request, deadline });
         self.start_pages();
-        if let Some(input) = self.inputs.pop_front() {
-            self.feed(input);
-        }
+        self.drain_inputs();
     }
 
     /// Rejects the pages that have waited until their deadline.
@@ -172,7 +170,7 @@ impl Core {
             if let Some(charge) = self.pending.charge_mut(id) {
                 charge.is_reading_page = true;
             }
-            self.inputs.push_back(Input::Request { id, request, held: Held::Unknown, deadline });
+            self.parts.driver.queue(Input::Request { id, request, deadline });
         }
     }
 }

@@ -4,8 +4,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use sloop_protocol::ids::RequestId;
-use sloop_protocol::io::{Held, Input};
-use sloop_store::AdmissionError;
+use sloop_protocol::io::Input;
+use sloop_store::driver::request_deadline;
 use sloop_wire::frame::CorrelationId;
 use sloop_wire::message::{
     ClientRequest, ClientResponse, NodeInfo, Outcome, Reply, Request, ServerError, validate_batch,
@@ -45,7 +45,7 @@ impl Core {
                 }
             },
             ReceivedRequest::Call(ClientRequest::Batch(requests)) => {
-                match validate_batch(&requests, self.parts.shard.cluster_time()) {
+                match validate_batch(&requests, self.parts.driver.shard.cluster_time()) {
                     Ok(()) => self.begin_gather(connection, id, requests),
                     Err(invalid) => self.send(connection, id, &ClientResponse::Single(Err(invalid))),
                 }
@@ -57,7 +57,7 @@ impl Core {
                 self.send(connection, id, &ClientResponse::Info(info));
             }
             ReceivedRequest::Call(ClientRequest::Ring { known }) => {
-                let map = self.parts.shard.view().ring_map(known);
+                let map = self.parts.driver.shard.view().ring_map(known);
                 self.send(connection, id, &ClientResponse::Ring(map));
             }
             ReceivedRequest::PeerRequest(question) => self.on_peer_request(connection, id, question),
@@ -121,8 +121,8 @@ impl Core {
         if let Some(key) = request.key() {
             self.hot_keys.record(self.now.instant, key);
         }
-        let deadline = match request.time_left(waited) {
-            Ok(left) => self.now.instant + left,
+        let deadline = match request_deadline(self.now.instant, &request, waited) {
+            Ok(deadline) => deadline,
             Err(too_late) => {
                 let id = self.enter(origin, &request, None);
                 return self.on_outcome(id, Err(too_late));
@@ -159,21 +159,7 @@ impl Core {
         if matches!(request, Request::ListKeys(_)) {
             return self.enqueue_page(id, tenant, request, deadline);
         }
-        if request.is_write()
-            && let Err(refusal) =
-                self.parts.engine.admit_to(|| request.partition(self.parts.ring), || request.is_delete())
-        {
-            let failure = refusal.failure(self.parts.id);
-            return match refusal {
-                AdmissionError::Overloaded { .. } => self.on_outcome(id, Err(failure)),
-                // The disk of another owner may be well.
-                AdmissionError::DiskFull | AdmissionError::WalFailed | AdmissionError::Corrupt(_) => {
-                    self.feed(Input::Elsewhere { id, request, failure, deadline });
-                }
-            };
-        }
-        let held = request.key().map_or(Held::Unknown, |key| self.parts.engine.cached(key));
-        self.feed(Input::Request { id, request, held, deadline });
+        self.feed(Input::Request { id, request, deadline });
     }
 
     #[inline(always)]
@@ -194,9 +180,7 @@ impl Core {
         }
         // A forwarded request counts on the core that served it.
         if given_up.is_none() && kind.is_of_one_key() {
-            self.served.replies += 1;
-            let is_refused = matches!(outcome, Err(ServerError::TooLate { .. }));
-            self.served.slow += u32::from(is_refused || self.parts.late_after < took);
+            self.parts.driver.record_reply(&outcome, took);
         }
         match origin {
             Origin::Connection(connection, call) => self.send(&connection, call, &ClientResponse::Single(outcome)),

@@ -1,15 +1,12 @@
 //! The disk side of a core: group commits and segments of its log, and reads and flushes of the store thread.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use sloop_protocol::causality::VersionSet;
-use sloop_protocol::ids::LoadId;
-use sloop_protocol::io::{Input, Unreadable};
+use sloop_protocol::io::Input;
+use sloop_protocol::store::AdmissionError;
 use sloop_store::wal::{SegmentRequest, SegmentSalt, SpareSegment, WalWrite};
-use sloop_store::{AdmissionError, Lookup};
 use sloop_wire::message::ServerError;
-use sloop_wire::types::{ActorId, Key};
+use sloop_wire::types::ActorId;
 
 use super::Core;
 use crate::disk::storekeeper::{Finished, Job};
@@ -17,16 +14,16 @@ use crate::disk::storekeeper::{Finished, Job};
 impl Core {
     /// How long the next group commit should wait, because the disk is behind.
     pub fn strain(&self) -> Duration {
-        self.parts.engine.write_delay()
+        self.parts.driver.engine.write_delay()
     }
 
     pub fn next_write(&mut self, life: impl FnOnce() -> SegmentSalt) -> Option<WalWrite> {
-        self.parts.engine.next_write(life)
+        self.parts.driver.engine.next_write(life)
     }
 
     /// Whether records wait for the log, or are being written.
     pub fn is_writing(&self) -> bool {
-        self.parts.engine.is_writing()
+        self.parts.driver.engine.is_writing()
     }
 
     /// A group commit is durable.
@@ -37,8 +34,8 @@ impl Core {
         metrics.wal_records.increment(write.records as u64);
         metrics.wal_batch_records.record(write.records as f64);
         metrics.wal_bytes.increment(write.bytes.len() as u64);
-        let through = self.parts.engine.on_written(write);
-        self.feed(Input::Appended { through });
+        self.parts.driver.on_written(write);
+        self.drain_inputs();
         self.begin_flush();
         self.look_for_segment();
     }
@@ -46,51 +43,39 @@ impl Core {
     /// A group commit failed. This core accepts no more writes, and continues as an actor with these random bits.
     pub fn on_write_failed(&mut self, random: u64) {
         self.parts.metrics.wal_failures.increment(1);
-        self.parts.engine.on_write_failed();
-        let actor = ActorId::new(self.parts.shard.view().me, random);
-        self.feed(Input::AppendsFailed { actor });
+        let actor = ActorId::new(self.parts.driver.shard.view().me, random);
+        self.parts.driver.on_write_failed(actor);
+        self.drain_inputs();
     }
 
     /// Wakes the task that creates segments, if the log needs one.
     pub fn look_for_segment(&self) {
-        if self.parts.engine.needs_segment(self.now.instant) {
+        if self.parts.driver.engine.needs_segment(self.now.instant) {
             self.segments.raise();
         }
     }
 
     pub fn next_segment(&mut self) -> Option<SegmentRequest> {
-        self.parts.engine.next_segment(self.now.instant)
+        self.parts.driver.engine.next_segment(self.now.instant)
     }
 
     /// A spare segment is ready, or could not be created.
     pub fn on_segment(&mut self, made: Result<SpareSegment, bool>) {
         match made {
-            Ok(spare) => self.parts.engine.on_segment_ready(spare),
-            Err(full) => self.parts.engine.on_segment_failed(self.now.instant, full),
+            Ok(spare) => self.parts.driver.engine.on_segment_ready(spare),
+            Err(full) => self.parts.driver.engine.on_segment_failed(self.now.instant, full),
         }
         self.log.raise();
     }
 
     /// Tells the engine its share of the disk space that is left.
     pub(super) fn update_headroom(&mut self) {
-        self.parts.engine.set_headroom(self.parts.space.headroom().div_ceil(self.parts.cores.count.into()));
+        self.parts.driver.engine.set_headroom(self.parts.space.headroom().div_ceil(self.parts.cores.count.into()));
     }
 
     /// Whether puts are refused because the disk is full.
     pub fn is_out_of_room(&self) -> bool {
-        self.parts.engine.admit() == Err(AdmissionError::DiskFull)
-    }
-
-    pub(super) fn load(&mut self, load: LoadId, key: Key) {
-        match self.parts.engine.lookup(&key) {
-            Lookup::Found(set) => self.inputs.push_back(Input::Loaded { load, found: Ok(Some(set)) }),
-            Lookup::Absent => self.inputs.push_back(Input::Loaded { load, found: Ok(None) }),
-            Lookup::Fetching => self.fetching.entry(key).or_default().push(load),
-            Lookup::Fetch => {
-                self.fetching.entry(key.clone()).or_default().push(load);
-                self.fetches.push(key);
-            }
-        }
+        self.parts.driver.engine.admit() == Err(AdmissionError::DiskFull)
     }
 
     pub(super) fn on_finished(&mut self, finished: Finished) {
@@ -99,7 +84,8 @@ impl Core {
                 self.parts.metrics.cold_reads.increment(fetched.len() as u64);
                 self.parts.metrics.cold_read_seconds.record(took);
                 for (key, found) in fetched {
-                    self.on_fetched(key, found);
+                    self.fetches.extend(self.parts.driver.on_fetched(key, found));
+                    self.drain_inputs();
                 }
             }
             Finished::Scanned { scan, page } => self.feed(Input::Scanned { scan, page }),
@@ -108,28 +94,11 @@ impl Core {
         }
     }
 
-    fn on_fetched(&mut self, key: Key, found: Result<Option<Arc<VersionSet>>, Unreadable>) {
-        let found = match found {
-            Ok(found) => match self.parts.engine.on_fetched(key.clone(), found) {
-                Lookup::Found(set) => Ok(Some(set)),
-                Lookup::Absent => Ok(None),
-                Lookup::Fetch | Lookup::Fetching => return self.fetches.push(key),
-            },
-            Err(unreadable) => {
-                self.parts.engine.on_fetch_failed(&key);
-                Err(unreadable)
-            }
-        };
-        for load in self.fetching.remove(&key).unwrap_or_default() {
-            self.feed(Input::Loaded { load, found: found.clone() });
-        }
-    }
-
     pub(super) fn begin_flush(&mut self) {
-        if let Some(flush) = self.parts.engine.next_flush(self.now.instant) {
+        if let Some(flush) = self.parts.driver.engine.next_flush(self.now.instant) {
             self.hand_over(Job::Flush(flush));
         }
-        let position = self.parts.engine.flushed_lsn();
+        let position = self.parts.driver.engine.flushed_lsn();
         for (_, done) in self.checkpoints.extract_if(.., |(goal, _)| *goal <= position) {
             // The requester may have given up.
             let _ = done.send(Ok(()));
@@ -142,12 +111,12 @@ impl Core {
             Ok(()) => {
                 self.parts.metrics.flushes.increment(1);
                 self.parts.metrics.flush_seconds.record(took);
-                self.parts.engine.on_flushed();
+                self.parts.driver.engine.on_flushed();
                 self.begin_flush();
             }
             Err(full) => {
                 self.parts.metrics.flush_failures.increment(1);
-                self.parts.engine.on_flush_failed(self.now.instant, full);
+                self.parts.driver.engine.on_flush_failed(self.now.instant, full);
                 let failure = match full {
                     true => ServerError::DiskFull,
                     false => {

@@ -9,19 +9,17 @@
 //!             └────────── responses ──────────┴── completions ◀──────────┘
 //! ```
 
-use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use sloop_protocol::ids::{LoadId, Lsn};
-use sloop_protocol::io::{Effect, Effects, Input, LoadSample, ScanPage};
+use sloop_protocol::ids::Lsn;
+use sloop_protocol::io::{Effect, Effects, Input};
 use sloop_protocol::limits::SATURATION_THRESHOLD;
-use sloop_protocol::shard::Shard;
-use sloop_store::{Engine, MAX_PREFETCH};
+use sloop_store::{MAX_PREFETCH, ShardDriver};
 use sloop_wire::frame::CorrelationId;
 use sloop_wire::message::{NodeInfo, ServerError};
-use sloop_wire::ring::{LayoutId, Ring, ShardMap};
+use sloop_wire::ring::{Ring, ShardMap};
 use sloop_wire::types::{CoreId, Instant, Key, Now, WallTime};
 use slotmap::{DefaultKey, SlotMap};
 use tokio::sync::oneshot;
@@ -60,9 +58,7 @@ pub enum Phase {
 pub struct Parts {
     pub id: CoreId,
     pub clock: Clock,
-    pub shard: Shard,
-    /// The store's memory and log.
-    pub engine: Engine,
+    pub driver: ShardDriver,
     pub ring: Ring,
     pub cores: ShardMap,
     /// The response to an info request.
@@ -77,8 +73,6 @@ pub struct Parts {
     pub metrics: CoreMetrics,
     /// Where the core publishes how much data it holds.
     pub holdings: Arc<Holdings>,
-    /// A request that takes longer makes background work slower.
-    pub late_after: Duration,
     /// Bytes of responses that may wait for slow clients.
     pub replies_bytes_max: usize,
     /// Bytes of requests that may wait for slow peers.
@@ -97,32 +91,24 @@ pub struct Core {
     /// The time of this turn. Reading the clocks for every request would cost as much as finding its key.
     now: Now,
     effects: Effects,
-    inputs: VecDeque<Input>,
     pending: Requests,
     admission: Admission,
     /// Requests of peers in flight.
     tickets: SlotMap<DefaultKey, (Rc<Connection>, CorrelationId)>,
     links: Links,
-    /// The layout that was last compared, and when.
-    compared: (LayoutId, Instant),
     gathers: SlotMap<DefaultKey, Gather>,
-    /// The loads that wait for each key that the store thread fetches.
-    fetching: BTreeMap<Key, Vec<LoadId>>,
     fetches: Vec<Key>,
     checkpoints: Vec<(Lsn, oneshot::Sender<Result<(), ServerError>>)>,
     /// Connections with bytes to send.
     dirty: Vec<Rc<Connection>>,
     /// Bytes of responses that have not been sent yet.
     replies: FairShare,
-    /// Requests that the shard has served since the last tick.
-    served: LoadSample,
     hot_keys: HotKeys,
     /// This turn has appended to the log.
     appended: bool,
     phase: Phase,
-    /// When the core was last idle, and whether that is too long ago.
+    /// When the core was last idle.
     idle_at: Instant,
-    is_saturated: bool,
     /// Rollbacks of the disk that were logged.
     rollbacks: u64,
     /// Receives everything that concerns peers, in place of the shard.
@@ -141,22 +127,17 @@ impl Core {
             log,
             segments,
             effects: Effects::new(),
-            inputs: VecDeque::new(),
             pending: Requests::default(),
             tickets: SlotMap::new(),
             links,
-            compared: Default::default(),
             gathers: SlotMap::new(),
-            fetching: BTreeMap::new(),
             fetches: Vec::new(),
             checkpoints: Vec::new(),
             dirty: Vec::new(),
-            served: LoadSample::default(),
             hot_keys: HotKeys::new(entropy::word()),
             appended: false,
             phase: Phase::Serving,
             idle_at: Instant::default(),
-            is_saturated: false,
             rollbacks: 0,
             #[cfg(test)]
             spy: None,
@@ -175,15 +156,13 @@ impl Core {
         if was_idle {
             self.idle_at = self.now.instant;
         }
-        let is_saturated = SATURATION_THRESHOLD < self.now.instant.since(self.idle_at);
-        if std::mem::replace(&mut self.is_saturated, is_saturated) != is_saturated {
-            self.feed(Input::Saturated(is_saturated));
-        }
+        self.parts.driver.set_saturated(self.now.instant.since(self.idle_at) > SATURATED_AFTER);
+        self.drain_inputs();
     }
 
     /// Loads the keys of the next requests into the CPU caches.
     pub fn prefetch<'a>(&self, keys: impl Iterator<Item = &'a Key>) {
-        self.parts.engine.prefetch(keys);
+        self.parts.driver.engine.prefetch(keys);
     }
 
     pub fn on_control_request(&mut self, request: ControlRequest) {
@@ -192,16 +171,16 @@ impl Core {
                 self.request(Origin::Door(answer), tenant, request, Duration::ZERO);
             }
             ControlRequest::Checkpoint { done } => {
-                let goal = self.parts.engine.checkpoint();
+                let goal = self.parts.driver.engine.checkpoint();
                 self.checkpoints.push((goal, done));
                 self.begin_flush();
             }
             ControlRequest::OutOfSync { answer } => {
                 // The requester may have given up.
-                let _ = answer.send(self.parts.shard.out_of_sync());
+                let _ = answer.send(self.parts.driver.shard.out_of_sync());
             }
             ControlRequest::Hotspots { answer } => {
-                let partitions = self.parts.engine.partition_summaries().collect();
+                let partitions = self.parts.driver.engine.partition_summaries().collect();
                 // The requester may have given up.
                 let _ = answer.send(Hotspots { partitions, ..self.hot_keys.report(self.now.instant) });
             }
@@ -232,15 +211,15 @@ impl Core {
             CoreMessage::Answered { .. } => {}
             CoreMessage::Finished(finished) => self.on_finished(finished),
             CoreMessage::Faulty(partition, PartitionFault::WrongTree(checked)) => {
-                if self.parts.engine.correct_merkle_tree(partition, &checked.stored, &checked.computed) {
+                if self.parts.driver.engine.correct_merkle_tree(partition, &checked.stored, &checked.computed) {
                     tracing::error!(%partition, "the Merkle tree of a partition was wrong, and is corrected");
                 }
             }
             CoreMessage::Faulty(partition, PartitionFault::Unreadable) => {
-                let view = self.parts.shard.view();
+                let view = self.parts.driver.shard.view();
                 // Without other owners, a start leaves nothing out, and nobody else can take the writes.
                 if view.layout.replicas(partition).any(|owner| owner != view.me) {
-                    self.parts.engine.mark_corrupt(partition);
+                    self.parts.driver.engine.mark_corrupt(partition);
                 }
             }
             CoreMessage::Stop => self.phase = Phase::Stopping,
@@ -251,15 +230,11 @@ impl Core {
     /// Handles what is due: deadlines, old operations, and an old memtable.
     pub fn on_tick(&mut self) {
         self.update_headroom();
-        let is_out_of_space = self.parts.engine.is_out_of_space();
-        let is_disk_behind = !self.strain().is_zero();
-        let is_store_full = self.parts.engine.admit().is_err();
-        let served = LoadSample { is_disk_behind, is_store_full, is_out_of_space, ..std::mem::take(&mut self.served) };
-        self.feed(Input::LoadSample(served));
-        self.feed(Input::Tick);
+        self.parts.driver.on_tick();
+        self.drain_inputs();
         self.give_up();
         self.expire_pages();
-        let shard = &self.parts.shard;
+        let shard = &self.parts.driver.shard;
         self.links.on_tick(self.now.instant, |peer| shard.health_of(peer));
         self.begin_flush();
         self.look_for_segment();
@@ -268,7 +243,7 @@ impl Core {
 
     /// When the shard wants to check a request that waits for peers.
     pub fn wakes_at(&mut self) -> Option<Instant> {
-        self.parts.shard.next_timer()
+        self.parts.driver.shard.next_timer()
     }
 
     /// Checks requests that have waited long for peers.
@@ -287,13 +262,13 @@ impl Core {
 
     /// The actor, counter and log position of the core if it stops now.
     pub fn left(&self) -> ShutdownState {
-        let (actor, counter) = self.parts.shard.actor();
-        ShutdownState { actor, counter, last_lsn: self.parts.engine.durable_lsn() }
+        let (actor, counter) = self.parts.driver.shard.actor();
+        ShutdownState { actor, counter, last_lsn: self.parts.driver.engine.durable_lsn() }
     }
 
     /// The time of the garbage collection clock of this core.
     pub fn gc_clock(&self) -> Option<WallTime> {
-        self.parts.engine.clock()
+        self.parts.driver.engine.clock()
     }
 
     /// Passes on what this turn has collected: fetches to the store thread, appends to the log, responses to
@@ -338,7 +313,13 @@ impl Core {
     /// Passes inputs to the shard and carries out its effects, until no more follow.
     fn feed(&mut self, input: Input) {
         self.handle(input);
-        while let Some(input) = self.inputs.pop_front() {
+        self.drain_inputs();
+    }
+
+    /// Handles the inputs that the driver has queued, and those that follow from them.
+    #[inline]
+    fn drain_inputs(&mut self) {
+        while let Some(input) = self.parts.driver.next_input() {
             self.handle(input);
         }
     }
@@ -347,7 +328,7 @@ impl Core {
         #[cfg(test)]
         let Some(input) = self.spied(input) else { return };
         let mut effects = std::mem::take(&mut self.effects);
-        self.parts.shard.handle(self.now, input, &mut effects);
+        self.parts.driver.handle(self.now, input, &mut effects);
         for effect in effects.drain(..) {
             self.perform(effect);
         }
@@ -362,26 +343,20 @@ impl Core {
             }
             Effect::PeerResponse { ticket, response } => self.respond(ticket, &response),
             Effect::SyncLayout(stamp) => self.compare(stamp),
-            Effect::Load { load, key } => self.load(load, key),
-            Effect::Survey { survey, of } => {
-                let found = self.parts.engine.survey(&of);
-                self.inputs.push_back(Input::Surveyed { survey, found });
-            }
-            Effect::Scan { scan, of } if self.parts.engine.is_empty_listing(&of) => {
-                self.inputs.push_back(Input::Scanned { scan, page: Ok(ScanPage::default()) });
-            }
+            Effect::Load { load, key } => self.fetches.extend(self.parts.driver.load(load, key)),
             Effect::Scan { scan, of } => {
-                let newer = self.parts.engine.scan_unflushed(&of);
-                self.hand_over(Job::Scan { scan, of, newer });
+                if let Some(newer) = self.parts.driver.scan(scan, &of) {
+                    self.hand_over(Job::Scan { scan, of, newer });
+                }
             }
-            Effect::ReadQueue(range) => self.hand_over(Job::ReadQueue(self.parts.engine.read_queue(range))),
-            Effect::SaveClock { time, flush } => self.parts.engine.save_clock(time, flush),
+            Effect::ReadQueue(range) => self.hand_over(Job::ReadQueue(self.parts.driver.engine.read_queue(range))),
+            Effect::SaveClock { time, flush } => self.parts.driver.engine.save_clock(time, flush),
             Effect::StepCompleted { stamp, step } => {
                 // If the channel is full, the core repeats this later.
                 let _ = self.parts.notices.try_send(Notice::Reached { core: self.parts.id, stamp, step });
             }
             Effect::Append(append) => {
-                self.parts.engine.append(append);
+                self.parts.driver.engine.append(append);
                 self.appended = true;
             }
             Effect::Restored { partition } => {
@@ -396,7 +371,7 @@ impl Core {
     }
 
     fn show(&mut self) {
-        let (metrics, stats) = (&self.parts.metrics, self.parts.engine.stats());
+        let (metrics, stats) = (&self.parts.metrics, self.parts.driver.engine.stats());
         metrics.wal_behind_bytes.set(stats.log_bytes as f64);
         metrics.wal_segments.set((stats.segments_used + stats.segments_spare) as f64);
         metrics.memtable_bytes.set((stats.memtable_bytes + stats.frozen_bytes) as f64);
@@ -407,16 +382,16 @@ impl Core {
         metrics.cache_misses.absolute(stats.cache_misses);
         metrics.queue_appends.set(stats.queue_records as f64);
         metrics.queue_requests.set(self.pending.len() as f64);
-        metrics.queue_loads.set(self.fetching.len() as f64);
-        metrics.saturated.set(f64::from(u8::from(self.is_saturated)));
-        let shard = self.parts.shard.stats();
+        metrics.queue_loads.set(stats.fetches as f64);
+        metrics.saturated.set(f64::from(u8::from(self.parts.driver.is_saturated())));
+        let shard = self.parts.driver.shard.stats();
         if std::mem::replace(&mut self.rollbacks, shard.rollbacks) < shard.rollbacks {
             tracing::error!(
                 core = %self.parts.id,
                 "detected a rollback: the data directory is an old image. Deleted keys may return, so replace this node"
             );
         }
-        let (now, held) = (self.now.instant, self.parts.engine.summary());
+        let (now, held) = (self.now.instant, self.parts.driver.engine.summary());
         let holding = self.parts.holdings.show(now, self.parts.id, Holding::of(now, held, &shard));
         metrics.shard.show(now, &held, &shard, holding.repair_left());
     }

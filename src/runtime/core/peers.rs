@@ -2,15 +2,14 @@
 
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Duration;
 
 use sloop_protocol::codec::peer as wire;
 use sloop_protocol::ids::{PeerRequestId, TicketId};
-use sloop_protocol::io::{Held, Input};
-use sloop_protocol::peer::{PeerRequest, PeerResponse, Rejection, RpcError};
+use sloop_protocol::io::Input;
+use sloop_protocol::peer::{PeerResponse, Rejection, RpcError};
 use sloop_protocol::ring::View;
+use sloop_store::driver::peer_request_deadline;
 use sloop_wire::frame::CorrelationId;
-use sloop_wire::limits::MAX_TIMEOUT;
 use sloop_wire::message::ServerError;
 use sloop_wire::ring::{LayoutId, Partition};
 use sloop_wire::types::NodeId;
@@ -24,9 +23,6 @@ use crate::clients::gather;
 use crate::fair::Tenant;
 use crate::metrics::heartbeat::LinkState;
 use crate::peers::link::{End, Link, Question, Received};
-
-/// Time between two notices about the same layout. Every request of a peer may cause one.
-const COMPARED_AGAIN: Duration = Duration::from_millis(100);
 
 impl Core {
     pub(super) fn on_peer_request(
@@ -47,32 +43,14 @@ impl Core {
             return self.on_malformed(connection, id, &ServerError::Malformed { reason });
         }
         let ticket = TicketId(self.tickets.insert((Rc::clone(connection), id)).data().as_ffi());
-        if let Err(refused) = self.admit(&request) {
-            return self.respond(ticket, &PeerResponse::Rejected(refused));
-        }
-        let mut left = Duration::from_millis(deadline_ms.into()).min(MAX_TIMEOUT);
-        if let PeerRequest::Forward(request) = &request {
-            match request.time_left(connection.delay_of(self.now.instant, request)) {
-                Ok(time) => left = time,
-                Err(_too_late) => return self.respond(ticket, &PeerResponse::Rejected(Rejection::Timeout)),
-            }
-        }
-        let held = request.key().map_or(Held::Unknown, |key| self.parts.engine.cached(key));
-        let deadline = self.now.instant + left;
-        self.feed(Input::PeerRequest { ticket, sender, request, held, deadline });
-    }
-
-    fn admit(&self, request: &PeerRequest) -> Result<(), Rejection> {
         if self.phase != Phase::Serving {
-            return Err(Rejection::Stopping);
+            return self.respond(ticket, &PeerResponse::Rejected(Rejection::Stopping));
         }
-        if !request.is_write() {
-            return Ok(());
+        let now = self.now.instant;
+        match peer_request_deadline(now, &request, deadline_ms, |request| connection.delay_of(now, request)) {
+            Ok(deadline) => self.feed(Input::PeerRequest { ticket, sender, request, deadline }),
+            Err(refused) => self.respond(ticket, &PeerResponse::Rejected(refused)),
         }
-        self.parts
-            .engine
-            .admit_to(|| request.partition(self.parts.ring), || request.is_delete())
-            .map_err(Rejection::from)
     }
 
     /// Responds to a peer. If unread responses fill the memory, large values are refused. The result of
@@ -86,24 +64,22 @@ impl Core {
         } else {
             response
         };
-        self.replies.charge(connection.account(), connection.respond(id, response, self.is_saturated));
+        self.replies.charge(connection.account(), connection.respond(id, response, self.parts.driver.is_saturated()));
         self.becomes_dirty(&connection);
     }
 
     /// Sends a request to a peer, or ends it at once.
     pub(super) fn send_peer_request(&mut self, to: (NodeId, Partition), question: &Question<'_>) {
         if let Err(no_response) = self.links.request(self.now.instant, to, question) {
-            self.inputs.push_back(Input::PeerResponse { request: question.id, response: Err(no_response) });
+            self.parts.driver.queue(Input::PeerResponse { request: question.id, response: Err(no_response) });
         }
     }
 
     /// A peer uses another layout.
     pub(super) fn compare(&mut self, stamp: LayoutId) {
-        let (last, at) = self.compared;
-        let is_known = last == stamp && self.now.instant.since(at) < COMPARED_AGAIN;
-        // If the channel is full, enough notices wait already, and the next request causes another one.
-        if !is_known && self.parts.notices.try_send(Notice::Compare(stamp)).is_ok() {
-            self.compared = (stamp, self.now.instant);
+        if self.parts.driver.should_report_mismatch(self.now.instant, stamp) {
+            // If the channel is full, enough notices wait already, and a later request causes another one.
+            let _ = self.parts.notices.try_send(Notice::Compare(stamp));
         }
     }
 

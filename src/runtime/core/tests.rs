@@ -4,7 +4,7 @@ use sloop_protocol::causality::{ContextKey, VersionSet};
 use sloop_protocol::ids::RequestId;
 use sloop_protocol::quorum::Quorums;
 use sloop_protocol::ring::{Layout, LayoutNode, ReplicationConfig, View};
-use sloop_store::AdmissionError;
+use sloop_protocol::store::{AdmissionError, LocalStore};
 use sloop_wire::message::{Expiry, Get, Outcome, Put, ReadResult, Reply, Request, RequestOptions, WriteMode};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{NodeId, Value};
@@ -148,6 +148,6 @@ fn a_damaged_partition_takes_no_writes_if_another_node_owns_it() {
         world.core.on_view(Arc::new(View { layout, ..View::clone(&view(&[])) }));
 
         world.core.on_core_message(CoreMessage::Faulty(damaged, PartitionFault::Unreadable));
-        assert_eq!(world.core.parts.engine.admit_to(|| damaged, || false), expected, "owned by {owner}");
+        assert_eq!(world.core.parts.driver.engine.admit_to(|| damaged, || false), expected, "owned by {owner}");
     }
 }

@@ -16,7 +16,7 @@ use sloop_protocol::ring::View;
 use sloop_protocol::shard::{Shard, ShardConfig};
 use sloop_store::wal::SpareSegment;
 use sloop_store::wal::log::WalConfig;
-use sloop_store::{Engine, EngineConfig, Flush};
+use sloop_store::{Engine, EngineConfig, Flush, ShardDriver};
 use sloop_wire::message::NodeInfo;
 use sloop_wire::ring::{Ring, ShardMap};
 use sloop_wire::types::{ActorId, CoreId, Key, NodeId};
@@ -171,8 +171,7 @@ impl Node {
             let parts = Parts {
                 id,
                 clock,
-                shard: Shard::new(clock.instant(), shard_config),
-                engine,
+                driver: ShardDriver::new(Shard::new(clock.instant(), shard_config), engine, config.latency_objective),
                 ring,
                 cores,
                 info: NodeInfo { core: id, ..node.info.clone() },
@@ -182,7 +181,6 @@ impl Node {
                 maintenance: node.maintenance.orders.clone(),
                 metrics: metrics(id),
                 holdings: Arc::clone(&node.holdings),
-                late_after: config.latency_objective * 3 / 4,
                 replies_bytes_max: usize::try_from(memory.replies_bytes_max).unwrap_or(usize::MAX),
                 peer_requests_bytes_max: usize::try_from(memory.replies_bytes_max).unwrap_or(usize::MAX),
                 dial_requests: dial_request.clone(),

@@ -1,24 +1,23 @@
-//! One data core of a simulated node. Events replace the executors, sockets and files that `runtime` uses. The shard,
-//! the store's engine and every byte between cores are the daemon's own.
+//! One simulated worker. Events replace the event loop, sockets and files of `runtime`. The [`ShardDriver`] and the
+//! encoding of every message are the production code.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use sloop_protocol::codec::peer;
-use sloop_protocol::ids::{LoadId, PeerRequestId, RequestId, ScanId, TicketId};
-use sloop_protocol::io::{Append, Effect, Effects, Held, Input, LoadSample, Scan, ScanPage, SenderState};
+use sloop_protocol::ids::{PeerRequestId, RequestId, ScanId, TicketId};
+use sloop_protocol::io::{Append, Effect, Effects, Input, Scan, SenderState};
 use sloop_protocol::limits::LATENCY_OBJECTIVE;
-use sloop_protocol::peer::{PeerRequest, PeerResponse, Rejection, RpcError};
+use sloop_protocol::peer::{PeerRequest, PeerResponse, RpcError};
 use sloop_protocol::queueing_delay::QueueingDelay;
 use sloop_protocol::shard::Shard;
-use sloop_store::engine::{AdmissionError, Engine, Lookup};
+use sloop_store::driver::{peer_request_deadline, request_deadline};
 use sloop_store::wal::{SegmentId, SegmentSalt as LogLife, WalWrite};
-use sloop_store::{KeyVersions, PartitionKey as StorePlace, QueueRead};
+use sloop_store::{Engine, KeyVersions, PartitionKey as StorePlace, QueueRead, ShardDriver};
 use sloop_wire::frame::{CorrelationId, Frame};
-use sloop_wire::limits::MAX_TIMEOUT;
-use sloop_wire::message::{ClientRequest, ClientResponse, Outcome, Request, ServerError};
-use sloop_wire::ring::{LayoutId, Partition};
+use sloop_wire::message::{ClientRequest, ClientResponse, Outcome, Request};
+use sloop_wire::ring::Partition;
 use sloop_wire::types::{ActorId, Instant, Key, NodeId};
 use sloop_wire::{decode_request, encode_response};
 
@@ -35,9 +34,6 @@ const TICK_IDLE: Duration = Duration::from_millis(100);
 /// Time between two scrubs of a partition whose Merkle tree is wrong.
 const SCRUB_AGAIN: Duration = Duration::from_millis(300);
 
-/// Time between two messages to the membership about the same layout.
-const COMPARED_AGAIN: Duration = Duration::from_millis(100);
-
 /// The other end of a connection that brings requests.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Sender {
@@ -47,9 +43,7 @@ enum Sender {
 
 pub(super) struct Core {
     place: CoreAddr,
-    pub(super) shard: Shard,
-    pub(super) engine: Engine,
-    inputs: VecDeque<Input>,
+    pub(super) driver: ShardDriver,
     effects: Effects,
     /// Appends that are not durable yet, in order.
     unsynced: VecDeque<Append>,
@@ -59,19 +53,14 @@ pub(super) struct Core {
     durable: Option<SegmentId>,
     preparing: bool,
     flushing: bool,
-    fetching: BTreeMap<Key, Vec<LoadId>>,
     /// Calls that have no answer yet, and when each came.
     calls: BTreeMap<RequestId, (CallId, Instant)>,
     /// Partitions that the node has copied again, but that the disk still lists as missing.
     restored: Vec<Partition>,
-    /// Calls that were answered since the last tick.
-    served: LoadSample,
     requests: u64,
     tickets: BTreeMap<TicketId, (ReplyTo, PartitionAccess)>,
     /// How long requests wait in the sockets of each sender.
     delays: BTreeMap<Sender, QueueingDelay>,
-    is_saturated: bool,
-    compared: (LayoutId, Instant),
     /// The number of the next tick. Ticks with other numbers are outdated.
     tick: u64,
     /// When [`Input::Timers`] comes next, by the node's clock.
@@ -86,9 +75,7 @@ impl Core {
         env.after_by_its_clock(place.node, TICK, Event::Core(place, CoreEvent::Tick(0)));
         Core {
             place,
-            shard,
-            engine,
-            inputs: VecDeque::new(),
+            driver: ShardDriver::new(shard, engine, LATENCY_OBJECTIVE),
             effects: Effects::new(),
             unsynced: VecDeque::new(),
             writing: None,
@@ -96,15 +83,11 @@ impl Core {
             durable: None,
             preparing: false,
             flushing: false,
-            fetching: BTreeMap::new(),
             calls: BTreeMap::new(),
             restored: Vec::new(),
-            served: LoadSample::default(),
             requests: 0,
             tickets: BTreeMap::new(),
             delays: BTreeMap::new(),
-            is_saturated: false,
-            compared: Default::default(),
             tick: 0,
             timer: None,
             is_idle: false,
@@ -124,7 +107,7 @@ impl Core {
             CoreEvent::Prepared(spare) => {
                 store.disk.sync_segment(spare.id);
                 self.preparing = false;
-                self.engine.on_segment_ready(spare);
+                self.driver.engine.on_segment_ready(spare);
             }
             CoreEvent::Flushed => self.on_flushed(store, env),
             CoreEvent::Fetched(key) => self.on_fetched(key, store, env),
@@ -132,7 +115,7 @@ impl Core {
             CoreEvent::Scanned(scan, of, newer) => self.on_scanned(scan, *of, newer, store, env),
             CoreEvent::QueueRead(read) => self.on_queue_read(read, store, env),
             CoreEvent::View(view) => {
-                let is_first = self.shard.view().epoch == 0;
+                let is_first = self.driver.shard.view().epoch == 0;
                 self.feed(Input::View(view), env);
                 if is_first {
                     env.open(self.place.node);
@@ -149,7 +132,9 @@ impl Core {
 
     /// Schedules the next timer of the shard, which checks requests that wait for peers.
     fn set_timer(&mut self, env: &mut Env) {
-        let Some(at) = self.shard.next_timer().filter(|at| self.timer.is_none_or(|timer| *at < timer)) else { return };
+        let Some(at) = self.driver.shard.next_timer().filter(|at| self.timer.is_none_or(|timer| *at < timer)) else {
+            return;
+        };
         self.timer = Some(at);
         let wait = at.since(self.instant(env)).max(Duration::from_micros(1));
         env.after_by_its_clock(self.place.node, wait, Event::Core(self.place, CoreEvent::Timers(at)));
@@ -179,30 +164,20 @@ impl Core {
         if number != self.tick {
             return;
         }
-        self.check_load(env);
-        let is_disk_behind = !self.engine.write_delay().is_zero();
-        let is_store_full = self.engine.admit().is_err();
-        let served = LoadSample { is_disk_behind, is_store_full, ..std::mem::take(&mut self.served) };
-        self.feed(Input::LoadSample(served), env);
-        self.feed(Input::Tick, env);
+        // A slow node counts as saturated.
+        self.driver.set_saturated(env.endpoints[self.place.node].lag != Duration::ZERO);
+        self.driver.on_tick();
+        self.drain_inputs(env);
         self.tick += 1;
         self.is_idle = !self.is_busy();
         let wait = if self.is_idle { TICK_IDLE } else { TICK };
         self.tick_after(wait, env);
         env.checker.model.cluster_time = env.cluster_time();
         let latest = &mut env.checker.model.nodes[self.place.node].latest_time;
-        *latest = self.shard.cluster_time().max(*latest);
-        let (CoreAddr { node, core, .. }, shard, engine) = (self.place, &self.shard, &self.engine);
+        *latest = self.driver.shard.cluster_time().max(*latest);
+        let (CoreAddr { node, core, .. }, shard, engine) = (self.place, &self.driver.shard, &self.driver.engine);
         let (stats, differences) = (&shard.stats(), &shard.out_of_sync());
         env.checker.observe(env.now, &Observation::Tick { node, core, shard, engine, stats, divergences: differences });
-    }
-
-    /// A slow node counts as saturated.
-    fn check_load(&mut self, env: &mut Env) {
-        let is_saturated = env.endpoints[self.place.node].lag != Duration::ZERO;
-        if std::mem::replace(&mut self.is_saturated, is_saturated) != is_saturated {
-            self.feed(Input::Saturated(is_saturated), env);
-        }
     }
 
     /// How long a request was in flight, if it says when it was sent.
@@ -236,26 +211,14 @@ impl Core {
         self.requests += 1;
         let id = RequestId(self.requests);
         self.calls.insert(id, (caller, self.instant(env)));
-        let left = request.time_left(self.delay_of(Sender::Client(caller.client), &request, env));
-        let place = (self.place.node, self.place.core);
-        env.checker.arrived(env.now, caller, place, left.as_ref().ok().copied());
-        let deadline = match left {
-            Ok(left) => self.instant(env) + left,
-            Err(too_late) => return self.reply(id, Err(too_late), env),
-        };
-        if request.is_write()
-            && let Err(refusal) = self.engine.admit_to(|| request.partition(env.ring()), || request.is_delete())
-        {
-            let failure = refusal.failure(self.place.core);
-            return match refusal {
-                AdmissionError::Overloaded { .. } => self.reply(id, Err(failure), env),
-                AdmissionError::DiskFull | AdmissionError::WalFailed | AdmissionError::Corrupt(_) => {
-                    self.feed(Input::Elsewhere { id, request, failure, deadline }, env);
-                }
-            };
+        let (now, delay) = (self.instant(env), self.delay_of(Sender::Client(caller.client), &request, env));
+        let deadline = request_deadline(now, &request, delay);
+        let timeout = deadline.as_ref().ok().map(|deadline| deadline.since(now));
+        env.checker.arrived(env.now, caller, (self.place.node, self.place.core), timeout);
+        match deadline {
+            Ok(deadline) => self.feed(Input::Request { id, request, deadline }, env),
+            Err(too_late) => self.reply(id, Err(too_late), env),
         }
-        let held = request.key().map_or(Held::Unknown, |key| self.engine.cached(key));
-        self.feed(Input::Request { id, request, held, deadline }, env);
     }
 
     fn on_peer_request(&mut self, reply_to: ReplyTo, frame: &Bytes, env: &mut Env) {
@@ -265,24 +228,12 @@ impl Core {
         let about = env.checker.model.access_of(self.place.node, &request);
         self.tickets.insert(reply_to.ticket, (reply_to, about));
         env.coverage.peer_request(&request);
-        if request.is_write()
-            && let Err(refusal) = self.engine.admit_to(|| request.partition(env.ring()), || request.is_delete())
-        {
-            return self.respond(reply_to.ticket, &PeerResponse::Rejected(Rejection::from(refusal)), env);
+        let (now, ticket) = (self.instant(env), reply_to.ticket);
+        let delay = |request: &Request| self.delay_of(Sender::Peer(reply_to.place), request, env);
+        match peer_request_deadline(now, &request, deadline_ms, delay) {
+            Ok(deadline) => self.feed(Input::PeerRequest { ticket, sender, request, deadline }, env),
+            Err(refused) => self.respond(ticket, &PeerResponse::Rejected(refused), env),
         }
-        let mut left = Duration::from_millis(deadline_ms.into()).min(MAX_TIMEOUT);
-        if let PeerRequest::Forward(request) = &request {
-            match request.time_left(self.delay_of(Sender::Peer(reply_to.addr), request, env)) {
-                Ok(time) => left = time,
-                Err(_too_late) => {
-                    return self.respond(reply_to.ticket, &PeerResponse::Rejected(Rejection::Timeout), env);
-                }
-            }
-        }
-        let held = request.key().map_or(Held::Unknown, |key| self.engine.cached(key));
-        let deadline = self.instant(env) + left;
-        let ticket = reply_to.ticket;
-        self.feed(Input::PeerRequest { ticket, sender, request, held, deadline }, env);
     }
 
     fn on_peer_response(&mut self, request: PeerRequestId, response: Result<Bytes, RpcError>, env: &mut Env) {
@@ -301,20 +252,19 @@ impl Core {
         let write = self.writing.take().expect("a write ends once");
         if !is_durable {
             store.disk.fail(write.segment, env.rng.inner());
-            self.engine.on_write_failed();
             self.unsynced.clear();
-            let actor = ActorId(env.rng.next_u64());
-            return self.feed(Input::AppendsFailed { actor }, env);
+            self.driver.on_write_failed(ActorId(env.rng.next_u64()));
+            return self.drain_inputs(env);
         }
         store.disk.sync_segment(write.segment);
         store.has_appended = true;
         self.durable = Some(write.segment);
-        let through = self.engine.on_written(write);
-        while self.unsynced.front().is_some_and(|append| append.lsn <= through) {
-            let append = self.unsynced.pop_front().expect("the queue is not empty");
+        self.driver.on_written(write);
+        let through = self.driver.engine.durable_lsn();
+        while let Some(append) = self.unsynced.pop_front_if(|append| append.lsn <= through) {
             self.note_durable(&append, env);
         }
-        self.feed(Input::Appended { through }, env);
+        self.drain_inputs(env);
     }
 
     fn note_durable(&mut self, append: &Append, env: &mut Env) {
@@ -328,10 +278,10 @@ impl Core {
         }
         self.flushing = false;
         if store.is_full {
-            self.engine.on_flush_failed(self.instant(env), true);
+            self.driver.engine.on_flush_failed(self.instant(env), true);
         } else {
             store.tree.finish_flushes();
-            self.engine.on_flushed();
+            self.driver.engine.on_flushed();
         }
     }
 
@@ -344,7 +294,7 @@ impl Core {
         if stored == found {
             return end(&mut store.corrupt_tree);
         }
-        self.engine.correct_merkle_tree(partition, &stored, &found);
+        self.driver.engine.correct_merkle_tree(partition, &stored, &found);
         env.after(SCRUB_AGAIN, Event::Core(self.place, CoreEvent::Scrubbed(partition)));
     }
 
@@ -353,20 +303,13 @@ impl Core {
             return env.after(TICK_IDLE, Event::Core(self.place, CoreEvent::Fetched(key)));
         }
         let stored = store.get(&StorePlace::of(env.ring(), &key));
-        let found = stored.map(|stored| self.engine.on_fetched(key.clone(), stored));
-        let found = match found {
-            Ok(Lookup::Found(set)) => Ok(Some(set)),
-            Ok(Lookup::Absent) => Ok(None),
-            Ok(Lookup::Fetch | Lookup::Fetching) => return self.fetch(key, env),
-            Err(unreadable) => {
-                self.engine.on_fetch_failed(&key);
-                self.on_damage(env.ring().partition(&key), env);
-                Err(unreadable)
-            }
-        };
-        for load in self.fetching.remove(&key).unwrap_or_default() {
-            self.feed(Input::Loaded { load, found: found.clone() }, env);
+        if stored.is_err() {
+            self.on_damage(env.ring().partition(&key), env);
         }
+        if let Some(key) = self.driver.on_fetched(key, stored) {
+            self.fetch(key, env);
+        }
+        self.drain_inputs(env);
     }
 
     fn on_scanned(&mut self, scan: ScanId, of: Scan, newer: Vec<KeyVersions>, store: &Store, env: &mut Env) {
@@ -392,17 +335,21 @@ impl Core {
 
     /// Sets of a partition cannot be read. Blocks are damaged only on nodes that share their data with others.
     fn on_damage(&mut self, partition: Partition, env: &mut Env) {
-        self.engine.mark_corrupt(partition);
+        self.driver.engine.mark_corrupt(partition);
         env.checker.model.nodes[self.place.node].damaged.insert(partition);
     }
 
     /// Gives an input to the shard, and carries out the effects, until nothing more follows.
     pub(super) fn feed(&mut self, input: Input, env: &mut Env) {
-        self.inputs.push_back(input);
-        while let Some(input) = self.inputs.pop_front() {
+        self.driver.queue(input);
+        self.drain_inputs(env);
+    }
+
+    fn drain_inputs(&mut self, env: &mut Env) {
+        while let Some(input) = self.driver.next_input() {
             let now = env.clocks(self.place.node);
             let mut effects = std::mem::take(&mut self.effects);
-            self.shard.handle(now, input, &mut effects);
+            self.driver.handle(now, input, &mut effects);
             for effect in effects.drain(..) {
                 self.perform(effect, env);
             }
@@ -416,35 +363,37 @@ impl Core {
                 self.request((to, partition), (id, sender, deadline), &request, env);
             }
             Effect::PeerResponse { ticket, response } => self.respond(ticket, &response, env),
-            Effect::SyncLayout(stamp) => self.compare(stamp, env),
-            Effect::Load { load, key } => self.load(load, key, env),
-            Effect::Survey { survey, of } => {
-                let found = self.engine.survey(&of);
-                self.inputs.push_back(Input::Surveyed { survey, found });
+            Effect::SyncLayout(stamp) => {
+                if self.driver.should_report_mismatch(self.instant(env), stamp) {
+                    self.notify_members(MembersEvent::Differs(stamp), env);
+                }
             }
-            Effect::Scan { scan, of } if self.engine.is_empty_listing(&of) => {
-                self.inputs.push_back(Input::Scanned { scan, page: Ok(ScanPage::default()) });
+            Effect::Load { load, key } => {
+                if let Some(key) = self.driver.load(load, key) {
+                    self.fetch(key, env);
+                }
             }
             Effect::Scan { scan, of } => {
-                let newer = self.engine.scan_unflushed(&of);
-                let took = env.config.read_time(&mut env.rng);
-                env.after(took, Event::Core(self.place, CoreEvent::Scanned(scan, Box::new(of), newer)));
+                if let Some(newer) = self.driver.scan(scan, &of) {
+                    let took = env.config.read_time(&mut env.rng);
+                    env.after(took, Event::Core(self.place, CoreEvent::Scanned(scan, Box::new(of), newer)));
+                }
             }
             Effect::ReadQueue(range) => {
-                let read = Box::new(self.engine.read_queue(range));
+                let read = Box::new(self.driver.engine.read_queue(range));
                 let took = env.config.read_time(&mut env.rng);
                 env.after(took, Event::Core(self.place, CoreEvent::QueueRead(read)));
             }
-            Effect::SaveClock { time, flush } => self.engine.save_clock(time, flush),
+            Effect::SaveClock { time, flush } => self.driver.engine.save_clock(time, flush),
             Effect::StepCompleted { stamp, step } => {
                 env.coverage.reached(step);
                 self.notify_members(MembersEvent::Reached(self.place.core, stamp, step), env);
             }
             Effect::Append(append) => {
-                env.checker.appended(env.now, self.place.node, self.shard.view(), &append);
+                env.checker.appended(env.now, self.place.node, self.driver.shard.view(), &append);
                 env.coverage.appended(&append);
                 self.unsynced.push_back(append.clone());
-                self.engine.append(append);
+                self.driver.engine.append(append);
             }
             Effect::Restored { partition } => self.restored.push(partition),
             Effect::CheckTree { partition } => {
@@ -479,7 +428,7 @@ impl Core {
         if let Some(no_response) = no_response {
             env.note(|_| format!(".. {}", trace_format::no_response(no_response)));
             env.coverage.response(&Err(no_response));
-            self.inputs.push_back(Input::PeerResponse { request: id, response: Err(no_response) });
+            self.driver.queue(Input::PeerResponse { request: id, response: Err(no_response) });
         }
     }
 
@@ -489,15 +438,13 @@ impl Core {
         let (place, number) = (reply_to.addr, reply_to.request.0);
         env.note(|_| format!("{} tells {place} #{number}: {}", self.place, trace_format::peer_response(response)));
         let mut frame = BytesMut::new();
-        peer::encode_peer_response(&mut frame, CorrelationId(number + 1), response, self.is_saturated);
+        peer::encode_peer_response(&mut frame, CorrelationId(number + 1), response, self.driver.is_saturated());
         env.send_response(self.place.node, reply_to, frame.freeze());
     }
 
     fn reply(&mut self, id: RequestId, outcome: Outcome, env: &mut Env) {
         let (caller, begun) = self.calls.remove(&id).expect("a request is answered once");
-        self.served.replies += 1;
-        let is_refused = matches!(outcome, Err(ServerError::TooLate { .. }));
-        self.served.slow += u32::from(is_refused || LATENCY_OBJECTIVE * 3 / 4 < self.instant(env).since(begun));
+        self.driver.record_reply(&outcome, self.instant(env).since(begun));
         env.checker.answered(env.now, caller, &outcome);
         let mut frame = BytesMut::new();
         encode_response(&mut frame, CorrelationId(caller.number), &ClientResponse::Single(outcome));
@@ -506,29 +453,9 @@ impl Core {
         env.after(delay, Event::Client(caller.client, ClientEvent::Reply(caller.number, Some(frame.freeze()))));
     }
 
-    fn compare(&mut self, stamp: LayoutId, env: &mut Env) {
-        let ((last, at), now) = (self.compared, self.instant(env));
-        if last != stamp || COMPARED_AGAIN <= now.since(at) {
-            self.compared = (stamp, now);
-            self.notify_members(MembersEvent::Differs(stamp), env);
-        }
-    }
-
     fn notify_members(&self, event: MembersEvent, env: &mut Env) {
         let took = env.rng.duration(Duration::from_micros(20), Duration::from_micros(500));
         env.after(took, Event::Members(self.place.node, self.place.pid, event));
-    }
-
-    fn load(&mut self, load: LoadId, key: Key, env: &mut Env) {
-        match self.engine.lookup(&key) {
-            Lookup::Found(set) => self.inputs.push_back(Input::Loaded { load, found: Ok(Some(set)) }),
-            Lookup::Absent => self.inputs.push_back(Input::Loaded { load, found: Ok(None) }),
-            Lookup::Fetching => self.fetching.entry(key).or_default().push(load),
-            Lookup::Fetch => {
-                self.fetching.entry(key.clone()).or_default().push(load);
-                self.fetch(key, env);
-            }
-        }
     }
 
     fn fetch(&self, key: Key, env: &mut Env) {
@@ -543,7 +470,7 @@ impl Core {
             env.checker.model.nodes[self.place.node].missing.remove(&partition);
         }
         if self.writing.is_none()
-            && let Some(write) = self.engine.next_write(|| LogLife(env.rng.next_u64()))
+            && let Some(write) = self.driver.engine.next_write(|| LogLife(env.rng.next_u64()))
         {
             store.disk.write(&write);
             self.begun = Some(write.segment);
@@ -553,7 +480,7 @@ impl Core {
             self.writing = Some(write);
         }
         if !self.flushing
-            && let Some(flush) = self.engine.next_flush(self.instant(env))
+            && let Some(flush) = self.driver.engine.next_flush(self.instant(env))
         {
             store.tree.start_flush(flush);
             self.flushing = true;
@@ -561,7 +488,7 @@ impl Core {
             env.after(took, Event::Core(self.place, CoreEvent::Flushed));
         }
         if !self.preparing
-            && let Some(wish) = self.engine.next_segment(self.instant(env))
+            && let Some(wish) = self.driver.engine.next_segment(self.instant(env))
         {
             match store.prepare(wish.bytes) {
                 Some(spare) => {
@@ -569,7 +496,7 @@ impl Core {
                     let took = store.sync_time(env);
                     env.after(took, Event::Core(self.place, CoreEvent::Prepared(spare)));
                 }
-                None => self.engine.on_segment_failed(self.instant(env), true),
+                None => self.driver.engine.on_segment_failed(self.instant(env), true),
             }
         }
     }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use sloop_protocol::ReplacedOperation;
 use sloop_protocol::Stats;
 use sloop_protocol::ids::LogId;
-use sloop_protocol::io::{Hint, Survey, Surveyed};
+use sloop_protocol::io::Hint;
 use sloop_protocol::limits::DEFAULT_HEDGE_PERCENT;
 use sloop_protocol::membership::{
     BootInfo, Candidate, ClusterState, LastBoot, MemberRecord, MembershipConfig, PersistedState, admit,
@@ -17,6 +17,7 @@ use sloop_protocol::merkle::{LEAVES_PER_TREE, LeafDelta, LeafIndex, PartitionSum
 use sloop_protocol::repair::RepairOrder;
 use sloop_protocol::ring::View;
 use sloop_protocol::shard::{Shard, ShardConfig};
+use sloop_protocol::store::LocalStore;
 use sloop_store::dedup::LoadedOperations;
 use sloop_store::engine::Engine;
 use sloop_store::keyspace::KeyspaceError;
@@ -304,7 +305,7 @@ impl Node {
         let Some(process) = &mut self.process else { return };
         process.members.leave(env);
         let is_clean = !self.has_bit_flip && process.cores.iter().all(|core| core.unsynced() == 0);
-        let actors = process.cores.iter().filter(|_| is_clean).map(|core| core.shard.actor()).collect();
+        let actors = process.cores.iter().filter(|_| is_clean).map(|core| core.driver.shard.actor()).collect();
         self.end(false, env);
         self.kept_actors = actors;
     }
@@ -343,7 +344,8 @@ impl Node {
         match event {
             Event::Core(place, event) => cores[place.core.index()].on_event(event, &mut self.store, env),
             Event::Members(_, _, event) => {
-                let has_data = |core: &Core| 0 < core.engine.summary().keys || 0 < core.shard.stats().hints_pending;
+                let has_data =
+                    |core: &Core| 0 < core.driver.engine.summary().keys || 0 < core.driver.shard.stats().hints_pending;
                 if matches!(event, MembersEvent::Count) && std::mem::take(&mut self.store.has_appended) {
                     members.on_appended(env);
                 }
@@ -417,7 +419,7 @@ impl Node {
 
     /// Whether a core has stopped its writes.
     pub(crate) fn has_failed(&self) -> bool {
-        self.running().any(|core| core.engine.wal_failed())
+        self.running().any(|core| core.driver.engine.wal_failed())
     }
 
     /// Flips a bit of the log, but not in the last write: no later write confirms it, so the damage would look like a
@@ -472,7 +474,7 @@ impl Node {
 
     /// Number of entries in the tables of its cores.
     pub(crate) fn in_flight(&self) -> usize {
-        self.running().map(|core| core.shard.table_entries()).sum()
+        self.running().map(|core| core.driver.shard.table_entries()).sum()
     }
 
     pub(crate) fn unsynced(&self) -> usize {
@@ -481,21 +483,18 @@ impl Node {
 
     /// The shards of its cores; none while it does not run.
     pub(crate) fn shards(&self) -> impl Iterator<Item = (CoreId, &Shard)> {
-        (0..).map(CoreId).zip(self.running().map(|core| &core.shard))
+        (0..).map(CoreId).zip(self.running().map(|core| &core.driver.shard))
     }
 
     pub(crate) fn stats(&self) -> impl Iterator<Item = Stats> {
-        self.running().map(|core| core.shard.stats())
+        self.running().map(|core| core.driver.shard.stats())
     }
 
     /// The root of a partition's Merkle tree, and its sums.
     pub(crate) fn sum(&self, partition: Partition) -> PartitionSummary {
         let process = self.process.as_ref().expect("the node runs");
         let core = &process.cores[self.cores.core_of(partition).index()];
-        match core.engine.survey(&Survey::Sums([partition].into())) {
-            Surveyed::Sums(sums) => sums[0],
-            Surveyed::Leaves(_) => unreachable!("sums were asked for"),
-        }
+        core.driver.engine.merkle_trees().summary(partition)
     }
 
     /// The newest view of the node. Its cores may have an older one.

@@ -2,10 +2,8 @@
 
 use std::time::Duration;
 
-use sloop_protocol::peer::Rejection;
-use sloop_wire::message::ServerError;
+use sloop_protocol::store::AdmissionError;
 use sloop_wire::ring::Partition;
-use sloop_wire::types::CoreId;
 
 use super::Engine;
 
@@ -22,54 +20,6 @@ const MIN_LOG_BYTES: u64 = 2 * 1024 * 1024;
 
 /// The longest delay of a log write, just before writes are refused.
 pub(super) const MAX_WRITE_DELAY: Duration = Duration::from_millis(20);
-
-/// Why the core refuses a write. A refused write changes nothing.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum AdmissionError {
-    /// Too much data waits for the disk. A client can try again after a short wait.
-    #[error("{held} bytes wait for the disk, the limit is {max}")]
-    Overloaded {
-        /// Bytes that wait for the disk.
-        held: u64,
-        /// Limit in bytes.
-        max: u64,
-    },
-    /// The disk is full. Reads and deletes continue, and puts resume when there is room.
-    #[error("the disk is full")]
-    DiskFull,
-    /// A log write has failed, or no new log segment can be created. Reads go on. After a failed log write, only a
-    /// restart resumes writes.
-    #[error("the log has failed: this core accepts no writes")]
-    WalFailed,
-    /// Some sets of the partition are damaged. The next start leaves out the partition, and copies it from the other
-    /// owners.
-    #[error("a part of partition {0} is damaged: restart the node")]
-    Corrupt(Partition),
-}
-
-impl AdmissionError {
-    /// The error that a client of this core gets.
-    pub fn failure(self, core: CoreId) -> ServerError {
-        match self {
-            AdmissionError::Overloaded { .. } => ServerError::overloaded(),
-            AdmissionError::DiskFull => ServerError::DiskFull,
-            AdmissionError::WalFailed => ServerError::WalFailed { core },
-            AdmissionError::Corrupt(_) => ServerError::Unreadable { reason: self.to_string() },
-        }
-    }
-}
-
-/// The error that a peer gets.
-impl From<AdmissionError> for Rejection {
-    fn from(refusal: AdmissionError) -> Rejection {
-        match refusal {
-            AdmissionError::Overloaded { .. } => Rejection::Overloaded,
-            AdmissionError::DiskFull => Rejection::DiskFull,
-            AdmissionError::WalFailed => Rejection::WritesStopped,
-            AdmissionError::Corrupt(_) => Rejection::Unreadable,
-        }
-    }
-}
 
 impl Engine {
     /// Sets this core's share of the disk space that puts may still use, in bytes. The less there is, the shorter the
@@ -93,7 +43,7 @@ impl Engine {
     }
 
     #[inline]
-    fn admit_write(&self, is_delete: impl FnOnce() -> bool) -> Result<(), AdmissionError> {
+    pub(super) fn admit_write(&self, is_delete: impl FnOnce() -> bool) -> Result<(), AdmissionError> {
         if self.log.has_failed() || self.log.segment_failure() == Some(false) {
             return Err(AdmissionError::WalFailed);
         }
@@ -106,23 +56,6 @@ impl Engine {
             Some((held, max)) => Err(AdmissionError::Overloaded { held, max }),
             None => Ok(()),
         }
-    }
-
-    /// Whether the shard may take a write of this partition now. Deletes may use the reserve of the disk.
-    ///
-    /// # Errors
-    /// [`AdmissionError`].
-    pub fn admit_to(
-        &self,
-        partition: impl FnOnce() -> Partition,
-        is_delete: impl FnOnce() -> bool,
-    ) -> Result<(), AdmissionError> {
-        self.admit_write(is_delete)?;
-        if self.corrupt_partitions.is_empty() {
-            return Ok(());
-        }
-        let partition = partition();
-        if self.corrupt_partitions.contains(&partition) { Err(AdmissionError::Corrupt(partition)) } else { Ok(()) }
     }
 
     /// Refuses all further writes of a partition, because the next start will leave it out.

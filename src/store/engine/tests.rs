@@ -114,11 +114,11 @@ fn a_fetch_that_a_write_overtook_neither_serves_nor_caches_the_old_state() {
 #[test]
 fn the_absence_of_a_key_is_cached_until_it_is_written() {
     let (mut engine, mut shard) = (engine(), TestShard::new());
-    assert!(matches!(engine.cached(&key("a")), Held::Unknown), "and no fetch is begun");
+    assert!(matches!(engine.get(&key("a")), Held::Unknown), "and no fetch is begun");
     assert_eq!(engine.lookup(&key("a")), Lookup::Fetch);
     assert_eq!(engine.on_fetched(key("a"), None), Lookup::Absent);
     assert_eq!(engine.lookup(&key("a")), Lookup::Absent);
-    assert!(matches!(engine.cached(&key("a")), Held::Known(None)));
+    assert!(matches!(engine.get(&key("a")), Held::Known(None)));
 
     let append = shard.put("a", b"1", &VersionSet::default());
     write(&mut engine, append.clone());
@@ -471,15 +471,15 @@ fn a_dropped_key_stays_absent_and_its_deletion_is_flushed() {
     write(&mut engine, held.clone());
     flush_all(&mut engine);
     let partition = ring().partition(&key("a"));
-    let survey = |engine: &Engine| engine.survey(&Survey::Sums([partition].into()));
-    let full = survey(&engine);
+    let summary = |engine: &Engine| engine.merkle_trees().summary(partition);
+    let full = summary(&engine);
 
     let shift = LeafDelta::between(&key("a"), Some(&state(&held)), None);
     engine.append(shard.append("a", Mutation::Remove { leaf_delta: shift }));
-    assert_eq!((engine.lookup(&key("a")), survey(&engine)), (Lookup::Found(state(&held)), full), "it is not durable");
+    assert_eq!((engine.lookup(&key("a")), summary(&engine)), (Lookup::Found(state(&held)), full), "it is not durable");
     let write = engine.next_write(|| SegmentSalt(7)).unwrap();
     engine.on_written(write);
-    assert_eq!(survey(&engine), Surveyed::Sums(vec![PartitionSummary::default()]));
+    assert_eq!(summary(&engine), PartitionSummary::default());
     assert_eq!(engine.lookup(&key("a")), Lookup::Absent);
     assert_eq!(engine.scan_unflushed(&scan(partition, "")), [KeyVersions { key: key("a"), versions: None }]);
 
@@ -494,7 +494,7 @@ fn a_dropped_key_stays_absent_and_its_deletion_is_flushed() {
 }
 
 #[test]
-fn surveys_return_the_leaves_of_durable_data() {
+fn merkle_leaves_cover_durable_data() {
     let (mut engine, mut shard) = (engine(), TestShard::new());
     let append = shard.put("a", b"1", &VersionSet::default());
     write(&mut engine, append.clone());
@@ -503,5 +503,5 @@ fn surveys_return_the_leaves_of_durable_data() {
     let leaf = usize::from(LeafIndex::of(ring(), &key("a")).0);
     let mut leaves = vec![0; 2 * LEAVES_PER_TREE];
     leaves[LEAVES_PER_TREE + leaf] = key_digest(&key("a"), &state(&append));
-    assert_eq!(engine.survey(&Survey::Leaves([empty, partition].into())), Surveyed::Leaves(leaves));
+    assert_eq!(engine.merkle_trees().leaves(&[empty, partition]), leaves);
 }

@@ -61,13 +61,13 @@ fn pages_are_bounded_until_the_store_has_read_them() {
     let request = |shard: &mut Shard, id: usize, effects: &mut Effects| {
         let (id, request) = (RequestId(id as u64), Request::ListKeys(keys("", None, 1)));
         let deadline = Instant(0) + DEFAULT_TIMEOUT;
-        shard.handle(Now::default(), Input::Request { id, request, held: Held::Unknown, deadline }, effects);
+        shard.handle(Now::default(), Input::Request { id, request, deadline }, &mut Uncached::default(), effects);
     };
     (0..MAX_SCANS_IN_FLIGHT).for_each(|id| request(&mut shard, id, &mut effects));
     let scans = std::mem::take(&mut effects);
     assert!(scans.len() == MAX_SCANS_IN_FLIGHT && scans.iter().all(|effect| matches!(effect, Effect::Scan { .. })));
     let late = Now { instant: Instant(0) + DEFAULT_TIMEOUT, ..Now::default() };
-    shard.handle(late, Input::Tick, &mut effects);
+    shard.handle(late, Input::Tick, &mut Uncached::default(), &mut effects);
     effects.clear();
 
     request(&mut shard, MAX_SCANS_IN_FLIGHT, &mut effects);
@@ -75,7 +75,8 @@ fn pages_are_bounded_until_the_store_has_read_them() {
     effects.clear();
     for effect in scans {
         let Effect::Scan { scan, .. } = effect else { unreachable!("they are all scans") };
-        shard.handle(late, Input::Scanned { scan, page: Ok(ScanPage::default()) }, &mut effects);
+        let scanned = Input::Scanned { scan, page: Ok(ScanPage::default()) };
+        shard.handle(late, scanned, &mut Uncached::default(), &mut effects);
     }
     request(&mut shard, MAX_SCANS_IN_FLIGHT + 1, &mut effects);
     assert!(matches!(&effects[..], [Effect::Scan { .. }]));

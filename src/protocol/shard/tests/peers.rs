@@ -15,7 +15,7 @@ impl World {
     fn receive_request(&mut self, request: PeerRequest) {
         let sender = SenderState { layout: self.shard.state.view.newest_layout_id(), ..SenderState::default() };
         let deadline = self.now + DEFAULT_TIMEOUT;
-        self.feed(Input::PeerRequest { ticket: TicketId(1), sender, request, held: Held::Unknown, deadline });
+        self.feed(Input::PeerRequest { ticket: TicketId(1), sender, request, deadline });
     }
 }
 
@@ -73,8 +73,8 @@ fn a_write_of_the_only_owner_waits_for_a_new_owner_that_joins_meanwhile() {
     let view = View { epoch: before.epoch + 1, change: Some(Arc::new(change)), ..before };
     let now = Now { instant: world.now, wall: WallTime(0) };
     let mut effects = Effects::new();
-    world.shard.handle(now, Input::View(Arc::new(view)), &mut effects);
-    world.shard.handle(now, Input::Appended { through: world.log[0].lsn }, &mut effects);
+    world.shard.handle(now, Input::View(Arc::new(view)), &mut Uncached::default(), &mut effects);
+    world.shard.handle(now, Input::Appended { through: world.log[0].lsn }, &mut Uncached::default(), &mut effects);
 
     let is_acknowledged = |effect: &Effect| matches!(effect, Effect::Reply { id: of, outcome: Ok(_) } if *of == id);
     assert!(!effects.iter().any(is_acknowledged), "one copy is not enough any more: {effects:?}");
@@ -126,12 +126,12 @@ fn a_delete_succeeds_if_no_replica_can_decode_the_key() {
     let mut shard = Shard::new(Instant(0), ShardConfig::new(ContextKey::new(7), CoreId(0), ActorId(1), view));
 
     let deadline = Instant(0) + DEFAULT_TIMEOUT;
-    let request = Input::Request { id: RequestId(1), request: delete("a"), held: Held::Unknown, deadline };
+    let request = Input::Request { id: RequestId(1), request: delete("a"), deadline };
     let mut inputs = std::collections::VecDeque::from([request]);
     let mut reply = None;
     while let Some(input) = inputs.pop_front() {
         let mut effects = Effects::new();
-        shard.handle(Now { instant: Instant(0), wall: WallTime(0) }, input, &mut effects);
+        shard.handle(Now { instant: Instant(0), wall: WallTime(0) }, input, &mut Uncached::default(), &mut effects);
         for effect in effects {
             match effect {
                 Effect::Load { load, .. } => {

@@ -4,8 +4,8 @@
 use std::sync::Arc;
 
 use sloop_protocol::causality::VersionSet;
-use sloop_protocol::io::{Survey, Surveyed};
 use sloop_protocol::merkle::{LeafDelta, MerkleTree, MerkleTrees};
+use sloop_protocol::store::LocalStore;
 use sloop_store::Engine;
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{CoreId, Key};
@@ -42,13 +42,11 @@ impl Trees {
         let Some(partition) = all.into_iter().find(|partition| node_model.cores.core_of(*partition) == core) else {
             return Ok(());
         };
-        let Surveyed::Sums(sums) = engine.survey(&Survey::Sums([partition].into())) else {
-            return fail("a survey of sums returned leaves");
-        };
+        let summary = engine.merkle_trees().summary(partition);
         let held = tree_of(model.ring, node_model, partition).summary(partition);
-        match sums[0] == held || node_model.corrupt_tree == Some(partition) {
+        match summary == held || node_model.corrupt_tree == Some(partition) {
             true => Ok(()),
-            false => fail(format!("n{node} has {:?} for {partition:?}, and holds {held:?}", sums[0])),
+            false => fail(format!("n{node} has {summary:?} for {partition:?}, and holds {held:?}")),
         }
     }
 }

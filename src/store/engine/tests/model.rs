@@ -151,7 +151,7 @@ impl World {
     }
 
     fn read(&mut self, key: &Key) {
-        let held = self.engine.cached(key);
+        let held = self.engine.get(key);
         let found = self.engine.lookup(key);
         match (&held, &found) {
             (Held::Known(Some(held)), Lookup::Found(found)) => assert_eq!(held, found),
@@ -253,7 +253,7 @@ impl World {
         }
     }
 
-    fn assert_surveyed(&self) {
+    fn assert_merkle_trees(&self) {
         let keys = (0..KEYS).map(|n| super::key(&name(n)));
         let sets: Vec<_> = keys.filter_map(|key| Some((key.clone(), self.newest(&key)?.clone()))).collect();
         self.assert_grown(&self.engine.merkle_trees, sets.iter().map(|(key, set)| (key, set)));
@@ -288,7 +288,7 @@ proptest! {
         for step in steps {
             world.take(step);
             world.assert_listed();
-            world.assert_surveyed();
+            world.assert_merkle_trees();
             world.assert_bounded();
         }
     }

@@ -9,14 +9,15 @@ use sloop_protocol::causality::{
     Context, CreatedVersion, Operation, OperationHash, Replacement, Supersedes, VersionSet, Write,
 };
 use sloop_protocol::ids::{LogId, Lsn};
-use sloop_protocol::io::{Append, Hint, Mutation, Survey, Surveyed};
+use sloop_protocol::io::{Append, Hint, Mutation};
 use sloop_protocol::merkle::{LEAVES_PER_TREE, LeafDelta, MerkleTrees, PartitionSummary};
+use sloop_protocol::store::{AdmissionError, LocalStore};
 use sloop_wire::ring::{Partition, ShardMap};
 use sloop_wire::types::{ActorId, CoreId, Dot, Instant, Key, NodeId, OperationId, Value, WallTime};
 
 use super::model::{Appended, Model, There};
 use super::{KEYS, NODES, Tally, ring};
-use crate::engine::{AdmissionError, Engine, EngineConfig, Lookup};
+use crate::engine::{Engine, EngineConfig, Lookup};
 use crate::keyspace::{FlushedPositions, PartitionKey};
 use crate::memtable::flush::Flush;
 use crate::recovery::CorruptPartitions;
@@ -255,10 +256,10 @@ impl World {
         let Core { engine, durable, .. } = &self.cores[core.index()];
         let keys = (0..KEYS).map(super::key).filter(|key| self.core_of(key) == core);
         let sets = keys.filter_map(|key| Some((key.clone(), self.model.state_at(&key, *durable)?.clone())));
-        let partitions: Arc<[Partition]> = partitions().filter(|at| self.cores().core_of(*at) == core).collect();
         let expected = grown(&sets.collect());
-        let expected = partitions.iter().map(|partition| expected.summary(*partition)).collect();
-        assert_eq!(engine.survey(&Survey::Sums(partitions)), Surveyed::Sums(expected));
+        for partition in partitions().filter(|partition| self.cores().core_of(*partition) == core) {
+            assert_eq!(engine.merkle_trees().summary(partition), expected.summary(partition));
+        }
     }
 
     /// Takes one random step.

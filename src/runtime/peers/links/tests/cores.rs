@@ -2,7 +2,6 @@
 
 use sloop_protocol::codec::peer::{decode_peer_response, encode_peer_request};
 use sloop_protocol::ids::TicketId;
-use sloop_protocol::io::Held;
 use sloop_protocol::peer::{Rejection, Traffic};
 use sloop_wire::message::{ClientRequest, ClientResponse, Get, Request, RequestOptions, ServerError};
 use sloop_wire::{decode_response, encode_request};
@@ -51,10 +50,7 @@ impl Here {
     /// Requests that have arrived since the last call.
     fn take_requests(&mut self) -> Vec<(TicketId, SenderState, PeerRequest, Instant)> {
         let request = |input| match input {
-            Input::PeerRequest { ticket, sender, request, held, deadline } => {
-                assert!(matches!(held, Held::Unknown | Held::Known(None)));
-                Some((ticket, sender, request, deadline))
-            }
+            Input::PeerRequest { ticket, sender, request, deadline } => Some((ticket, sender, request, deadline)),
             _ => None,
         };
         self.spied().into_iter().filter_map(request).collect()
@@ -229,13 +225,15 @@ fn what_belongs_to_another_core_is_not_taken() {
 }
 
 #[test]
-fn a_core_that_stops_or_writes_no_more_refuses_before_its_shard_is_asked() {
+fn failed_or_stopping_worker_rejects_peer_requests() {
     let get = || Request::Get(Get::new(key_of(CoreId(0))));
     let mut here = Here::new();
     let mut peer = here.peer();
+    let spy = here.world.core.spy.take();
     here.world.core.on_write_failed(5);
     peer.request(1, &merge());
     assert_eq!(peer.response(&mut here), (1, Ok(PeerResponse::Rejected(Rejection::WritesStopped))));
+    here.world.core.spy = spy;
     peer.request(2, &fetch_of(CoreId(0)));
     peer.request(3, &forward(get()));
     let mut requests = vec![];

@@ -1,0 +1,95 @@
+//! The part of the local store that a shard calls directly, because it is answered from memory. Everything that may
+//! need disk I/O is an [`Effect`](crate::io::Effect).
+
+use sloop_wire::message::ServerError;
+use sloop_wire::ring::Partition;
+use sloop_wire::types::{CoreId, Key};
+
+use crate::io::Held;
+use crate::merkle::MerkleTrees;
+use crate::peer::Rejection;
+
+/// The in-memory state of a shard's store. No method blocks.
+pub trait LocalStore {
+    /// Returns the latest durable versions of a key if they are in memory. Does not start a disk read.
+    fn get(&mut self, key: &Key) -> Held;
+
+    /// Returns the Merkle trees, which cover all durable data of the shard.
+    fn merkle_trees(&self) -> &MerkleTrees;
+
+    /// Checks whether the store accepts a write now. The arguments are lazy, since a healthy store needs neither.
+    ///
+    /// # Errors
+    /// If the disk is behind, full or has failed, or if the partition is corrupt.
+    fn admit_to(
+        &self,
+        partition: impl FnOnce() -> Partition,
+        is_delete: impl FnOnce() -> bool,
+    ) -> Result<(), AdmissionError>;
+}
+
+/// A store for tests that caches nothing and accepts every write, so each key is read with an
+/// [`Effect::Load`](crate::io::Effect::Load). Its Merkle trees stay empty.
+#[derive(Debug, Default)]
+pub struct Uncached(MerkleTrees);
+
+impl LocalStore for Uncached {
+    fn get(&mut self, _: &Key) -> Held {
+        Held::Unknown
+    }
+
+    fn merkle_trees(&self) -> &MerkleTrees {
+        &self.0
+    }
+
+    fn admit_to(&self, _: impl FnOnce() -> Partition, _: impl FnOnce() -> bool) -> Result<(), AdmissionError> {
+        Ok(())
+    }
+}
+
+/// Why the store rejects a write. A rejected write changes nothing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum AdmissionError {
+    /// Backpressure: too much data is waiting for the disk. The client can retry after a short delay.
+    #[error("{held} bytes wait for the disk, the limit is {max}")]
+    Overloaded {
+        /// Bytes that are waiting for the disk.
+        held: u64,
+        /// Limit in bytes.
+        max: u64,
+    },
+    /// The disk is full. Reads and deletes continue, and puts resume when space is freed.
+    #[error("the disk is full")]
+    DiskFull,
+    /// A WAL write has failed, or no new WAL segment can be created. Reads continue. After a failed WAL write, only a
+    /// restart resumes writes.
+    #[error("the log has failed: this core accepts no writes")]
+    WalFailed,
+    /// The partition is corrupt. The next start discards it and restores it from the other replicas.
+    #[error("a part of partition {0} is damaged: restart the node")]
+    Corrupt(Partition),
+}
+
+impl AdmissionError {
+    /// Converts the rejection into the error for a client.
+    pub fn failure(self, core: CoreId) -> ServerError {
+        match self {
+            AdmissionError::Overloaded { .. } => ServerError::overloaded(),
+            AdmissionError::DiskFull => ServerError::DiskFull,
+            AdmissionError::WalFailed => ServerError::WalFailed { core },
+            AdmissionError::Corrupt(_) => ServerError::Unreadable { reason: self.to_string() },
+        }
+    }
+}
+
+/// Converts the rejection into the error for a peer.
+impl From<AdmissionError> for Rejection {
+    fn from(refusal: AdmissionError) -> Rejection {
+        match refusal {
+            AdmissionError::Overloaded { .. } => Rejection::Overloaded,
+            AdmissionError::DiskFull => Rejection::DiskFull,
+            AdmissionError::WalFailed => Rejection::WritesStopped,
+            AdmissionError::Corrupt(_) => Rejection::Unreadable,
+        }
+    }
+}

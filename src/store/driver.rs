@@ -1,0 +1,208 @@
+//! Connects a [`Shard`] to its storage [`Engine`]: write admission, request deadlines, cache misses and the load
+//! samples that throttle background work.
+//!
+//! The driver does no I/O. The runtime's worker and the simulator both run it, and differ only in how they perform the
+//! effects that need a socket or a disk. Most methods queue inputs for the shard, so the caller then passes each
+//! [`ShardDriver::next_input`] to [`ShardDriver::handle`] until none is left.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use sloop_protocol::causality::VersionSet;
+use sloop_protocol::ids::{LoadId, ScanId};
+use sloop_protocol::io::{Effects, Input, LoadSample, Scan, ScanPage, Unreadable};
+use sloop_protocol::peer::{PeerRequest, Rejection};
+use sloop_protocol::shard::Shard;
+use sloop_wire::limits::MAX_TIMEOUT;
+use sloop_wire::message::{Outcome, Request, ServerError};
+use sloop_wire::ring::LayoutId;
+use sloop_wire::types::{ActorId, Instant, Key, Now};
+
+use super::engine::{Engine, Lookup};
+use super::wal::WalWrite;
+use crate::KeyVersions;
+
+/// Minimum interval between two reports of the same layout mismatch. Every request of a peer may trigger one.
+const MISMATCH_REPORT_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Returns the deadline of a client request that has already spent `delay` in queues.
+///
+/// # Errors
+/// [`ServerError::TooLate`] if the client has timed out, in which case the request must not be started.
+#[inline]
+pub fn request_deadline(now: Instant, request: &Request, delay: Duration) -> Result<Instant, ServerError> {
+    Ok(now + request.time_left(delay)?)
+}
+
+/// Returns the deadline of a peer request with a timeout of `timeout_ms`. A forwarded client request carries its own
+/// timeout, from which its queueing `delay` is subtracted.
+///
+/// # Errors
+/// [`Rejection::Timeout`] if the client of a forwarded request has timed out.
+#[inline]
+pub fn peer_request_deadline(
+    now: Instant,
+    request: &PeerRequest,
+    timeout_ms: u32,
+    delay: impl FnOnce(&Request) -> Duration,
+) -> Result<Instant, Rejection> {
+    match request {
+        PeerRequest::Forward(request) => request_deadline(now, request, delay(request)).map_err(|_| Rejection::Timeout),
+        _ => Ok(now + Duration::from_millis(timeout_ms.into()).min(MAX_TIMEOUT)),
+    }
+}
+
+/// A shard together with its storage engine.
+pub struct ShardDriver {
+    /// The protocol state machine.
+    pub shard: Shard,
+    /// The WAL and the memtable.
+    pub engine: Engine,
+    inputs: VecDeque<Input>,
+    /// Cache misses: the loads that wait for each key that is being read from the LSM tree.
+    pending_loads: BTreeMap<Key, Vec<LoadId>>,
+    /// Requests that have completed since the last tick.
+    sample: LoadSample,
+    /// Latency threshold of the throttle: if over 1% of requests exceed it, the background rate is halved.
+    slow_threshold: Duration,
+    is_saturated: bool,
+    /// The layout of the last reported mismatch, and the time of the report.
+    last_mismatch: (LayoutId, Instant),
+}
+
+impl ShardDriver {
+    /// Creates a driver that throttles background work when requests come close to `latency_objective`.
+    pub fn new(shard: Shard, engine: Engine, latency_objective: Duration) -> ShardDriver {
+        ShardDriver {
+            shard,
+            engine,
+            inputs: VecDeque::new(),
+            pending_loads: BTreeMap::new(),
+            sample: LoadSample::default(),
+            slow_threshold: latency_objective * 3 / 4,
+            is_saturated: false,
+            last_mismatch: Default::default(),
+        }
+    }
+
+    /// Passes an input to the shard, and appends its effects to `effects`.
+    #[inline]
+    pub fn handle(&mut self, now: Now, input: Input, effects: &mut Effects) {
+        self.shard.handle(now, input, &mut self.engine, effects);
+    }
+
+    /// Queues an input that arises while the effects of another one are being performed.
+    pub fn queue(&mut self, input: Input) {
+        self.inputs.push_back(input);
+    }
+
+    /// Removes and returns the oldest queued input.
+    #[inline]
+    pub fn next_input(&mut self) -> Option<Input> {
+        self.inputs.pop_front()
+    }
+
+    /// Queues a tick, after the load sample of the period that it ends.
+    pub fn on_tick(&mut self) {
+        let sample = LoadSample {
+            is_disk_behind: !self.engine.write_delay().is_zero(),
+            is_store_full: self.engine.admit().is_err(),
+            is_out_of_space: self.engine.is_out_of_space(),
+            ..std::mem::take(&mut self.sample)
+        };
+        self.queue(Input::LoadSample(sample));
+        self.queue(Input::Tick);
+    }
+
+    /// Adds a completed client request to the load sample.
+    #[inline]
+    pub fn record_reply(&mut self, outcome: &Outcome, latency: Duration) {
+        let has_expired = matches!(outcome, Err(ServerError::TooLate { .. }));
+        self.sample.replies += 1;
+        self.sample.slow += u32::from(has_expired || latency > self.slow_threshold);
+    }
+
+    /// Returns whether the CPU core gets more work than it can do.
+    pub fn is_saturated(&self) -> bool {
+        self.is_saturated
+    }
+
+    /// Records whether the CPU core is saturated, and queues an input if that has changed.
+    pub fn set_saturated(&mut self, is_saturated: bool) {
+        if self.is_saturated != is_saturated {
+            self.is_saturated = is_saturated;
+            self.queue(Input::Saturated(is_saturated));
+        }
+    }
+
+    /// Rate-limits the reports to membership that a peer uses another layout. Returns true if one is due now.
+    pub fn should_report_mismatch(&mut self, now: Instant, layout: LayoutId) -> bool {
+        let (last, reported_at) = self.last_mismatch;
+        let is_due = last != layout || now.since(reported_at) >= MISMATCH_REPORT_INTERVAL;
+        if is_due {
+            self.last_mismatch = (layout, now);
+        }
+        is_due
+    }
+
+    /// Starts a load. Returns the key if the caller must read it from the LSM tree, and then call
+    /// [`ShardDriver::on_fetched`]. Concurrent loads of a key share one read.
+    #[must_use]
+    pub fn load(&mut self, load: LoadId, key: Key) -> Option<Key> {
+        match self.engine.lookup(&key) {
+            Lookup::Found(versions) => self.queue(Input::Loaded { load, found: Ok(Some(versions)) }),
+            Lookup::Absent => self.queue(Input::Loaded { load, found: Ok(None) }),
+            Lookup::Fetching => self.pending_loads.entry(key).or_default().push(load),
+            Lookup::Fetch => {
+                self.pending_loads.entry(key.clone()).or_default().push(load);
+                return Some(key);
+            }
+        }
+        None
+    }
+
+    /// Completes the loads that wait for a read from the LSM tree. Returns the key if the caller must read it again,
+    /// because a write has overtaken the read and is no longer in memory.
+    #[must_use]
+    pub fn on_fetched(&mut self, key: Key, found: Result<Option<Arc<VersionSet>>, Unreadable>) -> Option<Key> {
+        let found = match found {
+            Ok(found) => match self.engine.on_fetched(key.clone(), found) {
+                Lookup::Found(versions) => Ok(Some(versions)),
+                Lookup::Absent => Ok(None),
+                Lookup::Fetch | Lookup::Fetching => return Some(key),
+            },
+            Err(error) => {
+                self.engine.on_fetch_failed(&key);
+                Err(error)
+            }
+        };
+        for load in self.pending_loads.remove(&key).unwrap_or_default() {
+            self.queue(Input::Loaded { load, found: found.clone() });
+        }
+        None
+    }
+
+    /// Starts a scan. Returns the unflushed entries that the caller must merge with those of the LSM tree, or `None`
+    /// if the scan needs no disk read.
+    #[must_use]
+    pub fn scan(&mut self, id: ScanId, scan: &Scan) -> Option<Vec<KeyVersions>> {
+        if self.engine.is_empty_listing(scan) {
+            self.queue(Input::Scanned { scan: id, page: Ok(ScanPage::default()) });
+            return None;
+        }
+        Some(self.engine.scan_unflushed(scan))
+    }
+
+    /// Completes a group commit. Its records become visible to readers before the shard acknowledges them.
+    pub fn on_written(&mut self, write: WalWrite) {
+        let through = self.engine.on_written(write);
+        self.queue(Input::Appended { through });
+    }
+
+    /// Fails a group commit. The shard accepts no more writes, and continues as `actor`.
+    pub fn on_write_failed(&mut self, actor: ActorId) {
+        self.engine.on_write_failed();
+        self.queue(Input::AppendsFailed { actor });
+    }
+}

@@ -12,7 +12,7 @@ use sloop_loadgen::samples::{OpResult, Sample};
 use sloop_loadgen::workload::Rng;
 use sloop_tls::ClientTls;
 use sloop_wire::handshake::Token;
-use sloop_wire::message::RequestOptions;
+use sloop_wire::message::RequestOptions as WireOptions;
 use sloop_wire::types::Dot;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::watch;
@@ -181,7 +181,7 @@ impl Worker {
         };
         let write = write.quorum(self.requests.write_quorum).deadline(self.deadline()).context(causality);
         let operation = if value.is_some() { "put" } else { "delete" };
-        let terms = RequestOptions { quorum: self.requests.write_quorum, ..RequestOptions::default() };
+        let terms = WireOptions { quorum: self.requests.write_quorum, ..WireOptions::default() };
         let call = self.begin(key, operation, Action::Write { value, replaces }, terms);
         let answer = write.await;
         let took = call.begun.elapsed();
@@ -208,7 +208,7 @@ impl Worker {
         if let Some(most) = staleness {
             get = get.staleness(most);
         }
-        let call = self.begin(key, "get", Action::Read, RequestOptions { quorum, ..RequestOptions::default() });
+        let call = self.begin(key, "get", Action::Read, WireOptions { quorum, ..WireOptions::default() });
         let answer = get.await;
         let entry = self.answered(&call, answer)?;
         let shown = entry.siblings().iter().map(|one| ObservedVersion { dot: one.dot, value: Some(one.value.clone()) });
@@ -246,7 +246,7 @@ impl Worker {
     }
 
     /// Records a request that is about to be sent.
-    fn begin(&mut self, key: Key, operation: &'static str, action: Action, terms: RequestOptions) -> Call {
+    fn begin(&mut self, key: Key, operation: &'static str, action: Action, terms: WireOptions) -> Call {
         let next = std::mem::take(&mut self.next);
         let call = self.call(operation, next);
         self.report(Report::Event(now(), Event::Begin { id: call.name, key, action, requested: terms.into() }));

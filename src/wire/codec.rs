@@ -1,4 +1,4 @@
-//! Decodes bytes and checks every limit first. Also encodes numbers, lists, and fields that several messages have.
+//! Encoding primitives: a bounds-checked [`Reader`], and encoders for integers, lists and common fields.
 
 use bytes::{BufMut, Bytes};
 
@@ -6,10 +6,10 @@ use crate::limits::{MAX_CONTEXT_BYTES, MAX_KEY_BYTES, MAX_PARTITIONS};
 use crate::ring::Partition;
 use crate::types::{ActorId, Dot, Key, LengthError, OperationId, Value};
 
-/// Why bytes cannot be decoded.
+/// Why input cannot be decoded.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
-    /// The bytes end too early.
+    /// The input ends too early.
     #[error("{what}: {needed} bytes expected, {left} found")]
     Truncated {
         /// Name of the field.
@@ -19,10 +19,10 @@ pub enum DecodeError {
         /// Bytes that are left.
         left: usize,
     },
-    /// There are bytes after the end of the message.
+    /// The input continues after the end of the message.
     #[error("{left} extra bytes at the end")]
     Trailing {
-        /// Number of these bytes.
+        /// Number of extra bytes.
         left: usize,
     },
     /// A length or count exceeds its limit.
@@ -43,7 +43,7 @@ pub enum DecodeError {
         /// Tag in the message.
         tag: u64,
     },
-    /// The other side does not speak the protocol of sloop.
+    /// The other side does not speak sloop's protocol.
     #[error("not a sloop handshake: it begins with \"{}\" where \"SLOP\" was expected", found.escape_ascii())]
     BadMagic {
         /// First four bytes; zeros for those that have not arrived.
@@ -58,7 +58,7 @@ pub enum DecodeError {
         /// Name of the field.
         what: &'static str,
     },
-    /// A sibling set is inconsistent.
+    /// The versions of a key are inconsistent.
     #[error("sibling set: {0}")]
     InvalidVersionSet(#[from] InvalidVersionSet),
     /// A layout is invalid.
@@ -66,16 +66,16 @@ pub enum DecodeError {
     InvalidLayout(#[from] crate::ring::InvalidLayout),
 }
 
-/// A set that breaks its own invariants. The bytes are damaged, or come from another program. Nothing was merged.
+/// A decoded version set violates its invariants, so the input is corrupt. Nothing was merged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidVersionSet {
     /// Two versions are out of order, or one occurs twice.
     #[error("version {0} is out of order in its set")]
     Unsorted(Dot),
-    /// The history of the set does not cover a version.
+    /// The causal history does not cover a version.
     #[error("version {0} is not in the history of its set")]
     Uncovered(Dot),
-    /// The history of the set says that the operation of a version was replaced.
+    /// The causal history records that the operation of a version was replaced.
     #[error("version {0} belongs to an operation that was replaced, according to the history of its set")]
     Replaced(Dot),
 }
@@ -83,40 +83,39 @@ pub enum InvalidVersionSet {
 /// Result of a decoder.
 pub type Result<T> = std::result::Result<T, DecodeError>;
 
-/// Largest part of a message that is always copied when it is kept, in bytes. Up to this size, copying costs less than
-/// sharing.
+/// Fields up to this size in bytes are always copied out of the receive buffer, which is cheaper than sharing it.
 pub(crate) const MAX_COPIED_BYTES: usize = 16 * 1024;
 
-/// A staleness of which nothing is proven.
+/// The wire value for "no staleness bound is known".
 pub(crate) const UNKNOWN_STALENESS: u32 = u32::MAX;
 
 /// The limit of a count that only the length of the input bounds. Merges cannot be rejected, so any other limit on the
 /// versions or the history of a key would let a node store data that it cannot read back.
 pub const UNLIMITED: usize = usize::MAX;
 
-/// Decodes bytes from front to back. Only parts that are kept are copied ([`Reader::to_bytes`]).
+/// A cursor that decodes a byte slice. Fields borrow from the input until [`Reader::to_bytes`] detaches them.
 ///
 /// Every method fails with [`DecodeError::Truncated`] if too few bytes are left. Lengths and counts above their limit are
 /// [`DecodeError::TooLong`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reader<'a> {
     rest: &'a [u8],
-    /// Memory of the bytes, if a large part may keep it.
+    /// The reference-counted buffer behind `rest`, if large fields may share it.
     owner: Option<&'a Bytes>,
 }
 
 impl<'a> Reader<'a> {
-    /// Reads borrowed bytes. Everything that is kept of them is copied.
+    /// Creates a reader that copies every field that outlives the input.
     pub fn new(bytes: &'a [u8]) -> Reader<'a> {
         Reader { rest: bytes, owner: None }
     }
 
-    /// Reads bytes that own their memory. A large part that is kept may share this memory.
+    /// Creates a reader whose large fields may share the buffer instead of being copied.
     pub fn shared(bytes: &'a Bytes) -> Reader<'a> {
         Reader { rest: bytes, owner: Some(bytes) }
     }
 
-    /// Number of bytes that are left.
+    /// Returns the number of unread bytes.
     pub fn remaining(&self) -> usize {
         self.rest.len()
     }
@@ -158,27 +157,27 @@ impl<'a> Reader<'a> {
         Ok(taken)
     }
 
-    /// Reads a u16 length, and as many bytes. The length must not exceed `max`.
+    /// Reads a byte string with a u16 length prefix, which must not exceed `max`.
     pub fn bytes16(&mut self, what: &'static str, max: usize) -> Result<&'a [u8]> {
         let length = usize::from(self.u16(what)?);
         self.bounded(what, length, max)
     }
 
-    /// Reads a u32 length, and as many bytes. The length must not exceed `max`.
+    /// Reads a byte string with a u32 length prefix, which must not exceed `max`.
     #[inline]
     pub fn bytes32(&mut self, what: &'static str, max: usize) -> Result<&'a [u8]> {
         let length = self.u32(what)? as usize;
         self.bounded(what, length, max)
     }
 
-    /// Reads a u16 length, and as many bytes of UTF-8. The length must not exceed `max`.
+    /// Reads a UTF-8 string with a u16 length prefix, which must not exceed `max`.
     pub fn text(&mut self, what: &'static str, max: usize) -> Result<String> {
         let bytes = self.bytes16(what, max)?;
         Ok(str::from_utf8(bytes).map_err(|_| DecodeError::InvalidUtf8 { what })?.to_owned())
     }
 
-    /// Returns a part of the bytes in memory that can be kept. The part is copied, unless it is large and makes up at
-    /// least half of shared bytes. So it never holds more than twice its own size in memory.
+    /// Converts a field that was read into owned bytes. The field is copied unless it is large and makes up at least
+    /// half of a shared buffer, so it never pins more than twice its own size in memory.
     #[inline]
     pub fn to_bytes(&self, part: &'a [u8]) -> Bytes {
         match self.owner {
@@ -187,7 +186,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Reads a number of 1 to 10 bytes ([`put_varint`]).
+    /// Reads a LEB128 integer of 1 to 10 bytes ([`put_varint`]).
     ///
     /// # Errors
     /// [`DecodeError::Truncated`], or [`DecodeError::UnknownTag`] for a number above 64 bits.
@@ -208,7 +207,8 @@ impl<'a> Reader<'a> {
         Err(DecodeError::Truncated { what, needed: 1, left: 0 })
     }
 
-    /// Reads a u32 count of items that have at least `least` bytes each. The count must not exceed `max`.
+    /// Reads a u32 count of items. It must not exceed `max`, and the remaining input must have `min_item_bytes` for
+    /// each item.
     pub fn count(&mut self, what: &'static str, max: usize, least: usize) -> Result<usize> {
         let found = self.u32(what)?;
         self.checked_count(what, found.into(), max, least)
@@ -224,7 +224,7 @@ impl<'a> Reader<'a> {
         self.checked_count(what, found, max, least)
     }
 
-    /// Checks a count that was read already.
+    /// Validates a count that the caller has decoded, as [`Reader::count`] does.
     #[inline]
     pub fn checked_count(&self, what: &'static str, found: u64, max: usize, least: usize) -> Result<usize> {
         let found = usize::try_from(found).unwrap_or(usize::MAX);
@@ -252,7 +252,7 @@ impl<'a> Reader<'a> {
         Ok(self.flags(what, 1)? == 1)
     }
 
-    /// Reads a u8 that has no other bits than `known`.
+    /// Reads a byte of flags, and rejects bits outside `known`.
     pub fn flags(&mut self, what: &'static str, known: u8) -> Result<u8> {
         let flags = self.u8(what)?;
         if flags & !known == 0 { Ok(flags) } else { Err(unknown_tag(what, flags)) }
@@ -267,7 +267,7 @@ impl<'a> Reader<'a> {
         self.flag(what)?.then(|| get(self)).transpose()
     }
 
-    /// Reads one of `all` values, as [`put_variant`] encodes it.
+    /// Reads an enum variant that [`put_variant`] has encoded as its index in `all`.
     pub fn variant<T: Copy>(&mut self, what: &'static str, all: &[T]) -> Result<T> {
         let tag = self.u8(what)?;
         all.get(usize::from(tag)).copied().ok_or(unknown_tag(what, tag))
@@ -298,13 +298,13 @@ impl<'a> Reader<'a> {
         Ok((!id.is_empty()).then(|| OperationId::new(id)).transpose()?)
     }
 
-    /// Reads the number of a partition, which must be below [`MAX_PARTITIONS`].
+    /// Reads a partition number, which must be below [`MAX_PARTITIONS`].
     pub fn partition(&mut self) -> Result<Partition> {
         let partition = self.u16("partition")?;
         if partition < MAX_PARTITIONS { Ok(Partition(partition)) } else { Err(unknown_tag("partition", partition)) }
     }
 
-    /// Checks that no bytes are left.
+    /// Checks that all input has been consumed.
     ///
     /// # Errors
     /// [`DecodeError::Trailing`].
@@ -334,29 +334,29 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// The error for a number that stands for nothing.
+/// Returns a [`DecodeError::UnknownTag`].
 pub fn unknown_tag(what: &'static str, tag: impl Into<u64>) -> DecodeError {
     DecodeError::UnknownTag { what, tag: tag.into() }
 }
 
-/// Encodes a u16 length, and the bytes. Their type limits the length.
+/// Encodes a byte string with a u16 length prefix. Panics if the length does not fit.
 pub fn put_bytes16(out: &mut impl BufMut, bytes: &[u8]) {
     out.put_u16_le(u16::try_from(bytes.len()).expect("the type allows less than 65,536 bytes"));
     out.put_slice(bytes);
 }
 
-/// Encodes a u16 length, and the text. Text for people may lose its end: it is cut at `max` bytes.
+/// Encodes a string with a u16 length prefix, truncated to `max` bytes at a character boundary.
 pub fn put_text(out: &mut impl BufMut, text: &str, max: usize) {
     put_bytes16(out, &text.as_bytes()[..text.floor_char_boundary(max)]);
 }
 
-/// Encodes a u32 length, and the bytes. Their type limits the length.
+/// Encodes a byte string with a u32 length prefix. Panics if the length does not fit.
 pub fn put_bytes32(out: &mut impl BufMut, bytes: &[u8]) {
     put_count(out, bytes.len());
     out.put_slice(bytes);
 }
 
-/// Encodes a number with 7 bits in each byte, the lowest first (LEB128). Small numbers take one byte.
+/// Encodes a LEB128 integer: 7 bits per byte, least significant first.
 pub fn put_varint(out: &mut impl BufMut, mut number: u64) {
     while number >= 0x80 {
         out.put_u8(number as u8 | 0x80);
@@ -370,7 +370,7 @@ pub fn put_count(out: &mut impl BufMut, count: usize) {
     out.put_u32_le(u32::try_from(count).expect("there are less than 2^32 items"));
 }
 
-/// Encodes numbers of 8 bytes, without their count.
+/// Encodes u64 values without a count.
 pub fn put_u64s(out: &mut impl BufMut, numbers: &[u64]) {
     numbers.iter().for_each(|number| out.put_u64_le(*number));
 }
@@ -389,13 +389,13 @@ pub fn put_option<B: BufMut, T>(out: &mut B, field: Option<T>, put: impl FnOnce(
     }
 }
 
-/// Encodes one of `all` values by its position among them.
+/// Encodes an enum variant as its index in `all`.
 pub fn put_variant<T: PartialEq>(out: &mut impl BufMut, all: &[T], value: T) {
     let (tag, _) = (0..).zip(all).find(|(_, one)| **one == value).expect("the list has every value");
     out.put_u8(tag);
 }
 
-/// Returns `flag` if it is set, or else no bits.
+/// Returns `flag` if `is_set`, and 0 otherwise.
 pub fn flag(is_set: bool, flag: u8) -> u8 {
     if is_set { flag } else { 0 }
 }
@@ -405,12 +405,12 @@ pub fn put_key(out: &mut impl BufMut, key: &Key) {
     put_bytes16(out, key.as_bytes());
 }
 
-/// Encodes a key that may be missing. No key is empty.
+/// Encodes an optional key. Keys are never empty, so length 0 means `None`.
 pub(crate) fn put_key_or_none(out: &mut impl BufMut, key: Option<&Key>) {
     put_bytes16(out, key.map_or(&[], Key::as_bytes));
 }
 
-/// Encodes an operation id that may be missing.
+/// Encodes an optional operation id. Length 0 means `None`.
 pub(crate) fn put_operation(out: &mut impl BufMut, operation: Option<&OperationId>) {
     put_bytes16(out, operation.map_or(&[], OperationId::as_bytes));
 }
@@ -418,7 +418,7 @@ pub(crate) fn put_operation(out: &mut impl BufMut, operation: Option<&OperationI
 /// Size of an encoded dot in bytes.
 pub const DOT_BYTES: usize = 16;
 
-/// Encodes a dot in 16 bytes, as replies and replacements have it. Versions have a shorter form.
+/// Encodes a dot in its fixed-width form of 16 bytes. Stored versions use a shorter one.
 pub fn put_dot(out: &mut impl BufMut, dot: Dot) {
     put_u64s(out, &[dot.actor.0, dot.counter]);
 }

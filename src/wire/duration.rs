@@ -1,5 +1,5 @@
-//! Parses durations such as `30s` or `1h 30m`. HTTP headers, command-line options, settings and job files all use this
-//! syntax.
+//! Parses durations such as `30s` or `1h 30m`. HTTP headers, command-line options, settings and experiment files all
+//! use this syntax.
 
 use std::time::Duration;
 

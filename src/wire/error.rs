@@ -1,12 +1,12 @@
-//! Encodes failures: a code, two numbers, and a sentence.
+//! Encodes a [`ServerError`] as a code, two numeric arguments and a message.
 //!
 //! ```text
-//! failure = code u16, number u64, number u64, length u16, text, [length u32, context] (with codes 32 and 204 only)
+//! error = code u16, first u64, second u64, length u16, text, [length u32, context] (with codes 32 and 204 only)
 //! ```
-//! The hundreds of a code say what happened to the data, so that a client can act on an unknown code:
+//! The range of a code says what happened to the data, so that a client can act on a code that it does not know:
 //! - Below 100, the request is invalid, and nothing was written.
 //! - From 100, nothing was written, and the same request may succeed later.
-//! - From 200, the write may have been done, or may still show up.
+//! - From 200, the write may have taken effect, or may still do so.
 
 use bytes::{BufMut, BytesMut};
 
@@ -14,14 +14,13 @@ use super::codec::{DecodeError, Reader, Result, UNKNOWN_STALENESS, put_bytes32, 
 use crate::message::{ContextError, Precondition, ServerError, VersionLimit};
 use crate::types::{CoreId, LengthError, WallTime};
 
-/// Longest sentence of a failure in bytes. A longer one is cut.
+/// Maximum length of an error message in bytes. Longer ones are truncated.
 const TEXT_BYTES_MAX: usize = 512;
 
-/// Most bytes of an encoded failure, without the context of a refused guard.
+/// Maximum size of an encoded error in bytes, excluding the context of a failed precondition.
 pub(crate) const MAX_ERROR_BYTES: usize = 2 + 16 + 2 + TEXT_BYTES_MAX + 4;
 
-/// Codes for a wrong length of these fields, each with the shortest allowed length. Other fields have code 1, and the
-/// text names the field.
+/// The code, field name and minimum length for each field that has its own length error. Other fields use code 1.
 const LENGTHS: [(u16, &str, usize); 3] = [(2, "key", 1), (3, "value", 0), (4, "operation id", 1)];
 
 /// The failure for a message that cannot be decoded.
@@ -34,7 +33,7 @@ impl From<DecodeError> for ServerError {
     }
 }
 
-/// Encodes a failure.
+/// Encodes an error.
 pub fn put_error(out: &mut BytesMut, failure: &ServerError) {
     let (code, first, second) = encoded_fields(failure);
     out.put_u16_le(code);
@@ -95,10 +94,10 @@ fn encoded_fields(failure: &ServerError) -> (u16, u64, u64) {
     }
 }
 
-/// Decodes a failure.
+/// Decodes an error. An unknown code becomes [`ServerError::Other`].
 ///
 /// # Errors
-/// Any [`DecodeError`]. An unknown code becomes a [`Failure::Other`].
+/// [`DecodeError`] if the input is truncated, or an argument is out of range for its code.
 pub fn get_error(from: &mut Reader) -> Result<ServerError> {
     let code = from.u16("failure code")?;
     let first = from.u64("failure number")?;
@@ -147,7 +146,7 @@ pub fn get_error(from: &mut Reader) -> Result<ServerError> {
     })
 }
 
-/// Converts a number of bytes or items for this machine.
+/// Converts a size or count to `usize`, saturating on 32-bit targets.
 fn size(number: u64) -> usize {
     usize::try_from(number).unwrap_or(usize::MAX)
 }

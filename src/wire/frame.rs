@@ -1,4 +1,4 @@
-//! Frames: all messages of a connection after its handshake, in both directions.
+//! Length-prefixed framing, which all messages after the handshake use in both directions.
 //!
 //! ```text
 //!   u32      u64   u8
@@ -6,19 +6,19 @@
 //! | length |  id  | kind | body      length counts id, kind and body
 //! +--------+------+------+-- - -
 //! ```
-//! The caller chooses the id, and the answer repeats it. Answers arrive in any order. Id 0 belongs to no call: with it,
-//! a node says why it is about to close the connection.
+//! The sender of a request chooses the correlation id, and the response repeats it, so responses can arrive in any
+//! order. Id 0 is reserved for the error with which a node closes the connection.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use super::codec::{DecodeError, MAX_COPIED_BYTES, Reader, Result};
 use crate::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 
-/// Largest frame of a call, in bytes. It has room for the largest value with its key and context. A core can hold one
-/// such frame in memory for each of its connections.
+/// Maximum size of a request frame in bytes: enough for the largest value with its key and context. A worker may buffer
+/// one such frame per connection.
 pub const MAX_REQUEST_FRAME_BYTES: usize = 16 * 1024 * 1024 + 64 * 1024;
 
-/// Largest frame of an answer, in bytes. It has room for six siblings of the largest size.
+/// Maximum size of a response frame in bytes: enough for six siblings of the largest size.
 pub const MAX_RESPONSE_FRAME_BYTES: usize = 64 * 1024 * 1024;
 
 const LENGTH_BYTES: usize = 4;
@@ -28,28 +28,28 @@ const _: () = assert!(
     MAX_VALUE_BYTES + MAX_KEY_BYTES < MAX_REQUEST_FRAME_BYTES && MAX_REQUEST_FRAME_BYTES < MAX_RESPONSE_FRAME_BYTES
 );
 
-/// Number that a caller gives to a call. The answer repeats it.
+/// Matches a response to its request on a pipelined connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CorrelationId(pub u64);
 
 impl CorrelationId {
-    /// No call. The frame is about the connection itself, which the node is about to close.
+    /// Marks an error about the connection itself, which the node is about to close.
     pub const NONE: CorrelationId = CorrelationId(0);
 }
 
 /// One complete frame. Its body is not decoded yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Frame<'a> {
-    /// Call to which the frame belongs.
+    /// The request that the frame belongs to.
     pub id: CorrelationId,
-    /// Kind of the body; see `call`, `answer` and `peer`.
+    /// The message type; see [`request`](crate::request) and [`response`](crate::response).
     pub kind: u8,
     /// The bytes after the header.
     pub body: Reader<'a>,
 }
 
 impl<'a> Frame<'a> {
-    /// Reads a frame from borrowed memory. Everything that is kept of it is copied.
+    /// Parses a frame from borrowed memory. Decoded fields are copied out of it.
     ///
     /// # Panics
     /// If `bytes` are not exactly one frame, as measured by [`frame_bytes`].
@@ -58,7 +58,7 @@ impl<'a> Frame<'a> {
         Frame::read(bytes.len(), Reader::new(bytes))
     }
 
-    /// Reads a frame that owns its memory. A value that makes up most of the frame keeps this memory, and is not
+    /// Parses a frame from a shared buffer. A value that makes up most of the frame shares the buffer instead of being
     /// copied.
     ///
     /// # Panics
@@ -67,12 +67,12 @@ impl<'a> Frame<'a> {
         Frame::read(bytes.len(), Reader::shared(bytes))
     }
 
-    /// Bytes of the whole frame.
+    /// Returns the size of the frame in bytes, including its header.
     pub fn bytes(&self) -> usize {
         FRAME_HEADER_BYTES + self.body.remaining()
     }
 
-    /// The same frame, with these bits of its kind turned over.
+    /// XORs `mask` into the frame's kind.
     #[must_use]
     pub fn xor_kind(self, bits: u8) -> Frame<'a> {
         Frame { kind: self.kind ^ bits, ..self }
@@ -91,8 +91,8 @@ impl<'a> Frame<'a> {
 /// itself may still be incomplete.
 ///
 /// # Errors
-/// [`DecodeError::TooLong`] if the frame is larger than `max`, [`DecodeError::Truncated`] if it is too short for a frame.
-/// The connection cannot be read any further then.
+/// [`DecodeError::TooLong`] if the frame is larger than `max`, and [`DecodeError::Truncated`] if it is shorter than its
+/// header. Either way the framing is lost, and the connection must be closed.
 #[inline]
 pub fn frame_bytes(buffer: &[u8], max: usize) -> Result<Option<usize>> {
     let Some(length) = buffer.first_chunk::<LENGTH_BYTES>() else { return Ok(None) };
@@ -123,15 +123,15 @@ pub fn next_frame<T>(buffer: &mut BytesMut, max: usize, read: impl FnOnce(Frame<
         }
         return Ok(Some(decoded));
     }
-    // A large frame keeps the buffer. The few bytes after the frame move to a new one.
+    // A large frame takes over the buffer, and the few bytes after it move to a new one.
     let behind = BytesMut::from(&buffer[total..]);
     let mut frame = std::mem::replace(buffer, behind);
     frame.truncate(total);
     Ok(Some(read(Frame::owned(&frame.freeze()))))
 }
 
-/// Reserves memory for the rest of an incomplete frame, so that the frame is not moved again and again while it
-/// arrives. This allocates the whole frame. A caller with many connections must first decide which of them may do so.
+/// Reserves memory for the rest of an incomplete frame, to avoid repeated reallocation while it arrives. This allocates
+/// the whole frame, so a server must charge it to a memory limit first.
 ///
 /// # Errors
 /// Those of [`frame_bytes`].
@@ -151,12 +151,12 @@ pub fn put_frame(out: &mut BytesMut, id: CorrelationId, rest: impl FnOnce(&mut B
     out[start..start + LENGTH_BYTES].copy_from_slice(&length.to_le_bytes());
 }
 
-/// Turns bits over in the kind of an encoded frame. Does nothing if `frame` is empty.
+/// XORs `mask` into the kind of an encoded frame. Does nothing if `frame` is empty.
 pub fn xor_kind(frame: &mut [u8], bits: u8) {
     if let Some(kind) = frame.get_mut(FRAME_HEADER_BYTES - 1) {
         *kind ^= bits;
     }
 }
 
-/// Bytes that a frame adds to its body.
+/// Size of the length, id and kind that precede the body of a frame.
 pub const FRAME_HEADER_BYTES: usize = LENGTH_BYTES + HEAD_BYTES;

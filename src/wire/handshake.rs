@@ -3,15 +3,15 @@
 //! ```text
 //! client  "SLOP", length u16, min u16, max u16, features u64, kind u8, core u16, token length u16, token
 //! node    "SLOP", length u16, 0 u8, version u16, features u64, cluster u128, core u16, cores u16, salt u64,
-//!                             partitions u16, request bytes u32, answer bytes u32, in flight u32,
+//!                             partitions u16, request bytes u32, response bytes u32, in flight u32,
 //!                             name length u16, name
-//!    or   "SLOP", length u16, 1 u8, failure
+//!    or   "SLOP", length u16, 1 u8, error
 //! ```
-//! A node that connects gets a challenge instead of the welcome, or the same refusal; see `peer_handshake`.
+//! A node that connects as a peer gets an authentication challenge instead of the welcome, or the same error.
 //!
 //! The length counts the bytes after it. Every future version must be able to read both messages. A later version may
-//! add fields at the end, up to the limit, and this version ignores them. The first wrong byte is enough to refuse
-//! another protocol.
+//! append fields, up to the size limit, and this version ignores them. Another protocol is rejected at its first byte
+//! that differs from the magic.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -24,22 +24,22 @@ use crate::types::{ClusterId, CoreId, LengthError};
 const MAGIC: [u8; 4] = *b"SLOP";
 const HEAD_BYTES: usize = MAGIC.len() + 2;
 
-/// Longest first message in bytes. A connection costs no more memory than this before it is accepted.
+/// Maximum size of the first message in bytes, which bounds the memory of an unauthenticated connection.
 pub const MAX_HANDSHAKE_BYTES: usize = 512;
 
-/// Longest reply to the first message, in bytes.
+/// Maximum size of a handshake reply in bytes.
 pub const MAX_HANDSHAKE_REPLY_BYTES: usize = 1_024;
 
-/// Longest token in bytes: enough for 128 random bytes in hexadecimal digits.
+/// Maximum length of a token in bytes: enough for 128 random bytes in hexadecimal.
 pub const MAX_TOKEN_BYTES: usize = 256;
 
 const CORE_ANY: u16 = u16::MAX;
 
-/// First byte of a reply that accepts a client, and of one that refuses the connection.
+// The first byte of a reply.
 const WELCOME: u8 = 0;
 const REFUSAL: u8 = 1;
 
-/// Versions of the binary protocol that one side speaks, both limits included.
+/// An inclusive range of protocol versions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct VersionRange {
     /// The lowest version.
@@ -48,32 +48,32 @@ pub struct VersionRange {
     pub max: u16,
 }
 
-/// Versions that this program speaks.
+/// The protocol versions that this build supports.
 pub const SUPPORTED_VERSIONS: VersionRange = VersionRange { min: 1, max: 1 };
 
-/// The next version, as far as builds with debug assertions know it: kinds of frames between nodes have other numbers.
-/// With the hidden option `--protocol`, a test runs nodes of both versions in one cluster.
+/// A fake next protocol version for testing rolling upgrades, which only builds with debug assertions support. It
+/// renumbers the frame kinds between nodes. Tests select it with the hidden option `--protocol`.
 pub const TEST_VERSION: u16 = SUPPORTED_VERSIONS.max + 1;
 
-/// Returns the bits that this version turns over in the kind of each frame between nodes.
+/// Returns the mask that this protocol version XORs into the kind of each frame between nodes.
 pub fn kind_mask(version: u16) -> u8 {
     if cfg!(debug_assertions) && version == TEST_VERSION { 0x10 } else { 0 }
 }
 
 impl VersionRange {
-    /// Returns the highest version that both sides speak.
+    /// Returns the highest version that both sides support, if any.
     pub fn negotiate(self, other: VersionRange) -> Option<u16> {
         let highest = self.max.min(other.max);
         (self.min.max(other.min) <= highest).then_some(highest)
     }
 }
 
-/// Optional features of one side, one bit each. The welcome has the features of both sides.
+/// A bit set of optional features. The welcome carries the intersection of both sides' features.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct Features(pub u64);
 
 impl Features {
-    /// TLS between nodes, after the challenge. Clients begin with TLS instead.
+    /// TLS between nodes, started after the challenge. Clients start TLS before the handshake instead.
     pub const TLS: Features = Features(1);
 
     /// Returns the features that both sides have.
@@ -82,7 +82,7 @@ impl Features {
         Features(self.0 & other.0)
     }
 
-    /// Whether this side has all these features.
+    /// Whether all features of `required` are set.
     pub fn contains(self, wanted: Features) -> bool {
         self.intersection(wanted) == wanted
     }
@@ -91,25 +91,25 @@ impl Features {
 /// Purpose of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ConnectionKind {
-    /// A client sends calls.
+    /// Client requests.
     Client,
-    /// A core of another node sends requests. It proves the cluster secret first (`peer_handshake`).
+    /// Requests from a worker of another node, which first authenticates with the cluster secret.
     Peer,
-    /// Another node exchanges membership data. It proves the cluster secret first.
+    /// A push-pull exchange of membership state, authenticated with the cluster secret.
     Membership,
-    /// Another node sends gossip that does not arrive over UDP. It proves the cluster secret first.
+    /// Gossip over TCP from a node that UDP does not reach, authenticated with the cluster secret.
     Gossip,
 }
 
 const KINDS: [ConnectionKind; 4] =
     [ConnectionKind::Client, ConnectionKind::Peer, ConnectionKind::Membership, ConnectionKind::Gossip];
 
-/// Secret with which clients are admitted. `Debug` never shows it.
+/// A client's authentication token. `Debug` redacts it.
 #[derive(Clone, PartialEq, Eq, Default)]
 pub struct Token(Bytes);
 
 impl Token {
-    /// Creates a token, after a check of its length. An empty token means no token.
+    /// Creates a token. An empty one means that the client has none.
     ///
     /// # Errors
     /// [`LengthError`] if the token is too long.
@@ -136,7 +136,7 @@ impl std::fmt::Debug for Token {
 /// The first message of a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Handshake {
-    /// Versions that the client speaks.
+    /// The protocol versions that the client supports.
     pub versions: VersionRange,
     /// Optional features of the client.
     pub features: Features,
@@ -157,7 +157,7 @@ pub struct Welcome {
     pub features: Features,
     /// Cluster of the node.
     pub cluster: ClusterId,
-    /// Core that answers on this connection.
+    /// The core that serves this connection.
     pub core: CoreId,
     /// Number of cores of the node.
     pub cores: u16,
@@ -178,11 +178,11 @@ pub struct Limits {
     pub request_bytes: u32,
     /// Largest frame that the node sends, in bytes.
     pub response_bytes: u32,
-    /// Calls that may be in flight. The node reads no further call until it has answered one of them.
+    /// Maximum number of pipelined requests. At this limit, the node stops reading until it has responded to one.
     pub in_flight: u32,
 }
 
-/// Reply of a node to a message of the handshake. After a refusal, the node closes the connection.
+/// A node's reply to any handshake message. After an error, the node closes the connection.
 pub type HandshakeResult<T> = std::result::Result<T, ServerError>;
 
 /// Reply of a node to the first message.
@@ -212,7 +212,7 @@ impl Handshake {
     /// Decodes the message at the start of `from`.
     ///
     /// # Errors
-    /// Any [`DecodeError`]. The other side is no client of sloop.
+    /// [`DecodeError`] if the other side is not a sloop client.
     pub fn decode(from: &[u8]) -> Decoded<Handshake> {
         get_message(from, "handshake", MAX_HANDSHAKE_BYTES, |body| {
             Ok(Handshake {
@@ -234,7 +234,7 @@ pub fn encode_handshake_reply(out: &mut BytesMut, handshake_reply: &HandshakeRep
 /// Decodes the reply at the start of `from`.
 ///
 /// # Errors
-/// Any [`DecodeError`]. The other side is no node of sloop.
+/// [`DecodeError`] if the other side is not a sloop node.
 pub fn decode_handshake_reply(from: &[u8]) -> Decoded<HandshakeReply> {
     get_reply(from, "handshake reply", WELCOME, get_welcome)
 }
@@ -273,7 +273,7 @@ pub fn get_welcome(body: &mut Reader) -> Result<Welcome> {
     })
 }
 
-/// Encodes `accepted` and the fields of a reply, or a refusal.
+/// Encodes a reply: `success_tag` followed by its fields, or the error.
 pub fn put_reply<T>(out: &mut BytesMut, accepted: u8, reply: &HandshakeResult<T>, put: impl FnOnce(&mut BytesMut, &T)) {
     put_message(out, MAX_HANDSHAKE_REPLY_BYTES, |out| match reply {
         Ok(reply) => {

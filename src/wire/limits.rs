@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-/// Longest key, in bytes. Keys are held in memory and travel in every message. 1 KiB is the limit that Riak users
-/// settled on.
+/// Maximum length of a key in bytes. Keys are held in memory and included in every message. 1 KiB is the limit that
+/// Riak users settled on.
 pub const MAX_KEY_BYTES: usize = 1_024;
 
-/// Longest value, in bytes. Nodes hold each value in memory as a whole. The HTTP API promises 10 MiB.
+/// Maximum size of a value in bytes. Nodes hold each value in memory as a whole, and the HTTP API guarantees 10 MiB.
 pub const MAX_VALUE_BYTES: usize = 10 * 1024 * 1024;
 
-/// Longest operation id, in bytes: room for a UUID in text and a prefix.
+/// Maximum length of an operation id in bytes: enough for a textual UUID with a prefix.
 pub const MAX_OPERATION_ID_BYTES: usize = 64;
 
 /// Maximum number of siblings that a put may leave under a key (Riak's `max_siblings`). Merges and deletes
@@ -24,53 +24,53 @@ pub const MAX_VERSION_SET_BYTES: usize = 16 * 1024 * 1024;
 /// that no longer exists stays until the key is deleted and garbage-collected.
 pub const MAX_CLOCK_ENTRIES: usize = 4_096;
 
-/// Longest context, in bytes. A node truncates a history that would need more.
+/// Maximum size of a context in bytes. A node truncates a causal history that would need more.
 pub const MAX_CONTEXT_BYTES: usize = 512 * 1024;
 
-/// Maximum number of keys in one batch of GETs or PUTs. To load much data, a client sends many batches in a pipeline.
+/// Maximum number of GETs and PUTs in one batch. For bulk loads, a client pipelines many batches.
 pub const MAX_BATCH_KEYS: usize = 1_024;
 
 /// Maximum number of keys on one page of a listing.
 pub const MAX_PAGE_KEYS: usize = 1_000;
 
-/// Partitions of a new cluster's ring. The number never changes afterwards. Each of 100 nodes is then the first owner
-/// of ten partitions.
+/// The number of partitions of a new cluster, which never changes afterwards. With 100 nodes, each is the primary
+/// replica of ten partitions.
 pub const DEFAULT_PARTITIONS: u16 = 1_024;
 
 /// Maximum number of partitions of a ring: 32 for each of [`MAX_NODES`] nodes.
 pub const MAX_PARTITIONS: u16 = 32_768;
 
-/// Maximum number of nodes of a cluster, with or without partitions. At 1,000 nodes, a layout with 3 copies of 1,024
-/// partitions takes 70 KB, and the member table stays below 1 MiB. Each core then has connections to all cores of all
-/// nodes.
+/// Maximum number of nodes in a cluster, including those without partitions. At 1,000 nodes, a layout with 1,024
+/// partitions and N = 3 takes 70 KB, and the member table stays below 1 MiB. Each worker is connected to every worker
+/// of every other node.
 pub const MAX_NODES: usize = 1_000;
 
-/// Highest N, the number of copies of a key. More than a handful are useful in tests only, and a reply counts copies in
+/// Maximum replication factor (N). More than a handful of replicas are only useful in tests, and replies count them in
 /// one byte.
 pub const MAX_REPLICATION_FACTOR: u8 = 32;
 
-/// Longest name of a node, in bytes: the limit of DNS, so every host name can be the name of a node.
+/// Maximum length of a node name in bytes. It is the DNS limit, so any host name can be used.
 pub const MAX_NODE_NAME_BYTES: usize = 255;
 
-/// Longest name of a zone, in bytes: room for `eu-central-1a` and a rack. The member table holds one for each node.
+/// Maximum length of a zone name in bytes: enough for `eu-central-1a` and a rack. The member table holds one per node.
 pub const MAX_ZONE_BYTES: usize = 64;
 
-/// Largest weight of a node: enough for the size of a disk in GiB.
+/// Maximum weight of a node: enough for the size of a disk in GiB.
 pub const MAX_WEIGHT: u32 = 1_000_000;
 
-/// Timeout of a request that names none.
+/// The timeout of a request that does not specify one.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Longest timeout that a request can have. A request that waits holds memory.
+/// Maximum timeout of a request. It is bounded because a waiting request holds memory.
 pub const MAX_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long an overloaded node tells a client to wait before the next try: about one group commit of a busy disk.
+/// The backoff that an overloaded node asks of clients: about one group commit on a busy disk.
 pub const RETRY_AFTER: Duration = Duration::from_millis(50);
 
-/// The shortest time to live of a value. Clocks that differ by less than a second count as equal.
+/// Minimum time to live of a value. Clock skew of less than a second is not corrected.
 pub const MIN_TTL: Duration = Duration::from_secs(1);
 
-/// The longest time to live of a value: 100 years.
+/// Maximum time to live of a value: 100 years.
 pub const MAX_TTL: Duration = Duration::from_secs(100 * 365 * 86_400);
 
 const _: () = assert!(MAX_VALUE_BYTES + MAX_KEY_BYTES < MAX_VERSION_SET_BYTES);

@@ -1,4 +1,4 @@
-//! Requests of clients and the replies of nodes, as plain types. `wire` encodes them.
+//! Client requests and their responses. [`request`](crate::request) and [`response`](crate::response) encode them.
 
 mod error;
 
@@ -13,83 +13,85 @@ use super::ring::{InvalidLayout, LayoutId, Partition, Ring, ShardMap};
 use super::types::{ClusterId, CoreId, Dot, Key, NodeId, OperationId, Value, WallTime};
 use crate::limits::{DEFAULT_TIMEOUT, MAX_NODES, MAX_PAGE_KEYS, MAX_TIMEOUT, MAX_TTL, MIN_TTL};
 
-/// Everything that a client can send to a node.
+/// A message from a client to a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ClientRequest {
-    /// A request for one key, or for one page of keys.
+    /// A request for one key, or for one page of a listing.
     Single(Request),
-    /// Up to `MAX_BATCH_KEYS` GETs and PUTs, answered by [`Answer::Batch`] in the same order. A batch is no transaction:
-    /// each request succeeds or fails alone.
+    /// Up to [`MAX_BATCH_KEYS`](crate::limits::MAX_BATCH_KEYS) GETs and PUTs, answered by [`ClientResponse::Batch`] in
+    /// the same order. A batch is not a transaction: each request succeeds or fails independently.
     Batch(Vec<Request>),
     /// Check that the node responds. Answered by [`Answer::Pong`].
     Ping,
     /// Get the node's name, version and cores. Answered by [`Answer::Info`].
     Info,
-    /// Get the owners of all partitions. Answered by [`Answer::Ring`].
+    /// Get the replicas of all partitions. Answered by [`ClientResponse::Ring`].
     Ring {
-        /// The layout that the client already has; the default, number 0, means none.
+        /// The layout that the client has cached. The default, number 0, means none.
         known: LayoutId,
     },
 }
 
-/// A request that one core handles.
+/// A request that concerns a single partition, and is therefore handled by a single shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Request {
     /// Read all live siblings of a key, and its context.
     Get(Get),
     /// Write a value.
     Put(Put),
-    /// Write a tombstone, also for a key that was never written.
+    /// Write a tombstone, even if the key was never written.
     Delete(Delete),
-    /// Read this node's own copy of a key: all versions, tombstones too, and who wrote each of them.
+    /// Read all versions that this node stores for a key, including tombstones, without contacting other replicas.
     Siblings(Key),
     /// List one page of the keys of a partition.
     ListKeys(ListKeys),
 }
 
-/// The quorum and timeout of a request. Zero means the cluster's default.
+/// Per-request options. Zero selects the cluster's default.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct RequestOptions {
     /// The R of a read, or the W of a write.
     pub quorum: u8,
-    /// Only owners count towards the quorum, not fallbacks (sloppy quorum off).
+    /// Disables the sloppy quorum: only replicas count towards W, and fallback nodes do not.
     pub strict: bool,
-    /// This is a retry: the coordinator creates a version only if no replica that it asks knows the first try.
+    /// Marks a retry. The coordinator then creates a version only if none of the replicas that it asks has seen an
+    /// earlier attempt.
     pub retry: bool,
     /// The timeout in milliseconds, from the arrival of the request.
     pub timeout_ms: u32,
-    /// The worst staleness that a read accepts, in milliseconds; [`Constraints::ANY_STALENESS`] accepts everything. `None`: R
-    /// owners must respond.
+    /// The maximum staleness that a read accepts, in milliseconds, or [`RequestOptions::ANY_STALENESS`]. With `None`, R
+    /// replicas must respond.
     pub max_staleness_ms: Option<u32>,
-    /// When the request was sent, so that no node begins it too late. `None` if the sender does not say.
+    /// When the request was sent, which lets a node drop it if it was queued for too long.
     pub send_time: Option<SendTime>,
-    /// When the value of a PUT expires; `None` for never. Other requests must not have it.
+    /// When the value of a PUT expires, or `None` for never. Invalid on other requests.
     pub expiry: Option<Expiry>,
-    /// The reply to a GET names the owners that have responded.
+    /// Asks for the names of the replicas that responded to a GET.
     pub replica_names: bool,
 }
 
-/// When a request was sent. A node that was paused, or has more work than it can do, finds old requests in its sockets.
-/// It does not begin those whose clients have turned to another node.
+/// When a request was sent. A paused or overloaded node finds old requests in its socket buffers, and uses this to shed
+/// those whose clients have already failed over to another node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SendTime {
-    /// The time in milliseconds, by a clock that all requests on a connection share. It may wrap around.
+    /// The time in milliseconds, on a clock that all requests of a connection share. It may wrap around.
     pub sent_at_ms: u32,
-    /// The node begins the request only if it was on its way for no longer than this. 0: the timeout decides.
+    /// The node rejects the request if it was in transit for longer than this. With 0, only the timeout applies.
     pub max_delay_ms: u16,
 }
 
-/// When a value expires, as the client says.
+/// The expiry of a value, as specified by the client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Expiry {
-    /// This many milliseconds after the coordinator has created the version: [`MIN_TTL`] to [`MAX_TTL`].
+    /// A time to live in milliseconds, from [`MIN_TTL`] to [`MAX_TTL`]. It starts when the coordinator creates the
+    /// version.
     After(u64),
     /// At this time, which must be in the future and at most [`MAX_TTL`] from now.
     At(WallTime),
 }
 
 impl Expiry {
-    /// The time at which a value expires that is written now.
+    /// Returns the expiry time of a value that is written at `now`.
     ///
     /// # Errors
     /// [`Failure::AlreadyExpired`] if the time is not after `now`, and [`Failure::Malformed`] if the value would live
@@ -118,7 +120,7 @@ fn malformed(reason: impl Into<String>) -> ServerError {
     ServerError::Malformed { reason: reason.into() }
 }
 
-/// Validates a batch before any of its requests starts. `now` is the time of the cluster.
+/// Validates a batch before any of its requests starts. `now` is the cluster time.
 ///
 /// # Errors
 /// The first error of [`Request::validate`] or [`Expiry::resolve`]. A retry may have expired since its first attempt
@@ -137,7 +139,7 @@ pub fn validate_batch(requests: &[Request], now: WallTime) -> Result<(), ServerE
 }
 
 impl RequestOptions {
-    /// A read accepts whatever can be had in time.
+    /// Accepts the best result that is available before the timeout, however stale.
     pub const ANY_STALENESS: u32 = u32::MAX;
 }
 
@@ -148,36 +150,36 @@ pub struct Get {
     pub key: Key,
     /// Quorum and timeout.
     pub options: RequestOptions,
-    /// The context of an earlier reply for this key: the read must show everything that the context has seen, or what
-    /// replaced it.
+    /// The context of an earlier reply for this key. The read must reflect every write in that context, which provides
+    /// read-your-writes and monotonic reads.
     pub after: Option<Bytes>,
 }
 
 impl Get {
-    /// A read of a key with the cluster's defaults.
+    /// Creates a read with the cluster's default options.
     pub fn new(key: Key) -> Get {
         Get { key, options: RequestOptions::default(), after: None }
     }
 }
 
-/// Which versions a write replaces, as the client says.
+/// Selects which versions a write replaces, and whether it is conditional.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub enum WriteMode {
     /// No context: the write replaces every value that was acknowledged before it started.
     #[default]
     Blind,
-    /// `context: none`: the write replaces nothing, and leaves a sibling even if nobody else wrote meanwhile.
+    /// `context: none`: the write replaces nothing, so it adds a sibling even without a concurrent write.
     Sibling,
-    /// The context of an earlier reply: the write replaces exactly what that reply showed.
+    /// The context of an earlier reply: the write replaces exactly the versions that the reply covered.
     Context(Bytes),
-    /// Like [`WriteMode::Context`], but the write is refused if the key has changed since that reply.
+    /// Compare-and-set: like [`WriteMode::Context`], but the write is rejected if the key has changed since that reply.
     Unchanged(Bytes),
-    /// The write is refused if the key has a value.
+    /// The write is rejected if the key has a value.
     Absent,
 }
 
 impl WriteMode {
-    /// The context of the write; `None` if the client gives none.
+    /// Returns the context that the client supplied, if any.
     pub fn context(&self) -> Option<&Bytes> {
         match self {
             WriteMode::Context(token) | WriteMode::Unchanged(token) => Some(token),
@@ -226,23 +228,23 @@ pub struct Delete {
     pub options: RequestOptions,
 }
 
-/// List the keys of a partition that hold a value: exactly those of which a GET with the same quorum would show one.
-/// The order is that of their bytes.
+/// List the keys of a partition, in byte order. A key is listed exactly if a GET with the same quorum would return a
+/// value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ListKeys {
-    /// The partition. [`Pager`](super::walk::Walk) goes through all of them.
+    /// The partition to list. A [`Pager`](super::pager::Pager) iterates over all of them.
     pub partition: Partition,
-    /// List only keys that begin with this prefix.
+    /// Only keys that start with this prefix are listed.
     pub prefix: Bytes,
     /// The [`Page::next`] of the previous page; the listing continues after this key.
     pub after: Option<Key>,
-    /// Most keys on the page, 1 to `MAX_PAGE_KEYS`.
+    /// Maximum number of keys on the page, from 1 to [`MAX_PAGE_KEYS`].
     pub limit: u16,
     /// Quorum and timeout.
     pub options: RequestOptions,
 }
 
-/// A node's answer to a [`ClientRequest`].
+/// A node's response to a [`ClientRequest`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ClientResponse {
     /// Answers [`Call::Single`].
@@ -257,43 +259,43 @@ pub enum ClientResponse {
     Ring(RingMap),
 }
 
-/// The result of one request: a reply or a failure.
+/// The result of one [`Request`].
 pub type Outcome = Result<Reply, ServerError>;
 
 /// The result of a request that succeeded.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
-    /// Replies to a GET, also if the key holds nothing.
+    /// The result of a GET, even if the key does not exist.
     Read(ReadResult),
-    /// Replies to a PUT or DELETE.
+    /// The result of a PUT or DELETE.
     Write(WriteResult),
-    /// Replies to [`Request::Siblings`].
+    /// The result of [`Request::Siblings`].
     Siblings(VersionList),
-    /// Replies to a listing.
+    /// One page of a listing.
     Keys(Page),
 }
 
-/// How many replicas took part in a request.
+/// The quorum that a request achieved, and the consistency that follows from it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct QuorumReport {
-    /// N: how many copies of the key the layout keeps.
+    /// N, the replication factor.
     pub n: u8,
     /// The R or W that the request needed.
     pub required: u8,
-    /// Owners that had responded when the coordinator replied.
+    /// Number of replicas that had responded when the coordinator replied.
     pub replicas: u8,
-    /// Fallbacks that stored a copy in place of an owner.
+    /// Number of fallback nodes that stored the write in place of a replica (sloppy quorum).
     pub fallbacks: u8,
-    /// Whether the coordinator sent a hedge.
+    /// Whether the coordinator sent a hedged request.
     pub hedged: bool,
-    /// Whether fewer than R owners have responded, because the read accepts that staleness.
+    /// Whether fewer than R replicas responded, which the read's staleness bound allowed.
     pub degraded: bool,
-    /// A read shows every write that W owners had acknowledged more than this many milliseconds before the read. 0 if
-    /// enough owners have responded; `None` if nothing is proven (docs/CONSISTENCY.md).
+    /// The staleness bound of a read: it reflects every write that W replicas had acknowledged more than this many
+    /// milliseconds earlier. 0 if enough replicas responded, and `None` if no bound is known (docs/CONSISTENCY.md).
     pub staleness_ms: Option<u32>,
-    /// Whether the reply lacks something that the context in [`Get::after`] has seen.
+    /// Whether the reply lacks a write that the context in [`Get::after`] includes.
     pub behind_context: bool,
-    /// Whether the core that replied is saturated: it gets more work than it can do.
+    /// Whether the worker that replied is saturated, which tells the client not to send it hedged requests.
     pub saturated: bool,
 }
 
@@ -305,7 +307,7 @@ pub struct Sibling {
     pub dot: Dot,
     /// The value.
     pub value: Value,
-    /// When the coordinator created the version, by the time of the cluster.
+    /// When the coordinator created the version, in cluster time.
     pub written_at: WallTime,
     /// When the value expires; `None` for never.
     pub expires_at: Option<WallTime>,
@@ -314,14 +316,14 @@ pub struct Sibling {
 /// The result of a GET.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReadResult {
-    /// All live siblings, by dot; empty if the key is absent or deleted.
+    /// All live siblings, sorted by dot. Empty if the key is absent or deleted.
     pub siblings: Vec<Sibling>,
-    /// The context. A write that passes this context on replaces exactly these siblings. A key that was never written
+    /// The causal context. A write that passes it back replaces exactly these siblings. A key that was never written
     /// has a context too.
     pub context: Bytes,
-    /// How many replicas took part in the read.
+    /// The quorum that the read achieved.
     pub quorum: QuorumReport,
-    /// The names of the owners that had responded; empty if the request does not ask for them ([`Constraints::replica_names`]).
+    /// The names of the replicas that responded. Empty unless [`RequestOptions::replica_names`] was set.
     pub replica_names: Vec<String>,
 }
 
@@ -330,46 +332,46 @@ pub struct ReadResult {
 #[cfg_attr(not(feature = "server"), non_exhaustive)]
 pub struct WriteResult {
     /// The id of the version. It is [`Dot::NONE`] if another write has already replaced the version, which can only
-    /// happen with `remembered` or `incomplete`.
+    /// happen with `deduplicated` or `incomplete`.
     pub dot: Dot,
-    /// What the writer has now seen: pass this context on to the next write of the key.
+    /// The causal context after the write, for use in the next write of the key.
     pub context: Bytes,
-    /// The versions that the write replaced; empty if `remembered` is set.
+    /// The versions that the write replaced. Empty if `deduplicated` is set.
     pub superseded: SmallVec<[Dot; 1]>,
-    /// When the coordinator created the version, by the time of the cluster; 0 if `dot` is [`Dot::NONE`].
+    /// When the coordinator created the version, in cluster time. 0 if `dot` is [`Dot::NONE`].
     pub written_at: WallTime,
     /// When the value expires; `None` for never.
     pub expires_at: Option<WallTime>,
-    /// Whether an earlier try with the same operation id did the write. It is never set for a first attempt.
+    /// Whether an earlier attempt with the same operation id performed the write. Never set on a first attempt.
     pub deduplicated: bool,
     /// Whether the cluster may have created more than one version for this write. The write still counts once, but
     /// `superseded` may lack versions that it replaced, and other replies may know it by another dot.
     pub incomplete: bool,
-    /// How many replicas took part in the write.
+    /// The quorum that the write achieved.
     pub quorum: QuorumReport,
 }
 
-/// The result of [`Request::Siblings`]: this node's own copy of a key.
+/// The result of [`Request::Siblings`]: the versions of a key that one node stores.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VersionList {
-    /// All versions, tombstones too, by dot.
+    /// All versions, including tombstones, sorted by dot.
     pub versions: Vec<VersionInfo>,
-    /// The context. A write that passes this context on replaces exactly these versions. A key that was never written
+    /// The causal context. A write that passes it back replaces exactly these versions. A key that was never written
     /// has a context too.
     pub context: Bytes,
 }
 
-/// One version, and where it comes from.
+/// A stored version and its origin.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(not(feature = "server"), non_exhaustive)]
 pub struct VersionInfo {
     /// The id of the version.
     pub dot: Dot,
-    /// The name of the node that created the version. If this node cannot tell, the actor in hexadecimal digits.
+    /// The name of the node that created the version, or the actor id in hexadecimal if that node is unknown.
     pub node: String,
     /// The value; `None` for a tombstone.
     pub value: Option<Value>,
-    /// When the coordinator created the version, by the time of the cluster.
+    /// When the coordinator created the version, in cluster time.
     pub written_at: WallTime,
     /// When the value expires, or has expired; `None` for never.
     pub expires_at: Option<WallTime>,
@@ -380,16 +382,16 @@ pub struct VersionInfo {
 /// One page of a listing.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct Page {
-    /// The keys, in the order of their bytes.
+    /// The keys, in byte order.
     pub keys: Vec<Key>,
-    /// The next page begins after this key. `None` if the partition has no more keys. There may be more although this
-    /// page is empty: an owner reads only so many deleted keys for one page.
+    /// The key after which the next page starts, or `None` at the end of the partition. An empty page can have a
+    /// successor, because a replica scans only a limited number of tombstones per page.
     pub next: Option<Key>,
-    /// How many replicas took part.
+    /// The quorum that the listing achieved.
     pub quorum: QuorumReport,
 }
 
-/// The answer to [`Call::Info`].
+/// The response to [`ClientRequest::Info`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(not(feature = "server"), non_exhaustive)]
 pub struct NodeInfo {
@@ -411,19 +413,20 @@ pub struct NodeInfo {
     pub uptime_ms: u64,
 }
 
-/// The answer to [`Call::Ring`]: all that a client needs to send each request straight to an owner of its key.
+/// The response to [`ClientRequest::Ring`], with which a client routes each request directly to a replica of its key
+/// (token-aware routing).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RingMap {
     /// The number and hash of the layout.
     pub layout_id: LayoutId,
     /// The number of partitions of the ring.
     pub partitions: u16,
-    /// The number of owners of each partition.
+    /// The number of replicas of each partition.
     pub replication_factor: u8,
     /// The nodes of the layout, always in the same order for the same layout.
     pub nodes: Vec<RingNode>,
-    /// The preference list of each partition in turn, as indices into `nodes`. `None` if the client already has this
-    /// layout.
+    /// The preference lists of all partitions, concatenated, as indices into `nodes`. `None` if the client already has
+    /// this layout.
     pub replicas: Option<Vec<u16>>,
 }
 
@@ -433,16 +436,15 @@ pub struct RingMap {
 pub struct RingNode {
     pub id: NodeId,
     pub name: String,
-    /// Where the node listens for clients. If the port is 0, the client uses the address at which it has reached the
-    /// node.
+    /// Where the node listens for clients. If the port is 0, the client uses the address that it connected to.
     pub address: SocketAddr,
     pub shard_map: ShardMap,
-    /// Whether the node responds, as far as the answering node knows.
+    /// Whether the node is up, according to the responding node's failure detector.
     pub is_up: bool,
 }
 
 impl Reply {
-    /// How many replicas took part; `None` if the request concerned this node alone.
+    /// Returns the quorum report, or `None` if the request was served by this node alone.
     pub fn quorum_mut(&mut self) -> Option<&mut QuorumReport> {
         match self {
             Reply::Read(found) => Some(&mut found.quorum),
@@ -454,7 +456,7 @@ impl Reply {
 }
 
 impl ClientRequest {
-    /// All requests in this call.
+    /// Returns the key and listing requests in this message.
     pub fn requests(&self) -> &[Request] {
         match self {
             ClientRequest::Single(request) => std::slice::from_ref(request),
@@ -463,12 +465,12 @@ impl ClientRequest {
         }
     }
 
-    /// Whether the call writes anything.
+    /// Whether the message contains a write.
     pub fn is_write(&self) -> bool {
         self.requests().iter().any(Request::is_write)
     }
 
-    /// The keys of all requests in this call.
+    /// Returns the keys of all requests in this message.
     pub fn keys(&self) -> impl Iterator<Item = &Key> {
         self.requests().iter().filter_map(Request::key)
     }
@@ -507,7 +509,7 @@ impl Request {
         }
     }
 
-    /// The key of the request; `None` for a listing.
+    /// Returns the key of the request, or `None` for a listing.
     pub fn key(&self) -> Option<&Key> {
         match self {
             Request::Get(get) => Some(&get.key),
@@ -518,7 +520,7 @@ impl Request {
         }
     }
 
-    /// The partition that the request is about. A listing can name one that the ring does not have.
+    /// Returns the partition of the request. That of a listing comes from the client, and may not exist in `ring`.
     #[inline(always)]
     pub fn partition(&self, ring: Ring) -> Partition {
         match self {
@@ -530,7 +532,7 @@ impl Request {
         }
     }
 
-    /// The quorum and timeout of the request; the defaults if the request names none.
+    /// Returns the options of the request, or the defaults for a request type that has none.
     #[inline]
     pub fn options(&self) -> RequestOptions {
         match self {
@@ -542,7 +544,7 @@ impl Request {
         }
     }
 
-    /// Mutable access to the quorum and timeout; `None` if the request has none.
+    /// Returns the options for modification, or `None` for a request type that has none.
     pub fn options_mut(&mut self) -> Option<&mut RequestOptions> {
         match self {
             Request::Get(get) => Some(&mut get.options),
@@ -553,7 +555,7 @@ impl Request {
         }
     }
 
-    /// The client's id for the write; `None` if the request is no write, or has none.
+    /// Returns the operation id of a write, if the client supplied one.
     pub fn operation(&self) -> Option<&OperationId> {
         match self {
             Request::Put(put) => put.operation.as_ref(),
@@ -562,7 +564,7 @@ impl Request {
         }
     }
 
-    /// Mutable access to the operation id; `None` if the request is no write.
+    /// Returns the operation id for modification, or `None` if the request is not a write.
     pub fn operation_mut(&mut self) -> Option<&mut Option<OperationId>> {
         match self {
             Request::Put(put) => Some(&mut put.operation),
@@ -571,7 +573,7 @@ impl Request {
         }
     }
 
-    /// The timeout, from the arrival of the request.
+    /// Returns the effective timeout, measured from the arrival of the request.
     #[inline]
     pub fn timeout(&self) -> Duration {
         match self.options().timeout_ms {
@@ -580,10 +582,10 @@ impl Request {
         }
     }
 
-    /// The time that is left for a request that was on its way for `waited`.
+    /// Returns the remaining timeout of a request that has been in transit for `waited`.
     ///
     /// # Errors
-    /// [`Failure::TooLate`] if nobody waits for the request any more.
+    /// [`ServerError::TooLate`] if the request has timed out, or has exceeded [`SendTime::max_delay_ms`].
     #[inline]
     pub fn time_left(&self, waited: Duration) -> Result<Duration, ServerError> {
         let begin_ms = self.options().send_time.map_or(0, |sent| sent.max_delay_ms);
@@ -594,7 +596,7 @@ impl Request {
         }
     }
 
-    /// Whether the request changes anything.
+    /// Whether the request is a PUT or a DELETE.
     pub fn is_write(&self) -> bool {
         matches!(self, Request::Put(_) | Request::Delete(_))
     }
@@ -614,7 +616,7 @@ impl Request {
 }
 
 impl RingMap {
-    /// Checks that all numbers are consistent, so that every index in `owners` refers to a node.
+    /// Checks that the map is consistent, so that every index in `replicas` refers to a node.
     ///
     /// # Errors
     /// [`InvalidLayout`] names the first inconsistency.
@@ -642,8 +644,8 @@ impl RingMap {
     }
 }
 
-/// The digest of a write's value, causality and expiry. A retry has the digest of its first try; another operation
-/// under the same id has not.
+/// Hashes the value, mode and expiry of a write. A retry has the same digest as its first attempt, so a different
+/// digest reveals that the client has reused an operation id.
 pub fn write_digest(value: Option<&Value>, causality: &WriteMode, expiry: Option<Expiry>) -> u64 {
     let (mode, token): (u8, &[u8]) = match causality {
         WriteMode::Blind => (0, &[]),

@@ -1,8 +1,8 @@
-//! A walk through the keys of a cluster, partition by partition. It asks for several partitions ahead, and returns
-//! their pages in order.
+//! Pagination of key listings. A [`Pager`] scans the cluster partition by partition, prefetches several partitions
+//! concurrently, and returns their pages in order.
 //!
-//! A [`Cursor`] names a partition and a key, and no node. So a walk goes on through any node, also after the layout has
-//! changed.
+//! A [`Cursor`] consists of a partition and a key, so a listing can resume through any node, even after a layout
+//! change.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -12,15 +12,14 @@ use super::message::Page;
 use super::ring::{Partition, Ring};
 use super::types::{Key, hash_tag};
 
-/// Maximum number of partitions that a walk has asked for and not returned. Each costs a round trip, so a walk of one
-/// partition at a time would mostly wait.
+/// Maximum number of partitions that are requested but not yet returned. Each costs a round trip, so without
+/// prefetching a listing would mostly wait.
 const AHEAD: u16 = 8;
 
-/// Replaces [`AHEAD`] while the pages are empty. Such pages need no memory, and cost little but system calls.
+/// Replaces [`PREFETCH`] while pages are empty. Such pages need no memory, and cost little but system calls.
 const AHEAD_WHILE_EMPTY: u16 = 32;
 
-/// A position in a listing: everything before it was returned. As text, the cursor can be stored. Any node continues
-/// from it, also days later.
+/// A position in a listing. Its text form can be stored, and any node can resume from it, even days later.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cursor {
     ring: Ring,
@@ -32,13 +31,13 @@ pub struct Cursor {
     after: Option<Key>,
 }
 
-/// A text that is no [`Cursor`].
+/// The text is not a valid [`Cursor`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("this is no cursor of a listing: pass on the text that an earlier listing has returned, unchanged")]
 pub struct CursorError;
 
 impl Cursor {
-    /// The beginning of a listing. All keys of a prefix with a whole tag are in one partition.
+    /// Returns the start of a listing. If the prefix contains a complete hash tag, only that tag's partition is listed.
     pub fn start(ring: Ring, prefix: &[u8]) -> Cursor {
         let tagged = hash_tag(prefix).and_then(|_| Key::new(prefix).ok());
         let (partition, end) = match tagged.map(|key| ring.partition(&key).0) {
@@ -48,23 +47,23 @@ impl Cursor {
         Cursor { ring, partition, end, after: None }
     }
 
-    /// The ring that the cursor belongs to.
+    /// Returns the ring that the cursor belongs to.
     pub fn ring(&self) -> Ring {
         self.ring
     }
 
-    /// The partition with which the listing continues; `None` if nothing is left.
+    /// Returns the partition at which the listing resumes, or `None` if it is finished.
     pub fn partition(&self) -> Option<Partition> {
         (self.partition < self.end).then_some(Partition(self.partition))
     }
 
-    /// The position right after a key.
+    /// Returns the position directly after `key`.
     #[must_use]
     pub fn after(&self, key: Key) -> Cursor {
         Cursor { partition: self.ring.partition(&key).0, after: Some(key), ..self.clone() }
     }
 
-    /// Splits the rest of the listing into at most `parts` listings that have no partition in common.
+    /// Splits the rest of the listing into at most `parts` disjoint ranges of partitions, for parallel scans.
     pub fn split(&self, parts: usize) -> Vec<Cursor> {
         let left = usize::from(self.end.saturating_sub(self.partition));
         let parts = parts.clamp(1, left.max(1));
@@ -79,7 +78,7 @@ impl Cursor {
     }
 }
 
-/// `RING-PARTITION-END-KEY`: three numbers, and the key in hexadecimal digits.
+/// Formats the cursor as `PARTITIONS-PARTITION-END-KEY`: three numbers, and the key in hexadecimal.
 impl fmt::Display for Cursor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}-{}-{}-", self.ring.partitions(), self.partition, self.end)?;
@@ -106,8 +105,8 @@ impl FromStr for Cursor {
     }
 }
 
-/// Which pages of a listing to ask for, and in which order to return them. The caller sends each request of
-/// [`Pager::next_request`], hands in its result, and takes the results whose turn it is.
+/// Decides which pages of a listing to request, and reorders their results. It does no I/O: the caller sends what
+/// [`Pager::next_request`] returns, passes the results to [`Pager::on_result`], and consumes them with [`Pager::take`].
 #[derive(Debug)]
 pub struct Pager<E> {
     /// The position after the last page that was taken.
@@ -116,9 +115,9 @@ pub struct Pager<E> {
     next: u16,
     /// Whether the rest of the partition at `at` is not asked for yet.
     has_rest: bool,
-    /// The number of pages in a row that had no keys.
+    /// The number of consecutive pages without keys.
     empty_pages: u16,
-    /// Results that wait for those before them.
+    /// Results that have arrived out of order.
     results: BTreeMap<Partition, Result<Page, E>>,
 }
 

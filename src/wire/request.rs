@@ -1,22 +1,22 @@
-//! Encodes calls, the requests of clients.
+//! Encodes client requests.
 //!
 //! ```text
 //! kind  body
-//! 0x01  get       key, terms, if 32: context (what the reply has to include)
-//! 0x02  put       key, terms, causality, operation, value
-//! 0x03  delete    key, terms, causality, operation
+//! 0x01  get       key, options, if 32: context (which the reply must include)
+//! 0x02  put       key, options, mode, operation, value
+//! 0x03  delete    key, options, mode, operation
 //! 0x04  siblings  key
-//! 0x05  keys      partition u16, prefix length u16, prefix, after length u16 (0 none), after, limit u16, terms
-//! 0x06  many      count u32, as often: kind u8 (0x01 or 0x02), body
+//! 0x05  keys      partition u16, prefix length u16, prefix, after length u16 (0 none), after, limit u16, options
+//! 0x06  batch     count u32, repeated: kind u8 (0x01 or 0x02), body
 //! 0x07  ping
 //! 0x08  info
 //! 0x09  ring      number u64, hash u64 (the layout that the client has, zeros for none)
 //!
 //! key       = length u16, bytes
-//! terms     = quorum u8, flags u8 (1 strict, 2 retry, 4 staleness, 8 time to live, 16 expiry, 32 after: a get only,
-//!             64 sent, 128 names), deadline_ms u32, if 4: stale_ms u32, if 8: ttl_ms u64, if 16: expires_at u64,
-//!             if 64: sent_ms u32, begin_ms u16
-//! causality = 0 u8 (blind) | 1 u8 (sibling) | 2 u8, context | 3 u8 (if unchanged), context | 4 u8 (if absent)
+//! options   = quorum u8, flags u8 (1 strict, 2 retry, 4 staleness, 8 time to live, 16 expiry, 32 after: a get only,
+//!             64 send time, 128 names), timeout_ms u32, if 4: max_staleness_ms u32, if 8: ttl_ms u64,
+//!             if 16: expires_at u64, if 64: sent_at_ms u32, max_delay_ms u16
+//! mode      = 0 u8 (blind) | 1 u8 (sibling) | 2 u8, context | 3 u8 (if unchanged), context | 4 u8 (if absent)
 //! context   = length u32, bytes
 //! operation = length u16 (0 none), bytes
 //! value     = length u32, bytes
@@ -53,36 +53,36 @@ const AFTER: u8 = 32;
 const SENT: u8 = 64;
 const NAMES: u8 = 128;
 
-/// Smallest request of a batch in bytes: a read of a key of one byte.
+/// Size of the smallest request in a batch: a read of a one-byte key.
 const REQUEST_BYTES_MIN: usize = 1 + 2 + 1 + TERMS_BYTES;
 const TERMS_BYTES: usize = 6;
 
-/// Additional bytes of a request that contains the time of sending.
+/// Size of the optional [`SendTime`] of a request, in bytes.
 pub const SEND_TIME_BYTES: usize = 4 + 2;
 
-/// Most bytes of requests in a batch, as [`request_bytes`] counts them.
+/// Maximum total size of the requests in a batch, as measured by [`request_bytes`].
 pub const MAX_BATCH_BYTES: usize = MAX_REQUEST_FRAME_BYTES - FRAME_HEADER_BYTES - 4;
 
-/// Largest number of keys on one page of a listing.
+/// [`MAX_PAGE_KEYS`] as the type of [`ListKeys::limit`].
 pub const MAX_PAGE_LIMIT: u16 = MAX_PAGE_KEYS as u16;
 
 const _: () = assert!(MAX_PAGE_KEYS <= u16::MAX as usize);
 
-/// The call does not fit into a frame. Nothing was encoded.
+/// The request does not fit into a frame. Nothing was encoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the request has {bytes} bytes, and a frame can have {MAX_REQUEST_FRAME_BYTES}: put fewer requests into a batch"
 )]
 pub struct RequestTooLarge {
-    /// Bytes that the call would take.
+    /// The size that the frame would have, in bytes.
     pub bytes: usize,
 }
 
-/// Appends one frame.
+/// Appends a client request to `out` as one frame.
 ///
 /// # Errors
-/// [`RequestTooLarge`] if the frame would exceed [`MAX_REQUEST_FRAME_BYTES`]. Only a batch can be that large, or a context that no
-/// node has issued.
+/// [`RequestTooLarge`] if the frame would exceed [`MAX_REQUEST_FRAME_BYTES`]. Only a batch can be that large, or a
+/// request with a context that no node has issued.
 pub fn encode_request(
     out: &mut BytesMut,
     id: CorrelationId,
@@ -115,7 +115,7 @@ pub fn encode_request(
     Ok(())
 }
 
-/// Bytes of a request in a batch. Clients add them up to fill a frame.
+/// Returns the encoded size of a request within a batch. Clients use it to split batches into frames.
 pub fn request_bytes(request: &Request) -> usize {
     let key = 2 + request.key().map_or(0, |key| key.as_bytes().len());
     let RequestOptions { max_staleness_ms: stale_ms, expiry, send_time: sent, .. } = request.options();
@@ -174,11 +174,11 @@ pub fn put_request(out: &mut BytesMut, request: &Request) {
     }
 }
 
-/// Decodes a call. Parts that are kept hold no more memory than they need ([`Reader::to_bytes`]).
+/// Decodes a client request. Small fields are copied, so they do not pin the receive buffer ([`Reader::to_bytes`]).
 ///
 /// # Errors
-/// Any [`DecodeError`](super::WireError). The frame has ended, so the node can answer with a failure and read the next
-/// frame.
+/// [`DecodeError`](super::DecodeError) if the body is malformed. The framing is still intact, so the node can respond
+/// with an error and read the next frame.
 pub fn decode_request(mut frame: Frame<'_>) -> Result<ClientRequest> {
     let body = &mut frame.body;
     let call = match frame.kind {
@@ -229,7 +229,7 @@ pub fn get_request(from: &mut Reader, kind: u8) -> Result<Request> {
     })
 }
 
-/// Encodes which keys of a partition a page lists.
+/// Encodes the partition, prefix, start key and limit of a listing.
 pub fn put_range(out: &mut BytesMut, partition: Partition, prefix: &[u8], after: Option<&Key>, limit: u16) {
     out.put_u16_le(partition.0);
     put_bytes16(out, prefix);
@@ -244,7 +244,7 @@ pub fn get_range(from: &mut Reader) -> Result<(Partition, Bytes, Option<Key>, u1
     Ok((partition, prefix, after, from.u16("limit")?))
 }
 
-/// Encodes terms. `others` are the flags of fields that follow the terms.
+/// Encodes request options. `extra_flags` announce fields that follow the options.
 fn put_terms(out: &mut BytesMut, terms: RequestOptions, others: u8) {
     let (expiry, time) = match terms.expiry {
         None => (0, None),
@@ -274,7 +274,7 @@ fn put_terms(out: &mut BytesMut, terms: RequestOptions, others: u8) {
     }
 }
 
-/// Decodes terms. Also returns those flags of `others` that are set.
+/// Decodes request options, and returns which of `extra_flags` are set.
 #[inline(always)]
 fn get_terms(from: &mut Reader, others: u8) -> Result<(RequestOptions, u8)> {
     let quorum = from.u8("quorum")?;

@@ -1,29 +1,27 @@
-//! Encodes answers, a node's replies to calls.
+//! Encodes the responses to client requests.
 //!
 //! ```text
 //! kind  body
-//! 0x81  found     level, context, count u32, as often: dot, written_at u64, expires_at u64, value;
-//!                 if 16: count u32, as often: name length u16, name of an owner that has responded
-//! 0x82  written   level, flags u8 (1 done by an earlier try), dot, written_at u64, expires_at u64, context, count u32,
+//! 0x81  read      quorum, context, count u32, repeated: dot, written_at u64, expires_at u64, value;
+//!                 if 16: count u32, repeated: name length u16, name of a replica that responded
+//! 0x82  write     quorum, flags u8 (1 deduplicated), dot, written_at u64, expires_at u64, context, count u32,
 //!                 superseded dots
-//! 0x84  copies    context, count u32, as often: dot, node length u16, node, written_at u64, expires_at u64, operation,
+//! 0x84  versions  context, count u32, repeated: dot, node length u16, node, written_at u64, expires_at u64, operation,
 //!                                               flags u8 (1 a value), [value]
-//! 0x85  page      level, next length u16 (0 none), next, count u32, keys
-//! 0x86  many      count u32, as often: kind u8 (0x81, 0x82 or 0xff), body
+//! 0x85  page      quorum, next length u16 (0 none), next, count u32, keys
+//! 0x86  batch     count u32, repeated: kind u8 (0x81, 0x82 or 0xff), body
 //! 0x87  pong
 //! 0x88  info      name length u16, name, version length u16, version, cluster u128, cores u16, core u16, salt u64,
 //!                 partitions u16, uptime_ms u64
-//! 0x89  ring      see `layout`
-//! 0xff  failure   see `failure`
+//! 0x89  ring      see `ring_map`
+//! 0xff  error     see `error`
 //!
-//! level   = n u8, quorum u8, owners u8, fallbacks u8, flags u8 (1 hedged, 2 reduced, 4 unseen, 8 saturated,
-//!           16 names: a found only), stale_ms u32 (0xffffffff: nothing is proven)
+//! quorum  = n u8, required u8, replicas u8, fallbacks u8, flags u8 (1 hedged, 2 degraded, 4 behind context,
+//!           8 saturated, 16 names: a read only), staleness_ms u32 (0xffffffff: no bound is known)
 //! dot     = actor u64, counter u64
 //! context = length u32, bytes
 //! ```
-//! `expires_at` is 0 for a value that never expires.
-//!
-//! Other fields are as in `call`.
+//! `expires_at` is 0 for a value that never expires. Other fields are as in [`request`](crate::request).
 
 use std::borrow::Cow;
 
@@ -53,7 +51,7 @@ const MANY: u8 = 0x86;
 const PONG: u8 = 0x87;
 const INFO: u8 = 0x88;
 const RING: u8 = 0x89;
-/// The frame kind of a failure.
+/// The frame kind of an error response.
 pub const ERROR_KIND: u8 = 0xff;
 
 const LEVEL_BYTES: usize = 9;
@@ -66,8 +64,8 @@ const NEVER: u64 = 0;
 const SIBLING_BYTES_MIN: usize = DOT_BYTES + 16 + 4;
 const COPY_BYTES_MIN: usize = DOT_BYTES + 2 + 16 + 2 + 1;
 
-/// Appends one frame, and allocates nothing else. An outcome that does not fit into the frame becomes
-/// [`Failure::ReplyTooLarge`]: the request was carried out. The other outcomes of a batch are not affected.
+/// Appends a response to `out` as one frame, without any other allocation. A result that does not fit into the frame is
+/// replaced by [`ServerError::ReplyTooLarge`], which does not affect the other results of a batch.
 pub fn encode_response(out: &mut BytesMut, id: CorrelationId, answer: &ClientResponse) {
     match answer {
         ClientResponse::Single(outcome) => {
@@ -85,7 +83,7 @@ pub fn encode_response(out: &mut BytesMut, id: CorrelationId, answer: &ClientRes
     }
 }
 
-/// Reserves room for a failure for each outcome, so that a large outcome never takes the room of later ones.
+/// Encodes a batch. Space for an error is reserved for every result, so that a large one cannot crowd out later ones.
 fn put_many(out: &mut BytesMut, outcomes: &[Outcome]) {
     let reserved = outcomes.len() * (1 + MAX_ERROR_BYTES);
     let mut room = (MAX_RESPONSE_FRAME_BYTES - FRAME_HEADER_BYTES - 4).saturating_sub(reserved);
@@ -98,7 +96,8 @@ fn put_many(out: &mut BytesMut, outcomes: &[Outcome]) {
     });
 }
 
-/// Returns the outcome and its bytes. A reply that does not fit becomes a failure, and a failure loses its context.
+/// Returns an outcome that fits into `available` bytes, and its size. An oversized reply becomes an error, and an
+/// oversized error loses its context.
 #[inline]
 pub fn limit_size(outcome: &Outcome, room: usize) -> (Cow<'_, Outcome>, usize) {
     let bytes = outcome_bytes(outcome);
@@ -113,7 +112,7 @@ pub fn limit_size(outcome: &Outcome, room: usize) -> (Cow<'_, Outcome>, usize) {
     (Cow::Owned(Err(failure)), MAX_ERROR_BYTES)
 }
 
-/// Bytes of a reply. For a failure, this is an upper limit.
+/// Returns the encoded size of a reply, or an upper bound for an error.
 fn outcome_bytes(outcome: &Outcome) -> usize {
     match outcome {
         Ok(Reply::Read(found)) => {
@@ -158,7 +157,7 @@ pub fn put_outcome(out: &mut BytesMut, outcome: &Outcome) {
     }
 }
 
-/// Decodes an answer.
+/// Decodes the response to a client request.
 pub fn decode_response(mut frame: Frame<'_>) -> Result<ClientResponse> {
     let body = &mut frame.body;
     let answer = match frame.kind {
@@ -175,7 +174,7 @@ pub fn decode_response(mut frame: Frame<'_>) -> Result<ClientResponse> {
     Ok(answer)
 }
 
-/// Decodes the body of a reply or failure of the given `kind`.
+/// Decodes the body of a reply or error of the given `kind`.
 pub fn get_outcome(from: &mut Reader, kind: u8) -> Result<Outcome> {
     Ok(match kind {
         FOUND => Ok(Reply::Read(get_found(from)?)),
@@ -237,7 +236,7 @@ fn get_written(from: &mut Reader) -> Result<WriteResult> {
     let (dot, (written_at, expires_at)) = (get_dot(from)?, get_times(from)?);
     let context = from.context()?;
     let mut superseded: SmallVec<[Dot; 1]> = from.list("dots", UNLIMITED, DOT_BYTES, get_dot)?;
-    // The zero dot stands for versions that the node cannot name.
+    // A trailing zero dot marks the list as incomplete.
     let incomplete = superseded.last() == Some(&Dot::NONE);
     if incomplete {
         superseded.pop();
@@ -320,7 +319,7 @@ fn get_info(from: &mut Reader) -> Result<NodeInfo> {
     })
 }
 
-/// Encodes a level. `others` are the flags of fields that follow it.
+/// Encodes a quorum report. `extra_flags` announce fields that follow it.
 fn put_level(out: &mut BytesMut, level: QuorumReport, others: u8) {
     let flags = flag(level.hedged, HEDGED)
         | flag(level.degraded, REDUCED)
@@ -331,7 +330,7 @@ fn put_level(out: &mut BytesMut, level: QuorumReport, others: u8) {
     out.put_u32_le(level.staleness_ms.unwrap_or(UNKNOWN_STALENESS));
 }
 
-/// Decodes a level. Also returns those flags of `others` that are set.
+/// Decodes a quorum report, and returns which of `extra_flags` are set.
 fn get_level(from: &mut Reader, others: u8) -> Result<(QuorumReport, u8)> {
     let [n, quorum, owners, fallbacks, flags] = from.array("level")?;
     if flags & !(HEDGED | REDUCED | UNSEEN | SATURATED | others) != 0 {
@@ -366,32 +365,30 @@ fn get_times(from: &mut Reader) -> Result<(WallTime, Option<WallTime>)> {
     Ok((WallTime(written_at), Some(WallTime(expires_at)).filter(|_| expires_at != NEVER)))
 }
 
-/// The most important fields of an answer, for callers that count answers and keep none.
+/// A zero-copy summary of a response, as returned by [`peek`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Peek<'a> {
-    /// Answer to a read.
+    /// The response to a GET.
     Read {
         /// Number of siblings; 0 if the key is absent.
         siblings: u32,
         /// Context of the read.
         context: &'a [u8],
     },
-    /// Answer to a write or a delete.
+    /// The response to a PUT or DELETE.
     Write,
     /// The request has failed.
     Error(ServerError),
-    /// Any other answer.
+    /// Any other response.
     Other {
         /// Kind of the frame.
         kind: u8,
     },
 }
 
-/// Reads the frame at the start of `from`. Returns the call, its answer, and the bytes of the frame. Returns `None` if
-/// the frame is not complete yet.
+/// Summarizes the frame at the start of `from`, and returns its id and size. Returns `None` if the frame is incomplete.
 ///
-/// [`decode_response`] copies each answer. This function copies nothing. A load generator uses it for the two answers
-/// that it receives a hundred thousand times a second.
+/// Unlike [`decode_response`], this copies nothing, which keeps the load generator cheap.
 ///
 /// # Errors
 /// [`DecodeError`](super::WireError) if the length of the frame or one of the fields is invalid. Later fields are not

@@ -1,9 +1,9 @@
-//! Where a key is stored: its partition, and the core.
+//! Consistent hashing: maps a key to its partition, and a partition to a core.
 //!
-//! The ring consists of the 64-bit hashes of seahash, divided into equal partitions. Their number is a power of two,
-//! and the top bits of a hash are the partition. Within a node, each partition belongs to one core. Every node salts
-//! this mapping, so the slow core of one node is not the slow core of all replicas. All of this uses integers only,
-//! since nodes must always agree on it.
+//! The ring is the 64-bit seahash space, divided into equally sized partitions (Dynamo, §6.2, strategy 3). Their number
+//! is a power of two, so the top bits of a hash are the partition. Within a node, each partition belongs to one core.
+//! Every node salts that mapping, so that partitions which share a busy core on one replica do not share one on the
+//! others. All of this uses integer arithmetic, because nodes must agree on the result.
 
 use std::fmt;
 
@@ -27,17 +27,16 @@ pub struct Ring {
 }
 
 impl Ring {
-    /// A ring of this number of partitions.
+    /// Creates a ring with this number of partitions.
     ///
     /// # Panics
-    /// If `partitions` is no power of two. The number comes from the node's own data directory, which was checked when
-    /// it was read.
+    /// If `partitions` is not a power of two. Use [`Ring::try_new`] for input that has not been validated.
     pub const fn new(partitions: u16) -> Ring {
         assert!(partitions.is_power_of_two(), "a ring has a power of two of partitions");
         Ring { partitions }
     }
 
-    /// A ring of this number of partitions; `None` if no cluster can have as many.
+    /// Creates a ring, or returns `None` unless `partitions` is a power of two up to [`MAX_PARTITIONS`].
     pub fn try_new(partitions: u16) -> Option<Ring> {
         (partitions.is_power_of_two() && partitions <= MAX_PARTITIONS).then_some(Ring { partitions })
     }
@@ -52,13 +51,13 @@ impl Ring {
         partition.0 < self.partitions
     }
 
-    /// The partition of a key: the top bits of its hash.
+    /// Returns the partition of a key, which is the top bits of its hash.
     #[inline]
     pub fn partition(self, key: &Key) -> Partition {
         self.partition_of_hash(key.ring_hash())
     }
 
-    /// The partition of a hash.
+    /// Returns the partition that contains a hash.
     #[inline]
     pub fn partition_of_hash(self, hash: u64) -> Partition {
         let bits = self.partitions.trailing_zeros();
@@ -72,12 +71,12 @@ impl Ring {
 pub struct ShardMap {
     /// Number of cores, from 1.
     pub count: u16,
-    /// The node's own salt. Peers and clients learn it in the handshake.
+    /// The node's random salt. Peers and clients learn it in the handshake.
     pub salt: u64,
 }
 
 impl ShardMap {
-    /// The core that owns a partition on this node.
+    /// Returns the core that serves a partition on this node.
     #[inline]
     pub fn core_of(self, partition: Partition) -> CoreId {
         if self.count == 1 {
@@ -94,7 +93,7 @@ impl ShardMap {
 /// Identifies a layout by its number, and by the hash of its contents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct LayoutId {
-    /// Counts the layouts of one cluster, from 1.
+    /// The sequence number of the layout within its cluster, from 1.
     pub number: u64,
     /// Hash of the contents. Of two layouts with the same number, the one with the lower hash wins.
     pub hash: u64,
@@ -107,7 +106,7 @@ impl LayoutId {
     }
 }
 
-/// The rule that a layout breaks. The member that finds it keeps its own layout.
+/// The rule that a layout violates. A member that receives such a layout ignores it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages say it")]
 pub enum InvalidLayout {

@@ -1,12 +1,12 @@
-//! Encodes the map of the ring that clients route by.
+//! Encodes the [`RingMap`] with which clients route their requests.
 //!
 //! ```text
-//! map     = number u64, hash u64, partitions u16, copies u8, count u32, nodes,
-//!           flags u8 (1 owners), [count u32, as often: node u16]
+//! map     = number u64, hash u64, partitions u16, replication factor u8, count u32, nodes,
+//!           flags u8 (1 replicas), [count u32, repeated: node index u16]
 //! node    = id u64, name length u16, name, address, cores u16, salt u64, flags u8 (1 up)
 //! address = 4 u8, 4 bytes, port u16 | 6 u8, 16 bytes, port u16
 //! ```
-//! Owners are positions in the list of nodes, with `copies` of them for each partition in turn.
+//! Replicas are indices into the list of nodes: the preference lists of all partitions, concatenated.
 
 use core::net::{IpAddr, SocketAddr};
 
@@ -25,12 +25,12 @@ const ADDRESS_BYTES_MIN: usize = 1 + 4 + 2;
 
 const NODE_BYTES_MIN: usize = 8 + 2 + ADDRESS_BYTES_MIN + 2 + 8 + 1;
 
-/// Encodes a stamp.
+/// Encodes a layout id.
 pub fn put_layout_id(out: &mut impl BufMut, stamp: LayoutId) {
     put_u64s(out, &[stamp.number, stamp.hash]);
 }
 
-/// Decodes a stamp.
+/// Decodes a layout id.
 pub fn get_layout_id(from: &mut Reader) -> Result<LayoutId> {
     Ok(LayoutId { number: from.u64("layout number")?, hash: from.u64("layout hash")? })
 }
@@ -45,7 +45,7 @@ pub fn get_replicas(from: &mut Reader) -> Result<Vec<u16>> {
     from.list("owners", MAX_TOTAL_REPLICAS, 2, |from| from.u16("owner"))
 }
 
-/// Encodes a map of the ring.
+/// Encodes a ring map.
 pub fn put_ring_map(out: &mut impl BufMut, map: &RingMap) {
     put_layout_id(out, map.layout_id);
     out.put_u16_le(map.partitions);
@@ -61,7 +61,7 @@ pub fn put_ring_map(out: &mut impl BufMut, map: &RingMap) {
     put_option(out, map.replicas.as_deref(), put_replicas);
 }
 
-/// Decodes a map of the ring, and checks that every node to which it refers is in it.
+/// Decodes a ring map, and validates it with [`RingMap::validate`].
 pub fn get_ring_map(from: &mut Reader) -> Result<RingMap> {
     let map = RingMap {
         layout_id: get_layout_id(from)?,

@@ -1,5 +1,4 @@
-//! Basic types of the protocol: ids, keys, values and times. Each is a type of its own, so the compiler rejects a
-//! mix-up.
+//! The basic types of the protocol: ids, keys, values and times.
 
 use std::cmp::Ordering;
 use std::fmt;
@@ -12,12 +11,12 @@ use bytes::Bytes;
 
 use crate::limits::{MAX_KEY_BYTES, MAX_OPERATION_ID_BYTES, MAX_PARTITIONS, MAX_VALUE_BYTES};
 
-/// A time on the monotonic clock of one process, in microseconds since the process started. Never sent, never stored.
+/// A reading of the monotonic clock, in microseconds since the process started. It is never sent or stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Default, Hash)]
 pub struct Instant(pub u64);
 
 impl Instant {
-    /// The time from `earlier` to this instant; zero if `earlier` is the later one.
+    /// Returns the time elapsed since `earlier`, saturating at zero.
     #[inline]
     pub fn since(self, earlier: Instant) -> Duration {
         Duration::from_micros(self.0.saturating_sub(earlier.0))
@@ -31,25 +30,25 @@ impl Add<Duration> for Instant {
     }
 }
 
-/// Milliseconds since 1970. Versions have the time of their write, for people and last-write-wins readers, and may have
-/// a time at which they expire. Replicas never order versions by time.
+/// A wall clock time, in milliseconds since 1970. It is used for expiry, and as the timestamp of a version for people
+/// and last-write-wins readers. Replicas never order versions by it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Default, Hash)]
 pub struct WallTime(pub u64);
 
 impl WallTime {
-    /// This time, moved by so many milliseconds.
+    /// Adds a signed number of milliseconds, saturating at the bounds.
     #[must_use]
     pub fn offset_by(self, ms: i64) -> WallTime {
         WallTime(self.0.saturating_add_signed(ms))
     }
 }
 
-/// Both clocks. The caller reads them once for each input.
+/// A reading of both clocks, which the caller takes once for each input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct Now {
     /// The monotonic clock, for deadlines and timers.
     pub instant: Instant,
-    /// The wall clock. Nodes compute the time of the cluster from it.
+    /// The local wall clock, from which the cluster time is derived.
     pub wall: WallTime,
 }
 
@@ -57,7 +56,7 @@ pub struct Now {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{what} has {bytes} bytes, allowed are {min} to {max}")]
 pub struct LengthError {
-    /// The measured part: "key", "value" or "operation id".
+    /// The name of the field, such as "key", "value" or "operation id".
     pub what: &'static str,
     /// The length found, in bytes.
     pub bytes: usize,
@@ -72,18 +71,18 @@ fn check_length(what: &'static str, bytes: usize, min: usize, max: usize) -> Res
     if (min..=max).contains(&bytes) { Ok(()) } else { Err(LengthError { what, bytes, min, max }) }
 }
 
-/// Keys up to this length are stored inside [`Key`] itself: a copy needs no allocation and no atomic operation. With
-/// its length and the variant's tag they take 32 bytes, as many as a shared buffer and its tag.
+/// Keys up to this length are stored inline, so cloning them needs no allocation or atomic operation. With the length
+/// and the enum tag they take 32 bytes.
 const KEY_BYTES_INLINE: usize = 30;
 
 const _: () = assert!(size_of::<Key>() == 40);
 
-/// The bits of a key's hash that come from its tag. They name the partition in rings of every size.
+/// The bits of a key's hash that come from its hash tag. They determine the partition in a ring of any size.
 const TAG_BITS: u64 = 0xffff << 48;
 
 const _: () = assert!(MAX_PARTITIONS.trailing_zeros() <= TAG_BITS.count_ones());
 
-/// A key: 1 to [`MAX_KEY_BYTES`] arbitrary bytes. Short keys need no allocation; copies of a longer key share one.
+/// A key of 1 to [`MAX_KEY_BYTES`] arbitrary bytes. Short keys are stored inline, and long ones are reference-counted.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Key {
     ring_hash: u64,
@@ -98,7 +97,7 @@ enum KeyBytes {
 }
 
 impl Key {
-    /// Copies the bytes, if their length is within bounds.
+    /// Creates a key from a copy of the bytes.
     ///
     /// # Errors
     /// [`LengthError`] for an empty or too long key.
@@ -118,13 +117,13 @@ impl Key {
         Ok(Key { ring_hash, bytes })
     }
 
-    /// The key's place on the ring: the seahash of its bytes. Keys with the same [`hash_tag`] have the same first 16 bits,
-    /// and so the same partition in every ring. A request needs the hash a dozen times, so the key keeps it.
+    /// Returns the key's position on the ring (its token): the seahash of its bytes. Keys with the same [`hash_tag`]
+    /// share the top 16 bits, and therefore the partition. The hash is cached because a request needs it a dozen times.
     pub fn ring_hash(&self) -> u64 {
         self.ring_hash
     }
 
-    /// Whether the name is reserved: keys that begin with `=` will be linearizable, and cannot be written before.
+    /// Whether the key starts with `=`. That prefix is reserved for linearizable keys, and cannot be written yet.
     #[inline]
     pub fn is_reserved(&self) -> bool {
         self.as_bytes().starts_with(b"=")
@@ -148,8 +147,8 @@ fn ring_hash(key: &[u8]) -> u64 {
     }
 }
 
-/// The tag of a key: the bytes between its first `{` and the next `}`, if there are any (the rule of Redis Cluster). A
-/// prefix with a tag gives this tag to all keys that begin with the prefix.
+/// Returns the hash tag of a key: the bytes between its first `{` and the next `}`, if there are any, as in Redis
+/// Cluster. If a prefix contains a tag, all keys with that prefix have the same tag.
 pub fn hash_tag(key: &[u8]) -> Option<&[u8]> {
     let from = key.iter().position(|byte| *byte == b'{')? + 1;
     let length = key[from..].iter().position(|byte| *byte == b'}')?;
@@ -188,19 +187,19 @@ impl fmt::Debug for Key {
     }
 }
 
-/// The key in quotes, with `\xNN` for bytes that are not printable.
+/// Formats the key in quotes, with `\xNN` for bytes that are not printable.
 impl fmt::Display for Key {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "\"{}\"", self.as_bytes().escape_ascii())
     }
 }
 
-/// A value: 0 to [`MAX_VALUE_BYTES`] bytes. An empty value is a value.
+/// A value of 0 to [`MAX_VALUE_BYTES`] bytes. An empty value is not a tombstone.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Value(Bytes);
 
 impl Value {
-    /// Takes the bytes, if there are not too many.
+    /// Creates a value without copying the bytes.
     ///
     /// # Errors
     /// [`LengthError`] for a value that is too long.
@@ -245,13 +244,13 @@ impl fmt::Debug for Value {
     }
 }
 
-/// A client's id for one write: 1 to [`MAX_OPERATION_ID_BYTES`] bytes. A retry repeats the id, so that nodes recognise
-/// the retry. The same id on another key is another operation.
+/// An idempotency key of 1 to [`MAX_OPERATION_ID_BYTES`] bytes, which a client chooses for a write and repeats in its
+/// retries so that nodes can deduplicate them. It is scoped to one key.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct OperationId(Arc<[u8]>);
 
 impl OperationId {
-    /// Copies the bytes, if their length is within bounds.
+    /// Creates an operation id from a copy of the bytes.
     ///
     /// # Errors
     /// [`LengthError`] for an empty or too long id.
@@ -273,17 +272,17 @@ impl fmt::Debug for OperationId {
     }
 }
 
-/// The id of an actor: a random number under which a core creates versions. An actor never reuses a dot. So a core that
-/// may have forgotten dots continues as a fresh actor.
+/// The random id under which a shard creates versions: one entry of a version vector. An actor must never reuse a dot,
+/// so a shard that may have lost its counter continues under a new id.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ActorId(pub u64);
 
 impl ActorId {
-    /// These 20 bits of an actor are those of its node's id, so every node can name the actor's node. The other 44 bits
-    /// distinguish the actors of one node.
+    /// These 20 bits are copied from the node's id, so that any node can tell which node an actor belongs to. The other
+    /// 44 bits distinguish the actors of one node.
     const NODE_BITS: u64 = 0xfffff << 44;
 
-    /// An actor of `node`, whose other bits come from `random`.
+    /// Creates an actor of `node`, taking the remaining bits from `random`.
     pub fn new(node: NodeId, random: u64) -> ActorId {
         ActorId((node.0 & ActorId::NODE_BITS) | (random & !ActorId::NODE_BITS))
     }
@@ -300,7 +299,8 @@ impl fmt::Debug for ActorId {
     }
 }
 
-/// The id of one version: an actor, and that actor's count of writes over all keys. No two versions ever share a dot.
+/// The unique id of a version, as in dotted version vectors (Preguiça et al.): an actor, and that actor's count of
+/// writes over all keys.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Dot {
     /// The actor that created the version.
@@ -310,7 +310,7 @@ pub struct Dot {
 }
 
 impl Dot {
-    /// The id of no version. A retry gets this dot if another write has replaced the version of the first try.
+    /// A placeholder for "no version". A retry gets it if another write has replaced the version of the first attempt.
     pub const NONE: Dot = Dot { actor: ActorId(0), counter: 0 };
 }
 
@@ -326,7 +326,7 @@ impl fmt::Debug for Dot {
     }
 }
 
-/// The id of a cluster: 128 random bits, drawn when the cluster is founded.
+/// The id of a cluster: 128 random bits, generated at bootstrap.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterId(pub u128);
 
@@ -346,7 +346,7 @@ impl fmt::Debug for ClusterId {
 pub struct NodeId(pub u64);
 
 impl NodeId {
-    /// The id of the node with this name.
+    /// Returns the id of the node with this name.
     pub fn from_name(name: &str) -> NodeId {
         NodeId(seahash::hash(name.as_bytes()))
     }
@@ -358,7 +358,7 @@ impl fmt::Debug for NodeId {
     }
 }
 
-/// `Display` shows these ids as `Debug` does.
+/// Implements `Display` by delegating to `Debug`.
 macro_rules! display_as_debug {
     ($($id:ident),*) => {
         $(impl fmt::Display for $id {
@@ -371,12 +371,12 @@ macro_rules! display_as_debug {
 
 display_as_debug!(ActorId, Dot, ClusterId, NodeId);
 
-/// A data core of one node, counted from 0.
+/// The index of one of a node's CPU cores, from 0. Each runs one worker and one shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CoreId(pub u16);
 
 impl CoreId {
-    /// The core as an index into the list of the node's cores.
+    /// Returns the core as an index into per-core lists.
     pub fn index(self) -> usize {
         usize::from(self.0)
     }
@@ -396,7 +396,8 @@ mod tests {
 
     use super::*;
 
-    /// Lengths on both sides of the inline bound, and few different bytes: equal ones and prefixes come up.
+    /// Generates lengths on both sides of the inline limit from a small alphabet, so that equal keys and prefixes
+    /// occur.
     fn key_bytes() -> impl Strategy<Value = Vec<u8>> {
         let ends = prop::collection::vec(prop_oneof![Just(0), Just(1), any::<u8>()], 1..4);
         (prop_oneof![0..3_usize, 25..34_usize], ends).prop_map(|(length, end)| [vec![0; length], end].concat())

@@ -1,4 +1,4 @@
-//! Why requests fail.
+//! The errors that a node returns to clients. Their messages are sent over the wire along with their codes.
 
 use bytes::Bytes;
 
@@ -10,16 +10,16 @@ use crate::types::{CoreId, LengthError, WallTime};
 #[cfg_attr(not(feature = "server"), non_exhaustive)]
 #[expect(missing_docs, reason = "the messages say what the fields hold")]
 pub enum ServerError {
-    /// The node did not understand the request. Nothing was written.
+    /// The request could not be decoded, or has an invalid option. Nothing was written.
     #[error("malformed request: {reason}")]
     Malformed { reason: String },
-    /// A key, value or operation id has too few or too many bytes. Nothing was written.
+    /// A key, value or operation id is too short or too long. Nothing was written.
     #[error(transparent)]
     Length(#[from] LengthError),
-    /// The key begins with `=`, and such names are reserved. Nothing was written.
+    /// The key starts with the reserved prefix `=`. Nothing was written.
     #[error("keys that begin with \"=\" are reserved for a later version of sloop: choose another name")]
     ReservedKey,
-    /// The expiry time of a put is not after `now`, the time of the cluster. Nothing was written.
+    /// The expiry time of a PUT is not after `now`, the cluster time. Nothing was written.
     #[error(
         "the expiry time {} is in the past (it is now {}): give a future time, in milliseconds since 1970",
         .expires_at.0,
@@ -29,34 +29,34 @@ pub enum ServerError {
     /// The context cannot be used for this write. Nothing was written.
     #[error(transparent)]
     Context(#[from] ContextError),
-    /// The write would take the key's set beyond a limit. Nothing was written.
+    /// The key's versions would exceed a limit. Nothing was written.
     #[error(transparent)]
     VersionLimit(#[from] VersionLimit),
     /// The client used the operation id for another operation on this key. Nothing was written.
     #[error("this operation id was used on this key for another operation: use a fresh id for each operation")]
     OperationReused,
-    /// The R or W of the request is larger than N: the key has fewer copies. Nothing was written.
+    /// The requested R or W exceeds the replication factor. Nothing was written.
     #[error("the request needs a quorum of {requested}, but the key has only {replication_factor} copies")]
     QuorumImpossible { requested: u8, replication_factor: u8 },
-    /// The guard of a conditional write does not hold. This request wrote nothing. If it was a retry, an earlier try
-    /// may still become visible. `context` is that of the key as it is now, without its values; empty if the reply to a
-    /// batch has no room for it.
+    /// The precondition of a conditional write does not hold. This attempt wrote nothing, but if it was a retry, an
+    /// earlier one may still become visible. `context` is the key's current context, or empty if it does not fit into
+    /// the response to a batch.
     #[error("{}", precondition_message(*precondition, *is_retry))]
     PreconditionFailed { precondition: Precondition, is_retry: bool, context: Bytes },
-    /// Fewer than R owners responded, so the guard of a conditional write could not be checked. Nothing was written.
+    /// Too few replicas responded to check the precondition of a conditional write. Nothing was written.
     #[error("nothing was written: the guard needs the answers of {needed} owners, and {got} responded")]
     PreconditionUnchecked { needed: u8, got: u8 },
     /// Too few replicas responded before the deadline. A write may still become visible later.
     #[error("quorum not met: {got} of {needed} required replicas responded before the deadline")]
     QuorumNotMet { needed: u8, got: u8 },
-    /// The node has no room for another request. Nothing was written.
+    /// Admission control shed the request. Nothing was written.
     #[error("the node is overloaded: retry after {retry_after_ms} ms")]
     Overloaded { retry_after_ms: u32 },
     /// The disk is full. Nothing was written; reads and deletes still work.
     #[error("the disk of this node is full: delete keys or free some space, and writes resume by themselves")]
     DiskFull,
-    /// The core's log has failed, so the core refuses writes until the node restarts. A write that was in flight may
-    /// still become visible later. Reads go on.
+    /// The write-ahead log of this core has failed, so it rejects writes until the node restarts. A write that was in
+    /// flight may still become visible. Reads are not affected.
     #[error(
         "core {core} of this node refuses writes because its log has failed: repair the disk, then restart the node"
     )]
@@ -64,30 +64,30 @@ pub enum ServerError {
     /// The store could not read the key's data. `reason` names the file.
     #[error("the stored data could not be read: {reason}")]
     Unreadable { reason: String },
-    /// The reply is larger than a frame, but the request was done. If the request was part of a batch, send it alone.
+    /// The request succeeded, but its reply does not fit into a frame. If it was part of a batch, send it separately.
     #[error("the reply has {bytes} bytes, but a frame holds at most {max}")]
     ReplyTooLarge { bytes: u64, max: u64 },
-    /// The request arrived so late that its client has turned to another node, or given up. Nothing was written.
+    /// The request was queued for so long that its client has failed over or timed out. Nothing was written.
     #[error("the request arrived too late: it was on its way for {waited_ms} ms. Nothing was written")]
     TooLate { waited_ms: u32 },
-    /// The owners that responded do not prove that the data is as fresh as the read asks for. `proven_ms` is `None` if
-    /// they prove nothing.
+    /// The replicas that responded cannot guarantee the requested staleness bound. `staleness_ms` is the bound that
+    /// they can guarantee, if any.
     #[error("{}", too_stale_message(*max_staleness_ms, *staleness_ms))]
     TooStale { max_staleness_ms: u32, staleness_ms: Option<u32> },
-    /// The owners that responded lack something that the context of the read has seen, and not all owners responded.
+    /// The replicas that responded lack a write that the read's context includes, and the others did not respond.
     #[error(
         "{responded} of {replicas} owners responded, and they lack data that the context of this read has seen: retry \
          when all owners respond"
     )]
     BehindContext { responded: u8, replicas: u8 },
-    /// The node is stopping. Nothing was written.
+    /// The node is shutting down. Nothing was written.
     #[error("the node is stopping: connect to another node, or retry in a moment")]
     ShuttingDown,
     /// The node requires an authentication token, and the client sent none or a wrong one.
     #[error("an authentication token is required: pass the token that is configured on the node")]
     Unauthorized,
-    /// The client's token does not allow the request: `reason` names the token, and what it allows. Nothing was
-    /// written.
+    /// The client's token lacks the permission for this request. `reason` names the token and its permissions. Nothing
+    /// was written.
     #[error("not allowed: {reason}")]
     Forbidden { reason: String },
     /// Client and node support no common version of the protocol.
@@ -96,14 +96,14 @@ pub enum ServerError {
     /// The node has too many connections. Try again later, or on another node.
     #[error("too many connections: {open} are open, and {max} are allowed")]
     TooManyConnections { open: u32, max: u32 },
-    /// A failure that only newer nodes know; this version never creates one. The code's range says whether anything was
-    /// written (docs/PROTOCOL.md). `first` and `second` are numbers that belong to the failure.
+    /// An error code from a newer node; this version never sends one. The range of the code says whether anything was
+    /// written (docs/PROTOCOL.md). The meaning of `first` and `second` depends on the code.
     #[error("{text} (code {code})")]
     Other { code: u16, first: u64, second: u64, text: String },
 }
 
 impl ServerError {
-    /// The failure of a request for which the node has no room.
+    /// Returns [`ServerError::Overloaded`] with the default backoff.
     pub fn overloaded() -> ServerError {
         ServerError::Overloaded { retry_after_ms: u32::try_from(RETRY_AFTER.as_millis()).expect("the pause is short") }
     }
@@ -123,8 +123,8 @@ impl ServerError {
         )
     }
 
-    /// Whether a write with this failure may have been done all the same. This is so for codes from 200
-    /// (`wire::failure`).
+    /// Whether the write may have taken effect despite this error. This holds for all codes from 200
+    /// ([`crate::error`]).
     pub fn may_have_written(&self) -> bool {
         match self {
             ServerError::QuorumNotMet { .. }
@@ -161,7 +161,7 @@ fn precondition_message(guard: Precondition, is_retry: bool) -> String {
 /// Why a context cannot be used. Nothing was written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ContextError {
-    /// The bytes are no context, or were changed.
+    /// The context is malformed, or its MAC is invalid.
     #[error("the context is damaged or forged ({bytes} bytes): pass it on exactly as a reply gave it")]
     Corrupt {
         /// Length of the token in bytes.
@@ -181,41 +181,41 @@ pub enum ContextError {
     WrongKey,
 }
 
-/// The write of a client would exceed a limit of its set. No version was created. The client should read the key, and
-/// write with the context of that read.
+/// A write would exceed a limit on the versions of its key, so no version was created. The client should read the key
+/// and write with the context of that read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum VersionLimit {
-    /// The set would have too many siblings.
+    /// The key would have too many siblings.
     #[error("the write would leave {siblings} siblings, allowed are {max}: read the key and write with its context")]
     Siblings {
         /// Siblings after the write.
         siblings: usize,
-        /// [`MAX_SIBLINGS`](crate::limits::SIBLINGS_MAX).
+        /// [`MAX_SIBLINGS`](crate::limits::MAX_SIBLINGS).
         max: usize,
     },
-    /// The set would have too many bytes.
+    /// The key's versions would take too many bytes.
     #[error("the write would leave a set of {bytes} bytes, allowed are {max}: read the key and write with its context")]
     Bytes {
         /// Bytes after the write.
         bytes: usize,
-        /// [`MAX_VERSION_SET_BYTES`](crate::limits::SET_BYTES_MAX).
+        /// [`MAX_VERSION_SET_BYTES`](crate::limits::MAX_VERSION_SET_BYTES).
         max: usize,
     },
-    /// The history of the set would have too many ranges.
+    /// The key's causal history would have too many ranges.
     #[error("the write would leave a clock of {entries} entries, allowed are {max}: write without a context")]
     Clock {
         /// Ranges after the write.
         entries: usize,
-        /// [`MAX_CLOCK_ENTRIES`](crate::limits::CLOCK_ENTRIES_MAX).
+        /// [`MAX_CLOCK_ENTRIES`](crate::limits::MAX_CLOCK_ENTRIES).
         max: usize,
     },
 }
 
-/// The condition of a write. If the condition does not hold, the coordinator refuses the write.
+/// The condition under which the coordinator accepts a conditional write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Precondition {
     /// The key has no value, or its value has expired.
     Absent,
-    /// Nobody has written the key since the writer has read it.
+    /// The key has not been written since the client read it (compare-and-set).
     Unchanged,
 }

@@ -59,7 +59,7 @@ pub enum DecodeError {
         what: &'static str,
     },
     /// The versions of a key are inconsistent.
-    #[error("sibling set: {0}")]
+    #[error("versions of a key: {0}")]
     InvalidVersionSet(#[from] InvalidVersionSet),
     /// A layout is invalid.
     #[error("layout: {0}")]
@@ -70,13 +70,13 @@ pub enum DecodeError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidVersionSet {
     /// Two versions are out of order, or one occurs twice.
-    #[error("version {0} is out of order in its set")]
+    #[error("version {0} is out of order")]
     Unsorted(Dot),
     /// The causal history does not cover a version.
-    #[error("version {0} is not in the history of its set")]
+    #[error("version {0} is not in the key's causal history")]
     Uncovered(Dot),
     /// The causal history records that the operation of a version was replaced.
-    #[error("version {0} belongs to an operation that was replaced, according to the history of its set")]
+    #[error("version {0} belongs to an operation that was replaced, according to the key's causal history")]
     Replaced(Dot),
 }
 
@@ -101,18 +101,18 @@ pub const UNLIMITED: usize = usize::MAX;
 pub struct Reader<'a> {
     rest: &'a [u8],
     /// The reference-counted buffer behind `rest`, if large fields may share it.
-    owner: Option<&'a Bytes>,
+    buffer: Option<&'a Bytes>,
 }
 
 impl<'a> Reader<'a> {
     /// Creates a reader that copies every field that outlives the input.
     pub fn new(bytes: &'a [u8]) -> Reader<'a> {
-        Reader { rest: bytes, owner: None }
+        Reader { rest: bytes, buffer: None }
     }
 
     /// Creates a reader whose large fields may share the buffer instead of being copied.
     pub fn shared(bytes: &'a Bytes) -> Reader<'a> {
-        Reader { rest: bytes, owner: Some(bytes) }
+        Reader { rest: bytes, buffer: Some(bytes) }
     }
 
     /// Returns the number of unread bytes.
@@ -180,8 +180,8 @@ impl<'a> Reader<'a> {
     /// half of a shared buffer, so it never pins more than twice its own size in memory.
     #[inline]
     pub fn to_bytes(&self, part: &'a [u8]) -> Bytes {
-        match self.owner {
-            Some(owner) if MAX_COPIED_BYTES < part.len() && owner.len() / 2 <= part.len() => owner.slice_ref(part),
+        match self.buffer {
+            Some(buffer) if part.len() > MAX_COPIED_BYTES && part.len() >= buffer.len() / 2 => buffer.slice_ref(part),
             _ => Bytes::copy_from_slice(part),
         }
     }
@@ -193,14 +193,14 @@ impl<'a> Reader<'a> {
     #[inline]
     pub fn varint(&mut self, what: &'static str) -> Result<u64> {
         let mut number = 0;
-        for (at, &byte) in self.rest.iter().enumerate() {
+        for (i, &byte) in self.rest.iter().enumerate() {
             // The tenth byte has room for one bit, and is the last one.
-            if at == 9 && 1 < byte {
+            if i == 9 && byte > 1 {
                 return Err(unknown_tag(what, byte));
             }
-            number |= u64::from(byte & 0x7f) << (7 * at);
+            number |= u64::from(byte & 0x7f) << (7 * i);
             if byte < 0x80 {
-                self.rest = &self.rest[at + 1..];
+                self.rest = &self.rest[i + 1..];
                 return Ok(number);
             }
         }
@@ -209,9 +209,9 @@ impl<'a> Reader<'a> {
 
     /// Reads a u32 count of items. It must not exceed `max`, and the remaining input must have `min_item_bytes` for
     /// each item.
-    pub fn count(&mut self, what: &'static str, max: usize, least: usize) -> Result<usize> {
+    pub fn count(&mut self, what: &'static str, max: usize, min_item_bytes: usize) -> Result<usize> {
         let found = self.u32(what)?;
-        self.checked_count(what, found.into(), max, least)
+        self.checked_count(what, found.into(), max, min_item_bytes)
     }
 
     /// Like [`Reader::count`], for a count that [`put_varint`] has encoded.
@@ -219,19 +219,19 @@ impl<'a> Reader<'a> {
     /// # Errors
     /// Also those of [`Reader::varint`].
     #[inline]
-    pub fn varint_count(&mut self, what: &'static str, max: usize, least: usize) -> Result<usize> {
+    pub fn varint_count(&mut self, what: &'static str, max: usize, min_item_bytes: usize) -> Result<usize> {
         let found = self.varint(what)?;
-        self.checked_count(what, found, max, least)
+        self.checked_count(what, found, max, min_item_bytes)
     }
 
     /// Validates a count that the caller has decoded, as [`Reader::count`] does.
     #[inline]
-    pub fn checked_count(&self, what: &'static str, found: u64, max: usize, least: usize) -> Result<usize> {
+    pub fn checked_count(&self, what: &'static str, found: u64, max: usize, min_item_bytes: usize) -> Result<usize> {
         let found = usize::try_from(found).unwrap_or(usize::MAX);
         if found > max {
             return Err(DecodeError::TooLong { what, found, max });
         }
-        let needed = found.saturating_mul(least);
+        let needed = found.saturating_mul(min_item_bytes);
         if needed <= self.rest.len() { Ok(found) } else { Err(self.truncated(what, needed)) }
     }
 
@@ -240,10 +240,10 @@ impl<'a> Reader<'a> {
         &mut self,
         what: &'static str,
         max: usize,
-        least: usize,
+        min_item_bytes: usize,
         mut get: impl FnMut(&mut Reader<'a>) -> Result<T>,
     ) -> Result<C> {
-        let count = self.count(what, max, least)?;
+        let count = self.count(what, max, min_item_bytes)?;
         (0..count).map(|_| get(self)).collect()
     }
 
@@ -264,7 +264,7 @@ impl<'a> Reader<'a> {
         what: &'static str,
         get: impl FnOnce(&mut Reader<'a>) -> Result<T>,
     ) -> Result<Option<T>> {
-        self.flag(what)?.then(|| get(self)).transpose()
+        if self.flag(what)? { get(self).map(Some) } else { Ok(None) }
     }
 
     /// Reads an enum variant that [`put_variant`] has encoded as its index in `all`.
@@ -280,7 +280,7 @@ impl<'a> Reader<'a> {
 
     pub(crate) fn key_or_none(&mut self) -> Result<Option<Key>> {
         let key = self.bytes16("key", MAX_KEY_BYTES)?;
-        Ok((!key.is_empty()).then(|| Key::new(key)).transpose()?)
+        if key.is_empty() { Ok(None) } else { Ok(Some(Key::new(key)?)) }
     }
 
     pub(crate) fn value(&mut self) -> Result<Value> {
@@ -295,7 +295,7 @@ impl<'a> Reader<'a> {
 
     pub(crate) fn operation(&mut self) -> Result<Option<OperationId>> {
         let id = self.bytes16("operation id", usize::from(u16::MAX))?;
-        Ok((!id.is_empty()).then(|| OperationId::new(id)).transpose()?)
+        if id.is_empty() { Ok(None) } else { Ok(Some(OperationId::new(id)?)) }
     }
 
     /// Reads a partition number, which must be below [`MAX_PARTITIONS`].
@@ -372,13 +372,17 @@ pub fn put_count(out: &mut impl BufMut, count: usize) {
 
 /// Encodes u64 values without a count.
 pub fn put_u64s(out: &mut impl BufMut, numbers: &[u64]) {
-    numbers.iter().for_each(|number| out.put_u64_le(*number));
+    for &number in numbers {
+        out.put_u64_le(number);
+    }
 }
 
 /// Encodes a u32 count, and the items.
 pub fn put_list<B: BufMut, T>(out: &mut B, items: impl ExactSizeIterator<Item = T>, mut put: impl FnMut(&mut B, T)) {
     put_count(out, items.len());
-    items.for_each(|item| put(out, item));
+    for item in items {
+        put(out, item);
+    }
 }
 
 /// Encodes a flag, and the field if there is one.
@@ -391,7 +395,7 @@ pub fn put_option<B: BufMut, T>(out: &mut B, field: Option<T>, put: impl FnOnce(
 
 /// Encodes an enum variant as its index in `all`.
 pub fn put_variant<T: PartialEq>(out: &mut impl BufMut, all: &[T], value: T) {
-    let (tag, _) = (0..).zip(all).find(|(_, one)| **one == value).expect("the list has every value");
+    let (tag, _) = (0..).zip(all).find(|(_, variant)| **variant == value).expect("`all` lists every variant");
     out.put_u8(tag);
 }
 

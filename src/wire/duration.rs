@@ -22,7 +22,7 @@ const UNITS: [(&[&str], u128); 10] = [
 ];
 
 /// Longer durations are rejected, so that adding a duration to a clock reading cannot overflow.
-const YEARS_MAX: u128 = 1_000;
+const MAX_YEARS: u128 = 1_000;
 
 /// Why a text is not a duration.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -40,7 +40,7 @@ pub enum DurationError {
     #[error("use each unit once, starting with the largest")]
     Order,
     /// The duration exceeds the maximum.
-    #[error("the maximum is {YEARS_MAX} years")]
+    #[error("the maximum is {MAX_YEARS} years")]
     TooLong,
 }
 
@@ -70,7 +70,7 @@ pub fn parse_duration(text: &str) -> Result<Duration, DurationError> {
         let whole: u64 = whole.parse().map_err(|_| DurationError::TooLong)?;
         let fraction = fraction.bytes().rev().fold(0, |nanos, digit| (u128::from(digit - b'0') * unit + nanos) / 10);
         total += u128::from(whole) * unit + fraction;
-        if total > YEARS_MAX * YEAR {
+        if total > MAX_YEARS * YEAR {
             return Err(DurationError::TooLong);
         }
         if after_unit.is_empty() {

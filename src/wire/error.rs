@@ -15,15 +15,14 @@ use crate::message::{ContextError, Precondition, ServerError, VersionLimit};
 use crate::types::{CoreId, LengthError, WallTime};
 
 /// Maximum length of an error message in bytes. Longer ones are truncated.
-const TEXT_BYTES_MAX: usize = 512;
+const MAX_TEXT_BYTES: usize = 512;
 
 /// Maximum size of an encoded error in bytes, excluding the context of a failed precondition.
-pub(crate) const MAX_ERROR_BYTES: usize = 2 + 16 + 2 + TEXT_BYTES_MAX + 4;
+pub(crate) const MAX_ERROR_BYTES: usize = 2 + 16 + 2 + MAX_TEXT_BYTES + 4;
 
 /// The code, field name and minimum length for each field that has its own length error. Other fields use code 1.
-const LENGTHS: [(u16, &str, usize); 3] = [(2, "key", 1), (3, "value", 0), (4, "operation id", 1)];
+const LENGTH_ERRORS: [(u16, &str, usize); 3] = [(2, "key", 1), (3, "value", 0), (4, "operation id", 1)];
 
-/// The failure for a message that cannot be decoded.
 impl From<DecodeError> for ServerError {
     fn from(error: DecodeError) -> ServerError {
         match error {
@@ -34,27 +33,27 @@ impl From<DecodeError> for ServerError {
 }
 
 /// Encodes an error.
-pub fn put_error(out: &mut BytesMut, failure: &ServerError) {
-    let (code, first, second) = encoded_fields(failure);
+pub fn put_error(out: &mut BytesMut, error: &ServerError) {
+    let (code, first, second) = encoded_fields(error);
     out.put_u16_le(code);
     put_u64s(out, &[first, second]);
-    match failure {
+    match error {
         ServerError::Malformed { reason: text }
         | ServerError::Forbidden { reason: text }
         | ServerError::Unreadable { reason: text }
-        | ServerError::Other { text, .. } => put_text(out, text, TEXT_BYTES_MAX),
-        other => put_text(out, &other.to_string(), TEXT_BYTES_MAX),
+        | ServerError::Other { text, .. } => put_text(out, text, MAX_TEXT_BYTES),
+        other => put_text(out, &other.to_string(), MAX_TEXT_BYTES),
     }
-    if let ServerError::PreconditionFailed { context, .. } = failure {
+    if let ServerError::PreconditionFailed { context, .. } = error {
         put_bytes32(out, context);
     }
 }
 
-fn encoded_fields(failure: &ServerError) -> (u16, u64, u64) {
-    match *failure {
+fn encoded_fields(error: &ServerError) -> (u16, u64, u64) {
+    match *error {
         ServerError::Malformed { .. } => (1, 0, 0),
         ServerError::Length(LengthError { what, bytes, max, .. }) => {
-            let known = LENGTHS.iter().find(|(_, field, _)| *field == what);
+            let known = LENGTH_ERRORS.iter().find(|(_, field, _)| *field == what);
             (known.map_or(1, |(code, ..)| *code), bytes as u64, max as u64)
         }
         ServerError::ReservedKey => (5, 0, 0),
@@ -67,11 +66,11 @@ fn encoded_fields(failure: &ServerError) -> (u16, u64, u64) {
         ServerError::VersionLimit(VersionLimit::Bytes { bytes, max }) => (21, bytes as u64, max as u64),
         ServerError::VersionLimit(VersionLimit::Clock { entries, max }) => (22, entries as u64, max as u64),
         ServerError::OperationReused => (30, 0, 0),
-        ServerError::QuorumImpossible { requested: asked, replication_factor: copies } => {
-            (31, asked.into(), copies.into())
+        ServerError::QuorumImpossible { requested, replication_factor } => {
+            (31, requested.into(), replication_factor.into())
         }
-        ServerError::PreconditionFailed { precondition: guard, is_retry, .. } => {
-            (if is_retry { 204 } else { 32 }, u64::from(guard == Precondition::Absent), 0)
+        ServerError::PreconditionFailed { precondition, is_retry, .. } => {
+            (if is_retry { 204 } else { 32 }, u64::from(precondition == Precondition::Absent), 0)
         }
         ServerError::Unauthorized => (40, 0, 0),
         ServerError::UnsupportedVersion { min, max } => (41, min.into(), max.into()),
@@ -82,10 +81,10 @@ fn encoded_fields(failure: &ServerError) -> (u16, u64, u64) {
         ServerError::TooManyConnections { open, max } => (103, open.into(), max.into()),
         ServerError::PreconditionUnchecked { needed, got } => (104, needed.into(), got.into()),
         ServerError::TooLate { waited_ms } => (105, waited_ms.into(), 0),
-        ServerError::TooStale { max_staleness_ms: accepted_ms, staleness_ms: proven_ms } => {
-            (106, accepted_ms.into(), proven_ms.unwrap_or(UNKNOWN_STALENESS).into())
+        ServerError::TooStale { max_staleness_ms, staleness_ms } => {
+            (106, max_staleness_ms.into(), staleness_ms.unwrap_or(UNKNOWN_STALENESS).into())
         }
-        ServerError::BehindContext { responded, replicas: copies } => (107, responded.into(), copies.into()),
+        ServerError::BehindContext { responded, replicas } => (107, responded.into(), replicas.into()),
         ServerError::QuorumNotMet { needed, got } => (200, needed.into(), got.into()),
         ServerError::WalFailed { core } => (201, core.0.into(), 0),
         ServerError::Unreadable { .. } => (202, 0, 0),
@@ -102,8 +101,8 @@ pub fn get_error(from: &mut Reader) -> Result<ServerError> {
     let code = from.u16("failure code")?;
     let first = from.u64("failure number")?;
     let second = from.u64("failure number")?;
-    let text = from.text("failure text", TEXT_BYTES_MAX)?;
-    if let Some(&(_, what, min)) = LENGTHS.iter().find(|(known, ..)| *known == code) {
+    let text = from.text("failure text", MAX_TEXT_BYTES)?;
+    if let Some(&(_, what, min)) = LENGTH_ERRORS.iter().find(|(known, ..)| *known == code) {
         return Ok(ServerError::Length(LengthError { what, bytes: size(first), min, max: size(second) }));
     }
     Ok(match code {
@@ -135,7 +134,7 @@ pub fn get_error(from: &mut Reader) -> Result<ServerError> {
         105 => ServerError::TooLate { waited_ms: narrow(first)? },
         106 => ServerError::TooStale {
             max_staleness_ms: narrow(first)?,
-            staleness_ms: Some(narrow(second)?).filter(|proven_ms| *proven_ms != UNKNOWN_STALENESS),
+            staleness_ms: Some(narrow(second)?).filter(|staleness_ms| *staleness_ms != UNKNOWN_STALENESS),
         },
         107 => ServerError::BehindContext { responded: narrow(first)?, replicas: narrow(second)? },
         200 => ServerError::QuorumNotMet { needed: narrow(first)?, got: narrow(second)? },

@@ -22,7 +22,7 @@ pub const MAX_REQUEST_FRAME_BYTES: usize = 16 * 1024 * 1024 + 64 * 1024;
 pub const MAX_RESPONSE_FRAME_BYTES: usize = 64 * 1024 * 1024;
 
 const LENGTH_BYTES: usize = 4;
-const HEAD_BYTES: usize = 8 + 1;
+const ID_AND_KIND_BYTES: usize = 8 + 1;
 
 const _: () = assert!(
     MAX_VALUE_BYTES + MAX_KEY_BYTES < MAX_REQUEST_FRAME_BYTES && MAX_REQUEST_FRAME_BYTES < MAX_RESPONSE_FRAME_BYTES
@@ -74,15 +74,15 @@ impl<'a> Frame<'a> {
 
     /// XORs `mask` into the frame's kind.
     #[must_use]
-    pub fn xor_kind(self, bits: u8) -> Frame<'a> {
-        Frame { kind: self.kind ^ bits, ..self }
+    pub fn xor_kind(self, mask: u8) -> Frame<'a> {
+        Frame { kind: self.kind ^ mask, ..self }
     }
 
     #[inline]
     fn read(total: usize, mut from: Reader<'a>) -> Frame<'a> {
-        let mut head = || Ok::<_, DecodeError>((from.u32("length")?, from.u64("id")?, from.u8("kind")?));
-        let (length, id, kind) = head().expect("a frame is complete when it is read");
-        assert_eq!(LENGTH_BYTES + length as usize, total, "a frame is read alone");
+        let mut header = || Ok::<_, DecodeError>((from.u32("length")?, from.u64("id")?, from.u8("kind")?));
+        let (length, id, kind) = header().expect("a frame is complete when it is read");
+        assert_eq!(LENGTH_BYTES + length as usize, total, "the input must be exactly one frame");
         Frame { id: CorrelationId(id), kind, body: from }
     }
 }
@@ -99,7 +99,9 @@ pub fn frame_bytes(buffer: &[u8], max: usize) -> Result<Option<usize>> {
     let length = u32::from_le_bytes(*length) as usize;
     match length {
         _ if length > max => Err(DecodeError::TooLong { what: "frame", found: length, max }),
-        _ if length < HEAD_BYTES => Err(DecodeError::Truncated { what: "frame", needed: HEAD_BYTES, left: length }),
+        _ if length < ID_AND_KIND_BYTES => {
+            Err(DecodeError::Truncated { what: "frame", needed: ID_AND_KIND_BYTES, left: length })
+        }
         _ => Ok(Some(LENGTH_BYTES + length)),
     }
 }
@@ -124,8 +126,8 @@ pub fn next_frame<T>(buffer: &mut BytesMut, max: usize, read: impl FnOnce(Frame<
         return Ok(Some(decoded));
     }
     // A large frame takes over the buffer, and the few bytes after it move to a new one.
-    let behind = BytesMut::from(&buffer[total..]);
-    let mut frame = std::mem::replace(buffer, behind);
+    let rest = BytesMut::from(&buffer[total..]);
+    let mut frame = std::mem::replace(buffer, rest);
     frame.truncate(total);
     Ok(Some(read(Frame::owned(&frame.freeze()))))
 }
@@ -152,11 +154,11 @@ pub fn put_frame(out: &mut BytesMut, id: CorrelationId, rest: impl FnOnce(&mut B
 }
 
 /// XORs `mask` into the kind of an encoded frame. Does nothing if `frame` is empty.
-pub fn xor_kind(frame: &mut [u8], bits: u8) {
+pub fn xor_kind(frame: &mut [u8], mask: u8) {
     if let Some(kind) = frame.get_mut(FRAME_HEADER_BYTES - 1) {
-        *kind ^= bits;
+        *kind ^= mask;
     }
 }
 
 /// Size of the length, id and kind that precede the body of a frame.
-pub const FRAME_HEADER_BYTES: usize = LENGTH_BYTES + HEAD_BYTES;
+pub const FRAME_HEADER_BYTES: usize = LENGTH_BYTES + ID_AND_KIND_BYTES;

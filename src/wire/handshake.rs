@@ -22,7 +22,7 @@ use crate::message::ServerError;
 use crate::types::{ClusterId, CoreId, LengthError};
 
 const MAGIC: [u8; 4] = *b"SLOP";
-const HEAD_BYTES: usize = MAGIC.len() + 2;
+const HEADER_BYTES: usize = MAGIC.len() + 2;
 
 /// Maximum size of the first message in bytes, which bounds the memory of an unauthenticated connection.
 pub const MAX_HANDSHAKE_BYTES: usize = 512;
@@ -33,11 +33,11 @@ pub const MAX_HANDSHAKE_REPLY_BYTES: usize = 1_024;
 /// Maximum length of a token in bytes: enough for 128 random bytes in hexadecimal.
 pub const MAX_TOKEN_BYTES: usize = 256;
 
-const CORE_ANY: u16 = u16::MAX;
+const ANY_CORE: u16 = u16::MAX;
 
 // The first byte of a reply.
 const WELCOME: u8 = 0;
-const REFUSAL: u8 = 1;
+const REJECTION: u8 = 1;
 
 /// An inclusive range of protocol versions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -83,8 +83,8 @@ impl Features {
     }
 
     /// Whether all features of `required` are set.
-    pub fn contains(self, wanted: Features) -> bool {
-        self.intersection(wanted) == wanted
+    pub fn contains(self, required: Features) -> bool {
+        self.intersection(required) == required
     }
 }
 
@@ -206,7 +206,7 @@ impl Handshake {
     /// Encodes the kind and the core.
     pub fn put_kind_and_core(&self, out: &mut BytesMut) {
         put_variant(out, &KINDS, self.kind);
-        out.put_u16_le(self.core.map_or(CORE_ANY, |core| core.0));
+        out.put_u16_le(self.core.map_or(ANY_CORE, |core| core.0));
     }
 
     /// Decodes the message at the start of `from`.
@@ -219,7 +219,10 @@ impl Handshake {
                 versions: VersionRange { min: body.u16("lowest version")?, max: body.u16("highest version")? },
                 features: Features(body.u64("features")?),
                 kind: body.variant("kind", &KINDS)?,
-                core: Some(body.u16("core")?).filter(|&core| core != CORE_ANY).map(CoreId),
+                core: match body.u16("core")? {
+                    ANY_CORE => None,
+                    core => Some(CoreId(core)),
+                },
                 token: Token(Bytes::copy_from_slice(body.bytes16("token", MAX_TOKEN_BYTES)?)),
             })
         })
@@ -266,7 +269,7 @@ pub fn get_welcome(body: &mut Reader) -> Result<Welcome> {
         partitions: body.u16("partitions")?,
         limits: Limits {
             request_bytes: body.u32("request bytes")?,
-            response_bytes: body.u32("answer bytes")?,
+            response_bytes: body.u32("response bytes")?,
             in_flight: body.u32("in flight")?,
         },
         node: body.text("node", MAX_NODE_NAME_BYTES)?,
@@ -274,15 +277,20 @@ pub fn get_welcome(body: &mut Reader) -> Result<Welcome> {
 }
 
 /// Encodes a reply: `success_tag` followed by its fields, or the error.
-pub fn put_reply<T>(out: &mut BytesMut, accepted: u8, reply: &HandshakeResult<T>, put: impl FnOnce(&mut BytesMut, &T)) {
+pub fn put_reply<T>(
+    out: &mut BytesMut,
+    success_tag: u8,
+    reply: &HandshakeResult<T>,
+    put: impl FnOnce(&mut BytesMut, &T),
+) {
     put_message(out, MAX_HANDSHAKE_REPLY_BYTES, |out| match reply {
         Ok(reply) => {
-            out.put_u8(accepted);
+            out.put_u8(success_tag);
             put(out, reply);
         }
-        Err(failure) => {
-            out.put_u8(REFUSAL);
-            put_error(out, failure);
+        Err(error) => {
+            out.put_u8(REJECTION);
+            put_error(out, error);
         }
     });
 }
@@ -291,12 +299,12 @@ pub fn put_reply<T>(out: &mut BytesMut, accepted: u8, reply: &HandshakeResult<T>
 pub fn get_reply<T>(
     from: &[u8],
     what: &'static str,
-    accepted: u8,
+    success_tag: u8,
     get: impl FnOnce(&mut Reader) -> Result<T>,
 ) -> Decoded<HandshakeResult<T>> {
     get_message(from, what, MAX_HANDSHAKE_REPLY_BYTES, |body| match body.u8(what)? {
-        REFUSAL => Ok(Err(get_error(body)?)),
-        tag if tag == accepted => Ok(Ok(get(body)?)),
+        REJECTION => Ok(Err(get_error(body)?)),
+        tag if tag == success_tag => Ok(Ok(get(body)?)),
         tag => Err(unknown_tag(what, tag)),
     })
 }
@@ -309,8 +317,8 @@ pub fn put_message(out: &mut BytesMut, max: usize, body: impl FnOnce(&mut BytesM
     body(out);
     let length = out.len() - start;
     assert!(length <= max, "a handshake message has {length} bytes, the limit is {max}");
-    let behind = u16::try_from(length - HEAD_BYTES).expect("`max` is less than 65,536");
-    out[start + MAGIC.len()..start + HEAD_BYTES].copy_from_slice(&behind.to_le_bytes());
+    let body_bytes = u16::try_from(length - HEADER_BYTES).expect("`max` is less than 65,536");
+    out[start + MAGIC.len()..start + HEADER_BYTES].copy_from_slice(&body_bytes.to_le_bytes());
 }
 
 /// Decodes a message that [`put_message`] encoded. Returns `None` until all of it has arrived.
@@ -326,11 +334,11 @@ pub fn get_message<T>(
         found[..magic.len()].copy_from_slice(magic);
         return Err(DecodeError::BadMagic { found });
     }
-    let Some(length) = from.get(MAGIC.len()..HEAD_BYTES) else { return Ok(None) };
-    let found = HEAD_BYTES + usize::from(u16::from_le_bytes([length[0], length[1]]));
+    let Some(length) = from.get(MAGIC.len()..HEADER_BYTES) else { return Ok(None) };
+    let found = HEADER_BYTES + usize::from(u16::from_le_bytes([length[0], length[1]]));
     if found > max {
         return Err(DecodeError::TooLong { what, found, max });
     }
-    let Some(body) = from.get(HEAD_BYTES..found) else { return Ok(None) };
+    let Some(body) = from.get(HEADER_BYTES..found) else { return Ok(None) };
     Ok(Some((get(&mut Reader::new(body))?, found)))
 }

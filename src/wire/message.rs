@@ -128,9 +128,9 @@ fn malformed(reason: impl Into<String>) -> ServerError {
 pub fn validate_batch(requests: &[Request], now: WallTime) -> Result<(), ServerError> {
     for request in requests {
         request.validate()?;
-        let terms = request.options();
-        if let Some(expiry) = terms.expiry
-            && !terms.retry
+        let options = request.options();
+        if let Some(expiry) = options.expiry
+            && !options.retry
         {
             expiry.resolve(now)?;
         }
@@ -483,12 +483,12 @@ impl Request {
     /// [`Failure::Malformed`], which names the option.
     #[inline(always)]
     pub fn validate(&self) -> Result<(), ServerError> {
-        let RequestOptions { max_staleness_ms: stale_ms, replica_names: names, expiry, .. } = self.options();
+        let RequestOptions { max_staleness_ms, replica_names, expiry, .. } = self.options();
         if !matches!(self, Request::Get(_)) {
-            if stale_ms.is_some() {
+            if max_staleness_ms.is_some() {
                 return Err(malformed("only a get can have a staleness bound"));
             }
-            if names {
+            if replica_names {
                 return Err(malformed("only a get can ask for the names of the replicas that responded"));
             }
         }
@@ -588,10 +588,10 @@ impl Request {
     /// [`ServerError::TooLate`] if the request has timed out, or has exceeded [`SendTime::max_delay_ms`].
     #[inline]
     pub fn time_left(&self, waited: Duration) -> Result<Duration, ServerError> {
-        let begin_ms = self.options().send_time.map_or(0, |sent| sent.max_delay_ms);
-        let is_given_up = begin_ms != 0 && Duration::from_millis(begin_ms.into()) < waited;
+        let max_delay_ms = self.options().send_time.map_or(0, |sent| sent.max_delay_ms);
+        let is_abandoned = max_delay_ms != 0 && waited > Duration::from_millis(max_delay_ms.into());
         match self.timeout().checked_sub(waited) {
-            Some(left) if !left.is_zero() && !is_given_up => Ok(left),
+            Some(left) if !left.is_zero() && !is_abandoned => Ok(left),
             _ => Err(ServerError::TooLate { waited_ms: u32::try_from(waited.as_millis()).unwrap_or(u32::MAX) }),
         }
     }
@@ -608,10 +608,10 @@ impl Request {
 
     /// Whether the request is a conditional write.
     pub fn is_conditional(&self) -> bool {
-        let (Request::Put(Put { mode: causality, .. }) | Request::Delete(Delete { mode: causality, .. })) = self else {
+        let (Request::Put(Put { mode, .. }) | Request::Delete(Delete { mode, .. })) = self else {
             return false;
         };
-        matches!(causality, WriteMode::Unchanged(_) | WriteMode::Absent)
+        matches!(mode, WriteMode::Unchanged(_) | WriteMode::Absent)
     }
 }
 
@@ -621,45 +621,48 @@ impl RingMap {
     /// # Errors
     /// [`InvalidLayout`] names the first inconsistency.
     pub fn validate(&self) -> Result<(), InvalidLayout> {
-        let (nodes, copies) = (self.nodes.len(), usize::from(self.replication_factor));
+        let nodes = self.nodes.len();
         if !(1..=MAX_NODES).contains(&nodes) {
             return Err(InvalidLayout::NodeCount { nodes });
         }
         if let Some(node) = self.nodes.iter().find(|node| node.shard_map.count == 0) {
             return Err(InvalidLayout::NoCores { node: node.id });
         }
-        let owners = self.replicas.as_ref().map_or(usize::from(self.partitions) * copies, Vec::len);
-        let is_ring = Ring::try_new(self.partitions).is_some();
-        if !is_ring || !(1..=nodes).contains(&copies) || owners != usize::from(self.partitions) * copies {
-            return Err(InvalidLayout::ReplicaCount { replicas: owners, replication_factor: copies });
+        let replication_factor = usize::from(self.replication_factor);
+        let expected = usize::from(self.partitions) * replication_factor;
+        let replicas = self.replicas.as_ref().map_or(expected, Vec::len);
+        if Ring::try_new(self.partitions).is_none()
+            || !(1..=nodes).contains(&replication_factor)
+            || replicas != expected
+        {
+            return Err(InvalidLayout::ReplicaCount { replicas, replication_factor });
         }
-        let stray = self.replicas.iter().flatten().position(|row| nodes <= usize::from(*row));
-        match (&self.replicas, stray) {
-            (Some(owners), Some(at)) => {
-                let partition = Partition(u16::try_from(at / copies).expect("there are at most 32,768 partitions"));
-                Err(InvalidLayout::NodeIndex { partition, index: owners[at], nodes })
+        for (i, &index) in self.replicas.iter().flatten().enumerate() {
+            if usize::from(index) >= nodes {
+                let partition = u16::try_from(i / replication_factor).expect("there are at most 32,768 partitions");
+                return Err(InvalidLayout::NodeIndex { partition: Partition(partition), index, nodes });
             }
-            _ => Ok(()),
         }
+        Ok(())
     }
 }
 
 /// Hashes the value, mode and expiry of a write. A retry has the same digest as its first attempt, so a different
 /// digest reveals that the client has reused an operation id.
-pub fn write_digest(value: Option<&Value>, causality: &WriteMode, expiry: Option<Expiry>) -> u64 {
-    let (mode, token): (u8, &[u8]) = match causality {
+pub fn write_digest(value: Option<&Value>, mode: &WriteMode, expiry: Option<Expiry>) -> u64 {
+    let (mode_tag, token): (u8, &[u8]) = match mode {
         WriteMode::Blind => (0, &[]),
         WriteMode::Sibling => (1, &[]),
         WriteMode::Context(token) => (2, token),
         WriteMode::Unchanged(token) => (3, token),
         WriteMode::Absent => (4, &[]),
     };
-    let (way, time) = match expiry.filter(|_| value.is_some()) {
-        None => (0, 0),
-        Some(Expiry::After(ms)) => (1, ms),
-        Some(Expiry::At(time)) => (2, time.0),
+    let (expiry_tag, time) = match (value, expiry) {
+        (Some(_), Some(Expiry::After(ms))) => (1, ms),
+        (Some(_), Some(Expiry::At(time))) => (2, time.0),
+        _ => (0, 0),
     };
-    let kind = u64::from_le_bytes([mode, u8::from(value.is_some()), way, 0, 0, 0, 0, 0]);
+    let kind = u64::from_le_bytes([mode_tag, u8::from(value.is_some()), expiry_tag, 0, 0, 0, 0, 0]);
     let token = if token.is_empty() { 0 } else { seahash::hash(token) };
     let parts = [kind, token, seahash::hash(value.map_or(&[], Value::as_bytes)), time];
     seahash::hash(parts.map(u64::to_le_bytes).as_flattened())

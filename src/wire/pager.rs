@@ -14,10 +14,10 @@ use super::types::{Key, hash_tag};
 
 /// Maximum number of partitions that are requested but not yet returned. Each costs a round trip, so without
 /// prefetching a listing would mostly wait.
-const AHEAD: u16 = 8;
+const PREFETCH: u16 = 8;
 
 /// Replaces [`PREFETCH`] while pages are empty. Such pages need no memory, and cost little but system calls.
-const AHEAD_WHILE_EMPTY: u16 = 32;
+const PREFETCH_WHILE_EMPTY: u16 = 32;
 
 /// A position in a listing. Its text form can be stored, and any node can resume from it, even days later.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -33,7 +33,7 @@ pub struct Cursor {
 
 /// The text is not a valid [`Cursor`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("this is no cursor of a listing: pass on the text that an earlier listing has returned, unchanged")]
+#[error("invalid cursor: pass the text that an earlier listing returned, unchanged")]
 pub struct CursorError;
 
 impl Cursor {
@@ -67,12 +67,12 @@ impl Cursor {
     pub fn split(&self, parts: usize) -> Vec<Cursor> {
         let left = usize::from(self.end.saturating_sub(self.partition));
         let parts = parts.clamp(1, left.max(1));
-        let bound = |part: usize| self.partition + u16::try_from(left * part / parts).expect("no more than there are");
-        let part = |at: usize| Cursor {
+        let bound = |i: usize| self.partition + u16::try_from(left * i / parts).expect("i is at most `parts`");
+        let part = |i: usize| Cursor {
             ring: self.ring,
-            partition: bound(at),
-            end: bound(at + 1),
-            after: self.after.clone().filter(|_| at == 0),
+            partition: bound(i),
+            end: bound(i + 1),
+            after: if i == 0 { self.after.clone() } else { None },
         };
         (0..parts).map(part).collect()
     }
@@ -97,10 +97,13 @@ impl FromStr for Cursor {
             return Err(CursorError);
         };
         let digits = parts.next().filter(|key| key.len().is_multiple_of(2) && key.is_ascii()).ok_or(CursorError)?;
-        let byte = |at: usize| u8::from_str_radix(&digits[at..at + 2], 16).map_err(|_| CursorError);
+        let byte = |i: usize| u8::from_str_radix(&digits[i..i + 2], 16).map_err(|_| CursorError);
         let key = (0..digits.len()).step_by(2).map(byte).collect::<Result<Vec<u8>, _>>()?;
-        let ring = Ring::try_new(partitions).filter(|_| partition <= end && end <= partitions).ok_or(CursorError)?;
-        let after = (!key.is_empty()).then(|| Key::new(key)).transpose().map_err(|_| CursorError)?;
+        let ring = Ring::try_new(partitions).ok_or(CursorError)?;
+        if partition > end || end > partitions {
+            return Err(CursorError);
+        }
+        let after = if key.is_empty() { None } else { Some(Key::new(key).map_err(|_| CursorError)?) };
         Ok(Cursor { ring, partition, end, after })
     }
 }
@@ -110,11 +113,11 @@ impl FromStr for Cursor {
 #[derive(Debug)]
 pub struct Pager<E> {
     /// The position after the last page that was taken.
-    at: Cursor,
-    /// Partitions from this one on were not asked for.
-    next: u16,
-    /// Whether the rest of the partition at `at` is not asked for yet.
-    has_rest: bool,
+    cursor: Cursor,
+    /// The first partition that has not been requested yet.
+    next_partition: u16,
+    /// Whether the cursor's partition needs another request.
+    needs_request: bool,
     /// The number of consecutive pages without keys.
     empty_pages: u16,
     /// Results that have arrived out of order.
@@ -122,45 +125,52 @@ pub struct Pager<E> {
 }
 
 impl<E> Pager<E> {
-    /// A walk from a position to the end of its listing.
-    pub fn new(at: Cursor) -> Pager<E> {
-        Pager { next: at.partition, at, has_rest: false, empty_pages: 0, results: BTreeMap::new() }
-    }
-
-    /// The position after the last page that was taken.
-    pub fn cursor(&self) -> &Cursor {
-        &self.at
-    }
-
-    /// The next page to ask for: its partition, and the key after which it begins. `None` if enough are in flight, or
-    /// all were asked for.
-    pub fn next_request(&mut self) -> Option<(Partition, Option<Key>)> {
-        if std::mem::take(&mut self.has_rest) {
-            return Some((Partition(self.at.partition), self.at.after.clone()));
+    /// Creates a pager that lists everything from `cursor` on.
+    pub fn new(cursor: Cursor) -> Pager<E> {
+        Pager {
+            next_partition: cursor.partition,
+            cursor,
+            needs_request: false,
+            empty_pages: 0,
+            results: BTreeMap::new(),
         }
-        let ahead = self.empty_pages.clamp(AHEAD, AHEAD_WHILE_EMPTY);
-        if self.at.end <= self.next || ahead <= self.next - self.at.partition {
+    }
+
+    /// Returns the position after the last page that was taken.
+    pub fn cursor(&self) -> &Cursor {
+        &self.cursor
+    }
+
+    /// Returns the next page to request: its partition, and the key after which it starts. Returns `None` if enough
+    /// requests are in flight, or none are left.
+    pub fn next_request(&mut self) -> Option<(Partition, Option<Key>)> {
+        if std::mem::take(&mut self.needs_request) {
+            return Some((Partition(self.cursor.partition), self.cursor.after.clone()));
+        }
+        let partition = self.next_partition;
+        let prefetch = self.empty_pages.clamp(PREFETCH, PREFETCH_WHILE_EMPTY);
+        if partition >= self.cursor.end || partition - self.cursor.partition >= prefetch {
             return None;
         }
-        let partition = self.next;
-        self.next += 1;
-        Some((Partition(partition), self.at.after.clone().filter(|_| partition == self.at.partition)))
+        self.next_partition += 1;
+        let after = if partition == self.cursor.partition { self.cursor.after.clone() } else { None };
+        Some((Partition(partition), after))
     }
 
-    /// A request for a page has ended.
+    /// Records the result of a request.
     pub fn on_result(&mut self, partition: Partition, result: Result<Page, E>) {
         self.results.insert(partition, result);
     }
 
-    /// The result of the next page, if it has arrived. After an error, the walk stays where it is, and asks again.
+    /// Returns the result for the next page, if it has arrived. After an error, the same page is requested again.
     pub fn take(&mut self) -> Option<Result<Page, E>> {
-        let result = self.results.remove(&Partition(self.at.partition))?;
-        self.has_rest = true;
+        let result = self.results.remove(&Partition(self.cursor.partition))?;
+        self.needs_request = true;
         if let Ok(page) = &result {
             self.empty_pages = if page.keys.is_empty() { self.empty_pages.saturating_add(1) } else { 0 };
-            self.at.after = page.next.clone();
-            self.has_rest = page.next.is_some();
-            self.at.partition += u16::from(page.next.is_none());
+            self.cursor.after = page.next.clone();
+            self.needs_request = page.next.is_some();
+            self.cursor.partition += u16::from(page.next.is_none());
         }
         Some(result)
     }
@@ -179,46 +189,46 @@ mod tests {
     }
 
     #[test]
-    fn a_cursor_becomes_text_and_the_same_cursor_again() {
+    fn cursor_round_trips_through_text() {
         let start = Cursor::start(Ring::new(1_024), b"cart:");
         assert_eq!(start.to_string(), "1024-0-1024-");
-        let behind = start.after(key("cart:17"));
-        assert_eq!(behind.to_string(), "1024-484-1024-636172743a3137");
-        assert_eq!(cursor(&behind.to_string()), Ok(behind));
-        let wrong =
+        let resumed = start.after(key("cart:17"));
+        assert_eq!(resumed.to_string(), "1024-484-1024-636172743a3137");
+        assert_eq!(cursor(&resumed.to_string()), Ok(resumed));
+        let invalid =
             ["", "7", "1024-0-1024", "1000-0-1000-", "16-0-17-", "16-9-8-", "16-0-16-6", "16-0-16-xy", "16-0-16-é"];
-        for wrong in wrong {
-            assert_eq!(cursor(wrong), Err(CursorError), "{wrong}");
+        for invalid in invalid {
+            assert_eq!(cursor(invalid), Err(CursorError), "{invalid}");
         }
-        assert!(cursor(&format!("16-0-16-{}", "61".repeat(1_025))).is_err(), "no key is as long");
+        assert!(cursor(&format!("16-0-16-{}", "61".repeat(1_025))).is_err(), "the key is too long");
     }
 
     #[test]
-    fn keys_of_a_prefix_with_a_whole_tag_are_in_one_partition() {
+    fn prefix_with_hash_tag_lists_one_partition() {
         let ring = Ring::new(1_024);
         let start = Cursor::start(ring, b"{cart:17}/a");
-        let mut walk = Pager::<()>::new(start.clone());
-        assert_eq!(walk.next_request(), Some((ring.partition(&key("{cart:17}/apples")), None)));
-        assert_eq!((walk.next_request(), start.split(7).len()), (None, 1));
-        assert_eq!(Cursor::start(ring, b"{cart:"), Cursor::start(ring, b""), "the tag goes on");
+        let mut pager = Pager::<()>::new(start.clone());
+        assert_eq!(pager.next_request(), Some((ring.partition(&key("{cart:17}/apples")), None)));
+        assert_eq!((pager.next_request(), start.split(7).len()), (None, 1));
+        assert_eq!(Cursor::start(ring, b"{cart:"), Cursor::start(ring, b""), "the tag is incomplete");
     }
 
     #[test]
-    fn the_parts_of_a_listing_cover_it_once() {
-        let at = Cursor { partition: 3, after: Some(key("a")), ..Cursor::start(Ring::new(16), b"") };
+    fn split_cursors_cover_the_listing_once() {
+        let cursor = Cursor { partition: 3, after: Some(key("a")), ..Cursor::start(Ring::new(16), b"") };
         for parts in [0, 1, 2, 5, 13, 100] {
-            let all = at.split(parts);
+            let all = cursor.split(parts);
             assert_eq!(all.len(), parts.clamp(1, 13));
-            assert_eq!((all[0].partition, &all[0].after, all[all.len() - 1].end), (3, &at.after, 16));
+            assert_eq!((all[0].partition, &all[0].after, all[all.len() - 1].end), (3, &cursor.after, 16));
             assert!(all.windows(2).all(|pair| pair[0].end == pair[1].partition && pair[1].after.is_none()));
         }
-        let ended = Cursor { partition: 16, after: None, ..at };
-        assert!(ended.partition().is_none() && ended.split(3) == [ended.clone()]);
+        let finished = Cursor { partition: 16, after: None, ..cursor };
+        assert!(finished.partition().is_none() && finished.split(3) == [finished.clone()]);
     }
 
     /// Every page has one key. Pages arrive in the opposite order of their requests, and every third request fails.
     #[test]
-    fn pages_are_returned_in_order_whatever_order_they_arrive_in() {
+    fn pages_are_returned_in_order() {
         let ring = Ring::new(16);
         let mut all: Vec<Key> = (0..100).map(|n| key(&format!("key {n:02}"))).collect();
         all.sort_by_key(|key| (ring.partition(key), key.clone()));
@@ -226,18 +236,21 @@ mod tests {
             let is_left = |key: &&Key| ring.partition(key) == partition && Some(*key) > after.as_ref();
             let mut left = all.iter().filter(is_left).cloned();
             let keys: Vec<Key> = left.next().into_iter().collect();
-            let next = keys.first().cloned().filter(|_| left.next().is_some());
+            let next = if left.next().is_some() { keys.first().cloned() } else { None };
             (partition, Page { keys, next, ..Page::default() })
         };
-        let (mut walk, mut found, mut requests, mut errors) = (Pager::new(Cursor::start(ring, b"key")), vec![], 0, 0);
-        while walk.cursor().partition().is_some() {
-            let asked: Vec<_> = std::iter::from_fn(|| walk.next_request()).collect();
-            assert!(asked.len() <= usize::from(AHEAD));
-            for (partition, page) in asked.into_iter().rev().map(page) {
+        let mut pager = Pager::new(Cursor::start(ring, b"key"));
+        let mut found = vec![];
+        let mut requests = 0;
+        let mut errors = 0;
+        while pager.cursor().partition().is_some() {
+            let requested: Vec<_> = std::iter::from_fn(|| pager.next_request()).collect();
+            assert!(requested.len() <= usize::from(PREFETCH));
+            for (partition, page) in requested.into_iter().rev().map(page) {
                 requests += 1;
-                walk.on_result(partition, if requests % 3 == 0 { Err(()) } else { Ok(page) });
+                pager.on_result(partition, if requests % 3 == 0 { Err(()) } else { Ok(page) });
             }
-            while let Some(result) = walk.take() {
+            while let Some(result) = pager.take() {
                 match result {
                     Ok(page) => found.extend(page.keys),
                     Err(()) => errors += 1,
@@ -246,6 +259,6 @@ mod tests {
         }
         assert_eq!(errors, requests / 3);
         assert_eq!(found, all);
-        assert_eq!(walk.next_request(), None);
+        assert_eq!(pager.next_request(), None);
     }
 }

@@ -39,7 +39,7 @@ const PUT: u8 = 0x02;
 const DELETE: u8 = 0x03;
 const SIBLINGS: u8 = 0x04;
 const KEYS: u8 = 0x05;
-const MANY: u8 = 0x06;
+const BATCH: u8 = 0x06;
 const PING: u8 = 0x07;
 const INFO: u8 = 0x08;
 const RING: u8 = 0x09;
@@ -50,12 +50,12 @@ const STALENESS: u8 = 4;
 const TTL: u8 = 8;
 const EXPIRY: u8 = 16;
 const AFTER: u8 = 32;
-const SENT: u8 = 64;
+const SEND_TIME: u8 = 64;
 const NAMES: u8 = 128;
 
 /// Size of the smallest request in a batch: a read of a one-byte key.
-const REQUEST_BYTES_MIN: usize = 1 + 2 + 1 + TERMS_BYTES;
-const TERMS_BYTES: usize = 6;
+const MIN_REQUEST_BYTES: usize = 1 + 2 + 1 + OPTIONS_BYTES;
+const OPTIONS_BYTES: usize = 6;
 
 /// Size of the optional [`SendTime`] of a request, in bytes.
 pub const SEND_TIME_BYTES: usize = 4 + 2;
@@ -86,23 +86,23 @@ pub struct RequestTooLarge {
 pub fn encode_request(
     out: &mut BytesMut,
     id: CorrelationId,
-    call: &ClientRequest,
+    message: &ClientRequest,
 ) -> std::result::Result<(), RequestTooLarge> {
     let bytes = FRAME_HEADER_BYTES
-        + match call {
+        + match message {
             ClientRequest::Single(request) => request_bytes(request) - 1,
             ClientRequest::Batch(requests) => 4 + requests.iter().map(request_bytes).sum::<usize>(),
             ClientRequest::Ping | ClientRequest::Info => 0,
             ClientRequest::Ring { .. } => 16,
         };
-    if MAX_REQUEST_FRAME_BYTES < bytes {
+    if bytes > MAX_REQUEST_FRAME_BYTES {
         return Err(RequestTooLarge { bytes });
     }
     out.reserve(bytes);
-    put_frame(out, id, |out| match call {
+    put_frame(out, id, |out| match message {
         ClientRequest::Single(request) => put_request(out, request),
         ClientRequest::Batch(requests) => {
-            out.put_u8(MANY);
+            out.put_u8(BATCH);
             put_list(out, requests.iter(), put_request);
         }
         ClientRequest::Ping => out.put_u8(PING),
@@ -118,20 +118,23 @@ pub fn encode_request(
 /// Returns the encoded size of a request within a batch. Clients use it to split batches into frames.
 pub fn request_bytes(request: &Request) -> usize {
     let key = 2 + request.key().map_or(0, |key| key.as_bytes().len());
-    let RequestOptions { max_staleness_ms: stale_ms, expiry, send_time: sent, .. } = request.options();
-    let terms = TERMS_BYTES + stale_ms.map_or(0, |_| 4) + expiry.map_or(0, |_| 8) + sent.map_or(0, |_| SEND_TIME_BYTES);
-    let written = |causality: &WriteMode| {
-        let context = causality.context().map_or(0, |context| 4 + context.len());
+    let RequestOptions { max_staleness_ms, expiry, send_time, .. } = request.options();
+    let options = OPTIONS_BYTES
+        + max_staleness_ms.map_or(0, |_| 4)
+        + expiry.map_or(0, |_| 8)
+        + send_time.map_or(0, |_| SEND_TIME_BYTES);
+    let write_bytes = |mode: &WriteMode| {
+        let context = mode.context().map_or(0, |context| 4 + context.len());
         1 + context + 2 + request.operation().map_or(0, |id| id.as_bytes().len())
     };
     1 + match request {
-        Request::Get(get) => key + terms + get.after.as_ref().map_or(0, |after| 4 + after.len()),
-        Request::Put(put) => key + terms + written(&put.mode) + 4 + put.value.len(),
-        Request::Delete(delete) => key + terms + written(&delete.mode),
+        Request::Get(get) => key + options + get.after.as_ref().map_or(0, |after| 4 + after.len()),
+        Request::Put(put) => key + options + write_bytes(&put.mode) + 4 + put.value.len(),
+        Request::Delete(delete) => key + options + write_bytes(&delete.mode),
         Request::Siblings(_) => key,
         Request::ListKeys(keys) => {
             let after = keys.after.as_ref().map_or(0, |after| after.as_bytes().len());
-            2 + 2 + keys.prefix.len() + 2 + after + 2 + terms
+            2 + 2 + keys.prefix.len() + 2 + after + 2 + options
         }
     }
 }
@@ -142,7 +145,7 @@ pub fn put_request(out: &mut BytesMut, request: &Request) {
         Request::Get(get) => {
             out.put_u8(GET);
             put_key(out, &get.key);
-            put_terms(out, get.options, flag(get.after.is_some(), AFTER));
+            put_options(out, get.options, flag(get.after.is_some(), AFTER));
             if let Some(after) = &get.after {
                 put_bytes32(out, after);
             }
@@ -150,16 +153,16 @@ pub fn put_request(out: &mut BytesMut, request: &Request) {
         Request::Put(put) => {
             out.put_u8(PUT);
             put_key(out, &put.key);
-            put_terms(out, put.options, 0);
-            put_causality(out, &put.mode);
+            put_options(out, put.options, 0);
+            put_write_mode(out, &put.mode);
             put_operation(out, put.operation.as_ref());
             put_bytes32(out, put.value.as_bytes());
         }
         Request::Delete(delete) => {
             out.put_u8(DELETE);
             put_key(out, &delete.key);
-            put_terms(out, delete.options, 0);
-            put_causality(out, &delete.mode);
+            put_options(out, delete.options, 0);
+            put_write_mode(out, &delete.mode);
             put_operation(out, delete.operation.as_ref());
         }
         Request::Siblings(key) => {
@@ -169,7 +172,7 @@ pub fn put_request(out: &mut BytesMut, request: &Request) {
         Request::ListKeys(keys) => {
             out.put_u8(KEYS);
             put_range(out, keys.partition, &keys.prefix, keys.after.as_ref(), keys.limit);
-            put_terms(out, keys.options, 0);
+            put_options(out, keys.options, 0);
         }
     }
 }
@@ -181,15 +184,15 @@ pub fn put_request(out: &mut BytesMut, request: &Request) {
 /// with an error and read the next frame.
 pub fn decode_request(mut frame: Frame<'_>) -> Result<ClientRequest> {
     let body = &mut frame.body;
-    let call = match frame.kind {
-        MANY => ClientRequest::Batch(body.list("batch", MAX_BATCH_KEYS, REQUEST_BYTES_MIN, get_batched)?),
+    let message = match frame.kind {
+        BATCH => ClientRequest::Batch(body.list("batch", MAX_BATCH_KEYS, MIN_REQUEST_BYTES, get_batched)?),
         PING => ClientRequest::Ping,
         INFO => ClientRequest::Info,
         RING => ClientRequest::Ring { known: get_layout_id(body)? },
         kind => ClientRequest::Single(get_request(body, kind)?),
     };
     body.finish()?;
-    Ok(call)
+    Ok(message)
 }
 
 fn get_batched(from: &mut Reader) -> Result<Request> {
@@ -204,28 +207,29 @@ pub fn get_request(from: &mut Reader, kind: u8) -> Result<Request> {
     Ok(match kind {
         GET => {
             let key = from.key()?;
-            let (terms, flags) = get_terms(from, AFTER)?;
-            Request::Get(Get { key, options: terms, after: (flags != 0).then(|| from.context()).transpose()? })
+            let (options, flags) = get_options(from, AFTER)?;
+            let after = if flags & AFTER == 0 { None } else { Some(from.context()?) };
+            Request::Get(Get { key, options, after })
         }
         PUT => Request::Put(Put {
             key: from.key()?,
-            options: get_terms(from, 0)?.0,
-            mode: get_causality(from)?,
+            options: get_options(from, 0)?.0,
+            mode: get_write_mode(from)?,
             operation: from.operation()?,
             value: from.value()?,
         }),
         DELETE => Request::Delete(Delete {
             key: from.key()?,
-            options: get_terms(from, 0)?.0,
-            mode: get_causality(from)?,
+            options: get_options(from, 0)?.0,
+            mode: get_write_mode(from)?,
             operation: from.operation()?,
         }),
         SIBLINGS => Request::Siblings(from.key()?),
         KEYS => {
             let (partition, prefix, after, limit) = get_range(from)?;
-            Request::ListKeys(ListKeys { partition, prefix, after, limit, options: get_terms(from, 0)?.0 })
+            Request::ListKeys(ListKeys { partition, prefix, after, limit, options: get_options(from, 0)?.0 })
         }
-        tag => return Err(unknown_tag("kind of call", tag)),
+        tag => return Err(unknown_tag("request kind", tag)),
     })
 }
 
@@ -239,97 +243,90 @@ pub fn put_range(out: &mut BytesMut, partition: Partition, prefix: &[u8], after:
 
 /// Decodes the partition, prefix, start key and limit of a listing.
 pub fn get_range(from: &mut Reader) -> Result<(Partition, Bytes, Option<Key>, u16)> {
-    let (partition, prefix) = (from.partition()?, from.bytes16("prefix", MAX_KEY_BYTES)?);
-    let (prefix, after) = (from.to_bytes(prefix), from.key_or_none()?);
-    Ok((partition, prefix, after, from.u16("limit")?))
+    let partition = from.partition()?;
+    let prefix = from.bytes16("prefix", MAX_KEY_BYTES)?;
+    Ok((partition, from.to_bytes(prefix), from.key_or_none()?, from.u16("limit")?))
 }
 
 /// Encodes request options. `extra_flags` announce fields that follow the options.
-fn put_terms(out: &mut BytesMut, terms: RequestOptions, others: u8) {
-    let (expiry, time) = match terms.expiry {
+fn put_options(out: &mut BytesMut, options: RequestOptions, extra_flags: u8) {
+    let (expiry, time) = match options.expiry {
         None => (0, None),
         Some(Expiry::After(ms)) => (TTL, Some(ms)),
         Some(Expiry::At(time)) => (EXPIRY, Some(time.0)),
     };
-    out.put_u8(terms.quorum);
+    out.put_u8(options.quorum);
     out.put_u8(
-        flag(terms.strict, STRICT)
-            | flag(terms.retry, RETRY)
-            | flag(terms.max_staleness_ms.is_some(), STALENESS)
-            | flag(terms.send_time.is_some(), SENT)
-            | flag(terms.replica_names, NAMES)
+        flag(options.strict, STRICT)
+            | flag(options.retry, RETRY)
+            | flag(options.max_staleness_ms.is_some(), STALENESS)
+            | flag(options.send_time.is_some(), SEND_TIME)
+            | flag(options.replica_names, NAMES)
             | expiry
-            | others,
+            | extra_flags,
     );
-    out.put_u32_le(terms.timeout_ms);
-    if let Some(stale_ms) = terms.max_staleness_ms {
-        out.put_u32_le(stale_ms);
+    out.put_u32_le(options.timeout_ms);
+    if let Some(max_staleness_ms) = options.max_staleness_ms {
+        out.put_u32_le(max_staleness_ms);
     }
     if let Some(time) = time {
         out.put_u64_le(time);
     }
-    if let Some(SendTime { sent_at_ms: at_ms, max_delay_ms: begin_ms }) = terms.send_time {
-        out.put_u32_le(at_ms);
-        out.put_u16_le(begin_ms);
+    if let Some(SendTime { sent_at_ms, max_delay_ms }) = options.send_time {
+        out.put_u32_le(sent_at_ms);
+        out.put_u16_le(max_delay_ms);
     }
 }
 
 /// Decodes request options, and returns which of `extra_flags` are set.
 #[inline(always)]
-fn get_terms(from: &mut Reader, others: u8) -> Result<(RequestOptions, u8)> {
+fn get_options(from: &mut Reader, extra_flags: u8) -> Result<(RequestOptions, u8)> {
     let quorum = from.u8("quorum")?;
-    let flags = from.flags("flags of terms", STRICT | RETRY | STALENESS | TTL | EXPIRY | SENT | NAMES | others)?;
-    let is_set = |flag| flags & flag != 0;
-    if is_set(TTL) && is_set(EXPIRY) {
-        return Err(unknown_tag("flags of terms", flags));
+    let known = STRICT | RETRY | STALENESS | TTL | EXPIRY | SEND_TIME | NAMES | extra_flags;
+    let flags = from.flags("option flags", known)?;
+    if flags & TTL != 0 && flags & EXPIRY != 0 {
+        return Err(unknown_tag("option flags", flags));
     }
-    let (strict, retry, names) = (is_set(STRICT), is_set(RETRY), is_set(NAMES));
-    let deadline_ms = from.u32("deadline")?;
-    let stale_ms = is_set(STALENESS).then(|| from.u32("staleness")).transpose()?;
-    let expiry = match flags & (TTL | EXPIRY) {
-        0 => None,
-        TTL => Some(Expiry::After(from.u64("time to live")?)),
-        _ => Some(Expiry::At(WallTime(from.u64("expires at")?))),
-    };
-    let sent = match flags & SENT {
-        0 => None,
-        _ => Some(SendTime { sent_at_ms: from.u32("time")?, max_delay_ms: from.u16("time to begin")? }),
-    };
-    Ok((
-        RequestOptions {
-            quorum,
-            strict,
-            retry,
-            timeout_ms: deadline_ms,
-            max_staleness_ms: stale_ms,
-            send_time: sent,
-            expiry,
-            replica_names: names,
+    let options = RequestOptions {
+        quorum,
+        strict: flags & STRICT != 0,
+        retry: flags & RETRY != 0,
+        replica_names: flags & NAMES != 0,
+        timeout_ms: from.u32("timeout")?,
+        max_staleness_ms: if flags & STALENESS == 0 { None } else { Some(from.u32("staleness")?) },
+        expiry: match flags & (TTL | EXPIRY) {
+            0 => None,
+            TTL => Some(Expiry::After(from.u64("time to live")?)),
+            _ => Some(Expiry::At(WallTime(from.u64("expires at")?))),
         },
-        flags & others,
-    ))
+        send_time: match flags & SEND_TIME {
+            0 => None,
+            _ => Some(SendTime { sent_at_ms: from.u32("send time")?, max_delay_ms: from.u16("maximum delay")? }),
+        },
+    };
+    Ok((options, flags & extra_flags))
 }
 
-fn put_causality(out: &mut BytesMut, causality: &WriteMode) {
-    out.put_u8(match causality {
+fn put_write_mode(out: &mut BytesMut, mode: &WriteMode) {
+    out.put_u8(match mode {
         WriteMode::Blind => 0,
         WriteMode::Sibling => 1,
         WriteMode::Context(_) => 2,
         WriteMode::Unchanged(_) => 3,
         WriteMode::Absent => 4,
     });
-    if let Some(context) = causality.context() {
+    if let Some(context) = mode.context() {
         put_bytes32(out, context);
     }
 }
 
-fn get_causality(from: &mut Reader) -> Result<WriteMode> {
-    match from.u8("causality")? {
+fn get_write_mode(from: &mut Reader) -> Result<WriteMode> {
+    match from.u8("write mode")? {
         0 => Ok(WriteMode::Blind),
         1 => Ok(WriteMode::Sibling),
         2 => Ok(WriteMode::Context(from.context()?)),
         3 => Ok(WriteMode::Unchanged(from.context()?)),
         4 => Ok(WriteMode::Absent),
-        tag => Err(unknown_tag("causality", tag)),
+        tag => Err(unknown_tag("write mode", tag)),
     }
 }

@@ -43,37 +43,37 @@ use crate::message::{
 use crate::ring_map::{get_ring_map, put_ring_map};
 use crate::types::{ClusterId, CoreId, Dot, WallTime};
 
-const FOUND: u8 = 0x81;
-const WRITTEN: u8 = 0x82;
-const COPIES: u8 = 0x84;
+const READ: u8 = 0x81;
+const WRITE: u8 = 0x82;
+const VERSIONS: u8 = 0x84;
 const PAGE: u8 = 0x85;
-const MANY: u8 = 0x86;
+const BATCH: u8 = 0x86;
 const PONG: u8 = 0x87;
 const INFO: u8 = 0x88;
 const RING: u8 = 0x89;
 /// The frame kind of an error response.
 pub const ERROR_KIND: u8 = 0xff;
 
-const LEVEL_BYTES: usize = 9;
+const QUORUM_BYTES: usize = 9;
 const HEDGED: u8 = 1;
-const REDUCED: u8 = 2;
-const UNSEEN: u8 = 4;
+const DEGRADED: u8 = 2;
+const BEHIND_CONTEXT: u8 = 4;
 const SATURATED: u8 = 8;
 const NAMES: u8 = 16;
 const NEVER: u64 = 0;
-const SIBLING_BYTES_MIN: usize = DOT_BYTES + 16 + 4;
-const COPY_BYTES_MIN: usize = DOT_BYTES + 2 + 16 + 2 + 1;
+const MIN_SIBLING_BYTES: usize = DOT_BYTES + 16 + 4;
+const MIN_VERSION_BYTES: usize = DOT_BYTES + 2 + 16 + 2 + 1;
 
 /// Appends a response to `out` as one frame, without any other allocation. A result that does not fit into the frame is
 /// replaced by [`ServerError::ReplyTooLarge`], which does not affect the other results of a batch.
-pub fn encode_response(out: &mut BytesMut, id: CorrelationId, answer: &ClientResponse) {
-    match answer {
+pub fn encode_response(out: &mut BytesMut, id: CorrelationId, response: &ClientResponse) {
+    match response {
         ClientResponse::Single(outcome) => {
             let (outcome, bytes) = limit_size(outcome, MAX_RESPONSE_FRAME_BYTES - FRAME_HEADER_BYTES);
             out.reserve(FRAME_HEADER_BYTES + bytes);
             put_frame(out, id, |out| put_outcome(out, &outcome));
         }
-        ClientResponse::Batch(outcomes) => put_frame(out, id, |out| put_many(out, outcomes)),
+        ClientResponse::Batch(outcomes) => put_frame(out, id, |out| put_batch(out, outcomes)),
         ClientResponse::Pong => put_frame(out, id, |out| out.put_u8(PONG)),
         ClientResponse::Info(info) => put_frame(out, id, |out| put_info(out, info)),
         ClientResponse::Ring(map) => put_frame(out, id, |out| {
@@ -84,13 +84,13 @@ pub fn encode_response(out: &mut BytesMut, id: CorrelationId, answer: &ClientRes
 }
 
 /// Encodes a batch. Space for an error is reserved for every result, so that a large one cannot crowd out later ones.
-fn put_many(out: &mut BytesMut, outcomes: &[Outcome]) {
+fn put_batch(out: &mut BytesMut, outcomes: &[Outcome]) {
     let reserved = outcomes.len() * (1 + MAX_ERROR_BYTES);
-    let mut room = (MAX_RESPONSE_FRAME_BYTES - FRAME_HEADER_BYTES - 4).saturating_sub(reserved);
-    out.put_u8(MANY);
+    let mut available = (MAX_RESPONSE_FRAME_BYTES - FRAME_HEADER_BYTES - 4).saturating_sub(reserved);
+    out.put_u8(BATCH);
     put_list(out, outcomes.iter(), |out, outcome| {
-        let (outcome, bytes) = limit_size(outcome, room);
-        room = room.saturating_sub(bytes);
+        let (outcome, bytes) = limit_size(outcome, available);
+        available = available.saturating_sub(bytes);
         out.reserve(1 + bytes);
         put_outcome(out, &outcome);
     });
@@ -99,60 +99,60 @@ fn put_many(out: &mut BytesMut, outcomes: &[Outcome]) {
 /// Returns an outcome that fits into `available` bytes, and its size. An oversized reply becomes an error, and an
 /// oversized error loses its context.
 #[inline]
-pub fn limit_size(outcome: &Outcome, room: usize) -> (Cow<'_, Outcome>, usize) {
+pub fn limit_size(outcome: &Outcome, available: usize) -> (Cow<'_, Outcome>, usize) {
     let bytes = outcome_bytes(outcome);
-    let failure = match outcome {
-        _ if bytes <= room => return (Cow::Borrowed(outcome), bytes),
-        Err(ServerError::PreconditionFailed { precondition: guard, is_retry, .. }) => {
-            ServerError::PreconditionFailed { precondition: *guard, is_retry: *is_retry, context: Bytes::new() }
+    let error = match outcome {
+        _ if bytes <= available => return (Cow::Borrowed(outcome), bytes),
+        Err(ServerError::PreconditionFailed { precondition, is_retry, .. }) => {
+            ServerError::PreconditionFailed { precondition: *precondition, is_retry: *is_retry, context: Bytes::new() }
         }
         Err(_) => return (Cow::Borrowed(outcome), bytes),
         Ok(_) => ServerError::ReplyTooLarge { bytes: bytes as u64, max: MAX_RESPONSE_FRAME_BYTES as u64 },
     };
-    (Cow::Owned(Err(failure)), MAX_ERROR_BYTES)
+    (Cow::Owned(Err(error)), MAX_ERROR_BYTES)
 }
 
 /// Returns the encoded size of a reply, or an upper bound for an error.
 fn outcome_bytes(outcome: &Outcome) -> usize {
     match outcome {
-        Ok(Reply::Read(found)) => {
-            let siblings = found.siblings.iter().map(|sibling| SIBLING_BYTES_MIN + sibling.value.len());
-            let names: usize = found.replica_names.iter().map(|name| 2 + name.len()).sum();
-            let owners = if found.replica_names.is_empty() { 0 } else { 4 + names };
-            LEVEL_BYTES + 4 + found.context.len() + 4 + siblings.sum::<usize>() + owners
+        Ok(Reply::Read(read)) => {
+            let siblings = read.siblings.iter().map(|sibling| MIN_SIBLING_BYTES + sibling.value.len());
+            let names: usize = read.replica_names.iter().map(|name| 2 + name.len()).sum();
+            let names_bytes = if read.replica_names.is_empty() { 0 } else { 4 + names };
+            QUORUM_BYTES + 4 + read.context.len() + 4 + siblings.sum::<usize>() + names_bytes
         }
-        Ok(Reply::Write(written)) => {
-            let superseded = DOT_BYTES * written.superseded.len();
-            LEVEL_BYTES + 1 + DOT_BYTES + 16 + 4 + written.context.len() + 4 + superseded
+        Ok(Reply::Write(write)) => {
+            let superseded = DOT_BYTES * write.superseded.len();
+            QUORUM_BYTES + 1 + DOT_BYTES + 16 + 4 + write.context.len() + 4 + superseded
         }
-        Ok(Reply::Siblings(copies)) => {
-            4 + copies.context.len() + 4 + copies.versions.iter().map(copy_bytes).sum::<usize>()
+        Ok(Reply::Siblings(list)) => {
+            4 + list.context.len() + 4 + list.versions.iter().map(version_bytes).sum::<usize>()
         }
         Ok(Reply::Keys(page)) => {
             let keys = page.next.iter().chain(&page.keys).map(|key| 2 + key.as_bytes().len());
-            LEVEL_BYTES + 2 + 4 + keys.sum::<usize>()
+            QUORUM_BYTES + 2 + 4 + keys.sum::<usize>()
         }
         Err(ServerError::PreconditionFailed { context, .. }) => MAX_ERROR_BYTES + context.len(),
         Err(_) => MAX_ERROR_BYTES,
     }
 }
 
-fn copy_bytes(copy: &VersionInfo) -> usize {
-    let node = copy.node.floor_char_boundary(MAX_NODE_NAME_BYTES);
-    let operation = copy.operation.as_ref().map_or(0, |id| id.as_bytes().len());
-    COPY_BYTES_MIN + node + operation + copy.value.as_ref().map_or(0, |value| 4 + value.len())
+fn version_bytes(version: &VersionInfo) -> usize {
+    let node = version.node.floor_char_boundary(MAX_NODE_NAME_BYTES);
+    let operation = version.operation.as_ref().map_or(0, |id| id.as_bytes().len());
+    MIN_VERSION_BYTES + node + operation + version.value.as_ref().map_or(0, |value| 4 + value.len())
 }
 
 /// Encodes the kind and the body of an outcome.
 pub fn put_outcome(out: &mut BytesMut, outcome: &Outcome) {
     match outcome {
-        Ok(Reply::Read(found)) => put_found(out, found),
-        Ok(Reply::Write(written)) => put_written(out, written),
-        Ok(Reply::Siblings(copies)) => put_copies(out, copies),
+        Ok(Reply::Read(read)) => put_read(out, read),
+        Ok(Reply::Write(write)) => put_write(out, write),
+        Ok(Reply::Siblings(list)) => put_versions(out, list),
         Ok(Reply::Keys(page)) => put_page(out, page),
-        Err(failure) => {
+        Err(error) => {
             out.put_u8(ERROR_KIND);
-            put_error(out, failure);
+            put_error(out, error);
         }
     }
 }
@@ -160,8 +160,8 @@ pub fn put_outcome(out: &mut BytesMut, outcome: &Outcome) {
 /// Decodes the response to a client request.
 pub fn decode_response(mut frame: Frame<'_>) -> Result<ClientResponse> {
     let body = &mut frame.body;
-    let answer = match frame.kind {
-        MANY => ClientResponse::Batch(body.list("batch", MAX_BATCH_KEYS, 1, |body| {
+    let response = match frame.kind {
+        BATCH => ClientResponse::Batch(body.list("batch", MAX_BATCH_KEYS, 1, |body| {
             let kind = body.u8("kind in a batch")?;
             get_outcome(body, kind)
         })?),
@@ -171,69 +171,74 @@ pub fn decode_response(mut frame: Frame<'_>) -> Result<ClientResponse> {
         kind => ClientResponse::Single(get_outcome(body, kind)?),
     };
     body.finish()?;
-    Ok(answer)
+    Ok(response)
 }
 
 /// Decodes the body of a reply or error of the given `kind`.
 pub fn get_outcome(from: &mut Reader, kind: u8) -> Result<Outcome> {
     Ok(match kind {
-        FOUND => Ok(Reply::Read(get_found(from)?)),
-        WRITTEN => Ok(Reply::Write(get_written(from)?)),
-        COPIES => Ok(Reply::Siblings(get_copies(from)?)),
+        READ => Ok(Reply::Read(get_read(from)?)),
+        WRITE => Ok(Reply::Write(get_write(from)?)),
+        VERSIONS => Ok(Reply::Siblings(get_versions(from)?)),
         PAGE => Ok(Reply::Keys(get_page(from)?)),
         ERROR_KIND => Err(get_error(from)?),
-        tag => return Err(unknown_tag("kind of answer", tag)),
+        tag => return Err(unknown_tag("response kind", tag)),
     })
 }
 
-fn put_found(out: &mut BytesMut, found: &ReadResult) {
-    out.put_u8(FOUND);
-    put_level(out, found.quorum, flag(!found.replica_names.is_empty(), NAMES));
-    put_bytes32(out, &found.context);
-    put_list(out, found.siblings.iter(), |out, sibling| {
+fn put_read(out: &mut BytesMut, read: &ReadResult) {
+    out.put_u8(READ);
+    put_quorum(out, read.quorum, flag(!read.replica_names.is_empty(), NAMES));
+    put_bytes32(out, &read.context);
+    put_list(out, read.siblings.iter(), |out, sibling| {
         put_dot(out, sibling.dot);
         put_times(out, sibling.written_at, sibling.expires_at);
         put_bytes32(out, sibling.value.as_bytes());
     });
-    if !found.replica_names.is_empty() {
-        put_list(out, found.replica_names.iter(), |out, owner| put_text(out, owner, MAX_NODE_NAME_BYTES));
+    if !read.replica_names.is_empty() {
+        put_list(out, read.replica_names.iter(), |out, name| put_text(out, name, MAX_NODE_NAME_BYTES));
     }
 }
 
-fn get_found(from: &mut Reader) -> Result<ReadResult> {
-    let (level, flags) = get_level(from, NAMES)?;
+fn get_read(from: &mut Reader) -> Result<ReadResult> {
+    let (quorum, flags) = get_quorum(from, NAMES)?;
     Ok(ReadResult {
-        quorum: level,
+        quorum,
         context: from.context()?,
-        siblings: from.list("siblings", UNLIMITED, SIBLING_BYTES_MIN, |from| {
-            let (dot, (written_at, expires_at)) = (get_dot(from)?, get_times(from)?);
+        siblings: from.list("siblings", UNLIMITED, MIN_SIBLING_BYTES, |from| {
+            let dot = get_dot(from)?;
+            let (written_at, expires_at) = get_times(from)?;
             Ok(Sibling { dot, written_at, expires_at, value: from.value()? })
         })?,
         replica_names: match flags {
             0 => vec![],
-            _ => from.list("owners", u8::MAX.into(), 2, |from| from.text("owner", MAX_NODE_NAME_BYTES))?,
+            _ => {
+                from.list("replica names", u8::MAX.into(), 2, |from| from.text("replica name", MAX_NODE_NAME_BYTES))?
+            }
         },
     })
 }
 
-fn put_written(out: &mut BytesMut, written: &WriteResult) {
-    out.put_u8(WRITTEN);
-    put_level(out, written.quorum, 0);
-    out.put_u8(written.deduplicated.into());
-    put_dot(out, written.dot);
-    put_times(out, written.written_at, written.expires_at);
-    put_bytes32(out, &written.context);
-    if written.incomplete {
-        let dots = [&written.superseded[..], &[Dot::NONE]].concat();
+fn put_write(out: &mut BytesMut, write: &WriteResult) {
+    out.put_u8(WRITE);
+    put_quorum(out, write.quorum, 0);
+    out.put_u8(write.deduplicated.into());
+    put_dot(out, write.dot);
+    put_times(out, write.written_at, write.expires_at);
+    put_bytes32(out, &write.context);
+    if write.incomplete {
+        let dots = [&write.superseded[..], &[Dot::NONE]].concat();
         put_list(out, dots.iter(), |out, dot| put_dot(out, *dot));
     } else {
-        put_list(out, written.superseded.iter(), |out, dot| put_dot(out, *dot));
+        put_list(out, write.superseded.iter(), |out, dot| put_dot(out, *dot));
     }
 }
 
-fn get_written(from: &mut Reader) -> Result<WriteResult> {
-    let (level, remembered) = (get_level(from, 0)?.0, from.flag("flags of a write")?);
-    let (dot, (written_at, expires_at)) = (get_dot(from)?, get_times(from)?);
+fn get_write(from: &mut Reader) -> Result<WriteResult> {
+    let (quorum, _) = get_quorum(from, 0)?;
+    let deduplicated = from.flag("write flags")?;
+    let dot = get_dot(from)?;
+    let (written_at, expires_at) = get_times(from)?;
     let context = from.context()?;
     let mut superseded: SmallVec<[Dot; 1]> = from.list("dots", UNLIMITED, DOT_BYTES, get_dot)?;
     // A trailing zero dot marks the list as incomplete.
@@ -241,57 +246,45 @@ fn get_written(from: &mut Reader) -> Result<WriteResult> {
     if incomplete {
         superseded.pop();
     }
-    Ok(WriteResult {
-        quorum: level,
-        deduplicated: remembered,
-        incomplete,
-        dot,
-        written_at,
-        expires_at,
-        context,
-        superseded,
-    })
+    Ok(WriteResult { quorum, deduplicated, incomplete, dot, written_at, expires_at, context, superseded })
 }
 
-fn put_copies(out: &mut BytesMut, copies: &VersionList) {
-    out.put_u8(COPIES);
-    put_bytes32(out, &copies.context);
-    put_list(out, copies.versions.iter(), |out, copy| {
-        put_dot(out, copy.dot);
-        put_text(out, &copy.node, MAX_NODE_NAME_BYTES);
-        put_times(out, copy.written_at, copy.expires_at);
-        put_operation(out, copy.operation.as_ref());
-        put_option(out, copy.value.as_ref(), |out, value| put_bytes32(out, value.as_bytes()));
+fn put_versions(out: &mut BytesMut, list: &VersionList) {
+    out.put_u8(VERSIONS);
+    put_bytes32(out, &list.context);
+    put_list(out, list.versions.iter(), |out, version| {
+        put_dot(out, version.dot);
+        put_text(out, &version.node, MAX_NODE_NAME_BYTES);
+        put_times(out, version.written_at, version.expires_at);
+        put_operation(out, version.operation.as_ref());
+        put_option(out, version.value.as_ref(), |out, value| put_bytes32(out, value.as_bytes()));
     });
 }
 
-fn get_copies(from: &mut Reader) -> Result<VersionList> {
+fn get_versions(from: &mut Reader) -> Result<VersionList> {
     let context = from.context()?;
-    let copies = from.list("copies", UNLIMITED, COPY_BYTES_MIN, |from| {
-        let (dot, node) = (get_dot(from)?, from.text("node", MAX_NODE_NAME_BYTES)?);
-        let ((written_at, expires_at), operation) = (get_times(from)?, from.operation()?);
-        Ok(VersionInfo {
-            dot,
-            node,
-            written_at,
-            expires_at,
-            operation,
-            value: from.option("flags of a copy", Reader::value)?,
-        })
+    let versions = from.list("versions", UNLIMITED, MIN_VERSION_BYTES, |from| {
+        let dot = get_dot(from)?;
+        let node = from.text("node", MAX_NODE_NAME_BYTES)?;
+        let (written_at, expires_at) = get_times(from)?;
+        let operation = from.operation()?;
+        let value = from.option("version flags", Reader::value)?;
+        Ok(VersionInfo { dot, node, written_at, expires_at, operation, value })
     })?;
-    Ok(VersionList { versions: copies, context })
+    Ok(VersionList { versions, context })
 }
 
 fn put_page(out: &mut BytesMut, page: &Page) {
     out.put_u8(PAGE);
-    put_level(out, page.quorum, 0);
+    put_quorum(out, page.quorum, 0);
     put_key_or_none(out, page.next.as_ref());
     put_list(out, page.keys.iter(), put_key);
 }
 
 fn get_page(from: &mut Reader) -> Result<Page> {
-    let (level, next) = (get_level(from, 0)?.0, from.key_or_none()?);
-    Ok(Page { keys: from.list("keys", MAX_PAGE_KEYS, 2 + 1, Reader::key)?, next, quorum: level })
+    let (quorum, _) = get_quorum(from, 0)?;
+    let next = from.key_or_none()?;
+    Ok(Page { keys: from.list("keys", MAX_PAGE_KEYS, 2 + 1, Reader::key)?, next, quorum })
 }
 
 fn put_info(out: &mut BytesMut, info: &NodeInfo) {
@@ -320,40 +313,37 @@ fn get_info(from: &mut Reader) -> Result<NodeInfo> {
 }
 
 /// Encodes a quorum report. `extra_flags` announce fields that follow it.
-fn put_level(out: &mut BytesMut, level: QuorumReport, others: u8) {
-    let flags = flag(level.hedged, HEDGED)
-        | flag(level.degraded, REDUCED)
-        | flag(level.behind_context, UNSEEN)
-        | flag(level.saturated, SATURATED)
-        | others;
-    out.put_slice(&[level.n, level.required, level.replicas, level.fallbacks, flags]);
-    out.put_u32_le(level.staleness_ms.unwrap_or(UNKNOWN_STALENESS));
+fn put_quorum(out: &mut BytesMut, quorum: QuorumReport, extra_flags: u8) {
+    let flags = flag(quorum.hedged, HEDGED)
+        | flag(quorum.degraded, DEGRADED)
+        | flag(quorum.behind_context, BEHIND_CONTEXT)
+        | flag(quorum.saturated, SATURATED)
+        | extra_flags;
+    out.put_slice(&[quorum.n, quorum.required, quorum.replicas, quorum.fallbacks, flags]);
+    out.put_u32_le(quorum.staleness_ms.unwrap_or(UNKNOWN_STALENESS));
 }
 
 /// Decodes a quorum report, and returns which of `extra_flags` are set.
-fn get_level(from: &mut Reader, others: u8) -> Result<(QuorumReport, u8)> {
-    let [n, quorum, owners, fallbacks, flags] = from.array("level")?;
-    if flags & !(HEDGED | REDUCED | UNSEEN | SATURATED | others) != 0 {
-        return Err(unknown_tag("flags of a level", flags));
+fn get_quorum(from: &mut Reader, extra_flags: u8) -> Result<(QuorumReport, u8)> {
+    let [n, required, replicas, fallbacks, flags] = from.array("quorum report")?;
+    if flags & !(HEDGED | DEGRADED | BEHIND_CONTEXT | SATURATED | extra_flags) != 0 {
+        return Err(unknown_tag("quorum flags", flags));
     }
-    let stale_ms = Some(from.u32("staleness")?).filter(|stale_ms| *stale_ms != UNKNOWN_STALENESS);
-    let is_set = |flag| flags & flag != 0;
-    let (hedged, reduced) = (is_set(HEDGED), is_set(REDUCED));
-    let (unseen, saturated) = (is_set(UNSEEN), is_set(SATURATED));
-    Ok((
-        QuorumReport {
-            n,
-            required: quorum,
-            replicas: owners,
-            fallbacks,
-            hedged,
-            degraded: reduced,
-            staleness_ms: stale_ms,
-            behind_context: unseen,
-            saturated,
+    let quorum = QuorumReport {
+        n,
+        required,
+        replicas,
+        fallbacks,
+        hedged: flags & HEDGED != 0,
+        degraded: flags & DEGRADED != 0,
+        behind_context: flags & BEHIND_CONTEXT != 0,
+        saturated: flags & SATURATED != 0,
+        staleness_ms: match from.u32("staleness")? {
+            UNKNOWN_STALENESS => None,
+            ms => Some(ms),
         },
-        flags & others,
-    ))
+    };
+    Ok((quorum, flags & extra_flags))
 }
 
 fn put_times(out: &mut BytesMut, written_at: WallTime, expires_at: Option<WallTime>) {
@@ -361,8 +351,12 @@ fn put_times(out: &mut BytesMut, written_at: WallTime, expires_at: Option<WallTi
 }
 
 fn get_times(from: &mut Reader) -> Result<(WallTime, Option<WallTime>)> {
-    let (written_at, expires_at) = (from.u64("written at")?, from.u64("expires at")?);
-    Ok((WallTime(written_at), Some(WallTime(expires_at)).filter(|_| expires_at != NEVER)))
+    let written_at = WallTime(from.u64("written at")?);
+    let expires_at = match from.u64("expires at")? {
+        NEVER => None,
+        ms => Some(WallTime(ms)),
+    };
+    Ok((written_at, expires_at))
 }
 
 /// A zero-copy summary of a response, as returned by [`peek`].
@@ -400,16 +394,16 @@ pub fn peek(from: &[u8]) -> Result<Option<(CorrelationId, Peek<'_>, usize)>> {
     };
     let bytes = frame.bytes();
     let peek = match frame.kind {
-        FOUND => found(frame.body)?,
-        WRITTEN => Peek::Write,
+        READ => peek_read(frame.body)?,
+        WRITE => Peek::Write,
         ERROR_KIND => Peek::Error(get_error(&mut frame.body)?),
         kind => Peek::Other { kind },
     };
     Ok(Some((frame.id, peek, bytes)))
 }
 
-fn found(mut body: Reader<'_>) -> Result<Peek<'_>> {
-    body.take("level", LEVEL_BYTES)?;
+fn peek_read(mut body: Reader<'_>) -> Result<Peek<'_>> {
+    body.take("quorum report", QUORUM_BYTES)?;
     let context = body.bytes32("context", MAX_CONTEXT_BYTES)?;
     let siblings = body.u32("siblings")?;
     Ok(Peek::Read { siblings, context })

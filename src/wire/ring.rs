@@ -32,7 +32,7 @@ impl Ring {
     /// # Panics
     /// If `partitions` is not a power of two. Use [`Ring::try_new`] for input that has not been validated.
     pub const fn new(partitions: u16) -> Ring {
-        assert!(partitions.is_power_of_two(), "a ring has a power of two of partitions");
+        assert!(partitions.is_power_of_two(), "the number of partitions must be a power of two");
         Ring { partitions }
     }
 
@@ -121,23 +121,23 @@ pub enum InvalidLayout {
     #[error("N = {n}, R = {r}, W = {w}: N must be 1 to {MAX_REPLICATION_FACTOR}, and R and W must be 1 to N")]
     Quorums { n: u8, r: u8, w: u8 },
     #[error(
-        "{replicas} owners with {replication_factor} copies give no power of two of partitions up to {MAX_PARTITIONS}"
+        "{replicas} replicas at replication factor {replication_factor} are not a power of two of partitions up to {MAX_PARTITIONS}"
     )]
     ReplicaCount { replicas: usize, replication_factor: usize },
-    #[error("partition {partition} is owned by row {index}, but the layout has {nodes} rows")]
+    #[error("partition {partition} is assigned to node index {index}, but the layout has {nodes} nodes")]
     NodeIndex { partition: Partition, index: u16, nodes: usize },
-    #[error("node {node} owns partition {partition} twice")]
+    #[error("node {node} is listed twice as a replica of partition {partition}")]
     DuplicateReplica { partition: Partition, node: NodeId },
     #[error("the layout came with hash {claimed:016x}, but its contents have hash {found:016x}")]
     Hash { claimed: u64, found: u64 },
-    #[error("the owners of partition {partition} are in {found} zones, but could be in {needed}")]
+    #[error("the replicas of partition {partition} are in {found} zones, but could be in {needed}")]
     Zones { partition: Partition, found: usize, needed: usize },
-    #[error("node {node} owns {found} partitions, but its share is {min} to {max}")]
+    #[error("node {node} has {found} partitions, but its share is {min} to {max}")]
     Load { node: NodeId, found: u32, min: u32, max: u32 },
     #[error("node {node} has no cores")]
     NoCores { node: NodeId },
     #[error("layout {found} does not follow layout {previous}")]
     Number { found: u64, previous: u64 },
-    #[error("the layout has {found} partitions, but the cluster was founded with {expected}")]
+    #[error("the layout has {found} partitions, but the cluster was bootstrapped with {expected}")]
     Partitions { found: u16, expected: u16 },
 }

@@ -21,13 +21,13 @@ use crate::types::NodeId;
 /// Maximum number of replicas of all partitions together.
 pub const MAX_TOTAL_REPLICAS: usize = MAX_PARTITIONS as usize * MAX_REPLICATION_FACTOR as usize;
 
-const ADDRESS_BYTES_MIN: usize = 1 + 4 + 2;
+const MIN_ADDRESS_BYTES: usize = 1 + 4 + 2;
 
-const NODE_BYTES_MIN: usize = 8 + 2 + ADDRESS_BYTES_MIN + 2 + 8 + 1;
+const MIN_NODE_BYTES: usize = 8 + 2 + MIN_ADDRESS_BYTES + 2 + 8 + 1;
 
 /// Encodes a layout id.
-pub fn put_layout_id(out: &mut impl BufMut, stamp: LayoutId) {
-    put_u64s(out, &[stamp.number, stamp.hash]);
+pub fn put_layout_id(out: &mut impl BufMut, id: LayoutId) {
+    put_u64s(out, &[id.number, id.hash]);
 }
 
 /// Decodes a layout id.
@@ -36,13 +36,13 @@ pub fn get_layout_id(from: &mut Reader) -> Result<LayoutId> {
 }
 
 /// Encodes the preference lists of all partitions.
-pub fn put_replicas(out: &mut impl BufMut, owners: &[u16]) {
-    put_list(out, owners.iter(), |out, owner| out.put_u16_le(*owner));
+pub fn put_replicas(out: &mut impl BufMut, replicas: &[u16]) {
+    put_list(out, replicas.iter(), |out, index| out.put_u16_le(*index));
 }
 
 /// Decodes the preference lists of all partitions.
 pub fn get_replicas(from: &mut Reader) -> Result<Vec<u16>> {
-    from.list("owners", MAX_TOTAL_REPLICAS, 2, |from| from.u16("owner"))
+    from.list("replicas", MAX_TOTAL_REPLICAS, 2, |from| from.u16("replica"))
 }
 
 /// Encodes a ring map.
@@ -66,8 +66,8 @@ pub fn get_ring_map(from: &mut Reader) -> Result<RingMap> {
     let map = RingMap {
         layout_id: get_layout_id(from)?,
         partitions: from.u16("partitions")?,
-        replication_factor: from.u8("copies")?,
-        nodes: from.list("nodes", MAX_NODES, NODE_BYTES_MIN, get_node)?,
+        replication_factor: from.u8("replication factor")?,
+        nodes: from.list("nodes", MAX_NODES, MIN_NODE_BYTES, get_node)?,
         replicas: from.option("flags of a ring", get_replicas)?,
     };
     map.validate()?;

@@ -73,7 +73,7 @@ fn check_length(what: &'static str, bytes: usize, min: usize, max: usize) -> Res
 
 /// Keys up to this length are stored inline, so cloning them needs no allocation or atomic operation. With the length
 /// and the enum tag they take 32 bytes.
-const KEY_BYTES_INLINE: usize = 30;
+const MAX_INLINE_KEY_BYTES: usize = 30;
 
 const _: () = assert!(size_of::<Key>() == 40);
 
@@ -92,7 +92,7 @@ pub struct Key {
 /// Equal keys always have the same variant, and unused bytes are zero. So equality can be derived.
 #[derive(Clone, PartialEq, Eq)]
 enum KeyBytes {
-    Short { length: u8, bytes: [u8; KEY_BYTES_INLINE] },
+    Short { length: u8, bytes: [u8; MAX_INLINE_KEY_BYTES] },
     Long(Arc<[u8]>),
 }
 
@@ -107,8 +107,8 @@ impl Key {
         check_length("key", bytes.len(), 1, MAX_KEY_BYTES)?;
         let ring_hash = ring_hash(bytes);
         let bytes = match u8::try_from(bytes.len()) {
-            Ok(length) if bytes.len() <= KEY_BYTES_INLINE => {
-                let mut short = [0; KEY_BYTES_INLINE];
+            Ok(length) if bytes.len() <= MAX_INLINE_KEY_BYTES => {
+                let mut short = [0; MAX_INLINE_KEY_BYTES];
                 short[..bytes.len()].copy_from_slice(bytes);
                 KeyBytes::Short { length, bytes: short }
             }
@@ -152,7 +152,7 @@ fn ring_hash(key: &[u8]) -> u64 {
 pub fn hash_tag(key: &[u8]) -> Option<&[u8]> {
     let from = key.iter().position(|byte| *byte == b'{')? + 1;
     let length = key[from..].iter().position(|byte| *byte == b'}')?;
-    (0 < length).then(|| &key[from..from + length])
+    if length == 0 { None } else { Some(&key[from..from + length]) }
 }
 
 impl AsRef<[u8]> for Key {
@@ -238,9 +238,9 @@ impl From<Value> for Bytes {
 
 impl fmt::Debug for Value {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let shown = &self.0[..self.0.len().min(32)];
-        write!(f, "\"{}\"", shown.escape_ascii())?;
-        if shown.len() < self.0.len() { write!(f, "..({} bytes)", self.0.len()) } else { Ok(()) }
+        let prefix = &self.0[..self.0.len().min(32)];
+        write!(f, "\"{}\"", prefix.escape_ascii())?;
+        if prefix.len() < self.0.len() { write!(f, "..({} bytes)", self.0.len()) } else { Ok(()) }
     }
 }
 
@@ -405,8 +405,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_key_is_compared_and_hashed_as_its_bytes(one in key_bytes(), other in key_bytes()) {
-            let (key, other_key) = (Key::new(&one).unwrap(), Key::new(&other).unwrap());
+        fn keys_compare_and_hash_as_their_bytes(one in key_bytes(), other in key_bytes()) {
+            let key = Key::new(&one).unwrap();
+            let other_key = Key::new(&other).unwrap();
             prop_assert_eq!(key.as_bytes(), &one[..]);
             prop_assert_eq!(key.cmp(&other_key), one.cmp(&other));
             prop_assert_eq!(key == other_key, one == other);
@@ -417,16 +418,16 @@ mod tests {
     }
 
     #[test]
-    fn short_keys_are_stored_inline_and_copies_of_long_keys_share_memory() {
+    fn short_keys_are_inline_and_long_keys_shared() {
         let is_inline = |key: &Key| {
             let start = std::ptr::from_ref(key) as usize;
             (start..start + size_of::<Key>()).contains(&(key.as_bytes().as_ptr() as usize))
         };
-        for length in [1, KEY_BYTES_INLINE, KEY_BYTES_INLINE + 1, MAX_KEY_BYTES] {
+        for length in [1, MAX_INLINE_KEY_BYTES, MAX_INLINE_KEY_BYTES + 1, MAX_KEY_BYTES] {
             let key = Key::new(vec![7; length]).unwrap();
             let copy = key.clone();
-            assert_eq!(is_inline(&copy), length <= KEY_BYTES_INLINE, "{length} bytes");
-            assert_eq!(key.as_bytes().as_ptr() == copy.as_bytes().as_ptr(), KEY_BYTES_INLINE < length);
+            assert_eq!(is_inline(&copy), length <= MAX_INLINE_KEY_BYTES, "{length} bytes");
+            assert_eq!(key.as_bytes().as_ptr() == copy.as_bytes().as_ptr(), length > MAX_INLINE_KEY_BYTES);
         }
     }
 
@@ -434,8 +435,8 @@ mod tests {
     fn a_key_has_1_to_1024_bytes() {
         assert!(Key::new("").is_err());
         assert!(Key::new(vec![0; MAX_KEY_BYTES]).is_ok());
-        let refused = Key::new(vec![0; MAX_KEY_BYTES + 1]).unwrap_err();
-        assert_eq!(refused.to_string(), "key has 1025 bytes, allowed are 1 to 1024");
+        let error = Key::new(vec![0; MAX_KEY_BYTES + 1]).unwrap_err();
+        assert_eq!(error.to_string(), "key has 1025 bytes, allowed are 1 to 1024");
     }
 
     #[test]
@@ -445,7 +446,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_that_are_not_text_are_shown_escaped() {
+    fn binary_keys_are_displayed_escaped() {
         assert_eq!(Key::new(vec![b'a', 0xff]).unwrap().to_string(), r#""a\xff""#);
     }
 }

@@ -237,7 +237,7 @@ async fn interrupted_listing_prints_resume_command() {
     assert!(failed.message.contains("\n0 keys were listed. For the rest, run: "), "{}", failed.message);
     let (_, cursor) = failed.message.split_once(" --after ").unwrap();
     assert_eq!(shell.keys(&["--prefix", "{a}", "--after", cursor]).await.0, "{a}\n");
-    assert!(Keys::from_args(&["keys"], &["--after", "yesterday"]).unwrap_err().output.contains("no cursor"));
+    assert!(Keys::from_args(&["keys"], &["--after", "yesterday"]).unwrap_err().output.contains("invalid cursor"));
 }
 
 async fn populated() -> Shell {

@@ -138,23 +138,25 @@ impl ServerError {
     }
 }
 
-fn too_stale_message(accepted_ms: u32, proven_ms: Option<u32>) -> String {
-    let proven = match proven_ms {
-        Some(proven_ms) => format!("can be {proven_ms} ms old"),
+fn too_stale_message(max_staleness_ms: u32, staleness_ms: Option<u32>) -> String {
+    let age = match staleness_ms {
+        Some(staleness_ms) => format!("can be {staleness_ms} ms old"),
         None => "can be of any age".to_owned(),
     };
-    format!("too stale: the data {proven}, and the read accepts {accepted_ms} ms. Too few owners respond to prove more")
+    format!(
+        "too stale: the data {age}, and the read accepts {max_staleness_ms} ms. Too few owners respond to prove more"
+    )
 }
 
-/// What a refused guard says.
-fn precondition_message(guard: Precondition, is_retry: bool) -> String {
-    let (reason, advice) = match guard {
+fn precondition_message(precondition: Precondition, is_retry: bool) -> String {
+    let (reason, advice) = match precondition {
         Precondition::Absent => ("the key has a value", ""),
         Precondition::Unchanged => ("the key has changed since it was read", ": read it again, and decide anew"),
     };
-    match is_retry {
-        true => format!("{reason}, so this retry wrote nothing. An earlier try may have: read the key to find out"),
-        false => format!("nothing was written, because {reason}{advice}"),
+    if is_retry {
+        format!("{reason}, so this retry wrote nothing. An earlier try may have: read the key to find out")
+    } else {
+        format!("nothing was written, because {reason}{advice}")
     }
 }
 

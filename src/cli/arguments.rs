@@ -1,5 +1,5 @@
-//! Extends argh: `--version`, `--option=value`, exit code 2 for wrong use, an error for arguments that are not UTF-8,
-//! and the hidden words for shells and `man`.
+//! Argument parsing on top of argh. Adds `--version`, `--option=value`, exit code 2 for usage errors, an error for
+//! arguments that are not UTF-8, and the hidden subcommands for shell completions and the man page.
 
 use std::ffi::OsString;
 
@@ -9,8 +9,8 @@ use sloop_wire::handshake::{SUPPORTED_VERSIONS, VersionRange};
 
 use super::man;
 
-/// Reads a command line, including the name of the program. Returns an `EarlyExit` if the command line is invalid, or
-/// only asks for a text, such as the help.
+/// Parses a command line that includes the program name. Returns an [`EarlyExit`] if it is invalid, or if it only asks
+/// for text such as the help.
 pub(super) fn parse<T: FromArgs>(arguments: impl Iterator<Item = OsString>) -> Result<T, EarlyExit> {
     let words =
         split_values(arguments.skip(1).enumerate().map(utf8_argument).collect::<Result<Vec<String>, String>>()?);
@@ -24,7 +24,7 @@ pub(super) fn parse<T: FromArgs>(arguments: impl Iterator<Item = OsString>) -> R
     Err(EarlyExit { output, status: Ok(()) })
 }
 
-/// Which program this is, and what it works with (docs/UPGRADING.md).
+/// Returns the version of the binary, its protocol and its data format (docs/UPGRADING.md).
 fn version() -> String {
     let VersionRange { min, max } = SUPPORTED_VERSIONS;
     let protocol = if min == max { max.to_string() } else { format!("{min} to {max}") };
@@ -36,11 +36,11 @@ fn version() -> String {
     )
 }
 
-fn utf8_argument((at, argument): (usize, OsString)) -> Result<String, String> {
+fn utf8_argument((index, argument): (usize, OsString)) -> Result<String, String> {
     argument.into_string().map_err(|bytes| {
         format!(
             "argument {} is not UTF-8: \"{}\". Use --hex for binary keys, and --file for binary values",
-            at + 1,
+            index + 1,
             bytes.as_encoded_bytes().escape_ascii()
         )
     })

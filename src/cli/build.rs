@@ -1,4 +1,4 @@
-//! Names the commit that is built, for `sloop --version` and the metrics: `BUILD_COMMIT`, or "unknown".
+//! Sets `BUILD_COMMIT` to the git commit, or to "unknown", for `sloop --version` and the metrics.
 
 use std::path::Path;
 use std::process::Command;
@@ -9,19 +9,19 @@ fn main() {
     println!("cargo::rustc-env=BUILD_COMMIT={}", &commit[..commit.len().min(12)]);
 }
 
-/// What `cargo package` has noted in the archive of a crate.
+/// Returns the commit that `cargo package` has recorded in a crate archive.
 fn packaged() -> Option<String> {
-    let noted = std::fs::read_to_string(".cargo_vcs_info.json").ok()?;
-    noted.split('"').skip_while(|word| *word != "sha1").nth(2).map(str::to_owned)
+    let vcs_info = std::fs::read_to_string(".cargo_vcs_info.json").ok()?;
+    vcs_info.split('"').skip_while(|word| *word != "sha1").nth(2).map(str::to_owned)
 }
 
-/// What git says of the repository whose root this is: an archive may have been unpacked within another one. Only
-/// release builds are made anew for each commit.
+/// Returns the commit of the checkout, if this is the root of one; an archive may have been unpacked inside an
+/// unrelated repository. Only release builds are rebuilt for every commit.
 fn checked_out() -> Option<String> {
     if std::env::var("PROFILE").as_deref() != Ok("release") || !Path::new("../../.git").exists() {
         return None;
     }
-    // The log of HEAD grows with each commit and checkout. A path that is not there would mean a build each time.
+    // The reflog changes with every commit and checkout. Cargo would rebuild every time if the path did not exist.
     let log = git(&["rev-parse", "--git-path", "logs/HEAD"])?;
     if Path::new(&log).exists() {
         println!("cargo::rerun-if-changed={log}");

@@ -1,4 +1,4 @@
-//! Formats keys, values, sizes and times for people.
+//! Human-readable formatting and parsing of keys, values, sizes and durations.
 
 use std::iter;
 
@@ -12,12 +12,12 @@ use sloop_client::{Key, QuorumReport};
 use super::command::{CliError, CommandOutput};
 use super::terminal::escape;
 
-/// Formats a size.
+/// Formats a size in binary units.
 pub(super) fn bytes(bytes: u64) -> String {
     ByteSize(bytes).display().iec().to_string()
 }
 
-/// Formats a duration, with about two digits.
+/// Formats a duration with one decimal place.
 pub(super) fn age(millis: u64) -> String {
     let tenths = |tenths: u64| format!("{}.{}", tenths / 10, tenths % 10);
     match millis {
@@ -28,7 +28,7 @@ pub(super) fn age(millis: u64) -> String {
     }
 }
 
-/// Formats a number that a node may not have sent.
+/// Formats a number, or "?" if the node did not report it.
 pub(super) fn or_unknown(number: Option<u64>, shown: impl FnOnce(u64) -> String) -> String {
     number.map_or_else(|| "?".to_owned(), shown)
 }
@@ -54,7 +54,7 @@ pub(super) fn table<R: Into<Vec<String>>>(
     }
 }
 
-/// Parses the key on a command line.
+/// Parses a key argument.
 pub(super) fn key(text: &str, hex: bool) -> Result<Key, CliError> {
     Key::new(decode_argument("key", text, hex)?).map_err(CliError::usage)
 }
@@ -79,14 +79,14 @@ fn decode_argument(what: &str, text: &str, hex: bool) -> Result<Vec<u8>, CliErro
     hex::decode(text).map_err(|error| CliError::usage(format!("the {what} {text:?} is not hexadecimal: {error}")))
 }
 
-/// Parses the context that an option has.
+/// Decodes the base64 context in an option.
 pub(super) fn context(option: &str, text: &str) -> Result<Bytes, CliError> {
     BASE64.decode(text).map(Bytes::from).map_err(|error| {
         CliError::usage(format!("{option} is not a context that `sloop get --context` has printed: {error}"))
     })
 }
 
-/// The key for JSON output: as text if it is text, and always in base64.
+/// Returns the JSON fields of a key: lossy UTF-8, and exact base64.
 pub(super) fn key_fields(key: &Key) -> Json {
     let bytes = key.as_bytes();
     json!({ "key": String::from_utf8_lossy(bytes), "keyBase64": BASE64.encode(bytes) })
@@ -118,7 +118,7 @@ pub(super) fn merge_json(mut object: Json, more: Json) -> Json {
     object
 }
 
-/// A word as a shell takes it.
+/// Quotes a word for a POSIX shell, if necessary.
 pub(super) fn shell_quote(word: &str) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "/._-:,=+@".contains(c);
     if !word.is_empty() && word.chars().all(is_plain) {

@@ -1,8 +1,8 @@
-//! The command line: each run has one subcommand.
+//! The `sloop` command line.
 //!
-//! Exit codes: 0 success, 1 not found or refused, 2 wrong use, 3 the node is not a member of its cluster any more.
-//! Results go to standard output, errors to standard error. It is not an error if the reader closes the pipe (`sloop
-//! keys | head`).
+//! The exit code is 0 for success, 1 if something was not found or failed, 2 for a usage error, and 3 if the node is no
+//! longer a member of its cluster. Results go to standard output and errors to standard error. A closed pipe, as in
+//! `sloop keys | head`, is not an error.
 
 mod terminal;
 mod command;
@@ -100,24 +100,24 @@ impl Command {
     }
 }
 
-/// Runs one command line, including the name of the program.
+/// Runs a command line that includes the program name, and returns the exit code.
 pub fn main(arguments: impl Iterator<Item = OsString>) -> ExitCode {
     // Data directories, backups and dumps hold values in plain text. The mask also covers the files that libraries
     // create. The few public files get their permissions explicitly.
     umask(Mode::RWXG | Mode::RWXO);
     match arguments::parse::<Sloop>(arguments) {
-        Ok(sloop) => end(sloop.command.run()),
-        Err(exit) if exit.status.is_ok() => end(Ok(CommandOutput::from(exit.output))),
-        Err(exit) => end(Err(CliError::usage(exit.output))),
+        Ok(sloop) => finish(sloop.command.run()),
+        Err(exit) if exit.status.is_ok() => finish(Ok(CommandOutput::from(exit.output))),
+        Err(exit) => finish(Err(CliError::usage(exit.output))),
     }
 }
 
-fn end(result: Result<CommandOutput, CliError>) -> ExitCode {
-    let failed = match result.map(|output| print_stdout(&output.0)) {
+fn finish(result: Result<CommandOutput, CliError>) -> ExitCode {
+    let error = match result.map(|output| print_stdout(&output.0)) {
         Ok(Ok(())) => return ExitCode::SUCCESS,
         Ok(Err(error)) => CliError::failure(format!("standard output: {error}")),
-        Err(failed) => failed,
+        Err(error) => error,
     };
-    logging::print_error(&failed.message);
-    ExitCode::from(failed.code)
+    logging::print_error(&error.message);
+    ExitCode::from(error.code)
 }

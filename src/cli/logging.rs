@@ -1,7 +1,7 @@
-//! Writes the log of a node to standard error, as text for people or as one JSON object on each line.
+//! Logging to standard error, as plain text or as JSON lines.
 //!
-//! A thread of its own writes the lines. If standard error is full, closed or slow, lines are lost and counted, but the
-//! node never waits.
+//! A dedicated thread writes the lines. If standard error is full, closed or slow, lines are dropped and counted, so
+//! the node never blocks on its log.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -22,49 +22,49 @@ use tracing_subscriber::{Layer, Registry, reload};
 use super::config::{Config, LogFormat};
 use super::terminal::{self, escape};
 
-/// Lines that may wait to be written. If the node logs faster than standard error accepts lines, lines are lost.
+/// Capacity of the queue. If the node logs faster than standard error accepts lines, the excess is dropped.
 const MAX_QUEUED_LINES: usize = 4_096;
 
-/// How long the end of the node waits for the log.
+/// How long shutdown waits for the queue to drain.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The log of this process. All clones share it.
+/// A handle to the logger of this process.
 #[derive(Clone)]
 pub(super) struct Logger {
     lines: LogQueue,
     level: reload::Handle<Targets, Registry>,
 }
 
-/// The channel to the thread that writes.
+/// The sending side of the queue to the writer thread.
 #[derive(Clone)]
 struct LogQueue {
     queue: flume::Sender<Line>,
     lost: DroppedLines,
-    /// Whether journald reads the log. Each line then begins with its priority, as in sd-daemon(3).
+    /// Whether journald reads the log. Each line then starts with its priority, as in sd-daemon(3).
     have_priorities: bool,
 }
 
 enum Line {
     Logged(Vec<u8>),
-    /// Responds when all earlier lines are written.
+    /// A marker that is acknowledged once all earlier lines have been written.
     Flush(flume::Sender<()>),
 }
 
-/// Counts lost lines.
+/// Counts dropped lines.
 #[derive(Clone)]
 struct DroppedLines {
     all: Counter,
-    /// Lost lines that the log has not reported yet.
+    /// Number of dropped lines that have not been reported in the log yet.
     unreported: Arc<AtomicU64>,
 }
 
 impl Logger {
-    /// Starts the log with this configuration, and logs its warnings. `lost` counts lost lines. A process may call this
-    /// only once.
+    /// Starts the logger and logs the warnings of the configuration. `lost` counts dropped lines. Panics if called
+    /// twice.
     pub(super) fn start(config: &Config, lost: Counter) -> io::Result<Logger> {
         let (queue, queued) = flume::bounded(MAX_QUEUED_LINES);
-        // The standard library holds a lock while it writes. A thread that waited for the lock would wait for the
-        // reader of standard error.
+        // `io::stderr()` holds a lock while it writes, so any other thread that used it would block on a slow reader
+        // too.
         let log = File::from(io::stderr().as_fd().try_clone_to_owned()?);
         let lost = DroppedLines { all: lost, unreported: Arc::default() };
         let lines = LogQueue { queue, lost: lost.clone(), have_priorities: is_journal(&log) };
@@ -80,7 +80,9 @@ impl Logger {
             LogFormat::Json => format.json().flatten_event(true).boxed(),
         };
         tracing_subscriber::registry().with(filter).with(format).init();
-        config.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+        for warning in &config.warnings {
+            tracing::warn!("{warning}");
+        }
         Ok(Logger { lines, level })
     }
 
@@ -89,7 +91,7 @@ impl Logger {
         self.level.reload(filter(level)).expect("the subscriber lives as long as the process");
     }
 
-    /// Waits until all lines are written, for a second or two at most.
+    /// Waits until all queued lines have been written, for at most two seconds.
     pub(super) fn flush(&self) {
         let (done, written) = flume::bounded(1);
         if self.lines.queue.send_timeout(Line::Flush(done), FLUSH_TIMEOUT).is_ok() {
@@ -135,11 +137,11 @@ impl LogQueue {
 }
 
 fn filter(level: &str) -> Targets {
-    level.parse().expect("the configuration has tried it")
+    level.parse().expect("the configuration has validated the level")
 }
 
-/// Writes a line to standard output on a thread of its own, so that neither the node nor the log waits for the reader,
-/// and the line does not wait for the log. If standard output fails, the line goes to the log.
+/// Writes a line to standard output from a separate thread, so that a slow reader blocks neither the node nor the log.
+/// If the write fails, the line is logged instead.
 pub(super) fn announce(line: &str) {
     let text = format!("{}\n", escape(line.as_bytes()));
     let warn = |error: io::Error, line: &str| {
@@ -156,8 +158,8 @@ pub(super) fn announce(line: &str) {
     }
 }
 
-/// Writes why the process ends to standard error. journald gets it as an error. A failure is ignored, because there is
-/// nowhere to report it.
+/// Prints the fatal error of the process to standard error, with error priority under journald. A failure to print is
+/// ignored, because there is nowhere to report it.
 pub(super) fn print_error(message: &str) {
     let text = format!("sloop: {}\n", message.trim_end()).into_bytes();
     let text = if is_journal(io::stderr()) { with_syslog_priority(&text, Level::ERROR) } else { text };
@@ -166,11 +168,11 @@ pub(super) fn print_error(message: &str) {
 
 /// Whether systemd has connected the stream to journald.
 fn is_journal(log: impl AsFd) -> bool {
-    let here = fstat(log).map(|stat| format!("{}:{}", stat.st_dev, stat.st_ino));
-    here.is_ok_and(|here| std::env::var("JOURNAL_STREAM").is_ok_and(|journal| journal == here))
+    let stream = fstat(log).map(|stat| format!("{}:{}", stat.st_dev, stat.st_ino));
+    stream.is_ok_and(|stream| std::env::var("JOURNAL_STREAM").is_ok_and(|journal| journal == stream))
 }
 
-/// Adds a syslog priority to the beginning of each line.
+/// Prefixes each line with a syslog priority.
 fn with_syslog_priority(text: &[u8], level: Level) -> Vec<u8> {
     let priority = match level {
         Level::ERROR => b"<3>",
@@ -181,7 +183,7 @@ fn with_syslog_priority(text: &[u8], level: Level) -> Vec<u8> {
     text.split_inclusive(|&byte| byte == b'\n').flat_map(|line| [priority, line].concat()).collect()
 }
 
-/// Receives one event with each write.
+/// Receives one formatted event per write.
 struct EventWriter<'a> {
     lines: &'a LogQueue,
     level: Level,

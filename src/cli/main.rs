@@ -1,9 +1,9 @@
-//! Parses the command line and calls one subcommand.
+//! The entry point of the `sloop` binary.
 
 use std::process::ExitCode;
 
-/// What a flush frees on the store thread was allocated on a core, entry by entry: glibc's arenas pay for that with
-/// locks and scattered memory (docs/RESULTS.md, changes that paid).
+/// A flush frees on the I/O thread what a worker allocated entry by entry. glibc's arenas handle that pattern with lock
+/// contention and fragmentation (docs/RESULTS.md).
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

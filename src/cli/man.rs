@@ -1,22 +1,22 @@
-//! Shell completions and the manual page. Both are generated from the help texts of the commands.
+//! Shell completions and the man page, both generated from the help texts of the commands.
 //!
 //! The completions in `systemd/package/` call `sloop __complete WORDS`. `systemd/package/sloop.1` is the output of
-//! `sloop __man`, and a test compares both.
+//! `sloop __man`, which a test keeps up to date.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
 
 use argh::FromArgs;
 
-/// The column at which descriptions begin in a help.
+/// The column at which descriptions start in argh's help output.
 const DESCRIPTION_COLUMN: usize = 20;
 
-/// The end of the manual page, after all commands.
-const END: &str = "\
+/// The sections of the man page that follow the commands.
+const FOOTER: &str = "\
 .SH ENVIRONMENT
 .TP
 .B SLOOP_ADDR, SLOOP_HTTP_ADDR
-addresses of nodes, in place of \\-\\-addr and \\-\\-http
+addresses of nodes, instead of \\-\\-addr and \\-\\-http
 .TP
 .B SLOOP_TOKEN, SLOOP_TOKEN_FILE
 the authentication token, or a file with it
@@ -27,7 +27,7 @@ a TOML file with the settings of a node
 .B SLOOP_\\fISETTING\\fP
 a setting of a node, such as SLOOP_DATA_DIR
 .SH EXIT STATUS
-0: done. 1: not found, refused, or failed. 2: wrong options or configuration. 3: the node has left its cluster.
+0: success. 1: not found, or failed. 2: invalid options or configuration. 3: the node has left its cluster.
 .SH SEE ALSO
 .I /usr/share/doc/sloop
 ";
@@ -42,7 +42,7 @@ struct Help {
     commands: Vec<Row>,
 }
 
-/// An entry of a help text: a name, and its description.
+/// A row of a help text.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Row {
     name: String,
@@ -50,7 +50,7 @@ struct Row {
 }
 
 impl Help {
-    /// The help of a command, such as `["cluster", "status"]`, if there is one.
+    /// Returns the help of a command such as `["cluster", "status"]`, if it exists.
     fn of<T: FromArgs>(command: &[&str]) -> Option<Help> {
         let exit = T::from_args(&["sloop"], &[command, &["--help"]].concat()).err()?;
         exit.status.is_ok().then(|| Help::read(&exit.output))
@@ -79,7 +79,7 @@ impl Help {
 /// Parses a line of a table: a new row, or the continuation of the last description.
 fn add(rows: &mut Vec<Row>, line: &str) {
     let (name, about) = match line.char_indices().nth(DESCRIPTION_COLUMN) {
-        Some((at, _)) => line.split_at(at),
+        Some((index, _)) => line.split_at(index),
         None => (line, ""),
     };
     let (name, about) = match name.trim().is_empty() {
@@ -95,7 +95,7 @@ fn add(rows: &mut Vec<Row>, line: &str) {
     }
 }
 
-/// The completions of the last word, each with its description after a tab.
+/// Returns the completions of the last word, one per line, each followed by a tab and its description.
 pub(super) fn completions<T: FromArgs>(words: &[&str]) -> String {
     let (last, before) = words.split_last().unwrap_or((&"", &[]));
     let mut help = Help::of::<T>(&[]).unwrap_or_default();
@@ -106,10 +106,10 @@ pub(super) fn completions<T: FromArgs>(words: &[&str]) -> String {
             help = Help::of::<T>(&command).unwrap_or_default();
         }
     }
-    // After an option with a value, the next word is the value, and there are no completions. The usage shows a switch
-    // as `[--name]`.
-    let waits = |word: &&str| word.starts_with("--") && *word != "--" && !help.usage.contains(&format!("[{word}]"));
-    if before.last().is_some_and(waits) {
+    // There are no completions for the value of an option. The usage line shows a switch as `[--name]`.
+    let takes_value =
+        |word: &&str| word.starts_with("--") && *word != "--" && !help.usage.contains(&format!("[{word}]"));
+    if before.last().is_some_and(takes_value) {
         return String::new();
     }
     let names = |row: &Row| {
@@ -118,11 +118,11 @@ pub(super) fn completions<T: FromArgs>(words: &[&str]) -> String {
         names.into_iter().map(move |name| (name, about.clone()))
     };
     let rows = help.commands.iter().chain(help.options.iter().filter(|_| last.starts_with('-')));
-    let fitting = rows.flat_map(names).filter(|(name, _)| name.starts_with(last));
-    fitting.fold(String::new(), |text, (name, about)| text + &format!("{name}\t{about}\n"))
+    let matches = rows.flat_map(names).filter(|(name, _)| name.starts_with(last));
+    matches.fold(String::new(), |text, (name, about)| text + &format!("{name}\t{about}\n"))
 }
 
-/// The manual page: all commands with their options, in the format of `man`.
+/// Renders the man page in roff.
 pub(super) fn page<T: FromArgs>() -> String {
     let root = Help::of::<T>(&[]).unwrap_or_default();
     let mut page = format!(
@@ -134,7 +134,7 @@ pub(super) fn page<T: FromArgs>() -> String {
     for row in &root.commands {
         write_command::<T>(&mut page, &[&row.name]);
     }
-    page + END
+    page + FOOTER
 }
 
 fn write_command<T: FromArgs>(page: &mut String, command: &[&str]) {
@@ -150,7 +150,7 @@ fn write_command<T: FromArgs>(page: &mut String, command: &[&str]) {
     }
 }
 
-/// Escapes backslashes, dashes, and dots at the beginning of a line for `man`.
+/// Escapes backslashes, dashes and leading dots for roff.
 fn escape(text: &str) -> String {
     let text = text.replace('\\', "\\e").replace('-', "\\-");
     let lines = text.lines().map(|line| if line.starts_with(['.', '\'']) { format!("\\&{line}") } else { line.into() });
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn a_help_text_is_parsed_with_names_of_any_length() {
+    fn help_with_long_option_names_is_parsed() {
         let help = Help::of::<Sloop>(&["serve"]).unwrap();
         let row = |name: &str| help.options.iter().find(|row| row.name == name).unwrap().about.clone();
         assert_eq!(row("--data-dir"), "directory for the node's data (./sloop-data)");
@@ -178,25 +178,25 @@ mod tests {
     }
 
     #[test]
-    fn commands_and_options_are_completed_and_values_are_left_to_the_shell() {
+    fn completes_commands_and_options_but_not_values() {
         assert_eq!(names(&["ba"]), ["backup"]);
         assert_eq!(names(&["backup", ""]), ["create", "verify", "restore"]);
         assert_eq!(names(&["cluster", "--http", "a:1", "leave", "--y"]), ["--yes"]);
         assert_eq!(names(&["get", "--context", "--js"]), ["--json"]);
-        assert!(names(&["get", "--token", "--"]).is_empty(), "a value comes");
-        assert!(names(&["get", ""]).is_empty(), "a key comes");
+        assert!(names(&["get", "--token", "--"]).is_empty(), "the next word is a value");
+        assert!(names(&["get", ""]).is_empty(), "the next word is a key");
         assert!(completions::<Sloop>(&["de"]).starts_with("dev\tRun a cluster on this machine"));
         assert!(names(&[]).contains(&"serve".to_owned()));
     }
 
     #[test]
-    fn the_manual_page_of_the_package_is_that_of_this_program() {
+    fn packaged_man_page_is_up_to_date() {
         let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../systemd/package/sloop.1");
         let page = page::<Sloop>();
-        if std::env::var("SLOOP_GOLDEN").is_ok_and(|wish| wish == "write") {
+        if std::env::var("SLOOP_GOLDEN").is_ok_and(|mode| mode == "write") {
             return std::fs::write(path, page).unwrap();
         }
         let packaged = std::fs::read_to_string(path).unwrap();
-        assert!(packaged == page, "commands or options have changed: run `SLOOP_GOLDEN=write cargo test manual`");
+        assert!(packaged == page, "commands or options have changed: run `SLOOP_GOLDEN=write cargo test man_page`");
     }
 }

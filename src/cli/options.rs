@@ -17,18 +17,18 @@ const DEFAULT_ADDR: &str = "127.0.0.1:7600";
 /// The default HTTP address of a node.
 const DEFAULT_HTTP_ADDR: &str = "127.0.0.1:7601";
 
-/// Advice if a node requires a token.
+/// Hint for a node that requires a token.
 pub(super) const TOKEN_HINT: &str = "set it with --token, SLOOP_TOKEN or SLOOP_TOKEN_FILE";
 
-/// Advice if a node requires TLS.
+/// Hint for a node that requires TLS.
 pub(super) const TLS_HINT: &str = "name the CA of its certificate with --tls-ca or SLOOP_TLS_CA";
 
-/// The error if a connection has failed because of TLS. Something listens at the address then.
+/// Returns the error for a failed TLS handshake, or `None` if `why` is a different kind of failure.
 pub(super) fn tls_error(node: &str, why: &impl Display) -> Option<CliError> {
     why.to_string().starts_with(ERROR_PREFIX).then(|| CliError::failure(format!("cannot connect to {node}: {why}")))
 }
 
-/// The error if no connection to a node can be opened.
+/// Returns the error for a failed connection attempt.
 pub(super) fn connect_error(node: &str, why: impl Display) -> CliError {
     if let Some(failed) = tls_error(node, &why) {
         return failed;
@@ -38,14 +38,14 @@ pub(super) fn connect_error(node: &str, why: impl Display) -> CliError {
     ))
 }
 
-/// A command with shared options, which may be anywhere among its own.
+/// A command plus global options, which may appear anywhere among its own.
 #[derive(Debug)]
 pub(super) struct WithGlobalArgs<O, C> {
     pub(super) options: O,
     pub(super) command: C,
 }
 
-/// A group of shared options. Each option has a value.
+/// A group of options that several commands share. Each of them takes a value.
 pub(super) trait GlobalArgs: FromArgs {
     const NAMES: &[&str];
 }
@@ -59,15 +59,15 @@ pub(super) struct ClientArgs {
     /// authentication token (SLOOP_TOKEN, or the file that SLOOP_TOKEN_FILE names)
     #[argh(option)]
     pub(super) token: Option<String>,
-    /// file with the CA of the nodes' certificates: connect with TLS (SLOOP_TLS_CA)
+    /// connect with TLS, and trust the CA in this file (SLOOP_TLS_CA)
     #[argh(option)]
     pub(super) tls_ca: Option<PathBuf>,
-    /// time for each request, retries included (5s)
+    /// timeout for each request, including retries (5s)
     #[argh(option)]
     pub(super) deadline: Option<String>,
 }
 
-/// Options of commands that speak HTTP.
+/// Options of commands that use the admin API.
 #[derive(FromArgs, Clone, Debug)]
 pub(super) struct AdminArgs {
     /// HTTP address of a node (SLOOP_HTTP_ADDR, or 127.0.0.1:7601)
@@ -76,7 +76,7 @@ pub(super) struct AdminArgs {
     /// authentication token (SLOOP_TOKEN, or the file that SLOOP_TOKEN_FILE names)
     #[argh(option)]
     pub(super) token: Option<String>,
-    /// file with the CA of the nodes' certificates: connect with TLS (SLOOP_TLS_CA)
+    /// connect with TLS, and trust the CA in this file (SLOOP_TLS_CA)
     #[argh(option)]
     tls_ca: Option<PathBuf>,
 }
@@ -131,24 +131,24 @@ fn merge_help(own: &str, shared: &str, name: &str) -> Option<String> {
     let (shared_usage, shared_rest) = shared.split_once('\n')?;
     let shared_usage = shared_usage.strip_prefix("Usage: ")?.strip_prefix(name)?;
     let (_, shared_options) = shared_rest[..end(shared_rest)?].split_once("Options:")?;
-    let (begin, end) = (usage.find(['[', '<']).map_or(usage.len(), |at| at - 1), end(rest)?);
+    let (begin, end) = (usage.find(['[', '<']).map_or(usage.len(), |index| index - 1), end(rest)?);
     let usage = format!("{}{shared_usage}{}", &usage[..begin], &usage[begin..]);
     Some(format!("{usage}\n{}{shared_options}{}", &rest[..end], &rest[end..]))
 }
 
 impl ClientArgs {
-    /// The addresses of the nodes, separated by commas.
+    /// Returns the comma-separated addresses of the nodes.
     pub(super) fn addresses(&self) -> Result<String, CliError> {
         let given = self.addr.clone().or_else(|| env("SLOOP_ADDR")).unwrap_or_else(|| DEFAULT_ADDR.to_owned());
         match given.split(',').map(str::trim).find(|address| !is_address(address)) {
             None => Ok(given),
-            Some(wrong) => {
-                Err(CliError::usage(format!("--addr {wrong}: not of the form HOST:PORT, such as 127.0.0.1:7600")))
+            Some(invalid) => {
+                Err(CliError::usage(format!("--addr {invalid}: not of the form HOST:PORT, such as 127.0.0.1:7600")))
             }
         }
     }
 
-    /// The CA of the nodes, if connections use TLS.
+    /// Returns the TLS configuration, or `None` for plain text.
     pub(super) fn client_tls(&self) -> Result<Option<ClientTls>, CliError> {
         let addresses = self.addresses()?;
         Ok(load_ca(self.tls_ca.clone())?.map(|trust| trust.for_hosts(addresses.split(',').map(str::trim))))
@@ -160,7 +160,7 @@ impl AdminArgs {
         self.http.clone().or_else(|| env("SLOOP_HTTP_ADDR")).unwrap_or_else(|| DEFAULT_HTTP_ADDR.to_owned())
     }
 
-    /// The host and port of the node's HTTP API. A URL, as nodes print it, is accepted too.
+    /// Returns the host and port of the node's HTTP API. The argument may also be a URL, as nodes print it.
     pub(super) fn address(&self) -> Result<String, CliError> {
         let given = self.raw_address();
         let bare = given.strip_prefix("https://").or_else(|| given.strip_prefix("http://")).unwrap_or(&given);
@@ -172,7 +172,7 @@ impl AdminArgs {
         }
     }
 
-    /// The CA of the node, if the connection uses TLS.
+    /// Returns the TLS configuration, or `None` for plain text.
     pub(super) fn client_tls(&self) -> Result<Option<ClientTls>, CliError> {
         match load_ca(self.tls_ca.clone())? {
             None if self.raw_address().starts_with("https://") => {
@@ -183,18 +183,18 @@ impl AdminArgs {
     }
 }
 
-/// Loads the CA that the option or the environment names.
+/// Loads the CA from the file in the option or the environment.
 fn load_ca(option: Option<PathBuf>) -> Result<Option<ClientTls>, CliError> {
     let Some(ca) = option.or_else(|| env("SLOOP_TLS_CA").map(PathBuf::from)) else { return Ok(None) };
     ClientTls::load(&ca).map(Some).map_err(|error| CliError::usage(format!("--tls-ca {error}")))
 }
 
-/// The value of an environment variable, unless it is empty.
+/// Returns the value of an environment variable, unless it is empty.
 fn env(name: &str) -> Option<String> {
     std::env::var_os(name).filter(|value| !value.is_empty()).map(|value| value.to_string_lossy().into_owned())
 }
 
-/// The token from the option, the environment, or the file that the environment names.
+/// Returns the token from the option, `SLOOP_TOKEN` or `SLOOP_TOKEN_FILE`, in that order.
 pub(super) fn token(option: Option<String>) -> Result<Option<String>, CliError> {
     let (origin, token) = match (option, env("SLOOP_TOKEN"), env("SLOOP_TOKEN_FILE")) {
         (Some(text), ..) if text.is_empty() => return Ok(None),
@@ -215,14 +215,14 @@ pub(super) fn parse_duration_arg(option: &str, text: &str) -> Result<Duration, C
 
 /// Parses a duration of at most `max`, with its unit.
 pub(super) fn parse_bounded_duration(option: &str, text: &str, max: Duration) -> Result<Duration, CliError> {
-    let found = parse_duration_arg(option, text)?;
-    if found <= max {
-        return Ok(found);
+    let value = parse_duration_arg(option, text)?;
+    if value <= max {
+        return Ok(value);
     }
     Err(CliError::usage(format!("{option} {text}: at most {}", humantime::format_duration(max))))
 }
 
-/// The choice with this name.
+/// Looks up the value of an option among named choices.
 pub(super) fn parse_choice<'a, T>(
     option: &str,
     name: &str,
@@ -230,17 +230,17 @@ pub(super) fn parse_choice<'a, T>(
 ) -> Result<T, CliError> {
     let (names, mut values): (Vec<&str>, Vec<T>) = choices.into_iter().unzip();
     match names.iter().position(|known| *known == name) {
-        Some(at) => Ok(values.swap_remove(at)),
+        Some(index) => Ok(values.swap_remove(index)),
         None => Err(CliError::usage(format!("{option} {name}: choose {}", names.join(", ")))),
     }
 }
 
-/// Fails if a number is not between these limits.
-pub(super) fn check_range(option: &str, found: u64, min: u64, max: u64) -> Result<(), CliError> {
-    if (min..=max).contains(&found) {
+/// Fails unless `value` is in `min..=max`.
+pub(super) fn check_range(option: &str, value: u64, min: u64, max: u64) -> Result<(), CliError> {
+    if (min..=max).contains(&value) {
         return Ok(());
     }
-    Err(CliError::usage(format!("{option} {found}: choose {min} to {max}")))
+    Err(CliError::usage(format!("{option} {value}: choose {min} to {max}")))
 }
 
 /// Whether a text has the form `HOST:PORT`.
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn shared_options_stand_anywhere_before_a_lone_double_dash() {
+    fn global_options_may_appear_before_double_dash() {
         let WithGlobalArgs { options, command } =
             read(&["--token", "help", "--times", "3", "a", "--addr", "b:1"]).unwrap();
         assert_eq!((options.addr.as_deref(), options.token.as_deref()), (Some("b:1"), Some("help")));
@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn help_shows_shared_options_behind_those_of_the_command() {
+    fn help_lists_global_options_last() {
         let help = read(&["--help"]).unwrap_err().output;
         let lines: Vec<&str> = help.lines().collect();
         assert_eq!(
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_is_host_and_port_also_as_a_url() {
+    fn address_may_be_a_url() {
         let address = |http: &str| AdminArgs { http: Some(http.to_owned()), token: None, tls_ca: None }.address();
         for given in ["[::1]:7601", "node-a:7601", "http://node-a:7601/"] {
             assert!(address(given).unwrap().ends_with(":7601"), "{given}");

@@ -20,8 +20,8 @@ use super::config::{Config, FileSnapshot, Serve, acl};
 use super::logging::Logger;
 use super::secret::Token;
 
-/// Settings that a reload applies, beside the secrets. It applies `tls_required` to new connections only, so this
-/// setting is not among them.
+/// Settings that a reload applies, in addition to the secrets. `tls_required` is not among them, because it would only
+/// affect new connections.
 const RELOADABLE: [&str; 5] = ["log_level", "acl_file", "tls_cert", "tls_key", "tls_ca"];
 
 /// How often the files are checked. A change is applied once the files have stayed the same from one poll to the next,
@@ -46,7 +46,7 @@ pub(super) struct Reloader {
     initial: Config,
     /// The configuration of the last successful reload, or else the original one.
     current: Config,
-    /// When the last warning about the certificate was logged, and whether it was unusable then.
+    /// When the last warning about the certificate was logged, and whether the certificate was already unusable.
     warned: Option<(Instant, bool)>,
     logs: Logger,
     metrics: Arc<Metrics>,
@@ -98,7 +98,7 @@ impl Watcher {
 }
 
 impl Reloader {
-    /// The secrets of a configuration. Each reload replaces them.
+    /// Publishes the secrets of the initial configuration. Each reload replaces them.
     pub(super) fn new(flags: Serve, started: Config, logs: Logger, metrics: Arc<Metrics>) -> Reloader {
         let guard = watch::Sender::new(guard(&started, &metrics));
         let cluster_secret = watch::Sender::new(cluster_secret(&started));
@@ -117,8 +117,8 @@ impl Reloader {
         }
     }
 
-    /// Reloads at each of these signals and when files change, and warns of expiring certificates. Runs on the control
-    /// thread until it is dropped.
+    /// Reloads on SIGHUP and when files change, and warns about expiring certificates. Runs on the control thread until
+    /// it is dropped.
     pub(super) async fn run(mut self, mut hangups: Signal, members: watch::Receiver<ClusterSnapshot>) -> Infallible {
         let mut watcher = Watcher::new(self.current.watched_files.clone(), false);
         loop {
@@ -161,7 +161,7 @@ impl Reloader {
         }
     }
 
-    /// Checks that the running node can change to a configuration, which is valid by itself.
+    /// Checks that the running node can switch to a configuration that is otherwise valid.
     fn check(&self, new: &Config, trigger: Trigger, has_peers: bool) -> Result<(), CliError> {
         new.check_authentication(self.initial.listen, self.initial.http)?;
         if has_peers {
@@ -247,10 +247,12 @@ fn check_acl_is_complete(current: &Config, new: &Config) -> Result<(), CliError>
 }
 
 fn publish_certificate_expiry(metrics: &Metrics, tls: &TlsConfig) {
-    tls.server.iter().for_each(|identity| metrics.set_certificate_expiry(identity.expires_at));
+    if let Some(identity) = &tls.identity {
+        metrics.set_certificate_expiry(identity.expires_at);
+    }
 }
 
-/// The setting `token` is short for a line of the ACL file that allows everything.
+/// Builds the authenticator. The `token` setting is shorthand for an ACL entry with all permissions.
 fn guard(config: &Config, metrics: &Metrics) -> Guard {
     let default = config.token.as_ref().map(|token| Grant {
         name: acl::DEFAULT_TOKEN_NAME.to_owned(),
@@ -258,12 +260,12 @@ fn guard(config: &Config, metrics: &Metrics) -> Guard {
         rights: Rights::ALL,
         prefixes: vec![],
     });
-    // Nodes without a cluster secret have the token in common.
+    // Without a cluster secret, nodes authenticate each other with the token.
     let node_secret = own_secret(config).is_some().then(|| cluster_secret(config));
     Guard::new(config.acl.iter().cloned().chain(default), node_secret, |token| metrics.access_denied_counter(token))
 }
 
-/// What nodes prove to each other: the cluster secret, or the token if there is no such secret.
+/// Returns the secret with which nodes authenticate each other: the cluster secret, or else the token.
 fn own_secret(config: &Config) -> Option<&Token> {
     config.cluster_secret.as_ref().or(config.token.as_ref())
 }

@@ -7,13 +7,13 @@ use std::path::Path;
 
 use sloop_wire::handshake::MAX_TOKEN_BYTES;
 
-/// The largest token file, in bytes: a token and a line ending, with room to report a mistake.
+/// Maximum size of a token file in bytes, with enough headroom to give a precise error for a long token.
 const MAX_TOKEN_FILE_BYTES: u64 = 4 * 1_024;
 
 /// Some Windows editors put this at the start of a text file.
 pub(super) const BYTE_ORDER_MARK: char = '\u{feff}';
 
-/// Advice if a secret is unusable.
+/// Hint for an invalid secret.
 pub(super) const GENERATE_HINT: &str = "`openssl rand -hex 32` generates a suitable one";
 
 /// A secret, which is never printed.
@@ -21,7 +21,7 @@ pub(super) const GENERATE_HINT: &str = "`openssl rand -hex 32` generates a suita
 pub(super) struct Token(String);
 
 impl Token {
-    /// The secret as text.
+    /// Returns the secret in plain text.
     pub(super) fn reveal(&self) -> &str {
         &self.0
     }
@@ -39,12 +39,12 @@ pub(super) fn read_secret(path: &str) -> Result<Token, String> {
     parse_secret(&text).map_err(|reason| format!("{path}: {reason}"))
 }
 
-/// Reads a small text file. Returns an error if it has more than `bytes_max` bytes, or is not UTF-8.
-pub(super) fn read_text(path: &Path, bytes_max: u64) -> io::Result<String> {
+/// Reads a small text file. Returns an error if it has more than `max_bytes` bytes, or is not UTF-8.
+pub(super) fn read_text(path: &Path, max_bytes: u64) -> io::Result<String> {
     let mut bytes = vec![];
-    File::open(path)?.take(bytes_max + 1).read_to_end(&mut bytes)?;
-    if bytes.len() as u64 > bytes_max {
-        return Err(io::Error::other(format!("the file has more than {bytes_max} bytes")));
+    File::open(path)?.take(max_bytes + 1).read_to_end(&mut bytes)?;
+    if bytes.len() as u64 > max_bytes {
+        return Err(io::Error::other(format!("the file has more than {max_bytes} bytes")));
     }
     String::from_utf8(bytes).map_err(|error| match error.as_bytes() {
         [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => io::Error::other("the file is UTF-16 text: save it as UTF-8"),
@@ -52,8 +52,8 @@ pub(super) fn read_text(path: &Path, bytes_max: u64) -> io::Result<String> {
     })
 }
 
-/// Checks a secret, wherever it comes from. A byte order mark before it and line breaks after it are not part of it:
-/// editors and `echo` add them. The error does not reveal the secret.
+/// Validates a secret. A leading byte order mark and trailing line breaks are stripped, because editors and `echo` add
+/// them. The error does not reveal the secret.
 pub(super) fn parse_secret(text: &str) -> Result<Token, String> {
     let text = text.trim_start_matches(BYTE_ORDER_MARK).trim_end_matches(['\r', '\n']);
     let Some((index, invalid)) = text.char_indices().find(|(_, c)| !c.is_ascii_graphic()) else {

@@ -1,7 +1,7 @@
-//! `sloop serve`: runs a node until it is told to stop.
+//! `sloop serve`: runs a node until it is told to shut down.
 //!
-//! The main thread becomes the control thread. It opens the ports before it touches the data directory, so a second
-//! sloop that was started by mistake changes nothing.
+//! The main thread becomes the control thread. It binds the ports before it touches the data directory, so a second
+//! process that was started by mistake changes nothing.
 
 use std::backtrace::Backtrace;
 use std::ffi::OsStr;
@@ -18,7 +18,7 @@ use sloop_control::gossip::Gossip;
 use sloop_control::http::server;
 use sloop_control::listener::Listener;
 use sloop_control::metrics::Metrics;
-use sloop_control::node::{BenchRequest, Experiment, ExperimentLauncher, NodeContext as Shown, Phase, Workload};
+use sloop_control::node::{BenchRequest, Experiment, ExperimentLauncher, NodeContext, Phase, Workload};
 use sloop_control::startup::{StartupConfig, StartupError, StartupPlan};
 use sloop_control::systemd::Notifier;
 use sloop_control::timeseries::TimeSeries;
@@ -48,11 +48,13 @@ use super::reload::Reloader;
 use super::signals::{StopSignals, stop_on_stdin_eof};
 
 /// Threads for slow HTTP work: converting large values to and from JSON.
-const BLOCKING_THREADS_MAX: usize = 2;
+const MAX_BLOCKING_THREADS: usize = 2;
 
-/// A node waits at most this long for links to the other nodes. It checks in the same interval.
-const LINKED_MAX: Duration = Duration::from_secs(1);
-const LINKED_LOOK: Duration = Duration::from_millis(10);
+/// Maximum time that startup waits for connections to the other nodes.
+const CONNECT_WAIT: Duration = Duration::from_secs(1);
+
+/// Polling interval during that wait.
+const CONNECT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Runs a node.
 pub(super) fn run(flags: Serve) -> Result<CommandOutput, CliError> {
@@ -64,49 +66,53 @@ pub(super) fn run(flags: Serve) -> Result<CommandOutput, CliError> {
     let logs = Logger::start(&config, metrics.log_lines_lost.clone())?;
     abort_on_panic(logs.clone());
     let reload = Reloader::new(flags, config.clone(), logs.clone(), Arc::clone(&metrics));
-    let ended = serve(config, metrics, reload);
+    let result = serve(config, metrics, reload);
     logs.flush();
-    ended
+    result
 }
 
 fn serve(config: Config, metrics: Arc<Metrics>, reload: Reloader) -> Result<CommandOutput, CliError> {
-    let runtime = Builder::new_current_thread().enable_all().max_blocking_threads(BLOCKING_THREADS_MAX).build()?;
-    let ended = runtime.block_on(live(config, metrics, reload));
-    // Do not wait for threads that still wait for a DNS server.
+    let runtime = Builder::new_current_thread().enable_all().max_blocking_threads(MAX_BLOCKING_THREADS).build()?;
+    let result = runtime.block_on(run_control_thread(config, metrics, reload));
+    // Do not wait for threads that are blocked in a DNS lookup.
     runtime.shutdown_background();
-    ended
+    result
 }
 
-/// The control thread, from the first socket to the end of the node.
-async fn live(mut config: Config, metrics: Arc<Metrics>, reload: Reloader) -> Result<CommandOutput, CliError> {
-    // From here on, SIGHUP does not end the process. The node handles it once it serves.
+/// Runs the control thread, from binding the ports until shutdown.
+async fn run_control_thread(
+    mut config: Config,
+    metrics: Arc<Metrics>,
+    reload: Reloader,
+) -> Result<CommandOutput, CliError> {
+    // From here on, SIGHUP does not kill the process. It is handled once the node is serving.
     let hangups = signal(SignalKind::hangup())?;
     let limits = listener::raise_descriptor_limit(config.max_connections, config.memory);
-    let (binary, web) = (listener::bind("listen", config.listen)?, listener::bind("http", config.http)?);
+    let (binary, http_listener) = (listener::bind("listen", config.listen)?, listener::bind("http", config.http)?);
     // The system may have chosen the ports.
-    let addresses = (binary.local_addr()?, web.local_addr()?);
+    let addresses = (binary.local_addr()?, http_listener.local_addr()?);
     let sockets = (binary, gossip::bind(addresses.0)?);
     if !config.origins.contains_key("name") {
-        // The host may have a new name since the node joined its cluster. The node keeps its old name.
+        // The host name may have changed since the node joined its cluster, but the node's name must not.
         config.name = startup::stored_node_name(&config.data_dir)?.unwrap_or(config.name);
     }
     if config.pin && !config.origins.contains_key("pin") && !try_claim_cpus() {
-        tracing::info!("another node keeps its cores on the CPUs of this machine, so this one does not (pin)");
+        tracing::info!("another node has pinned its workers to the CPUs of this machine, so this one does not (pin)");
         config.pin = false;
     }
     // From here on, the node answers health checks.
-    let front = Front::new();
+    let gate = HttpGate::new();
     let http_requests = server::spawn(
-        Listener::new(web, limits.http)?,
-        front.routers.subscribe(),
+        Listener::new(http_listener, limits.http)?,
+        gate.routers.subscribe(),
         reload.tls.subscribe(),
         config.http_idle_timeout,
     );
     let mut signals = StopSignals::listen()?;
-    // Waiting for a cluster and recovery may both take long. The same signals end them, even if this is process 1, for
-    // which the kernel has no default action.
-    let Started { node, binary, shown, past, gossip, membership_config } = tokio::select! {
-        started = start(&config, sockets, addresses, &reload, &metrics, &front) => started?,
+    // Waiting for a cluster and crash recovery can both take a long time. Handle the signals during that time as well,
+    // because process 1 gets no default action from the kernel.
+    let Started { node, binary, context, time_series, gossip, membership_config } = tokio::select! {
+        started = start(&config, sockets, addresses, &reload, &metrics, &gate) => started?,
         () = signals.next() => {
             tracing::info!("stopped before the start was complete");
             return Ok(CommandOutput::default());
@@ -115,75 +121,78 @@ async fn live(mut config: Config, metrics: Arc<Metrics>, reload: Reloader) -> Re
     tokio::spawn(wake_late_cores(node.heartbeats()));
     let data_dir = absolute(&config.data_dir)?;
     let ready = ready(&config, addresses, &data_dir);
-    let acceptor = Acceptor::new(shown.clone(), Slots::new(config.cores, limits.clients));
-    let (dialer, dial_requests) = (Dialer::new(&shown), node.dial_requests());
+    let acceptor = Acceptor::new(context.clone(), Slots::new(config.cores, limits.clients));
+    let (dialer, dial_requests) = (Dialer::new(&context), node.dial_requests());
     let notify = Notifier::from_env();
     let mut membership = Gossip::start(gossip, membership_config)?;
     let binary = Listener::new(binary, limits.binary)?;
     let opening = async {
-        wait_for_first_members(&shown, &front).await;
-        wait_for_links(&shown).await;
-        front.open(http::router(shown.clone()));
+        wait_for_first_members(&context, &gate).await;
+        wait_for_links(&context).await;
+        gate.open(http::router(context.clone()));
         logging::announce(&ready);
         notify.ready();
     };
     let serving = async {
-        // Without a view, the cores would consider themselves the whole cluster.
-        let mut members = shown.snapshot.clone();
-        member_rpc.wait_for(|shown| shown.view.is_some()).await.expect("the membership task runs as long as this one");
+        // Without a view, the shards would act as a single-node cluster.
+        let mut members = context.snapshot.clone();
+        members
+            .wait_for(|snapshot| snapshot.view.is_some())
+            .await
+            .expect("the membership task runs as long as this one");
         // None of these futures can fail, so no error is lost here.
         tokio::join!(
             acceptor.serve(binary),
             opening,
             metrics.watch_disk(data_dir, node.lsm().space()),
-            metrics.watch_store(shown.store_health.clone()),
-            timeseries::record(shown.snapshot.clone(), Arc::clone(shown.metrics.recorder()), past),
-            notify.run_watchdog(Arc::clone(&shown.heartbeats)),
-            reload.run(hangups, shown.snapshot.clone()),
+            metrics.watch_store(context.store_health.clone()),
+            timeseries::record(context.snapshot.clone(), Arc::clone(context.metrics.recorder()), time_series),
+            notify.run_watchdog(Arc::clone(&context.heartbeats)),
+            reload.run(hangups, context.snapshot.clone()),
         )
     };
     let stopping = async {
         signals.next().await;
         notify.stopping();
         if signals.is_terminated {
-            front.drain(config.drain_period, &http_requests, &mut signals).await;
+            gate.drain(config.drain_period, &http_requests, &mut signals).await;
         }
     };
-    let refusal = tokio::select! {
+    let rejection = tokio::select! {
         (never, ..) = serving => match never {},
-        () = dialer.serve(dial_requests) => return Err(CliError::failure("all cores have ended by themselves")),
-        refusal = membership.run() => {
+        () = dialer.serve(dial_requests) => return Err(CliError::failure("all workers have exited unexpectedly")),
+        rejection = membership.run() => {
             notify.stopping();
-            Some(refusal)
+            Some(rejection)
         }
         () = stopping => None,
     };
     membership.leave();
-    front.close(Phase::Stopping);
+    gate.close(Phase::Stopping);
     stop(node, signals).await?;
-    refusal.map_or(Ok(CommandOutput::default()), |refusal| Err(refused(refusal)))
+    rejection.map_or(Ok(CommandOutput::default()), |rejection| Err(rejection_error(rejection)))
 }
 
-/// What clients and health checks see of the node's start and stop.
-struct Front {
+/// Switches the HTTP routes and the readiness phase as the node starts, drains and stops.
+struct HttpGate {
     routers: watch::Sender<http::Router>,
-    /// `None` from the end of the start to the beginning of the stop.
+    /// `None` while the node is serving normally.
     phase: watch::Sender<Option<Phase>>,
 }
 
-impl Front {
-    fn new() -> Front {
+impl HttpGate {
+    fn new() -> HttpGate {
         let phase = Phase::Joining;
-        Front { routers: watch::Sender::new(http::unready(phase)), phase: watch::Sender::new(Some(phase)) }
+        HttpGate { routers: watch::Sender::new(http::unready(phase)), phase: watch::Sender::new(Some(phase)) }
     }
 
-    /// Answers only health checks, with this reason.
+    /// Serves only health checks, which report this phase.
     fn close(&self, phase: Phase) {
         self.phase.send_replace(Some(phase));
         drop(self.routers.send_replace(http::unready(phase)));
     }
 
-    /// Begins to serve clients.
+    /// Starts serving clients.
     fn open(&self, router: http::Router) {
         self.phase.send_replace(None);
         drop(self.routers.send_replace(router));
@@ -210,48 +219,48 @@ impl Front {
 struct Started {
     node: Node,
     binary: TcpListener,
-    shown: Shown,
-    past: watch::Sender<TimeSeries>,
+    context: NodeContext,
+    time_series: watch::Sender<TimeSeries>,
     gossip: gossip::GossipContext,
     membership_config: MembershipConfig,
 }
 
-/// Decides how the node starts, starts it, and connects the parts of the control thread.
+/// Finds or bootstraps the cluster, starts the node, and wires up the tasks of the control thread.
 async fn start(
     config: &Config,
     (binary, socket): (TcpListener, UdpSocket),
     (listen, http): (SocketAddr, SocketAddr),
     reload: &Reloader,
     metrics: &Arc<Metrics>,
-    front: &Front,
+    gate: &HttpGate,
 ) -> Result<Started, CliError> {
     let (address, advertise) =
         startup::resolve_advertised_address(config.advertise.as_ref(), listen, &config.data_dir).await?;
-    let wants = wants(config, address, http, reload);
+    let startup = startup_config(config, address, http, reload);
     // The names in `join` and `advertise` are resolved again while members are missing.
-    let (settled, join) = startup::plan(&wants, (&binary, &socket)).await.map_err(|error| match error {
-        StartupError::Rejected(refusal) => refused(refusal),
+    let (plan, join) = startup::plan(&startup, (&binary, &socket)).await.map_err(|error| match error {
+        StartupError::Rejected(rejection) => rejection_error(rejection),
         error => error.into(),
     })?;
-    front.close(Phase::Recovering);
-    let (node_config, of_node) =
-        (node_config(config, settled.data_dir_ids, reload.guard.subscribe()), Arc::clone(metrics));
+    gate.close(Phase::Recovering);
+    let (node_config, node_metrics) =
+        (node_config(config, plan.data_dir_ids, reload.guard.subscribe()), Arc::clone(metrics));
     let node =
-        on_thread("start", move || Node::start(&node_config, |core| of_node.worker(core)).map_err(CliError::from))
+        on_thread("start", move || Node::start(&node_config, |core| node_metrics.worker(core)).map_err(CliError::from))
             .await??;
     metrics.set_io_backend(node.io_backend());
-    front.close(Phase::Connecting);
+    gate.close(Phase::Connecting);
 
-    // Through these channels, orders and messages reach the membership, and all parts see its members.
+    // Admin commands and messages reach the membership task through these channels, and it publishes the members.
     let (messages, received) = member_rpc::message_channel();
-    let (orders, ordered) = member_rpc::command_channel();
-    let (show, members) = watch::channel(ClusterSnapshot::default());
-    let (past, history) = watch::channel(TimeSeries::default());
+    let (orders, admin_requests) = member_rpc::command_channel();
+    let (publish, members) = watch::channel(ClusterSnapshot::default());
+    let (time_series, history) = watch::channel(TimeSeries::default());
     let (cluster, data_dir) = (node.info().cluster, node.data_dir().to_owned());
-    let party = startup::local_identity(&wants, Some(cluster));
+    let identity = startup::local_identity(&startup, Some(cluster));
     let (lsm, ring) = (node.lsm(), node.ring());
     let (store, scrubs) = node.store();
-    let shown = Shown {
+    let context = NodeContext {
         name: config.name.as_str().into(),
         cluster,
         ring,
@@ -261,10 +270,10 @@ async fn start(
         workers: node.door(),
         clock: node.clock(),
         heartbeats: node.heartbeats(),
-        phase: front.phase.subscribe(),
+        phase: gate.phase.subscribe(),
         metrics: Arc::clone(metrics),
         authenticator: reload.guard.subscribe(),
-        identity: party.clone(),
+        identity: identity.clone(),
         messages,
         admin_commands: orders,
         background_rate: config.background_rate,
@@ -277,10 +286,10 @@ async fn start(
         maintenance: scrubs,
         build_merkle_tree: Arc::new(move |range| trees::begin(&lsm, ring, range)),
     };
-    let membership_config = membership_config(config, &node, &wants, settled, join.addresses());
+    let membership_config = membership_config(config, &node, &startup, plan, join.addresses());
     let gossip = gossip::GossipContext {
         socket,
-        identity: party,
+        identity,
         join,
         advertise,
         cluster,
@@ -290,15 +299,15 @@ async fn start(
         notices: node.notices(),
         messages: received,
         persist: Arc::new(move |durable| cluster_file::write(&data_dir, durable).map_err(|error| error.to_string())),
-        admin_commands: ordered,
+        admin_commands: admin_requests,
         is_empty: Arc::new(node.emptiness()),
         metrics: Arc::clone(metrics),
-        snapshot: show,
+        snapshot: publish,
     };
-    Ok(Started { node, binary, shown, past, gossip, membership_config })
+    Ok(Started { node, binary, context, time_series, gossip, membership_config })
 }
 
-/// Runs `sloop bench` or `sloop lab` from the same binary.
+/// Returns a function that builds the command line of `sloop bench` or `sloop lab` for the dashboard.
 fn load_source() -> ExperimentLauncher {
     Arc::new(|experiment, addresses, token| {
         let addresses: Vec<String> = addresses.iter().map(ToString::to_string).collect();
@@ -330,7 +339,7 @@ fn bench(command: &mut Command, load: &BenchRequest) {
     command.args(["--keys", "20000", "--connections", "12", "--json"]);
 }
 
-/// The message of a node that begins to serve.
+/// Formats the line that announces that the node is ready.
 fn ready(Config { name, cores, .. }: &Config, (listen, http): (SocketAddr, SocketAddr), data_dir: &Path) -> String {
     format!(
         "sloop {} \"{name}\" is ready: clients on {listen}, http on http://{http}, {cores} {}, data in {}",
@@ -340,11 +349,11 @@ fn ready(Config { name, cores, .. }: &Config, (listen, http): (SocketAddr, Socke
     )
 }
 
-/// Finishes the requests in flight, then stops the node. A second signal ends it at once.
+/// Shuts the node down gracefully, after the requests in flight. A second signal exits immediately.
 async fn stop(node: Node, mut signals: StopSignals) -> Result<(), CliError> {
     tracing::info!("stopping after the requests in flight; another signal stops the node at once");
-    // When its last user is gone, fjall waits for its compaction, which takes minutes on a busy machine. The end of the
-    // process ends it too, and nothing is lost. So one user stays.
+    // Dropping the last handle makes fjall wait for its compaction, which can take minutes. Exiting in the middle of
+    // one is safe, so leak a handle.
     std::mem::forget(node.lsm());
     tokio::select! {
         stopped = on_thread("stop", move || node.stop().map_err(CliError::from)) => stopped?,
@@ -352,17 +361,17 @@ async fn stop(node: Node, mut signals: StopSignals) -> Result<(), CliError> {
     }
 }
 
-/// Explains why the node cannot continue in its cluster.
-fn refused(refusal: NodeRejection) -> CliError {
-    match refusal {
-        NodeRejection::Left { .. } | NodeRejection::Removed { .. } => CliError::not_a_member(refusal),
-        refusal => refusal.into(),
+/// Converts the reason why the cluster rejects this node into an error with the right exit code.
+fn rejection_error(rejection: NodeRejection) -> CliError {
+    match rejection {
+        NodeRejection::Left { .. } | NodeRejection::Removed { .. } => CliError::not_a_member(rejection),
+        rejection => rejection.into(),
     }
 }
 
 /// Waits until every node of the first layout has started. This only takes time while a new cluster bootstraps.
-async fn wait_for_first_members(shown: &Shown, front: &Front) {
-    let mut members = shown.snapshot.clone();
+async fn wait_for_first_members(context: &NodeContext, gate: &HttpGate) {
+    let mut members = context.snapshot.clone();
     let mut logged = Vec::new();
     loop {
         let rows = Arc::clone(&member_rpc.borrow_and_update().members);
@@ -373,27 +382,28 @@ async fn wait_for_first_members(shown: &Shown, front: &Front) {
         }
         if missing != logged {
             tracing::info!(missing = missing.join(", "), "the new cluster serves when all of its nodes have started");
-            front.close(Phase::Bootstrapping);
+            gate.close(Phase::Bootstrapping);
             logged = missing;
         }
         member_rpc.changed().await.expect("the membership task runs as long as this one");
     }
 }
 
-/// Waits until the cores have links to the other nodes. Earlier, they would find no quorum. Nodes that start together
-/// wait for each other here, so this never takes long.
-async fn wait_for_links(shown: &Shown) {
+/// Waits until the workers are connected to the other nodes, so that the first requests find a quorum. Nodes that start
+/// together wait for each other here, so the wait is short.
+async fn wait_for_links(context: &NodeContext) {
     let linked = async {
-        while !readiness::are_links_settled(shown) {
-            sleep(LINKED_LOOK).await;
+        while !readiness::are_links_settled(context) {
+            sleep(CONNECT_POLL_INTERVAL).await;
         }
     };
-    if timeout(LINKED_MAX, linked).await.is_err() {
+    if timeout(CONNECT_WAIT, linked).await.is_err() {
         tracing::warn!("serving, but some nodes cannot be reached: see `sloop cluster status`");
     }
 }
 
-/// Wakes cores that sleep although they have work, until the process ends. A stopping node needs its cores, too.
+/// Periodically wakes workers that are asleep although they have work. It keeps running during shutdown, which needs
+/// them too.
 async fn wake_late_cores(heartbeats: Arc<Heartbeats>) {
     loop {
         sleep(LATE_PERIOD).await;
@@ -401,10 +411,10 @@ async fn wake_late_cores(heartbeats: Arc<Heartbeats>) {
     }
 }
 
-/// The settings that decide how the node starts.
-fn wants(config: &Config, address: SocketAddr, web: SocketAddr, reload: &Reloader) -> StartupConfig {
+/// Collects the settings that determine how the node starts.
+fn startup_config(config: &Config, address: SocketAddr, bound: SocketAddr, reload: &Reloader) -> StartupConfig {
     // If HTTP listens on all addresses, this one works too.
-    let http = if web.ip().is_unspecified() { SocketAddr::new(address.ip(), web.port()) } else { web };
+    let http = if bound.ip().is_unspecified() { SocketAddr::new(address.ip(), bound.port()) } else { bound };
     StartupConfig {
         name: config.name.clone(),
         data_dir: config.data_dir.clone(),
@@ -426,8 +436,8 @@ fn wants(config: &Config, address: SocketAddr, web: SocketAddr, reload: &Reloade
 fn membership_config(
     config: &Config,
     node: &Node,
-    wants: &StartupConfig,
-    settled: StartupPlan,
+    startup: &StartupConfig,
+    plan: StartupPlan,
     seeds: Vec<SocketAddr>,
 ) -> MembershipConfig {
     let identity = node.identity();
@@ -441,13 +451,13 @@ fn membership_config(
             count: identity.boot_count,
             id: identity.boot_id,
             address_version: 0,
-            address: wants.address,
-            http: wants.http,
+            address: startup.address,
+            http: startup.http,
             shard_map: node.cores(),
         },
         zone: config.zone.as_deref().map(Arc::from),
         weight: config.weight,
-        persisted: settled.state,
+        persisted: plan.state,
         replication: config.replication,
         auto_join: config.auto_join,
         seeds,
@@ -478,18 +488,18 @@ fn node_config(config: &Config, founding: NewIdentity, guard: watch::Receiver<Gu
     }
 }
 
-/// Runs slow work on its own thread, while the control thread continues to respond.
+/// Runs blocking work on its own thread, so that the control thread stays responsive.
 async fn on_thread<T: Send + 'static>(name: &str, work: impl FnOnce() -> T + Send + 'static) -> Result<T, CliError> {
     let (done, result) = oneshot::channel();
     std::thread::Builder::new().name(name.to_owned()).spawn(move || {
-        // If nobody waits any more, the process is ending.
+        // If the receiver is gone, the process is exiting.
         let _ = done.send(work());
     })?;
     Ok(result.await?)
 }
 
-/// Ends the process after a panic in any thread: half a node must not go on. This is safe because acknowledged writes
-/// are in the log.
+/// Aborts the process after a panic in any thread, because a partly working node is worse than a dead one. Acknowledged
+/// writes are safe in the WAL.
 fn abort_on_panic(logs: Logger) {
     std::panic::set_hook(Box::new(move |panic| {
         // The default panic message would block if nobody reads standard error.

@@ -1,4 +1,4 @@
-//! Ctrl-C and SIGTERM: the first asks for a clean end, the second for an immediate end.
+//! Signal handling: the first SIGINT or SIGTERM asks for a graceful shutdown, and the second for an immediate exit.
 
 use std::error::Error;
 use std::io;
@@ -10,7 +10,7 @@ use tokio::time::timeout;
 
 use super::command::CliError;
 
-/// Catches SIGINT and SIGTERM. Until this value exists, these signals end the process.
+/// Handlers for SIGINT and SIGTERM. Until they are installed, these signals kill the process.
 #[derive(Debug)]
 pub(super) struct StopSignals {
     signals: [Signal; 2],
@@ -21,7 +21,7 @@ pub(super) struct StopSignals {
 }
 
 impl StopSignals {
-    /// Begins to catch signals. Must be called within a runtime.
+    /// Installs the handlers. Must be called within a Tokio runtime.
     pub(super) fn listen() -> io::Result<StopSignals> {
         StopSignals::for_kinds([SignalKind::interrupt(), SignalKind::terminate()])
     }
@@ -48,7 +48,7 @@ impl StopSignals {
         }
     }
 
-    /// Waits until two signals were received in total.
+    /// Waits until two signals have been received in total.
     pub(super) async fn second(&mut self) {
         while self.received < 2 {
             self.next().await;
@@ -56,7 +56,7 @@ impl StopSignals {
     }
 }
 
-/// Runs work until it ends, or until the first signal. A signal makes this fail with the reason `stopped`.
+/// Runs `work` to completion, or fails with the message `stopped` at the first signal.
 pub(super) async fn until_signal<T, E: Error>(
     work: impl Future<Output = Result<T, E>>,
     stopped: &str,
@@ -68,10 +68,10 @@ pub(super) async fn until_signal<T, E: Error>(
     }
 }
 
-/// From now on, the end of standard input stops the node, as SIGTERM does.
+/// Makes the end of standard input stop the node, like SIGTERM.
 pub(super) fn stop_on_stdin_eof() -> io::Result<()> {
     let wait = || {
-        // An error ends the input as well.
+        // A read error counts as the end of the input.
         let _ = io::copy(&mut io::stdin().lock(), &mut io::sink());
         // A process may always signal itself.
         let _ = kill_process(getpid(), Number::TERM);
@@ -84,7 +84,7 @@ pub(super) fn stop_on_stdin_eof() -> io::Result<()> {
 mod tests {
     use super::*;
 
-    /// No other test of this process uses these signals.
+    /// Listens for signals that no other test in this process uses.
     fn stop() -> StopSignals {
         StopSignals::for_kinds([SignalKind::user_defined1(), SignalKind::user_defined2()]).unwrap()
     }
@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_the_second_signal_counts_as_the_second() {
+    async fn second_waits_for_two_signals() {
         let mut stop = stop();
         assert!(!has_second(&mut stop).await);
         raise(Number::USR1, SignalKind::user_defined1()).await;

@@ -1,4 +1,5 @@
-//! Keeps text that others control, such as keys, values and the messages of a server, from controlling a terminal.
+//! Escapes untrusted text, such as keys, values and server messages, so that it cannot send control sequences to a
+//! terminal.
 //!
 //! All output of commands goes through [`stdout`] and [`stderr`], so the code that formats it need not know which parts
 //! are untrusted.
@@ -28,7 +29,7 @@ pub(super) fn escape(bytes: &[u8]) -> String {
     text
 }
 
-/// A stream that escapes everything except line breaks and tabs if it is a terminal, and is exact otherwise.
+/// A writer that escapes everything except line breaks and tabs for a terminal, and passes bytes through otherwise.
 pub(super) struct Stream<W> {
     inner: W,
     is_terminal: bool,
@@ -65,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn output_is_escaped_on_a_terminal_and_exact_elsewhere() {
+    fn output_is_escaped_only_on_a_terminal() {
         let bytes = ["ü\t\x1b[2J\r\x07\x7f\u{9b}\u{202e}\u{2066}\n".as_bytes(), b"\x9b"].concat();
         let written = |is_terminal| {
             let mut stream = Stream { inner: vec![], is_terminal };

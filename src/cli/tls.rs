@@ -15,10 +15,10 @@ use super::options::parse_bounded_duration;
 
 const CA: &str = "ca";
 
-/// Longest time that a certificate is valid.
-const VALID_MAX: Duration = Duration::from_secs(3_650 * 86_400);
+/// Maximum validity period of a certificate.
+const MAX_VALIDITY: Duration = Duration::from_secs(3_650 * 86_400);
 
-/// Make certificates for TLS.
+/// Create certificates for TLS.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "tls")]
 pub(super) struct Command {
@@ -26,18 +26,18 @@ pub(super) struct Command {
     init: Init,
 }
 
-/// Make a CA and a certificate for each node. If DIR has a CA already, it signs the new certificates: so nodes are
-/// added, and certificates renewed.
+/// Create a CA and a certificate for each node. If DIR already has a CA, it signs the new certificates, which is how
+/// you add nodes and renew certificates.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "init")]
 struct Init {
     /// directory for the certificates and keys
     #[argh(positional)]
     dir: PathBuf,
-    /// the nodes: the host names and IP addresses of each, separated by commas (this machine)
+    /// comma-separated host names and IP addresses of each node (this machine)
     #[argh(positional)]
     nodes: Vec<String>,
-    /// how long the certificates of the nodes are valid (365days)
+    /// validity period of the node certificates (365days)
     #[argh(option, default = "String::from(\"365days\")")]
     valid: String,
 }
@@ -45,14 +45,14 @@ struct Init {
 impl Command {
     pub(super) fn run(self) -> Result<CommandOutput, CliError> {
         let Init { dir, nodes, valid } = self.init;
-        let valid = parse_bounded_duration("--valid", &valid, VALID_MAX)?;
+        let valid = parse_bounded_duration("--valid", &valid, MAX_VALIDITY)?;
         let nodes = if nodes.is_empty() { vec![Host::detect().hostname] } else { nodes };
         let nodes: Vec<Vec<&str>> = nodes.iter().map(|names| names.split(',').map(str::trim).collect()).collect();
         // The files of such a node would replace those of the CA, or the key of another node.
         if let Some(names) = nodes.iter().find(|names| names[0] == CA || names[0].ends_with("-key")) {
             let name = names[0];
             return Err(CliError::usage(format!(
-                "a node cannot have the name \"{name}\": the files of the CA, or of a key, are called so"
+                "a node cannot be named \"{name}\": its files would overwrite those of the CA or another node's key"
             )));
         }
         fs::create_dir_all(&dir).map_err(CliError::for_path(&dir))?;
@@ -86,21 +86,21 @@ fn authority(dir: &Path) -> Result<(CertificateAuthority, bool), CliError> {
     }
 }
 
-fn path(dir: &Path, name: &str, what: &str) -> PathBuf {
-    dir.join(format!("{name}{what}.pem"))
+fn path(dir: &Path, name: &str, suffix: &str) -> PathBuf {
+    dir.join(format!("{name}{suffix}.pem"))
 }
 
 /// Writes a certificate and its key. Existing files are replaced atomically.
 fn write(dir: &Path, name: &str, issued: &IssuedCertificate) -> Result<(), CliError> {
-    for (what, text, mode) in [("-key", &issued.key, 0o600), ("", &issued.certificate, 0o644)] {
-        let path = path(dir, name, what);
-        let fresh = path.with_extension("new");
-        let written = File::create(&fresh).and_then(|mut file| {
+    for (suffix, text, mode) in [("-key", &issued.key, 0o600), ("", &issued.certificate, 0o644)] {
+        let path = path(dir, name, suffix);
+        let temp = path.with_extension("new");
+        let written = File::create(&temp).and_then(|mut file| {
             file.set_permissions(Permissions::from_mode(mode))?;
             file.write_all(text.as_bytes())?;
             file.sync_all()
         });
-        written.and_then(|()| fs::rename(&fresh, &path)).map_err(CliError::for_path(&path))?;
+        written.and_then(|()| fs::rename(&temp, &path)).map_err(CliError::for_path(&path))?;
     }
     Ok(())
 }

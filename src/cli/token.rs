@@ -13,17 +13,17 @@ use sloop_runtime::entropy;
 use super::command::{CliError, CommandOutput, print_stderr};
 use super::config::{Layers, acl};
 
-/// The prefix of every token. Secret scanners can recognise it.
-const BEGINNING: &str = "sloop_";
+/// The prefix of every token, by which secret scanners can recognise it.
+const TOKEN_PREFIX: &str = "sloop_";
 
-/// The first lines of a new file.
+/// The header of a new ACL file.
 const HEADER: &str = "\
 # Tokens of clients, for the setting acl_file. `sloop token add` adds a line, and `sloop config check` checks all lines.
 # Nodes notice changes to the file within seconds. It has no secrets.
 # name  token  rights (read,write,metrics,admin)  prefixes of keys (none: all keys)
 ";
 
-/// Make tokens for clients.
+/// Create tokens for clients.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "token")]
 pub(super) struct Command {
@@ -31,17 +31,17 @@ pub(super) struct Command {
     add: Add,
 }
 
-/// Make a token, print it once, and add its hash and its rights to the ACL file of the nodes.
+/// Create a token, print it once, and add its hash and its permissions to the ACL file.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "add")]
 struct Add {
     /// name of the token in logs and metrics; several tokens can have one name
     #[argh(positional)]
     name: String,
-    /// what the token allows: read, write, metrics, admin, with commas between them
+    /// comma-separated permissions: read, write, metrics, admin
     #[argh(option)]
     rights: Rights,
-    /// allow only keys that begin with this text; give the option again for another prefix
+    /// allow only keys with this prefix; repeat the option for several prefixes
     #[argh(option)]
     prefix: Vec<String>,
     /// the ACL file (acl_file of the configuration)
@@ -63,7 +63,7 @@ impl Command {
             Some(path) => path,
             None => acl_file(config)?,
         };
-        let token = format!("{BEGINNING}{:032x}{:032x}", entropy::wide(), entropy::wide());
+        let token = format!("{TOKEN_PREFIX}{:032x}{:032x}", entropy::wide(), entropy::wide());
         let prefixes = prefix.into_iter().map(String::into_bytes).collect();
         let grant = Grant { name, token: TokenHash::of(token.as_bytes()), rights, prefixes };
         let others = append(&path, &grant).map_err(CliError::for_path(&path))?;
@@ -78,33 +78,33 @@ impl Command {
     }
 }
 
-/// The ACL file of this configuration.
+/// Returns the path of the ACL file in a configuration.
 fn acl_file(config: Option<PathBuf>) -> Result<PathBuf, CliError> {
     let layers = Layers::load(config)?;
     let given = layers.get("acl_file").map(|given| PathBuf::from(&given.text));
     given.ok_or_else(|| CliError::usage("no ACL file: name it with --file, or set acl_file in the configuration"))
 }
 
-/// Adds a line to the file, and returns how many tokens of this name it had before. Refuses a file that nodes would
-/// refuse.
+/// Appends a grant to the ACL file, and returns how many tokens of that name it already had. Fails if the existing
+/// content is invalid.
 fn append(path: &Path, grant: &Grant) -> io::Result<usize> {
     let mut file = OpenOptions::new().read(true).append(true).create(true).open(path)?;
     let mut before = String::new();
     file.read_to_string(&mut before)?;
     let others = acl::parse(&before).map_err(io::Error::other)?;
-    let beginning = match before.as_str() {
+    let separator = match before.as_str() {
         "" => {
-            // Nodes often run as another user than this command.
+            // Nodes often run as a different user than this command.
             file.set_permissions(Permissions::from_mode(0o644))?;
             HEADER
         }
         text if text.ends_with('\n') => "",
         _ => "\n",
     };
-    #[expect(clippy::disallowed_methods, reason = "a note for people")]
+    #[expect(clippy::disallowed_methods, reason = "a timestamp in a comment")]
     let now = humantime::format_rfc3339_seconds(SystemTime::now());
-    // One write, so that a node never reads half a line.
-    file.write_all(format!("{beginning}# {} was added at {now}\n{}", grant.name, acl::format_line(grant)).as_bytes())?;
+    // Use a single write, so that a node never reads half a line.
+    file.write_all(format!("{separator}# {} was added at {now}\n{}", grant.name, acl::format_line(grant)).as_bytes())?;
     file.sync_all()?;
     Ok(others.iter().filter(|other| other.name == grant.name).count())
 }

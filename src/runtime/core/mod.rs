@@ -156,7 +156,7 @@ impl Core {
         if was_idle {
             self.idle_at = self.now.instant;
         }
-        self.parts.driver.set_saturated(self.now.instant.since(self.idle_at) > SATURATED_AFTER);
+        self.parts.driver.set_saturated(self.now.instant.since(self.idle_at) > SATURATION_THRESHOLD);
         self.drain_inputs();
     }
 

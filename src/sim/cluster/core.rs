@@ -229,7 +229,7 @@ impl Core {
         self.tickets.insert(reply_to.ticket, (reply_to, about));
         env.coverage.peer_request(&request);
         let (now, ticket) = (self.instant(env), reply_to.ticket);
-        let delay = |request: &Request| self.delay_of(Sender::Peer(reply_to.place), request, env);
+        let delay = |request: &Request| self.delay_of(Sender::Peer(reply_to.addr), request, env);
         match peer_request_deadline(now, &request, deadline_ms, delay) {
             Ok(deadline) => self.feed(Input::PeerRequest { ticket, sender, request, deadline }, env),
             Err(refused) => self.respond(ticket, &PeerResponse::Rejected(refused), env),

@@ -83,7 +83,7 @@ impl BootstrapServer {
                 },
                 Some(_ended) = connections.join_next() => {}
                 Some(received) = received.recv() => match received {
-                    MemberMessage::Request { from, request, responder } => self.on_request(from, request, answer),
+                    MemberMessage::Request { from, request, responder } => self.on_request(from, request, responder),
                     MemberMessage::Packet(bytes) => self.on_packet(&bytes),
                 },
                 // An error of a UDP socket belongs to a packet that was sent earlier.

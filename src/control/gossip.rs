@@ -151,10 +151,10 @@ impl Gossip {
                     self.handle(ended);
                 }
                 Some(received) = self.context.messages.recv() => match received {
-                    MemberMessage::Request { from, request, responder } => self.on_request(from, request, answer),
+                    MemberMessage::Request { from, request, responder } => self.on_request(from, request, responder),
                     MemberMessage::Packet(bytes) => self.on_packet(None, &bytes),
                 },
-                Some((order, answer)) = self.context.admin_commands.recv() => {
+                Some((command, answer)) = self.context.admin_commands.recv() => {
                     self.last_command_id += 1;
                     let id = CommandId(self.last_command_id);
                     self.pending_commands.insert(id, answer);
@@ -162,7 +162,7 @@ impl Gossip {
                 }
                 Ok(notice) = self.context.notices.recv_async() => self.handle(match notice {
                     Notice::Compare(stamp) => Input::PeerLayout(stamp),
-                    Notice::Reached { core, stamp, step } => Input::StepCompleted { core, layout_id, step },
+                    Notice::Reached { core, stamp: layout_id, step } => Input::StepCompleted { core, layout_id, step },
                 }),
                 () = sleep(wait) => {}
             }

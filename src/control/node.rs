@@ -123,10 +123,10 @@ pub struct BenchRequest {
     /// What the clients do.
     pub workload: Workload,
     /// Requests a second.
-    #[cfg_attr(test, schemars(range(min = 1, max = RATE_MAX)))]
+    #[cfg_attr(test, schemars(range(min = 1, max = MAX_RATE)))]
     pub rate: u32,
     /// How long the load lasts.
-    #[cfg_attr(test, schemars(range(min = 1, max = SECONDS_MAX)))]
+    #[cfg_attr(test, schemars(range(min = 1, max = MAX_SECONDS)))]
     pub seconds: u32,
 }
 

@@ -157,7 +157,7 @@ struct PlaceJson<'a> {
 
 #[derive(Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-#[serde(remote = "RowState", rename_all = "lowercase")]
+#[serde(remote = "MemberState", rename = "RowState", rename_all = "lowercase")]
 enum RowStateJson {
     Staged,
     Member,

@@ -87,7 +87,7 @@ pub(super) struct GetResponse<'a> {
     context: Base64<'a>,
     /// All values that no write has replaced.
     siblings: Vec<SiblingJson<'a>>,
-    #[serde(with = "LevelJson")]
+    #[serde(with = "QuorumReportJson")]
     level: QuorumReport,
     /// The names of the owners that responded.
     answered_by: &'a [String],
@@ -129,7 +129,7 @@ pub(super) struct WriteResponse<'a> {
     remembered: bool,
     /// Whether the cluster may have created more than one version for this write, so that `superseded` may lack some.
     incomplete: bool,
-    #[serde(with = "LevelJson")]
+    #[serde(with = "QuorumReportJson")]
     level: QuorumReport,
 }
 
@@ -168,24 +168,29 @@ struct StoredVersion<'a> {
 /// How the request was served.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-#[serde(remote = "Level", rename = "Level", rename_all = "camelCase")]
+#[serde(remote = "QuorumReport", rename = "Level", rename_all = "camelCase")]
 struct QuorumReportJson {
     /// Copies that the cluster keeps of the key.
     n: u8,
     /// R or W of the request.
-    quorum: u8,
+    #[serde(rename = "quorum")]
+    required: u8,
     /// Owners that responded.
-    owners: u8,
+    #[serde(rename = "owners")]
+    replicas: u8,
     /// Fallbacks that responded.
     fallbacks: u8,
     /// Whether more replicas were asked because the first ones were slow.
     hedged: bool,
     /// Whether fewer than R owners responded, because the read accepts that staleness.
-    reduced: bool,
+    #[serde(rename = "reduced")]
+    degraded: bool,
     /// The proven bound on staleness in milliseconds; null if nothing is proven.
-    stale_ms: Option<u32>,
+    #[serde(rename = "staleMs")]
+    staleness_ms: Option<u32>,
     /// Whether the response lacks something that the context of the read has seen.
-    unseen: bool,
+    #[serde(rename = "unseen")]
+    behind_context: bool,
     /// Whether the node gets more work than it can do.
     saturated: bool,
 }

@@ -67,18 +67,18 @@ struct MemberJson<'a> {
 
 #[derive(Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-#[serde(remote = "Mark")]
+#[serde(remote = "CompletedStep", rename = "Mark")]
 enum ProgressJson {
     #[serde(rename = "none")]
-    Known,
+    None,
     #[serde(rename = "write")]
-    Writes,
+    Write,
     #[serde(rename = "transfer")]
-    Holds,
+    Transfer,
     #[serde(rename = "read")]
-    Reads,
+    Read,
     #[serde(rename = "done")]
-    Stored,
+    All,
 }
 
 pub(super) async fn transfers(AuthorizedRequest { state: api, uri, .. }: AuthorizedRequest) -> Result {

@@ -71,7 +71,7 @@ impl World {
         let parts = Parts {
             id,
             clock,
-            driver: ShardDriver::new(shard, engine, config::LATENCY_OBJECTIVE),
+            driver: ShardDriver::new(shard, engine, limits::LATENCY_OBJECTIVE),
             ring: ring(),
             cores: CORES,
             info,

@@ -124,7 +124,7 @@ proptest! {
     ) {
         let mut history = vector(&entries);
         ranges.iter().for_each(|&(actor, counter)| history.insert(DotRange::single(dot(actor, counter))));
-        history.mark_replaced(operations.iter().map(|&(hash, logical_time)| ReplacedRetry { operation: OperationHash(hash), logical_time: rank }));
+        history.mark_replaced(operations.iter().map(|&(hash, logical_time)| ReplacedRetry { operation: OperationHash(hash), logical_time }));
         let context = Context::from_history(history).after_retry(OperationHash(7), 9, None);
         let token = context.encode(context_key(), &key("k"));
         prop_assert_eq!(Context::decode(&token, context_key(), &key("k")), Ok(context));

@@ -8,7 +8,7 @@ use std::time::Duration;
 use sloop_control::cluster_snapshot::ClusterSnapshot;
 use sloop_control::metrics::Metrics;
 use sloop_protocol::codec::auth::Secret;
-use sloop_runtime::clients::access::{Grant, Guard, Rights, TokenHash};
+use sloop_runtime::net::auth::{Grant, Guard, Rights, TokenHash};
 use sloop_tls::TlsConfig;
 use tokio::signal::unix::Signal;
 use tokio::sync::watch;

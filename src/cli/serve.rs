@@ -24,16 +24,16 @@ use sloop_control::systemd::Notifier;
 use sloop_control::timeseries::TimeSeries;
 use sloop_control::{gossip, http, listener, member_rpc, readiness, startup, timeseries};
 use sloop_protocol::membership::{BootInfo, MembershipConfig, NodeRejection};
-use sloop_runtime::clients::access::Guard;
-use sloop_runtime::clients::slots::Slots;
-use sloop_runtime::core::executor::DRAIN_MAX;
-use sloop_runtime::disk::trees;
+use sloop_runtime::disk::merkle_snapshot;
 use sloop_runtime::entropy;
 use sloop_runtime::metrics::heartbeat::{Heartbeats, LATE_PERIOD};
-use sloop_runtime::start::config::NodeConfig;
-use sloop_runtime::start::node::Node;
+use sloop_runtime::net::auth::Guard;
+use sloop_runtime::net::slots::Slots;
+use sloop_runtime::node::Node;
+use sloop_runtime::node::config::NodeConfig;
 use sloop_runtime::storage::data_dir::NewIdentity;
 use sloop_runtime::storage::data_dir::cluster_file;
+use sloop_runtime::worker::event_loop::DRAIN_MAX;
 use sloop_wire::handshake::SUPPORTED_VERSIONS;
 use tokio::process::Command;
 use tokio::runtime::Builder;
@@ -284,7 +284,7 @@ async fn start(
         status: Arc::new(node.holdings()),
         store_health: store,
         maintenance: scrubs,
-        build_merkle_tree: Arc::new(move |range| trees::begin(&lsm, ring, range)),
+        build_merkle_tree: Arc::new(move |range| merkle_snapshot::begin(&lsm, ring, range)),
     };
     let membership_config = membership_config(config, &node, &startup, plan, join.addresses());
     let gossip = gossip::GossipContext {

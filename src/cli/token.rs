@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use argh::FromArgs;
-use sloop_runtime::clients::access::{Grant, Rights, TokenHash};
 use sloop_runtime::entropy;
+use sloop_runtime::net::auth::{Grant, Rights, TokenHash};
 
 use super::command::{CliError, CommandOutput, print_stderr};
 use super::config::{Layers, acl};

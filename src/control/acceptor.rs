@@ -14,11 +14,11 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use sloop_protocol::codec::peer::MAX_PEER_FRAME_BYTES;
-use sloop_runtime::clients::access::TokenHash;
-use sloop_runtime::clients::connection::{Arrival, CALLS_MAX, Caller};
-use sloop_runtime::clients::slots::{Slot, Slots};
 use sloop_runtime::fair::Tenant;
-use sloop_runtime::sockets::PEER_REQUESTS_MAX;
+use sloop_runtime::net::PEER_REQUESTS_MAX;
+use sloop_runtime::net::auth::TokenHash;
+use sloop_runtime::net::inbound::{Arrival, CALLS_MAX, Caller};
+use sloop_runtime::net::slots::{Slot, Slots};
 use sloop_tls::{Socket, Transport};
 use sloop_wire::frame::{MAX_REQUEST_FRAME_BYTES, MAX_RESPONSE_FRAME_BYTES};
 use sloop_wire::handshake::{

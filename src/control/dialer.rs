@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use sloop_runtime::core::door::Door;
-use sloop_runtime::peers::dial::{DialRequest, Line};
+use sloop_runtime::net::dial::{DialRequest, Line};
+use sloop_runtime::worker::handle::Door;
 use sloop_wire::handshake::{ConnectionKind, Welcome};
 use sloop_wire::ring::ShardMap;
 use sloop_wire::types::{CoreId, NodeId};
@@ -120,12 +120,12 @@ mod tests {
     use sloop_protocol::limits;
     use sloop_protocol::repair::RepairOrder;
     use sloop_protocol::ring::{ClusterClock, Layout, LayoutNode, Liveness, Member, ReplicationConfig, View};
-    use sloop_runtime::clients::connection::{Arrival, Caller};
-    use sloop_runtime::clients::slots::Slots;
-    use sloop_runtime::core::mail::Mail;
-    use sloop_runtime::sockets::PEER_REQUESTS_MAX;
-    use sloop_runtime::start::config::NodeConfig;
-    use sloop_runtime::start::{node as runtime, opening};
+    use sloop_runtime::net::PEER_REQUESTS_MAX;
+    use sloop_runtime::net::inbound::{Arrival, Caller};
+    use sloop_runtime::net::slots::Slots;
+    use sloop_runtime::node::config::NodeConfig;
+    use sloop_runtime::node::{self as runtime, recovery};
+    use sloop_runtime::worker::mailbox::Mail;
     use sloop_wire::ring::Ring;
     use sloop_wire::types::ClusterId;
     use tokio::net::TcpListener;
@@ -241,7 +241,7 @@ mod tests {
             let config = NodeConfig {
                 name: name.to_owned(),
                 data_dir: dir.to_owned(),
-                founding: opening::founding(),
+                founding: recovery::founding(),
                 cores: 2,
                 pin: false,
                 io_backend: None,

@@ -16,10 +16,10 @@ use sloop_protocol::membership::{
 };
 use sloop_protocol::ring::{Liveness, View};
 use sloop_runtime::clock::Clock;
-use sloop_runtime::core::door::Door;
-use sloop_runtime::core::mail::Notice;
 use sloop_runtime::entropy;
 use sloop_runtime::metrics::heartbeat::Heartbeats;
+use sloop_runtime::worker::handle::Door;
+use sloop_runtime::worker::mailbox::Notice;
 use sloop_wire::types::{ClusterId, Instant, NodeId};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{JoinSet, spawn_blocking};

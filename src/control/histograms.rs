@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use metrics::{GaugeFn, HistogramFn, Key};
 use metrics_exporter_prometheus::formatting::{sanitize_description, sanitize_label_value};
-use sloop_runtime::metrics::core::{RECORDS_BUCKETS, RECORDS_HISTOGRAMS, SECONDS_BUCKETS};
+use sloop_runtime::metrics::worker::{RECORDS_BUCKETS, RECORDS_HISTOGRAMS, SECONDS_BUCKETS};
 
 /// All histograms of a node, by name. `Display` writes the text for Prometheus.
 #[derive(Debug, Default)]

@@ -11,7 +11,7 @@ use sloop_protocol::codec::gossip::DropReason;
 use sloop_protocol::ring::{ChangeStep, Liveness, View};
 use sloop_runtime::disk::maintenance::StoreHealth;
 use sloop_runtime::io::IoBackend;
-use sloop_runtime::metrics::core::CoreMetrics;
+use sloop_runtime::metrics::worker::CoreMetrics;
 use sloop_runtime::storage::lsm::DiskSpace;
 use sloop_wire::types::CoreId;
 use tokio::sync::watch;
@@ -240,7 +240,7 @@ impl Metrics {
 
 #[cfg(test)]
 mod tests {
-    use sloop_runtime::metrics::core::{DeadlineClass, OperationKind};
+    use sloop_runtime::metrics::worker::{DeadlineClass, OperationKind};
     use sloop_wire::message::{Request, ServerError};
     use sloop_wire::types::Key;
 

@@ -5,12 +5,12 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use sloop_protocol::merkle::{MerkleSnapshot, TokenRange};
-use sloop_runtime::clients::access::Guard;
 use sloop_runtime::clock::Clock;
-use sloop_runtime::core::door::Door;
 use sloop_runtime::disk::maintenance::{Order, StoreHealth};
 use sloop_runtime::metrics::heartbeat::Heartbeats;
-use sloop_runtime::metrics::holdings::Holding;
+use sloop_runtime::metrics::status::Holding;
+use sloop_runtime::net::auth::Guard;
+use sloop_runtime::worker::handle::Door;
 use sloop_wire::ring::{Ring, ShardMap};
 use sloop_wire::types::ClusterId;
 use tokio::process::Command;

@@ -13,7 +13,7 @@ use sloop_protocol::membership::{
     ClusterState, LastBoot, MemberRecord, MemberRequest, MemberTable, NodeRejection, PersistedState,
 };
 use sloop_protocol::ring::ReplicationConfig;
-use sloop_runtime::start::opening::founding;
+use sloop_runtime::node::recovery::founding;
 use sloop_runtime::storage::data_dir::cluster_file;
 use sloop_runtime::storage::data_dir::{DataDir, DataDirError, NewIdentity, NodeIdentity};
 use sloop_tls::TlsConfig;

@@ -1,6 +1,6 @@
 //! Runs the data cores of a node: one executor and one store thread for each.
 //!
-//! A core makes no decisions: [`protocol`](sloop_protocol) does, and [`core`] carries out the effects. Each core owns
+//! A core makes no decisions: [`protocol`](sloop_protocol) does, and [`worker`] carries out the effects. Each core owns
 //! its state. Cores exchange messages, and no request takes a lock.
 //!
 //! Each module below uses only modules above it (`src/cli/tests/tidy.rs` checks this):
@@ -10,12 +10,10 @@
 //! | [`io`] | the executor and the file I/O of a core, with io_uring or without |
 //! | [`storage`] | the data directory, the files of the write-ahead log, the LSM tree |
 //! | [`metrics`] | what a core reports: metrics, how much data it holds, whether it responds |
-//! | [`sockets`] | sockets that never block |
-//! | [`clients`] | incoming connections, from clients and other nodes |
-//! | [`peers`] | outgoing connections: links to the cores of other nodes |
+//! | [`net`] | non-blocking sockets, inbound connections, and outbound links to other nodes |
 //! | [`disk`] | threads that read and write the LSM tree |
-//! | [`core`](mod@core) | one core: its requests, its tasks, its mailbox |
-//! | [`start`] | the start of a node: its memory, its data directory, its cores |
+//! | [`worker`] | one core: its requests, its tasks, its mailbox |
+//! | [`node`] | the start of a node: its memory, its data directory, its cores |
 
 #![expect(missing_docs, reason = "only the binary uses this crate, and most of its fields are self-explanatory")]
 
@@ -26,11 +24,9 @@ pub mod signal;
 pub mod io;
 pub mod storage;
 pub mod metrics;
-pub mod sockets;
-pub mod clients;
-pub mod peers;
+pub mod net;
 pub mod disk;
-pub mod core;
-pub mod start;
+pub mod worker;
+pub mod node;
 #[cfg(test)]
-mod samples;
+mod fixtures;

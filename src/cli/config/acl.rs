@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, percent_encode};
-use sloop_runtime::clients::access::{ANONYMOUS, Grant, NODE, Right, Rights, TokenHash};
+use sloop_runtime::net::auth::{ANONYMOUS, Grant, NODE, Right, Rights, TokenHash};
 
 use super::values::name;
 use crate::secret::{BYTE_ORDER_MARK, read_text};

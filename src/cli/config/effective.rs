@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use sloop_protocol::repair::RepairOrder;
 use sloop_protocol::ring::ReplicationConfig;
-use sloop_runtime::clients::access::Grant;
 use sloop_runtime::io::IoBackend;
+use sloop_runtime::net::auth::Grant;
 use sloop_tls::{TlsConfig, TlsFiles};
 use sloop_wire::handshake::VersionRange;
 

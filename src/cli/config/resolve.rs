@@ -11,8 +11,8 @@ use sloop_protocol::limits::{
     LATENCY_OBJECTIVE, SCRUB_INTERVAL, TOMBSTONE_GRACE,
 };
 use sloop_protocol::ring::ReplicationConfig;
-use sloop_runtime::clients::access::TokenHash;
-use sloop_runtime::start::memory::CORE_BYTES_MIN;
+use sloop_runtime::net::auth::TokenHash;
+use sloop_runtime::node::memory::CORE_BYTES_MIN;
 use sloop_tls::{ServerTls, TlsConfig, TlsFiles};
 use sloop_wire::limits::{MAX_REPLICATION_FACTOR, MAX_WEIGHT};
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 use argh::FromArgs;
 use proptest::prelude::*;
 use sloop_protocol::ring::ReplicationConfig;
-use sloop_runtime::clients::access::TokenHash;
+use sloop_runtime::net::auth::TokenHash;
 
 use super::settings::SETTINGS;
 use super::*;

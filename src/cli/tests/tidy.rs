@@ -9,7 +9,7 @@ use std::fs;
 use std::path::Path;
 
 /// The layers of `src/runtime`, lowest first. A layer may only use the ones before it.
-const RUNTIME_LAYERS: [&str; 9] = ["io", "storage", "metrics", "sockets", "clients", "peers", "disk", "core", "start"];
+const RUNTIME_LAYERS: [&str; 7] = ["io", "storage", "metrics", "net", "disk", "worker", "node"];
 
 /// The components of a shard. They share `state`, which uses none of them, and they do not use each other.
 const SHARD_COMPONENTS: [&str; 6] = ["coordinator", "repair", "gc", "hints", "replica", "view_change"];
@@ -36,7 +36,7 @@ const ALLOWED_PATHS: [(&str, &[&str]); 13] = [
             "src/client/",
             "src/testkit/",
             "src/cli/",
-            "src/runtime/core/door.rs",
+            "src/runtime/worker/handle.rs",
             "src/runtime/io/blocking.rs",
             "src/cluster/",
             "src/lab/runner/",
@@ -400,7 +400,7 @@ fn assert_can_fail(rule: Rule, path: &str, wrong: &str, clean: &str) {
 #[test]
 fn runtime_layers_use_only_lower_ones() {
     assert_holds(runtime_layering);
-    let (wrong, clean) = ("use crate::core::mail::Mail;\n", "use crate::metrics::core::CoreMetrics;\n");
+    let (wrong, clean) = ("use crate::worker::mailbox::Mail;\n", "use crate::metrics::worker::CoreMetrics;\n");
     assert_can_fail(runtime_layering, "src/runtime/disk/a.rs", wrong, clean);
 }
 

@@ -16,8 +16,8 @@ use axum::http::uri::Authority;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Uri};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
-use sloop_runtime::clients::access::{Access, NODE, Right};
 use sloop_runtime::fair::{Limiter, Tenant};
+use sloop_runtime::net::auth::{Access, NODE, Right};
 use sloop_wire::message::{Outcome, Request as KeyRequest, ServerError};
 use sloop_wire::types::Key;
 

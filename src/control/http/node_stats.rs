@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use sloop_protocol::ring::{Liveness, Member, View};
-use sloop_runtime::metrics::holdings::Holding;
+use sloop_runtime::metrics::status::Holding;
 use sloop_tls::TlsConfig;
 use sloop_wire::types::NodeId;
 use tokio::sync::Semaphore;

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use sloop_protocol::membership::{AdminCommand, ChangeKind, Plan, PlannedLoad, StagedChange};
 use sloop_protocol::ring::View;
 use sloop_protocol::throttle::KEY_COST;
-use sloop_runtime::metrics::holdings::Holding;
+use sloop_runtime::metrics::status::Holding;
 use sloop_wire::types::NodeId;
 use tokio::sync::oneshot;
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 use sloop_protocol::membership::{CompletedStep, MemberRecord};
 use sloop_protocol::ring::{ChangeStep, LayoutChange, Liveness, View};
-use sloop_runtime::metrics::holdings::Holding;
+use sloop_runtime::metrics::status::Holding;
 use sloop_wire::types::NodeId;
 
 use super::access::AuthorizedRequest;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use metrics::with_local_recorder;
 use sloop_protocol::peer::Traffic;
-use sloop_runtime::metrics::core::{DeadlineClass, OperationKind};
+use sloop_runtime::metrics::worker::{DeadlineClass, OperationKind};
 use sloop_wire::message::{Request, ServerError};
 use sloop_wire::types::{CoreId, Key};
 use tokio::time::timeout;

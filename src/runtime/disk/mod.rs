@@ -1,8 +1,8 @@
 //! Threads that read and write the LSM tree.
 
 pub mod priority;
-pub mod storekeeper;
+pub mod io_thread;
 pub mod maintenance;
 mod scrub;
 pub use scrub::Scrubbed;
-pub mod trees;
+pub mod merkle_snapshot;

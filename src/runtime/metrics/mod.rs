@@ -2,7 +2,7 @@
 
 mod register;
 pub mod shard;
-pub mod core;
-pub mod holdings;
+pub mod worker;
+pub mod status;
 pub mod hotspots;
 pub mod heartbeat;

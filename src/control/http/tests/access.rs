@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use metrics::Counter;
-use sloop_runtime::clients::access::{Grant, Guard, TokenHash};
+use sloop_runtime::net::auth::{Grant, Guard, TokenHash};
 
 use super::topology::plan;
 use super::*;

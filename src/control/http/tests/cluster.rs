@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use sloop_protocol::ring::{ClusterClock, Layout, LayoutNode, Liveness, Member, ReplicationConfig, View};
-use sloop_runtime::metrics::holdings::Holding;
+use sloop_runtime::metrics::status::Holding;
 use sloop_wire::ring::ShardMap;
 use sloop_wire::types::{Key, NodeId};
 

@@ -6,7 +6,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use sloop_runtime::clients::access::TokenHash;
+use sloop_runtime::net::auth::TokenHash;
 use sloop_tls::{ClientTls, Socket, Transport};
 use sloop_wire::frame::MAX_RESPONSE_FRAME_BYTES;
 use sloop_wire::handshake::{ConnectionKind, Features, SUPPORTED_VERSIONS, Token, decode_handshake_reply};

@@ -1,0 +1,65 @@
+//! Combines the outcomes of a batch into one response.
+
+use std::rc::Rc;
+
+use sloop_wire::frame::{CorrelationId, MAX_RESPONSE_FRAME_BYTES};
+use sloop_wire::message::{ClientResponse, Outcome, Reply, ServerError};
+
+use super::inbound::Connection;
+
+/// The outcomes of a batch, which arrive in any order.
+#[derive(Debug)]
+pub struct Gather {
+    connection: Rc<Connection>,
+    id: CorrelationId,
+    outcomes: Vec<Option<Outcome>>,
+    missing: usize,
+    /// Bytes of the values in `outcomes`.
+    held: usize,
+}
+
+impl Gather {
+    pub fn new(connection: Rc<Connection>, id: CorrelationId, count: usize) -> Gather {
+        Gather { connection, id, outcomes: vec![None; count], missing: count, held: 0 }
+    }
+
+    /// Adds an outcome, and returns true for the last one.
+    pub fn on_outcome(&mut self, at: usize, outcome: Outcome) -> bool {
+        self.held += value_bytes(&outcome);
+        let before = self.outcomes[at].replace(outcome);
+        assert!(before.is_none(), "part {at} ended twice");
+        self.drop_what_does_not_fit();
+        self.missing -= 1;
+        self.missing == 0
+    }
+
+    /// Values that do not fit into the response are dropped at once. The first ones stay.
+    fn drop_what_does_not_fit(&mut self) {
+        for outcome in self.outcomes.iter_mut().rev().flatten() {
+            if self.held <= MAX_RESPONSE_FRAME_BYTES {
+                return;
+            }
+            let bytes = value_bytes(outcome);
+            if bytes != 0 {
+                self.held -= bytes;
+                *outcome =
+                    Err(ServerError::ReplyTooLarge { bytes: bytes as u64, max: MAX_RESPONSE_FRAME_BYTES as u64 });
+            }
+        }
+    }
+
+    pub fn end(self) -> (Rc<Connection>, CorrelationId, ClientResponse) {
+        let outcomes = self.outcomes.into_iter().map(|outcome| outcome.expect("every part has ended"));
+        (self.connection, self.id, ClientResponse::Batch(outcomes.collect()))
+    }
+}
+
+pub fn value_bytes(outcome: &Outcome) -> usize {
+    match outcome {
+        Ok(Reply::Read(found)) => found.siblings.iter().map(|sibling| sibling.value.len()).sum(),
+        Ok(Reply::Siblings(copies)) => {
+            copies.versions.iter().filter_map(|copy| copy.value.as_ref()).map(|value| value.len()).sum()
+        }
+        Ok(Reply::Write(_) | Reply::Keys(_)) | Err(_) => 0,
+    }
+}

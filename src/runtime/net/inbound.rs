@@ -1,0 +1,525 @@
+//! A connection of a client, or of a core of another node, as its own core sees it: requests come in, responses go out.
+//!
+//! No function here blocks: [`connections`](crate::worker::connections) calls them when the socket is ready.
+//! Each connection has limits: requests in flight, unread bytes of responses, requests in one turn (so that one busy
+//! client cannot occupy the core), and timeouts after which a slow or silent connection is closed. The core reads
+//! nothing from a client that does not read its responses.
+
+use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
+use std::io;
+use std::net::{SocketAddr, TcpStream};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use sloop_protocol::codec::peer::{
+    MAX_PEER_FRAME_BYTES, PeerEnvelope, decode_peer_request, encode_peer_error, encode_peer_response, encode_probe,
+    is_probe,
+};
+use sloop_protocol::peer::PeerResponse;
+use sloop_protocol::queueing_delay::QueueingDelay;
+use sloop_tls::Session;
+use sloop_wire::frame::{CorrelationId, MAX_REQUEST_FRAME_BYTES};
+use sloop_wire::handshake::kind_mask;
+use sloop_wire::message::{ClientRequest, ClientResponse, Request, ServerError};
+use sloop_wire::request::decode_request;
+use sloop_wire::response::encode_response;
+use sloop_wire::types::{Instant, Key, NodeId};
+
+use super::auth::{Access, Guard, TokenHash};
+use super::slots::Slot;
+use crate::fair::Tenant;
+use crate::net::PEER_REQUESTS_MAX;
+use crate::net::ready_queue::Turns;
+use crate::net::stream::{Ended, Stream};
+
+/// Requests in flight on one connection, at most. The handshake tells clients this limit.
+pub const CALLS_MAX: usize = 1_024;
+
+/// Bytes of responses that wait on one connection. Above this limit the core reads no further requests from it. Peers
+/// read at once, and need room for the responses that all their clients asked for in one turn.
+const ANSWERS_BYTES_MAX: usize = 1024 * 1024;
+const PEER_ANSWERS_BYTES_MAX: usize = 8 * 1024 * 1024;
+
+/// A client must complete a frame within this time of its first byte, and must read responses within this time.
+pub const STALL_MAX: Duration = Duration::from_secs(30);
+
+/// A peer must complete any frame within this time, because others wait for the memory that is reserved for it.
+const PEER_STALL_MAX: Duration = Duration::from_secs(5);
+
+/// While the memory for responses is full, clients must read them within this time.
+const UNREAD_OVERLOADED_MAX: Duration = Duration::from_secs(2);
+
+/// Each smaller response lowers the estimate of a client's response size by one part in this many.
+const RESPONSE_DECAY_DIVISOR: usize = 16;
+
+/// An empty buffer with more capacity shrinks to this.
+const KEPT_BYTES: usize = 4 * 1024;
+
+/// A connection after its handshake. It may already have sent its first frames.
+#[derive(Debug)]
+pub struct Arrival {
+    /// The socket, in blocking mode. Bytes that were read from it already are in `leftover`.
+    pub socket: TcpStream,
+    pub tls: Option<Box<Session>>,
+    pub leftover: Bytes,
+    pub peer: SocketAddr,
+    /// The connection's slot. Dropping it frees the slot.
+    pub slot: Slot,
+    pub caller: Caller,
+    /// The version of the protocol that both ends speak.
+    pub version: u16,
+}
+
+/// Who sends requests on a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Caller {
+    /// A client that has shown this token.
+    Client(TokenHash),
+    /// A core of another node.
+    Peer(NodeId),
+}
+
+#[derive(Debug)]
+pub struct Connection {
+    token: u64,
+    caller: Caller,
+    /// What the client can do; none for a peer, and after its token was revoked.
+    access: RefCell<Option<Arc<Access>>>,
+    tenant: Cell<Tenant>,
+    account: Tenant,
+    stream: Stream,
+    /// Bytes of memory that are reserved for the incoming request.
+    reserved_bytes: Cell<usize>,
+    awaits_reservation: Cell<bool>,
+    /// Bytes that the connection's last turn has read.
+    read_bytes: Cell<usize>,
+    /// Bytes that are charged for input without a reservation: buffered bytes and postponed requests.
+    input_charge: Cell<usize>,
+    /// Requests that were read, and wait until there is memory for their responses.
+    put_off: RefCell<VecDeque<QueuedRequest>>,
+    in_flight: Cell<usize>,
+    in_flight_max: usize,
+    answers_bytes_max: usize,
+    /// The size of a client's largest recent response, in bytes.
+    response_bytes: Cell<usize>,
+    dirty: Cell<bool>,
+    finishing: Cell<bool>,
+    delay: Cell<QueueingDelay>,
+    /// The connection waits for memory before more is read from it.
+    stalled: Cell<bool>,
+    wanting: Cell<bool>,
+    turns: Rc<Turns<Connection>>,
+    /// Since when a frame is incomplete, or responses are unread.
+    frame_since: Cell<Option<Instant>>,
+    answers_since: Cell<Option<Instant>>,
+    _slot: Slot,
+}
+
+/// Why no more requests come from a connection, for the log.
+#[derive(Debug)]
+pub enum End {
+    Closed,
+    /// The bytes were not a valid frame.
+    Refused(ServerError),
+    Lost(io::Error),
+}
+
+/// A request that arrived on a connection.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ReceivedRequest {
+    Call(ClientRequest),
+    PeerRequest(PeerEnvelope),
+    /// A peer tests its link.
+    Probe,
+}
+
+/// A request that has been read but not yet dispatched.
+#[derive(Debug)]
+pub struct QueuedRequest {
+    /// The id for its response.
+    pub id: CorrelationId,
+    /// The decoded request.
+    pub request: Box<ReceivedRequest>,
+    /// Bytes of its tenant's reservations that it holds until it is dispatched.
+    pub reserved_bytes: usize,
+}
+
+/// A decoded frame, or why it is invalid. Later frames can be read in both cases. Both variants are boxed, because a
+/// request has 200 bytes and is moved often.
+pub type Decoded = Result<Box<ReceivedRequest>, Box<ServerError>>;
+
+impl ReceivedRequest {
+    /// The key of a single request.
+    pub fn key(&self) -> Option<&Key> {
+        match self {
+            ReceivedRequest::Call(ClientRequest::Single(request)) => request.key(),
+            ReceivedRequest::Call(_) | ReceivedRequest::Probe => None,
+            ReceivedRequest::PeerRequest(question) => question.request.key(),
+        }
+    }
+}
+
+impl Connection {
+    /// Takes over a socket after its handshake. `token` identifies the connection, and `turns` schedules it.
+    pub fn new(token: u64, now: Instant, arrival: Arrival, turns: Rc<Turns<Self>>) -> io::Result<Rc<Connection>> {
+        let Arrival { socket, tls, leftover, peer, slot, caller, version } = arrival;
+        let (frame_bytes_max, answers_bytes_max, in_flight_max) = match caller {
+            Caller::Client(_) => (MAX_REQUEST_FRAME_BYTES, ANSWERS_BYTES_MAX, CALLS_MAX),
+            Caller::Peer(_) => (MAX_PEER_FRAME_BYTES, PEER_ANSWERS_BYTES_MAX, PEER_REQUESTS_MAX),
+        };
+        let mut stream = Stream::new(now, (socket, tls, &leftover, peer), frame_bytes_max, KEPT_BYTES)?;
+        if let Caller::Peer(_) = caller {
+            stream.keep_alive()?;
+            stream.turn_kind_bits(kind_mask(version));
+        }
+        let tenant = match caller {
+            Caller::Client(_) => slot.tenant(),
+            Caller::Peer(_) => Tenant::PEERS,
+        };
+        Ok(Rc::new(Connection {
+            token,
+            caller,
+            access: RefCell::default(),
+            tenant: Cell::new(tenant),
+            account: tenant,
+            stream,
+            reserved_bytes: Cell::new(0),
+            awaits_reservation: Cell::new(false),
+            read_bytes: Cell::new(0),
+            input_charge: Cell::new(0),
+            put_off: RefCell::default(),
+            in_flight: Cell::new(0),
+            in_flight_max,
+            answers_bytes_max,
+            response_bytes: Cell::new(0),
+            dirty: Cell::new(false),
+            finishing: Cell::new(false),
+            delay: Cell::default(),
+            stalled: Cell::new(false),
+            wanting: Cell::new(false),
+            turns,
+            frame_since: Cell::new(None),
+            answers_since: Cell::new(None),
+            _slot: slot,
+        }))
+    }
+
+    pub fn token(&self) -> u64 {
+        self.token
+    }
+
+    pub fn socket(&self) -> &TcpStream {
+        self.stream.socket()
+    }
+
+    pub fn peer(&self) -> SocketAddr {
+        self.stream.peer()
+    }
+
+    pub fn caller(&self) -> Caller {
+        self.caller
+    }
+
+    pub fn is_of_client(&self) -> bool {
+        matches!(self.caller, Caller::Client(_))
+    }
+
+    /// Returns the tenant of the connection's requests.
+    pub fn tenant(&self) -> Tenant {
+        self.tenant.get()
+    }
+
+    /// Returns the tenant that is charged for the connection's buffers. Unlike [`Connection::tenant`], it does not
+    /// change with a reload, so memory is released from the account that it was charged to.
+    pub fn account(&self) -> Tenant {
+        self.account
+    }
+
+    /// Looks up what the client's token allows now. Fails if the token is not valid any more.
+    pub fn renew_access(&self, guard: &Guard) -> Result<(), ServerError> {
+        let Caller::Client(token) = &self.caller else { return Ok(()) };
+        self.access.replace(None);
+        let access = guard.identify(token)?;
+        self.tenant.set(access.tenant());
+        self.access.replace(Some(access));
+        Ok(())
+    }
+
+    /// Checks that the client's token allows a request, and was not revoked.
+    pub fn check(&self, request: &Request) -> Result<(), ServerError> {
+        self.access.borrow().as_ref().ok_or(ServerError::Unauthorized)?.check(request)
+    }
+
+    pub fn want_turn(self: &Rc<Self>) {
+        if !self.wanting.replace(true) {
+            self.turns.push(self.tenant(), self);
+        }
+    }
+
+    /// The connection's turn has begun. It may be scheduled again.
+    pub fn has_turn(&self) {
+        self.wanting.set(false);
+        self.read_bytes.set(0);
+    }
+
+    pub fn on_readable(self: &Rc<Self>, hung_up: bool) {
+        self.stream.on_readable(hung_up);
+        if !self.stalled.get() {
+            self.want_turn();
+        }
+    }
+
+    /// Reads what has arrived ([`Stream::receive`]). Fails if nothing more will arrive.
+    pub fn receive(&self, now: Instant, scratch: &mut [u8]) -> Result<usize, End> {
+        if self.finishing.get() {
+            return Ok(0);
+        }
+        let bytes = self.stream.receive(now, scratch).map_err(|ended| match ended {
+            Ended::Closed => End::Closed,
+            Ended::Lost(error) => End::Lost(error),
+        })?;
+        self.read_bytes.set(self.read_bytes.get() + bytes);
+        Ok(bytes)
+    }
+
+    /// The size of a request that has arrived only in part.
+    pub fn coming_bytes(&self) -> Option<usize> {
+        self.stream.coming_bytes()
+    }
+
+    /// Bytes of that request that have not been read yet.
+    pub fn missing_bytes(&self) -> usize {
+        self.coming_bytes().unwrap_or(0).saturating_sub(self.stream.buffered_bytes())
+    }
+
+    /// Estimates the memory of the input that no reservation covers, and returns the previous and the new estimate in
+    /// bytes. `read_bytes_max` is the size of one read.
+    pub fn update_input_charge(&self, read_bytes_max: usize) -> (usize, usize) {
+        let (previous, buffered) = (self.input_charge.get(), self.stream.buffered_bytes());
+        let charge = if self.is_closed() {
+            0
+        } else if self.has_put_off() {
+            previous.max(self.read_bytes.get() + buffered)
+        } else if buffered == 0 || self.has_reservation() {
+            0
+        } else {
+            // A few leftover bytes pin the allocation of the largest read since the buffer was last empty.
+            previous.max(self.read_bytes.get()).min(read_bytes_max).max(buffered)
+        };
+        self.input_charge.set(charge);
+        (previous, charge)
+    }
+
+    /// Returns whether the connection is queued for a reservation.
+    pub fn awaits_reservation(&self) -> bool {
+        self.awaits_reservation.get()
+    }
+
+    /// Sets whether the connection is queued for a reservation.
+    pub fn set_awaits_reservation(&self, awaits_reservation: bool) {
+        self.awaits_reservation.set(awaits_reservation);
+    }
+
+    /// Sets the number of reserved bytes, and returns the previous number.
+    pub fn set_reservation(&self, bytes: usize) -> usize {
+        self.reserved_bytes.replace(bytes)
+    }
+
+    pub fn has_reservation(&self) -> bool {
+        self.reserved_bytes.get() != 0
+    }
+
+    /// There is no memory for the response now. The request is handled later, before all requests that arrive after it.
+    pub fn put_off(&self, request: QueuedRequest) {
+        self.put_off.borrow_mut().push_back(request);
+        self.stall();
+    }
+
+    /// Whether requests were postponed. Later requests wait behind them.
+    pub fn has_put_off(&self) -> bool {
+        !self.put_off.borrow().is_empty()
+    }
+
+    pub fn take_put_off(&self) -> VecDeque<QueuedRequest> {
+        self.put_off.take()
+    }
+
+    /// The next complete request, with the id for its response. After an invalid frame, nothing more can be read.
+    pub fn next_call(&self, now: Instant) -> Result<Option<(CorrelationId, Decoded)>, End> {
+        if self.finishing.get() {
+            return Ok(None);
+        }
+        let decoded = self.stream.next_frame(|frame| {
+            let id = frame.id;
+            let request = match self.caller {
+                Caller::Client(_) => decode_request(frame).map(|call| Box::new(ReceivedRequest::Call(call))),
+                Caller::Peer(_) if is_probe(&frame) => Ok(Box::new(ReceivedRequest::Probe)),
+                Caller::Peer(_) => decode_peer_request(frame).map(|one| Box::new(ReceivedRequest::PeerRequest(one))),
+            };
+            (id, request.map_err(|error| Box::new(error.into())))
+        });
+        let Some((id, request)) = decoded.map_err(|error| End::Refused(error.into()))? else {
+            let since = (self.stream.buffered_bytes() > 0).then(|| self.frame_since.get().unwrap_or(now));
+            self.frame_since.set(since);
+            return Ok(None);
+        };
+        self.frame_since.set(None);
+        if id == CorrelationId::NONE {
+            return Err(End::Refused(ServerError::Malformed { reason: "id 0 is not a request".to_owned() }));
+        }
+        self.in_flight.set(self.in_flight.get() + 1);
+        Ok(Some((id, request)))
+    }
+
+    /// How long a request was on its way, if it says when it was sent.
+    pub fn delay_of(&self, now: Instant, request: &Request) -> Duration {
+        let Some(sent) = request.options().send_time else { return Duration::ZERO };
+        let mut delay = self.delay.get();
+        let waited = delay.measure(now, sent.sent_at_ms);
+        self.delay.set(delay);
+        waited
+    }
+
+    /// Encodes a response behind those that wait, and returns its size in bytes; 0 if the connection is closed.
+    #[inline]
+    pub fn answer(&self, id: CorrelationId, answer: &ClientResponse) -> usize {
+        let bytes = self.end(id, |out| encode_response(out, id, answer));
+        let previous = self.response_bytes.get();
+        self.response_bytes.set(bytes.max(previous - previous / RESPONSE_DECAY_DIVISOR));
+        bytes
+    }
+
+    /// Estimates the size of the next response from the recent ones, in bytes. It is 0 for a peer.
+    pub fn expected_response_bytes(&self) -> usize {
+        self.response_bytes.get()
+    }
+
+    /// Responds to a peer, like [`answer`](Connection::answer), and says whether this core is saturated.
+    pub fn respond(&self, id: CorrelationId, response: &PeerResponse, is_saturated: bool) -> usize {
+        self.end(id, |out| encode_peer_response(out, id, response, is_saturated))
+    }
+
+    /// Responds to a probe, like [`answer`](Connection::answer).
+    pub fn echo_probe(&self, id: CorrelationId) -> usize {
+        self.end(id, |out| encode_probe(out, id))
+    }
+
+    /// Responds that a frame was invalid, like [`answer`](Connection::answer).
+    pub fn refuse(&self, id: CorrelationId, failure: &ServerError) -> usize {
+        match self.caller {
+            Caller::Client(_) => self.answer(id, &ClientResponse::Single(Err(failure.clone()))),
+            Caller::Peer(_) => self.end(id, |out| encode_peer_error(out, id, failure)),
+        }
+    }
+
+    fn end(&self, id: CorrelationId, encode: impl FnOnce(&mut BytesMut)) -> usize {
+        if id != CorrelationId::NONE {
+            self.in_flight.set(self.in_flight.get() - 1);
+        }
+        self.stream.put(encode)
+    }
+
+    /// Returns true for the first response since the last send.
+    pub fn becomes_dirty(&self) -> bool {
+        !self.dirty.replace(true)
+    }
+
+    /// Sends waiting bytes until the socket is full, or drops them if it is closed. Returns how many no longer wait.
+    pub fn send(self: &Rc<Self>, now: Instant) -> usize {
+        self.dirty.set(false);
+        let waited = self.stream.waiting_bytes();
+        if let Err(error) = self.stream.send() {
+            tracing::debug!(peer = %self.peer(), %error, "a connection broke");
+            self.close();
+        }
+        if self.finishing.get() && self.is_answered() {
+            self.close();
+        }
+        if self.is_closed() {
+            // The waiting bytes are dropped, and nothing is sent that could fail.
+            let _ = self.stream.send();
+        }
+        let left = self.stream.waiting_bytes();
+        // A client that reads a large response slowly but steadily is not stalled.
+        if left < waited || self.answers_since.get().is_none() {
+            self.answers_since.set((left != 0).then_some(now));
+        }
+        self.look_for_room();
+        waited - left
+    }
+
+    pub fn close(self: &Rc<Self>) {
+        if self.stream.close() {
+            self.want_turn();
+        }
+    }
+
+    /// Whether the connection is closed. Its last turn then removes it.
+    pub fn is_closed(&self) -> bool {
+        self.stream.is_closed()
+    }
+
+    /// The client sends nothing more. The connection ends when all requests in flight have their responses. An
+    /// incomplete request is dropped.
+    pub fn finish(self: &Rc<Self>) {
+        self.finishing.set(true);
+        self.frame_since.set(None);
+        self.stream.forget_incoming();
+        if self.is_answered() {
+            self.close();
+        }
+    }
+
+    /// Whether all responses were sent.
+    pub fn is_answered(&self) -> bool {
+        self.in_flight.get() == 0 && !self.has_answers()
+    }
+
+    /// Whether the connection has been slow or silent for too long. While the core lacks memory for responses, a client
+    /// that does not read has less time.
+    pub fn is_overdue(&self, now: Instant, idle_max: Duration, overloaded: bool) -> bool {
+        let stalled = |since: &Cell<Option<Instant>>, max| since.get().is_some_and(|since| now.since(since) > max);
+        let unread_max = if overloaded { UNREAD_OVERLOADED_MAX } else { STALL_MAX };
+        let silent = |max| now.since(self.stream.read_at()) > max;
+        let is_late = match self.caller {
+            Caller::Client(_) => stalled(&self.frame_since, STALL_MAX) || (self.is_answered() && silent(idle_max)),
+            // The kernel finds out whether a silent peer still exists.
+            Caller::Peer(_) => self.frame_since.get().is_some() && silent(PEER_STALL_MAX),
+        };
+        is_late || stalled(&self.answers_since, unread_max)
+    }
+
+    /// Reads nothing more until there is memory. An incomplete frame does not count as late meanwhile.
+    pub fn stall(&self) {
+        self.stalled.set(true);
+        self.frame_since.set(None);
+    }
+
+    /// Schedules the connection if it waits for memory.
+    pub fn look_for_room(self: &Rc<Self>) {
+        if self.stalled.replace(false) {
+            self.want_turn();
+        }
+    }
+
+    /// Whether responses wait that the client could read.
+    pub fn has_answers(&self) -> bool {
+        self.stream.waiting_bytes() != 0
+    }
+
+    /// Whether the client leaves more responses unread than one connection may.
+    pub fn is_behind(&self) -> bool {
+        self.stream.waiting_bytes() > self.answers_bytes_max
+    }
+
+    /// Whether the connection has reached one of its own limits: requests in flight, or unread responses.
+    pub fn is_full(&self) -> bool {
+        self.in_flight.get() >= self.in_flight_max || self.is_behind()
+    }
+}
+
+#[cfg(test)]
+mod tests;

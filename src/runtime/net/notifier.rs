@@ -1,0 +1,104 @@
+//! Tells a core that other threads have sent it messages, and wakes it if it sleeps.
+
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
+
+use rustix::event::{EventfdFlags, eventfd};
+
+/// Belongs to one core. Its senders share it.
+#[derive(Debug)]
+pub struct Notifier {
+    /// A write to this descriptor ends the sleep of the core, which waits for it and for its sockets together.
+    event: OwnedFd,
+    has_messages: AtomicBool,
+    sleeps: AtomicBool,
+}
+
+impl Notifier {
+    /// The notifier of a core that is awake.
+    ///
+    /// # Errors
+    /// The error of the operating system, usually the limit of open files.
+    pub fn new() -> io::Result<Notifier> {
+        let event = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
+        Ok(Notifier { event, has_messages: AtomicBool::new(false), sleeps: AtomicBool::new(false) })
+    }
+
+    /// Other threads call this after they have queued a message.
+    pub fn notify(&self) {
+        self.has_messages.store(true, SeqCst);
+        if self.sleeps.swap(false, SeqCst) {
+            // The write only fails when the counter is full, and then the core is awake.
+            let _ = rustix::io::write(&self.event, &1_u64.to_ne_bytes());
+        }
+    }
+
+    /// Whether messages were queued since the last call.
+    pub fn take(&self) -> bool {
+        self.has_messages.load(Relaxed) && self.has_messages.swap(false, SeqCst)
+    }
+
+    /// The core is about to sleep. Returns false if there are messages, and then the core must stay awake.
+    ///
+    /// Either the core sees the message here, or the sender sees that the core sleeps: both write before they read.
+    pub fn begin_sleep(&self) -> bool {
+        self.sleeps.store(true, SeqCst);
+        let may_sleep = !self.has_messages.load(SeqCst);
+        if !may_sleep {
+            self.end_sleep();
+        }
+        may_sleep
+    }
+
+    /// The core is awake again.
+    pub fn end_sleep(&self) {
+        self.sleeps.store(false, Relaxed);
+    }
+}
+
+impl AsFd for Notifier {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.event.as_fd()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::thread;
+    use std::time::Duration;
+
+    use super::*;
+    use crate::clock::Clock;
+    use crate::net::poller::Poller;
+
+    #[test]
+    fn every_message_wakes_a_sleeping_core() {
+        const LIMIT: Duration = Duration::from_secs(30);
+        let clock = Clock::start();
+        let notifier = Notifier::new().expect("a descriptor is free");
+        let mut poller = Poller::new(&notifier).expect("descriptors are free");
+        for _ in 0..3 {
+            assert!(notifier.begin_sleep());
+            let deadline = clock.instant() + LIMIT;
+            poller.set_timer(LIMIT);
+            thread::scope(|threads| {
+                threads.spawn(|| notifier.notify());
+                poller.wait();
+            });
+            assert!(clock.instant() < deadline, "the timer ended the sleep, not the message");
+            notifier.end_sleep();
+            assert!(notifier.take());
+        }
+    }
+
+    #[test]
+    fn a_core_with_messages_does_not_sleep() {
+        let notifier = Notifier::new().expect("a descriptor is free");
+        notifier.notify();
+        assert!(!notifier.begin_sleep());
+        assert!(notifier.take());
+        assert!(notifier.begin_sleep());
+    }
+}

@@ -1,0 +1,335 @@
+//! Two cores and the link between them.
+
+use sloop_protocol::codec::peer::{decode_peer_response, encode_peer_request};
+use sloop_protocol::ids::TicketId;
+use sloop_protocol::peer::{Rejection, Traffic};
+use sloop_wire::message::{ClientRequest, ClientResponse, Get, Request, RequestOptions, ServerError};
+use sloop_wire::{decode_response, encode_request};
+
+use super::*;
+use crate::fair::Tenant;
+use crate::fixtures::{CORES, key_of, ring};
+use crate::net::auth::TokenHash;
+use crate::net::dial;
+use crate::net::inbound::{Arrival, Caller};
+use crate::worker::mailbox::CoreMessage;
+
+/// A core that sends requests, and one that responds.
+struct Two {
+    requester: Here,
+    responder: Here,
+}
+
+fn fetch_of(core: CoreId) -> PeerRequest {
+    PeerRequest::Fetch { key: key_of(core), known: Some(9) }
+}
+
+fn merge() -> PeerRequest {
+    let PeerRequest::Merge(merge) = large(10) else { unreachable!() };
+    PeerRequest::Merge(Merge { key: key_of(CoreId(0)), ..merge })
+}
+
+fn forward(request: Request) -> PeerRequest {
+    PeerRequest::Forward(Box::new(request))
+}
+
+impl Here {
+    fn welcome(&mut self, caller: Caller) -> TcpStream {
+        let (socket, arrival) = arrival();
+        self.connections.welcome(self.world.core.instant(), Arrival { caller, ..arrival }).unwrap();
+        socket
+    }
+
+    /// A connection of a peer that is the test.
+    fn peer(&mut self) -> Peer {
+        let socket = self.welcome(Caller::Peer(node_b()));
+        socket.set_nonblocking(true).unwrap();
+        Peer { socket, read: BytesMut::new() }
+    }
+
+    /// Requests that have arrived since the last call.
+    fn take_requests(&mut self) -> Vec<(TicketId, SenderState, PeerRequest, Instant)> {
+        let request = |input| match input {
+            Input::PeerRequest { ticket, sender, request, deadline } => Some((ticket, sender, request, deadline)),
+            _ => None,
+        };
+        self.spied().into_iter().filter_map(request).collect()
+    }
+
+    fn respond(&mut self, ticket: TicketId, response: PeerResponse) {
+        self.world.core.begin_turn();
+        self.world.core.act([Effect::PeerResponse { ticket, response }]);
+    }
+}
+
+impl Peer {
+    fn request(&mut self, id: u64, request: &PeerRequest) {
+        let mut out = BytesMut::new();
+        encode_peer_request(&mut out, CorrelationId(id), STAND, 1_500, request).unwrap();
+        self.say(&out);
+    }
+
+    /// The next response.
+    fn response(&mut self, here: &mut Here) -> (u64, Result<PeerResponse, ServerError>) {
+        let mut response = None;
+        here.turn_until("a response arrives", |_| {
+            let mut bytes = vec![0; 64 * 1024];
+            if let Ok(read) = self.socket.read(&mut bytes) {
+                self.read.extend_from_slice(&bytes[..read]);
+            }
+            let read = |frame: Frame<'_>| (frame.id.0, decode_peer_response(frame).unwrap());
+            response = next_frame(&mut self.read, MAX_PEER_FRAME_BYTES, read).unwrap();
+            response.is_some()
+        });
+        response.unwrap()
+    }
+}
+
+impl Two {
+    fn new() -> Two {
+        let (mut requester, mut responder) = (Here::new(), Here::new());
+        requester.see(&[("node-b", nowhere(), CORES)]);
+        for _ in 0..CORES.count {
+            let dial_request = requester.dial_request();
+            if dial_request.core != CoreId(0) {
+                continue;
+            }
+            let socket = responder.welcome(Caller::Peer(NodeId::from_name("node-a")));
+            let line = dial::Line { socket, tls: None, leftover: Bytes::new(), in_flight_max: 4_096, version: 1 };
+            requester.connections.on_dialed(
+                &mut requester.world.core,
+                (dial_request.node, dial_request.core),
+                dial_request.attempt,
+                Some(line),
+            );
+        }
+        requester.spied();
+        Two { requester, responder }
+    }
+
+    fn turn_until(&mut self, what: &str, mut is_so: impl FnMut(&mut Two) -> bool) {
+        let begun = self.requester.world.core.instant();
+        while !is_so(self) {
+            self.requester.turn();
+            self.responder.turn();
+            assert!(self.requester.world.core.instant().since(begun) < LIMIT, "{what}");
+        }
+    }
+}
+
+#[test]
+fn a_core_sends_requests_to_another_and_receives_its_responses() {
+    let mut two = Two::new();
+    let partition = ring().partition(&key_of(CoreId(0)));
+    two.requester.world.core.begin_turn();
+    let deadline = two.requester.world.core.instant() + Duration::from_secs(2);
+    let sent: Vec<PeerRequest> = (0..1_000).map(|n| if n % 2 == 0 { merge() } else { fetch_of(CoreId(0)) }).collect();
+    let effects = sent.iter().cloned().zip(1..).map(|(request, id)| Effect::PeerRequest {
+        to: node_b(),
+        partition,
+        id: PeerRequestId(id),
+        sender: STAND,
+        request,
+        traffic: Traffic::Request,
+        deadline,
+    });
+    two.requester.world.core.act(effects);
+
+    let mut requests = vec![];
+    two.turn_until("all requests arrive", |two| {
+        requests.extend(two.responder.take_requests());
+        sent.len() <= requests.len()
+    });
+    assert!(
+        requests
+            .iter()
+            .map(|(_, sender, request, _)| (sender, request))
+            .eq(sent.iter().map(|request| (&STAND, request)))
+    );
+    let latest = two.responder.world.core.instant() + Duration::from_secs(2);
+    assert!(requests.iter().all(|(.., deadline)| *deadline <= latest));
+
+    for (at, (ticket, ..)) in requests.iter().enumerate().rev() {
+        two.responder.respond(*ticket, if at % 2 == 0 { PeerResponse::Stored } else { PeerResponse::DigestMatch });
+    }
+    let mut ended = vec![];
+    two.turn_until("all have a response", |two| {
+        ended.extend(two.requester.take_ended());
+        sent.len() <= ended.len()
+    });
+    ended.sort_by_key(|(id, _)| *id);
+    let expected = |id: u64| (id, Ok(if id % 2 == 1 { PeerResponse::Stored } else { PeerResponse::DigestMatch }));
+    assert_eq!(ended, (1..=1_000).map(expected).collect::<Vec<_>>());
+    assert!(!two.responder.world.core.is_busy());
+}
+
+#[test]
+fn a_peer_that_is_gone_is_told_nothing_and_leaves_nothing() {
+    let mut here = Here::new();
+    let mut peer = here.peer();
+    peer.request(1, &fetch_of(CoreId(0)));
+    let mut requests = vec![];
+    here.turn_until("the request arrives", |here| {
+        requests = here.take_requests();
+        !requests.is_empty()
+    });
+    assert!(here.world.core.is_busy());
+    rustix::net::sockopt::set_socket_linger(&peer.socket, Some(Duration::ZERO)).unwrap();
+    drop(peer);
+    here.turn_until("it is gone", |here| here.connections.iter().count() == 0);
+    here.respond(requests[0].0, PeerResponse::DigestMatch);
+    assert!(!here.world.core.is_busy() && !here.world.core.replies_are_full(Tenant::PEERS));
+}
+
+#[test]
+fn a_client_may_not_send_peer_requests_and_a_peer_may_not_call() {
+    let mut here = Here::new();
+    let mut client = Peer { socket: here.welcome(Caller::Client(TokenHash::default())), read: BytesMut::new() };
+    client.socket.set_nonblocking(true).unwrap();
+    client.request(1, &fetch_of(CoreId(0)));
+    let mut bytes = vec![0; 1_024];
+    let mut read = 0;
+    here.turn_until("it is answered", |_| {
+        read = client.socket.read(&mut bytes).unwrap_or(0);
+        0 < read
+    });
+    let answer = decode_response(Frame::borrowed(&bytes[..read]));
+    assert!(matches!(answer, Ok(ClientResponse::Single(Err(ServerError::Malformed { .. })))), "{answer:?}");
+
+    let mut peer = here.peer();
+    let mut out = BytesMut::new();
+    encode_request(&mut out, CorrelationId(1), &ClientRequest::Ping).unwrap();
+    peer.say(&out);
+    assert!(matches!(peer.response(&mut here), (1, Err(ServerError::Malformed { .. }))));
+    peer.request(2, &fetch_of(CoreId(0)));
+    here.turn_until("its stream is sound", |here| !here.take_requests().is_empty());
+}
+
+#[test]
+fn a_peer_that_breaks_the_protocol_is_told_why_and_dropped() {
+    let mut here = Here::new();
+    let mut peer = here.peer();
+    peer.say(&[255; 64]);
+    assert!(matches!(peer.response(&mut here), (0, Err(ServerError::Malformed { .. }))));
+    here.turn_until("it is closed", |here| here.connections.iter().count() == 0);
+}
+
+#[test]
+fn what_belongs_to_another_core_is_not_taken() {
+    let mut here = Here::new();
+    let mut peer = here.peer();
+    peer.request(1, &fetch_of(CoreId(1)));
+    let (1, Err(ServerError::Malformed { reason })) = peer.response(&mut here) else { panic!("it was taken") };
+    assert!(reason.contains("belongs to core 1"), "{reason}");
+    assert!(here.take_requests().is_empty() && !here.world.core.is_busy());
+}
+
+#[test]
+fn failed_or_stopping_worker_rejects_peer_requests() {
+    let get = || Request::Get(Get::new(key_of(CoreId(0))));
+    let mut here = Here::new();
+    let mut peer = here.peer();
+    let spy = here.world.core.spy.take();
+    here.world.core.on_write_failed(5);
+    peer.request(1, &merge());
+    assert_eq!(peer.response(&mut here), (1, Ok(PeerResponse::Rejected(Rejection::WritesStopped))));
+    here.world.core.spy = spy;
+    peer.request(2, &fetch_of(CoreId(0)));
+    peer.request(3, &forward(get()));
+    let mut requests = vec![];
+    here.turn_until("reads go on", |here| {
+        requests.extend(here.take_requests());
+        2 <= requests.len()
+    });
+
+    here.world.core.on_core_message(CoreMessage::Stop);
+    for (id, request) in [(4, fetch_of(CoreId(0))), (5, merge()), (6, forward(get()))] {
+        peer.request(id, &request);
+        assert_eq!(peer.response(&mut here), (id, Ok(PeerResponse::Rejected(Rejection::Stopping))));
+    }
+    assert!(here.take_requests().is_empty());
+    here.respond(requests[0].0, PeerResponse::DigestMatch);
+    assert_eq!(
+        peer.response(&mut here),
+        (2, Ok(PeerResponse::DigestMatch)),
+        "a request in flight still gets its response"
+    );
+}
+
+#[test]
+fn large_values_are_refused_to_peers_where_unread_answers_fill_the_memory() {
+    let mut here = Here::new();
+    let set = |bytes| match large(bytes) {
+        PeerRequest::Merge(merge) => PeerResponse::Versions(Some(merge.versions)),
+        _ => unreachable!(),
+    };
+    let mut deaf = here.peer();
+    let mut peer = here.peer();
+    let mut tickets = vec![];
+    for id in 1..=60 {
+        deaf.request(id, &fetch_of(CoreId(0)));
+    }
+    here.turn_until("all requests arrive", |here| {
+        tickets.extend(here.take_requests().into_iter().map(|(ticket, ..)| ticket));
+        60 <= tickets.len()
+    });
+    for ticket in tickets {
+        here.respond(ticket, set(1_000_000));
+    }
+    assert!(here.world.core.replies_are_full(Tenant::PEERS));
+
+    peer.request(1, &fetch_of(CoreId(0)));
+    peer.request(2, &fetch_of(CoreId(0)));
+    let mut requests = vec![];
+    here.turn_until("requests of another peer arrive all the same", |here| {
+        requests.extend(here.take_requests());
+        2 <= requests.len()
+    });
+    here.respond(requests[0].0, set(1_000_000));
+    here.respond(requests[1].0, set(100));
+    assert_eq!(peer.response(&mut here), (1, Ok(PeerResponse::Rejected(Rejection::Overloaded))));
+    assert_eq!(peer.response(&mut here), (2, Ok(set(100))));
+}
+
+#[test]
+fn clients_that_send_slowly_keep_no_peer_waiting_for_room() {
+    use sloop_wire::message::{Put, WriteMode};
+    use sloop_wire::types::Value;
+    let mut here = Here::with_room(100_000);
+    let mut client = here.welcome(Caller::Client(TokenHash::default()));
+    let value = Value::new(vec![0; 90_000]).unwrap();
+    let (causality, terms) = (WriteMode::Blind, RequestOptions::default());
+    let put = Request::Put(Put { key: key_of(CoreId(0)), value, mode: causality, operation: None, options: terms });
+    let mut out = BytesMut::new();
+    encode_request(&mut out, CorrelationId(1), &ClientRequest::Single(put)).unwrap();
+    client.write_all(&out[..1_000]).unwrap();
+    here.turn_until("it has all room of clients", |here| {
+        here.connections.iter().any(|client| client.has_reservation())
+    });
+
+    let mut peer = here.peer();
+    let PeerRequest::Merge(merge) = large(90_000) else { unreachable!() };
+    peer.request(1, &PeerRequest::Merge(Merge { key: key_of(CoreId(0)), ..merge }));
+    here.turn_until("the request arrives", |here| !here.take_requests().is_empty());
+}
+
+#[test]
+fn a_peer_is_not_dropped_for_being_silent_but_for_stopping_within_a_frame() {
+    let mut here = Here::new();
+    let mut peer = here.peer();
+    let mut out = BytesMut::new();
+    encode_peer_request(&mut out, CorrelationId(1), STAND, 1_500, &merge()).unwrap();
+    here.turn();
+    let late = |here: &Here, after| {
+        let now = here.world.core.instant() + Duration::from_secs(after);
+        here.connections.iter().any(|peer| peer.is_overdue(now, Duration::from_secs(1), false))
+    };
+    assert!(!late(&here, 100_000), "requests may be far between");
+
+    peer.say(&out[..20]);
+    here.turn_until("it has begun", |here| late(here, 6));
+    assert!(!late(&here, 4));
+    peer.say(&out[20..]);
+    here.turn_until("the request arrives", |here| !here.take_requests().is_empty());
+    assert!(!late(&here, 100_000));
+}

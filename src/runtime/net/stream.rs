@@ -1,0 +1,348 @@
+//! A socket of a core, with its buffers. No function here blocks: the owner calls them when the poller reports that the
+//! socket is ready.
+
+use std::cell::{Cell, RefCell};
+use std::io::{ErrorKind, Read, Write};
+use std::net::{Shutdown, SocketAddr, TcpStream};
+use std::time::Duration;
+
+use bytes::{Buf, Bytes, BytesMut};
+use rustix::net::sockopt;
+use sloop_tls::Session;
+use sloop_wire::codec::DecodeError;
+use sloop_wire::frame::{Frame, frame_bytes, next_frame, reserve_frame, xor_kind};
+use sloop_wire::types::Instant;
+
+/// Detects within about 20 seconds that an idle peer has vanished, because its machine or the cable failed.
+const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
+const KEEPALIVE_BETWEEN: Duration = Duration::from_secs(3);
+const KEEPALIVE_COUNT: u32 = 3;
+
+/// One socket and its buffers.
+#[derive(Debug)]
+pub struct Stream {
+    socket: TcpStream,
+    peer: SocketAddr,
+    /// The largest incoming frame.
+    frame_bytes_max: usize,
+    /// An empty buffer with more capacity shrinks to this.
+    kept_bytes: usize,
+    /// Received bytes that were not processed, usually an incomplete frame.
+    incoming: RefCell<BytesMut>,
+    /// Bytes that were not sent.
+    outgoing: RefCell<BytesMut>,
+    /// Bytes that were sent from the allocation of `outgoing` since it was last empty.
+    consumed: Cell<usize>,
+    /// The encryption, if the connection has one.
+    tls: Option<RefCell<Encryption>>,
+    /// The socket may have more bytes; the remote side will send nothing more.
+    readable: Cell<bool>,
+    hung_up: Cell<bool>,
+    closed: Cell<bool>,
+    /// When bytes last arrived.
+    read_at: Cell<Instant>,
+    /// Bits that the protocol's version turns over in the kind of each frame.
+    kind_bits: u8,
+}
+
+/// The encryption of a connection.
+#[derive(Debug)]
+struct Encryption {
+    session: Box<Session>,
+    /// Plain bytes that were encrypted, and that the socket has not taken yet.
+    sealed: usize,
+}
+
+/// Why nothing more arrives.
+#[derive(Debug)]
+pub enum Ended {
+    /// The remote side closed the connection.
+    Closed,
+    /// The network failed.
+    Lost(std::io::Error),
+}
+
+impl Stream {
+    /// Takes over a connected socket, with its encryption if it has one. `leftover` was read from it already.
+    ///
+    /// # Errors
+    /// The error of the operating system.
+    pub fn new(
+        now: Instant,
+        (socket, tls, leftover, peer): (TcpStream, Option<Box<Session>>, &Bytes, SocketAddr),
+        frame_bytes_max: usize,
+        kept_bytes: usize,
+    ) -> std::io::Result<Stream> {
+        socket.set_nonblocking(true)?;
+        socket.set_nodelay(true)?;
+        let mut incoming = BytesMut::from(&leftover[..]);
+        let mut encryption = tls.map(|session| Encryption { session, sealed: 0 });
+        if let Some(encryption) = &mut encryption {
+            encryption.session.decrypt(&[], &mut incoming)?;
+        }
+        Ok(Stream {
+            socket,
+            peer,
+            frame_bytes_max,
+            kept_bytes,
+            incoming: RefCell::new(incoming),
+            outgoing: RefCell::default(),
+            consumed: Cell::new(0),
+            tls: encryption.map(RefCell::new),
+            readable: Cell::new(true),
+            hung_up: Cell::new(false),
+            closed: Cell::new(false),
+            read_at: Cell::new(now),
+            kind_bits: 0,
+        })
+    }
+
+    /// Enables TCP keepalive.
+    ///
+    /// # Errors
+    /// The error of the operating system.
+    pub fn keep_alive(&self) -> std::io::Result<()> {
+        sockopt::set_socket_keepalive(&self.socket, true)?;
+        sockopt::set_tcp_keepidle(&self.socket, KEEPALIVE_IDLE)?;
+        sockopt::set_tcp_keepintvl(&self.socket, KEEPALIVE_BETWEEN)?;
+        Ok(sockopt::set_tcp_keepcnt(&self.socket, KEEPALIVE_COUNT)?)
+    }
+
+    /// Turns these bits over in the kind of each frame, in both directions.
+    pub fn turn_kind_bits(&mut self, bits: u8) {
+        self.kind_bits = bits;
+    }
+
+    /// The socket, for the poller.
+    pub fn socket(&self) -> &TcpStream {
+        &self.socket
+    }
+
+    /// The remote address.
+    pub fn peer(&self) -> SocketAddr {
+        self.peer
+    }
+
+    /// When bytes last arrived.
+    pub fn read_at(&self) -> Instant {
+        self.read_at.get()
+    }
+
+    /// The socket is readable.
+    pub fn on_readable(&self, hung_up: bool) {
+        self.readable.set(true);
+        self.hung_up.set(self.hung_up.get() || hung_up);
+    }
+
+    /// Reads what has arrived, and returns the number of bytes; 0 if there are none now. They are counted before
+    /// decryption, so that tiny TLS records use up the caller's quota too. `scratch` belongs to the core.
+    /// The stream keeps only the incomplete frame, so that ten thousand silent sockets hold no buffers.
+    ///
+    /// # Errors
+    /// [`Ended`] if nothing more will arrive.
+    pub fn receive(&self, now: Instant, scratch: &mut [u8]) -> Result<usize, Ended> {
+        if self.tls.as_ref().is_some_and(|tls| tls.borrow().session.peer_has_closed()) {
+            return Err(Ended::Closed);
+        }
+        while self.readable.get() {
+            match (&self.socket).read(scratch) {
+                Ok(0) => return Err(Ended::Closed),
+                Ok(bytes) => {
+                    // A read that does not fill the buffer has emptied the socket, and the poller reports new bytes.
+                    // The end of the stream may have been reported already.
+                    self.readable.set(bytes == scratch.len() || self.hung_up.get());
+                    self.read_at.set(now);
+                    let mut incoming = self.incoming.borrow_mut();
+                    reserve_frame(&mut incoming, self.frame_bytes_max).expect("a length that cannot be has ended it");
+                    match &self.tls {
+                        Some(tls) => self.decrypt(&mut tls.borrow_mut(), &scratch[..bytes], &mut incoming)?,
+                        None => incoming.extend_from_slice(&scratch[..bytes]),
+                    }
+                    return Ok(bytes);
+                }
+                Err(error) if error.kind() == ErrorKind::WouldBlock => self.readable.set(false),
+                Err(error) if error.kind() == ErrorKind::Interrupted => {}
+                Err(error) => return Err(Ended::Lost(error)),
+            }
+        }
+        Ok(0)
+    }
+
+    /// Decrypts what was read, and appends it to `incoming`.
+    fn decrypt(&self, tls: &mut Encryption, sealed: &[u8], incoming: &mut BytesMut) -> Result<(), Ended> {
+        if let Err(error) = tls.session.decrypt(sealed, incoming) {
+            // The other end is told why, if the socket takes it.
+            let _ = tls.session.flush(&mut &self.socket);
+            return Err(Ended::Lost(error));
+        }
+        Ok(())
+    }
+
+    /// Reads the next complete frame.
+    ///
+    /// # Errors
+    /// If the bytes are not a valid frame. Nothing after them can be read.
+    pub fn next_frame<T>(&self, read: impl FnOnce(Frame<'_>) -> T) -> Result<Option<T>, DecodeError> {
+        let mut incoming = self.incoming.borrow_mut();
+        let read = |frame: Frame<'_>| read(frame.xor_kind(self.kind_bits));
+        let read = next_frame(&mut incoming, self.frame_bytes_max, read)?;
+        if read.is_some() && incoming.is_empty() {
+            self.give_back(&mut incoming);
+        }
+        Ok(read)
+    }
+
+    /// The size of an incomplete frame, once its length has arrived.
+    pub fn coming_bytes(&self) -> Option<usize> {
+        frame_bytes(&self.incoming.borrow(), self.frame_bytes_max).ok()?
+    }
+
+    /// Bytes that were received but not decoded yet.
+    pub fn buffered_bytes(&self) -> usize {
+        self.incoming.borrow().len()
+    }
+
+    /// Drops an incomplete frame.
+    pub fn forget_incoming(&self) {
+        *self.incoming.borrow_mut() = BytesMut::new();
+    }
+
+    /// Encodes something behind the waiting bytes, and returns its size; 0 if the socket is closed.
+    pub fn put(&self, encode: impl FnOnce(&mut BytesMut)) -> usize {
+        if self.closed.get() {
+            return 0;
+        }
+        let mut outgoing = self.outgoing.borrow_mut();
+        let before = outgoing.len();
+        encode(&mut outgoing);
+        xor_kind(&mut outgoing[before..], self.kind_bits);
+        outgoing.len() - before
+    }
+
+    /// Bytes that wait to be sent.
+    pub fn waiting_bytes(&self) -> usize {
+        self.outgoing.borrow().len() + self.tls.as_ref().map_or(0, |tls| tls.borrow().sealed)
+    }
+
+    /// Sends waiting bytes until the socket is full. If the socket is closed, they are dropped.
+    ///
+    /// # Errors
+    /// The network error. The socket cannot be used any more.
+    pub fn send(&self) -> std::io::Result<()> {
+        let mut outgoing = self.outgoing.borrow_mut();
+        if self.closed.get() {
+            *outgoing = BytesMut::new();
+        }
+        let before = outgoing.len();
+        if let Some(tls) = &self.tls {
+            self.send_encrypted(&mut tls.borrow_mut(), &mut outgoing)?;
+            self.shrink(&mut outgoing, before);
+            return Ok(());
+        }
+        while !outgoing.is_empty() {
+            match (&self.socket).write(&outgoing) {
+                Ok(0) => return Err(ErrorKind::WriteZero.into()),
+                Ok(bytes) if bytes == outgoing.len() => outgoing.clear(),
+                Ok(bytes) => outgoing.advance(bytes),
+                Err(error) if error.kind() == ErrorKind::WouldBlock => break,
+                Err(error) if error.kind() == ErrorKind::Interrupted => {}
+                Err(error) => return Err(error),
+            }
+        }
+        self.shrink(&mut outgoing, before);
+        Ok(())
+    }
+
+    /// Frees the sent part of the buffer once it outweighs the rest, because only the rest is charged to the tenant.
+    /// `before` is the buffer's length before the last send. In total, this copies no more bytes than were sent.
+    fn shrink(&self, outgoing: &mut BytesMut, before: usize) {
+        let consumed = self.consumed.take() + before - outgoing.len();
+        if outgoing.is_empty() {
+            self.give_back(outgoing);
+        } else if consumed > outgoing.len().max(self.kept_bytes) {
+            *outgoing = BytesMut::from(&outgoing[..]);
+        } else {
+            self.consumed.set(consumed);
+        }
+    }
+
+    /// Encrypts and sends, a part at a time: what the socket does not take stays plain, as far as possible.
+    fn send_encrypted(&self, tls: &mut Encryption, outgoing: &mut BytesMut) -> std::io::Result<()> {
+        if self.closed.get() {
+            tls.sealed = 0;
+            return Ok(());
+        }
+        while tls.session.flush(&mut &self.socket)? {
+            tls.sealed = 0;
+            if outgoing.is_empty() {
+                break;
+            }
+            tls.sealed = match tls.session.encrypt(outgoing)? {
+                0 => return Err(ErrorKind::WriteZero.into()),
+                bytes => bytes,
+            };
+            if tls.sealed == outgoing.len() {
+                outgoing.clear();
+            } else {
+                outgoing.advance(tls.sealed);
+            }
+        }
+        Ok(())
+    }
+
+    /// Closes the socket. Returns true if it was open.
+    pub fn close(&self) -> bool {
+        let was_open = !self.closed.replace(true);
+        if was_open {
+            if let Some(tls) = &self.tls {
+                let session = &mut tls.borrow_mut().session;
+                session.close();
+                // Without this message, the other end cannot know that nothing is missing. It may be gone already.
+                let _ = session.flush(&mut &self.socket);
+            }
+            // If the socket is gone already, there is nothing to shut down.
+            let _ = self.socket.shutdown(Shutdown::Both);
+        }
+        was_open
+    }
+
+    /// Whether it is closed.
+    pub fn is_closed(&self) -> bool {
+        self.closed.get()
+    }
+
+    /// Shrinks an empty buffer to `kept_bytes`.
+    fn give_back(&self, buffer: &mut BytesMut) {
+        // `capacity` would miss the part of the allocation that has been consumed.
+        if buffer.try_reclaim(self.kept_bytes + 1) {
+            *buffer = BytesMut::with_capacity(self.kept_bytes);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixtures::arrival;
+
+    #[test]
+    fn a_partly_sent_buffer_holds_at_most_twice_the_unsent_bytes() {
+        const KEPT_BYTES: usize = 4_096;
+        let (mut client, arrival) = arrival();
+        sockopt::set_socket_send_buffer_size(&arrival.socket, 64 * 1_024).unwrap();
+        let parts = (arrival.socket, None, &arrival.leftover, arrival.peer);
+        let stream = Stream::new(Instant::default(), parts, 0, KEPT_BYTES).unwrap();
+        let sent: Vec<u8> = (0..=250).collect::<Vec<u8>>().repeat(32 * 1_024);
+        stream.put(|out| out.extend_from_slice(&sent));
+
+        let mut received = vec![0; sent.len()];
+        let mut length = 0;
+        while length < sent.len() {
+            stream.send().unwrap();
+            let spare_max = stream.waiting_bytes().max(KEPT_BYTES);
+            assert!(!stream.outgoing.borrow_mut().try_reclaim(spare_max + 1), "after {length} bytes");
+            length += client.read(&mut received[length..]).unwrap();
+        }
+        assert!(received == sent);
+    }
+}

@@ -1,0 +1,184 @@
+//! Chooses the I/O backend, and starts an executor for each core.
+//!
+//! All executors start before any of them gets its [`Setup`]. So if io_uring fails for one core, for example because
+//! the user has run out of locked memory, the whole node can still fall back to the blocking backend.
+
+use std::os::fd::AsFd;
+use std::path::Path;
+use std::sync::Arc;
+use std::thread::{self, JoinHandle};
+use std::time::Duration;
+use std::{fmt, io};
+
+use futures_lite::future::or;
+use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
+use sloop_wire::types::CoreId;
+
+use super::config::{NodeConfig, StartError};
+use crate::io::probe::Refused;
+use crate::io::{Backend, Blocking, IoBackend, Uring};
+use crate::net::notifier::Notifier;
+use crate::net::poller::Poller;
+use crate::storage::data_dir::ShutdownState;
+use crate::storage::wal_writer::{self, WalIoError};
+use crate::worker::event_loop::{self, Inbox, Setup};
+use crate::worker::schedule::BEAT_BUSY;
+
+/// Attempts to start an executor while locked memory is exhausted. The kernel frees the locked memory of a process
+/// only some time after it has exited, so a quick restart can run into its predecessor's.
+const RING_TRIES: u32 = 20;
+const RING_WAIT: Duration = Duration::from_millis(100);
+
+/// Maximum time for an executor to start and test the disk.
+const UP_MAX: Duration = Duration::from_secs(10);
+
+/// The thread of a core. It returns `None` if it never got a [`Setup`].
+pub(super) type CoreThread = JoinHandle<Option<ShutdownState>>;
+
+/// An executor that has started and waits for its [`Setup`]. Dropping it ends its thread.
+pub(super) struct Executor {
+    setup: flume::Sender<Setup>,
+    thread: CoreThread,
+}
+
+impl Executor {
+    /// Lets the core serve.
+    pub(super) fn serve(self, setup: Setup) -> CoreThread {
+        assert!(self.setup.send(setup).is_ok(), "an executor that has started waits for its setup");
+        self.thread
+    }
+}
+
+/// Starts one executor for each inbox, on the configured backend or else on the best one that works.
+pub(super) fn start_executors(
+    config: &NodeConfig,
+    wal: &Path,
+    inboxes: &[Inbox],
+) -> Result<(IoBackend, Vec<Executor>), StartError> {
+    let launcher = Launcher { pin: config.pin, wal, inboxes };
+    let backend = config.io_backend.unwrap_or(IoBackend::Uring);
+    match launcher.start(backend) {
+        Ok(executors) => {
+            tracing::info!(%backend, "selected the I/O backend");
+            Ok((backend, executors))
+        }
+        Err(StartError::Refused(reason)) if config.io_backend.is_none() => launcher.fall_back(&reason),
+        Err(StartError::Log(reason @ WalIoError::NoDirectIo { .. })) if config.io_backend.is_none() => {
+            launcher.fall_back(&reason)
+        }
+        Err(error) => Err(error),
+    }
+}
+
+struct Launcher<'a> {
+    pin: bool,
+    wal: &'a Path,
+    inboxes: &'a [Inbox],
+}
+
+impl Launcher<'_> {
+    fn start(&self, backend: IoBackend) -> Result<Vec<Executor>, StartError> {
+        let cores = (0..).map(CoreId).take(self.inboxes.len());
+        match backend {
+            IoBackend::Uring => cores.map(|core| self.start_uring(core)).collect(),
+            IoBackend::Blocking => cores.map(|core| self.start_core::<Blocking>(core, StartError::Thread)).collect(),
+        }
+    }
+
+    fn fall_back(&self, reason: &dyn fmt::Display) -> Result<(IoBackend, Vec<Executor>), StartError> {
+        let backend = IoBackend::Blocking;
+        let executors = self.start(backend)?;
+        tracing::info!(%backend, %reason, "selected the I/O backend: io_uring is unavailable");
+        Ok((backend, executors))
+    }
+
+    fn start_uring(&self, core: CoreId) -> Result<Executor, StartError> {
+        let mut tries = 1;
+        loop {
+            match self.start_core::<Uring>(core, StartError::Refused) {
+                Err(StartError::Refused(Refused::Memlock { .. })) if tries < RING_TRIES => tries += 1,
+                result => return result,
+            }
+            #[expect(clippy::disallowed_methods, reason = "the kernel does not report when it has freed the memory")]
+            thread::sleep(RING_WAIT);
+        }
+    }
+
+    fn start_core<B: Backend>(
+        &self,
+        core: CoreId,
+        start_error: fn(B::Error) -> StartError,
+    ) -> Result<Executor, StartError> {
+        let (report, started) = flume::bounded(1);
+        let (setup, setups) = flume::bounded(1);
+        let (pin, wal, notifier) = (self.pin, self.wal.to_owned(), Arc::clone(&self.inboxes[core.index()].notifier));
+        let run = move || {
+            let main = async |backend: B| {
+                if pin {
+                    pin_to_cpu(core);
+                }
+                let (poller, watch) = with_timer::<B, _>(prepare(&backend, &wal, core, &notifier)).await?;
+                // After a timeout nobody listens, and no setup will arrive.
+                let _ = report.send(Ok(()));
+                match with_timer::<B, _>(setups.recv_async()).await {
+                    Ok(setup) => Ok(Some(event_loop::live(backend, setup, poller, watch).await)),
+                    Err(flume::RecvError::Disconnected) => Ok(None),
+                }
+            };
+            let ended = B::run(core, main).unwrap_or_else(|error| Err(start_error(error)));
+            ended.unwrap_or_else(|error| {
+                let _ = report.send(Err(error));
+                None
+            })
+        };
+        let thread = thread::Builder::new().name(format!("core-{core}")).spawn(run).map_err(StartError::Thread)?;
+        match started.recv_timeout(UP_MAX) {
+            Ok(result) => result.map(|()| Executor { setup, thread }),
+            Err(flume::RecvTimeoutError::Disconnected) => {
+                Err(StartError::Executor { core, reason: "its thread has panicked".to_owned() })
+            }
+            Err(flume::RecvTimeoutError::Timeout) => {
+                let reason = format!("not started after {} s: is the disk stuck?", UP_MAX.as_secs());
+                Err(StartError::Executor { core, reason })
+            }
+        }
+    }
+}
+
+/// Tests the disk as the log will use it, and creates the poller.
+async fn prepare<B: Backend>(
+    backend: &B,
+    wal: &Path,
+    core: CoreId,
+    notifier: &Notifier,
+) -> Result<(Poller, B::Watch), StartError> {
+    wal_writer::probe_direct_io(backend, wal, core).await.map_err(StartError::Log)?;
+    let failed = |error: io::Error| StartError::Executor { core, reason: format!("cannot poll sockets: {error}") };
+    let poller = Poller::new(notifier).map_err(failed)?;
+    let watch = poller.as_fd().try_clone_to_owned().and_then(B::watch).map_err(failed)?;
+    Ok((poller, watch))
+}
+
+/// Runs `work` alongside a timer. glommio 0.9 can sleep with tasks to run (docs/ARCHITECTURE.md, threads), and no other
+/// thread wakes a core before it serves.
+async fn with_timer<B: Backend, T>(work: impl Future<Output = T>) -> T {
+    let beat = async {
+        loop {
+            B::sleep(BEAT_BUSY).await;
+        }
+    };
+    or(work, beat).await
+}
+
+/// Pins the current thread. Cores are assigned in turn to the CPUs that this process may use.
+fn pin_to_cpu(core: CoreId) {
+    let pinned = sched_getaffinity(None).and_then(|allowed| {
+        let cpus: Vec<usize> = (0..CpuSet::MAX_CPU).filter(|&cpu| allowed.is_set(cpu)).collect();
+        let mut own = CpuSet::new();
+        own.set(cpus[core.index() % cpus.len()]);
+        sched_setaffinity(None, &own)
+    });
+    if let Err(error) = pinned {
+        tracing::warn!(%core, %error, "cannot pin the core to a CPU: it runs unpinned");
+    }
+}

@@ -1,0 +1,378 @@
+//! A whole node: creates or recovers its data, starts the cores, and stops them.
+//!
+//! Start: lock the directory, count the start, open the LSM tree, flush what the logs of earlier starts still hold into
+//! it, and then let the cores serve. Stop: accept no more requests, finish those in flight, and record the clean stop
+//! last.
+
+pub mod config;
+mod launch;
+pub mod memory;
+pub mod recovery;
+mod salvage;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU32;
+use std::time::Duration;
+
+use sloop_protocol::ids::LogId;
+use sloop_protocol::ring::View;
+use sloop_protocol::shard::{Shard, ShardConfig};
+use sloop_store::wal::SpareSegment;
+use sloop_store::wal::log::WalConfig;
+use sloop_store::{Engine, EngineConfig, Flush, ShardDriver};
+use sloop_wire::message::NodeInfo;
+use sloop_wire::ring::{Ring, ShardMap};
+use sloop_wire::types::{ActorId, CoreId, Key, NodeId};
+use tokio::sync::watch;
+
+use self::config::{NodeConfig, StartError};
+use self::launch::{CoreThread, start_executors};
+use self::memory::{FLUSH_AGE_MAX, Memory};
+use self::recovery::{Opened, open};
+use crate::clock::Clock;
+use crate::disk::io_thread::{Job, Storekeeper};
+use crate::disk::maintenance;
+use crate::disk::maintenance::{Maintenance, Order, StoreHealth};
+use crate::entropy;
+use crate::io::IoBackend;
+use crate::metrics::heartbeat::Heartbeats;
+use crate::metrics::status::{Holding, Holdings};
+use crate::metrics::worker::CoreMetrics;
+use crate::net::dial::DialRequest;
+use crate::net::notifier::Notifier;
+use crate::storage::data_dir::{DataDir, NodeIdentity};
+use crate::storage::lsm::Lsm;
+use crate::worker::Parts;
+use crate::worker::event_loop::{DRAIN_MAX, Inbox, Rest, Setup};
+use crate::worker::handle::Door;
+use crate::worker::mailbox::{CoreMessage, MAIL_MAX, Mail, Mailbox, NOTICES_MAX, Notice};
+
+pub struct Node {
+    home: DataDir,
+    clock: Clock,
+    lsm: Lsm,
+    ring: Ring,
+    cores: ShardMap,
+    info: NodeInfo,
+    heartbeats: Arc<Heartbeats>,
+    holdings: Arc<Holdings>,
+    mailboxes: Vec<Mailbox<Mail>>,
+    inboxes: Vec<Mailbox<CoreMessage>>,
+    executors: Vec<CoreThread>,
+    io_backend: IoBackend,
+    rests: flume::Receiver<Rest>,
+    jobs: Vec<flume::Sender<Job>>,
+    storekeepers: Vec<std::thread::JoinHandle<()>>,
+    maintenance: Maintenance,
+    dial_requests: flume::Receiver<DialRequest>,
+    notices: flume::Receiver<Notice>,
+}
+
+impl Node {
+    pub fn start(config: &NodeConfig, metrics: impl Fn(CoreId) -> CoreMetrics) -> Result<Node, StartError> {
+        let clock = Clock::start();
+        let memory = Memory::divide(config.memory, config.cores)?;
+        let Opened { home, lsm, damage, mut entries, ring, actors, spares, segment_last } = open(config, &memory)?;
+        let identity = &home.identity;
+        let cores = ShardMap { count: config.cores, salt: identity.salt };
+        let info = NodeInfo {
+            name: config.name.clone(),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            cluster: identity.cluster,
+            cores: config.cores,
+            core: CoreId(0),
+            salt: identity.salt,
+            partitions: identity.partitions,
+            uptime_ms: 0,
+        };
+        let heartbeats = Arc::new(Heartbeats::new(config.cores));
+        let (mut mailboxes, mut inboxes, mut queues) = (Vec::new(), Vec::new(), Vec::new());
+        for core in (0..config.cores).map(CoreId) {
+            let failed = |error: io::Error| StartError::Executor { core, reason: error.to_string() };
+            let notifier = Arc::new(Notifier::new().map_err(failed)?);
+            let ((mailbox, mail), (inbox, messages)) = (flume::bounded(MAIL_MAX), flume::unbounded());
+            mailboxes.push(Mailbox::new(mailbox, Arc::clone(&notifier)));
+            inboxes.push(Mailbox::new(inbox, Arc::clone(&notifier)));
+            queues.push(Inbox { mail, messages, notifier });
+        }
+        let numbers = Arc::new(AtomicU32::new(segment_last));
+        let start = identity.boot_count;
+        let (rest, rests) = flume::unbounded();
+        // One request for each missing connection. A core repeats a request that it has given up.
+        let (dial_request, dial_requests) = flume::unbounded();
+        let (notice, notices) = flume::bounded(NOTICES_MAX);
+        let wal = home.wal_dir();
+        let (io_backend, executors) = start_executors(config, &wal, &queues)?;
+        lsm.clean_up();
+        let holdings = Arc::new(Holdings::new(config.cores));
+        let (shown, full_rate) = (Arc::clone(&holdings), config.background_rate);
+        let core_inboxes = inboxes.clone();
+        let maintenance = maintenance::Parts {
+            lsm: lsm.clone(),
+            ring,
+            clock,
+            folder: home.path().to_owned(),
+            damage: damage.clone(),
+            scrub_interval: config.scrub_interval,
+            is_calm: Box::new(move || full_rate / 10 * 9 <= shown.sum().background_rate),
+            on_fault: Box::new(move |partition, fault| {
+                // A core that is gone starts again from what is stored.
+                let _ = core_inboxes[cores.core_of(partition).index()].send(CoreMessage::Faulty(partition, fault));
+            }),
+        };
+        let maintenance = Maintenance::start(maintenance).map_err(StartError::Thread)?;
+        let mut node = Node {
+            clock,
+            lsm,
+            ring,
+            cores,
+            info,
+            heartbeats,
+            holdings,
+            mailboxes,
+            inboxes,
+            executors: Vec::new(),
+            io_backend,
+            rests,
+            jobs: Vec::new(),
+            storekeepers: Vec::new(),
+            maintenance,
+            dial_requests,
+            notices,
+            home,
+        };
+        for (((id, inbox), (actor, counter)), executor) in (0..).map(CoreId).zip(queues).zip(actors).zip(executors) {
+            let mine = |key: &Key| cores.core_of(ring.partition(key)) == id;
+            let spares: Vec<SpareSegment> =
+                spares.iter().skip(id.index()).step_by(usize::from(config.cores)).copied().collect();
+            let trees = entries.merkle_trees.filtered(|partition| cores.core_of(partition) == id);
+            let shard_config = ShardConfig {
+                context_key: node.identity().context_key,
+                core: id,
+                actor,
+                counter,
+                spare_actor: ActorId::new(NodeId::from_name(&config.name), entropy::word()),
+                view: Arc::new(View::standalone(&config.name, cores, ring.partitions())),
+                replaced: std::mem::take(&mut entries.operations.by_core[id.index()]),
+                dedup_capacity: memory.operations_max,
+                hints: entries.hints.iter().filter(|(key, _)| mine(key)).cloned().collect(),
+                missing: damage.missing.iter().copied().filter(|partition| cores.core_of(*partition) == id).collect(),
+                seed: entropy::word(),
+                background_rate: (config.background_rate / u64::from(config.cores)).max(1),
+                anti_entropy_interval: config.anti_entropy_interval,
+                repair_order: config.repair_order,
+                hinted_handoff: config.keeps_hints,
+                max_hint_bytes: memory.hints_bytes_max,
+                hedge_percent: config.hedge_percent,
+                tombstone_grace: config.tombstone_grace,
+                saved_clock: entries.clock,
+            };
+            let mut engine = Engine::new(engine_config(&memory, ring, LogId { start, core: id }), spares, trees);
+            // The first core gets all of them.
+            engine.inherit_dedup_blocks(clock.instant(), std::mem::take(&mut entries.operations.blocks));
+            let jobs = node.start_storekeeper(id, clock)?;
+            let parts = Parts {
+                id,
+                clock,
+                driver: ShardDriver::new(Shard::new(clock.instant(), shard_config), engine, config.latency_objective),
+                ring,
+                cores,
+                info: NodeInfo { core: id, ..node.info.clone() },
+                mesh: node.inboxes.clone(),
+                store: jobs,
+                space: node.lsm.space(),
+                maintenance: node.maintenance.orders.clone(),
+                metrics: metrics(id),
+                holdings: Arc::clone(&node.holdings),
+                replies_bytes_max: usize::try_from(memory.replies_bytes_max).unwrap_or(usize::MAX),
+                peer_requests_bytes_max: usize::try_from(memory.replies_bytes_max).unwrap_or(usize::MAX),
+                dial_requests: dial_request.clone(),
+                notices: notice.clone(),
+            };
+            let setup = Setup {
+                parts,
+                inbox,
+                wal: wal.clone(),
+                disk_delay: config.disk_delay.clone(),
+                numbers: Arc::clone(&numbers),
+                heartbeats: Arc::clone(&node.heartbeats),
+                guard: config.guard.clone(),
+                idle_max: config.idle_max,
+                rest: rest.clone(),
+            };
+            node.executors.push(executor.serve(setup));
+        }
+        Ok(node)
+    }
+
+    pub fn door(&self) -> Door {
+        Door::new(self.ring, self.cores, self.mailboxes.clone())
+    }
+
+    pub fn dial_requests(&self) -> flume::Receiver<DialRequest> {
+        self.dial_requests.clone()
+    }
+
+    pub fn notices(&self) -> flume::Receiver<Notice> {
+        self.notices.clone()
+    }
+
+    /// The identity that clients see, for core 0.
+    pub fn info(&self) -> &NodeInfo {
+        &self.info
+    }
+
+    /// The id of the data directory, and the number of this start.
+    pub fn identity(&self) -> &NodeIdentity {
+        &self.home.identity
+    }
+
+    pub fn data_dir(&self) -> &Path {
+        self.home.path()
+    }
+
+    /// The backend that the cores run on.
+    pub fn io_backend(&self) -> IoBackend {
+        self.io_backend
+    }
+
+    pub fn ring(&self) -> Ring {
+        self.ring
+    }
+
+    pub fn cores(&self) -> ShardMap {
+        self.cores
+    }
+
+    pub fn clock(&self) -> Clock {
+        self.clock
+    }
+
+    pub fn heartbeats(&self) -> Arc<Heartbeats> {
+        Arc::clone(&self.heartbeats)
+    }
+
+    /// Returns a function that tells how much data the node holds. It asks the LSM tree for the size of its files.
+    pub fn holdings(&self) -> impl Fn() -> Holding + Send + Sync + use<> {
+        let (lsm, holdings) = (self.lsm.clone(), Arc::clone(&self.holdings));
+        move || Holding { disk_bytes: lsm.size().bytes_on_disk, ..holdings.sum() }
+    }
+
+    /// Returns a function that tells whether the node holds neither keys nor hints. Deleted data may stay in the files
+    /// of its LSM tree for long, and does not count. `None` until every core has published what it holds.
+    pub fn emptiness(&self) -> impl Fn() -> Option<bool> + Send + Sync + use<> {
+        let holdings = Arc::clone(&self.holdings);
+        move || holdings.are_empty()
+    }
+
+    /// What is known of the LSM tree, and the way to order a scrub of it.
+    pub fn store(&self) -> (watch::Receiver<StoreHealth>, flume::Sender<Order>) {
+        (self.maintenance.health.clone(), self.maintenance.orders.clone())
+    }
+
+    pub fn lsm(&self) -> Lsm {
+        self.lsm.clone()
+    }
+
+    /// Stops the node: accepts no more requests, finishes those in flight, and records a clean stop if all have ended.
+    /// Fails if the stop was not clean. No acknowledged write is lost.
+    pub fn stop(mut self) -> Result<(), StartError> {
+        for inbox in &self.inboxes {
+            // A core that has ended has no requests in flight.
+            let _ = inbox.send(CoreMessage::Stop);
+        }
+        let rests = self.rested();
+        for inbox in &self.inboxes {
+            let _ = inbox.send(CoreMessage::End);
+        }
+        let mut left = Vec::new();
+        for (core, executor) in (0..).map(CoreId).zip(self.executors.drain(..)) {
+            let failed = |reason: String| StartError::Executor { core, reason };
+            if !rests.contains_key(&core) {
+                // Waiting for the core would hang too. Its acknowledged writes are in its log.
+                return Err(failed("it hangs".to_owned()));
+            }
+            let ended = executor.join().map_err(|_| failed("it has panicked".to_owned()))?;
+            left.push(ended.expect("every core has got its setup"));
+        }
+        for jobs in &self.jobs {
+            let _ = jobs.send(Job::End);
+        }
+        for storekeeper in self.storekeepers.drain(..) {
+            // A panic has ended the process already.
+            let _ = storekeeper.join();
+        }
+        self.maintenance.stop();
+        if let Some(time) = rests.values().filter_map(|rest| rest.gc_clock).min() {
+            let mut flush = Flush::default();
+            flush.set_clock(time);
+            if let Err(error) = self.lsm.write_flush(&flush, || {}) {
+                tracing::warn!(%error, "cannot save the clock: garbage collection may resume late after the restart");
+            }
+        }
+        self.lsm.ensure_space_for_shutdown();
+        self.lsm.close()?;
+        if rests.into_values().all(|rest| rest.drained) {
+            self.home.record_clean_shutdown(left)?;
+        }
+        Ok(())
+    }
+
+    /// How each core has finished. A core that hangs is missing.
+    fn rested(&self) -> BTreeMap<CoreId, Rest> {
+        let mut rests = BTreeMap::new();
+        while rests.len() < usize::from(self.cores.count) {
+            let Ok(rest) = self.rests.recv_timeout(2 * DRAIN_MAX) else {
+                tracing::warn!("a core is unresponsive: the stop is not clean");
+                break;
+            };
+            if !rest.drained {
+                tracing::warn!(core = %rest.core, "some requests in flight have not ended: the stop is not clean");
+            }
+            rests.insert(rest.core, rest);
+        }
+        rests
+    }
+
+    fn start_storekeeper(&mut self, core: CoreId, clock: Clock) -> Result<flume::Sender<Job>, StartError> {
+        let (sender, jobs) = flume::unbounded();
+        let (ring, lsm) = (self.ring, self.lsm.clone());
+        let inbox = self.inboxes[core.index()].clone();
+        // If the core has ended, nobody needs the result.
+        let on_finished = Box::new(move |finished| drop(inbox.send(CoreMessage::Finished(finished))));
+        let maintenance = self.maintenance.orders.clone();
+        let storekeeper = Storekeeper { core, clock, ring, lsm, jobs, maintenance, on_finished };
+        self.storekeepers.push(storekeeper.start().map_err(StartError::Thread)?);
+        self.jobs.push(sender.clone());
+        Ok(sender)
+    }
+}
+
+fn engine_config(memory: &Memory, ring: Ring, log: LogId) -> EngineConfig {
+    const MIB: u64 = 1024 * 1024;
+    EngineConfig {
+        max_memtable_bytes: memory.memtable_bytes_max,
+        max_queue_bytes: memory.queue_bytes_max,
+        cache_bytes: memory.cache_bytes,
+        flush_bytes: memory.flush_bytes,
+        flush_age: FLUSH_AGE_MAX,
+        max_log_bytes: memory.log_bytes_max,
+        dedup_capacity: memory.operations_max,
+        retry_delay: Duration::from_secs(1),
+        ring,
+        seed: entropy::word(),
+        log: WalConfig {
+            id: log,
+            max_write_bytes: 1024 * 1024,
+            min_segment_bytes: 4 * MIB,
+            max_segment_bytes: memory.segment_bytes_max,
+            retry_delay: Duration::from_secs(1),
+        },
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,297 @@
+//! Opens a data directory: before the node serves, recovery flushes the logs of earlier starts into the LSM tree.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::{fs, io};
+
+use bytes::Bytes;
+use sloop_protocol::causality::ContextKey;
+use sloop_protocol::ids::LogId;
+use sloop_protocol::io::{Hint, Unreadable};
+use sloop_protocol::merkle::MerkleTrees;
+use sloop_store::dedup::LoadedOperations;
+use sloop_store::recovery::CorruptPartitions;
+use sloop_store::recovery::incremental::{ReplayBatch, ReplaySegment};
+use sloop_store::wal::segment::{BLOCK, HeaderError, SegmentHeader};
+use sloop_store::wal::{Replay, SegmentFile, SegmentId, SpareSegment};
+use sloop_store::{Flush, FlushedPositions, PartitionKey};
+use sloop_wire::limits::DEFAULT_PARTITIONS;
+use sloop_wire::ring::{Ring, ShardMap};
+use sloop_wire::types::{ActorId, ClusterId, CoreId, Key, NodeId, WallTime};
+
+use super::config::{NodeConfig, StartError, Torn};
+use super::memory::Memory;
+use super::salvage::{has_other_owners, repair};
+use crate::entropy;
+use crate::storage::data_dir::corruption::{Corruption, remove_corrupt_tree};
+use crate::storage::data_dir::{Boot, DataDir, NewIdentity};
+use crate::storage::lsm::{Ballast, Lsm, LsmError};
+
+pub struct Opened {
+    /// The directory, locked.
+    pub home: DataDir,
+    /// The LSM tree, with all acknowledged writes.
+    pub lsm: Lsm,
+    /// Partitions whose data was lost to damage, and whether the LSM tree is still damaged.
+    pub damage: Corruption,
+    pub entries: Entries,
+    pub ring: Ring,
+    /// By core: its actor, and the last counter of the actor.
+    pub actors: Vec<(ActorId, u64)>,
+    /// Segments that can be reused.
+    pub spares: Vec<SpareSegment>,
+    /// The last segment number in use.
+    pub segment_last: u32,
+}
+
+/// Opens the data directory, and flushes its logs into the LSM tree.
+pub fn open(config: &NodeConfig, memory: &Memory) -> Result<Opened, StartError> {
+    let mut home = DataDir::open(&config.data_dir, config.founding)?;
+    home.mark_first_boot()?;
+    let ballast = Ballast::new(home.ballast_path(), home.wal_dir(), config.cores);
+    ballast.release_for_recovery();
+    let mut lsm = Lsm::open(&home.lsm_dir(), memory.blocks_bytes)?;
+    let ring = Ring::new(home.identity.partitions);
+    let known = lsm.flushed_positions()?;
+    let mut found = find_segments(&home.wal_dir(), &known)?;
+    if let Some(cause) = found.torn {
+        return Err(StartError::Torn { folder: config.data_dir.clone(), cause });
+    }
+
+    let portions = ReplaySegment::plan(found.open);
+    let logs = Logs { home: &home, lsm: &lsm, ring, portions: &portions, part_bytes: memory.flush_bytes };
+    let reach = logs.check(known.clone())?;
+    if let Some(cause) = missing(&home, &reach) {
+        return Err(StartError::Torn { folder: config.data_dir.clone(), cause });
+    }
+    // Nothing was changed until here.
+    let mut damage = Corruption::read(home.path())?;
+    if damage == Corruption::default() {
+        // A crash may have come before the old tree was removed.
+        remove_corrupt_tree(home.path())?;
+    }
+    let is_repairable = has_other_owners(&home)?;
+    damage.needs_salvage &= is_repairable;
+    let mut damaged = CorruptPartitions { corruption_detected: damage.needs_salvage, ..CorruptPartitions::default() };
+    logs.flush(known, &mut damaged, is_repairable)?;
+    let cores = ShardMap { count: config.cores, salt: home.identity.salt };
+    let mut entries = Entries::read(&lsm, cores, memory);
+    let needs_repair =
+        is_repairable && (damaged.corruption_detected || entries.as_ref().is_err_and(LsmError::is_corruption));
+    if needs_repair {
+        // The node forgets versions with the damaged partitions.
+        home.renew_actors();
+    }
+    // The logs of earlier starts are closed, and this start was counted.
+    let fresh = (0..config.cores).map(|_| ActorId::new(NodeId::from_name(&config.name), entropy::word())).collect();
+    let actors = home.record_boot(Boot { boot_id: entropy::word(), new_actors: fresh })?;
+    let mut closing = Flush::default();
+    closing.close_logs_before(home.identity.boot_count);
+    lsm.write_flush(&closing, || {})?;
+    if needs_repair {
+        (lsm, damage) = repair(&home, lsm, ring, &damage.missing, damaged.partitions, memory.blocks_bytes)?;
+        entries = Entries::read(&lsm, cores, memory);
+    }
+
+    let entries = entries?;
+    keep_spares(&home.wal_dir(), &mut found.spares, config.cores, memory.segment_bytes_max)?;
+    let lsm = lsm.with_reserve(ballast);
+    Ok(Opened { home, lsm, damage, entries, ring, actors, spares: found.spares, segment_last: found.last })
+}
+
+/// The entries of the LSM tree beside the sets. No start is possible without them.
+pub struct Entries {
+    pub merkle_trees: MerkleTrees,
+    pub operations: LoadedOperations,
+    pub hints: Vec<(Key, Hint)>,
+    /// The time of the garbage collection clockd before this start.
+    pub clock: Option<WallTime>,
+}
+
+impl Entries {
+    fn read(lsm: &Lsm, cores: ShardMap, memory: &Memory) -> Result<Entries, LsmError> {
+        Ok(Entries {
+            merkle_trees: lsm.merkle_trees()?,
+            operations: lsm.load_dedup_blocks(cores, memory.operations_max)?,
+            hints: lsm.hints()?.into_iter().map(|(place, hint)| (place.key, hint)).collect(),
+            clock: lsm.flushed_positions()?.clock,
+        })
+    }
+}
+
+/// The logs of the last start that are not in the LSM tree yet.
+struct Logs<'a> {
+    home: &'a DataDir,
+    lsm: &'a Lsm,
+    ring: Ring,
+    portions: &'a [ReplaySegment],
+    /// A part takes about this much memory.
+    part_bytes: u64,
+}
+
+impl Logs<'_> {
+    /// Reads all logs after the `known` positions, and reports incomplete writes. Returns the last records.
+    fn check(&self, mut known: FlushedPositions) -> Result<FlushedPositions, StartError> {
+        for portion in self.portions {
+            for tail in self.replay(portion, &mut known)?.torn_tails {
+                tracing::warn!(%tail, "the last stop was not clean");
+            }
+        }
+        Ok(known)
+    }
+
+    /// Flushes the logs into the LSM tree, in parts. Damaged sets in it end the start, unless the tree is repairable.
+    fn flush(
+        &self,
+        mut known: FlushedPositions,
+        damaged: &mut CorruptPartitions,
+        is_repairable: bool,
+    ) -> Result<(), StartError> {
+        let Logs { home, lsm, ring, part_bytes, .. } = *self;
+        let (mut keys, mut bytes, mut can_compact) = (0, 0, true);
+        for portion in self.portions {
+            for part in ReplayBatch::split(self.replay(portion, &mut known)?, part_bytes) {
+                let unreadable = |error: LsmError| Unreadable {
+                    reason: error.to_string(),
+                    is_corrupt: is_repairable && error.is_corruption(),
+                    is_undecodable: error.is_undecodable(),
+                };
+                let before = damaged.clone();
+                let base = |key: &Key| Ok(lsm.get(&PartitionKey::of(ring, key)).map_err(unreadable)?.map(Arc::new));
+                let tree = |partition| lsm.merkle_tree(partition).map_err(unreadable);
+                let failed = |cause| StartError::Recovery { folder: home.path().to_owned(), cause };
+                let flush = part.recover(ring, entropy::word(), damaged, base, tree).map_err(failed)?;
+                if *damaged != before {
+                    // A crash must not make the next start trust what is incomplete.
+                    let Corruption { mut missing, .. } = Corruption::read(home.path())?;
+                    missing.extend(&damaged.partitions);
+                    Corruption { needs_salvage: true, missing }.write(home.path())?;
+                }
+                // A step that fails again and again would fill the disk.
+                if can_compact && let Err(error) = lsm.compact_level_0() {
+                    tracing::warn!(%error, "compaction fails, and reads get slower");
+                    can_compact = false;
+                }
+                lsm.write_flush(&flush, || {})?;
+                (keys, bytes) = (keys + flush.keys(), bytes + flush.bytes());
+            }
+        }
+        if keys != 0 {
+            tracing::info!(keys, bytes, "replayed the log");
+        }
+        Ok(())
+    }
+
+    fn replay(&self, portion: &ReplaySegment, known: &mut FlushedPositions) -> Result<Replay, StartError> {
+        let path = self.home.wal_dir().join(portion.segment.to_string());
+        let bytes = fs::read(&path).map_err(|cause| StartError::Segment { path, cause })?;
+        let failed = |cause| StartError::Replay { folder: self.home.wal_dir(), cause };
+        portion.replay(bytes.into(), known).map_err(failed)
+    }
+}
+
+/// A clean stop recorded the end of each log. A shorter log has lost its end.
+fn missing(home: &DataDir, reach: &FlushedPositions) -> Option<Torn> {
+    let start = home.identity.boot_count;
+    (0..).map(CoreId).zip(home.shutdown_state()?).find_map(|(core, left)| {
+        let log = LogId { start, core };
+        let found = reach.position(log);
+        (found < left.last_lsn && !reach.is_closed(log)).then_some(Torn::End { log, found, last: left.last_lsn })
+    })
+}
+
+/// The founding of a new cluster, with random numbers.
+pub fn founding() -> NewIdentity {
+    NewIdentity {
+        cluster: ClusterId(entropy::wide()),
+        context_key: ContextKey::new(entropy::wide()),
+        data_dir_id: entropy::wide(),
+        partitions: DEFAULT_PARTITIONS,
+        salt: entropy::word(),
+    }
+}
+
+struct Segments {
+    /// The first blocks of the segments of open logs.
+    open: Vec<SegmentFile>,
+    /// All segments. After the open logs were flushed, all of them are free.
+    spares: Vec<SpareSegment>,
+    last: u32,
+    torn: Option<Torn>,
+}
+
+fn find_segments(wal: &Path, known: &FlushedPositions) -> Result<Segments, StartError> {
+    let failed = |path: &Path| {
+        let path = path.to_owned();
+        move |cause| StartError::Segment { path, cause }
+    };
+    let mut found = Segments { open: Vec::new(), spares: Vec::new(), last: 0, torn: None };
+    for entry in fs::read_dir(wal).map_err(failed(wal))? {
+        let path = entry.map_err(failed(wal))?.path();
+        let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
+        let Some(id) = SegmentId::from_file_name(name) else {
+            if name.starts_with("probe-") {
+                fs::remove_file(&path).map_err(failed(&path))?;
+            }
+            continue;
+        };
+        found.last = found.last.max(id.0);
+        let bytes = fs::metadata(&path).map_err(failed(&path))?.len();
+        let head = head(&path).map_err(failed(&path))?;
+        let header = SegmentHeader::read(&head);
+        if let Ok(header) = header {
+            found.torn = found.torn.or_else(|| torn(id, bytes, &header, known));
+        }
+        if !is_idle(header, known) {
+            found.open.push(SegmentFile { id, bytes: head });
+        }
+        match SpareSegment::new(id, bytes) {
+            Some(spare) => found.spares.push(spare),
+            None => fs::remove_file(&path).map_err(failed(&path))?,
+        }
+    }
+    if found.last == 0 && !known.positions.is_empty() {
+        found.torn = Some(Torn::Log);
+    }
+    Ok(found)
+}
+
+fn head(path: &Path) -> io::Result<Bytes> {
+    use io::Read;
+    let mut block = Vec::with_capacity(BLOCK);
+    fs::File::open(path)?.take(BLOCK as u64).read_to_end(&mut block)?;
+    Ok(block.into())
+}
+
+/// Checks whether a segment belongs to this data directory.
+fn torn(segment: SegmentId, bytes: u64, header: &SegmentHeader, known: &FlushedPositions) -> Option<Torn> {
+    let (start, stated) = (header.log.start, header.bytes);
+    if known.closed_below < start {
+        return Some(Torn::Store { segment, start, known: known.closed_below });
+    }
+    (bytes < stated && !known.is_closed(header.log)).then_some(Torn::Cut { segment, bytes, stated })
+}
+
+/// Whether a segment holds nothing that is needed: it was never used, or its log is closed.
+fn is_idle(header: Result<SegmentHeader, HeaderError>, known: &FlushedPositions) -> bool {
+    match header {
+        Ok(header) => known.is_closed(header.log),
+        Err(HeaderError::Blank) => true,
+        Err(HeaderError::Format(_) | HeaderError::Corrupt) => false,
+    }
+}
+
+/// Keeps the largest segments of at most `bytes_max`, a few for each core, and deletes the others. A start reads whole
+/// segments, and those of a node that had more memory would not fit. At least one stays: without any, the next start
+/// would take the log for lost.
+fn keep_spares(wal: &Path, spares: &mut Vec<SpareSegment>, cores: u16, bytes_max: u64) -> Result<(), StartError> {
+    const SPARES_A_CORE: usize = 3;
+    spares.sort_by_key(|spare| (bytes_max < spare.bytes, bytes_max.abs_diff(spare.bytes), spare.id));
+    let fitting = spares.partition_point(|spare| spare.bytes <= bytes_max);
+    let kept = (SPARES_A_CORE * usize::from(cores)).min(fitting).max(1).min(spares.len());
+    for spare in spares.drain(kept..) {
+        let path = wal.join(spare.id.to_string());
+        fs::remove_file(&path).map_err(|cause| StartError::Segment { path, cause })?;
+    }
+    Ok(())
+}

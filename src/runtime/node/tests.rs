@@ -1,0 +1,395 @@
+//! Whole nodes in this process, on real files.
+
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::path::Path;
+
+use bytes::{Bytes, BytesMut};
+use metrics::NoopRecorder;
+use sloop_protocol::limits;
+use sloop_protocol::repair::RepairOrder;
+use sloop_store::PartitionKey;
+use sloop_wire::frame::MAX_RESPONSE_FRAME_BYTES;
+use sloop_wire::limits::{DEFAULT_PARTITIONS, MAX_TIMEOUT};
+use sloop_wire::message::{
+    ClientRequest, ClientResponse, Delete, Get, ListKeys, Outcome, Put, ReadResult, Reply, Request, RequestOptions,
+    ServerError, WriteMode,
+};
+use sloop_wire::pager::{Cursor, Pager};
+use sloop_wire::types::{OperationId, Value};
+use sloop_wire::{CorrelationId, Frame, decode_response, encode_request, next_frame};
+
+use super::*;
+use crate::fixtures::{arrival, open_guard};
+use crate::node::recovery::founding;
+
+fn config(data_dir: &Path, cores: u16) -> NodeConfig {
+    NodeConfig {
+        name: "node-a".to_owned(),
+        data_dir: data_dir.to_owned(),
+        founding: founding(),
+        cores,
+        pin: false,
+        io_backend: None,
+        memory: 512 * 1024 * 1024,
+        guard: open_guard(),
+        idle_max: Duration::from_secs(60),
+        background_rate: limits::BACKGROUND_BYTES_PER_SECOND,
+        latency_objective: limits::LATENCY_OBJECTIVE,
+        scrub_interval: None,
+        anti_entropy_interval: limits::ANTI_ENTROPY_INTERVAL,
+        repair_order: RepairOrder::Urgency,
+        keeps_hints: true,
+        disk_delay: None,
+        hedge_percent: limits::DEFAULT_HEDGE_PERCENT,
+        tombstone_grace: limits::TOMBSTONE_GRACE,
+    }
+}
+
+fn start(data_dir: &Path, cores: u16) -> Node {
+    Node::start(&config(data_dir, cores), |core| CoreMetrics::new(Arc::new(NoopRecorder), core)).unwrap()
+}
+
+fn block_on<T>(future: impl Future<Output = T>) -> T {
+    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(future)
+}
+
+/// Gives a request the longest deadline, because an fsync on a busy disk can exceed the default.
+fn with_max_deadline(mut request: Request) -> Request {
+    if let Some(terms) = request.options_mut() {
+        terms.timeout_ms = u32::try_from(MAX_TIMEOUT.as_millis()).unwrap();
+    }
+    request
+}
+
+fn outcome(node: &Node, request: Request) -> Outcome {
+    block_on(node.door().request(with_max_deadline(request)))
+}
+
+fn key(name: &str) -> Key {
+    Key::new(name).unwrap()
+}
+
+fn put_as(name: &str, value: &str, operation: Option<&str>) -> Request {
+    Request::Put(Put {
+        key: key(name),
+        value: Value::new(value.to_owned()).unwrap(),
+        mode: WriteMode::Blind,
+        operation: operation.map(|id| OperationId::new(id).unwrap()),
+        options: RequestOptions::default(),
+    })
+}
+
+fn put(node: &Node, name: &str, value: &str) {
+    let outcome = outcome(node, put_as(name, value, None));
+    assert!(matches!(outcome, Ok(Reply::Write(_))), "{outcome:?}");
+}
+
+fn delete(node: &Node, name: &str) {
+    let terms = RequestOptions::default();
+    let request = Request::Delete(Delete { key: key(name), mode: WriteMode::Blind, operation: None, options: terms });
+    assert!(outcome(node, request).is_ok());
+}
+
+fn values(node: &Node, name: &str) -> Vec<Bytes> {
+    match outcome(node, Request::Get(Get::new(key(name)))) {
+        Ok(Reply::Read(ReadResult { siblings, .. })) => {
+            siblings.into_iter().map(|sibling| sibling.value.bytes().clone()).collect()
+        }
+        other => panic!("{other:?}"),
+    }
+}
+
+fn list(node: &Node, prefix: &'static str, limit: u16) -> Vec<Key> {
+    let mut walk = Pager::new(Cursor::start(Ring::new(DEFAULT_PARTITIONS), prefix.as_bytes()));
+    let mut all = Vec::new();
+    while walk.cursor().partition().is_some() {
+        while let Some((partition, after)) = walk.next_request() {
+            let request =
+                ListKeys { partition, prefix: prefix.into(), after, limit, options: RequestOptions::default() };
+            match outcome(node, Request::ListKeys(request)) {
+                Ok(Reply::Keys(page)) => walk.on_result(partition, Ok::<_, ServerError>(page)),
+                other => panic!("{other:?}"),
+            }
+        }
+        while let Some(Ok(page)) = walk.take() {
+            assert!(page.keys.len() <= usize::from(limit));
+            all.extend(page.keys);
+        }
+    }
+    all
+}
+
+#[test]
+fn concurrent_listing_pages_wait_instead_of_failing() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = start(dir.path(), 1);
+    for n in 0..200 {
+        put(&node, &format!("{{tag}}{n}"), "v");
+    }
+    let partition = Ring::new(DEFAULT_PARTITIONS).partition(&key("{tag}"));
+    let page =
+        ListKeys { partition, prefix: "{tag}".into(), after: None, limit: 1_000, options: RequestOptions::default() };
+    let outcomes = block_on(async {
+        let mut pages = tokio::task::JoinSet::new();
+        for _ in 0..4 * limits::MAX_SCANS_IN_FLIGHT {
+            let (door, request) = (node.door(), with_max_deadline(Request::ListKeys(page.clone())));
+            pages.spawn(async move { door.request(request).await });
+        }
+        pages.join_all().await
+    });
+    assert_eq!(outcomes.iter().find(|outcome| outcome.is_err()), None);
+    node.stop().unwrap();
+}
+
+/// A client after its handshake, on core 0.
+struct Client {
+    socket: TcpStream,
+    read: BytesMut,
+}
+
+impl Client {
+    fn connect(node: &Node) -> Client {
+        let (client, arrival) = arrival();
+        node.door().hand_over(arrival).unwrap();
+        Client { socket: client, read: BytesMut::new() }
+    }
+
+    /// Sends all requests at once, under these ids.
+    fn call(&mut self, calls: impl IntoIterator<Item = (u64, ClientRequest)>) {
+        let mut out = BytesMut::new();
+        calls.into_iter().for_each(|(id, call)| encode_request(&mut out, CorrelationId(id), &call).unwrap());
+        self.socket.write_all(&out).unwrap();
+    }
+
+    /// The next response; `None` if the node has closed the connection.
+    fn answer(&mut self) -> Option<(u64, ClientResponse)> {
+        loop {
+            let read = |frame: Frame<'_>| (frame.id.0, decode_response(frame).unwrap());
+            if let Some(received) = next_frame(&mut self.read, MAX_RESPONSE_FRAME_BYTES, read).unwrap() {
+                return Some(received);
+            }
+            let mut bytes = [0; 64 * 1024];
+            match self.socket.read(&mut bytes).expect("the node answers or closes") {
+                0 => return None,
+                read => self.read.extend_from_slice(&bytes[..read]),
+            }
+        }
+    }
+}
+
+/// Ends the node like a crash: requests are not finished, and no clean stop is recorded. What the kernel has got stays.
+fn crash(node: Node) {
+    for inbox in &node.inboxes {
+        inbox.send(CoreMessage::Stop).unwrap();
+        inbox.send(CoreMessage::End).unwrap();
+    }
+    for executor in node.executors {
+        executor.join().unwrap().unwrap();
+    }
+    for jobs in &node.jobs {
+        jobs.send(Job::End).unwrap();
+    }
+    for storekeeper in node.storekeepers {
+        storekeeper.join().unwrap();
+    }
+    node.maintenance.stop();
+}
+
+#[test]
+fn what_was_acknowledged_survives_clean_stops_crashes_and_another_number_of_cores() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = start(dir.path(), 2);
+    (0..50).for_each(|n| put(&node, &format!("key {n}"), &format!("first {n}")));
+    delete(&node, "key 7");
+    node.stop().unwrap();
+
+    let node = start(dir.path(), 2);
+    assert_eq!(values(&node, "key 3"), ["first 3"]);
+    assert_eq!(values(&node, "key 7"), [""; 0]);
+    put(&node, "key 3", "second");
+    crash(node);
+
+    for cores in [1, 3] {
+        let node = start(dir.path(), cores);
+        assert_eq!(values(&node, "key 3"), ["second"]);
+        assert_eq!(values(&node, "key 7"), [""; 0]);
+        assert_eq!(values(&node, "key 49"), ["first 49"]);
+        put(&node, &format!("on {cores} cores"), "x");
+        crash(node);
+    }
+    let node = start(dir.path(), 2);
+    assert_eq!(list(&node, "on ", 10).len(), 2);
+    node.stop().unwrap();
+}
+
+#[test]
+fn operation_ids_are_remembered_over_a_crash_in_the_log_and_over_two_in_the_tree() {
+    let dir = tempfile::tempdir().unwrap();
+    let request = put_as("a", "1", Some("op-1"));
+    let node = start(dir.path(), 1);
+    let Ok(Reply::Write(first)) = outcome(&node, request.clone()) else { panic!("it is written") };
+    crash(node);
+    for _ in 0..2 {
+        let node = start(dir.path(), 1);
+        let Ok(Reply::Write(retry)) = outcome(&node, request.clone()) else { panic!("it is answered") };
+        assert!(retry.deduplicated);
+        assert_eq!(retry.dot, first.dot);
+        crash(node);
+    }
+}
+
+#[test]
+fn an_experiment_slows_the_disk_by_the_time_in_a_file() {
+    let (dir, clock) = (tempfile::tempdir().unwrap(), Clock::start());
+    let delay = dir.path().join("delay");
+    let config = NodeConfig { disk_delay: Some(delay.clone()), ..config(&dir.path().join("node"), 1) };
+    let node = Node::start(&config, |core| CoreMetrics::new(Arc::new(NoopRecorder), core)).unwrap();
+    put(&node, "a", "1");
+    std::fs::write(&delay, "200").unwrap();
+    let begun = clock.instant();
+    put(&node, "a", "2");
+    assert!(Duration::from_millis(200) <= clock.instant().since(begun));
+    node.stop().unwrap();
+}
+
+#[test]
+fn a_listing_shows_the_tree_and_what_is_newer_page_by_page() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = start(dir.path(), 2);
+    (0..40).for_each(|n| put(&node, &format!("old {n:02}"), "x"));
+    (0..3).for_each(|n| put(&node, &format!("other {n}"), "x"));
+    block_on(node.door().checkpoint()).unwrap();
+    (0..40).step_by(4).for_each(|n| delete(&node, &format!("old {n:02}")));
+    (40..50).for_each(|n| put(&node, &format!("old {n:02}"), "x"));
+
+    let expected: std::collections::BTreeSet<Key> =
+        (0..50).filter(|n| *n >= 40 || n % 4 != 0).map(|n| key(&format!("old {n:02}"))).collect();
+    for limit in [1, 3, 7, 1_000] {
+        let listed = list(&node, "old ", limit);
+        assert_eq!(listed.len(), expected.len(), "each key once, {limit} a page");
+        assert_eq!(listed.into_iter().collect::<std::collections::BTreeSet<_>>(), expected);
+    }
+    assert_eq!(list(&node, "", 10).len(), expected.len() + 3);
+    assert_eq!(list(&node, "none", 10).len(), 0);
+    node.stop().unwrap();
+}
+
+#[test]
+fn a_checkpoint_brings_everything_into_the_tree_and_cold_reads_find_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = start(dir.path(), 1);
+    put(&node, "a", "1");
+    block_on(node.door().checkpoint()).unwrap();
+    let place = PartitionKey::of(node.ring(), &key("a"));
+    assert!(node.lsm().get(&place).unwrap().is_some());
+    node.stop().unwrap();
+
+    let node = start(dir.path(), 1);
+    assert_eq!(values(&node, "a"), ["1"], "read from the tree");
+    node.stop().unwrap();
+}
+
+#[test]
+fn calls_that_came_in_one_go_are_all_answered_when_their_answers_do_not_fit_at_once() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = start(dir.path(), 1);
+    put(&node, "large", &"x".repeat(64 * 1024));
+    let mut client = Client::connect(&node);
+
+    let get = || ClientRequest::Single(Request::Get(Get::new(key("large"))));
+    client.call((1..=100).map(|id| (id, get())));
+    let answered: Vec<u64> = (1..=100).map_while(|_| Some(client.answer()?.0)).collect();
+
+    assert_eq!(answered, (1..=100).collect::<Vec<_>>());
+    node.stop().unwrap();
+}
+
+#[test]
+fn cold_reads_that_come_in_together_hold_no_more_replies_than_there_is_memory_for() {
+    let dir = tempfile::tempdir().unwrap();
+    let small = || {
+        let config = NodeConfig { memory: 96 * 1024 * 1024, ..config(dir.path(), 1) };
+        Node::start(&config, |core| CoreMetrics::new(Arc::new(NoopRecorder), core)).unwrap()
+    };
+    let names: Vec<String> = (0..8).map(|n| format!("large {n}")).collect();
+    let value = "x".repeat(8 * 1024 * 1024);
+    let node = small();
+    for name in &names {
+        put(&node, name, &value);
+        // Otherwise a slow disk has no room for the next value.
+        block_on(node.door().checkpoint()).unwrap();
+    }
+    node.stop().unwrap();
+
+    let node = small();
+    let (mut client, mut other) = (Client::connect(&node), Client::connect(&node));
+    let get = |name: &String| ClientRequest::Single(with_max_deadline(Request::Get(Get::new(key(name)))));
+    client.call((1..).zip(names.iter().map(get)).chain([(100, ClientRequest::Ping)]));
+    assert_eq!(client.answer(), Some((100, ClientResponse::Pong)), "all are asked, and nothing was read yet");
+
+    // Values are read in the order of the requests. So when the other client has its response, all values were read,
+    // and none was taken.
+    other.call([(1, get(&names[7]))]);
+    assert!(other.answer().is_some());
+    let answers: Vec<ClientResponse> = names.iter().map_while(|_| Some(client.answer()?.1)).collect();
+    let found = answers.iter().filter(|answer| matches!(answer, ClientResponse::Single(Ok(Reply::Read(_))))).count();
+    let refused = answers
+        .iter()
+        .filter(|answer| matches!(answer, ClientResponse::Single(Err(ServerError::Overloaded { .. }))))
+        .count();
+    assert!(found >= 1 && refused >= 1 && found + refused == names.len(), "{found} found, {refused} refused");
+
+    client.call([(9, get(&names[7]))]);
+    assert!(matches!(client.answer(), Some((9, ClientResponse::Single(Ok(_))))), "there is room again");
+    node.stop().unwrap();
+}
+
+#[test]
+fn clients_that_do_not_read_hold_up_nobody_else() {
+    let dir = tempfile::tempdir().unwrap();
+    let config = NodeConfig { memory: 96 * 1024 * 1024, ..config(dir.path(), 1) };
+    let node = Node::start(&config, |core| CoreMetrics::new(Arc::new(NoopRecorder), core)).unwrap();
+    put(&node, "large", &"x".repeat(10 * 1024 * 1024));
+    put(&node, "small", "x");
+    let get = |name: &str| ClientRequest::Single(Request::Get(Get::new(key(name))));
+
+    let mut slow: Vec<Client> = (0..4).map(|_| Client::connect(&node)).collect();
+    for client in &mut slow {
+        client.call([(1, get("large"))]);
+        assert_eq!(client.socket.peek(&mut [0]).unwrap(), 1, "the answer has begun");
+    }
+
+    let mut other = Client::connect(&node);
+    other.call([(1, get("small")), (2, get("large"))]);
+    assert!(matches!(other.answer(), Some((1, ClientResponse::Single(Ok(_))))));
+    assert!(
+        matches!(other.answer(), Some((2, ClientResponse::Single(Err(ServerError::Overloaded { .. }))))),
+        "it finds no room"
+    );
+
+    let heartbeats = node.heartbeats();
+    let begun_ms = heartbeats.uptime_ms();
+    let mut found = false;
+    while !found && heartbeats.uptime_ms() - begun_ms < 20_000 {
+        other.call([(3, get("large"))]);
+        found = matches!(other.answer(), Some((3, ClientResponse::Single(Ok(_)))));
+    }
+    assert!(found, "who reads nothing makes room soon");
+    drop(slow);
+    node.stop().unwrap();
+}
+
+#[test]
+fn a_call_under_the_id_of_no_call_ends_the_connection() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = start(dir.path(), 1);
+    let mut client = Client::connect(&node);
+
+    client.call([(7, ClientRequest::Ping), (0, ClientRequest::Ping)]);
+
+    assert_eq!(client.answer(), Some((7, ClientResponse::Pong)));
+    assert!(matches!(client.answer(), Some((0, ClientResponse::Single(Err(ServerError::Malformed { .. }))))));
+    assert_eq!(client.answer(), None, "nothing is under way, so nothing keeps it open");
+    node.stop().unwrap();
+}

@@ -1,0 +1,139 @@
+//! The disk side of a core: group commits and segments of its log, and reads and flushes of the store thread.
+
+use std::time::Duration;
+
+use sloop_protocol::io::Input;
+use sloop_protocol::store::AdmissionError;
+use sloop_store::wal::{SegmentRequest, SegmentSalt, SpareSegment, WalWrite};
+use sloop_wire::message::ServerError;
+use sloop_wire::types::ActorId;
+
+use super::Core;
+use crate::disk::io_thread::{Finished, Job};
+
+impl Core {
+    /// How long the next group commit should wait, because the disk is behind.
+    pub fn strain(&self) -> Duration {
+        self.parts.driver.engine.write_delay()
+    }
+
+    pub fn next_write(&mut self, life: impl FnOnce() -> SegmentSalt) -> Option<WalWrite> {
+        self.parts.driver.engine.next_write(life)
+    }
+
+    /// Whether records wait for the log, or are being written.
+    pub fn is_writing(&self) -> bool {
+        self.parts.driver.engine.is_writing()
+    }
+
+    /// A group commit is durable.
+    pub fn on_written(&mut self, write: WalWrite, took: Duration) {
+        let metrics = &self.parts.metrics;
+        metrics.wal_syncs.increment(1);
+        metrics.wal_sync_seconds.record(took);
+        metrics.wal_records.increment(write.records as u64);
+        metrics.wal_batch_records.record(write.records as f64);
+        metrics.wal_bytes.increment(write.bytes.len() as u64);
+        self.parts.driver.on_written(write);
+        self.drain_inputs();
+        self.begin_flush();
+        self.look_for_segment();
+    }
+
+    /// A group commit failed. This core accepts no more writes, and continues as an actor with these random bits.
+    pub fn on_write_failed(&mut self, random: u64) {
+        self.parts.metrics.wal_failures.increment(1);
+        let actor = ActorId::new(self.parts.driver.shard.view().me, random);
+        self.parts.driver.on_write_failed(actor);
+        self.drain_inputs();
+    }
+
+    /// Wakes the task that creates segments, if the log needs one.
+    pub fn look_for_segment(&self) {
+        if self.parts.driver.engine.needs_segment(self.now.instant) {
+            self.segments.raise();
+        }
+    }
+
+    pub fn next_segment(&mut self) -> Option<SegmentRequest> {
+        self.parts.driver.engine.next_segment(self.now.instant)
+    }
+
+    /// A spare segment is ready, or could not be created.
+    pub fn on_segment(&mut self, made: Result<SpareSegment, bool>) {
+        match made {
+            Ok(spare) => self.parts.driver.engine.on_segment_ready(spare),
+            Err(full) => self.parts.driver.engine.on_segment_failed(self.now.instant, full),
+        }
+        self.log.raise();
+    }
+
+    /// Tells the engine its share of the disk space that is left.
+    pub(super) fn update_headroom(&mut self) {
+        self.parts.driver.engine.set_headroom(self.parts.space.headroom().div_ceil(self.parts.cores.count.into()));
+    }
+
+    /// Whether puts are refused because the disk is full.
+    pub fn is_out_of_room(&self) -> bool {
+        self.parts.driver.engine.admit() == Err(AdmissionError::DiskFull)
+    }
+
+    pub(super) fn on_finished(&mut self, finished: Finished) {
+        match finished {
+            Finished::Fetched { fetched, took } => {
+                self.parts.metrics.cold_reads.increment(fetched.len() as u64);
+                self.parts.metrics.cold_read_seconds.record(took);
+                for (key, found) in fetched {
+                    self.fetches.extend(self.parts.driver.on_fetched(key, found));
+                    self.drain_inputs();
+                }
+            }
+            Finished::Scanned { scan, page } => self.feed(Input::Scanned { scan, page }),
+            Finished::QueueRead { partition, page } => self.feed(Input::QueueRead { partition, page }),
+            Finished::Flushed { outcome, took } => self.on_flushed(outcome, took),
+        }
+    }
+
+    pub(super) fn begin_flush(&mut self) {
+        if let Some(flush) = self.parts.driver.engine.next_flush(self.now.instant) {
+            self.hand_over(Job::Flush(flush));
+        }
+        let position = self.parts.driver.engine.flushed_lsn();
+        for (_, done) in self.checkpoints.extract_if(.., |(goal, _)| *goal <= position) {
+            // The requester may have given up.
+            let _ = done.send(Ok(()));
+        }
+    }
+
+    fn on_flushed(&mut self, outcome: Result<(), bool>, took: Duration) {
+        self.update_headroom();
+        match outcome {
+            Ok(()) => {
+                self.parts.metrics.flushes.increment(1);
+                self.parts.metrics.flush_seconds.record(took);
+                self.parts.driver.engine.on_flushed();
+                self.begin_flush();
+            }
+            Err(full) => {
+                self.parts.metrics.flush_failures.increment(1);
+                self.parts.driver.engine.on_flush_failed(self.now.instant, full);
+                let failure = match full {
+                    true => ServerError::DiskFull,
+                    false => {
+                        ServerError::Unreadable { reason: "the flush has failed: see the log of the node".to_owned() }
+                    }
+                };
+                for (_, done) in self.checkpoints.drain(..) {
+                    // The requester may have given up.
+                    let _ = done.send(Err(failure.clone()));
+                }
+            }
+        }
+        self.look_for_segment();
+        self.log.raise();
+    }
+
+    pub(super) fn hand_over(&mut self, job: Job) {
+        self.parts.store.send(job).expect("the store thread lives as long as its core");
+    }
+}

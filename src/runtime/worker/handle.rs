@@ -1,0 +1,199 @@
+//! The only way for the control thread to send requests to shards.
+//!
+//! HTTP requests must not slow down the binary protocol. So the number of requests in flight is limited, further ones
+//! wait for their tenant's turn, and each ends at its deadline, even if its core is slow or gone. Only the tokio
+//! runtime of the control thread polls these futures.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use sloop_protocol::repair::OutOfSync;
+use sloop_protocol::ring::View;
+use sloop_wire::message::{Outcome, Request, ServerError};
+use sloop_wire::ring::{Ring, ShardMap};
+use sloop_wire::types::CoreId;
+use tokio::sync::oneshot::{self, Receiver};
+use tokio::time::{Instant, timeout};
+
+use super::mailbox::{ControlRequest, Mail, Mailbox};
+use crate::fair::{Limiter, Tenant};
+use crate::metrics::hotspots::Hotspots;
+use crate::net::dial::{DialRequest, Line};
+use crate::net::inbound::Arrival;
+
+/// Requests in flight, at most. The control thread is a single thread, so a higher limit gains nothing.
+pub const REQUESTS_MAX: usize = 1_024;
+
+/// Time after a request's deadline in which the core can still report the outcome.
+pub const GRACE: Duration = Duration::from_millis(250);
+
+/// A checkpoint flushes the memtables of all cores. If it takes longer than this, the disk will not recover soon.
+const CHECKPOINT_MAX: Duration = Duration::from_secs(120);
+
+/// The door. All clones share its limits.
+#[derive(Clone, Debug)]
+pub struct Door {
+    ring: Ring,
+    cores: ShardMap,
+    boxes: Arc<[Mailbox<Mail>]>,
+    permits: Limiter,
+    tenant: Tenant,
+}
+
+impl Door {
+    /// A door to the cores with these mailboxes, in the order of the cores.
+    pub fn new(ring: Ring, cores: ShardMap, boxes: Vec<Mailbox<Mail>>) -> Door {
+        assert_eq!(boxes.len(), usize::from(cores.count), "one mailbox a core");
+        Door { ring, cores, boxes: boxes.into(), permits: Limiter::new(REQUESTS_MAX), tenant: Tenant::SOLE }
+    }
+
+    /// Returns a clone whose requests are charged to this tenant.
+    #[must_use]
+    pub fn for_tenant(&self, tenant: Tenant) -> Door {
+        Door { tenant, ..self.clone() }
+    }
+
+    /// Sends a request to the core that owns its partition.
+    ///
+    /// # Errors
+    /// The failure of the core; [`Failure::Overloaded`] if the tenant has too many requests in flight until the
+    /// deadline; [`Failure::QuorumNotMet`] if the core does not respond by the deadline, in which case a write may
+    /// still become visible.
+    pub async fn request(&self, mut request: Request) -> Outcome {
+        let arrived = Instant::now();
+        let permit = timeout(request.timeout(), self.permits.acquire(self.tenant, 1)).await;
+        let _permit = permit.map_err(|_elapsed| ServerError::overloaded())?;
+        let millis = |time: Duration| u32::try_from(time.as_millis()).unwrap_or(u32::MAX);
+        let left_ms = millis(request.timeout()).saturating_sub(millis(arrived.elapsed()));
+        if let Some(terms) = request.options_mut() {
+            // Zero would mean the default deadline.
+            terms.timeout_ms = left_ms.max(1);
+        }
+        let core = self.cores.core_of(request.partition(self.ring));
+        let patience = request.timeout() + GRACE;
+        let (answer, reply) = oneshot::channel();
+        self.order(core, ControlRequest::Request { tenant: self.tenant, request, answer })?;
+        answer_within(patience, reply).await?
+    }
+
+    /// Flushes all that is durable now into the LSM tree of every core. Fails if a core fails, or a mailbox is full.
+    pub async fn checkpoint(&self) -> Result<(), ServerError> {
+        for end in self.request_all(|done| ControlRequest::Checkpoint { done })? {
+            answer_within(CHECKPOINT_MAX, end).await??;
+        }
+        Ok(())
+    }
+
+    /// All partitions that are out of sync with another owner. Fails if a mailbox is full, or a core does not respond.
+    pub async fn out_of_sync(&self) -> Result<Vec<OutOfSync>, ServerError> {
+        let mut differences = Vec::new();
+        for response in self.request_all(|answer| ControlRequest::OutOfSync { answer })? {
+            differences.extend(answer_within(GRACE, response).await?);
+        }
+        Ok(differences)
+    }
+
+    /// Collects the hotspots of all cores. Fails if a mailbox is full, or a core does not respond.
+    pub async fn hotspots(&self) -> Result<Hotspots, ServerError> {
+        let mut all = Hotspots::default();
+        for response in self.request_all(|answer| ControlRequest::Hotspots { answer })? {
+            let Hotspots { rate, keys, partitions } = answer_within(GRACE, response).await?;
+            all.rate += rate;
+            all.keys.extend(keys);
+            all.partitions.extend(partitions);
+        }
+        Ok(all)
+    }
+
+    /// Gives every core the new view of the cluster. If a mailbox is full, this fails: try again.
+    pub fn show(&self, view: &Arc<View>) -> Result<(), ServerError> {
+        (0..self.cores.count).map(CoreId).try_for_each(|core| self.order(core, ControlRequest::View(Arc::clone(view))))
+    }
+
+    /// Hands a connection to the core of its slot. If the mailbox is full, this fails, and closes the connection.
+    pub fn hand_over(&self, arrival: Arrival) -> Result<(), ServerError> {
+        self.post(arrival.slot.core(), Mail::Connection(arrival))
+    }
+
+    /// Answers a dial request, with a connection or without. If the mailbox is full, this fails, and closes the line.
+    pub fn answer_dial_request(&self, dial_request: &DialRequest, line: Option<Line>) -> Result<(), ServerError> {
+        let DialRequest { from, attempt, node, core, .. } = *dial_request;
+        self.post(from, Mail::Dialed { node, core, attempt, line })
+    }
+
+    /// Sends a request to every core, and returns where the answers arrive.
+    fn request_all<T>(
+        &self,
+        request: impl Fn(oneshot::Sender<T>) -> ControlRequest,
+    ) -> Result<Vec<Receiver<T>>, ServerError> {
+        let send = |core| {
+            let (answer, response) = oneshot::channel();
+            self.order(core, request(answer)).map(|()| response)
+        };
+        (0..self.cores.count).map(CoreId).map(send).collect()
+    }
+
+    fn order(&self, core: CoreId, request: ControlRequest) -> Result<(), ServerError> {
+        self.post(core, Mail::ControlRequest(request))
+    }
+
+    fn post(&self, core: CoreId, mail: Mail) -> Result<(), ServerError> {
+        self.boxes[core.index()].send(mail)
+    }
+}
+
+/// A core that does not respond may still have done the write. An unmet quorum says exactly that.
+async fn answer_within<T>(patience: Duration, answer: Receiver<T>) -> Result<T, ServerError> {
+    match timeout(patience, answer).await {
+        Ok(Ok(answer)) => Ok(answer),
+        Ok(Err(_)) | Err(_) => Err(ServerError::QuorumNotMet { needed: 1, got: 0 }),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use sloop_wire::limits::DEFAULT_TIMEOUT;
+    use sloop_wire::message::{Get, RequestOptions};
+    use sloop_wire::types::Key;
+
+    use super::*;
+
+    fn get(deadline_ms: u32) -> Request {
+        let terms = RequestOptions { timeout_ms: deadline_ms, ..RequestOptions::default() };
+        Request::Get(Get { key: Key::new("a").unwrap(), options: terms, after: None })
+    }
+
+    fn door(cores: u16, box_max: usize) -> (Door, Vec<flume::Receiver<Mail>>) {
+        let (senders, receivers): (Vec<_>, _) = (0..cores).map(|_| flume::bounded(box_max)).unzip();
+        let boxes = senders.into_iter().map(Mailbox::from).collect();
+        let door = Door::new(Ring::new(16), ShardMap { count: cores, salt: 1 }, boxes);
+        (door, receivers)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_request_to_a_stuck_core_ends_after_its_deadline() {
+        let (door, _never_read) = door(1, 8);
+        let before = tokio::time::Instant::now();
+
+        let outcome = door.request(get(20)).await;
+
+        assert_eq!(outcome, Err(ServerError::QuorumNotMet { needed: 1, got: 0 }));
+        assert!(before.elapsed() < DEFAULT_TIMEOUT);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_request_to_a_core_that_is_gone_says_so() {
+        let (door, boxes) = door(1, 8);
+        drop(boxes);
+        assert_eq!(door.request(get(20)).await, Err(ServerError::ShuttingDown));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_full_mailbox_refuses_at_once() {
+        let (door, _never_read) = door(1, 1);
+        let first = door.request(get(20)).await;
+        assert!(matches!(first, Err(ServerError::QuorumNotMet { .. })), "it lies in the box");
+
+        assert!(matches!(door.request(get(20)).await, Err(ServerError::Overloaded { .. })));
+    }
+}

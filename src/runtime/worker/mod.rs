@@ -1,0 +1,411 @@
+//! One data core: its shard, its store, and who waits for responses.
+//!
+//! There are no locks and no `await` here. Tasks call into the core, which carries out effects at once. Slow work goes
+//! to a task or a thread.
+//!
+//! ```text
+//! connection, door, other core ──request──▶ shard ──effects──▶ engine ──▶ log task (group commit)
+//!             ▲                               ▲                  └──────▶ store thread (fetch, flush, scan)
+//!             └────────── responses ──────────┴── completions ◀──────────┘
+//! ```
+
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use sloop_protocol::ids::Lsn;
+use sloop_protocol::io::{Effect, Effects, Input};
+use sloop_protocol::limits::SATURATION_THRESHOLD;
+use sloop_store::{MAX_PREFETCH, ShardDriver};
+use sloop_wire::frame::CorrelationId;
+use sloop_wire::message::{NodeInfo, ServerError};
+use sloop_wire::ring::{Ring, ShardMap};
+use sloop_wire::types::{CoreId, Instant, Key, Now, WallTime};
+use slotmap::{DefaultKey, SlotMap};
+use tokio::sync::oneshot;
+
+use self::admission::Admission;
+use self::in_flight::{Origin, Requests};
+use self::mailbox::{ControlRequest, CoreMessage, Mailbox, Notice};
+use crate::clock::Clock;
+use crate::disk::io_thread::Job;
+use crate::disk::maintenance::{Order, PartitionFault};
+use crate::entropy;
+use crate::fair::{FairShare, Tenant};
+use crate::metrics::hotspots::{HotKeys, Hotspots};
+use crate::metrics::status::{Holding, Holdings};
+use crate::metrics::worker::CoreMetrics;
+use crate::net::batch::Gather;
+use crate::net::dial::DialRequest;
+use crate::net::inbound::Connection;
+use crate::net::link::Question;
+use crate::net::outbound::Links;
+use crate::signal::Signal;
+use crate::storage::data_dir::ShutdownState;
+use crate::storage::lsm::DiskSpace;
+
+/// A core serves, then finishes the requests in flight, then ends together with all others. Until it ends, it still
+/// refuses new requests of other cores.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Phase {
+    Serving,
+    /// The core accepts no requests, and finishes those in flight.
+    Stopping,
+    /// The core does nothing any more.
+    Ended,
+}
+
+pub struct Parts {
+    pub id: CoreId,
+    pub clock: Clock,
+    pub driver: ShardDriver,
+    pub ring: Ring,
+    pub cores: ShardMap,
+    /// The response to an info request.
+    pub info: NodeInfo,
+    /// The inboxes of all cores.
+    pub mesh: Vec<Mailbox<CoreMessage>>,
+    pub store: flume::Sender<Job>,
+    /// How much disk space is left.
+    pub space: Arc<DiskSpace>,
+    /// The thread that looks after the LSM tree.
+    pub maintenance: flume::Sender<Order>,
+    pub metrics: CoreMetrics,
+    /// Where the core publishes how much data it holds.
+    pub holdings: Arc<Holdings>,
+    /// Bytes of responses that may wait for slow clients.
+    pub replies_bytes_max: usize,
+    /// Bytes of requests that may wait for slow peers.
+    pub peer_requests_bytes_max: usize,
+    pub dial_requests: flume::Sender<DialRequest>,
+    /// Notices for the control thread. If the channel is full, notices are dropped.
+    pub notices: flume::Sender<Notice>,
+}
+
+pub struct Core {
+    parts: Parts,
+    /// Raised when there may be something to write to the log.
+    log: Rc<Signal>,
+    /// Raised when a segment may be needed.
+    segments: Rc<Signal>,
+    /// The time of this turn. Reading the clocks for every request would cost as much as finding its key.
+    now: Now,
+    effects: Effects,
+    pending: Requests,
+    admission: Admission,
+    /// Requests of peers in flight.
+    tickets: SlotMap<DefaultKey, (Rc<Connection>, CorrelationId)>,
+    links: Links,
+    gathers: SlotMap<DefaultKey, Gather>,
+    fetches: Vec<Key>,
+    checkpoints: Vec<(Lsn, oneshot::Sender<Result<(), ServerError>>)>,
+    /// Connections with bytes to send.
+    dirty: Vec<Rc<Connection>>,
+    /// Bytes of responses that have not been sent yet.
+    replies: FairShare,
+    hot_keys: HotKeys,
+    /// This turn has appended to the log.
+    appended: bool,
+    phase: Phase,
+    /// When the core was last idle.
+    idle_at: Instant,
+    /// Rollbacks of the disk that were logged.
+    rollbacks: u64,
+    /// Receives everything that concerns peers, in place of the shard.
+    #[cfg(test)]
+    pub(crate) spy: Option<Vec<Input>>,
+}
+
+impl Core {
+    pub fn new(parts: Parts, log: Rc<Signal>, segments: Rc<Signal>) -> Core {
+        let links = Links::new(parts.id, parts.dial_requests.clone(), parts.peer_requests_bytes_max, entropy::word());
+        let mut core = Core {
+            now: parts.clock.now(),
+            admission: Admission::new(parts.replies_bytes_max),
+            replies: FairShare::new(parts.replies_bytes_max),
+            parts,
+            log,
+            segments,
+            effects: Effects::new(),
+            pending: Requests::default(),
+            tickets: SlotMap::new(),
+            links,
+            gathers: SlotMap::new(),
+            fetches: Vec::new(),
+            checkpoints: Vec::new(),
+            dirty: Vec::new(),
+            hot_keys: HotKeys::new(entropy::word()),
+            appended: false,
+            phase: Phase::Serving,
+            idle_at: Instant::default(),
+            rollbacks: 0,
+            #[cfg(test)]
+            spy: None,
+        };
+        core.update_headroom();
+        core
+    }
+
+    /// A turn begins. This advances the core's time.
+    pub fn begin_turn(&mut self) {
+        self.now = self.parts.clock.now();
+    }
+
+    /// Finds out whether the core is saturated. `was_idle`: the core waited for its sockets before this turn.
+    pub fn look_at_load(&mut self, was_idle: bool) {
+        if was_idle {
+            self.idle_at = self.now.instant;
+        }
+        self.parts.driver.set_saturated(self.now.instant.since(self.idle_at) > SATURATION_THRESHOLD);
+        self.drain_inputs();
+    }
+
+    /// Loads the keys of the next requests into the CPU caches.
+    pub fn prefetch<'a>(&self, keys: impl Iterator<Item = &'a Key>) {
+        self.parts.driver.engine.prefetch(keys);
+    }
+
+    pub fn on_control_request(&mut self, request: ControlRequest) {
+        match request {
+            ControlRequest::Request { tenant, request, answer } => {
+                self.request(Origin::Door(answer), tenant, request, Duration::ZERO);
+            }
+            ControlRequest::Checkpoint { done } => {
+                let goal = self.parts.driver.engine.checkpoint();
+                self.checkpoints.push((goal, done));
+                self.begin_flush();
+            }
+            ControlRequest::OutOfSync { answer } => {
+                // The requester may have given up.
+                let _ = answer.send(self.parts.driver.shard.out_of_sync());
+            }
+            ControlRequest::Hotspots { answer } => {
+                let partitions = self.parts.driver.engine.partition_summaries().collect();
+                // The requester may have given up.
+                let _ = answer.send(Hotspots { partitions, ..self.hot_keys.report(self.now.instant) });
+            }
+            ControlRequest::View(view) => self.on_view(view),
+        }
+    }
+
+    /// Handles messages in their order, except that tenants alternate under contention. The keys of forwarded requests
+    /// are prefetched in groups.
+    pub fn on_core_messages(&mut self, mut messages: Vec<CoreMessage>) {
+        self.schedule_forwarded(&mut messages);
+        let mut messages = messages.into_iter();
+        while messages.len() != 0 {
+            self.prefetch(messages.as_slice().iter().take(MAX_PREFETCH).filter_map(CoreMessage::key));
+            messages.by_ref().take(MAX_PREFETCH).for_each(|message| self.on_core_message(message));
+        }
+    }
+
+    pub fn on_core_message(&mut self, message: CoreMessage) {
+        match message {
+            CoreMessage::Forward { from, ticket, tenant, request, deadline } => {
+                self.request_here(Origin::Core(from, ticket), tenant, request, deadline);
+            }
+            // A request that was given up already has its response.
+            CoreMessage::Answered { ticket, outcome } if self.pending.contains(ticket) => {
+                self.on_outcome(ticket, outcome);
+            }
+            CoreMessage::Answered { .. } => {}
+            CoreMessage::Finished(finished) => self.on_finished(finished),
+            CoreMessage::Faulty(partition, PartitionFault::WrongTree(checked)) => {
+                if self.parts.driver.engine.correct_merkle_tree(partition, &checked.stored, &checked.computed) {
+                    tracing::error!(%partition, "the Merkle tree of a partition was wrong, and is corrected");
+                }
+            }
+            CoreMessage::Faulty(partition, PartitionFault::Unreadable) => {
+                let view = self.parts.driver.shard.view();
+                // Without other owners, a start leaves nothing out, and nobody else can take the writes.
+                if view.layout.replicas(partition).any(|owner| owner != view.me) {
+                    self.parts.driver.engine.mark_corrupt(partition);
+                }
+            }
+            CoreMessage::Stop => self.phase = Phase::Stopping,
+            CoreMessage::End => self.phase = Phase::Ended,
+        }
+    }
+
+    /// Handles what is due: deadlines, old operations, and an old memtable.
+    pub fn on_tick(&mut self) {
+        self.update_headroom();
+        self.parts.driver.on_tick();
+        self.drain_inputs();
+        self.give_up();
+        self.expire_pages();
+        let shard = &self.parts.driver.shard;
+        self.links.on_tick(self.now.instant, |peer| shard.health_of(peer));
+        self.begin_flush();
+        self.look_for_segment();
+        self.show();
+    }
+
+    /// When the shard wants to check a request that waits for peers.
+    pub fn wakes_at(&mut self) -> Option<Instant> {
+        self.parts.driver.shard.next_timer()
+    }
+
+    /// Checks requests that have waited long for peers.
+    pub fn on_timers(&mut self) {
+        self.feed(Input::Timers);
+    }
+
+    pub fn is_busy(&self) -> bool {
+        let has_requests = !self.pending.is_empty() || !self.gathers.is_empty() || !self.tickets.is_empty();
+        has_requests || self.is_writing()
+    }
+
+    pub fn phase(&self) -> Phase {
+        self.phase
+    }
+
+    /// The actor, counter and log position of the core if it stops now.
+    pub fn left(&self) -> ShutdownState {
+        let (actor, counter) = self.parts.driver.shard.actor();
+        ShutdownState { actor, counter, last_lsn: self.parts.driver.engine.durable_lsn() }
+    }
+
+    /// The time of the garbage collection clock of this core.
+    pub fn gc_clock(&self) -> Option<WallTime> {
+        self.parts.driver.engine.clock()
+    }
+
+    /// Passes on what this turn has collected: fetches to the store thread, appends to the log, responses to
+    /// connections. Returns true if that woke the log task.
+    pub fn flush(&mut self) -> bool {
+        if !self.fetches.is_empty() {
+            let keys = std::mem::take(&mut self.fetches);
+            self.hand_over(Job::Fetch(keys));
+        }
+        let woke_log = std::mem::take(&mut self.appended) && self.log.raise();
+        for connection in self.dirty.drain(..) {
+            self.replies.release(connection.account(), connection.send(self.now.instant));
+        }
+        self.links.flush();
+        woke_log
+    }
+
+    /// Whether responses or requests to peers wait for the end of the turn.
+    pub fn has_answers(&self) -> bool {
+        !self.dirty.is_empty() || self.links.has_requests()
+    }
+
+    /// Sends the waiting bytes of a connection until its socket is full.
+    pub fn send_waiting(&mut self, connection: &Rc<Connection>) {
+        self.replies.release(connection.account(), connection.send(self.now.instant));
+    }
+
+    /// Whether the unread responses of a tenant fill its share of the memory.
+    #[inline]
+    pub fn replies_are_full(&self, tenant: Tenant) -> bool {
+        !self.replies.admits(tenant, 1)
+    }
+
+    pub fn instant(&self) -> Instant {
+        self.now.instant
+    }
+
+    pub fn metrics(&self) -> &CoreMetrics {
+        &self.parts.metrics
+    }
+
+    /// Passes inputs to the shard and carries out its effects, until no more follow.
+    fn feed(&mut self, input: Input) {
+        self.handle(input);
+        self.drain_inputs();
+    }
+
+    /// Handles the inputs that the driver has queued, and those that follow from them.
+    #[inline]
+    fn drain_inputs(&mut self) {
+        while let Some(input) = self.parts.driver.next_input() {
+            self.handle(input);
+        }
+    }
+
+    fn handle(&mut self, input: Input) {
+        #[cfg(test)]
+        let Some(input) = self.spied(input) else { return };
+        let mut effects = std::mem::take(&mut self.effects);
+        self.parts.driver.handle(self.now, input, &mut effects);
+        for effect in effects.drain(..) {
+            self.perform(effect);
+        }
+        self.effects = effects;
+    }
+
+    fn perform(&mut self, effect: Effect) {
+        match effect {
+            Effect::PeerRequest { to, partition, id, sender, request, traffic, deadline } => {
+                let question = Question { id, sender, deadline, request: &request, traffic };
+                self.send_peer_request((to, partition), &question);
+            }
+            Effect::PeerResponse { ticket, response } => self.respond(ticket, &response),
+            Effect::SyncLayout(stamp) => self.compare(stamp),
+            Effect::Load { load, key } => self.fetches.extend(self.parts.driver.load(load, key)),
+            Effect::Scan { scan, of } => {
+                if let Some(newer) = self.parts.driver.scan(scan, &of) {
+                    self.hand_over(Job::Scan { scan, of, newer });
+                }
+            }
+            Effect::ReadQueue(range) => self.hand_over(Job::ReadQueue(self.parts.driver.engine.read_queue(range))),
+            Effect::SaveClock { time, flush } => self.parts.driver.engine.save_clock(time, flush),
+            Effect::StepCompleted { stamp, step } => {
+                // If the channel is full, the core repeats this later.
+                let _ = self.parts.notices.try_send(Notice::Reached { core: self.parts.id, stamp, step });
+            }
+            Effect::Append(append) => {
+                self.parts.driver.engine.append(append);
+                self.appended = true;
+            }
+            Effect::Restored { partition } => {
+                // The maintenance ends with the node.
+                let _ = self.parts.maintenance.send(Order::Restored(partition));
+            }
+            Effect::CheckTree { partition } => {
+                let _ = self.parts.maintenance.send(Order::CheckTree(partition));
+            }
+            Effect::Reply { id, outcome } => self.on_outcome(id, outcome),
+        }
+    }
+
+    fn show(&mut self) {
+        let (metrics, stats) = (&self.parts.metrics, self.parts.driver.engine.stats());
+        metrics.wal_behind_bytes.set(stats.log_bytes as f64);
+        metrics.wal_segments.set((stats.segments_used + stats.segments_spare) as f64);
+        metrics.memtable_bytes.set((stats.memtable_bytes + stats.frozen_bytes) as f64);
+        metrics.memtable_keys.set(stats.memtable_keys as f64);
+        metrics.cache_bytes.set(stats.cache_bytes as f64);
+        metrics.cache_keys.set(stats.cache_keys as f64);
+        metrics.cache_hits.absolute(stats.cache_hits);
+        metrics.cache_misses.absolute(stats.cache_misses);
+        metrics.queue_appends.set(stats.queue_records as f64);
+        metrics.queue_requests.set(self.pending.len() as f64);
+        metrics.queue_loads.set(stats.fetches as f64);
+        metrics.saturated.set(f64::from(u8::from(self.parts.driver.is_saturated())));
+        let shard = self.parts.driver.shard.stats();
+        if std::mem::replace(&mut self.rollbacks, shard.rollbacks) < shard.rollbacks {
+            tracing::error!(
+                core = %self.parts.id,
+                "detected a rollback: the data directory is an old image. Deleted keys may return, so replace this node"
+            );
+        }
+        let (now, held) = (self.now.instant, self.parts.driver.engine.summary());
+        let holding = self.parts.holdings.show(now, self.parts.id, Holding::of(now, held, &shard));
+        metrics.shard.show(now, &held, &shard, holding.repair_left());
+    }
+}
+
+pub mod mailbox;
+pub mod in_flight;
+pub mod handle;
+mod admission;
+mod requests;
+mod disk;
+mod peers;
+pub mod connections;
+pub mod event_loop;
+pub mod schedule;
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,186 @@
+//! The peer side of a core: requests of other nodes, requests to them, and the view of the cluster.
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+use sloop_protocol::codec::peer as wire;
+use sloop_protocol::ids::{PeerRequestId, TicketId};
+use sloop_protocol::io::Input;
+use sloop_protocol::peer::{PeerResponse, Rejection, RpcError};
+use sloop_protocol::ring::View;
+use sloop_store::driver::peer_request_deadline;
+use sloop_wire::frame::CorrelationId;
+use sloop_wire::message::ServerError;
+use sloop_wire::ring::{LayoutId, Partition};
+use sloop_wire::types::NodeId;
+use slotmap::{Key as _, KeyData};
+
+use super::mailbox::Notice;
+use super::requests::VALUES_BYTES_SMALL;
+use super::{Core, Phase};
+use crate::fair::Tenant;
+use crate::metrics::heartbeat::LinkState;
+use crate::net::batch;
+use crate::net::inbound::Connection;
+use crate::net::link::{End, Link, Question, Received};
+
+impl Core {
+    pub(super) fn on_peer_request(
+        &mut self,
+        connection: &Rc<Connection>,
+        id: CorrelationId,
+        question: wire::PeerEnvelope,
+    ) {
+        let wire::PeerEnvelope { sender, timeout_ms: deadline_ms, request } = question;
+        let partition = request.partition(self.parts.ring);
+        if !self.parts.ring.contains(partition) {
+            let reason = format!("there is no partition {partition}");
+            return self.on_malformed(connection, id, &ServerError::Malformed { reason });
+        }
+        let owner = self.parts.cores.core_of(partition);
+        if owner != self.parts.id {
+            let reason = format!("the partition belongs to core {owner}, not to core {}", self.parts.id);
+            return self.on_malformed(connection, id, &ServerError::Malformed { reason });
+        }
+        let ticket = TicketId(self.tickets.insert((Rc::clone(connection), id)).data().as_ffi());
+        if self.phase != Phase::Serving {
+            return self.respond(ticket, &PeerResponse::Rejected(Rejection::Stopping));
+        }
+        let now = self.now.instant;
+        match peer_request_deadline(now, &request, deadline_ms, |request| connection.delay_of(now, request)) {
+            Ok(deadline) => self.feed(Input::PeerRequest { ticket, sender, request, deadline }),
+            Err(refused) => self.respond(ticket, &PeerResponse::Rejected(refused)),
+        }
+    }
+
+    /// Responds to a peer. If unread responses fill the memory, large values are refused. The result of
+    /// a write is always sent.
+    pub(super) fn respond(&mut self, ticket: TicketId, response: &PeerResponse) {
+        let place = KeyData::from_ffi(ticket.0).into();
+        let (connection, id) = self.tickets.remove(place).expect("a request gets one response");
+        let is_large = VALUES_BYTES_SMALL < value_bytes(response);
+        let response = if is_large && self.replies_are_full(Tenant::PEERS) {
+            &PeerResponse::Rejected(Rejection::Overloaded)
+        } else {
+            response
+        };
+        self.replies.charge(connection.account(), connection.respond(id, response, self.parts.driver.is_saturated()));
+        self.becomes_dirty(&connection);
+    }
+
+    /// Sends a request to a peer, or ends it at once.
+    pub(super) fn send_peer_request(&mut self, to: (NodeId, Partition), question: &Question<'_>) {
+        if let Err(no_response) = self.links.request(self.now.instant, to, question) {
+            self.parts.driver.queue(Input::PeerResponse { request: question.id, response: Err(no_response) });
+        }
+    }
+
+    /// A peer uses another layout.
+    pub(super) fn compare(&mut self, stamp: LayoutId) {
+        if self.parts.driver.should_report_mismatch(self.now.instant, stamp) {
+            // If the channel is full, enough notices wait already, and a later request causes another one.
+            let _ = self.parts.notices.try_send(Notice::Compare(stamp));
+        }
+    }
+
+    pub(super) fn on_view(&mut self, view: Arc<View>) {
+        let lost = self.links.on_view(self.now.instant, &view, &self.parts.metrics);
+        self.feed(Input::View(view));
+        self.lose(lost);
+    }
+
+    /// The state of the links to each peer, sorted by node.
+    pub fn link_states(&self) -> impl Iterator<Item = (NodeId, LinkState)> + Clone {
+        self.links.states()
+    }
+
+    /// A core of another node has connected to this one.
+    pub fn on_peer_accepted(&mut self, node: NodeId) {
+        self.links.on_accepted(self.now.instant, node);
+    }
+
+    /// Echoes the probe of a peer.
+    pub(super) fn on_probe(&mut self, connection: &Rc<Connection>, id: CorrelationId) {
+        self.replies.charge(connection.account(), connection.echo_probe(id));
+        self.becomes_dirty(connection);
+    }
+
+    pub fn waits_for(&self, to: End, attempt: u64) -> bool {
+        self.links.waits_for(to, attempt)
+    }
+
+    pub fn on_dialed(&mut self, to: End, link: Option<&Rc<Link>>) {
+        match link {
+            Some(link) => {
+                self.links.on_up(link);
+                self.feed(Input::Connected(to.0));
+            }
+            None => self.links.on_failed(self.now.instant, to),
+        }
+    }
+
+    pub fn on_peer_response(&mut self, link: &Link, received: Received) {
+        let Received::Response(received) = received else { return self.links.on_probe(self.now.instant, link) };
+        self.links.on_response(link, &received);
+        if received.is_saturated {
+            self.feed(Input::PeerSaturated(received.request));
+        }
+        self.feed(Input::PeerResponse { request: received.request, response: received.response });
+    }
+
+    pub fn on_link_lost(&mut self, link: &Rc<Link>) {
+        let lost = self.links.on_lost(self.now.instant, link);
+        self.lose(lost);
+    }
+
+    /// Sends the waiting requests of a link until its socket is full.
+    pub fn send_requests(&mut self, link: &Rc<Link>) {
+        self.links.send(link);
+    }
+
+    fn lose(&mut self, requests: Vec<PeerRequestId>) {
+        for request in requests {
+            self.feed(Input::PeerResponse { request, response: Err(RpcError::Lost) });
+        }
+    }
+}
+
+fn value_bytes(response: &PeerResponse) -> usize {
+    match response {
+        PeerResponse::Stored | PeerResponse::DigestMatch | PeerResponse::Rejected(_) => 0,
+        PeerResponse::Digests(_) | PeerResponse::Gc(_) => 0,
+        PeerResponse::Page(page) => page.entries.iter().map(|(_, set)| set.bytes()).sum(),
+        PeerResponse::Versions(set) | PeerResponse::Report(set) => set.as_ref().map_or(0, |set| set.bytes()),
+        PeerResponse::Replaced { set, .. } => set.bytes(),
+        PeerResponse::Outcome(outcome) => batch::value_bytes(outcome),
+    }
+}
+
+#[cfg(test)]
+impl Core {
+    /// If there is a spy, it gets what concerns peers, in place of the shard.
+    pub(super) fn spied(&mut self, input: Input) -> Option<Input> {
+        let is_of_peers = matches!(
+            input,
+            Input::PeerRequest { .. } | Input::PeerResponse { .. } | Input::View(_) | Input::Connected(_)
+        );
+        match &mut self.spy {
+            Some(spy) if is_of_peers => {
+                spy.push(input);
+                None
+            }
+            _ => Some(input),
+        }
+    }
+
+    pub(crate) fn links(&self) -> &crate::net::outbound::Links {
+        &self.links
+    }
+
+    /// Carries out effects as if the shard had returned them, and sends the results.
+    pub(crate) fn act(&mut self, effects: impl IntoIterator<Item = sloop_protocol::io::Effect>) {
+        effects.into_iter().for_each(|effect| self.perform(effect));
+        self.feed(Input::Tick);
+        self.flush();
+    }
+}

@@ -1,0 +1,237 @@
+//! Distributes the requests of clients to cores, and sends back the combined responses.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use sloop_protocol::ids::RequestId;
+use sloop_protocol::io::Input;
+use sloop_store::driver::request_deadline;
+use sloop_wire::frame::CorrelationId;
+use sloop_wire::message::{
+    ClientRequest, ClientResponse, NodeInfo, Outcome, Reply, Request, ServerError, validate_batch,
+};
+use sloop_wire::types::Instant;
+use slotmap::DefaultKey;
+
+use super::handle::GRACE;
+use super::in_flight::{Origin, Pending};
+use super::mailbox::CoreMessage;
+use super::{Core, Phase};
+use crate::fair::Tenant;
+use crate::metrics::worker::{DeadlineClass, OperationKind};
+use crate::net::batch;
+use crate::net::batch::Gather;
+use crate::net::inbound::{Connection, ReceivedRequest};
+
+/// If unread responses fill their memory, values up to this size are still sent, except to
+/// clients that leave too many responses unread.
+pub(super) const VALUES_BYTES_SMALL: usize = 64 * 1024;
+
+impl Core {
+    /// Starts a request that has arrived on a connection.
+    #[expect(clippy::boxed_local, reason = "each move would copy the request")]
+    pub fn on_received_request(
+        &mut self,
+        connection: &Rc<Connection>,
+        id: CorrelationId,
+        request: Box<ReceivedRequest>,
+    ) {
+        match *request {
+            ReceivedRequest::Call(ClientRequest::Single(request)) => match connection.check(&request) {
+                Err(refused) => self.send(connection, id, &ClientResponse::Single(Err(refused))),
+                Ok(()) => {
+                    let waited = connection.delay_of(self.now.instant, &request);
+                    self.request(Origin::Connection(Rc::clone(connection), id), connection.tenant(), request, waited);
+                }
+            },
+            ReceivedRequest::Call(ClientRequest::Batch(requests)) => {
+                match validate_batch(&requests, self.parts.driver.shard.cluster_time()) {
+                    Ok(()) => self.begin_gather(connection, id, requests),
+                    Err(invalid) => self.send(connection, id, &ClientResponse::Single(Err(invalid))),
+                }
+            }
+            ReceivedRequest::Call(ClientRequest::Ping) => self.send(connection, id, &ClientResponse::Pong),
+            ReceivedRequest::Call(ClientRequest::Info) => {
+                let uptime_ms = self.now.instant.0 / 1_000;
+                let info = NodeInfo { uptime_ms, ..self.parts.info.clone() };
+                self.send(connection, id, &ClientResponse::Info(info));
+            }
+            ReceivedRequest::Call(ClientRequest::Ring { known }) => {
+                let map = self.parts.driver.shard.view().ring_map(known);
+                self.send(connection, id, &ClientResponse::Ring(map));
+            }
+            ReceivedRequest::PeerRequest(question) => self.on_peer_request(connection, id, question),
+            ReceivedRequest::Probe => self.on_probe(connection, id),
+        }
+    }
+
+    /// A frame is not a valid request. Only this request fails, because later frames can still be read.
+    pub fn on_malformed(&mut self, connection: &Rc<Connection>, id: CorrelationId, failure: &ServerError) {
+        self.parts.metrics.frames_refused.increment(1);
+        self.replies.charge(connection.account(), connection.refuse(id, failure));
+        self.becomes_dirty(connection);
+    }
+
+    /// Nothing more can be read from the connection. The last response says why, with the id 0.
+    pub fn farewell(&mut self, connection: &Rc<Connection>, failure: &ServerError) {
+        self.on_malformed(connection, CorrelationId::NONE, failure);
+        self.flush();
+    }
+
+    /// A core that does not respond may still have done the write. An unmet quorum says exactly that.
+    pub(super) fn give_up(&mut self) {
+        let now = self.now.instant;
+        while let Some(ticket) = self.pending.overdue(now) {
+            self.on_outcome(ticket, Err(ServerError::QuorumNotMet { needed: 1, got: 0 }));
+        }
+    }
+
+    /// Begins the parts of one answer. A part that the client may not ask for ends at once.
+    fn begin_gather(&mut self, connection: &Rc<Connection>, id: CorrelationId, requests: Vec<Request>) {
+        let waited = requests.first().map_or(Duration::ZERO, |first| connection.delay_of(self.now.instant, first));
+        let number = self.gathers.insert(Gather::new(Rc::clone(connection), id, requests.len()));
+        if requests.is_empty() {
+            self.end_gather(number);
+        }
+        self.prefetch(requests.iter().filter_map(Request::key));
+        for (at, request) in requests.into_iter().enumerate() {
+            match connection.check(&request) {
+                Ok(()) => self.request(Origin::Gather(number, at), connection.tenant(), request, waited),
+                Err(refused) => self.end_part(number, at, Err(refused)),
+            }
+        }
+    }
+
+    fn end_part(&mut self, number: DefaultKey, at: usize, outcome: Outcome) {
+        let gather = self.gathers.get_mut(number).expect("a gather lasts until its last part");
+        if gather.on_outcome(at, outcome) {
+            self.end_gather(number);
+        }
+    }
+
+    fn end_gather(&mut self, number: DefaultKey) {
+        let gather = self.gathers.remove(number).expect("a gather ends once");
+        let (connection, id, answer) = gather.end();
+        self.send(&connection, id, &answer);
+    }
+
+    /// A request that was on its way for `waited`. It is not begun if nobody waits for it any more.
+    #[inline(always)]
+    pub(super) fn request(&mut self, origin: Origin, tenant: Tenant, request: Request, waited: Duration) {
+        if let Some(key) = request.key() {
+            self.hot_keys.record(self.now.instant, key);
+        }
+        let deadline = match request_deadline(self.now.instant, &request, waited) {
+            Ok(deadline) => deadline,
+            Err(too_late) => {
+                let id = self.enter(origin, &request, None);
+                return self.on_outcome(id, Err(too_late));
+            }
+        };
+        let core = self.parts.cores.core_of(request.partition(self.parts.ring));
+        if core == self.parts.id {
+            return self.request_here(origin, tenant, request, deadline);
+        }
+        let ticket = self.enter(origin, &request, Some(deadline + GRACE));
+        if !self.try_charge(ticket, tenant, &request) {
+            return self.on_outcome(ticket, Err(ServerError::overloaded()));
+        }
+        let message = CoreMessage::Forward { from: self.parts.id, ticket, tenant, request, deadline };
+        if let Err(failure) = self.parts.mesh[core.index()].send(message) {
+            self.on_outcome(ticket, Err(failure));
+        }
+    }
+
+    #[inline(always)]
+    pub(super) fn request_here(&mut self, origin: Origin, tenant: Tenant, request: Request, deadline: Instant) {
+        let id = self.enter(origin, &request, None);
+        if self.phase != Phase::Serving {
+            return self.on_outcome(id, Err(ServerError::ShuttingDown));
+        }
+        if deadline <= self.now.instant {
+            // This core was paused, or stuck, while the request lay in its inbox.
+            let waited_ms = u32::try_from(self.now.instant.since(deadline).as_millis()).unwrap_or(u32::MAX);
+            return self.on_outcome(id, Err(ServerError::TooLate { waited_ms }));
+        }
+        if !self.try_charge(id, tenant, &request) {
+            return self.on_outcome(id, Err(ServerError::overloaded()));
+        }
+        if matches!(request, Request::ListKeys(_)) {
+            return self.enqueue_page(id, tenant, request, deadline);
+        }
+        self.feed(Input::Request { id, request, deadline });
+    }
+
+    #[inline(always)]
+    fn enter(&mut self, origin: Origin, request: &Request, given_up: Option<Instant>) -> RequestId {
+        let (kind, class) = (OperationKind::of(request), DeadlineClass::of(request.timeout()));
+        self.pending.begin(Pending { origin, kind, class, begun: self.now.instant, given_up, charge: None })
+    }
+
+    /// A request has ended, on this core or on the core that it was forwarded to.
+    pub(super) fn on_outcome(&mut self, id: RequestId, outcome: Outcome) {
+        let Pending { origin, kind, class, begun, given_up, charge } = self.pending.end(id);
+        if let Some(charge) = charge {
+            self.release(charge);
+        }
+        let took = self.now.instant.since(begun);
+        if !matches!(origin, Origin::Core(..)) {
+            self.parts.metrics.operation(kind, class, &outcome, took);
+        }
+        // A forwarded request counts on the core that served it.
+        if given_up.is_none() && kind.is_of_one_key() {
+            self.parts.driver.record_reply(&outcome, took);
+        }
+        match origin {
+            Origin::Connection(connection, call) => self.send(&connection, call, &ClientResponse::Single(outcome)),
+            Origin::Gather(number, at) => self.end_part(number, at, outcome),
+            Origin::Core(from, ticket) => {
+                // If that core has ended, the node is stopping, and nobody waits.
+                let _ = self.parts.mesh[from.index()].send(CoreMessage::Answered { ticket, outcome });
+            }
+            Origin::Door(answer) => {
+                // The requester may have gone away.
+                let _ = answer.send(outcome);
+            }
+        }
+    }
+
+    fn send(&mut self, connection: &Rc<Connection>, id: CorrelationId, answer: &ClientResponse) {
+        let account = connection.account();
+        let cramped =
+            self.replies_are_full(account) && (connection.is_behind() || VALUES_BYTES_SMALL < value_bytes(answer));
+        let bytes =
+            if cramped { connection.answer(id, &refused_values(answer)) } else { connection.answer(id, answer) };
+        self.replies.charge(account, bytes);
+        self.becomes_dirty(connection);
+    }
+
+    pub(super) fn becomes_dirty(&mut self, connection: &Rc<Connection>) {
+        if connection.becomes_dirty() {
+            self.dirty.push(Rc::clone(connection));
+        }
+    }
+}
+
+fn value_bytes(answer: &ClientResponse) -> usize {
+    match answer {
+        ClientResponse::Single(Ok(Reply::Keys(page))) => page.keys.iter().map(|key| key.as_bytes().len()).sum(),
+        ClientResponse::Single(outcome) => batch::value_bytes(outcome),
+        ClientResponse::Batch(outcomes) => outcomes.iter().map(batch::value_bytes).sum(),
+        ClientResponse::Pong | ClientResponse::Info(_) | ClientResponse::Ring(_) => 0,
+    }
+}
+
+/// The response if there is no memory for values or keys. Clients can repeat reads; the result of a write is always
+/// sent.
+fn refused_values(answer: &ClientResponse) -> ClientResponse {
+    let refused = |outcome: &Outcome| match outcome {
+        Ok(Reply::Read(_) | Reply::Siblings(_) | Reply::Keys(_)) => Err(ServerError::overloaded()),
+        other => other.clone(),
+    };
+    match answer {
+        ClientResponse::Single(outcome) => ClientResponse::Single(refused(outcome)),
+        ClientResponse::Batch(outcomes) => ClientResponse::Batch(outcomes.iter().map(refused).collect()),
+        other => other.clone(),
+    }
+}

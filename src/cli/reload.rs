@@ -8,7 +8,7 @@ use std::time::Duration;
 use sloop_control::cluster_snapshot::ClusterSnapshot;
 use sloop_control::metrics::Metrics;
 use sloop_protocol::codec::auth::Secret;
-use sloop_runtime::net::auth::{Grant, Guard, Rights, TokenHash};
+use sloop_runtime::net::auth::{Authenticator, Grant, Permissions, TokenHash};
 use sloop_tls::TlsConfig;
 use tokio::signal::unix::Signal;
 use tokio::sync::watch;
@@ -51,7 +51,7 @@ pub(super) struct Reloader {
     logs: Logger,
     metrics: Arc<Metrics>,
     /// The current tokens of clients.
-    pub(super) guard: watch::Sender<Guard>,
+    pub(super) guard: watch::Sender<Authenticator>,
     pub(super) cluster_secret: watch::Sender<Secret>,
     pub(super) tls: watch::Sender<TlsConfig>,
 }
@@ -253,16 +253,18 @@ fn publish_certificate_expiry(metrics: &Metrics, tls: &TlsConfig) {
 }
 
 /// Builds the authenticator. The `token` setting is shorthand for an ACL entry with all permissions.
-fn guard(config: &Config, metrics: &Metrics) -> Guard {
+fn guard(config: &Config, metrics: &Metrics) -> Authenticator {
     let default = config.token.as_ref().map(|token| Grant {
         name: acl::DEFAULT_TOKEN_NAME.to_owned(),
         token: TokenHash::of(token.reveal().as_bytes()),
-        rights: Rights::ALL,
+        permissions: Permissions::ALL,
         prefixes: vec![],
     });
     // Without a cluster secret, nodes authenticate each other with the token.
     let node_secret = own_secret(config).is_some().then(|| cluster_secret(config));
-    Guard::new(config.acl.iter().cloned().chain(default), node_secret, |token| metrics.access_denied_counter(token))
+    Authenticator::new(config.acl.iter().cloned().chain(default), node_secret, |token| {
+        metrics.access_denied_counter(token)
+    })
 }
 
 /// Returns the secret with which nodes authenticate each other: the cluster secret, or else the token.

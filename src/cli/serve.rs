@@ -26,14 +26,14 @@ use sloop_control::{gossip, http, listener, member_rpc, readiness, startup, time
 use sloop_protocol::membership::{BootInfo, MembershipConfig, NodeRejection};
 use sloop_runtime::disk::merkle_snapshot;
 use sloop_runtime::entropy;
-use sloop_runtime::metrics::heartbeat::{Heartbeats, LATE_PERIOD};
-use sloop_runtime::net::auth::Guard;
-use sloop_runtime::net::slots::Slots;
+use sloop_runtime::metrics::heartbeat::{Heartbeats, WATCHDOG_INTERVAL};
+use sloop_runtime::net::auth::Authenticator;
+use sloop_runtime::net::slots::ConnectionSlots;
 use sloop_runtime::node::Node;
 use sloop_runtime::node::config::NodeConfig;
 use sloop_runtime::storage::data_dir::NewIdentity;
 use sloop_runtime::storage::data_dir::cluster_file;
-use sloop_runtime::worker::event_loop::DRAIN_MAX;
+use sloop_runtime::worker::event_loop::DRAIN_TIMEOUT;
 use sloop_wire::handshake::SUPPORTED_VERSIONS;
 use tokio::process::Command;
 use tokio::runtime::Builder;
@@ -121,7 +121,7 @@ async fn run_control_thread(
     tokio::spawn(wake_late_cores(node.heartbeats()));
     let data_dir = absolute(&config.data_dir)?;
     let ready = ready(&config, addresses, &data_dir);
-    let acceptor = Acceptor::new(context.clone(), Slots::new(config.cores, limits.clients));
+    let acceptor = Acceptor::new(context.clone(), ConnectionSlots::new(config.cores, limits.clients));
     let (dialer, dial_requests) = (Dialer::new(&context), node.dial_requests());
     let notify = Notifier::from_env();
     let mut membership = Gossip::start(gossip, membership_config)?;
@@ -210,7 +210,7 @@ impl HttpGate {
         signals.sleep(period).await;
         tokio::select! {
             () = requests.closed() => {}
-            () = signals.sleep(DRAIN_MAX) => {}
+            () = signals.sleep(DRAIN_TIMEOUT) => {}
         }
     }
 }
@@ -259,7 +259,7 @@ async fn start(
     let (cluster, data_dir) = (node.info().cluster, node.data_dir().to_owned());
     let identity = startup::local_identity(&startup, Some(cluster));
     let (lsm, ring) = (node.lsm(), node.ring());
-    let (store, scrubs) = node.store();
+    let (store, scrubs) = node.maintenance();
     let context = NodeContext {
         name: config.name.as_str().into(),
         cluster,
@@ -267,7 +267,7 @@ async fn start(
         cores: node.cores(),
         hosts: config.hosts.as_slice().into(),
         listen,
-        workers: node.door(),
+        workers: node.handle(),
         clock: node.clock(),
         heartbeats: node.heartbeats(),
         phase: gate.phase.subscribe(),
@@ -281,10 +281,10 @@ async fn start(
         snapshot: member_rpc,
         time_series: timeseries,
         experiments: config.experiments.then(load_source),
-        status: Arc::new(node.holdings()),
+        status: Arc::new(node.status_reader()),
         store_health: store,
         maintenance: scrubs,
-        build_merkle_tree: Arc::new(move |range| merkle_snapshot::begin(&lsm, ring, range)),
+        build_merkle_tree: Arc::new(move |range| merkle_snapshot::spawn_build(&lsm, ring, range)),
     };
     let membership_config = membership_config(config, &node, &startup, plan, join.addresses());
     let gossip = gossip::GossipContext {
@@ -294,13 +294,13 @@ async fn start(
         advertise,
         cluster,
         clock: node.clock(),
-        workers: node.door(),
+        workers: node.handle(),
         heartbeats: node.heartbeats(),
         notices: node.notices(),
         messages: received,
         persist: Arc::new(move |durable| cluster_file::write(&data_dir, durable).map_err(|error| error.to_string())),
         admin_commands: admin_requests,
-        is_empty: Arc::new(node.emptiness()),
+        is_empty: Arc::new(node.emptiness_reader()),
         metrics: Arc::clone(metrics),
         snapshot: publish,
     };
@@ -406,8 +406,8 @@ async fn wait_for_links(context: &NodeContext) {
 /// them too.
 async fn wake_late_cores(heartbeats: Arc<Heartbeats>) {
     loop {
-        sleep(LATE_PERIOD).await;
-        heartbeats.wake_late();
+        sleep(WATCHDOG_INTERVAL).await;
+        heartbeats.wake_stalled();
     }
 }
 
@@ -461,21 +461,21 @@ fn membership_config(
         replication: config.replication,
         auto_join: config.auto_join,
         seeds,
-        seed: entropy::word(),
+        seed: entropy::random_u64(),
     }
 }
 
-fn node_config(config: &Config, founding: NewIdentity, guard: watch::Receiver<Guard>) -> NodeConfig {
+fn node_config(config: &Config, founding: NewIdentity, guard: watch::Receiver<Authenticator>) -> NodeConfig {
     NodeConfig {
         name: config.name.clone(),
         data_dir: config.data_dir.clone(),
-        founding,
+        bootstrap: founding,
         cores: config.cores,
         pin: config.pin,
         io_backend: config.io_backend,
         memory: config.memory,
-        guard,
-        idle_max: config.idle_timeout,
+        authenticator: guard,
+        idle_timeout: config.idle_timeout,
         background_rate: config.background_rate,
         latency_objective: config.latency_objective,
         scrub_interval: config.scrub_interval,

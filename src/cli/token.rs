@@ -8,7 +8,7 @@ use std::time::SystemTime;
 
 use argh::FromArgs;
 use sloop_runtime::entropy;
-use sloop_runtime::net::auth::{Grant, Rights, TokenHash};
+use sloop_runtime::net::auth::{Grant, Permissions, TokenHash};
 
 use super::command::{CliError, CommandOutput, print_stderr};
 use super::config::{Layers, acl};
@@ -40,7 +40,7 @@ struct Add {
     name: String,
     /// comma-separated permissions: read, write, metrics, admin
     #[argh(option)]
-    rights: Rights,
+    rights: Permissions,
     /// allow only keys with this prefix; repeat the option for several prefixes
     #[argh(option)]
     prefix: Vec<String>,
@@ -63,9 +63,9 @@ impl Command {
             Some(path) => path,
             None => acl_file(config)?,
         };
-        let token = format!("{TOKEN_PREFIX}{:032x}{:032x}", entropy::wide(), entropy::wide());
+        let token = format!("{TOKEN_PREFIX}{:032x}{:032x}", entropy::random_u128(), entropy::random_u128());
         let prefixes = prefix.into_iter().map(String::into_bytes).collect();
-        let grant = Grant { name, token: TokenHash::of(token.as_bytes()), rights, prefixes };
+        let grant = Grant { name, token: TokenHash::of(token.as_bytes()), permissions: rights, prefixes };
         let others = append(&path, &grant).map_err(CliError::for_path(&path))?;
         let (name, path) = (&grant.name, path.display());
         print_stderr(&format!("added \"{name}\" to {path}. Nodes that use this file accept the token within seconds"));

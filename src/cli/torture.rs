@@ -61,7 +61,7 @@ impl Torture {
             duration: time,
             nodes: self.nodes,
             // A random seed is short enough to be typed.
-            seed: self.seed.unwrap_or_else(|| entropy::word() >> 32),
+            seed: self.seed.unwrap_or_else(|| entropy::random_u64() >> 32),
         };
         folder.is_kept = self.keep;
         let work = torture::run(&plan, &print_stderr);

@@ -15,10 +15,10 @@ use std::time::Duration;
 use bytes::BytesMut;
 use sloop_protocol::codec::peer::MAX_PEER_FRAME_BYTES;
 use sloop_runtime::fair::Tenant;
-use sloop_runtime::net::PEER_REQUESTS_MAX;
+use sloop_runtime::net::MAX_PEER_REQUESTS;
 use sloop_runtime::net::auth::TokenHash;
-use sloop_runtime::net::inbound::{Arrival, CALLS_MAX, Caller};
-use sloop_runtime::net::slots::{Slot, Slots};
+use sloop_runtime::net::inbound::{Accepted, Caller, MAX_CLIENT_REQUESTS};
+use sloop_runtime::net::slots::{ConnectionSlots, Slot};
 use sloop_tls::{Socket, Transport};
 use sloop_wire::frame::{MAX_REQUEST_FRAME_BYTES, MAX_RESPONSE_FRAME_BYTES};
 use sloop_wire::handshake::{
@@ -70,14 +70,14 @@ enum AcceptError {
 #[derive(Clone)]
 pub struct Acceptor {
     node: NodeContext,
-    client_slots: Slots,
-    peer_slots: Slots,
+    client_slots: ConnectionSlots,
+    peer_slots: ConnectionSlots,
 }
 
 impl Acceptor {
     /// `slots` are for clients.
-    pub fn new(node: NodeContext, slots: Slots) -> Acceptor {
-        let peers = Slots::new(node.cores.count, MAX_PEERS);
+    pub fn new(node: NodeContext, slots: ConnectionSlots) -> Acceptor {
+        let peers = ConnectionSlots::new(node.cores.count, MAX_PEERS);
         Acceptor { node, client_slots: slots, peer_slots: peers }
     }
 
@@ -168,7 +168,7 @@ impl Acceptor {
                 return Err(ServerError::Forbidden { reason }.into());
             }
             let token = handshake.token.as_bytes();
-            let access = self.node.authenticator.borrow().identify(&TokenHash::of(token));
+            let access = self.node.authenticator.borrow().authenticate(&TokenHash::of(token));
             if access.is_err() && !token.is_empty() {
                 auth_failures::log_and_delay(peer, "token").await;
             }
@@ -253,7 +253,7 @@ impl Acceptor {
         let socket = socket.into_std()?;
         socket.set_nonblocking(false)?;
         socket.set_nodelay(true)?;
-        Ok(self.node.workers.hand_over(Arrival {
+        Ok(self.node.workers.register_connection(Accepted {
             socket,
             tls,
             leftover: read.freeze(),
@@ -267,11 +267,11 @@ impl Acceptor {
     fn welcome(&self, handshake: &Handshake, slot: &Slot) -> Welcome {
         let bytes = |max: usize| u32::try_from(max).expect("a frame is far below 4 GiB");
         let (features, request_bytes, in_flight) = match handshake.kind {
-            ConnectionKind::Client => (Features::default(), MAX_REQUEST_FRAME_BYTES, CALLS_MAX),
+            ConnectionKind::Client => (Features::default(), MAX_REQUEST_FRAME_BYTES, MAX_CLIENT_REQUESTS),
             ConnectionKind::Peer | ConnectionKind::Membership | ConnectionKind::Gossip => (
                 handshake.features.intersection(self.node.identity.features()),
                 MAX_PEER_FRAME_BYTES,
-                PEER_REQUESTS_MAX,
+                MAX_PEER_REQUESTS,
             ),
         };
         Welcome {
@@ -323,8 +323,8 @@ mod tests {
 
     struct TestAcceptor {
         address: SocketAddr,
-        slots: Slots,
-        accepted: flume::Receiver<Arrival>,
+        slots: ConnectionSlots,
+        accepted: flume::Receiver<Accepted>,
     }
 
     fn handshake() -> Handshake {
@@ -347,7 +347,7 @@ mod tests {
         fn open(max_connections: u32) -> TestAcceptor {
             sloop_testkit::ignore_stalls();
             let (node, arrivals) = testing::node(Some("secret"));
-            let slots = Slots::new(node.cores.count, max_connections);
+            let slots = ConnectionSlots::new(node.cores.count, max_connections);
             let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
             let address = listener.local_addr().unwrap();
             let mut listener = Listener::unlimited(listener);

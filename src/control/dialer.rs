@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use sloop_runtime::net::dial::{DialRequest, Line};
-use sloop_runtime::worker::handle::Door;
+use sloop_runtime::net::dial::{DialRequest, Dialed};
+use sloop_runtime::worker::handle::WorkerHandle;
 use sloop_wire::handshake::{ConnectionKind, Welcome};
 use sloop_wire::ring::ShardMap;
 use sloop_wire::types::{CoreId, NodeId};
@@ -50,7 +50,7 @@ enum DialError {
 /// Opens the connections of one node.
 #[derive(Clone)]
 pub struct Dialer {
-    workers: Door,
+    workers: WorkerHandle,
     identity: LocalIdentity,
 }
 
@@ -83,10 +83,10 @@ impl Dialer {
             }
         };
         // A core whose mailbox is full asks again.
-        let _ = self.workers.answer_dial_request(&dial_request, line);
+        let _ = self.workers.complete_dial(&dial_request, line);
     }
 
-    async fn dial(&self, dial_request: &DialRequest) -> Result<Line, DialError> {
+    async fn dial(&self, dial_request: &DialRequest) -> Result<Dialed, DialError> {
         let connecting = timeout(DIAL_TIMEOUT, TcpStream::connect(dial_request.address));
         let socket = connecting.await.map_err(|_| DialError::Timeout)??;
         socket.set_nodelay(true)?;
@@ -97,7 +97,7 @@ impl Dialer {
         verify_peer(dial_request, &welcome)?;
         let (socket, tls) = socket.into_parts();
         let (in_flight_max, version) = (welcome.limits.in_flight, welcome.version);
-        Ok(Line { socket: socket.into_std()?, tls, leftover: read.freeze(), in_flight_max, version })
+        Ok(Dialed { socket: socket.into_std()?, tls, leftover: read.freeze(), max_in_flight: in_flight_max, version })
     }
 }
 
@@ -120,12 +120,12 @@ mod tests {
     use sloop_protocol::limits;
     use sloop_protocol::repair::RepairOrder;
     use sloop_protocol::ring::{ClusterClock, Layout, LayoutNode, Liveness, Member, ReplicationConfig, View};
-    use sloop_runtime::net::PEER_REQUESTS_MAX;
-    use sloop_runtime::net::inbound::{Arrival, Caller};
-    use sloop_runtime::net::slots::Slots;
+    use sloop_runtime::net::MAX_PEER_REQUESTS;
+    use sloop_runtime::net::inbound::{Accepted, Caller};
+    use sloop_runtime::net::slots::ConnectionSlots;
     use sloop_runtime::node::config::NodeConfig;
     use sloop_runtime::node::{self as runtime, recovery};
-    use sloop_runtime::worker::mailbox::Mail;
+    use sloop_runtime::worker::mailbox::ControlMessage;
     use sloop_wire::ring::Ring;
     use sloop_wire::types::ClusterId;
     use tokio::net::TcpListener;
@@ -141,10 +141,10 @@ mod tests {
     /// A node that connects to another one, which accepts.
     struct Pair {
         dial_requests: flume::Sender<DialRequest>,
-        mail: flume::Receiver<Mail>,
+        mail: flume::Receiver<ControlMessage>,
         remote: NodeContext,
         address: SocketAddr,
-        accepted: flume::Receiver<Arrival>,
+        accepted: flume::Receiver<Accepted>,
     }
 
     impl Pair {
@@ -154,11 +154,11 @@ mod tests {
             let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
             let address = listener.local_addr().unwrap();
             let listener = Listener::unlimited(listener);
-            tokio::spawn(Acceptor::new(there.clone(), Slots::new(2, 1)).serve(listener));
+            tokio::spawn(Acceptor::new(there.clone(), ConnectionSlots::new(2, 1)).serve(listener));
 
             let (inbox, mail) = flume::bounded(8);
             let (dial_requests, wished) = flume::unbounded();
-            let door = Door::new(Ring::new(16), LOCAL_SHARDS, vec![inbox.into()]);
+            let door = WorkerHandle::new(Ring::new(16), LOCAL_SHARDS, vec![inbox.into()]);
             let here = NodeContext { workers: door, identity: testing::identity("node-b", secret), ..there.clone() };
             tokio::spawn(Dialer::new(&here).serve(wished));
             Pair { dial_requests, mail, remote: there, address, accepted: arrivals }
@@ -176,11 +176,11 @@ mod tests {
             }
         }
 
-        async fn dial(&self, dial_request: DialRequest) -> Option<Line> {
+        async fn dial(&self, dial_request: DialRequest) -> Option<Dialed> {
             let expected = (dial_request.node, dial_request.core, dial_request.attempt);
             self.dial_requests.send(dial_request).unwrap();
             match timeout(Duration::from_secs(20), self.mail.recv_async()).await.expect("a wish is answered") {
-                Ok(Mail::Dialed { node, core, attempt, line }) => {
+                Ok(ControlMessage::Dialed { node, core, attempt, line }) => {
                     assert_eq!((node, core, attempt), expected);
                     line
                 }
@@ -196,7 +196,7 @@ mod tests {
         let arrival = pair.accepted.recv_async().await.unwrap();
         assert_eq!((arrival.caller, arrival.slot.core()), (Caller::Peer(NodeId::from_name("node-b")), CoreId(1)));
         assert_eq!(arrival.peer, line.socket.local_addr().unwrap());
-        assert_eq!(line.in_flight_max as usize, PEER_REQUESTS_MAX);
+        assert_eq!(line.max_in_flight as usize, MAX_PEER_REQUESTS);
         assert!(line.leftover.is_empty() && arrival.leftover.is_empty());
     }
 
@@ -241,13 +241,13 @@ mod tests {
             let config = NodeConfig {
                 name: name.to_owned(),
                 data_dir: dir.to_owned(),
-                founding: recovery::founding(),
+                bootstrap: recovery::new_cluster(),
                 cores: 2,
                 pin: false,
                 io_backend: None,
                 memory: 512 * 1024 * 1024,
-                guard: testing::node(None).0.authenticator,
-                idle_max: Duration::from_secs(60),
+                authenticator: testing::node(None).0.authenticator,
+                idle_timeout: Duration::from_secs(60),
                 background_rate: limits::BACKGROUND_BYTES_PER_SECOND,
                 latency_objective: limits::LATENCY_OBJECTIVE,
                 scrub_interval: None,
@@ -266,12 +266,12 @@ mod tests {
                 cluster,
                 ring: node.ring(),
                 cores: node.cores(),
-                workers: node.door(),
+                workers: node.handle(),
                 metrics: Arc::clone(&metrics),
                 identity: party,
                 ..testing::node(None).0
             };
-            let acceptor = Acceptor::new(shown.clone(), Slots::new(2, 8));
+            let acceptor = Acceptor::new(shown.clone(), ConnectionSlots::new(2, 8));
             let (dialer, dial_requests) = (Dialer::new(&shown), node.dial_requests());
             let serving = tokio::spawn(async move {
                 tokio::join!(acceptor.serve(Listener::unlimited(listener)), dialer.serve(dial_requests));
@@ -335,8 +335,8 @@ mod tests {
                 clock: ClusterClock::default(),
             })
         };
-        a.node.door().show(&view("node-a")).unwrap();
-        b.node.door().show(&view("node-b")).unwrap();
+        a.node.handle().publish_view(&view("node-a")).unwrap();
+        b.node.handle().publish_view(&view("node-b")).unwrap();
         a.wait_for_connections("node-b", 2).await;
         b.wait_for_connections("node-a", 2).await;
 

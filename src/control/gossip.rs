@@ -18,7 +18,7 @@ use sloop_protocol::ring::{Liveness, View};
 use sloop_runtime::clock::Clock;
 use sloop_runtime::entropy;
 use sloop_runtime::metrics::heartbeat::Heartbeats;
-use sloop_runtime::worker::handle::Door;
+use sloop_runtime::worker::handle::WorkerHandle;
 use sloop_runtime::worker::mailbox::Notice;
 use sloop_wire::types::{ClusterId, Instant, NodeId};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -60,7 +60,7 @@ pub struct GossipContext {
     pub cluster: ClusterId,
     /// The clock of the cores: the membership tells them the time of the cluster by it.
     pub clock: Clock,
-    pub workers: Door,
+    pub workers: WorkerHandle,
     pub heartbeats: Arc<Heartbeats>,
     pub notices: flume::Receiver<Notice>,
     /// Messages of other members.
@@ -161,8 +161,8 @@ impl Gossip {
                     self.handle(Input::Command { id, command });
                 }
                 Ok(notice) = self.context.notices.recv_async() => self.handle(match notice {
-                    Notice::Compare(stamp) => Input::PeerLayout(stamp),
-                    Notice::Reached { core, stamp: layout_id, step } => Input::StepCompleted { core, layout_id, step },
+                    Notice::LayoutMismatch(stamp) => Input::PeerLayout(stamp),
+                    Notice::StepCompleted { core, stamp: layout_id, step } => Input::StepCompleted { core, layout_id, step },
                 }),
                 () = sleep(wait) => {}
             }
@@ -249,7 +249,7 @@ impl Gossip {
         for effect in effects {
             match effect {
                 Effect::Send { to, transport, packet } => {
-                    let nonce = entropy::bytes();
+                    let nonce = entropy::random_bytes();
                     let bytes =
                         encode_packet(self.context.cluster, &packet, &self.context.identity.secret.borrow(), &nonce);
                     match transport {
@@ -361,7 +361,7 @@ impl Gossip {
         self.start_data_check();
         self.refresh_dns();
         if let Some(view) = self.unpublished_view.take() {
-            match self.context.workers.show(&view) {
+            match self.context.workers.publish_view(&view) {
                 Ok(()) => self.context.snapshot.send_modify(|shown| shown.view = Some(view)),
                 Err(_no_room) => self.unpublished_view = Some(view),
             }

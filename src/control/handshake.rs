@@ -114,7 +114,7 @@ pub(crate) async fn dial(
     let channel = socket.channel_binding()?;
     let transcript =
         Transcript { handshake: &handshake, challenge: &challenge.nonce, channel_binding: &channel, acceptor: to };
-    let claim = AuthRequest::new(&secret, transcript, (party.node, party.cluster), entropy::bytes());
+    let claim = AuthRequest::new(&secret, transcript, (party.node, party.cluster), entropy::random_bytes());
     out.clear();
     claim.encode(&mut out);
     send(&mut socket, &out).await?;
@@ -145,7 +145,7 @@ pub(crate) async fn accept(
     let secret = party.secret.borrow().clone();
     let mut out = BytesMut::new();
     let peer = socket.peer_addr()?;
-    let nonce: Nonce = entropy::bytes();
+    let nonce: Nonce = entropy::random_bytes();
     let identity = match party.tls_for(welcome.features) {
         Ok(identity) => identity,
         Err(error) => {

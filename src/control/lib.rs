@@ -1,5 +1,5 @@
 //! The control thread: HTTP API, metrics, membership, and the acceptor of the binary port. It reaches the cores through
-//! one bounded [`Door`](sloop_runtime::worker::handle::Door), and never delays them.
+//! one bounded [`Control`](sloop_runtime::worker::handle::Door), and never delays them.
 
 #![expect(missing_docs, reason = "only the binary uses this crate, and most of its fields are self-explanatory")]
 

@@ -11,7 +11,7 @@ use sloop_protocol::codec::gossip::DropReason;
 use sloop_protocol::ring::{ChangeStep, Liveness, View};
 use sloop_runtime::disk::maintenance::StoreHealth;
 use sloop_runtime::io::IoBackend;
-use sloop_runtime::metrics::worker::CoreMetrics;
+use sloop_runtime::metrics::worker::WorkerMetrics;
 use sloop_runtime::storage::lsm::DiskSpace;
 use sloop_wire::types::CoreId;
 use tokio::sync::watch;
@@ -196,7 +196,7 @@ impl Metrics {
         loop {
             let (is_damaged, scrubbed) = {
                 let health = store.borrow_and_update();
-                (health.is_damaged, health.scrubbed_bytes)
+                (health.is_corrupt, health.scrubbed_bytes)
             };
             self.store_damaged.set(f64::from(u8::from(is_damaged)));
             self.scrubbed_bytes.absolute(scrubbed);
@@ -208,8 +208,8 @@ impl Metrics {
     }
 
     /// Creates the metrics of one core.
-    pub fn worker(&self, core: CoreId) -> CoreMetrics {
-        CoreMetrics::new(Arc::clone(&self.recorder) as _, core)
+    pub fn worker(&self, core: CoreId) -> WorkerMetrics {
+        WorkerMetrics::new(Arc::clone(&self.recorder) as _, core)
     }
 
     /// Returns the text for Prometheus.
@@ -251,7 +251,7 @@ mod tests {
         let metrics = Metrics::new("test");
         let core = metrics.worker(CoreId(3));
         let siblings = OperationKind::of(&Request::Siblings(Key::new("a").unwrap()));
-        core.operation(
+        core.record_operation(
             siblings,
             DeadlineClass::of(Duration::ZERO),
             &Err(ServerError::DiskFull),

@@ -6,11 +6,11 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use sloop_protocol::merkle::{MerkleSnapshot, TokenRange};
 use sloop_runtime::clock::Clock;
-use sloop_runtime::disk::maintenance::{Order, StoreHealth};
+use sloop_runtime::disk::maintenance::{MaintenanceCommand, StoreHealth};
 use sloop_runtime::metrics::heartbeat::Heartbeats;
-use sloop_runtime::metrics::status::Holding;
-use sloop_runtime::net::auth::Guard;
-use sloop_runtime::worker::handle::Door;
+use sloop_runtime::metrics::status::NodeStatus;
+use sloop_runtime::net::auth::Authenticator;
+use sloop_runtime::worker::handle::WorkerHandle;
 use sloop_wire::ring::{Ring, ShardMap};
 use sloop_wire::types::ClusterId;
 use tokio::process::Command;
@@ -33,7 +33,7 @@ pub struct NodeContext {
     pub cores: ShardMap,
     /// Address of the binary protocol.
     pub listen: SocketAddr,
-    pub workers: Door,
+    pub workers: WorkerHandle,
     /// The clock of the cores.
     pub clock: Clock,
     /// Whether the cores are responsive.
@@ -42,7 +42,7 @@ pub struct NodeContext {
     pub phase: watch::Receiver<Option<Phase>>,
     pub metrics: Arc<Metrics>,
     /// The tokens of clients, from the current configuration.
-    pub authenticator: watch::Receiver<Guard>,
+    pub authenticator: watch::Receiver<Authenticator>,
     pub identity: LocalIdentity,
     pub messages: MessageSender,
     pub admin_commands: CommandSender,
@@ -59,7 +59,7 @@ pub struct NodeContext {
     /// What is known of the LSM tree.
     pub store_health: watch::Receiver<StoreHealth>,
     /// Where scrubs of the LSM tree are ordered.
-    pub maintenance: flume::Sender<Order>,
+    pub maintenance: flume::Sender<MaintenanceCommand>,
     pub build_merkle_tree: MerkleTreeFn,
 }
 
@@ -94,7 +94,7 @@ impl NodeContext {
 }
 
 /// Returns how much data the node holds. This reads the LSM tree, and may take a while.
-pub(crate) type StatusFn = Arc<dyn Fn() -> Holding + Send + Sync>;
+pub(crate) type StatusFn = Arc<dyn Fn() -> NodeStatus + Send + Sync>;
 
 /// Builds the Merkle tree of a range from the LSM tree, on its own thread. Run a checkpoint before.
 pub(crate) type MerkleTreeFn = Arc<dyn Fn(TokenRange) -> flume::Receiver<Result<MerkleSnapshot, String>> + Send + Sync>;

@@ -230,11 +230,11 @@ impl PoolState {
     /// Evicts an idle connection of the tenant with the most connections, if that has at least as many as `tenant`.
     fn evict_for(&mut self, tenant: Tenant) -> bool {
         let candidates = self.evictable.iter().filter_map(|(class, idle)| match class {
-            Class::Authenticated(holder) if !idle.is_empty() => Some((self.authenticated.held(*holder), *class)),
+            Class::Authenticated(holder) if !idle.is_empty() => Some((self.authenticated.usage(*holder), *class)),
             _ => None,
         });
         match candidates.max() {
-            Some((held, class)) if held >= self.authenticated.held(tenant) => self.evict(class, Duration::ZERO),
+            Some((held, class)) if held >= self.authenticated.usage(tenant) => self.evict(class, Duration::ZERO),
             _ => false,
         }
     }
@@ -302,7 +302,7 @@ impl Ticket {
             return Ok(());
         }
         if !state.authenticated.admits(tenant, 1) && !state.evict_for(tenant) {
-            let open = u32::try_from(state.authenticated.held(tenant)).unwrap_or(u32::MAX);
+            let open = u32::try_from(state.authenticated.usage(tenant)).unwrap_or(u32::MAX);
             return Err(ServerError::TooManyConnections { open, max: open });
         }
         state.update(self.id, |entry| entry.class = Class::Authenticated(tenant));

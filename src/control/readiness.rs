@@ -118,8 +118,8 @@ impl Problem {
 /// Returns all problems of the node, the blocking ones first. The node is ready if none is blocking.
 pub(crate) fn problems(node: &NodeContext) -> Vec<Problem> {
     let mut problems = Vec::from_iter(node.phase.borrow().map(Problem::Phase));
-    problems.extend(node.heartbeats.live().err().map(Problem::WorkerStalled));
-    problems.extend(node.heartbeats.failed_log().map(Problem::LogFailed));
+    problems.extend(node.heartbeats.check_liveness().err().map(Problem::WorkerStalled));
+    problems.extend(node.heartbeats.failed_wal().map(Problem::LogFailed));
     if node.heartbeats.is_disk_full() {
         problems.push(Problem::DiskFull);
     }

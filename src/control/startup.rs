@@ -13,7 +13,7 @@ use sloop_protocol::membership::{
     ClusterState, LastBoot, MemberRecord, MemberRequest, MemberTable, NodeRejection, PersistedState,
 };
 use sloop_protocol::ring::ReplicationConfig;
-use sloop_runtime::node::recovery::founding;
+use sloop_runtime::node::recovery::new_cluster;
 use sloop_runtime::storage::data_dir::cluster_file;
 use sloop_runtime::storage::data_dir::{DataDir, DataDirError, NewIdentity, NodeIdentity};
 use sloop_tls::TlsConfig;
@@ -156,7 +156,7 @@ pub async fn plan(
         }
         (Some(identity), known) => {
             check_rejoin(wants, &identity, known.as_ref(), &mut names).await?;
-            StartupPlan { data_dir_ids: founding(), state: known }
+            StartupPlan { data_dir_ids: new_cluster(), state: known }
         }
     };
     Ok((settled, names))

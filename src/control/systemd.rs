@@ -48,7 +48,7 @@ impl Notifier {
         let mut period = tokio::time::interval(patience / 3);
         loop {
             period.tick().await;
-            match heartbeats.live() {
+            match heartbeats.check_liveness() {
                 Ok(()) => self.send("WATCHDOG=1"),
                 Err(error) => tracing::error!(%error, "no sign of life is sent to the watchdog"),
             }

@@ -18,11 +18,11 @@ use sloop_runtime::clock::Clock;
 use sloop_runtime::disk::maintenance::StoreHealth;
 use sloop_runtime::metrics::heartbeat::Heartbeats;
 use sloop_runtime::metrics::hotspots::Hotspots;
-use sloop_runtime::metrics::status::Holding;
-use sloop_runtime::net::auth::Guard;
-use sloop_runtime::net::inbound::Arrival;
-use sloop_runtime::worker::handle::Door;
-use sloop_runtime::worker::mailbox::{ControlRequest, MAIL_MAX, Mail};
+use sloop_runtime::metrics::status::NodeStatus;
+use sloop_runtime::net::auth::Authenticator;
+use sloop_runtime::net::inbound::Accepted;
+use sloop_runtime::worker::handle::WorkerHandle;
+use sloop_runtime::worker::mailbox::{ControlMessage, ControlRequest, MAILBOX_CAPACITY};
 use sloop_tls::TlsConfig;
 use sloop_wire::handshake::SUPPORTED_VERSIONS;
 use sloop_wire::message::{Outcome, Request};
@@ -45,7 +45,7 @@ const PARTITIONS: u16 = 16;
 pub(super) const WALL: u64 = 1_728_000_000_000;
 
 /// A node, and the receiver of its binary connections.
-pub(super) fn node(token: Option<&str>) -> (NodeContext, flume::Receiver<Arrival>) {
+pub(super) fn node(token: Option<&str>) -> (NodeContext, flume::Receiver<Accepted>) {
     let (arrived, arrivals) = flume::unbounded();
     let boxes = (0..CORES.count).map(|core| spawn_worker(core, arrived.clone()).into()).collect();
     let heartbeats = Heartbeats::new(CORES.count);
@@ -57,12 +57,12 @@ pub(super) fn node(token: Option<&str>) -> (NodeContext, flume::Receiver<Arrival
         ring,
         cores: CORES,
         listen: ([127, 0, 0, 1], 7600).into(),
-        workers: Door::new(ring, CORES, boxes),
+        workers: WorkerHandle::new(ring, CORES, boxes),
         clock: Clock::start(),
         heartbeats: Arc::new(heartbeats),
         phase: watch::channel(None).1,
         metrics: Arc::new(Metrics::new("test")),
-        authenticator: watch::channel(Guard::simple(token)).1,
+        authenticator: watch::channel(Authenticator::simple(token)).1,
         identity: identity("node-a", SECRET),
         messages: super::member_rpc::message_channel().0,
         admin_commands: super::member_rpc::command_channel().0,
@@ -71,7 +71,7 @@ pub(super) fn node(token: Option<&str>) -> (NodeContext, flume::Receiver<Arrival
         snapshot: fixed_snapshot(Arc::new(View::standalone("node-a", CORES, PARTITIONS))),
         time_series: watch::channel(TimeSeries::default()).1,
         experiments: None,
-        status: Arc::new(|| Holding { keys: 5, bytes: 600, hints: 7, ..Holding::default() }),
+        status: Arc::new(|| NodeStatus { keys: 5, bytes: 600, hints: 7, ..NodeStatus::default() }),
         store_health: watch::channel(StoreHealth::default()).1,
         maintenance: flume::unbounded().0,
         build_merkle_tree: Arc::new(|range| {
@@ -105,27 +105,27 @@ fn actor(core: u16) -> ActorId {
     ActorId::new(NodeId::from_name("node-a"), u64::from(core) + 1)
 }
 
-fn spawn_worker(core: u16, arrived: flume::Sender<Arrival>) -> flume::Sender<Mail> {
-    let (sender, mail) = flume::bounded(MAIL_MAX);
+fn spawn_worker(core: u16, arrived: flume::Sender<Accepted>) -> flume::Sender<ControlMessage> {
+    let (sender, mail) = flume::bounded(MAILBOX_CAPACITY);
     let mut fake = FakeWorker::new(core);
     tokio::spawn(async move {
         while let Ok(message) = mail.recv_async().await {
             match message {
-                Mail::ControlRequest(ControlRequest::Request { request, answer, .. }) => {
+                ControlMessage::Request(ControlRequest::Request { request, answer, .. }) => {
                     let _ = answer.send(fake.handle(request));
                 }
-                Mail::ControlRequest(ControlRequest::Checkpoint { done }) => {
+                ControlMessage::Request(ControlRequest::Checkpoint { done }) => {
                     let _ = done.send(Ok(()));
                 }
-                Mail::ControlRequest(ControlRequest::OutOfSync { answer }) => {
+                ControlMessage::Request(ControlRequest::OutOfSync { answer }) => {
                     let _ = answer.send(fake.shard.out_of_sync());
                 }
-                Mail::ControlRequest(ControlRequest::Hotspots { answer }) => {
+                ControlMessage::Request(ControlRequest::Hotspots { answer }) => {
                     let _ = answer.send(Hotspots::default());
                 }
-                Mail::ControlRequest(ControlRequest::View(_)) => {}
-                Mail::Dialed { .. } => {}
-                Mail::Connection(arrival) => {
+                ControlMessage::Request(ControlRequest::View(_)) => {}
+                ControlMessage::Dialed { .. } => {}
+                ControlMessage::Connection(arrival) => {
                     let _ = arrived.send(arrival);
                 }
             }

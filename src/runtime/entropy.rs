@@ -1,15 +1,15 @@
 //! Random numbers from the kernel. The protocol gets all random numbers as inputs.
 
 /// 64 random bits.
-pub fn word() -> u64 {
+pub fn random_u64() -> u64 {
     getrandom::u64().expect("the kernel gives random bits once it has started")
 }
 
-pub fn wide() -> u128 {
-    u128::from_le_bytes(bytes())
+pub fn random_u128() -> u128 {
+    u128::from_le_bytes(random_bytes())
 }
 
-pub fn bytes<const N: usize>() -> [u8; N] {
+pub fn random_bytes<const N: usize>() -> [u8; N] {
     let mut bytes = [0; N];
     getrandom::fill(&mut bytes).expect("the kernel gives random bits once it has started");
     bytes

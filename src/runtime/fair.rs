@@ -115,7 +115,7 @@ impl<T> FairQueue<T> {
 pub struct FairShare<W = ()> {
     capacity: usize,
     /// The tenants that hold something. There are few of them, so a list is faster than a map.
-    held: Vec<(Tenant, usize)>,
+    usage: Vec<(Tenant, usize)>,
     total: usize,
     waiters: FairQueue<(usize, W)>,
 }
@@ -123,7 +123,7 @@ pub struct FairShare<W = ()> {
 impl<W> FairShare<W> {
     /// Creates an unused resource.
     pub fn new(capacity: usize) -> FairShare<W> {
-        FairShare { capacity, held: Vec::new(), total: 0, waiters: FairQueue::default() }
+        FairShare { capacity, usage: Vec::new(), total: 0, waiters: FairQueue::default() }
     }
 
     /// Changes the capacity for future reservations.
@@ -132,14 +132,14 @@ impl<W> FairShare<W> {
     }
 
     /// Returns the amount that a tenant holds.
-    pub fn held(&self, tenant: Tenant) -> usize {
-        self.held.iter().find(|(holder, _)| *holder == tenant).map_or(0, |(_, held)| *held)
+    pub fn usage(&self, tenant: Tenant) -> usize {
+        self.usage.iter().find(|(holder, _)| *holder == tenant).map_or(0, |(_, held)| *held)
     }
 
     /// Returns whether `amount` more would be within the tenant's share.
     #[inline]
     pub fn admits(&self, tenant: Tenant, amount: usize) -> bool {
-        self.total + amount <= self.capacity / 2 || is_within_share(self.capacity, &self.held, tenant, amount)
+        self.total + amount <= self.capacity / 2 || is_within_share(self.capacity, &self.usage, tenant, amount)
     }
 
     /// Reserves `amount` if it is within the tenant's share and overtakes none of the tenant's waiters.
@@ -156,9 +156,9 @@ impl<W> FairShare<W> {
     #[inline]
     pub fn charge(&mut self, tenant: Tenant, amount: usize) {
         self.total += amount;
-        match self.held.iter_mut().find(|(holder, _)| *holder == tenant) {
+        match self.usage.iter_mut().find(|(holder, _)| *holder == tenant) {
             Some((_, held)) => *held += amount,
-            None if amount > 0 => self.held.push((tenant, amount)),
+            None if amount > 0 => self.usage.push((tenant, amount)),
             None => {}
         }
     }
@@ -166,11 +166,11 @@ impl<W> FairShare<W> {
     /// Releases an amount that the tenant holds. Call [`FairShare::admit_next`] afterwards if there may be waiters.
     #[inline]
     pub fn release(&mut self, tenant: Tenant, amount: usize) {
-        let Some(index) = self.held.iter().position(|(holder, _)| *holder == tenant) else { return };
+        let Some(index) = self.usage.iter().position(|(holder, _)| *holder == tenant) else { return };
         self.total -= amount;
-        self.held[index].1 -= amount;
-        if self.held[index].1 == 0 {
-            self.held.swap_remove(index);
+        self.usage[index].1 -= amount;
+        if self.usage[index].1 == 0 {
+            self.usage.swap_remove(index);
         }
     }
 
@@ -181,7 +181,7 @@ impl<W> FairShare<W> {
 
     /// Reserves for the next waiter that fits into its tenant's share, and returns its tenant, amount and itself.
     pub fn admit_next(&mut self) -> Option<(Tenant, usize, W)> {
-        let fits = |tenant, (amount, _): &(usize, W)| is_within_share(self.capacity, &self.held, tenant, *amount);
+        let fits = |tenant, (amount, _): &(usize, W)| is_within_share(self.capacity, &self.usage, tenant, *amount);
         let (tenant, (amount, waiter)) = self.waiters.pop_if(fits)?;
         self.charge(tenant, amount);
         Some((tenant, amount, waiter))
@@ -312,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tenant_gets_seven_eighths_of_what_the_others_leave() {
+    fn tenant_gets_seven_eighths_of_the_remainder() {
         let mut share = FairShare::new(512);
         assert_eq!([A, B, C].map(|tenant| fill(&mut share, tenant)), [448, 56, 7]);
         let mut small = FairShare::new(32);
@@ -334,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn an_oversized_reservation_blocks_only_its_own_tenant() {
+    fn oversized_reservation_blocks_only_its_tenant() {
         let mut share = FairShare::<()>::new(100);
         assert!(share.try_reserve(A, 500) && !share.try_reserve(A, 1));
         assert!(share.try_reserve(B, 500));
@@ -344,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn waiters_are_admitted_round_robin_and_in_order_within_a_tenant() {
+    fn waiters_are_round_robin_and_fifo_per_tenant() {
         let mut share = FairShare::new(1);
         assert!(share.try_reserve(A, 1));
         for (tenant, name) in [(A, "a1"), (A, "a2"), (A, "a3"), (B, "b1"), (B, "b2")] {
@@ -363,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cancelled_waiter_neither_blocks_others_nor_leaks_its_permit() {
+    fn cancelled_waiter_neither_blocks_nor_leaks() {
         let limiter = Limiter::new(100);
         let first = limiter.try_acquire(A, 60).unwrap();
         let (mut large, mut small) = (Box::pin(limiter.acquire(A, 60)), Box::pin(limiter.acquire(A, 10)));

@@ -22,40 +22,40 @@ use sloop_wire::types::{ActorId, ClusterId, CoreId, Key, NodeId};
 use tokio::sync::watch;
 
 use crate::clock::Clock;
-use crate::disk::io_thread::Job;
+use crate::disk::io_thread::IoJob;
 use crate::fair::Tenant;
-use crate::metrics::status::Holdings;
-use crate::metrics::worker::CoreMetrics;
-use crate::net::auth::{Guard, TokenHash};
+use crate::metrics::status::StatusBoard;
+use crate::metrics::worker::WorkerMetrics;
+use crate::net::auth::{Authenticator, TokenHash};
 use crate::net::dial::DialRequest;
-use crate::net::inbound::{Arrival, Caller};
-use crate::net::slots::Slots;
-use crate::worker::mailbox::{CoreMessage, NOTICES_MAX, Notice};
-use crate::worker::{Core, Parts};
+use crate::net::inbound::{Accepted, Caller};
+use crate::net::slots::ConnectionSlots;
+use crate::worker::mailbox::{NOTICE_CAPACITY, Notice, WorkerMessage};
+use crate::worker::{Worker, WorkerParts};
 
 const MIB: u64 = 1024 * 1024;
 
 pub(super) const CORES: ShardMap = ShardMap { count: 2, salt: 1 };
 
 /// Core 0 of two. The other core and the store thread never run.
-pub(super) struct World {
-    pub(super) core: Core,
-    pub(super) other: flume::Receiver<CoreMessage>,
-    pub(super) jobs: flume::Receiver<Job>,
+pub(super) struct TestWorker {
+    pub(super) worker: Worker,
+    pub(super) other: flume::Receiver<WorkerMessage>,
+    pub(super) jobs: flume::Receiver<IoJob>,
     pub(super) dial_requests: flume::Receiver<DialRequest>,
     pub(super) notices: flume::Receiver<Notice>,
-    _own: flume::Receiver<CoreMessage>,
+    _own: flume::Receiver<WorkerMessage>,
 }
 
-impl World {
+impl TestWorker {
     /// Responses of 64 KiB may wait for slow clients.
-    pub(super) fn new() -> World {
+    pub(super) fn new() -> TestWorker {
         let (clock, id) = (Clock::start(), CoreId(0));
         let (own_inbox, own) = flume::unbounded();
         let (other_inbox, other) = flume::unbounded();
         let (store, jobs) = flume::unbounded();
         let (dial_request, dial_requests) = flume::unbounded();
-        let (notice, notices) = flume::bounded(NOTICES_MAX);
+        let (notice, notices) = flume::bounded(NOTICE_CAPACITY);
         let info = NodeInfo {
             name: "node-a".to_owned(),
             version: String::new(),
@@ -68,25 +68,32 @@ impl World {
         };
         let shard = Shard::new(clock.instant(), shard_config(id));
         let engine = Engine::new(engine(id), vec![], MerkleTrees::default());
-        let parts = Parts {
+        let parts = WorkerParts {
             id,
             clock,
             driver: ShardDriver::new(shard, engine, limits::LATENCY_OBJECTIVE),
             ring: ring(),
             cores: CORES,
             info,
-            mesh: vec![own_inbox.into(), other_inbox.into()],
-            store,
+            inboxes: vec![own_inbox.into(), other_inbox.into()],
+            io_jobs: store,
             space: Arc::default(),
             maintenance: flume::unbounded().0,
-            metrics: CoreMetrics::new(Arc::new(NoopRecorder), id),
-            holdings: Arc::new(Holdings::new(CORES.count)),
-            replies_bytes_max: 65_536,
-            peer_requests_bytes_max: 1024 * 1024,
+            metrics: WorkerMetrics::new(Arc::new(NoopRecorder), id),
+            status: Arc::new(StatusBoard::new(CORES.count)),
+            max_response_bytes: 65_536,
+            max_peer_request_bytes: 1024 * 1024,
             dial_requests: dial_request,
             notices: notice,
         };
-        World { core: Core::new(parts, Rc::default(), Rc::default()), other, jobs, dial_requests, notices, _own: own }
+        TestWorker {
+            worker: Worker::new(parts, Rc::default(), Rc::default()),
+            other,
+            jobs,
+            dial_requests,
+            notices,
+            _own: own,
+        }
     }
 }
 
@@ -156,19 +163,22 @@ fn engine(core: CoreId) -> EngineConfig {
 }
 
 /// Tokens that never change: everybody is admitted.
-pub(super) fn open_guard() -> watch::Receiver<Guard> {
-    watch::channel(Guard::simple(None)).1
+pub(super) fn no_auth() -> watch::Receiver<Authenticator> {
+    watch::channel(Authenticator::simple(None)).1
 }
 
 /// A client, and its connection as a core receives it.
-pub(super) fn arrival() -> (TcpStream, Arrival) {
+pub(super) fn accepted() -> (TcpStream, Accepted) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
     // Longer than any response takes, so that a test without a response ends.
     client.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
     client.set_nodelay(true).unwrap();
     let (socket, peer) = listener.accept().unwrap();
-    let slot = Slots::new(1, 1).take(Tenant::SOLE, None).unwrap();
+    let slot = ConnectionSlots::new(1, 1).take(Tenant::SOLE, None).unwrap();
     let caller = Caller::Client(TokenHash::default());
-    (client, Arrival { socket, tls: None, leftover: Bytes::new(), peer, slot, caller, version: SUPPORTED_VERSIONS.max })
+    (
+        client,
+        Accepted { socket, tls: None, leftover: Bytes::new(), peer, slot, caller, version: SUPPORTED_VERSIONS.max },
+    )
 }

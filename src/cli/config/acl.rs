@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, percent_encode};
-use sloop_runtime::net::auth::{ANONYMOUS, Grant, NODE, Right, Rights, TokenHash};
+use sloop_runtime::net::auth::{ANONYMOUS, Grant, NODE, Permission, Permissions, TokenHash};
 
 use super::values::name;
 use crate::secret::{BYTE_ORDER_MARK, read_text};
@@ -73,10 +73,10 @@ fn parse_line(line: &str) -> Result<Option<Grant>, String> {
     if TokenHash(hash) == TokenHash::of(b"") {
         return Err("this is the hash of the empty string, which would admit clients without a token".to_owned());
     }
-    let rights: Rights = rights.parse().map_err(|error| format!("{error}"))?;
+    let rights: Permissions = rights.parse().map_err(|error| format!("{error}"))?;
     if let ([], [word, ..]) = (prefixes, comment)
         && !word.trim_start_matches('#').is_empty()
-        && (rights.has(Right::Read) || rights.has(Right::Write))
+        && (rights.has(Permission::Read) || rights.has(Permission::Write))
     {
         return Err(format!(
             "{word:?} could be a prefix, but as a comment it would allow all keys: write # as %23 in a prefix, or put \
@@ -84,7 +84,7 @@ fn parse_line(line: &str) -> Result<Option<Grant>, String> {
         ));
     }
     let prefixes = prefixes.iter().map(|word| parse_prefix(word)).collect::<Result<_, _>>()?;
-    Ok(Some(Grant { name: token_name(name)?, token: TokenHash(hash), rights, prefixes }))
+    Ok(Some(Grant { name: token_name(name)?, token: TokenHash(hash), permissions: rights, prefixes }))
 }
 
 /// Decodes a prefix, unless the word was probably meant as something else.
@@ -98,7 +98,7 @@ fn parse_prefix(word: &str) -> Result<Vec<u8>, String> {
         "has an invisible character: remove it, or percent-encode it"
     } else if word.starts_with(';') || word.starts_with("//") || word.starts_with("/*") || word == "--" {
         "looks like the start of a comment: use #, or percent-encode its first character if it is a prefix"
-    } else if word == "," || word.trim_matches(',').parse::<Rights>().is_ok() {
+    } else if word == "," || word.trim_matches(',').parse::<Permissions>().is_ok() {
         "looks like part of the rights: remove the space, or percent-encode its first character if it is a prefix"
     } else if word.strip_prefix(HASH_PREFIX).is_some_and(|digits| digits.len() == 64) {
         "looks like the hash of another token: give each token a line of its own"
@@ -132,7 +132,7 @@ pub(crate) fn token_name(text: &str) -> Result<String, String> {
 /// Writes a line of the file.
 pub(crate) fn format_line(grant: &Grant) -> String {
     let prefixes: String = grant.prefixes.iter().map(|prefix| format!(" {}", encode_prefix(prefix))).collect();
-    format!("{} {HASH_PREFIX}{} {}{prefixes}\n", grant.name, hex::encode(grant.token.0), grant.rights)
+    format!("{} {HASH_PREFIX}{} {}{prefixes}\n", grant.name, hex::encode(grant.token.0), grant.permissions)
 }
 
 #[cfg(test)]
@@ -144,7 +144,7 @@ mod tests {
         let grant = Grant {
             name: "shop".to_owned(),
             token: TokenHash::of(b"secret"),
-            rights: Rights::of(&[Right::Read, Right::Write]),
+            permissions: Permissions::of(&[Permission::Read, Permission::Write]),
             prefixes: vec![b"cart:".to_vec(), b"a b%#\xff\n".to_vec()],
         };
         let line = format_line(&grant);

@@ -12,7 +12,7 @@ use sloop_protocol::limits::{
 };
 use sloop_protocol::ring::ReplicationConfig;
 use sloop_runtime::net::auth::TokenHash;
-use sloop_runtime::node::memory::CORE_BYTES_MIN;
+use sloop_runtime::node::memory::MIN_BYTES_PER_CORE;
 use sloop_tls::{ServerTls, TlsConfig, TlsFiles};
 use sloop_wire::limits::{MAX_REPLICATION_FACTOR, MAX_WEIGHT};
 
@@ -50,10 +50,10 @@ impl Config {
     pub(crate) fn resolve(layers: &Layers, machine: &Host) -> Result<Config, CliError> {
         // Missing values follow from the given ones: less memory means fewer cores, and more cores mean more memory.
         let memory = layers.parse("memory", byte_size)?;
-        let room = memory.unwrap_or(machine.memory / 2) / CORE_BYTES_MIN;
+        let room = memory.unwrap_or(machine.memory / 2) / MIN_BYTES_PER_CORE;
         let cores = layers.parse("cores", |text| integer(text, 1..=1_024))?;
         let cores = cores.unwrap_or_else(|| u16::try_from(room).unwrap_or(u16::MAX).clamp(1, machine.cores));
-        let least = CORE_BYTES_MIN * u64::from(cores);
+        let least = MIN_BYTES_PER_CORE * u64::from(cores);
         let memory = memory.unwrap_or((machine.memory / 2).min(MAX_DEFAULT_MEMORY.max(2 * least)).max(least));
         let files = FileSnapshot::capture(
             WATCHED_SETTINGS.iter().filter_map(|name| Some(PathBuf::from(&layers.get(name)?.text))),
@@ -141,7 +141,7 @@ impl Config {
     }
 
     fn check_memory(&self, layers: &Layers, machine: &Host) -> Result<(), CliError> {
-        let least = CORE_BYTES_MIN * u64::from(self.cores);
+        let least = MIN_BYTES_PER_CORE * u64::from(self.cores);
         let (given, cores) = (format_bytes(self.memory), self.cores);
         let reason = if self.memory < least {
             let least = format_bytes(least);

@@ -17,7 +17,7 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Uri};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use sloop_runtime::fair::{Limiter, Tenant};
-use sloop_runtime::net::auth::{Access, NODE, Right};
+use sloop_runtime::net::auth::{Access, NODE, Permission};
 use sloop_wire::message::{Outcome, Request as KeyRequest, ServerError};
 use sloop_wire::types::Key;
 
@@ -121,14 +121,14 @@ pub(super) async fn authenticate(api: &AppState, mut request: Request, next: Nex
 /// Refuses a request whose token lacks the right that the path needs.
 pub(super) async fn authorize(State(need): State<Permission>, request: Request, next: Next) -> Result {
     let requester = request.extensions().get::<Requester>().ok_or(ServerError::Unauthorized)?;
-    let right = if request.method().is_safe() { Right::Metrics } else { Right::Admin };
+    let right = if request.method().is_safe() { Permission::Metrics } else { Permission::Admin };
     match need {
         Permission::Authenticated => {}
         Permission::ClusterOrNode if requester.access.name() == NODE => {}
-        Permission::Cluster | Permission::ClusterOrNode => requester.access.demand(right)?,
+        Permission::Cluster | Permission::ClusterOrNode => requester.access.require(right)?,
         Permission::AllKeys => {
-            requester.access.demand(Right::Admin)?;
-            requester.access.demand_all_keys()?;
+            requester.access.require(Permission::Admin)?;
+            requester.access.require_all_keys()?;
         }
     }
     Ok(next.run(request).await)
@@ -154,7 +154,7 @@ impl AppState {
             return Ok(None);
         }
         let guard = self.node.authenticator.borrow();
-        let access = guard.identify_http(bearer(request.headers()).unwrap_or_default(), path)?;
+        let access = guard.authenticate_http(bearer(request.headers()).unwrap_or_default(), path)?;
         if guard.is_open() {
             // No page knows a token, under whatever name it reaches the node.
             let names = self.node.hosts.iter().map(String::as_str);

@@ -64,7 +64,7 @@ struct MerkleLeaf {
 }
 
 pub(super) async fn live(State(api): State<Arc<AppState>>) -> Response {
-    health(api.node.heartbeats.live().err().map(Problem::WorkerStalled).as_slice())
+    health(api.node.heartbeats.check_liveness().err().map(Problem::WorkerStalled).as_slice())
 }
 
 pub(super) async fn ready(State(api): State<Arc<AppState>>) -> Response {

@@ -9,7 +9,7 @@ use axum::http::{HeaderMap, HeaderValue, Uri};
 use bytes::Bytes;
 use percent_encoding::percent_decode_str;
 use serde::Serialize;
-use sloop_runtime::worker::handle::Door;
+use sloop_runtime::worker::handle::WorkerHandle;
 use sloop_wire::message::{
     Delete, Get, ListKeys, Page, Put, ReadResult, Reply, Request, RequestOptions, ServerError, VersionList,
 };
@@ -198,7 +198,11 @@ fn parse_list_request(uri: &Uri, headers: &HeaderMap) -> Result<(ListKeys, Optio
 }
 
 /// Reads pages until there are enough keys, or the time is over. An error ends the response only if it comes first.
-async fn read_keys(door: &Door, wanted: &ListKeys, start: Cursor) -> Result<(Vec<Key>, Option<Cursor>), ServerError> {
+async fn read_keys(
+    door: &WorkerHandle,
+    wanted: &ListKeys,
+    start: Cursor,
+) -> Result<(Vec<Key>, Option<Cursor>), ServerError> {
     let (mut walk, mut in_flight) = (Pager::new(start.clone()), JoinSet::new());
     let (began, limit) = (Instant::now(), usize::from(wanted.limit));
     let mut keys = Vec::new();
@@ -230,7 +234,7 @@ async fn read_keys(door: &Door, wanted: &ListKeys, start: Cursor) -> Result<(Vec
     Ok((keys, next))
 }
 
-async fn page(door: Door, keys: ListKeys) -> (Partition, Result<Page, ServerError>) {
+async fn page(door: WorkerHandle, keys: ListKeys) -> (Partition, Result<Page, ServerError>) {
     let partition = keys.partition;
     match door.request(Request::ListKeys(keys)).await {
         Ok(Reply::Keys(page)) => (partition, Ok(page)),

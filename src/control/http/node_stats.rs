@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use sloop_protocol::ring::{Liveness, Member, View};
-use sloop_runtime::metrics::status::Holding;
+use sloop_runtime::metrics::status::NodeStatus;
 use sloop_tls::TlsConfig;
 use sloop_wire::types::NodeId;
 use tokio::sync::Semaphore;
@@ -112,7 +112,7 @@ pub(super) struct HoldingJson {
 }
 
 impl HoldingJson {
-    fn of(holding: &Holding, certificate_left: Option<Duration>) -> HoldingJson {
+    fn of(holding: &NodeStatus, certificate_left: Option<Duration>) -> HoldingJson {
         let millis = |age: Duration| u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
         HoldingJson {
             keys: Some(holding.keys),
@@ -137,8 +137,8 @@ impl HoldingJson {
     }
 
     /// Returns the figures if all that every node reports are there.
-    fn holding(&self) -> Option<Holding> {
-        Some(Holding {
+    fn holding(&self) -> Option<NodeStatus> {
+        Some(NodeStatus {
             keys: self.keys?,
             tombstones: self.tombstones?,
             bytes: self.bytes?,
@@ -179,13 +179,13 @@ async fn local_stats(node: &NodeContext, since: Option<u64>) -> NodeStats {
 }
 
 /// How much data this node holds. A blocking thread reads the LSM tree, which may take a while.
-pub(super) async fn local_status(node: &NodeContext) -> Holding {
+pub(super) async fn local_status(node: &NodeContext) -> NodeStatus {
     let holdings = Arc::clone(&node.status);
     spawn_blocking(move || holdings()).await.expect("a panic ends the process")
 }
 
 /// How much data each node holds, without nodes that respond late.
-pub(super) async fn numbers_of_all(node: &NodeContext, view: &View) -> BTreeMap<NodeId, Holding> {
+pub(super) async fn numbers_of_all(node: &NodeContext, view: &View) -> BTreeMap<NodeId, NodeStatus> {
     let all = collect_stats(node, view, |_| None).await;
     all.into_iter().filter_map(|(node, numbers)| Some((node, numbers.stats.holding()?))).collect()
 }

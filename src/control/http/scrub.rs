@@ -6,7 +6,7 @@ use std::time::Duration;
 use axum::body::Body;
 use serde::{Deserialize, Serialize};
 use sloop_protocol::ring::View;
-use sloop_runtime::disk::maintenance::{Order, StoreHealth};
+use sloop_runtime::disk::maintenance::{MaintenanceCommand, StoreHealth};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{NodeId, WallTime};
 use tokio::time::timeout;
@@ -72,15 +72,15 @@ impl NodeScrubJson {
         let (health, now) = (api.node.store_health.borrow().clone(), api.node.clock.now().wall);
         let age = |since: WallTime| now.0.saturating_sub(since.0);
         let numbers = |partitions: &BTreeSet<Partition>| partitions.iter().map(|one| one.0).collect();
-        let StoreHealth { is_damaged, unreadable, missing, scrub, .. } = &health;
-        let scrub = scrub.begun_at.map(|begun_at| ScrubJson {
+        let StoreHealth { is_corrupt: is_damaged, unreadable, missing, scrub, .. } = &health;
+        let scrub = scrub.started_at.map(|begun_at| ScrubJson {
             begun_age_ms: age(begun_at),
-            ended_age_ms: scrub.ended_at.map(age),
+            ended_age_ms: scrub.finished_at.map(age),
             done: scrub.done,
-            all: scrub.all,
+            all: scrub.total,
             bytes: scrub.bytes,
-            damaged_files: scrub.damaged_files,
-            corrected_trees: scrub.wrong_trees.len(),
+            damaged_files: scrub.corrupt_files,
+            corrected_trees: scrub.merkle_mismatches.len(),
         });
         NodeScrubJson {
             name: api.node.name.to_string(),
@@ -136,7 +136,7 @@ async fn start_scrub(api: &AppState) -> NodeScrubJson {
     let mut store = api.node.store_health.clone();
     store.mark_unchanged();
     // A thread that has ended has stopped the node.
-    if api.node.maintenance.send(Order::Scrub).is_ok() {
+    if api.node.maintenance.send(MaintenanceCommand::Scrub).is_ok() {
         let _ = timeout(START_TIMEOUT, store.changed()).await;
     }
     NodeScrubJson::of(api)

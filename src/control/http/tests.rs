@@ -241,8 +241,8 @@ async fn health_is_ok_when_it_is_true() {
         assert_eq!((response.status, &response.body[..]), (StatusCode::OK, &br#"{"status":"ok"}"#[..]), "{path}");
     }
 
-    site.node.heartbeats.show_full(CoreId(0), true);
-    site.node.heartbeats.stop_writes(CoreId(1));
+    site.node.heartbeats.set_disk_full(CoreId(0), true);
+    site.node.heartbeats.set_wal_failed(CoreId(1));
 
     let response = stranger.get("/admin/health").await;
     assert_eq!(response.status, StatusCode::SERVICE_UNAVAILABLE);

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use sloop_protocol::membership::{AdminCommand, ChangeKind, Plan, PlannedLoad, StagedChange};
 use sloop_protocol::ring::View;
 use sloop_protocol::throttle::KEY_COST;
-use sloop_runtime::metrics::status::Holding;
+use sloop_runtime::metrics::status::NodeStatus;
 use sloop_wire::types::NodeId;
 use tokio::sync::oneshot;
 
@@ -218,7 +218,7 @@ async fn submit(api: &AppState, view: &View, order: AdminCommand) -> Result {
 }
 
 impl<'a> PlanJson<'a> {
-    fn of(plan: &'a Plan, node: &NodeContext, view: &View, numbers: &BTreeMap<NodeId, Holding>) -> PlanJson<'a> {
+    fn of(plan: &'a Plan, node: &NodeContext, view: &View, numbers: &BTreeMap<NodeId, NodeStatus>) -> PlanJson<'a> {
         let (mean, rate) = (MeanPartitionSize::of(view, numbers), node.background_rate);
         let mut nodes: Vec<_> = plan.loads.iter().map(|load| LoadJson::of(load, mean, rate)).collect();
         nodes.sort_unstable_by_key(|load| load.name);
@@ -285,7 +285,7 @@ pub(super) struct MeanPartitionSize {
 }
 
 impl MeanPartitionSize {
-    pub(super) fn of(view: &View, numbers: &BTreeMap<NodeId, Holding>) -> MeanPartitionSize {
+    pub(super) fn of(view: &View, numbers: &BTreeMap<NodeId, NodeStatus>) -> MeanPartitionSize {
         let owners = view.layout.nodes().iter().zip(view.layout.partition_counts());
         let holdings = owners.filter_map(|(row, load)| Some((numbers.get(&row.id)?, u64::from(load))));
         holdings.fold(MeanPartitionSize { bytes: 0, keys: 0, partitions: 0 }, |sum, (held, partitions)| {

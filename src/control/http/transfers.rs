@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 use sloop_protocol::membership::{CompletedStep, MemberRecord};
 use sloop_protocol::ring::{ChangeStep, LayoutChange, Liveness, View};
-use sloop_runtime::metrics::status::Holding;
+use sloop_runtime::metrics::status::NodeStatus;
 use sloop_wire::types::NodeId;
 
 use super::access::AuthorizedRequest;
@@ -97,14 +97,14 @@ fn in_progress<'a>(
     shown: &'a ClusterSnapshot,
     view: &View,
     change: &LayoutChange,
-    numbers: &BTreeMap<NodeId, Holding>,
+    numbers: &BTreeMap<NodeId, NodeStatus>,
 ) -> ChangeInProgressJson<'a> {
     let mean = MeanPartitionSize::of(view, numbers);
     let sources = u64::try_from(change.current.replica_count()).unwrap_or(1).max(1);
     let member = |(row, mark): (&'a MemberRecord, CompletedStep)| {
         let held = numbers.get(&row.node);
         // One old owner sends the data of a partition. The others are only compared.
-        let left = |held: &Holding| mean.bytes_of(held.transfers_left.div_ceil(sources));
+        let left = |held: &NodeStatus| mean.bytes_of(held.transfers_left.div_ceil(sources));
         let left_bytes = held.and_then(left);
         let time = |bytes| match held.map_or(0, |held| held.transfers_rate) {
             _ if bytes == 0 => Some(0),

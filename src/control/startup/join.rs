@@ -8,7 +8,7 @@ use std::time::Duration;
 use sloop_protocol::membership::{
     BootInfo, Candidate, ClusterState, Decision, MemberRecord, NodeRejection, PersistedState, admit,
 };
-use sloop_runtime::node::recovery::founding;
+use sloop_runtime::node::recovery::new_cluster;
 use sloop_runtime::storage::data_dir::cluster_file;
 use sloop_runtime::storage::data_dir::{DataDir, NewIdentity};
 use sloop_wire::ring::ShardMap;
@@ -44,7 +44,7 @@ pub(super) async fn first_start(
     let (publish, knowledge) = watch::channel(ClusterState::default());
     let (miss, missed_by) = watch::channel(None);
     let ports = BootstrapServer::new(sockets, (&wants.name, local_identity(wants, None)), knowledge, miss)?;
-    let fresh = founding();
+    let fresh = new_cluster();
     let start = BootInfo {
         count: 0,
         id: 0,
@@ -384,7 +384,7 @@ mod tests {
     async fn a_member_of_several_does_not_start_with_found() {
         let folder = tempfile::tempdir().unwrap();
         let mut node = new_node("n1", folder.path());
-        let NewIdentity { cluster, context_key, partitions, .. } = founding();
+        let NewIdentity { cluster, context_key, partitions, .. } = new_cluster();
         let start = BootInfo {
             count: 0,
             id: 0,

@@ -25,7 +25,12 @@ fn a_sample_counts_all_cores_between_two_readings() {
     let cores = [0, 1].map(|core| metrics.worker(CoreId(core)));
     let siblings = OperationKind::of(&Request::Siblings(Key::new("a").unwrap()));
     let fail = |core: usize| {
-        cores[core].operation(siblings, DeadlineClass::of(Duration::ZERO), &Err(ServerError::DiskFull), Duration::ZERO)
+        cores[core].record_operation(
+            siblings,
+            DeadlineClass::of(Duration::ZERO),
+            &Err(ServerError::DiskFull),
+            Duration::ZERO,
+        )
     };
     fail(0);
     assert_eq!(sampler.take(2_000, Duration::from_secs(2), metrics.recorder()), None, "nothing to compare with");

@@ -17,14 +17,14 @@ use sloop_store::{Flush, KeyVersions, PartitionKey, QueueRead};
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{CoreId, Key};
 
-use super::maintenance::Order;
-use super::priority::{STORE, be_nice};
+use super::maintenance::MaintenanceCommand;
+use super::priority::{IO_THREAD_NICE, lower_priority};
 use crate::clock::Clock;
 use crate::storage::lsm::{Lsm, LsmError};
 
 /// A job of a core for its store thread.
 #[derive(Debug)]
-pub enum Job {
+pub enum IoJob {
     /// Read these keys.
     Fetch(Vec<Key>),
     /// Read a page of sets. `newer` are the sets in memory that the tree may lack, by key.
@@ -34,14 +34,14 @@ pub enum Job {
     /// Write a flush to the tree.
     Flush(Arc<Flush>),
     /// The core has ended.
-    End,
+    Exit,
 }
 
 /// A key, and what the tree holds for it.
 pub type Fetched = (Key, Result<Option<Arc<VersionSet>>, Unreadable>);
 
 #[derive(Debug)]
-pub enum Finished {
+pub enum IoCompletion {
     /// The keys of one fetch, or some of them, in their order.
     Fetched { fetched: Vec<Fetched>, took: Duration },
     /// A page of sets.
@@ -53,63 +53,63 @@ pub enum Finished {
 }
 
 /// The store thread of a core.
-pub struct Storekeeper {
+pub struct IoThread {
     pub core: CoreId,
     pub clock: Clock,
     pub ring: Ring,
     pub lsm: Lsm,
     /// The jobs. The thread ends when their sender is dropped.
-    pub jobs: flume::Receiver<Job>,
-    pub maintenance: flume::Sender<Order>,
-    pub on_finished: Box<dyn Fn(Finished) + Send>,
+    pub jobs: flume::Receiver<IoJob>,
+    pub maintenance: flume::Sender<MaintenanceCommand>,
+    pub on_completion: Box<dyn Fn(IoCompletion) + Send>,
 }
 
 /// Bytes of sets that are read before the core gets them. The keys of one fetch may hold more than fits into memory.
-const FETCH_PART_BYTES: usize = 4 * 1024 * 1024;
+const FETCH_BATCH_BYTES: usize = 4 * 1024 * 1024;
 
 /// Time between two checks of a condition that the thread waits for. Reads interrupt the wait.
-const WAIT: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-impl Storekeeper {
+impl IoThread {
     pub fn start(self) -> io::Result<JoinHandle<()>> {
         let thread = Builder::new().name(format!("store-{}", self.core));
         thread.spawn(move || {
-            be_nice(STORE);
-            self.work();
+            lower_priority(IO_THREAD_NICE);
+            self.run();
         })
     }
 
     /// Works until the core has ended.
-    fn work(self) {
+    fn run(self) {
         let mut later = VecDeque::new();
         while let Some(job) = later.pop_front().or_else(|| self.jobs.recv().ok()) {
             match job {
-                Job::Fetch(keys) => self.fetch(keys),
-                Job::Scan { scan, of, newer } => self.scan(scan, of, newer, &mut later),
-                Job::ReadQueue(read) => self.read_queue(read),
-                Job::Flush(flush) => self.write_flush(flush, &mut later),
-                Job::End => return,
+                IoJob::Fetch(keys) => self.fetch(keys),
+                IoJob::Scan { scan, of, newer } => self.scan(scan, of, newer, &mut later),
+                IoJob::ReadQueue(read) => self.read_queue(read),
+                IoJob::Flush(flush) => self.write_flush(flush, &mut later),
+                IoJob::Exit => return,
             }
         }
     }
 
     /// Interrupts long work: serves reads, postpones other jobs, and yields the CPU to a core that waits for it.
-    fn serve_reads(&self, later: &mut VecDeque<Job>) {
+    fn serve_reads(&self, later: &mut VecDeque<IoJob>) {
         std::thread::yield_now();
         for job in self.jobs.try_iter() {
             match job {
-                Job::Fetch(keys) => self.fetch(keys),
-                Job::ReadQueue(read) => self.read_queue(read),
+                IoJob::Fetch(keys) => self.fetch(keys),
+                IoJob::ReadQueue(read) => self.read_queue(read),
                 long => later.push_back(long),
             }
         }
     }
 
     /// Scans continue from page to page. The limit on each page ([`Lsm::scan`]) is the longest time that flushes wait.
-    fn scan(&self, scan: ScanId, of: Scan, newer: Vec<KeyVersions>, later: &mut VecDeque<Job>) {
+    fn scan(&self, scan: ScanId, of: Scan, newer: Vec<KeyVersions>, later: &mut VecDeque<IoJob>) {
         let go_on = || {
             self.serve_reads(later);
-            !later.iter().any(|job| matches!(job, Job::End))
+            !later.iter().any(|job| matches!(job, IoJob::Exit))
         };
         let partition = of.partition;
         let page = match self.lsm.scan(self.ring, of, newer, go_on) {
@@ -119,13 +119,13 @@ impl Storekeeper {
             }
             Err(error) => Err(self.unreadable(partition, &error)),
         };
-        (self.on_finished)(Finished::Scanned { scan, page });
+        (self.on_completion)(IoCompletion::Scanned { scan, page });
     }
 
     fn read_queue(&self, read: QueueRead) {
         let partition = read.partition();
         let page = self.lsm.read_queue(read).map_err(|error| self.unreadable(partition, &error));
-        (self.on_finished)(Finished::QueueRead { partition, page });
+        (self.on_completion)(IoCompletion::QueueRead { partition, page });
     }
 
     fn fetch(&self, keys: Vec<Key>) {
@@ -140,9 +140,9 @@ impl Storekeeper {
         while let Some((key, found)) = keys.next() {
             bytes += found.as_ref().map_or(0, |set| set.as_ref().map_or(0, |set| set.bytes()));
             fetched.push((key, found));
-            if keys.len() == 0 || bytes >= FETCH_PART_BYTES {
+            if keys.len() == 0 || bytes >= FETCH_BATCH_BYTES {
                 let took = self.clock.instant().since(begun);
-                (self.on_finished)(Finished::Fetched { fetched: std::mem::take(&mut fetched), took });
+                (self.on_completion)(IoCompletion::Fetched { fetched: std::mem::take(&mut fetched), took });
                 bytes = 0;
             }
         }
@@ -152,18 +152,18 @@ impl Storekeeper {
     fn unreadable(&self, partition: Partition, error: &LsmError) -> Unreadable {
         let is_damage = error.is_corruption();
         match is_damage {
-            true => self.report(Order::Unreadable(partition)),
+            true => self.report(MaintenanceCommand::Unreadable(partition)),
             false => tracing::error!(%error, "cannot read the store"),
         }
         Unreadable { reason: error.to_string(), is_corrupt: is_damage, is_undecodable: error.is_undecodable() }
     }
 
-    fn report(&self, order: Order) {
+    fn report(&self, order: MaintenanceCommand) {
         // The maintenance ends with the node.
         let _ = self.maintenance.send(order);
     }
 
-    fn write_flush(&self, flush: Arc<Flush>, later: &mut VecDeque<Job>) {
+    fn write_flush(&self, flush: Arc<Flush>, later: &mut VecDeque<IoJob>) {
         let begun = self.clock.instant();
         // If the core has ended, its log still has everything in the flush.
         if !self.wait_while(|| self.lsm.should_stall_flushes(), later) {
@@ -174,9 +174,9 @@ impl Storekeeper {
             tracing::error!(core = %self.core, error = %failed, "a flush failed; it is kept and tried again");
         }
         let outcome = outcome.map_err(|failed| failed.is_disk_full());
-        (self.on_finished)(Finished::Flushed { outcome, took: self.clock.instant().since(begun) });
+        (self.on_completion)(IoCompletion::Flushed { outcome, took: self.clock.instant().since(begun) });
         if outcome.is_ok() {
-            self.report(Order::Flushed);
+            self.report(MaintenanceCommand::Flushed);
             // This thread frees the flush. Its hints are many small allocations, and freeing them on the core
             // would delay requests.
             self.wait_while(|| Arc::strong_count(&flush) > 1, later);
@@ -185,16 +185,16 @@ impl Storekeeper {
 
     /// Serves reads while the condition holds, and postpones other jobs. Returns false if the core has ended. `later`
     /// may contain the message that says so, and the condition may then hold for ever.
-    fn wait_while(&self, mut goes_on: impl FnMut() -> bool, later: &mut VecDeque<Job>) -> bool {
+    fn wait_while(&self, mut goes_on: impl FnMut() -> bool, later: &mut VecDeque<IoJob>) -> bool {
         while goes_on() {
-            if later.iter().any(|job| matches!(job, Job::End)) {
+            if later.iter().any(|job| matches!(job, IoJob::Exit)) {
                 return false;
             }
-            match self.jobs.recv_timeout(WAIT) {
-                Ok(Job::Fetch(keys)) => self.fetch(keys),
-                Ok(Job::ReadQueue(read)) => self.read_queue(read),
-                Ok(Job::End) | Err(flume::RecvTimeoutError::Disconnected) => {
-                    later.push_front(Job::End);
+            match self.jobs.recv_timeout(POLL_INTERVAL) {
+                Ok(IoJob::Fetch(keys)) => self.fetch(keys),
+                Ok(IoJob::ReadQueue(read)) => self.read_queue(read),
+                Ok(IoJob::Exit) | Err(flume::RecvTimeoutError::Disconnected) => {
+                    later.push_front(IoJob::Exit);
                     return false;
                 }
                 Ok(long) => later.push_back(long),
@@ -213,20 +213,24 @@ mod tests {
 
     use super::*;
 
-    fn storekeeper(folder: &std::path::Path) -> (Storekeeper, flume::Sender<Job>, flume::Receiver<Finished>) {
+    fn io_thread(folder: &std::path::Path) -> (IoThread, flume::Sender<IoJob>, flume::Receiver<IoCompletion>) {
         let lsm = Lsm::open(folder, 1024 * 1024).unwrap();
         let (sender, jobs) = flume::unbounded();
         let (done, finished) = flume::unbounded();
         let on_finished = Box::new(move |job| drop(done.send(job)));
         let (core, clock) = (CoreId(0), Clock::start());
         let (maintenance, _) = flume::unbounded();
-        (Storekeeper { core, clock, ring: Ring::new(16), lsm, jobs, maintenance, on_finished }, sender, finished)
+        (
+            IoThread { core, clock, ring: Ring::new(16), lsm, jobs, maintenance, on_completion: on_finished },
+            sender,
+            finished,
+        )
     }
 
     #[test]
-    fn scans_are_reported_in_their_order_as_memory_and_store_hold_their_keys() {
+    fn scans_complete_in_order_with_unflushed_keys() {
         let folder = tempfile::tempdir().unwrap();
-        let (storekeeper, sender, finished) = storekeeper(folder.path());
+        let (storekeeper, sender, finished) = io_thread(folder.path());
         let (one, other) = (Key::new("a").unwrap(), Key::new("b").unwrap());
         let want = || ScanMode::Digests { max: 10 };
         let of = || Scan {
@@ -241,13 +245,13 @@ mod tests {
             KeyVersions { key: other, versions: None },
         ];
         for scan in [1, 2].map(ScanId) {
-            sender.send(Job::Scan { scan, of: of(), newer: newer.clone() }).unwrap();
+            sender.send(IoJob::Scan { scan, of: of(), newer: newer.clone() }).unwrap();
         }
-        sender.send(Job::End).unwrap();
-        storekeeper.work();
+        sender.send(IoJob::Exit).unwrap();
+        storekeeper.run();
         for scan in [1, 2].map(ScanId) {
             match finished.recv().unwrap() {
-                Finished::Scanned { scan: found, page: Ok(page) } => {
+                IoCompletion::Scanned { scan: found, page: Ok(page) } => {
                     assert_eq!((found, page.digests.len(), &page.digests[0].key), (scan, 1, &one));
                 }
                 other => panic!("{other:?}"),
@@ -256,20 +260,20 @@ mod tests {
     }
 
     #[test]
-    fn a_store_thread_ends_although_its_core_never_released_a_flush() {
+    fn thread_exits_despite_unreleased_flush() {
         let folder = tempfile::tempdir().unwrap();
-        let (storekeeper, sender, _finished) = storekeeper(folder.path());
+        let (storekeeper, sender, _finished) = io_thread(folder.path());
         let mut flush = Flush::default();
         flush.set_position(LogId { start: 1, core: CoreId(0) }, Lsn(1));
         let held = Arc::new(flush);
 
         // The core ends during the flush, and never releases it.
-        let mut later = VecDeque::from([Job::End]);
+        let mut later = VecDeque::from([IoJob::Exit]);
         storekeeper.write_flush(Arc::clone(&held), &mut later);
-        assert!(later.iter().any(|job| matches!(job, Job::End)));
+        assert!(later.iter().any(|job| matches!(job, IoJob::Exit)));
 
-        sender.send(Job::Flush(Arc::clone(&held))).unwrap();
-        sender.send(Job::End).unwrap();
-        storekeeper.work();
+        sender.send(IoJob::Flush(Arc::clone(&held))).unwrap();
+        sender.send(IoJob::Exit).unwrap();
+        storekeeper.run();
     }
 }

@@ -8,7 +8,7 @@ use sloop_wire::ring::Ring;
 use crate::storage::lsm::{Lsm, LsmError};
 
 /// Starts to build the tree of a range from the current contents. The receiver gets the tree, or an error message.
-pub fn begin(lsm: &Lsm, ring: Ring, range: TokenRange) -> flume::Receiver<Result<MerkleSnapshot, String>> {
+pub fn spawn_build(lsm: &Lsm, ring: Ring, range: TokenRange) -> flume::Receiver<Result<MerkleSnapshot, String>> {
     let (made, tree) = flume::bounded(1);
     let (lsm, failures) = (lsm.clone(), made.clone());
     let make = move || {
@@ -67,7 +67,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tree_says_the_same_whether_the_data_is_read_for_it_or_not() {
+    fn stored_trees_match_a_full_scan() {
         let (dir, ring) = (tempfile::tempdir().unwrap(), Ring::new(16));
         let lsm = Lsm::open(dir.path(), 1024 * 1024).unwrap();
         lsm.write_flush(&fixtures::flush(ring, sets(ring)), || {}).unwrap();

@@ -4,5 +4,5 @@ pub mod priority;
 pub mod io_thread;
 pub mod maintenance;
 mod scrub;
-pub use scrub::Scrubbed;
+pub use scrub::ScrubProgress;
 pub mod merkle_snapshot;

@@ -8,13 +8,13 @@
 use rustix::process::nice;
 
 /// The nice value of a store thread, which also serves cold reads. It gets a tenth of a CPU that a core keeps busy.
-pub const STORE: i32 = 10;
+pub const IO_THREAD_NICE: i32 = 10;
 
 /// The nice value of the thread that compacts and scrubs.
-pub const COMPACTION: i32 = 19;
+pub const MAINTENANCE_NICE: i32 = 19;
 
 /// Raises the nice value of this thread, and of threads that it starts later.
-pub fn be_nice(by: i32) {
+pub fn lower_priority(by: i32) {
     if let Err(error) = nice(by) {
         tracing::warn!(%error, "cannot lower the priority of background work: it may slow down requests");
     }

@@ -11,7 +11,7 @@ use sloop_wire::types::{Instant, Now, WallTime};
 use crate::storage::lsm::{FileStatus, Lsm, TreeFile, VerifiedPartition};
 
 /// While clients wait for too long, a scrub that an operator has started rests this many times as long as it has read.
-const RESTS_BUSY: u32 = 20;
+const BUSY_PAUSE_FACTOR: u32 = 20;
 
 #[derive(Debug)]
 enum Step {
@@ -20,45 +20,45 @@ enum Step {
 }
 
 #[derive(Debug)]
-pub(super) enum Found {
+pub(super) enum ScrubResult {
     /// Everything is as it was written. The number is that of the bytes, if a file was read.
-    Sound(u64),
+    Healthy(u64),
     /// A file is not what was written.
-    DamagedFile { path: PathBuf, bytes: u64 },
+    CorruptFile { path: PathBuf, bytes: u64 },
     /// Some sets of the partition cannot be read.
     Unreadable(Partition),
     /// All sets can be read, and their Merkle tree is another one than that of the store.
-    WrongTree(Partition, Box<VerifiedPartition>),
+    MerkleMismatch(Partition, Box<VerifiedPartition>),
 }
 
-impl Found {
+impl ScrubResult {
     pub(super) fn bytes(&self) -> u64 {
         match self {
-            Found::Sound(bytes) | Found::DamagedFile { bytes, .. } => *bytes,
-            Found::Unreadable(_) | Found::WrongTree(..) => 0,
+            ScrubResult::Healthy(bytes) | ScrubResult::CorruptFile { bytes, .. } => *bytes,
+            ScrubResult::Unreadable(_) | ScrubResult::MerkleMismatch(..) => 0,
         }
     }
 }
 
 /// How far a scrub has come, and what it has found.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
-pub struct Scrubbed {
+pub struct ScrubProgress {
     /// When the scrub began; `None` if there was none since the start.
-    pub begun_at: Option<WallTime>,
+    pub started_at: Option<WallTime>,
     /// When it ended; `None` while it runs.
-    pub ended_at: Option<WallTime>,
+    pub finished_at: Option<WallTime>,
     /// Files and partitions that are read, and all of them.
     pub done: usize,
     /// See [`Scrubbed::done`].
-    pub all: usize,
+    pub total: usize,
     /// Bytes of the files that are read.
     pub bytes: u64,
     /// Files that are not what was written.
-    pub damaged_files: usize,
+    pub corrupt_files: usize,
     /// Partitions of which some sets cannot be read.
     pub unreadable_partitions: usize,
     /// Partitions whose Merkle tree was not that of their sets.
-    pub wrong_trees: BTreeSet<Partition>,
+    pub merkle_mismatches: BTreeSet<Partition>,
 }
 
 /// The scrub in progress, or the wait for the next one.
@@ -68,92 +68,93 @@ pub(super) struct Scrub {
     seed: u64,
     steps: VecDeque<Step>,
     /// An operator waits for the scrub.
-    is_ordered: bool,
+    is_manual: bool,
     /// When the next step is due; `None` if there is none.
     pub(super) next_at: Option<Instant>,
-    begun_at: Instant,
-    pub(super) scrubbed: Scrubbed,
+    started_at: Instant,
+    pub(super) progress: ScrubProgress,
 }
 
 impl Scrub {
     /// The first scrub begins at once, and takes its time.
     pub(super) fn new(now: Instant, interval: Option<Duration>, seed: u64) -> Scrub {
         let next_at = interval.map(|_| now);
-        let (steps, scrubbed) = (VecDeque::new(), Scrubbed::default());
-        Scrub { interval, seed, steps, is_ordered: false, next_at, begun_at: now, scrubbed }
+        let (steps, scrubbed) = (VecDeque::new(), ScrubProgress::default());
+        Scrub { interval, seed, steps, is_manual: false, next_at, started_at: now, progress: scrubbed }
     }
 
-    pub(super) fn begin(&mut self, now: Now, files: Vec<TreeFile>, ring: Ring, is_ordered: bool) {
+    pub(super) fn start(&mut self, now: Now, files: Vec<TreeFile>, ring: Ring, is_ordered: bool) {
         let partitions = (0..ring.partitions()).map(Partition);
         self.steps = files.into_iter().map(Step::File).chain(partitions.map(Step::Partition)).collect();
         if !is_ordered {
             let first = self.seed % self.steps.len() as u64;
             self.steps.rotate_left(usize::try_from(first).expect("an index of the steps"));
         }
-        (self.is_ordered, self.begun_at, self.next_at) = (is_ordered, now.instant, Some(now.instant));
-        self.scrubbed = Scrubbed { begun_at: Some(now.wall), all: self.steps.len(), ..Scrubbed::default() };
+        (self.is_manual, self.started_at, self.next_at) = (is_ordered, now.instant, Some(now.instant));
+        self.progress =
+            ScrubProgress { started_at: Some(now.wall), total: self.steps.len(), ..ScrubProgress::default() };
     }
 
     /// Reads the next file or partition. If there is none, a scrub begins.
-    pub(super) fn step(&mut self, now: Now, lsm: &Lsm, ring: Ring) -> Found {
+    pub(super) fn step(&mut self, now: Now, lsm: &Lsm, ring: Ring) -> ScrubResult {
         if self.steps.is_empty() {
-            self.begin(now, lsm.files(), ring, false);
+            self.start(now, lsm.files(), ring, false);
         }
-        self.scrubbed.done += 1;
+        self.progress.done += 1;
         match self.steps.pop_front() {
-            Some(Step::File(file)) => self.count(check_file(file)),
+            Some(Step::File(file)) => self.record(check_file(file)),
             Some(Step::Partition(partition)) => self.check(partition, lsm, ring),
-            None => Found::Sound(0),
+            None => ScrubResult::Healthy(0),
         }
     }
 
     /// Checks the sets of a partition against its Merkle tree.
-    pub(super) fn check(&mut self, partition: Partition, lsm: &Lsm, ring: Ring) -> Found {
-        self.count(check_partition(lsm, ring, partition))
+    pub(super) fn check(&mut self, partition: Partition, lsm: &Lsm, ring: Ring) -> ScrubResult {
+        self.record(check_partition(lsm, ring, partition))
     }
 
-    fn count(&mut self, found: Found) -> Found {
-        let scrubbed = &mut self.scrubbed;
+    fn record(&mut self, found: ScrubResult) -> ScrubResult {
+        let scrubbed = &mut self.progress;
         scrubbed.bytes += found.bytes();
         match &found {
-            Found::Sound(_) => {}
-            Found::DamagedFile { .. } => scrubbed.damaged_files += 1,
-            Found::Unreadable(_) => scrubbed.unreadable_partitions += 1,
-            Found::WrongTree(partition, _) => _ = scrubbed.wrong_trees.insert(*partition),
+            ScrubResult::Healthy(_) => {}
+            ScrubResult::CorruptFile { .. } => scrubbed.corrupt_files += 1,
+            ScrubResult::Unreadable(_) => scrubbed.unreadable_partitions += 1,
+            ScrubResult::MerkleMismatch(partition, _) => _ = scrubbed.merkle_mismatches.insert(*partition),
         }
         found
     }
 
     /// A step that was due at [`Scrub::next_at`] has ended now: sets the time of the next one.
-    pub(super) fn rest(&mut self, Now { instant: now, wall }: Now, is_calm: bool) {
+    pub(super) fn schedule_next(&mut self, Now { instant: now, wall }: Now, is_calm: bool) {
         let took = now.since(self.next_at.unwrap_or(now));
         if self.steps.is_empty() {
-            self.scrubbed.ended_at = Some(wall);
-            self.is_ordered = false;
-            self.next_at = self.interval.map(|interval| (self.begun_at + interval).max(now));
+            self.progress.finished_at = Some(wall);
+            self.is_manual = false;
+            self.next_at = self.interval.map(|interval| (self.started_at + interval).max(now));
             return;
         }
         let rest = match self.interval {
-            _ if self.is_ordered => took * if is_calm { 1 } else { RESTS_BUSY },
-            interval => interval.unwrap_or_default() / u32::try_from(self.scrubbed.all).unwrap_or(u32::MAX).max(1),
+            _ if self.is_manual => took * if is_calm { 1 } else { BUSY_PAUSE_FACTOR },
+            interval => interval.unwrap_or_default() / u32::try_from(self.progress.total).unwrap_or(u32::MAX).max(1),
         };
         self.next_at = Some(now + rest);
     }
 }
 
-fn check_file(file: TreeFile) -> Found {
+fn check_file(file: TreeFile) -> ScrubResult {
     match file.verify() {
-        Ok(FileStatus::Intact(bytes)) => Found::Sound(bytes),
-        Ok(FileStatus::Deleted) => Found::Sound(0),
-        Ok(FileStatus::Corrupt(bytes)) => Found::DamagedFile { path: file.path, bytes },
+        Ok(FileStatus::Intact(bytes)) => ScrubResult::Healthy(bytes),
+        Ok(FileStatus::Deleted) => ScrubResult::Healthy(0),
+        Ok(FileStatus::Corrupt(bytes)) => ScrubResult::CorruptFile { path: file.path, bytes },
         Err(error) => {
             tracing::error!(path = %file.path.display(), %error, "cannot read a file of the store");
-            Found::DamagedFile { path: file.path, bytes: 0 }
+            ScrubResult::CorruptFile { path: file.path, bytes: 0 }
         }
     }
 }
 
-fn check_partition(lsm: &Lsm, ring: Ring, partition: Partition) -> Found {
+fn check_partition(lsm: &Lsm, ring: Ring, partition: Partition) -> ScrubResult {
     // Only this thread compacts, and flushes must not wait for the whole partition. The next regular step of
     // compaction reports a failure.
     let mut is_failing = false;
@@ -163,12 +164,12 @@ fn check_partition(lsm: &Lsm, ring: Ring, partition: Partition) -> Found {
         }
     };
     match lsm.verify_partition(ring, partition, compact) {
-        Ok(checked) if checked.stored == checked.computed => Found::Sound(0),
-        Ok(checked) => Found::WrongTree(partition, Box::new(checked)),
-        Err(error) if error.is_corruption() => Found::Unreadable(partition),
+        Ok(checked) if checked.stored == checked.computed => ScrubResult::Healthy(0),
+        Ok(checked) => ScrubResult::MerkleMismatch(partition, Box::new(checked)),
+        Err(error) if error.is_corruption() => ScrubResult::Unreadable(partition),
         Err(error) => {
             tracing::error!(%partition, %error, "cannot check a partition: retrying in the next scrub");
-            Found::Sound(0)
+            ScrubResult::Healthy(0)
         }
     }
 }
@@ -186,17 +187,17 @@ mod tests {
     /// The times of all steps of a round, if each step takes a second.
     fn steps(scrub: &mut Scrub, lsm: &Lsm, is_calm: bool) -> Vec<Instant> {
         let mut times = Vec::new();
-        while scrub.scrubbed.ended_at.is_none() {
+        while scrub.progress.finished_at.is_none() {
             let now = scrub.next_at.unwrap();
             times.push(now);
-            assert!(matches!(scrub.step(at(now), lsm, Ring::new(16)), Found::Sound(_)));
-            scrub.rest(at(now + Duration::from_secs(1)), is_calm);
+            assert!(matches!(scrub.step(at(now), lsm, Ring::new(16)), ScrubResult::Healthy(_)));
+            scrub.schedule_next(at(now + Duration::from_secs(1)), is_calm);
         }
         times
     }
 
     #[test]
-    fn a_scrub_is_spread_over_its_interval_and_one_that_is_ordered_begins_at_once() {
+    fn periodic_scrub_is_paced_and_manual_is_not() {
         let folder = tempfile::tempdir().unwrap();
         let lsm = Lsm::open(folder.path(), 1024 * 1024).unwrap();
         let mut scrub = Scrub::new(Instant(0), Some(WEEK), 7);
@@ -207,7 +208,7 @@ mod tests {
 
         let now = scrub.next_at.unwrap();
         for (is_calm, rest) in [(true, 1), (false, 20)] {
-            scrub.begin(at(now), lsm.files(), Ring::new(16), true);
+            scrub.start(at(now), lsm.files(), Ring::new(16), true);
             let times = steps(&mut scrub, &lsm, is_calm);
             assert_eq!(times[1].since(times[0]), Duration::from_secs(1 + rest));
         }

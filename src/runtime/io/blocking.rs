@@ -27,16 +27,16 @@ use crate::signal::Signal;
 #[derive(Clone, Debug)]
 pub(crate) struct Blocking {
     /// Writes group commits.
-    log: IoThread,
+    log: BlockingThread,
     /// Creates segments.
-    segments: IoThread,
+    segments: BlockingThread,
 }
 
 /// An open file, and the thread that does its I/O.
 #[derive(Debug)]
 pub(crate) struct BlockingFile {
     file: Arc<File>,
-    thread: IoThread,
+    thread: BlockingThread,
 }
 
 impl Backend for Blocking {
@@ -45,8 +45,8 @@ impl Backend for Blocking {
     type Error = io::Error;
 
     fn run<T>(core: CoreId, main: impl AsyncFnOnce(Blocking) -> T) -> io::Result<T> {
-        let log = IoThread::start(format!("log-{core}"))?;
-        let segments = IoThread::start(format!("segments-{core}"))?;
+        let log = BlockingThread::start(format!("log-{core}"))?;
+        let segments = BlockingThread::start(format!("segments-{core}"))?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         Ok(LocalSet::new().block_on(&runtime, main(Blocking { log, segments })))
     }
@@ -58,13 +58,13 @@ impl Backend for Blocking {
     async fn sleep(duration: Duration) {
         // tokio would round a shorter pause up, and slow down every group commit of a store under slight pressure.
         if duration < Duration::from_millis(1) {
-            Blocking::give_way().await;
+            Blocking::yield_to_io().await;
         } else {
             tokio::time::sleep(duration).await;
         }
     }
 
-    async fn give_way() {
+    async fn yield_to_io() {
         tokio::task::yield_now().await;
     }
 
@@ -135,7 +135,7 @@ fn open(path: &Path, mode: OpenMode) -> io::Result<File> {
 impl Watch for AsyncFd<OwnedFd> {
     async fn ready(&mut self, nudge: &Signal) -> io::Result<bool> {
         // Under load the set is never empty for long. Without this, a completed write could wait for many iterations.
-        Blocking::give_way().await;
+        Blocking::yield_to_io().await;
         let nudged = async {
             nudge.wait().await;
             Ok(false)
@@ -154,12 +154,12 @@ impl Watch for AsyncFd<OwnedFd> {
 
 /// A thread that runs blocking calls in order. It ends when the last handle is dropped.
 #[derive(Clone, Debug)]
-struct IoThread {
+struct BlockingThread {
     calls: flume::Sender<Box<dyn FnOnce() + Send>>,
 }
 
-impl IoThread {
-    fn start(name: String) -> io::Result<IoThread> {
+impl BlockingThread {
+    fn start(name: String) -> io::Result<BlockingThread> {
         // The queue is short: each task of a core waits for its call before it makes another.
         let (calls, queue) = flume::unbounded::<Box<dyn FnOnce() + Send>>();
         std::thread::Builder::new().name(name).spawn(move || {
@@ -167,7 +167,7 @@ impl IoThread {
                 call();
             }
         })?;
-        Ok(IoThread { calls })
+        Ok(BlockingThread { calls })
     }
 
     /// Runs `call` on the thread, and repeats it if a signal interrupts it.

@@ -69,7 +69,7 @@ pub(crate) trait Backend: Clone + 'static {
     async fn sleep(duration: Duration);
 
     /// Yields until the executor has submitted pending I/O, and woken the tasks whose I/O has completed.
-    async fn give_way();
+    async fn yield_to_io();
 
     /// Registers an epoll set with the executor.
     fn watch(set: OwnedFd) -> io::Result<Self::Watch>;

@@ -6,7 +6,7 @@ use io_uring::{IoUring, Probe, opcode};
 
 /// Why io_uring cannot be used.
 #[derive(Debug, thiserror::Error)]
-pub enum Refused {
+pub enum UringError {
     /// A system setting or a container's seccomp filter forbids it.
     #[error(
         "the kernel does not allow io_uring here (EPERM): set sysctl kernel.io_uring_disabled=0, or allow io_uring \
@@ -24,41 +24,41 @@ pub enum Refused {
     #[error(
         "this user may lock {limit} of memory, but a core needs 512 KiB: raise the limit (ulimit -l, LimitMEMLOCK=)"
     )]
-    MemlockLeast { limit: String },
+    MemlockTooLow { limit: String },
     #[error("io_uring cannot be used: {0}")]
     Other(io::Error),
 }
 
-impl Refused {
+impl UringError {
     /// Explains an error of an io_uring system call.
-    pub fn from_io(error: io::Error) -> Refused {
+    pub fn from_io(error: io::Error) -> UringError {
         use rustix::io::Errno;
         match Errno::from_io_error(&error) {
-            Some(Errno::PERM | Errno::ACCESS) => Refused::Forbidden,
-            Some(Errno::NOSYS | Errno::INVAL) => Refused::Missing,
-            Some(Errno::NOMEM) => Refused::Memlock { limit: readable(memlock_bytes()) },
-            _ => Refused::Other(error),
+            Some(Errno::PERM | Errno::ACCESS) => UringError::Forbidden,
+            Some(Errno::NOSYS | Errno::INVAL) => UringError::Missing,
+            Some(Errno::NOMEM) => UringError::Memlock { limit: format_limit(memlock_bytes()) },
+            _ => UringError::Other(error),
         }
     }
 }
 
 /// Tries each of the three system calls of io_uring, because a seccomp filter may deny any of them.
-pub(crate) fn io_uring() -> Result<(), Refused> {
-    lockable(memlock_bytes())?;
-    let ring = IoUring::new(8).map_err(Refused::from_io)?;
-    ring.submit().map_err(Refused::from_io)?;
+pub(crate) fn io_uring() -> Result<(), UringError> {
+    check_memlock(memlock_bytes())?;
+    let ring = IoUring::new(8).map_err(UringError::from_io)?;
+    ring.submit().map_err(UringError::from_io)?;
     let mut supported = Probe::new();
-    ring.submitter().register_probe(&mut supported).map_err(Refused::from_io)?;
+    ring.submitter().register_probe(&mut supported).map_err(UringError::from_io)?;
     // This operation was added in Linux 5.8, after all of those that glommio requires.
-    if supported.is_supported(opcode::Tee::CODE) { Ok(()) } else { Err(Refused::Missing) }
+    if supported.is_supported(opcode::Tee::CODE) { Ok(()) } else { Err(UringError::Missing) }
 }
 
 /// With less locked memory, glommio creates no executor.
-const MEMLOCK_LEAST: u64 = 512 * 1024;
+const MIN_MEMLOCK: u64 = 512 * 1024;
 
-fn lockable(limit: Option<u64>) -> Result<(), Refused> {
+fn check_memlock(limit: Option<u64>) -> Result<(), UringError> {
     match limit {
-        Some(bytes) if bytes < MEMLOCK_LEAST => Err(Refused::MemlockLeast { limit: readable(limit) }),
+        Some(bytes) if bytes < MIN_MEMLOCK => Err(UringError::MemlockTooLow { limit: format_limit(limit) }),
         _ => Ok(()),
     }
 }
@@ -67,7 +67,7 @@ fn memlock_bytes() -> Option<u64> {
     rustix::process::getrlimit(rustix::process::Resource::Memlock).current
 }
 
-fn readable(limit: Option<u64>) -> String {
+fn format_limit(limit: Option<u64>) -> String {
     limit.map_or_else(|| "unlimited".to_owned(), |bytes| format!("{} KiB", bytes / 1024))
 }
 
@@ -76,10 +76,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_memlock_limit_that_no_executor_runs_under_says_what_to_raise() {
-        let refused = lockable(Some(64 * 1024)).unwrap_err().to_string();
+    fn low_memlock_error_names_the_limit() {
+        let refused = check_memlock(Some(64 * 1024)).unwrap_err().to_string();
         assert!(refused.contains("64 KiB") && refused.contains("ulimit -l"), "{refused}");
-        assert!(lockable(Some(8 * 1024 * 1024)).is_ok());
-        assert!(lockable(None).is_ok());
+        assert!(check_memlock(Some(8 * 1024 * 1024)).is_ok());
+        assert!(check_memlock(None).is_ok());
     }
 }

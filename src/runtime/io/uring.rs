@@ -18,7 +18,7 @@ use rustix::event::epoll::{self, CreateFlags, EventData, EventFlags};
 use rustix::fs::OFlags;
 use sloop_wire::types::CoreId;
 
-use super::probe::{self, Refused};
+use super::probe::{self, UringError};
 use super::{Backend, OpenMode, Watch};
 use crate::signal::Signal;
 
@@ -33,11 +33,11 @@ pub(crate) struct Uring;
 impl Backend for Uring {
     type Watch = RingWatch;
     type File = DmaFile;
-    type Error = Refused;
+    type Error = UringError;
 
-    fn run<T>(_: CoreId, main: impl AsyncFnOnce(Uring) -> T) -> Result<T, Refused> {
+    fn run<T>(_: CoreId, main: impl AsyncFnOnce(Uring) -> T) -> Result<T, UringError> {
         probe::io_uring()?;
-        let executor = builder().make().map_err(|error| Refused::from_io(cause(error)))?;
+        let executor = builder().make().map_err(|error| UringError::from_io(to_io_error(error)))?;
         Ok(executor.run(main(Uring)))
     }
 
@@ -50,7 +50,7 @@ impl Backend for Uring {
     }
 
     /// glommio submits and completes I/O only if no task is ready.
-    async fn give_way() {
+    async fn yield_to_io() {
         // The timer has its own task, because a signal could wake the caller before the executor has polled its I/O.
         glommio::spawn_local(async {
             let (mut pause, mut has_yielded) = (Duration::from_micros(1), false);
@@ -82,27 +82,27 @@ impl Backend for Uring {
             OpenMode::Durable => options.custom_flags(OFlags::DSYNC.bits().cast_signed()),
             OpenMode::CreateNew => options.create_new(true),
         };
-        options.dma_open(path).await.map_err(cause)
+        options.dma_open(path).await.map_err(to_io_error)
     }
 
     async fn write_at(&self, file: &DmaFile, bytes: &[u8], offset: u64) -> io::Result<usize> {
         // Each write gets its own buffer, because glommio has a pool of registered memory for small ones.
         let mut buffer = file.alloc_dma_buffer(bytes.len());
         buffer.as_bytes_mut().copy_from_slice(bytes);
-        file.write_rc_at(Rc::new(buffer), offset).await.map_err(cause)
+        file.write_rc_at(Rc::new(buffer), offset).await.map_err(to_io_error)
     }
 
     async fn read_at(&self, file: &DmaFile, length: usize, offset: u64) -> io::Result<Vec<u8>> {
-        Ok(file.read_at_aligned(offset, length).await.map_err(cause)?.to_vec())
+        Ok(file.read_at_aligned(offset, length).await.map_err(to_io_error)?.to_vec())
     }
 
     async fn sync_data(&self, file: &DmaFile) -> io::Result<()> {
-        file.fdatasync().await.map_err(cause)
+        file.fdatasync().await.map_err(to_io_error)
     }
 
     async fn sync_directory(&self, path: &Path) -> io::Result<()> {
-        let directory = Directory::open(path).await.map_err(cause)?;
-        let synced = directory.sync().await.map_err(cause);
+        let directory = Directory::open(path).await.map_err(to_io_error)?;
+        let synced = directory.sync().await.map_err(to_io_error);
         let _ = directory.close().await;
         synced
     }
@@ -113,7 +113,7 @@ impl Backend for Uring {
     }
 
     async fn remove(&self, path: &Path) -> io::Result<()> {
-        glommio::io::remove(path).await.map_err(cause)
+        glommio::io::remove(path).await.map_err(to_io_error)
     }
 }
 
@@ -121,7 +121,7 @@ fn builder() -> LocalExecutorBuilder {
     LocalExecutorBuilder::default().ring_depth(128).io_memory(64 * 1024).preempt_timer(PREEMPT_NEVER)
 }
 
-fn cause(error: GlommioError<()>) -> io::Error {
+fn to_io_error(error: GlommioError<()>) -> io::Error {
     match error.raw_os_error() {
         Some(code) => io::Error::from_raw_os_error(code),
         None => error.into(),
@@ -145,17 +145,17 @@ impl Watch for RingWatch {
         self.set_muted(false);
         // A kept poll that is over would return at once, and no other task would run.
         poll_fn(|context| {
-            self.armed.take_if(|armed| is_over(armed, context));
+            self.armed.take_if(|armed| has_completed(armed, context));
             Poll::Ready(())
         })
         .await;
         let mut armed = match self.armed.take() {
             Some(armed) => armed,
-            None => poll_of(&self.outer)?,
+            None => as_pollable(&self.outer)?,
         };
         let has_events = poll_fn(|context| match nudge.poll_raised(context) {
             true => Poll::Ready(false),
-            false if is_over(&mut armed, context) => Poll::Ready(true),
+            false if has_completed(&mut armed, context) => Poll::Ready(true),
             false => Poll::Pending,
         });
         let has_events = has_events.await;
@@ -182,14 +182,14 @@ impl RingWatch {
 }
 
 /// glommio cannot wait for a plain file descriptor, but its streams poll before they read.
-fn poll_of(descriptor: &OwnedFd) -> io::Result<TcpStream> {
+fn as_pollable(descriptor: &OwnedFd) -> io::Result<TcpStream> {
     let stream = std::net::TcpStream::from(descriptor.try_clone()?);
     Ok(TcpStream::from(socket2::Socket::from(stream)))
 }
 
 /// Whether the poll has completed. The descriptor is not a socket and cannot be read, so from then on reads fail at
 /// once.
-fn is_over(armed: &mut TcpStream, context: &mut Context) -> bool {
+fn has_completed(armed: &mut TcpStream, context: &mut Context) -> bool {
     Pin::new(armed).poll_read(context, &mut []).is_ready()
 }
 
@@ -211,14 +211,14 @@ mod tests {
 
     /// Threads that share one CPU until they are dropped. With three of them, an executor waits longer than
     /// one time slice.
-    struct Rivals {
+    struct CpuHogs {
         cpu: CpuSet,
         done: Arc<AtomicBool>,
         threads: Vec<JoinHandle<()>>,
     }
 
-    impl Rivals {
-        fn begin() -> Rivals {
+    impl CpuHogs {
+        fn start() -> CpuHogs {
             let mut cpu = CpuSet::new();
             cpu.set(sched_getcpu());
             let done = Arc::new(AtomicBool::new(false));
@@ -231,11 +231,11 @@ mod tests {
                 };
                 std::thread::Builder::new().name("rival".to_owned()).spawn(spin).unwrap()
             });
-            Rivals { cpu, threads: threads.collect(), done }
+            CpuHogs { cpu, threads: threads.collect(), done }
         }
     }
 
-    impl Drop for Rivals {
+    impl Drop for CpuHogs {
         fn drop(&mut self) {
             self.done.store(true, Ordering::Relaxed);
             self.threads.drain(..).for_each(|thread| thread.join().unwrap());
@@ -244,15 +244,15 @@ mod tests {
 
     #[test]
     #[ignore = "needs io_uring"]
-    fn an_executor_that_waits_for_its_processor_goes_on() {
-        let rivals = Rivals::begin();
+    fn executor_makes_progress_on_a_contended_cpu() {
+        let rivals = CpuHogs::start();
         let (step, steps) = flume::unbounded();
         let cpu = rivals.cpu;
         let work = move || async move {
             sched_setaffinity(None, &cpu).unwrap();
             for _ in 0..20 {
                 for _ in 0..1_000 {
-                    Uring::give_way().await;
+                    Uring::yield_to_io().await;
                 }
                 step.send(()).unwrap();
             }
@@ -266,8 +266,8 @@ mod tests {
 
     #[test]
     #[ignore = "needs io_uring"]
-    fn an_executor_that_sleeps_with_work_to_do_is_woken_from_outside() {
-        let rivals = Rivals::begin();
+    fn watchdog_wakes_a_stalled_executor() {
+        let rivals = CpuHogs::start();
         let (heartbeats, stalls) = (Arc::new(Heartbeats::new(1)), Arc::<AtomicU64>::default());
         let (ended, has_ended) = flume::bounded(1);
         let (beating, counted) = (Arc::clone(&heartbeats), Arc::clone(&stalls));
@@ -275,17 +275,17 @@ mod tests {
         let work = move || async move {
             sched_setaffinity(None, &cpu).unwrap();
             let waker = poll_fn(|context| Poll::Ready(context.waker().clone())).await;
-            beating.set_alarm(CORE, waker, Counter::from_arc(Arc::clone(&counted)));
+            beating.register_waker(CORE, waker, Counter::from_arc(Arc::clone(&counted)));
             while counted.load(Ordering::Relaxed) == 0 {
                 beating.beat(CORE);
-                Uring::give_way().await;
+                Uring::yield_to_io().await;
             }
             ended.send(()).unwrap();
         };
         // With this timer, an executor beside such threads falls asleep within seconds.
         let executor = builder().preempt_timer(Duration::from_millis(5)).spawn(work).unwrap();
         let is_woken = (0..1_000).any(|_| {
-            heartbeats.wake_late();
+            heartbeats.wake_stalled();
             has_ended.recv_timeout(Duration::from_millis(20)).is_ok()
         });
         drop(rivals);
@@ -295,7 +295,7 @@ mod tests {
 
     #[test]
     #[ignore = "needs io_uring"]
-    fn a_task_gives_way_although_a_signal_has_woken_it() {
+    fn yield_polls_io_despite_a_pending_wakeup() {
         let executor = builder().make().unwrap();
         executor.run(async {
             // Only a pass of the executor ends this timer, like a write to the log.
@@ -310,7 +310,7 @@ mod tests {
             while clock.instant().since(Default::default()) <= timer {}
 
             poll_fn(|context| Poll::Ready(context.waker().clone())).await.wake();
-            Uring::give_way().await;
+            Uring::yield_to_io().await;
             assert!(has_passed.get());
             task.await;
         });

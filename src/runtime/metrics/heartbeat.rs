@@ -13,13 +13,13 @@ use sloop_wire::types::{CoreId, NodeId};
 use tokio::sync::watch;
 
 /// A core without a heartbeat for this long hangs. An idle core has twenty heartbeats in this time.
-pub const SILENCE_MAX: Duration = Duration::from_secs(2);
+pub const LIVENESS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A core without a heartbeat for this long is late: two heartbeats of an idle core.
-const LATE_MS: u64 = 200;
+const STALL_THRESHOLD_MS: u64 = 200;
 
-/// Time between two calls of [`Heartbeats::wake_late`].
-pub const LATE_PERIOD: Duration = Duration::from_millis(100);
+/// Time between two calls of [`Heartbeats::wake_stalled`].
+pub const WATCHDOG_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The heartbeats of all cores, and what each core reports with them.
 #[derive(Debug)]
@@ -31,24 +31,24 @@ pub struct Heartbeats {
 #[derive(Debug, Default)]
 struct Heartbeat {
     /// In milliseconds since `started`.
-    beaten_at: AtomicU64,
-    writes_stopped: AtomicBool,
+    last_beat_ms: AtomicU64,
+    wal_failed: AtomicBool,
     disk_full: AtomicBool,
     /// Whether the core has written to its log since [`Heartbeats::take_appended`].
     has_appended: AtomicBool,
     /// The state of the links to each peer, sorted by node.
     links: watch::Sender<Vec<(NodeId, LinkState)>>,
-    alarm: OnceLock<Alarm>,
+    watchdog: OnceLock<Watchdog>,
 }
 
 /// How another thread wakes a core.
 #[derive(Debug)]
-struct Alarm {
+struct Watchdog {
     waker: Waker,
     /// Counts how often the core was late.
     stalls: Counter,
     /// When the core was last woken, in milliseconds since `started`.
-    rung_at: AtomicU64,
+    woken_at_ms: AtomicU64,
 }
 
 /// The state of the links to one peer, from best to worst.
@@ -80,34 +80,34 @@ impl Heartbeats {
     }
 
     pub fn beat(&self, core: CoreId) {
-        self.heartbeats[core.index()].beaten_at.store(self.uptime_ms(), Ordering::Relaxed);
+        self.heartbeats[core.index()].last_beat_ms.store(self.uptime_ms(), Ordering::Relaxed);
     }
 
-    /// From now on, [`Heartbeats::wake_late`] wakes the core with this waker, which may belong to any task of its
+    /// From now on, [`Heartbeats::wake_stalled`] wakes the core with this waker, which may belong to any task of its
     /// executor, and counts its stalls.
-    pub fn set_alarm(&self, core: CoreId, waker: Waker, stalls: Counter) {
-        let alarm = Alarm { waker, stalls, rung_at: AtomicU64::new(0) };
-        self.heartbeats[core.index()].alarm.get_or_init(|| alarm);
+    pub fn register_waker(&self, core: CoreId, waker: Waker, stalls: Counter) {
+        let alarm = Watchdog { waker, stalls, woken_at_ms: AtomicU64::new(0) };
+        self.heartbeats[core.index()].watchdog.get_or_init(|| alarm);
     }
 
     /// Wakes every core that is late. glommio 0.9 can put an executor to sleep that has tasks to run, and then only
     /// another thread can wake it (docs/ARCHITECTURE.md, threads).
-    pub fn wake_late(&self) {
-        self.wake_late_at(self.uptime_ms());
+    pub fn wake_stalled(&self) {
+        self.wake_stalled_at(self.uptime_ms());
     }
 
     /// The core accepts no more writes, for good.
-    pub fn stop_writes(&self, core: CoreId) {
-        self.heartbeats[core.index()].writes_stopped.store(true, Ordering::Relaxed);
+    pub fn set_wal_failed(&self, core: CoreId) {
+        self.heartbeats[core.index()].wal_failed.store(true, Ordering::Relaxed);
     }
 
     /// Records whether the core refuses writes because the disk is full.
-    pub fn show_full(&self, core: CoreId, full: bool) {
+    pub fn set_disk_full(&self, core: CoreId, full: bool) {
         self.heartbeats[core.index()].disk_full.store(full, Ordering::Relaxed);
     }
 
     /// Records the state of the core's links to each peer, sorted by node.
-    pub fn show_links(&self, core: CoreId, states: impl Iterator<Item = (NodeId, LinkState)> + Clone) {
+    pub fn set_links(&self, core: CoreId, states: impl Iterator<Item = (NodeId, LinkState)> + Clone) {
         let links = &self.heartbeats[core.index()].links;
         let has_changed = !states.clone().eq(links.borrow().iter().copied());
         if has_changed {
@@ -125,7 +125,7 @@ impl Heartbeats {
     }
 
     /// Records that the core has completed a write to its log.
-    pub fn note_append(&self, core: CoreId) {
+    pub fn record_append(&self, core: CoreId) {
         self.heartbeats[core.index()].has_appended.store(true, Ordering::Relaxed);
     }
 
@@ -143,13 +143,13 @@ impl Heartbeats {
         u64::try_from(self.started.elapsed().as_millis()).expect("584 million years fit")
     }
 
-    pub fn live(&self) -> Result<(), Unresponsive> {
-        self.live_at(self.uptime_ms())
+    pub fn check_liveness(&self) -> Result<(), Unresponsive> {
+        self.check_liveness_at(self.uptime_ms())
     }
 
     /// Returns the first core whose log has failed.
-    pub fn failed_log(&self) -> Option<CoreId> {
-        self.by_core().find(|(_, heartbeat)| heartbeat.writes_stopped.load(Ordering::Relaxed)).map(|(core, _)| core)
+    pub fn failed_wal(&self) -> Option<CoreId> {
+        self.by_core().find(|(_, heartbeat)| heartbeat.wal_failed.load(Ordering::Relaxed)).map(|(core, _)| core)
     }
 
     /// Whether any core rejects writes because the disk is full.
@@ -157,29 +157,29 @@ impl Heartbeats {
         self.heartbeats.iter().any(|heartbeat| heartbeat.disk_full.load(Ordering::Relaxed))
     }
 
-    fn live_at(&self, now_ms: u64) -> Result<(), Unresponsive> {
-        let silence = |heartbeat: &Heartbeat| now_ms.saturating_sub(heartbeat.beaten_at.load(Ordering::Relaxed));
+    fn check_liveness_at(&self, now_ms: u64) -> Result<(), Unresponsive> {
+        let silence = |heartbeat: &Heartbeat| now_ms.saturating_sub(heartbeat.last_beat_ms.load(Ordering::Relaxed));
         match self.by_core().max_by_key(|(_, heartbeat)| silence(heartbeat)) {
-            Some((core, heartbeat)) if u128::from(silence(heartbeat)) > SILENCE_MAX.as_millis() => {
+            Some((core, heartbeat)) if u128::from(silence(heartbeat)) > LIVENESS_TIMEOUT.as_millis() => {
                 Err(Unresponsive { core, silent_ms: silence(heartbeat) })
             }
             _ => Ok(()),
         }
     }
 
-    fn wake_late_at(&self, now_ms: u64) {
+    fn wake_stalled_at(&self, now_ms: u64) {
         for heartbeat in &self.heartbeats {
-            let Some(alarm) = heartbeat.alarm.get() else { continue };
-            let beaten_at = heartbeat.beaten_at.load(Ordering::Relaxed);
+            let Some(alarm) = heartbeat.watchdog.get() else { continue };
+            let beaten_at = heartbeat.last_beat_ms.load(Ordering::Relaxed);
             let silence = now_ms.saturating_sub(beaten_at);
             // How long the core had been silent when it was last woken.
-            let before = alarm.rung_at.load(Ordering::Relaxed).saturating_sub(beaten_at);
-            if silence <= LATE_MS || silence < 2 * before {
+            let before = alarm.woken_at_ms.load(Ordering::Relaxed).saturating_sub(beaten_at);
+            if silence <= STALL_THRESHOLD_MS || silence < 2 * before {
                 // glommio counts wake-ups until the core handles them, and panics at 32,767. So the pauses double.
                 continue;
             }
             alarm.stalls.increment(u64::from(before == 0));
-            alarm.rung_at.store(now_ms, Ordering::Relaxed);
+            alarm.woken_at_ms.store(now_ms, Ordering::Relaxed);
             alarm.waker.wake_by_ref();
         }
     }
@@ -207,35 +207,35 @@ mod tests {
     }
 
     #[test]
-    fn a_core_that_is_late_is_counted_once_and_woken_until_it_beats() {
+    fn stall_is_counted_once_and_woken_with_backoff() {
         let heartbeats = Heartbeats::new(2);
         let (sleeper, stalls) = (Arc::<Sleeper>::default(), Arc::<AtomicU64>::default());
-        heartbeats.set_alarm(CoreId(1), Arc::clone(&sleeper).into(), Counter::from_arc(Arc::clone(&stalls)));
-        let beat = |at| heartbeats.heartbeats[1].beaten_at.store(at, Ordering::Relaxed);
+        heartbeats.register_waker(CoreId(1), Arc::clone(&sleeper).into(), Counter::from_arc(Arc::clone(&stalls)));
+        let beat = |at| heartbeats.heartbeats[1].last_beat_ms.store(at, Ordering::Relaxed);
         let counts = || (stalls.load(Ordering::Relaxed), sleeper.0.load(Ordering::Relaxed));
 
         beat(1_000);
-        heartbeats.wake_late_at(1_200);
+        heartbeats.wake_stalled_at(1_200);
         assert_eq!(counts(), (0, 0));
-        (1_201..2_000).for_each(|now| heartbeats.wake_late_at(now));
+        (1_201..2_000).for_each(|now| heartbeats.wake_stalled_at(now));
         assert_eq!(counts(), (1, 3), "after 201, 402 and 804 ms");
         let an_hour = 3_600_000;
-        (2_000..an_hour).step_by(100).for_each(|now| heartbeats.wake_late_at(now));
+        (2_000..an_hour).step_by(100).for_each(|now| heartbeats.wake_stalled_at(now));
         assert!(counts().0 == 1 && counts().1 < 20, "{:?}", counts());
 
         beat(an_hour);
-        heartbeats.wake_late_at(an_hour + 200);
-        heartbeats.wake_late_at(an_hour + 300);
+        heartbeats.wake_stalled_at(an_hour + 200);
+        heartbeats.wake_stalled_at(an_hour + 300);
         assert_eq!(counts().0, 2);
     }
 
     #[test]
-    fn a_core_that_stops_turning_is_named() {
+    fn liveness_check_names_the_unresponsive_core() {
         let heartbeats = Heartbeats::new(2);
-        heartbeats.heartbeats[0].beaten_at.store(10_000, Ordering::Relaxed);
-        heartbeats.heartbeats[1].beaten_at.store(7_500, Ordering::Relaxed);
+        heartbeats.heartbeats[0].last_beat_ms.store(10_000, Ordering::Relaxed);
+        heartbeats.heartbeats[1].last_beat_ms.store(7_500, Ordering::Relaxed);
 
-        assert_eq!(heartbeats.live_at(9_000), Ok(()));
-        assert_eq!(heartbeats.live_at(10_000), Err(Unresponsive { core: CoreId(1), silent_ms: 2_500 }));
+        assert_eq!(heartbeats.check_liveness_at(9_000), Ok(()));
+        assert_eq!(heartbeats.check_liveness_at(10_000), Err(Unresponsive { core: CoreId(1), silent_ms: 2_500 }));
     }
 }

@@ -124,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_hot_key_is_found_among_many_cold_ones_and_forgotten_later() {
+    fn hot_key_is_detected_and_later_expires() {
         let (mut sample, hot) = (HotKeys::new(7), Key::new("hot").unwrap());
         let now = Instant(0) + Duration::from_secs(10);
         // The period of this workload divides the sampling interval.

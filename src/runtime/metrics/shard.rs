@@ -124,7 +124,7 @@ const GAUGES: [Row<Stats>; 13] = [
 ];
 
 /// Gauges of the data that the core holds.
-const HELD: [Row<PartitionSummary>; 4] = [
+const DATA_GAUGES: [Row<PartitionSummary>; 4] = [
     ("sloop_keys", "Keys, including deleted keys whose tombstones are not collected yet.", |held| held.keys),
     ("sloop_tombstones", "Keys that have only tombstones.", |held| held.tombstones),
     ("sloop_expiring_keys", "Keys whose values all expire, or have expired.", |held| held.expiring),
@@ -161,15 +161,15 @@ const ROUNDS_HELP: &str = "Rounds of tombstone garbage collection that this core
 pub struct ShardMetrics {
     counters: Vec<(Counter, Read<Stats>)>,
     gauges: [Gauge; GAUGES.len()],
-    held: [Gauge; HELD.len()],
+    data_gauges: [Gauge; DATA_GAUGES.len()],
     divergence_age: Gauge,
-    agreement_age: Gauge,
+    in_sync_age: Gauge,
     repair_left: Gauge,
 }
 
 impl ShardMetrics {
     /// Creates the handles of one core. Needs the recorder of that core.
-    pub fn registered(core: &str) -> ShardMetrics {
+    pub fn register(core: &str) -> ShardMetrics {
         let own = &[("core", core.to_owned())];
         let labelled = LABELLED_COUNTERS.map(|(name, help, (label, value), read)| {
             (counter(name, help, &[("core", core.to_owned()), (label, value.to_owned())]), read)
@@ -179,7 +179,7 @@ impl ShardMetrics {
         ShardMetrics {
             counters: counters.into_iter().chain(labelled).collect(),
             gauges: GAUGES.map(|(name, help, _)| gauge(name, help)),
-            held: HELD.map(|(name, help, _)| gauge(name, help)),
+            data_gauges: DATA_GAUGES.map(|(name, help, _)| gauge(name, help)),
             divergence_age: gauge(
                 "sloop_out_of_sync_seconds",
                 "How long the oldest known difference to another owner has lasted.",
@@ -188,7 +188,7 @@ impl ShardMetrics {
                 "sloop_repair_left_seconds",
                 "Time until all copies are in sync; 0 for nothing to repair, NaN while that is not known.",
             ),
-            agreement_age: gauge(
+            in_sync_age: gauge(
                 "sloop_in_sync_age_seconds",
                 "Time since all shared partitions were last in sync with all owners.",
             ),
@@ -196,21 +196,21 @@ impl ShardMetrics {
     }
 
     /// Updates all metrics. `repair_left` is the time until all copies are in sync, if that is known.
-    pub fn show(&self, now: Instant, held: &PartitionSummary, stats: &Stats, repair_left: Option<Duration>) {
+    pub fn publish(&self, now: Instant, held: &PartitionSummary, stats: &Stats, repair_left: Option<Duration>) {
         for (counter, read) in &self.counters {
             counter.absolute(read(stats));
         }
         for (gauge, (.., read)) in self.gauges.iter().zip(GAUGES) {
             gauge.set(read(stats) as f64);
         }
-        for (gauge, (.., read)) in self.held.iter().zip(HELD) {
+        for (gauge, (.., read)) in self.data_gauges.iter().zip(DATA_GAUGES) {
             gauge.set(read(held) as f64);
         }
         self.divergence_age.set(stats.differing_since.map_or(0.0, |since| now.since(since).as_secs_f64()));
         let unknown = if stats.leaves_differing == 0 { 0.0 } else { f64::NAN };
         self.repair_left.set(repair_left.map_or(unknown, |left| left.as_secs_f64()));
         // The clock of a process starts at zero.
-        self.agreement_age.set(now.since(stats.agreed_at.unwrap_or_default()).as_secs_f64());
+        self.in_sync_age.set(now.since(stats.agreed_at.unwrap_or_default()).as_secs_f64());
     }
 }
 

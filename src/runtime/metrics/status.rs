@@ -16,7 +16,7 @@ const RATE_TIME: Duration = Duration::from_secs(30);
 
 /// How much data a core or a node holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
-pub struct Holding {
+pub struct NodeStatus {
     /// Keys, including those with only tombstones.
     pub keys: u64,
     /// Keys with only tombstones.
@@ -33,7 +33,7 @@ pub struct Holding {
     pub out_of_sync_partitions: u64,
     /// Pairs of a partition and an owner to copy it from, in the current layout change.
     pub transfers: u64,
-    /// Those of [`Holding::transfers`] that are not complete.
+    /// Those of [`NodeStatus::transfers`] that are not complete.
     pub transfers_left: u64,
     /// Bytes that layout changes have copied since the start.
     pub transfers_bytes: u64,
@@ -53,15 +53,15 @@ pub struct Holding {
     pub in_sync_age: Option<Duration>,
 }
 
-/// The number of fields of [`Holding`] that are counts, and those that are ages.
+/// The number of fields of [`NodeStatus`] that are counts, and those that are ages.
 const COUNTS: usize = 15;
 const AGES: usize = 2;
 
-impl Holding {
+impl NodeStatus {
     /// What one core holds, from the summary of its trees and the counters of its shard.
-    pub fn of(now: Instant, held: PartitionSummary, stats: &Stats) -> Holding {
+    pub fn of(now: Instant, held: PartitionSummary, stats: &Stats) -> NodeStatus {
         let age = |since: Instant| now.since(since);
-        Holding {
+        NodeStatus {
             keys: held.keys,
             tombstones: held.tombstones,
             bytes: held.bytes,
@@ -76,7 +76,7 @@ impl Holding {
             background_rate: stats.background_rate,
             out_of_sync_age: stats.differing_since.map(age),
             in_sync_age: stats.agreed_at.map(age),
-            ..Holding::default()
+            ..NodeStatus::default()
         }
     }
 
@@ -112,7 +112,7 @@ impl Holding {
     }
 
     /// The sum of both. Of two ages, the larger one.
-    fn plus(mut self, mut other: Holding) -> Holding {
+    fn plus(mut self, mut other: NodeStatus) -> NodeStatus {
         for (sum, count) in self.counts().into_iter().zip(other.counts()) {
             *sum += *count;
         }
@@ -123,11 +123,11 @@ impl Holding {
 }
 
 // Fails if a new field is missing in `counts` and in the ages: it would be neither published nor added up.
-const _: () = assert!(size_of::<Holding>() == COUNTS * size_of::<u64>() + AGES * size_of::<Option<Duration>>());
+const _: () = assert!(size_of::<NodeStatus>() == COUNTS * size_of::<u64>() + AGES * size_of::<Option<Duration>>());
 
 /// What all cores of a node hold.
 #[derive(Debug)]
-pub struct Holdings(Box<[Shown]>);
+pub struct StatusBoard(Box<[Shown]>);
 
 #[derive(Debug, Default)]
 struct Shown {
@@ -182,40 +182,40 @@ impl Rate {
     }
 }
 
-impl Holdings {
+impl StatusBoard {
     /// Nothing published yet.
-    pub fn new(cores: u16) -> Holdings {
-        Holdings((0..cores).map(|_| Shown::default()).collect())
+    pub fn new(cores: u16) -> StatusBoard {
+        StatusBoard((0..cores).map(|_| Shown::default()).collect())
     }
 
     /// Publishes what a core holds. Measures the rates of its transfers and repairs, and returns them with the rest.
-    pub fn show(&self, now: Instant, core: CoreId, holding: Holding) -> Holding {
+    pub fn publish(&self, now: Instant, core: CoreId, holding: NodeStatus) -> NodeStatus {
         let shown = &self.0[core.index()];
         let transfers_rate = shown.rate.measure(now, holding.transfers_bytes, 0 < holding.transfers_left);
         let leaves_rate = shown.leaves_rate.measure(now, holding.leaves_synced * 3_600, 0 < holding.leaves);
-        let holding = Holding { transfers_rate, leaves_rate, ..holding };
+        let holding = NodeStatus { transfers_rate, leaves_rate, ..holding };
         shown.put(holding);
         shown.is_shown.store(true, Ordering::Release);
         holding
     }
 
     /// Whether every core has published what it holds.
-    pub fn are_shown(&self) -> bool {
+    pub fn is_complete(&self) -> bool {
         self.0.iter().all(|shown| shown.is_shown.load(Ordering::Acquire))
     }
 
     /// Whether no core holds anything; `None` until every core has published what it holds.
-    pub fn are_empty(&self) -> Option<bool> {
-        self.are_shown().then(|| self.sum().is_empty())
+    pub fn is_empty(&self) -> Option<bool> {
+        self.is_complete().then(|| self.sum().is_empty())
     }
 
-    pub fn sum(&self) -> Holding {
-        self.0.iter().map(Shown::read).reduce(Holding::plus).unwrap_or_default()
+    pub fn sum(&self) -> NodeStatus {
+        self.0.iter().map(Shown::read).reduce(NodeStatus::plus).unwrap_or_default()
     }
 }
 
 impl Shown {
-    fn put(&self, mut holding: Holding) {
+    fn put(&self, mut holding: NodeStatus) {
         for (shown, count) in self.counts.iter().zip(holding.counts()) {
             shown.store(*count, Ordering::Relaxed);
         }
@@ -225,10 +225,10 @@ impl Shown {
         }
     }
 
-    fn read(&self) -> Holding {
+    fn read(&self) -> NodeStatus {
         let age = |shown: &AtomicU64| Some(Duration::from_millis(shown.load(Ordering::Relaxed).checked_sub(1)?));
         let [out_of_sync_age, in_sync_age] = self.ages.each_ref().map(age);
-        let mut holding = Holding { out_of_sync_age, in_sync_age, ..Holding::default() };
+        let mut holding = NodeStatus { out_of_sync_age, in_sync_age, ..NodeStatus::default() };
         for (count, shown) in holding.counts().into_iter().zip(&self.counts) {
             *count = shown.load(Ordering::Relaxed);
         }
@@ -247,51 +247,53 @@ mod tests {
     }
 
     #[test]
-    fn what_a_core_shows_anew_replaces_what_it_showed() {
-        let holdings = Holdings::new(2);
-        assert_eq!((holdings.sum(), holdings.are_shown()), (Holding::default(), false));
-        let show = |core, holding| holdings.show(Instant(1), CoreId(core), holding);
-        show(0, Holding { keys: 1, bytes: 100, hints: 7, ..Holding::default() });
-        show(1, Holding { keys: 2, bytes: 200, tombstones: 1, ..Holding::default() });
-        show(0, Holding { keys: 3, bytes: 300, ..Holding::default() });
-        assert_eq!(holdings.sum(), Holding { keys: 5, bytes: 500, tombstones: 1, ..Holding::default() });
+    fn publishing_replaces_the_previous_status() {
+        let holdings = StatusBoard::new(2);
+        assert_eq!((holdings.sum(), holdings.is_complete()), (NodeStatus::default(), false));
+        let show = |core, holding| holdings.publish(Instant(1), CoreId(core), holding);
+        show(0, NodeStatus { keys: 1, bytes: 100, hints: 7, ..NodeStatus::default() });
+        show(1, NodeStatus { keys: 2, bytes: 200, tombstones: 1, ..NodeStatus::default() });
+        show(0, NodeStatus { keys: 3, bytes: 300, ..NodeStatus::default() });
+        assert_eq!(holdings.sum(), NodeStatus { keys: 5, bytes: 500, tombstones: 1, ..NodeStatus::default() });
     }
 
     #[test]
-    fn a_core_that_has_said_nothing_yet_is_neither_empty_nor_full() {
-        let holdings = Holdings::new(2);
-        holdings.show(Instant(1), CoreId(0), Holding::default());
-        assert_eq!(holdings.are_empty(), None);
-        holdings.show(Instant(1), CoreId(1), Holding::default());
-        assert_eq!(holdings.are_empty(), Some(true));
-        holdings.show(Instant(1), CoreId(1), Holding { keys: 1, ..Holding::default() });
-        assert_eq!(holdings.are_empty(), Some(false));
+    fn emptiness_is_unknown_until_all_workers_publish() {
+        let holdings = StatusBoard::new(2);
+        holdings.publish(Instant(1), CoreId(0), NodeStatus::default());
+        assert_eq!(holdings.is_empty(), None);
+        holdings.publish(Instant(1), CoreId(1), NodeStatus::default());
+        assert_eq!(holdings.is_empty(), Some(true));
+        holdings.publish(Instant(1), CoreId(1), NodeStatus { keys: 1, ..NodeStatus::default() });
+        assert_eq!(holdings.is_empty(), Some(false));
     }
 
     #[test]
-    fn a_node_that_knows_of_others_and_has_handed_all_over_is_empty() {
-        let known = Holding { transfers_bytes: 7, transfers: 2, in_sync_age: age(3), ..Holding::default() };
+    fn only_keys_and_hints_count_as_data() {
+        let known = NodeStatus { transfers_bytes: 7, transfers: 2, in_sync_age: age(3), ..NodeStatus::default() };
         assert!(
-            known.is_empty() && !Holding { keys: 1, ..known }.is_empty() && !Holding { hints: 1, ..known }.is_empty()
+            known.is_empty()
+                && !NodeStatus { keys: 1, ..known }.is_empty()
+                && !NodeStatus { hints: 1, ..known }.is_empty()
         );
     }
 
     #[test]
-    fn a_node_agrees_since_its_slowest_core_does_and_differs_since_its_oldest_difference() {
-        let holdings = Holdings::new(2);
-        let show = |core, holding| holdings.show(Instant(1), CoreId(core), holding);
-        show(0, Holding { in_sync_age: age(3), out_of_sync_age: None, ..Holding::default() });
+    fn ages_are_the_maximum_over_workers() {
+        let holdings = StatusBoard::new(2);
+        let show = |core, holding| holdings.publish(Instant(1), CoreId(core), holding);
+        show(0, NodeStatus { in_sync_age: age(3), out_of_sync_age: None, ..NodeStatus::default() });
         assert_eq!(holdings.sum().in_sync_age, None, "one core has not agreed yet");
-        show(1, Holding { in_sync_age: age(5), out_of_sync_age: age(9), ..Holding::default() });
+        show(1, NodeStatus { in_sync_age: age(5), out_of_sync_age: age(9), ..NodeStatus::default() });
         assert_eq!((holdings.sum().in_sync_age, holdings.sum().out_of_sync_age), (age(5), age(9)));
     }
 
     #[test]
-    fn the_time_left_of_repairs_follows_from_what_was_repaired() {
-        let holdings = Holdings::new(2);
+    fn repair_estimate_follows_the_repair_rate() {
+        let holdings = StatusBoard::new(2);
         let show = |second: u64, core, leaves, leaves_synced| {
-            let holding = Holding { leaves, leaves_synced, ..Holding::default() };
-            holdings.show(Instant(second * SECOND), CoreId(core), holding);
+            let holding = NodeStatus { leaves, leaves_synced, ..NodeStatus::default() };
+            holdings.publish(Instant(second * SECOND), CoreId(core), holding);
             holdings.sum().repair_left()
         };
         assert_eq!((show(1, 0, 0, 0), show(1, 1, 0, 0)), (None, None), "nothing is out of sync");
@@ -301,11 +303,11 @@ mod tests {
     }
 
     #[test]
-    fn the_rate_of_a_transfer_is_that_of_its_last_minute() {
-        let holdings = Holdings::new(1);
+    fn transfer_rate_covers_the_last_minute() {
+        let holdings = StatusBoard::new(1);
         let show = |second: u64, transfers_bytes, transfers_left| {
-            let holding = Holding { transfers_bytes, transfers_left, ..Holding::default() };
-            holdings.show(Instant(second * SECOND), CoreId(0), holding);
+            let holding = NodeStatus { transfers_bytes, transfers_left, ..NodeStatus::default() };
+            holdings.publish(Instant(second * SECOND), CoreId(0), holding);
             holdings.sum().transfers_rate
         };
         assert_eq!(show(1_000, 500, 0), 0, "nothing is fetched");

@@ -52,7 +52,7 @@ const CLASSES: [&str; 3] = ["tight", "short", "long"];
 /// The outcomes of deadlines, as labels.
 const DEADLINES: [&str; 3] = ["met", "reduced", "missed"];
 
-pub struct CoreMetrics {
+pub struct WorkerMetrics {
     operations: [[Counter; OUTCOMES.len()]; KINDS.len()],
     operation_seconds: [Histogram; KINDS.len()],
     deadlines: [[Counter; DEADLINES.len()]; CLASSES.len()],
@@ -64,7 +64,7 @@ pub struct CoreMetrics {
     pub wal_batch_records: Histogram,
     pub wal_sync_seconds: Histogram,
     pub wal_failures: Counter,
-    pub wal_behind_bytes: Gauge,
+    pub wal_replay_bytes: Gauge,
     pub wal_segments: Gauge,
     pub memtable_bytes: Gauge,
     pub memtable_keys: Gauge,
@@ -72,20 +72,20 @@ pub struct CoreMetrics {
     pub cache_keys: Gauge,
     pub cache_hits: Counter,
     pub cache_misses: Counter,
-    pub cold_reads: Counter,
-    pub cold_read_seconds: Histogram,
+    pub lsm_reads: Counter,
+    pub lsm_read_seconds: Histogram,
     pub flushes: Counter,
     pub flush_failures: Counter,
     pub flush_seconds: Histogram,
-    pub queue_appends: Gauge,
-    pub queue_requests: Gauge,
-    pub queue_loads: Gauge,
+    pub wal_queued_records: Gauge,
+    pub requests_in_flight: Gauge,
+    pub lsm_reads_in_flight: Gauge,
     pub stalls: Counter,
     pub saturated: Gauge,
     pub connections: Gauge,
     pub connections_opened: Counter,
     pub connections_dropped: Counter,
-    pub frames_refused: Counter,
+    pub malformed_frames: Counter,
     pub shard: ShardMetrics,
     core: String,
     recorder: SharedRecorder,
@@ -135,7 +135,7 @@ impl TrafficMetrics {
 
 impl PeerMetrics {
     /// Shows how the peer responds, and the time after which its responses are late.
-    pub fn show_health(&self, (health, late): (Health, Duration)) {
+    pub fn set_health(&self, (health, late): (Health, Duration)) {
         self.late_seconds.set(late.as_secs_f64());
         self.health.set(match health {
             Health::Healthy => 0.0,
@@ -150,10 +150,10 @@ impl PeerMetrics {
     }
 }
 
-impl CoreMetrics {
+impl WorkerMetrics {
     /// Creates the handles of one core. From then on the exporter shows all of them, beginning with zero.
-    pub fn new(recorder: SharedRecorder, core: CoreId) -> CoreMetrics {
-        with_local_recorder(&Arc::clone(&recorder), || CoreMetrics::registered(&core.to_string(), recorder))
+    pub fn new(recorder: SharedRecorder, core: CoreId) -> WorkerMetrics {
+        with_local_recorder(&Arc::clone(&recorder), || WorkerMetrics::register(&core.to_string(), recorder))
     }
 
     /// Creates the handles of a peer, or returns the existing ones.
@@ -197,7 +197,7 @@ impl CoreMetrics {
         })
     }
 
-    fn registered(core: &str, recorder: SharedRecorder) -> CoreMetrics {
+    fn register(core: &str, recorder: SharedRecorder) -> WorkerMetrics {
         let own = &[("core", core.to_owned())];
         let operation = |kind: &str, outcome: &str| {
             let labels = [("core", core.to_owned()), ("kind", kind.to_owned()), ("outcome", outcome.to_owned())];
@@ -215,7 +215,7 @@ impl CoreMetrics {
         let counter = |name, help| counter(name, help, own);
         let gauge = |name, help| gauge(name, help, own);
         let histogram = |name, help| histogram(name, help, own);
-        CoreMetrics {
+        WorkerMetrics {
             staleness_seconds: histogram(
                 "sloop_read_staleness_seconds",
                 "Proven bounds on the staleness of reads that too few owners answered for R + W > N.",
@@ -230,7 +230,7 @@ impl CoreMetrics {
             wal_batch_records: histogram("sloop_wal_batch_records", "Records in a group commit."),
             wal_sync_seconds: histogram("sloop_wal_sync_duration_seconds", "Time of a group commit."),
             wal_failures: counter("sloop_wal_failures_total", "Failed writes to the log."),
-            wal_behind_bytes: gauge("sloop_wal_replay_bytes", "Bytes of log that a restart would replay."),
+            wal_replay_bytes: gauge("sloop_wal_replay_bytes", "Bytes of log that a restart would replay."),
             wal_segments: gauge("sloop_wal_segments", "Segment files of the log."),
             memtable_bytes: gauge("sloop_memtable_bytes", "Memory of the data that the LSM tree does not have yet."),
             memtable_keys: gauge("sloop_memtable_keys", "Keys and other entries in the active memtable."),
@@ -238,17 +238,17 @@ impl CoreMetrics {
             cache_keys: gauge("sloop_cache_keys", "Cached keys, including keys known to be absent."),
             cache_hits: counter("sloop_cache_hits_total", "Lookups answered from memory."),
             cache_misses: counter("sloop_cache_misses_total", "Lookups that needed the LSM tree."),
-            cold_reads: counter("sloop_lsm_reads_total", "Reads of the LSM tree."),
-            cold_read_seconds: histogram(
+            lsm_reads: counter("sloop_lsm_reads_total", "Reads of the LSM tree."),
+            lsm_read_seconds: histogram(
                 "sloop_lsm_read_duration_seconds",
                 "Time of a read of the LSM tree, waiting included.",
             ),
             flushes: counter("sloop_flushes_total", "Memtables flushed to the LSM tree."),
             flush_failures: counter("sloop_flush_failures_total", "Flushes that failed."),
             flush_seconds: histogram("sloop_flush_duration_seconds", "Time of a flush."),
-            queue_appends: gauge("sloop_wal_queued_records", "Records that wait for the next group commit."),
-            queue_requests: gauge("sloop_requests_in_flight", "Requests in flight."),
-            queue_loads: gauge("sloop_lsm_reads_in_flight", "Reads of the LSM tree in flight."),
+            wal_queued_records: gauge("sloop_wal_queued_records", "Records that wait for the next group commit."),
+            requests_in_flight: gauge("sloop_requests_in_flight", "Requests in flight."),
+            lsm_reads_in_flight: gauge("sloop_lsm_reads_in_flight", "Reads of the LSM tree in flight."),
             saturated: gauge("sloop_core_saturated", "1 while the core gets more work than it can do."),
             stalls: counter("sloop_core_stalls_total", "Times that the core did not run for 200 ms or longer."),
             connections: gauge("sloop_connections", "Open connections of the binary protocol."),
@@ -257,15 +257,15 @@ impl CoreMetrics {
                 "sloop_connections_dropped_total",
                 "Connections closed because the client was too slow or silent.",
             ),
-            frames_refused: counter("sloop_malformed_frames_total", "Frames that could not be decoded."),
-            shard: ShardMetrics::registered(core),
+            malformed_frames: counter("sloop_malformed_frames_total", "Frames that could not be decoded."),
+            shard: ShardMetrics::register(core),
             core: core.to_owned(),
             recorder,
         }
     }
 
     /// Counts a completed request. The duration of failures is not measured: they must not look like fast successes.
-    pub fn operation(&self, kind: OperationKind, class: DeadlineClass, outcome: &Outcome, took: Duration) {
+    pub fn record_operation(&self, kind: OperationKind, class: DeadlineClass, outcome: &Outcome, took: Duration) {
         let label = outcome_label(outcome);
         self.operations[kind.0][label].increment(1);
         if let Some(deadline) = deadline_label(outcome, label) {
@@ -299,7 +299,7 @@ impl OperationKind {
         })
     }
 
-    pub fn is_of_one_key(self) -> bool {
+    pub fn is_single_key(self) -> bool {
         self.0 < 3
     }
 }
@@ -321,7 +321,7 @@ impl DeadlineClass {
 /// An index into [`DEADLINES`]; `None` if the request is invalid. `label` is that of the outcome.
 fn deadline_label(outcome: &Outcome, label: usize) -> Option<usize> {
     match (outcome, label) {
-        (_, REFUSED) => None,
+        (_, CLIENT_ERROR) => None,
         (Ok(Reply::Read(found)), _) if found.quorum.degraded => Some(1),
         (Ok(_), _) => Some(0),
         (Err(_), _) => Some(2),
@@ -329,7 +329,7 @@ fn deadline_label(outcome: &Outcome, label: usize) -> Option<usize> {
 }
 
 /// The label of invalid requests among [`OUTCOMES`].
-const REFUSED: usize = 1;
+const CLIENT_ERROR: usize = 1;
 
 /// An index into [`OUTCOMES`]: success, error of the client, too few copies, overload, internal error, too late.
 fn outcome_label(outcome: &Outcome) -> usize {
@@ -349,7 +349,7 @@ fn outcome_label(outcome: &Outcome) -> usize {
             | ServerError::Unauthorized
             | ServerError::Forbidden { .. }
             | ServerError::UnsupportedVersion { .. },
-        ) => REFUSED,
+        ) => CLIENT_ERROR,
         Err(
             ServerError::QuorumNotMet { .. }
             | ServerError::PreconditionUnchecked { .. }

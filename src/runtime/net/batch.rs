@@ -9,46 +9,46 @@ use super::inbound::Connection;
 
 /// The outcomes of a batch, which arrive in any order.
 #[derive(Debug)]
-pub struct Gather {
+pub struct Batch {
     connection: Rc<Connection>,
     id: CorrelationId,
     outcomes: Vec<Option<Outcome>>,
     missing: usize,
     /// Bytes of the values in `outcomes`.
-    held: usize,
+    total_value_bytes: usize,
 }
 
-impl Gather {
-    pub fn new(connection: Rc<Connection>, id: CorrelationId, count: usize) -> Gather {
-        Gather { connection, id, outcomes: vec![None; count], missing: count, held: 0 }
+impl Batch {
+    pub fn new(connection: Rc<Connection>, id: CorrelationId, count: usize) -> Batch {
+        Batch { connection, id, outcomes: vec![None; count], missing: count, total_value_bytes: 0 }
     }
 
     /// Adds an outcome, and returns true for the last one.
     pub fn on_outcome(&mut self, at: usize, outcome: Outcome) -> bool {
-        self.held += value_bytes(&outcome);
+        self.total_value_bytes += value_bytes(&outcome);
         let before = self.outcomes[at].replace(outcome);
         assert!(before.is_none(), "part {at} ended twice");
-        self.drop_what_does_not_fit();
+        self.enforce_size_limit();
         self.missing -= 1;
         self.missing == 0
     }
 
     /// Values that do not fit into the response are dropped at once. The first ones stay.
-    fn drop_what_does_not_fit(&mut self) {
+    fn enforce_size_limit(&mut self) {
         for outcome in self.outcomes.iter_mut().rev().flatten() {
-            if self.held <= MAX_RESPONSE_FRAME_BYTES {
+            if self.total_value_bytes <= MAX_RESPONSE_FRAME_BYTES {
                 return;
             }
             let bytes = value_bytes(outcome);
             if bytes != 0 {
-                self.held -= bytes;
+                self.total_value_bytes -= bytes;
                 *outcome =
                     Err(ServerError::ReplyTooLarge { bytes: bytes as u64, max: MAX_RESPONSE_FRAME_BYTES as u64 });
             }
         }
     }
 
-    pub fn end(self) -> (Rc<Connection>, CorrelationId, ClientResponse) {
+    pub fn into_response(self) -> (Rc<Connection>, CorrelationId, ClientResponse) {
         let outcomes = self.outcomes.into_iter().map(|outcome| outcome.expect("every part has ended"));
         (self.connection, self.id, ClientResponse::Batch(outcomes.collect()))
     }

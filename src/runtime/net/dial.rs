@@ -7,7 +7,7 @@ use sloop_tls::Session;
 use sloop_wire::ring::ShardMap;
 use sloop_wire::types::{CoreId, NodeId};
 
-/// A core needs a connection to a core of another node. The dialer returns a [`Line`], or nothing.
+/// A core needs a connection to a core of another node. The dialer returns a [`Dialed`], or nothing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DialRequest {
     pub from: CoreId,
@@ -24,13 +24,13 @@ pub struct DialRequest {
 
 /// A connection to a core of another node, after its handshake.
 #[derive(Debug)]
-pub struct Line {
+pub struct Dialed {
     /// The socket, in blocking mode. Bytes that were read from it already are in `leftover`.
     pub socket: TcpStream,
     pub tls: Option<Box<Session>>,
     pub leftover: Bytes,
     /// The largest number of requests in flight that the peer accepts.
-    pub in_flight_max: u32,
+    pub max_in_flight: u32,
     /// The version of the protocol that both nodes speak.
     pub version: u16,
 }

@@ -28,39 +28,39 @@ use sloop_wire::request::decode_request;
 use sloop_wire::response::encode_response;
 use sloop_wire::types::{Instant, Key, NodeId};
 
-use super::auth::{Access, Guard, TokenHash};
+use super::auth::{Access, Authenticator, TokenHash};
 use super::slots::Slot;
 use crate::fair::Tenant;
-use crate::net::PEER_REQUESTS_MAX;
-use crate::net::ready_queue::Turns;
-use crate::net::stream::{Ended, Stream};
+use crate::net::MAX_PEER_REQUESTS;
+use crate::net::ready_queue::ReadyQueue;
+use crate::net::stream::{ReadError, Stream};
 
 /// Requests in flight on one connection, at most. The handshake tells clients this limit.
-pub const CALLS_MAX: usize = 1_024;
+pub const MAX_CLIENT_REQUESTS: usize = 1_024;
 
 /// Bytes of responses that wait on one connection. Above this limit the core reads no further requests from it. Peers
 /// read at once, and need room for the responses that all their clients asked for in one turn.
-const ANSWERS_BYTES_MAX: usize = 1024 * 1024;
-const PEER_ANSWERS_BYTES_MAX: usize = 8 * 1024 * 1024;
+const MAX_UNSENT_CLIENT_BYTES: usize = 1024 * 1024;
+const MAX_UNSENT_PEER_BYTES: usize = 8 * 1024 * 1024;
 
 /// A client must complete a frame within this time of its first byte, and must read responses within this time.
-pub const STALL_MAX: Duration = Duration::from_secs(30);
+pub const CLIENT_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A peer must complete any frame within this time, because others wait for the memory that is reserved for it.
-const PEER_STALL_MAX: Duration = Duration::from_secs(5);
+const PEER_STALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// While the memory for responses is full, clients must read them within this time.
-const UNREAD_OVERLOADED_MAX: Duration = Duration::from_secs(2);
+const OVERLOADED_WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Each smaller response lowers the estimate of a client's response size by one part in this many.
 const RESPONSE_DECAY_DIVISOR: usize = 16;
 
 /// An empty buffer with more capacity shrinks to this.
-const KEPT_BYTES: usize = 4 * 1024;
+const IDLE_BUFFER_BYTES: usize = 4 * 1024;
 
 /// A connection after its handshake. It may already have sent its first frames.
 #[derive(Debug)]
-pub struct Arrival {
+pub struct Accepted {
     /// The socket, in blocking mode. Bytes that were read from it already are in `leftover`.
     pub socket: TcpStream,
     pub tls: Option<Box<Session>>,
@@ -99,39 +99,39 @@ pub struct Connection {
     /// Bytes that are charged for input without a reservation: buffered bytes and postponed requests.
     input_charge: Cell<usize>,
     /// Requests that were read, and wait until there is memory for their responses.
-    put_off: RefCell<VecDeque<QueuedRequest>>,
+    deferred: RefCell<VecDeque<QueuedRequest>>,
     in_flight: Cell<usize>,
-    in_flight_max: usize,
-    answers_bytes_max: usize,
+    max_in_flight: usize,
+    max_unsent_bytes: usize,
     /// The size of a client's largest recent response, in bytes.
     response_bytes: Cell<usize>,
     dirty: Cell<bool>,
-    finishing: Cell<bool>,
+    is_draining: Cell<bool>,
     delay: Cell<QueueingDelay>,
     /// The connection waits for memory before more is read from it.
     stalled: Cell<bool>,
-    wanting: Cell<bool>,
-    turns: Rc<Turns<Connection>>,
+    is_scheduled: Cell<bool>,
+    ready_queue: Rc<ReadyQueue<Connection>>,
     /// Since when a frame is incomplete, or responses are unread.
-    frame_since: Cell<Option<Instant>>,
-    answers_since: Cell<Option<Instant>>,
+    partial_frame_since: Cell<Option<Instant>>,
+    unsent_since: Cell<Option<Instant>>,
     _slot: Slot,
 }
 
 /// Why no more requests come from a connection, for the log.
 #[derive(Debug)]
-pub enum End {
+pub enum Disconnect {
     Closed,
     /// The bytes were not a valid frame.
-    Refused(ServerError),
-    Lost(io::Error),
+    Malformed(ServerError),
+    Io(io::Error),
 }
 
 /// A request that arrived on a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ReceivedRequest {
-    Call(ClientRequest),
-    PeerRequest(PeerEnvelope),
+    Client(ClientRequest),
+    Peer(PeerEnvelope),
     /// A peer tests its link.
     Probe,
 }
@@ -155,25 +155,25 @@ impl ReceivedRequest {
     /// The key of a single request.
     pub fn key(&self) -> Option<&Key> {
         match self {
-            ReceivedRequest::Call(ClientRequest::Single(request)) => request.key(),
-            ReceivedRequest::Call(_) | ReceivedRequest::Probe => None,
-            ReceivedRequest::PeerRequest(question) => question.request.key(),
+            ReceivedRequest::Client(ClientRequest::Single(request)) => request.key(),
+            ReceivedRequest::Client(_) | ReceivedRequest::Probe => None,
+            ReceivedRequest::Peer(question) => question.request.key(),
         }
     }
 }
 
 impl Connection {
     /// Takes over a socket after its handshake. `token` identifies the connection, and `turns` schedules it.
-    pub fn new(token: u64, now: Instant, arrival: Arrival, turns: Rc<Turns<Self>>) -> io::Result<Rc<Connection>> {
-        let Arrival { socket, tls, leftover, peer, slot, caller, version } = arrival;
+    pub fn new(token: u64, now: Instant, arrival: Accepted, turns: Rc<ReadyQueue<Self>>) -> io::Result<Rc<Connection>> {
+        let Accepted { socket, tls, leftover, peer, slot, caller, version } = arrival;
         let (frame_bytes_max, answers_bytes_max, in_flight_max) = match caller {
-            Caller::Client(_) => (MAX_REQUEST_FRAME_BYTES, ANSWERS_BYTES_MAX, CALLS_MAX),
-            Caller::Peer(_) => (MAX_PEER_FRAME_BYTES, PEER_ANSWERS_BYTES_MAX, PEER_REQUESTS_MAX),
+            Caller::Client(_) => (MAX_REQUEST_FRAME_BYTES, MAX_UNSENT_CLIENT_BYTES, MAX_CLIENT_REQUESTS),
+            Caller::Peer(_) => (MAX_PEER_FRAME_BYTES, MAX_UNSENT_PEER_BYTES, MAX_PEER_REQUESTS),
         };
-        let mut stream = Stream::new(now, (socket, tls, &leftover, peer), frame_bytes_max, KEPT_BYTES)?;
+        let mut stream = Stream::new(now, (socket, tls, &leftover, peer), frame_bytes_max, IDLE_BUFFER_BYTES)?;
         if let Caller::Peer(_) = caller {
             stream.keep_alive()?;
-            stream.turn_kind_bits(kind_mask(version));
+            stream.set_kind_mask(kind_mask(version));
         }
         let tenant = match caller {
             Caller::Client(_) => slot.tenant(),
@@ -190,19 +190,19 @@ impl Connection {
             awaits_reservation: Cell::new(false),
             read_bytes: Cell::new(0),
             input_charge: Cell::new(0),
-            put_off: RefCell::default(),
+            deferred: RefCell::default(),
             in_flight: Cell::new(0),
-            in_flight_max,
-            answers_bytes_max,
+            max_in_flight: in_flight_max,
+            max_unsent_bytes: answers_bytes_max,
             response_bytes: Cell::new(0),
             dirty: Cell::new(false),
-            finishing: Cell::new(false),
+            is_draining: Cell::new(false),
             delay: Cell::default(),
             stalled: Cell::new(false),
-            wanting: Cell::new(false),
-            turns,
-            frame_since: Cell::new(None),
-            answers_since: Cell::new(None),
+            is_scheduled: Cell::new(false),
+            ready_queue: turns,
+            partial_frame_since: Cell::new(None),
+            unsent_since: Cell::new(None),
             _slot: slot,
         }))
     }
@@ -223,7 +223,7 @@ impl Connection {
         self.caller
     }
 
-    pub fn is_of_client(&self) -> bool {
+    pub fn is_client(&self) -> bool {
         matches!(self.caller, Caller::Client(_))
     }
 
@@ -239,10 +239,10 @@ impl Connection {
     }
 
     /// Looks up what the client's token allows now. Fails if the token is not valid any more.
-    pub fn renew_access(&self, guard: &Guard) -> Result<(), ServerError> {
+    pub fn renew_access(&self, guard: &Authenticator) -> Result<(), ServerError> {
         let Caller::Client(token) = &self.caller else { return Ok(()) };
         self.access.replace(None);
-        let access = guard.identify(token)?;
+        let access = guard.authenticate(token)?;
         self.tenant.set(access.tenant());
         self.access.replace(Some(access));
         Ok(())
@@ -253,46 +253,46 @@ impl Connection {
         self.access.borrow().as_ref().ok_or(ServerError::Unauthorized)?.check(request)
     }
 
-    pub fn want_turn(self: &Rc<Self>) {
-        if !self.wanting.replace(true) {
-            self.turns.push(self.tenant(), self);
+    pub fn schedule(self: &Rc<Self>) {
+        if !self.is_scheduled.replace(true) {
+            self.ready_queue.push(self.tenant(), self);
         }
     }
 
     /// The connection's turn has begun. It may be scheduled again.
-    pub fn has_turn(&self) {
-        self.wanting.set(false);
+    pub fn on_scheduled(&self) {
+        self.is_scheduled.set(false);
         self.read_bytes.set(0);
     }
 
     pub fn on_readable(self: &Rc<Self>, hung_up: bool) {
         self.stream.on_readable(hung_up);
         if !self.stalled.get() {
-            self.want_turn();
+            self.schedule();
         }
     }
 
     /// Reads what has arrived ([`Stream::receive`]). Fails if nothing more will arrive.
-    pub fn receive(&self, now: Instant, scratch: &mut [u8]) -> Result<usize, End> {
-        if self.finishing.get() {
+    pub fn receive(&self, now: Instant, scratch: &mut [u8]) -> Result<usize, Disconnect> {
+        if self.is_draining.get() {
             return Ok(0);
         }
         let bytes = self.stream.receive(now, scratch).map_err(|ended| match ended {
-            Ended::Closed => End::Closed,
-            Ended::Lost(error) => End::Lost(error),
+            ReadError::Closed => Disconnect::Closed,
+            ReadError::Io(error) => Disconnect::Io(error),
         })?;
         self.read_bytes.set(self.read_bytes.get() + bytes);
         Ok(bytes)
     }
 
     /// The size of a request that has arrived only in part.
-    pub fn coming_bytes(&self) -> Option<usize> {
-        self.stream.coming_bytes()
+    pub fn partial_frame_bytes(&self) -> Option<usize> {
+        self.stream.partial_frame_bytes()
     }
 
     /// Bytes of that request that have not been read yet.
     pub fn missing_bytes(&self) -> usize {
-        self.coming_bytes().unwrap_or(0).saturating_sub(self.stream.buffered_bytes())
+        self.partial_frame_bytes().unwrap_or(0).saturating_sub(self.stream.buffered_bytes())
     }
 
     /// Estimates the memory of the input that no reservation covers, and returns the previous and the new estimate in
@@ -301,7 +301,7 @@ impl Connection {
         let (previous, buffered) = (self.input_charge.get(), self.stream.buffered_bytes());
         let charge = if self.is_closed() {
             0
-        } else if self.has_put_off() {
+        } else if self.has_deferred() {
             previous.max(self.read_bytes.get() + buffered)
         } else if buffered == 0 || self.has_reservation() {
             0
@@ -333,49 +333,49 @@ impl Connection {
     }
 
     /// There is no memory for the response now. The request is handled later, before all requests that arrive after it.
-    pub fn put_off(&self, request: QueuedRequest) {
-        self.put_off.borrow_mut().push_back(request);
+    pub fn defer(&self, request: QueuedRequest) {
+        self.deferred.borrow_mut().push_back(request);
         self.stall();
     }
 
     /// Whether requests were postponed. Later requests wait behind them.
-    pub fn has_put_off(&self) -> bool {
-        !self.put_off.borrow().is_empty()
+    pub fn has_deferred(&self) -> bool {
+        !self.deferred.borrow().is_empty()
     }
 
-    pub fn take_put_off(&self) -> VecDeque<QueuedRequest> {
-        self.put_off.take()
+    pub fn take_deferred(&self) -> VecDeque<QueuedRequest> {
+        self.deferred.take()
     }
 
     /// The next complete request, with the id for its response. After an invalid frame, nothing more can be read.
-    pub fn next_call(&self, now: Instant) -> Result<Option<(CorrelationId, Decoded)>, End> {
-        if self.finishing.get() {
+    pub fn next_request(&self, now: Instant) -> Result<Option<(CorrelationId, Decoded)>, Disconnect> {
+        if self.is_draining.get() {
             return Ok(None);
         }
         let decoded = self.stream.next_frame(|frame| {
             let id = frame.id;
             let request = match self.caller {
-                Caller::Client(_) => decode_request(frame).map(|call| Box::new(ReceivedRequest::Call(call))),
+                Caller::Client(_) => decode_request(frame).map(|call| Box::new(ReceivedRequest::Client(call))),
                 Caller::Peer(_) if is_probe(&frame) => Ok(Box::new(ReceivedRequest::Probe)),
-                Caller::Peer(_) => decode_peer_request(frame).map(|one| Box::new(ReceivedRequest::PeerRequest(one))),
+                Caller::Peer(_) => decode_peer_request(frame).map(|one| Box::new(ReceivedRequest::Peer(one))),
             };
             (id, request.map_err(|error| Box::new(error.into())))
         });
-        let Some((id, request)) = decoded.map_err(|error| End::Refused(error.into()))? else {
-            let since = (self.stream.buffered_bytes() > 0).then(|| self.frame_since.get().unwrap_or(now));
-            self.frame_since.set(since);
+        let Some((id, request)) = decoded.map_err(|error| Disconnect::Malformed(error.into()))? else {
+            let since = (self.stream.buffered_bytes() > 0).then(|| self.partial_frame_since.get().unwrap_or(now));
+            self.partial_frame_since.set(since);
             return Ok(None);
         };
-        self.frame_since.set(None);
+        self.partial_frame_since.set(None);
         if id == CorrelationId::NONE {
-            return Err(End::Refused(ServerError::Malformed { reason: "id 0 is not a request".to_owned() }));
+            return Err(Disconnect::Malformed(ServerError::Malformed { reason: "id 0 is not a request".to_owned() }));
         }
         self.in_flight.set(self.in_flight.get() + 1);
         Ok(Some((id, request)))
     }
 
     /// How long a request was on its way, if it says when it was sent.
-    pub fn delay_of(&self, now: Instant, request: &Request) -> Duration {
+    pub fn queueing_delay(&self, now: Instant, request: &Request) -> Duration {
         let Some(sent) = request.options().send_time else { return Duration::ZERO };
         let mut delay = self.delay.get();
         let waited = delay.measure(now, sent.sent_at_ms);
@@ -385,8 +385,8 @@ impl Connection {
 
     /// Encodes a response behind those that wait, and returns its size in bytes; 0 if the connection is closed.
     #[inline]
-    pub fn answer(&self, id: CorrelationId, answer: &ClientResponse) -> usize {
-        let bytes = self.end(id, |out| encode_response(out, id, answer));
+    pub fn respond_to_client(&self, id: CorrelationId, answer: &ClientResponse) -> usize {
+        let bytes = self.complete_request(id, |out| encode_response(out, id, answer));
         let previous = self.response_bytes.get();
         self.response_bytes.set(bytes.max(previous - previous / RESPONSE_DECAY_DIVISOR));
         bytes
@@ -398,62 +398,62 @@ impl Connection {
     }
 
     /// Responds to a peer, like [`answer`](Connection::answer), and says whether this core is saturated.
-    pub fn respond(&self, id: CorrelationId, response: &PeerResponse, is_saturated: bool) -> usize {
-        self.end(id, |out| encode_peer_response(out, id, response, is_saturated))
+    pub fn respond_to_peer(&self, id: CorrelationId, response: &PeerResponse, is_saturated: bool) -> usize {
+        self.complete_request(id, |out| encode_peer_response(out, id, response, is_saturated))
     }
 
     /// Responds to a probe, like [`answer`](Connection::answer).
     pub fn echo_probe(&self, id: CorrelationId) -> usize {
-        self.end(id, |out| encode_probe(out, id))
+        self.complete_request(id, |out| encode_probe(out, id))
     }
 
     /// Responds that a frame was invalid, like [`answer`](Connection::answer).
-    pub fn refuse(&self, id: CorrelationId, failure: &ServerError) -> usize {
+    pub fn reject_malformed(&self, id: CorrelationId, failure: &ServerError) -> usize {
         match self.caller {
-            Caller::Client(_) => self.answer(id, &ClientResponse::Single(Err(failure.clone()))),
-            Caller::Peer(_) => self.end(id, |out| encode_peer_error(out, id, failure)),
+            Caller::Client(_) => self.respond_to_client(id, &ClientResponse::Single(Err(failure.clone()))),
+            Caller::Peer(_) => self.complete_request(id, |out| encode_peer_error(out, id, failure)),
         }
     }
 
-    fn end(&self, id: CorrelationId, encode: impl FnOnce(&mut BytesMut)) -> usize {
+    fn complete_request(&self, id: CorrelationId, encode: impl FnOnce(&mut BytesMut)) -> usize {
         if id != CorrelationId::NONE {
             self.in_flight.set(self.in_flight.get() - 1);
         }
-        self.stream.put(encode)
+        self.stream.enqueue(encode)
     }
 
     /// Returns true for the first response since the last send.
-    pub fn becomes_dirty(&self) -> bool {
+    pub fn mark_dirty(&self) -> bool {
         !self.dirty.replace(true)
     }
 
     /// Sends waiting bytes until the socket is full, or drops them if it is closed. Returns how many no longer wait.
     pub fn send(self: &Rc<Self>, now: Instant) -> usize {
         self.dirty.set(false);
-        let waited = self.stream.waiting_bytes();
+        let waited = self.stream.unsent_bytes();
         if let Err(error) = self.stream.send() {
             tracing::debug!(peer = %self.peer(), %error, "a connection broke");
             self.close();
         }
-        if self.finishing.get() && self.is_answered() {
+        if self.is_draining.get() && self.is_idle() {
             self.close();
         }
         if self.is_closed() {
             // The waiting bytes are dropped, and nothing is sent that could fail.
             let _ = self.stream.send();
         }
-        let left = self.stream.waiting_bytes();
+        let left = self.stream.unsent_bytes();
         // A client that reads a large response slowly but steadily is not stalled.
-        if left < waited || self.answers_since.get().is_none() {
-            self.answers_since.set((left != 0).then_some(now));
+        if left < waited || self.unsent_since.get().is_none() {
+            self.unsent_since.set((left != 0).then_some(now));
         }
-        self.look_for_room();
+        self.resume();
         waited - left
     }
 
     pub fn close(self: &Rc<Self>) {
         if self.stream.close() {
-            self.want_turn();
+            self.schedule();
         }
     }
 
@@ -464,60 +464,62 @@ impl Connection {
 
     /// The client sends nothing more. The connection ends when all requests in flight have their responses. An
     /// incomplete request is dropped.
-    pub fn finish(self: &Rc<Self>) {
-        self.finishing.set(true);
-        self.frame_since.set(None);
-        self.stream.forget_incoming();
-        if self.is_answered() {
+    pub fn drain(self: &Rc<Self>) {
+        self.is_draining.set(true);
+        self.partial_frame_since.set(None);
+        self.stream.discard_incoming();
+        if self.is_idle() {
             self.close();
         }
     }
 
     /// Whether all responses were sent.
-    pub fn is_answered(&self) -> bool {
-        self.in_flight.get() == 0 && !self.has_answers()
+    pub fn is_idle(&self) -> bool {
+        self.in_flight.get() == 0 && !self.has_unsent_responses()
     }
 
     /// Whether the connection has been slow or silent for too long. While the core lacks memory for responses, a client
     /// that does not read has less time.
-    pub fn is_overdue(&self, now: Instant, idle_max: Duration, overloaded: bool) -> bool {
+    pub fn has_timed_out(&self, now: Instant, idle_max: Duration, overloaded: bool) -> bool {
         let stalled = |since: &Cell<Option<Instant>>, max| since.get().is_some_and(|since| now.since(since) > max);
-        let unread_max = if overloaded { UNREAD_OVERLOADED_MAX } else { STALL_MAX };
+        let unread_max = if overloaded { OVERLOADED_WRITE_TIMEOUT } else { CLIENT_STALL_TIMEOUT };
         let silent = |max| now.since(self.stream.read_at()) > max;
         let is_late = match self.caller {
-            Caller::Client(_) => stalled(&self.frame_since, STALL_MAX) || (self.is_answered() && silent(idle_max)),
+            Caller::Client(_) => {
+                stalled(&self.partial_frame_since, CLIENT_STALL_TIMEOUT) || (self.is_idle() && silent(idle_max))
+            }
             // The kernel finds out whether a silent peer still exists.
-            Caller::Peer(_) => self.frame_since.get().is_some() && silent(PEER_STALL_MAX),
+            Caller::Peer(_) => self.partial_frame_since.get().is_some() && silent(PEER_STALL_TIMEOUT),
         };
-        is_late || stalled(&self.answers_since, unread_max)
+        is_late || stalled(&self.unsent_since, unread_max)
     }
 
     /// Reads nothing more until there is memory. An incomplete frame does not count as late meanwhile.
     pub fn stall(&self) {
         self.stalled.set(true);
-        self.frame_since.set(None);
+        self.partial_frame_since.set(None);
     }
 
     /// Schedules the connection if it waits for memory.
-    pub fn look_for_room(self: &Rc<Self>) {
+    pub fn resume(self: &Rc<Self>) {
         if self.stalled.replace(false) {
-            self.want_turn();
+            self.schedule();
         }
     }
 
     /// Whether responses wait that the client could read.
-    pub fn has_answers(&self) -> bool {
-        self.stream.waiting_bytes() != 0
+    pub fn has_unsent_responses(&self) -> bool {
+        self.stream.unsent_bytes() != 0
     }
 
     /// Whether the client leaves more responses unread than one connection may.
     pub fn is_behind(&self) -> bool {
-        self.stream.waiting_bytes() > self.answers_bytes_max
+        self.stream.unsent_bytes() > self.max_unsent_bytes
     }
 
     /// Whether the connection has reached one of its own limits: requests in flight, or unread responses.
     pub fn is_full(&self) -> bool {
-        self.in_flight.get() >= self.in_flight_max || self.is_behind()
+        self.in_flight.get() >= self.max_in_flight || self.is_behind()
     }
 }
 

@@ -22,43 +22,43 @@ use sloop_wire::message::ServerError;
 use sloop_wire::types::{CoreId, Instant, NodeId};
 use slotmap::{DefaultKey, Key, KeyData, SlotMap};
 
-use super::dial::Line;
+use super::dial::Dialed;
 use crate::fair::Tenant;
-use crate::net::PEER_REQUESTS_MAX;
-use crate::net::ready_queue::Turns;
-use crate::net::stream::{Ended, Stream};
+use crate::net::MAX_PEER_REQUESTS;
+use crate::net::ready_queue::ReadyQueue;
+use crate::net::stream::{ReadError, Stream};
 
 /// A link ends if a response is this late after its deadline, and no other response arrived meanwhile.
-const SILENT_MAX: Duration = Duration::from_secs(2);
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A response that is later than this never arrives, whatever else does. So every request ends.
-const ANSWER_MAX: Duration = Duration::from_secs(30);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// An empty buffer with more capacity shrinks to this. The requests of one turn fit.
-const KEPT_BYTES: usize = 64 * 1024;
+const IDLE_BUFFER_BYTES: usize = 64 * 1024;
 
 /// The id of all probes. The ids of requests are at least 2^32.
 const PROBE_ID: CorrelationId = CorrelationId(1);
 
-pub type End = (NodeId, CoreId);
+pub type LinkId = (NodeId, CoreId);
 
 /// A connection, and the requests in flight on it.
 #[derive(Debug)]
 pub struct Link {
     token: u64,
-    to: End,
+    to: LinkId,
     stream: Stream,
     /// By the id in the frame.
-    in_flight: RefCell<SlotMap<DefaultKey, Sent>>,
-    in_flight_max: usize,
-    pub(super) begun: Instant,
+    in_flight: RefCell<SlotMap<DefaultKey, SentRequest>>,
+    max_in_flight: usize,
+    pub(super) connected_at: Instant,
     dirty: Cell<bool>,
-    wanting: Cell<bool>,
-    turns: Rc<Turns<Link>>,
+    is_scheduled: Cell<bool>,
+    ready_queue: Rc<ReadyQueue<Link>>,
 }
 
 #[derive(Clone, Copy, Debug)]
-pub struct Question<'a> {
+pub struct OutboundRequest<'a> {
     /// The id that the shard uses.
     pub id: PeerRequestId,
     pub sender: SenderState,
@@ -69,9 +69,9 @@ pub struct Question<'a> {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Sent {
+struct SentRequest {
     id: PeerRequestId,
-    at: Instant,
+    sent_at: Instant,
     deadline: Instant,
     traffic: Traffic,
 }
@@ -82,7 +82,7 @@ pub struct ReceivedResponse {
     pub request: PeerRequestId,
     /// The response, or why there is none.
     pub response: Result<PeerResponse, RpcError>,
-    pub took: Duration,
+    pub latency: Duration,
     pub traffic: Traffic,
     /// Bytes of the response.
     pub bytes: usize,
@@ -99,38 +99,44 @@ pub enum Received {
 
 /// Why a link ends, for the log.
 #[derive(Debug, thiserror::Error)]
-pub enum Broken {
+pub enum LinkError {
     #[error("the peer closed the connection")]
     Closed,
     #[error("{0}")]
-    Lost(std::io::Error),
+    Io(std::io::Error),
     #[error("invalid response from the peer: {0}")]
     Wire(#[from] DecodeError),
     /// No request has this id.
     #[error("the peer responded to no request: id {}", .0.0)]
-    Stray(CorrelationId),
+    UnknownId(CorrelationId),
     #[error("refused: {0}")]
-    Refused(ServerError),
+    Rejected(ServerError),
 }
 
 impl Link {
     /// Takes over a connection after its handshake. `token` identifies the link, and `turns` schedules it.
-    pub fn new(token: u64, now: Instant, to: End, line: Line, turns: Rc<Turns<Link>>) -> std::io::Result<Rc<Link>> {
-        let Line { socket, tls, leftover, in_flight_max, version } = line;
+    pub fn new(
+        token: u64,
+        now: Instant,
+        to: LinkId,
+        line: Dialed,
+        turns: Rc<ReadyQueue<Link>>,
+    ) -> std::io::Result<Rc<Link>> {
+        let Dialed { socket, tls, leftover, max_in_flight: in_flight_max, version } = line;
         let peer = socket.peer_addr()?;
-        let mut stream = Stream::new(now, (socket, tls, &leftover, peer), MAX_PEER_FRAME_BYTES, KEPT_BYTES)?;
+        let mut stream = Stream::new(now, (socket, tls, &leftover, peer), MAX_PEER_FRAME_BYTES, IDLE_BUFFER_BYTES)?;
         stream.keep_alive()?;
-        stream.turn_kind_bits(kind_mask(version));
+        stream.set_kind_mask(kind_mask(version));
         Ok(Rc::new(Link {
             token,
             to,
             stream,
             in_flight: RefCell::default(),
-            in_flight_max: PEER_REQUESTS_MAX.min(usize::try_from(in_flight_max).unwrap_or(PEER_REQUESTS_MAX)),
-            begun: now,
+            max_in_flight: MAX_PEER_REQUESTS.min(usize::try_from(in_flight_max).unwrap_or(MAX_PEER_REQUESTS)),
+            connected_at: now,
             dirty: Cell::new(false),
-            wanting: Cell::new(false),
-            turns,
+            is_scheduled: Cell::new(false),
+            ready_queue: turns,
         }))
     }
 
@@ -138,7 +144,7 @@ impl Link {
         self.token
     }
 
-    pub fn to(&self) -> End {
+    pub fn to(&self) -> LinkId {
         self.to
     }
 
@@ -146,70 +152,80 @@ impl Link {
         self.stream.socket()
     }
 
-    pub fn want_turn(self: &Rc<Self>) {
-        if !self.wanting.replace(true) {
-            self.turns.push(Tenant::PEERS, self);
+    pub fn schedule(self: &Rc<Self>) {
+        if !self.is_scheduled.replace(true) {
+            self.ready_queue.push(Tenant::PEERS, self);
         }
     }
 
     /// The link's turn has begun. It may be scheduled again.
-    pub fn has_turn(&self) {
-        self.wanting.set(false);
+    pub fn on_scheduled(&self) {
+        self.is_scheduled.set(false);
     }
 
     pub fn on_readable(self: &Rc<Self>, hung_up: bool) {
         self.stream.on_readable(hung_up);
-        self.want_turn();
+        self.schedule();
     }
 
     /// Reads what has arrived ([`Stream::receive`]). Fails if nothing more will arrive.
-    pub fn receive(&self, now: Instant, scratch: &mut [u8]) -> Result<usize, Broken> {
+    pub fn receive(&self, now: Instant, scratch: &mut [u8]) -> Result<usize, LinkError> {
         self.stream.receive(now, scratch).map_err(|ended| match ended {
-            Ended::Closed => Broken::Closed,
-            Ended::Lost(error) => Broken::Lost(error),
+            ReadError::Closed => LinkError::Closed,
+            ReadError::Io(error) => LinkError::Io(error),
         })
     }
 
     /// The next complete response. Fails if the peer violates the protocol.
-    pub fn next_response(&self, now: Instant) -> Result<Option<Received>, Broken> {
+    pub fn next_response(&self, now: Instant) -> Result<Option<Received>, LinkError> {
         let read = |frame: Frame<'_>| {
             (!is_probe(&frame)).then(|| (frame.id, frame.bytes(), is_saturated(&frame), decode_peer_response(frame)))
         };
         let Some(frame) = self.stream.next_frame(read)? else { return Ok(None) };
         let Some((id, bytes, is_saturated, response)) = frame else { return Ok(Some(Received::Probe)) };
         match (response?, id) {
-            (Err(failure), CorrelationId::NONE) => Err(Broken::Refused(failure)),
+            (Err(failure), CorrelationId::NONE) => Err(LinkError::Rejected(failure)),
             (response, id) => {
-                let sent =
-                    self.in_flight.borrow_mut().remove(KeyData::from_ffi(id.0).into()).ok_or(Broken::Stray(id))?;
+                let sent = self
+                    .in_flight
+                    .borrow_mut()
+                    .remove(KeyData::from_ffi(id.0).into())
+                    .ok_or(LinkError::UnknownId(id))?;
                 let response = response.map_err(|failure| {
                     // The peer did not execute an invalid request, so another peer may be asked.
                     tracing::debug!(node = %self.to.0, core = %self.to.1, %failure, "a peer refused a request as \
                                                                                      malformed");
                     RpcError::NotAccepted
                 });
-                let Sent { id: request, at, traffic, .. } = sent;
+                let SentRequest { id: request, sent_at: at, traffic, .. } = sent;
                 let took = now.since(at);
-                Ok(Some(Received::Response(ReceivedResponse { request, response, took, traffic, bytes, is_saturated })))
+                Ok(Some(Received::Response(ReceivedResponse {
+                    request,
+                    response,
+                    latency: took,
+                    traffic,
+                    bytes,
+                    is_saturated,
+                })))
             }
         }
     }
 
     /// Whether the link has reached the limit of requests in flight, of the peer or of this node.
     pub fn is_full(&self) -> bool {
-        self.in_flight.borrow().len() >= self.in_flight_max
+        self.in_flight.borrow().len() >= self.max_in_flight
     }
 
     /// Encodes a request behind those that wait, unless it is too large, and returns its size in bytes.
-    pub fn put(&self, now: Instant, question: &Question<'_>) -> Result<usize, PeerRequestTooLarge> {
-        let Question { id, sender, deadline, request, traffic } = *question;
-        let place = self.in_flight.borrow_mut().insert(Sent { id, at: now, deadline, traffic });
+    pub fn enqueue(&self, now: Instant, question: &OutboundRequest<'_>) -> Result<usize, PeerRequestTooLarge> {
+        let OutboundRequest { id, sender, deadline, request, traffic } = *question;
+        let place = self.in_flight.borrow_mut().insert(SentRequest { id, sent_at: now, deadline, traffic });
         // The remaining time, at least 1 ms: rounding must not end a request.
         let left = u32::try_from(deadline.since(now).as_millis()).unwrap_or(u32::MAX).max(1);
         let mut encoded = Ok(());
-        let bytes = self
-            .stream
-            .put(|out| encoded = encode_peer_request(out, CorrelationId(place.data().as_ffi()), sender, left, request));
+        let bytes = self.stream.enqueue(|out| {
+            encoded = encode_peer_request(out, CorrelationId(place.data().as_ffi()), sender, left, request)
+        });
         if let Err(too_large) = encoded {
             self.in_flight.borrow_mut().remove(place);
             return Err(too_large);
@@ -218,8 +234,8 @@ impl Link {
     }
 
     /// Encodes a probe behind the requests that wait, and returns its size in bytes.
-    pub(super) fn put_probe(&self) -> usize {
-        self.stream.put(|out| encode_probe(out, PROBE_ID))
+    pub(super) fn enqueue_probe(&self) -> usize {
+        self.stream.enqueue(|out| encode_probe(out, PROBE_ID))
     }
 
     /// When bytes last arrived.
@@ -228,14 +244,14 @@ impl Link {
     }
 
     /// Returns true for the first request since the last send.
-    pub fn becomes_dirty(&self) -> bool {
+    pub fn mark_dirty(&self) -> bool {
         !self.dirty.replace(true)
     }
 
     /// Sends waiting bytes until the socket is full, or drops them if it is closed. Returns how many no longer wait.
     pub fn send(self: &Rc<Self>) -> usize {
         self.dirty.set(false);
-        let waited = self.stream.waiting_bytes();
+        let waited = self.stream.unsent_bytes();
         if let Err(error) = self.stream.send() {
             tracing::debug!(node = %self.to.0, core = %self.to.1, %error, "a connection to a peer broke");
             self.close();
@@ -244,12 +260,12 @@ impl Link {
             // The waiting bytes are dropped, and nothing is sent that could fail.
             let _ = self.stream.send();
         }
-        waited - self.stream.waiting_bytes()
+        waited - self.stream.unsent_bytes()
     }
 
     /// Bytes of requests that wait to be sent.
-    pub fn waiting_bytes(&self) -> usize {
-        self.stream.waiting_bytes()
+    pub fn unsent_bytes(&self) -> usize {
+        self.stream.unsent_bytes()
     }
 
     pub fn in_flight(&self) -> usize {
@@ -262,17 +278,17 @@ impl Link {
     }
 
     /// Whether responses are so late that they will not arrive.
-    pub fn is_silent(&self, now: Instant) -> bool {
+    pub fn has_timed_out(&self, now: Instant) -> bool {
         let in_flight = self.in_flight.borrow();
         let late = in_flight.values().map(|sent| now.since(sent.deadline)).max().unwrap_or_default();
         let quiet = now.since(self.stream.read_at());
-        ANSWER_MAX < late || (SILENT_MAX < late && SILENT_MAX < quiet)
+        RESPONSE_TIMEOUT < late || (SILENCE_TIMEOUT < late && SILENCE_TIMEOUT < quiet)
     }
 
     /// Closes the link. Its requests end in its last turn.
     pub fn close(self: &Rc<Self>) {
         if self.stream.close() {
-            self.want_turn();
+            self.schedule();
         }
     }
 

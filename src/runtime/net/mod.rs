@@ -16,4 +16,4 @@ mod probe;
 
 /// Requests in flight on one connection between nodes, at most: a fifth of a second at 20,000 a second, which is what
 /// all clients of a core send together. Both ends know this limit, and a node that exceeds it is not read from.
-pub const PEER_REQUESTS_MAX: usize = 16_384;
+pub const MAX_PEER_REQUESTS: usize = 16_384;

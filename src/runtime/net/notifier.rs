@@ -13,7 +13,7 @@ pub struct Notifier {
     /// A write to this descriptor ends the sleep of the core, which waits for it and for its sockets together.
     event: OwnedFd,
     has_messages: AtomicBool,
-    sleeps: AtomicBool,
+    is_sleeping: AtomicBool,
 }
 
 impl Notifier {
@@ -23,13 +23,13 @@ impl Notifier {
     /// The error of the operating system, usually the limit of open files.
     pub fn new() -> io::Result<Notifier> {
         let event = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
-        Ok(Notifier { event, has_messages: AtomicBool::new(false), sleeps: AtomicBool::new(false) })
+        Ok(Notifier { event, has_messages: AtomicBool::new(false), is_sleeping: AtomicBool::new(false) })
     }
 
     /// Other threads call this after they have queued a message.
     pub fn notify(&self) {
         self.has_messages.store(true, SeqCst);
-        if self.sleeps.swap(false, SeqCst) {
+        if self.is_sleeping.swap(false, SeqCst) {
             // The write only fails when the counter is full, and then the core is awake.
             let _ = rustix::io::write(&self.event, &1_u64.to_ne_bytes());
         }
@@ -44,7 +44,7 @@ impl Notifier {
     ///
     /// Either the core sees the message here, or the sender sees that the core sleeps: both write before they read.
     pub fn begin_sleep(&self) -> bool {
-        self.sleeps.store(true, SeqCst);
+        self.is_sleeping.store(true, SeqCst);
         let may_sleep = !self.has_messages.load(SeqCst);
         if !may_sleep {
             self.end_sleep();
@@ -54,7 +54,7 @@ impl Notifier {
 
     /// The core is awake again.
     pub fn end_sleep(&self) {
-        self.sleeps.store(false, Relaxed);
+        self.is_sleeping.store(false, Relaxed);
     }
 }
 
@@ -74,7 +74,7 @@ mod tests {
     use crate::net::poller::Poller;
 
     #[test]
-    fn every_message_wakes_a_sleeping_core() {
+    fn every_message_wakes_a_sleeping_worker() {
         const LIMIT: Duration = Duration::from_secs(30);
         let clock = Clock::start();
         let notifier = Notifier::new().expect("a descriptor is free");
@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn a_core_with_messages_does_not_sleep() {
+    fn worker_with_messages_does_not_sleep() {
         let notifier = Notifier::new().expect("a descriptor is free");
         notifier.notify();
         assert!(!notifier.begin_sleep());

@@ -26,114 +26,114 @@ use sloop_wire::ring::Partition;
 use sloop_wire::types::{CoreId, Instant, NodeId};
 
 use super::dial::DialRequest;
-use super::link::{End, Link, Question, ReceivedResponse};
+use super::link::{Link, LinkId, OutboundRequest, ReceivedResponse};
 use super::probe::{Action, Prober};
 use crate::metrics::heartbeat::LinkState;
-use crate::metrics::worker::{CoreMetrics, PeerMetrics};
+use crate::metrics::worker::{PeerMetrics, WorkerMetrics};
 
 /// Pauses between two attempts to connect. They double after each failure. Jitter keeps nodes from
 /// reconnecting all at once.
-pub(super) const BACKOFF_MIN: Duration = Duration::from_millis(50);
-pub(super) const BACKOFF_MAX: Duration = Duration::from_secs(2);
+pub(super) const MIN_BACKOFF: Duration = Duration::from_millis(50);
+pub(super) const MAX_BACKOFF: Duration = Duration::from_secs(2);
 
 /// A dial request without a result for this long never gets one: the mailbox was full, or the dialer is gone.
-const DIAL_MAX: Duration = Duration::from_secs(10);
+const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// After a link that lasted this long, the back-off starts anew.
-const GOOD_AGE: Duration = Duration::from_secs(2);
+const STABLE_LINK_AGE: Duration = Duration::from_secs(2);
 
 /// Bytes of requests that wait on one link. A single larger request may wait alone.
-const QUEUED_BYTES_MAX: usize = 16 * 1024 * 1024;
+const MAX_QUEUED_BYTES: usize = 16 * 1024 * 1024;
 
 /// This many bytes may wait on each link, whatever waits on others. So a peer that does not read affects no other.
-const QUEUED_BYTES_OWN: usize = 256 * 1024;
+const GUARANTEED_QUEUED_BYTES: usize = 256 * 1024;
 
 /// Time between two checks for silent links.
-const LOOK: Duration = Duration::from_millis(250);
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The number of peers with their own labels in metrics; later ones share a label. Names come and go, but labels stay.
-const NAMES_MAX: usize = 1_000;
-const NAME_OF_OTHERS: &str = "(other)";
+const MAX_PEER_LABELS: usize = 1_000;
+const OVERFLOW_LABEL: &str = "(other)";
 
 /// All links of one core.
-pub struct Links {
+pub struct LinkPool {
     me: CoreId,
     peers: BTreeMap<NodeId, Peer>,
     /// When to connect again, or to give up a dial request.
-    due: BTreeSet<(Instant, End)>,
+    due: BTreeSet<(Instant, LinkId)>,
     dial_requests: flume::Sender<DialRequest>,
     attempts: u64,
     /// The random seed for jitter.
     seed: u64,
-    waits: u64,
+    backoffs: u64,
     /// Bytes that wait on all links.
     queued_bytes: usize,
-    queued_bytes_max: usize,
+    max_queued_bytes: usize,
     dirty: Vec<Rc<Link>>,
-    looked: Instant,
-    counted: BTreeMap<Arc<str>, Rc<PeerMetrics>>,
+    checked_at: Instant,
+    metrics_by_name: BTreeMap<Arc<str>, Rc<PeerMetrics>>,
 }
 
 struct Peer {
     member: Member,
     /// One for each core of the member.
-    lines: Vec<Line>,
+    slots: Vec<LinkSlot>,
     prober: Prober,
     metrics: Rc<PeerMetrics>,
 }
 
 /// The connection to one core, in any state.
-struct Line {
-    state: State,
+struct LinkSlot {
+    state: SlotState,
     /// Failed attempts since the last success.
     failures: u32,
     /// Its entry in `due`.
     due: Option<Instant>,
 }
 
-enum State {
+enum SlotState {
     Down,
     Dialing { attempt: u64 },
     Up(Rc<Link>),
 }
 
-impl Links {
+impl LinkPool {
     /// No links. On all links together `queued_bytes_max` may wait, and a little on each.
-    pub fn new(me: CoreId, dial_requests: flume::Sender<DialRequest>, queued_bytes_max: usize, seed: u64) -> Links {
-        Links {
+    pub fn new(me: CoreId, dial_requests: flume::Sender<DialRequest>, queued_bytes_max: usize, seed: u64) -> LinkPool {
+        LinkPool {
             me,
             peers: BTreeMap::new(),
             due: BTreeSet::new(),
             dial_requests,
             attempts: 0,
             seed,
-            waits: 0,
+            backoffs: 0,
             queued_bytes: 0,
-            queued_bytes_max,
+            max_queued_bytes: queued_bytes_max,
             dirty: Vec::new(),
-            looked: Instant::default(),
-            counted: BTreeMap::new(),
+            checked_at: Instant::default(),
+            metrics_by_name: BTreeMap::new(),
         }
     }
 
     /// The view of the cluster has changed. Returns the requests that are lost because members left or changed.
-    pub fn on_view(&mut self, now: Instant, view: &View, metrics: &CoreMetrics) -> Vec<PeerRequestId> {
+    pub fn on_view(&mut self, now: Instant, view: &View, metrics: &WorkerMetrics) -> Vec<PeerRequestId> {
         let stays = |peer: &Peer| {
             let member = view.member(peer.member.node);
             member.is_some_and(|member| member.address == peer.member.address && member.cores == peer.member.cores)
         };
         let gone: Vec<Peer> = self.peers.extract_if(.., |_, peer| !stays(peer)).map(|(_, peer)| peer).collect();
-        let lost = gone.into_iter().flat_map(|peer| self.drop_peer(peer)).collect();
+        let lost = gone.into_iter().flat_map(|peer| self.remove_peer(peer)).collect();
         for member in view.members.iter().filter(|member| member.node != view.me) {
             match self.peers.get_mut(&member.node) {
                 Some(peer) => {
                     let is_back = peer.member.liveness == Liveness::Down && member.liveness != Liveness::Down;
                     peer.member = member.clone();
                     if is_back {
-                        self.hurry(now, member.node);
+                        self.dial_now(now, member.node);
                     }
                 }
-                None => self.begin_peer(now, member, metrics),
+                None => self.add_peer(now, member, metrics),
             }
         }
         lost
@@ -144,12 +144,12 @@ impl Links {
         &mut self,
         now: Instant,
         (to, partition): (NodeId, Partition),
-        question: &Question<'_>,
+        question: &OutboundRequest<'_>,
     ) -> Result<(), RpcError> {
         let peer = self.peers.get(&to).ok_or(RpcError::NotConnected)?;
-        let sent = match &peer.lines[peer.member.cores.core_of(partition).index()].state {
-            State::Up(link) => self.put(now, &Rc::clone(link), question),
-            State::Down | State::Dialing { .. } => Err(RpcError::NotConnected),
+        let sent = match &peer.slots[peer.member.cores.core_of(partition).index()].state {
+            SlotState::Up(link) => self.enqueue(now, &Rc::clone(link), question),
+            SlotState::Down | SlotState::Dialing { .. } => Err(RpcError::NotConnected),
         };
         let metrics = &self.peers[&to].metrics;
         match sent {
@@ -160,7 +160,7 @@ impl Links {
     }
 
     /// Returns the size of the request in bytes.
-    fn put(&mut self, now: Instant, link: &Rc<Link>, question: &Question<'_>) -> Result<usize, RpcError> {
+    fn enqueue(&mut self, now: Instant, link: &Rc<Link>, question: &OutboundRequest<'_>) -> Result<usize, RpcError> {
         let bytes = peer_request_bytes(question.request);
         if link.is_closed() {
             return Err(RpcError::NotConnected);
@@ -168,31 +168,31 @@ impl Links {
         if link.is_full() {
             return Err(RpcError::NotAccepted);
         }
-        if !self.has_room(link, bytes) {
+        if !self.has_capacity(link, bytes) {
             // The requests of a turn are sent at its end. Large ones may be sent earlier.
             self.send(link);
             if link.is_closed() {
                 return Err(RpcError::NotConnected);
             }
-            if !self.has_room(link, bytes) {
+            if !self.has_capacity(link, bytes) {
                 return Err(RpcError::NotAccepted);
             }
         }
-        let bytes = link.put(now, question).map_err(|error| {
+        let bytes = link.enqueue(now, question).map_err(|error| {
             tracing::warn!(node = %link.to().0, %error, "cannot send a request to a peer");
             RpcError::NotAccepted
         })?;
         self.queued_bytes += bytes;
-        if link.becomes_dirty() {
+        if link.mark_dirty() {
             self.dirty.push(Rc::clone(link));
         }
         Ok(bytes)
     }
 
-    fn has_room(&self, link: &Link, bytes: usize) -> bool {
-        let (own, all) = (link.waiting_bytes(), self.queued_bytes);
+    fn has_capacity(&self, link: &Link, bytes: usize) -> bool {
+        let (own, all) = (link.unsent_bytes(), self.queued_bytes);
         let fits = |waiting: usize, max: usize| waiting == 0 || waiting + bytes <= max;
-        own + bytes <= QUEUED_BYTES_OWN || (fits(own, QUEUED_BYTES_MAX) && fits(all, self.queued_bytes_max))
+        own + bytes <= GUARANTEED_QUEUED_BYTES || (fits(own, MAX_QUEUED_BYTES) && fits(all, self.max_queued_bytes))
     }
 
     /// Counts a response. The duration of forwarded requests says more about other nodes than about this peer.
@@ -200,21 +200,21 @@ impl Links {
         let Some(peer) = self.peers.get(&link.to().0) else { return };
         peer.metrics.traffic(received.traffic).on_received(received.bytes);
         if !matches!(received.response, Ok(PeerResponse::Outcome(_)) | Err(_)) {
-            peer.metrics.round_trip_seconds.record(received.took);
+            peer.metrics.round_trip_seconds.record(received.latency);
         }
     }
 
     /// Whether the core waits for the result of this attempt.
-    pub fn waits_for(&self, (node, core): End, attempt: u64) -> bool {
-        let line = self.peers.get(&node).and_then(|peer| peer.lines.get(core.index()));
-        line.is_some_and(|line| matches!(line.state, State::Dialing { attempt: ours } if ours == attempt))
+    pub fn is_dialing(&self, (node, core): LinkId, attempt: u64) -> bool {
+        let line = self.peers.get(&node).and_then(|peer| peer.slots.get(core.index()));
+        line.is_some_and(|line| matches!(line.state, SlotState::Dialing { attempt: ours } if ours == attempt))
     }
 
     pub fn on_up(&mut self, link: &Rc<Link>) {
         let (node, core) = link.to();
         self.set_due(link.to(), None);
         let peer = self.peers.get_mut(&node).expect("it was waited for");
-        peer.lines[core.index()].state = State::Up(Rc::clone(link));
+        peer.slots[core.index()].state = SlotState::Up(Rc::clone(link));
         peer.metrics.links.increment(1);
     }
 
@@ -226,16 +226,17 @@ impl Links {
     /// A probe has returned on this link.
     pub fn on_probe(&mut self, now: Instant, link: &Link) {
         if let Some(peer) = self.peers.get_mut(&link.to().0) {
-            peer.prober.on_returned(now, peer.lines.len());
+            peer.prober.on_returned(now, peer.slots.len());
         }
     }
 
     /// A peer has connected to this core, so it is probably back: cuts short the back-off of the links to it.
     pub fn on_accepted(&mut self, now: Instant, node: NodeId) {
         let Some(peer) = self.peers.get(&node) else { return };
-        let soon = now + BACKOFF_MIN;
-        let is_waiting = |line: &Line| matches!(line.state, State::Down) && line.due.is_some_and(|due| due > soon);
-        let lines = (0..).map(CoreId).zip(&peer.lines);
+        let soon = now + MIN_BACKOFF;
+        let is_waiting =
+            |line: &LinkSlot| matches!(line.state, SlotState::Down) && line.due.is_some_and(|due| due > soon);
+        let lines = (0..).map(CoreId).zip(&peer.slots);
         let waiting: Vec<CoreId> = lines.filter(|(_, line)| is_waiting(line)).map(|(core, _)| core).collect();
         for core in waiting {
             self.set_due((node, core), Some(soon));
@@ -247,13 +248,13 @@ impl Links {
         self.send(link);
         let (node, core) = link.to();
         if let Some(peer) = self.peers.get_mut(&node)
-            && let Some(line) = peer.lines.get_mut(core.index())
-            && matches!(&line.state, State::Up(up) if Rc::ptr_eq(up, link))
+            && let Some(line) = peer.slots.get_mut(core.index())
+            && matches!(&line.state, SlotState::Up(up) if Rc::ptr_eq(up, link))
         {
             peer.metrics.links.decrement(1);
             peer.metrics.links_lost.increment(1);
             peer.prober.on_lost(core.index());
-            if now.since(link.begun) > GOOD_AGE {
+            if now.since(link.connected_at) > STABLE_LINK_AGE {
                 line.failures = 0;
             }
             self.on_failed(now, (node, core));
@@ -264,18 +265,18 @@ impl Links {
     /// Connects again where that is due, and ends silent links. `health` says how a peer responds.
     pub fn on_tick(&mut self, now: Instant, health: impl Fn(NodeId) -> (Health, Duration)) {
         while let Some(&(_, to)) = self.due.first().filter(|(due, _)| *due <= now) {
-            match self.line(to).state {
-                State::Down => self.dial(now, to),
-                State::Dialing { .. } => self.on_failed(now, to),
-                State::Up(_) => unreachable!("a line that is up is not due"),
+            match self.slot(to).state {
+                SlotState::Down => self.dial(now, to),
+                SlotState::Dialing { .. } => self.on_failed(now, to),
+                SlotState::Up(_) => unreachable!("a line that is up is not due"),
             }
         }
         self.probe(now);
-        if now.since(self.looked) >= LOOK {
-            self.looked = now;
+        if now.since(self.checked_at) >= CHECK_INTERVAL {
+            self.checked_at = now;
             for (node, peer) in &self.peers {
-                peer.look(now);
-                peer.metrics.show_health(health(*node));
+                peer.check_links(now);
+                peer.metrics.set_health(health(*node));
             }
         }
     }
@@ -284,11 +285,11 @@ impl Links {
     fn probe(&mut self, now: Instant) {
         let peers = self.peers.len();
         for peer in self.peers.values_mut() {
-            let State::Up(link) = &peer.lines[peer.prober.line].state else { continue };
+            let SlotState::Up(link) = &peer.slots[peer.prober.link].state else { continue };
             match peer.prober.poll(now, link.read_at(), peers) {
                 Action::Send => {
-                    self.queued_bytes += link.put_probe();
-                    if link.becomes_dirty() {
+                    self.queued_bytes += link.enqueue_probe();
+                    if link.mark_dirty() {
                         self.dirty.push(Rc::clone(link));
                     }
                 }
@@ -318,28 +319,33 @@ impl Links {
         !self.dirty.is_empty()
     }
 
-    fn begin_peer(&mut self, now: Instant, member: &Member, metrics: &CoreMetrics) {
-        let lines = (0..member.cores.count).map(|_| Line { state: State::Down, failures: 0, due: None }).collect();
+    fn add_peer(&mut self, now: Instant, member: &Member, metrics: &WorkerMetrics) {
+        let lines =
+            (0..member.cores.count).map(|_| LinkSlot { state: SlotState::Down, failures: 0, due: None }).collect();
         let metrics = self.metrics_of(&member.name, metrics);
         // The cores of this node start at different links, so that together they cover the peer's cores soon.
         let prober = Prober::new(self.me.index() % usize::from(member.cores.count));
-        self.peers.insert(member.node, Peer { member: member.clone(), lines, prober, metrics });
-        self.hurry(now, member.node);
+        self.peers.insert(member.node, Peer { member: member.clone(), slots: lines, prober, metrics });
+        self.dial_now(now, member.node);
     }
 
-    fn metrics_of(&mut self, name: &Arc<str>, metrics: &CoreMetrics) -> Rc<PeerMetrics> {
-        let is_new = !self.counted.contains_key(name);
-        let name = if is_new && NAMES_MAX <= self.counted.len() { NAME_OF_OTHERS.into() } else { Arc::clone(name) };
+    fn metrics_of(&mut self, name: &Arc<str>, metrics: &WorkerMetrics) -> Rc<PeerMetrics> {
+        let is_new = !self.metrics_by_name.contains_key(name);
+        let name = if is_new && MAX_PEER_LABELS <= self.metrics_by_name.len() {
+            OVERFLOW_LABEL.into()
+        } else {
+            Arc::clone(name)
+        };
         let made = |name: &str| Rc::new(metrics.peer(name));
-        Rc::clone(self.counted.entry(name).or_insert_with_key(|name| made(name)))
+        Rc::clone(self.metrics_by_name.entry(name).or_insert_with_key(|name| made(name)))
     }
 
     /// Connects to all cores of a peer that have no link, without waiting for the back-off.
-    fn hurry(&mut self, now: Instant, node: NodeId) {
+    fn dial_now(&mut self, now: Instant, node: NodeId) {
         let peer = self.peers.get_mut(&node).expect("it is in the view");
         let mut down = vec![];
-        for (core, line) in (0..).map(CoreId).zip(&mut peer.lines) {
-            if matches!(line.state, State::Down) {
+        for (core, line) in (0..).map(CoreId).zip(&mut peer.slots) {
+            if matches!(line.state, SlotState::Down) {
                 line.failures = 0;
                 down.push((node, core));
             }
@@ -348,13 +354,13 @@ impl Links {
     }
 
     /// The result of its dial request will be late.
-    fn drop_peer(&mut self, peer: Peer) -> Vec<PeerRequestId> {
+    fn remove_peer(&mut self, peer: Peer) -> Vec<PeerRequestId> {
         let mut lost = vec![];
-        for (core, line) in (0..).map(CoreId).zip(peer.lines) {
+        for (core, line) in (0..).map(CoreId).zip(peer.slots) {
             if let Some(due) = line.due {
                 self.due.remove(&(due, (peer.member.node, core)));
             }
-            if let State::Up(link) = line.state {
+            if let SlotState::Up(link) = line.state {
                 lost.extend(link.take_in_flight());
                 link.close();
                 self.send(&link);
@@ -367,36 +373,36 @@ impl Links {
         lost
     }
 
-    fn dial(&mut self, now: Instant, to: End) {
+    fn dial(&mut self, now: Instant, to: LinkId) {
         self.attempts += 1;
         let (from, attempt) = (self.me, self.attempts);
         let peer = self.peers.get_mut(&to.0).expect("a line that is due is one of a peer");
-        let line = &mut peer.lines[to.1.index()];
-        line.state = State::Dialing { attempt };
+        let line = &mut peer.slots[to.1.index()];
+        line.state = SlotState::Dialing { attempt };
         let (address, cores, failures) = (peer.member.address, peer.member.cores, line.failures);
         // If the dialer is gone, this request times out like any other.
         let _ =
             self.dial_requests.send(DialRequest { from, attempt, node: to.0, address, cores, core: to.1, failures });
-        self.set_due(to, Some(now + DIAL_MAX));
+        self.set_due(to, Some(now + DIAL_TIMEOUT));
     }
 
     /// An attempt to connect has failed, or a link has ended: the core connects again after a pause.
-    pub fn on_failed(&mut self, now: Instant, to: End) {
-        self.waits += 1;
-        let jitter = seahash::hash(&[self.seed, self.waits].map(u64::to_le_bytes).concat());
-        let line = self.line(to);
-        line.state = State::Down;
+    pub fn on_failed(&mut self, now: Instant, to: LinkId) {
+        self.backoffs += 1;
+        let jitter = seahash::hash(&[self.seed, self.backoffs].map(u64::to_le_bytes).concat());
+        let line = self.slot(to);
+        line.state = SlotState::Down;
         let wait = backoff(line.failures, jitter);
         line.failures = line.failures.saturating_add(1);
         self.set_due(to, Some(now + wait));
     }
 
-    fn line(&mut self, (node, core): End) -> &mut Line {
-        &mut self.peers.get_mut(&node).expect("it is a peer's").lines[core.index()]
+    fn slot(&mut self, (node, core): LinkId) -> &mut LinkSlot {
+        &mut self.peers.get_mut(&node).expect("it is a peer's").slots[core.index()]
     }
 
-    fn set_due(&mut self, to: End, due: Option<Instant>) {
-        let before = std::mem::replace(&mut self.line(to).due, due);
+    fn set_due(&mut self, to: LinkId, due: Option<Instant>) {
+        let before = std::mem::replace(&mut self.slot(to).due, due);
         if let Some(before) = before {
             self.due.remove(&(before, to));
         }
@@ -406,21 +412,21 @@ impl Links {
 
 impl Peer {
     fn state(&self) -> LinkState {
-        let state = |line: &Line| match line.state {
-            State::Up(_) => self.prober.state(),
+        let state = |line: &LinkSlot| match line.state {
+            SlotState::Up(_) => self.prober.state(),
             _ if line.failures == 0 => LinkState::Connecting,
             _ => LinkState::Disconnected,
         };
-        self.lines.iter().map(state).max().unwrap_or(LinkState::Connecting)
+        self.slots.iter().map(state).max().unwrap_or(LinkState::Connecting)
     }
 
-    fn look(&self, now: Instant) {
+    fn check_links(&self, now: Instant) {
         let (mut requests_in_flight, mut bytes) = (0, 0);
-        for line in &self.lines {
-            let State::Up(link) = &line.state else { continue };
+        for line in &self.slots {
+            let SlotState::Up(link) = &line.state else { continue };
             requests_in_flight += link.in_flight();
-            bytes += link.waiting_bytes();
-            if link.is_silent(now) {
+            bytes += link.unsent_bytes();
+            if link.has_timed_out(now) {
                 tracing::info!(node = %self.member.name, core = %link.to().1, "closed the connection to a silent peer");
                 link.close();
             }
@@ -432,7 +438,7 @@ impl Peer {
 
 /// The pause after a failed attempt, with this many failures before it. Half of it is jitter.
 fn backoff(failures: u32, jitter: u64) -> Duration {
-    let longest = (2 * BACKOFF_MIN).saturating_mul(1 << failures.min(16)).min(BACKOFF_MAX);
+    let longest = (2 * MIN_BACKOFF).saturating_mul(1 << failures.min(16)).min(MAX_BACKOFF);
     let half = longest / 2;
     half + Duration::from_nanos(jitter % u64::try_from(half.as_nanos()).expect("a second or less").max(1))
 }

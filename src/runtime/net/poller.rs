@@ -18,9 +18,9 @@ use rustix::time::{Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, 
 use super::notifier::Notifier;
 
 /// Events that one call reports at most. The next call reports the rest.
-const EVENTS_MAX: usize = 512;
+const MAX_EVENTS: usize = 512;
 
-const AT_ONCE: Timespec = Timespec { tv_sec: 0, tv_nsec: 0 };
+const NO_WAIT: Timespec = Timespec { tv_sec: 0, tv_nsec: 0 };
 
 /// The token of the timer and of the notifier, which only end a wait.
 const NO_SOCKET: u64 = u64::MAX;
@@ -59,7 +59,7 @@ impl Poller {
         // notifier stays readable after its first event, and at the edge the next one still ends a wait.
         epoll::add(&set, &timer, EventData::new_u64(NO_SOCKET), EventFlags::IN)?;
         epoll::add(&set, notifier, EventData::new_u64(NO_SOCKET), EventFlags::IN | EventFlags::ET)?;
-        Ok(Poller { set, timer, events: Vec::with_capacity(EVENTS_MAX), has_waited: false })
+        Ok(Poller { set, timer, events: Vec::with_capacity(MAX_EVENTS), has_waited: false })
     }
 
     /// Ends a wait after this time. Replaces the time of the last call.
@@ -72,9 +72,9 @@ impl Poller {
         set.expect("the time is valid");
     }
 
-    /// Blocks this thread until something happens, which the next [`Poller::look`] reports.
+    /// Blocks this thread until something happens, which the next [`Poller::poll`] reports.
     pub fn wait(&mut self) {
-        self.poll(None);
+        self.epoll_wait(None);
         self.has_waited = true;
     }
 
@@ -88,9 +88,9 @@ impl Poller {
     }
 
     /// What has happened since the last call. Does not block.
-    pub fn look(&mut self) -> impl Iterator<Item = Readiness> {
+    pub fn poll(&mut self) -> impl Iterator<Item = Readiness> {
         if !std::mem::take(&mut self.has_waited) {
-            self.poll(Some(&AT_ONCE));
+            self.epoll_wait(Some(&NO_WAIT));
         }
         self.events.iter().filter(|event| event.data.u64() != NO_SOCKET).map(|event| {
             let flags = event.flags;
@@ -104,7 +104,7 @@ impl Poller {
         })
     }
 
-    fn poll(&mut self, patience: Option<&Timespec>) {
+    fn epoll_wait(&mut self, patience: Option<&Timespec>) {
         self.events.clear();
         if let Err(error) = epoll::wait(&self.set, rustix::buffer::spare_capacity(&mut self.events), patience) {
             // A signal interrupted the call. The next call reports the events.

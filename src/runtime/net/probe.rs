@@ -10,7 +10,7 @@ use sloop_wire::types::Instant;
 use crate::metrics::heartbeat::LinkState;
 
 /// Minimum time between two probes of one peer.
-const INTERVAL_MIN: Duration = Duration::from_secs(3);
+const MIN_INTERVAL: Duration = Duration::from_secs(3);
 
 /// In a large cluster, the interval is this long for each peer. That limits the traffic of a core to 40 kB per second.
 const INTERVAL_PER_PEER: Duration = Duration::from_millis(500);
@@ -32,7 +32,7 @@ pub(super) enum Action {
 #[derive(Debug)]
 pub(super) struct Prober {
     /// Index of the link to probe. It only advances after a success, so a bad link is not hidden by good ones.
-    pub(super) line: usize,
+    pub(super) link: usize,
     /// When the probe in flight was sent.
     sent_at: Option<Instant>,
     /// When the last probe returned; `None` if a link has ended since.
@@ -43,13 +43,13 @@ pub(super) struct Prober {
 impl Prober {
     /// Starts with the link that has this index.
     pub(super) fn new(line: usize) -> Prober {
-        Prober { line, sent_at: None, returned_at: None, has_timed_out: false }
+        Prober { link: line, sent_at: None, returned_at: None, has_timed_out: false }
     }
 
     /// Returns what to do now. `read_at` is when bytes last arrived on the probed link, and `peers` is the number of
     /// peers of this core.
     pub(super) fn poll(&mut self, now: Instant, read_at: Instant, peers: usize) -> Action {
-        let interval = INTERVAL_PER_PEER.saturating_mul(u32::try_from(peers).unwrap_or(u32::MAX)).max(INTERVAL_MIN);
+        let interval = INTERVAL_PER_PEER.saturating_mul(u32::try_from(peers).unwrap_or(u32::MAX)).max(MIN_INTERVAL);
         match self.sent_at {
             Some(sent_at) if now.since(sent_at.max(read_at)) > TIMEOUT => {
                 self.has_timed_out = true;
@@ -65,13 +65,13 @@ impl Prober {
 
     /// Records that the probe has returned. The peer has this number of `lines`.
     pub(super) fn on_returned(&mut self, now: Instant, lines: usize) {
-        *self = Prober { returned_at: Some(now), ..Prober::new((self.line + 1) % lines) };
+        *self = Prober { returned_at: Some(now), ..Prober::new((self.link + 1) % lines) };
     }
 
     /// Records that a link has ended. The next connection may be no better, so it has to pass a probe first.
     pub(super) fn on_lost(&mut self, line: usize) {
         self.returned_at = None;
-        if line == self.line {
+        if line == self.link {
             self.sent_at = None;
         }
     }
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn a_link_stalls_only_if_nothing_arrives_and_stays_stalled_across_a_reconnect() {
+    fn stall_requires_silence_and_survives_reconnect() {
         let mut prober = Prober::new(0);
         assert_eq!(prober.poll(at(0), at(0), 2), Action::Send);
         assert_eq!(prober.state(), LinkState::Connecting);
@@ -110,8 +110,8 @@ mod tests {
 
         prober.on_lost(1);
         assert_eq!(prober.poll(at(13), at(13), 2), Action::Send);
-        assert_eq!((prober.line, prober.state()), (1, LinkState::Stalled));
+        assert_eq!((prober.link, prober.state()), (1, LinkState::Stalled));
         prober.on_returned(at(13), 2);
-        assert_eq!((prober.line, prober.state()), (0, LinkState::Working));
+        assert_eq!((prober.link, prober.state()), (0, LinkState::Working));
     }
 }

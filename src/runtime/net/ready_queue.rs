@@ -9,16 +9,16 @@ use crate::signal::Signal;
 /// The ready connections of one kind. Tenants alternate, and the connections of each are served in the order in which
 /// they became ready.
 #[derive(Debug)]
-pub struct Turns<T> {
+pub struct ReadyQueue<T> {
     waiting: RefCell<FairQueue<Rc<T>>>,
     /// Raised for each added connection.
     signal: Rc<Signal>,
 }
 
-impl<T> Turns<T> {
+impl<T> ReadyQueue<T> {
     /// No connection is ready. Each one that becomes ready raises `signal`.
-    pub fn new(signal: Rc<Signal>) -> Turns<T> {
-        Turns { waiting: RefCell::default(), signal }
+    pub fn new(signal: Rc<Signal>) -> ReadyQueue<T> {
+        ReadyQueue { waiting: RefCell::default(), signal }
     }
 
     /// Whether no connection is ready.

@@ -9,7 +9,7 @@ use crate::fair::{Limiter, Permit, Tenant};
 
 /// The slots for connections of one listener.
 #[derive(Clone, Debug)]
-pub struct Slots {
+pub struct ConnectionSlots {
     open: Arc<[AtomicU32]>,
     limiter: Limiter,
 }
@@ -22,17 +22,17 @@ pub struct Slot {
     permit: Permit,
 }
 
-impl Slots {
-    pub fn new(cores: u16, max: u32) -> Slots {
+impl ConnectionSlots {
+    pub fn new(cores: u16, max: u32) -> ConnectionSlots {
         let open = (0..cores).map(|_| AtomicU32::new(0)).collect();
-        Slots { open, limiter: Limiter::new(max as usize) }
+        ConnectionSlots { open, limiter: Limiter::new(max as usize) }
     }
 
     /// Takes a slot on the wanted core if it exists, otherwise on the core with the fewest connections. If the tenant
     /// has used up its share of the slots, returns the number of open connections.
     pub fn take(&self, tenant: Tenant, wanted: Option<CoreId>) -> Result<Slot, u32> {
         let permit = self.limiter.try_acquire(tenant, 1).ok_or_else(|| self.open())?;
-        let core = wanted.filter(|core| core.index() < self.open.len()).unwrap_or_else(|| self.emptiest());
+        let core = wanted.filter(|core| core.index() < self.open.len()).unwrap_or_else(|| self.least_loaded());
         self.open[core.index()].fetch_add(1, Ordering::Relaxed);
         Ok(Slot { open: self.open.clone(), core, permit })
     }
@@ -41,7 +41,7 @@ impl Slots {
         self.open.iter().map(|open| open.load(Ordering::Relaxed)).sum()
     }
 
-    fn emptiest(&self) -> CoreId {
+    fn least_loaded(&self) -> CoreId {
         let cores = (0..).map(CoreId).zip(self.open.iter());
         cores.min_by_key(|(_, open)| open.load(Ordering::Relaxed)).expect("a node has at least one core").0
     }
@@ -69,8 +69,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_slot_is_on_the_wanted_core_or_else_on_the_emptiest() {
-        let slots = Slots::new(3, 10);
+    fn slot_prefers_requested_then_least_loaded_core() {
+        let slots = ConnectionSlots::new(3, 10);
         let _wanted = slots.take(Tenant::SOLE, Some(CoreId(0))).unwrap();
         let unknown = slots.take(Tenant::SOLE, Some(CoreId(9))).unwrap();
         let any = slots.take(Tenant::SOLE, None).unwrap();
@@ -78,8 +78,8 @@ mod tests {
     }
 
     #[test]
-    fn slots_are_bounded_and_come_back() {
-        let slots = Slots::new(1, 2);
+    fn slots_are_bounded_and_released() {
+        let slots = ConnectionSlots::new(1, 2);
         let (one, _two) = (slots.take(Tenant::SOLE, None).unwrap(), slots.take(Tenant::SOLE, None).unwrap());
         assert_eq!(slots.take(Tenant::SOLE, None).unwrap_err(), 2);
 

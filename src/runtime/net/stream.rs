@@ -15,7 +15,7 @@ use sloop_wire::types::Instant;
 
 /// Detects within about 20 seconds that an idle peer has vanished, because its machine or the cable failed.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
-const KEEPALIVE_BETWEEN: Duration = Duration::from_secs(3);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(3);
 const KEEPALIVE_COUNT: u32 = 3;
 
 /// One socket and its buffers.
@@ -24,9 +24,9 @@ pub struct Stream {
     socket: TcpStream,
     peer: SocketAddr,
     /// The largest incoming frame.
-    frame_bytes_max: usize,
+    max_frame_bytes: usize,
     /// An empty buffer with more capacity shrinks to this.
-    kept_bytes: usize,
+    idle_capacity: usize,
     /// Received bytes that were not processed, usually an incomplete frame.
     incoming: RefCell<BytesMut>,
     /// Bytes that were not sent.
@@ -42,7 +42,7 @@ pub struct Stream {
     /// When bytes last arrived.
     read_at: Cell<Instant>,
     /// Bits that the protocol's version turns over in the kind of each frame.
-    kind_bits: u8,
+    kind_mask: u8,
 }
 
 /// The encryption of a connection.
@@ -50,16 +50,16 @@ pub struct Stream {
 struct Encryption {
     session: Box<Session>,
     /// Plain bytes that were encrypted, and that the socket has not taken yet.
-    sealed: usize,
+    pending_bytes: usize,
 }
 
 /// Why nothing more arrives.
 #[derive(Debug)]
-pub enum Ended {
+pub enum ReadError {
     /// The remote side closed the connection.
     Closed,
     /// The network failed.
-    Lost(std::io::Error),
+    Io(std::io::Error),
 }
 
 impl Stream {
@@ -76,15 +76,15 @@ impl Stream {
         socket.set_nonblocking(true)?;
         socket.set_nodelay(true)?;
         let mut incoming = BytesMut::from(&leftover[..]);
-        let mut encryption = tls.map(|session| Encryption { session, sealed: 0 });
+        let mut encryption = tls.map(|session| Encryption { session, pending_bytes: 0 });
         if let Some(encryption) = &mut encryption {
             encryption.session.decrypt(&[], &mut incoming)?;
         }
         Ok(Stream {
             socket,
             peer,
-            frame_bytes_max,
-            kept_bytes,
+            max_frame_bytes: frame_bytes_max,
+            idle_capacity: kept_bytes,
             incoming: RefCell::new(incoming),
             outgoing: RefCell::default(),
             consumed: Cell::new(0),
@@ -93,7 +93,7 @@ impl Stream {
             hung_up: Cell::new(false),
             closed: Cell::new(false),
             read_at: Cell::new(now),
-            kind_bits: 0,
+            kind_mask: 0,
         })
     }
 
@@ -104,13 +104,13 @@ impl Stream {
     pub fn keep_alive(&self) -> std::io::Result<()> {
         sockopt::set_socket_keepalive(&self.socket, true)?;
         sockopt::set_tcp_keepidle(&self.socket, KEEPALIVE_IDLE)?;
-        sockopt::set_tcp_keepintvl(&self.socket, KEEPALIVE_BETWEEN)?;
+        sockopt::set_tcp_keepintvl(&self.socket, KEEPALIVE_INTERVAL)?;
         Ok(sockopt::set_tcp_keepcnt(&self.socket, KEEPALIVE_COUNT)?)
     }
 
     /// Turns these bits over in the kind of each frame, in both directions.
-    pub fn turn_kind_bits(&mut self, bits: u8) {
-        self.kind_bits = bits;
+    pub fn set_kind_mask(&mut self, bits: u8) {
+        self.kind_mask = bits;
     }
 
     /// The socket, for the poller.
@@ -139,21 +139,21 @@ impl Stream {
     /// The stream keeps only the incomplete frame, so that ten thousand silent sockets hold no buffers.
     ///
     /// # Errors
-    /// [`Ended`] if nothing more will arrive.
-    pub fn receive(&self, now: Instant, scratch: &mut [u8]) -> Result<usize, Ended> {
+    /// [`ReadError`] if nothing more will arrive.
+    pub fn receive(&self, now: Instant, scratch: &mut [u8]) -> Result<usize, ReadError> {
         if self.tls.as_ref().is_some_and(|tls| tls.borrow().session.peer_has_closed()) {
-            return Err(Ended::Closed);
+            return Err(ReadError::Closed);
         }
         while self.readable.get() {
             match (&self.socket).read(scratch) {
-                Ok(0) => return Err(Ended::Closed),
+                Ok(0) => return Err(ReadError::Closed),
                 Ok(bytes) => {
                     // A read that does not fill the buffer has emptied the socket, and the poller reports new bytes.
                     // The end of the stream may have been reported already.
                     self.readable.set(bytes == scratch.len() || self.hung_up.get());
                     self.read_at.set(now);
                     let mut incoming = self.incoming.borrow_mut();
-                    reserve_frame(&mut incoming, self.frame_bytes_max).expect("a length that cannot be has ended it");
+                    reserve_frame(&mut incoming, self.max_frame_bytes).expect("a length that cannot be has ended it");
                     match &self.tls {
                         Some(tls) => self.decrypt(&mut tls.borrow_mut(), &scratch[..bytes], &mut incoming)?,
                         None => incoming.extend_from_slice(&scratch[..bytes]),
@@ -162,18 +162,18 @@ impl Stream {
                 }
                 Err(error) if error.kind() == ErrorKind::WouldBlock => self.readable.set(false),
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
-                Err(error) => return Err(Ended::Lost(error)),
+                Err(error) => return Err(ReadError::Io(error)),
             }
         }
         Ok(0)
     }
 
     /// Decrypts what was read, and appends it to `incoming`.
-    fn decrypt(&self, tls: &mut Encryption, sealed: &[u8], incoming: &mut BytesMut) -> Result<(), Ended> {
+    fn decrypt(&self, tls: &mut Encryption, sealed: &[u8], incoming: &mut BytesMut) -> Result<(), ReadError> {
         if let Err(error) = tls.session.decrypt(sealed, incoming) {
             // The other end is told why, if the socket takes it.
             let _ = tls.session.flush(&mut &self.socket);
-            return Err(Ended::Lost(error));
+            return Err(ReadError::Io(error));
         }
         Ok(())
     }
@@ -184,17 +184,17 @@ impl Stream {
     /// If the bytes are not a valid frame. Nothing after them can be read.
     pub fn next_frame<T>(&self, read: impl FnOnce(Frame<'_>) -> T) -> Result<Option<T>, DecodeError> {
         let mut incoming = self.incoming.borrow_mut();
-        let read = |frame: Frame<'_>| read(frame.xor_kind(self.kind_bits));
-        let read = next_frame(&mut incoming, self.frame_bytes_max, read)?;
+        let read = |frame: Frame<'_>| read(frame.xor_kind(self.kind_mask));
+        let read = next_frame(&mut incoming, self.max_frame_bytes, read)?;
         if read.is_some() && incoming.is_empty() {
-            self.give_back(&mut incoming);
+            self.shrink_empty(&mut incoming);
         }
         Ok(read)
     }
 
     /// The size of an incomplete frame, once its length has arrived.
-    pub fn coming_bytes(&self) -> Option<usize> {
-        frame_bytes(&self.incoming.borrow(), self.frame_bytes_max).ok()?
+    pub fn partial_frame_bytes(&self) -> Option<usize> {
+        frame_bytes(&self.incoming.borrow(), self.max_frame_bytes).ok()?
     }
 
     /// Bytes that were received but not decoded yet.
@@ -203,25 +203,25 @@ impl Stream {
     }
 
     /// Drops an incomplete frame.
-    pub fn forget_incoming(&self) {
+    pub fn discard_incoming(&self) {
         *self.incoming.borrow_mut() = BytesMut::new();
     }
 
     /// Encodes something behind the waiting bytes, and returns its size; 0 if the socket is closed.
-    pub fn put(&self, encode: impl FnOnce(&mut BytesMut)) -> usize {
+    pub fn enqueue(&self, encode: impl FnOnce(&mut BytesMut)) -> usize {
         if self.closed.get() {
             return 0;
         }
         let mut outgoing = self.outgoing.borrow_mut();
         let before = outgoing.len();
         encode(&mut outgoing);
-        xor_kind(&mut outgoing[before..], self.kind_bits);
+        xor_kind(&mut outgoing[before..], self.kind_mask);
         outgoing.len() - before
     }
 
     /// Bytes that wait to be sent.
-    pub fn waiting_bytes(&self) -> usize {
-        self.outgoing.borrow().len() + self.tls.as_ref().map_or(0, |tls| tls.borrow().sealed)
+    pub fn unsent_bytes(&self) -> usize {
+        self.outgoing.borrow().len() + self.tls.as_ref().map_or(0, |tls| tls.borrow().pending_bytes)
     }
 
     /// Sends waiting bytes until the socket is full. If the socket is closed, they are dropped.
@@ -258,8 +258,8 @@ impl Stream {
     fn shrink(&self, outgoing: &mut BytesMut, before: usize) {
         let consumed = self.consumed.take() + before - outgoing.len();
         if outgoing.is_empty() {
-            self.give_back(outgoing);
-        } else if consumed > outgoing.len().max(self.kept_bytes) {
+            self.shrink_empty(outgoing);
+        } else if consumed > outgoing.len().max(self.idle_capacity) {
             *outgoing = BytesMut::from(&outgoing[..]);
         } else {
             self.consumed.set(consumed);
@@ -269,22 +269,22 @@ impl Stream {
     /// Encrypts and sends, a part at a time: what the socket does not take stays plain, as far as possible.
     fn send_encrypted(&self, tls: &mut Encryption, outgoing: &mut BytesMut) -> std::io::Result<()> {
         if self.closed.get() {
-            tls.sealed = 0;
+            tls.pending_bytes = 0;
             return Ok(());
         }
         while tls.session.flush(&mut &self.socket)? {
-            tls.sealed = 0;
+            tls.pending_bytes = 0;
             if outgoing.is_empty() {
                 break;
             }
-            tls.sealed = match tls.session.encrypt(outgoing)? {
+            tls.pending_bytes = match tls.session.encrypt(outgoing)? {
                 0 => return Err(ErrorKind::WriteZero.into()),
                 bytes => bytes,
             };
-            if tls.sealed == outgoing.len() {
+            if tls.pending_bytes == outgoing.len() {
                 outgoing.clear();
             } else {
-                outgoing.advance(tls.sealed);
+                outgoing.advance(tls.pending_bytes);
             }
         }
         Ok(())
@@ -312,10 +312,10 @@ impl Stream {
     }
 
     /// Shrinks an empty buffer to `kept_bytes`.
-    fn give_back(&self, buffer: &mut BytesMut) {
+    fn shrink_empty(&self, buffer: &mut BytesMut) {
         // `capacity` would miss the part of the allocation that has been consumed.
-        if buffer.try_reclaim(self.kept_bytes + 1) {
-            *buffer = BytesMut::with_capacity(self.kept_bytes);
+        if buffer.try_reclaim(self.idle_capacity + 1) {
+            *buffer = BytesMut::with_capacity(self.idle_capacity);
         }
     }
 }
@@ -323,23 +323,23 @@ impl Stream {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fixtures::arrival;
+    use crate::fixtures::accepted;
 
     #[test]
-    fn a_partly_sent_buffer_holds_at_most_twice_the_unsent_bytes() {
+    fn partly_sent_buffer_is_compacted() {
         const KEPT_BYTES: usize = 4_096;
-        let (mut client, arrival) = arrival();
+        let (mut client, arrival) = accepted();
         sockopt::set_socket_send_buffer_size(&arrival.socket, 64 * 1_024).unwrap();
         let parts = (arrival.socket, None, &arrival.leftover, arrival.peer);
         let stream = Stream::new(Instant::default(), parts, 0, KEPT_BYTES).unwrap();
         let sent: Vec<u8> = (0..=250).collect::<Vec<u8>>().repeat(32 * 1_024);
-        stream.put(|out| out.extend_from_slice(&sent));
+        stream.enqueue(|out| out.extend_from_slice(&sent));
 
         let mut received = vec![0; sent.len()];
         let mut length = 0;
         while length < sent.len() {
             stream.send().unwrap();
-            let spare_max = stream.waiting_bytes().max(KEPT_BYTES);
+            let spare_max = stream.unsent_bytes().max(KEPT_BYTES);
             assert!(!stream.outgoing.borrow_mut().try_reclaim(spare_max + 1), "after {length} bytes");
             length += client.read(&mut received[length..]).unwrap();
         }

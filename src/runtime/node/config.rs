@@ -11,10 +11,10 @@ use sloop_store::wal::{ReplayError, SegmentId};
 use sloop_wire::types::CoreId;
 use tokio::sync::watch;
 
-use super::memory::TooLittle;
+use super::memory::InsufficientMemory;
 use crate::io::IoBackend;
-use crate::io::probe::Refused;
-use crate::net::auth::Guard;
+use crate::io::probe::UringError;
+use crate::net::auth::Authenticator;
 use crate::storage::data_dir::{DataDirError, NewIdentity};
 use crate::storage::lsm::LsmError;
 use crate::storage::wal_writer::WalIoError;
@@ -25,7 +25,7 @@ pub struct NodeConfig {
     pub name: String,
     pub data_dir: PathBuf,
     /// The cluster that an empty directory begins with.
-    pub founding: NewIdentity,
+    pub bootstrap: NewIdentity,
     /// At least 1.
     pub cores: u16,
     pub pin: bool,
@@ -34,9 +34,9 @@ pub struct NodeConfig {
     /// In bytes.
     pub memory: u64,
     /// The tokens of clients, from the current configuration.
-    pub guard: watch::Receiver<Guard>,
+    pub authenticator: watch::Receiver<Authenticator>,
     /// Connections that are silent for longer are closed.
-    pub idle_max: Duration,
+    pub idle_timeout: Duration,
     /// In bytes a second.
     pub background_rate: u64,
     pub latency_objective: Duration,
@@ -56,7 +56,7 @@ pub struct NodeConfig {
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     #[error(transparent)]
-    Home(#[from] DataDirError),
+    DataDir(#[from] DataDirError),
     #[error(transparent)]
     Lsm(#[from] LsmError),
     #[error("cannot read {path}: {cause}")]
@@ -65,16 +65,16 @@ pub enum StartError {
     Replay { folder: PathBuf, cause: ReplayError },
     /// A part of the data directory is missing, or older than the rest.
     #[error("{folder}: {cause}. Put the original files back, or treat the disk as lost (docs/OPERATING.md)")]
-    Torn { folder: PathBuf, cause: Torn },
+    Inconsistent { folder: PathBuf, cause: Mismatch },
     #[error("{folder}: {cause}. Treat the disk as lost (docs/OPERATING.md)")]
     Recovery { folder: PathBuf, cause: RecoveryError },
     #[error(transparent)]
-    Memory(#[from] TooLittle),
+    Memory(#[from] InsufficientMemory),
     #[error("{0}. To run without io_uring, set io_backend = \"auto\"")]
-    Refused(Refused),
+    Uring(UringError),
     /// The test write to the directory of the log has failed.
     #[error(transparent)]
-    Log(WalIoError),
+    Wal(WalIoError),
     #[error("core {core} did not start: {reason}")]
     Executor { core: CoreId, reason: String },
     #[error("cannot start a thread: {0}")]
@@ -83,24 +83,24 @@ pub enum StartError {
 
 /// Why the files of a data directory do not belong together.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Torn {
+pub enum Mismatch {
     /// A start writes to its log only after the LSM tree contains all earlier logs. `known` is the
     /// last start that the LSM tree contains.
     #[error(
         "start {start} wrote wal/{segment}, but the store in lsm is only from start {known}: the store is missing or \
          old"
     )]
-    Store { segment: SegmentId, start: u64, known: u64 },
+    StaleLsm { segment: SegmentId, start: u64, known: u64 },
     /// A segment has its full size before its first use.
     #[error("wal/{segment} is truncated: it has {bytes} of {stated} bytes")]
-    Cut { segment: SegmentId, bytes: u64, stated: u64 },
+    TruncatedSegment { segment: SegmentId, bytes: u64, stated: u64 },
     /// A clean stop records the last entry of each log.
     #[error(
         "log of {log} ends at record {}, but the last stop left it at record {}: a segment in wal is missing or empty",
         .found.0, .last.0
     )]
-    End { log: LogId, found: Lsn, last: Lsn },
+    TruncatedLog { log: LogId, found: Lsn, last: Lsn },
     /// A node that has ever flushed its log keeps its segments.
     #[error("the log is missing: wal has no segments")]
-    Log,
+    MissingLog,
 }

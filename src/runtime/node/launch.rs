@@ -15,35 +15,35 @@ use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use sloop_wire::types::CoreId;
 
 use super::config::{NodeConfig, StartError};
-use crate::io::probe::Refused;
+use crate::io::probe::UringError;
 use crate::io::{Backend, Blocking, IoBackend, Uring};
 use crate::net::notifier::Notifier;
 use crate::net::poller::Poller;
 use crate::storage::data_dir::ShutdownState;
 use crate::storage::wal_writer::{self, WalIoError};
-use crate::worker::event_loop::{self, Inbox, Setup};
-use crate::worker::schedule::BEAT_BUSY;
+use crate::worker::event_loop::{self, Inbox, WorkerSetup};
+use crate::worker::schedule::BUSY_TICK;
 
 /// Attempts to start an executor while locked memory is exhausted. The kernel frees the locked memory of a process
 /// only some time after it has exited, so a quick restart can run into its predecessor's.
-const RING_TRIES: u32 = 20;
-const RING_WAIT: Duration = Duration::from_millis(100);
+const URING_ATTEMPTS: u32 = 20;
+const URING_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Maximum time for an executor to start and test the disk.
-const UP_MAX: Duration = Duration::from_secs(10);
+const START_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The thread of a core. It returns `None` if it never got a [`Setup`].
-pub(super) type CoreThread = JoinHandle<Option<ShutdownState>>;
+pub(super) type WorkerThread = JoinHandle<Option<ShutdownState>>;
 
 /// An executor that has started and waits for its [`Setup`]. Dropping it ends its thread.
 pub(super) struct Executor {
-    setup: flume::Sender<Setup>,
-    thread: CoreThread,
+    setup: flume::Sender<WorkerSetup>,
+    thread: WorkerThread,
 }
 
 impl Executor {
     /// Lets the core serve.
-    pub(super) fn serve(self, setup: Setup) -> CoreThread {
+    pub(super) fn serve(self, setup: WorkerSetup) -> WorkerThread {
         assert!(self.setup.send(setup).is_ok(), "an executor that has started waits for its setup");
         self.thread
     }
@@ -62,8 +62,8 @@ pub(super) fn start_executors(
             tracing::info!(%backend, "selected the I/O backend");
             Ok((backend, executors))
         }
-        Err(StartError::Refused(reason)) if config.io_backend.is_none() => launcher.fall_back(&reason),
-        Err(StartError::Log(reason @ WalIoError::NoDirectIo { .. })) if config.io_backend.is_none() => {
+        Err(StartError::Uring(reason)) if config.io_backend.is_none() => launcher.fall_back(&reason),
+        Err(StartError::Wal(reason @ WalIoError::NoDirectIo { .. })) if config.io_backend.is_none() => {
             launcher.fall_back(&reason)
         }
         Err(error) => Err(error),
@@ -81,7 +81,9 @@ impl Launcher<'_> {
         let cores = (0..).map(CoreId).take(self.inboxes.len());
         match backend {
             IoBackend::Uring => cores.map(|core| self.start_uring(core)).collect(),
-            IoBackend::Blocking => cores.map(|core| self.start_core::<Blocking>(core, StartError::Thread)).collect(),
+            IoBackend::Blocking => {
+                cores.map(|core| self.start_executor::<Blocking>(core, StartError::Thread)).collect()
+            }
         }
     }
 
@@ -95,16 +97,16 @@ impl Launcher<'_> {
     fn start_uring(&self, core: CoreId) -> Result<Executor, StartError> {
         let mut tries = 1;
         loop {
-            match self.start_core::<Uring>(core, StartError::Refused) {
-                Err(StartError::Refused(Refused::Memlock { .. })) if tries < RING_TRIES => tries += 1,
+            match self.start_executor::<Uring>(core, StartError::Uring) {
+                Err(StartError::Uring(UringError::Memlock { .. })) if tries < URING_ATTEMPTS => tries += 1,
                 result => return result,
             }
             #[expect(clippy::disallowed_methods, reason = "the kernel does not report when it has freed the memory")]
-            thread::sleep(RING_WAIT);
+            thread::sleep(URING_RETRY_DELAY);
         }
     }
 
-    fn start_core<B: Backend>(
+    fn start_executor<B: Backend>(
         &self,
         core: CoreId,
         start_error: fn(B::Error) -> StartError,
@@ -121,7 +123,7 @@ impl Launcher<'_> {
                 // After a timeout nobody listens, and no setup will arrive.
                 let _ = report.send(Ok(()));
                 match with_timer::<B, _>(setups.recv_async()).await {
-                    Ok(setup) => Ok(Some(event_loop::live(backend, setup, poller, watch).await)),
+                    Ok(setup) => Ok(Some(event_loop::run(backend, setup, poller, watch).await)),
                     Err(flume::RecvError::Disconnected) => Ok(None),
                 }
             };
@@ -132,13 +134,13 @@ impl Launcher<'_> {
             })
         };
         let thread = thread::Builder::new().name(format!("core-{core}")).spawn(run).map_err(StartError::Thread)?;
-        match started.recv_timeout(UP_MAX) {
+        match started.recv_timeout(START_TIMEOUT) {
             Ok(result) => result.map(|()| Executor { setup, thread }),
             Err(flume::RecvTimeoutError::Disconnected) => {
                 Err(StartError::Executor { core, reason: "its thread has panicked".to_owned() })
             }
             Err(flume::RecvTimeoutError::Timeout) => {
-                let reason = format!("not started after {} s: is the disk stuck?", UP_MAX.as_secs());
+                let reason = format!("not started after {} s: is the disk stuck?", START_TIMEOUT.as_secs());
                 Err(StartError::Executor { core, reason })
             }
         }
@@ -152,7 +154,7 @@ async fn prepare<B: Backend>(
     core: CoreId,
     notifier: &Notifier,
 ) -> Result<(Poller, B::Watch), StartError> {
-    wal_writer::probe_direct_io(backend, wal, core).await.map_err(StartError::Log)?;
+    wal_writer::probe_direct_io(backend, wal, core).await.map_err(StartError::Wal)?;
     let failed = |error: io::Error| StartError::Executor { core, reason: format!("cannot poll sockets: {error}") };
     let poller = Poller::new(notifier).map_err(failed)?;
     let watch = poller.as_fd().try_clone_to_owned().and_then(B::watch).map_err(failed)?;
@@ -164,7 +166,7 @@ async fn prepare<B: Backend>(
 async fn with_timer<B: Backend, T>(work: impl Future<Output = T>) -> T {
     let beat = async {
         loop {
-            B::sleep(BEAT_BUSY).await;
+            B::sleep(BUSY_TICK).await;
         }
     };
     or(work, beat).await

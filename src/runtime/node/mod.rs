@@ -29,53 +29,62 @@ use sloop_wire::types::{ActorId, CoreId, Key, NodeId};
 use tokio::sync::watch;
 
 use self::config::{NodeConfig, StartError};
-use self::launch::{CoreThread, start_executors};
-use self::memory::{FLUSH_AGE_MAX, Memory};
-use self::recovery::{Opened, open};
+use self::launch::{WorkerThread, start_executors};
+use self::memory::{MAX_FLUSH_AGE, MemoryBudget};
+use self::recovery::{Recovered, open};
 use crate::clock::Clock;
-use crate::disk::io_thread::{Job, Storekeeper};
+use crate::disk::io_thread::{IoJob, IoThread};
 use crate::disk::maintenance;
-use crate::disk::maintenance::{Maintenance, Order, StoreHealth};
+use crate::disk::maintenance::{Maintenance, MaintenanceCommand, StoreHealth};
 use crate::entropy;
 use crate::io::IoBackend;
 use crate::metrics::heartbeat::Heartbeats;
-use crate::metrics::status::{Holding, Holdings};
-use crate::metrics::worker::CoreMetrics;
+use crate::metrics::status::{NodeStatus, StatusBoard};
+use crate::metrics::worker::WorkerMetrics;
 use crate::net::dial::DialRequest;
 use crate::net::notifier::Notifier;
 use crate::storage::data_dir::{DataDir, NodeIdentity};
 use crate::storage::lsm::Lsm;
-use crate::worker::Parts;
-use crate::worker::event_loop::{DRAIN_MAX, Inbox, Rest, Setup};
-use crate::worker::handle::Door;
-use crate::worker::mailbox::{CoreMessage, MAIL_MAX, Mail, Mailbox, NOTICES_MAX, Notice};
+use crate::worker::WorkerParts;
+use crate::worker::event_loop::{DRAIN_TIMEOUT, DrainResult, Inbox, WorkerSetup};
+use crate::worker::handle::WorkerHandle;
+use crate::worker::mailbox::{ControlMessage, MAILBOX_CAPACITY, Mailbox, NOTICE_CAPACITY, Notice, WorkerMessage};
 
 pub struct Node {
-    home: DataDir,
+    data_dir: DataDir,
     clock: Clock,
     lsm: Lsm,
     ring: Ring,
     cores: ShardMap,
     info: NodeInfo,
     heartbeats: Arc<Heartbeats>,
-    holdings: Arc<Holdings>,
-    mailboxes: Vec<Mailbox<Mail>>,
-    inboxes: Vec<Mailbox<CoreMessage>>,
-    executors: Vec<CoreThread>,
+    status: Arc<StatusBoard>,
+    mailboxes: Vec<Mailbox<ControlMessage>>,
+    inboxes: Vec<Mailbox<WorkerMessage>>,
+    workers: Vec<WorkerThread>,
     io_backend: IoBackend,
-    rests: flume::Receiver<Rest>,
-    jobs: Vec<flume::Sender<Job>>,
-    storekeepers: Vec<std::thread::JoinHandle<()>>,
+    drain_results: flume::Receiver<DrainResult>,
+    jobs: Vec<flume::Sender<IoJob>>,
+    io_threads: Vec<std::thread::JoinHandle<()>>,
     maintenance: Maintenance,
     dial_requests: flume::Receiver<DialRequest>,
     notices: flume::Receiver<Notice>,
 }
 
 impl Node {
-    pub fn start(config: &NodeConfig, metrics: impl Fn(CoreId) -> CoreMetrics) -> Result<Node, StartError> {
+    pub fn start(config: &NodeConfig, metrics: impl Fn(CoreId) -> WorkerMetrics) -> Result<Node, StartError> {
         let clock = Clock::start();
-        let memory = Memory::divide(config.memory, config.cores)?;
-        let Opened { home, lsm, damage, mut entries, ring, actors, spares, segment_last } = open(config, &memory)?;
+        let memory = MemoryBudget::divide(config.memory, config.cores)?;
+        let Recovered {
+            data_dir: home,
+            lsm,
+            corruption: damage,
+            metadata: mut entries,
+            ring,
+            actors,
+            spares,
+            last_segment: segment_last,
+        } = open(config, &memory)?;
         let identity = &home.identity;
         let cores = ShardMap { count: config.cores, salt: identity.salt };
         let info = NodeInfo {
@@ -93,34 +102,35 @@ impl Node {
         for core in (0..config.cores).map(CoreId) {
             let failed = |error: io::Error| StartError::Executor { core, reason: error.to_string() };
             let notifier = Arc::new(Notifier::new().map_err(failed)?);
-            let ((mailbox, mail), (inbox, messages)) = (flume::bounded(MAIL_MAX), flume::unbounded());
+            let ((mailbox, mail), (inbox, messages)) = (flume::bounded(MAILBOX_CAPACITY), flume::unbounded());
             mailboxes.push(Mailbox::new(mailbox, Arc::clone(&notifier)));
             inboxes.push(Mailbox::new(inbox, Arc::clone(&notifier)));
-            queues.push(Inbox { mail, messages, notifier });
+            queues.push(Inbox { control: mail, messages, notifier });
         }
         let numbers = Arc::new(AtomicU32::new(segment_last));
         let start = identity.boot_count;
         let (rest, rests) = flume::unbounded();
         // One request for each missing connection. A core repeats a request that it has given up.
         let (dial_request, dial_requests) = flume::unbounded();
-        let (notice, notices) = flume::bounded(NOTICES_MAX);
+        let (notice, notices) = flume::bounded(NOTICE_CAPACITY);
         let wal = home.wal_dir();
         let (io_backend, executors) = start_executors(config, &wal, &queues)?;
         lsm.clean_up();
-        let holdings = Arc::new(Holdings::new(config.cores));
+        let holdings = Arc::new(StatusBoard::new(config.cores));
         let (shown, full_rate) = (Arc::clone(&holdings), config.background_rate);
         let core_inboxes = inboxes.clone();
-        let maintenance = maintenance::Parts {
+        let maintenance = maintenance::MaintenanceConfig {
             lsm: lsm.clone(),
             ring,
             clock,
-            folder: home.path().to_owned(),
-            damage: damage.clone(),
+            data_dir: home.path().to_owned(),
+            corruption: damage.clone(),
             scrub_interval: config.scrub_interval,
-            is_calm: Box::new(move || full_rate / 10 * 9 <= shown.sum().background_rate),
+            has_spare_capacity: Box::new(move || full_rate / 10 * 9 <= shown.sum().background_rate),
             on_fault: Box::new(move |partition, fault| {
                 // A core that is gone starts again from what is stored.
-                let _ = core_inboxes[cores.core_of(partition).index()].send(CoreMessage::Faulty(partition, fault));
+                let _ = core_inboxes[cores.core_of(partition).index()]
+                    .send(WorkerMessage::PartitionFault(partition, fault));
             }),
         };
         let maintenance = Maintenance::start(maintenance).map_err(StartError::Thread)?;
@@ -131,18 +141,18 @@ impl Node {
             cores,
             info,
             heartbeats,
-            holdings,
+            status: holdings,
             mailboxes,
             inboxes,
-            executors: Vec::new(),
+            workers: Vec::new(),
             io_backend,
-            rests,
+            drain_results: rests,
             jobs: Vec::new(),
-            storekeepers: Vec::new(),
+            io_threads: Vec::new(),
             maintenance,
             dial_requests,
             notices,
-            home,
+            data_dir: home,
         };
         for (((id, inbox), (actor, counter)), executor) in (0..).map(CoreId).zip(queues).zip(actors).zip(executors) {
             let mine = |key: &Key| cores.core_of(ring.partition(key)) == id;
@@ -154,18 +164,18 @@ impl Node {
                 core: id,
                 actor,
                 counter,
-                spare_actor: ActorId::new(NodeId::from_name(&config.name), entropy::word()),
+                spare_actor: ActorId::new(NodeId::from_name(&config.name), entropy::random_u64()),
                 view: Arc::new(View::standalone(&config.name, cores, ring.partitions())),
                 replaced: std::mem::take(&mut entries.operations.by_core[id.index()]),
-                dedup_capacity: memory.operations_max,
+                dedup_capacity: memory.max_operations,
                 hints: entries.hints.iter().filter(|(key, _)| mine(key)).cloned().collect(),
                 missing: damage.missing.iter().copied().filter(|partition| cores.core_of(*partition) == id).collect(),
-                seed: entropy::word(),
+                seed: entropy::random_u64(),
                 background_rate: (config.background_rate / u64::from(config.cores)).max(1),
                 anti_entropy_interval: config.anti_entropy_interval,
                 repair_order: config.repair_order,
                 hinted_handoff: config.keeps_hints,
-                max_hint_bytes: memory.hints_bytes_max,
+                max_hint_bytes: memory.max_hint_bytes,
                 hedge_percent: config.hedge_percent,
                 tombstone_grace: config.tombstone_grace,
                 saved_clock: entries.clock,
@@ -173,43 +183,43 @@ impl Node {
             let mut engine = Engine::new(engine_config(&memory, ring, LogId { start, core: id }), spares, trees);
             // The first core gets all of them.
             engine.inherit_dedup_blocks(clock.instant(), std::mem::take(&mut entries.operations.blocks));
-            let jobs = node.start_storekeeper(id, clock)?;
-            let parts = Parts {
+            let jobs = node.start_io_thread(id, clock)?;
+            let parts = WorkerParts {
                 id,
                 clock,
                 driver: ShardDriver::new(Shard::new(clock.instant(), shard_config), engine, config.latency_objective),
                 ring,
                 cores,
                 info: NodeInfo { core: id, ..node.info.clone() },
-                mesh: node.inboxes.clone(),
-                store: jobs,
+                inboxes: node.inboxes.clone(),
+                io_jobs: jobs,
                 space: node.lsm.space(),
-                maintenance: node.maintenance.orders.clone(),
+                maintenance: node.maintenance.commands.clone(),
                 metrics: metrics(id),
-                holdings: Arc::clone(&node.holdings),
-                replies_bytes_max: usize::try_from(memory.replies_bytes_max).unwrap_or(usize::MAX),
-                peer_requests_bytes_max: usize::try_from(memory.replies_bytes_max).unwrap_or(usize::MAX),
+                status: Arc::clone(&node.status),
+                max_response_bytes: usize::try_from(memory.max_response_bytes).unwrap_or(usize::MAX),
+                max_peer_request_bytes: usize::try_from(memory.max_response_bytes).unwrap_or(usize::MAX),
                 dial_requests: dial_request.clone(),
                 notices: notice.clone(),
             };
-            let setup = Setup {
+            let setup = WorkerSetup {
                 parts,
                 inbox,
                 wal: wal.clone(),
                 disk_delay: config.disk_delay.clone(),
-                numbers: Arc::clone(&numbers),
+                last_segment: Arc::clone(&numbers),
                 heartbeats: Arc::clone(&node.heartbeats),
-                guard: config.guard.clone(),
-                idle_max: config.idle_max,
-                rest: rest.clone(),
+                authenticator: config.authenticator.clone(),
+                idle_timeout: config.idle_timeout,
+                drain_results: rest.clone(),
             };
-            node.executors.push(executor.serve(setup));
+            node.workers.push(executor.serve(setup));
         }
         Ok(node)
     }
 
-    pub fn door(&self) -> Door {
-        Door::new(self.ring, self.cores, self.mailboxes.clone())
+    pub fn handle(&self) -> WorkerHandle {
+        WorkerHandle::new(self.ring, self.cores, self.mailboxes.clone())
     }
 
     pub fn dial_requests(&self) -> flume::Receiver<DialRequest> {
@@ -227,11 +237,11 @@ impl Node {
 
     /// The id of the data directory, and the number of this start.
     pub fn identity(&self) -> &NodeIdentity {
-        &self.home.identity
+        &self.data_dir.identity
     }
 
     pub fn data_dir(&self) -> &Path {
-        self.home.path()
+        self.data_dir.path()
     }
 
     /// The backend that the cores run on.
@@ -256,21 +266,21 @@ impl Node {
     }
 
     /// Returns a function that tells how much data the node holds. It asks the LSM tree for the size of its files.
-    pub fn holdings(&self) -> impl Fn() -> Holding + Send + Sync + use<> {
-        let (lsm, holdings) = (self.lsm.clone(), Arc::clone(&self.holdings));
-        move || Holding { disk_bytes: lsm.size().bytes_on_disk, ..holdings.sum() }
+    pub fn status_reader(&self) -> impl Fn() -> NodeStatus + Send + Sync + use<> {
+        let (lsm, holdings) = (self.lsm.clone(), Arc::clone(&self.status));
+        move || NodeStatus { disk_bytes: lsm.size().bytes_on_disk, ..holdings.sum() }
     }
 
     /// Returns a function that tells whether the node holds neither keys nor hints. Deleted data may stay in the files
     /// of its LSM tree for long, and does not count. `None` until every core has published what it holds.
-    pub fn emptiness(&self) -> impl Fn() -> Option<bool> + Send + Sync + use<> {
-        let holdings = Arc::clone(&self.holdings);
-        move || holdings.are_empty()
+    pub fn emptiness_reader(&self) -> impl Fn() -> Option<bool> + Send + Sync + use<> {
+        let holdings = Arc::clone(&self.status);
+        move || holdings.is_empty()
     }
 
     /// What is known of the LSM tree, and the way to order a scrub of it.
-    pub fn store(&self) -> (watch::Receiver<StoreHealth>, flume::Sender<Order>) {
-        (self.maintenance.health.clone(), self.maintenance.orders.clone())
+    pub fn maintenance(&self) -> (watch::Receiver<StoreHealth>, flume::Sender<MaintenanceCommand>) {
+        (self.maintenance.health.clone(), self.maintenance.commands.clone())
     }
 
     pub fn lsm(&self) -> Lsm {
@@ -282,14 +292,14 @@ impl Node {
     pub fn stop(mut self) -> Result<(), StartError> {
         for inbox in &self.inboxes {
             // A core that has ended has no requests in flight.
-            let _ = inbox.send(CoreMessage::Stop);
+            let _ = inbox.send(WorkerMessage::Drain);
         }
-        let rests = self.rested();
+        let rests = self.wait_for_drain();
         for inbox in &self.inboxes {
-            let _ = inbox.send(CoreMessage::End);
+            let _ = inbox.send(WorkerMessage::Exit);
         }
         let mut left = Vec::new();
-        for (core, executor) in (0..).map(CoreId).zip(self.executors.drain(..)) {
+        for (core, executor) in (0..).map(CoreId).zip(self.workers.drain(..)) {
             let failed = |reason: String| StartError::Executor { core, reason };
             if !rests.contains_key(&core) {
                 // Waiting for the core would hang too. Its acknowledged writes are in its log.
@@ -299,9 +309,9 @@ impl Node {
             left.push(ended.expect("every core has got its setup"));
         }
         for jobs in &self.jobs {
-            let _ = jobs.send(Job::End);
+            let _ = jobs.send(IoJob::Exit);
         }
-        for storekeeper in self.storekeepers.drain(..) {
+        for storekeeper in self.io_threads.drain(..) {
             // A panic has ended the process already.
             let _ = storekeeper.join();
         }
@@ -316,16 +326,16 @@ impl Node {
         self.lsm.ensure_space_for_shutdown();
         self.lsm.close()?;
         if rests.into_values().all(|rest| rest.drained) {
-            self.home.record_clean_shutdown(left)?;
+            self.data_dir.record_clean_shutdown(left)?;
         }
         Ok(())
     }
 
     /// How each core has finished. A core that hangs is missing.
-    fn rested(&self) -> BTreeMap<CoreId, Rest> {
+    fn wait_for_drain(&self) -> BTreeMap<CoreId, DrainResult> {
         let mut rests = BTreeMap::new();
         while rests.len() < usize::from(self.cores.count) {
-            let Ok(rest) = self.rests.recv_timeout(2 * DRAIN_MAX) else {
+            let Ok(rest) = self.drain_results.recv_timeout(2 * DRAIN_TIMEOUT) else {
                 tracing::warn!("a core is unresponsive: the stop is not clean");
                 break;
             };
@@ -337,38 +347,38 @@ impl Node {
         rests
     }
 
-    fn start_storekeeper(&mut self, core: CoreId, clock: Clock) -> Result<flume::Sender<Job>, StartError> {
+    fn start_io_thread(&mut self, core: CoreId, clock: Clock) -> Result<flume::Sender<IoJob>, StartError> {
         let (sender, jobs) = flume::unbounded();
         let (ring, lsm) = (self.ring, self.lsm.clone());
         let inbox = self.inboxes[core.index()].clone();
         // If the core has ended, nobody needs the result.
-        let on_finished = Box::new(move |finished| drop(inbox.send(CoreMessage::Finished(finished))));
-        let maintenance = self.maintenance.orders.clone();
-        let storekeeper = Storekeeper { core, clock, ring, lsm, jobs, maintenance, on_finished };
-        self.storekeepers.push(storekeeper.start().map_err(StartError::Thread)?);
+        let on_finished = Box::new(move |finished| drop(inbox.send(WorkerMessage::IoCompleted(finished))));
+        let maintenance = self.maintenance.commands.clone();
+        let storekeeper = IoThread { core, clock, ring, lsm, jobs, maintenance, on_completion: on_finished };
+        self.io_threads.push(storekeeper.start().map_err(StartError::Thread)?);
         self.jobs.push(sender.clone());
         Ok(sender)
     }
 }
 
-fn engine_config(memory: &Memory, ring: Ring, log: LogId) -> EngineConfig {
+fn engine_config(memory: &MemoryBudget, ring: Ring, log: LogId) -> EngineConfig {
     const MIB: u64 = 1024 * 1024;
     EngineConfig {
-        max_memtable_bytes: memory.memtable_bytes_max,
-        max_queue_bytes: memory.queue_bytes_max,
+        max_memtable_bytes: memory.max_memtable_bytes,
+        max_queue_bytes: memory.max_queue_bytes,
         cache_bytes: memory.cache_bytes,
         flush_bytes: memory.flush_bytes,
-        flush_age: FLUSH_AGE_MAX,
-        max_log_bytes: memory.log_bytes_max,
-        dedup_capacity: memory.operations_max,
+        flush_age: MAX_FLUSH_AGE,
+        max_log_bytes: memory.max_log_bytes,
+        dedup_capacity: memory.max_operations,
         retry_delay: Duration::from_secs(1),
         ring,
-        seed: entropy::word(),
+        seed: entropy::random_u64(),
         log: WalConfig {
             id: log,
             max_write_bytes: 1024 * 1024,
             min_segment_bytes: 4 * MIB,
-            max_segment_bytes: memory.segment_bytes_max,
+            max_segment_bytes: memory.max_segment_bytes,
             retry_delay: Duration::from_secs(1),
         },
     }

@@ -19,50 +19,50 @@ use sloop_wire::limits::DEFAULT_PARTITIONS;
 use sloop_wire::ring::{Ring, ShardMap};
 use sloop_wire::types::{ActorId, ClusterId, CoreId, Key, NodeId, WallTime};
 
-use super::config::{NodeConfig, StartError, Torn};
-use super::memory::Memory;
-use super::salvage::{has_other_owners, repair};
+use super::config::{Mismatch, NodeConfig, StartError};
+use super::memory::MemoryBudget;
+use super::salvage::{has_other_replicas, salvage};
 use crate::entropy;
 use crate::storage::data_dir::corruption::{Corruption, remove_corrupt_tree};
 use crate::storage::data_dir::{Boot, DataDir, NewIdentity};
 use crate::storage::lsm::{Ballast, Lsm, LsmError};
 
-pub struct Opened {
+pub struct Recovered {
     /// The directory, locked.
-    pub home: DataDir,
+    pub data_dir: DataDir,
     /// The LSM tree, with all acknowledged writes.
     pub lsm: Lsm,
     /// Partitions whose data was lost to damage, and whether the LSM tree is still damaged.
-    pub damage: Corruption,
-    pub entries: Entries,
+    pub corruption: Corruption,
+    pub metadata: Metadata,
     pub ring: Ring,
     /// By core: its actor, and the last counter of the actor.
     pub actors: Vec<(ActorId, u64)>,
     /// Segments that can be reused.
     pub spares: Vec<SpareSegment>,
     /// The last segment number in use.
-    pub segment_last: u32,
+    pub last_segment: u32,
 }
 
 /// Opens the data directory, and flushes its logs into the LSM tree.
-pub fn open(config: &NodeConfig, memory: &Memory) -> Result<Opened, StartError> {
-    let mut home = DataDir::open(&config.data_dir, config.founding)?;
+pub fn open(config: &NodeConfig, memory: &MemoryBudget) -> Result<Recovered, StartError> {
+    let mut home = DataDir::open(&config.data_dir, config.bootstrap)?;
     home.mark_first_boot()?;
     let ballast = Ballast::new(home.ballast_path(), home.wal_dir(), config.cores);
     ballast.release_for_recovery();
-    let mut lsm = Lsm::open(&home.lsm_dir(), memory.blocks_bytes)?;
+    let mut lsm = Lsm::open(&home.lsm_dir(), memory.block_cache_bytes)?;
     let ring = Ring::new(home.identity.partitions);
     let known = lsm.flushed_positions()?;
     let mut found = find_segments(&home.wal_dir(), &known)?;
-    if let Some(cause) = found.torn {
-        return Err(StartError::Torn { folder: config.data_dir.clone(), cause });
+    if let Some(cause) = found.mismatch {
+        return Err(StartError::Inconsistent { folder: config.data_dir.clone(), cause });
     }
 
     let portions = ReplaySegment::plan(found.open);
-    let logs = Logs { home: &home, lsm: &lsm, ring, portions: &portions, part_bytes: memory.flush_bytes };
+    let logs = Logs { data_dir: &home, lsm: &lsm, ring, segments: &portions, batch_bytes: memory.flush_bytes };
     let reach = logs.check(known.clone())?;
-    if let Some(cause) = missing(&home, &reach) {
-        return Err(StartError::Torn { folder: config.data_dir.clone(), cause });
+    if let Some(cause) = find_truncated_log(&home, &reach) {
+        return Err(StartError::Inconsistent { folder: config.data_dir.clone(), cause });
     }
     // Nothing was changed until here.
     let mut damage = Corruption::read(home.path())?;
@@ -70,12 +70,12 @@ pub fn open(config: &NodeConfig, memory: &Memory) -> Result<Opened, StartError> 
         // A crash may have come before the old tree was removed.
         remove_corrupt_tree(home.path())?;
     }
-    let is_repairable = has_other_owners(&home)?;
+    let is_repairable = has_other_replicas(&home)?;
     damage.needs_salvage &= is_repairable;
     let mut damaged = CorruptPartitions { corruption_detected: damage.needs_salvage, ..CorruptPartitions::default() };
     logs.flush(known, &mut damaged, is_repairable)?;
     let cores = ShardMap { count: config.cores, salt: home.identity.salt };
-    let mut entries = Entries::read(&lsm, cores, memory);
+    let mut entries = Metadata::read(&lsm, cores, memory);
     let needs_repair =
         is_repairable && (damaged.corruption_detected || entries.as_ref().is_err_and(LsmError::is_corruption));
     if needs_repair {
@@ -83,24 +83,34 @@ pub fn open(config: &NodeConfig, memory: &Memory) -> Result<Opened, StartError> 
         home.renew_actors();
     }
     // The logs of earlier starts are closed, and this start was counted.
-    let fresh = (0..config.cores).map(|_| ActorId::new(NodeId::from_name(&config.name), entropy::word())).collect();
-    let actors = home.record_boot(Boot { boot_id: entropy::word(), new_actors: fresh })?;
+    let fresh =
+        (0..config.cores).map(|_| ActorId::new(NodeId::from_name(&config.name), entropy::random_u64())).collect();
+    let actors = home.record_boot(Boot { boot_id: entropy::random_u64(), new_actors: fresh })?;
     let mut closing = Flush::default();
     closing.close_logs_before(home.identity.boot_count);
     lsm.write_flush(&closing, || {})?;
     if needs_repair {
-        (lsm, damage) = repair(&home, lsm, ring, &damage.missing, damaged.partitions, memory.blocks_bytes)?;
-        entries = Entries::read(&lsm, cores, memory);
+        (lsm, damage) = salvage(&home, lsm, ring, &damage.missing, damaged.partitions, memory.block_cache_bytes)?;
+        entries = Metadata::read(&lsm, cores, memory);
     }
 
     let entries = entries?;
-    keep_spares(&home.wal_dir(), &mut found.spares, config.cores, memory.segment_bytes_max)?;
+    trim_spares(&home.wal_dir(), &mut found.spares, config.cores, memory.max_segment_bytes)?;
     let lsm = lsm.with_reserve(ballast);
-    Ok(Opened { home, lsm, damage, entries, ring, actors, spares: found.spares, segment_last: found.last })
+    Ok(Recovered {
+        data_dir: home,
+        lsm,
+        corruption: damage,
+        metadata: entries,
+        ring,
+        actors,
+        spares: found.spares,
+        last_segment: found.last,
+    })
 }
 
 /// The entries of the LSM tree beside the sets. No start is possible without them.
-pub struct Entries {
+pub struct Metadata {
     pub merkle_trees: MerkleTrees,
     pub operations: LoadedOperations,
     pub hints: Vec<(Key, Hint)>,
@@ -108,11 +118,11 @@ pub struct Entries {
     pub clock: Option<WallTime>,
 }
 
-impl Entries {
-    fn read(lsm: &Lsm, cores: ShardMap, memory: &Memory) -> Result<Entries, LsmError> {
-        Ok(Entries {
+impl Metadata {
+    fn read(lsm: &Lsm, cores: ShardMap, memory: &MemoryBudget) -> Result<Metadata, LsmError> {
+        Ok(Metadata {
             merkle_trees: lsm.merkle_trees()?,
-            operations: lsm.load_dedup_blocks(cores, memory.operations_max)?,
+            operations: lsm.load_dedup_blocks(cores, memory.max_operations)?,
             hints: lsm.hints()?.into_iter().map(|(place, hint)| (place.key, hint)).collect(),
             clock: lsm.flushed_positions()?.clock,
         })
@@ -121,18 +131,18 @@ impl Entries {
 
 /// The logs of the last start that are not in the LSM tree yet.
 struct Logs<'a> {
-    home: &'a DataDir,
+    data_dir: &'a DataDir,
     lsm: &'a Lsm,
     ring: Ring,
-    portions: &'a [ReplaySegment],
+    segments: &'a [ReplaySegment],
     /// A part takes about this much memory.
-    part_bytes: u64,
+    batch_bytes: u64,
 }
 
 impl Logs<'_> {
     /// Reads all logs after the `known` positions, and reports incomplete writes. Returns the last records.
     fn check(&self, mut known: FlushedPositions) -> Result<FlushedPositions, StartError> {
-        for portion in self.portions {
+        for portion in self.segments {
             for tail in self.replay(portion, &mut known)?.torn_tails {
                 tracing::warn!(%tail, "the last stop was not clean");
             }
@@ -147,9 +157,9 @@ impl Logs<'_> {
         damaged: &mut CorruptPartitions,
         is_repairable: bool,
     ) -> Result<(), StartError> {
-        let Logs { home, lsm, ring, part_bytes, .. } = *self;
+        let Logs { data_dir: home, lsm, ring, batch_bytes: part_bytes, .. } = *self;
         let (mut keys, mut bytes, mut can_compact) = (0, 0, true);
-        for portion in self.portions {
+        for portion in self.segments {
             for part in ReplayBatch::split(self.replay(portion, &mut known)?, part_bytes) {
                 let unreadable = |error: LsmError| Unreadable {
                     reason: error.to_string(),
@@ -160,7 +170,7 @@ impl Logs<'_> {
                 let base = |key: &Key| Ok(lsm.get(&PartitionKey::of(ring, key)).map_err(unreadable)?.map(Arc::new));
                 let tree = |partition| lsm.merkle_tree(partition).map_err(unreadable);
                 let failed = |cause| StartError::Recovery { folder: home.path().to_owned(), cause };
-                let flush = part.recover(ring, entropy::word(), damaged, base, tree).map_err(failed)?;
+                let flush = part.recover(ring, entropy::random_u64(), damaged, base, tree).map_err(failed)?;
                 if *damaged != before {
                     // A crash must not make the next start trust what is incomplete.
                     let Corruption { mut missing, .. } = Corruption::read(home.path())?;
@@ -183,31 +193,35 @@ impl Logs<'_> {
     }
 
     fn replay(&self, portion: &ReplaySegment, known: &mut FlushedPositions) -> Result<Replay, StartError> {
-        let path = self.home.wal_dir().join(portion.segment.to_string());
+        let path = self.data_dir.wal_dir().join(portion.segment.to_string());
         let bytes = fs::read(&path).map_err(|cause| StartError::Segment { path, cause })?;
-        let failed = |cause| StartError::Replay { folder: self.home.wal_dir(), cause };
+        let failed = |cause| StartError::Replay { folder: self.data_dir.wal_dir(), cause };
         portion.replay(bytes.into(), known).map_err(failed)
     }
 }
 
 /// A clean stop recorded the end of each log. A shorter log has lost its end.
-fn missing(home: &DataDir, reach: &FlushedPositions) -> Option<Torn> {
+fn find_truncated_log(home: &DataDir, reach: &FlushedPositions) -> Option<Mismatch> {
     let start = home.identity.boot_count;
     (0..).map(CoreId).zip(home.shutdown_state()?).find_map(|(core, left)| {
         let log = LogId { start, core };
         let found = reach.position(log);
-        (found < left.last_lsn && !reach.is_closed(log)).then_some(Torn::End { log, found, last: left.last_lsn })
+        (found < left.last_lsn && !reach.is_closed(log)).then_some(Mismatch::TruncatedLog {
+            log,
+            found,
+            last: left.last_lsn,
+        })
     })
 }
 
 /// The founding of a new cluster, with random numbers.
-pub fn founding() -> NewIdentity {
+pub fn new_cluster() -> NewIdentity {
     NewIdentity {
-        cluster: ClusterId(entropy::wide()),
-        context_key: ContextKey::new(entropy::wide()),
-        data_dir_id: entropy::wide(),
+        cluster: ClusterId(entropy::random_u128()),
+        context_key: ContextKey::new(entropy::random_u128()),
+        data_dir_id: entropy::random_u128(),
         partitions: DEFAULT_PARTITIONS,
-        salt: entropy::word(),
+        salt: entropy::random_u64(),
     }
 }
 
@@ -217,7 +231,7 @@ struct Segments {
     /// All segments. After the open logs were flushed, all of them are free.
     spares: Vec<SpareSegment>,
     last: u32,
-    torn: Option<Torn>,
+    mismatch: Option<Mismatch>,
 }
 
 fn find_segments(wal: &Path, known: &FlushedPositions) -> Result<Segments, StartError> {
@@ -225,7 +239,7 @@ fn find_segments(wal: &Path, known: &FlushedPositions) -> Result<Segments, Start
         let path = path.to_owned();
         move |cause| StartError::Segment { path, cause }
     };
-    let mut found = Segments { open: Vec::new(), spares: Vec::new(), last: 0, torn: None };
+    let mut found = Segments { open: Vec::new(), spares: Vec::new(), last: 0, mismatch: None };
     for entry in fs::read_dir(wal).map_err(failed(wal))? {
         let path = entry.map_err(failed(wal))?.path();
         let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
@@ -237,10 +251,10 @@ fn find_segments(wal: &Path, known: &FlushedPositions) -> Result<Segments, Start
         };
         found.last = found.last.max(id.0);
         let bytes = fs::metadata(&path).map_err(failed(&path))?.len();
-        let head = head(&path).map_err(failed(&path))?;
+        let head = read_first_block(&path).map_err(failed(&path))?;
         let header = SegmentHeader::read(&head);
         if let Ok(header) = header {
-            found.torn = found.torn.or_else(|| torn(id, bytes, &header, known));
+            found.mismatch = found.mismatch.or_else(|| check_segment(id, bytes, &header, known));
         }
         if !is_idle(header, known) {
             found.open.push(SegmentFile { id, bytes: head });
@@ -251,12 +265,12 @@ fn find_segments(wal: &Path, known: &FlushedPositions) -> Result<Segments, Start
         }
     }
     if found.last == 0 && !known.positions.is_empty() {
-        found.torn = Some(Torn::Log);
+        found.mismatch = Some(Mismatch::MissingLog);
     }
     Ok(found)
 }
 
-fn head(path: &Path) -> io::Result<Bytes> {
+fn read_first_block(path: &Path) -> io::Result<Bytes> {
     use io::Read;
     let mut block = Vec::with_capacity(BLOCK);
     fs::File::open(path)?.take(BLOCK as u64).read_to_end(&mut block)?;
@@ -264,12 +278,12 @@ fn head(path: &Path) -> io::Result<Bytes> {
 }
 
 /// Checks whether a segment belongs to this data directory.
-fn torn(segment: SegmentId, bytes: u64, header: &SegmentHeader, known: &FlushedPositions) -> Option<Torn> {
+fn check_segment(segment: SegmentId, bytes: u64, header: &SegmentHeader, known: &FlushedPositions) -> Option<Mismatch> {
     let (start, stated) = (header.log.start, header.bytes);
     if known.closed_below < start {
-        return Some(Torn::Store { segment, start, known: known.closed_below });
+        return Some(Mismatch::StaleLsm { segment, start, known: known.closed_below });
     }
-    (bytes < stated && !known.is_closed(header.log)).then_some(Torn::Cut { segment, bytes, stated })
+    (bytes < stated && !known.is_closed(header.log)).then_some(Mismatch::TruncatedSegment { segment, bytes, stated })
 }
 
 /// Whether a segment holds nothing that is needed: it was never used, or its log is closed.
@@ -284,7 +298,7 @@ fn is_idle(header: Result<SegmentHeader, HeaderError>, known: &FlushedPositions)
 /// Keeps the largest segments of at most `bytes_max`, a few for each core, and deletes the others. A start reads whole
 /// segments, and those of a node that had more memory would not fit. At least one stays: without any, the next start
 /// would take the log for lost.
-fn keep_spares(wal: &Path, spares: &mut Vec<SpareSegment>, cores: u16, bytes_max: u64) -> Result<(), StartError> {
+fn trim_spares(wal: &Path, spares: &mut Vec<SpareSegment>, cores: u16, bytes_max: u64) -> Result<(), StartError> {
     const SPARES_A_CORE: usize = 3;
     spares.sort_by_key(|spare| (bytes_max < spare.bytes, bytes_max.abs_diff(spare.bytes), spare.id));
     let fitting = spares.partition_point(|spare| spare.bytes <= bytes_max);

@@ -13,10 +13,10 @@ use crate::storage::data_dir::{DataDir, DataDirError};
 use crate::storage::lsm::{Lsm, LsmError};
 
 /// A repair reads each block once, so a cache is of no use.
-const REPAIR_BLOCKS_BYTES: u64 = 16 * 1024 * 1024;
+const SALVAGE_CACHE_BYTES: u64 = 16 * 1024 * 1024;
 
 /// Whether other nodes have copies of this node's data, so that damaged partitions can be left out.
-pub(super) fn has_other_owners(home: &DataDir) -> Result<bool, DataDirError> {
+pub(super) fn has_other_replicas(home: &DataDir) -> Result<bool, DataDirError> {
     let layout = cluster_file::read(home.path())?.and_then(|known| known.layout);
     Ok(layout.is_some_and(|layout| 1 < layout.replica_count()))
 }
@@ -24,7 +24,7 @@ pub(super) fn has_other_owners(home: &DataDir) -> Result<bool, DataDirError> {
 /// Copies everything that can be read into a new tree, and returns that tree, with the partitions that are missing now.
 /// The partitions in `lost` are left out in any case, and those in `missing` stay incomplete. If there is no room for a
 /// second tree, the damaged one stays.
-pub(super) fn repair(
+pub(super) fn salvage(
     home: &DataDir,
     lsm: Lsm,
     ring: Ring,
@@ -65,7 +65,7 @@ fn copy(
     lost: BTreeSet<Partition>,
 ) -> Result<Result<BTreeSet<Partition>, LsmError>, StartError> {
     let path = start_salvage(home.path())?;
-    let copied = Lsm::open(&path, REPAIR_BLOCKS_BYTES).and_then(|to| {
+    let copied = Lsm::open(&path, SALVAGE_CACHE_BYTES).and_then(|to| {
         let missing = lsm.salvage_into(&to, ring, lost)?;
         to.close()?;
         Ok(missing)

@@ -20,20 +20,20 @@ use sloop_wire::types::{OperationId, Value};
 use sloop_wire::{CorrelationId, Frame, decode_response, encode_request, next_frame};
 
 use super::*;
-use crate::fixtures::{arrival, open_guard};
-use crate::node::recovery::founding;
+use crate::fixtures::{accepted, no_auth};
+use crate::node::recovery::new_cluster;
 
 fn config(data_dir: &Path, cores: u16) -> NodeConfig {
     NodeConfig {
         name: "node-a".to_owned(),
         data_dir: data_dir.to_owned(),
-        founding: founding(),
+        bootstrap: new_cluster(),
         cores,
         pin: false,
         io_backend: None,
         memory: 512 * 1024 * 1024,
-        guard: open_guard(),
-        idle_max: Duration::from_secs(60),
+        authenticator: no_auth(),
+        idle_timeout: Duration::from_secs(60),
         background_rate: limits::BACKGROUND_BYTES_PER_SECOND,
         latency_objective: limits::LATENCY_OBJECTIVE,
         scrub_interval: None,
@@ -47,7 +47,7 @@ fn config(data_dir: &Path, cores: u16) -> NodeConfig {
 }
 
 fn start(data_dir: &Path, cores: u16) -> Node {
-    Node::start(&config(data_dir, cores), |core| CoreMetrics::new(Arc::new(NoopRecorder), core)).unwrap()
+    Node::start(&config(data_dir, cores), |core| WorkerMetrics::new(Arc::new(NoopRecorder), core)).unwrap()
 }
 
 fn block_on<T>(future: impl Future<Output = T>) -> T {
@@ -63,7 +63,7 @@ fn with_max_deadline(mut request: Request) -> Request {
 }
 
 fn outcome(node: &Node, request: Request) -> Outcome {
-    block_on(node.door().request(with_max_deadline(request)))
+    block_on(node.handle().request(with_max_deadline(request)))
 }
 
 fn key(name: &str) -> Key {
@@ -133,7 +133,7 @@ fn concurrent_listing_pages_wait_instead_of_failing() {
     let outcomes = block_on(async {
         let mut pages = tokio::task::JoinSet::new();
         for _ in 0..4 * limits::MAX_SCANS_IN_FLIGHT {
-            let (door, request) = (node.door(), with_max_deadline(Request::ListKeys(page.clone())));
+            let (door, request) = (node.handle(), with_max_deadline(Request::ListKeys(page.clone())));
             pages.spawn(async move { door.request(request).await });
         }
         pages.join_all().await
@@ -150,20 +150,20 @@ struct Client {
 
 impl Client {
     fn connect(node: &Node) -> Client {
-        let (client, arrival) = arrival();
-        node.door().hand_over(arrival).unwrap();
+        let (client, arrival) = accepted();
+        node.handle().register_connection(arrival).unwrap();
         Client { socket: client, read: BytesMut::new() }
     }
 
     /// Sends all requests at once, under these ids.
-    fn call(&mut self, calls: impl IntoIterator<Item = (u64, ClientRequest)>) {
+    fn send(&mut self, calls: impl IntoIterator<Item = (u64, ClientRequest)>) {
         let mut out = BytesMut::new();
         calls.into_iter().for_each(|(id, call)| encode_request(&mut out, CorrelationId(id), &call).unwrap());
         self.socket.write_all(&out).unwrap();
     }
 
     /// The next response; `None` if the node has closed the connection.
-    fn answer(&mut self) -> Option<(u64, ClientResponse)> {
+    fn receive(&mut self) -> Option<(u64, ClientResponse)> {
         loop {
             let read = |frame: Frame<'_>| (frame.id.0, decode_response(frame).unwrap());
             if let Some(received) = next_frame(&mut self.read, MAX_RESPONSE_FRAME_BYTES, read).unwrap() {
@@ -181,23 +181,23 @@ impl Client {
 /// Ends the node like a crash: requests are not finished, and no clean stop is recorded. What the kernel has got stays.
 fn crash(node: Node) {
     for inbox in &node.inboxes {
-        inbox.send(CoreMessage::Stop).unwrap();
-        inbox.send(CoreMessage::End).unwrap();
+        inbox.send(WorkerMessage::Drain).unwrap();
+        inbox.send(WorkerMessage::Exit).unwrap();
     }
-    for executor in node.executors {
+    for executor in node.workers {
         executor.join().unwrap().unwrap();
     }
     for jobs in &node.jobs {
-        jobs.send(Job::End).unwrap();
+        jobs.send(IoJob::Exit).unwrap();
     }
-    for storekeeper in node.storekeepers {
+    for storekeeper in node.io_threads {
         storekeeper.join().unwrap();
     }
     node.maintenance.stop();
 }
 
 #[test]
-fn what_was_acknowledged_survives_clean_stops_crashes_and_another_number_of_cores() {
+fn acknowledged_writes_survive_restarts_and_core_changes() {
     let dir = tempfile::tempdir().unwrap();
     let node = start(dir.path(), 2);
     (0..50).for_each(|n| put(&node, &format!("key {n}"), &format!("first {n}")));
@@ -224,7 +224,7 @@ fn what_was_acknowledged_survives_clean_stops_crashes_and_another_number_of_core
 }
 
 #[test]
-fn operation_ids_are_remembered_over_a_crash_in_the_log_and_over_two_in_the_tree() {
+fn operation_ids_survive_repeated_crashes() {
     let dir = tempfile::tempdir().unwrap();
     let request = put_as("a", "1", Some("op-1"));
     let node = start(dir.path(), 1);
@@ -240,11 +240,11 @@ fn operation_ids_are_remembered_over_a_crash_in_the_log_and_over_two_in_the_tree
 }
 
 #[test]
-fn an_experiment_slows_the_disk_by_the_time_in_a_file() {
+fn disk_delay_file_slows_wal_writes() {
     let (dir, clock) = (tempfile::tempdir().unwrap(), Clock::start());
     let delay = dir.path().join("delay");
     let config = NodeConfig { disk_delay: Some(delay.clone()), ..config(&dir.path().join("node"), 1) };
-    let node = Node::start(&config, |core| CoreMetrics::new(Arc::new(NoopRecorder), core)).unwrap();
+    let node = Node::start(&config, |core| WorkerMetrics::new(Arc::new(NoopRecorder), core)).unwrap();
     put(&node, "a", "1");
     std::fs::write(&delay, "200").unwrap();
     let begun = clock.instant();
@@ -254,12 +254,12 @@ fn an_experiment_slows_the_disk_by_the_time_in_a_file() {
 }
 
 #[test]
-fn a_listing_shows_the_tree_and_what_is_newer_page_by_page() {
+fn listing_merges_lsm_tree_and_memtable() {
     let dir = tempfile::tempdir().unwrap();
     let node = start(dir.path(), 2);
     (0..40).for_each(|n| put(&node, &format!("old {n:02}"), "x"));
     (0..3).for_each(|n| put(&node, &format!("other {n}"), "x"));
-    block_on(node.door().checkpoint()).unwrap();
+    block_on(node.handle().checkpoint()).unwrap();
     (0..40).step_by(4).for_each(|n| delete(&node, &format!("old {n:02}")));
     (40..50).for_each(|n| put(&node, &format!("old {n:02}"), "x"));
 
@@ -276,11 +276,11 @@ fn a_listing_shows_the_tree_and_what_is_newer_page_by_page() {
 }
 
 #[test]
-fn a_checkpoint_brings_everything_into_the_tree_and_cold_reads_find_it() {
+fn checkpoint_flushes_to_the_lsm_tree() {
     let dir = tempfile::tempdir().unwrap();
     let node = start(dir.path(), 1);
     put(&node, "a", "1");
-    block_on(node.door().checkpoint()).unwrap();
+    block_on(node.handle().checkpoint()).unwrap();
     let place = PartitionKey::of(node.ring(), &key("a"));
     assert!(node.lsm().get(&place).unwrap().is_some());
     node.stop().unwrap();
@@ -291,26 +291,26 @@ fn a_checkpoint_brings_everything_into_the_tree_and_cold_reads_find_it() {
 }
 
 #[test]
-fn calls_that_came_in_one_go_are_all_answered_when_their_answers_do_not_fit_at_once() {
+fn pipelined_requests_complete_under_backpressure() {
     let dir = tempfile::tempdir().unwrap();
     let node = start(dir.path(), 1);
     put(&node, "large", &"x".repeat(64 * 1024));
     let mut client = Client::connect(&node);
 
     let get = || ClientRequest::Single(Request::Get(Get::new(key("large"))));
-    client.call((1..=100).map(|id| (id, get())));
-    let answered: Vec<u64> = (1..=100).map_while(|_| Some(client.answer()?.0)).collect();
+    client.send((1..=100).map(|id| (id, get())));
+    let answered: Vec<u64> = (1..=100).map_while(|_| Some(client.receive()?.0)).collect();
 
     assert_eq!(answered, (1..=100).collect::<Vec<_>>());
     node.stop().unwrap();
 }
 
 #[test]
-fn cold_reads_that_come_in_together_hold_no_more_replies_than_there_is_memory_for() {
+fn concurrent_cache_misses_respect_response_memory() {
     let dir = tempfile::tempdir().unwrap();
     let small = || {
         let config = NodeConfig { memory: 96 * 1024 * 1024, ..config(dir.path(), 1) };
-        Node::start(&config, |core| CoreMetrics::new(Arc::new(NoopRecorder), core)).unwrap()
+        Node::start(&config, |core| WorkerMetrics::new(Arc::new(NoopRecorder), core)).unwrap()
     };
     let names: Vec<String> = (0..8).map(|n| format!("large {n}")).collect();
     let value = "x".repeat(8 * 1024 * 1024);
@@ -318,21 +318,21 @@ fn cold_reads_that_come_in_together_hold_no_more_replies_than_there_is_memory_fo
     for name in &names {
         put(&node, name, &value);
         // Otherwise a slow disk has no room for the next value.
-        block_on(node.door().checkpoint()).unwrap();
+        block_on(node.handle().checkpoint()).unwrap();
     }
     node.stop().unwrap();
 
     let node = small();
     let (mut client, mut other) = (Client::connect(&node), Client::connect(&node));
     let get = |name: &String| ClientRequest::Single(with_max_deadline(Request::Get(Get::new(key(name)))));
-    client.call((1..).zip(names.iter().map(get)).chain([(100, ClientRequest::Ping)]));
-    assert_eq!(client.answer(), Some((100, ClientResponse::Pong)), "all are asked, and nothing was read yet");
+    client.send((1..).zip(names.iter().map(get)).chain([(100, ClientRequest::Ping)]));
+    assert_eq!(client.receive(), Some((100, ClientResponse::Pong)), "all are asked, and nothing was read yet");
 
     // Values are read in the order of the requests. So when the other client has its response, all values were read,
     // and none was taken.
-    other.call([(1, get(&names[7]))]);
-    assert!(other.answer().is_some());
-    let answers: Vec<ClientResponse> = names.iter().map_while(|_| Some(client.answer()?.1)).collect();
+    other.send([(1, get(&names[7]))]);
+    assert!(other.receive().is_some());
+    let answers: Vec<ClientResponse> = names.iter().map_while(|_| Some(client.receive()?.1)).collect();
     let found = answers.iter().filter(|answer| matches!(answer, ClientResponse::Single(Ok(Reply::Read(_))))).count();
     let refused = answers
         .iter()
@@ -340,31 +340,31 @@ fn cold_reads_that_come_in_together_hold_no_more_replies_than_there_is_memory_fo
         .count();
     assert!(found >= 1 && refused >= 1 && found + refused == names.len(), "{found} found, {refused} refused");
 
-    client.call([(9, get(&names[7]))]);
-    assert!(matches!(client.answer(), Some((9, ClientResponse::Single(Ok(_))))), "there is room again");
+    client.send([(9, get(&names[7]))]);
+    assert!(matches!(client.receive(), Some((9, ClientResponse::Single(Ok(_))))), "there is room again");
     node.stop().unwrap();
 }
 
 #[test]
-fn clients_that_do_not_read_hold_up_nobody_else() {
+fn slow_readers_do_not_block_other_clients() {
     let dir = tempfile::tempdir().unwrap();
     let config = NodeConfig { memory: 96 * 1024 * 1024, ..config(dir.path(), 1) };
-    let node = Node::start(&config, |core| CoreMetrics::new(Arc::new(NoopRecorder), core)).unwrap();
+    let node = Node::start(&config, |core| WorkerMetrics::new(Arc::new(NoopRecorder), core)).unwrap();
     put(&node, "large", &"x".repeat(10 * 1024 * 1024));
     put(&node, "small", "x");
     let get = |name: &str| ClientRequest::Single(Request::Get(Get::new(key(name))));
 
     let mut slow: Vec<Client> = (0..4).map(|_| Client::connect(&node)).collect();
     for client in &mut slow {
-        client.call([(1, get("large"))]);
+        client.send([(1, get("large"))]);
         assert_eq!(client.socket.peek(&mut [0]).unwrap(), 1, "the answer has begun");
     }
 
     let mut other = Client::connect(&node);
-    other.call([(1, get("small")), (2, get("large"))]);
-    assert!(matches!(other.answer(), Some((1, ClientResponse::Single(Ok(_))))));
+    other.send([(1, get("small")), (2, get("large"))]);
+    assert!(matches!(other.receive(), Some((1, ClientResponse::Single(Ok(_))))));
     assert!(
-        matches!(other.answer(), Some((2, ClientResponse::Single(Err(ServerError::Overloaded { .. }))))),
+        matches!(other.receive(), Some((2, ClientResponse::Single(Err(ServerError::Overloaded { .. }))))),
         "it finds no room"
     );
 
@@ -372,8 +372,8 @@ fn clients_that_do_not_read_hold_up_nobody_else() {
     let begun_ms = heartbeats.uptime_ms();
     let mut found = false;
     while !found && heartbeats.uptime_ms() - begun_ms < 20_000 {
-        other.call([(3, get("large"))]);
-        found = matches!(other.answer(), Some((3, ClientResponse::Single(Ok(_)))));
+        other.send([(3, get("large"))]);
+        found = matches!(other.receive(), Some((3, ClientResponse::Single(Ok(_)))));
     }
     assert!(found, "who reads nothing makes room soon");
     drop(slow);
@@ -381,15 +381,15 @@ fn clients_that_do_not_read_hold_up_nobody_else() {
 }
 
 #[test]
-fn a_call_under_the_id_of_no_call_ends_the_connection() {
+fn request_id_zero_closes_the_connection() {
     let dir = tempfile::tempdir().unwrap();
     let node = start(dir.path(), 1);
     let mut client = Client::connect(&node);
 
-    client.call([(7, ClientRequest::Ping), (0, ClientRequest::Ping)]);
+    client.send([(7, ClientRequest::Ping), (0, ClientRequest::Ping)]);
 
-    assert_eq!(client.answer(), Some((7, ClientResponse::Pong)));
-    assert!(matches!(client.answer(), Some((0, ClientResponse::Single(Err(ServerError::Malformed { .. }))))));
-    assert_eq!(client.answer(), None, "nothing is under way, so nothing keeps it open");
+    assert_eq!(client.receive(), Some((7, ClientResponse::Pong)));
+    assert!(matches!(client.receive(), Some((0, ClientResponse::Single(Err(ServerError::Malformed { .. }))))));
+    assert_eq!(client.receive(), None, "nothing is under way, so nothing keeps it open");
     node.stop().unwrap();
 }

@@ -12,23 +12,23 @@ use sloop_protocol::limits::MAX_PENDING_WRITE_BYTES;
 use sloop_wire::message::{Request, ServerError};
 use sloop_wire::types::Instant;
 
-use super::Core;
+use super::Worker;
 use super::in_flight::Charge;
-use super::mailbox::CoreMessage;
+use super::mailbox::WorkerMessage;
 use crate::fair::{FairQueue, FairShare, Tenant};
 
 /// What a request in flight costs in addition to its value, in bytes.
-const REQUEST_BYTES: usize = 1_024;
+const REQUEST_OVERHEAD_BYTES: usize = 1_024;
 
 /// Listing pages that a core reads concurrently. The replicas also read pages for other coordinators.
-const PAGES_MAX: usize = 16;
+const MAX_PAGES: usize = 16;
 
 /// The same under contention. The store thread works in FIFO order, so each page in flight delays other tenants.
-const CONTENDED_PAGES_MAX: usize = 2;
+const MAX_PAGES_CONTENDED: usize = 2;
 
 /// Queued requests of other cores that a turn starts: with contention, and while the queue drains afterwards.
-pub(super) const CONTENDED_FORWARDED_MAX: usize = 64;
-const FORWARDED_MAX: usize = 1_024;
+pub(super) const MAX_FORWARDED_CONTENDED: usize = 64;
+const MAX_FORWARDED: usize = 1_024;
 
 /// A core counts as contended for this long after it has switched from one tenant to another.
 const CONTENTION_PERIOD: Duration = Duration::from_secs(1);
@@ -38,10 +38,10 @@ pub(super) struct Admission {
     bytes: FairShare,
     /// The most that one request is charged. A value may exceed the whole share of a small core, and would otherwise
     /// exclude, and be excluded by, every other request of its tenant.
-    charge_max: usize,
+    max_charge: usize,
     pages: FairShare<WaitingPage>,
     /// Requests of other cores that wait for their tenant's turn. The forwarding core has charged them.
-    forwarded: FairQueue<CoreMessage>,
+    forwarded: FairQueue<WorkerMessage>,
     last_tenant: Option<Tenant>,
     contended_until: Instant,
 }
@@ -58,8 +58,8 @@ impl Admission {
         let capacity = bytes_max.min(MAX_PENDING_WRITE_BYTES);
         Admission {
             bytes: FairShare::new(capacity),
-            charge_max: capacity / 2,
-            pages: FairShare::new(PAGES_MAX),
+            max_charge: capacity / 2,
+            pages: FairShare::new(MAX_PAGES),
             forwarded: FairQueue::default(),
             last_tenant: None,
             contended_until: Instant::default(),
@@ -67,9 +67,9 @@ impl Admission {
     }
 }
 
-impl Core {
+impl Worker {
     /// Records that the core is working for this tenant.
-    pub(super) fn note_tenant(&mut self, tenant: Tenant) {
+    pub(super) fn record_tenant(&mut self, tenant: Tenant) {
         if self.admission.last_tenant.replace(tenant).is_some_and(|last| last != tenant) {
             self.admission.contended_until = self.now.instant + CONTENTION_PERIOD;
         }
@@ -82,15 +82,15 @@ impl Core {
 
     /// Under contention, moves the forwarded requests in `messages` to a fair queue, and appends those whose turn it
     /// is. In the inbox, a tenant would wait behind all the thousands of requests that another may have in flight.
-    pub(super) fn schedule_forwarded(&mut self, messages: &mut Vec<CoreMessage>) {
+    pub(super) fn schedule_forwarded(&mut self, messages: &mut Vec<WorkerMessage>) {
         if !self.is_contended() && !self.has_queued_forwards() {
             return;
         }
-        let started_max = if self.is_contended() { CONTENDED_FORWARDED_MAX } else { FORWARDED_MAX };
+        let started_max = if self.is_contended() { MAX_FORWARDED_CONTENDED } else { MAX_FORWARDED };
         let queue = &mut self.admission.forwarded;
         for message in mem::replace(messages, Vec::with_capacity(messages.len())) {
             match message {
-                CoreMessage::Forward { tenant, .. } if tenant != Tenant::SOLE => queue.push(tenant, message),
+                WorkerMessage::Forward { tenant, .. } if tenant != Tenant::SOLE => queue.push(tenant, message),
                 other => messages.push(other),
             }
         }
@@ -99,13 +99,13 @@ impl Core {
             && let Some(message) = queue.pop()
         {
             // An expired request is only rejected, and may no longer be charged, so it must not wait for a slot.
-            let is_expired = matches!(message, CoreMessage::Forward { deadline, .. } if deadline <= self.now.instant);
+            let is_expired = matches!(message, WorkerMessage::Forward { deadline, .. } if deadline <= self.now.instant);
             started += usize::from(!is_expired);
             messages.push(message);
         }
     }
 
-    /// Returns whether forwarded requests wait for the next call of [`Core::on_core_messages`].
+    /// Returns whether forwarded requests wait for the next call of [`Core::on_messages`].
     pub(super) fn has_queued_forwards(&self) -> bool {
         !self.admission.forwarded.is_empty()
     }
@@ -119,14 +119,14 @@ impl Core {
     }
 
     fn try_charge_share(&mut self, id: RequestId, tenant: Tenant, request: &Request) -> bool {
-        self.note_tenant(tenant);
+        self.record_tenant(tenant);
         let bytes = match request {
-            Request::Put(put) => (REQUEST_BYTES + put.value.len()).min(self.admission.charge_max),
-            _ => REQUEST_BYTES,
+            Request::Put(put) => (REQUEST_OVERHEAD_BYTES + put.value.len()).min(self.admission.max_charge),
+            _ => REQUEST_OVERHEAD_BYTES,
         };
         let is_admitted = self.admission.bytes.try_reserve(tenant, bytes);
         if is_admitted {
-            *self.pending.charge_mut(id) = Some(Charge { tenant, bytes, is_reading_page: false });
+            *self.requests.charge_mut(id) = Some(Charge { tenant, bytes, is_reading_page: false });
         }
         is_admitted
     }
@@ -143,7 +143,7 @@ impl Core {
 
     /// Starts a charged request for a listing page as soon as it is the tenant's turn.
     pub(super) fn enqueue_page(&mut self, id: RequestId, tenant: Tenant, request: Request, deadline: Instant) {
-        let capacity = if self.is_contended() { CONTENDED_PAGES_MAX } else { PAGES_MAX };
+        let capacity = if self.is_contended() { MAX_PAGES_CONTENDED } else { MAX_PAGES };
         self.admission.pages.set_capacity(capacity);
         self.admission.pages.enqueue(tenant, 1, WaitingPage { id, request, deadline });
         self.start_pages();
@@ -167,7 +167,7 @@ impl Core {
     /// Queues the admitted pages as inputs, because the shard may be in the middle of ending another page.
     fn start_pages(&mut self) {
         while let Some((_, _, WaitingPage { id, request, deadline })) = self.admission.pages.admit_next() {
-            if let Some(charge) = self.pending.charge_mut(id) {
+            if let Some(charge) = self.requests.charge_mut(id) {
                 charge.is_reading_page = true;
             }
             self.parts.driver.queue(Input::Request { id, request, deadline });

@@ -23,25 +23,25 @@ use slotmap::{DefaultKey, Key as _, KeyData, SlotMap};
 use tokio::sync::watch;
 
 use self::intake::{CONTENDED_READ_QUOTA, Intake, READ_BYTES, READ_QUOTA, ReadQuota};
-use super::Core;
-use crate::net::auth::Guard;
-use crate::net::dial::Line;
-use crate::net::inbound::{Arrival, Caller, Connection};
+use super::Worker;
+use crate::net::auth::Authenticator;
+use crate::net::dial::Dialed;
+use crate::net::inbound::{Accepted, Caller, Connection};
 use crate::net::link;
-use crate::net::link::{Broken, Link};
+use crate::net::link::{Link, LinkError};
 use crate::net::poller::{Poller, Readiness};
-use crate::net::ready_queue::Turns;
+use crate::net::ready_queue::ReadyQueue;
 use crate::signal::Signal;
 
 /// Bytes that one link may bring in a turn.
-const LINK_BYTES_A_TURN: usize = 4 * READ_BYTES;
+const LINK_BYTES_PER_ITERATION: usize = 4 * READ_BYTES;
 
 /// Turns in which links are read before the core's time advances, so that no peer can stop the clock. They suffice for
 /// everything that a socket buffers while the core is paused: 6 MiB, with the kernel's default settings.
-const LINK_TURNS_MAX: usize = 6 * 1024 * 1024 / LINK_BYTES_A_TURN + 1;
+const MAX_LINK_ROUNDS: usize = 6 * 1024 * 1024 / LINK_BYTES_PER_ITERATION + 1;
 
 /// Marks the token of a link. The low half of a token is an index into a table, and no table is that large.
-const LINK: u64 = 1 << 31;
+const LINK_TOKEN_BIT: u64 = 1 << 31;
 
 /// All connections and links of one core.
 pub struct Connections {
@@ -49,14 +49,14 @@ pub struct Connections {
     links: SlotMap<DefaultKey, Rc<Link>>,
     poller: Poller,
     /// The tokens of clients, from the current configuration.
-    guard: watch::Receiver<Guard>,
-    ready: Vec<Readiness>,
+    authenticator: watch::Receiver<Authenticator>,
+    events: Vec<Readiness>,
     /// Raised for each connection or link that becomes ready.
     signal: Rc<Signal>,
-    turns: Rc<Turns<Connection>>,
+    ready_clients: Rc<ReadyQueue<Connection>>,
     /// The turns of connections from other nodes.
-    peer_turns: Rc<Turns<Connection>>,
-    link_turns: Rc<Turns<Link>>,
+    ready_peers: Rc<ReadyQueue<Connection>>,
+    ready_links: Rc<ReadyQueue<Link>>,
     /// The buffer for all reads.
     scratch: Vec<u8>,
     intake: Intake,
@@ -64,7 +64,7 @@ pub struct Connections {
 
 /// The result of a turn.
 #[derive(Clone, Copy, Debug)]
-pub struct Turned {
+pub struct IterationStats {
     /// Connections that brought something.
     pub served: usize,
     /// Requests that they brought.
@@ -75,7 +75,7 @@ pub struct Turned {
     pub woke_log: bool,
 }
 
-impl Turned {
+impl IterationStats {
     /// Whether the core may sleep without another look at its sockets.
     pub fn allows_sleep(self) -> bool {
         // After a single write, the core waits for the log and for new requests together. That saves a pass of the
@@ -87,28 +87,28 @@ impl Turned {
 }
 
 /// Why the turn of a connection has ended.
-enum Turn {
+enum ReadStatus {
     /// Everything was read.
     Drained,
     /// There may be more, but no memory for it, or for its response.
-    Full,
+    Blocked,
     /// There is more, but the connection has used its share.
     More,
 }
 
 impl Connections {
     /// No connections. Large requests of clients may reserve `calls_bytes_max`, and those of peers as much.
-    pub fn new(poller: Poller, guard: watch::Receiver<Guard>, calls_bytes_max: usize) -> Connections {
+    pub fn new(poller: Poller, guard: watch::Receiver<Authenticator>, calls_bytes_max: usize) -> Connections {
         let (scratch, signal) = (vec![0; READ_BYTES], Rc::<Signal>::default());
         Connections {
             open: SlotMap::new(),
             links: SlotMap::new(),
             poller,
-            guard,
-            ready: Vec::new(),
-            turns: Rc::new(Turns::new(Rc::clone(&signal))),
-            peer_turns: Rc::new(Turns::new(Rc::clone(&signal))),
-            link_turns: Rc::new(Turns::new(Rc::clone(&signal))),
+            authenticator: guard,
+            events: Vec::new(),
+            ready_clients: Rc::new(ReadyQueue::new(Rc::clone(&signal))),
+            ready_peers: Rc::new(ReadyQueue::new(Rc::clone(&signal))),
+            ready_links: Rc::new(ReadyQueue::new(Rc::clone(&signal))),
             signal,
             scratch,
             intake: Intake::new(calls_bytes_max),
@@ -132,7 +132,7 @@ impl Connections {
 
     /// Whether no connection and no link is ready.
     pub fn are_idle(&self) -> bool {
-        self.turns.is_empty() && self.peer_turns.is_empty() && self.link_turns.is_empty()
+        self.ready_clients.is_empty() && self.ready_peers.is_empty() && self.ready_links.is_empty()
     }
 
     /// All open connections.
@@ -144,33 +144,33 @@ impl Connections {
     ///
     /// # Errors
     /// The error of the operating system, or the client's token was revoked meanwhile. The socket is closed then.
-    pub fn welcome(&mut self, now: Instant, arrival: Arrival) -> std::io::Result<()> {
+    pub fn register(&mut self, now: Instant, arrival: Accepted) -> std::io::Result<()> {
         let turns = match arrival.caller {
-            Caller::Client(_) => &self.turns,
-            Caller::Peer(_) => &self.peer_turns,
+            Caller::Client(_) => &self.ready_clients,
+            Caller::Peer(_) => &self.ready_peers,
         };
-        let (poller, guard) = (&self.poller, self.guard.borrow());
+        let (poller, guard) = (&self.poller, self.authenticator.borrow());
         let added = self.open.try_insert_with_key(|key| {
             let connection = Connection::new(key.data().as_ffi(), now, arrival, Rc::clone(turns))?;
             connection.renew_access(&guard).map_err(std::io::Error::other)?;
             poller.add(connection.socket(), connection.token())?;
-            connection.want_turn();
+            connection.schedule();
             Ok(connection)
         });
         added.map(|_| ())
     }
 
     /// The dialer returns a connection to a peer, or none. Late results are dropped.
-    pub fn on_dialed(&mut self, core: &mut Core, to: link::End, attempt: u64, line: Option<Line>) {
-        if !core.waits_for(to, attempt) {
+    pub fn on_dialed(&mut self, core: &mut Worker, to: link::LinkId, attempt: u64, line: Option<Dialed>) {
+        if !core.is_dialing(to, attempt) {
             return;
         }
-        let (now, poller, turns) = (core.instant(), &self.poller, &self.link_turns);
+        let (now, poller, turns) = (core.instant(), &self.poller, &self.ready_links);
         let link = line.and_then(|line| {
             let added = self.links.try_insert_with_key(|key| {
-                let link = Link::new(key.data().as_ffi() | LINK, now, to, line, Rc::clone(turns))?;
+                let link = Link::new(key.data().as_ffi() | LINK_TOKEN_BIT, now, to, line, Rc::clone(turns))?;
                 poller.add(link.socket(), link.token())?;
-                link.want_turn();
+                link.schedule();
                 Ok::<_, std::io::Error>(link)
             });
             let lost = |error| {
@@ -183,50 +183,50 @@ impl Connections {
     }
 
     /// Serves ready connections. Those that did not fit into this turn stay ready.
-    pub fn turn(&mut self, core: &mut Core) -> Turned {
+    pub fn run_iteration(&mut self, core: &mut Worker) -> IterationStats {
         // An error says that the control thread has ended: nothing is reloaded any more.
-        if self.guard.has_changed().unwrap_or(false) {
+        if self.authenticator.has_changed().unwrap_or(false) {
             self.renew_access(core);
         }
-        self.look(core);
+        self.poll(core);
         let links = self.serve_links(core);
-        let (peer_turns, turns) = (Rc::clone(&self.peer_turns), Rc::clone(&self.turns));
+        let (peer_turns, turns) = (Rc::clone(&self.ready_peers), Rc::clone(&self.ready_clients));
         let quota = if core.is_contended() { CONTENDED_READ_QUOTA } else { READ_QUOTA };
-        let served = links + self.serve_all(core, &peer_turns, READ_QUOTA) + self.serve_all(core, &turns, quota);
+        let served = links + self.serve_ready(core, &peer_turns, READ_QUOTA) + self.serve_ready(core, &turns, quota);
         let requests = self.intake.dispatch(core);
         self.signal.lower();
-        Turned { served, requests, responded: core.dirty.len(), woke_log: core.flush() }
+        IterationStats { served, requests, responded: core.dirty.len(), woke_log: core.flush() }
     }
 
     /// The tokens were reloaded. A client whose token was revoked is told so, and its connection ends.
-    fn renew_access(&mut self, core: &mut Core) {
-        let guard = self.guard.borrow_and_update();
+    fn renew_access(&mut self, core: &mut Worker) {
+        let guard = self.authenticator.borrow_and_update();
         for connection in self.open.values().filter(|connection| !connection.is_closed()) {
             if let Err(revoked) = connection.renew_access(&guard) {
                 tracing::info!(peer = %connection.peer(), "closed a connection: its token was revoked");
-                core.farewell(connection, &revoked);
-                connection.finish();
+                core.send_fatal_error(connection, &revoked);
+                connection.drain();
             }
         }
     }
 
     /// Advances the core's time, after it has read everything that its peers have sent. Otherwise a core that was
     /// paused would consider its peers silent, although their responses are in its sockets.
-    pub fn tick(&mut self, core: &mut Core) {
+    pub fn tick(&mut self, core: &mut Worker) {
         self.read_links(core);
         core.on_tick();
     }
 
     /// Checks requests that wait for slow peers, after the core has read everything that its peers have sent.
-    pub fn check_timers(&mut self, core: &mut Core) {
+    pub fn check_timers(&mut self, core: &mut Worker) {
         self.read_links(core);
         core.on_timers();
     }
 
-    fn read_links(&mut self, core: &mut Core) {
-        core.begin_turn();
-        for _ in 0..LINK_TURNS_MAX {
-            self.look(core);
+    fn read_links(&mut self, core: &mut Worker) {
+        core.refresh_clock();
+        for _ in 0..MAX_LINK_ROUNDS {
+            self.poll(core);
             if self.serve_links(core) == 0 {
                 break;
             }
@@ -234,9 +234,9 @@ impl Connections {
     }
 
     /// Closes connections that were slow or silent for too long.
-    pub fn sweep(&mut self, core: &mut Core, now: Instant, idle_max: Duration) {
+    pub fn sweep(&mut self, core: &mut Worker, now: Instant, idle_max: Duration) {
         for connection in self.open.values() {
-            if !connection.is_overdue(now, idle_max, core.replies_are_full(connection.account())) {
+            if !connection.has_timed_out(now, idle_max, core.is_response_memory_full(connection.account())) {
                 continue;
             }
             tracing::debug!(peer = %connection.peer(), "closed a slow or silent connection");
@@ -246,16 +246,16 @@ impl Connections {
         core.metrics().connections.set(self.open.len() as f64);
     }
 
-    fn look(&mut self, core: &mut Core) {
-        self.ready.extend(self.poller.look());
-        for Readiness { token, readable, writable, hung_up } in self.ready.drain(..) {
+    fn poll(&mut self, core: &mut Worker) {
+        self.events.extend(self.poller.poll());
+        for Readiness { token, readable, writable, hung_up } in self.events.drain(..) {
             // The kernel may still report a removed connection.
-            if token & LINK != 0 {
-                let Some(link) = self.links.get(key(token & !LINK)) else { continue };
+            if token & LINK_TOKEN_BIT != 0 {
+                let Some(link) = self.links.get(key(token & !LINK_TOKEN_BIT)) else { continue };
                 if readable {
                     link.on_readable(hung_up);
                 }
-                if writable && link.waiting_bytes() != 0 {
+                if writable && link.unsent_bytes() != 0 {
                     core.send_requests(link);
                 }
                 continue;
@@ -264,59 +264,59 @@ impl Connections {
             if readable {
                 connection.on_readable(hung_up);
             }
-            if writable && connection.has_answers() {
-                core.send_waiting(connection);
+            if writable && connection.has_unsent_responses() {
+                core.send_responses(connection);
             }
         }
     }
 
     /// Reads the ready links, and returns their number.
-    fn serve_links(&mut self, core: &mut Core) -> usize {
-        let wanting = self.link_turns.len();
+    fn serve_links(&mut self, core: &mut Worker) -> usize {
+        let wanting = self.ready_links.len();
         for _ in 0..wanting {
-            let link = self.link_turns.pop().expect("nobody else takes turns");
-            link.has_turn();
+            let link = self.ready_links.pop().expect("nobody else takes turns");
+            link.on_scheduled();
             if link.is_closed() {
-                self.end_link(core, &link);
+                self.remove_link(core, &link);
                 continue;
             }
-            match self.take_responses(core, &link) {
-                Ok(Turn::More) => link.want_turn(),
-                Ok(Turn::Drained | Turn::Full) => {}
+            match self.read_responses(core, &link) {
+                Ok(ReadStatus::More) => link.schedule(),
+                Ok(ReadStatus::Drained | ReadStatus::Blocked) => {}
                 Err(broken) => {
                     tracing::debug!(node = %link.to().0, core = %link.to().1, %broken, "a connection to a peer has \
                                                                                         ended");
                     link.close();
-                    self.end_link(core, &link);
+                    self.remove_link(core, &link);
                 }
             }
         }
         wanting
     }
 
-    fn take_responses(&mut self, core: &mut Core, link: &Rc<Link>) -> Result<Turn, Broken> {
+    fn read_responses(&mut self, core: &mut Worker, link: &Rc<Link>) -> Result<ReadStatus, LinkError> {
         let now = core.instant();
         let mut read_bytes = 0;
-        while read_bytes < LINK_BYTES_A_TURN {
+        while read_bytes < LINK_BYTES_PER_ITERATION {
             if let Some(response) = link.next_response(now)? {
                 core.on_peer_response(link, response);
                 continue;
             }
             match link.receive(now, &mut self.scratch)? {
-                0 => return Ok(Turn::Drained),
+                0 => return Ok(ReadStatus::Drained),
                 bytes => read_bytes += bytes,
             }
         }
-        Ok(Turn::More)
+        Ok(ReadStatus::More)
     }
 
-    fn end_link(&mut self, core: &mut Core, link: &Rc<Link>) {
+    fn remove_link(&mut self, core: &mut Worker, link: &Rc<Link>) {
         core.on_link_lost(link);
-        self.links.remove(key(link.token() & !LINK));
+        self.links.remove(key(link.token() & !LINK_TOKEN_BIT));
     }
 
     /// Reads ready connections until their part of this turn is full, and returns their number.
-    fn serve_all(&mut self, core: &mut Core, turns: &Turns<Connection>, quota: ReadQuota) -> usize {
+    fn serve_ready(&mut self, core: &mut Worker, turns: &ReadyQueue<Connection>, quota: ReadQuota) -> usize {
         self.intake.quota = quota;
         let wanting = turns.len();
         for served in 0..wanting {
@@ -324,9 +324,9 @@ impl Connections {
                 return served;
             }
             let connection = turns.pop().expect("nobody else takes turns");
-            connection.has_turn();
+            connection.on_scheduled();
             if connection.is_closed() {
-                core.send_waiting(&connection);
+                core.send_responses(&connection);
                 self.open.remove(key(connection.token()));
                 self.intake.release_all(&connection);
             } else {

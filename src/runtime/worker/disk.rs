@@ -8,12 +8,12 @@ use sloop_store::wal::{SegmentRequest, SegmentSalt, SpareSegment, WalWrite};
 use sloop_wire::message::ServerError;
 use sloop_wire::types::ActorId;
 
-use super::Core;
-use crate::disk::io_thread::{Finished, Job};
+use super::Worker;
+use crate::disk::io_thread::{IoCompletion, IoJob};
 
-impl Core {
+impl Worker {
     /// How long the next group commit should wait, because the disk is behind.
-    pub fn strain(&self) -> Duration {
+    pub fn write_delay(&self) -> Duration {
         self.parts.driver.engine.write_delay()
     }
 
@@ -36,8 +36,8 @@ impl Core {
         metrics.wal_bytes.increment(write.bytes.len() as u64);
         self.parts.driver.on_written(write);
         self.drain_inputs();
-        self.begin_flush();
-        self.look_for_segment();
+        self.start_flush();
+        self.request_segment();
     }
 
     /// A group commit failed. This core accepts no more writes, and continues as an actor with these random bits.
@@ -49,9 +49,9 @@ impl Core {
     }
 
     /// Wakes the task that creates segments, if the log needs one.
-    pub fn look_for_segment(&self) {
+    pub fn request_segment(&self) {
         if self.parts.driver.engine.needs_segment(self.now.instant) {
-            self.segments.raise();
+            self.segment_signal.raise();
         }
     }
 
@@ -65,7 +65,7 @@ impl Core {
             Ok(spare) => self.parts.driver.engine.on_segment_ready(spare),
             Err(full) => self.parts.driver.engine.on_segment_failed(self.now.instant, full),
         }
-        self.log.raise();
+        self.wal_signal.raise();
     }
 
     /// Tells the engine its share of the disk space that is left.
@@ -74,29 +74,29 @@ impl Core {
     }
 
     /// Whether puts are refused because the disk is full.
-    pub fn is_out_of_room(&self) -> bool {
+    pub fn is_disk_full(&self) -> bool {
         self.parts.driver.engine.admit() == Err(AdmissionError::DiskFull)
     }
 
-    pub(super) fn on_finished(&mut self, finished: Finished) {
+    pub(super) fn on_io_completion(&mut self, finished: IoCompletion) {
         match finished {
-            Finished::Fetched { fetched, took } => {
-                self.parts.metrics.cold_reads.increment(fetched.len() as u64);
-                self.parts.metrics.cold_read_seconds.record(took);
+            IoCompletion::Fetched { fetched, took } => {
+                self.parts.metrics.lsm_reads.increment(fetched.len() as u64);
+                self.parts.metrics.lsm_read_seconds.record(took);
                 for (key, found) in fetched {
                     self.fetches.extend(self.parts.driver.on_fetched(key, found));
                     self.drain_inputs();
                 }
             }
-            Finished::Scanned { scan, page } => self.feed(Input::Scanned { scan, page }),
-            Finished::QueueRead { partition, page } => self.feed(Input::QueueRead { partition, page }),
-            Finished::Flushed { outcome, took } => self.on_flushed(outcome, took),
+            IoCompletion::Scanned { scan, page } => self.feed(Input::Scanned { scan, page }),
+            IoCompletion::QueueRead { partition, page } => self.feed(Input::QueueRead { partition, page }),
+            IoCompletion::Flushed { outcome, took } => self.on_flushed(outcome, took),
         }
     }
 
-    pub(super) fn begin_flush(&mut self) {
+    pub(super) fn start_flush(&mut self) {
         if let Some(flush) = self.parts.driver.engine.next_flush(self.now.instant) {
-            self.hand_over(Job::Flush(flush));
+            self.submit_io(IoJob::Flush(flush));
         }
         let position = self.parts.driver.engine.flushed_lsn();
         for (_, done) in self.checkpoints.extract_if(.., |(goal, _)| *goal <= position) {
@@ -112,7 +112,7 @@ impl Core {
                 self.parts.metrics.flushes.increment(1);
                 self.parts.metrics.flush_seconds.record(took);
                 self.parts.driver.engine.on_flushed();
-                self.begin_flush();
+                self.start_flush();
             }
             Err(full) => {
                 self.parts.metrics.flush_failures.increment(1);
@@ -129,11 +129,11 @@ impl Core {
                 }
             }
         }
-        self.look_for_segment();
-        self.log.raise();
+        self.request_segment();
+        self.wal_signal.raise();
     }
 
-    pub(super) fn hand_over(&mut self, job: Job) {
-        self.parts.store.send(job).expect("the store thread lives as long as its core");
+    pub(super) fn submit_io(&mut self, job: IoJob) {
+        self.parts.io_jobs.send(job).expect("the store thread lives as long as its core");
     }
 }

@@ -22,14 +22,14 @@ use sloop_wire::types::{CoreId, Instant, WallTime};
 use tokio::sync::watch;
 
 use super::connections::Connections;
-use super::mailbox::{CoreMessage, Mail};
-use super::schedule::{BEAT_BUSY, Schedule};
-use super::{Core, Parts, Phase};
+use super::mailbox::{ControlMessage, WorkerMessage};
+use super::schedule::{BUSY_TICK, TickSchedule};
+use super::{Phase, Worker, WorkerParts};
 use crate::entropy;
 use crate::io::{Backend, Watch};
 use crate::metrics::heartbeat::Heartbeats;
-use crate::net::auth::Guard;
-use crate::net::inbound::{Arrival, Caller, Connection};
+use crate::net::auth::Authenticator;
+use crate::net::inbound::{Accepted, Caller, Connection};
 use crate::net::notifier::Notifier;
 use crate::net::poller::Poller;
 use crate::signal::Signal;
@@ -37,26 +37,26 @@ use crate::storage::data_dir::ShutdownState;
 use crate::storage::wal_writer::{WalWriter, create_segment};
 
 /// Time between two checks for slow or silent connections.
-const SWEEP: Duration = Duration::from_secs(1);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// When the node stops, requests in flight have this much time to end.
-pub const DRAIN_MAX: Duration = Duration::from_secs(5);
+pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Turns may follow each other for this long before the executor looks whether a write to the disk has ended. That
 /// takes three system calls.
-const TURNS_MAX: Duration = Duration::from_micros(200);
+const YIELD_INTERVAL: Duration = Duration::from_micros(200);
 
 /// The same while no other task has anything to do. glommio counts the wake-ups by other threads
-/// ([`Heartbeats::wake_late`]) until the executor runs, and panics at 32,767.
-const ALONE_MAX: Duration = Duration::from_secs(1);
+/// ([`Heartbeats::wake_stalled`]) until the executor runs, and panics at 32,767.
+const IDLE_YIELD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Mails that are taken in one turn, and as many messages, so that connections get their share.
-const TAKEN_A_TURN: usize = 256;
+const MESSAGES_PER_ITERATION: usize = 256;
 
 /// Everything that the executor of a core needs.
-pub struct Setup {
+pub struct WorkerSetup {
     /// The parts of the core.
-    pub parts: Parts,
+    pub parts: WorkerParts,
     /// What other threads send.
     pub inbox: Inbox,
     /// The directory of the log segments.
@@ -64,31 +64,31 @@ pub struct Setup {
     /// A file with the milliseconds that each write to the log takes longer, for experiments with slow disks.
     pub disk_delay: Option<PathBuf>,
     /// The last segment number that any core has used.
-    pub numbers: Arc<AtomicU32>,
+    pub last_segment: Arc<AtomicU32>,
     /// The heartbeats of all cores.
     pub heartbeats: Arc<Heartbeats>,
     /// The tokens of clients, from the current configuration.
-    pub guard: watch::Receiver<Guard>,
+    pub authenticator: watch::Receiver<Authenticator>,
     /// Connections that are silent for longer are closed.
-    pub idle_max: Duration,
+    pub idle_timeout: Duration,
     /// Receives one message, when no request is in flight any more.
-    pub rest: flume::Sender<Rest>,
+    pub drain_results: flume::Sender<DrainResult>,
 }
 
 /// Everything that other threads send to a core.
 #[derive(Debug)]
 pub struct Inbox {
     /// Mail of the acceptor and the control thread.
-    pub mail: flume::Receiver<Mail>,
+    pub control: flume::Receiver<ControlMessage>,
     /// Messages of other cores and the store thread.
-    pub messages: flume::Receiver<CoreMessage>,
+    pub messages: flume::Receiver<WorkerMessage>,
     /// The notifier of both queues.
     pub notifier: Arc<Notifier>,
 }
 
 /// How a core has ended.
 #[derive(Clone, Copy, Debug)]
-pub struct Rest {
+pub struct DrainResult {
     /// The core.
     pub core: CoreId,
     /// Whether all requests in flight have ended.
@@ -99,101 +99,115 @@ pub struct Rest {
 
 /// What the tasks of a core share.
 #[derive(Clone)]
-struct Shared<B> {
+struct EventLoop<B> {
     backend: B,
     id: CoreId,
-    core: Rc<RefCell<Core>>,
+    worker: Rc<RefCell<Worker>>,
     connections: Rc<RefCell<Connections>>,
     /// Raised when a connection is ready or has responses to send, and when the log has nothing more to write.
     ready: Rc<Signal>,
     /// Raised when there may be something to write to the log.
-    log: Rc<Signal>,
+    wal_signal: Rc<Signal>,
     /// A write to the log has ended, and the next one follows at once.
     has_next_write: Rc<Cell<bool>>,
     /// Raised when a segment is needed.
-    segments: Rc<Signal>,
+    segment_signal: Rc<Signal>,
     /// Raised when the core stops, and when it ends.
     stop: Rc<Signal>,
 }
 
 /// Runs until the node has stopped. Returns the core's actor, the last counter of the actor, and the last record of its
 /// log.
-pub(crate) async fn live<B: Backend>(backend: B, setup: Setup, poller: Poller, watch: B::Watch) -> ShutdownState {
-    let Setup { parts, inbox, wal, disk_delay, numbers, heartbeats, guard, idle_max, rest } = setup;
+pub(crate) async fn run<B: Backend>(backend: B, setup: WorkerSetup, poller: Poller, watch: B::Watch) -> ShutdownState {
+    let WorkerSetup {
+        parts,
+        inbox,
+        wal,
+        disk_delay,
+        last_segment: numbers,
+        heartbeats,
+        authenticator: guard,
+        idle_timeout: idle_max,
+        drain_results: rest,
+    } = setup;
     let (log, segments) = (Rc::new(Signal::default()), Rc::new(Signal::default()));
     // Incoming requests may use as much memory as outgoing responses.
-    let connections = Connections::new(poller, guard, parts.replies_bytes_max);
-    let shared = Shared {
+    let connections = Connections::new(poller, guard, parts.max_response_bytes);
+    let shared = EventLoop {
         backend,
         id: parts.id,
-        core: Rc::new(RefCell::new(Core::new(parts, Rc::clone(&log), Rc::clone(&segments)))),
+        worker: Rc::new(RefCell::new(Worker::new(parts, Rc::clone(&log), Rc::clone(&segments)))),
         ready: connections.signal(),
         connections: Rc::new(RefCell::new(connections)),
-        log,
+        wal_signal: log,
         has_next_write: Rc::default(),
-        segments,
+        segment_signal: segments,
         stop: Rc::new(Signal::default()),
     };
     heartbeats.beat(shared.id);
     let waker = poll_fn(|context| Poll::Ready(context.waker().clone())).await;
-    heartbeats.set_alarm(shared.id, waker, shared.core.borrow().metrics().stalls.clone());
-    let beats =
-        Beats { heartbeats: Arc::clone(&heartbeats), schedule: Schedule::default(), swept_at: Instant(0), idle_max };
+    heartbeats.register_waker(shared.id, waker, shared.worker.borrow().metrics().stalls.clone());
+    let beats = Timers {
+        heartbeats: Arc::clone(&heartbeats),
+        schedule: TickSchedule::default(),
+        swept_at: Instant(0),
+        idle_timeout: idle_max,
+    };
     B::spawn(shared.clone().serve(watch, inbox, beats));
     let writer = WalWriter::new(shared.backend.clone(), &wal);
-    B::spawn(shared.clone().keep_log(writer, disk_delay, heartbeats));
-    B::spawn(shared.clone().keep_segments(wal, numbers));
+    B::spawn(shared.clone().run_wal_writer(writer, disk_delay, heartbeats));
+    B::spawn(shared.clone().run_segment_allocator(wal, numbers));
     shared.stop.wait().await;
     // If the node no longer waits, it ends without the mark of a clean stop.
     let _ = rest.send(shared.drain().await);
-    while shared.core.borrow().phase() != Phase::Ended {
+    while shared.worker.borrow().phase() != Phase::Stopped {
         shared.stop.wait().await;
     }
     // Read only now: until all cores have drained, even a core without requests takes part in repairs and cleanup.
-    shared.core.borrow().left()
+    shared.worker.borrow().shutdown_state()
 }
 
 /// What a core does from time to time.
-struct Beats {
+struct Timers {
     heartbeats: Arc<Heartbeats>,
-    schedule: Schedule,
+    schedule: TickSchedule,
     /// When the core last looked for slow and silent connections.
     swept_at: Instant,
-    idle_max: Duration,
+    idle_timeout: Duration,
 }
 
-impl<B: Backend> Shared<B> {
+impl<B: Backend> EventLoop<B> {
     /// Turns follow each other while connections are ready. In between, the executor must submit and complete disk
     /// I/O, which it does only if no task is ready. The core yields at once after it has woken the log task, and
-    /// otherwise after [`TURNS_MAX`].
+    /// otherwise after [`YIELD_INTERVAL`].
     ///
     /// Under load, the clients form two groups, often of unequal size. The disk writes the records of one group, while
     /// the core responds to the other group and reads its next requests. The core must read before it completes the
     /// write. Otherwise both groups join one write, and the core is idle while the disk works.
-    async fn serve(self, mut watch: B::Watch, inbox: Inbox, mut beats: Beats) {
+    async fn serve(self, mut watch: B::Watch, inbox: Inbox, mut beats: Timers) {
         // When the first turn after the last pass of the executor began.
         let mut first_turn = None;
         let mut was_idle = true;
         loop {
             let (turned, is_idle, now) = {
-                let (mut core, mut connections) = (self.core(), self.connections.borrow_mut());
-                core.look_at_load(was_idle);
-                self.take_messages(&mut core, &mut connections, &inbox);
-                let turned = connections.turn(&mut core);
-                self.look_at_time(&mut core, &mut connections, &mut beats);
+                let (mut core, mut connections) = (self.worker(), self.connections.borrow_mut());
+                core.update_saturation(was_idle);
+                self.receive_messages(&mut core, &mut connections, &inbox);
+                let turned = connections.run_iteration(&mut core);
+                self.run_timers(&mut core, &mut connections, &mut beats);
                 (turned, turned.allows_sleep() && connections.are_idle(), core.instant())
             };
-            let is_alone = self.is_serving_alone();
+            let is_alone = self.other_tasks_are_idle();
             was_idle = is_idle && inbox.notifier.begin_sleep();
             if was_idle {
                 self.sleep(&mut watch).await;
                 inbox.notifier.end_sleep();
             }
-            let yields_after = if is_alone { ALONE_MAX } else { TURNS_MAX };
+            let yields_after = if is_alone { IDLE_YIELD_INTERVAL } else { YIELD_INTERVAL };
             let is_due = turned.woke_log || yields_after < now.since(*first_turn.get_or_insert(now));
             match was_idle && !is_alone {
                 true => {}
-                false if is_due => B::give_way().await,
+                false if is_due => B::yield_to_io().await,
                 false => continue,
             }
             self.submit_next_write().await;
@@ -206,19 +220,19 @@ impl<B: Backend> Shared<B> {
     async fn submit_next_write(&self) {
         yield_now().await;
         if self.has_next_write.take() {
-            B::give_way().await;
+            B::yield_to_io().await;
         }
     }
 
     /// Waits until something arrives, or another task has something to send.
     async fn sleep(&self, watch: &mut B::Watch) {
-        while !self.is_serving_alone() {
+        while !self.other_tasks_are_idle() {
             match watch.ready(&self.ready).await {
-                Ok(false) if self.is_serving_alone() && self.connections.borrow().are_idle() => {}
+                Ok(false) if self.other_tasks_are_idle() && self.connections.borrow().are_idle() => {}
                 Ok(_) => return,
                 Err(error) => {
                     tracing::warn!(core = %self.id, %error, "cannot poll the sockets: retrying soon");
-                    return B::sleep(BEAT_BUSY).await;
+                    return B::sleep(BUSY_TICK).await;
                 }
             }
         }
@@ -227,33 +241,33 @@ impl<B: Backend> Shared<B> {
     }
 
     /// Whether all other tasks of this executor wait for a signal, which only a turn of this core can give.
-    fn is_serving_alone(&self) -> bool {
-        [&self.log, &self.segments, &self.stop].iter().all(|signal| signal.is_awaited())
+    fn other_tasks_are_idle(&self) -> bool {
+        [&self.wal_signal, &self.segment_signal, &self.stop].iter().all(|signal| signal.is_awaited())
     }
 
     /// The core, at the beginning of a new turn.
-    fn core(&self) -> RefMut<'_, Core> {
-        let mut core = self.core.borrow_mut();
-        core.begin_turn();
+    fn worker(&self) -> RefMut<'_, Worker> {
+        let mut core = self.worker.borrow_mut();
+        core.refresh_clock();
         core
     }
 
     /// Handles what other threads have sent. The end of the turn sends the responses.
-    fn take_messages(&self, core: &mut Core, connections: &mut Connections, inbox: &Inbox) {
+    fn receive_messages(&self, core: &mut Worker, connections: &mut Connections, inbox: &Inbox) {
         if !inbox.notifier.take() {
             return;
         }
-        for mail in inbox.mail.try_iter().take(TAKEN_A_TURN) {
+        for mail in inbox.control.try_iter().take(MESSAGES_PER_ITERATION) {
             match mail {
-                Mail::ControlRequest(request) => core.on_control_request(request),
-                Mail::Connection(arrival) => welcome(core, connections, arrival),
-                Mail::Dialed { node, core: of, attempt, line } => {
+                ControlMessage::Request(request) => core.on_control_request(request),
+                ControlMessage::Connection(arrival) => register_connection(core, connections, arrival),
+                ControlMessage::Dialed { node, core: of, attempt, line } => {
                     connections.on_dialed(core, (node, of), attempt, line);
                 }
             }
         }
-        core.on_core_messages(inbox.messages.try_iter().take(TAKEN_A_TURN).collect());
-        if !inbox.mail.is_empty() || !inbox.messages.is_empty() || core.has_queued_forwards() {
+        core.on_messages(inbox.messages.try_iter().take(MESSAGES_PER_ITERATION).collect());
+        if !inbox.control.is_empty() || !inbox.messages.is_empty() || core.has_queued_forwards() {
             inbox.notifier.notify();
         }
         if core.phase() != Phase::Serving {
@@ -263,26 +277,26 @@ impl<B: Backend> Shared<B> {
 
     /// Checks requests that wait for slow peers, and has a heartbeat if it is time. Sets the timer that ends the next
     /// wait.
-    fn look_at_time(&self, core: &mut Core, connections: &mut Connections, beats: &mut Beats) {
+    fn run_timers(&self, core: &mut Worker, connections: &mut Connections, beats: &mut Timers) {
         let mut wakes_at = core.wakes_at();
         if wakes_at.is_some_and(|at| at <= core.instant()) {
             connections.check_timers(core);
             core.flush();
             wakes_at = core.wakes_at();
         }
-        let Beats { heartbeats, schedule, swept_at, idle_max } = beats;
-        if schedule.is_beat_due(core.instant(), core.is_busy()) {
+        let Timers { heartbeats, schedule, swept_at, idle_timeout: idle_max } = beats;
+        if schedule.is_tick_due(core.instant(), core.is_busy()) {
             heartbeats.beat(self.id);
             connections.tick(core);
             core.flush();
-            heartbeats.show_full(self.id, core.is_out_of_room());
-            heartbeats.show_links(self.id, core.link_states());
-            connections.iter().for_each(Connection::look_for_room);
-            if SWEEP <= core.instant().since(*swept_at) {
+            heartbeats.set_disk_full(self.id, core.is_disk_full());
+            heartbeats.set_links(self.id, core.link_states());
+            connections.iter().for_each(Connection::resume);
+            if SWEEP_INTERVAL <= core.instant().since(*swept_at) {
                 *swept_at = core.instant();
                 connections.sweep(core, *swept_at, *idle_max);
             }
-            schedule.on_beat(core.instant(), core.is_busy());
+            schedule.on_tick(core.instant(), core.is_busy());
             wakes_at = core.wakes_at();
         }
         if let Some(after) = schedule.next_timer(core.instant(), wakes_at) {
@@ -292,46 +306,46 @@ impl<B: Backend> Shared<B> {
 
     /// Group commit without a timer: the next write begins when the last one has ended, and takes everything that
     /// waits. The responses to the last write are sent after that, while the disk is busy.
-    async fn keep_log(self, mut writer: WalWriter<B>, disk_delay: Option<PathBuf>, heartbeats: Arc<Heartbeats>) {
+    async fn run_wal_writer(self, mut writer: WalWriter<B>, disk_delay: Option<PathBuf>, heartbeats: Arc<Heartbeats>) {
         loop {
-            let strain = self.core.borrow().strain();
+            let strain = self.worker.borrow().write_delay();
             if !strain.is_zero() {
                 // Responses to durable writes do not wait for the next write.
-                self.core.borrow_mut().flush();
+                self.worker.borrow_mut().flush();
                 B::sleep(strain).await;
             }
-            let next = self.core.borrow_mut().next_write(|| SegmentSalt(entropy::word()));
+            let next = self.worker.borrow_mut().next_write(|| SegmentSalt(entropy::random_u64()));
             let Some(write) = next else {
                 {
-                    let mut core = self.core.borrow_mut();
+                    let mut core = self.worker.borrow_mut();
                     core.flush();
-                    core.look_for_segment();
+                    core.request_segment();
                 }
                 self.ready.raise();
-                self.log.wait().await;
+                self.wal_signal.wait().await;
                 continue;
             };
-            if self.core.borrow().has_answers() {
+            if self.worker.borrow().has_pending_output() {
                 self.ready.raise();
             }
-            let begun = self.core().instant();
+            let begun = self.worker().instant();
             let written = writer.write(&write).await;
             if let Some(file) = &disk_delay {
-                B::sleep(millis_in(file)).await;
+                B::sleep(read_delay(file)).await;
             }
-            let mut core = self.core();
+            let mut core = self.worker();
             match written {
                 Ok(()) => {
                     let took = core.instant().since(begun);
                     core.on_written(write, took);
-                    heartbeats.note_append(self.id);
+                    heartbeats.record_append(self.id);
                     self.has_next_write.set(core.is_writing());
                 }
                 Err(error) => {
                     tracing::error!(core = %self.id, %error, "a write to the log failed: this core accepts no writes \
                                                               until the node restarts");
-                    heartbeats.stop_writes(self.id);
-                    core.on_write_failed(entropy::word());
+                    heartbeats.set_wal_failed(self.id);
+                    core.on_write_failed(entropy::random_u64());
                     core.flush();
                     return;
                 }
@@ -339,12 +353,12 @@ impl<B: Backend> Shared<B> {
         }
     }
 
-    async fn keep_segments(self, wal: PathBuf, numbers: Arc<AtomicU32>) {
+    async fn run_segment_allocator(self, wal: PathBuf, numbers: Arc<AtomicU32>) {
         loop {
-            let wanted = self.core().next_segment();
+            let wanted = self.worker().next_segment();
             let Some(wanted) = wanted else {
                 self.ready.raise();
-                self.segments.wait().await;
+                self.segment_signal.wait().await;
                 continue;
             };
             let id = SegmentId(numbers.fetch_add(1, Ordering::Relaxed) + 1);
@@ -352,42 +366,42 @@ impl<B: Backend> Shared<B> {
             if let Err(error) = &made {
                 tracing::error!(core = %self.id, %error, "cannot create a log segment: retrying");
             }
-            let mut core = self.core();
+            let mut core = self.worker();
             core.on_segment(made.map_err(|error| error.is_disk_full()));
             core.flush();
         }
     }
 
     /// Ends the requests in flight, and reports the result.
-    async fn drain(&self) -> Rest {
-        let begun = self.core().instant();
-        let overdue = || self.core().instant().since(begun) > DRAIN_MAX;
+    async fn drain(&self) -> DrainResult {
+        let begun = self.worker().instant();
+        let overdue = || self.worker().instant().since(begun) > DRAIN_TIMEOUT;
         let at_rest = || {
-            let answered = self.connections.borrow().iter().all(|connection| connection.is_answered());
-            answered && !self.core.borrow().is_busy()
+            let answered = self.connections.borrow().iter().all(|connection| connection.is_idle());
+            answered && !self.worker.borrow().is_busy()
         };
         while !at_rest() && !overdue() {
-            B::sleep(BEAT_BUSY / 2).await;
+            B::sleep(BUSY_TICK / 2).await;
         }
-        let drained = !self.core.borrow().is_busy();
+        let drained = !self.worker.borrow().is_busy();
         self.connections.borrow().iter().for_each(Connection::close);
-        Rest { core: self.id, drained, gc_clock: self.core.borrow().gc_clock() }
+        DrainResult { core: self.id, drained, gc_clock: self.worker.borrow().gc_clock() }
     }
 }
 
-fn welcome(core: &mut Core, connections: &mut Connections, arrival: Arrival) {
+fn register_connection(core: &mut Worker, connections: &mut Connections, arrival: Accepted) {
     let peer = arrival.peer;
     if let Caller::Peer(node) = arrival.caller {
         core.on_peer_accepted(node);
     }
-    match connections.welcome(core.instant(), arrival) {
+    match connections.register(core.instant(), arrival) {
         Ok(()) => core.metrics().connections_opened.increment(1),
         Err(error) => tracing::warn!(%peer, %error, "a connection broke before its first request"),
     }
 }
 
 /// The time in a file, as a number of milliseconds. Without the file, there is none.
-fn millis_in(file: &Path) -> Duration {
+fn read_delay(file: &Path) -> Duration {
     let millis = fs::read_to_string(file).ok().and_then(|text| text.trim().parse().ok());
     Duration::from_millis(millis.unwrap_or(0))
 }

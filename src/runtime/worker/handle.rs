@@ -15,42 +15,48 @@ use sloop_wire::types::CoreId;
 use tokio::sync::oneshot::{self, Receiver};
 use tokio::time::{Instant, timeout};
 
-use super::mailbox::{ControlRequest, Mail, Mailbox};
+use super::mailbox::{ControlMessage, ControlRequest, Mailbox};
 use crate::fair::{Limiter, Tenant};
 use crate::metrics::hotspots::Hotspots;
-use crate::net::dial::{DialRequest, Line};
-use crate::net::inbound::Arrival;
+use crate::net::dial::{DialRequest, Dialed};
+use crate::net::inbound::Accepted;
 
 /// Requests in flight, at most. The control thread is a single thread, so a higher limit gains nothing.
-pub const REQUESTS_MAX: usize = 1_024;
+pub const MAX_CONTROL_REQUESTS: usize = 1_024;
 
 /// Time after a request's deadline in which the core can still report the outcome.
-pub const GRACE: Duration = Duration::from_millis(250);
+pub const RESPONSE_GRACE: Duration = Duration::from_millis(250);
 
 /// A checkpoint flushes the memtables of all cores. If it takes longer than this, the disk will not recover soon.
-const CHECKPOINT_MAX: Duration = Duration::from_secs(120);
+const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The door. All clones share its limits.
 #[derive(Clone, Debug)]
-pub struct Door {
+pub struct WorkerHandle {
     ring: Ring,
     cores: ShardMap,
-    boxes: Arc<[Mailbox<Mail>]>,
+    mailboxes: Arc<[Mailbox<ControlMessage>]>,
     permits: Limiter,
     tenant: Tenant,
 }
 
-impl Door {
+impl WorkerHandle {
     /// A door to the cores with these mailboxes, in the order of the cores.
-    pub fn new(ring: Ring, cores: ShardMap, boxes: Vec<Mailbox<Mail>>) -> Door {
+    pub fn new(ring: Ring, cores: ShardMap, boxes: Vec<Mailbox<ControlMessage>>) -> WorkerHandle {
         assert_eq!(boxes.len(), usize::from(cores.count), "one mailbox a core");
-        Door { ring, cores, boxes: boxes.into(), permits: Limiter::new(REQUESTS_MAX), tenant: Tenant::SOLE }
+        WorkerHandle {
+            ring,
+            cores,
+            mailboxes: boxes.into(),
+            permits: Limiter::new(MAX_CONTROL_REQUESTS),
+            tenant: Tenant::SOLE,
+        }
     }
 
     /// Returns a clone whose requests are charged to this tenant.
     #[must_use]
-    pub fn for_tenant(&self, tenant: Tenant) -> Door {
-        Door { tenant, ..self.clone() }
+    pub fn for_tenant(&self, tenant: Tenant) -> WorkerHandle {
+        WorkerHandle { tenant, ..self.clone() }
     }
 
     /// Sends a request to the core that owns its partition.
@@ -70,16 +76,16 @@ impl Door {
             terms.timeout_ms = left_ms.max(1);
         }
         let core = self.cores.core_of(request.partition(self.ring));
-        let patience = request.timeout() + GRACE;
+        let patience = request.timeout() + RESPONSE_GRACE;
         let (answer, reply) = oneshot::channel();
-        self.order(core, ControlRequest::Request { tenant: self.tenant, request, answer })?;
-        answer_within(patience, reply).await?
+        self.send_request(core, ControlRequest::Request { tenant: self.tenant, request, answer })?;
+        receive_within(patience, reply).await?
     }
 
     /// Flushes all that is durable now into the LSM tree of every core. Fails if a core fails, or a mailbox is full.
     pub async fn checkpoint(&self) -> Result<(), ServerError> {
         for end in self.request_all(|done| ControlRequest::Checkpoint { done })? {
-            answer_within(CHECKPOINT_MAX, end).await??;
+            receive_within(CHECKPOINT_TIMEOUT, end).await??;
         }
         Ok(())
     }
@@ -88,7 +94,7 @@ impl Door {
     pub async fn out_of_sync(&self) -> Result<Vec<OutOfSync>, ServerError> {
         let mut differences = Vec::new();
         for response in self.request_all(|answer| ControlRequest::OutOfSync { answer })? {
-            differences.extend(answer_within(GRACE, response).await?);
+            differences.extend(receive_within(RESPONSE_GRACE, response).await?);
         }
         Ok(differences)
     }
@@ -97,7 +103,7 @@ impl Door {
     pub async fn hotspots(&self) -> Result<Hotspots, ServerError> {
         let mut all = Hotspots::default();
         for response in self.request_all(|answer| ControlRequest::Hotspots { answer })? {
-            let Hotspots { rate, keys, partitions } = answer_within(GRACE, response).await?;
+            let Hotspots { rate, keys, partitions } = receive_within(RESPONSE_GRACE, response).await?;
             all.rate += rate;
             all.keys.extend(keys);
             all.partitions.extend(partitions);
@@ -106,19 +112,21 @@ impl Door {
     }
 
     /// Gives every core the new view of the cluster. If a mailbox is full, this fails: try again.
-    pub fn show(&self, view: &Arc<View>) -> Result<(), ServerError> {
-        (0..self.cores.count).map(CoreId).try_for_each(|core| self.order(core, ControlRequest::View(Arc::clone(view))))
+    pub fn publish_view(&self, view: &Arc<View>) -> Result<(), ServerError> {
+        (0..self.cores.count)
+            .map(CoreId)
+            .try_for_each(|core| self.send_request(core, ControlRequest::View(Arc::clone(view))))
     }
 
     /// Hands a connection to the core of its slot. If the mailbox is full, this fails, and closes the connection.
-    pub fn hand_over(&self, arrival: Arrival) -> Result<(), ServerError> {
-        self.post(arrival.slot.core(), Mail::Connection(arrival))
+    pub fn register_connection(&self, arrival: Accepted) -> Result<(), ServerError> {
+        self.send(arrival.slot.core(), ControlMessage::Connection(arrival))
     }
 
     /// Answers a dial request, with a connection or without. If the mailbox is full, this fails, and closes the line.
-    pub fn answer_dial_request(&self, dial_request: &DialRequest, line: Option<Line>) -> Result<(), ServerError> {
+    pub fn complete_dial(&self, dial_request: &DialRequest, line: Option<Dialed>) -> Result<(), ServerError> {
         let DialRequest { from, attempt, node, core, .. } = *dial_request;
-        self.post(from, Mail::Dialed { node, core, attempt, line })
+        self.send(from, ControlMessage::Dialed { node, core, attempt, line })
     }
 
     /// Sends a request to every core, and returns where the answers arrive.
@@ -128,22 +136,22 @@ impl Door {
     ) -> Result<Vec<Receiver<T>>, ServerError> {
         let send = |core| {
             let (answer, response) = oneshot::channel();
-            self.order(core, request(answer)).map(|()| response)
+            self.send_request(core, request(answer)).map(|()| response)
         };
         (0..self.cores.count).map(CoreId).map(send).collect()
     }
 
-    fn order(&self, core: CoreId, request: ControlRequest) -> Result<(), ServerError> {
-        self.post(core, Mail::ControlRequest(request))
+    fn send_request(&self, core: CoreId, request: ControlRequest) -> Result<(), ServerError> {
+        self.send(core, ControlMessage::Request(request))
     }
 
-    fn post(&self, core: CoreId, mail: Mail) -> Result<(), ServerError> {
-        self.boxes[core.index()].send(mail)
+    fn send(&self, core: CoreId, mail: ControlMessage) -> Result<(), ServerError> {
+        self.mailboxes[core.index()].send(mail)
     }
 }
 
 /// A core that does not respond may still have done the write. An unmet quorum says exactly that.
-async fn answer_within<T>(patience: Duration, answer: Receiver<T>) -> Result<T, ServerError> {
+async fn receive_within<T>(patience: Duration, answer: Receiver<T>) -> Result<T, ServerError> {
     match timeout(patience, answer).await {
         Ok(Ok(answer)) => Ok(answer),
         Ok(Err(_)) | Err(_) => Err(ServerError::QuorumNotMet { needed: 1, got: 0 }),
@@ -163,15 +171,15 @@ mod tests {
         Request::Get(Get { key: Key::new("a").unwrap(), options: terms, after: None })
     }
 
-    fn door(cores: u16, box_max: usize) -> (Door, Vec<flume::Receiver<Mail>>) {
+    fn door(cores: u16, box_max: usize) -> (WorkerHandle, Vec<flume::Receiver<ControlMessage>>) {
         let (senders, receivers): (Vec<_>, _) = (0..cores).map(|_| flume::bounded(box_max)).unzip();
         let boxes = senders.into_iter().map(Mailbox::from).collect();
-        let door = Door::new(Ring::new(16), ShardMap { count: cores, salt: 1 }, boxes);
+        let door = WorkerHandle::new(Ring::new(16), ShardMap { count: cores, salt: 1 }, boxes);
         (door, receivers)
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_request_to_a_stuck_core_ends_after_its_deadline() {
+    async fn request_to_stuck_worker_times_out() {
         let (door, _never_read) = door(1, 8);
         let before = tokio::time::Instant::now();
 
@@ -182,14 +190,14 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_request_to_a_core_that_is_gone_says_so() {
+    async fn request_to_stopped_worker_fails() {
         let (door, boxes) = door(1, 8);
         drop(boxes);
         assert_eq!(door.request(get(20)).await, Err(ServerError::ShuttingDown));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_full_mailbox_refuses_at_once() {
+    async fn full_mailbox_rejects_immediately() {
         let (door, _never_read) = door(1, 1);
         let first = door.request(get(20)).await;
         assert!(matches!(first, Err(ServerError::QuorumNotMet { .. })), "it lies in the box");

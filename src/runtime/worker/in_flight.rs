@@ -20,21 +20,21 @@ pub enum Origin {
     /// A client, with the id of the request.
     Connection(Rc<Connection>, CorrelationId),
     /// Part of a batch, with its index.
-    Gather(DefaultKey, usize),
+    Batch(DefaultKey, usize),
     /// Another core, with the id that it uses.
-    Core(CoreId, RequestId),
-    Door(oneshot::Sender<Outcome>),
+    Worker(CoreId, RequestId),
+    Control(oneshot::Sender<Outcome>),
 }
 
 #[derive(Debug)]
-pub struct Pending {
+pub struct InFlight {
     pub origin: Origin,
     pub kind: OperationKind,
     /// How much time the client gives the request.
     pub class: DeadlineClass,
-    pub begun: Instant,
+    pub started_at: Instant,
     /// When this core gives up waiting for the core that the request was forwarded to.
-    pub given_up: Option<Instant>,
+    pub forward_deadline: Option<Instant>,
     pub charge: Option<Charge>,
 }
 
@@ -48,25 +48,25 @@ pub struct Charge {
 
 /// All requests in flight on one core.
 #[derive(Debug, Default)]
-pub struct Requests {
-    pending: SlotMap<DefaultKey, Pending>,
+pub struct InFlightRequests {
+    all: SlotMap<DefaultKey, InFlight>,
     /// Forwarded requests, by the time at which they are given up.
     forwarded: BTreeSet<(Instant, RequestId)>,
 }
 
-impl Requests {
+impl InFlightRequests {
     #[inline(always)]
-    pub fn begin(&mut self, request: Pending) -> RequestId {
-        let given_up = request.given_up;
-        let id = RequestId(self.pending.insert(request).data().as_ffi());
+    pub fn insert(&mut self, request: InFlight) -> RequestId {
+        let given_up = request.forward_deadline;
+        let id = RequestId(self.all.insert(request).data().as_ffi());
         self.forwarded.extend(given_up.map(|until| (until, id)));
         id
     }
 
     #[inline(always)]
-    pub fn end(&mut self, id: RequestId) -> Pending {
-        let request = self.pending.remove(KeyData::from_ffi(id.0).into()).expect("a request ends once");
-        if let Some(until) = request.given_up {
+    pub fn remove(&mut self, id: RequestId) -> InFlight {
+        let request = self.all.remove(KeyData::from_ffi(id.0).into()).expect("a request ends once");
+        if let Some(until) = request.forward_deadline {
             self.forwarded.remove(&(until, id));
         }
         request
@@ -74,24 +74,24 @@ impl Requests {
 
     /// Returns the charge of a request in flight.
     pub fn charge_mut(&mut self, id: RequestId) -> &mut Option<Charge> {
-        &mut self.pending[KeyData::from_ffi(id.0).into()].charge
+        &mut self.all[KeyData::from_ffi(id.0).into()].charge
     }
 
     pub fn contains(&self, id: RequestId) -> bool {
-        self.pending.contains_key(KeyData::from_ffi(id.0).into())
+        self.all.contains_key(KeyData::from_ffi(id.0).into())
     }
 
     /// A forwarded request whose time is over.
-    pub fn overdue(&self, now: Instant) -> Option<RequestId> {
+    pub fn next_expired(&self, now: Instant) -> Option<RequestId> {
         self.forwarded.first().filter(|(until, _)| *until <= now).map(|(_, id)| *id)
     }
 
     pub fn len(&self) -> usize {
-        self.pending.len()
+        self.all.len()
     }
 
     pub fn is_empty(&self) -> bool {
-        self.pending.is_empty()
+        self.all.is_empty()
     }
 }
 
@@ -104,40 +104,40 @@ mod tests {
 
     use super::*;
 
-    fn request(given_up: Option<u64>) -> Pending {
+    fn request(given_up: Option<u64>) -> InFlight {
         let given_up = given_up.map(Instant);
         let kind = OperationKind::of(&Request::Siblings(Key::new("a").unwrap()));
         let class = DeadlineClass::of(Duration::ZERO);
-        Pending {
-            origin: Origin::Gather(DefaultKey::default(), 0),
+        InFlight {
+            origin: Origin::Batch(DefaultKey::default(), 0),
             kind,
             class,
-            begun: Instant(0),
-            given_up,
+            started_at: Instant(0),
+            forward_deadline: given_up,
             charge: None,
         }
     }
 
     #[test]
-    fn a_number_that_has_ended_is_none_that_begins() {
-        let mut requests = Requests::default();
-        let first = requests.begin(request(None));
-        requests.end(first);
-        let second = requests.begin(request(None));
+    fn ids_are_not_reused() {
+        let mut requests = InFlightRequests::default();
+        let first = requests.insert(request(None));
+        requests.remove(first);
+        let second = requests.insert(request(None));
         assert!(first != second && requests.contains(second) && !requests.contains(first));
     }
 
     #[test]
-    fn forwarded_requests_are_overdue_in_the_order_of_their_ends() {
-        let mut requests = Requests::default();
-        let late = requests.begin(request(Some(20)));
-        let early = requests.begin(request(Some(10)));
-        requests.begin(request(None));
-        assert_eq!(requests.overdue(Instant(9)), None);
+    fn forwarded_requests_expire_in_deadline_order() {
+        let mut requests = InFlightRequests::default();
+        let late = requests.insert(request(Some(20)));
+        let early = requests.insert(request(Some(10)));
+        requests.insert(request(None));
+        assert_eq!(requests.next_expired(Instant(9)), None);
         for id in [early, late] {
-            assert_eq!(requests.overdue(Instant(20)), Some(id));
-            requests.end(id);
+            assert_eq!(requests.next_expired(Instant(20)), Some(id));
+            requests.remove(id);
         }
-        assert_eq!((requests.overdue(Instant(99)), requests.len()), (None, 1));
+        assert_eq!((requests.next_expired(Instant(99)), requests.len()), (None, 1));
     }
 }

@@ -10,17 +10,17 @@ use sloop_wire::ring::{LayoutId, Partition};
 use sloop_wire::types::{CoreId, Instant, Key, NodeId};
 use tokio::sync::oneshot;
 
-use crate::disk::io_thread::Finished;
+use crate::disk::io_thread::IoCompletion;
 use crate::disk::maintenance::PartitionFault;
 use crate::fair::Tenant;
 use crate::metrics::hotspots::Hotspots;
-use crate::net::dial::Line;
-use crate::net::inbound::Arrival;
+use crate::net::dial::Dialed;
+use crate::net::inbound::Accepted;
 use crate::net::notifier::Notifier;
 
 /// The size of a mailbox. A core empties its mailbox in every turn, so a full one belongs to a core that hangs. Senders
 /// then get an error at once instead of waiting.
-pub const MAIL_MAX: usize = 4_096;
+pub const MAILBOX_CAPACITY: usize = 4_096;
 
 /// Sends messages to a core, and wakes it. Clones send to the same core.
 #[derive(Debug)]
@@ -62,26 +62,26 @@ impl<T> From<flume::Sender<T>> for Mailbox<T> {
 }
 
 /// Notices that may wait for the control thread.
-pub const NOTICES_MAX: usize = 64;
+pub const NOTICE_CAPACITY: usize = 64;
 
 #[derive(Debug)]
-pub enum Mail {
-    /// A request of the control thread, through its [`Door`](super::handle::Door).
-    ControlRequest(ControlRequest),
+pub enum ControlMessage {
+    /// A request of the control thread, through its [`Control`](super::handle::Door).
+    Request(ControlRequest),
     /// The acceptor hands over a connection after its handshake.
-    Connection(Arrival),
+    Connection(Accepted),
     /// The result of a [`DialRequest`](crate::net::dial::DialRequest): a connection after its handshake, or
     /// none if the dialer failed.
-    Dialed { node: NodeId, core: CoreId, attempt: u64, line: Option<Line> },
+    Dialed { node: NodeId, core: CoreId, attempt: u64, line: Option<Dialed> },
 }
 
 /// A notice of a core for the control thread.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Notice {
     /// A peer uses this layout. Compare it with this node's own.
-    Compare(LayoutId),
+    LayoutMismatch(LayoutId),
     /// The core has reached a step of the change to this layout. It repeats this until the view changes.
-    Reached { core: CoreId, stamp: LayoutId, step: ChangeStep },
+    StepCompleted { core: CoreId, stamp: LayoutId, step: ChangeStep },
 }
 
 /// A request of the control thread. If `answer` or `done` is dropped without a result, the core has ended.
@@ -102,27 +102,27 @@ pub enum ControlRequest {
 /// Messages of other cores and of the store thread. The inbox is unbounded: each message belongs to a request, and the
 /// number of requests is limited.
 #[derive(Debug)]
-pub enum CoreMessage {
+pub enum WorkerMessage {
     /// A request for a key of this core. `ticket` is the id that the sender uses. The deadline is valid here, because
     /// all cores use the same clock.
     Forward { from: CoreId, ticket: RequestId, tenant: Tenant, request: Request, deadline: Instant },
     /// The outcome of a request that this core has forwarded under this id.
-    Answered { ticket: RequestId, outcome: Outcome },
+    Response { ticket: RequestId, outcome: Outcome },
     /// The store thread has finished a job.
-    Finished(Finished),
+    IoCompleted(IoCompletion),
     /// The maintenance has found a fault in a partition.
-    Faulty(Partition, PartitionFault),
+    PartitionFault(Partition, PartitionFault),
     /// Accept no more requests, and finish those in flight.
-    Stop,
+    Drain,
     /// All cores have finished: end.
-    End,
+    Exit,
 }
 
-impl CoreMessage {
+impl WorkerMessage {
     /// The key of a forwarded request.
     pub(super) fn key(&self) -> Option<&Key> {
         match self {
-            CoreMessage::Forward { request, .. } => request.key(),
+            WorkerMessage::Forward { request, .. } => request.key(),
             _ => None,
         }
     }

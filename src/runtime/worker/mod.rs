@@ -25,21 +25,21 @@ use slotmap::{DefaultKey, SlotMap};
 use tokio::sync::oneshot;
 
 use self::admission::Admission;
-use self::in_flight::{Origin, Requests};
-use self::mailbox::{ControlRequest, CoreMessage, Mailbox, Notice};
+use self::in_flight::{InFlightRequests, Origin};
+use self::mailbox::{ControlRequest, Mailbox, Notice, WorkerMessage};
 use crate::clock::Clock;
-use crate::disk::io_thread::Job;
-use crate::disk::maintenance::{Order, PartitionFault};
+use crate::disk::io_thread::IoJob;
+use crate::disk::maintenance::{MaintenanceCommand, PartitionFault};
 use crate::entropy;
 use crate::fair::{FairShare, Tenant};
 use crate::metrics::hotspots::{HotKeys, Hotspots};
-use crate::metrics::status::{Holding, Holdings};
-use crate::metrics::worker::CoreMetrics;
-use crate::net::batch::Gather;
+use crate::metrics::status::{NodeStatus, StatusBoard};
+use crate::metrics::worker::WorkerMetrics;
+use crate::net::batch::Batch;
 use crate::net::dial::DialRequest;
 use crate::net::inbound::Connection;
-use crate::net::link::Question;
-use crate::net::outbound::Links;
+use crate::net::link::OutboundRequest;
+use crate::net::outbound::LinkPool;
 use crate::signal::Signal;
 use crate::storage::data_dir::ShutdownState;
 use crate::storage::lsm::DiskSpace;
@@ -50,12 +50,12 @@ use crate::storage::lsm::DiskSpace;
 pub enum Phase {
     Serving,
     /// The core accepts no requests, and finishes those in flight.
-    Stopping,
+    Draining,
     /// The core does nothing any more.
-    Ended,
+    Stopped,
 }
 
-pub struct Parts {
+pub struct WorkerParts {
     pub id: CoreId,
     pub clock: Clock,
     pub driver: ShardDriver,
@@ -64,48 +64,48 @@ pub struct Parts {
     /// The response to an info request.
     pub info: NodeInfo,
     /// The inboxes of all cores.
-    pub mesh: Vec<Mailbox<CoreMessage>>,
-    pub store: flume::Sender<Job>,
+    pub inboxes: Vec<Mailbox<WorkerMessage>>,
+    pub io_jobs: flume::Sender<IoJob>,
     /// How much disk space is left.
     pub space: Arc<DiskSpace>,
     /// The thread that looks after the LSM tree.
-    pub maintenance: flume::Sender<Order>,
-    pub metrics: CoreMetrics,
+    pub maintenance: flume::Sender<MaintenanceCommand>,
+    pub metrics: WorkerMetrics,
     /// Where the core publishes how much data it holds.
-    pub holdings: Arc<Holdings>,
+    pub status: Arc<StatusBoard>,
     /// Bytes of responses that may wait for slow clients.
-    pub replies_bytes_max: usize,
+    pub max_response_bytes: usize,
     /// Bytes of requests that may wait for slow peers.
-    pub peer_requests_bytes_max: usize,
+    pub max_peer_request_bytes: usize,
     pub dial_requests: flume::Sender<DialRequest>,
     /// Notices for the control thread. If the channel is full, notices are dropped.
     pub notices: flume::Sender<Notice>,
 }
 
-pub struct Core {
-    parts: Parts,
+pub struct Worker {
+    parts: WorkerParts,
     /// Raised when there may be something to write to the log.
-    log: Rc<Signal>,
+    wal_signal: Rc<Signal>,
     /// Raised when a segment may be needed.
-    segments: Rc<Signal>,
+    segment_signal: Rc<Signal>,
     /// The time of this turn. Reading the clocks for every request would cost as much as finding its key.
     now: Now,
     effects: Effects,
-    pending: Requests,
+    requests: InFlightRequests,
     admission: Admission,
     /// Requests of peers in flight.
-    tickets: SlotMap<DefaultKey, (Rc<Connection>, CorrelationId)>,
-    links: Links,
-    gathers: SlotMap<DefaultKey, Gather>,
+    peer_requests: SlotMap<DefaultKey, (Rc<Connection>, CorrelationId)>,
+    links: LinkPool,
+    batches: SlotMap<DefaultKey, Batch>,
     fetches: Vec<Key>,
     checkpoints: Vec<(Lsn, oneshot::Sender<Result<(), ServerError>>)>,
     /// Connections with bytes to send.
     dirty: Vec<Rc<Connection>>,
     /// Bytes of responses that have not been sent yet.
-    replies: FairShare,
+    response_memory: FairShare,
     hot_keys: HotKeys,
     /// This turn has appended to the log.
-    appended: bool,
+    has_appended: bool,
     phase: Phase,
     /// When the core was last idle.
     idle_at: Instant,
@@ -116,26 +116,27 @@ pub struct Core {
     pub(crate) spy: Option<Vec<Input>>,
 }
 
-impl Core {
-    pub fn new(parts: Parts, log: Rc<Signal>, segments: Rc<Signal>) -> Core {
-        let links = Links::new(parts.id, parts.dial_requests.clone(), parts.peer_requests_bytes_max, entropy::word());
-        let mut core = Core {
+impl Worker {
+    pub fn new(parts: WorkerParts, log: Rc<Signal>, segments: Rc<Signal>) -> Worker {
+        let links =
+            LinkPool::new(parts.id, parts.dial_requests.clone(), parts.max_peer_request_bytes, entropy::random_u64());
+        let mut core = Worker {
             now: parts.clock.now(),
-            admission: Admission::new(parts.replies_bytes_max),
-            replies: FairShare::new(parts.replies_bytes_max),
+            admission: Admission::new(parts.max_response_bytes),
+            response_memory: FairShare::new(parts.max_response_bytes),
             parts,
-            log,
-            segments,
+            wal_signal: log,
+            segment_signal: segments,
             effects: Effects::new(),
-            pending: Requests::default(),
-            tickets: SlotMap::new(),
+            requests: InFlightRequests::default(),
+            peer_requests: SlotMap::new(),
             links,
-            gathers: SlotMap::new(),
+            batches: SlotMap::new(),
             fetches: Vec::new(),
             checkpoints: Vec::new(),
             dirty: Vec::new(),
-            hot_keys: HotKeys::new(entropy::word()),
-            appended: false,
+            hot_keys: HotKeys::new(entropy::random_u64()),
+            has_appended: false,
             phase: Phase::Serving,
             idle_at: Instant::default(),
             rollbacks: 0,
@@ -147,12 +148,12 @@ impl Core {
     }
 
     /// A turn begins. This advances the core's time.
-    pub fn begin_turn(&mut self) {
+    pub fn refresh_clock(&mut self) {
         self.now = self.parts.clock.now();
     }
 
     /// Finds out whether the core is saturated. `was_idle`: the core waited for its sockets before this turn.
-    pub fn look_at_load(&mut self, was_idle: bool) {
+    pub fn update_saturation(&mut self, was_idle: bool) {
         if was_idle {
             self.idle_at = self.now.instant;
         }
@@ -168,12 +169,12 @@ impl Core {
     pub fn on_control_request(&mut self, request: ControlRequest) {
         match request {
             ControlRequest::Request { tenant, request, answer } => {
-                self.request(Origin::Door(answer), tenant, request, Duration::ZERO);
+                self.route_request(Origin::Control(answer), tenant, request, Duration::ZERO);
             }
             ControlRequest::Checkpoint { done } => {
                 let goal = self.parts.driver.engine.checkpoint();
                 self.checkpoints.push((goal, done));
-                self.begin_flush();
+                self.start_flush();
             }
             ControlRequest::OutOfSync { answer } => {
                 // The requester may have given up.
@@ -190,40 +191,40 @@ impl Core {
 
     /// Handles messages in their order, except that tenants alternate under contention. The keys of forwarded requests
     /// are prefetched in groups.
-    pub fn on_core_messages(&mut self, mut messages: Vec<CoreMessage>) {
+    pub fn on_messages(&mut self, mut messages: Vec<WorkerMessage>) {
         self.schedule_forwarded(&mut messages);
         let mut messages = messages.into_iter();
         while messages.len() != 0 {
-            self.prefetch(messages.as_slice().iter().take(MAX_PREFETCH).filter_map(CoreMessage::key));
-            messages.by_ref().take(MAX_PREFETCH).for_each(|message| self.on_core_message(message));
+            self.prefetch(messages.as_slice().iter().take(MAX_PREFETCH).filter_map(WorkerMessage::key));
+            messages.by_ref().take(MAX_PREFETCH).for_each(|message| self.on_message(message));
         }
     }
 
-    pub fn on_core_message(&mut self, message: CoreMessage) {
+    pub fn on_message(&mut self, message: WorkerMessage) {
         match message {
-            CoreMessage::Forward { from, ticket, tenant, request, deadline } => {
-                self.request_here(Origin::Core(from, ticket), tenant, request, deadline);
+            WorkerMessage::Forward { from, ticket, tenant, request, deadline } => {
+                self.start_request(Origin::Worker(from, ticket), tenant, request, deadline);
             }
             // A request that was given up already has its response.
-            CoreMessage::Answered { ticket, outcome } if self.pending.contains(ticket) => {
+            WorkerMessage::Response { ticket, outcome } if self.requests.contains(ticket) => {
                 self.on_outcome(ticket, outcome);
             }
-            CoreMessage::Answered { .. } => {}
-            CoreMessage::Finished(finished) => self.on_finished(finished),
-            CoreMessage::Faulty(partition, PartitionFault::WrongTree(checked)) => {
+            WorkerMessage::Response { .. } => {}
+            WorkerMessage::IoCompleted(finished) => self.on_io_completion(finished),
+            WorkerMessage::PartitionFault(partition, PartitionFault::MerkleMismatch(checked)) => {
                 if self.parts.driver.engine.correct_merkle_tree(partition, &checked.stored, &checked.computed) {
                     tracing::error!(%partition, "the Merkle tree of a partition was wrong, and is corrected");
                 }
             }
-            CoreMessage::Faulty(partition, PartitionFault::Unreadable) => {
+            WorkerMessage::PartitionFault(partition, PartitionFault::Unreadable) => {
                 let view = self.parts.driver.shard.view();
                 // Without other owners, a start leaves nothing out, and nobody else can take the writes.
                 if view.layout.replicas(partition).any(|owner| owner != view.me) {
                     self.parts.driver.engine.mark_corrupt(partition);
                 }
             }
-            CoreMessage::Stop => self.phase = Phase::Stopping,
-            CoreMessage::End => self.phase = Phase::Ended,
+            WorkerMessage::Drain => self.phase = Phase::Draining,
+            WorkerMessage::Exit => self.phase = Phase::Stopped,
         }
     }
 
@@ -232,13 +233,13 @@ impl Core {
         self.update_headroom();
         self.parts.driver.on_tick();
         self.drain_inputs();
-        self.give_up();
+        self.expire_forwarded();
         self.expire_pages();
         let shard = &self.parts.driver.shard;
         self.links.on_tick(self.now.instant, |peer| shard.health_of(peer));
-        self.begin_flush();
-        self.look_for_segment();
-        self.show();
+        self.start_flush();
+        self.request_segment();
+        self.publish_metrics();
     }
 
     /// When the shard wants to check a request that waits for peers.
@@ -252,7 +253,7 @@ impl Core {
     }
 
     pub fn is_busy(&self) -> bool {
-        let has_requests = !self.pending.is_empty() || !self.gathers.is_empty() || !self.tickets.is_empty();
+        let has_requests = !self.requests.is_empty() || !self.batches.is_empty() || !self.peer_requests.is_empty();
         has_requests || self.is_writing()
     }
 
@@ -261,7 +262,7 @@ impl Core {
     }
 
     /// The actor, counter and log position of the core if it stops now.
-    pub fn left(&self) -> ShutdownState {
+    pub fn shutdown_state(&self) -> ShutdownState {
         let (actor, counter) = self.parts.driver.shard.actor();
         ShutdownState { actor, counter, last_lsn: self.parts.driver.engine.durable_lsn() }
     }
@@ -276,37 +277,37 @@ impl Core {
     pub fn flush(&mut self) -> bool {
         if !self.fetches.is_empty() {
             let keys = std::mem::take(&mut self.fetches);
-            self.hand_over(Job::Fetch(keys));
+            self.submit_io(IoJob::Fetch(keys));
         }
-        let woke_log = std::mem::take(&mut self.appended) && self.log.raise();
+        let woke_log = std::mem::take(&mut self.has_appended) && self.wal_signal.raise();
         for connection in self.dirty.drain(..) {
-            self.replies.release(connection.account(), connection.send(self.now.instant));
+            self.response_memory.release(connection.account(), connection.send(self.now.instant));
         }
         self.links.flush();
         woke_log
     }
 
     /// Whether responses or requests to peers wait for the end of the turn.
-    pub fn has_answers(&self) -> bool {
+    pub fn has_pending_output(&self) -> bool {
         !self.dirty.is_empty() || self.links.has_requests()
     }
 
     /// Sends the waiting bytes of a connection until its socket is full.
-    pub fn send_waiting(&mut self, connection: &Rc<Connection>) {
-        self.replies.release(connection.account(), connection.send(self.now.instant));
+    pub fn send_responses(&mut self, connection: &Rc<Connection>) {
+        self.response_memory.release(connection.account(), connection.send(self.now.instant));
     }
 
     /// Whether the unread responses of a tenant fill its share of the memory.
     #[inline]
-    pub fn replies_are_full(&self, tenant: Tenant) -> bool {
-        !self.replies.admits(tenant, 1)
+    pub fn is_response_memory_full(&self, tenant: Tenant) -> bool {
+        !self.response_memory.admits(tenant, 1)
     }
 
     pub fn instant(&self) -> Instant {
         self.now.instant
     }
 
-    pub fn metrics(&self) -> &CoreMetrics {
+    pub fn metrics(&self) -> &WorkerMetrics {
         &self.parts.metrics
     }
 
@@ -338,41 +339,41 @@ impl Core {
     fn perform(&mut self, effect: Effect) {
         match effect {
             Effect::PeerRequest { to, partition, id, sender, request, traffic, deadline } => {
-                let question = Question { id, sender, deadline, request: &request, traffic };
+                let question = OutboundRequest { id, sender, deadline, request: &request, traffic };
                 self.send_peer_request((to, partition), &question);
             }
             Effect::PeerResponse { ticket, response } => self.respond(ticket, &response),
-            Effect::SyncLayout(stamp) => self.compare(stamp),
+            Effect::SyncLayout(stamp) => self.report_layout_mismatch(stamp),
             Effect::Load { load, key } => self.fetches.extend(self.parts.driver.load(load, key)),
             Effect::Scan { scan, of } => {
                 if let Some(newer) = self.parts.driver.scan(scan, &of) {
-                    self.hand_over(Job::Scan { scan, of, newer });
+                    self.submit_io(IoJob::Scan { scan, of, newer });
                 }
             }
-            Effect::ReadQueue(range) => self.hand_over(Job::ReadQueue(self.parts.driver.engine.read_queue(range))),
+            Effect::ReadQueue(range) => self.submit_io(IoJob::ReadQueue(self.parts.driver.engine.read_queue(range))),
             Effect::SaveClock { time, flush } => self.parts.driver.engine.save_clock(time, flush),
             Effect::StepCompleted { stamp, step } => {
                 // If the channel is full, the core repeats this later.
-                let _ = self.parts.notices.try_send(Notice::Reached { core: self.parts.id, stamp, step });
+                let _ = self.parts.notices.try_send(Notice::StepCompleted { core: self.parts.id, stamp, step });
             }
             Effect::Append(append) => {
                 self.parts.driver.engine.append(append);
-                self.appended = true;
+                self.has_appended = true;
             }
             Effect::Restored { partition } => {
                 // The maintenance ends with the node.
-                let _ = self.parts.maintenance.send(Order::Restored(partition));
+                let _ = self.parts.maintenance.send(MaintenanceCommand::Restored(partition));
             }
             Effect::CheckTree { partition } => {
-                let _ = self.parts.maintenance.send(Order::CheckTree(partition));
+                let _ = self.parts.maintenance.send(MaintenanceCommand::CheckTree(partition));
             }
             Effect::Reply { id, outcome } => self.on_outcome(id, outcome),
         }
     }
 
-    fn show(&mut self) {
+    fn publish_metrics(&mut self) {
         let (metrics, stats) = (&self.parts.metrics, self.parts.driver.engine.stats());
-        metrics.wal_behind_bytes.set(stats.log_bytes as f64);
+        metrics.wal_replay_bytes.set(stats.log_bytes as f64);
         metrics.wal_segments.set((stats.segments_used + stats.segments_spare) as f64);
         metrics.memtable_bytes.set((stats.memtable_bytes + stats.frozen_bytes) as f64);
         metrics.memtable_keys.set(stats.memtable_keys as f64);
@@ -380,9 +381,9 @@ impl Core {
         metrics.cache_keys.set(stats.cache_keys as f64);
         metrics.cache_hits.absolute(stats.cache_hits);
         metrics.cache_misses.absolute(stats.cache_misses);
-        metrics.queue_appends.set(stats.queue_records as f64);
-        metrics.queue_requests.set(self.pending.len() as f64);
-        metrics.queue_loads.set(stats.fetches as f64);
+        metrics.wal_queued_records.set(stats.queue_records as f64);
+        metrics.requests_in_flight.set(self.requests.len() as f64);
+        metrics.lsm_reads_in_flight.set(stats.fetches as f64);
         metrics.saturated.set(f64::from(u8::from(self.parts.driver.is_saturated())));
         let shard = self.parts.driver.shard.stats();
         if std::mem::replace(&mut self.rollbacks, shard.rollbacks) < shard.rollbacks {
@@ -392,8 +393,8 @@ impl Core {
             );
         }
         let (now, held) = (self.now.instant, self.parts.driver.engine.summary());
-        let holding = self.parts.holdings.show(now, self.parts.id, Holding::of(now, held, &shard));
-        metrics.shard.show(now, &held, &shard, holding.repair_left());
+        let holding = self.parts.status.publish(now, self.parts.id, NodeStatus::of(now, held, &shard));
+        metrics.shard.publish(now, &held, &shard, holding.repair_left());
     }
 }
 

@@ -16,15 +16,15 @@ use sloop_wire::types::NodeId;
 use slotmap::{Key as _, KeyData};
 
 use super::mailbox::Notice;
-use super::requests::VALUES_BYTES_SMALL;
-use super::{Core, Phase};
+use super::requests::SMALL_RESPONSE_BYTES;
+use super::{Phase, Worker};
 use crate::fair::Tenant;
 use crate::metrics::heartbeat::LinkState;
 use crate::net::batch;
 use crate::net::inbound::Connection;
-use crate::net::link::{End, Link, Question, Received};
+use crate::net::link::{Link, LinkId, OutboundRequest, Received};
 
-impl Core {
+impl Worker {
     pub(super) fn on_peer_request(
         &mut self,
         connection: &Rc<Connection>,
@@ -42,12 +42,12 @@ impl Core {
             let reason = format!("the partition belongs to core {owner}, not to core {}", self.parts.id);
             return self.on_malformed(connection, id, &ServerError::Malformed { reason });
         }
-        let ticket = TicketId(self.tickets.insert((Rc::clone(connection), id)).data().as_ffi());
+        let ticket = TicketId(self.peer_requests.insert((Rc::clone(connection), id)).data().as_ffi());
         if self.phase != Phase::Serving {
             return self.respond(ticket, &PeerResponse::Rejected(Rejection::Stopping));
         }
         let now = self.now.instant;
-        match peer_request_deadline(now, &request, deadline_ms, |request| connection.delay_of(now, request)) {
+        match peer_request_deadline(now, &request, deadline_ms, |request| connection.queueing_delay(now, request)) {
             Ok(deadline) => self.feed(Input::PeerRequest { ticket, sender, request, deadline }),
             Err(refused) => self.respond(ticket, &PeerResponse::Rejected(refused)),
         }
@@ -57,36 +57,37 @@ impl Core {
     /// a write is always sent.
     pub(super) fn respond(&mut self, ticket: TicketId, response: &PeerResponse) {
         let place = KeyData::from_ffi(ticket.0).into();
-        let (connection, id) = self.tickets.remove(place).expect("a request gets one response");
-        let is_large = VALUES_BYTES_SMALL < value_bytes(response);
-        let response = if is_large && self.replies_are_full(Tenant::PEERS) {
+        let (connection, id) = self.peer_requests.remove(place).expect("a request gets one response");
+        let is_large = SMALL_RESPONSE_BYTES < value_bytes(response);
+        let response = if is_large && self.is_response_memory_full(Tenant::PEERS) {
             &PeerResponse::Rejected(Rejection::Overloaded)
         } else {
             response
         };
-        self.replies.charge(connection.account(), connection.respond(id, response, self.parts.driver.is_saturated()));
-        self.becomes_dirty(&connection);
+        self.response_memory
+            .charge(connection.account(), connection.respond_to_peer(id, response, self.parts.driver.is_saturated()));
+        self.mark_dirty(&connection);
     }
 
     /// Sends a request to a peer, or ends it at once.
-    pub(super) fn send_peer_request(&mut self, to: (NodeId, Partition), question: &Question<'_>) {
+    pub(super) fn send_peer_request(&mut self, to: (NodeId, Partition), question: &OutboundRequest<'_>) {
         if let Err(no_response) = self.links.request(self.now.instant, to, question) {
             self.parts.driver.queue(Input::PeerResponse { request: question.id, response: Err(no_response) });
         }
     }
 
     /// A peer uses another layout.
-    pub(super) fn compare(&mut self, stamp: LayoutId) {
+    pub(super) fn report_layout_mismatch(&mut self, stamp: LayoutId) {
         if self.parts.driver.should_report_mismatch(self.now.instant, stamp) {
             // If the channel is full, enough notices wait already, and a later request causes another one.
-            let _ = self.parts.notices.try_send(Notice::Compare(stamp));
+            let _ = self.parts.notices.try_send(Notice::LayoutMismatch(stamp));
         }
     }
 
     pub(super) fn on_view(&mut self, view: Arc<View>) {
         let lost = self.links.on_view(self.now.instant, &view, &self.parts.metrics);
         self.feed(Input::View(view));
-        self.lose(lost);
+        self.fail_lost_requests(lost);
     }
 
     /// The state of the links to each peer, sorted by node.
@@ -101,15 +102,15 @@ impl Core {
 
     /// Echoes the probe of a peer.
     pub(super) fn on_probe(&mut self, connection: &Rc<Connection>, id: CorrelationId) {
-        self.replies.charge(connection.account(), connection.echo_probe(id));
-        self.becomes_dirty(connection);
+        self.response_memory.charge(connection.account(), connection.echo_probe(id));
+        self.mark_dirty(connection);
     }
 
-    pub fn waits_for(&self, to: End, attempt: u64) -> bool {
-        self.links.waits_for(to, attempt)
+    pub fn is_dialing(&self, to: LinkId, attempt: u64) -> bool {
+        self.links.is_dialing(to, attempt)
     }
 
-    pub fn on_dialed(&mut self, to: End, link: Option<&Rc<Link>>) {
+    pub fn on_dialed(&mut self, to: LinkId, link: Option<&Rc<Link>>) {
         match link {
             Some(link) => {
                 self.links.on_up(link);
@@ -130,7 +131,7 @@ impl Core {
 
     pub fn on_link_lost(&mut self, link: &Rc<Link>) {
         let lost = self.links.on_lost(self.now.instant, link);
-        self.lose(lost);
+        self.fail_lost_requests(lost);
     }
 
     /// Sends the waiting requests of a link until its socket is full.
@@ -138,7 +139,7 @@ impl Core {
         self.links.send(link);
     }
 
-    fn lose(&mut self, requests: Vec<PeerRequestId>) {
+    fn fail_lost_requests(&mut self, requests: Vec<PeerRequestId>) {
         for request in requests {
             self.feed(Input::PeerResponse { request, response: Err(RpcError::Lost) });
         }
@@ -157,7 +158,7 @@ fn value_bytes(response: &PeerResponse) -> usize {
 }
 
 #[cfg(test)]
-impl Core {
+impl Worker {
     /// If there is a spy, it gets what concerns peers, in place of the shard.
     pub(super) fn spied(&mut self, input: Input) -> Option<Input> {
         let is_of_peers = matches!(
@@ -173,12 +174,12 @@ impl Core {
         }
     }
 
-    pub(crate) fn links(&self) -> &crate::net::outbound::Links {
+    pub(crate) fn links(&self) -> &crate::net::outbound::LinkPool {
         &self.links
     }
 
     /// Carries out effects as if the shard had returned them, and sends the results.
-    pub(crate) fn act(&mut self, effects: impl IntoIterator<Item = sloop_protocol::io::Effect>) {
+    pub(crate) fn perform_all(&mut self, effects: impl IntoIterator<Item = sloop_protocol::io::Effect>) {
         effects.into_iter().for_each(|effect| self.perform(effect));
         self.feed(Input::Tick);
         self.flush();

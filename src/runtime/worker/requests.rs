@@ -13,21 +13,21 @@ use sloop_wire::message::{
 use sloop_wire::types::Instant;
 use slotmap::DefaultKey;
 
-use super::handle::GRACE;
-use super::in_flight::{Origin, Pending};
-use super::mailbox::CoreMessage;
-use super::{Core, Phase};
+use super::handle::RESPONSE_GRACE;
+use super::in_flight::{InFlight, Origin};
+use super::mailbox::WorkerMessage;
+use super::{Phase, Worker};
 use crate::fair::Tenant;
 use crate::metrics::worker::{DeadlineClass, OperationKind};
 use crate::net::batch;
-use crate::net::batch::Gather;
+use crate::net::batch::Batch;
 use crate::net::inbound::{Connection, ReceivedRequest};
 
 /// If unread responses fill their memory, values up to this size are still sent, except to
 /// clients that leave too many responses unread.
-pub(super) const VALUES_BYTES_SMALL: usize = 64 * 1024;
+pub(super) const SMALL_RESPONSE_BYTES: usize = 64 * 1024;
 
-impl Core {
+impl Worker {
     /// Starts a request that has arrived on a connection.
     #[expect(clippy::boxed_local, reason = "each move would copy the request")]
     pub fn on_received_request(
@@ -37,114 +37,120 @@ impl Core {
         request: Box<ReceivedRequest>,
     ) {
         match *request {
-            ReceivedRequest::Call(ClientRequest::Single(request)) => match connection.check(&request) {
+            ReceivedRequest::Client(ClientRequest::Single(request)) => match connection.check(&request) {
                 Err(refused) => self.send(connection, id, &ClientResponse::Single(Err(refused))),
                 Ok(()) => {
-                    let waited = connection.delay_of(self.now.instant, &request);
-                    self.request(Origin::Connection(Rc::clone(connection), id), connection.tenant(), request, waited);
+                    let waited = connection.queueing_delay(self.now.instant, &request);
+                    self.route_request(
+                        Origin::Connection(Rc::clone(connection), id),
+                        connection.tenant(),
+                        request,
+                        waited,
+                    );
                 }
             },
-            ReceivedRequest::Call(ClientRequest::Batch(requests)) => {
+            ReceivedRequest::Client(ClientRequest::Batch(requests)) => {
                 match validate_batch(&requests, self.parts.driver.shard.cluster_time()) {
-                    Ok(()) => self.begin_gather(connection, id, requests),
+                    Ok(()) => self.start_batch(connection, id, requests),
                     Err(invalid) => self.send(connection, id, &ClientResponse::Single(Err(invalid))),
                 }
             }
-            ReceivedRequest::Call(ClientRequest::Ping) => self.send(connection, id, &ClientResponse::Pong),
-            ReceivedRequest::Call(ClientRequest::Info) => {
+            ReceivedRequest::Client(ClientRequest::Ping) => self.send(connection, id, &ClientResponse::Pong),
+            ReceivedRequest::Client(ClientRequest::Info) => {
                 let uptime_ms = self.now.instant.0 / 1_000;
                 let info = NodeInfo { uptime_ms, ..self.parts.info.clone() };
                 self.send(connection, id, &ClientResponse::Info(info));
             }
-            ReceivedRequest::Call(ClientRequest::Ring { known }) => {
+            ReceivedRequest::Client(ClientRequest::Ring { known }) => {
                 let map = self.parts.driver.shard.view().ring_map(known);
                 self.send(connection, id, &ClientResponse::Ring(map));
             }
-            ReceivedRequest::PeerRequest(question) => self.on_peer_request(connection, id, question),
+            ReceivedRequest::Peer(question) => self.on_peer_request(connection, id, question),
             ReceivedRequest::Probe => self.on_probe(connection, id),
         }
     }
 
     /// A frame is not a valid request. Only this request fails, because later frames can still be read.
     pub fn on_malformed(&mut self, connection: &Rc<Connection>, id: CorrelationId, failure: &ServerError) {
-        self.parts.metrics.frames_refused.increment(1);
-        self.replies.charge(connection.account(), connection.refuse(id, failure));
-        self.becomes_dirty(connection);
+        self.parts.metrics.malformed_frames.increment(1);
+        self.response_memory.charge(connection.account(), connection.reject_malformed(id, failure));
+        self.mark_dirty(connection);
     }
 
     /// Nothing more can be read from the connection. The last response says why, with the id 0.
-    pub fn farewell(&mut self, connection: &Rc<Connection>, failure: &ServerError) {
+    pub fn send_fatal_error(&mut self, connection: &Rc<Connection>, failure: &ServerError) {
         self.on_malformed(connection, CorrelationId::NONE, failure);
         self.flush();
     }
 
     /// A core that does not respond may still have done the write. An unmet quorum says exactly that.
-    pub(super) fn give_up(&mut self) {
+    pub(super) fn expire_forwarded(&mut self) {
         let now = self.now.instant;
-        while let Some(ticket) = self.pending.overdue(now) {
+        while let Some(ticket) = self.requests.next_expired(now) {
             self.on_outcome(ticket, Err(ServerError::QuorumNotMet { needed: 1, got: 0 }));
         }
     }
 
     /// Begins the parts of one answer. A part that the client may not ask for ends at once.
-    fn begin_gather(&mut self, connection: &Rc<Connection>, id: CorrelationId, requests: Vec<Request>) {
-        let waited = requests.first().map_or(Duration::ZERO, |first| connection.delay_of(self.now.instant, first));
-        let number = self.gathers.insert(Gather::new(Rc::clone(connection), id, requests.len()));
+    fn start_batch(&mut self, connection: &Rc<Connection>, id: CorrelationId, requests: Vec<Request>) {
+        let waited =
+            requests.first().map_or(Duration::ZERO, |first| connection.queueing_delay(self.now.instant, first));
+        let number = self.batches.insert(Batch::new(Rc::clone(connection), id, requests.len()));
         if requests.is_empty() {
-            self.end_gather(number);
+            self.complete_batch(number);
         }
         self.prefetch(requests.iter().filter_map(Request::key));
         for (at, request) in requests.into_iter().enumerate() {
             match connection.check(&request) {
-                Ok(()) => self.request(Origin::Gather(number, at), connection.tenant(), request, waited),
-                Err(refused) => self.end_part(number, at, Err(refused)),
+                Ok(()) => self.route_request(Origin::Batch(number, at), connection.tenant(), request, waited),
+                Err(refused) => self.complete_batch_item(number, at, Err(refused)),
             }
         }
     }
 
-    fn end_part(&mut self, number: DefaultKey, at: usize, outcome: Outcome) {
-        let gather = self.gathers.get_mut(number).expect("a gather lasts until its last part");
+    fn complete_batch_item(&mut self, number: DefaultKey, at: usize, outcome: Outcome) {
+        let gather = self.batches.get_mut(number).expect("a gather lasts until its last part");
         if gather.on_outcome(at, outcome) {
-            self.end_gather(number);
+            self.complete_batch(number);
         }
     }
 
-    fn end_gather(&mut self, number: DefaultKey) {
-        let gather = self.gathers.remove(number).expect("a gather ends once");
-        let (connection, id, answer) = gather.end();
+    fn complete_batch(&mut self, number: DefaultKey) {
+        let gather = self.batches.remove(number).expect("a gather ends once");
+        let (connection, id, answer) = gather.into_response();
         self.send(&connection, id, &answer);
     }
 
     /// A request that was on its way for `waited`. It is not begun if nobody waits for it any more.
     #[inline(always)]
-    pub(super) fn request(&mut self, origin: Origin, tenant: Tenant, request: Request, waited: Duration) {
+    pub(super) fn route_request(&mut self, origin: Origin, tenant: Tenant, request: Request, waited: Duration) {
         if let Some(key) = request.key() {
             self.hot_keys.record(self.now.instant, key);
         }
         let deadline = match request_deadline(self.now.instant, &request, waited) {
             Ok(deadline) => deadline,
             Err(too_late) => {
-                let id = self.enter(origin, &request, None);
+                let id = self.track(origin, &request, None);
                 return self.on_outcome(id, Err(too_late));
             }
         };
         let core = self.parts.cores.core_of(request.partition(self.parts.ring));
         if core == self.parts.id {
-            return self.request_here(origin, tenant, request, deadline);
+            return self.start_request(origin, tenant, request, deadline);
         }
-        let ticket = self.enter(origin, &request, Some(deadline + GRACE));
+        let ticket = self.track(origin, &request, Some(deadline + RESPONSE_GRACE));
         if !self.try_charge(ticket, tenant, &request) {
             return self.on_outcome(ticket, Err(ServerError::overloaded()));
         }
-        let message = CoreMessage::Forward { from: self.parts.id, ticket, tenant, request, deadline };
-        if let Err(failure) = self.parts.mesh[core.index()].send(message) {
+        let message = WorkerMessage::Forward { from: self.parts.id, ticket, tenant, request, deadline };
+        if let Err(failure) = self.parts.inboxes[core.index()].send(message) {
             self.on_outcome(ticket, Err(failure));
         }
     }
 
     #[inline(always)]
-    pub(super) fn request_here(&mut self, origin: Origin, tenant: Tenant, request: Request, deadline: Instant) {
-        let id = self.enter(origin, &request, None);
+    pub(super) fn start_request(&mut self, origin: Origin, tenant: Tenant, request: Request, deadline: Instant) {
+        let id = self.track(origin, &request, None);
         if self.phase != Phase::Serving {
             return self.on_outcome(id, Err(ServerError::ShuttingDown));
         }
@@ -163,33 +169,41 @@ impl Core {
     }
 
     #[inline(always)]
-    fn enter(&mut self, origin: Origin, request: &Request, given_up: Option<Instant>) -> RequestId {
+    fn track(&mut self, origin: Origin, request: &Request, given_up: Option<Instant>) -> RequestId {
         let (kind, class) = (OperationKind::of(request), DeadlineClass::of(request.timeout()));
-        self.pending.begin(Pending { origin, kind, class, begun: self.now.instant, given_up, charge: None })
+        self.requests.insert(InFlight {
+            origin,
+            kind,
+            class,
+            started_at: self.now.instant,
+            forward_deadline: given_up,
+            charge: None,
+        })
     }
 
     /// A request has ended, on this core or on the core that it was forwarded to.
     pub(super) fn on_outcome(&mut self, id: RequestId, outcome: Outcome) {
-        let Pending { origin, kind, class, begun, given_up, charge } = self.pending.end(id);
+        let InFlight { origin, kind, class, started_at: begun, forward_deadline: given_up, charge } =
+            self.requests.remove(id);
         if let Some(charge) = charge {
             self.release(charge);
         }
         let took = self.now.instant.since(begun);
-        if !matches!(origin, Origin::Core(..)) {
-            self.parts.metrics.operation(kind, class, &outcome, took);
+        if !matches!(origin, Origin::Worker(..)) {
+            self.parts.metrics.record_operation(kind, class, &outcome, took);
         }
         // A forwarded request counts on the core that served it.
-        if given_up.is_none() && kind.is_of_one_key() {
+        if given_up.is_none() && kind.is_single_key() {
             self.parts.driver.record_reply(&outcome, took);
         }
         match origin {
             Origin::Connection(connection, call) => self.send(&connection, call, &ClientResponse::Single(outcome)),
-            Origin::Gather(number, at) => self.end_part(number, at, outcome),
-            Origin::Core(from, ticket) => {
+            Origin::Batch(number, at) => self.complete_batch_item(number, at, outcome),
+            Origin::Worker(from, ticket) => {
                 // If that core has ended, the node is stopping, and nobody waits.
-                let _ = self.parts.mesh[from.index()].send(CoreMessage::Answered { ticket, outcome });
+                let _ = self.parts.inboxes[from.index()].send(WorkerMessage::Response { ticket, outcome });
             }
-            Origin::Door(answer) => {
+            Origin::Control(answer) => {
                 // The requester may have gone away.
                 let _ = answer.send(outcome);
             }
@@ -198,16 +212,19 @@ impl Core {
 
     fn send(&mut self, connection: &Rc<Connection>, id: CorrelationId, answer: &ClientResponse) {
         let account = connection.account();
-        let cramped =
-            self.replies_are_full(account) && (connection.is_behind() || VALUES_BYTES_SMALL < value_bytes(answer));
-        let bytes =
-            if cramped { connection.answer(id, &refused_values(answer)) } else { connection.answer(id, answer) };
-        self.replies.charge(account, bytes);
-        self.becomes_dirty(connection);
+        let cramped = self.is_response_memory_full(account)
+            && (connection.is_behind() || SMALL_RESPONSE_BYTES < value_bytes(answer));
+        let bytes = if cramped {
+            connection.respond_to_client(id, &without_values(answer))
+        } else {
+            connection.respond_to_client(id, answer)
+        };
+        self.response_memory.charge(account, bytes);
+        self.mark_dirty(connection);
     }
 
-    pub(super) fn becomes_dirty(&mut self, connection: &Rc<Connection>) {
-        if connection.becomes_dirty() {
+    pub(super) fn mark_dirty(&mut self, connection: &Rc<Connection>) {
+        if connection.mark_dirty() {
             self.dirty.push(Rc::clone(connection));
         }
     }
@@ -224,7 +241,7 @@ fn value_bytes(answer: &ClientResponse) -> usize {
 
 /// The response if there is no memory for values or keys. Clients can repeat reads; the result of a write is always
 /// sent.
-fn refused_values(answer: &ClientResponse) -> ClientResponse {
+fn without_values(answer: &ClientResponse) -> ClientResponse {
     let refused = |outcome: &Outcome| match outcome {
         Ok(Reply::Read(_) | Reply::Siblings(_) | Reply::Keys(_)) => Err(ServerError::overloaded()),
         other => other.clone(),

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use metrics::Counter;
-use sloop_runtime::net::auth::{Grant, Guard, TokenHash};
+use sloop_runtime::net::auth::{Authenticator, Grant, TokenHash};
 
 use super::topology::plan;
 use super::*;
@@ -17,11 +17,11 @@ fn node(tokens: &[(&str, &str, &str)]) -> (NodeContext, Arc<AtomicU64>) {
     let grant = |(name, rights, prefix): &(&str, &str, &str)| Grant {
         name: (*name).to_owned(),
         token: TokenHash::of(name.as_bytes()),
-        rights: rights.parse().unwrap(),
+        permissions: rights.parse().unwrap(),
         prefixes: if prefix.is_empty() { vec![] } else { vec![prefix.as_bytes().to_vec()] },
     };
     let denied = Arc::new(AtomicU64::new(0));
-    let guard = Guard::new(tokens.iter().map(grant), None, |_| Counter::from_arc(Arc::clone(&denied)));
+    let guard = Authenticator::new(tokens.iter().map(grant), None, |_| Counter::from_arc(Arc::clone(&denied)));
     let (orders, mut wanted) = member_rpc::command_channel();
     tokio::spawn(async move {
         while let Some((_, answer)) = wanted.recv().await {

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use sloop_protocol::ring::{ClusterClock, Layout, LayoutNode, Liveness, Member, ReplicationConfig, View};
-use sloop_runtime::metrics::status::Holding;
+use sloop_runtime::metrics::status::NodeStatus;
 use sloop_wire::ring::ShardMap;
 use sloop_wire::types::{Key, NodeId};
 
@@ -66,7 +66,7 @@ async fn a_node_that_has_not_met_its_cluster_yet_says_so() {
 async fn every_node_that_answers_tells_its_own_numbers_and_the_others_have_none() {
     let response = NodeContext {
         name: "node-b".into(),
-        status: Arc::new(|| Holding { keys: 1, bytes: 2, hints: 3, ..Holding::default() }),
+        status: Arc::new(|| NodeStatus { keys: 1, bytes: 2, hints: 3, ..NodeStatus::default() }),
         ..testing::node(Some("secret")).0
     };
     let other = TestServer::with_node(response, Some("secret"));
@@ -162,7 +162,7 @@ async fn a_node_stays_ready_until_broken_links_cost_it_the_quorum() {
         links.sort_unstable();
         for core in [CoreId(0), CoreId(1)] {
             site.node.heartbeats.beat(core);
-            site.node.heartbeats.show_links(core, links.into_iter());
+            site.node.heartbeats.set_links(core, links.into_iter());
         }
         let is_ready = site.get("/health/ready").await.status == StatusCode::OK;
         let cluster = site.get("/admin/cluster").await.json();

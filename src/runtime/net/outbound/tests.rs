@@ -18,24 +18,24 @@ use sloop_wire::types::Key;
 use sloop_wire::{CorrelationId, Frame, next_frame};
 
 use super::*;
-use crate::fixtures::{World, arrival, open_guard, view};
-use crate::net::PEER_REQUESTS_MAX;
+use crate::fixtures::{TestWorker, accepted, no_auth, view};
+use crate::net::MAX_PEER_REQUESTS;
 use crate::net::dial;
 use crate::net::notifier::Notifier;
 use crate::net::poller::Poller;
 use crate::worker::connections::Connections;
 use crate::worker::mailbox::ControlRequest;
 
-const LIMIT: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 const ONE_CORE: ShardMap = ShardMap { count: 1, salt: 5 };
-const STAMP: LayoutId = LayoutId { number: 3, hash: 4 };
-const STAND: SenderState = SenderState { layout: STAMP, reads_use_layout: true, gc_round: 5 };
+const LAYOUT: LayoutId = LayoutId { number: 3, hash: 4 };
+const SENDER: SenderState = SenderState { layout: LAYOUT, reads_use_layout: true, gc_round: 5 };
 
 /// How requests have ended, by id.
-type Ends = Vec<(u64, Result<PeerResponse, RpcError>)>;
+type Completions = Vec<(u64, Result<PeerResponse, RpcError>)>;
 
 /// Nobody listens at this address: the test answers dial requests.
-fn nowhere() -> SocketAddr {
+fn unused_address() -> SocketAddr {
     ([127, 0, 0, 1], 9).into()
 }
 
@@ -59,119 +59,119 @@ fn large(bytes: usize) -> PeerRequest {
 }
 
 /// A core whose shard is the test.
-struct Here {
-    world: World,
+struct Harness {
+    world: TestWorker,
     connections: Connections,
 }
 
-impl Here {
-    fn new() -> Here {
-        Here::with_room(64 * 1024 * 1024)
+impl Harness {
+    fn new() -> Harness {
+        Harness::with_request_memory(64 * 1024 * 1024)
     }
 
     /// With this much memory for incoming requests.
-    fn with_room(bytes: usize) -> Here {
-        let mut world = World::new();
-        world.core.spy = Some(vec![]);
-        Here {
+    fn with_request_memory(bytes: usize) -> Harness {
+        let mut world = TestWorker::new();
+        world.worker.spy = Some(vec![]);
+        Harness {
             world,
-            connections: Connections::new(Poller::new(&Notifier::new().unwrap()).unwrap(), open_guard(), bytes),
+            connections: Connections::new(Poller::new(&Notifier::new().unwrap()).unwrap(), no_auth(), bytes),
         }
     }
 
     /// A core in a cluster with node-b, and the link to it.
-    fn linked() -> (Here, Peer) {
-        let mut here = Here::new();
-        here.see(&[("node-b", nowhere(), ONE_CORE)]);
+    fn linked() -> (Harness, Peer) {
+        let mut here = Harness::new();
+        here.set_members(&[("node-b", unused_address(), ONE_CORE)]);
         let dial_request = here.dial_request();
         let peer = here.connect(&dial_request);
-        assert!(matches!(here.spied()[..], [Input::View(_), Input::Connected(node)] if node == node_b()));
+        assert!(matches!(here.take_inputs()[..], [Input::View(_), Input::Connected(node)] if node == node_b()));
         (here, peer)
     }
 
-    fn see(&mut self, others: &[(&str, SocketAddr, ShardMap)]) {
-        self.world.core.begin_turn();
-        self.world.core.on_control_request(ControlRequest::View(view(others)));
+    fn set_members(&mut self, others: &[(&str, SocketAddr, ShardMap)]) {
+        self.world.worker.refresh_clock();
+        self.world.worker.on_control_request(ControlRequest::View(view(others)));
     }
 
-    fn turn(&mut self) {
-        self.world.core.begin_turn();
-        self.connections.turn(&mut self.world.core);
+    fn run_once(&mut self) {
+        self.world.worker.refresh_clock();
+        self.connections.run_iteration(&mut self.world.worker);
     }
 
-    fn turn_until(&mut self, what: &str, mut is_so: impl FnMut(&mut Here) -> bool) {
-        self.world.core.begin_turn();
-        let begun = self.world.core.instant();
+    fn run_until(&mut self, what: &str, mut is_so: impl FnMut(&mut Harness) -> bool) {
+        self.world.worker.refresh_clock();
+        let begun = self.world.worker.instant();
         while !is_so(self) {
-            self.turn();
-            self.world.core.on_tick();
-            assert!(self.world.core.instant().since(begun) < LIMIT, "{what}");
+            self.run_once();
+            self.world.worker.on_tick();
+            assert!(self.world.worker.instant().since(begun) < TIMEOUT, "{what}");
         }
     }
 
     /// The next dial request of the core, after its back-off.
     fn dial_request(&mut self) -> DialRequest {
-        self.turn_until("it wishes", |here| !here.world.dial_requests.is_empty());
+        self.run_until("it wishes", |here| !here.world.dial_requests.is_empty());
         self.world.dial_requests.recv().unwrap()
     }
 
     /// Answers a dial request with a connection.
     fn connect(&mut self, dial_request: &DialRequest) -> Peer {
-        let (socket, there) = arrival();
+        let (socket, there) = accepted();
         socket.set_nonblocking(true).unwrap();
         let leftover = Bytes::new();
-        let line = dial::Line { socket: there.socket, tls: None, leftover, in_flight_max: u32::MAX, version: 1 };
+        let line = dial::Dialed { socket: there.socket, tls: None, leftover, max_in_flight: u32::MAX, version: 1 };
         let to = (dial_request.node, dial_request.core);
-        self.connections.on_dialed(&mut self.world.core, to, dial_request.attempt, Some(line));
+        self.connections.on_dialed(&mut self.world.worker, to, dial_request.attempt, Some(line));
         Peer { socket, read: BytesMut::new() }
     }
 
-    fn request_of(&mut self, to: NodeId, id: u64, request: PeerRequest, left: Duration) {
-        self.world.core.begin_turn();
-        let deadline = self.world.core.instant() + left;
+    fn request_to(&mut self, to: NodeId, id: u64, request: PeerRequest, left: Duration) {
+        self.world.worker.refresh_clock();
+        let deadline = self.world.worker.instant() + left;
         let (partition, id) = (Partition(1), PeerRequestId(id));
-        let (sender, traffic) = (STAND, Traffic::Request);
-        self.world.core.act([Effect::PeerRequest { to, partition, id, sender, request, traffic, deadline }]);
+        let (sender, traffic) = (SENDER, Traffic::Request);
+        self.world.worker.perform_all([Effect::PeerRequest { to, partition, id, sender, request, traffic, deadline }]);
     }
 
     fn request_within(&mut self, id: u64, request: PeerRequest, left: Duration) {
-        self.request_of(node_b(), id, request, left);
+        self.request_to(node_b(), id, request, left);
     }
 
     fn request(&mut self, id: u64, request: PeerRequest) {
-        self.request_of(node_b(), id, request, LIMIT);
+        self.request_to(node_b(), id, request, TIMEOUT);
     }
 
     /// Sends requests until there is no room, and returns their number.
-    fn fill(&mut self) -> (u64, Ends) {
+    fn fill(&mut self) -> (u64, Completions) {
         let (mut sent, mut ended) = (0, vec![]);
-        self.turn_until("there is no room", |here| {
+        self.run_until("there is no room", |here| {
             sent += 1;
             here.request(sent, large(100_000));
-            ended.extend(here.take_ended());
+            ended.extend(here.take_completions());
             !ended.is_empty()
         });
         (sent, ended)
     }
 
-    fn spied(&mut self) -> Vec<Input> {
-        std::mem::take(self.world.core.spy.as_mut().unwrap())
+    fn take_inputs(&mut self) -> Vec<Input> {
+        std::mem::take(self.world.worker.spy.as_mut().unwrap())
     }
 
     /// Requests that have ended since the last call.
-    fn take_ended(&mut self) -> Ends {
+    fn take_completions(&mut self) -> Completions {
         let response = |input| match input {
             Input::PeerResponse { request, response } => Some((request.0, response)),
             _ => None,
         };
-        self.spied().into_iter().filter_map(response).collect()
+        self.take_inputs().into_iter().filter_map(response).collect()
     }
 
     /// The next `count` ends of requests.
-    fn receive(&mut self, count: usize) -> Ends {
+    fn receive(&mut self, count: usize) -> Completions {
         let mut received = vec![];
-        self.turn_until("all requests end", |here| {
-            received.extend(here.take_ended());
+        self.run_until("all requests end", |here| {
+            received.extend(here.take_completions());
             count <= received.len()
         });
         received
@@ -185,14 +185,14 @@ struct Peer {
 }
 
 impl Peer {
-    fn say(&mut self, bytes: &[u8]) {
+    fn write(&mut self, bytes: &[u8]) {
         self.socket.write_all(bytes).unwrap();
     }
 
     fn respond(&mut self, id: CorrelationId, response: &PeerResponse) {
         let mut out = BytesMut::new();
         encode_peer_response(&mut out, id, response, false);
-        self.say(&out);
+        self.write(&out);
     }
 
     /// Requests that have arrived, without probes.
@@ -217,9 +217,9 @@ impl Peer {
     }
 
     /// The next `count` requests.
-    fn receive(&mut self, here: &mut Here, count: usize) -> Vec<(CorrelationId, WireQuestion)> {
+    fn receive(&mut self, here: &mut Harness, count: usize) -> Vec<(CorrelationId, WireQuestion)> {
         let mut received = vec![];
-        here.turn_until("all requests arrive", |_| {
+        here.run_until("all requests arrive", |_| {
             received.extend(self.received());
             count <= received.len()
         });
@@ -228,13 +228,13 @@ impl Peer {
 }
 
 #[test]
-fn a_request_reaches_the_peer_with_its_remaining_time_and_the_response_comes_back() {
-    let (mut here, mut peer) = Here::linked();
+fn request_carries_its_timeout_and_gets_a_response() {
+    let (mut here, mut peer) = Harness::linked();
     here.request_within(1, fetch(), Duration::from_millis(1_500));
     here.request_within(2, large(300_000), Duration::ZERO);
 
     let requests = peer.receive(&mut here, 2);
-    assert_eq!((requests[0].1.sender, &requests[0].1.request), (STAND, &fetch()));
+    assert_eq!((requests[0].1.sender, &requests[0].1.request), (SENDER, &fetch()));
     assert!((1_000..=1_500).contains(&requests[0].1.timeout_ms));
     assert_eq!(
         (requests[1].1.timeout_ms, &requests[1].1.request),
@@ -249,18 +249,18 @@ fn a_request_reaches_the_peer_with_its_remaining_time_and_the_response_comes_bac
 }
 
 /// What happens to a link with two requests in flight, and how those end.
-type Fate =
-    (&'static str, fn(&mut Here, Peer, [CorrelationId; 2]) -> Option<Peer>, [Result<PeerResponse, RpcError>; 2]);
+type Scenario =
+    (&'static str, fn(&mut Harness, Peer, [CorrelationId; 2]) -> Option<Peer>, [Result<PeerResponse, RpcError>; 2]);
 
 /// A part of a response.
-fn part(id: CorrelationId) -> BytesMut {
+fn truncated_response(id: CorrelationId) -> BytesMut {
     let mut out = BytesMut::new();
     encode_peer_response(&mut out, id, &PeerResponse::Versions(None), false);
     out.truncate(out.len() - 1);
     out
 }
 
-const FATES: [Fate; 9] = [
+const SCENARIOS: [Scenario; 9] = [
     (
         "it is answered",
         |_, mut peer, ids| {
@@ -276,7 +276,7 @@ const FATES: [Fate; 9] = [
             let mut out = BytesMut::new();
             let failure = ServerError::Malformed { reason: String::new() };
             encode_peer_error(&mut out, ids[0], &failure);
-            peer.say(&out);
+            peer.write(&out);
             peer.respond(ids[1], &PeerResponse::Stored);
             Some(peer)
         },
@@ -294,7 +294,7 @@ const FATES: [Fate; 9] = [
         "the link is closed behind an answer, in the middle of the next",
         |_, mut peer, ids| {
             peer.respond(ids[0], &PeerResponse::DigestMatch);
-            peer.say(&part(ids[1]));
+            peer.write(&truncated_response(ids[1]));
             None
         },
         [Ok(PeerResponse::DigestMatch), Err(RpcError::Lost)],
@@ -303,7 +303,7 @@ const FATES: [Fate; 9] = [
         "garbage comes behind an answer",
         |_, mut peer, ids| {
             peer.respond(ids[0], &PeerResponse::DigestMatch);
-            peer.say(&[7; 200]);
+            peer.write(&[7; 200]);
             Some(peer)
         },
         [Ok(PeerResponse::DigestMatch), Err(RpcError::Lost)],
@@ -311,7 +311,7 @@ const FATES: [Fate; 9] = [
     (
         "a frame comes that is longer than any",
         |_, mut peer, _| {
-            peer.say(&[255; 4]);
+            peer.write(&[255; 4]);
             Some(peer)
         },
         [Err(RpcError::Lost), Err(RpcError::Lost)],
@@ -332,7 +332,7 @@ const FATES: [Fate; 9] = [
             use sloop_wire::message::ServerError;
             let mut out = BytesMut::new();
             encode_peer_error(&mut out, CorrelationId::NONE, &ServerError::ShuttingDown);
-            peer.say(&out);
+            peer.write(&out);
             Some(peer)
         },
         [Err(RpcError::Lost), Err(RpcError::Lost)],
@@ -340,7 +340,7 @@ const FATES: [Fate; 9] = [
     (
         "the member moves",
         |here, peer, _| {
-            here.see(&[("node-b", ([127, 0, 0, 1], 10).into(), ONE_CORE)]);
+            here.set_members(&[("node-b", ([127, 0, 0, 1], 10).into(), ONE_CORE)]);
             Some(peer)
         },
         [Err(RpcError::Lost), Err(RpcError::Lost)],
@@ -348,9 +348,9 @@ const FATES: [Fate; 9] = [
 ];
 
 #[test]
-fn a_request_ends_once_whatever_becomes_of_its_link() {
-    for (fate, meets, ends) in FATES {
-        let (mut here, mut peer) = Here::linked();
+fn every_request_completes_exactly_once() {
+    for (fate, meets, ends) in SCENARIOS {
+        let (mut here, mut peer) = Harness::linked();
         here.request(1, fetch());
         here.request(2, fetch());
         let requests = peer.receive(&mut here, 2);
@@ -360,16 +360,19 @@ fn a_request_ends_once_whatever_becomes_of_its_link() {
         ended.sort_by_key(|(id, _)| *id);
         let [first, second] = ends.clone();
         assert_eq!(ended, [(1, first), (2, second)], "{fate}");
-        (0..10).for_each(|_| here.turn());
-        here.world.core.on_tick();
-        assert_eq!(here.take_ended(), [], "{fate}");
+        (0..10).for_each(|_| here.run_once());
+        here.world.worker.on_tick();
+        assert_eq!(here.take_completions(), [], "{fate}");
 
         if ends.contains(&Err(RpcError::Lost)) {
             here.request(3, fetch());
             assert_eq!(here.receive(1), [(3, Err(RpcError::NotConnected))], "{fate}: there is no link now");
             let dial_request = here.dial_request();
             let mut peer = here.connect(&dial_request);
-            assert!(here.spied().iter().any(|input| matches!(input, Input::Connected(_))), "{fate}: it is up again");
+            assert!(
+                here.take_inputs().iter().any(|input| matches!(input, Input::Connected(_))),
+                "{fate}: it is up again"
+            );
             here.request(4, fetch());
             let requests = peer.receive(&mut here, 1);
             peer.respond(requests[0].0, &PeerResponse::Stored);
@@ -379,23 +382,23 @@ fn a_request_ends_once_whatever_becomes_of_its_link() {
 }
 
 #[test]
-fn a_core_that_was_paused_reads_the_responses_of_peers_before_its_time_advances() {
-    let (mut here, mut peer) = Here::linked();
+fn paused_worker_reads_responses_before_timeouts_fire() {
+    let (mut here, mut peer) = Harness::linked();
     (1..=100).for_each(|id| here.request(id, fetch()));
     let requests = peer.receive(&mut here, 100);
-    assert_eq!(here.take_ended(), []);
+    assert_eq!(here.take_completions(), []);
     let mut answers = BytesMut::new();
     requests.iter().for_each(|(id, _)| encode_peer_response(&mut answers, *id, &PeerResponse::DigestMatch, false));
-    peer.say(&answers);
-    let State::Up(link) = &here.world.core.links().peers[&node_b()].lines[0].state else { panic!("it is up") };
-    let (link, begun) = (Rc::clone(link), here.world.core.instant());
+    peer.write(&answers);
+    let SlotState::Up(link) = &here.world.worker.links().peers[&node_b()].slots[0].state else { panic!("it is up") };
+    let (link, begun) = (Rc::clone(link), here.world.worker.instant());
     while link.socket().peek(&mut vec![0; answers.len()]).ok() != Some(answers.len()) {
-        here.world.core.begin_turn();
-        assert!(here.world.core.instant().since(begun) < LIMIT, "the answers arrive");
+        here.world.worker.refresh_clock();
+        assert!(here.world.worker.instant().since(begun) < TIMEOUT, "the answers arrive");
     }
 
-    here.connections.tick(&mut here.world.core);
-    let response = here.take_ended();
+    here.connections.tick(&mut here.world.worker);
+    let response = here.take_completions();
     assert!(
         response.iter().all(|(_, response)| *response == Ok(PeerResponse::DigestMatch)) && response.len() == 100,
         "{} were received",
@@ -404,37 +407,37 @@ fn a_core_that_was_paused_reads_the_responses_of_peers_before_its_time_advances(
 }
 
 #[test]
-fn a_peer_that_never_answers_loses_its_link_some_time_after_the_deadline() {
-    let (mut here, mut peer) = Here::linked();
+fn link_to_unresponsive_peer_times_out() {
+    let (mut here, mut peer) = Harness::linked();
     here.request_within(1, fetch(), Duration::from_millis(1));
-    let begun = here.world.core.instant();
+    let begun = here.world.worker.instant();
     peer.receive(&mut here, 1);
 
     // The upper limit counts iterations, because a stall can take any amount of time.
     let mut ended = vec![];
     let mut overdue_iterations = 0;
-    here.turn_until("the request ends", |here| {
-        if here.world.core.instant().since(begun) >= Duration::from_secs(4) {
+    here.run_until("the request ends", |here| {
+        if here.world.worker.instant().since(begun) >= Duration::from_secs(4) {
             overdue_iterations += 1;
         }
-        ended.extend(here.take_ended());
+        ended.extend(here.take_completions());
         !ended.is_empty()
     });
     assert_eq!(ended, [(1, Err(RpcError::Lost))]);
-    let after = here.world.core.instant().since(begun);
+    let after = here.world.worker.instant().since(begun);
     assert!(after >= Duration::from_secs(1) && overdue_iterations < 10, "{after:?}, {overdue_iterations} iterations");
 }
 
 #[test]
-fn an_answer_that_is_read_in_many_turns_is_received_whole() {
-    let (mut here, mut peer) = Here::linked();
+fn large_response_is_reassembled_across_iterations() {
+    let (mut here, mut peer) = Harness::linked();
     here.request(1, fetch());
     let requests = peer.receive(&mut here, 1);
     let PeerRequest::Merge(Merge { versions: set, .. }) = large(3_000_000) else { unreachable!() };
     let mut out = BytesMut::new();
     encode_peer_response(&mut out, requests[0].0, &PeerResponse::Versions(Some(Arc::clone(&set))), false);
     let mut sent = 0;
-    here.turn_until("all is read", |_| {
+    here.run_until("all is read", |_| {
         sent += peer.socket.write(&out[sent..]).unwrap_or(0);
         sent == out.len()
     });
@@ -442,82 +445,84 @@ fn an_answer_that_is_read_in_many_turns_is_received_whole() {
 }
 
 #[test]
-fn a_peer_that_does_not_read_costs_bounded_memory_and_every_request_ends() {
-    let (mut here, peer) = Here::linked();
+fn blocked_peer_uses_bounded_memory() {
+    let (mut here, peer) = Harness::linked();
     let (mut sent, mut ended) = here.fill();
     for _ in 0..500 {
         sent += 1;
         here.request(sent, large(100_000));
     }
-    let queued = here.world.core.links().queued_bytes;
+    let queued = here.world.worker.links().queued_bytes;
     assert!(queued <= 1024 * 1024 + 200_000, "{queued} bytes wait, where there is room for a megabyte");
-    ended.extend(here.take_ended());
+    ended.extend(here.take_completions());
     assert!(ended.iter().all(|(_, response)| *response == Err(RpcError::NotAccepted)) && 400 < ended.len());
 
     drop(peer);
-    here.turn_until("all requests end", |here| {
-        ended.extend(here.take_ended());
+    here.run_until("all requests end", |here| {
+        ended.extend(here.take_completions());
         sent as usize <= ended.len()
     });
     ended.sort_by_key(|(id, _)| *id);
     assert!(ended.iter().map(|(id, _)| *id).eq(1..=sent), "each ended once");
-    assert_eq!(here.world.core.links().queued_bytes, 0);
+    assert_eq!(here.world.worker.links().queued_bytes, 0);
 }
 
 #[test]
-fn a_peer_that_does_not_read_takes_no_room_of_another() {
-    let mut here = Here::new();
-    here.see(&[("node-b", nowhere(), ONE_CORE), ("node-c", nowhere(), ONE_CORE)]);
+fn blocked_peer_does_not_starve_others() {
+    let mut here = Harness::new();
+    here.set_members(&[("node-b", unused_address(), ONE_CORE), ("node-c", unused_address(), ONE_CORE)]);
     let dial_requests = [here.dial_request(), here.dial_request()];
     let peers = dial_requests.map(|dial_request| (dial_request.node, here.connect(&dial_request)));
     here.fill();
 
     let (node, mut other) = peers.into_iter().find(|(node, _)| *node != node_b()).unwrap();
     for id in 10_001..=10_100 {
-        here.request_of(node, id, large(100_000), LIMIT);
+        here.request_to(node, id, large(100_000), TIMEOUT);
         let requests = other.receive(&mut here, 1);
         other.respond(requests[0].0, &PeerResponse::Stored);
-        here.turn_until("the response arrives", |here| here.take_ended().contains(&(id, Ok(PeerResponse::Stored))));
+        here.run_until("the response arrives", |here| {
+            here.take_completions().contains(&(id, Ok(PeerResponse::Stored)))
+        });
     }
 }
 
 #[test]
-fn requests_in_flight_on_one_link_are_bounded() {
-    let (mut here, mut peer) = Here::linked();
-    let max = PEER_REQUESTS_MAX as u64;
+fn requests_in_flight_per_link_are_bounded() {
+    let (mut here, mut peer) = Harness::linked();
+    let max = MAX_PEER_REQUESTS as u64;
     (1..=max).for_each(|id| here.request(id, fetch()));
-    assert_eq!(here.take_ended(), []);
+    assert_eq!(here.take_completions(), []);
     here.request(max + 1, fetch());
-    assert_eq!(here.take_ended(), [(max + 1, Err(RpcError::NotAccepted))]);
+    assert_eq!(here.take_completions(), [(max + 1, Err(RpcError::NotAccepted))]);
 
     let requests = peer.receive(&mut here, usize::try_from(max).unwrap());
     peer.respond(requests[0].0, &PeerResponse::Stored);
     assert_eq!(here.receive(1), [(1, Ok(PeerResponse::Stored))]);
     here.request(max + 2, fetch());
-    assert_eq!(here.take_ended(), [], "there is a place again");
+    assert_eq!(here.take_completions(), [], "there is a place again");
 }
 
 #[test]
-fn who_is_in_no_view_is_not_asked() {
-    let mut here = Here::new();
+fn request_to_unknown_node_is_not_sent() {
+    let mut here = Harness::new();
     here.request(1, fetch());
-    assert_eq!(here.take_ended(), [(1, Err(RpcError::NotConnected))]);
-    here.see(&[("node-c", nowhere(), ONE_CORE)]);
+    assert_eq!(here.take_completions(), [(1, Err(RpcError::NotConnected))]);
+    here.set_members(&[("node-c", unused_address(), ONE_CORE)]);
     here.request(2, fetch());
-    assert_eq!(here.take_ended(), [(2, Err(RpcError::NotConnected))]);
+    assert_eq!(here.take_completions(), [(2, Err(RpcError::NotConnected))]);
 }
 
 #[test]
-fn a_line_that_comes_late_is_dropped() {
-    let mut here = Here::new();
-    here.see(&[("node-b", nowhere(), ONE_CORE)]);
+fn stale_dial_result_is_dropped() {
+    let mut here = Harness::new();
+    here.set_members(&[("node-b", unused_address(), ONE_CORE)]);
     let late = here.dial_request();
-    here.see(&[("node-b", ([127, 0, 0, 1], 10).into(), ONE_CORE)]);
+    here.set_members(&[("node-b", ([127, 0, 0, 1], 10).into(), ONE_CORE)]);
     let mut peer = here.connect(&late);
     peer.socket.set_nonblocking(false).unwrap();
     assert_eq!(peer.socket.read(&mut [0]).unwrap_or(1), 0, "it is closed");
     here.request(1, fetch());
-    assert_eq!(here.take_ended(), [(1, Err(RpcError::NotConnected))]);
+    assert_eq!(here.take_completions(), [(1, Err(RpcError::NotConnected))]);
 
     let dial_request = here.dial_request();
     assert_eq!(dial_request.address, ([127, 0, 0, 1], 10).into());
@@ -527,16 +532,16 @@ fn a_line_that_comes_late_is_dropped() {
 }
 
 #[test]
-fn a_layout_that_is_to_be_compared_is_told_once_in_a_while() {
+fn layout_mismatch_notices_are_rate_limited() {
     use crate::worker::mailbox::Notice;
-    let mut here = Here::new();
+    let mut here = Harness::new();
     let other = LayoutId { number: 9, hash: 9 };
-    here.world.core.begin_turn();
-    here.world.core.act([Effect::SyncLayout(STAMP), Effect::SyncLayout(STAMP), Effect::SyncLayout(other)]);
+    here.world.worker.refresh_clock();
+    here.world.worker.perform_all([Effect::SyncLayout(LAYOUT), Effect::SyncLayout(LAYOUT), Effect::SyncLayout(other)]);
     let notices: Vec<Notice> = here.world.notices.try_iter().collect();
-    assert_eq!(notices, [Notice::Compare(STAMP), Notice::Compare(other)]);
-    here.turn_until("the notice is repeated", |here| {
-        here.world.core.act([Effect::SyncLayout(other)]);
-        here.world.notices.try_recv() == Ok(Notice::Compare(other))
+    assert_eq!(notices, [Notice::LayoutMismatch(LAYOUT), Notice::LayoutMismatch(other)]);
+    here.run_until("the notice is repeated", |here| {
+        here.world.worker.perform_all([Effect::SyncLayout(other)]);
+        here.world.notices.try_recv() == Ok(Notice::LayoutMismatch(other))
     });
 }

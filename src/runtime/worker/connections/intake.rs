@@ -8,21 +8,21 @@ use sloop_wire::frame::CorrelationId;
 use sloop_wire::message::{ClientRequest, ServerError};
 use sloop_wire::types::Key;
 
-use super::Turn;
+use super::ReadStatus;
 use crate::fair::{FairShare, Tenant};
-use crate::net::inbound::{Caller, Connection, End, QueuedRequest, ReceivedRequest};
-use crate::worker::Core;
+use crate::net::inbound::{Caller, Connection, Disconnect, QueuedRequest, ReceivedRequest};
+use crate::worker::Worker;
 
 /// Requests that one connection may bring in a turn.
-const CALLS_A_TURN: usize = 128;
+const REQUESTS_PER_CONNECTION: usize = 128;
 
 /// Requests of all clients in a turn; the last batch may exceed it. This takes less than a millisecond, for which
 /// the log and the timers wait. A higher limit gains no speed, and thousands of clients could fill the memory. Other
 /// nodes may bring as many.
-pub(super) const RECEIVED_MAX: usize = 1_024;
+pub(super) const REQUESTS_PER_ITERATION: usize = 1_024;
 
 /// The quota of a turn. Large requests and responses reach the limit on bytes first.
-pub(super) const READ_QUOTA: ReadQuota = ReadQuota { requests: RECEIVED_MAX, bytes: 8 * 1024 * 1024 };
+pub(super) const READ_QUOTA: ReadQuota = ReadQuota { requests: REQUESTS_PER_ITERATION, bytes: 8 * 1024 * 1024 };
 
 /// The quota for clients while several tenants use the core: about as long as a round trip on a fast network.
 pub(super) const CONTENDED_READ_QUOTA: ReadQuota = ReadQuota { requests: 64, bytes: 4 * READ_BYTES };
@@ -64,7 +64,7 @@ impl ReadQuota {
 enum Received {
     Request(QueuedRequest),
     Malformed(CorrelationId, Box<ServerError>),
-    End(Box<End>),
+    Disconnect(Box<Disconnect>),
 }
 
 impl Intake {
@@ -81,30 +81,30 @@ impl Intake {
 
     /// Reads the requests of an open connection, and schedules it again if it has more. `scratch` must have
     /// [`READ_BYTES`] bytes.
-    pub(super) fn read(&mut self, core: &mut Core, connection: &Rc<Connection>, scratch: &mut [u8]) {
-        if connection.is_of_client() {
-            core.note_tenant(connection.tenant());
+    pub(super) fn read(&mut self, core: &mut Worker, connection: &Rc<Connection>, scratch: &mut [u8]) {
+        if connection.is_client() {
+            core.record_tenant(connection.tenant());
         }
-        match self.take_calls(core, connection, scratch) {
-            Ok(Turn::Drained) => {}
-            Ok(Turn::Full) => connection.stall(),
-            Ok(Turn::More) => connection.want_turn(),
+        match self.read_requests(core, connection, scratch) {
+            Ok(ReadStatus::Drained) => {}
+            Ok(ReadStatus::Blocked) => connection.stall(),
+            Ok(ReadStatus::More) => connection.schedule(),
             Err(end) => {
                 self.release_reservation(connection);
-                self.received.push_back((Rc::clone(connection), Received::End(Box::new(end))));
+                self.received.push_back((Rc::clone(connection), Received::Disconnect(Box::new(end))));
             }
         }
         charge_input(&mut self.input, connection);
     }
 
     /// Passes everything that this turn has read to the core, and returns the number of requests.
-    pub(super) fn dispatch(&mut self, core: &mut Core) -> usize {
+    pub(super) fn dispatch(&mut self, core: &mut Worker) -> usize {
         let requests = self.received.len();
         while !self.received.is_empty() {
             let group = self.received.len().min(MAX_PREFETCH);
             core.prefetch(self.received.iter().take(group).filter_map(|(_, received)| received.key()));
             for (connection, received) in self.received.drain(..group) {
-                act(core, &mut self.input, &mut self.reservations, &connection, received);
+                dispatch_one(core, &mut self.input, &mut self.reservations, &connection, received);
             }
         }
         requests
@@ -112,37 +112,42 @@ impl Intake {
 
     /// Releases the memory of a closed connection.
     pub(super) fn release_all(&mut self, connection: &Rc<Connection>) {
-        for postponed in connection.take_put_off() {
+        for postponed in connection.take_deferred() {
             release(&mut self.reservations, connection.account(), postponed.reserved_bytes);
         }
         self.release_reservation(connection);
         charge_input(&mut self.input, connection);
     }
 
-    fn take_calls(&mut self, core: &Core, connection: &Rc<Connection>, scratch: &mut [u8]) -> Result<Turn, End> {
+    fn read_requests(
+        &mut self,
+        core: &Worker,
+        connection: &Rc<Connection>,
+        scratch: &mut [u8],
+    ) -> Result<ReadStatus, Disconnect> {
         let now = core.instant();
-        if connection.has_put_off() && !is_overloaded(core, connection) {
-            for request in connection.take_put_off() {
+        if connection.has_deferred() && !is_overloaded(core, connection) {
+            for request in connection.take_deferred() {
                 self.push(connection, Received::Request(request));
             }
-            return Ok(Turn::More);
+            return Ok(ReadStatus::More);
         }
-        let is_throttled = connection.is_of_client() && !self.input.admits(connection.account(), READ_BYTES);
+        let is_throttled = connection.is_client() && !self.input.admits(connection.account(), READ_BYTES);
         let unreserved_max = if is_throttled { THROTTLED_READ_BYTES } else { READ_BYTES };
         let mut has_read = false;
-        for _ in 0..CALLS_A_TURN {
+        for _ in 0..REQUESTS_PER_CONNECTION {
             // A large request that has its memory is read to its end, so that it does not time out.
             if (connection.is_full() || is_overloaded(core, connection)) && !connection.has_reservation() {
                 // Other uploads must not wait in the queue until this client has read its responses.
                 self.release_reservation(connection);
-                return Ok(Turn::Full);
+                return Ok(ReadStatus::Blocked);
             }
             if self.quota.is_spent() {
                 break;
             }
-            let Some((id, decoded)) = connection.next_call(now)? else {
+            let Some((id, decoded)) = connection.next_request(now)? else {
                 if !self.reserve(connection, unreserved_max) {
-                    return Ok(Turn::Full);
+                    return Ok(ReadStatus::Blocked);
                 }
                 let read_max = if !is_throttled {
                     READ_BYTES
@@ -154,7 +159,7 @@ impl Intake {
                     THROTTLED_READ_BYTES
                 };
                 match connection.receive(now, &mut scratch[..read_max])? {
-                    0 => return Ok(Turn::Drained),
+                    0 => return Ok(ReadStatus::Drained),
                     bytes => self.quota.bytes = self.quota.bytes.saturating_sub(bytes),
                 }
                 has_read = true;
@@ -164,7 +169,7 @@ impl Intake {
                 Ok(request) => {
                     // A client's request may be postponed, so it takes its reservation along. That of a peer does not,
                     // because one paused peer would then hold up the large requests of all others.
-                    let reserved_bytes = if connection.is_of_client() { connection.set_reservation(0) } else { 0 };
+                    let reserved_bytes = if connection.is_client() { connection.set_reservation(0) } else { 0 };
                     Received::Request(QueuedRequest { id, request, reserved_bytes })
                 }
                 Err(failure) => Received::Malformed(id, failure),
@@ -174,7 +179,7 @@ impl Intake {
             }
             self.push(connection, received);
         }
-        Ok(Turn::More)
+        Ok(ReadStatus::More)
     }
 
     fn push(&mut self, connection: &Rc<Connection>, received: Received) {
@@ -186,7 +191,7 @@ impl Intake {
     /// Reserves memory for an incoming request of more than `unreserved_max` bytes, or queues the connection for it.
     /// Returns whether the core may read on.
     fn reserve(&mut self, connection: &Rc<Connection>, unreserved_max: usize) -> bool {
-        let Some(bytes) = connection.coming_bytes() else { return true };
+        let Some(bytes) = connection.partial_frame_bytes() else { return true };
         if connection.has_reservation() {
             return true;
         }
@@ -230,17 +235,17 @@ impl Received {
     fn requests(&self) -> usize {
         match self {
             Received::Request(queued) => match &*queued.request {
-                ReceivedRequest::Call(ClientRequest::Batch(batch)) => batch.len().max(1),
+                ReceivedRequest::Client(ClientRequest::Batch(batch)) => batch.len().max(1),
                 _ => 1,
             },
-            Received::Malformed(..) | Received::End(_) => 1,
+            Received::Malformed(..) | Received::Disconnect(_) => 1,
         }
     }
 
     fn key(&self) -> Option<&Key> {
         match self {
             Received::Request(queued) => queued.request.key(),
-            Received::Malformed(..) | Received::End(_) => None,
+            Received::Malformed(..) | Received::Disconnect(_) => None,
         }
     }
 }
@@ -248,9 +253,9 @@ impl Received {
 /// Whether the next request waits until the connection's responses were read: because there are many of them, or
 /// because its tenant has used up its memory for responses. Peers then get only small responses instead of waiting.
 #[inline]
-fn is_overloaded(core: &Core, connection: &Connection) -> bool {
-    connection.has_answers()
-        && (connection.is_behind() || (core.replies_are_full(connection.account()) && connection.is_of_client()))
+fn is_overloaded(core: &Worker, connection: &Connection) -> bool {
+    connection.has_unsent_responses()
+        && (connection.is_behind() || (core.is_response_memory_full(connection.account()) && connection.is_client()))
 }
 
 /// Releases reserved bytes, and schedules the connections whose requests fit now.
@@ -259,7 +264,7 @@ fn release(reservations: &mut FairShare<Rc<Connection>>, account: Tenant, bytes:
     while let Some((_, bytes, next)) = reservations.admit_next() {
         next.set_awaits_reservation(false);
         next.set_reservation(bytes);
-        next.look_for_room();
+        next.resume();
     }
 }
 
@@ -271,8 +276,8 @@ fn charge_input(input: &mut FairShare, connection: &Connection) {
     }
 }
 
-fn act(
-    core: &mut Core,
+fn dispatch_one(
+    core: &mut Worker,
     input: &mut FairShare,
     reservations: &mut FairShare<Rc<Connection>>,
     connection: &Rc<Connection>,
@@ -281,7 +286,7 @@ fn act(
     match received {
         // The responses of this turn may have filled the memory.
         Received::Request(request) if is_overloaded(core, connection) => {
-            connection.put_off(request);
+            connection.defer(request);
             charge_input(input, connection);
         }
         Received::Request(QueuedRequest { id, request, reserved_bytes }) => {
@@ -291,19 +296,19 @@ fn act(
             core.on_received_request(connection, id, request);
         }
         Received::Malformed(id, failure) => core.on_malformed(connection, id, &failure),
-        Received::End(end) => on_end(core, connection, *end),
+        Received::Disconnect(end) => on_disconnect(core, connection, *end),
     }
 }
 
-fn on_end(core: &mut Core, connection: &Rc<Connection>, end: End) {
+fn on_disconnect(core: &mut Worker, connection: &Rc<Connection>, end: Disconnect) {
     match end {
-        End::Closed => connection.finish(),
-        End::Refused(failure) => {
+        Disconnect::Closed => connection.drain(),
+        Disconnect::Malformed(failure) => {
             tracing::debug!(peer = %connection.peer(), %failure, "closed a connection: invalid data");
-            core.farewell(connection, &failure);
-            connection.finish();
+            core.send_fatal_error(connection, &failure);
+            connection.drain();
         }
-        End::Lost(error) => {
+        Disconnect::Io(error) => {
             tracing::debug!(peer = %connection.peer(), %error, "a connection broke");
             connection.close();
         }

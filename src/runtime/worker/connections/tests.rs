@@ -15,25 +15,25 @@ use sloop_wire::ring::Partition;
 use sloop_wire::types::{ActorId, CoreId, Dot, Key, Value, WallTime};
 use sloop_wire::{Frame, decode_response, encode_request, next_frame};
 
-use super::intake::RECEIVED_MAX;
+use super::intake::REQUESTS_PER_ITERATION;
 use super::*;
-use crate::disk::io_thread::{Finished, Job};
+use crate::disk::io_thread::{IoCompletion, IoJob};
 use crate::fair::Tenant;
-use crate::fixtures::{World, arrival, key_of, open_guard};
-use crate::net::auth::{Grant, Right, Rights, TokenHash};
+use crate::fixtures::{TestWorker, accepted, key_of, no_auth};
+use crate::net::auth::{Grant, Permission, Permissions, TokenHash};
 use crate::net::notifier::Notifier;
-use crate::worker::mailbox::CoreMessage;
+use crate::worker::mailbox::WorkerMessage;
 
-const LIMIT: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A few of these fill everything that the network buffers.
 const LARGE: usize = 512 * 1024;
 
 /// Memory for two requests of half this size, with their keys.
-const ROOM: usize = 1024 * 1024 + 1024;
+const REQUEST_MEMORY: usize = 1024 * 1024 + 1024;
 
-struct Node {
-    world: World,
+struct Harness {
+    world: TestWorker,
     connections: Connections,
 }
 
@@ -42,39 +42,39 @@ struct Client {
     read: BytesMut,
 }
 
-impl Node {
-    fn new() -> Node {
-        Node {
-            world: World::new(),
-            connections: Connections::new(Poller::new(&Notifier::new().unwrap()).unwrap(), open_guard(), ROOM),
+impl Harness {
+    fn new() -> Harness {
+        Harness {
+            world: TestWorker::new(),
+            connections: Connections::new(Poller::new(&Notifier::new().unwrap()).unwrap(), no_auth(), REQUEST_MEMORY),
         }
     }
 
-    fn join(&mut self) -> Client {
-        self.join_with("")
+    fn connect(&mut self) -> Client {
+        self.connect_with("")
     }
 
-    fn join_with(&mut self, token: &str) -> Client {
-        let (socket, arrival) = arrival();
-        let arrival = Arrival { caller: Caller::Client(TokenHash::of(token.as_bytes())), ..arrival };
+    fn connect_with(&mut self, token: &str) -> Client {
+        let (socket, arrival) = accepted();
+        let arrival = Accepted { caller: Caller::Client(TokenHash::of(token.as_bytes())), ..arrival };
         socket.set_nonblocking(true).unwrap();
-        self.connections.welcome(self.world.core.instant(), arrival).unwrap();
+        self.connections.register(self.world.worker.instant(), arrival).unwrap();
         Client { socket, read: BytesMut::new() }
     }
 
-    fn turn(&mut self) -> Turned {
-        self.world.core.begin_turn();
-        self.connections.turn(&mut self.world.core)
+    fn run_once(&mut self) -> IterationStats {
+        self.world.worker.refresh_clock();
+        self.connections.run_iteration(&mut self.world.worker)
     }
 
     /// Runs turns until the condition holds. Returns the largest number of connections that brought something in one
     /// turn.
-    fn turn_until(&mut self, what: &str, mut is_so: impl FnMut(&mut Node) -> bool) -> usize {
-        self.world.core.begin_turn();
-        let (begun, mut most) = (self.world.core.instant(), 0);
+    fn run_until(&mut self, what: &str, mut is_so: impl FnMut(&mut Harness) -> bool) -> usize {
+        self.world.worker.refresh_clock();
+        let (begun, mut most) = (self.world.worker.instant(), 0);
         while !is_so(self) {
-            most = most.max(self.turn().served);
-            assert!(self.world.core.instant().since(begun) < LIMIT, "{what}");
+            most = most.max(self.run_once().served);
+            assert!(self.world.worker.instant().since(begun) < TIMEOUT, "{what}");
         }
         most
     }
@@ -82,32 +82,34 @@ impl Node {
     /// The next `count` responses that a client reads.
     fn receive(&mut self, client: &mut Client, count: usize) -> Vec<(u64, ClientResponse)> {
         let mut received = vec![];
-        self.turn_until("all are answered", |_| {
-            received.extend(client.take());
+        self.run_until("all are answered", |_| {
+            received.extend(client.read_responses());
             count <= received.len()
         });
         received
     }
 
     /// The store thread returns a large value for every key.
-    fn fetch(&mut self) {
+    fn complete_fetches(&mut self) {
         for job in self.world.jobs.try_iter() {
-            let Job::Fetch(keys) = job else { panic!("{job:?} was not asked for") };
+            let IoJob::Fetch(keys) = job else { panic!("{job:?} was not asked for") };
             let fetched = keys.into_iter().map(|key| (key, Ok(Some(large())))).collect();
-            self.world.core.on_core_message(CoreMessage::Finished(Finished::Fetched { fetched, took: Duration::ZERO }));
+            self.world
+                .worker
+                .on_message(WorkerMessage::IoCompleted(IoCompletion::Fetched { fetched, took: Duration::ZERO }));
         }
-        self.world.core.flush();
+        self.world.worker.flush();
     }
 }
 
 impl Client {
-    fn say(&mut self, calls: impl IntoIterator<Item = (u64, ClientRequest)>) {
+    fn send(&mut self, calls: impl IntoIterator<Item = (u64, ClientRequest)>) {
         let mut out = BytesMut::new();
         calls.into_iter().for_each(|(id, call)| encode_request(&mut out, CorrelationId(id), &call).unwrap());
         self.socket.write_all(&out).unwrap();
     }
 
-    fn take(&mut self) -> Vec<(u64, ClientResponse)> {
+    fn read_responses(&mut self) -> Vec<(u64, ClientResponse)> {
         let (mut bytes, mut received) = (vec![0; READ_BYTES], vec![]);
         while let Ok(read @ 1..) = self.socket.read(&mut bytes) {
             self.read.extend_from_slice(&bytes[..read]);
@@ -119,7 +121,7 @@ impl Client {
         received
     }
 
-    fn is_hung_up_on(&self) -> bool {
+    fn is_closed(&self) -> bool {
         matches!(self.socket.peek(&mut [0]), Ok(0))
     }
 }
@@ -150,7 +152,7 @@ fn pings(ids: std::ops::RangeInclusive<u64>) -> impl Iterator<Item = (u64, Clien
 }
 
 /// Waits until every connection is readable.
-fn wait_for_requests(node: &Node) {
+fn wait_for_requests(node: &Harness) {
     for connection in node.connections.iter() {
         let mut sockets = [PollFd::new(connection.socket(), PollFlags::IN)];
         assert_eq!(poll(&mut sockets, Some(&Timespec { tv_sec: 20, tv_nsec: 0 })).unwrap(), 1, "the requests arrive");
@@ -158,82 +160,82 @@ fn wait_for_requests(node: &Node) {
 }
 
 /// Fills the memory for responses, by reading none.
-fn fill(node: &mut Node) -> Client {
-    let mut deaf = node.join();
+fn fill_response_memory(node: &mut Harness) -> Client {
+    let mut deaf = node.connect();
     let mut id = 0;
-    node.turn_until("the room is taken", |node| {
+    node.run_until("the room is taken", |node| {
         id += 1;
-        deaf.say([(id, get())]);
-        node.fetch();
-        node.world.core.replies_are_full(Tenant::SOLE)
+        deaf.send([(id, get())]);
+        node.complete_fetches();
+        node.world.worker.is_response_memory_full(Tenant::SOLE)
     });
     deaf
 }
 
 #[test]
-fn more_calls_than_a_turn_takes_are_answered_over_several_in_their_order() {
-    let mut node = Node::new();
-    let mut client = node.join();
-    client.say(pings(1..=1_000));
+fn pipelined_requests_keep_order_across_iterations() {
+    let mut node = Harness::new();
+    let mut client = node.connect();
+    client.send(pings(1..=1_000));
     assert_eq!(node.receive(&mut client, 1_000), pongs(1..=1_000));
-    assert_eq!(node.turn().served, 0, "nobody wants a turn any more");
+    assert_eq!(node.run_once().served, 0, "nobody wants a turn any more");
 }
 
 #[test]
-fn a_turn_is_full_some_time_and_who_found_no_place_has_the_next() {
-    let mut node = Node::new();
-    let mut clients: Vec<Client> = (0..20).map(|_| node.join()).collect();
-    node.turn();
-    clients.iter_mut().for_each(|client| client.say(pings(1..=100)));
+fn connections_over_quota_are_served_next_iteration() {
+    let mut node = Harness::new();
+    let mut clients: Vec<Client> = (0..20).map(|_| node.connect()).collect();
+    node.run_once();
+    clients.iter_mut().for_each(|client| client.send(pings(1..=100)));
 
     let mut received = vec![vec![]; clients.len()];
-    let most = node.turn_until("all are answered", |_| {
-        received.iter_mut().zip(&mut clients).for_each(|(received, client)| received.extend(client.take()));
+    let most = node.run_until("all are answered", |_| {
+        received.iter_mut().zip(&mut clients).for_each(|(received, client)| received.extend(client.read_responses()));
         received.iter().all(|received| 100 <= received.len())
     });
     assert!(received.iter().all(|received| *received == pongs(1..=100)));
-    assert!(most <= RECEIVED_MAX.div_ceil(100), "{most} in one turn");
+    assert!(most <= REQUESTS_PER_ITERATION.div_ceil(100), "{most} in one turn");
 }
 
 #[test]
-fn expected_responses_count_against_the_quota_of_a_turn() {
-    let mut node = Node::new();
-    let mut client = node.join();
-    client.say([(1, get())]);
-    node.turn_until("the first response arrives", |node| {
-        node.fetch();
-        !client.take().is_empty()
+fn expected_responses_count_against_read_quota() {
+    let mut node = Harness::new();
+    let mut client = node.connect();
+    client.send([(1, get())]);
+    node.run_until("the first response arrives", |node| {
+        node.complete_fetches();
+        !client.read_responses().is_empty()
     });
 
-    client.say((2..100).map(|id| (id, get())));
+    client.send((2..100).map(|id| (id, get())));
     wait_for_requests(&node);
 
-    assert_eq!(node.turn().requests, READ_QUOTA.bytes / LARGE);
+    assert_eq!(node.run_once().requests, READ_QUOTA.bytes / LARGE);
 }
 
 #[test]
-fn a_tenant_does_not_wait_for_all_ready_connections_of_another() {
-    let mut node = Node::new();
+fn tenants_alternate_regardless_of_connection_count() {
+    let mut node = Harness::new();
     let grant = |name: &str| Grant {
         name: name.to_owned(),
         token: TokenHash::of(name.as_bytes()),
-        rights: Rights::ALL,
+        permissions: Permissions::ALL,
         prefixes: vec![],
     };
     let (_reload, guard) =
-        watch::channel(Guard::new(["greedy", "modest"].map(grant), None, |_| metrics::Counter::noop()));
-    node.connections.guard = guard;
-    let mut greedy: Vec<Client> = (0..40).map(|_| node.join_with("greedy")).collect();
-    let mut modest = node.join_with("modest");
-    node.turn();
+        watch::channel(Authenticator::new(["greedy", "modest"].map(grant), None, |_| metrics::Counter::noop()));
+    node.connections.authenticator = guard;
+    let mut greedy: Vec<Client> = (0..40).map(|_| node.connect_with("greedy")).collect();
+    let mut modest = node.connect_with("modest");
+    node.run_once();
     for client in &mut greedy {
-        client.say(pings(1..=100));
+        client.send(pings(1..=100));
     }
-    modest.say(pings(1..=1));
+    modest.send(pings(1..=1));
     wait_for_requests(&node);
 
     // The clock stands still, so the core stays contended.
-    let requests: usize = (0..2).map(|_| node.connections.turn(&mut node.world.core).requests).sum();
+    let requests: usize = (0..2).map(|_| node.connections.run_iteration(&mut node.world.worker).requests).sum();
 
     assert_eq!(requests, 2 * CONTENDED_READ_QUOTA.requests);
     modest.socket.set_nonblocking(false).unwrap();
@@ -241,60 +243,60 @@ fn a_tenant_does_not_wait_for_all_ready_connections_of_another() {
 }
 
 #[test]
-fn while_another_takes_all_room_calls_that_are_put_off_keep_their_order() {
-    let mut node = Node::new();
-    let _deaf = fill(&mut node);
-    let mut client = node.join();
-    client.say(pings(1..=300));
+fn deferred_requests_keep_their_order() {
+    let mut node = Harness::new();
+    let _deaf = fill_response_memory(&mut node);
+    let mut client = node.connect();
+    client.send(pings(1..=300));
     client.socket.shutdown(Shutdown::Write).unwrap();
 
     assert_eq!(node.receive(&mut client, 300), pongs(1..=300));
-    assert!(node.world.core.replies_are_full(Tenant::SOLE));
-    node.turn_until("all is answered, so it is closed", |node| node.connections.iter().count() == 1);
-    node.turn_until("the client sees the close", |_| client.is_hung_up_on());
+    assert!(node.world.worker.is_response_memory_full(Tenant::SOLE));
+    node.run_until("all is answered, so it is closed", |node| node.connections.iter().count() == 1);
+    node.run_until("the client sees the close", |_| client.is_closed());
 }
 
 #[test]
-fn who_leaves_with_the_room_for_answers_gives_it_back() {
-    let mut node = Node::new();
-    let deaf = fill(&mut node);
+fn disconnect_releases_response_memory() {
+    let mut node = Harness::new();
+    let deaf = fill_response_memory(&mut node);
     drop(deaf);
-    node.turn_until("it is gone", |node| node.connections.iter().count() == 0);
-    assert!(!node.world.core.replies_are_full(Tenant::SOLE));
+    node.run_until("it is gone", |node| node.connections.iter().count() == 0);
+    assert!(!node.world.worker.is_response_memory_full(Tenant::SOLE));
 }
 
 #[test]
-fn who_sends_nothing_more_is_answered_from_the_disk_before_the_end() {
-    let mut node = Node::new();
-    let mut client = node.join();
-    client.say([(1, get())]);
+fn half_closed_connection_gets_pending_responses() {
+    let mut node = Harness::new();
+    let mut client = node.connect();
+    client.send([(1, get())]);
     client.socket.shutdown(Shutdown::Write).unwrap();
-    node.turn_until("it is asked for", |node| !node.world.jobs.is_empty());
-    node.turn();
+    node.run_until("it is asked for", |node| !node.world.jobs.is_empty());
+    node.run_once();
     assert_eq!(node.connections.iter().count(), 1, "an answer is under way");
 
-    node.fetch();
+    node.complete_fetches();
     let received = node.receive(&mut client, 1);
     assert!(
         matches!(&received[..], [(1, ClientResponse::Single(Ok(Reply::Read(found))))] if found.siblings.len() == 1)
     );
-    node.turn_until("it is closed", |node| node.connections.iter().count() == 0);
+    node.run_until("it is closed", |node| node.connections.iter().count() == 0);
 }
 
 #[test]
-fn who_is_gone_while_calls_are_under_way_or_waiting_leaves_nothing() {
-    let mut node = Node::new();
-    let mut client = node.join();
-    client.say(std::iter::once((1, get())).chain(pings(2..=50)));
+fn reset_connection_leaks_no_requests() {
+    let mut node = Harness::new();
+    let mut client = node.connect();
+    client.send(std::iter::once((1, get())).chain(pings(2..=50)));
     rustix::net::sockopt::set_socket_linger(&client.socket, Some(Duration::ZERO)).unwrap();
-    node.turn_until("it is asked for", |node| !node.world.jobs.is_empty());
+    node.run_until("it is asked for", |node| !node.world.jobs.is_empty());
 
-    client.say(pings(51..=100));
+    client.send(pings(51..=100));
     drop(client);
-    node.turn_until("it is gone", |node| node.connections.iter().count() == 0);
-    node.fetch();
-    node.turn();
-    assert!(!node.world.core.is_busy() && !node.world.core.replies_are_full(Tenant::SOLE));
+    node.run_until("it is gone", |node| node.connections.iter().count() == 0);
+    node.complete_fetches();
+    node.run_once();
+    assert!(!node.world.worker.is_busy() && !node.world.worker.is_response_memory_full(Tenant::SOLE));
 }
 
 /// The first bytes of a put of 500 KiB, which waits for memory, and the rest.
@@ -309,8 +311,8 @@ fn large_put(id: u64) -> (BytesMut, BytesMut) {
 }
 
 /// Sends all bytes while the node reads.
-fn send(node: &mut Node, client: &mut Client, mut bytes: BytesMut) {
-    node.turn_until("all is read", |_| {
+fn send(node: &mut Harness, client: &mut Client, mut bytes: BytesMut) {
+    node.run_until("all is read", |_| {
         if let Ok(sent) = client.socket.write(&bytes) {
             bytes.advance(sent);
         }
@@ -319,9 +321,9 @@ fn send(node: &mut Node, client: &mut Client, mut bytes: BytesMut) {
 }
 
 #[test]
-fn large_calls_that_come_in_slowly_take_bounded_room_and_wait_in_their_order() {
-    let mut node = Node::new();
-    let mut clients: Vec<Client> = (0..5).map(|_| node.join()).collect();
+fn slow_uploads_queue_for_bounded_memory() {
+    let mut node = Harness::new();
+    let mut clients: Vec<Client> = (0..5).map(|_| node.connect()).collect();
     let mut rests: Vec<BytesMut> = vec![];
     for (client, id) in clients.iter_mut().zip(1..) {
         let (first, rest) = large_put(id);
@@ -331,71 +333,70 @@ fn large_calls_that_come_in_slowly_take_bounded_room_and_wait_in_their_order() {
         let mut sockets = [PollFd::new(connection.socket(), PollFlags::IN)];
         let limit = Timespec { tv_sec: 20, tv_nsec: 0 };
         assert_eq!(poll(&mut sockets, Some(&limit)).unwrap(), 1, "the first bytes arrive");
-        node.turn_until("it has begun", |node| node.turn().served == 0);
+        node.run_until("it has begun", |node| node.run_once().served == 0);
     }
-    let has_reservation =
-        |node: &Node| -> Vec<bool> { node.connections.iter().map(|connection| connection.has_reservation()).collect() };
+    let has_reservation = |node: &Harness| -> Vec<bool> {
+        node.connections.iter().map(|connection| connection.has_reservation()).collect()
+    };
     assert_eq!(has_reservation(&node), [true, true, false, false, false]);
-    let mut other = node.join();
-    other.say(pings(1..=1));
+    let mut other = node.connect();
+    other.send(pings(1..=1));
     assert_eq!(node.receive(&mut other, 1), pongs(1..=1), "small calls need no room");
 
     send(&mut node, &mut clients[1], rests.remove(1));
-    node.turn_until("the next one has its room", |node| {
-        has_reservation(node)[..5] == [true, false, true, false, false]
-    });
+    node.run_until("the next one has its room", |node| has_reservation(node)[..5] == [true, false, true, false, false]);
     assert!(!node.world.other.is_empty(), "it was whole");
 
     clients.truncate(3);
     drop(clients.remove(0));
-    node.turn_until("who waited and left is not waited for", |node| node.connections.iter().count() == 3);
+    node.run_until("who waited and left is not waited for", |node| node.connections.iter().count() == 3);
     assert_eq!(has_reservation(&node), [false, true, false]);
 }
 
 #[test]
-fn a_postponed_request_keeps_its_reservation_until_it_is_dispatched_or_dropped() {
+fn deferred_request_keeps_its_reservation() {
     for is_dropped in [false, true] {
-        let mut node = Node::new();
-        let mut client = node.join();
+        let mut node = Harness::new();
+        let mut client = node.connect();
         let connection = Rc::clone(node.connections.iter().next().unwrap());
         rustix::net::sockopt::set_socket_send_buffer_size(connection.socket(), 64 * 1_024).unwrap();
         let (first, rest) = large_put(9);
-        client.say((1..=4).map(|id| (id, get())));
+        client.send((1..=4).map(|id| (id, get())));
         client.socket.write_all(&first).unwrap();
-        node.turn_until("the put has its reservation", |_| connection.has_reservation());
-        node.fetch();
+        node.run_until("the put has its reservation", |_| connection.has_reservation());
+        node.complete_fetches();
         send(&mut node, &mut client, rest);
-        node.turn_until("the put is postponed", |_| connection.has_put_off());
-        assert!(node.connections.intake.reservations.held(Tenant::SOLE) > LARGE);
+        node.run_until("the put is postponed", |_| connection.has_deferred());
+        assert!(node.connections.intake.reservations.usage(Tenant::SOLE) > LARGE);
 
         if is_dropped {
             connection.close();
         }
-        node.turn_until("the reservation is released", |node| {
-            client.take();
-            node.connections.intake.reservations.held(Tenant::SOLE) == 0
+        node.run_until("the reservation is released", |node| {
+            client.read_responses();
+            node.connections.intake.reservations.usage(Tenant::SOLE) == 0
         });
         assert_eq!(node.world.other.is_empty(), is_dropped);
     }
 }
 
 /// Admits one token, which allows reads of keys with this prefix.
-fn guard(token: &str, prefix: &str) -> Guard {
+fn guard(token: &str, prefix: &str) -> Authenticator {
     let grant = Grant {
         name: "shop".to_owned(),
         token: TokenHash::of(token.as_bytes()),
-        rights: Rights::of(&[Right::Read]),
+        permissions: Permissions::of(&[Permission::Read]),
         prefixes: vec![prefix.as_bytes().to_vec()],
     };
-    Guard::new([grant], None, |_| metrics::Counter::noop())
+    Authenticator::new([grant], None, |_| metrics::Counter::noop())
 }
 
 #[test]
-fn a_client_can_do_what_its_token_allows_until_the_token_is_revoked() {
-    let mut node = Node::new();
+fn token_permissions_apply_until_revoked() {
+    let mut node = Harness::new();
     let (reload, current) = watch::channel(guard("secret", "0"));
-    node.connections.guard = current;
-    let mut client = node.join_with("secret");
+    node.connections.authenticator = current;
+    let mut client = node.connect_with("secret");
     let list = |prefix| {
         let (partition, terms) = (Partition(0), RequestOptions::default());
         let prefix = Bytes::from_static(prefix);
@@ -406,9 +407,9 @@ fn a_client_can_do_what_its_token_allows_until_the_token_is_revoked() {
     reload.send_replace(guard("secret", &prefix));
     let other = Get::new(Key::new("x").unwrap());
     let batch = ClientRequest::Batch(vec![own, Request::Get(other)]);
-    client.say([(1, batch), (2, list(b"")), (3, ClientRequest::Ping)]);
-    node.turn_until("it is asked for", |node| !node.world.jobs.is_empty());
-    node.fetch();
+    client.send([(1, batch), (2, list(b"")), (3, ClientRequest::Ping)]);
+    node.run_until("it is asked for", |node| !node.world.jobs.is_empty());
+    node.complete_fetches();
 
     let mut received = node.receive(&mut client, 3);
     received.sort_by_key(|(id, _)| *id);
@@ -421,17 +422,17 @@ fn a_client_can_do_what_its_token_allows_until_the_token_is_revoked() {
     reload.send_replace(guard("new", ""));
     let received = node.receive(&mut client, 1);
     assert_eq!(received, [(0, ClientResponse::Single(Err(ServerError::Unauthorized)))]);
-    node.turn_until("it is closed", |node| node.connections.iter().count() == 0);
+    node.run_until("it is closed", |node| node.connections.iter().count() == 0);
 }
 
 #[test]
-fn who_breaks_the_protocol_is_told_behind_the_answers_to_what_was_sound() {
-    let mut node = Node::new();
-    let mut client = node.join();
-    client.say(pings(1..=2));
+fn protocol_error_follows_earlier_responses() {
+    let mut node = Harness::new();
+    let mut client = node.connect();
+    client.send(pings(1..=2));
     client.socket.write_all(&[255; 64]).unwrap();
     let received = node.receive(&mut client, 3);
     assert_eq!(received[..2], pongs(1..=2));
     assert!(matches!(received[2], (0, ClientResponse::Single(Err(ServerError::Malformed { .. })))));
-    node.turn_until("it is closed", |node| node.connections.iter().count() == 0);
+    node.run_until("it is closed", |node| node.connections.iter().count() == 0);
 }

@@ -4,25 +4,30 @@ use metrics::NoopRecorder;
 
 use super::*;
 
-struct Table {
-    links: Links,
+struct TestPool {
+    links: LinkPool,
     dial_requests: flume::Receiver<DialRequest>,
-    metrics: CoreMetrics,
+    metrics: WorkerMetrics,
     now: Instant,
 }
 
-impl Table {
-    fn new(seed: u64) -> Table {
+impl TestPool {
+    fn new(seed: u64) -> TestPool {
         let (dial_request, dial_requests) = flume::unbounded();
-        let links = Links::new(CoreId(3), dial_request, 1024 * 1024, seed);
-        Table { links, dial_requests, metrics: CoreMetrics::new(Arc::new(NoopRecorder), CoreId(3)), now: Instant(0) }
+        let links = LinkPool::new(CoreId(3), dial_request, 1024 * 1024, seed);
+        TestPool {
+            links,
+            dial_requests,
+            metrics: WorkerMetrics::new(Arc::new(NoopRecorder), CoreId(3)),
+            now: Instant(0),
+        }
     }
 
-    fn see(&mut self, others: &[(&str, SocketAddr, ShardMap)]) {
-        self.see_view(&view(others));
+    fn set_members(&mut self, others: &[(&str, SocketAddr, ShardMap)]) {
+        self.set_view(&view(others));
     }
 
-    fn see_view(&mut self, view: &View) {
+    fn set_view(&mut self, view: &View) {
         assert!(self.links.on_view(self.now, view, &self.metrics).is_empty());
     }
 
@@ -32,7 +37,7 @@ impl Table {
 
     fn fail(&mut self, dial_request: &DialRequest) {
         let to = (dial_request.node, dial_request.core);
-        assert!(self.links.waits_for(to, dial_request.attempt));
+        assert!(self.links.is_dialing(to, dial_request.attempt));
         self.links.on_failed(self.now, to);
     }
 
@@ -45,15 +50,18 @@ impl Table {
                 return (self.now.since(begun), dial_request.clone());
             }
             self.now = self.now + Duration::from_millis(1);
-            assert!(self.now.since(begun) < LIMIT, "it never wishes again");
+            assert!(self.now.since(begun) < TIMEOUT, "it never wishes again");
         }
     }
 }
 
 #[test]
-fn all_cores_of_all_others_are_dialed_ahead() {
-    let mut table = Table::new(1);
-    table.see(&[("node-b", nowhere(), ShardMap { count: 3, salt: 7 }), ("node-c", nowhere(), ONE_CORE)]);
+fn every_peer_core_is_dialed_eagerly() {
+    let mut table = TestPool::new(1);
+    table.set_members(&[
+        ("node-b", unused_address(), ShardMap { count: 3, salt: 7 }),
+        ("node-c", unused_address(), ONE_CORE),
+    ]);
     let mut wished: Vec<_> = table
         .dial_requests()
         .into_iter()
@@ -65,18 +73,21 @@ fn all_cores_of_all_others_are_dialed_ahead() {
     expected.sort_unstable();
     assert_eq!(wished, expected);
 
-    table.see(&[("node-b", nowhere(), ShardMap { count: 3, salt: 7 }), ("node-c", nowhere(), ONE_CORE)]);
+    table.set_members(&[
+        ("node-b", unused_address(), ShardMap { count: 3, salt: 7 }),
+        ("node-c", unused_address(), ONE_CORE),
+    ]);
     assert_eq!(table.dial_requests(), [], "nothing is dialed twice");
-    table.see(&[("node-b", nowhere(), ShardMap { count: 3, salt: 8 })]);
+    table.set_members(&[("node-b", unused_address(), ShardMap { count: 3, salt: 8 })]);
     assert_eq!(table.dial_requests().len(), 3, "one that was started anew with another salt is another");
 }
 
 #[test]
-fn tries_that_fail_are_repeated_after_longer_waits_with_jitter() {
+fn failed_dials_back_off_with_jitter() {
     let mut seen = vec![];
     for seed in 0..8 {
-        let mut table = Table::new(seed);
-        table.see(&[("node-b", nowhere(), ONE_CORE)]);
+        let mut table = TestPool::new(seed);
+        table.set_members(&[("node-b", unused_address(), ONE_CORE)]);
         let mut dial_request = table.dial_requests().remove(0);
         let mut waits = vec![];
         for failures in 1..=10 {
@@ -84,11 +95,11 @@ fn tries_that_fail_are_repeated_after_longer_waits_with_jitter() {
             let wait;
             (wait, dial_request) = table.wait();
             assert_eq!(dial_request.failures, failures);
-            let longest = (BACKOFF_MIN * 2 * 2_u32.pow(failures - 1)).min(BACKOFF_MAX);
+            let longest = (MIN_BACKOFF * 2 * 2_u32.pow(failures - 1)).min(MAX_BACKOFF);
             assert!((longest / 2..=longest + Duration::from_millis(1)).contains(&wait), "{wait:?} after {failures}");
             waits.push(wait);
         }
-        assert!(BACKOFF_MAX / 2 <= waits[9] && waits[0] < 2 * BACKOFF_MIN + Duration::from_millis(1));
+        assert!(MAX_BACKOFF / 2 <= waits[9] && waits[0] < 2 * MIN_BACKOFF + Duration::from_millis(1));
         seen.push(waits);
     }
     seen.sort_unstable();
@@ -97,69 +108,69 @@ fn tries_that_fail_are_repeated_after_longer_waits_with_jitter() {
 }
 
 #[test]
-fn a_wish_that_nobody_answers_is_given_up_and_made_again() {
-    let mut table = Table::new(1);
-    table.see(&[("node-b", nowhere(), ONE_CORE)]);
+fn unanswered_dial_times_out_and_is_retried() {
+    let mut table = TestPool::new(1);
+    table.set_members(&[("node-b", unused_address(), ONE_CORE)]);
     let first = table.dial_requests().remove(0);
     let (wait, second) = table.wait();
-    assert!(DIAL_MAX <= wait && wait < DIAL_MAX + BACKOFF_MAX);
-    assert!(!table.links.waits_for((first.node, first.core), first.attempt));
-    assert!(table.links.waits_for((second.node, second.core), second.attempt));
+    assert!(DIAL_TIMEOUT <= wait && wait < DIAL_TIMEOUT + MAX_BACKOFF);
+    assert!(!table.links.is_dialing((first.node, first.core), first.attempt));
+    assert!(table.links.is_dialing((second.node, second.core), second.attempt));
 }
 
 #[test]
-fn a_peer_that_is_back_is_dialed_at_once() {
-    let mut table = Table::new(1);
+fn recovered_peer_is_dialed_immediately() {
+    let mut table = TestPool::new(1);
     let shown = |liveness| {
-        let mut view = View::clone(&view(&[("node-b", nowhere(), ONE_CORE)]));
+        let mut view = View::clone(&view(&[("node-b", unused_address(), ONE_CORE)]));
         view.members.iter_mut().filter(|member| member.node == node_b()).for_each(|member| member.liveness = liveness);
         view
     };
-    table.see_view(&shown(Liveness::Up));
+    table.set_view(&shown(Liveness::Up));
     let mut dial_request = table.dial_requests().remove(0);
     for _ in 0..8 {
         table.fail(&dial_request);
         dial_request = table.wait().1;
     }
     table.fail(&dial_request);
-    table.see_view(&shown(Liveness::Suspect));
-    table.see_view(&shown(Liveness::Down));
+    table.set_view(&shown(Liveness::Suspect));
+    table.set_view(&shown(Liveness::Down));
     assert_eq!(table.dial_requests(), []);
-    table.see_view(&shown(Liveness::Up));
+    table.set_view(&shown(Liveness::Up));
     let dial_request = table.dial_requests().remove(0);
     assert_eq!(dial_request.failures, 0);
     table.fail(&dial_request);
-    assert!(table.wait().0 <= 2 * BACKOFF_MIN, "its waits begin anew");
+    assert!(table.wait().0 <= 2 * MIN_BACKOFF, "its waits begin anew");
 }
 
 #[test]
-fn a_member_that_leaves_is_dialed_no_more() {
-    let mut table = Table::new(1);
-    table.see(&[("node-b", nowhere(), ONE_CORE), ("node-c", nowhere(), ONE_CORE)]);
+fn removed_member_is_no_longer_dialed() {
+    let mut table = TestPool::new(1);
+    table.set_members(&[("node-b", unused_address(), ONE_CORE), ("node-c", unused_address(), ONE_CORE)]);
     for dial_request in table.dial_requests() {
         table.fail(&dial_request);
     }
-    table.see(&[]);
-    table.now = table.now + LIMIT;
+    table.set_members(&[]);
+    table.now = table.now + TIMEOUT;
     table.links.on_tick(table.now, |_| (Health::Healthy, Duration::ZERO));
     assert_eq!(table.dial_requests(), []);
     assert!(table.links.due.is_empty() && table.links.peers.is_empty());
 }
 
 #[test]
-fn names_that_are_counted_are_bounded() {
-    let mut table = Table::new(1);
-    for n in 0..NAMES_MAX + 50 {
+fn metric_labels_are_bounded() {
+    let mut table = TestPool::new(1);
+    for n in 0..MAX_PEER_LABELS + 50 {
         let name = format!("node-{n}");
-        table.see(&[(&name, nowhere(), ONE_CORE)]);
+        table.set_members(&[(&name, unused_address(), ONE_CORE)]);
     }
-    assert!(table.links.counted.len() <= NAMES_MAX + 1);
+    assert!(table.links.metrics_by_name.len() <= MAX_PEER_LABELS + 1);
 }
 
 #[test]
-fn a_connection_from_a_peer_cuts_the_backoff_short() {
-    let mut table = Table::new(1);
-    table.see(&[("node-b", nowhere(), ONE_CORE)]);
+fn inbound_connection_shortens_backoff() {
+    let mut table = TestPool::new(1);
+    table.set_members(&[("node-b", unused_address(), ONE_CORE)]);
     assert!(table.links.states().eq([(node_b(), LinkState::Connecting)]));
     let mut dial_request = table.dial_requests().remove(0);
     for _ in 0..8 {
@@ -170,5 +181,5 @@ fn a_connection_from_a_peer_cuts_the_backoff_short() {
     assert!(table.links.states().eq([(node_b(), LinkState::Disconnected)]));
 
     table.links.on_accepted(table.now, node_b());
-    assert_eq!(table.wait().0, BACKOFF_MIN);
+    assert_eq!(table.wait().0, MIN_BACKOFF);
 }

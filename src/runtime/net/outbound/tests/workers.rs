@@ -11,13 +11,13 @@ use crate::fair::Tenant;
 use crate::fixtures::{CORES, key_of, ring};
 use crate::net::auth::TokenHash;
 use crate::net::dial;
-use crate::net::inbound::{Arrival, Caller};
-use crate::worker::mailbox::CoreMessage;
+use crate::net::inbound::{Accepted, Caller};
+use crate::worker::mailbox::WorkerMessage;
 
 /// A core that sends requests, and one that responds.
-struct Two {
-    requester: Here,
-    responder: Here,
+struct Pair {
+    requester: Harness,
+    responder: Harness,
 }
 
 fn fetch_of(core: CoreId) -> PeerRequest {
@@ -33,16 +33,16 @@ fn forward(request: Request) -> PeerRequest {
     PeerRequest::Forward(Box::new(request))
 }
 
-impl Here {
-    fn welcome(&mut self, caller: Caller) -> TcpStream {
-        let (socket, arrival) = arrival();
-        self.connections.welcome(self.world.core.instant(), Arrival { caller, ..arrival }).unwrap();
+impl Harness {
+    fn accept(&mut self, caller: Caller) -> TcpStream {
+        let (socket, arrival) = accepted();
+        self.connections.register(self.world.worker.instant(), Accepted { caller, ..arrival }).unwrap();
         socket
     }
 
     /// A connection of a peer that is the test.
     fn peer(&mut self) -> Peer {
-        let socket = self.welcome(Caller::Peer(node_b()));
+        let socket = self.accept(Caller::Peer(node_b()));
         socket.set_nonblocking(true).unwrap();
         Peer { socket, read: BytesMut::new() }
     }
@@ -53,26 +53,26 @@ impl Here {
             Input::PeerRequest { ticket, sender, request, deadline } => Some((ticket, sender, request, deadline)),
             _ => None,
         };
-        self.spied().into_iter().filter_map(request).collect()
+        self.take_inputs().into_iter().filter_map(request).collect()
     }
 
     fn respond(&mut self, ticket: TicketId, response: PeerResponse) {
-        self.world.core.begin_turn();
-        self.world.core.act([Effect::PeerResponse { ticket, response }]);
+        self.world.worker.refresh_clock();
+        self.world.worker.perform_all([Effect::PeerResponse { ticket, response }]);
     }
 }
 
 impl Peer {
     fn request(&mut self, id: u64, request: &PeerRequest) {
         let mut out = BytesMut::new();
-        encode_peer_request(&mut out, CorrelationId(id), STAND, 1_500, request).unwrap();
+        encode_peer_request(&mut out, CorrelationId(id), SENDER, 1_500, request).unwrap();
         self.say(&out);
     }
 
     /// The next response.
-    fn response(&mut self, here: &mut Here) -> (u64, Result<PeerResponse, ServerError>) {
+    fn response(&mut self, here: &mut Harness) -> (u64, Result<PeerResponse, ServerError>) {
         let mut response = None;
-        here.turn_until("a response arrives", |_| {
+        here.run_until("a response arrives", |_| {
             let mut bytes = vec![0; 64 * 1024];
             if let Ok(read) = self.socket.read(&mut bytes) {
                 self.read.extend_from_slice(&bytes[..read]);
@@ -85,58 +85,58 @@ impl Peer {
     }
 }
 
-impl Two {
-    fn new() -> Two {
-        let (mut requester, mut responder) = (Here::new(), Here::new());
-        requester.see(&[("node-b", nowhere(), CORES)]);
+impl Pair {
+    fn new() -> Pair {
+        let (mut requester, mut responder) = (Harness::new(), Harness::new());
+        requester.set_members(&[("node-b", unused_address(), CORES)]);
         for _ in 0..CORES.count {
             let dial_request = requester.dial_request();
             if dial_request.core != CoreId(0) {
                 continue;
             }
-            let socket = responder.welcome(Caller::Peer(NodeId::from_name("node-a")));
-            let line = dial::Line { socket, tls: None, leftover: Bytes::new(), in_flight_max: 4_096, version: 1 };
+            let socket = responder.accept(Caller::Peer(NodeId::from_name("node-a")));
+            let line = dial::Dialed { socket, tls: None, leftover: Bytes::new(), max_in_flight: 4_096, version: 1 };
             requester.connections.on_dialed(
-                &mut requester.world.core,
+                &mut requester.world.worker,
                 (dial_request.node, dial_request.core),
                 dial_request.attempt,
                 Some(line),
             );
         }
-        requester.spied();
-        Two { requester, responder }
+        requester.take_inputs();
+        Pair { requester, responder }
     }
 
-    fn turn_until(&mut self, what: &str, mut is_so: impl FnMut(&mut Two) -> bool) {
-        let begun = self.requester.world.core.instant();
+    fn run_until(&mut self, what: &str, mut is_so: impl FnMut(&mut Pair) -> bool) {
+        let begun = self.requester.world.worker.instant();
         while !is_so(self) {
-            self.requester.turn();
-            self.responder.turn();
-            assert!(self.requester.world.core.instant().since(begun) < LIMIT, "{what}");
+            self.requester.run_once();
+            self.responder.run_once();
+            assert!(self.requester.world.worker.instant().since(begun) < TIMEOUT, "{what}");
         }
     }
 }
 
 #[test]
-fn a_core_sends_requests_to_another_and_receives_its_responses() {
-    let mut two = Two::new();
+fn workers_exchange_requests_and_responses() {
+    let mut two = Pair::new();
     let partition = ring().partition(&key_of(CoreId(0)));
-    two.requester.world.core.begin_turn();
-    let deadline = two.requester.world.core.instant() + Duration::from_secs(2);
+    two.requester.world.worker.refresh_clock();
+    let deadline = two.requester.world.worker.instant() + Duration::from_secs(2);
     let sent: Vec<PeerRequest> = (0..1_000).map(|n| if n % 2 == 0 { merge() } else { fetch_of(CoreId(0)) }).collect();
     let effects = sent.iter().cloned().zip(1..).map(|(request, id)| Effect::PeerRequest {
         to: node_b(),
         partition,
         id: PeerRequestId(id),
-        sender: STAND,
+        sender: SENDER,
         request,
         traffic: Traffic::Request,
         deadline,
     });
-    two.requester.world.core.act(effects);
+    two.requester.world.worker.perform_all(effects);
 
     let mut requests = vec![];
-    two.turn_until("all requests arrive", |two| {
+    two.run_until("all requests arrive", |two| {
         requests.extend(two.responder.take_requests());
         sent.len() <= requests.len()
     });
@@ -144,52 +144,52 @@ fn a_core_sends_requests_to_another_and_receives_its_responses() {
         requests
             .iter()
             .map(|(_, sender, request, _)| (sender, request))
-            .eq(sent.iter().map(|request| (&STAND, request)))
+            .eq(sent.iter().map(|request| (&SENDER, request)))
     );
-    let latest = two.responder.world.core.instant() + Duration::from_secs(2);
+    let latest = two.responder.world.worker.instant() + Duration::from_secs(2);
     assert!(requests.iter().all(|(.., deadline)| *deadline <= latest));
 
     for (at, (ticket, ..)) in requests.iter().enumerate().rev() {
         two.responder.respond(*ticket, if at % 2 == 0 { PeerResponse::Stored } else { PeerResponse::DigestMatch });
     }
     let mut ended = vec![];
-    two.turn_until("all have a response", |two| {
-        ended.extend(two.requester.take_ended());
+    two.run_until("all have a response", |two| {
+        ended.extend(two.requester.take_completions());
         sent.len() <= ended.len()
     });
     ended.sort_by_key(|(id, _)| *id);
     let expected = |id: u64| (id, Ok(if id % 2 == 1 { PeerResponse::Stored } else { PeerResponse::DigestMatch }));
     assert_eq!(ended, (1..=1_000).map(expected).collect::<Vec<_>>());
-    assert!(!two.responder.world.core.is_busy());
+    assert!(!two.responder.world.worker.is_busy());
 }
 
 #[test]
-fn a_peer_that_is_gone_is_told_nothing_and_leaves_nothing() {
-    let mut here = Here::new();
+fn response_to_disconnected_peer_is_discarded() {
+    let mut here = Harness::new();
     let mut peer = here.peer();
     peer.request(1, &fetch_of(CoreId(0)));
     let mut requests = vec![];
-    here.turn_until("the request arrives", |here| {
+    here.run_until("the request arrives", |here| {
         requests = here.take_requests();
         !requests.is_empty()
     });
-    assert!(here.world.core.is_busy());
+    assert!(here.world.worker.is_busy());
     rustix::net::sockopt::set_socket_linger(&peer.socket, Some(Duration::ZERO)).unwrap();
     drop(peer);
-    here.turn_until("it is gone", |here| here.connections.iter().count() == 0);
+    here.run_until("it is gone", |here| here.connections.iter().count() == 0);
     here.respond(requests[0].0, PeerResponse::DigestMatch);
-    assert!(!here.world.core.is_busy() && !here.world.core.replies_are_full(Tenant::PEERS));
+    assert!(!here.world.worker.is_busy() && !here.world.worker.is_response_memory_full(Tenant::PEERS));
 }
 
 #[test]
-fn a_client_may_not_send_peer_requests_and_a_peer_may_not_call() {
-    let mut here = Here::new();
-    let mut client = Peer { socket: here.welcome(Caller::Client(TokenHash::default())), read: BytesMut::new() };
+fn client_and_peer_protocols_do_not_mix() {
+    let mut here = Harness::new();
+    let mut client = Peer { socket: here.accept(Caller::Client(TokenHash::default())), read: BytesMut::new() };
     client.socket.set_nonblocking(true).unwrap();
     client.request(1, &fetch_of(CoreId(0)));
     let mut bytes = vec![0; 1_024];
     let mut read = 0;
-    here.turn_until("it is answered", |_| {
+    here.run_until("it is answered", |_| {
         read = client.socket.read(&mut bytes).unwrap_or(0);
         0 < read
     });
@@ -202,47 +202,47 @@ fn a_client_may_not_send_peer_requests_and_a_peer_may_not_call() {
     peer.say(&out);
     assert!(matches!(peer.response(&mut here), (1, Err(ServerError::Malformed { .. }))));
     peer.request(2, &fetch_of(CoreId(0)));
-    here.turn_until("its stream is sound", |here| !here.take_requests().is_empty());
+    here.run_until("its stream is sound", |here| !here.take_requests().is_empty());
 }
 
 #[test]
-fn a_peer_that_breaks_the_protocol_is_told_why_and_dropped() {
-    let mut here = Here::new();
+fn protocol_violation_closes_peer_connection() {
+    let mut here = Harness::new();
     let mut peer = here.peer();
     peer.say(&[255; 64]);
     assert!(matches!(peer.response(&mut here), (0, Err(ServerError::Malformed { .. }))));
-    here.turn_until("it is closed", |here| here.connections.iter().count() == 0);
+    here.run_until("it is closed", |here| here.connections.iter().count() == 0);
 }
 
 #[test]
-fn what_belongs_to_another_core_is_not_taken() {
-    let mut here = Here::new();
+fn request_for_another_core_is_rejected() {
+    let mut here = Harness::new();
     let mut peer = here.peer();
     peer.request(1, &fetch_of(CoreId(1)));
     let (1, Err(ServerError::Malformed { reason })) = peer.response(&mut here) else { panic!("it was taken") };
     assert!(reason.contains("belongs to core 1"), "{reason}");
-    assert!(here.take_requests().is_empty() && !here.world.core.is_busy());
+    assert!(here.take_requests().is_empty() && !here.world.worker.is_busy());
 }
 
 #[test]
 fn failed_or_stopping_worker_rejects_peer_requests() {
     let get = || Request::Get(Get::new(key_of(CoreId(0))));
-    let mut here = Here::new();
+    let mut here = Harness::new();
     let mut peer = here.peer();
-    let spy = here.world.core.spy.take();
-    here.world.core.on_write_failed(5);
+    let spy = here.world.worker.spy.take();
+    here.world.worker.on_write_failed(5);
     peer.request(1, &merge());
     assert_eq!(peer.response(&mut here), (1, Ok(PeerResponse::Rejected(Rejection::WritesStopped))));
-    here.world.core.spy = spy;
+    here.world.worker.spy = spy;
     peer.request(2, &fetch_of(CoreId(0)));
     peer.request(3, &forward(get()));
     let mut requests = vec![];
-    here.turn_until("reads go on", |here| {
+    here.run_until("reads go on", |here| {
         requests.extend(here.take_requests());
         2 <= requests.len()
     });
 
-    here.world.core.on_core_message(CoreMessage::Stop);
+    here.world.worker.on_message(WorkerMessage::Drain);
     for (id, request) in [(4, fetch_of(CoreId(0))), (5, merge()), (6, forward(get()))] {
         peer.request(id, &request);
         assert_eq!(peer.response(&mut here), (id, Ok(PeerResponse::Rejected(Rejection::Stopping))));
@@ -257,8 +257,8 @@ fn failed_or_stopping_worker_rejects_peer_requests() {
 }
 
 #[test]
-fn large_values_are_refused_to_peers_where_unread_answers_fill_the_memory() {
-    let mut here = Here::new();
+fn full_response_memory_rejects_large_peer_reads() {
+    let mut here = Harness::new();
     let set = |bytes| match large(bytes) {
         PeerRequest::Merge(merge) => PeerResponse::Versions(Some(merge.versions)),
         _ => unreachable!(),
@@ -269,19 +269,19 @@ fn large_values_are_refused_to_peers_where_unread_answers_fill_the_memory() {
     for id in 1..=60 {
         deaf.request(id, &fetch_of(CoreId(0)));
     }
-    here.turn_until("all requests arrive", |here| {
+    here.run_until("all requests arrive", |here| {
         tickets.extend(here.take_requests().into_iter().map(|(ticket, ..)| ticket));
         60 <= tickets.len()
     });
     for ticket in tickets {
         here.respond(ticket, set(1_000_000));
     }
-    assert!(here.world.core.replies_are_full(Tenant::PEERS));
+    assert!(here.world.worker.is_response_memory_full(Tenant::PEERS));
 
     peer.request(1, &fetch_of(CoreId(0)));
     peer.request(2, &fetch_of(CoreId(0)));
     let mut requests = vec![];
-    here.turn_until("requests of another peer arrive all the same", |here| {
+    here.run_until("requests of another peer arrive all the same", |here| {
         requests.extend(here.take_requests());
         2 <= requests.len()
     });
@@ -292,44 +292,42 @@ fn large_values_are_refused_to_peers_where_unread_answers_fill_the_memory() {
 }
 
 #[test]
-fn clients_that_send_slowly_keep_no_peer_waiting_for_room() {
+fn slow_clients_do_not_block_peer_requests() {
     use sloop_wire::message::{Put, WriteMode};
     use sloop_wire::types::Value;
-    let mut here = Here::with_room(100_000);
-    let mut client = here.welcome(Caller::Client(TokenHash::default()));
+    let mut here = Harness::with_request_memory(100_000);
+    let mut client = here.accept(Caller::Client(TokenHash::default()));
     let value = Value::new(vec![0; 90_000]).unwrap();
     let (causality, terms) = (WriteMode::Blind, RequestOptions::default());
     let put = Request::Put(Put { key: key_of(CoreId(0)), value, mode: causality, operation: None, options: terms });
     let mut out = BytesMut::new();
     encode_request(&mut out, CorrelationId(1), &ClientRequest::Single(put)).unwrap();
     client.write_all(&out[..1_000]).unwrap();
-    here.turn_until("it has all room of clients", |here| {
-        here.connections.iter().any(|client| client.has_reservation())
-    });
+    here.run_until("it has all room of clients", |here| here.connections.iter().any(|client| client.has_reservation()));
 
     let mut peer = here.peer();
     let PeerRequest::Merge(merge) = large(90_000) else { unreachable!() };
     peer.request(1, &PeerRequest::Merge(Merge { key: key_of(CoreId(0)), ..merge }));
-    here.turn_until("the request arrives", |here| !here.take_requests().is_empty());
+    here.run_until("the request arrives", |here| !here.take_requests().is_empty());
 }
 
 #[test]
-fn a_peer_is_not_dropped_for_being_silent_but_for_stopping_within_a_frame() {
-    let mut here = Here::new();
+fn peer_times_out_only_within_a_frame() {
+    let mut here = Harness::new();
     let mut peer = here.peer();
     let mut out = BytesMut::new();
-    encode_peer_request(&mut out, CorrelationId(1), STAND, 1_500, &merge()).unwrap();
-    here.turn();
-    let late = |here: &Here, after| {
-        let now = here.world.core.instant() + Duration::from_secs(after);
-        here.connections.iter().any(|peer| peer.is_overdue(now, Duration::from_secs(1), false))
+    encode_peer_request(&mut out, CorrelationId(1), SENDER, 1_500, &merge()).unwrap();
+    here.run_once();
+    let late = |here: &Harness, after| {
+        let now = here.world.worker.instant() + Duration::from_secs(after);
+        here.connections.iter().any(|peer| peer.has_timed_out(now, Duration::from_secs(1), false))
     };
     assert!(!late(&here, 100_000), "requests may be far between");
 
     peer.say(&out[..20]);
-    here.turn_until("it has begun", |here| late(here, 6));
+    here.run_until("it has begun", |here| late(here, 6));
     assert!(!late(&here, 4));
     peer.say(&out[20..]);
-    here.turn_until("the request arrives", |here| !here.take_requests().is_empty());
+    here.run_until("the request arrives", |here| !here.take_requests().is_empty());
     assert!(!late(&here, 100_000));
 }

@@ -66,7 +66,7 @@ impl Peer {
     fn request(&mut self, id: u64, request: &PeerRequest) {
         let mut out = BytesMut::new();
         encode_peer_request(&mut out, CorrelationId(id), SENDER, 1_500, request).unwrap();
-        self.say(&out);
+        self.write(&out);
     }
 
     /// The next response.
@@ -199,7 +199,7 @@ fn client_and_peer_protocols_do_not_mix() {
     let mut peer = here.peer();
     let mut out = BytesMut::new();
     encode_request(&mut out, CorrelationId(1), &ClientRequest::Ping).unwrap();
-    peer.say(&out);
+    peer.write(&out);
     assert!(matches!(peer.response(&mut here), (1, Err(ServerError::Malformed { .. }))));
     peer.request(2, &fetch_of(CoreId(0)));
     here.run_until("its stream is sound", |here| !here.take_requests().is_empty());
@@ -209,7 +209,7 @@ fn client_and_peer_protocols_do_not_mix() {
 fn protocol_violation_closes_peer_connection() {
     let mut here = Harness::new();
     let mut peer = here.peer();
-    peer.say(&[255; 64]);
+    peer.write(&[255; 64]);
     assert!(matches!(peer.response(&mut here), (0, Err(ServerError::Malformed { .. }))));
     here.run_until("it is closed", |here| here.connections.iter().count() == 0);
 }
@@ -324,10 +324,10 @@ fn peer_times_out_only_within_a_frame() {
     };
     assert!(!late(&here, 100_000), "requests may be far between");
 
-    peer.say(&out[..20]);
+    peer.write(&out[..20]);
     here.run_until("it has begun", |here| late(here, 6));
     assert!(!late(&here, 4));
-    peer.say(&out[20..]);
+    peer.write(&out[20..]);
     here.run_until("the request arrives", |here| !here.take_requests().is_empty());
     assert!(!late(&here, 100_000));
 }

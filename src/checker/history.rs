@@ -1,4 +1,4 @@
-//! Requests of clients and their replies, ordered by real time.
+//! The history of a test run: the requests of clients and their responses, in real-time order.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -6,106 +6,112 @@ use std::fmt;
 use sloop_wire::message;
 use sloop_wire::types::{Dot, Key, Value};
 
-/// A point in time. An event with a lower number was over before an event with a higher number began. Events with the
-/// same number have no order. Recorded times are microseconds of one clock.
+/// A point in time, in microseconds on one clock that all clients share. Events with equal timestamps are concurrent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Timestamp(pub u64);
 
 impl Timestamp {
-    /// After all other moments.
+    /// Later than any other timestamp.
     pub const NEVER: Timestamp = Timestamp(u64::MAX);
 }
 
-/// Name of an operation: its client, and its number.
+/// Identifies an operation within a history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct OpId {
-    /// Client that sent the operation.
+    /// The client that sent the operation.
     pub client: u32,
-    /// Number of the operation among those of its client.
+    /// The sequence number of the operation within its client.
     pub number: u32,
 }
 
-/// Shown as `3#17`: client 3, operation 17.
+/// Formats operation 17 of client 3 as `3#17`.
 impl fmt::Display for OpId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}#{}", self.client, self.number)
     }
 }
 
-/// An event of a history. A client records the beginning of an operation before it sends anything, and the end after
-/// the reply. Somebody who sees the whole store records when all copies are equal.
+/// An event in a history. A client records the start of an operation before it sends the request, and the end after it
+/// receives the response, like Jepsen's invocations and completions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
     /// A client is about to send an operation.
     Begin {
-        /// Name of the operation.
+        /// The id of the operation.
         id: OpId,
-        /// Key of the operation.
+        /// The key that it reads or writes.
         key: Key,
-        /// The operation.
+        /// What it does.
         action: Action,
-        /// Quorum of the operation.
+        /// The consistency level that it requests.
         requested: RequestedLevel,
     },
-    /// An operation is over. All tries with the same operation id are one operation, which ends with the last try.
+    /// An operation has completed. All attempts with the same operation id count as one operation, which ends with the
+    /// last attempt.
     End {
-        /// Name of the operation.
+        /// The id of the operation.
         id: OpId,
-        /// Result of the operation.
+        /// Its result.
         outcome: Outcome,
     },
-    /// All copies of all keys are equal: no hint, transfer or request is in flight. From now on, every read shows each
-    /// write that was acknowledged before, or what replaced it.
+    /// All replicas have converged, and no hint, transfer or request is in flight. Every later read must see every
+    /// write that was acknowledged before this point.
     Quiescent,
 }
 
-/// The quorum that an operation asks for.
+/// The consistency level that a request asks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct RequestedLevel {
-    /// R of a read, or W of a write; 0 for the default.
+    /// R for a read or W for a write, or 0 for the cluster's default.
     pub quorum: u8,
-    /// Whether only owners count, and no fallbacks.
+    /// Whether the quorum is strict, so that fallback nodes do not count.
     pub strict: bool,
 }
 
-/// The copies that a reply counts.
+/// The consistency level that a response reports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default, serde::Serialize, serde::Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AchievedLevel {
-    /// Number of copies of the key (N); 0 if the reply does not say, and so promises nothing.
+    /// The replication factor, or 0 if the response does not report it and therefore guarantees nothing.
     pub n: u8,
     /// The R or W that was used.
     pub quorum: u8,
-    /// Owners that have the write, or that responded to the read.
-    pub owners: u8,
-    /// Fallbacks that did so in place of owners.
+    /// The number of replicas that stored the write or answered the read.
+    #[serde(rename = "owners")]
+    pub replicas: u8,
+    /// The number of fallback nodes that stood in for replicas (sloppy quorum).
     #[serde(default)]
     pub fallbacks: u8,
-    /// How stale a read can be, in milliseconds; `None` if the reply does not say.
+    /// The staleness bound of a read in milliseconds, if the response has one.
     #[serde(default, rename = "staleMs", skip_serializing_if = "Option::is_none")]
     pub stale_ms: Option<u32>,
 }
 
 impl From<message::QuorumReport> for AchievedLevel {
     fn from(level: message::QuorumReport) -> AchievedLevel {
-        let message::QuorumReport { n, required: quorum, replicas: owners, fallbacks, staleness_ms: stale_ms, .. } =
-            level;
-        AchievedLevel { n, quorum, owners, fallbacks, stale_ms }
+        AchievedLevel {
+            n: level.n,
+            quorum: level.required,
+            replicas: level.replicas,
+            fallbacks: level.fallbacks,
+            stale_ms: level.staleness_ms,
+        }
     }
 }
 
 impl From<message::RequestOptions> for RequestedLevel {
-    fn from(terms: message::RequestOptions) -> RequestedLevel {
-        RequestedLevel { quorum: terms.quorum, strict: terms.strict }
+    fn from(options: message::RequestOptions) -> RequestedLevel {
+        RequestedLevel { quorum: options.quorum, strict: options.strict }
     }
 }
 
 /// What an operation does.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Writes a value, or deletes the key if the value is `None`.
+    /// A put or a delete.
     Write {
-        /// The value. All writes of a key must have different values: this identifies writes without a reply.
+        /// The value, or `None` for a delete. Values must be unique per key, so that the checker can recognise a write
+        /// that got no response.
         value: Option<Value>,
         /// What the write is meant to replace.
         replaces: Replaces,
@@ -114,77 +120,76 @@ pub enum Action {
     Read,
 }
 
-/// What a write is meant to replace.
+/// The versions that a write intends to replace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Replaces {
-    /// What its coordinator holds: the write has no context.
+    /// Whatever the coordinator currently stores: a blind write.
     Current,
-    /// Nothing: the write asks for a sibling.
+    /// Nothing: the write adds a sibling.
     Nothing,
-    /// What the reply to this operation showed: the write has the context of that reply.
+    /// The versions covered by the causal context in the response to this operation.
     Context(OpId),
 }
 
-/// Result of an operation.
+/// The result of an operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
     /// The write was acknowledged.
     Written {
-        /// Dot of the new version.
+        /// The dot of the new version.
         dot: Dot,
-        /// Versions that the write replaced, according to the reply.
+        /// The versions that the write replaced, according to the response.
         superseded: Vec<Dot>,
-        /// Copies of the write.
+        /// The nodes that stored the write.
         level: AchievedLevel,
-        /// Whether the write may have been tried more than once. A node that remembers the first try may not know what
-        /// that try replaced. Two nodes may also have created a version each, and each version replaced what its node
-        /// held.
+        /// Whether the write may have been attempted more than once, in which case `superseded` may be incomplete: a
+        /// node that deduplicates a retry may not know what the first attempt replaced, and two coordinators may each
+        /// have created a version.
         retried: bool,
     },
-    /// The read was answered.
+    /// The read succeeded.
     Read {
-        /// Versions that the read showed.
+        /// The versions that it returned.
         versions: Vec<ObservedVersion>,
-        /// Whether the read shows tombstones. A request for siblings does, and shows only one node's copy. A GET does
-        /// not.
+        /// Whether the read returns tombstones. A siblings request does, and inspects only one replica. A GET does not.
         tombstones: bool,
-        /// Replicas that responded.
+        /// The nodes that responded.
         level: AchievedLevel,
     },
-    /// The operation was refused with an error that promises that nothing was written.
+    /// The operation failed with an error which guarantees that nothing was written.
     Rejected,
-    /// There was no reply, or one that promises nothing. For the checker of one node, record this only when the write
-    /// can have no effect any more: when the process is dead.
+    /// There was no response, or an error that leaves open whether the write took effect. See also
+    /// [`Mode::SingleNode`](crate::Mode::SingleNode).
     Unknown,
 }
 
-/// A version, as a read showed it.
+/// A version that a read returned.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ObservedVersion {
-    /// Dot of the version.
+    /// The dot that identifies the version.
     pub dot: Dot,
-    /// Value of the version; `None` for a tombstone.
+    /// The value, or `None` for a tombstone.
     pub value: Option<Value>,
 }
 
-/// An operation with its beginning and its end.
+/// An operation, combined from its begin and end events.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Operation {
-    /// Name of the operation.
+    /// The id of the operation.
     pub id: OpId,
     /// What the operation does.
     pub action: Action,
-    /// Quorum of the operation.
+    /// The consistency level that it requested.
     pub requested: RequestedLevel,
     /// When the client was about to send it.
     pub start: Timestamp,
-    /// When it was over; [`Interval::NEVER`] if that was not recorded.
+    /// When it completed, or [`Timestamp::NEVER`] if no end was recorded.
     pub end: Timestamp,
-    /// Result of the operation.
+    /// Its result.
     pub outcome: Outcome,
 }
 
-/// A read with its reply.
+/// A successful read.
 #[derive(Clone, Copy)]
 pub(super) struct Read<'a> {
     pub(super) operation: &'a Operation,
@@ -194,25 +199,25 @@ pub(super) struct Read<'a> {
 }
 
 impl Operation {
-    /// The operation as a read that was answered.
+    /// Returns the operation as a read, if it is one and succeeded.
     pub(super) fn as_read(&self) -> Option<Read<'_>> {
         let Outcome::Read { versions, tombstones, level } = &self.outcome else { return None };
         Some(Read { operation: self, versions, tombstones: *tombstones, level: *level })
     }
 
-    /// Whether this operation is a deletion that explains why the read shows nothing: reads do not show tombstones.
+    /// Returns whether this is a delete that may have taken effect before `read` ended.
     pub(super) fn may_delete_before(&self, read: &Operation) -> bool {
         let is_delete = matches!(self.action, Action::Write { value: None, .. });
         is_delete && self.outcome != Outcome::Rejected && self.start < read.end
     }
 }
 
-/// One line without the key: time, name, action and result.
+/// Formats the times, id, action and result on one line.
 impl fmt::Display for Operation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Operation { id: name, action, requested: asked, start: begun, end: ended, outcome } = self;
-        let ended = if *ended == Timestamp::NEVER { "?".to_owned() } else { ended.0.to_string() };
-        write!(f, "{} to {ended}: {name} {action}{asked}: {outcome}", begun.0)
+        let Operation { id, action, requested, start, end, outcome } = self;
+        let end = if *end == Timestamp::NEVER { "?".to_owned() } else { end.0.to_string() };
+        write!(f, "{} to {end}: {id} {action}{requested}: {outcome}", start.0)
     }
 }
 
@@ -225,8 +230,8 @@ impl fmt::Display for Action {
         }
         match replaces {
             Replaces::Current => Ok(()),
-            Replaces::Nothing => write!(f, " beside all others"),
-            Replaces::Context(name) => write!(f, " with the context of {name}"),
+            Replaces::Nothing => write!(f, " as a sibling"),
+            Replaces::Context(id) => write!(f, " with the context of {id}"),
         }
     }
 }
@@ -234,9 +239,9 @@ impl fmt::Display for Action {
 impl fmt::Display for RequestedLevel {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.quorum > 0 {
-            write!(f, " of {}", self.quorum)?;
+            write!(f, " with a quorum of {}", self.quorum)?;
         }
-        if self.strict { write!(f, " owners only") } else { Ok(()) }
+        if self.strict { write!(f, " (strict)") } else { Ok(()) }
     }
 }
 
@@ -248,28 +253,34 @@ impl fmt::Display for Outcome {
                 if !superseded.is_empty() {
                     write!(f, ", replaced {superseded:?}")?;
                 }
-                write!(f, "{level}{}", if *retried { ", maybe tried again" } else { "" })
+                write!(f, "{level}{}", if *retried { ", possibly retried" } else { "" })
             }
-            Outcome::Read { versions, level, .. } => write!(f, "shows {}{level}", VersionList(versions)),
-            Outcome::Rejected => write!(f, "refused"),
-            Outcome::Unknown => write!(f, "no reply"),
+            Outcome::Read { versions, level, .. } => write!(f, "returned {}{level}", VersionList(versions)),
+            Outcome::Rejected => write!(f, "rejected"),
+            Outcome::Unknown => write!(f, "no response"),
         }
     }
 }
 
 impl fmt::Display for AchievedLevel {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let AchievedLevel { n, quorum, owners, fallbacks, stale_ms } = self;
-        match (n, fallbacks) {
-            (0, _) => return Ok(()),
-            (_, 0) => write!(f, ", {owners} of {n} owners for {quorum}")?,
-            _ => write!(f, ", {owners} of {n} owners and {fallbacks} fallbacks for {quorum}")?,
+        let AchievedLevel { n, quorum, replicas, fallbacks, stale_ms } = *self;
+        if n == 0 {
+            return Ok(());
         }
-        stale_ms.map_or(Ok(()), |stale_ms| write!(f, ", at most {stale_ms} ms stale"))
+        write!(f, ", {replicas} of {n} replicas")?;
+        if fallbacks > 0 {
+            write!(f, " and {fallbacks} fallbacks")?;
+        }
+        write!(f, " for a quorum of {quorum}")?;
+        if let Some(stale_ms) = stale_ms {
+            write!(f, ", at most {stale_ms} ms stale")?;
+        }
+        Ok(())
     }
 }
 
-/// Versions, separated by commas.
+/// Formats versions as a comma-separated list.
 pub(super) struct VersionList<'a>(pub(super) &'a [ObservedVersion]);
 
 impl fmt::Display for VersionList<'_> {
@@ -277,134 +288,135 @@ impl fmt::Display for VersionList<'_> {
         if self.0.is_empty() {
             return write!(f, "nothing");
         }
-        for (at, ObservedVersion { dot, value }) in self.0.iter().enumerate() {
-            let before = if at == 0 { "" } else { ", " };
+        for (i, ObservedVersion { dot, value }) in self.0.iter().enumerate() {
+            let separator = if i == 0 { "" } else { ", " };
             match value {
-                Some(value) => write!(f, "{before}{value:?} ({dot})")?,
-                None => write!(f, "{before}a deletion ({dot})")?,
+                Some(value) => write!(f, "{separator}{value:?} ({dot})")?,
+                None => write!(f, "{separator}a tombstone ({dot})")?,
             }
         }
         Ok(())
     }
 }
 
-/// All operations, by key.
+/// All operations of a test run, grouped by key.
 #[derive(Clone, Debug, Default)]
 pub struct History {
     keys: BTreeMap<Key, Vec<Operation>>,
+    /// The key of each operation, and its index among the operations on that key.
     positions: BTreeMap<OpId, (Key, usize)>,
     values: BTreeSet<(Key, Value)>,
     quiescent_times: Vec<Timestamp>,
     latest: u64,
 }
 
-/// Number of operations with each result.
+/// The number of operations with each outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct OutcomeCounts {
     /// Acknowledged writes.
     pub written: usize,
-    /// Answered reads.
+    /// Successful reads.
     pub read: usize,
-    /// Refused operations.
+    /// Rejected operations.
     pub rejected: usize,
-    /// Operations without a reply that tells their result.
+    /// Operations whose outcome is unknown.
     pub unknown: usize,
 }
 
-/// An impossible event. It means that the recorder is wrong, so the result of a check would be worthless.
+/// An event that contradicts the history so far. It indicates a bug in the recorder, which would invalidate any check.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidEvent {
-    /// Two operations have the same name.
+    /// Two operations have the same id.
     #[error("{0} begins a second time")]
     DuplicateBegin(OpId),
     /// Two writes of a key have the same value, so the value does not identify the write.
     #[error("{0} writes the value {1:?}, which was already written to {2}")]
     DuplicateValue(OpId, Value, Key),
     /// A write has the context of an operation that did not return one.
-    #[error("{0} has the context of {1}, which returned none of key {2}")]
+    #[error("{0} has the context of {1}, which returned no context for key {2}")]
     MissingContext(OpId, OpId, Key),
-    /// The end of an operation comes before its beginning, or has none.
+    /// An operation ends before it begins, or never began.
     #[error("{0} ends before it begins")]
     EndBeforeBegin(OpId),
-    /// An operation has two ends.
+    /// An operation ends twice.
     #[error("{0} ends a second time")]
     DuplicateEnd(OpId),
     /// A read ends as a write, or a write ends as a read.
-    #[error("{0} has a wrong end: a write ends with `written`, a read with `shown`")]
+    #[error("{0} has the wrong kind of end: a write ends with `written`, a read with `shown`")]
     MismatchedEnd(OpId),
 }
 
 impl History {
-    /// Appends the next event.
+    /// Appends an event that happened after all events so far.
     ///
     /// # Panics
-    /// If the event is [`InvalidEvent`].
+    /// Panics if the event is an [`InvalidEvent`].
     pub fn record(&mut self, event: Event) {
         let next = Timestamp(self.latest + 1);
         self.record_at(next, event).unwrap_or_else(|error| panic!("{error}"));
     }
 
-    /// Adds an event at this moment. Moments may come in any order, but each operation must begin before it ends.
+    /// Adds an event with a timestamp. Events may arrive out of order, as long as each operation begins before it ends.
     ///
     /// # Errors
-    /// [`InvalidEvent`]. The event was not added.
-    pub fn record_at(&mut self, at: Timestamp, event: Event) -> Result<(), InvalidEvent> {
+    /// Returns [`InvalidEvent`], without adding the event, if it contradicts the history so far.
+    pub fn record_at(&mut self, time: Timestamp, event: Event) -> Result<(), InvalidEvent> {
         match event {
-            Event::Begin { id: name, key, action, requested: asked } => self.begin(at, name, key, action, asked)?,
-            Event::End { id: name, outcome } => self.end(at, name, outcome)?,
-            Event::Quiescent => self.quiescent_times.push(at),
+            Event::Begin { id, key, action, requested } => self.begin(time, id, key, action, requested)?,
+            Event::End { id, outcome } => self.end(time, id, outcome)?,
+            Event::Quiescent => self.quiescent_times.push(time),
         }
-        self.latest = self.latest.max(at.0);
+        self.latest = self.latest.max(time.0);
         Ok(())
     }
 
     fn begin(
         &mut self,
-        at: Timestamp,
-        name: OpId,
+        time: Timestamp,
+        id: OpId,
         key: Key,
         action: Action,
-        asked: RequestedLevel,
+        requested: RequestedLevel,
     ) -> Result<(), InvalidEvent> {
-        if self.positions.contains_key(&name) {
-            return Err(InvalidEvent::DuplicateBegin(name));
+        if self.positions.contains_key(&id) {
+            return Err(InvalidEvent::DuplicateBegin(id));
         }
-        if let Action::Write { replaces: Replaces::Context(shown), .. } = &action
-            && !self.has_context(*shown, &key)
+        if let Action::Write { replaces: Replaces::Context(source), .. } = &action
+            && !self.has_context(*source, &key)
         {
-            return Err(InvalidEvent::MissingContext(name, *shown, key));
+            return Err(InvalidEvent::MissingContext(id, *source, key));
         }
         if let Action::Write { value: Some(value), .. } = &action
             && !self.values.insert((key.clone(), value.clone()))
         {
-            return Err(InvalidEvent::DuplicateValue(name, value.clone(), key));
+            return Err(InvalidEvent::DuplicateValue(id, value.clone(), key));
         }
         let operations = self.keys.entry(key.clone()).or_default();
-        self.positions.insert(name, (key, operations.len()));
+        self.positions.insert(id, (key, operations.len()));
         let outcome = Outcome::Unknown;
-        operations.push(Operation { id: name, action, requested: asked, start: at, end: Timestamp::NEVER, outcome });
+        operations.push(Operation { id, action, requested, start: time, end: Timestamp::NEVER, outcome });
         Ok(())
     }
 
-    /// Whether an operation was answered with a context of this key.
-    fn has_context(&self, name: OpId, key: &Key) -> bool {
-        let place = self.positions.get(&name).filter(|(of, _)| of == key);
-        let outcome = place.map(|(_, at)| &self.operations(key)[*at].outcome);
-        matches!(outcome, Some(Outcome::Read { .. } | Outcome::Written { .. }))
+    /// Returns whether the response to the operation `id` included a context for `key`.
+    fn has_context(&self, id: OpId, key: &Key) -> bool {
+        let Some((actual_key, index)) = self.positions.get(&id) else { return false };
+        actual_key == key
+            && matches!(self.operations(key)[*index].outcome, Outcome::Read { .. } | Outcome::Written { .. })
     }
 
-    fn end(&mut self, at: Timestamp, name: OpId, outcome: Outcome) -> Result<(), InvalidEvent> {
-        let Some((key, place)) = self.positions.get(&name) else { return Err(InvalidEvent::EndBeforeBegin(name)) };
-        let operation = &mut self.keys.get_mut(key).expect("begun under this key")[*place];
+    fn end(&mut self, time: Timestamp, id: OpId, outcome: Outcome) -> Result<(), InvalidEvent> {
+        let Some((key, index)) = self.positions.get(&id) else { return Err(InvalidEvent::EndBeforeBegin(id)) };
+        let operation = &mut self.keys.get_mut(key).expect("`positions` refers to recorded operations")[*index];
         match (&operation.action, &outcome) {
-            _ if operation.end != Timestamp::NEVER => return Err(InvalidEvent::DuplicateEnd(name)),
-            _ if at < operation.start => return Err(InvalidEvent::EndBeforeBegin(name)),
+            _ if operation.end != Timestamp::NEVER => return Err(InvalidEvent::DuplicateEnd(id)),
+            _ if time < operation.start => return Err(InvalidEvent::EndBeforeBegin(id)),
             (Action::Read, Outcome::Written { .. }) | (Action::Write { .. }, Outcome::Read { .. }) => {
-                return Err(InvalidEvent::MismatchedEnd(name));
+                return Err(InvalidEvent::MismatchedEnd(id));
             }
             _ => {}
         }
-        operation.end = at;
+        operation.end = time;
         operation.outcome = outcome;
         Ok(())
     }
@@ -419,27 +431,28 @@ impl History {
         self.keys.get(key).map_or(&[], |operations| &operations[..])
     }
 
-    /// Returns the moments at which all copies were equal, in the order in which they were recorded.
+    /// Returns the times of all [`Event::Quiescent`] events, in the order in which they were recorded.
     pub fn quiescent_times(&self) -> &[Timestamp] {
         &self.quiescent_times
     }
 
-    /// Returns the number of operations with each result.
+    /// Counts the operations by outcome.
     pub fn outcomes(&self) -> OutcomeCounts {
-        self.keys.values().flatten().fold(OutcomeCounts::default(), |mut counts, operation| {
-            *match operation.outcome {
-                Outcome::Written { .. } => &mut counts.written,
-                Outcome::Read { .. } => &mut counts.read,
-                Outcome::Rejected => &mut counts.rejected,
-                Outcome::Unknown => &mut counts.unknown,
-            } += 1;
-            counts
-        })
+        let mut counts = OutcomeCounts::default();
+        for operation in self.keys.values().flatten() {
+            match operation.outcome {
+                Outcome::Written { .. } => counts.written += 1,
+                Outcome::Read { .. } => counts.read += 1,
+                Outcome::Rejected => counts.rejected += 1,
+                Outcome::Unknown => counts.unknown += 1,
+            }
+        }
+        counts
     }
 
-    /// Returns the number of all operations, and that of acknowledged writes.
+    /// Returns the total number of operations and the number of acknowledged writes.
     pub fn totals(&self) -> (usize, usize) {
-        let OutcomeCounts { written, read: shown, rejected: refused, unknown } = self.outcomes();
-        (written + shown + refused + unknown, written)
+        let OutcomeCounts { written, read, rejected, unknown } = self.outcomes();
+        (written + read + rejected + unknown, written)
     }
 }

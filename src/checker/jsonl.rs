@@ -1,11 +1,8 @@
-//! Encodes histories as files: each line is a JSON object with one event (docs/HISTORY.md).
-//!
-//! This code reads and writes no files itself. Its callers open them.
+//! The history file format: JSON Lines, with a header followed by one event per line (docs/HISTORY.md).
 
 #[cfg(test)]
 mod tests;
 
-use std::fmt::Write as _;
 use std::io::BufRead;
 
 use serde::{Deserialize, Serialize};
@@ -16,49 +13,49 @@ use super::history::{
     Timestamp,
 };
 
-/// Version of the format. Only this one is written and read.
+/// The version of the file format. No other version can be read.
 pub const FORMAT: u32 = 1;
 
-/// Longest line in bytes: a read that shows many siblings.
+/// Maximum length of a line in bytes, which leaves room for a read that returns many siblings.
 const MAX_LINE_BYTES: usize = 16 * 1024 * 1024;
 
-/// A history that cannot be read.
+/// A history file that cannot be read, and the location of the problem.
 #[derive(Debug, thiserror::Error)]
 #[error("{name}:{line}: {error}")]
 pub struct FileError {
-    /// Name of the file, as the caller gave it.
+    /// The name of the file, as passed to [`read`].
     pub name: String,
-    /// Number of the line, from 1.
+    /// The line number, starting at 1.
     pub line: u64,
-    /// What is wrong with the line.
+    /// The problem.
     pub error: ParseError,
 }
 
-/// What is wrong with a line.
+/// The reason why a line cannot be parsed.
 #[derive(Debug, thiserror::Error)]
 pub enum ParseError {
     /// The file cannot be read.
     #[error(transparent)]
     Io(#[from] std::io::Error),
-    /// The file is no history.
+    /// The file does not start with the header of a history.
     #[error("the first line must be {}", header())]
     MissingHeader,
-    /// The file has another format.
+    /// The header has an unsupported format version.
     #[error("the file has format {0}, but this sloop reads format {FORMAT}")]
     UnsupportedFormat(u32),
     /// The line is too long.
-    #[error("a line has at most {MAX_LINE_BYTES} bytes")]
+    #[error("the line is longer than {MAX_LINE_BYTES} bytes")]
     LineTooLong,
-    /// The line is no JSON object, or has unknown fields.
+    /// The line is not a JSON object, or has unknown fields.
     #[error("not an event: {0}")]
     Syntax(#[from] serde_json::Error),
-    /// The fields of the line do not fit together.
+    /// The line has an invalid combination of fields.
     #[error("expected {0}")]
     Expected(&'static str),
     /// A key or value has an invalid length.
     #[error(transparent)]
     Length(#[from] LengthError),
-    /// The event is impossible after those before it.
+    /// The event contradicts earlier events.
     #[error(transparent)]
     InvalidEvent(#[from] InvalidEvent),
 }
@@ -76,7 +73,7 @@ enum HistoryJson {
     History,
 }
 
-/// All fields that a line may have. `decode_begin` and `outcome` check which of them fit together.
+/// All fields that a line may have. [`decode_begin`] and [`decode_outcome`] check which combinations are valid.
 #[derive(Serialize, Deserialize, Default)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
 struct EventJson {
@@ -158,33 +155,34 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
-/// Returns the first line of a file, without the line feed.
+/// Returns the first line of a history file, without the line feed.
 pub fn header() -> String {
     encode(&HeaderJson { sloop: HistoryJson::History, format: FORMAT })
 }
 
 /// Encodes an event as a line, without the line feed.
-pub fn encode_event(at: Timestamp, event: &Event) -> String {
+pub fn encode_event(time: Timestamp, event: &Event) -> String {
     let mut json = match event {
-        Event::Begin { id: name, key, action, requested: asked } => begin_json(*name, key, action, *asked),
-        Event::End { id: name, outcome } => EventJson { op: Some((name.client, name.number)), ..end_json(outcome) },
+        Event::Begin { id, key, action, requested } => begin_json(*id, key, action, *requested),
+        Event::End { id, outcome } => EventJson { op: Some((id.client, id.number)), ..end_json(outcome) },
         Event::Quiescent => EventJson { rest: true, ..EventJson::default() },
     };
-    json.at = Some(at.0);
+    json.at = Some(time.0);
     encode(&json)
 }
 
-fn begin_json(name: OpId, key: &Key, action: &Action, asked: RequestedLevel) -> EventJson {
+fn begin_json(id: OpId, key: &Key, action: &Action, requested: RequestedLevel) -> EventJson {
     let (key, key_hex) = text_or_hex(key.as_bytes());
-    let op = Some((name.client, name.number));
-    let json = EventJson { op, key, key_hex, quorum: asked.quorum, strict: asked.strict, ..EventJson::default() };
+    let op = Some((id.client, id.number));
+    let json =
+        EventJson { op, key, key_hex, quorum: requested.quorum, strict: requested.strict, ..EventJson::default() };
     match action {
         Action::Read => EventJson { begin: Some(BeginJson::Read), ..json },
         Action::Write { value, replaces } => {
             let replaces = Some(match replaces {
                 Replaces::Current => ReplacesJson::Held,
                 Replaces::Nothing => ReplacesJson::Nothing,
-                Replaces::Context(name) => ReplacesJson::Shown(name.client, name.number),
+                Replaces::Context(id) => ReplacesJson::Shown(id.client, id.number),
             });
             let begin = Some(if value.is_some() { BeginJson::Put } else { BeginJson::Delete });
             let (value, value_hex) = value.as_ref().map_or((None, None), |value| text_or_hex(value.as_bytes()));
@@ -216,57 +214,46 @@ fn end_json(outcome: &Outcome) -> EventJson {
     }
 }
 
-fn version_json(shown: &ObservedVersion) -> VersionJson {
-    let (value, value_hex) = shown.value.as_ref().map_or((None, None), |value| text_or_hex(value.as_bytes()));
-    VersionJson { dot: shown.dot.to_string(), value, value_hex, deleted: shown.value.is_none() }
+fn version_json(version: &ObservedVersion) -> VersionJson {
+    let (value, value_hex) = version.value.as_ref().map_or((None, None), |value| text_or_hex(value.as_bytes()));
+    VersionJson { dot: version.dot.to_string(), value, value_hex, deleted: version.value.is_none() }
 }
 
 fn encode(line: &impl Serialize) -> String {
-    serde_json::to_string(line).expect("names are text and numbers are whole")
+    serde_json::to_string(line).expect("events contain only strings and integers")
 }
 
 /// Returns the bytes as text if they are UTF-8, and otherwise as hexadecimal digits.
 fn text_or_hex(bytes: &[u8]) -> (Option<String>, Option<String>) {
     match std::str::from_utf8(bytes) {
         Ok(text) => (Some(text.to_owned()), None),
-        Err(_) => (None, Some(hex(bytes))),
+        Err(_) => (None, Some(hex::encode(bytes))),
     }
 }
 
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().fold(String::new(), |mut digits, byte| {
-        // Writing to a string does not fail.
-        let _ = write!(digits, "{byte:02x}");
-        digits
-    })
-}
-
-/// Reads a whole history. Errors contain `name`. An incomplete last line is ignored, because the recorder may have been
-/// killed while it wrote this line.
+/// Reads a complete history, using `name` in error messages. An incomplete last line is ignored, because the recorder
+/// may have been killed while writing it.
 ///
 /// # Errors
-/// [`FileError`] for the first wrong line.
+/// Returns a [`FileError`] for the first line that is invalid or cannot be read.
 pub fn read(name: &str, mut from: impl BufRead) -> Result<History, FileError> {
-    let (mut history, mut number, mut bytes) = (History::default(), 0, vec![]);
-    loop {
-        number += 1;
+    let mut history = History::default();
+    let mut bytes = vec![];
+    for line in 1.. {
         bytes.clear();
-        let wrong = match next_line(&mut from, &mut bytes) {
-            Ok(0) if number == 1 => ParseError::MissingHeader,
-            Ok(0) => return Ok(history),
-            Ok(_) if number == 1 => match check_header(&bytes) {
-                Ok(()) => continue,
-                Err(wrong) => wrong,
-            },
-            Ok(_) => match record_line(&mut history, &bytes) {
-                Ok(()) => continue,
-                Err(ParseError::Syntax(_)) if !bytes.ends_with(b"\n") => return Ok(history),
-                Err(wrong) => wrong,
-            },
-            Err(wrong) => wrong,
+        let result = match next_line(&mut from, &mut bytes) {
+            Ok(_) if line == 1 => check_header(&bytes),
+            Ok(0) => break,
+            Ok(_) => record_line(&mut history, &bytes),
+            Err(error) => Err(error),
         };
-        return Err(FileError { name: name.to_owned(), line: number, error: wrong });
+        match result {
+            Ok(()) => {}
+            Err(ParseError::Syntax(_)) if !bytes.ends_with(b"\n") => break,
+            Err(error) => return Err(FileError { name: name.to_owned(), line, error }),
+        }
     }
+    Ok(history)
 }
 
 fn next_line(from: &mut impl BufRead, bytes: &mut Vec<u8>) -> Result<usize, ParseError> {
@@ -275,38 +262,39 @@ fn next_line(from: &mut impl BufRead, bytes: &mut Vec<u8>) -> Result<usize, Pars
 }
 
 fn check_header(line: &[u8]) -> Result<(), ParseError> {
-    let head: HeaderJson = serde_json::from_slice(line).map_err(|_| ParseError::MissingHeader)?;
-    if head.format == FORMAT { Ok(()) } else { Err(ParseError::UnsupportedFormat(head.format)) }
+    let header: HeaderJson = serde_json::from_slice(line).map_err(|_| ParseError::MissingHeader)?;
+    if header.format == FORMAT { Ok(()) } else { Err(ParseError::UnsupportedFormat(header.format)) }
 }
 
 fn record_line(history: &mut History, line: &[u8]) -> Result<(), ParseError> {
-    let (at, event) = decode_event(line)?;
-    Ok(history.record_at(at, event)?)
+    let (time, event) = decode_event(line)?;
+    Ok(history.record_at(time, event)?)
 }
 
-/// Decodes any line except the first.
+/// Decodes any line other than the header.
 ///
 /// # Errors
-/// Any [`Wrong`].
+/// Returns a [`ParseError`] if the line is not a valid event.
 pub fn decode_event(line: &[u8]) -> Result<(Timestamp, Event), ParseError> {
     let json: EventJson = serde_json::from_slice(line)?;
-    let at = Timestamp(json.at.ok_or(ParseError::Expected("`at`, the time in microseconds"))?);
-    let name = json.op.map(|(client, number)| OpId { client, number });
-    let event = match (json.begin, json.end, json.rest, name) {
-        (Some(begin), None, false, Some(name)) => decode_begin(name, begin, json)?,
-        (None, Some(end), false, Some(name)) => Event::End { id: name, outcome: decode_outcome(end, json)? },
+    let time = Timestamp(json.at.ok_or(ParseError::Expected("`at`, the time in microseconds"))?);
+    let id = json.op.map(|(client, number)| OpId { client, number });
+    let event = match (json.begin, json.end, json.rest, id) {
+        (Some(begin), None, false, Some(id)) => decode_begin(id, begin, json)?,
+        (None, Some(end), false, Some(id)) => Event::End { id, outcome: decode_outcome(end, json)? },
         (None, None, true, None) => Event::Quiescent,
         _ => return Err(ParseError::Expected("`op` with either `begin` or `end`, or `rest`")),
     };
-    Ok((at, event))
+    Ok((time, event))
 }
 
-fn decode_begin(name: OpId, begin: BeginJson, json: EventJson) -> Result<Event, ParseError> {
-    let asked = RequestedLevel { quorum: json.quorum, strict: json.strict };
+fn decode_begin(id: OpId, begin: BeginJson, json: EventJson) -> Result<Event, ParseError> {
+    let requested = RequestedLevel { quorum: json.quorum, strict: json.strict };
     let key = decode_bytes(json.key, json.key_hex, "one of `key` and `keyHex`")?;
-    let is_ended = json.dot.is_some() || json.superseded.is_some() || json.versions.is_some() || json.level.is_some();
-    if is_ended || json.retried || json.tombstones {
-        return Err(ParseError::Expected("at its beginning nothing of an operation's end"));
+    let has_end_fields =
+        json.dot.is_some() || json.superseded.is_some() || json.versions.is_some() || json.level.is_some();
+    if has_end_fields || json.retried || json.tombstones {
+        return Err(ParseError::Expected("no response fields in a `begin` event"));
     }
     let replaces = json.replaces.map(|replaces| match replaces {
         ReplacesJson::Held => Replaces::Current,
@@ -327,20 +315,22 @@ fn decode_begin(name: OpId, begin: BeginJson, json: EventJson) -> Result<Event, 
         (BeginJson::Delete, Some(_)) if has_value => return Err(ParseError::Expected("a delete without a value")),
         (BeginJson::Delete, Some(replaces)) => Action::Write { value: None, replaces },
     };
-    Ok(Event::Begin { id: name, key: Key::new(key)?, action, requested: asked })
+    Ok(Event::Begin { id, key: Key::new(key)?, action, requested })
 }
 
 fn decode_outcome(end: EndJson, json: EventJson) -> Result<Outcome, ParseError> {
-    let is_begun = json.key.is_some() || json.key_hex.is_some() || json.value.is_some() || json.value_hex.is_some();
-    if is_begun || json.replaces.is_some() || json.quorum != 0 || json.strict {
-        return Err(ParseError::Expected("at its end nothing of an operation's beginning"));
+    let has_begin_fields =
+        json.key.is_some() || json.key_hex.is_some() || json.value.is_some() || json.value_hex.is_some();
+    if has_begin_fields || json.replaces.is_some() || json.quorum != 0 || json.strict {
+        return Err(ParseError::Expected("no request fields in an `end` event"));
     }
-    let (level, retried) = (json.level.unwrap_or_default(), json.retried);
+    let level = json.level.unwrap_or_default();
+    let retried = json.retried;
     match (end, json.dot, json.superseded, json.versions) {
-        (EndJson::Written, Some(name), superseded, None) if !json.tombstones => {
+        (EndJson::Written, Some(text), superseded, None) if !json.tombstones => {
             let superseded =
-                superseded.unwrap_or_default().iter().map(|name| parse_dot(name)).collect::<Result<_, _>>()?;
-            Ok(Outcome::Written { dot: parse_dot(&name)?, superseded, level, retried })
+                superseded.unwrap_or_default().iter().map(|text| parse_dot(text)).collect::<Result<_, _>>()?;
+            Ok(Outcome::Written { dot: parse_dot(&text)?, superseded, level, retried })
         }
         (EndJson::Written, ..) => Err(ParseError::Expected("`dot`, and neither `versions` nor `tombstones`")),
         (EndJson::Shown, None, None, Some(versions)) if !retried => {
@@ -351,7 +341,7 @@ fn decode_outcome(end: EndJson, json: EventJson) -> Result<Outcome, ParseError> 
         (EndJson::Refused | EndJson::Unknown, None, None, None) if !retried && level == AchievedLevel::default() => {
             Ok(if end == EndJson::Refused { Outcome::Rejected } else { Outcome::Unknown })
         }
-        (EndJson::Refused | EndJson::Unknown, ..) => Err(ParseError::Expected("nothing of a reply")),
+        (EndJson::Refused | EndJson::Unknown, ..) => Err(ParseError::Expected("no response fields")),
     }
 }
 
@@ -371,31 +361,26 @@ fn decode_version(version: VersionJson) -> Result<ObservedVersion, ParseError> {
     })
 }
 
-const EXPECTED_VERSION: &str = "of a version one of `value`, `valueHex` and `deleted`";
+const EXPECTED_VERSION: &str = "a version with one of `value`, `valueHex` and `deleted`";
 
-/// Decodes a dot: up to sixteen hexadecimal digits of the actor, a colon, and the counter.
+/// Parses a dot: the actor as up to 16 hexadecimal digits, a colon, and the counter.
 fn parse_dot(text: &str) -> Result<Dot, ParseError> {
-    let wrong = || ParseError::Expected("a name of a version: 1 to 16 hexadecimal digits, a colon, a number");
-    let (actor, counter) = text.split_once(':').ok_or_else(wrong)?;
-    let is_plain = |digits: &str, is: fn(&char) -> bool| !digits.is_empty() && digits.chars().all(|digit| is(&digit));
-    if !is_plain(actor, |digit| digit.is_ascii_hexdigit()) || !is_plain(counter, char::is_ascii_digit) {
-        return Err(wrong());
+    let invalid = || ParseError::Expected("a version id: 1 to 16 hexadecimal digits, a colon, a number");
+    let (actor, counter) = text.split_once(':').ok_or_else(invalid)?;
+    // The integer parsers would accept a leading plus sign.
+    if text.contains('+') {
+        return Err(invalid());
     }
-    let actor = u64::from_str_radix(actor, 16).map_err(|_| wrong())?;
-    Ok(Dot { actor: ActorId(actor), counter: counter.parse().map_err(|_| wrong())? })
+    let actor = u64::from_str_radix(actor, 16).map_err(|_| invalid())?;
+    Ok(Dot { actor: ActorId(actor), counter: counter.parse().map_err(|_| invalid())? })
 }
 
 fn decode_bytes(text: Option<String>, digits: Option<String>, expected: &'static str) -> Result<Vec<u8>, ParseError> {
     match (text, digits) {
         (Some(text), None) => Ok(text.into_bytes()),
-        (None, Some(digits)) => unhex(&digits).ok_or(ParseError::Expected("an even number of hexadecimal digits")),
+        (None, Some(digits)) => {
+            hex::decode(digits).map_err(|_| ParseError::Expected("an even number of hexadecimal digits"))
+        }
         _ => Err(ParseError::Expected(expected)),
     }
-}
-
-fn unhex(digits: &str) -> Option<Vec<u8>> {
-    let (pairs, rest) = digits.as_bytes().as_chunks::<2>();
-    let value = |digit: u8| char::from(digit).to_digit(16);
-    let byte = |[high, low]: &[u8; 2]| u8::try_from(value(*high)? * 16 + value(*low)?).ok();
-    if rest.is_empty() { pairs.iter().map(byte).collect() } else { None }
 }

@@ -1,22 +1,19 @@
-//! Checks histories of operations against the promises of docs/PROMISES.md. Pure code, which the tests, the load
-//! generator and the command line share.
+//! A Jepsen-style checker that verifies recorded histories against the guarantees in docs/PROMISES.md.
 //!
-//! A history has what clients asked and what one or more nodes replied. The nodes may have been killed at any moment.
-//! The checkers verify three things:
-//! - Every acknowledged write is there, unless another write was allowed to replace it.
-//! - Deleted data stays deleted.
-//! - Nothing is there that nobody wrote.
+//! A [`History`] records the requests of clients and the responses of one or more nodes, which may crash at any time.
+//! [`check`] verifies that:
+//! - no acknowledged write is lost, unless another write was allowed to replace it;
+//! - deleted and overwritten data does not come back;
+//! - reads return only what a client wrote.
 //!
-//! There are two checkers. The one for clusters ([`cluster`]) accepts every history. The one for a single node
-//! ([`judge`](mod@judge)) finds more errors, because all readers of a single node see the same writes.
+//! [`jsonl`] is the file format. The crate does no I/O of its own.
 
 pub mod history;
-pub mod judge;
 pub mod consistency;
 pub mod jsonl;
 
+pub use consistency::{Mode, Violation, ViolationKind, check};
 pub use history::{
     AchievedLevel, Action, Event, History, InvalidEvent, ObservedVersion, OpId, Outcome, Replaces, RequestedLevel,
     Timestamp,
 };
-pub use judge::{Violation, judge};

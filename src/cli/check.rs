@@ -5,9 +5,8 @@ use std::io::{self, BufRead, BufReader};
 
 use argh::{CommandInfo, EarlyExit, FromArgs, SubCommand};
 use serde_json::{Value as Json, json};
-use sloop_checker::consistency::{Violation, check};
 use sloop_checker::history::OutcomeCounts;
-use sloop_checker::{History, jsonl};
+use sloop_checker::{History, Mode, Violation, jsonl};
 
 use super::command::{CliError, CommandOutput};
 
@@ -50,7 +49,7 @@ impl Check {
     /// Reads the history, checks it, and prints the violations. Fails if a promise was broken.
     pub(super) fn run(self) -> Result<CommandOutput, CliError> {
         let history = self.read()?;
-        let violations = check(&history);
+        let violations = sloop_checker::check(&history, Mode::Cluster);
         let mut output = CommandOutput::default();
         if self.0.json {
             output.line(&as_json(&history, &violations).to_string());

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use sloop_checker::consistency::{Violation, check};
+use sloop_checker::consistency::{Mode, Violation, check};
 use sloop_checker::{Event, History, Replaces, Timestamp, jsonl};
 use sloop_client::{Key, Value, WriteMode};
 use sloop_loadgen::now;
@@ -359,7 +359,7 @@ impl HistoryRecorder {
 
     /// Checks the record. Returns all violations.
     pub fn check(&self) -> Vec<Violation> {
-        check(&self.history)
+        check(&self.history, Mode::Cluster)
     }
 
     /// The recorded requests and responses.

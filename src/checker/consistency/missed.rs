@@ -1,209 +1,209 @@
 //! Finds the writes that reads miss, without comparing every read with every write.
 //!
-//! If a later write may have replaced an earlier one, everything that explains the later one also explains the earlier
-//! one. So only writes without such a later write need a check. They are the *frontier*, which stays small in a long
-//! history.
+//! If a later write may have replaced an earlier one, whatever explains the absence of the later write also explains
+//! the absence of the earlier one: the earlier write is *covered*. Only uncovered writes have to be checked. They form
+//! the *frontier*, which stays small even in a long history.
 //!
-//! A write of the frontier is explained by a version that the read shows, or by a deletion. The search goes from the
-//! write to those that may have replaced it. Few of these do not count themselves.
+//! For each write on the frontier, a graph search follows the "may have been replaced by" edges until it reaches a
+//! version that the read returned, or a delete. The search is short, because most of the writes that it can reach are
+//! still in flight.
 
 use std::collections::{BTreeSet, BinaryHeap};
+use std::mem;
 
-use super::{AchievedLevel, KeyChecker, ViolationKind, Write, meets, proven_until};
-use crate::history::{Operation, Read, Timestamp, VersionList};
+use super::{KeyChecker, Mode, ViolationKind, Write, fresh_until};
+use crate::history::{Read, Timestamp, VersionList};
 
-/// Largest number of other operations in a violation.
-const OTHERS_MAX: usize = 6;
+/// Maximum number of related operations in a violation.
+const MAX_RELATED: usize = 6;
 
-/// What each write may have replaced, and what may have replaced it.
-struct Replacements {
+/// The "may have replaced" relation between writes. Edges that involve all indeterminate writes, or all writes, are
+/// implicit.
+struct ReplacementGraph {
     /// For each write, the writes that it may have replaced.
     replaced: Vec<Vec<usize>>,
     /// For each write, the writes that may have replaced it.
     replacers: Vec<Vec<usize>>,
-    /// Whether each write may have replaced a vague one. A vague write may have had more effects than its reply says.
-    of_vague: Vec<bool>,
-    /// The writes that may have replaced a vague one.
-    replacers_of_vague: Vec<usize>,
-    /// The writes that may have replaced any other.
-    of_all: Vec<usize>,
-    /// The vague writes.
-    vague: Vec<usize>,
+    /// The writes that replaced a dot which appears in no response, and so may have replaced any indeterminate write.
+    replacers_of_indeterminate: BTreeSet<usize>,
+    /// The writes that may have replaced any other write.
+    replacers_of_any: Vec<usize>,
+    indeterminate: Vec<usize>,
 }
 
-impl Replacements {
-    fn of(case: &KeyChecker<'_>) -> Replacements {
-        let writes = &case.writes;
-        let at_all = |is: fn(&Write<'_>) -> bool| (0..writes.len()).filter(|at| is(&writes[*at])).collect();
-        let mut replacements = Replacements {
-            replaced: vec![vec![]; writes.len()],
-            replacers: vec![vec![]; writes.len()],
-            of_vague: vec![false; writes.len()],
-            replacers_of_vague: vec![],
-            of_all: at_all(|write| write.may_be_all()),
-            vague: at_all(|write| write.is_vague),
+impl ReplacementGraph {
+    fn new(checker: &KeyChecker<'_>) -> ReplacementGraph {
+        let mut graph = ReplacementGraph {
+            replaced: vec![vec![]; checker.writes.len()],
+            replacers: vec![vec![]; checker.writes.len()],
+            replacers_of_indeterminate: BTreeSet::new(),
+            replacers_of_any: checker.writes_where(Write::may_replace_any).collect(),
+            indeterminate: checker.writes_where(|write| write.is_indeterminate).collect(),
         };
-        for (at, write) in writes.iter().enumerate() {
-            for dot in write.replaced.union(&write.maybe) {
-                match case.dots.get(dot) {
-                    Some(other) if *other == at => {}
-                    Some(other) => {
-                        replacements.replaced[at].push(*other);
-                        replacements.replacers[*other].push(at);
-                    }
-                    // No reply has named this dot.
-                    None => replacements.of_vague[at] = true,
+        for (i, write) in checker.writes.iter().enumerate() {
+            for dot in write.replaced.union(&write.maybe_replaced) {
+                if let Some(&other) = checker.write_by_dot.get(dot) {
+                    graph.add_edge(i, other);
+                } else {
+                    graph.replacers_of_indeterminate.insert(i);
+                }
+            }
+            if checker.mode == Mode::SingleNode {
+                for other in checker.implicitly_replaced(i) {
+                    graph.add_edge(i, other);
                 }
             }
         }
-        replacements.replacers_of_vague = (0..writes.len()).filter(|at| replacements.of_vague[*at]).collect();
-        replacements
+        graph
+    }
+
+    fn add_edge(&mut self, replacer: usize, replaced: usize) {
+        if replacer != replaced {
+            self.replaced[replacer].push(replaced);
+            self.replacers[replaced].push(replacer);
+        }
     }
 }
 
-/// Checks the reads of one level in order. Keeps track of the writes that count for them.
-struct Pass<'a> {
-    case: &'a KeyChecker<'a>,
-    replacements: &'a Replacements,
-    counted: Vec<bool>,
-    frontier: Vec<usize>,
-    /// Writes that a write of the frontier may have replaced.
+/// The uncovered writes that a sequence of reads must see. The set of required writes only ever grows, so all reads of
+/// the sequence must have the same consistency level.
+struct Frontier<'a> {
+    checker: &'a KeyChecker<'a>,
+    graph: &'a ReplacementGraph,
+    writes: Vec<usize>,
+    required: Vec<bool>,
     covered: Vec<bool>,
-    /// All writes before this one are covered.
+    /// All writes below this index are covered.
     covered_before: usize,
-    /// All vague writes before this one are covered.
-    vague_covered_before: usize,
+    /// All indeterminate writes below this index are covered.
+    indeterminate_covered_before: usize,
+    /// How many of the graph's indeterminate writes [`Frontier::cover_below`] has visited.
+    indeterminate_visited: usize,
+    /// Whether [`Frontier::cover_below`] has followed the edges of each write.
     expanded: Vec<bool>,
-    /// For each write, later writes that it may have replaced. A later write that may have replaced this one covers
-    /// them, too.
-    behind: Vec<Vec<usize>>,
-    /// Number of vague writes that were visited.
-    vague_met: usize,
-    /// Number of the last search that visited each write.
-    looked: Vec<usize>,
-    search: usize,
+    /// For each write, the later writes that it may have replaced. They are covered once an even later write reaches
+    /// it.
+    deferred: Vec<Vec<usize>>,
+    /// For each write, the number of the last search that visited it.
+    visited_by: Vec<usize>,
+    search_number: usize,
 }
 
-impl<'a> Pass<'a> {
-    fn new(case: &'a KeyChecker<'a>, replacements: &'a Replacements) -> Pass<'a> {
-        let writes = case.writes.len();
-        Pass {
-            case,
-            replacements,
-            counted: vec![false; writes],
-            frontier: vec![],
-            covered: vec![false; writes],
+impl<'a> Frontier<'a> {
+    fn new(checker: &'a KeyChecker<'a>, graph: &'a ReplacementGraph) -> Frontier<'a> {
+        let count = checker.writes.len();
+        Frontier {
+            checker,
+            graph,
+            writes: vec![],
+            required: vec![false; count],
+            covered: vec![false; count],
             covered_before: 0,
-            vague_covered_before: 0,
-            expanded: vec![false; writes],
-            behind: vec![vec![]; writes],
-            vague_met: 0,
-            looked: vec![0; writes],
-            search: 0,
+            indeterminate_covered_before: 0,
+            indeterminate_visited: 0,
+            expanded: vec![false; count],
+            deferred: vec![vec![]; count],
+            visited_by: vec![0; count],
+            search_number: 0,
         }
     }
 
-    /// Lets a write count from now on.
-    fn count(&mut self, at: usize) {
-        if std::mem::replace(&mut self.counted[at], true) {
+    /// Adds a write that `read` and all later reads must see.
+    fn require(&mut self, index: usize, read: &Read<'_>) {
+        if mem::replace(&mut self.required[index], true) {
             return;
         }
-        self.cover_below(at);
-        if self.case.writes[at].value.is_some() {
-            self.frontier.push(at);
+        self.cover_below(index);
+        if read.tombstones || self.checker.writes[index].value.is_some() {
+            self.writes.push(index);
         }
     }
 
-    /// Covers all writes that this one may have replaced, step by step, and that began before it. Each write is
-    /// expanded once, for the first one that leads to it. Later ones may cover less than they could.
+    /// Covers the earlier writes that `top` may have replaced, directly or transitively. The edges of each write are
+    /// followed only once, so a later call may cover less than it could, which costs time but not correctness.
     fn cover_below(&mut self, top: usize) {
-        let mut next = vec![top];
-        while let Some(at) = next.pop() {
-            if top < at {
-                self.behind[top].push(at);
+        let mut stack = vec![top];
+        while let Some(i) = stack.pop() {
+            if i > top {
+                self.deferred[top].push(i);
                 continue;
             }
-            self.covered[at] |= at < top;
-            let is_one_of_all = self.replacements.of_vague[at] && !self.replacements.of_all.is_empty();
-            if self.case.writes[at].may_be_all() || is_one_of_all {
+            self.covered[i] |= i < top;
+            let replaces_indeterminate = self.graph.replacers_of_indeterminate.contains(&i);
+            if self.checker.writes[i].may_replace_any()
+                || replaces_indeterminate && !self.graph.replacers_of_any.is_empty()
+            {
                 self.covered_before = self.covered_before.max(top);
             }
-            if self.replacements.of_vague[at] {
-                self.vague_covered_before = self.vague_covered_before.max(top);
-                let vague = &self.replacements.vague;
-                while self.vague_met < vague.len() && vague[self.vague_met] < top {
-                    next.push(vague[self.vague_met]);
-                    self.vague_met += 1;
+            if replaces_indeterminate {
+                self.indeterminate_covered_before = self.indeterminate_covered_before.max(top);
+                while let Some(&next) = self.graph.indeterminate.get(self.indeterminate_visited)
+                    && next < top
+                {
+                    stack.push(next);
+                    self.indeterminate_visited += 1;
                 }
             }
-            if std::mem::replace(&mut self.expanded[at], true) {
-                next.append(&mut self.behind[at]);
+            if mem::replace(&mut self.expanded[i], true) {
+                stack.append(&mut self.deferred[i]);
             } else {
-                next.extend(&self.replacements.replaced[at]);
+                stack.extend(&self.graph.replaced[i]);
             }
         }
     }
 
-    fn is_covered(&self, at: usize) -> bool {
-        let is_vague_below = at < self.vague_covered_before && self.case.writes[at].is_vague;
-        self.covered[at] || at < self.covered_before || is_vague_below
+    fn is_covered(&self, index: usize) -> bool {
+        self.covered[index]
+            || index < self.covered_before
+            || index < self.indeterminate_covered_before && self.checker.writes[index].is_indeterminate
     }
 
-    /// Returns the writes that a read misses.
-    fn missed_by(&mut self, read: &Read<'_>) -> Vec<usize> {
-        let shown = read.versions.iter().filter_map(|version| self.case.dots.get(&version.dot).copied()).collect();
-        let mut frontier = std::mem::take(&mut self.frontier);
-        frontier.retain(|at| !self.is_covered(*at));
-        let missed: Vec<usize> = frontier.iter().copied().filter(|at| !self.explains(read, &shown, *at)).collect();
-        frontier.retain(|at| !missed.contains(at));
-        self.frontier = frontier;
+    /// Removes and returns the writes that `read` misses.
+    fn take_missed(&mut self, read: &Read<'_>) -> Vec<usize> {
+        let checker = self.checker;
+        let mut returned: BTreeSet<usize> =
+            read.versions.iter().filter_map(|version| checker.write_by_dot.get(&version.dot).copied()).collect();
+        if read.versions.iter().any(|version| checker.unattributed_tombstones.contains(&version.dot)) {
+            returned.extend(checker.unknown_deletes_before(read.operation));
+        }
+        let mut missed = vec![];
+        for i in mem::take(&mut self.writes) {
+            if self.is_covered(i) {
+                continue;
+            }
+            // The implicit edges are rarely needed and lead to many writes, so the first search leaves them out.
+            if self.search(i, read, &returned, false) || self.search(i, read, &returned, true) {
+                self.writes.push(i);
+            } else {
+                missed.push(i);
+            }
+        }
         missed
     }
 
-    /// Whether a read shows this write, or one that may have replaced it, step by step. Writes that began after the end
-    /// of the read cannot have done so.
-    fn explains(&mut self, read: &Read<'_>, shown: &BTreeSet<usize>, at: usize) -> bool {
-        let end = self.case.writes.partition_point(|write| write.operation.start < read.operation.end);
-        self.search += 1;
-        let mut next = BinaryHeap::from([at]);
-        let mut by_vague = false;
-        if self.climb(read, shown, &mut next, end, |_| {}) {
-            return true;
+    /// Returns whether the write `from`, or one that may transitively have replaced it, is among the writes that `read`
+    /// returned or is a delete that `read` cannot show. Later writes are tried first, since reads usually return those.
+    fn search(&mut self, from: usize, read: &Read<'_>, returned: &BTreeSet<usize>, with_implicit_edges: bool) -> bool {
+        // Writes that started after the read ended cannot explain anything.
+        let end = self.checker.writes.partition_point(|write| write.operation.start < read.operation.end);
+        self.search_number += 1;
+        let mut queue = BinaryHeap::from([from]);
+        if with_implicit_edges {
+            queue.extend(self.graph.replacers_of_any.iter().filter(|i| **i < end));
         }
-        // These writes are rarely needed, and lead to many others.
-        self.search += 1;
-        next.push(at);
-        let replacements = self.replacements;
-        next.extend(replacements.of_all.iter().filter(|at| **at < end));
-        self.climb(read, shown, &mut next, end, |next| {
-            if !std::mem::replace(&mut by_vague, true) {
-                next.extend(replacements.replacers_of_vague.iter().filter(|at| **at < end));
-            }
-        })
-    }
-
-    /// Searches from these writes to those that may have replaced them, and that are before `end`. Returns whether it
-    /// finds a version that the read shows, or a deletion. Later writes are tried first, because reads mostly show
-    /// these. `vague` is called for each vague write.
-    fn climb(
-        &mut self,
-        read: &Read<'_>,
-        shown: &BTreeSet<usize>,
-        next: &mut BinaryHeap<usize>,
-        end: usize,
-        mut vague: impl FnMut(&mut BinaryHeap<usize>),
-    ) -> bool {
-        while let Some(at) = next.pop() {
-            if std::mem::replace(&mut self.looked[at], self.search) == self.search {
+        let mut follow_indeterminate = with_implicit_edges;
+        while let Some(i) = queue.pop() {
+            if mem::replace(&mut self.visited_by[i], self.search_number) == self.search_number {
                 continue;
             }
-            let write = &self.case.writes[at];
-            if shown.contains(&at) || write.operation.may_delete_before(read.operation) {
+            let write = &self.checker.writes[i];
+            if returned.contains(&i) || !read.tombstones && write.operation.may_delete_before(read.operation) {
                 return true;
             }
-            next.extend(self.replacements.replacers[at].iter().filter(|at| **at < end));
-            if write.is_vague {
-                vague(next);
+            queue.extend(self.graph.replacers[i].iter().filter(|i| **i < end));
+            if write.is_indeterminate && follow_indeterminate {
+                follow_indeterminate = false;
+                queue.extend(self.graph.replacers_of_indeterminate.range(..end));
             }
         }
         false
@@ -211,115 +211,106 @@ impl<'a> Pass<'a> {
 }
 
 impl KeyChecker<'_> {
-    pub(super) fn check_missed(&mut self) {
-        let replacements = Replacements::of(self);
-        let (mut missed, mut staler) = (self.find_missed(&replacements), self.find_staler(&replacements));
-        missed.sort();
-        staler.sort();
+    /// Reports each missed write once, for the first read that misses it.
+    pub(super) fn check_missed_writes(&mut self) {
+        let graph = ReplacementGraph::new(self);
+        let mut commit_order: Vec<usize> = (0..self.writes.len()).collect();
+        commit_order.sort_by_key(|i| self.writes[*i].committed_at);
         let mut reported = BTreeSet::new();
-        missed.retain(|(_, at)| reported.insert(*at));
-        staler.retain(|(_, at)| reported.insert(*at));
-        missed.into_iter().for_each(|(read, at)| self.report_missed(ViolationKind::MissedWrite, read, at));
-        staler.into_iter().for_each(|(read, at)| self.report_missed(ViolationKind::StalenessExceeded, read, at));
-    }
-
-    /// Returns reads, each with a write that it misses although the write is older than the bound in the reply.
-    fn find_staler(&self, replacements: &Replacements) -> Vec<(usize, usize)> {
-        let bounded = self.reads.iter().enumerate().filter(|(_, read)| !read.tombstones);
-        let bounded = bounded.filter_map(|(at, read)| Some((proven_until(read.operation.start, read.level)?, at)));
-        let mut bounded: Vec<(Timestamp, usize)> = bounded.collect();
-        bounded.sort();
-        let copies: BTreeSet<u8> = bounded.iter().map(|(_, at)| self.reads[*at].level.n).collect();
-        let by_end = self.by_end();
-        let mut staler = vec![];
-        for n in copies {
-            let (mut pass, mut next) = (Pass::new(self, replacements), 0);
-            for (until, at) in bounded.iter().filter(|(_, at)| self.reads[*at].level.n == n) {
-                self.pass_by(&by_end, &mut next, *until, |write, level| {
-                    // The bound is about writes with the cluster's W.
-                    let is_default = self.writes[write].operation.requested.quorum == 0;
-                    if is_default && level.n == n && level.quorum <= level.owners {
-                        pass.count(write);
-                    }
-                });
-                staler.extend(pass.missed_by(&self.reads[*at]).into_iter().map(|write| (*at, write)));
+        for (kind, mut missed) in [
+            (ViolationKind::MissedWrite, self.missed_by_quorum_reads(&graph, &commit_order)),
+            (ViolationKind::StalenessExceeded, self.missed_by_bounded_reads(&graph, &commit_order)),
+        ] {
+            missed.sort();
+            for (read, write) in missed {
+                if reported.insert(write) {
+                    self.report_missed(kind, read, write);
+                }
             }
         }
-        staler
     }
 
-    /// The acknowledged writes, in the order in which they ended.
-    fn by_end(&self) -> Vec<usize> {
-        let mut by_end: Vec<usize> = (0..self.writes.len()).filter(|at| self.writes[*at].level().is_some()).collect();
-        by_end.sort_by_key(|at| self.writes[*at].operation.end);
-        by_end
-    }
-
-    /// Returns reads, each with a write that it misses.
-    fn find_missed(&self, replacements: &Replacements) -> Vec<(usize, usize)> {
-        let of_quorums = |read: &&Read<'_>| !read.tombstones;
-        let level = |read: &Read<'_>| (read.level.n, read.level.quorum, read.level.owners);
-        let levels: BTreeSet<_> = self.reads.iter().filter(of_quorums).map(level).collect();
-        let by_end = self.by_end();
+    /// Returns the indexes of each read and write for which the read [must see](KeyChecker::must_see) the write, but
+    /// does not.
+    fn missed_by_quorum_reads(&self, graph: &ReplacementGraph, commit_order: &[usize]) -> Vec<(usize, usize)> {
+        let levels: BTreeSet<_> = self.reads.iter().map(consistency_level).collect();
         let mut missed = vec![];
-        for each in levels {
-            let mut pass = Pass::new(self, replacements);
-            let (mut next, mut next_rested) = (0, 0);
-            for (at, read) in self.reads.iter().enumerate().filter(|(_, read)| !read.tombstones && level(read) == each)
-            {
-                let begun = read.operation.start;
-                self.pass_by(&by_end, &mut next, begun, |at, written| {
-                    if meets(written, read.level) {
-                        pass.count(at);
+        for level in levels {
+            let mut frontier = Frontier::new(self, graph);
+            let mut uncommitted = commit_order;
+            let mut unconverged = commit_order;
+            for (i, read) in self.reads.iter().enumerate().filter(|(_, read)| consistency_level(read) == level) {
+                for &write in self.take_committed_before(read.operation.start, &mut uncommitted) {
+                    if self.quorums_intersect(self.writes[write].level, read.level) {
+                        frontier.require(write, read);
                     }
-                });
-                let rests = self.rests.partition_point(|rest| *rest < begun);
-                if let Some(rest) = rests.checked_sub(1).map(|at| self.rests[at]) {
-                    self.pass_by(&by_end, &mut next_rested, rest, |at, _| pass.count(at));
                 }
-                missed.extend(pass.missed_by(read).into_iter().map(|write| (at, write)));
+                if let Some(time) = self.last_quiescence_before(read) {
+                    for &write in self.take_committed_before(time, &mut unconverged) {
+                        frontier.require(write, read);
+                    }
+                }
+                missed.extend(frontier.take_missed(read).into_iter().map(|write| (i, write)));
             }
         }
         missed
     }
 
-    /// Calls `each` for all further writes that ended before this moment.
-    fn pass_by(
-        &self,
-        by_end: &[usize],
-        next: &mut usize,
-        before: Timestamp,
-        mut each: impl FnMut(usize, AchievedLevel),
-    ) {
-        while let Some(at) = by_end.get(*next).filter(|at| self.writes[**at].operation.end < before) {
-            each(*at, self.writes[*at].level().unwrap_or_default());
-            *next += 1;
+    /// Returns the indexes of each read and write for which the read misses the write, although the write is older than
+    /// the read's staleness bound.
+    fn missed_by_bounded_reads(&self, graph: &ReplacementGraph, commit_order: &[usize]) -> Vec<(usize, usize)> {
+        let mut bounded: Vec<(Timestamp, usize)> =
+            self.reads.iter().enumerate().filter_map(|(i, read)| Some((fresh_until(read)?, i))).collect();
+        bounded.sort();
+        let replication_factors: BTreeSet<u8> = bounded.iter().map(|(_, i)| self.reads[*i].level.n).collect();
+        let mut missed = vec![];
+        for n in replication_factors {
+            let mut frontier = Frontier::new(self, graph);
+            let mut remaining = commit_order;
+            for &(until, i) in bounded.iter().filter(|(_, i)| self.reads[*i].level.n == n) {
+                for &write in self.take_committed_before(until, &mut remaining) {
+                    let Write { operation, level, .. } = self.writes[write];
+                    // The bound applies only to writes with the cluster's default W.
+                    if operation.requested.quorum == 0 && level.n == n && level.replicas >= level.quorum {
+                        frontier.require(write, &self.reads[i]);
+                    }
+                }
+                missed.extend(frontier.take_missed(&self.reads[i]).into_iter().map(|write| (i, write)));
+            }
         }
+        missed
     }
 
-    fn report_missed(&mut self, promise: ViolationKind, read: usize, at: usize) {
-        let Read { operation: read, versions, level: read_level, .. } = self.reads[read];
-        let missed = self.writes[at].operation;
-        let shown = versions.iter().filter_map(|version| self.dots.get(&version.dot)).map(|at| &self.writes[*at]);
-        let is_after = |write: &&Write<'_>| {
-            let Operation { start: begun, end: ended, .. } = *write.operation;
-            missed.start < ended && begun < read.end && write.operation.id != missed.id
-        };
-        let later = self.writes[at..].iter().filter(is_after);
-        let mut others = vec![missed.id];
-        for name in shown.chain(later).map(|write| write.operation.id) {
-            if others.len() < OTHERS_MAX && !others.contains(&name) {
-                others.push(name);
+    /// Splits the writes that committed before `time` off the front of `writes`, which is in commit order.
+    fn take_committed_before<'w>(&self, time: Timestamp, writes: &mut &'w [usize]) -> &'w [usize] {
+        let (taken, rest) = writes.split_at(writes.partition_point(|i| self.writes[*i].committed_at < time));
+        *writes = rest;
+        taken
+    }
+
+    fn report_missed(&mut self, kind: ViolationKind, read: usize, write: usize) {
+        let Read { operation: read, versions, level, .. } = self.reads[read];
+        let Write { operation: missed, dot, .. } = self.writes[write];
+        let returned = versions.iter().filter_map(|version| self.write_of(version.dot));
+        let possible_replacers = self.writes[write..]
+            .iter()
+            .filter(|other| other.operation.end > missed.start && other.operation.start < read.end);
+        let mut related = vec![missed.id];
+        for other in returned.chain(possible_replacers) {
+            if related.len() < MAX_RELATED && !related.contains(&other.operation.id) {
+                related.push(other.operation.id);
             }
         }
-        let bound = match (promise, read_level.stale_ms) {
-            (ViolationKind::StalenessExceeded, Some(stale_ms)) => {
-                format!("; its reply says that it is at most {stale_ms} ms stale")
-            }
-            _ => String::new(),
-        };
-        let shows = VersionList(versions);
-        let what = format!("{} misses {} ({}) and shows {shows}{bound}", read.id, missed.id, missed.action);
-        self.report(promise, read.id, others, what);
+        let mut message =
+            format!("{} misses {} ({}) and returns {}", read.id, missed.id, missed.action, VersionList(versions));
+        if let (ViolationKind::StalenessExceeded, Some(stale_ms)) = (kind, level.stale_ms) {
+            message += &format!(", although its response claims to be at most {stale_ms} ms stale");
+        }
+        self.report(kind, read.id, dot.expect("a committed write has a dot"), related, message);
     }
+}
+
+/// Returns the properties of a read that determine which writes it must see.
+fn consistency_level(read: &Read<'_>) -> (u8, u8, u8, bool) {
+    (read.level.n, read.level.quorum, read.level.replicas, read.tombstones)
 }

@@ -1,13 +1,13 @@
-//! The encoded bytes of a history, and the errors for wrong files.
+//! Tests of the history file format and its error messages.
 
 use proptest::prelude::*;
 
 use super::*;
-use crate::consistency;
+use crate::{Mode, check};
 
-const NAME: OpId = OpId { client: 3, number: 17 };
+const ID: OpId = OpId { client: 3, number: 17 };
 const DOT: Dot = Dot { actor: ActorId(0xa1), counter: 5 };
-const LEVEL: AchievedLevel = AchievedLevel { n: 3, quorum: 2, owners: 1, fallbacks: 1, stale_ms: None };
+const LEVEL: AchievedLevel = AchievedLevel { n: 3, quorum: 2, replicas: 1, fallbacks: 1, stale_ms: None };
 
 fn key() -> Key {
     Key::new("cart").unwrap()
@@ -17,17 +17,17 @@ fn value(text: &'static str) -> Value {
     Value::new(text).unwrap()
 }
 
-fn begin(action: Action, asked: RequestedLevel) -> Event {
-    Event::Begin { id: NAME, key: key(), action, requested: asked }
+fn begin(action: Action, requested: RequestedLevel) -> Event {
+    Event::Begin { id: ID, key: key(), action, requested }
 }
 
 fn end(outcome: Outcome) -> Event {
-    Event::End { id: NAME, outcome }
+    Event::End { id: ID, outcome }
 }
 
-/// If you change a byte here, also change docs/HISTORY.md and the number of the format.
+/// Any change to these bytes requires a new format version and an update of docs/HISTORY.md.
 #[test]
-fn lines_keep_their_bytes() {
+fn encoding_matches_golden_lines() {
     let put = Action::Write { value: Some(value("v1")), replaces: Replaces::Current };
     let delete = |replaces| Action::Write { value: None, replaces };
     let context = Replaces::Context(OpId { client: 3, number: 16 });
@@ -35,7 +35,7 @@ fn lines_keep_their_bytes() {
     let versions =
         vec![ObservedVersion { dot: DOT, value: Some(value("v1")) }, ObservedVersion { dot: DOT, value: None }];
     let binary = Event::Begin {
-        id: NAME,
+        id: ID,
         key: Key::new([0xff]).unwrap(),
         action: Action::Write { value: Some(Value::new(vec![0xfe]).unwrap()), replaces: Replaces::Current },
         requested: RequestedLevel::default(),
@@ -83,7 +83,7 @@ fn lines_keep_their_bytes() {
     }
 }
 
-fn names() -> impl Strategy<Value = OpId> {
+fn ids() -> impl Strategy<Value = OpId> {
     (any::<u32>(), any::<u32>()).prop_map(|(client, number)| OpId { client, number })
 }
 
@@ -97,17 +97,17 @@ fn values() -> impl Strategy<Value = Option<Value>> {
 }
 
 fn levels() -> impl Strategy<Value = AchievedLevel> {
-    any::<([u8; 4], Option<u32>)>().prop_map(|([n, quorum, owners, fallbacks], stale_ms)| AchievedLevel {
+    any::<([u8; 4], Option<u32>)>().prop_map(|([n, quorum, replicas, fallbacks], stale_ms)| AchievedLevel {
         n,
         quorum,
-        owners,
+        replicas,
         fallbacks,
         stale_ms,
     })
 }
 
 fn actions() -> impl Strategy<Value = Action> {
-    let replaces = prop_oneof![Just(Replaces::Current), Just(Replaces::Nothing), names().prop_map(Replaces::Context)];
+    let replaces = prop_oneof![Just(Replaces::Current), Just(Replaces::Nothing), ids().prop_map(Replaces::Context)];
     let write = (values(), replaces).prop_map(|(value, replaces)| Action::Write { value, replaces });
     prop_oneof![Just(Action::Read), write]
 }
@@ -124,14 +124,14 @@ fn outcomes() -> impl Strategy<Value = Outcome> {
 
 fn events() -> impl Strategy<Value = Event> {
     let keys = proptest::collection::vec(any::<u8>(), 1..40).prop_map(|bytes| Key::new(bytes).unwrap());
-    let asked = (any::<u8>(), any::<bool>()).prop_map(|(quorum, strict)| RequestedLevel { quorum, strict });
-    let begin = (names(), keys, actions(), asked).prop_map(|(name, key, action, asked)| Event::Begin {
-        id: name,
+    let requested = (any::<u8>(), any::<bool>()).prop_map(|(quorum, strict)| RequestedLevel { quorum, strict });
+    let begin = (ids(), keys, actions(), requested).prop_map(|(id, key, action, requested)| Event::Begin {
+        id,
         key,
         action,
-        requested: asked,
+        requested,
     });
-    let end = (names(), outcomes()).prop_map(|(name, outcome)| Event::End { id: name, outcome });
+    let end = (ids(), outcomes()).prop_map(|(id, outcome)| Event::End { id, outcome });
     prop_oneof![Just(Event::Quiescent), begin, end]
 }
 
@@ -139,10 +139,10 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::with_cases(500) })]
 
     #[test]
-    fn what_is_written_is_read_back(at in any::<u64>(), event in events()) {
-        let line = encode_event(Timestamp(at), &event);
+    fn events_round_trip(time in any::<u64>(), event in events()) {
+        let line = encode_event(Timestamp(time), &event);
         prop_assert!(!line.contains('\n'));
-        prop_assert_eq!(decode_event(line.as_bytes()).unwrap(), (Timestamp(at), event));
+        prop_assert_eq!(decode_event(line.as_bytes()).unwrap(), (Timestamp(time), event));
     }
 
     #[test]
@@ -152,15 +152,15 @@ proptest! {
     }
 }
 
-/// Reads a history with these lines after the first one.
-fn of(lines: &[&str]) -> Result<History, String> {
+/// Reads a history that consists of the header and these lines.
+fn read_lines(lines: &[&str]) -> Result<History, String> {
     let text = [&[&header()[..]], lines].concat().join("\n") + "\n";
     read("a.jsonl", text.as_bytes()).map_err(|error| error.to_string())
 }
 
 #[test]
 fn errors_name_the_line_and_the_reason() {
-    let read_it = r#"{"at":1,"op":[1,1],"begin":"read","key":"k"}"#;
+    let begin_read = r#"{"at":1,"op":[1,1],"begin":"read","key":"k"}"#;
     let put = |op: &str| format!(r#"{{"at":1,"op":{op},"begin":"put","key":"k","value":"v","replaces":"held"}}"#);
     let (put, same) = (put("[1,2]"), put("[1,3]"));
     let shown = r#"{"at":2,"op":[1,1],"end":"shown","versions":[]}"#;
@@ -172,19 +172,22 @@ fn errors_name_the_line_and_the_reason() {
         (&[r#"{"at":1,"op":[1,1],"begin":"read"}"#], "a.jsonl:2: expected one of `key` and `keyHex`"),
         (&[r#"{"at":1,"op":[1,1],"begin":"put","key":"k","value":"v"}"#], "a.jsonl:2: expected `replaces`: \"held\""),
         (&[r#"{"at":1,"op":[1,1],"begin":"read","keyHex":"f"}"#], "a.jsonl:2: expected an even number"),
-        (&[r#"{"at":1,"op":[1,1],"end":"written","dot":"x:1"}"#], "a.jsonl:2: expected a name of a version"),
-        (&[r#"{"at":1,"op":[1,1],"end":"refused","dot":"1:1"}"#], "a.jsonl:2: expected nothing of a reply"),
-        (&[read_it, read_it], "a.jsonl:3: 1#1 begins a second time"),
+        (&[r#"{"at":1,"op":[1,1],"end":"written","dot":"x:1"}"#], "a.jsonl:2: expected a version id"),
+        (&[r#"{"at":1,"op":[1,1],"end":"refused","dot":"1:1"}"#], "a.jsonl:2: expected no response fields"),
+        (&[begin_read, begin_read], "a.jsonl:3: 1#1 begins a second time"),
         (&[shown], "a.jsonl:2: 1#1 ends before it begins"),
-        (&[read_it, shown, shown], "a.jsonl:4: 1#1 ends a second time"),
-        (&[read_it, r#"{"at":2,"op":[1,1],"end":"written","dot":"1:1"}"#], "a.jsonl:3: 1#1 has a wrong end"),
+        (&[begin_read, shown, shown], "a.jsonl:4: 1#1 ends a second time"),
+        (
+            &[begin_read, r#"{"at":2,"op":[1,1],"end":"written","dot":"1:1"}"#],
+            "a.jsonl:3: 1#1 has the wrong kind of end",
+        ),
         (&[&put, &same], "a.jsonl:3: 1#3 writes the value \"v\", which was already written to \"k\""),
     ];
     for (lines, expected) in cases {
-        let error = of(lines).unwrap_err();
+        let error = read_lines(lines).unwrap_err();
         assert!(error.starts_with(expected), "{error}");
     }
-    assert!(of(&[read_it, &put, shown]).is_ok());
+    assert!(read_lines(&[begin_read, &put, shown]).is_ok());
 }
 
 #[test]
@@ -199,12 +202,12 @@ fn the_first_line_must_name_the_format() {
 }
 
 #[test]
-fn the_document_shows_a_history() {
+fn documented_example_is_valid() {
     let document = include_str!("../../../docs/HISTORY.md");
     let history = document.split("```").nth(1).expect("the first example").trim_start();
     let history = read("docs/HISTORY.md", history.as_bytes()).unwrap();
     assert_eq!((history.totals(), history.quiescent_times().len()), ((3, 2), 1));
-    assert_eq!(consistency::check(&history), vec![]);
+    assert_eq!(check(&history, Mode::Cluster), vec![]);
 }
 
 #[test]

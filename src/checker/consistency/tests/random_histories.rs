@@ -1,132 +1,126 @@
-//! Long random histories of one key. The store carries out each operation at one point between its beginning and its
-//! end, or has one kind of fault.
+//! Long random histories of one key. The model store executes each operation atomically at some point between its start
+//! and its end, except for one injected bug.
 
-use super::super::super::history::{Event, RequestedLevel};
+use rand::{RngExt, SeedableRng};
+use rand_xoshiro::SplitMix64;
+
 use super::*;
 
-/// Microseconds between two operations, and the longest time from the beginning of an operation to its middle, and to
-/// its end.
-const STEP: u64 = 10;
-const REACH: u64 = 200;
+/// Microseconds between the execution of two operations.
+const STEP_US: u64 = 10;
 
-/// One of this many operations gets no reply, and one of this many meets the fault.
-const LOST_REPLIES: u64 = 40;
-const FAULTS: u64 = 50;
+/// Maximum time from the start of an operation to its execution, and from there to its end.
+const MAX_DELAY_US: u64 = 200;
+
+const LOST_RESPONSE_PROBABILITY: f64 = 0.025;
+const BUG_PROBABILITY: f64 = 0.02;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Fault {
+enum Bug {
     None,
-    /// The store loses what it holds.
-    Forgets,
-    /// The store shows an old state, as if owners had returned it.
-    IsBehind,
-    /// The store replaces versions that the context has not seen, and does not say so.
+    /// The store loses all its versions.
+    LosesData,
+    /// A quorum read returns an old state.
+    StaleRead,
+    /// A write silently replaces versions that its context does not cover.
     ReplacesUnseen,
 }
 
-/// Reproducible random numbers.
-struct Dice(u64);
-
-impl Dice {
-    fn below(&mut self, end: u64) -> u64 {
-        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        (self.0 >> 33) % end
-    }
-}
-
-/// A key, and the events of its operations.
-struct Life {
-    dice: Dice,
-    fault: Fault,
-    held: Vec<ObservedVersion>,
-    before: Vec<Vec<ObservedVersion>>,
-    /// Reads that returned a context: when they ended, and what they showed.
+struct ModelStore {
+    rng: SplitMix64,
+    versions: Vec<ObservedVersion>,
+    /// The value of `versions` after each operation.
+    past_states: Vec<Vec<ObservedVersion>>,
+    /// The reads that returned a context, each with its end time and the dots that it returned.
     contexts: Vec<(OpId, u64, Vec<Dot>)>,
     events: Vec<(u64, Event)>,
 }
 
-impl Life {
-    fn random(seed: u64, operations: u32, fault: Fault) -> History {
-        let dice = Dice(seed);
-        let mut life = Life { dice, fault, held: vec![], before: vec![], contexts: vec![], events: vec![] };
-        (1..=operations).for_each(|number| life.step(number));
-        life.events.sort_by_key(|(at, _)| *at);
-        let mut history = History::default();
-        for (at, event) in life.events {
-            history.record_at(Timestamp(at), event).unwrap();
+fn random_history(seed: u64, operations: u32, bug: Bug) -> History {
+    let rng = SplitMix64::seed_from_u64(seed);
+    let mut store = ModelStore { rng, versions: vec![], past_states: vec![], contexts: vec![], events: vec![] };
+    for number in 1..=operations {
+        let bug = if store.rng.random_bool(BUG_PROBABILITY) { bug } else { Bug::None };
+        store.step(number, bug);
+    }
+    store.events.sort_by_key(|(time, _)| *time);
+    let mut history = History::default();
+    for (time, event) in store.events {
+        history.record_at(Timestamp(time), event).unwrap();
+    }
+    history
+}
+
+impl ModelStore {
+    fn step(&mut self, number: u32, bug: Bug) {
+        let now = 2 * MAX_DELAY_US + u64::from(number) * STEP_US;
+        let start = now - self.rng.random_range(1..=MAX_DELAY_US);
+        let end = now + self.rng.random_range(1..=MAX_DELAY_US);
+        let id = OpId { client: number % 32, number };
+        if bug == Bug::LosesData {
+            self.versions.clear();
         }
-        history
+        let (action, outcome) =
+            if self.rng.random() { (Action::Read, self.read(bug)) } else { self.write(number.into(), start, bug) };
+        self.past_states.push(self.versions.clone());
+        self.events.push((start, begin(id, action)));
+        if self.rng.random_bool(LOST_RESPONSE_PROBABILITY) {
+            return;
+        }
+        if let Outcome::Read { versions, .. } = &outcome {
+            self.contexts.push((id, end, versions.iter().map(|version| version.dot).collect()));
+        }
+        self.events.push((end, Event::End { id, outcome }));
     }
 
-    fn step(&mut self, number: u32) {
-        let now = 2 * REACH + u64::from(number) * STEP;
-        let (begun, ended) = (now - 1 - self.dice.below(REACH), now + 1 + self.dice.below(REACH));
-        let name = OpId { client: number % 32, number };
-        let is_faulty = self.fault != Fault::None && self.dice.below(FAULTS) == 0;
-        if is_faulty && self.fault == Fault::Forgets {
-            self.held.clear();
-        }
-        let has_reply = self.dice.below(LOST_REPLIES) > 0;
-        let (action, outcome) = if self.dice.below(2) == 0 {
-            (Action::Read, self.read(name, Some(ended).filter(|_| has_reply), is_faulty))
-        } else {
-            self.write(number, begun, is_faulty)
+    fn read(&mut self, bug: Bug) -> Outcome {
+        let level = if self.rng.random_ratio(1, 8) { ONE } else { QUORUM };
+        let versions = match self.past_states.iter().nth_back(29) {
+            Some(old) if level == ONE || bug == Bug::StaleRead => old,
+            _ => &self.versions,
         };
-        self.before.push(self.held.clone());
-        self.events.push((begun, Event::Begin { id: name, key: key(), action, requested: RequestedLevel::default() }));
-        if has_reply {
-            self.events.push((ended, Event::End { id: name, outcome }));
-        }
+        Outcome::Read { versions: versions.clone(), tombstones: false, level }
     }
 
-    fn read(&mut self, name: OpId, ended: Option<u64>, is_faulty: bool) -> Outcome {
-        let is_weak = self.dice.below(8) == 0;
-        let is_behind = is_weak || is_faulty && self.fault == Fault::IsBehind;
-        let past = self.before.len().checked_sub(30).filter(|_| is_behind);
-        let versions = past.map_or(&self.held, |at| &self.before[at]).clone();
-        let dots = versions.iter().map(|version| version.dot).collect();
-        self.contexts.extend(ended.map(|ended| (name, ended, dots)));
-        let level = if is_weak { AchievedLevel { quorum: 1, owners: 1, ..BY_OWNERS } } else { BY_OWNERS };
-        Outcome::Read { versions, tombstones: false, level }
-    }
-
-    fn write(&mut self, number: u32, begun: u64, is_faulty: bool) -> (Action, Outcome) {
-        let value = Value::new(number.to_string()).unwrap();
-        let context = self.contexts.iter().rev().take(40).find(|(_, ended, _)| *ended < begun);
-        let (replaces, seen) = match (self.dice.below(4), context) {
-            (0..2, Some((name, _, seen))) => (Replaces::Context(*name), Some(seen.clone())),
-            (2, _) if self.held.len() < 4 => (Replaces::Nothing, Some(vec![])),
-            _ => (Replaces::Current, None),
+    fn write(&mut self, n: u64, start: u64, bug: Bug) -> (Action, Outcome) {
+        let context = self.contexts.iter().rev().take(40).find(|(_, end, _)| *end < start);
+        let mut superseded: Vec<Dot> = self.versions.iter().map(|version| version.dot).collect();
+        let replaces = match (self.rng.random_range(0..4), context) {
+            (0..2, Some((id, _, covered))) => {
+                superseded.retain(|dot| covered.contains(dot));
+                Replaces::Context(*id)
+            }
+            (2, _) if self.versions.len() < 4 => {
+                superseded.clear();
+                Replaces::Nothing
+            }
+            _ => Replaces::Current,
         };
-        let is_replaced = |held: &ObservedVersion| seen.as_ref().is_none_or(|seen| seen.contains(&held.dot));
-        let superseded = self.held.iter().filter(|held| is_replaced(held)).map(|held| held.dot).collect();
-        let replaces_all = is_faulty && self.fault == Fault::ReplacesUnseen;
-        self.held.retain(|held| !replaces_all && !is_replaced(held));
-        let dot = dot(number.into());
-        self.held.push(ObservedVersion { dot, value: Some(value.clone()) });
-        let outcome = Outcome::Written { dot, superseded, level: BY_OWNERS, retried: false };
-        (Action::Write { value: Some(value), replaces }, outcome)
+        self.versions.retain(|version| bug != Bug::ReplacesUnseen && !superseded.contains(&version.dot));
+        self.versions.push(ObservedVersion { dot: dot(n), value: value(n) });
+        let outcome = Outcome::Written { dot: dot(n), superseded, level: QUORUM, retried: false };
+        (Action::Write { value: value(n), replaces }, outcome)
     }
 }
 
 #[test]
-fn a_correct_store_has_no_violations() {
+fn correct_store_has_no_violations() {
     for seed in 0..300 {
-        assert_eq!(check(&Life::random(seed, 300, Fault::None)), vec![], "seed {seed}");
+        assert_eq!(check(&random_history(seed, 300, Bug::None), Mode::Cluster), [], "seed {seed}");
     }
 }
 
-/// Not every history shows the fault, because a write without a reply explains much.
+/// Not every history reveals its bug, because a write without a response can explain a lot.
 #[test]
-fn a_faulty_store_is_detected() {
-    for fault in [Fault::Forgets, Fault::IsBehind, Fault::ReplacesUnseen] {
-        let found = (0..200).filter(|seed| !check(&Life::random(*seed, 300, fault)).is_empty()).count();
-        assert!(found > 100, "{fault:?} was found in {found} of 200 histories");
+fn buggy_store_is_detected() {
+    for bug in [Bug::LosesData, Bug::StaleRead, Bug::ReplacesUnseen] {
+        let found = (0..200).filter(|seed| !check(&random_history(*seed, 300, bug), Mode::Cluster).is_empty()).count();
+        assert!(found > 100, "{bug:?} was found in {found} of 200 histories");
     }
 }
 
 /// This test would take hours if each read were compared with each write.
 #[test]
-fn checking_a_hot_key_takes_time_in_proportion_to_its_operations() {
-    assert_eq!(check(&Life::random(1, 50_000, Fault::None)), vec![]);
+fn hot_key_is_checked_in_linear_time() {
+    assert_eq!(check(&random_history(1, 50_000, Bug::None), Mode::Cluster), []);
 }

@@ -109,7 +109,7 @@ fn check_accepts_a_recorded_run_and_finds_a_lost_write() {
     event["versions"] = Value::Array(vec![]);
     std::fs::write(&path, recorded.replace(last, &event.to_string())).unwrap();
     let (code, checked, stderr) = check(&path);
-    assert_eq!((code, &checked["violations"][0]["promise"]), (Some(1), &"missed".into()), "{stderr}");
+    assert_eq!((code, &checked["violations"][0]["promise"]), (Some(1), &"missed-write".into()), "{stderr}");
     assert!(stderr.contains("broken"), "{stderr}");
 }
 

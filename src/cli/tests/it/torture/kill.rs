@@ -10,8 +10,7 @@ use std::fs;
 use std::io::Read;
 use std::time::Duration;
 
-use sloop_checker::judge;
-use sloop_checker::judge::Broken;
+use sloop_checker::{Mode, ViolationKind};
 use tokio::runtime::{Builder, Runtime};
 use tokio::time::timeout;
 
@@ -88,8 +87,9 @@ fn the_check_finds_a_lost_log() {
     }
     let node = builder.start();
     runtime.block_on(check(node.addr, 0, eras(1), &mut record));
-    let broken: BTreeSet<Broken> = judge(record.history()).into_iter().map(|violation| violation.promise).collect();
-    assert!(broken.contains(&Broken::Lost), "{broken:?}");
+    let violations = sloop_checker::check(record.history(), Mode::SingleNode);
+    let kinds: BTreeSet<ViolationKind> = violations.iter().map(|violation| violation.kind).collect();
+    assert!(kinds.contains(&ViolationKind::MissedWrite), "{kinds:?}");
 }
 
 fn runtime() -> Runtime {

@@ -9,7 +9,7 @@ use std::ops::ControlFlow;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sloop_checker::{AchievedLevel, Action, Event, History, ObservedVersion, OpId, Outcome, Replaces, judge};
+use sloop_checker::{AchievedLevel, Action, Event, History, Mode, ObservedVersion, OpId, Outcome, Replaces};
 use sloop_client::{
     Client, ClientConfig, Error, Result as ClientResult, ServerError, Sibling, VersionList, WriteMode, WriteResult,
 };
@@ -94,7 +94,8 @@ impl Record {
 
     /// All broken promises and unexpected failures, one on each line.
     pub(crate) fn violations(&self) -> Vec<String> {
-        self.unexpected.iter().cloned().chain(judge(&self.history).iter().map(ToString::to_string)).collect()
+        let violations = sloop_checker::check(&self.history, Mode::SingleNode);
+        self.unexpected.iter().cloned().chain(violations.iter().map(ToString::to_string)).collect()
     }
 
     pub(crate) fn history(&self) -> &History {

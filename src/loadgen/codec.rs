@@ -1,15 +1,16 @@
-//! The client side of one wire protocol: encodes requests and decodes responses. It works on bytes, without a socket.
+//! The client side of a wire protocol, without I/O: it encodes requests and decodes responses.
 
+use std::fmt::Display;
 use std::time::Instant;
 
 use super::workload::KEY_BYTES;
 
-/// The number of a request in flight on its connection, below [`Plan::pipeline`](crate::driver::Plan::pipeline).
-/// The slot is free again after the response.
+/// Identifies an in-flight request on its connection. It is less than
+/// [`LoadConfig::pipeline`](crate::driver::LoadConfig::pipeline), and is reused after the response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Slot(pub u16);
 
-/// Whether the server must respond before the first request.
+/// Whether a new connection has to wait for the server before its first request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HandshakeState {
     /// Requests can be sent at once.
@@ -18,7 +19,7 @@ pub enum HandshakeState {
     Pending,
 }
 
-/// One request.
+/// A request for a single key.
 #[derive(Clone, Copy, Debug)]
 pub enum KeyRequest<'a> {
     /// Reads a key.
@@ -35,14 +36,14 @@ pub enum KeyRequest<'a> {
         /// The causal context of an earlier read; `None` for a blind write.
         context: Option<&'a [u8]>,
     },
-    /// Deletes a key, whatever its value.
+    /// Deletes a key unconditionally.
     Delete {
         /// The key.
         key: &'a [u8; KEY_BYTES],
     },
 }
 
-/// A decoded message, and its size.
+/// A decoded message and its encoded size.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Decoded<'a> {
     /// Size of the encoded message in bytes.
@@ -56,7 +57,7 @@ pub struct Decoded<'a> {
 pub enum Message<'a> {
     /// The handshake is complete.
     Ready,
-    /// A message that belongs to no request, such as a ping.
+    /// A message that is not a response, such as a ping.
     Control,
     /// The response to a request.
     Response {
@@ -83,48 +84,53 @@ pub enum Outcome<'a> {
     Failed(RequestError),
 }
 
-/// Why a request failed, or why its connection cannot be used any more.
+/// An error that fails a request or a whole connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RequestError {
-    /// One or two words. Errors are counted by kind.
+    /// A short category, by which errors are counted.
     pub kind: &'static str,
-    /// The reason, for people.
+    /// A human-readable description.
     pub message: String,
     /// Whether a retry can succeed.
     pub is_retryable: bool,
 }
 
 impl RequestError {
-    /// An error that a retry cannot fix.
+    /// Creates an error that a retry cannot fix.
     pub fn permanent(kind: &'static str, message: impl Into<String>) -> RequestError {
         RequestError { kind, message: message.into(), is_retryable: false }
     }
 
-    /// An error after which a retry can succeed.
+    /// Creates the error for a response that violates the protocol.
+    pub fn malformed(reason: impl Display) -> RequestError {
+        RequestError::permanent("malformed response", reason.to_string())
+    }
+
+    /// Creates an error after which a retry may succeed.
     pub fn retryable(kind: &'static str, message: impl Into<String>) -> RequestError {
         RequestError { is_retryable: true, ..RequestError::permanent(kind, message) }
     }
 }
 
-/// The client side of one connection. Responses may arrive in any order.
+/// The protocol state of one client connection. Responses may arrive in any order.
 pub trait Codec: Clone + Send + 'static {
-    /// Whether responses contain the ids of versions. A history can only be recorded with these.
+    /// Whether responses include version ids, which are required to record a history.
     const HAS_VERSION_IDS: bool = false;
 
-    /// Forgets the last connection, and encodes the first message of a new one.
+    /// Resets the state for a new connection, and encodes its first message.
     fn open(&mut self, out: &mut Vec<u8>) -> HandshakeState;
 
     /// Encodes a request that is sent at `now`.
     fn encode(&mut self, slot: Slot, request: KeyRequest<'_>, now: Instant, out: &mut Vec<u8>);
 
-    /// Decodes the first message in `from`; `None` if it is not complete yet. Replies that the protocol requires, such
-    /// as acknowledgements, are added to `out`.
+    /// Decodes the first message in `from`, or returns `None` if it is incomplete. Replies that the protocol requires,
+    /// such as acknowledgements, are appended to `out`.
     ///
     /// # Errors
-    /// The connection cannot be used any more.
+    /// Fails if the connection is no longer usable.
     fn decode<'a>(&mut self, from: &'a [u8], out: &mut Vec<u8>) -> Result<Option<Decoded<'a>>, RequestError>;
 
-    /// The result in an encoded response, as a history records it. Only used with [`Codec::HAS_VERSION_IDS`].
+    /// Converts an encoded response to an outcome for the history. Called only if [`Codec::HAS_VERSION_IDS`] is set.
     fn recorded_outcome(&self, _response: &[u8]) -> sloop_checker::Outcome {
         sloop_checker::Outcome::Unknown
     }

@@ -1,8 +1,8 @@
 //! The load generator behind `sloop bench`, `sloop lab` and the comparisons with other stores.
 //!
-//! A [`workload`] chooses the operations and keys, and a [`dialect::Codec`] encodes the requests: [`sloop`] for
-//! sloop's own protocol. The [`driver`] sends them over many connections and counts the results in a [`tally`]. A
-//! [`recorder`] writes a history, and the [`report`] prints the result.
+//! A [`workload`] generates operations, and a [`codec::Codec`] encodes them for the server under test ([`sloop_codec`]
+//! for sloop itself). The [`driver`] sends them over many connections and collects [`stats`].
+//! A [`recorder`] can record the run as a history for the checker.
 
 pub mod workload;
 pub mod samples;
@@ -11,10 +11,10 @@ pub mod sloop_codec;
 pub mod recorder;
 pub mod driver;
 pub mod stats;
-pub mod report;
+mod report;
 
 /// Reads the monotonic clock.
-#[expect(clippy::disallowed_methods, reason = "latencies of real processes are what this is about")]
+#[expect(clippy::disallowed_methods, reason = "a load generator measures real time")]
 pub fn now() -> std::time::Instant {
     std::time::Instant::now()
 }

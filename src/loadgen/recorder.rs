@@ -8,22 +8,23 @@ use sloop_wire::types::{Key, Value};
 
 use super::workload::KEY_BYTES;
 
-/// If a write takes longer than this, the node that forwarded the write may have retried it on another node.
+/// A write that takes longer than this may have been forwarded to a second node, and is recorded as retried.
 const POSSIBLE_RETRY_AFTER: Duration = Duration::from_millis(300);
 
-/// The first bytes of each value, which are unique.
+/// Number of leading bytes that make each value unique.
 pub const UNIQUE_BYTES: usize = 16;
 
-/// Sends the events of a run to the writer of the history. A write is recorded before any read that shows it.
+/// Sends the events of a run to the thread that writes the history. A write is always recorded before any read that
+/// returns it.
 #[derive(Clone, Debug)]
 pub struct Recorder {
     sender: SyncSender<(Timestamp, Event)>,
     epoch: Instant,
-    /// The number of the first client.
+    /// The client number of the first connection.
     first_client: u32,
 }
 
-/// Records one connection, which is one client of the history.
+/// Records the operations of one connection, which is one client in the history.
 #[derive(Debug)]
 pub(super) struct ClientRecorder {
     recorder: Recorder,
@@ -31,7 +32,7 @@ pub(super) struct ClientRecorder {
     operations: u32,
 }
 
-/// A recorded request in flight.
+/// A recorded request that is waiting for its response.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PendingOp {
     id: OpId,
@@ -39,15 +40,15 @@ pub(super) struct PendingOp {
 }
 
 impl Recorder {
-    /// Event times count from `begun`. If the channel is full, the run waits.
-    pub fn new(to: SyncSender<(Timestamp, Event)>, begun: Instant) -> Recorder {
-        Recorder { sender: to, epoch: begun, first_client: 0 }
+    /// Creates a recorder whose timestamps count from `epoch`. The run blocks while the channel is full.
+    pub fn new(sender: SyncSender<(Timestamp, Event)>, epoch: Instant) -> Recorder {
+        Recorder { sender, epoch, first_client: 0 }
     }
 
-    /// A recorder for another run in the same history. Its clients are numbered from `first`.
+    /// Returns a recorder for another run in the same history, whose clients are numbered from `first_client`.
     #[must_use]
-    pub fn with_first_client(&self, first: u32) -> Recorder {
-        Recorder { first_client: first, ..self.clone() }
+    pub fn with_first_client(&self, first_client: u32) -> Recorder {
+        Recorder { first_client, ..self.clone() }
     }
 
     pub(super) fn for_connection(&self, connection: usize) -> ClientRecorder {
@@ -55,9 +56,9 @@ impl Recorder {
         ClientRecorder { recorder: self.clone(), client: self.first_client + number, operations: 0 }
     }
 
-    fn record(&self, at: Instant, event: Event) {
-        let micros = at.saturating_duration_since(self.epoch).as_micros();
-        // If the writer has failed, it reports that itself.
+    fn record(&self, time: Instant, event: Event) {
+        let micros = time.saturating_duration_since(self.epoch).as_micros();
+        // If the writer thread has failed, it reports the error itself.
         let _ = self.sender.send((Timestamp(u64::try_from(micros).unwrap_or(u64::MAX)), event));
     }
 }
@@ -68,7 +69,7 @@ impl ClientRecorder {
         self.begin(key, Action::Read, now)
     }
 
-    /// Records a write before it is sent. If the write has a context, `read` is the request that returned the context.
+    /// Records a put before it is sent. `read` is the request that returned its context, if it has one.
     pub(super) fn begin_put(
         &mut self,
         key: &[u8; KEY_BYTES],
@@ -87,30 +88,31 @@ impl ClientRecorder {
 
     fn begin(&mut self, key: &[u8; KEY_BYTES], action: Action, now: Instant) -> PendingOp {
         self.operations += 1;
-        let name = OpId { client: self.client, number: self.operations };
-        let key = Key::new(key).expect("a length within its bounds");
-        self.recorder.record(now, Event::Begin { id: name, key, action, requested: RequestedLevel::default() });
-        PendingOp { id: name, start: now }
+        let id = OpId { client: self.client, number: self.operations };
+        let key = Key::new(key).expect("the key length is valid");
+        self.recorder.record(now, Event::Begin { id, key, action, requested: RequestedLevel::default() });
+        PendingOp { id, start: now }
     }
 
-    /// Records the end of a request. `outcome` still has complete values.
-    pub(super) fn end(&self, begun: PendingOp, now: Instant, mut outcome: Outcome) {
+    /// Records the end of a request, replacing the values in `outcome` with their fingerprints.
+    pub(super) fn end(&self, pending: PendingOp, now: Instant, mut outcome: Outcome) {
         match &mut outcome {
             Outcome::Written { retried, .. } => {
-                *retried |= POSSIBLE_RETRY_AFTER < now.saturating_duration_since(begun.start)
+                *retried |= now.saturating_duration_since(pending.start) > POSSIBLE_RETRY_AFTER
             }
             Outcome::Read { versions, .. } => {
-                let values = versions.iter_mut().filter_map(|version| version.value.as_mut());
-                values.for_each(|value| *value = fingerprint(value.as_bytes()));
+                for value in versions.iter_mut().filter_map(|version| version.value.as_mut()) {
+                    *value = fingerprint(value.as_bytes());
+                }
             }
             Outcome::Rejected | Outcome::Unknown => {}
         }
-        self.recorder.record(now, Event::End { id: begun.id, outcome });
+        self.recorder.record(now, Event::End { id: pending.id, outcome });
     }
 }
 
-/// A history does not store complete values, only the first bytes, the length and the checksum.
+/// Shortens a value to its unique prefix, its length and its checksum, to keep the history small.
 fn fingerprint(value: &[u8]) -> Value {
     let start = String::from_utf8_lossy(&value[..value.len().min(UNIQUE_BYTES)]);
-    Value::new(format!("{start}/{}/{:08x}", value.len(), crc32c::crc32c(value))).expect("it is short")
+    Value::new(format!("{start}/{}/{:08x}", value.len(), crc32c::crc32c(value))).expect("a fingerprint is short")
 }

@@ -1,148 +1,112 @@
-//! The result of a run, as a table for people and as JSON.
+//! Formats the statistics of a run as a table or as JSON.
 
-use std::fmt::Write as _;
+use std::fmt;
 
 use hdrhistogram::Histogram;
 use serde::Serialize;
 use serde_json::{Map, Value as Json, json};
 
-use super::stats::{ErrorSummary, RunStats};
+use super::stats::RunStats;
 use super::workload::OpKind;
 
-/// Latencies of one kind of operation, in microseconds.
+/// Latency percentiles of one kind of operation, in microseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
-pub struct LatencySummary {
-    /// Number of operations.
-    pub count: u64,
-    /// The median.
-    pub p50_us: f64,
-    /// The 95th percentile.
-    pub p95_us: f64,
-    /// The 99th percentile.
-    pub p99_us: f64,
-    /// The 99.9th percentile.
-    pub p999_us: f64,
-    /// The maximum.
-    pub max_us: f64,
+struct LatencySummary {
+    count: u64,
+    p50_us: f64,
+    p95_us: f64,
+    p99_us: f64,
+    p999_us: f64,
+    max_us: f64,
 }
 
 impl LatencySummary {
     /// Summarises a histogram of nanoseconds.
-    pub fn of(nanos: &Histogram<u64>) -> LatencySummary {
+    fn of(nanos: &Histogram<u64>) -> LatencySummary {
         let micros = |nanos: u64| nanos as f64 / 1_000.0;
-        let at = |quantile| micros(nanos.value_at_quantile(quantile));
+        let percentile = |quantile| micros(nanos.value_at_quantile(quantile));
         LatencySummary {
             count: nanos.len(),
-            p50_us: at(0.5),
-            p95_us: at(0.95),
-            p99_us: at(0.99),
-            p999_us: at(0.999),
+            p50_us: percentile(0.5),
+            p95_us: percentile(0.95),
+            p99_us: percentile(0.99),
+            p999_us: percentile(0.999),
             max_us: micros(nanos.max()),
         }
     }
 }
 
-/// The result of a run.
-#[derive(Clone, Debug)]
-pub struct Report {
-    tally: RunStats,
-}
-
-impl Report {
-    /// A report of this tally.
-    pub fn new(tally: RunStats) -> Report {
-        Report { tally }
-    }
-
-    /// The counts and latencies.
-    pub fn tally(&self) -> &RunStats {
-        &self.tally
-    }
-
-    /// Successful operations a second.
+impl RunStats {
+    /// Returns the number of successful operations per second.
     pub fn throughput(&self) -> f64 {
-        let seconds = self.seconds();
-        if seconds == 0.0 { 0.0 } else { self.tally.operations() as f64 / seconds }
+        if self.elapsed.is_zero() { 0.0 } else { self.operations() as f64 / self.elapsed.as_secs_f64() }
     }
 
-    /// Duration in seconds, from the end of the warm-up to the last response.
-    pub fn seconds(&self) -> f64 {
-        self.tally.elapsed.as_secs_f64()
-    }
-
-    /// Throughput, operations and duration in one line.
+    /// Formats the throughput, the number of operations and the duration on one line.
     pub fn headline(&self) -> String {
-        let (rate, operations) = (self.throughput(), self.tally.operations());
-        format!("{rate:.0} operations/s: {operations} in {:.2} s", self.seconds())
+        format!("{:.0} operations/s: {} in {:.2} s", self.throughput(), self.operations(), self.elapsed.as_secs_f64())
     }
 
-    /// Latencies of each kind of operation. Kinds without a successful operation are left out.
-    pub fn latencies(&self) -> impl Iterator<Item = (OpKind, LatencySummary)> {
-        let kinds = OpKind::ALL.into_iter().map(|kind| (kind, LatencySummary::of(self.tally.latencies(kind))));
+    /// Returns the latencies of each kind of operation that succeeded at least once.
+    fn summaries(&self) -> impl Iterator<Item = (OpKind, LatencySummary)> {
+        let kinds = OpKind::ALL.into_iter().map(|kind| (kind, LatencySummary::of(self.latencies(kind))));
         kinds.filter(|(_, latency)| latency.count > 0)
     }
 
-    /// The report as a JSON object.
+    /// Returns the statistics as a JSON object.
     pub fn json(&self) -> Json {
         let latencies: Map<String, Json> =
-            self.latencies().map(|(kind, latency)| (kind.name().to_owned(), json!(latency))).collect();
-        let failures = self.tally.errors.kinds();
-        let failures =
-            failures.map(|(kind, ErrorSummary { count, first_message: first })| json!({ "kind": kind, "count": count, "first": first }));
+            self.summaries().map(|(kind, latency)| (kind.name().to_owned(), json!(latency))).collect();
+        let failures = self
+            .errors
+            .kinds()
+            .map(|(kind, errors)| json!({ "kind": kind, "count": errors.count, "first": errors.first_message }));
         json!({
-            "operations": self.tally.operations(),
-            "errors": self.tally.errors.count(),
-            "seconds": self.seconds(),
+            "operations": self.operations(),
+            "errors": self.errors.count(),
+            "seconds": self.elapsed.as_secs_f64(),
             "throughput": self.throughput(),
-            "hits": self.tally.hits,
-            "misses": self.tally.misses,
-            "unstarted": self.tally.unstarted,
+            "hits": self.hits,
+            "misses": self.misses,
+            "unstarted": self.unstarted,
             "latencies": latencies,
             "failures": failures.collect::<Vec<_>>(),
         })
     }
+}
 
-    /// The report as a table for people.
-    pub fn table(&self) -> String {
-        let mut text = String::new();
-        // Writing to a string does not fail.
-        let _ = self.write_table(&mut text);
-        text
-    }
-
-    fn write_table(&self, out: &mut String) -> std::fmt::Result {
-        let tally = &self.tally;
-        writeln!(out, "{}", self.headline())?;
-        writeln!(out)?;
-        let [count, p50, p95, p99, p999, max] = ["count", "p50", "p95", "p99", "p99.9", "max"];
-        writeln!(out, "{:17} {count:>11} {p50:>9} {p95:>9} {p99:>9} {p999:>9} {max:>9}", "")?;
-        for (kind, latency) in self.latencies() {
+/// Formats the statistics as a table.
+impl fmt::Display for RunStats {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(f, "{}\n", self.headline())?;
+        writeln!(f, "{:17} {:>11} {:>9} {:>9} {:>9} {:>9} {:>9}", "", "count", "p50", "p95", "p99", "p99.9", "max")?;
+        for (kind, latency) in self.summaries() {
             let LatencySummary { count, p50_us, p95_us, p99_us, p999_us, max_us } = latency;
             let [p50, p95, p99, p999, max] = [p50_us, p95_us, p99_us, p999_us, max_us].map(format_latency);
-            writeln!(out, "{:17} {count:>11} {p50:>9} {p95:>9} {p99:>9} {p999:>9} {max:>9}", kind.name())?;
+            writeln!(f, "{:17} {count:>11} {p50:>9} {p95:>9} {p99:>9} {p999:>9} {max:>9}", kind.name())?;
         }
-        if tally.hits + tally.misses > 0 {
-            writeln!(out, "\n{} reads found a value, {} found none", tally.hits, tally.misses)?;
+        if self.hits + self.misses > 0 {
+            writeln!(f, "\n{} reads found a value, {} found none", self.hits, self.misses)?;
         }
-        if tally.unstarted > 0 {
-            writeln!(out, "\n{} operations were due, but did not start before the end", tally.unstarted)?;
+        if self.unstarted > 0 {
+            writeln!(f, "\n{} operations were due, but did not start before the end", self.unstarted)?;
         }
-        if tally.errors.count() > 0 {
-            writeln!(out, "\n{} errors:", tally.errors.count())?;
+        if self.errors.count() > 0 {
+            writeln!(f, "\n{} errors:", self.errors.count())?;
         }
-        for (kind, failures) in tally.errors.kinds() {
-            writeln!(out, "  {} x {kind}, the first: {}", failures.count, failures.first_message)?;
+        for (kind, errors) in self.errors.kinds() {
+            writeln!(f, "  {} x {kind}, the first: {}", errors.count, errors.first_message)?;
         }
         Ok(())
     }
 }
 
-/// Formats a time with three digits and a unit.
+/// Formats a latency with three significant digits and a unit.
 fn format_latency(micros: f64) -> String {
     let (number, unit) = match micros {
-        less if less < 1_000.0 => (less, "us"),
-        less if less < 1_000_000.0 => (less / 1_000.0, "ms"),
-        more => (more / 1_000_000.0, "s"),
+        ..1_000.0 => (micros, "us"),
+        ..1_000_000.0 => (micros / 1_000.0, "ms"),
+        _ => (micros / 1_000_000.0, "s"),
     };
     let digits = if number < 10.0 { 2 } else { usize::from(number < 100.0) };
     format!("{number:.digits$} {unit}")
@@ -154,13 +118,17 @@ mod tests {
 
     use super::*;
 
-    /// 1 to 1,000 us of gets, one put of 2 s, in 4 s.
+    /// Returns a run of 4 s with gets of 1 to 1,000 us and one put of 2 s.
     fn sample_stats() -> RunStats {
-        let mut tally = RunStats::new();
-        (1..=1_000).for_each(|micros| tally.record_success(OpKind::Get, Duration::from_micros(micros)));
-        tally.record_success(OpKind::Put, Duration::from_secs(2));
-        (tally.hits, tally.misses, tally.elapsed) = (900, 100, Duration::from_secs(4));
-        tally
+        let mut stats = RunStats::new();
+        for micros in 1..=1_000 {
+            stats.record_success(OpKind::Get, Duration::from_micros(micros));
+        }
+        stats.record_success(OpKind::Put, Duration::from_secs(2));
+        stats.hits = 900;
+        stats.misses = 100;
+        stats.elapsed = Duration::from_secs(4);
+        stats
     }
 
     fn is_near(found: f64, expected: f64) -> bool {
@@ -179,41 +147,41 @@ mod tests {
 
     #[test]
     fn latencies_saturate_at_the_maximum() {
-        let mut tally = RunStats::new();
-        tally.record_success(OpKind::Put, Duration::from_secs(86_400));
-        tally.record_success(OpKind::Put, Duration::ZERO);
-        let latency = LatencySummary::of(tally.latencies(OpKind::Put));
+        let mut stats = RunStats::new();
+        stats.record_success(OpKind::Put, Duration::from_secs(86_400));
+        stats.record_success(OpKind::Put, Duration::ZERO);
+        let latency = LatencySummary::of(stats.latencies(OpKind::Put));
         assert!(latency.count == 2 && is_near(latency.max_us, 600e6), "{latency:?}");
     }
 
     #[test]
     fn stats_of_threads_merge() {
-        let mut whole = sample_stats();
+        let mut total = sample_stats();
         let mut other = sample_stats();
-        (other.elapsed, other.unstarted) = (Duration::from_secs(5), 3);
+        other.elapsed = Duration::from_secs(5);
+        other.unstarted = 3;
         other.errors.add("overloaded", 2, "later");
-        whole.errors.add("overloaded", 1, "first");
-        whole.errors.add("disk full", 1, "no room");
-        whole.merge(&other);
-        assert_eq!((whole.operations(), whole.hits, whole.misses, whole.unstarted), (2_002, 1_800, 200, 3));
-        assert_eq!(whole.elapsed, Duration::from_secs(5));
+        total.errors.add("overloaded", 1, "first");
+        total.errors.add("disk full", 1, "no room");
+        total.merge(&other);
+        assert_eq!((total.operations(), total.hits, total.misses, total.unstarted), (2_002, 1_800, 200, 3));
+        assert_eq!(total.elapsed, Duration::from_secs(5));
         let kinds: Vec<_> =
-            whole.errors.kinds().map(|(kind, all)| (kind, all.count, all.first_message.as_str())).collect();
+            total.errors.kinds().map(|(kind, all)| (kind, all.count, all.first_message.as_str())).collect();
         assert_eq!(kinds, [("disk full", 1, "no room"), ("overloaded", 3, "first")]);
     }
 
     #[test]
     fn json_and_table_have_the_same_results() {
-        let mut tally = sample_stats();
-        tally.errors.add("overloaded", 2, "later");
-        tally.unstarted = 7;
-        let report = Report::new(tally);
-        let json = report.json();
+        let mut stats = sample_stats();
+        stats.errors.add("overloaded", 2, "later");
+        stats.unstarted = 7;
+        let json = stats.json();
         assert_eq!((&json["operations"], &json["errors"], &json["hits"]), (&json!(1_001), &json!(2), &json!(900)));
         assert_eq!((&json["seconds"], &json["throughput"]), (&json!(4.0), &json!(250.25)));
         assert_eq!((&json["latencies"]["put"]["count"], &json["latencies"]["insert"]), (&json!(1), &Json::Null));
         assert_eq!(json["failures"], json!([{ "kind": "overloaded", "count": 2, "first": "later" }]));
-        let table = report.table();
+        let table = stats.to_string();
         for part in ["250 operations/s: 1001 in 4.00 s", "500 us", "2.00 s", "900 reads found", "7 operations were due"]
         {
             assert!(table.contains(part), "{part:?} is not in {table}");
@@ -223,8 +191,8 @@ mod tests {
 
     #[test]
     fn a_run_without_operations_has_no_throughput() {
-        let report = Report::new(RunStats::new());
-        assert_eq!((report.throughput(), report.latencies().count()), (0.0, 0));
+        let stats = RunStats::new();
+        assert_eq!((stats.throughput(), stats.summaries().count()), (0.0, 0));
     }
 
     #[test]

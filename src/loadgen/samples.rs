@@ -1,7 +1,7 @@
-//! Samples of single operations, for `samples.csv`. Their number is bounded: in long runs, each sample stands for
-//! several operations.
+//! Samples of individual operations, for `samples.csv`. Memory is bounded by downsampling, so in a long run each sample
+//! represents several operations.
 
-/// How an operation ended.
+/// The result of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum OpResult {
     /// A read found a value.
@@ -12,12 +12,12 @@ pub enum OpResult {
     Written,
     /// The operation failed, and nothing was written.
     Failed,
-    /// A write failed, and may have been done.
+    /// A write failed, but may have taken effect.
     Unknown,
 }
 
 impl OpResult {
-    /// The name in files.
+    /// Returns the name used in CSV files.
     pub fn name(self) -> &'static str {
         match self {
             OpResult::Found => "found",
@@ -28,53 +28,52 @@ impl OpResult {
         }
     }
 
-    /// Whether the operation succeeded.
+    /// Returns whether the operation succeeded.
     pub fn is_success(self) -> bool {
         !matches!(self, OpResult::Failed | OpResult::Unknown)
     }
 }
 
-/// One operation.
+/// A measurement of one operation.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Sample {
-    /// When the operation was due, in microseconds since the measurement began.
+    /// When the operation was due, in microseconds since the start of the measurement.
     pub start_us: i64,
-    /// Time from then to the response, in microseconds.
+    /// The time from then until the response, in microseconds.
     pub latency_us: u32,
     /// `get`, `put`, `delete`, `insert` or `read-modify-write`.
     pub operation: &'static str,
-    /// How the operation ended.
+    /// The result of the operation.
     pub result: OpResult,
-    /// Whether the read missed a write that had been acknowledged before the read began.
+    /// Whether a read missed a write that was acknowledged before the read started.
     pub is_stale: bool,
     /// For a read that follows a write: milliseconds between the acknowledgement and the read.
     pub delay_ms: Option<u16>,
-    /// How many operations the sample stands for.
+    /// The number of operations that the sample represents.
     pub weight: u32,
 }
 
-/// The samples of a run. Operations that failed or found nothing are rare, so they have their own room.
+/// The samples of a run. Failures and misses are rare, so they are downsampled separately.
 #[derive(Clone, Debug, Default)]
 pub struct Samples {
     common: Downsampler,
     rare: Downsampler,
 }
 
-/// Every n-th sample of a sequence. When there is no room left, n doubles.
+/// Retains every `stride`-th sample, and doubles the stride whenever the capacity is reached.
 #[derive(Clone, Debug)]
 struct Downsampler {
-    /// Most samples to keep.
     capacity: usize,
     stride: u64,
-    /// Length of the sequence so far.
+    /// Number of samples offered so far.
     seen: u64,
     samples: Vec<Sample>,
 }
 
 impl Samples {
-    /// Keeps at most `room` samples of ordinary operations, and as many of the others. 0 keeps none.
-    pub fn with_capacity(room: usize) -> Samples {
-        Samples { common: Downsampler::with_capacity(room), rare: Downsampler::with_capacity(room) }
+    /// Creates a collection that retains at most `capacity` common and `capacity` rare samples.
+    pub fn with_capacity(capacity: usize) -> Samples {
+        Samples { common: Downsampler::with_capacity(capacity), rare: Downsampler::with_capacity(capacity) }
     }
 
     /// Adds one operation.
@@ -91,7 +90,7 @@ impl Samples {
         self.rare.merge(&other.rare);
     }
 
-    /// All samples with their weights, sorted by time.
+    /// Returns all samples with their weights, sorted by start time.
     pub fn into_vec(self) -> Vec<Sample> {
         let mut all: Vec<Sample> = self.common.weighted().chain(self.rare.weighted()).collect();
         all.sort_by_key(|sample| sample.start_us);
@@ -106,8 +105,8 @@ impl Default for Downsampler {
 }
 
 impl Downsampler {
-    fn with_capacity(room: usize) -> Downsampler {
-        Downsampler { capacity: room, stride: 1, seen: 0, samples: vec![] }
+    fn with_capacity(capacity: usize) -> Downsampler {
+        Downsampler { capacity, stride: 1, seen: 0, samples: vec![] }
     }
 
     fn add(&mut self, sample: Sample) {
@@ -127,11 +126,7 @@ impl Downsampler {
 
     /// Drops every second sample.
     fn halve(&mut self) {
-        let mut at = 0;
-        self.samples.retain(|_| {
-            at += 1;
-            at % 2 == 1
-        });
+        self.samples = self.samples.iter().copied().step_by(2).collect();
         self.stride *= 2;
     }
 
@@ -149,8 +144,8 @@ impl Downsampler {
     }
 
     fn weighted(self) -> impl Iterator<Item = Sample> {
-        let every = u32::try_from(self.stride).unwrap_or(u32::MAX);
-        self.samples.into_iter().map(move |sample| Sample { weight: sample.weight.saturating_mul(every), ..sample })
+        let stride = u32::try_from(self.stride).unwrap_or(u32::MAX);
+        self.samples.into_iter().map(move |sample| Sample { weight: sample.weight.saturating_mul(stride), ..sample })
     }
 }
 
@@ -158,27 +153,19 @@ impl Downsampler {
 mod tests {
     use super::*;
 
-    fn sample(at_us: i64, ending: OpResult) -> Sample {
-        Sample {
-            start_us: at_us,
-            latency_us: 1,
-            operation: "get",
-            result: ending,
-            is_stale: false,
-            delay_ms: None,
-            weight: 1,
-        }
+    fn sample(start_us: i64, result: OpResult) -> Sample {
+        Sample { start_us, latency_us: 1, operation: "get", result, is_stale: false, delay_ms: None, weight: 1 }
     }
 
     #[test]
     fn downsampling_preserves_weights_and_rare_failures() {
         let mut samples = Samples::with_capacity(100);
-        for at in 0..10_000 {
-            samples.add(sample(at, if at % 1_000 == 7 { OpResult::Failed } else { OpResult::Found }));
+        for i in 0..10_000 {
+            samples.add(sample(i, if i % 1_000 == 7 { OpResult::Failed } else { OpResult::Found }));
         }
         let all = samples.into_vec();
-        let weight = |is_it: fn(&Sample) -> bool| -> u32 {
-            all.iter().filter(|sample| is_it(sample)).map(|sample| sample.weight).sum()
+        let weight = |predicate: fn(&Sample) -> bool| -> u32 {
+            all.iter().filter(|sample| predicate(sample)).map(|sample| sample.weight).sum()
         };
         assert!(all.len() <= 110, "{}", all.len());
         assert_eq!(weight(|sample| sample.result == OpResult::Failed), 10);
@@ -189,9 +176,14 @@ mod tests {
 
     #[test]
     fn merged_samples_have_equal_weights() {
-        let (mut few, mut many) = (Samples::with_capacity(100), Samples::with_capacity(100));
-        (0..80).for_each(|at| few.add(sample(at, OpResult::Written)));
-        (0..400).for_each(|at| many.add(sample(at, OpResult::Written)));
+        let mut few = Samples::with_capacity(100);
+        let mut many = Samples::with_capacity(100);
+        for i in 0..80 {
+            few.add(sample(i, OpResult::Written));
+        }
+        for i in 0..400 {
+            many.add(sample(i, OpResult::Written));
+        }
         few.merge(&many);
         let all = few.into_vec();
         assert!(all.iter().all(|sample| sample.weight == 4), "{:?}", all[0]);

@@ -1,13 +1,12 @@
-//! The [`Codec`] of sloop's binary protocol (docs/PROTOCOL.md).
+//! The [`Codec`] for sloop's binary protocol (docs/PROTOCOL.md).
 //!
 //! Requests are those that the bundled clients send by default: each has a deadline and the time at which it was sent,
 //! and each write has an operation id. The generator neither retries nor hedges, so like the Python client it sets no
 //! [`Sent::max_delay_ms`].
 //!
-//! To save CPU time, each kind of request is encoded once, as a template. A request is a copy of its template with the
-//! fields filled in that change.
+//! To save CPU time, each kind of request is encoded once as a template. Sending a request copies the template and
+//! fills in the variable fields.
 
-use std::fmt::Display;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -30,7 +29,8 @@ use crate::driver::{self, LoadConfig, LoadHandle};
 use crate::recorder::Recorder;
 use crate::workload::OpGenerator;
 
-/// One connection to a node. Clones share one sequence of operation ids, as the connections of a client do.
+/// The protocol state of one connection to a node. Clones share a sequence of operation ids, like the connections of a
+/// client.
 #[derive(Clone, Debug)]
 pub struct SloopCodec {
     token: Token,
@@ -47,9 +47,9 @@ pub struct SloopCodec {
 /// The options of all requests. The defaults are those of the bundled clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RequestConfig {
-    /// R, the quorum of reads; 0 for the setting of the cluster.
+    /// The read quorum R, or 0 for the cluster's default.
     pub read_quorum: u8,
-    /// W, the quorum of writes; 0 for the setting of the cluster.
+    /// The write quorum W, or 0 for the cluster's default.
     pub write_quorum: u8,
     /// How long the client waits for a response, up to [`MAX_TIMEOUT`]. The node gets nine tenths of this time.
     pub deadline: Duration,
@@ -66,10 +66,10 @@ impl Default for RequestConfig {
 }
 
 impl SloopCodec {
-    /// Creates a connection that authenticates with `token`, which may be empty.
+    /// Creates a codec that authenticates with `token`, which may be empty.
     ///
     /// # Errors
-    /// The operating system provides no random numbers for the operation ids.
+    /// Fails if the operating system cannot provide random numbers for the operation ids.
     pub fn new(token: Token, options: RequestConfig) -> io::Result<SloopCodec> {
         let deadline_ms = (options.deadline.min(MAX_TIMEOUT).as_millis() as u32 * 9 / 10).max(1);
         let sent = Some(SendTime { sent_at_ms: 0, max_delay_ms: 0 });
@@ -95,18 +95,18 @@ impl SloopCodec {
         })
     }
 
-    /// Starts a run, like [`driver::start_recorded`]. This method is not generic, so the event loop is compiled with
-    /// the optimisation level of this crate instead of the caller's.
+    /// Starts a run, like [`driver::start`]. This method is not generic, so the event loop is compiled with the
+    /// optimisation level of this crate rather than the caller's.
     ///
     /// # Errors
-    /// There are no free threads or file descriptors.
+    /// Fails if a thread or file descriptor cannot be created.
     pub fn start(
         &self,
-        plan: &LoadConfig,
-        sources: Vec<OpGenerator>,
+        config: &LoadConfig,
+        generators: Vec<OpGenerator>,
         recorder: Option<&Recorder>,
     ) -> io::Result<LoadHandle> {
-        driver::start_recorded(plan, sources, self, recorder)
+        driver::start(config, generators, self, recorder)
     }
 }
 
@@ -147,7 +147,7 @@ impl Codec for SloopCodec {
 
     fn decode<'a>(&mut self, from: &'a [u8], _out: &mut Vec<u8>) -> Result<Option<Decoded<'a>>, RequestError> {
         if !self.is_ready {
-            return match decode_handshake_reply(from).map_err(malformed)? {
+            return match decode_handshake_reply(from).map_err(RequestError::malformed)? {
                 None => Ok(None),
                 Some((Ok(_welcome), bytes)) => {
                     self.is_ready = true;
@@ -156,16 +156,18 @@ impl Codec for SloopCodec {
                 Some((Err(failure), _)) => Err(request_error(&failure)),
             };
         }
-        let Some((id, peek, bytes)) = peek(from).map_err(malformed)? else { return Ok(None) };
+        let Some((id, peek, bytes)) = peek(from).map_err(RequestError::malformed)? else { return Ok(None) };
         let outcome = match peek {
             Peek::Read { siblings: 0, .. } => Outcome::Absent,
             Peek::Read { context, .. } => Outcome::Found { context },
             Peek::Write => Outcome::Written,
             Peek::Error(failure) if id == CorrelationId::NONE => return Err(request_error(&failure)),
             Peek::Error(failure) => Outcome::Failed(request_error(&failure)),
-            Peek::Other { kind } => return Err(malformed(format!("unexpected: a response of kind {kind:#04x}"))),
+            Peek::Other { kind } => {
+                return Err(RequestError::malformed(format!("unexpected response of kind {kind:#04x}")));
+            }
         };
-        let unexpected = |_| malformed(format!("unexpected: a response with id {}", id.0));
+        let unexpected = |_| RequestError::malformed(format!("unexpected response with id {}", id.0));
         let slot = Slot(u16::try_from(id.0.wrapping_sub(1)).map_err(unexpected)?);
         Ok(Some(Decoded { bytes, message: Message::Response { slot, outcome } }))
     }
@@ -173,11 +175,12 @@ impl Codec for SloopCodec {
     fn recorded_outcome(&self, response: &[u8]) -> sloop_checker::Outcome {
         match decode_response(Frame::borrowed(response)) {
             Ok(ClientResponse::Single(Ok(Reply::Read(found)))) => {
-                let shown = |one: Sibling| ObservedVersion { dot: one.dot, value: Some(one.value) };
-                let versions = found.siblings.into_iter().map(shown).collect();
+                let observe = |sibling: Sibling| ObservedVersion { dot: sibling.dot, value: Some(sibling.value) };
+                let versions = found.siblings.into_iter().map(observe).collect();
                 sloop_checker::Outcome::Read { versions, tombstones: false, level: found.quorum.into() }
             }
-            // Another write has replaced the version already, so the checker must find the write by its value.
+            // The version has already been replaced and has no dot, so the checker must identify the write by its
+            // value.
             Ok(ClientResponse::Single(Ok(Reply::Write(written)))) if written.dot == Dot::NONE => {
                 sloop_checker::Outcome::Unknown
             }
@@ -207,7 +210,7 @@ const OPERATION_PREFIX_BYTES: usize = 16 + 1;
 const MAX_OPERATION_ID_BYTES: usize = OPERATION_PREFIX_BYTES + 16;
 
 impl OperationIds {
-    /// The prefix must not come from the seed of the run, or nodes would take a second run for retries of the first.
+    /// The prefix must not be derived from the seed, or nodes would mistake a second run for retries of the first.
     fn new() -> io::Result<OperationIds> {
         let failed = |error| io::Error::other(format!("no random numbers for operation ids: {error}"));
         let mut prefix = [b'-'; OPERATION_PREFIX_BYTES];
@@ -226,7 +229,7 @@ impl OperationIds {
     }
 }
 
-/// The fields that change from request to request. `operation` and `value` are empty if the request has none.
+/// The fields that vary between requests. `operation` and `value` are empty if the request has none.
 struct Fields<'a> {
     slot: Slot,
     key: &'a [u8; KEY_BYTES],
@@ -236,7 +239,7 @@ struct Fields<'a> {
     value: &'a [u8],
 }
 
-/// The lengths in bytes of those [`Fields`] that have no fixed size.
+/// The lengths of the variable-size [`Fields`], in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Lengths {
     context: Option<usize>,
@@ -260,33 +263,33 @@ struct Template {
     lengths: Lengths,
 }
 
-/// Offset of the id: after the length of the frame.
+/// Offset of the correlation id, which follows the frame length.
 const ID_OFFSET: usize = 4;
 
-/// Offset of the key: after the id, the kind and the length of the key.
+/// Offset of the key, which follows the correlation id, the request kind and the key length.
 const KEY_OFFSET: usize = ID_OFFSET + 8 + 1 + 2;
 
 impl Template {
-    fn new(method: Method, terms: RequestOptions, lengths: Lengths) -> Template {
-        let key = Key::new([0; KEY_BYTES]).expect("a length within its bounds");
-        let causality = match lengths.context {
+    fn new(method: Method, options: RequestOptions, lengths: Lengths) -> Template {
+        let key = Key::new([0; KEY_BYTES]).expect("the key length is valid");
+        let mode = match lengths.context {
             None => WriteMode::Blind,
             Some(length) => WriteMode::Context(Bytes::from(vec![0; length])),
         };
         let operation = OperationId::new(vec![0; lengths.operation]).ok();
         let value = Value::new(vec![0; lengths.value]).expect("the caller has checked the length");
         let request = match method {
-            Method::Get => Request::Get(Get { key, options: terms, after: None }),
-            Method::Put => Request::Put(Put { key, value, mode: causality, operation, options: terms }),
-            Method::Delete => Request::Delete(Delete { key, mode: causality, operation, options: terms }),
+            Method::Get => Request::Get(Get { key, options, after: None }),
+            Method::Put => Request::Put(Put { key, value, mode, operation, options }),
+            Method::Delete => Request::Delete(Delete { key, mode, operation, options }),
         };
         let mut frame = BytesMut::new();
         let encoded = encode_request(&mut frame, CorrelationId::NONE, &ClientRequest::Single(request));
-        encoded.expect("a key, a value and a context that a node gave out fit in a frame");
-        Template { frame: frame.to_vec(), method, options: terms, lengths }
+        encoded.expect("a key, a value and a context from a node fit in a frame");
+        Template { frame: frame.to_vec(), method, options, lengths }
     }
 
-    /// Appends a request to `out`. The template is encoded again if the length of a field has changed.
+    /// Appends a request to `out`, re-encoding the template first if the length of a field has changed.
     fn write(&mut self, fields: &Fields<'_>, out: &mut Vec<u8>) {
         let &Fields { slot, key, sent_ms, context, operation, value } = fields;
         let lengths = Lengths { context: context.map(<[u8]>::len), operation: operation.len(), value: value.len() };
@@ -308,7 +311,7 @@ impl Template {
             offset += 8;
         }
         offset = fill(offset, &sent_ms.to_le_bytes());
-        offset += 2 + 1; // time to begin, and tag of the causality
+        offset += 2 + 1; // start timeout, and tag of the write mode
         if let Some(context) = context {
             offset = fill(offset + 4, context);
         }
@@ -318,10 +321,6 @@ impl Template {
     }
 }
 
-fn malformed(error: impl Display) -> RequestError {
-    RequestError::permanent("malformed response", error.to_string())
-}
-
 fn request_error(failure: &ServerError) -> RequestError {
     let kind = match failure {
         ServerError::Malformed { .. } => "malformed request",
@@ -329,11 +328,11 @@ fn request_error(failure: &ServerError) -> RequestError {
         ServerError::ReservedKey => "reserved key",
         ServerError::AlreadyExpired { .. } => "already expired",
         ServerError::Context(_) => "context",
-        ServerError::VersionLimit(_) => "set limit",
+        ServerError::VersionLimit(_) => "sibling limit",
         ServerError::OperationReused => "operation reused",
         ServerError::QuorumImpossible { .. } => "quorum impossible",
-        ServerError::PreconditionFailed { .. } => "guard refused",
-        ServerError::PreconditionUnchecked { .. } => "guard unchecked",
+        ServerError::PreconditionFailed { .. } => "precondition failed",
+        ServerError::PreconditionUnchecked { .. } => "precondition unchecked",
         ServerError::QuorumNotMet { .. } => "quorum not met",
         ServerError::Overloaded { .. } => "overloaded",
         ServerError::DiskFull => "disk full",

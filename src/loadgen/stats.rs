@@ -1,20 +1,21 @@
-//! Counts and latencies of a run.
+//! Counters and latency histograms of a run.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use hdrhistogram::Histogram;
+use serde::Serialize;
 
 use super::samples::Samples;
 use super::workload::OpKind;
 
-/// The longest latency of a histogram. A longer one counts as this one.
+/// The largest latency that a histogram can record. Larger ones are clamped.
 const MAX_LATENCY: Duration = Duration::from_secs(600);
 
-/// The shortest latency that a histogram can distinguish from 0.
+/// The smallest latency that a histogram can distinguish from zero.
 const LATENCY_RESOLUTION: Duration = Duration::from_nanos(64);
 
-/// The results of one thread, or of all threads.
+/// The statistics of one thread, or of a whole run.
 #[derive(Clone, Debug)]
 pub struct RunStats {
     /// Latencies of successful operations in nanoseconds, with three significant digits, in the order of [`Kind::ALL`].
@@ -25,15 +26,15 @@ pub struct RunStats {
     pub misses: u64,
     /// Failed operations and lost connections.
     pub errors: ErrorCounts,
-    /// Operations that were due, but did not begin before the end, because the server was slower than the rate.
+    /// Operations that were due but never started, because the server could not keep up with the rate.
     pub unstarted: u64,
     /// Time from the end of the warm-up to the last response.
     pub elapsed: Duration,
-    /// Samples of single operations, if [`Plan::samples`](crate::driver::Plan::samples) is not 0.
+    /// Samples of individual operations, if [`LoadConfig::samples`](crate::driver::LoadConfig::samples) is not 0.
     pub samples: Samples,
 }
 
-/// Errors by kind.
+/// Error counts by kind.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ErrorCounts {
     kinds: BTreeMap<&'static str, ErrorSummary>,
@@ -48,12 +49,34 @@ pub struct ErrorSummary {
     pub first_message: String,
 }
 
+/// The median and range of a value over repeated runs.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize)]
+pub struct Spread {
+    /// The median, which for an even count is the mean of the two middle values.
+    pub median: f64,
+    /// The minimum.
+    pub min: f64,
+    /// The maximum.
+    pub max: f64,
+}
+
+impl Spread {
+    /// Returns the spread of some values, or `None` if there are none.
+    pub fn of(values: impl IntoIterator<Item = f64>) -> Option<Spread> {
+        let mut values: Vec<f64> = values.into_iter().collect();
+        values.sort_by(f64::total_cmp);
+        let last = values.len().checked_sub(1)?;
+        let median = f64::midpoint(values[last / 2], values[last.div_ceil(2)]);
+        Some(Spread { median, min: values[0], max: values[last] })
+    }
+}
+
 impl RunStats {
-    /// An empty tally.
+    /// Creates empty statistics.
     pub fn new() -> RunStats {
         let nanos = |time: Duration| time.as_nanos() as u64;
         let histogram = || Histogram::new_with_bounds(nanos(LATENCY_RESOLUTION), nanos(MAX_LATENCY), 3);
-        let latencies = std::array::from_fn(|_| histogram().expect("bounds that are in order"));
+        let latencies = std::array::from_fn(|_| histogram().expect("the bounds are valid"));
         RunStats {
             latencies,
             hits: 0,
@@ -70,27 +93,29 @@ impl RunStats {
         self.latencies[kind as usize].saturating_record(latency.as_nanos() as u64);
     }
 
-    /// Latencies of one kind, in nanoseconds.
+    /// Returns the latency histogram of one kind of operation, in nanoseconds.
     pub fn latencies(&self, kind: OpKind) -> &Histogram<u64> {
         &self.latencies[kind as usize]
     }
 
-    /// A quantile, from 0 to 1, of the latencies of all kinds together, in microseconds.
+    /// Returns a latency quantile (from 0 to 1) over all kinds of operation, in microseconds.
     pub fn quantile_us(&self, quantile: f64) -> f64 {
         let mut all = self.latencies[0].clone();
-        self.latencies[1..].iter().for_each(|more| all.add(more).expect("the same bounds"));
+        for histogram in &self.latencies[1..] {
+            all.add(histogram).expect("all histograms have the same bounds");
+        }
         all.value_at_quantile(quantile) as f64 / 1_000.0
     }
 
-    /// Number of successful operations.
+    /// Returns the number of successful operations.
     pub fn operations(&self) -> u64 {
         self.latencies.iter().map(Histogram::len).sum()
     }
 
-    /// Adds the results of another thread of the same run.
+    /// Merges the statistics of another thread of the same run.
     pub fn merge(&mut self, other: &RunStats) {
         for (latencies, more) in self.latencies.iter_mut().zip(&other.latencies) {
-            latencies.add(more).expect("the same bounds");
+            latencies.add(more).expect("all histograms have the same bounds");
         }
         self.hits += other.hits;
         self.misses += other.misses;
@@ -108,26 +133,26 @@ impl Default for RunStats {
 }
 
 impl ErrorCounts {
-    /// Counts `count` errors of a kind. Only the first message of each kind is kept.
+    /// Adds `count` errors of one kind. Only the first message of each kind is stored.
     pub fn add(&mut self, kind: &'static str, count: u64, message: &str) {
-        let failures =
+        let summary =
             self.kinds.entry(kind).or_insert_with(|| ErrorSummary { count: 0, first_message: message.to_owned() });
-        failures.count += count;
+        summary.count += count;
     }
 
-    /// Number of all errors.
+    /// Returns the total number of errors.
     pub fn count(&self) -> u64 {
-        self.kinds.values().map(|failures| failures.count).sum()
+        self.kinds.values().map(|summary| summary.count).sum()
     }
 
-    /// All kinds, sorted by name.
+    /// Returns the errors of each kind, sorted by kind.
     pub fn kinds(&self) -> impl Iterator<Item = (&'static str, &ErrorSummary)> {
-        self.kinds.iter().map(|(kind, failures)| (*kind, failures))
+        self.kinds.iter().map(|(kind, summary)| (*kind, summary))
     }
 
     fn merge(&mut self, other: &ErrorCounts) {
-        for (kind, failures) in other.kinds() {
-            self.add(kind, failures.count, &failures.first_message);
+        for (kind, summary) in other.kinds() {
+            self.add(kind, summary.count, &summary.first_message);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The input and output buffers of a connection. They grow to the largest size that is needed, and never shrink.
+//! The input and output buffers of a connection. They grow as needed and never shrink.
 
 use std::io::{self, Read, Write};
 
@@ -9,13 +9,13 @@ const INPUT_BYTES: usize = 16 * 1024;
 #[derive(Debug)]
 pub(super) struct InputBuffer {
     bytes: Vec<u8>,
-    /// The unread bytes begin here.
+    /// Offset of the first unread byte.
     read: usize,
-    /// The received bytes end here.
+    /// Offset of the end of the received bytes.
     filled: usize,
 }
 
-/// The result of a read.
+/// The state of a socket after a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ReadStatus {
     /// No bytes are available now.
@@ -33,7 +33,7 @@ impl InputBuffer {
         InputBuffer { bytes: vec![0; INPUT_BYTES], read: 0, filled: 0 }
     }
 
-    /// Reads once. If the buffer is full, it doubles first.
+    /// Reads from the socket once, making space first if the buffer is full.
     pub(super) fn receive(&mut self, from: &mut impl Read) -> io::Result<ReadStatus> {
         if self.filled == self.bytes.len() {
             self.compact_or_grow();
@@ -72,14 +72,15 @@ impl InputBuffer {
     }
 
     pub(super) fn clear(&mut self) {
-        (self.read, self.filled) = (0, 0);
+        self.read = 0;
+        self.filled = 0;
     }
 }
 
 /// Bytes to send.
 #[derive(Debug, Default)]
 pub(super) struct OutputBuffer {
-    /// Dialects append to it.
+    /// The codec appends to this directly.
     pub(super) bytes: Vec<u8>,
     sent: usize,
 }
@@ -115,13 +116,15 @@ mod tests {
 
     #[test]
     fn the_buffer_grows_with_the_message() {
-        let sent: Vec<u8> = (0..5 * INPUT_BYTES).map(|at| at as u8).collect();
-        let (mut from, mut input, mut rounds) = (&sent[..], InputBuffer::new(), 0);
+        let sent: Vec<u8> = (0..5 * INPUT_BYTES).map(|i| i as u8).collect();
+        let mut from = &sent[..];
+        let mut input = InputBuffer::new();
+        let mut rounds = 0;
         while input.receive(&mut from).unwrap() != ReadStatus::Closed {
             rounds += 1;
         }
         assert_eq!(input.unread(), &sent[..]);
-        assert!(rounds <= 5, "it doubles: {rounds}");
+        assert!(rounds <= 5, "the buffer should double in size: {rounds}");
 
         input.consume(INPUT_BYTES);
         assert_eq!(input.unread(), &sent[INPUT_BYTES..]);
@@ -160,7 +163,8 @@ mod tests {
 
     #[test]
     fn unsent_bytes_stay_in_order() {
-        let (mut output, mut slow) = (OutputBuffer { bytes: b"abcd".to_vec(), sent: 0 }, SlowWriter(vec![]));
+        let mut output = OutputBuffer { bytes: b"abcd".to_vec(), sent: 0 };
+        let mut slow = SlowWriter(vec![]);
         output.send(&mut slow).unwrap();
         assert_eq!(output.unsent(), 2);
         output.bytes.extend_from_slice(b"ef");

@@ -1,4 +1,4 @@
-//! One connection: its socket, and the requests in flight.
+//! A connection to the server, and its in-flight requests.
 
 use std::io;
 use std::net::SocketAddr;
@@ -8,6 +8,7 @@ use mio::net::TcpStream;
 use mio::{Interest, Registry, Token};
 use sloop_tls::ClientTls;
 
+use super::LoadConfig;
 use super::buffer::{InputBuffer, OutputBuffer, ReadStatus};
 use super::scheduler::Scheduler;
 use super::socket::Socket;
@@ -15,69 +16,69 @@ use crate::codec::{Codec, HandshakeState, KeyRequest, Message, Outcome, RequestE
 use crate::recorder::{ClientRecorder, PendingOp};
 use crate::workload::{OpKind, Operation};
 
-/// The connection begins no more requests while this many bytes wait to be sent.
+/// Backpressure: the connection starts no new requests while this many bytes are waiting to be sent.
 const MAX_UNSENT_BYTES: usize = 256 * 1024;
 
-/// Pause before a reconnect. It doubles after each failed attempt.
+/// Initial delay before reconnecting, which doubles after each failed attempt.
 const BACKOFF: Duration = Duration::from_millis(50);
 const MAX_BACKOFF_DOUBLINGS: u32 = 4;
 
-/// If a server sends nothing for this long while requests are in flight, the client closes the connection.
+/// The connection is closed if the server sends nothing for this long while requests are in flight.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug)]
-pub(super) struct Connection<D> {
+pub(super) struct Connection<C> {
     address: SocketAddr,
     tls: Option<ClientTls>,
     token: Token,
-    codec: D,
+    codec: C,
     socket: Option<Socket<TcpStream>>,
     is_ready: bool,
     input: InputBuffer,
     output: OutputBuffer,
     slots: Vec<SlotState>,
     free: Vec<Slot>,
-    /// When the server last sent something, or when the first request after an idle time was sent.
+    /// When the server last sent something, or when the connection last stopped being idle.
     received_at: Instant,
     connect_at: Instant,
     failures: u32,
     recorder: Option<ClientRecorder>,
 }
 
-/// A slot, and its operation in flight.
+/// The in-flight operation in a slot.
 #[derive(Clone, Debug)]
 struct SlotState {
     operation: Option<Operation>,
     start: Instant,
     /// The context from the read of a read-modify-write.
     context: Option<Vec<u8>>,
-    /// Whether a read-modify-write has completed its read, and now writes.
+    /// Whether a read-modify-write has moved on from its read to its write.
     is_writing: bool,
-    /// The request in flight, if a history records it.
+    /// The in-flight request, if a history is being recorded.
     recorded: Option<PendingOp>,
 }
 
-impl<D: Codec> Connection<D> {
+impl<C: Codec> Connection<C> {
     pub(super) fn new(
-        (address, trust): (SocketAddr, Option<ClientTls>),
+        config: &LoadConfig,
+        index: usize,
         token: Token,
-        dialect: D,
-        pipeline: u16,
+        codec: C,
         now: Instant,
         recorder: Option<ClientRecorder>,
-    ) -> Connection<D> {
+    ) -> Connection<C> {
         let state = SlotState { operation: None, start: now, context: None, is_writing: false, recorded: None };
         Connection {
-            address,
-            tls: trust,
+            address: config.addresses[index % config.addresses.len()],
+            tls: config.tls.clone(),
             token,
-            codec: dialect,
+            codec,
             socket: None,
             is_ready: false,
             input: InputBuffer::new(),
             output: OutputBuffer::default(),
-            slots: vec![state; pipeline.into()],
-            free: (0..pipeline).rev().map(Slot).collect(),
+            slots: vec![state; config.pipeline.into()],
+            free: (0..config.pipeline).rev().map(Slot).collect(),
             received_at: now,
             connect_at: now,
             failures: 0,
@@ -85,7 +86,7 @@ impl<D: Codec> Connection<D> {
         }
     }
 
-    /// Whether the first attempt to connect has ended.
+    /// Returns whether the first connection attempt has succeeded or failed.
     pub(super) fn has_tried_connecting(&self) -> bool {
         self.is_ready || self.failures > 0
     }
@@ -94,11 +95,10 @@ impl<D: Codec> Connection<D> {
         self.output.unsent() > 0
     }
 
-    /// Maintains the connection: connects, disconnects from a silent server, and begins operations that are due. Must
-    /// be called regularly.
+    /// Does the periodic work: reconnects, times out an unresponsive server, and starts operations that are due.
     pub(super) fn maintain(&mut self, registry: &Registry, now: Instant, scheduler: &mut Scheduler) {
         if self.socket.is_none() {
-            if self.connect_at <= now
+            if now >= self.connect_at
                 && let Err(error) = self.connect(registry, now)
             {
                 self.disconnect(&no_connection(&error), now, scheduler);
@@ -106,7 +106,7 @@ impl<D: Codec> Connection<D> {
             return;
         }
         let is_waiting = !self.is_ready || self.free.len() < self.slots.len();
-        if is_waiting && RESPONSE_TIMEOUT <= now.saturating_duration_since(self.received_at) {
+        if is_waiting && now.saturating_duration_since(self.received_at) >= RESPONSE_TIMEOUT {
             self.disconnect(
                 &connection_lost(format!("{} did not respond for {RESPONSE_TIMEOUT:?}", self.address)),
                 now,
@@ -128,39 +128,39 @@ impl<D: Codec> Connection<D> {
         Ok(())
     }
 
-    /// Handles received bytes. In a closed loop, a new operation follows each completed one.
-    pub(super) fn on_event(&mut self, has_ended: bool, now: impl Fn() -> Instant, scheduler: &mut Scheduler) {
-        let at = match self.receive(has_ended, &now, scheduler) {
-            Ok(at) => at,
+    /// Handles a readiness event. In a closed loop, each completed operation immediately starts the next.
+    pub(super) fn on_event(&mut self, is_closed: bool, now: impl Fn() -> Instant, scheduler: &mut Scheduler) {
+        let read_at = match self.receive(is_closed, &now, scheduler) {
+            Ok(read_at) => read_at,
             Err(error) => return self.disconnect(&error, now(), scheduler),
         };
         if !scheduler.is_open_loop() {
-            self.start_due(at, scheduler);
+            self.start_due(read_at, scheduler);
         }
-        self.flush(at, scheduler);
+        self.flush(read_at, scheduler);
     }
 
-    /// Reads and handles all available bytes, in most cases with one system call. All responses of one read get the
-    /// same time, and the next operations begin at this time. Returns the time.
+    /// Reads and handles all available bytes, usually with a single system call, and returns the time of the last read.
+    /// All responses in one read share that timestamp, and the following operations start at it.
     fn receive(
         &mut self,
-        has_ended: bool,
+        is_closed: bool,
         now: impl Fn() -> Instant,
         scheduler: &mut Scheduler,
     ) -> Result<Instant, RequestError> {
         loop {
             let Some(socket) = &mut self.socket else { return Ok(now()) };
             let received = self.input.receive(socket);
-            let at = now();
+            let read_at = now();
             match received {
-                Ok(ReadStatus::WouldBlock) => return Ok(at),
+                Ok(ReadStatus::WouldBlock) => return Ok(read_at),
                 Ok(ReadStatus::Closed) => {
                     return Err(connection_lost(format!("{} closed the connection", self.address)));
                 }
                 Ok(received) => {
-                    self.read_messages(at, scheduler)?;
-                    if received == ReadStatus::Drained && !has_ended {
-                        return Ok(at);
+                    self.read_messages(read_at, scheduler)?;
+                    if received == ReadStatus::Drained && !is_closed {
+                        return Ok(read_at);
                     }
                 }
                 Err(error) if self.is_ready => return Err(connection_lost(format!("{}: {error}", self.address))),
@@ -182,17 +182,19 @@ impl<D: Codec> Connection<D> {
                     let state =
                         state.ok_or_else(|| connection_lost(format!("response to no request, id {}", slot.0)))?;
                     let read = state.recorded.take();
-                    if let (Some(recorder), Some(begun)) = (&self.recorder, read) {
-                        recorder.end(begun, now, self.codec.recorded_outcome(&self.input.unread()[..decoded.bytes]));
+                    if let (Some(recorder), Some(pending)) = (&self.recorder, read) {
+                        recorder.end(pending, now, self.codec.recorded_outcome(&self.input.unread()[..decoded.bytes]));
                     }
                     if state.on_response(outcome, now, scheduler) {
                         self.free.push(slot);
                     } else {
-                        let key = scheduler.generator.key(state.operation.expect("it goes on").key);
-                        let (value, context) = (scheduler.generator.value(), state.context.as_deref());
-                        let read = read.filter(|_| context.is_some());
+                        let key =
+                            scheduler.generator.key(state.operation.expect("the operation is still in flight").key);
+                        let value = scheduler.generator.value();
+                        let context = state.context.as_deref();
+                        let context_source = if context.is_some() { read } else { None };
                         state.recorded =
-                            self.recorder.as_mut().map(|recorder| recorder.begin_put(&key, value, read, now));
+                            self.recorder.as_mut().map(|recorder| recorder.begin_put(&key, value, context_source, now));
                         let put = KeyRequest::Put { key: &key, value, context };
                         self.codec.encode(slot, put, now, &mut self.output.bytes);
                     }
@@ -204,25 +206,27 @@ impl<D: Codec> Connection<D> {
         Ok(())
     }
 
-    /// Begins all operations that are due, as long as slots are free.
+    /// Starts operations that are due until all slots are in use.
     fn start_due(&mut self, now: Instant, scheduler: &mut Scheduler) {
         while self.start_one(now, scheduler) {}
     }
 
-    /// Begins one operation if it is due and a slot is free. Returns whether it did.
+    /// Starts one operation if one is due and a slot is free, and returns whether it did.
     pub(super) fn start_one(&mut self, now: Instant, scheduler: &mut Scheduler) -> bool {
-        if !self.is_ready || MAX_UNSENT_BYTES <= self.output.unsent() {
+        if !self.is_ready || self.output.unsent() >= MAX_UNSENT_BYTES {
             return false;
         }
         let Some(&slot) = self.free.last() else { return false };
-        let Some((operation, began)) = scheduler.next(now) else { return false };
+        let Some((operation, start)) = scheduler.next(now) else { return false };
         self.free.pop();
         if self.free.len() + 1 == self.slots.len() {
-            // No request was in flight, so the silence of the server counts from now on.
+            // The connection was idle, so the response timeout starts now.
             self.received_at = now;
         }
         let state = &mut self.slots[usize::from(slot.0)];
-        (state.operation, state.start, state.is_writing) = (Some(operation), began, false);
+        state.operation = Some(operation);
+        state.start = start;
+        state.is_writing = false;
         let key = scheduler.generator.key(operation.key);
         let request = match operation.kind {
             OpKind::Get | OpKind::ReadModifyWrite => KeyRequest::Get { key: &key },
@@ -244,13 +248,13 @@ impl<D: Codec> Connection<D> {
         let Some(socket) = &mut self.socket else { return };
         match self.output.send(socket) {
             Ok(()) => {}
-            // An event follows when the socket is connected.
+            // Still connecting. A writable event will follow.
             Err(error) if error.kind() == io::ErrorKind::NotConnected => {}
             Err(error) => self.disconnect(&connection_lost(format!("{}: {error}", self.address)), now, scheduler),
         }
     }
 
-    /// Closes the connection. All operations in flight fail.
+    /// Closes the connection and fails all in-flight operations.
     fn disconnect(&mut self, error: &RequestError, now: Instant, scheduler: &mut Scheduler) {
         scheduler.stats.errors.add(error.kind, 1, &error.message);
         self.fail_in_flight(now, scheduler);
@@ -263,15 +267,15 @@ impl<D: Codec> Connection<D> {
         self.output.clear();
     }
 
-    /// Counts all operations in flight as failed.
+    /// Counts all in-flight operations as failed.
     pub(super) fn fail_in_flight(&mut self, now: Instant, scheduler: &mut Scheduler) {
         let error = RequestError::retryable("no response", "the connection broke before the response");
         for (slot, state) in self.slots.iter_mut().enumerate() {
             if let Some(operation) = state.operation.take() {
                 scheduler.on_failure(operation, state.start, now, &error);
                 self.free.push(Slot(slot as u16));
-                if let (Some(recorder), Some(begun)) = (&self.recorder, state.recorded.take()) {
-                    recorder.end(begun, now, sloop_checker::Outcome::Unknown);
+                if let (Some(recorder), Some(pending)) = (&self.recorder, state.recorded.take()) {
+                    recorder.end(pending, now, sloop_checker::Outcome::Unknown);
                 }
             }
         }
@@ -279,9 +283,9 @@ impl<D: Codec> Connection<D> {
 }
 
 impl SlotState {
-    /// Handles the response to the request. Returns whether the operation has ended.
+    /// Handles a response, and returns whether it completes the operation.
     fn on_response(&mut self, outcome: Outcome<'_>, now: Instant, scheduler: &mut Scheduler) -> bool {
-        let operation = self.operation.expect("its caller looked");
+        let operation = self.operation.expect("the caller has checked that the slot is in use");
         match outcome {
             Outcome::Written => scheduler.on_success(operation, self.start, now, false),
             Outcome::Failed(error) => scheduler.on_failure(operation, self.start, now, &error),
@@ -301,14 +305,13 @@ impl SlotState {
         true
     }
 
-    /// Keeps the context of a read for the write that follows. If the key was absent, the write is blind.
+    /// Saves the context of a read for the write that follows, reusing the allocation. If the key was absent, the write
+    /// is blind.
     fn save_context(&mut self, context: Option<&[u8]>) {
-        let mut kept = self.context.take().unwrap_or_default();
-        self.context = context.map(|context| {
-            kept.clear();
-            kept.extend_from_slice(context);
-            kept
-        });
+        match context {
+            Some(context) => context.clone_into(self.context.get_or_insert_default()),
+            None => self.context = None,
+        }
     }
 }
 

@@ -1,11 +1,10 @@
-//! The load generator: a few threads, each with an event loop over many connections. It sends requests and measures
-//! latencies.
+//! Sends requests and measures their latency, on a few threads that each run an event loop over many connections.
 //!
-//! The generator must use far less CPU time than the server that it measures. For each event, a connection needs one
-//! read, one look at the clock and one write, even if the event brings many responses. No operation allocates memory.
+//! The generator must use far less CPU time than the server under test. Each readiness event costs one read, one clock
+//! read and one write, however many responses it carries, and no operation allocates.
 //!
-//! In a closed loop, the next request follows each response. In an open loop ([`Plan::rate`]), requests begin on
-//! schedule, and latency counts from the scheduled time.
+//! In a closed loop, each response triggers the next request. In an open loop ([`LoadConfig::rate`]), requests start on
+//! a fixed schedule and latency is measured from the scheduled time, which avoids coordinated omission.
 
 mod scheduler;
 mod buffer;
@@ -34,31 +33,48 @@ use super::recorder::Recorder;
 use super::stats::RunStats;
 use super::workload::OpGenerator;
 
-/// How long a run waits for its connections before it starts without the missing ones.
+/// How long a run waits for its connections before it starts without the remaining ones.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The load of a run, and its limits.
+/// The offered load of a run, and its limits.
 #[derive(Clone, Debug)]
 pub struct LoadConfig {
-    /// Addresses of the servers. The connections are distributed over them.
+    /// The server addresses. Connections are assigned to them round-robin.
     pub addresses: Vec<SocketAddr>,
     /// The CA of the servers, if connections use TLS.
     pub tls: Option<ClientTls>,
-    /// Connections of all threads together, at least one for each thread.
+    /// Total number of connections, at least one per thread.
     pub connections: usize,
     /// Maximum number of requests in flight on each connection.
     pub pipeline: u16,
-    /// Operations that begin within this time are not counted.
+    /// Operations that start during the warm-up are not counted.
     pub warmup: Duration,
     /// When the run ends.
     pub limit: Limit,
-    /// Operations a second of all threads together; `None` for a closed loop.
+    /// Target throughput of all threads together, in operations per second, or `None` for a closed loop.
     pub rate: Option<f64>,
-    /// An operation without a response after this time counts as an error. The time counts from when the operation is
-    /// due. If an operation waits for a connection for half of this time, it is not sent.
+    /// The timeout of each operation, measured from when it was due. An operation that has spent half of this time
+    /// waiting for a connection fails without being sent.
     pub deadline: Option<Duration>,
-    /// Number of operations that each thread keeps as [`Samples`](crate::samples::Samples).
+    /// Number of [`Samples`](crate::samples::Samples) that each thread retains.
     pub samples: usize,
+}
+
+impl LoadConfig {
+    /// Creates a closed loop without TLS, pipelining, warm-up, deadline or samples.
+    pub fn new(addresses: Vec<SocketAddr>, connections: usize, limit: Limit) -> LoadConfig {
+        LoadConfig {
+            addresses,
+            tls: None,
+            connections,
+            pipeline: 1,
+            warmup: Duration::ZERO,
+            limit,
+            rate: None,
+            deadline: None,
+            samples: 0,
+        }
+    }
 }
 
 /// When a run ends.
@@ -66,9 +82,9 @@ pub struct LoadConfig {
 pub enum Limit {
     /// This long after the end of the warm-up.
     Time(Duration),
-    /// After this number of operations, without those of the warm-up.
+    /// After this many operations, not counting the warm-up.
     Operations(u64),
-    /// When the sources have no more operations.
+    /// When the generators run out of operations.
     Exhaustion,
 }
 
@@ -81,7 +97,7 @@ impl Limit {
     }
 }
 
-/// The state that the threads of a run share with its owner.
+/// State shared between the worker threads and the [`LoadHandle`].
 #[derive(Debug)]
 struct Shared {
     stop: AtomicBool,
@@ -97,122 +113,120 @@ struct ThreadProgress {
 /// The progress of a run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
-    /// Operations that have ended, including the warm-up.
+    /// Completed operations, including failures and the warm-up.
     pub operations: u64,
-    /// Errors among them.
+    /// The number of errors so far.
     pub errors: u64,
 }
 
-/// A run in progress. The run continues if this value is dropped.
+/// A handle to a run in progress. Dropping it does not stop the run.
 #[derive(Debug)]
 pub struct LoadHandle {
     threads: Vec<JoinHandle<io::Result<RunStats>>>,
     shared: Arc<Shared>,
 }
 
-/// Starts one thread for each source.
+/// Starts a run, with one thread per generator.
+///
+/// If there is a `recorder`, it receives every request and response, and the generators must produce
+/// [unique](OpGenerator::unique) values.
 ///
 /// # Errors
-/// There are no free threads or file descriptors.
-pub fn start<D: Codec>(plan: &LoadConfig, sources: Vec<OpGenerator>, dialect: &D) -> io::Result<LoadHandle> {
-    start_recorded(plan, sources, dialect, None)
-}
-
-/// Starts a run like [`start`]. A `recorder` gets all requests and responses. The sources must then write unique values
-/// ([`Source::unique`]).
-///
-/// # Errors
-/// Those of [`start`]. Also, a recorder needs a dialect with [`Codec::HAS_VERSION_IDS`].
-pub fn start_recorded<D: Codec>(
-    plan: &LoadConfig,
-    sources: Vec<OpGenerator>,
-    dialect: &D,
+/// Fails if a thread or file descriptor cannot be created, or if there is a recorder but the codec lacks
+/// [`Codec::HAS_VERSION_IDS`].
+pub fn start<C: Codec>(
+    config: &LoadConfig,
+    generators: Vec<OpGenerator>,
+    codec: &C,
     recorder: Option<&Recorder>,
 ) -> io::Result<LoadHandle> {
-    if recorder.is_some() && !D::HAS_VERSION_IDS {
-        let why = "cannot record a history: responses of this protocol do not name versions";
-        return Err(io::Error::new(io::ErrorKind::Unsupported, why));
+    if recorder.is_some() && !C::HAS_VERSION_IDS {
+        let message = "cannot record a history: the responses of this protocol have no version ids";
+        return Err(io::Error::new(io::ErrorKind::Unsupported, message));
     }
-    let threads = sources.len();
-    let progress = sources.iter().map(|_| ThreadProgress::default()).collect();
+    let threads = generators.len();
+    let progress = generators.iter().map(|_| ThreadProgress::default()).collect();
     let shared = Arc::new(Shared { stop: AtomicBool::new(false), progress });
     let barrier = Arc::new(Barrier::new(threads));
-    let mut running = vec![];
-    for (thread, source) in sources.into_iter().enumerate() {
-        let (plan, shared, barrier) = (plan.clone(), shared.clone(), barrier.clone());
-        let connection = |(at, number): (usize, usize)| {
-            let to = (plan.addresses[number % plan.addresses.len()], plan.tls.clone());
-            let recorder = recorder.map(|recorder| recorder.for_connection(number));
-            Connection::new(to, mio::Token(at), dialect.clone(), plan.pipeline, now(), recorder)
-        };
-        let connections = (thread..plan.connections).step_by(threads).enumerate().map(connection).collect();
-        let mut worker = Worker::new(connections, Scheduler::new(source, now()), shared, thread)?;
-        let work = move || {
+    let mut handles = vec![];
+    for (thread, generator) in generators.into_iter().enumerate() {
+        let mut connections = vec![];
+        for i in (thread..config.connections).step_by(threads) {
+            let token = mio::Token(connections.len());
+            let recorder = recorder.map(|recorder| recorder.for_connection(i));
+            connections.push(Connection::new(config, i, token, codec.clone(), now(), recorder));
+        }
+        let mut worker = Worker::new(connections, Scheduler::new(generator, now()), shared.clone(), thread)?;
+        let config = config.clone();
+        let barrier = barrier.clone();
+        handles.push(Builder::new().name(format!("lab-{thread}")).spawn(move || {
             let connected = worker.connect();
             barrier.wait();
             connected?;
             let now = now();
-            let pace =
-                plan.rate.map_or(LoopMode::Closed, |rate| LoopMode::Open(Schedule::new(now, rate, thread, threads)));
-            let limit = plan.limit.per_thread(thread as u64, threads as u64);
-            worker.scheduler.start(pace, now, &plan, limit);
+            let mode = match config.rate {
+                Some(rate) => LoopMode::Open(Schedule::new(now, rate, thread, threads)),
+                None => LoopMode::Closed,
+            };
+            worker.scheduler.start(mode, now, &config, config.limit.per_thread(thread as u64, threads as u64));
             worker.run()
-        };
-        running.push(Builder::new().name(format!("lab-{thread}")).spawn(work)?);
+        })?);
     }
-    Ok(LoadHandle { threads: running, shared })
+    Ok(LoadHandle { threads: handles, shared })
 }
 
 impl LoadHandle {
-    /// The progress so far.
+    /// Returns the progress so far.
     pub fn progress(&self) -> Progress {
-        let sum = |of: fn(&ThreadProgress) -> &AtomicU64| {
-            self.shared.progress.iter().map(|thread| of(thread).load(Ordering::Relaxed)).sum()
-        };
-        Progress { operations: sum(|thread| &thread.operations), errors: sum(|thread| &thread.errors) }
+        let threads = &self.shared.progress;
+        Progress {
+            operations: threads.iter().map(|thread| thread.operations.load(Ordering::Relaxed)).sum(),
+            errors: threads.iter().map(|thread| thread.errors.load(Ordering::Relaxed)).sum(),
+        }
     }
 
-    /// Ends the run early. No more operations begin, and those in flight have half a second to end.
+    /// Stops the run early. In-flight operations get half a second to complete.
     pub fn stop(&self) {
         self.shared.stop.store(true, Ordering::Relaxed);
     }
 
-    /// Whether all threads have ended.
+    /// Returns whether all threads have finished.
     pub fn is_finished(&self) -> bool {
         self.threads.iter().all(JoinHandle::is_finished)
     }
 
-    /// Waits for the end, and returns the results.
+    /// Waits for the run to finish, and returns the merged statistics of its threads.
     ///
     /// # Errors
-    /// An error of the kernel has ended a thread.
+    /// Fails if a thread could not poll its sockets.
     pub fn join(self) -> io::Result<RunStats> {
         let mut total = RunStats::new();
         for thread in self.threads {
-            let tally = thread.join().expect("a thread of the driver ends without a panic")?;
-            total.merge(&tally);
+            total.merge(&thread.join().expect("load generator threads do not panic")?);
         }
         Ok(total)
     }
 }
 
-/// Opens one connection, and waits until the server accepts requests.
+/// Checks that the server at `address` accepts a connection and completes the handshake.
 ///
 /// # Errors
-/// The reason why the server accepts no requests.
-pub fn probe<D: Codec>(address: SocketAddr, trust: Option<&ClientTls>, dialect: &D) -> Result<(), String> {
+/// Returns a description of what went wrong.
+pub fn probe<C: Codec>(address: SocketAddr, tls: Option<&ClientTls>, codec: &C) -> Result<(), String> {
     let failed = |error: io::Error| error.to_string();
     let socket = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT).map_err(failed)?;
     socket.set_read_timeout(Some(CONNECT_TIMEOUT)).map_err(failed)?;
-    let mut socket = Socket::new(socket, address, trust).map_err(failed)?;
-    let (mut dialect, mut out, mut received) = (dialect.clone(), vec![], vec![]);
-    if dialect.open(&mut out) == HandshakeState::Ready {
+    let mut socket = Socket::new(socket, address, tls).map_err(failed)?;
+    let mut codec = codec.clone();
+    let mut out = vec![];
+    let mut received = vec![];
+    if codec.open(&mut out) == HandshakeState::Ready {
         return Ok(());
     }
     loop {
         socket.write_all(&out).map_err(failed)?;
         out.clear();
-        match dialect.decode(&received, &mut out).map_err(|error| error.message)? {
+        match codec.decode(&received, &mut out).map_err(|error| error.message)? {
             Some(Decoded { message: Message::Ready, .. }) => return Ok(()),
             Some(Decoded { message: Message::Control, bytes }) => drop(received.drain(..bytes)),
             Some(_) => return Err("the server responded before the handshake".to_owned()),

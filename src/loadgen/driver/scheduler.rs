@@ -1,4 +1,4 @@
-//! Decides when the connections of one thread begin operations, and counts the results.
+//! Decides when the connections of one thread start operations, and records the results.
 
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
@@ -9,28 +9,27 @@ use crate::samples::{OpResult, Sample, Samples};
 use crate::stats::RunStats;
 use crate::workload::{Completion, OpGenerator, OpKind, Operation};
 
-/// How long the thread waits for the last responses after the end of a measurement.
+/// How long to wait for outstanding responses after the measurement ends.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long the thread waits for the last responses if the run was stopped early.
+/// How long to wait for outstanding responses after an early stop.
 const STOP_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// A load ends if no operation succeeds for this long.
+/// A preload gives up if no operation succeeds for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Pause of a load after a temporary error.
+/// How long a preload pauses after a retryable error.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 static TIMED_OUT: LazyLock<RequestError> =
     LazyLock::new(|| RequestError::permanent("late", "no response before the deadline"));
 
-/// Closed or open loop.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum LoopMode {
-    /// The next request follows each response. This measures the capacity of a server.
+    /// Each response triggers the next request, which measures the maximum throughput of the server.
     Closed,
-    /// Operations begin on schedule, however slow the server is. Latency counts from the scheduled time. So a stall
-    /// adds to the latency of every operation that it delays, not only of those in flight.
+    /// Operations start on schedule however slow the server is, and latency is measured from the scheduled time. A
+    /// stall therefore counts against every operation that it delays (no coordinated omission).
     Open(Schedule),
 }
 
@@ -40,30 +39,26 @@ pub(super) struct Schedule {
     start: Instant,
     /// Nanoseconds between two operations of this thread.
     interval_ns: f64,
-    /// Nanoseconds from `begin` to the first operation.
+    /// Nanoseconds from `start` to the first operation.
     offset_ns: f64,
-    /// Operations that have begun.
+    /// Number of operations issued so far.
     issued: u64,
 }
 
 impl Schedule {
-    /// The schedule of one thread of `threads`. They take turns, and together begin `rate` operations a second.
-    pub(super) fn new(begin: Instant, rate: f64, thread: usize, threads: usize) -> Schedule {
+    /// Creates the schedule of one thread. The threads are interleaved, and together start `rate` operations per
+    /// second.
+    pub(super) fn new(start: Instant, rate: f64, thread: usize, threads: usize) -> Schedule {
         let interval = 1e9 / rate;
-        Schedule {
-            start: begin,
-            interval_ns: interval * threads as f64,
-            offset_ns: interval * thread as f64,
-            issued: 0,
-        }
+        Schedule { start, interval_ns: interval * threads as f64, offset_ns: interval * thread as f64, issued: 0 }
     }
 
-    /// When the next operation should begin.
+    /// Returns when the next operation is due.
     fn due(&self) -> Instant {
         self.start + Duration::from_nanos((self.offset_ns + self.issued as f64 * self.interval_ns) as u64)
     }
 
-    /// Operations that are due before `end`, and have not begun.
+    /// Returns the number of operations that are due before `end` but have not been issued.
     fn remaining_before(&self, end: Instant) -> u64 {
         let span = end.saturating_duration_since(self.start).as_nanos() as f64;
         let due = ((span - self.offset_ns) / self.interval_ns).ceil().max(0.0) as u64;
@@ -75,31 +70,31 @@ impl Schedule {
 pub(super) struct Scheduler {
     pub(super) generator: OpGenerator,
     pub(super) stats: RunStats,
-    /// Operations that have ended, warm-up and failures too.
+    /// Number of completed operations, including failures and the warm-up.
     pub(super) completed: u64,
     mode: LoopMode,
     /// See [`Plan::deadline`].
     deadline: Option<Duration>,
-    /// The end of the warm-up. Operations that begin later are counted.
+    /// The end of the warm-up. Only operations that start from then on are counted.
     measured_from: Instant,
-    /// No operation begins from this time on.
+    /// No operation is scheduled at or after this time.
     end: Option<Instant>,
-    /// Measured operations that may still begin.
+    /// Number of measured operations that may still start.
     remaining: u64,
     in_flight: usize,
     paused_until: Instant,
     /// When the last operation succeeded.
     last_success: Instant,
-    /// The time from which on no more operations begin.
+    /// When the scheduler stopped starting operations.
     draining_since: Option<Instant>,
     stopped: bool,
 }
 
 impl Scheduler {
-    /// A scheduler that begins nothing until [`Scheduler::start`].
-    pub(super) fn new(source: OpGenerator, now: Instant) -> Scheduler {
+    /// Creates a scheduler that stays idle until [`Scheduler::start`].
+    pub(super) fn new(generator: OpGenerator, now: Instant) -> Scheduler {
         Scheduler {
-            generator: source,
+            generator,
             stats: RunStats::new(),
             completed: 0,
             mode: LoopMode::Closed,
@@ -116,28 +111,29 @@ impl Scheduler {
     }
 
     /// Starts the warm-up now.
-    pub(super) fn start(&mut self, pace: LoopMode, now: Instant, plan: &LoadConfig, limit: Limit) {
-        self.mode = pace;
+    pub(super) fn start(&mut self, mode: LoopMode, now: Instant, config: &LoadConfig, limit: Limit) {
+        self.mode = mode;
         self.last_success = now;
-        self.deadline = plan.deadline;
-        self.stats.samples = Samples::with_capacity(plan.samples);
-        self.measured_from = now + plan.warmup;
-        (self.end, self.remaining) = match limit {
-            Limit::Time(time) => (Some(self.measured_from + time), u64::MAX),
-            Limit::Operations(count) => (None, count),
-            Limit::Exhaustion => (None, u64::MAX),
-        };
+        self.deadline = config.deadline;
+        self.stats.samples = Samples::with_capacity(config.samples);
+        self.measured_from = now + config.warmup;
+        self.remaining = u64::MAX;
+        match limit {
+            Limit::Time(time) => self.end = Some(self.measured_from + time),
+            Limit::Operations(count) => self.remaining = count,
+            Limit::Exhaustion => {}
+        }
     }
 
-    /// The next operation, and its start time: in an open loop, the scheduled one. `None` if no operation is due.
+    /// Returns the next operation that is due, with its start time. In an open loop, that is the scheduled time.
     pub(super) fn next(&mut self, now: Instant) -> Option<(Operation, Instant)> {
         loop {
-            let (operation, began) = self.take(now)?;
+            let (operation, start) = self.take(now)?;
             self.in_flight += 1;
-            if !self.should_shed(began, now) {
-                return Some((operation, began));
+            if !self.should_shed(start, now) {
+                return Some((operation, start));
             }
-            self.on_failure(operation, began, now, &TIMED_OUT);
+            self.on_failure(operation, start, now, &TIMED_OUT);
         }
     }
 
@@ -145,33 +141,32 @@ impl Scheduler {
         if self.stopped || now < self.paused_until || self.remaining == 0 {
             return None;
         }
-        let began = match &self.mode {
+        let start = match &self.mode {
             LoopMode::Closed => now,
-            LoopMode::Open(schedule) => Some(schedule.due()).filter(|due| *due <= now)?,
+            LoopMode::Open(schedule) => schedule.due(),
         };
-        if self.end.is_some_and(|end| end <= began || end + DRAIN_TIMEOUT <= now) {
+        if start > now || self.end.is_some_and(|end| start >= end || now >= end + DRAIN_TIMEOUT) {
             return None;
         }
         let operation = self.generator.next_operation()?;
-        self.remaining -= u64::from(self.measured_from <= began);
+        self.remaining -= u64::from(start >= self.measured_from);
         if let LoopMode::Open(schedule) = &mut self.mode {
             schedule.issued += 1;
         }
-        Some((operation, began))
+        Some((operation, start))
     }
 
-    /// Whether the deadline of an operation has passed.
-    fn has_timed_out(&self, began: Instant, now: Instant) -> bool {
-        self.deadline.is_some_and(|deadline| deadline < now.saturating_duration_since(began))
+    fn has_timed_out(&self, start: Instant, now: Instant) -> bool {
+        self.deadline.is_some_and(|deadline| now.saturating_duration_since(start) > deadline)
     }
 
-    /// Whether an operation has waited for a connection for half of its time. Such an operation is not sent. Otherwise,
-    /// an overloaded server would only get requests that are about to time out.
-    fn should_shed(&self, began: Instant, now: Instant) -> bool {
-        self.deadline.is_some_and(|deadline| deadline / 2 < now.saturating_duration_since(began))
+    /// Returns whether an operation has spent half of its deadline waiting for a connection. Without shedding these, an
+    /// overloaded server would receive only requests that are about to time out.
+    fn should_shed(&self, start: Instant, now: Instant) -> bool {
+        self.deadline.is_some_and(|deadline| now.saturating_duration_since(start) > deadline / 2)
     }
 
-    /// When the next operation is due, in an open loop.
+    /// Returns when the next operation is due, or `None` in a closed loop or after a stop.
     pub(super) fn due(&self) -> Option<Instant> {
         match &self.mode {
             LoopMode::Open(schedule) if !self.stopped => Some(schedule.due()),
@@ -183,95 +178,100 @@ impl Scheduler {
         matches!(self.mode, LoopMode::Open(_))
     }
 
-    /// Counts a successful read, with or without a value.
-    pub(super) fn record_read(&mut self, began: Instant, hit: bool) {
-        if self.measured_from <= began {
-            *(if hit { &mut self.stats.hits } else { &mut self.stats.misses }) += 1;
+    /// Counts a successful read as a hit or a miss.
+    pub(super) fn record_read(&mut self, start: Instant, hit: bool) {
+        if start < self.measured_from {
+            return;
+        }
+        if hit {
+            self.stats.hits += 1;
+        } else {
+            self.stats.misses += 1;
         }
     }
 
-    pub(super) fn on_success(&mut self, operation: Operation, began: Instant, now: Instant, is_found: bool) {
-        if self.has_timed_out(began, now) {
-            return self.on_failure(operation, began, now, &TIMED_OUT);
+    pub(super) fn on_success(&mut self, operation: Operation, start: Instant, now: Instant, is_found: bool) {
+        if self.has_timed_out(start, now) {
+            return self.on_failure(operation, start, now, &TIMED_OUT);
         }
         self.complete(operation, Completion::Done);
         self.last_success = now;
-        if self.measured_from <= began {
-            self.stats.record_success(operation.kind, now.saturating_duration_since(began));
-            let ending = match operation.kind {
+        if start >= self.measured_from {
+            self.stats.record_success(operation.kind, now.saturating_duration_since(start));
+            let result = match operation.kind {
                 OpKind::Get if is_found => OpResult::Found,
                 OpKind::Get => OpResult::Absent,
                 OpKind::Put | OpKind::Insert | OpKind::ReadModifyWrite | OpKind::Delete => OpResult::Written,
             };
-            self.record_sample(operation, began, now, ending);
+            self.record_sample(operation, start, now, result);
         }
     }
 
-    fn record_sample(&mut self, operation: Operation, began: Instant, now: Instant, ending: OpResult) {
-        let latency = now.saturating_duration_since(began).as_micros();
+    fn record_sample(&mut self, operation: Operation, start: Instant, now: Instant, result: OpResult) {
+        let latency = now.saturating_duration_since(start).as_micros();
         self.stats.samples.add(Sample {
-            start_us: i64::try_from(began.saturating_duration_since(self.measured_from).as_micros())
+            start_us: i64::try_from(start.saturating_duration_since(self.measured_from).as_micros())
                 .unwrap_or(i64::MAX),
             latency_us: u32::try_from(latency).unwrap_or(u32::MAX),
             operation: operation.kind.name(),
-            result: ending,
+            result,
             is_stale: false,
             delay_ms: None,
             weight: 1,
         });
     }
 
-    /// Counts a failed operation. A load repeats it after a temporary error.
-    pub(super) fn on_failure(&mut self, operation: Operation, began: Instant, now: Instant, error: &RequestError) {
+    /// Counts a failed operation, unless it belongs to a preload that will retry it.
+    pub(super) fn on_failure(&mut self, operation: Operation, start: Instant, now: Instant, error: &RequestError) {
         let is_retried = self.generator.is_preload() && error.is_retryable;
         self.complete(operation, if is_retried { Completion::Retry } else { Completion::Done });
         if is_retried {
             self.paused_until = now + RETRY_PAUSE;
-        } else if self.measured_from <= began {
+        } else if start >= self.measured_from {
             self.stats.errors.add(error.kind, 1, &error.message);
-            self.record_sample(operation, began, now, OpResult::Failed);
+            self.record_sample(operation, start, now, OpResult::Failed);
         }
     }
 
-    fn complete(&mut self, operation: Operation, end: Completion) {
-        self.generator.complete(operation, end);
+    fn complete(&mut self, operation: Operation, completion: Completion) {
+        self.generator.complete(operation, completion);
         self.in_flight -= 1;
         self.completed += 1;
     }
 
-    /// Begins no more operations.
+    /// Stops starting new operations.
     pub(super) fn stop(&mut self, now: Instant) {
         self.stopped = true;
         self.draining_since.get_or_insert(now);
     }
 
-    /// Whether all operations have ended, or the time to wait for them is over.
+    /// Returns whether the run is over: all operations have completed, or the drain timeout has expired.
     pub(super) fn is_finished(&mut self, now: Instant) -> bool {
-        if self.generator.is_preload() && self.last_success + STALL_TIMEOUT <= now {
+        if self.generator.is_preload() && now >= self.last_success + STALL_TIMEOUT {
             self.stop(now);
         }
         if self.draining_since.is_none() && self.is_exhausted(now) {
             self.draining_since = Some(now);
         }
-        let Some(over_at) = self.draining_since else {
-            return self.end.is_some_and(|end| end + DRAIN_TIMEOUT <= now);
+        let Some(draining_since) = self.draining_since else {
+            return self.end.is_some_and(|end| now >= end + DRAIN_TIMEOUT);
         };
         let drain = if self.stopped { STOP_DRAIN_TIMEOUT } else { DRAIN_TIMEOUT };
-        self.in_flight == 0 || over_at + drain <= now
+        self.in_flight == 0 || now >= draining_since + drain
     }
 
     fn is_exhausted(&self, now: Instant) -> bool {
-        // In an open loop, operations from before the end may still wait for a connection.
+        // In an open loop, operations that were due before the end may still be waiting for a connection.
         let next = self.due().map_or(now, |due| due.min(now));
-        // A load may have to repeat the operations in flight.
+        // A preload may have to retry its in-flight operations.
         let is_done = self.generator.is_done() && self.in_flight == 0;
-        self.remaining == 0 || is_done || self.end.is_some_and(|end| end <= next)
+        self.remaining == 0 || is_done || self.end.is_some_and(|end| next >= end)
     }
 
-    /// Ends the measurement, and returns its results.
+    /// Ends the measurement and returns its statistics.
     pub(super) fn finish(mut self, now: Instant) -> RunStats {
-        let over_at = self.draining_since.unwrap_or(now);
-        let issued_until = self.end.map_or(over_at, |end| end.min(over_at));
+        let draining_since = self.draining_since.unwrap_or(now);
+        let issued_until = self.end.map_or(draining_since, |end| end.min(draining_since));
         let until = issued_until.max(self.last_success);
         self.stats.elapsed = until.saturating_duration_since(self.measured_from);
         if let LoopMode::Open(schedule) = &self.mode {
@@ -286,18 +286,17 @@ mod tests {
     use super::*;
 
     #[test]
-    #[expect(clippy::disallowed_methods, reason = "any instant will do to begin at")]
     fn threads_interleave_at_a_constant_rate() {
-        let begin = Instant::now();
-        let mut schedules = [0, 1].map(|thread| Schedule::new(begin, 1_000.0, thread, 2));
-        for turn in 0..10 {
+        let start = crate::now();
+        let mut schedules = [0, 1].map(|thread| Schedule::new(start, 1_000.0, thread, 2));
+        for round in 0..10 {
             for (thread, schedule) in schedules.iter_mut().enumerate() {
-                assert_eq!(schedule.due(), begin + Duration::from_millis(2 * turn + thread as u64));
+                assert_eq!(schedule.due(), start + Duration::from_millis(2 * round + thread as u64));
                 schedule.issued += 1;
             }
         }
-        let end = begin + Duration::from_millis(30);
+        let end = start + Duration::from_millis(30);
         assert_eq!(schedules.map(|schedule| schedule.remaining_before(end)), [5, 5]);
-        assert_eq!(schedules[0].remaining_before(begin), 0);
+        assert_eq!(schedules[0].remaining_before(start), 0);
     }
 }

@@ -9,7 +9,7 @@ use sloop_tls::{ClientTls, Session};
 /// Size of the buffer for encrypted bytes.
 const ENCRYPTED_BYTES: usize = 32 * 1024;
 
-/// A socket, and its TLS session if there is one.
+/// A socket with an optional TLS session.
 #[derive(Debug)]
 pub(super) struct Socket<S> {
     socket: S,
@@ -24,20 +24,21 @@ struct TlsState {
 }
 
 impl<S> Socket<S> {
-    /// Uses TLS if `trust` is given.
+    /// Wraps a socket, with TLS if `tls` is given.
     ///
     /// # Errors
-    /// There are no random numbers.
-    pub(super) fn new(socket: S, address: SocketAddr, trust: Option<&ClientTls>) -> io::Result<Socket<S>> {
-        let session = trust.map(|trust| trust.start_session(address)).transpose()?;
+    /// Fails if the TLS session cannot be created.
+    pub(super) fn new(socket: S, address: SocketAddr, tls: Option<&ClientTls>) -> io::Result<Socket<S>> {
+        let session = tls.map(|tls| tls.start_session(address)).transpose()?;
         let state = |session| TlsState { session, encrypted: vec![0; ENCRYPTED_BYTES], plain: BytesMut::new() };
         Ok(Socket { socket, tls: session.map(state) })
     }
 }
 
 impl<S: Read + Write> Read for Socket<S> {
-    /// Fills `into` if enough bytes are available, as a plain socket does. [`Input::receive`](super::buffer::Input)
-    /// depends on this.
+    /// Fills `into` completely if enough bytes are available, as a plain socket does.
+    /// [`InputBuffer::receive`](super::buffer::InputBuffer::receive) relies on a short read meaning that the socket is
+    /// drained.
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         let Some(TlsState { session, encrypted, plain }) = &mut self.tls else { return self.socket.read(into) };
         while plain.len() < into.len() {
@@ -48,7 +49,7 @@ impl<S: Read + Write> Read for Socket<S> {
                 read => read?,
             };
             session.decrypt(&encrypted[..read], plain)?;
-            // Replies of the TLS handshake, and data that waited for its end.
+            // Sends handshake messages, and any data that was waiting for the handshake to finish.
             session.flush(&mut self.socket)?;
             if read < encrypted.len() && !plain.is_empty() {
                 break;

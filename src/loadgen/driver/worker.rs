@@ -1,4 +1,4 @@
-//! One thread with an event loop over its connections.
+//! A load generator thread: an event loop over its connections.
 
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -22,45 +22,52 @@ use crate::stats::RunStats;
 /// Maximum number of events that one poll returns.
 const MAX_EVENTS: usize = 1_024;
 
-/// How often connections are maintained, and the stop flag is checked.
+/// How often to run [`Connection::maintain`] and check the stop flag.
 const MAINTAIN_INTERVAL: Duration = Duration::from_millis(10);
 
 const TIMER: Token = Token(usize::MAX);
 
-pub(super) struct Worker<D> {
-    connections: Vec<Connection<D>>,
+pub(super) struct Worker<C> {
+    connections: Vec<Connection<C>>,
     pub(super) scheduler: Scheduler,
     poll: Poll,
     events: Events,
-    /// The timer of an open loop. The timeout of a poll is in milliseconds, which is too coarse for a schedule.
+    /// Wakes an open loop on schedule. The poll timeout has only millisecond resolution.
     timer: OwnedFd,
     shared: Arc<Shared>,
     thread: usize,
     maintain_at: Instant,
-    /// The connection that gets the next operation of an open loop.
+    /// The connection that gets the next operation in an open loop.
     next_connection: usize,
 }
 
-impl<D: Codec> Worker<D> {
-    /// # Errors
-    /// There are no free file descriptors.
+impl<C: Codec> Worker<C> {
     pub(super) fn new(
-        connections: Vec<Connection<D>>,
+        connections: Vec<Connection<C>>,
         scheduler: Scheduler,
         shared: Arc<Shared>,
         thread: usize,
-    ) -> io::Result<Worker<D>> {
+    ) -> io::Result<Worker<C>> {
         let poll = Poll::new()?;
         let timer = timerfd_create(TimerfdClockId::Monotonic, TimerfdFlags::NONBLOCK | TimerfdFlags::CLOEXEC)?;
         poll.registry().register(&mut SourceFd(&timer.as_raw_fd()), TIMER, Interest::READABLE)?;
-        let (events, maintain_at) = (Events::with_capacity(MAX_EVENTS), clock());
-        Ok(Worker { connections, scheduler, poll, events, timer, shared, thread, maintain_at, next_connection: 0 })
+        Ok(Worker {
+            connections,
+            scheduler,
+            poll,
+            events: Events::with_capacity(MAX_EVENTS),
+            timer,
+            shared,
+            thread,
+            maintain_at: clock(),
+            next_connection: 0,
+        })
     }
 
-    /// Opens all connections. Returns when each is ready or has failed once, or after [`CONNECT_TIMEOUT`].
+    /// Opens all connections, and returns once each has connected or failed, or after [`CONNECT_TIMEOUT`].
     pub(super) fn connect(&mut self) -> io::Result<()> {
-        let begun = clock();
-        while !self.connections.iter().all(Connection::has_tried_connecting) && begun.elapsed() < CONNECT_TIMEOUT {
+        let start = clock();
+        while !self.connections.iter().all(Connection::has_tried_connecting) && start.elapsed() < CONNECT_TIMEOUT {
             self.poll_once()?;
             if self.shared.stop.load(Ordering::Relaxed) {
                 break;
@@ -86,40 +93,47 @@ impl<D: Codec> Worker<D> {
 
     fn poll_once(&mut self) -> io::Result<()> {
         let now = clock();
-        if self.maintain_at <= now {
+        if now >= self.maintain_at {
             self.maintain_at = now + MAINTAIN_INTERVAL;
-            self.connections.iter_mut().for_each(|one| one.maintain(self.poll.registry(), now, &mut self.scheduler));
+            for connection in &mut self.connections {
+                connection.maintain(self.poll.registry(), now, &mut self.scheduler);
+            }
         }
         self.dispatch(now);
         self.publish_progress();
         match self.poll.poll(&mut self.events, Some(MAINTAIN_INTERVAL)) {
             Err(error) if error.kind() == io::ErrorKind::Interrupted => return Ok(()),
-            end => end?,
+            result => result?,
         }
         for event in &self.events {
             if let Some(connection) = self.connections.get_mut(event.token().0) {
-                let has_ended = event.is_read_closed() || event.is_error();
-                connection.on_event(has_ended, clock, &mut self.scheduler);
+                let is_closed = event.is_read_closed() || event.is_error();
+                connection.on_event(is_closed, clock, &mut self.scheduler);
             }
         }
         Ok(())
     }
 
-    /// In an open loop, begins the operations that are due, on one connection after the other. Sets the timer for the
+    /// In an open loop, distributes the due operations round-robin over the connections, and sets the timer for the
     /// next one.
     fn dispatch(&mut self, now: Instant) {
         let Some(due) = self.scheduler.due() else { return };
         let mut full = 0;
         while full < self.connections.len() && self.scheduler.due().is_some_and(|due| due <= now) {
-            let begun = self.connections[self.next_connection].start_one(now, &mut self.scheduler);
-            full = if begun { 0 } else { full + 1 };
+            let started = self.connections[self.next_connection].start_one(now, &mut self.scheduler);
+            full = if started { 0 } else { full + 1 };
             self.next_connection = (self.next_connection + 1) % self.connections.len();
         }
         if due <= now {
-            let unsent = self.connections.iter_mut().filter(|connection| connection.has_unsent());
-            unsent.for_each(|connection| connection.flush(now, &mut self.scheduler));
+            for connection in &mut self.connections {
+                if connection.has_unsent() {
+                    connection.flush(now, &mut self.scheduler);
+                }
+            }
         }
-        if let Some(next) = self.scheduler.due().filter(|next| now < *next) {
+        if let Some(next) = self.scheduler.due()
+            && next > now
+        {
             set_timer(&self.timer, next - now);
         }
     }
@@ -131,13 +145,15 @@ impl<D: Codec> Worker<D> {
     }
 
     fn finish(mut self, now: Instant) -> RunStats {
-        self.connections.iter_mut().for_each(|connection| connection.fail_in_flight(now, &mut self.scheduler));
+        for connection in &mut self.connections {
+            connection.fail_in_flight(now, &mut self.scheduler);
+        }
         self.publish_progress();
         self.scheduler.finish(now)
     }
 }
 
-/// Makes the timer expire once, after `wait`, which is not zero.
+/// Arms the timer to fire once after `wait`, which must not be zero.
 fn set_timer(timer: &OwnedFd, wait: Duration) {
     let wait = Timespec { tv_sec: wait.as_secs() as i64, tv_nsec: wait.subsec_nanos().into() };
     let once = Itimerspec { it_interval: Timespec { tv_sec: 0, tv_nsec: 0 }, it_value: wait };

@@ -1,4 +1,4 @@
-//! Tests of the encoding, against the decoder of a node and against the Rust client.
+//! Tests of the encoding against the server's decoder and the Rust client.
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -36,18 +36,19 @@ fn welcome() -> BytesMut {
     encoded
 }
 
-fn welcomed() -> SloopCodec {
-    let (mut sloop, encoded) = (with_defaults(), welcome());
-    assert_eq!(sloop.open(&mut vec![]), HandshakeState::Pending);
-    assert_eq!(sloop.decode(&encoded[..encoded.len() - 1], &mut vec![]), Ok(None));
+fn connected() -> SloopCodec {
+    let mut codec = with_defaults();
+    let encoded = welcome();
+    assert_eq!(codec.open(&mut vec![]), HandshakeState::Pending);
+    assert_eq!(codec.decode(&encoded[..encoded.len() - 1], &mut vec![]), Ok(None));
     assert_eq!(
-        sloop.decode(&encoded, &mut vec![]),
+        codec.decode(&encoded, &mut vec![]),
         Ok(Some(Decoded { bytes: encoded.len(), message: Message::Ready }))
     );
-    sloop
+    codec
 }
 
-fn answer(id: u64, answer: ClientResponse) -> BytesMut {
+fn encode_frame(id: u64, answer: ClientResponse) -> BytesMut {
     let mut encoded = BytesMut::new();
     encode_response(&mut encoded, CorrelationId(id), &answer);
     encoded
@@ -65,15 +66,15 @@ fn found(siblings: usize) -> ClientResponse {
 }
 
 /// Decodes the requests in `out` as a node does.
-fn read(out: &[u8]) -> Vec<(CorrelationId, ClientRequest)> {
+fn decode_requests(out: &[u8]) -> Vec<(CorrelationId, ClientRequest)> {
     let mut bytes = BytesMut::from(out);
-    let mut calls = vec![];
+    let mut requests = vec![];
     let read = |frame: Frame<'_>| (frame.id, decode_request(frame).unwrap());
     while let Some(call) = next_frame(&mut bytes, usize::MAX, read).unwrap() {
-        calls.push(call);
+        requests.push(call);
     }
     assert!(bytes.is_empty());
-    calls
+    requests
 }
 
 proptest! {
@@ -85,17 +86,17 @@ proptest! {
         operation_ids: bool,
     ) {
         let options = RequestConfig { operation_ids, ..RequestConfig::default() };
-        let (mut sloop, mut out, mut expected) = (SloopCodec::new(Token::default(), options).unwrap(), vec![], vec![]);
-        let prefix = sloop.operation_ids.as_ref().map(|ids| ids.prefix.escape_ascii().to_string());
+        let (mut codec, mut out, mut expected) = (SloopCodec::new(Token::default(), options).unwrap(), vec![], vec![]);
+        let prefix = codec.operation_ids.as_ref().map(|ids| ids.prefix.escape_ascii().to_string());
         let mut counts = 0u64..;
         for (slot, key, value, context, at_ms) in &requests {
             let request = match value {
                 None => KeyRequest::Get { key },
                 Some(value) => KeyRequest::Put { key, value, context: context.as_deref() },
             };
-            sloop.encode(Slot(*slot), request, sloop.epoch + Duration::from_millis((*at_ms).into()), &mut out);
+            codec.encode(Slot(*slot), request, codec.epoch + Duration::from_millis((*at_ms).into()), &mut out);
             let sent = Some(SendTime { sent_at_ms: *at_ms, max_delay_ms: 0 });
-            let terms = RequestOptions { timeout_ms: 4_500, send_time, ..RequestOptions::default() };
+            let options = RequestOptions { timeout_ms: 4_500, send_time, ..RequestOptions::default() };
             let key = Key::new(key).unwrap();
             let request = match value {
                 None => Request::Get(Get { key, options, after: None }),
@@ -114,12 +115,12 @@ proptest! {
             };
             expected.push((CorrelationId(u64::from(*slot) + 1), ClientRequest::Single(request)));
         }
-        prop_assert_eq!(read(&out), expected);
+        prop_assert_eq!(decode_requests(&out), expected);
     }
 }
 
-/// Acts as a node that responds to nothing but the handshake. Returns the socket, the bytes of the handshake, and
-/// the first request for a key.
+/// Acts as a node that completes the handshake and then stays unresponsive. Returns the socket, the handshake bytes and
+/// the first key request.
 fn capture(listener: &TcpListener) -> (TcpStream, Vec<u8>, Request) {
     let (mut socket, _) = listener.accept().unwrap();
     socket.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
@@ -149,9 +150,9 @@ fn mask_operation_id(request: &mut Request) {
     }
 }
 
-/// Checks that `sloop` encodes `request` as a new Rust client with default options encodes `operation`.
+/// Checks that `codec` encodes `request` exactly as a Rust client with default options encodes `operation`.
 async fn assert_matches_client<T: 'static>(
-    mut sloop: SloopCodec,
+    mut codec: SloopCodec,
     request: KeyRequest<'_>,
     operation: impl Fn(&Client) -> Operation<T>,
 ) {
@@ -169,11 +170,11 @@ async fn assert_matches_client<T: 'static>(
     expected.options_mut().unwrap().send_time.as_mut().unwrap().max_delay_ms = 0;
 
     let mut out = vec![];
-    sloop.open(&mut out);
+    codec.open(&mut out);
     assert_eq!(out, handshake);
     out.clear();
-    sloop.encode(Slot(0), request, sloop.epoch, &mut out);
-    let Some((_, ClientRequest::Single(mut actual))) = read(&out).pop() else {
+    codec.encode(Slot(0), request, codec.epoch, &mut out);
+    let Some((_, ClientRequest::Single(mut actual))) = decode_requests(&out).pop() else {
         panic!("not a single request: {out:?}")
     };
     mask_operation_id(&mut actual);
@@ -196,28 +197,28 @@ async fn default_requests_match_the_rust_client() {
 #[tokio::test(start_paused = true)]
 async fn a_ttl_applies_only_to_puts() {
     let (key, value, ttl) = (b"user000000000007", &b"value"[..], Duration::from_secs(60));
-    let sloop =
+    let codec =
         SloopCodec::new(Token::default(), RequestConfig { ttl: Some(ttl), ..RequestConfig::default() }).unwrap();
     let put = KeyRequest::Put { key, value, context: None };
-    assert_matches_client(sloop.clone(), put, |client| client.put(key, value).ttl(ttl)).await;
-    assert_matches_client(sloop.clone(), KeyRequest::Get { key }, |client| client.get(key)).await;
-    assert_matches_client(sloop, KeyRequest::Delete { key }, |client| client.delete(key)).await;
+    assert_matches_client(codec.clone(), put, |client| client.put(key, value).ttl(ttl)).await;
+    assert_matches_client(codec.clone(), KeyRequest::Get { key }, |client| client.get(key)).await;
+    assert_matches_client(codec, KeyRequest::Delete { key }, |client| client.delete(key)).await;
 }
 
 #[test]
 fn operation_ids_differ_between_connections_and_runs() {
     let first = with_defaults();
-    let ids = [first.clone(), first, with_defaults()].map(|mut sloop| {
+    let ids = [first.clone(), first, with_defaults()].map(|mut codec| {
         let (put, mut out) = (KeyRequest::Put { key: &[b'k'; KEY_BYTES], value: b"", context: None }, vec![]);
-        sloop.encode(Slot(0), put, sloop.epoch, &mut out);
+        codec.encode(Slot(0), put, codec.epoch, &mut out);
         out
     });
     assert!(ids[0] != ids[1] && ids[0] != ids[2] && ids[1] != ids[2], "{ids:?}");
 }
 
 #[test]
-fn answers_are_decoded_in_any_order() {
-    let mut sloop = welcomed();
+fn responses_are_decoded_in_any_order() {
+    let mut codec = connected();
     let written = WriteResult {
         dot: DOT,
         context: Bytes::new(),
@@ -230,37 +231,39 @@ fn answers_are_decoded_in_any_order() {
     };
     let busy = ServerError::Overloaded { retry_after_ms: 5 };
     let error = RequestError::retryable("overloaded", busy.to_string());
-    let answers = [
+    let responses = [
         (8, found(2), Outcome::Found { context: b"seen" }),
         (1, ClientResponse::Single(Ok(Reply::Write(written))), Outcome::Written),
         (5, found(0), Outcome::Absent),
         (2, ClientResponse::Single(Err(busy)), Outcome::Failed(error)),
     ];
-    for (id, reply, outcome) in answers {
-        let encoded = answer(id, reply);
+    for (id, reply, outcome) in responses {
+        let encoded = encode_frame(id, reply);
         let slot = Slot(id as u16 - 1);
         let decoded = Decoded { bytes: encoded.len(), message: Message::Response { slot, outcome } };
-        assert_eq!(sloop.decode(&encoded, &mut vec![]), Ok(Some(decoded)));
+        assert_eq!(codec.decode(&encoded, &mut vec![]), Ok(Some(decoded)));
     }
 }
 
 #[test]
 fn connection_errors_have_a_reason() {
-    let refused = sloop_after(|out| encode_handshake_reply(out, &Err(ServerError::Unauthorized)), with_defaults());
-    assert_eq!(refused.kind, "unauthorized");
-    let stranger = sloop_after(|out| out.extend_from_slice(b"HTTP/1.1 400"), with_defaults());
-    assert!(stranger.message.contains("not a sloop handshake"), "{stranger:?}");
-    let closing = answer(0, ClientResponse::Single(Err(ServerError::ShuttingDown)));
-    let closing = sloop_after(|out| out.extend_from_slice(&closing), welcomed());
+    let rejected = decode_error(|out| encode_handshake_reply(out, &Err(ServerError::Unauthorized)), with_defaults());
+    assert_eq!(rejected.kind, "unauthorized");
+    let not_sloop = decode_error(|out| out.extend_from_slice(b"HTTP/1.1 400"), with_defaults());
+    assert!(not_sloop.message.contains("not a sloop handshake"), "{not_sloop:?}");
+    let closing = encode_frame(0, ClientResponse::Single(Err(ServerError::ShuttingDown)));
+    let closing = decode_error(|out| out.extend_from_slice(&closing), connected());
     assert_eq!(closing.kind, "stopping");
-    for unexpected in [answer(1, ClientResponse::Pong), answer(0, found(1)), answer(1 << 20, found(1))] {
-        let unexpected = sloop_after(|out| out.extend_from_slice(&unexpected), welcomed());
+    for unexpected in
+        [encode_frame(1, ClientResponse::Pong), encode_frame(0, found(1)), encode_frame(1 << 20, found(1))]
+    {
+        let unexpected = decode_error(|out| out.extend_from_slice(&unexpected), connected());
         assert_eq!(unexpected.kind, "malformed response");
     }
 }
 
-fn sloop_after(encode: impl FnOnce(&mut BytesMut), mut sloop: SloopCodec) -> RequestError {
+fn decode_error(encode: impl FnOnce(&mut BytesMut), mut codec: SloopCodec) -> RequestError {
     let mut encoded = BytesMut::new();
     encode(&mut encoded);
-    sloop.decode(&encoded, &mut vec![]).unwrap_err()
+    codec.decode(&encoded, &mut vec![]).unwrap_err()
 }

@@ -1,4 +1,4 @@
-//! Chooses keys with the distributions of YCSB (Cooper et al., SoCC 2010).
+//! Key distributions, which follow YCSB (Cooper et al., SoCC 2010).
 
 use super::rng::Rng;
 
@@ -7,7 +7,7 @@ use super::rng::Rng;
 pub enum Distribution {
     /// All keys are chosen equally often.
     Uniform,
-    /// A few keys are chosen very often. They are scattered over all keys.
+    /// A few hot keys, scattered over the key space, are chosen very often (scrambled Zipfian).
     Zipfian,
     /// The newest keys are chosen most often.
     Latest,
@@ -24,14 +24,14 @@ impl Distribution {
         ("recent", Distribution::Recent),
     ];
 
-    /// The distribution with this name.
+    /// Looks up a distribution by name.
     pub fn named(name: &str) -> Option<Distribution> {
         Distribution::NAMES.iter().find(|(known, _)| *known == name).map(|&(_, distribution)| distribution)
     }
 
-    /// The name on command lines and in reports.
+    /// Returns the name used on the command line and in reports.
     pub fn name(self) -> &'static str {
-        Distribution::NAMES.iter().find(|(_, known)| *known == self).expect("all have a name").0
+        Distribution::NAMES.iter().find(|(_, known)| *known == self).expect("every distribution has a name").0
     }
 }
 
@@ -43,7 +43,7 @@ const THETA: f64 = 0.99;
 const SCRAMBLED_ITEMS: u64 = 10_000_000_000;
 const SCRAMBLED_ZETA: f64 = 26.469_028_201_783_02;
 
-/// Chooses numbers of keys. The number of keys may grow.
+/// Draws key numbers from a distribution, over a key space that may grow.
 #[derive(Clone, Debug)]
 pub enum KeyGenerator {
     /// See [`Distribution::Uniform`].
@@ -57,7 +57,7 @@ pub enum KeyGenerator {
 }
 
 impl KeyGenerator {
-    /// Creates a chooser for at least 1 key. [`Distribution::Latest`] needs about 20 ms for each million keys.
+    /// Creates a generator for at least one key. [`Distribution::Latest`] takes about 20 ms per million keys.
     pub fn new(distribution: Distribution, keys: u64) -> KeyGenerator {
         match distribution {
             Distribution::Uniform => KeyGenerator::Uniform,
@@ -67,16 +67,16 @@ impl KeyGenerator {
         }
     }
 
-    /// Chooses a number below `keys`, which is at least 1 and never decreases.
-    pub fn next_key(&mut self, keys: u64, random: &mut Rng) -> u64 {
+    /// Draws a number below `keys`, which must be at least 1 and must never decrease between calls.
+    pub fn next_key(&mut self, keys: u64, rng: &mut Rng) -> u64 {
         match self {
-            KeyGenerator::Uniform => random.below(keys),
-            KeyGenerator::Scrambled(ranks) => scramble(ranks.rank(random)) % keys,
+            KeyGenerator::Uniform => rng.below(keys),
+            KeyGenerator::Scrambled(ranks) => scramble(ranks.rank(rng)) % keys,
             KeyGenerator::Latest(ages) => {
                 ages.grow(keys);
-                keys - 1 - ages.rank(random)
+                keys - 1 - ages.rank(rng)
             }
-            KeyGenerator::Recent(window) => keys - 1 - random.below(*window),
+            KeyGenerator::Recent(window) => keys - 1 - rng.below(*window),
         }
     }
 }
@@ -92,7 +92,7 @@ pub struct Zipfian {
 }
 
 impl Zipfian {
-    /// Ranks below `items`, at least 1.
+    /// Creates a distribution over the ranks `0..items`. `items` must be at least 1.
     pub fn new(items: u64) -> Zipfian {
         Zipfian::with_zeta(items, zeta(0, items, 0.0))
     }
@@ -110,8 +110,8 @@ impl Zipfian {
     }
 
     /// Draws a rank.
-    pub fn rank(&self, random: &mut Rng) -> u64 {
-        let unit = random.next_f64();
+    pub fn rank(&self, rng: &mut Rng) -> u64 {
+        let unit = rng.next_f64();
         let weight = unit * self.zeta;
         if weight < 1.0 {
             return 0;
@@ -128,12 +128,12 @@ fn zeta_of_two() -> f64 {
     1.0 + 0.5f64.powf(THETA)
 }
 
-/// The sum of the weights of the first `to` ranks. `sum` already has those below `from`.
+/// Returns the total weight of the ranks `0..to`, given the `sum` for the ranks `0..from`.
 fn zeta(from: u64, to: u64, sum: f64) -> f64 {
     (from..to).fold(sum, |sum, rank| sum + 1.0 / ((rank + 1) as f64).powf(THETA))
 }
 
-/// YCSB's hash of a rank: FNV-1a over its eight bytes, the lowest first.
+/// Hashes a rank as YCSB does, with FNV-1a over its little-endian bytes.
 fn scramble(rank: u64) -> u64 {
     let fnv = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3);
     let hash = rank.to_le_bytes().into_iter().fold(0xcbf2_9ce4_8422_2325, fnv);

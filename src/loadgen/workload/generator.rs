@@ -1,4 +1,4 @@
-//! The sequence of operations of one thread.
+//! Generates the operations of one thread.
 
 use std::collections::VecDeque;
 
@@ -7,12 +7,12 @@ use super::distribution::KeyGenerator;
 use super::operation::{KEY_BYTES, Mix, OpKind, Operation, PREFIX_BYTES, key_bytes, write_digits};
 use super::rng::Rng;
 
-/// Values are pieces of a pool of random bytes, which has this size plus the size of a value. So a value costs only a
-/// copy.
+/// Values are slices of a pool of random bytes, so generating one costs nothing but the copy. The pool has this size
+/// plus the size of a value.
 const POOL_BYTES: usize = 1 << 20;
 
-/// The operations of one thread. The same seed, thread and number of threads repeat the operations, if these complete
-/// in the same order.
+/// Generates the operations of one thread. The sequence is determined by the seed, the thread, the number of threads
+/// and the order in which operations complete.
 #[derive(Clone, Debug)]
 pub struct OpGenerator {
     sequence: Sequence,
@@ -20,17 +20,17 @@ pub struct OpGenerator {
     pool: Vec<u8>,
     value_bytes: usize,
     prefix: [u8; PREFIX_BYTES],
-    /// The number at the start of the next value, if values are unique.
+    /// The counter at the start of the next value, if values must be unique.
     unique: Option<u64>,
 }
 
 /// The default prefix of all keys.
 const PREFIX: [u8; PREFIX_BYTES] = *b"user";
 
-/// Numbers of unique values for each thread.
+/// Size of the range of unique values that is reserved for each thread.
 const VALUES_PER_THREAD: u64 = 1 << 40;
 
-/// Numbers of unique values for each pass over the same keys.
+/// Size of the range of unique values that is reserved for each pass over the same keys.
 const VALUES_PER_PASS: u64 = 1 << 56;
 
 #[derive(Clone, Debug)]
@@ -40,7 +40,7 @@ enum Sequence {
 }
 
 impl Workload {
-    /// The operations of each of `threads` threads.
+    /// Creates a generator of the workload's mix for each thread.
     pub fn generators(&self, seed: u64, threads: u64) -> Vec<OpGenerator> {
         let mixed = |thread| MixedOps {
             mix: self.mix.clone(),
@@ -57,7 +57,7 @@ impl Workload {
             .collect()
     }
 
-    /// A load, which writes every key once, divided into `threads` parts.
+    /// Creates a generator for each thread, which together write every key once.
     pub fn preload(&self, seed: u64, threads: u64) -> Vec<OpGenerator> {
         let bound = |thread: u64| (u128::from(self.keys) * u128::from(thread) / u128::from(threads)) as u64;
         let load = |thread| Preload { next: bound(thread), end: bound(thread + 1), failed: vec![] };
@@ -69,33 +69,33 @@ impl Workload {
 
 impl OpGenerator {
     fn new(sequence: Sequence, value_bytes: usize, seed: u64, thread: u64) -> OpGenerator {
-        // Each thread has its own random numbers.
+        // Derives a separate stream for each thread.
         let mut seeds = Rng::new(seed);
         for _ in 0..thread {
             seeds.next_u64();
         }
-        let mut random = seeds.split();
+        let mut rng = seeds.split();
         let words = (POOL_BYTES + value_bytes).div_ceil(8);
-        let pool = (0..words).flat_map(|_| random.next_u64().to_le_bytes()).collect();
-        OpGenerator { sequence, rng: random, pool, value_bytes, prefix: PREFIX, unique: None }
+        let pool = (0..words).flat_map(|_| rng.next_u64().to_le_bytes()).collect();
+        OpGenerator { sequence, rng, pool, value_bytes, prefix: PREFIX, unique: None }
     }
 
-    /// Uses another prefix for all keys, and makes the first 16 bytes of each value unique among all threads and passes
-    /// over the same keys. Values must have at least 16 bytes.
+    /// Changes the key prefix, and makes the first 16 bytes of each value unique across all threads and all passes over
+    /// the same keys. Values must be at least 16 bytes long.
     #[must_use]
     pub fn unique(self, prefix: [u8; PREFIX_BYTES], pass: u8, thread: u16) -> OpGenerator {
         let first = u64::from(pass) * VALUES_PER_PASS + u64::from(thread) * VALUES_PER_THREAD;
         OpGenerator { prefix, unique: Some(first), ..self }
     }
 
-    /// The key with this number: the prefix, and twelve digits.
+    /// Formats a key number as the prefix followed by twelve digits.
     pub fn key(&self, number: u64) -> [u8; KEY_BYTES] {
         let mut key = key_bytes(number);
         key[..PREFIX_BYTES].copy_from_slice(&self.prefix);
         key
     }
 
-    /// The next operation; `None` at the end of a load.
+    /// Returns the next operation, or `None` at the end of a preload.
     pub fn next_operation(&mut self) -> Option<Operation> {
         match &mut self.sequence {
             Sequence::Mixed(mixed) => Some(mixed.next_operation(&mut self.rng)),
@@ -103,21 +103,21 @@ impl OpGenerator {
         }
     }
 
-    /// Reports the end of an operation. A load repeats it if `end` is [`End::Retry`].
-    pub fn complete(&mut self, operation: Operation, end: Completion) {
+    /// Reports that an operation has completed. A preload issues it again after [`Completion::Retry`].
+    pub fn complete(&mut self, operation: Operation, completion: Completion) {
         match &mut self.sequence {
             Sequence::Mixed(mixed) => mixed.complete(operation),
-            Sequence::Preload(load) if end == Completion::Retry => load.failed.push(operation.key),
+            Sequence::Preload(load) if completion == Completion::Retry => load.failed.push(operation.key),
             Sequence::Preload(_) => {}
         }
     }
 
-    /// Whether failed operations are repeated, as a load does.
+    /// Returns whether this is a preload, which retries failed operations.
     pub fn is_preload(&self) -> bool {
         matches!(self.sequence, Sequence::Preload(_))
     }
 
-    /// Whether a load has begun all its operations. A mix never ends.
+    /// Returns whether a preload has issued all its operations. A mix never ends.
     pub fn is_done(&self) -> bool {
         match &self.sequence {
             Sequence::Mixed(_) => false,
@@ -125,10 +125,10 @@ impl OpGenerator {
         }
     }
 
-    /// The value of the next write.
+    /// Returns the value for the next write.
     pub fn value(&mut self) -> &[u8] {
-        let at = self.rng.below(POOL_BYTES as u64) as usize;
-        let value = &mut self.pool[at..at + self.value_bytes];
+        let offset = self.rng.below(POOL_BYTES as u64) as usize;
+        let value = &mut self.pool[offset..offset + self.value_bytes];
         if let Some(unique) = &mut self.unique {
             write_digits::<16>(&mut value[..16], *unique);
             *unique += 1;
@@ -137,18 +137,18 @@ impl OpGenerator {
     }
 }
 
-/// How an operation ended.
+/// Whether a completed operation should be retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Completion {
-    /// The operation succeeded, or failed for good.
+    /// The operation succeeded or failed permanently.
     Done,
     /// The operation failed, and a retry can succeed.
     Retry,
 }
 
-/// Random operations. Threads share no state: each thread has its own numbers for inserted keys, and reads no keys that
-/// other threads have inserted. A thread reads only inserted keys from before its first unfinished insert, so all keys
-/// that it reads exist.
+/// Generates random operations from a mix. Threads share no state: each inserts its own key numbers, and never reads
+/// keys that other threads inserted. It also reads none of its own inserts past the first incomplete one, so every key
+/// that it reads exists.
 #[derive(Clone, Debug)]
 struct MixedOps {
     mix: Mix,
@@ -156,24 +156,24 @@ struct MixedOps {
     keys: u64,
     thread: u64,
     threads: u64,
-    /// Inserts that have begun.
+    /// Number of inserts started.
     started: u64,
-    /// Number of inserts that have ended before the first unfinished one.
+    /// Number of inserts before the first incomplete one.
     inserted: u64,
-    /// Whether each insert from `inserted` to `begun` has ended.
+    /// Whether each insert from `inserted` to `started` has completed.
     completed: VecDeque<bool>,
 }
 
 impl MixedOps {
-    fn next_operation(&mut self, random: &mut Rng) -> Operation {
-        let kind = self.mix.choose(random);
+    fn next_operation(&mut self, rng: &mut Rng) -> Operation {
+        let kind = self.mix.choose(rng);
         if kind == OpKind::Insert {
             let key = self.inserted_key(self.started);
             self.started += 1;
             self.completed.push_back(false);
             return Operation { kind, key };
         }
-        let chosen = self.key_generator.next_key(self.keys + self.inserted, random);
+        let chosen = self.key_generator.next_key(self.keys + self.inserted, rng);
         let key = chosen.checked_sub(self.keys).map_or(chosen, |insert| self.inserted_key(insert));
         Operation { kind, key }
     }
@@ -195,7 +195,7 @@ impl MixedOps {
     }
 }
 
-/// Writes every key once, in order, and repeats failed writes.
+/// Writes every key once, in order, and retries failed writes.
 #[derive(Clone, Debug)]
 struct Preload {
     next: u64,

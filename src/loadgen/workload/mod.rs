@@ -1,8 +1,8 @@
-//! Workloads: sequences of operations, which a seed repeats.
+//! Workloads: reproducible sequences of operations.
 //!
-//! Mixes and distributions are those of YCSB (Cooper et al., SoCC 2010), so that results are comparable. YCSB's `read`
-//! is a get here, and its `update` is a put. The `sessions` workload is our own: of 16 operations, 10 create a key, and
-//! the others read (3), overwrite (2) or delete (1) a recent one.
+//! The mixes and distributions follow YCSB (Cooper et al., SoCC 2010), so that results are comparable. YCSB's `read` is
+//! a get, and its `update` is a put. The `sessions` workload is specific to sloop: out of 16 operations, 10 insert a
+//! key, and the others read (3), overwrite (2) or delete (1) a recent one.
 
 mod rng;
 mod distribution;
@@ -24,7 +24,7 @@ pub use self::rng::Rng;
 pub struct Workload {
     /// Name in reports.
     pub name: String,
-    /// The share of each kind of operation.
+    /// The proportion of each kind of operation.
     pub mix: Mix,
     /// How keys are chosen.
     pub distribution: Distribution,
@@ -34,7 +34,7 @@ pub struct Workload {
     pub value_bytes: usize,
 }
 
-/// The predefined workloads.
+/// The built-in workloads.
 const BUILTIN: [(&str, Distribution, &[Proportion]); 8] = [
     ("put", Distribution::Uniform, &[(OpKind::Put, 1.0)]),
     ("get", Distribution::Uniform, &[(OpKind::Get, 1.0)]),
@@ -51,15 +51,15 @@ const BUILTIN: [(&str, Distribution, &[Proportion]); 8] = [
 ];
 
 impl Workload {
-    /// The names that [`Workload::named`] knows.
+    /// Returns the names of the built-in workloads.
     pub fn names() -> impl Iterator<Item = &'static str> {
         BUILTIN.iter().map(|(name, ..)| *name)
     }
 
-    /// The predefined workload with this name.
+    /// Looks up a built-in workload by name.
     pub fn named(name: &str, keys: u64, value_bytes: usize) -> Option<Workload> {
-        let (name, distribution, shares) = BUILTIN.iter().find(|(known, ..)| *known == name)?;
-        let mix = Mix { proportions: shares.to_vec() };
+        let (name, distribution, proportions) = BUILTIN.iter().find(|(known, ..)| *known == name)?;
+        let mix = Mix { proportions: proportions.to_vec() };
         Some(Workload { name: (*name).to_owned(), mix, distribution: *distribution, keys, value_bytes })
     }
 }

@@ -1,4 +1,4 @@
-//! Operations, and their mix.
+//! Operations and their proportions in a workload.
 
 use super::rng::Rng;
 
@@ -8,7 +8,7 @@ pub const KEY_BYTES: usize = 16;
 /// Size of the prefix that all keys have in common.
 pub const PREFIX_BYTES: usize = 4;
 
-/// Maximum number of keys of a workload. Half of the twelve-digit numbers are left for inserts.
+/// Maximum number of keys in a workload. This leaves half of the twelve-digit key numbers for inserts.
 pub const MAX_KEYS: u64 = 500_000_000_000;
 
 /// The kind of an operation.
@@ -16,13 +16,13 @@ pub const MAX_KEYS: u64 = 500_000_000_000;
 pub enum OpKind {
     /// Reads a key.
     Get,
-    /// Writes a key without having read it.
+    /// Overwrites a key blindly.
     Put,
     /// Writes a new key.
     Insert,
     /// Reads a key, then writes it with the context of that read.
     ReadModifyWrite,
-    /// Deletes a key without having read it.
+    /// Deletes a key blindly.
     Delete,
 }
 
@@ -30,7 +30,7 @@ impl OpKind {
     /// All kinds.
     pub const ALL: [OpKind; 5] = [OpKind::Get, OpKind::Put, OpKind::Insert, OpKind::ReadModifyWrite, OpKind::Delete];
 
-    /// The name in reports.
+    /// Returns the name used in reports.
     pub fn name(self) -> &'static str {
         match self {
             OpKind::Get => "get",
@@ -51,13 +51,13 @@ pub struct Operation {
     pub key: u64,
 }
 
-/// A kind of operation, and its share of all operations.
+/// A kind of operation and its fraction of all operations.
 pub type Proportion = (OpKind, f64);
 
-/// The share of each kind of operation.
+/// The proportion of each kind of operation.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Mix {
-    /// At least one share. Their sum is 1.
+    /// A non-empty list of proportions that add up to 1.
     pub proportions: Vec<Proportion>,
 }
 
@@ -67,21 +67,21 @@ impl Mix {
         self.proportions.iter().any(|(kind, _)| *kind == OpKind::Delete)
     }
 
-    /// Draws a kind according to the shares.
-    pub fn choose(&self, random: &mut Rng) -> OpKind {
-        let (last, rest) = self.proportions.split_last().expect("a mix has a kind");
-        let mut left = random.next_f64();
-        for (kind, share) in rest {
-            if left < *share {
+    /// Draws a kind of operation according to the proportions.
+    pub fn choose(&self, rng: &mut Rng) -> OpKind {
+        let (last, rest) = self.proportions.split_last().expect("a mix is not empty");
+        let mut remaining = rng.next_f64();
+        for (kind, proportion) in rest {
+            if remaining < *proportion {
                 return *kind;
             }
-            left -= share;
+            remaining -= proportion;
         }
         last.0
     }
 }
 
-/// The key with this number: `user` and twelve digits.
+/// Formats a key number as `user` followed by twelve digits.
 pub fn key_bytes(key: u64) -> [u8; KEY_BYTES] {
     let mut bytes = *b"user000000000000";
     write_digits::<10>(&mut bytes[PREFIX_BYTES..], key);

@@ -1,7 +1,7 @@
-//! Reads workload files of YCSB (the properties of CoreWorkload).
+//! Parses YCSB workload files (the properties of `CoreWorkload`).
 //!
-//! A value has no fields here: its size is `fieldcount` times `fieldlength`. A property is an error if it is not
-//! supported, and would change the measurement. Other unsupported properties are returned as ignored.
+//! Values have no fields in sloop, so their size is `fieldcount` times `fieldlength`. An unsupported property is an
+//! error if it would change the measurement, and is otherwise reported as ignored.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -19,7 +19,7 @@ pub struct Properties {
     pub keys: Option<u64>,
     /// `operationcount`.
     pub operations: Option<u64>,
-    /// `target`, operations a second.
+    /// `target`, in operations per second.
     pub rate: Option<f64>,
     /// The proportions, scaled to a sum of 1.
     pub mix: Mix,
@@ -39,7 +39,7 @@ const PROPORTIONS: [(&str, OpKind, f64); 4] = [
     ("readmodifywriteproportion", OpKind::ReadModifyWrite, 0.0),
 ];
 
-/// Properties with their supported values, and why others are not supported.
+/// Properties that support only certain values, with those values and the reason.
 const FIXED: [(&str, &[&str], &str); 5] = [
     ("scanproportion", &["0", "0.0"], "there are no scans"),
     ("fieldlengthdistribution", &["constant"], "all values have the same size"),
@@ -48,7 +48,7 @@ const FIXED: [(&str, &[&str], &str); 5] = [
     (
         "workload",
         &["site.ycsb.workloads.CoreWorkload", "com.yahoo.ycsb.workloads.CoreWorkload"],
-        "only CoreWorkload is understood",
+        "only CoreWorkload is supported",
     ),
 ];
 
@@ -56,41 +56,40 @@ impl Properties {
     /// Parses the text of a workload file.
     ///
     /// # Errors
-    /// The first property that is invalid or not supported, and why.
+    /// Describes the first property that is invalid or unsupported.
     pub fn parse(text: &str) -> Result<Properties, String> {
-        let mut given = RawProperties { values: lines(text)? };
-        given.check_fixed()?;
-        let field_bytes: usize = given.number("fieldlength", "a number of bytes")?.unwrap_or(100);
-        let fields = given.number("fieldcount", "a number of fields")?.unwrap_or(10);
+        let mut raw = RawProperties { values: lines(text)? };
+        raw.check_fixed()?;
+        let field_bytes: usize = raw.number("fieldlength", "a number of bytes")?.unwrap_or(100);
+        let fields = raw.number("fieldcount", "a number of fields")?.unwrap_or(10);
         let properties = Properties {
-            keys: given.number("recordcount", "a number of keys")?,
-            operations: given.number("operationcount", "a number of operations")?,
-            rate: given.number("target", "operations a second")?.map(|rate: u64| rate as f64),
-            mix: given.mix()?,
-            distribution: given.distribution()?,
+            keys: raw.number("recordcount", "a number of keys")?,
+            operations: raw.number("operationcount", "a number of operations")?,
+            rate: raw.number("target", "a number of operations per second")?.map(|rate: u64| rate as f64),
+            mix: raw.mix()?,
+            distribution: raw.distribution()?,
             value_bytes: field_bytes.saturating_mul(fields),
-            ignored: given.values.into_keys().map(str::to_owned).collect(),
+            ignored: raw.values.into_keys().map(str::to_owned).collect(),
         };
         if properties.value_bytes <= MAX_VALUE_BYTES {
             return Ok(properties);
         }
-        let why = "fieldcount times fieldlength is more than the";
-        Err(format!("fieldlength={field_bytes}: {why} {MAX_VALUE_BYTES} bytes that a value can have"))
+        Err(format!("fieldlength={field_bytes}: fieldcount times fieldlength must not exceed {MAX_VALUE_BYTES} bytes"))
     }
 }
 
-/// Properties that are not parsed yet.
+/// The properties that have not been consumed yet.
 struct RawProperties<'a> {
     values: BTreeMap<&'a str, &'a str>,
 }
 
 impl RawProperties<'_> {
     fn check_fixed(&mut self) -> Result<(), String> {
-        for (name, supported, why) in FIXED {
+        for (name, supported, reason) in FIXED {
             if let Some(value) = self.values.remove(name)
                 && !supported.contains(&value)
             {
-                return Err(format!("{name}={value}: {why}"));
+                return Err(format!("{name}={value}: {reason}"));
             }
         }
         Ok(())
@@ -102,23 +101,25 @@ impl RawProperties<'_> {
     }
 
     fn mix(&mut self) -> Result<Mix, String> {
-        let expected = "a share of 0 or more, and not all of them 0,";
-        let mut shares = vec![];
+        let expected = "a proportion of 0 or more (not all 0)";
+        let mut proportions = vec![];
         for (name, kind, default) in PROPORTIONS {
-            let share = self.number(name, expected)?.unwrap_or(default);
-            if !(0.0..=1e9).contains(&share) {
-                return Err(unexpected(name, share, expected));
+            let proportion = self.number(name, expected)?.unwrap_or(default);
+            if !(0.0..=1e9).contains(&proportion) {
+                return Err(unexpected(name, proportion, expected));
             }
-            if share > 0.0 {
-                shares.push((kind, share));
+            if proportion > 0.0 {
+                proportions.push((kind, proportion));
             }
         }
-        let sum: f64 = shares.iter().map(|(_, share)| share).sum();
+        let sum: f64 = proportions.iter().map(|(_, proportion)| proportion).sum();
         if sum == 0.0 {
             return Err(unexpected("readproportion", 0, expected));
         }
-        shares.iter_mut().for_each(|(_, share)| *share /= sum);
-        Ok(Mix { proportions: shares })
+        for (_, proportion) in &mut proportions {
+            *proportion /= sum;
+        }
+        Ok(Mix { proportions })
     }
 
     fn distribution(&mut self) -> Result<Distribution, String> {
@@ -132,16 +133,16 @@ fn unexpected(name: &str, value: impl Display, expected: &str) -> String {
     format!("{name}={value}: {expected} is expected")
 }
 
-/// Splits lines as java.util.Properties does, but without escapes. `=`, `:` or a space is between name and value, and
-/// comments begin with `#` or `!`. The last line with a name counts.
+/// Splits lines as `java.util.Properties` does, but without escapes: `=`, `:` or a space separates name and value,
+/// comments start with `#` or `!`, and the last value of a name wins.
 fn lines(text: &str) -> Result<BTreeMap<&str, &str>, String> {
     let mut found = BTreeMap::new();
-    for (at, line) in text.lines().map(str::trim).enumerate() {
+    for (i, line) in text.lines().map(str::trim).enumerate() {
         if line.is_empty() || line.starts_with(['#', '!']) {
             continue;
         }
-        let wrong = || format!("line {}: {line:?} is no property; one is name=value", at + 1);
-        let (name, value) = line.split_once(['=', ':', ' ']).ok_or_else(wrong)?;
+        let invalid = || format!("line {}: {line:?} is not of the form name=value", i + 1);
+        let (name, value) = line.split_once(['=', ':', ' ']).ok_or_else(invalid)?;
         found.insert(name.trim(), value.trim_start_matches([' ', '=', ':']));
     }
     Ok(found)
@@ -186,16 +187,19 @@ mod tests {
     #[test]
     fn separators_and_duplicates_follow_java_properties() {
         let text = "  fieldcount = 1\nfieldlength: 7\n! a comment\ntarget 500\nthreadcount=4\nfieldlength=8";
-        let read = Properties::parse(text).unwrap();
-        assert_eq!((read.value_bytes, read.rate), (8, Some(500.0)));
-        assert_eq!(read.ignored, ["threadcount"]);
+        let parsed = Properties::parse(text).unwrap();
+        assert_eq!((parsed.value_bytes, parsed.rate), (8, Some(500.0)));
+        assert_eq!(parsed.ignored, ["threadcount"]);
     }
 
     #[test]
     fn proportions_are_normalized() {
         let text = "readproportion=1\nupdateproportion=0\ninsertproportion=2\nreadmodifywriteproportion=1";
-        let read = Properties::parse(text).unwrap();
-        assert_eq!(read.mix.proportions, [(OpKind::Get, 0.25), (OpKind::Insert, 0.5), (OpKind::ReadModifyWrite, 0.25)]);
+        let parsed = Properties::parse(text).unwrap();
+        assert_eq!(
+            parsed.mix.proportions,
+            [(OpKind::Get, 0.25), (OpKind::Insert, 0.5), (OpKind::ReadModifyWrite, 0.25)]
+        );
     }
 
     #[test]
@@ -205,7 +209,7 @@ mod tests {
             ("dataintegrity=true", "dataintegrity=true: values are random and cannot be checked"),
             ("fieldlengthdistribution=zipfian", "fieldlengthdistribution=zipfian: all values have the same size"),
             ("insertstart=5", "insertstart=5: keys are numbered from 0"),
-            ("workload=my.Own", "workload=my.Own: only CoreWorkload is understood"),
+            ("workload=my.Own", "workload=my.Own: only CoreWorkload is supported"),
             (
                 "requestdistribution=hotspot",
                 "requestdistribution=hotspot: uniform, zipfian, latest or recent is expected",
@@ -213,9 +217,9 @@ mod tests {
             ("recordcount=many", "recordcount=many: a number of keys is expected"),
             (
                 "readproportion=0\nupdateproportion=0",
-                "readproportion=0: a share of 0 or more, and not all of them 0, is expected",
+                "readproportion=0: a proportion of 0 or more (not all 0) is expected",
             ),
-            ("nonsense", "line 1: \"nonsense\" is no property; one is name=value"),
+            ("nonsense", "line 1: \"nonsense\" is not of the form name=value"),
         ];
         for (text, message) in cases {
             assert_eq!(Properties::parse(text).map_err(|error| error.to_string()), Err(message.to_owned()));

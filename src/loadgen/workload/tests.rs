@@ -1,4 +1,4 @@
-//! Tests of the distributions and of the sources.
+//! Tests of the key distributions and the operation generators.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,22 +7,23 @@ use super::*;
 const DRAWS: u64 = 200_000;
 
 fn counts(distribution: Distribution, keys: u64) -> BTreeMap<u64, u64> {
-    let (mut chooser, mut random) = (KeyGenerator::new(distribution, keys), Rng::new(1));
+    let mut generator = KeyGenerator::new(distribution, keys);
+    let mut rng = Rng::new(1);
     let mut counts = BTreeMap::new();
     for _ in 0..DRAWS {
-        *counts.entry(chooser.next_key(keys, &mut random)).or_default() += 1;
+        *counts.entry(generator.next_key(keys, &mut rng)).or_default() += 1;
     }
     counts
 }
 
-/// The share of each key, the largest first.
-fn shares(counts: &BTreeMap<u64, u64>) -> Vec<f64> {
-    let mut shares: Vec<f64> = counts.values().map(|&count| count as f64 / DRAWS as f64).collect();
-    shares.sort_by(|one, other| other.total_cmp(one));
-    shares
+/// Returns the relative frequency of each key, in descending order.
+fn frequencies(counts: &BTreeMap<u64, u64>) -> Vec<f64> {
+    let mut frequencies: Vec<f64> = counts.values().map(|&count| count as f64 / DRAWS as f64).collect();
+    frequencies.sort_by(|one, other| other.total_cmp(one));
+    frequencies
 }
 
-/// The sum of the weights of a Zipf distribution.
+/// Returns the total weight of a Zipf distribution.
 fn zeta(items: u64) -> f64 {
     (1..=items).map(|rank| (rank as f64).powf(-0.99)).sum()
 }
@@ -31,10 +32,10 @@ fn workload(name: &str, keys: u64) -> Workload {
     Workload::named(name, keys, 100).unwrap()
 }
 
-fn operations(source: &mut OpGenerator, count: usize) -> Vec<Operation> {
+fn operations(generator: &mut OpGenerator, count: usize) -> Vec<Operation> {
     let mut next = || {
-        let operation = source.next_operation().expect("a mix does not end");
-        source.complete(operation, Completion::Done);
+        let operation = generator.next_operation().expect("a mix does not end");
+        generator.complete(operation, Completion::Done);
         operation
     };
     (0..count).map(|_| next()).collect()
@@ -58,29 +59,36 @@ fn uniform_chooses_all_keys_equally_often() {
 
 #[test]
 fn zipfian_frequencies_match_theory() {
-    let (zipfian, mut random) = (Zipfian::new(1_000), Rng::new(1));
+    let zipfian = Zipfian::new(1_000);
+    let mut rng = Rng::new(1);
     let mut counts = BTreeMap::new();
     for _ in 0..DRAWS {
-        *counts.entry(zipfian.rank(&mut random)).or_default() += 1;
+        *counts.entry(zipfian.rank(&mut rng)).or_default() += 1;
     }
     for rank in 0..2 {
-        let share = counts[&rank] as f64 / DRAWS as f64;
+        let frequency = counts[&rank] as f64 / DRAWS as f64;
         let theory = 1.0 / ((rank + 1) as f64).powf(0.99) / zeta(1_000);
-        assert!((share / theory - 1.0).abs() < 0.03, "rank {rank}: {share}, by theory {theory}");
+        assert!((frequency / theory - 1.0).abs() < 0.03, "rank {rank}: {frequency}, by theory {theory}");
     }
     let head: u64 = (0..100).map(|rank| counts.get(&rank).unwrap_or(&0)).sum();
-    let (share, theory) = (head as f64 / DRAWS as f64, zeta(100) / zeta(1_000));
-    assert!((share / theory - 1.0).abs() < 0.03, "the first tenth: {share}, by theory {theory}");
+    let frequency = head as f64 / DRAWS as f64;
+    let theory = zeta(100) / zeta(1_000);
+    assert!((frequency / theory - 1.0).abs() < 0.03, "the first tenth: {frequency}, by theory {theory}");
 }
 
 #[test]
 fn scrambled_zipfian_matches_ycsb() {
     let counts = counts(Distribution::Zipfian, 1_000_000);
-    let shares = shares(&counts);
+    let frequencies = frequencies(&counts);
     // Ten billion items, with YCSB's zeta.
     let theory = |rank: usize| 1.0 / ((rank + 1) as f64).powf(0.99) / 26.469_028;
     for rank in [0, 1, 9] {
-        assert!((shares[rank] / theory(rank) - 1.0).abs() < 0.15, "{rank}: {} {}", shares[rank], theory(rank));
+        assert!(
+            (frequencies[rank] / theory(rank) - 1.0).abs() < 0.15,
+            "{rank}: {} {}",
+            frequencies[rank],
+            theory(rank)
+        );
     }
     let mut hot: Vec<(u64, u64)> = counts.into_iter().collect();
     hot.sort_by_key(|&(_, count)| std::cmp::Reverse(count));
@@ -90,24 +98,27 @@ fn scrambled_zipfian_matches_ycsb() {
 
 #[test]
 fn latest_prefers_newest_keys_after_inserts() {
-    let (mut chooser, mut random) = (KeyGenerator::new(Distribution::Latest, 1_000), Rng::new(1));
-    let mut newest = |keys: u64| (0..10_000).filter(|_| chooser.next_key(keys, &mut random) == keys - 1).count() as f64;
-    let (before, after) = (newest(1_000) / 10_000.0, newest(5_000) / 10_000.0);
+    let mut generator = KeyGenerator::new(Distribution::Latest, 1_000);
+    let mut rng = Rng::new(1);
+    let mut newest = |keys: u64| (0..10_000).filter(|_| generator.next_key(keys, &mut rng) == keys - 1).count() as f64;
+    let before = newest(1_000) / 10_000.0;
+    let after = newest(5_000) / 10_000.0;
     assert!((before * zeta(1_000) - 1.0).abs() < 0.15 && (after * zeta(5_000) - 1.0).abs() < 0.15, "{before} {after}");
 
-    let grown = Zipfian::new(1_000);
-    let (mut grown, whole) = (grown.clone(), Zipfian::new(5_000));
+    let mut grown = Zipfian::new(1_000);
     grown.grow(5_000);
+    let fresh = Zipfian::new(5_000);
     let ranks = |zipfian: &Zipfian| {
-        let mut random = Rng::new(3);
-        (0..1_000).map(|_| zipfian.rank(&mut random)).collect::<Vec<_>>()
+        let mut rng = Rng::new(3);
+        (0..1_000).map(|_| zipfian.rank(&mut rng)).collect::<Vec<_>>()
     };
-    assert_eq!(ranks(&grown), ranks(&whole), "a grown distribution equals a new one of the same size");
+    assert_eq!(ranks(&grown), ranks(&fresh), "a grown distribution equals a new one of the same size");
 }
 
 #[test]
 fn sessions_use_only_the_newest_keys() {
-    let (mut newest, mut oldest_age) = (99, 0);
+    let mut newest = 99;
+    let mut oldest_age = 0;
     for operation in operations(&mut workload("sessions", 100).generators(1, 1)[0], 10_000) {
         if operation.kind == OpKind::Insert {
             newest += 1;
@@ -122,13 +133,13 @@ fn sessions_use_only_the_newest_keys() {
 fn seed_is_reproducible_and_threads_differ() {
     let workload = workload("d", 1_000);
     let all = |seed| -> Vec<_> {
-        let mut sources = workload.generators(seed, 2);
-        sources.iter_mut().map(|source| (operations(source, 1_000), source.value().to_vec())).collect()
+        let mut generators = workload.generators(seed, 2);
+        generators.iter_mut().map(|generator| (operations(generator, 1_000), generator.value().to_vec())).collect()
     };
-    let (one, same, other) = (all(7), all(7), all(8));
-    assert_eq!(one, same);
-    assert_ne!(one, other);
-    assert_ne!(one[0], one[1]);
+    let first = all(7);
+    assert_eq!(first, all(7));
+    assert_ne!(first, all(8));
+    assert_ne!(first[0], first[1]);
 }
 
 #[test]
@@ -136,52 +147,52 @@ fn mix_matches_its_proportions() {
     for (name, ..) in BUILTIN {
         let workload = workload(name, 1_000);
         let operations = operations(&mut workload.generators(1, 1)[0], 100_000);
-        for (kind, share) in &workload.mix.proportions {
+        for (kind, frequency) in &workload.mix.proportions {
             let found = operations.iter().filter(|operation| operation.kind == *kind).count() as f64 / 100_000.0;
-            assert!((found - share).abs() < 0.01, "{name}: {found} of {kind:?}");
+            assert!((found - frequency).abs() < 0.01, "{name}: {found} of {kind:?}");
         }
     }
 }
 
 #[test]
 fn reads_target_only_completed_inserts() {
-    let mut sources = workload("d", 100).generators(1, 3);
+    let mut generators = workload("d", 100).generators(1, 3);
     let mut inserted = BTreeSet::new();
-    for (thread, source) in sources.iter_mut().enumerate() {
+    for (thread, generator) in generators.iter_mut().enumerate() {
         let mut in_flight = vec![];
-        let mut ended = BTreeSet::new();
-        for turn in 0..20_000 {
-            let operation = source.next_operation().unwrap();
+        let mut completed = BTreeSet::new();
+        for step in 0..20_000 {
+            let operation = generator.next_operation().unwrap();
             if operation.kind == OpKind::Insert {
                 assert!(operation.key >= 100 && inserted.insert(operation.key), "thread {thread}: {operation:?}");
                 in_flight.push(operation);
             } else {
-                assert!(operation.key < 100 || ended.contains(&operation.key), "thread {thread}: {operation:?}");
+                assert!(operation.key < 100 || completed.contains(&operation.key), "thread {thread}: {operation:?}");
             }
-            // Inserts may end in any order.
-            if turn % 50 == 0 && !in_flight.is_empty() {
-                let operation = in_flight.swap_remove(turn / 50 % in_flight.len());
-                source.complete(operation, Completion::Done);
-                ended.insert(operation.key);
+            // Inserts may complete in any order.
+            if step % 50 == 0 && !in_flight.is_empty() {
+                let operation = in_flight.swap_remove(step / 50 % in_flight.len());
+                generator.complete(operation, Completion::Done);
+                completed.insert(operation.key);
             }
         }
-        assert!(ended.len() > 100, "thread {thread}: {}", ended.len());
+        assert!(completed.len() > 100, "thread {thread}: {}", completed.len());
     }
 }
 
 #[test]
 fn preload_writes_every_key_and_retries_failures() {
     let mut written = BTreeSet::new();
-    for (thread, mut source) in workload("put", 1_000).preload(1, 3).into_iter().enumerate() {
+    for (thread, mut generator) in workload("put", 1_000).preload(1, 3).into_iter().enumerate() {
         let mut failed = false;
-        while let Some(operation) = source.next_operation() {
+        while let Some(operation) = generator.next_operation() {
             assert_eq!(operation.kind, OpKind::Put);
             let fails = operation.key % 100 == 0 && !failed;
             failed = fails;
-            source.complete(operation, if fails { Completion::Retry } else { Completion::Done });
+            generator.complete(operation, if fails { Completion::Retry } else { Completion::Done });
             assert!(fails || written.insert(operation.key), "thread {thread} writes {} twice", operation.key);
         }
-        assert!(source.is_done());
+        assert!(generator.is_done());
     }
     assert_eq!(written, (0..1_000).collect());
 }
@@ -190,7 +201,7 @@ fn preload_writes_every_key_and_retries_failures() {
 fn keys_and_values_have_configured_sizes() {
     assert_eq!(&key_bytes(0), b"user000000000000");
     assert_eq!(&key_bytes(123_456_789_012), b"user123456789012");
-    let mut source = workload("put", 10).generators(1, 1).remove(0);
-    let values: BTreeSet<Vec<u8>> = (0..1_000).map(|_| source.value().to_vec()).collect();
+    let mut generator = workload("put", 10).generators(1, 1).remove(0);
+    let values: BTreeSet<Vec<u8>> = (0..1_000).map(|_| generator.value().to_vec()).collect();
     assert!(values.len() > 990 && values.iter().all(|value| value.len() == 100));
 }

@@ -1,4 +1,4 @@
-//! `sloop lab`: runs experiments, and leaves a report with pictures.
+//! `sloop lab`: runs experiments and writes reports with plots.
 
 use std::fs;
 use std::net::{SocketAddr, ToSocketAddrs};
@@ -17,8 +17,7 @@ use super::format::table;
 use super::options::{ClientArgs, token};
 use super::signals::until_signal;
 
-/// Run experiments on clusters of real processes. Each leaves a report with pictures, and fails if a claim does not
-/// hold.
+/// Run experiments on clusters of real processes. Each writes a report with plots, and fails if an assertion does.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "lab")]
 pub(crate) struct Lab {
@@ -35,17 +34,17 @@ enum Subcommand {
     Compare(Compare),
 }
 
-/// Run an experiment, or all that are part of sloop.
+/// Run an experiment, or all built-in ones.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "run")]
 struct Run {
     /// its name, a TOML file, or "all"
     #[argh(positional)]
     name: String,
-    /// use the smaller numbers of the experiment: less than a minute for each
+    /// run the shorter variant of the experiment, which takes less than a minute
     #[argh(switch)]
     quick: bool,
-    /// use these nodes, separated by commas, instead of starting a cluster; faults are left out
+    /// use these nodes, separated by commas, instead of starting a cluster; faults are skipped
     #[argh(option)]
     addr: Option<String>,
     /// authentication token for --addr (SLOOP_TOKEN, or the file that SLOOP_TOKEN_FILE names)
@@ -59,7 +58,7 @@ struct Run {
     json: bool,
 }
 
-/// List the experiments that are part of sloop.
+/// List the built-in experiments.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "list")]
 struct List {}
@@ -73,14 +72,14 @@ struct Show {
     name: String,
 }
 
-/// Compare two results: the measures of the cases that both have.
+/// Compare the measures of the cases that two results have in common.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "compare")]
 struct Compare {
-    /// folder of the first result
+    /// directory of the first result
     #[argh(positional)]
     first: PathBuf,
-    /// folder of the second result
+    /// directory of the second result
     #[argh(positional)]
     second: PathBuf,
 }
@@ -92,29 +91,38 @@ impl Lab {
             Subcommand::List(_) => list(),
             Subcommand::Show(Show { name }) => Ok(CommandOutput::from(builtin(&name)?.text.to_owned())),
             Subcommand::Compare(Compare { first, second }) => {
-                Ok(CommandOutput::from(results::compare(&first, &second)?))
+                let rows = results::compare(&first, &second)?;
+                let mut output = CommandOutput::default();
+                if rows.is_empty() {
+                    output.line("The two results have no case in common.");
+                } else {
+                    table(&mut output, &["CASE", "MEASURE", "FIRST", "SECOND", "RATIO"], rows);
+                }
+                Ok(output)
             }
         }
     }
 }
 
 fn list() -> Result<CommandOutput, CliError> {
-    let row = |shipped: &Builtin| Ok([shipped.name.to_owned(), shipped.parse()?.experiment.title]);
+    let row = |builtin: &Builtin| Ok([builtin.name.to_owned(), builtin.parse()?.experiment.title]);
     let rows = BUILTIN.iter().map(row).collect::<Result<Vec<_>, CliError>>()?;
     let mut output = CommandOutput::default();
-    table(&mut output, &["NAME", "WHAT IT SHOWS"], rows);
+    table(&mut output, &["NAME", "DESCRIPTION"], rows);
     output.line("Run one with `sloop lab run NAME`, or all of them with `sloop lab run all --quick` (10 minutes).");
     Ok(output)
 }
 
 fn builtin(name: &str) -> Result<Builtin, CliError> {
     Builtin::named(name).ok_or_else(|| {
-        let meant = nearest(name, BUILTIN.iter().map(|shipped| shipped.name)).unwrap_or_default();
-        CliError::usage(format!("there is no experiment {name:?}: did you mean {meant:?}? `sloop lab list` lists all"))
+        let suggestion = nearest(name, BUILTIN.iter().map(|builtin| builtin.name)).unwrap_or_default();
+        CliError::usage(format!(
+            "there is no experiment {name:?}: did you mean {suggestion:?}? `sloop lab list` lists all"
+        ))
     })
 }
 
-/// An experiment that is to be run.
+/// An experiment that is ready to run.
 struct PlannedExperiment {
     name: String,
     experiment: Experiment,
@@ -126,44 +134,52 @@ impl Run {
         let planned = self.plan_all()?;
         let addresses = self.addresses()?;
         let mut failed = vec![];
-        for one in &planned {
-            let wrong = self.run_one(one, &addresses)?.into_iter().filter(|claim| !claim.passed);
-            failed.extend(wrong.map(|claim| format!("{}: {}", one.name, claim.description)));
+        for experiment in &planned {
+            for assertion in self.run_one(experiment, &addresses)? {
+                if !assertion.passed {
+                    failed.push(format!("{}: {}", experiment.name, assertion.description));
+                }
+            }
         }
-        let failed = (!failed.is_empty()).then(|| CliError::failure(format!("does not hold: {}", failed.join("; "))));
+        let failed =
+            (!failed.is_empty()).then(|| CliError::failure(format!("assertions failed: {}", failed.join("; "))));
         CommandOutput::default().or_fail(failed)
     }
 
-    /// All experiments, read before the first one starts.
+    /// Parses all selected experiments, so that errors surface before the first one starts.
     fn plan_all(&self) -> Result<Vec<PlannedExperiment>, CliError> {
         if self.name == "all" {
-            // The soak would leave millions of keys in somebody's cluster.
-            let wanted = BUILTIN.iter().filter(|shipped| self.addr.is_none() || shipped.name != "soak");
-            return wanted.map(|shipped| Ok(self.plan(shipped.name, shipped.parse()?))).collect();
+            // The soak test would leave millions of keys in an existing cluster.
+            let wanted = BUILTIN.iter().filter(|builtin| self.addr.is_none() || builtin.name != "soak");
+            return wanted.map(|builtin| Ok(self.plan(builtin.name, builtin.parse()?))).collect();
         }
         let path = Path::new(&self.name);
         if self.name.contains(['/', '.']) || path.is_file() {
             let failed = |error| CliError::usage(format!("{}: {error}", self.name));
             let text = fs::read_to_string(path).map_err(failed)?;
-            let name = path.file_stem().map_or_else(|| "job".into(), |stem| stem.to_string_lossy());
+            let name = path.file_stem().map_or_else(|| "experiment".into(), |stem| stem.to_string_lossy());
             return Ok(vec![self.plan(&name, Experiment::parse(&self.name, &text).map_err(CliError::usage)?)]);
         }
         Ok(vec![self.plan(&self.name, builtin(&self.name)?.parse()?)])
     }
 
-    fn plan(&self, name: &str, Parsed { experiment: mut job, notes, mut text }: Parsed) -> PlannedExperiment {
-        notes.iter().for_each(|line| print_stderr(&format!("{name}: {line}")));
+    fn plan(&self, name: &str, Parsed { experiment: mut experiment, notes, mut text }: Parsed) -> PlannedExperiment {
+        for line in notes {
+            note(&format!("{name}: {line}"));
+        }
         if self.quick {
-            job = job.quick();
-            text.insert_str(0, "# This ran with --quick: the numbers of [quick] were used.\n");
+            experiment = experiment.quick();
+            text.insert_str(0, "# This ran with --quick: the overrides in [quick] were applied.\n");
         }
         if self.addr.is_some() {
-            let (for_given, left_out) = job.for_existing_cluster();
-            left_out.iter().for_each(|that| print_stderr(&format!("{name}: not checked without faults: {that}")));
-            job = for_given;
-            text.insert_str(0, "# This ran on a cluster that existed already: faults were left out.\n");
+            let (adapted, skipped) = experiment.for_existing_cluster();
+            for description in skipped {
+                note(&format!("{name}: not checked without faults: {description}"));
+            }
+            experiment = adapted;
+            text.insert_str(0, "# This ran on an existing cluster: faults were skipped.\n");
         }
-        PlannedExperiment { name: name.to_owned(), experiment: job, text }
+        PlannedExperiment { name: name.to_owned(), experiment, text }
     }
 
     fn addresses(&self) -> Result<Vec<SocketAddr>, CliError> {
@@ -185,59 +201,58 @@ impl Run {
     /// Runs one experiment, and prints its result.
     fn run_one(
         &self,
-        PlannedExperiment { name, experiment: job, text }: &PlannedExperiment,
+        PlannedExperiment { name, experiment, text }: &PlannedExperiment,
         addresses: &[SocketAddr],
     ) -> Result<Vec<AssertionResult>, CliError> {
-        let (trust, token) = match addresses {
+        let (tls, token) = match addresses {
             [] => (None, String::new()),
             _ => (self.node().client_tls()?, token(self.token.clone())?.unwrap_or_default()),
         };
         let token = Token::new(token).map_err(CliError::usage)?;
-        let folder = self.create_results_directory(name)?;
+        let directory = self.create_results_directory(name)?;
         let options = RunOptions {
             program: std::env::current_exe()?,
-            directory: folder.clone(),
+            directory: directory.clone(),
             addresses: addresses.to_vec(),
-            tls: trust,
+            tls,
             token,
         };
-        print_stderr(&format!("{name}: {}", job.title));
+        print_stderr(&format!("{name}: {}", experiment.title));
         let progress = |line: &str| print_stderr(&format!("{name}: {line}"));
-        let work = runner::run(job, &options, &progress);
-        let outcome = block_on(until_signal(work, "stopped early: there is no report"));
-        let metrics = folder.join(runner::METRICS);
-        if outcome.is_err() && metrics.exists() {
+        let work = runner::run(experiment, &options, &progress);
+        let result = block_on(until_signal(work, "stopped early: there is no report"));
+        let metrics = directory.join(runner::METRICS);
+        if result.is_err() && metrics.exists() {
             print_stderr(&format!("{name}: the metrics collected so far are in {}", metrics.display()));
-        } else if outcome.is_err() {
-            // What cannot be removed stays.
-            let _ = fs::remove_dir_all(&folder);
+        } else if result.is_err() {
+            // Cleaning up is best effort.
+            let _ = fs::remove_dir_all(&directory);
         }
-        let outcome = outcome?;
-        let found = check_assertions(&outcome);
-        results::write(&outcome, &found, text, env!("BUILD_COMMIT"), &folder)?;
-        let report = folder.join(REPORT);
+        let result = result?;
+        let assertions = check_assertions(&result);
+        results::write(&result, &assertions, text, env!("BUILD_COMMIT"), &directory)?;
+        let report = directory.join(REPORT);
         let output = if self.json {
-            let claim = |AssertionResult { description: that, passed: holds, detail: found }: &AssertionResult| json!({ "that": that, "holds": holds, "found": found });
-            let claims: Vec<Json> = found.iter().map(claim).collect();
-            CommandOutput::json(&json!({ "experiment": name, "claims": claims, "report": report }))
+            let assertions: Vec<Json> = assertions.iter().map(|AssertionResult { description, passed, detail }| json!({ "description": description, "passed": passed, "detail": detail })).collect();
+            CommandOutput::json(&json!({ "experiment": name, "assertions": assertions, "report": report }))
         } else {
             let mut output = CommandOutput::default();
-            output.line(&format!("{name} ({} s)", outcome.elapsed.as_secs()));
-            for AssertionResult { description: that, passed: holds, detail: found } in &found {
-                output.line(&format!("  {:5}  {that}. {found}", if *holds { "holds" } else { "FAILS" }));
+            output.line(&format!("{name} ({} s)", result.elapsed.as_secs()));
+            for AssertionResult { description, passed, detail } in &assertions {
+                output.line(&format!("  {}  {description}. {detail}", if *passed { "pass" } else { "FAIL" }));
             }
             output.line(&format!("  report {}", report.display()));
             output
         };
         print_stdout(&output.0)?;
-        Ok(found)
+        Ok(assertions)
     }
 
-    /// A new folder for the results.
+    /// Creates a new, timestamped directory for the results.
     fn create_results_directory(&self, name: &str) -> Result<PathBuf, CliError> {
         let time: String = date().chars().filter(|c| c.is_ascii_digit() || *c == 'T').collect();
-        let folder = self.results.join(format!("{}-{name}", time.replace('T', "-")));
-        fs::create_dir_all(&folder).map_err(CliError::for_path(&folder))?;
-        Ok(folder.canonicalize()?)
+        let directory = self.results.join(format!("{}-{name}", time.replace('T', "-")));
+        fs::create_dir_all(&directory).map_err(CliError::for_path(&directory))?;
+        Ok(directory.canonicalize()?)
     }
 }

@@ -1,7 +1,7 @@
 //! Experiments on clusters of real processes.
 //!
-//! A [`job`] describes an experiment, [`run`] executes it on a [`sloop_cluster`], and [`results`] writes tables, plots
-//! and a report.
+//! An [`experiment`] is a TOML file. The [`runner`] executes it on a local cluster ([`sloop_cluster`]), and [`results`]
+//! checks its assertions and writes tables, plots and a report.
 
 #![expect(missing_docs, reason = "only the binary uses this crate, and most of its fields are self-explanatory")]
 

@@ -1,4 +1,4 @@
-//! The cases of a job: one for each combination of the values that are swept.
+//! Expands the parameter sweeps of an experiment into cases, one for each combination of values.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use sloop_wire::limits::MAX_VALUE_BYTES;
 use super::format::{ClientSpec, ClusterSpec, Dimension, Experiment, Filter, RepairOrder};
 use super::values::{Delay, Quorum, Rate, Sweep, Text};
 
-/// Maximum number of keys of a workload. The lab keeps the newest write of each key in memory.
+/// Maximum number of keys in a workload. The lab tracks the latest write of each key in memory.
 const MAX_KEYS: u64 = 10_000_000;
 
 /// One combination of all swept values.
@@ -29,7 +29,7 @@ pub struct ClusterCase {
     pub settings: Vec<Setting>,
 }
 
-/// A setting of all nodes of a case.
+/// A setting that applies to all nodes of a case.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Setting {
     pub name: String,
@@ -38,7 +38,7 @@ pub struct Setting {
     pub is_swept: bool,
 }
 
-/// Dimensions in which cases and groups of clients can differ.
+/// The dimensions in which cases and client groups can differ.
 pub(crate) const CASE_DIMENSIONS: [Dimension; 12] = [
     Dimension::Nodes,
     Dimension::Quorum,
@@ -65,29 +65,31 @@ pub struct ClientCase {
 }
 
 impl ClusterCase {
-    /// Whether another case can use the same nodes. R and W may differ, because each request can set them.
+    /// Returns whether another case can run on the same nodes. R and W may differ, because requests can override them.
     pub(crate) fn can_reuse_for(&self, other: &ClusterCase) -> bool {
         let quorum = Quorum { n: other.quorum.n, ..self.quorum };
         *self == ClusterCase { quorum, ..other.clone() }
     }
 
-    /// The settings that differ between cases, if there are any. Without commas, which would break CSV files.
+    /// Formats the swept settings, if there are any. The result has no commas, so that it fits into a CSV field.
     fn swept_settings(&self) -> Option<String> {
         let swept = self.settings.iter().filter(|setting| setting.is_swept);
         let parts: Vec<String> = swept.map(|Setting { name, value, .. }| format!("{name} {value}")).collect();
-        (!parts.is_empty()).then(|| parts.join(" "))
+        if parts.is_empty() { None } else { Some(parts.join(" ")) }
     }
 }
 
 impl Experiment {
-    /// All combinations of the swept values. The settings of the cluster change least often.
+    /// Returns all combinations of the swept values. Cluster settings vary slowest, so that nodes can be reused.
     pub(crate) fn cases(&self) -> Vec<Case> {
-        let (mut choices, mut cases) = (Combinations::default(), vec![]);
+        let mut combinations = Combinations::default();
+        let mut cases = vec![];
         loop {
-            let cluster = cluster_case(&self.cluster, &mut choices);
-            let clients = self.clients.iter().map(|clients| client_case(clients.get_ref(), &mut choices)).collect();
+            let cluster = cluster_case(&self.cluster, &mut combinations);
+            let clients =
+                self.clients.iter().map(|clients| client_case(clients.get_ref(), &mut combinations)).collect();
             cases.push(Case { cluster, clients });
-            if !choices.advance() {
+            if !combinations.advance() {
                 return cases;
             }
         }
@@ -95,9 +97,10 @@ impl Experiment {
 }
 
 impl Case {
-    /// The value of a dimension for a group of clients; none for a dimension of single operations.
+    /// Returns the value of a dimension for a client group, or `None` if the dimension does not apply to whole groups.
     pub(crate) fn value(&self, dimension: Dimension, group: usize) -> Option<String> {
-        let (cluster, clients) = (&self.cluster, self.clients.get(group));
+        let cluster = &self.cluster;
+        let clients = self.clients.get(group);
         Some(match dimension {
             Dimension::Nodes => cluster.nodes.to_string(),
             Dimension::Quorum => cluster.quorum.to_string(),
@@ -118,22 +121,21 @@ impl Case {
         })
     }
 
-    /// Whether the group matches the filter. Dimensions of single operations are ignored.
+    /// Returns whether a client group matches the filter, ignoring the dimensions of individual operations.
     pub(crate) fn matches(&self, filter: &Filter, group: usize) -> bool {
-        let has = |(dimension, wanted): (&Dimension, &Sweep<Text>)| match dimension {
+        filter.iter().all(|(dimension, wanted)| match dimension {
             Dimension::Operation | Dimension::Delay | Dimension::Node => true,
             dimension => self.value(*dimension, group).is_some_and(|value| is_one_of(&value, wanted)),
-        };
-        filter.iter().all(has)
+        })
     }
 
-    /// The values in which the case differs from others, such as `workload a, connections 64`.
+    /// Describes the values that distinguish this case from the others, such as `workload a, connections 64`.
     pub(crate) fn label(&self, all: &[Case]) -> String {
         let mut parts: Vec<String> = vec![];
         for dimension in CASE_DIMENSIONS {
             for group in 0..self.clients.len() {
-                let differs = |other: &Case| other.value(dimension, group) != self.value(dimension, group);
-                if let Some(value) = self.value(dimension, group).filter(|_| all.iter().any(differs)) {
+                let Some(value) = self.value(dimension, group) else { continue };
+                if all.iter().any(|other| other.value(dimension, group).as_ref() != Some(&value)) {
                     parts.push(format!("{} {value}", dimension.name()));
                 }
             }
@@ -143,48 +145,49 @@ impl Case {
     }
 }
 
-/// Whether a value is in a list. Quorums may be written in different ways.
+/// Returns whether a value is in a list, treating different spellings of a quorum as equal.
 pub(crate) fn is_one_of(value: &str, wanted: &Sweep<Text>) -> bool {
     let quorum = |text: &str| Quorum::try_from(text.to_owned()).ok();
     wanted.0.iter().any(|Text(text)| text == value || quorum(text).is_some_and(|text| quorum(value) == Some(text)))
 }
 
-fn cluster_case(cluster: &ClusterSpec, choices: &mut Combinations) -> ClusterCase {
-    let nodes = cluster.nodes.as_ref().map(|nodes| *choices.pick(nodes));
-    let Quorum { n, r, w } = *choices.pick(&cluster.quorum);
-    let mut one = |values: &Option<Sweep<u8>>, otherwise| values.as_ref().map_or(otherwise, |all| *choices.pick(all));
-    let quorum = Quorum { n: one(&cluster.n, n), r: one(&cluster.r, r), w: one(&cluster.w, w) };
+fn cluster_case(cluster: &ClusterSpec, combinations: &mut Combinations) -> ClusterCase {
+    let nodes = cluster.nodes.as_ref().map(|nodes| *combinations.pick(nodes));
+    let Quorum { n, r, w } = *combinations.pick(&cluster.quorum);
+    let mut pick_or =
+        |values: &Option<Sweep<u8>>, default| values.as_ref().map_or(default, |all| *combinations.pick(all));
+    let quorum = Quorum { n: pick_or(&cluster.n, n), r: pick_or(&cluster.r, r), w: pick_or(&cluster.w, w) };
     let settings = cluster.settings.iter().map(|(name, values)| {
-        let Text(value) = choices.pick(values).clone();
-        Setting { name: name.clone(), value, is_swept: 1 < values.0.len() }
+        let Text(value) = combinations.pick(values).clone();
+        Setting { name: name.clone(), value, is_swept: values.0.len() > 1 }
     });
     ClusterCase {
         settings: settings.collect(),
         nodes: nodes.unwrap_or(quorum.n),
         quorum,
-        links: *choices.pick(&cluster.links),
-        repairs: *choices.pick(&cluster.repairs),
-        hints: *choices.pick(&cluster.hints),
+        links: *combinations.pick(&cluster.links),
+        repairs: *combinations.pick(&cluster.repairs),
+        hints: *combinations.pick(&cluster.hints),
     }
 }
 
-fn client_case(clients: &ClientSpec, choices: &mut Combinations) -> ClientCase {
-    let value_bytes = choices.pick(&clients.value_size).0;
-    let name = clients.workload.as_ref().map(|names| choices.pick(names));
+fn client_case(clients: &ClientSpec, combinations: &mut Combinations) -> ClientCase {
+    let value_bytes = combinations.pick(&clients.value_size).0;
+    let name = clients.workload.as_ref().map(|names| combinations.pick(names));
     ClientCase {
         name: clients.name.clone(),
-        workload: name.map(|name| workload(name, clients, value_bytes).expect("the job was checked")),
-        connections: *choices.pick(&clients.connections),
-        rate: clients.rate.as_ref().map(|rates| *choices.pick(rates)),
+        workload: name.map(|name| workload(name, clients, value_bytes).expect("the experiment was validated")),
+        connections: *combinations.pick(&clients.connections),
+        rate: clients.rate.as_ref().map(|rates| *combinations.pick(rates)),
         value_bytes,
-        deadline: clients.deadline.as_ref().map(|deadlines| choices.pick(deadlines).0),
+        deadline: clients.deadline.as_ref().map(|deadlines| combinations.pick(deadlines).0),
     }
 }
 
-/// The workload of a group. The error says which field is invalid.
+/// Builds the workload of a client group, or returns an error that names the invalid field.
 pub(super) fn workload(name: &str, clients: &ClientSpec, value_bytes: u64) -> Result<Workload, String> {
     let value_bytes = usize::try_from(value_bytes).unwrap_or(usize::MAX);
-    if MAX_VALUE_BYTES < value_bytes {
+    if value_bytes > MAX_VALUE_BYTES {
         return Err(format!("value_size = {value_bytes}: a value has at most {MAX_VALUE_BYTES} bytes"));
     }
     if !(1..=MAX_KEYS).contains(&clients.keys) {
@@ -201,8 +204,8 @@ pub(super) fn workload(name: &str, clients: &ClientSpec, value_bytes: u64) -> Re
     Ok(workload)
 }
 
-/// Iterates over all combinations of some lists. For each combination, call [`Combinations::pick`] with the same lists in
-/// the same order, and then [`Combinations::advance`].
+/// Iterates over the Cartesian product of several lists. For each combination, call [`Combinations::pick`] with the
+/// same lists in the same order, and then [`Combinations::advance`].
 #[derive(Default)]
 struct Combinations {
     /// Index of the current value in each list, and the length of the list.
@@ -219,15 +222,15 @@ impl Combinations {
         &values[self.positions[self.next - 1].0]
     }
 
-    /// Moves to the next combination, if there is one. The last list changes first.
+    /// Moves to the next combination, and returns whether there is one. The last list varies fastest.
     fn advance(&mut self) -> bool {
         self.next = 0;
-        for (at, length) in self.positions.iter_mut().rev() {
-            *at += 1;
-            if *at < *length {
+        for (index, length) in self.positions.iter_mut().rev() {
+            *index += 1;
+            if *index < *length {
                 return true;
             }
-            *at = 0;
+            *index = 0;
         }
         false
     }

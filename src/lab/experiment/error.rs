@@ -1,56 +1,56 @@
-//! Errors in a job, with the line and a suggestion.
+//! Error messages for experiment files, with line numbers and spelling suggestions.
 
 use std::fmt::Display;
 use std::ops::Range;
 
-/// Why a job cannot be run.
+/// An invalid experiment file.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct ExperimentError(String);
 
 impl ExperimentError {
-    /// Creates an error, with its line if the position is known.
-    pub(super) fn at(name: &str, text: &str, span: Option<Range<usize>>, what: impl Display) -> ExperimentError {
+    /// Creates an error that includes the line number of `span`, if there is one.
+    pub(super) fn at(name: &str, text: &str, span: Option<Range<usize>>, message: impl Display) -> ExperimentError {
         let line = |span: Range<usize>| 1 + text[..span.start.min(text.len())].matches('\n').count();
-        let place = span.map(|span| format!(", line {}", line(span))).unwrap_or_default();
-        ExperimentError(format!("{name}{place}: {what}"))
+        let location = span.map(|span| format!(", line {}", line(span))).unwrap_or_default();
+        ExperimentError(format!("{name}{location}: {message}"))
     }
 
-    /// Converts an error of the TOML parser. If a name is unknown, it suggests the most similar one.
+    /// Converts an error of the TOML parser, adding a suggestion for an unknown name.
     pub(super) fn from_toml(name: &str, text: &str, error: &toml::de::Error) -> ExperimentError {
         ExperimentError::at(name, text, error.span(), with_suggestion(error.message()))
     }
 }
 
-/// Adds the most similar valid name to an error of serde.
+/// Adds the most similar valid name to serde's message about an unknown field or variant.
 fn with_suggestion(message: &str) -> String {
     let names: Vec<&str> = message.split('`').skip(1).step_by(2).collect();
     match (&names[..], message.starts_with("unknown")) {
         ([unknown, valid @ ..], true) if !valid.is_empty() => {
             let kind = if message.starts_with("unknown field") { "field" } else { "value" };
             let nearest = nearest(unknown, valid.iter().copied()).unwrap_or(unknown);
-            format!("unknown {kind} `{unknown}`: did you mean `{nearest}`? Possible are {}", valid.join(", "))
+            format!("unknown {kind} `{unknown}`: did you mean `{nearest}`? Expected one of {}", valid.join(", "))
         }
         _ => message.to_owned(),
     }
 }
 
-/// The Levenshtein distance: how many letters must be inserted, removed or replaced.
+/// Returns the Levenshtein distance between two strings.
 fn edit_distance(from: &str, to: &str) -> usize {
     let mut row: Vec<usize> = (0..=to.chars().count()).collect();
-    for (above, left) in from.chars().enumerate() {
+    for (i, left) in from.chars().enumerate() {
         let mut diagonal = row[0];
-        row[0] = above + 1;
-        for (at, right) in to.chars().enumerate() {
+        row[0] = i + 1;
+        for (j, right) in to.chars().enumerate() {
             let replaced = diagonal + usize::from(left != right);
-            diagonal = row[at + 1];
-            row[at + 1] = replaced.min(row[at] + 1).min(diagonal + 1);
+            diagonal = row[j + 1];
+            row[j + 1] = replaced.min(row[j] + 1).min(diagonal + 1);
         }
     }
-    *row.last().expect("a row has at least one place")
+    *row.last().expect("the row is not empty")
 }
 
-/// The most similar name.
+/// Returns the name that is most similar to `name`.
 pub fn nearest<'a>(name: &str, names: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     names.into_iter().min_by_key(|valid| edit_distance(name, valid))
 }
@@ -62,7 +62,7 @@ mod tests {
     #[test]
     fn unknown_names_get_a_suggestion() {
         let text = with_suggestion("unknown field `nodse`, expected one of `nodes`, `quorum`, `links`");
-        assert_eq!(text, "unknown field `nodse`: did you mean `nodes`? Possible are nodes, quorum, links");
+        assert_eq!(text, "unknown field `nodse`: did you mean `nodes`? Expected one of nodes, quorum, links");
         let text = with_suggestion("unknown variant `fast`, expected `fifo` or `urgency`");
         assert!(text.starts_with("unknown value `fast`: did you mean `fifo`?"), "{text}");
         assert_eq!(with_suggestion("missing field `title`"), "missing field `title`");

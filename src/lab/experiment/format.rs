@@ -1,4 +1,4 @@
-//! The format of a job. docs/EXPERIMENTS.md explains every field.
+//! The TOML format of an experiment. docs/EXPERIMENTS.md describes every field.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -24,10 +24,10 @@ pub struct Experiment {
     #[serde(default)]
     pub quick: QuickOverrides,
     pub clients: Vec<Spanned<ClientSpec>>,
-    /// Faults and layout changes at certain times.
+    /// Scheduled faults and layout changes.
     #[serde(default)]
     pub faults: Vec<Spanned<FaultSpec>>,
-    #[serde(default)]
+    #[serde(default, rename = "assert")]
     pub assertions: Vec<Spanned<Assertion>>,
     #[serde(default)]
     pub plots: Vec<Spanned<Plot>>,
@@ -36,7 +36,7 @@ pub struct Experiment {
 #[derive(Clone, Debug, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ClusterSpec {
-    /// Number of nodes; by default, the number of copies.
+    /// Number of nodes. Defaults to the replication factor.
     pub nodes: Option<Sweep<u8>>,
     pub quorum: Sweep<Quorum>,
     /// Overrides N of `quorum`.
@@ -52,7 +52,7 @@ pub struct ClusterSpec {
     /// Delay of messages between nodes.
     pub links: Sweep<Delay>,
     pub repairs: Sweep<RepairOrder>,
-    /// Whether nodes keep hints for owners that are down.
+    /// Whether hinted handoff is enabled.
     pub hints: Sweep<bool>,
     /// Other settings (docs/CONFIGURATION.md).
     pub settings: BTreeMap<String, Sweep<Text>>,
@@ -77,11 +77,11 @@ impl Default for ClusterSpec {
     }
 }
 
-/// The order in which nodes repair data that is out of sync.
+/// The order in which anti-entropy repairs divergent data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum RepairOrder {
-    /// Partitions with few copies in sync first, then old and large differences. Reads also repair hot keys.
+    /// Partitions with the fewest in-sync replicas first, then old and large differences. Reads also repair hot keys.
     Urgency,
     /// The oldest difference first.
     Fifo,
@@ -93,13 +93,13 @@ impl fmt::Display for RepairOrder {
     }
 }
 
-/// Duration and repeats.
+/// The duration and number of the runs of each case.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct RunSpec {
     /// Duration of each run, without the warm-up.
     pub duration: Time,
-    /// Requests in this time are not counted.
+    /// Requests during the warm-up are not counted.
     pub warmup: Time,
     /// How often each case is run.
     pub repeats: u32,
@@ -113,7 +113,7 @@ impl Default for RunSpec {
     }
 }
 
-/// Values that `--quick` uses instead of those in the rest of the job.
+/// Values that override the rest of the experiment with `--quick`.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct QuickOverrides {
@@ -128,13 +128,14 @@ pub struct QuickOverrides {
     pub ttl: Option<Time>,
     /// Settings that override or add to those of the cluster.
     pub settings: BTreeMap<String, Sweep<Text>>,
-    /// Replaces all faults of the job.
+    /// Replaces all faults of the experiment.
     pub faults: Option<Vec<Spanned<FaultSpec>>>,
-    /// Replaces all conditions of the job.
+    /// Replaces all assertions of the experiment.
+    #[serde(rename = "assert")]
     pub assertions: Option<Vec<Spanned<Assertion>>>,
 }
 
-/// A group of clients. Their work is one of `workload`, `script`, `carts` and `read_after`.
+/// A group of clients. Exactly one of `workload`, `script`, `carts` and `read_after` defines what they do.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ClientSpec {
@@ -145,38 +146,37 @@ pub struct ClientSpec {
     pub script: Vec<ScriptStep>,
     /// Number of shopping carts.
     pub carts: Option<u64>,
-    /// Each key is written through one node, and read through another one after each of these times.
+    /// Each key is written through one node, and read through another after each of these delays.
     pub read_after: Vec<Time>,
     /// Number of clients.
     pub connections: Sweep<u16>,
-    /// Operations a second of the whole group. Without a rate, each client waits for the response before its next
-    /// request.
+    /// Target throughput of the whole group, in operations per second. Without it, the clients run in a closed loop.
     pub rate: Option<Sweep<Rate>>,
-    /// Number of keys of a workload. They are written before the run.
+    /// Number of keys in a workload. They are preloaded before the run.
     pub keys: u64,
     pub value_size: Sweep<Size>,
     /// Time to live of each value; by default, values never expire.
     pub ttl: Option<Time>,
-    /// Which keys a workload uses: `uniform`, `zipfian`, `latest` or `recent`.
+    /// The key distribution: `uniform`, `zipfian`, `latest` or `recent`.
     pub distribution: Option<String>,
-    /// Connections without the client library, so without retries and hedging. They cost less CPU time, for loads near
-    /// the capacity.
+    /// Use the load generator rather than the client library. It does not retry or hedge, but needs less CPU time,
+    /// which matters for loads close to the cluster's capacity.
     pub raw: bool,
     /// Deadline of each request, retries included.
     pub deadline: Option<Sweep<Time>>,
-    /// Reads accept a value that is at most this old, or `"any"`.
+    /// The staleness bound of reads: a duration, or `"any"`.
     pub staleness: Option<Text>,
     /// R and W of the requests, instead of those of the cluster: `"N3 R1 W2"`.
     pub quorum: Option<Quorum>,
-    /// Clients only use these nodes.
+    /// The nodes that the clients connect to. Defaults to all.
     pub via: Vec<String>,
-    /// When the group begins, counted from the end of the warm-up.
+    /// When the group starts, counted from the end of the warm-up.
     pub from: Time,
     /// When the group ends; by default, at the end of the run.
     pub until: Option<Time>,
     /// How often each client runs its script.
     pub times: u32,
-    /// Number of writes for each time of `read_after`.
+    /// Number of writes for each delay in `read_after`.
     pub trials: u32,
 }
 
@@ -217,26 +217,26 @@ pub struct ScriptStep {
     pub value: Text,
 }
 
-/// A fault or a layout change. Exactly one of the fields from `kill` on names it; the others are options.
+/// A fault or a layout change. Exactly one field selects its kind, and the others are options.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct FaultSpec {
-    /// When the fault begins, counted from the end of the warm-up.
+    /// When the fault starts, counted from the end of the warm-up.
     pub at: Time,
     /// Duration of the fault; by default, the rest of the run.
     #[serde(rename = "for")]
     pub duration: Option<Time>,
     /// The fault is repeated at this interval.
     pub every: Option<Time>,
-    /// Nodes to kill with SIGKILL, and to start again at the end.
+    /// Nodes to kill with SIGKILL, and to restart when the fault ends.
     pub kill: Option<NodeSelector>,
-    /// Nodes to stop cleanly, and to start again at the end.
+    /// Nodes to shut down gracefully, and to restart when the fault ends.
     pub stop: Option<NodeSelector>,
     /// Nodes to pause with SIGSTOP.
     pub pause: Option<NodeSelector>,
-    /// Nodes to cut off from all other nodes, but not from clients.
+    /// Nodes to partition from all other nodes, but not from clients.
     pub isolate: Option<NodeSelector>,
-    /// Nodes to cut off from the nodes in `to`.
+    /// Nodes to partition from the nodes in `to`.
     pub cut: Option<NodeSelector>,
     /// Option of `cut`; by default, all other nodes.
     pub to: Option<NodeSelector>,
@@ -244,35 +244,35 @@ pub struct FaultSpec {
     pub one_way: bool,
     /// Nodes that receive messages of other nodes after a `delay`.
     pub slow: Option<NodeSelector>,
-    /// Nodes with a slow disk: each write to the log takes longer by `delay`.
+    /// Nodes whose write-ahead log takes `delay` longer for each write.
     pub slow_disk: Option<NodeSelector>,
-    /// Option of `slow` and `slow_disk`: the additional time.
+    /// Option of `slow` and `slow_disk`: the added latency.
     pub delay: Option<Delay>,
-    /// Option of `slow`: percentage of the messages that are late; by default, all.
+    /// Option of `slow`: the percentage of messages that are delayed. Defaults to all.
     pub share: Option<f64>,
     /// Number of nodes that join.
     pub join: Option<u8>,
-    /// Nodes that hand over their data, and leave.
+    /// Nodes to decommission.
     pub leave: Option<NodeSelector>,
-    /// Nodes that lose their disks, and copy their data from other nodes.
+    /// Nodes that lose their disks and have to rebuild from the other replicas.
     pub lose_disk: Option<NodeSelector>,
     /// Random faults and layout changes, as in `sloop torture`.
     pub random: bool,
 }
 
-/// A condition that must hold.
+/// A bound on a measure or metric. The experiment fails if the bound is exceeded.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Assertion {
-    /// The claim in words.
+    /// What is asserted, in words.
     pub description: String,
     pub measure: Option<Measure>,
-    /// A metric of the nodes, instead of a measure. Every node must meet the condition.
+    /// A node metric to check instead of a measure. The assertion must hold on every node.
     pub metric: Option<String>,
     /// Whether the bounds apply to the growth over the last third of the run, in percent, rather than to the value.
     #[serde(default)]
     pub growth: bool,
-    /// All cases that match this filter must meet the condition.
+    /// The assertion must hold for every case that matches this filter.
     #[serde(default, rename = "where")]
     pub filter: Filter,
     /// The measure is divided by the same measure of the cases that match this filter.
@@ -283,17 +283,17 @@ pub struct Assertion {
 }
 
 impl Assertion {
-    /// Whether the claim depends on faults, slow links or settings of the nodes.
+    /// Returns whether the assertion depends on injected faults, link delays or node settings.
     pub(super) fn needs_local_cluster(&self) -> bool {
-        const OF_NODES: [Dimension; 5] =
+        const NODE_DIMENSIONS: [Dimension; 5] =
             [Dimension::Nodes, Dimension::Links, Dimension::Repairs, Dimension::Hints, Dimension::Settings];
-        let is_harm =
+        let counts_anomalies =
             matches!(self.measure, Some(Measure::Failed | Measure::Absent | Measure::Stale | Measure::Violations));
         let mut named = self.filter.keys().chain(self.relative_to.iter().flat_map(BTreeMap::keys));
         self.measure == Some(Measure::Recovery)
             || self.metric.is_some()
-            || is_harm && self.at_least.is_some()
-            || named.any(|dimension| OF_NODES.contains(dimension))
+            || counts_anomalies && self.at_least.is_some()
+            || named.any(|dimension| NODE_DIMENSIONS.contains(dimension))
     }
 }
 
@@ -307,7 +307,7 @@ pub struct Plot {
     pub kind: PlotKind,
     /// One measure, or several that are drawn as lines.
     pub measure: Option<Sweep<Measure>>,
-    /// Metrics of the nodes over time (docs/METRICS.md). Each metric, and each measure next to them, has a panel.
+    /// Node metrics to plot over time (docs/METRICS.md). Each metric and each measure gets its own panel.
     pub metric: Option<Sweep<String>>,
     /// The horizontal axis.
     pub x: Option<Dimension>,
@@ -347,12 +347,12 @@ macro_rules! names {
         }
 
         impl $name {
-            /// The name in jobs and tables.
+            /// Returns the name used in experiment files and tables.
             pub(crate) fn name(self) -> &'static str {
                 match self { $($name::$variant => $text,)* }
             }
 
-            /// The name in plots.
+            /// Returns the label used in plots.
             pub(crate) fn label(self) -> &'static str {
                 match self { $($name::$variant => $label,)* }
             }
@@ -365,20 +365,20 @@ names! {
     Dimension {
         Nodes = "nodes", "nodes";
         /// N, R and W together.
-        Quorum = "quorum", "copies and quorums";
-        N = "n", "copies (N)";
-        R = "r", "copies that a read waits for (R)";
-        W = "w", "copies that a write waits for (W)";
+        Quorum = "quorum", "replication factor and quorums";
+        N = "n", "replication factor (N)";
+        R = "r", "read quorum (R)";
+        W = "w", "write quorum (W)";
         Links = "links", "delay between nodes";
-        Repairs = "repairs", "order of repairs";
+        Repairs = "repairs", "repair order";
         Hints = "hints", "hints";
         /// Other swept settings of the nodes.
         Settings = "settings", "settings";
         Clients = "clients", "clients";
         Workload = "workload", "workload";
-        Connections = "connections", "clients at the same time";
+        Connections = "connections", "concurrent clients";
         Rate = "rate", "offered load";
-        ValueSize = "value_size", "bytes of a value";
+        ValueSize = "value_size", "value size, bytes";
         Deadline = "deadline", "deadline";
         Operation = "operation", "operation";
         Delay = "delay", "ms between acknowledgement and read";
@@ -390,30 +390,30 @@ names! {
 names! {
     /// A measure of the results.
     Measure {
-        /// Successful operations a second.
-        Throughput = "throughput", "operations a second";
-        /// Operations a second in a closed loop, which is measured before a rate in percent.
-        Capacity = "capacity", "operations a second";
+        /// Successful operations per second.
+        Throughput = "throughput", "operations per second";
+        /// The closed-loop throughput, which is measured first if the rate is a percentage.
+        Capacity = "capacity", "operations per second";
         P50 = "p50", "p50, ms";
         P95 = "p95", "p95, ms";
         P99 = "p99", "p99, ms";
         P999 = "p99.9", "p99.9, ms";
-        Max = "max", "slowest, ms";
+        Max = "max", "max, ms";
         Failed = "failed", "failed operations, %";
         Absent = "absent", "reads without a value, %";
         /// Percent of all reads that missed an acknowledged write.
         Stale = "stale", "stale reads, %";
         /// Percent of all operations that succeeded within their deadline.
-        InTime = "in_time", "in time, %";
-        Violations = "violations", "broken promises";
-        /// Seconds from the last fault and the last request until all copies were in sync.
-        Recovery = "recovery", "seconds until all copies are equal";
+        InTime = "in_time", "within the deadline, %";
+        Violations = "violations", "consistency violations";
+        /// Seconds from the last fault and the last request until all replicas had converged.
+        Recovery = "recovery", "seconds until the replicas converge";
         Operations = "operations", "operations";
     }
 }
 
 impl Measure {
-    /// Whether the measure is a percentage of operations.
+    /// Returns whether the measure is a percentage of operations.
     pub(crate) fn is_percentage(self) -> bool {
         matches!(self, Measure::Failed | Measure::Absent | Measure::Stale | Measure::InTime)
     }

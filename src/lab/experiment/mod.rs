@@ -1,4 +1,4 @@
-//! Jobs: experiments as TOML files, which `sloop lab` runs.
+//! Parses and validates the TOML files that describe experiments.
 
 mod values;
 mod error;
@@ -21,59 +21,60 @@ pub(crate) use self::format::{
 };
 pub(crate) use self::values::{Delay, NodeSelector, Rate, Sweep};
 
-/// A parsed job.
+/// A parsed experiment.
 #[derive(Clone, Debug)]
 pub struct Parsed {
     pub experiment: Experiment,
-    /// Notes on the translation, if the job had the format of another program.
+    /// Notes on the translation, if the file was in Reactor's format.
     pub notes: Vec<String>,
-    /// The text of the job, translated if necessary.
+    /// The TOML text of the experiment, after any translation.
     pub text: String,
 }
 
-/// A job that is part of the program.
+/// An experiment that is compiled into the binary.
 #[derive(Clone, Copy, Debug)]
 pub struct Builtin {
     pub name: &'static str,
     pub text: &'static str,
 }
 
-/// All jobs that are part of the program, in the order of `sloop lab run all`.
+/// All built-in experiments, in the order in which `sloop lab run all` runs them.
 pub const BUILTIN: [Builtin; 9] = [
-    Builtin { name: "ycsb", text: include_str!("jobs/ycsb.toml") },
-    Builtin { name: "quorums", text: include_str!("jobs/quorums.toml") },
-    Builtin { name: "deadlines", text: include_str!("jobs/deadlines.toml") },
-    Builtin { name: "staleness", text: include_str!("jobs/staleness.toml") },
-    Builtin { name: "chaos", text: include_str!("jobs/chaos.toml") },
-    Builtin { name: "anti-entropy", text: include_str!("jobs/anti-entropy.toml") },
-    Builtin { name: "overload", text: include_str!("jobs/overload.toml") },
-    Builtin { name: "grow", text: include_str!("jobs/grow.toml") },
-    Builtin { name: "soak", text: include_str!("jobs/soak.toml") },
+    Builtin { name: "ycsb", text: include_str!("builtin/ycsb.toml") },
+    Builtin { name: "quorums", text: include_str!("builtin/quorums.toml") },
+    Builtin { name: "deadlines", text: include_str!("builtin/deadlines.toml") },
+    Builtin { name: "staleness", text: include_str!("builtin/staleness.toml") },
+    Builtin { name: "chaos", text: include_str!("builtin/chaos.toml") },
+    Builtin { name: "anti-entropy", text: include_str!("builtin/anti-entropy.toml") },
+    Builtin { name: "overload", text: include_str!("builtin/overload.toml") },
+    Builtin { name: "grow", text: include_str!("builtin/grow.toml") },
+    Builtin { name: "soak", text: include_str!("builtin/soak.toml") },
 ];
 
 impl Builtin {
     pub fn named(name: &str) -> Option<Builtin> {
-        BUILTIN.into_iter().find(|shipped| shipped.name == name)
+        BUILTIN.into_iter().find(|builtin| builtin.name == name)
     }
 
-    /// Parses the job. A test checks that this never fails.
+    /// Parses the experiment. A test checks that this never fails.
     pub fn parse(&self) -> Result<Parsed, ExperimentError> {
         Experiment::parse(self.name, self.text)
     }
 }
 
 impl Experiment {
-    /// Parses a job. Errors begin with `name` and the line.
+    /// Parses and validates an experiment. Error messages start with `name` and the line number.
     pub fn parse(name: &str, text: &str) -> Result<Parsed, ExperimentError> {
         if let Some(parsed) = reactor::translate(name, text)? {
             return Ok(parsed);
         }
-        let job: Experiment = toml::from_str(text).map_err(|error| ExperimentError::from_toml(name, text, &error))?;
-        validate::validate(&job).map_err(|(span, what)| ExperimentError::at(name, text, span, what))?;
-        Ok(Parsed { experiment: job, notes: vec![], text: text.to_owned() })
+        let experiment: Experiment =
+            toml::from_str(text).map_err(|error| ExperimentError::from_toml(name, text, &error))?;
+        validate::validate(&experiment).map_err(|(span, message)| ExperimentError::at(name, text, span, message))?;
+        Ok(Parsed { experiment, notes: vec![], text: text.to_owned() })
     }
 
-    /// Applies the section `quick` of the job.
+    /// Applies the overrides in the `[quick]` section.
     pub fn quick(mut self) -> Experiment {
         let QuickOverrides { duration, warmup, repeats, connections, workload, rate, keys, trials, ttl, .. } =
             self.quick.clone();
@@ -103,19 +104,19 @@ impl Experiment {
         self
     }
 
-    /// Returns the names of the node metrics that the claims and plots use.
+    /// Returns the names of the node metrics that the assertions and plots use.
     pub(crate) fn metrics(&self) -> BTreeSet<&str> {
-        let asserted = self.assertions.iter().filter_map(|must| must.get_ref().metric.as_ref());
+        let asserted = self.assertions.iter().filter_map(|assertion| assertion.get_ref().metric.as_ref());
         let plotted = self.plots.iter().filter_map(|plot| plot.get_ref().metric.as_ref()).flat_map(|names| &names.0);
         asserted.chain(plotted).map(String::as_str).collect()
     }
 
-    /// Adapts the job to a cluster that exists already: removes faults, and the claims that depend on faults or on
-    /// settings of the nodes. Returns these claims, too.
+    /// Adapts the experiment to an existing cluster by removing the faults, and the assertions that depend on faults or
+    /// node settings. Also returns the descriptions of the removed assertions.
     pub fn for_existing_cluster(mut self) -> (Experiment, Vec<String>) {
         self.faults.clear();
-        let left_out = self.assertions.extract_if(.., |must| must.get_ref().needs_local_cluster());
-        let left_out = left_out.map(|must| must.into_inner().description).collect();
-        (self, left_out)
+        let skipped = self.assertions.extract_if(.., |assertion| assertion.get_ref().needs_local_cluster());
+        let skipped = skipped.map(|assertion| assertion.into_inner().description).collect();
+        (self, skipped)
     }
 }

@@ -1,5 +1,5 @@
-//! Translates jobs of Reactor, an actor framework for distributed systems. They have the sections `[[ops]]`,
-//! `[[nodes]]` and `[[placement.<op>]]`. Notes explain the translation.
+//! Translates the job files of Reactor, an actor framework for distributed systems, into experiments. A job has the
+//! sections `[[ops]]`, `[[nodes]]` and `[[placement.<op>]]`. The translation comes with notes for the user.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -12,7 +12,7 @@ use super::{Experiment, ExperimentError, Parsed};
 /// Duration of a run in seconds.
 const RUN_SECONDS: u64 = 10;
 
-/// Fields of actors that are translated, or that sloop does not need.
+/// Actor fields that are either translated or irrelevant to sloop.
 const KNOWN_FIELDS: [&str; 8] = ["nodename", "node_id", "client_id", "nodes", "N", "R", "W", "script"];
 
 /// TCP retransmits a lost packet after about this time.
@@ -68,7 +68,7 @@ struct Delays {
     delay_range_ms: (u64, u64),
 }
 
-/// Translates a job. Returns `None` if the text has another format.
+/// Translates a Reactor job, or returns `None` if the text is not one.
 pub(super) fn translate(name: &str, text: &str) -> Result<Option<Parsed>, ExperimentError> {
     let is_reactor = toml::from_str::<toml::Table>(text).is_ok_and(|table| table.contains_key("placement"));
     if !is_reactor {
@@ -76,18 +76,18 @@ pub(super) fn translate(name: &str, text: &str) -> Result<Option<Parsed>, Experi
     }
     let job: ReactorJob = toml::from_str(text).map_err(|error| ExperimentError::from_toml(name, text, &error))?;
     let mut translation = Translation::default();
-    translation.add(&job).map_err(|what| ExperimentError::at(name, text, None, what))?;
-    let ours = translation.text(name);
-    let Parsed { experiment: job, .. } = Experiment::parse(&format!("{name}, translated"), &ours)?;
+    translation.add(&job).map_err(|message| ExperimentError::at(name, text, None, message))?;
+    let translated = translation.text(name);
+    let Parsed { experiment, .. } = Experiment::parse(&format!("{name}, translated"), &translated)?;
     let mut notes = translation.notes;
-    notes.push("the translated job is job.toml in the folder of the results".to_owned());
-    Ok(Some(Parsed { experiment: job, notes, text: ours }))
+    notes.push("the translation is experiment.toml in the results directory".to_owned());
+    Ok(Some(Parsed { experiment, notes, text: translated }))
 }
 
-/// The parts of the translated job.
+/// The parts of the resulting experiment.
 #[derive(Default)]
 struct Translation {
-    /// Names of the actors that become nodes: the first one is n1, and so on.
+    /// The names of the actors that become the nodes n1, n2 and so on.
     nodes: Vec<String>,
     quorum: Option<(i64, i64, i64)>,
     clients: String,
@@ -109,21 +109,21 @@ impl Translation {
             return Err("the placement has no nodes, or no clients".to_owned());
         }
         if !job.nodes.is_empty() {
-            self.notes.push("[[nodes]] were left out: all nodes run on this machine".to_owned());
+            self.notes.push("[[nodes]] were ignored: all nodes run on this machine".to_owned());
         }
         let fields =
             actors().flat_map(|(_, actor)| actor.payload.keys()).filter(|name| !KNOWN_FIELDS.contains(&name.as_str()));
         let unknown: BTreeSet<&str> = fields.map(String::as_str).collect();
         if !unknown.is_empty() {
             let unknown = Vec::from_iter(unknown).join(", ");
-            self.notes.push(format!("these fields were left out, because sloop has nothing like them: {unknown}"));
+            self.notes.push(format!("these fields were ignored, because sloop has no equivalent: {unknown}"));
         }
         Ok(())
     }
 
     fn add_node(&mut self, actor: &Actor) {
-        for copy in 1..=actor.replicas.unwrap_or(1) {
-            let number = actor.replicas.map_or_else(String::new, |_| copy.to_string());
+        for replica in 1..=actor.replicas.unwrap_or(1) {
+            let number = actor.replicas.map_or_else(String::new, |_| replica.to_string());
             self.nodes.push(format!("{}{number}", actor.actor_name));
             self.add_faults(&actor.chaos);
         }
@@ -131,34 +131,34 @@ impl Translation {
         self.quorum = self.quorum.or_else(|| Some((number("N")?, number("R")?, number("W")?)));
     }
 
-    /// Adds the faults of the last node.
+    /// Adds the faults of the most recently added node.
     fn add_faults(&mut self, chaos: &Chaos) {
         let node = format!("n{}", self.nodes.len());
         if let Some(Crash { crash_ms, restart_ms }) = chaos.crash {
             self.add_fault(crash_ms, restart_ms, &format!("kill = \"{node}\""));
-            self.notes.push(format!("crash of {node}: the process is killed, and starts again on its data"));
+            self.notes.push(format!("crash of {node}: the process is killed, and restarts with its data"));
         }
         if let Some(Loss { start_ms, stop_ms, probability }) = chaos.msg_loss {
             let share = 100.0 * probability;
-            let what = format!("slow = \"{node}\"\ndelay = \"{RETRANSMISSION_MS}ms\"\nshare = {share:?}");
-            self.add_fault(start_ms, stop_ms, &what);
+            let fields = format!("slow = \"{node}\"\ndelay = \"{RETRANSMISSION_MS}ms\"\nshare = {share:?}");
+            self.add_fault(start_ms, stop_ms, &fields);
             self.notes.push(format!(
-                "msg_loss of {node}: TCP sends lost packets again, so {share} % of its messages are \
+                "msg_loss of {node}: TCP retransmits lost packets, so {share} % of its messages are \
                  {RETRANSMISSION_MS} ms late"
             ));
         }
-        if let Some(Delays { start_ms, stop_ms, delay_range_ms: (least, most) }) = chaos.msg_delay {
-            self.add_fault(start_ms, stop_ms, &format!("slow = \"{node}\"\ndelay = \"{least}ms..{most}ms\""));
-            self.notes.push(format!("msg_delay of {node}: messages of all nodes to it are late"));
+        if let Some(Delays { start_ms, stop_ms, delay_range_ms: (min, max) }) = chaos.msg_delay {
+            self.add_fault(start_ms, stop_ms, &format!("slow = \"{node}\"\ndelay = \"{min}ms..{max}ms\""));
+            self.notes.push(format!("msg_delay of {node}: messages from all nodes to it are delayed"));
         }
         if chaos.msg_duplication.is_some() {
-            self.notes.push(format!("msg_duplication of {node} was left out: TCP delivers each message once"));
+            self.notes.push(format!("msg_duplication of {node} was ignored: TCP delivers each message once"));
         }
     }
 
-    /// `until` is the end of the fault, or its duration if the value is below `at`.
-    fn add_fault(&mut self, at: u64, until: Option<u64>, what: &str) {
-        let _ = writeln!(self.faults, "[[faults]]\nat = \"{at}ms\"\n{what}");
+    /// Adds a fault. `until` is its end time in milliseconds, or its duration if it is not after `at`.
+    fn add_fault(&mut self, at: u64, until: Option<u64>, fields: &str) {
+        let _ = writeln!(self.faults, "[[faults]]\nat = \"{at}ms\"\n{fields}");
         if let Some(until) = until {
             let _ = writeln!(self.faults, "for = \"{}ms\"", if at < until { until - at } else { until });
         }
@@ -175,7 +175,7 @@ impl Translation {
             self.notes.push(format!("{name} fills shopping carts, and merges their siblings"));
             self.clients.push_str("carts = 3\n");
         } else if let Some(steps) = steps {
-            self.notes.push(format!("{name} carries out its script once: {} steps", steps.len()));
+            self.notes.push(format!("{name} runs its script once: {} steps", steps.len()));
             self.clients.push_str("script = [\n");
             for step in steps {
                 let text_of = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
@@ -196,13 +196,14 @@ impl Translation {
     fn text(&mut self, name: &str) -> String {
         let nodes = self.nodes.len();
         let (n, r, w) = self.quorum.unwrap_or((3, 2, 2));
-        let names: Vec<String> = self.nodes.iter().zip(1..).map(|(name, at)| format!("{name} is n{at}")).collect();
-        self.notes.insert(0, format!("{nodes} actors are nodes of sloop: {}", names.join(", ")));
-        let title = format!("{name}, a job of Reactor");
+        let names: Vec<String> =
+            self.nodes.iter().zip(1..).map(|(name, number)| format!("{name} is n{number}")).collect();
+        self.notes.insert(0, format!("{nodes} actors become sloop nodes: {}", names.join(", ")));
+        let title = format!("{name}, a Reactor job");
         format!(
             "title = {}\n\n[cluster]\nnodes = {nodes}\nquorum = \"N{n} R{r} W{w}\"\n\n[run]\n\
-             duration = \"{RUN_SECONDS}s\"\nwarmup = \"0s\"\n\n{}{}[[must]]\n\
-             that = \"No promise to a client is broken\"\nmeasure = \"violations\"\nat_most = 0\n",
+             duration = \"{RUN_SECONDS}s\"\nwarmup = \"0s\"\n\n{}{}[[assert]]\n\
+             description = \"No consistency violations\"\nmeasure = \"violations\"\nat_most = 0\n",
             quoted(&title),
             self.clients,
             self.faults
@@ -210,7 +211,7 @@ impl Translation {
     }
 }
 
-/// Formats a text as a TOML string.
+/// Quotes a string as a TOML string.
 fn quoted(text: &str) -> String {
     Value::String(text.to_owned()).to_string()
 }

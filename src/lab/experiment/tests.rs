@@ -1,4 +1,4 @@
-//! Tests of complete jobs.
+//! Tests that parse complete experiments.
 
 use super::values::Quorum;
 use super::*;
@@ -11,44 +11,52 @@ fn error(text: &str) -> String {
 
 #[test]
 fn builtin_experiments_parse_in_both_variants() {
-    for shipped in BUILTIN {
-        let job = shipped.parse().unwrap_or_else(|error| panic!("{error}")).experiment;
-        assert!(!job.assertions.is_empty() && !job.plots.is_empty() && !job.about.is_empty(), "{}", shipped.name);
-        assert!(!job.quick().cases().is_empty());
+    for builtin in BUILTIN {
+        let experiment = builtin.parse().unwrap_or_else(|error| panic!("{error}")).experiment;
+        assert!(
+            !experiment.assertions.is_empty() && !experiment.plots.is_empty() && !experiment.about.is_empty(),
+            "{}",
+            builtin.name
+        );
+        assert!(!experiment.quick().cases().is_empty());
     }
 }
 
 #[test]
 fn existing_cluster_skips_faults_and_dependent_assertions() {
     let kept = |name: &str| {
-        let (job, left_out) = Builtin::named(name).unwrap().parse().unwrap().experiment.for_existing_cluster();
-        assert!(job.faults.is_empty());
-        (job.assertions.into_iter().map(|must| must.into_inner().description).collect::<Vec<_>>(), left_out.len())
+        let (experiment, skipped) = Builtin::named(name).unwrap().parse().unwrap().experiment.for_existing_cluster();
+        assert!(experiment.faults.is_empty());
+        (
+            experiment.assertions.into_iter().map(|assertion| assertion.into_inner().description).collect::<Vec<_>>(),
+            skipped.len(),
+        )
     };
-    let promise = "No promise to a client is broken".to_owned();
-    assert_eq!(kept("chaos"), (vec![promise.clone(), "96 % of the requests succeed".to_owned()], 1));
-    assert_eq!(kept("anti-entropy"), (vec![promise.clone()], 2));
-    let overlap = "With R + W above N, no read misses an acknowledged write".to_owned();
-    assert_eq!(kept("staleness"), (vec![overlap, promise], 1));
+    let consistent = "No consistency violations".to_owned();
+    assert_eq!(kept("chaos"), (vec![consistent.clone(), "96 % of the requests succeed".to_owned()], 1));
+    assert_eq!(kept("anti-entropy"), (vec![consistent.clone()], 2));
+    let overlap = "With R + W > N, no read misses an acknowledged write".to_owned();
+    assert_eq!(kept("staleness"), (vec![overlap, consistent], 1));
 }
 
 #[test]
 fn quick_soak_overrides_times_and_assertions() {
-    let job = Builtin::named("soak").unwrap().parse().unwrap().experiment;
-    let summary = |job: &Experiment| {
-        let grace = &job.cluster.settings["tombstone_grace"].0[0].0;
-        let (ttl, last_fault) = (job.clients[0].get_ref().ttl.unwrap(), job.faults.last().unwrap().get_ref().at);
-        format!("{ttl}, {grace}, {last_fault}, {} claims", job.assertions.len())
+    let experiment = Builtin::named("soak").unwrap().parse().unwrap().experiment;
+    let summary = |experiment: &Experiment| {
+        let grace = &experiment.cluster.settings["tombstone_grace"].0[0].0;
+        let (ttl, last_fault) =
+            (experiment.clients[0].get_ref().ttl.unwrap(), experiment.faults.last().unwrap().get_ref().at);
+        format!("{ttl}, {grace}, {last_fault}, {} assertions", experiment.assertions.len())
     };
-    assert_eq!(summary(&job), "1m, 12m, 22m, 6 claims");
-    assert_eq!(summary(&job.quick()), "2s, 3s, 10s, 2 claims");
+    assert_eq!(summary(&experiment), "1m, 12m, 22m, 6 assertions");
+    assert_eq!(summary(&experiment.quick()), "2s, 3s, 10s, 2 assertions");
 }
 
 #[test]
 fn quorums_and_settings_are_swept_and_validated() {
     let text = |cluster: &str| format!("title = \"t\"\n[cluster]\n{cluster}\n[[clients]]\nworkload = \"a\"\n");
-    let job = "r = [1, 2, 3]\nw = 1\nsettings = { hedge_percent = [0, 5], tombstone_grace = \"1h\" }";
-    let cases = Experiment::parse("my.toml", &text(job)).unwrap().experiment.cases();
+    let experiment = "r = [1, 2, 3]\nw = 1\nsettings = { hedge_percent = [0, 5], tombstone_grace = \"1h\" }";
+    let cases = Experiment::parse("my.toml", &text(experiment)).unwrap().experiment.cases();
     assert_eq!((cases.len(), cases[5].cluster.quorum), (6, Quorum { n: 3, r: 3, w: 1 }));
     assert_eq!(cases[5].label(&cases), "quorum N3 R3 W1, settings hedge_percent 5");
     assert!(!cases[4].cluster.can_reuse_for(&cases[5].cluster) && cases[1].cluster.can_reuse_for(&cases[5].cluster));
@@ -57,8 +65,8 @@ fn quorums_and_settings_are_swept_and_validated() {
 
 #[test]
 fn all_optional_fields_have_defaults() {
-    let job = Experiment::parse("my.toml", MINIMAL).unwrap().experiment;
-    let cases = job.cases();
+    let experiment = Experiment::parse("my.toml", MINIMAL).unwrap().experiment;
+    let cases = experiment.cases();
     assert_eq!((cases.len(), cases[0].cluster.nodes, cases[0].cluster.quorum), (1, 3, Quorum::DEFAULT));
 }
 
@@ -83,9 +91,9 @@ fn errors_have_the_line_and_a_suggestion() {
             "my.toml, line 3: unknown field `nodse`: did you mean `nodes`?",
         ),
         (&format!("{MINIMAL}rate = \"fast\"\n"), "my.toml, line 4: \"fast\" is not a rate such as 500"),
-        (&format!("{MINIMAL}ttl = \"1m\"\n"), "line 2: ttl needs bare = true"),
-        (&format!("{MINIMAL}ttl = \"1ms\"\nbare = true\n"), "line 2: ttl: choose 1 second to 100 years"),
-        ("title = \"t\"\n[[clients]]\nworkload = \"sessions\"\n", "workload = \"sessions\" needs bare = true"),
+        (&format!("{MINIMAL}ttl = \"1m\"\n"), "line 2: ttl needs raw = true"),
+        (&format!("{MINIMAL}ttl = \"1ms\"\nraw = true\n"), "line 2: ttl: choose 1 second to 100 years"),
+        ("title = \"t\"\n[[clients]]\nworkload = \"sessions\"\n", "workload = \"sessions\" needs raw = true"),
         (&format!("{MINIMAL}keys = 0\n"), "line 2: keys = 0: choose 1 to"),
         ("title = \"t\"\n[[clients]]\nworkload = \"e\"\n", "line 2: workload = \"e\": choose put, get, a"),
         ("title = \"t\"\n[[clients]]\nname = \"x\"\n", "give one of workload, script, carts and read_after"),
@@ -95,12 +103,15 @@ fn errors_have_the_line_and_a_suggestion() {
         (&format!("{MINIMAL}[[faults]]\nslow_disk = \"n1\"\n"), "line 4: slow and slow_disk need a delay"),
         (&format!("{MINIMAL}[[faults]]\nkill = 1\nto = \"n2\"\n"), "line 4: to and one_way belong to cut"),
         (
-            &format!("{MINIMAL}[[must]]\nthat = \"x\"\nmeasure = \"p98\"\nat_most = 1\n"),
+            &format!("{MINIMAL}[[assert]]\ndescription = \"x\"\nmeasure = \"p98\"\nat_most = 1\n"),
             "line 6: unknown value `p98`: did you mean `p95`?",
         ),
-        (&format!("{MINIMAL}[[must]]\nthat = \"x\"\nmeasure = \"p99\"\n"), "\"x\": give at_most or at_least"),
-        (&format!("{MINIMAL}[[must]]\nthat = \"x\"\nat_most = 1\n"), "\"x\": give one of measure and metric"),
-        (&format!("{MINIMAL}[[must]]\nthat = \"x\"\nmetric = \"m\"\nat_most = 1\n"), "a metric needs growth = true"),
+        (&format!("{MINIMAL}[[assert]]\ndescription = \"x\"\nmeasure = \"p99\"\n"), "\"x\": give at_most or at_least"),
+        (&format!("{MINIMAL}[[assert]]\ndescription = \"x\"\nat_most = 1\n"), "\"x\": give one of measure and metric"),
+        (
+            &format!("{MINIMAL}[[assert]]\ndescription = \"x\"\nmetric = \"m\"\nat_most = 1\n"),
+            "a metric needs growth = true",
+        ),
         (&format!("{MINIMAL}[[quick.faults]]\nkill = 4\n"), "line 4: 4 nodes: the cluster has only 3"),
         (&format!("{MINIMAL}[[plots]]\ntitle = \"x\"\nkind = \"line\"\n"), "x is for kind = \"line\""),
         (
@@ -119,7 +130,7 @@ fn errors_have_the_line_and_a_suggestion() {
     }
 }
 
-/// The example in the documentation of Reactor, with all faults that its jobs can have.
+/// Uses the example from Reactor's documentation, extended with every kind of fault.
 #[test]
 fn reactor_jobs_are_translated_with_notes() {
     let node = |name: &str, chaos: &str| {
@@ -138,15 +149,15 @@ fn reactor_jobs_are_translated_with_notes() {
         "[[placement.dynamo_client]]\nnodename = \"node1\"\nactor_name = \"client1\"\nclient_id = \"client1\"\n\
          script = [\n{ op = \"put\", key = \"user:1\", value = \"Alice\" },\n{ op = \"get\", key = \"user:1\" },\n]\n",
     ];
-    let Parsed { experiment: job, notes, text } = Experiment::parse("seed.toml", &text.concat()).unwrap();
-    let cases = job.cases();
+    let Parsed { experiment, notes, text } = Experiment::parse("seed.toml", &text.concat()).unwrap();
+    let cases = experiment.cases();
     assert_eq!((cases[0].cluster.nodes, cases[0].cluster.quorum), (3, Quorum { n: 3, r: 1, w: 2 }));
-    let (clients, faults) = (job.clients[0].get_ref(), &job.faults);
+    let (clients, faults) = (experiment.clients[0].get_ref(), &experiment.faults);
     assert_eq!((clients.script.len(), &clients.script[0].value.0), (2, &"Alice".to_owned()));
     assert_eq!(faults[0].get_ref().duration.map(|time| time.0.as_secs()), Some(3));
     assert!(faults[1].get_ref().share.is_some_and(|share| (69.9..70.1).contains(&share)));
     assert!(notes[0].contains("nodeB is n2"), "{notes:?}");
-    for part in ["TCP", "this machine", "nothing like them: T", "starts again", "once: 2 steps"] {
+    for part in ["TCP", "this machine", "no equivalent: T", "restarts", "once: 2 steps"] {
         assert!(notes.iter().any(|note| note.contains(part)), "{part}: {notes:?}");
     }
     assert!(text.contains("kill = \"n1\""), "{text}");

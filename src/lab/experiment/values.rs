@@ -1,4 +1,4 @@
-//! The types of values in a job, and their syntax.
+//! The value types of experiment files, and their syntax.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -10,7 +10,7 @@ use serde::{Deserialize, Deserializer};
 use sloop_wire::duration::parse_duration;
 use sloop_wire::limits::MAX_REPLICATION_FACTOR;
 
-/// One value, or a list of values. The job runs with each of them.
+/// A parameter sweep: one value or a list of values. The experiment runs with each of them.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Sweep<T>(pub Vec<T>);
 
@@ -57,7 +57,7 @@ impl<'de, T: Deserialize<'de>> Visitor<'de> for OneOrMany<T> {
     }
 }
 
-/// A time, such as `"20ms"` or `"10s"`.
+/// A duration, such as `"20ms"` or `"10s"`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 #[serde(try_from = "String")]
 pub struct Time(pub Duration);
@@ -91,7 +91,7 @@ impl TryFrom<Text> for Size {
     }
 }
 
-/// Any single value as text.
+/// Any scalar value, converted to a string.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Text(pub String);
 
@@ -102,7 +102,7 @@ impl<'de> Deserialize<'de> for Text {
             type Value = Text;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("a text, a number, or true or false")
+                f.write_str("a string, a number or a boolean")
             }
 
             fn visit_str<E>(self, value: &str) -> Result<Text, E> {
@@ -125,31 +125,31 @@ impl<'de> Deserialize<'de> for Text {
     }
 }
 
-/// Copies and quorums, such as `"N3 R2 W2"`.
+/// A replication factor with read and write quorums, such as `"N3 R2 W2"`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 #[serde(try_from = "String")]
 pub struct Quorum {
-    /// Copies.
+    /// The replication factor.
     pub n: u8,
-    /// Copies that a read waits for.
+    /// The read quorum.
     pub r: u8,
-    /// Copies that a write waits for.
+    /// The write quorum.
     pub w: u8,
 }
 
 impl Quorum {
-    /// The default of a cluster.
+    /// The default configuration of a cluster.
     pub(crate) const DEFAULT: Quorum = Quorum { n: 3, r: 2, w: 2 };
 
-    /// Whether R and W are from 1 to N, and N is at most [`MAX_REPLICATION_FACTOR`].
+    /// Returns whether R and W are from 1 to N, and N is at most [`MAX_REPLICATION_FACTOR`].
     pub(crate) fn is_valid(self) -> bool {
         let Quorum { n, r, w } = self;
         (1..=MAX_REPLICATION_FACTOR).contains(&n) && (1..=n).contains(&r) && (1..=n).contains(&w)
     }
 
-    /// Whether every read sees every acknowledged write.
+    /// Returns whether R + W > N, so that every read sees every acknowledged write.
     pub(crate) fn overlaps(self) -> bool {
-        u16::from(self.n) < u16::from(self.r) + u16::from(self.w)
+        u16::from(self.r) + u16::from(self.w) > u16::from(self.n)
     }
 }
 
@@ -157,24 +157,25 @@ impl TryFrom<String> for Quorum {
     type Error = String;
 
     fn try_from(text: String) -> Result<Quorum, String> {
-        let wrong = || {
+        let invalid = || {
             format!(
                 "{text:?} is not of the form \"N3 R2 W2\", with R and W from 1 to N and N up to {MAX_REPLICATION_FACTOR}"
             )
         };
         let (mut n, mut r, mut w) = (None, None, None);
         for word in text.split([' ', ',']).filter(|word| !word.is_empty()) {
-            let (name, number) = word.split_at_checked(1).ok_or_else(wrong)?;
-            let place = match name {
+            let (name, number) = word.split_at_checked(1).ok_or_else(invalid)?;
+            let field = match name {
                 "N" | "n" => &mut n,
                 "R" | "r" => &mut r,
                 "W" | "w" => &mut w,
-                _ => return Err(wrong()),
+                _ => return Err(invalid()),
             };
-            *place = Some(number.trim_start_matches('=').parse::<u8>().map_err(|_| wrong())?);
+            *field = Some(number.trim_start_matches('=').parse::<u8>().map_err(|_| invalid())?);
         }
-        let (Some(n), Some(r), Some(w)) = (n, r, w) else { return Err(wrong()) };
-        Some(Quorum { n, r, w }).filter(|quorum| quorum.is_valid()).ok_or_else(wrong)
+        let (Some(n), Some(r), Some(w)) = (n, r, w) else { return Err(invalid()) };
+        let quorum = Quorum { n, r, w };
+        if quorum.is_valid() { Ok(quorum) } else { Err(invalid()) }
     }
 }
 
@@ -184,7 +185,7 @@ impl fmt::Display for Quorum {
     }
 }
 
-/// A delay: a time, or a range such as `"5ms..20ms"`.
+/// A delay: a duration, or a range such as `"5ms..20ms"`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "String")]
 pub struct Delay {
@@ -197,15 +198,11 @@ impl TryFrom<String> for Delay {
 
     fn try_from(text: String) -> Result<Delay, String> {
         let time = |text: &str| Time::try_from(text.trim().to_owned());
-        let (least, most) = match text.split_once("..") {
-            Some((least, most)) => (time(least)?, time(most)?),
+        let (min, max) = match text.split_once("..") {
+            Some((min, max)) => (time(min)?, time(max)?),
             None => (time(&text)?, time(&text)?),
         };
-        if least <= most {
-            Ok(Delay { min: least, max: most })
-        } else {
-            Err(format!("{text:?}: the longer time comes last"))
-        }
+        if min <= max { Ok(Delay { min, max }) } else { Err(format!("{text:?}: the longer time comes last")) }
     }
 }
 
@@ -215,7 +212,7 @@ impl fmt::Display for Delay {
     }
 }
 
-/// Operations a second: a number, or a percentage of the cluster's capacity, such as `"70%"`.
+/// A target throughput: operations per second, or a percentage of the cluster's capacity such as `"70%"`.
 #[derive(Clone, Copy, Debug, PartialEq, Deserialize)]
 #[serde(try_from = "Text")]
 pub enum Rate {
@@ -232,11 +229,13 @@ impl TryFrom<Text> for Rate {
             Some(number) => (number.trim(), true),
             None => (&*text, false),
         };
-        let most = if is_percent { 1_000.0 } else { 1e7 };
+        let max = if is_percent { 1_000.0 } else { 1e7 };
         match number.parse::<f64>() {
-            Ok(number) if 0.0 < number && number <= most && is_percent => Ok(Rate::Percent(number)),
-            Ok(number) if 0.0 < number && number <= most => Ok(Rate::Number(number)),
-            _ => Err(format!("{text:?} is not a rate such as 500 (operations a second) or \"70%\" (of the capacity)")),
+            Ok(number) if number > 0.0 && number <= max && is_percent => Ok(Rate::Percent(number)),
+            Ok(number) if number > 0.0 && number <= max => Ok(Rate::Number(number)),
+            _ => {
+                Err(format!("{text:?} is not a rate such as 500 (operations per second) or \"70%\" (of the capacity)"))
+            }
         }
     }
 }
@@ -250,7 +249,7 @@ impl fmt::Display for Rate {
     }
 }
 
-/// Which nodes: a number of them, a name, or a list of names.
+/// Selects nodes by a count, a name or a list of names.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum NodeSelector {
     /// This many random nodes.
@@ -261,8 +260,8 @@ pub enum NodeSelector {
 
 impl<'de> Deserialize<'de> for NodeSelector {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<NodeSelector, D::Error> {
-        let Sweep(given) = Sweep::<Text>::deserialize(from)?;
-        let names: Vec<String> = given.into_iter().map(|Text(name)| name).collect();
+        let Sweep(values) = Sweep::<Text>::deserialize(from)?;
+        let names: Vec<String> = values.into_iter().map(|Text(name)| name).collect();
         match names[0].parse::<usize>() {
             Ok(count @ 1..) if names.len() == 1 => Ok(NodeSelector::Any(count)),
             Ok(0) => Err(D::Error::custom("0 nodes: give a number from 1, a name such as \"n2\", or a list of names")),
@@ -299,8 +298,8 @@ mod tests {
         let quorum = Quorum { n: 5, r: 1, w: 4 };
         assert_eq!((read("\"N5 R1 W4\""), read("\"W=4, N=5, R=1\"")), (Ok(quorum), Ok(quorum)));
         assert_eq!((quorum.to_string().as_str(), quorum.overlaps()), ("N5 R1 W4", false));
-        for wrong in ["3", "N3 R2", "N3 R4 W1", "N3 R0 W1", "N99 R1 W1", "N3 R2 W2 X1", "Nx R2 W2"] {
-            assert!(read::<Quorum>(&format!("{wrong:?}")).unwrap_err().contains("\"N3 R2 W2\""), "{wrong}");
+        for invalid in ["3", "N3 R2", "N3 R4 W1", "N3 R0 W1", "N99 R1 W1", "N3 R2 W2 X1", "Nx R2 W2"] {
+            assert!(read::<Quorum>(&format!("{invalid:?}")).unwrap_err().contains("\"N3 R2 W2\""), "{invalid}");
         }
     }
 

@@ -1,4 +1,4 @@
-//! Turns a group of clients in a job into its work.
+//! Converts the specification of a client group into a workload and request options.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -23,8 +23,8 @@ pub(super) fn parse_script(script: &[ScriptStep]) -> Result<Vec<Step>, String> {
 }
 
 impl ClientSpec {
-    /// The work of the group. Workloads use `keys`, scripts name their own keys, and all other keys begin with
-    /// `prefix`. `is_checked` says whether every read must show all acknowledged writes.
+    /// Builds the workload of the group. Random workloads use `keys`, scripts name their own keys, and all other keys
+    /// start with `prefix`. `is_checked` says whether every read must see all acknowledged writes.
     pub(crate) fn client_workload(
         &self,
         case: &ClientCase,
@@ -37,7 +37,7 @@ impl ClientSpec {
             return ClientWorkload::Ycsb(Arc::new(Ycsb { workload: workload.clone(), keys: Arc::clone(keys) }));
         }
         if !self.script.is_empty() {
-            let steps = parse_script(&self.script).expect("the job was checked");
+            let steps = parse_script(&self.script).expect("the experiment was validated");
             return ClientWorkload::Script(Arc::new(Script { steps, times: self.times }));
         }
         if let Some(count) = self.carts {
@@ -52,20 +52,22 @@ impl ClientSpec {
         }))
     }
 
-    /// The options of the group's requests. `of_cluster` says whether they use the quorums of the cluster.
-    pub(crate) fn request_options(&self, case: &Case, group: usize, of_cluster: bool) -> RequestOptions {
-        let quorum = self.quorum.or_else(|| (!of_cluster).then_some(case.cluster.quorum));
+    /// Builds the request options of the group. With `default_quorums`, requests leave R and W to the cluster unless
+    /// the group overrides them.
+    pub(crate) fn request_options(&self, case: &Case, group: usize, default_quorums: bool) -> RequestOptions {
+        let case_quorum = if default_quorums { None } else { Some(case.cluster.quorum) };
+        let quorum = self.quorum.or(case_quorum);
         RequestOptions {
             read_quorum: quorum.map_or(0, |quorum| quorum.r),
             write_quorum: quorum.map_or(0, |quorum| quorum.w),
             deadline: case.clients[group].deadline,
             staleness: self.staleness(),
-            // These requests must go through certain nodes.
-            routing: (!self.read_after.is_empty() || !self.via.is_empty()).then_some(false),
+            // These requests must go through particular nodes, so token-aware routing is off.
+            routing: if self.read_after.is_empty() && self.via.is_empty() { None } else { Some(false) },
         }
     }
 
-    /// The staleness that reads accept; also `None` if the text is invalid.
+    /// Returns the staleness bound of reads, or `None` if it is absent or invalid.
     pub(super) fn staleness(&self) -> Option<Duration> {
         match self.staleness.as_ref()?.0.as_str() {
             "any" => Some(Duration::MAX),
@@ -73,7 +75,7 @@ impl ClientSpec {
         }
     }
 
-    /// Whether the group works until the end of the run.
+    /// Returns whether the group keeps sending requests until the run ends.
     pub(crate) fn runs_until_end(&self) -> bool {
         self.workload.is_some() || self.carts.is_some()
     }

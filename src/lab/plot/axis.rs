@@ -15,31 +15,31 @@ pub(crate) struct Axis {
 }
 
 impl Axis {
-    /// A linear axis from 0, or from the lowest value if that is negative.
+    /// Creates a linear axis that starts at 0, or at the lowest value if that is negative.
     pub(crate) fn linear(values: impl Iterator<Item = f64>) -> Axis {
         let (low, high) = bounds(values.chain([0.0]));
         Axis::between(low, if low < high { high } else { low + 1.0 })
     }
 
-    /// A linear axis between two values. Both ends are extended to the next tick.
+    /// Creates a linear axis between two values, with both ends extended to the next tick.
     pub(crate) fn between(from: f64, to: f64) -> Axis {
         let step = round_step((to - from) / 5.0);
-        let (first, last) = ((from / step).floor() as i64, (to / step - 1e-9).ceil() as i64);
-        let ticks: Vec<(f64, String)> =
-            (first..=last).map(|at| at as f64 * step).map(|at| (at, format_tick(at))).collect();
+        let first = (from / step).floor() as i64;
+        let last = (to / step - 1e-9).ceil() as i64;
+        let ticks = (first..=last).map(|i| i as f64 * step).map(|tick| (tick, format_tick(tick))).collect();
         Axis { is_log: false, from: first as f64 * step, to: last as f64 * step, ticks }
     }
 
-    /// A linear axis with exactly these ends.
+    /// Creates a linear axis with exactly these ends.
     pub(crate) fn exactly(from: f64, to: f64) -> Axis {
         let mut axis = Axis::between(from, to);
-        axis.ticks.retain(|(at, _)| (from..=to).contains(at));
+        axis.ticks.retain(|(tick, _)| (from..=to).contains(tick));
         Axis { from, to, ..axis }
     }
 
-    /// A logarithmic axis for these values. Values that are not above 0 are ignored.
+    /// Creates a logarithmic axis for the positive ones among `values`.
     pub(crate) fn log(values: impl Iterator<Item = f64>) -> Axis {
-        let (low, high) = bounds(values.filter(|value| 0.0 < *value));
+        let (low, high) = bounds(values.filter(|value| *value > 0.0));
         let (low, high) = if low <= high { (low, high) } else { (1.0, 10.0) };
         let decades = (high / low).log10();
         let steps: &[f64] = if decades < 2.5 { &[1.0, 2.0, 5.0] } else { &[1.0] };
@@ -47,23 +47,23 @@ impl Axis {
         let all = exponents.flat_map(|exponent| steps.iter().map(move |step| step * 10f64.powi(exponent)));
         let all: Vec<f64> = all.collect();
         let from = all.iter().copied().rfind(|tick| *tick <= low * 1.001).unwrap_or(low);
-        let to = all.iter().copied().find(|tick| high * 0.999 <= *tick && from < *tick).unwrap_or(high);
+        let to = all.iter().copied().find(|tick| *tick >= high * 0.999 && *tick > from).unwrap_or(high);
         let ticks =
             all.into_iter().filter(|tick| (from..=to).contains(tick)).map(|tick| (tick, format_tick(tick))).collect();
         Axis { is_log: true, from, to, ticks }
     }
 
-    /// An axis with the labels at 0, 1, 2 and so on.
+    /// Creates a categorical axis, with the labels at 0, 1, 2 and so on.
     pub(crate) fn categories(labels: Vec<String>) -> Axis {
         let to = labels.len() as f64 - 0.5;
-        let ticks = labels.into_iter().enumerate().map(|(at, label)| (at as f64, label)).collect();
+        let ticks = labels.into_iter().enumerate().map(|(i, label)| (i as f64, label)).collect();
         Axis { is_log: false, from: -0.5, to, ticks }
     }
 
-    /// Extends the axis at its upper end, so that this share of the new length is free for labels.
-    pub(crate) fn with_headroom(self, share: f64) -> Axis {
-        let longer = 1.0 / (1.0 - share);
-        let (from, to) = (self.from, self.to);
+    /// Extends the upper end of the axis, so that this fraction of the new length is free for labels.
+    pub(crate) fn with_headroom(self, fraction: f64) -> Axis {
+        let longer = 1.0 / (1.0 - fraction);
+        let Axis { from, to, .. } = self;
         let to = if self.is_log { from * (to / from).powf(longer) } else { from + (to - from) * longer };
         Axis { to, ..self }
     }
@@ -77,14 +77,14 @@ impl Axis {
         self.ticks.iter().map(|(_, label)| &**label)
     }
 
-    /// The position of a value, from 0 to 1.
+    /// Returns the relative position of a value, from 0 to 1.
     fn position(&self, value: f64) -> f64 {
-        let share = if self.is_log {
+        let fraction = if self.is_log {
             (value.max(f64::MIN_POSITIVE) / self.from).ln() / (self.to / self.from).ln()
         } else {
             (value - self.from) / (self.to - self.from)
         };
-        share.clamp(0.0, 1.0)
+        fraction.clamp(0.0, 1.0)
     }
 }
 
@@ -94,24 +94,24 @@ fn bounds(values: impl Iterator<Item = f64>) -> (f64, f64) {
 }
 
 /// Rounds up to 1, 2 or 5 times a power of ten.
-fn round_step(least: f64) -> f64 {
-    let power = 10f64.powf(least.log10().floor());
-    [1.0, 2.0, 5.0].into_iter().map(|step| step * power).find(|step| least <= *step).unwrap_or(10.0 * power)
+fn round_step(min: f64) -> f64 {
+    let power = 10f64.powf(min.log10().floor());
+    [1.0, 2.0, 5.0].into_iter().map(|step| step * power).find(|step| *step >= min).unwrap_or(10.0 * power)
 }
 
-/// Formats a number with few characters: 0.5, 20, 5,000, 20k, 3M, 2G.
+/// Formats a number compactly: 0.5, 20, 5,000, 20k, 3M, 2G.
 pub(crate) fn format_tick(value: f64) -> String {
     let short = |value: f64| format!("{:.2}", value).trim_end_matches('0').trim_end_matches('.').to_owned();
     match value.abs() {
         0.0 => "0".to_owned(),
-        less if less < 0.01 => format!("{value}"),
-        less if less < 1_000.0 => short(value),
-        less if less < 10_000.0 => {
+        ..0.01 => format!("{value}"),
+        ..1_000.0 => short(value),
+        ..10_000.0 => {
             let whole = value.round() as i64;
             format!("{},{:03}", whole / 1_000, whole.abs() % 1_000)
         }
-        less if less < 1e6 => format!("{}k", short(value / 1e3)),
-        less if less < 1e9 => format!("{}M", short(value / 1e6)),
+        ..1e6 => format!("{}k", short(value / 1e3)),
+        ..1e9 => format!("{}M", short(value / 1e6)),
         _ => format!("{}G", short(value / 1e9)),
     }
 }
@@ -125,7 +125,7 @@ impl Ranged for Axis {
     }
 
     fn key_points<Hint: KeyPointHint>(&self, _hint: Hint) -> Vec<f64> {
-        self.ticks.iter().map(|(at, _)| *at).collect()
+        self.ticks.iter().map(|(tick, _)| *tick).collect()
     }
 
     fn range(&self) -> Range<f64> {
@@ -135,7 +135,7 @@ impl Ranged for Axis {
 
 impl ValueFormatter<f64> for Axis {
     fn format_ext(&self, value: &f64) -> String {
-        let tick = self.ticks.iter().find(|(at, _)| at == value);
+        let tick = self.ticks.iter().find(|(tick, _)| tick == value);
         tick.map_or_else(|| format_tick(*value), |(_, label)| label.clone())
     }
 }
@@ -160,7 +160,7 @@ mod tests {
     #[test]
     fn an_axis_without_values_can_be_drawn() {
         for axis in [Axis::linear([].into_iter()), Axis::log([].into_iter())] {
-            assert!(axis.from < axis.to && 1 < labels(&axis).len(), "{axis:?}");
+            assert!(axis.from < axis.to && labels(&axis).len() > 1, "{axis:?}");
         }
     }
 
@@ -174,7 +174,7 @@ mod tests {
     #[test]
     fn log_axis_spaces_decades_evenly() {
         let axis = Axis::log([1.0, 1_000.0].into_iter());
-        let places = [1.0, 10.0, 100.0, 1_000.0, 0.0].map(|value| axis.map(&value, (0, 300)));
-        assert_eq!(places, [0, 100, 200, 300, 0]);
+        let positions = [1.0, 10.0, 100.0, 1_000.0, 0.0].map(|value| axis.map(&value, (0, 300)));
+        assert_eq!(positions, [0, 100, 200, 300, 0]);
     }
 }

@@ -1,4 +1,4 @@
-//! Draws texts, the marks of a panel, and the legend. Sizes are in units of a picture.
+//! Draws text, the shapes of a panel, and the legend. Sizes are in the layout units of a figure.
 
 use plotters::coord::Shift;
 use plotters::coord::cartesian::Cartesian2d;
@@ -10,13 +10,13 @@ use plotters::style::text_anchor::{HPos, Pos, VPos};
 use super::axis::Axis;
 use super::figure::{Colour, LegendEntry, Shape};
 
-/// Steps in each unit. Positions are whole numbers of steps.
+/// Backend coordinates per layout unit. The backend supports only integer coordinates.
 pub(super) const SUPERSAMPLING: u32 = 4;
 
-/// The text was measured with the first font. Browsers without this font use the others.
+/// Text is measured with the first font. Browsers that lack it fall back to the others.
 pub(super) const FONTS: &str = "Inter, system-ui, sans-serif";
 
-/// A line with more points than this has fewer symbols, about [`SYMBOLS_PER_LINE`].
+/// A line with more points than this gets only about [`SYMBOLS_PER_LINE`] symbols.
 const MAX_POINTS_WITH_SYMBOLS: usize = 24;
 const SYMBOLS_PER_LINE: usize = 6;
 
@@ -25,13 +25,12 @@ const ROW_HEIGHT: i32 = 18;
 
 pub(super) const TOP_LEFT: Pos = Pos { h_pos: HPos::Left, v_pos: VPos::Top };
 
-/// The result of drawing.
 pub(super) type DrawResult<DB> = Result<(), DrawingAreaErrorKind<<DB as DrawingBackend>::ErrorType>>;
 
-/// Draws shapes on a canvas.
+/// Draws shapes on a drawing area.
 pub(super) struct Canvas<DB: DrawingBackend> {
     pub(super) area: DrawingArea<DB, Shift>,
-    /// Whether the result is an image of pixels. The joints of lines must then be drawn separately.
+    /// Whether the output is a bitmap, in which line joins have to be drawn separately.
     pub(super) is_raster: bool,
 }
 
@@ -51,62 +50,66 @@ pub(super) fn text_style(size: u32, colour: Colour, is_bold: bool, pos: Pos) -> 
 }
 
 impl<DB: DrawingBackend> Canvas<DB> {
-    /// How far a text of this size must be moved down, so that its letters are vertically centred.
+    /// Returns how far text of this size must be moved down to be vertically centred.
     pub(super) fn text_offset(&self, size: i32) -> i32 {
         units(size) * if self.is_raster { 24 } else { 9 } / 100
     }
 
-    /// Draws a mark in a plot. The pen must be on the canvas of this plot.
+    /// Draws a shape in a plot. The canvas must cover the drawing area of that plot.
     pub(super) fn shape(
         &self,
         plot: &DrawingArea<DB, Cartesian2d<Axis, Axis>>,
-        mark: &Shape,
+        shape: &Shape,
         y: &Axis,
     ) -> DrawResult<DB> {
         let base = plot.get_base_pixel();
-        let place = |at: (f64, f64)| {
-            let (x, y) = plot.map_coordinate(&at);
+        let to_pixel = |point: (f64, f64)| {
+            let (x, y) = plot.map_coordinate(&point);
             (x - base.0, y - base.1)
         };
-        let (top, bottom) = (place((0.0, y.to)).1, place((0.0, y.from)).1);
-        let across = |x: f64| place((x, y.to)).0;
-        match mark {
+        let top = to_pixel((0.0, y.to)).1;
+        let bottom = to_pixel((0.0, y.from)).1;
+        let x_pixel = |x: f64| to_pixel((x, y.to)).0;
+        match shape {
             Shape::Line { points, series } => {
-                let places: Vec<(i32, i32)> = points.iter().map(|at| place(*at)).collect();
-                self.line(&places, *series)?;
-                // Each series has its symbols at different points, so that those of several lines do not overlap.
-                let every = if places.len() <= MAX_POINTS_WITH_SYMBOLS { 1 } else { places.len() / SYMBOLS_PER_LINE };
-                let mut symbols = places.into_iter().skip(every * (1 + series % 4) / 4 % every).step_by(every);
-                symbols.try_for_each(|at| self.symbol(at, *series))
+                let pixels: Vec<(i32, i32)> = points.iter().map(|point| to_pixel(*point)).collect();
+                self.line(&pixels, *series)?;
+                // Each series puts its symbols at different points, so that those of several lines do not overlap.
+                let stride = if pixels.len() <= MAX_POINTS_WITH_SYMBOLS { 1 } else { pixels.len() / SYMBOLS_PER_LINE };
+                let mut symbols = pixels.into_iter().skip(stride * (1 + series % 4) / 4 % stride).step_by(stride);
+                symbols.try_for_each(|point| self.symbol(point, *series))
             }
-            Shape::Points { points, series } => points.iter().try_for_each(|at| self.symbol(place(*at), *series)),
+            Shape::Points { points, series } => {
+                points.iter().try_for_each(|point| self.symbol(to_pixel(*point), *series))
+            }
             Shape::ErrorBar { x, low, high, series } => {
-                let (ends, colour) = ([place((*x, *low)), place((*x, *high))], Colour::for_series(*series));
+                let ends = [to_pixel((*x, *low)), to_pixel((*x, *high))];
+                let colour = Colour::for_series(*series);
                 self.segment(ends, colour, 1.25)?;
                 ends.into_iter()
                     .try_for_each(|(x, y)| self.segment([(x - units(4), y), (x + units(4), y)], colour, 1.25))
             }
             Shape::Scatter { points } => {
                 let style = Colour::Axis.rgb().mix(0.35).filled();
-                points.iter().try_for_each(|at| self.area.draw(&Circle::new(place(*at), stroke(1.5), style)))
+                points.iter().try_for_each(|point| self.area.draw(&Circle::new(to_pixel(*point), stroke(1.5), style)))
             }
-            Shape::Failures { at } => at.iter().try_for_each(|x| self.cross((across(*x), top + units(6)))),
+            Shape::Failures { times } => times.iter().try_for_each(|x| self.cross((x_pixel(*x), top + units(6)))),
             Shape::Bar { between: (from, to), height } => {
-                let (left, top) = place((*from, *height));
-                self.rectangle([(left + units(1) / 2, top), (across(*to), bottom)], Colour::for_series(0), 1.0)
+                let (left, top) = to_pixel((*from, *height));
+                self.rectangle([(left + units(1) / 2, top), (x_pixel(*to), bottom)], Colour::for_series(0), 1.0)
             }
             Shape::Box { y, quantiles } => {
-                let row = 2 * (place((0.0, *y)).1 - place((0.0, y - 0.5)).1).abs().max(units(4));
-                self.box_plot(quantiles.map(|value| place((value, *y))), (row * 3 / 10).min(units(16)))
+                let row = 2 * (to_pixel((0.0, *y)).1 - to_pixel((0.0, y - 0.5)).1).abs().max(units(4));
+                self.box_plot(quantiles.map(|value| to_pixel((value, *y))), (row * 3 / 10).min(units(16)))
             }
             Shape::Span { between: (from, to), label, row } => {
-                let left = across(*from);
-                let right = across(*to).max(left + units(2));
+                let left = x_pixel(*from);
+                let right = x_pixel(*to).max(left + units(2));
                 self.rectangle([(left, top), (right, bottom)], Colour::Red, 0.08)?;
                 self.label((left + units(4), top + units(14 + ROW_HEIGHT * *row as i32)), label, Colour::Red)
             }
             Shape::Marker { x, label, row } => {
-                let x = across(*x);
+                let x = x_pixel(*x);
                 self.segment([(x, top), (x, bottom)], Colour::Text, 1.25)?;
                 self.label((x + units(5), top + units(5 + ROW_HEIGHT * *row as i32)), label, Colour::Text)
             }
@@ -121,14 +124,15 @@ impl<DB: DrawingBackend> Canvas<DB> {
         self.area.draw(&Rectangle::new(corners, colour.rgb().mix(opacity).filled()))
     }
 
-    fn label(&self, at: (i32, i32), label: &str, colour: Colour) -> DrawResult<DB> {
-        self.area.draw_text(label, &text_style(13, colour, true, TOP_LEFT), at)
+    fn label(&self, point: (i32, i32), label: &str, colour: Colour) -> DrawResult<DB> {
+        self.area.draw_text(label, &text_style(13, colour, true, TOP_LEFT), point)
     }
 
-    /// Draws a thick line. In an image of pixels, plotters would draw spikes at sharp corners, so each segment is drawn
+    /// Draws a thick line. In a bitmap, plotters would draw spikes at sharp corners, so each segment is drawn
     /// separately.
     fn line(&self, points: &[(i32, i32)], series: usize) -> DrawResult<DB> {
-        let (colour, width) = (Colour::for_series(series).rgb(), stroke(2.25));
+        let colour = Colour::for_series(series).rgb();
+        let width = stroke(2.25);
         if !self.is_raster {
             return self.area.draw(&PathElement::new(points, colour.stroke_width(width)));
         }
@@ -139,10 +143,11 @@ impl<DB: DrawingBackend> Canvas<DB> {
         Ok(())
     }
 
-    /// Draws the symbol of a series: circle, square, triangle, diamond or ring. So the series also differ without
-    /// colours.
+    /// Draws the symbol of a series (circle, square, triangle, diamond or ring), so that series can be told apart
+    /// without colour.
     fn symbol(&self, (x, y): (i32, i32), series: usize) -> DrawResult<DB> {
-        let (size, style) = (stroke(4.5) as i32, Colour::for_series(series).rgb().filled());
+        let size = stroke(4.5) as i32;
+        let style = Colour::for_series(series).rgb().filled();
         let circle = |size: i32, style: ShapeStyle| self.area.draw(&Circle::new((x, y), size, style));
         let polygon = |corners: &[(i32, i32)]| {
             let corner = |(dx, dy): &(i32, i32)| (x + size * dx / 8, y + size * dy / 8);
@@ -163,9 +168,10 @@ impl<DB: DrawingBackend> Canvas<DB> {
         self.segment([(x - arm, y + arm), (x + arm, y - arm)], Colour::Red, 1.75)
     }
 
-    /// Draws a box plot. The ends of the line are at 1 % and 99 %, those of the box at the quartiles.
+    /// Draws a box plot, with whiskers at the 1st and 99th percentiles.
     fn box_plot(&self, [low, first, median, third, high]: [(i32, i32); 5], half: i32) -> DrawResult<DB> {
-        let (y, colour) = (median.1, Colour::for_series(0));
+        let y = median.1;
+        let colour = Colour::for_series(0);
         self.segment([low, high], colour, 1.25)?;
         for (x, _) in [low, high] {
             self.segment([(x, y - half / 2), (x, y + half / 2)], colour, 1.25)?;
@@ -177,7 +183,8 @@ impl<DB: DrawingBackend> Canvas<DB> {
     }
 
     pub(super) fn legend(&self, entries: &[LegendEntry], (left, top): (i32, i32)) -> DrawResult<DB> {
-        let (mut x, y) = (left, top + units(8));
+        let mut x = left;
+        let y = top + units(8);
         let style = text_style(14, Colour::Text, false, Pos::new(HPos::Left, VPos::Center));
         for LegendEntry { label, series } in entries {
             match series {

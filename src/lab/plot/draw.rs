@@ -1,4 +1,4 @@
-//! Converts pictures to SVG and PNG.
+//! Renders figures as SVG and PNG.
 
 use std::error::Error;
 use std::sync::OnceLock;
@@ -10,19 +10,19 @@ use plotters::style::{FontStyle, register_font};
 use super::canvas::{Canvas, DrawResult, FONTS, SUPERSAMPLING, TOP_LEFT, stroke, text_style, units};
 use super::figure::{Colour, Figure, Panel};
 
-/// The size of a picture in units. The size of text has the same unit.
+/// The size of a figure in layout units, which are also the unit of font sizes.
 const WIDTH: u32 = 960;
 const HEIGHT: u32 = 540;
 
-/// A PNG has two pixels for each unit: 1,920 by 1,080.
+/// The resolution of a PNG, which is 1,920 by 1,080 pixels.
 const PIXELS_PER_UNIT: u32 = 2;
 
-/// The font of all pictures and of the report. It only has the characters that they need.
+/// The font of all figures and of the report, reduced to the characters that they need.
 pub(crate) const REGULAR: &[u8] = include_bytes!("fonts/Inter-Regular.otf");
 /// The font of titles.
 pub(crate) const SEMI_BOLD: &[u8] = include_bytes!("fonts/Inter-SemiBold.otf");
 
-/// Margin around a picture, in units.
+/// The margin around a figure, in layout units.
 const MARGIN: i32 = 24;
 
 #[derive(Debug, thiserror::Error)]
@@ -33,9 +33,9 @@ impl Figure {
     pub(crate) fn svg(&self) -> Result<String, DrawError> {
         let mut text = String::new();
         let (width, height) = (WIDTH * SUPERSAMPLING, HEIGHT * SUPERSAMPLING);
-        let canvas = SVGBackend::with_string(&mut text, (width, height)).into_drawing_area();
-        self.draw(Canvas { area: canvas, is_raster: false }).map_err(|error| self.draw_error(&error))?;
-        // Restores the size in units, and makes the joints of lines round.
+        let area = SVGBackend::with_string(&mut text, (width, height)).into_drawing_area();
+        self.draw(Canvas { area, is_raster: false }).map_err(|error| self.draw_error(&error))?;
+        // Scales the image back to layout units, and rounds the line joins.
         let head = format!("<svg width=\"{width}\" height=\"{height}\"");
         let size =
             format!("<svg width=\"{WIDTH}\" height=\"{HEIGHT}\" stroke-linejoin=\"round\" stroke-linecap=\"round\"");
@@ -44,10 +44,10 @@ impl Figure {
 
     pub(crate) fn png(&self) -> Result<Vec<u8>, DrawError> {
         let (width, height) = (WIDTH * SUPERSAMPLING, HEIGHT * SUPERSAMPLING);
-        let mut fine = vec![0xff; (width * height * 3) as usize];
-        let canvas = BitMapBackend::with_buffer(&mut fine, (width, height)).into_drawing_area();
-        self.draw(Canvas { area: canvas, is_raster: true }).map_err(|error| self.draw_error(&error))?;
-        let (width, pixels) = downscale(&fine, width as usize, (SUPERSAMPLING / PIXELS_PER_UNIT) as usize);
+        let mut supersampled = vec![0xff; (width * height * 3) as usize];
+        let area = BitMapBackend::with_buffer(&mut supersampled, (width, height)).into_drawing_area();
+        self.draw(Canvas { area, is_raster: true }).map_err(|error| self.draw_error(&error))?;
+        let (width, pixels) = downscale(&supersampled, width as usize, (SUPERSAMPLING / PIXELS_PER_UNIT) as usize);
         encode_png(width, &pixels).map_err(|error| self.draw_error(&error))
     }
 
@@ -55,30 +55,32 @@ impl Figure {
         DrawError(self.title.clone(), error.to_string())
     }
 
-    fn draw<DB: DrawingBackend>(&self, pen: Canvas<DB>) -> DrawResult<DB> {
+    fn draw<DB: DrawingBackend>(&self, canvas: Canvas<DB>) -> DrawResult<DB> {
         register_fonts();
-        let (root, margin) = (&pen.area, units(MARGIN));
+        let root = &canvas.area;
+        let margin = units(MARGIN);
         root.fill(&Colour::Background.rgb())?;
         root.draw_text(&self.title, &text_style(22, Colour::Text, true, TOP_LEFT), (margin, units(18)))?;
         root.draw_text(&self.subtitle, &text_style(14, Colour::MutedText, false, TOP_LEFT), (margin, units(50)))?;
-        let mut below = 76;
+        let mut top = 76;
         if !self.legend.is_empty() {
-            pen.legend(&self.legend, (margin, units(below)))?;
-            below += 26;
+            canvas.legend(&self.legend, (margin, units(top)))?;
+            top += 26;
         }
-        let area = root.margin(units(below), units(10), units(MARGIN - 8), margin);
+        let area = root.margin(units(top), units(10), units(MARGIN - 8), margin);
         let columns = if self.panels.len() <= 3 { self.panels.len().max(1) } else { self.panels.len().div_ceil(2) };
         let rows = self.panels.len().div_ceil(columns).max(1);
-        for (canvas, panel) in area.split_evenly((rows, columns)).into_iter().zip(&self.panels) {
-            panel.draw(&Canvas { area: canvas, is_raster: pen.is_raster })?;
+        for (area, panel) in area.split_evenly((rows, columns)).into_iter().zip(&self.panels) {
+            panel.draw(&Canvas { area, is_raster: canvas.is_raster })?;
         }
         root.present()
     }
 }
 
 impl Panel {
-    fn draw<DB: DrawingBackend>(&self, pen: &Canvas<DB>) -> DrawResult<DB> {
-        let (area, label) = (&pen.area, text_style(13, Colour::MutedText, false, Pos::default()));
+    fn draw<DB: DrawingBackend>(&self, canvas: &Canvas<DB>) -> DrawResult<DB> {
+        let area = &canvas.area;
+        let label = text_style(13, Colour::MutedText, false, Pos::default());
         let mut widest = 0;
         for tick in self.y.labels() {
             widest = widest.max(area.estimate_text_size(tick, &label)?.0);
@@ -102,14 +104,17 @@ impl Panel {
             .axis_style(Colour::Axis.rgb().stroke_width(stroke(1.0)))
             .x_label_style(label.clone())
             .y_label_style(label.clone())
-            .y_label_offset(pen.text_offset(13))
+            .y_label_offset(canvas.text_offset(13))
             .axis_desc_style(label)
             .x_desc(&*self.x_label)
             .set_all_tick_mark_size(units(4))
             .draw()?;
         let plot = chart.plotting_area();
-        let pen = Canvas { area: plot.strip_coord_spec(), is_raster: pen.is_raster };
-        self.shapes.iter().try_for_each(|mark| pen.shape(plot, mark, &self.y))
+        let canvas = Canvas { area: plot.strip_coord_spec(), is_raster: canvas.is_raster };
+        for shape in &self.shapes {
+            canvas.shape(plot, shape, &self.y)?;
+        }
+        Ok(())
     }
 }
 
@@ -118,25 +123,28 @@ fn register_fonts() {
     REGISTERED.get_or_init(|| {
         for (style, font) in [(FontStyle::Normal, REGULAR), (FontStyle::Bold, SEMI_BOLD)] {
             let registered = register_font(FONTS, style, font);
-            assert!(registered.is_ok(), "the font is part of the program");
+            assert!(registered.is_ok(), "the embedded font is valid");
         }
     });
 }
 
-/// Scales an image down, which makes its edges smooth. Returns the new width, too.
-fn downscale(fine: &[u8], width: usize, factor: usize) -> (usize, Vec<u8>) {
-    let (small, square) = (width / factor, (factor * factor) as u32);
-    let mut pixels = Vec::with_capacity(fine.len() / (factor * factor));
-    for rows in fine.chunks_exact(width * 3 * factor) {
-        let mut sums = vec![0u32; small * 3];
+/// Scales an RGB image down by averaging, which anti-aliases it. Returns the new width and the pixels.
+fn downscale(supersampled: &[u8], width: usize, factor: usize) -> (usize, Vec<u8>) {
+    let new_width = width / factor;
+    let square = (factor * factor) as u32;
+    let mut pixels = Vec::with_capacity(supersampled.len() / (factor * factor));
+    for rows in supersampled.chunks_exact(width * 3 * factor) {
+        let mut sums = vec![0u32; new_width * 3];
         for row in rows.chunks_exact(width * 3) {
             for (pixel, sums) in row.chunks_exact(3 * factor).zip(sums.chunks_exact_mut(3)) {
-                pixel.iter().enumerate().for_each(|(at, value)| sums[at % 3] += u32::from(*value));
+                for (i, value) in pixel.iter().enumerate() {
+                    sums[i % 3] += u32::from(*value);
+                }
             }
         }
         pixels.extend(sums.into_iter().map(|sum| (sum / square) as u8));
     }
-    (small, pixels)
+    (new_width, pixels)
 }
 
 fn encode_png(width: usize, pixels: &[u8]) -> Result<Vec<u8>, png::EncodingError> {
@@ -178,7 +186,7 @@ mod tests {
 
     #[test]
     fn downscaling_averages_pixels() {
-        let fine = [[0, 0, 0], [200, 100, 40], [0, 0, 0], [200, 100, 40]].concat();
-        assert_eq!(downscale(&fine, 2, 2), (1, vec![100, 50, 20]));
+        let supersampled = [[0, 0, 0], [200, 100, 40], [0, 0, 0], [200, 100, 40]].concat();
+        assert_eq!(downscale(&supersampled, 2, 2), (1, vec![100, 50, 20]));
     }
 }

@@ -1,14 +1,14 @@
-//! The data of a picture.
+//! The data model of a figure.
 
 use plotters::style::RGBColor;
 
 use super::axis::Axis;
 
-/// A picture: one or more panels with a title and a legend.
+/// One or more panels, with a title and a legend.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Figure {
     pub title: String,
-    /// Explains the vertical axis and the marks.
+    /// Explains the vertical axis and the shapes.
     pub subtitle: String,
     /// Empty if there is only one series.
     pub legend: Vec<LegendEntry>,
@@ -16,7 +16,7 @@ pub(crate) struct Figure {
     pub panels: Vec<Panel>,
 }
 
-/// A line of the legend.
+/// An entry of the legend.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct LegendEntry {
     pub label: String,
@@ -24,7 +24,7 @@ pub(crate) struct LegendEntry {
     pub series: Option<usize>,
 }
 
-/// A pair of axes with marks.
+/// A pair of axes and the shapes drawn on them.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Panel {
     /// Empty if there is only one panel.
@@ -36,7 +36,7 @@ pub(crate) struct Panel {
     pub shapes: Vec<Shape>,
 }
 
-/// A mark in a panel. The series determines its colour and symbol.
+/// A shape in a panel. Its series determines its colour and symbol.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Shape {
     /// A line with symbols at its points, or at some of them if there are many.
@@ -45,30 +45,28 @@ pub(crate) enum Shape {
     Points { points: Vec<(f64, f64)>, series: usize },
     /// An error bar.
     ErrorBar { x: f64, low: f64, high: f64, series: usize },
-    /// Many small dots.
+    /// A scatter plot of small dots.
     Scatter { points: Vec<(f64, f64)> },
     /// Failures, as crosses at the top.
-    Failures { at: Vec<f64> },
+    Failures { times: Vec<f64> },
     /// A bar from the axis up.
     Bar { between: (f64, f64), height: f64 },
-    /// A horizontal box plot: 1 %, 25 %, 50 %, 75 % and 99 % of all values are lower.
+    /// A horizontal box plot of the 1st, 25th, 50th, 75th and 99th percentiles.
     Box { y: f64, quantiles: [f64; 5] },
-    /// The time of a fault, with a label. Simultaneous spans have different rows, from 0.
+    /// A shaded and labelled time span. Overlapping spans put their labels in different rows, numbered from 0.
     Span { between: (f64, f64), label: String, row: usize },
-    /// A vertical line with a label. Lines that are close together have different rows, from 0.
+    /// A labelled vertical line. Nearby lines put their labels in different rows, numbered from 0.
     Marker { x: f64, label: String, row: usize },
 }
 
-/// The colours of the dashboard.
+/// The colour palette, which matches the dashboard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Colour {
     /// Titles.
     Text,
     /// Explanations and labels.
     MutedText,
-    /// Axes.
     Axis,
-    /// The background.
     Background,
     Grid,
     Blue,
@@ -101,7 +99,8 @@ impl Colour {
     }
 
     pub(super) fn rgb(self) -> RGBColor {
-        let (_, light, _) = Colour::ALL.into_iter().find(|(colour, ..)| *colour == self).expect("all are there");
+        let (_, light, _) =
+            Colour::ALL.into_iter().find(|(colour, ..)| *colour == self).expect("`ALL` lists every colour");
         let [_, red, green, blue] = light.to_be_bytes();
         RGBColor(red, green, blue)
     }

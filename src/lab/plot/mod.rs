@@ -1,5 +1,5 @@
-//! Draws plots. A [`Figure`] is data, which can be converted to SVG and PNG. The program has its own font, so plots
-//! look the same on every machine.
+//! Draws plots. A [`Figure`] is plain data that can be rendered as SVG or PNG. The fonts are embedded, so plots look
+//! the same on every machine.
 
 mod axis;
 mod draw;

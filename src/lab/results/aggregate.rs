@@ -1,17 +1,18 @@
-//! Groups the samples by dimensions, and computes the measures of each group.
+//! Groups samples by dimensions, and computes the measures of each group.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use sloop_loadgen::samples::{OpResult, Sample};
+use sloop_loadgen::stats::Spread;
 
 use crate::experiment::{Dimension, Filter, Measure, is_one_of};
 use crate::runner::{ExperimentResult, GroupResult, RunResult};
 
-/// Number of points of a measure over time.
+/// Number of points in the time series of a measure.
 const TIME_BUCKETS: f64 = 60.0;
 
-/// Some samples of one group of clients in one run.
+/// Samples from one client group in one run.
 #[derive(Clone, Debug)]
 pub(crate) struct SampleSet<'a> {
     pub run: &'a RunResult,
@@ -22,7 +23,7 @@ pub(crate) struct SampleSet<'a> {
     pub samples: Vec<&'a Sample>,
 }
 
-/// All parts with the same values of some dimensions, one for each run.
+/// The sample sets that have the same values in some dimensions, one for each run.
 #[derive(Clone, Debug)]
 pub(crate) struct Selection<'a> {
     /// The values, in the order of the dimensions.
@@ -32,31 +33,31 @@ pub(crate) struct Selection<'a> {
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct Estimate {
-    /// The median of all runs. A percentage is that of all runs together.
+    /// The median over all runs or, for a percentage, the value over the pooled operations of all runs.
     pub value: f64,
-    /// The minimum of all runs. For a percentage: the lower end of the 95 % confidence interval.
+    /// The minimum over all runs or, for a percentage, the lower bound of the 95 % confidence interval.
     pub low: f64,
-    /// The maximum of all runs, or the upper end.
+    /// The maximum, or the upper bound.
     pub high: f64,
 }
 
 impl ExperimentResult {
-    /// Groups the results that match the filter by these dimensions.
+    /// Groups the results that match `filter` by the dimensions `by`.
     pub(crate) fn select<'a>(&'a self, filter: &Filter, by: &[Dimension]) -> Vec<Selection<'a>> {
         let mut selections: Vec<Selection<'a>> = vec![];
         for run in &self.runs {
             let case = &self.cases[run.case];
-            for (at, group) in run.groups.iter().enumerate().filter(|(at, _)| case.matches(filter, *at)) {
-                let deadline = case.clients[at].deadline;
+            for (i, group) in run.groups.iter().enumerate().filter(|(i, _)| case.matches(filter, *i)) {
+                let deadline = case.clients[i].deadline;
                 for (mut values, samples) in split_samples(group, filter, by) {
                     for (value, dimension) in values.iter_mut().zip(by) {
-                        value.get_or_insert_with(|| case.value(*dimension, at).unwrap_or_else(|| "-".to_owned()));
+                        value.get_or_insert_with(|| case.value(*dimension, i).unwrap_or_else(|| "-".to_owned()));
                     }
                     let values: Vec<String> = values.into_iter().flatten().collect();
-                    let part = SampleSet { run, group, deadline, seconds: group.seconds, samples };
+                    let sample_set = SampleSet { run, group, deadline, seconds: group.seconds, samples };
                     match selections.iter_mut().find(|selection| selection.values == values) {
-                        Some(selection) => selection.sample_sets.push(part),
-                        None => selections.push(Selection { values, sample_sets: vec![part] }),
+                        Some(selection) => selection.sample_sets.push(sample_set),
+                        None => selections.push(Selection { values, sample_sets: vec![sample_set] }),
                     }
                 }
             }
@@ -76,7 +77,7 @@ impl RunResult {
     }
 }
 
-/// Groups the samples by the dimensions of single operations. The values of other dimensions are `None`.
+/// Groups samples by the dimensions of individual operations, leaving the values of other dimensions `None`.
 fn split_samples<'a>(
     group: &'a GroupResult,
     filter: &Filter,
@@ -96,51 +97,51 @@ fn split_samples<'a>(
         return vec![(vec![None; by.len()], wanted.collect())];
     }
     let mut parts: Vec<(Vec<Option<String>>, Vec<&Sample>)> = vec![];
-    // Index of the part for each kind of sample. This avoids a comparison of texts for each sample.
+    // Caches the index in `parts` for each kind of sample, to avoid comparing strings for every sample.
     let mut kinds: BTreeMap<(&str, Option<u16>), usize> = BTreeMap::new();
     for sample in wanted {
-        let at = *kinds.entry((sample.operation, sample.delay_ms)).or_insert_with(|| {
+        let i = *kinds.entry((sample.operation, sample.delay_ms)).or_insert_with(|| {
             let values: Vec<_> = by.iter().map(|dimension| value(sample, *dimension)).collect();
             parts.iter().position(|(known, _)| *known == values).unwrap_or_else(|| {
                 parts.push((values, vec![]));
                 parts.len() - 1
             })
         });
-        parts[at].1.push(sample);
+        parts[i].1.push(sample);
     }
     parts
 }
 
 impl<'a> SampleSet<'a> {
-    /// A smaller part with these samples, which took `seconds`.
+    /// Returns a set with only these samples, which span `seconds`.
     fn subset(&self, samples: Vec<&'a Sample>, seconds: f64) -> SampleSet<'a> {
         SampleSet { samples, seconds, ..*self }
     }
 
-    /// Returns a measure for each step of a run of `duration`, as pairs of seconds and values.
+    /// Returns the time series of a measure over a run of `duration`, as pairs of seconds and values.
     pub(crate) fn over_time(&self, measure: Measure, duration: Duration) -> Vec<(f64, f64)> {
         let step = duration.as_secs_f64() / TIME_BUCKETS;
         let mut steps: BTreeMap<i64, Vec<&Sample>> = BTreeMap::new();
         for sample in &self.samples {
             steps.entry((sample.start_us as f64 / 1e6 / step) as i64).or_default().push(sample);
         }
-        let point = |(at, samples): (i64, Vec<&'a Sample>)| {
-            let value = self.subset(samples, step).measure(measure)?;
-            Some(((at as f64 + 0.5) * step, value))
-        };
-        steps.into_iter().filter_map(point).collect()
+        let mut points = vec![];
+        for (i, samples) in steps {
+            if let Some(value) = self.subset(samples, step).measure(measure) {
+                points.push(((i as f64 + 0.5) * step, value));
+            }
+        }
+        points
     }
 
-    /// A measure of this part; `None` if it does not apply.
+    /// Computes a measure, or returns `None` if it does not apply.
     pub(crate) fn measure(&self, measure: Measure) -> Option<f64> {
-        let weight = |is_it: &dyn Fn(&Sample) -> bool| -> f64 {
-            self.samples.iter().filter(|sample| is_it(sample)).map(|sample| f64::from(sample.weight)).sum()
-        };
-        let quantile = |quantile| quantiles_ms(&self.samples, &[quantile]).map(|found| found[0]);
+        let quantile = |quantile| quantiles_ms(&self.samples, &[quantile]).map(|values| values[0]);
         match measure {
-            Measure::Throughput => {
-                (0.0 < self.seconds).then(|| weight(&|sample| sample.result.is_success()) / self.seconds)
+            Measure::Throughput if self.seconds > 0.0 => {
+                Some(self.count(|sample| sample.result.is_success()) / self.seconds)
             }
+            Measure::Throughput => None,
             Measure::Capacity => self.group.capacity,
             Measure::P50 => quantile(0.5),
             Measure::P95 => quantile(0.95),
@@ -149,92 +150,97 @@ impl<'a> SampleSet<'a> {
             Measure::Max => quantile(1.0),
             Measure::Violations => Some(self.run.violations.len() as f64),
             Measure::Recovery => self.run.recovery.map(|time| time.as_secs_f64()),
-            Measure::Operations => Some(weight(&|_| true)),
+            Measure::Operations => Some(self.count(|_| true)),
             Measure::Failed | Measure::Absent | Measure::Stale | Measure::InTime => {
-                let (part, of) = self.fraction(measure);
-                (0.0 < of).then(|| 100.0 * part / of)
+                let (matching, total) = self.fraction(measure);
+                if total > 0.0 { Some(100.0 * matching / total) } else { None }
             }
         }
     }
 
-    /// For a percentage: the number of operations that count, and of all operations.
+    /// Returns the number of operations that satisfy a predicate, taking the weights of the samples into account.
+    fn count(&self, predicate: impl Fn(&Sample) -> bool) -> f64 {
+        self.samples.iter().filter(|sample| predicate(sample)).fold(0.0, |sum, sample| sum + f64::from(sample.weight))
+    }
+
+    /// Returns the numerator and the denominator of a measure that is a percentage.
     fn fraction(&self, measure: Measure) -> (f64, f64) {
         let deadline_us = self.deadline.map_or(u128::MAX, |deadline| deadline.as_micros());
-        let mut counts = (0.0, 0.0);
-        for sample in &self.samples {
-            let is_success = sample.result.is_success();
-            let is_it = match measure {
-                Measure::Failed => !is_success,
-                Measure::InTime => is_success && u128::from(sample.latency_us) <= deadline_us,
-                // All other percentages are about successful reads.
-                _ if sample.operation != "get" || !is_success => continue,
-                Measure::Absent => sample.result == OpResult::Absent,
-                _ => sample.is_stale,
-            };
-            counts.0 += if is_it { f64::from(sample.weight) } else { 0.0 };
-            counts.1 += f64::from(sample.weight);
-        }
-        counts
+        let matching = self.count(|sample| match measure {
+            Measure::Failed => !sample.result.is_success(),
+            Measure::InTime => sample.result.is_success() && u128::from(sample.latency_us) <= deadline_us,
+            Measure::Absent => is_successful_read(sample) && sample.result == OpResult::Absent,
+            _ => is_successful_read(sample) && sample.is_stale,
+        });
+        let of_all_operations = matches!(measure, Measure::Failed | Measure::InTime);
+        (matching, self.count(|sample| of_all_operations || is_successful_read(sample)))
     }
 }
 
-/// Quantiles of the latencies of successful operations, in milliseconds; `None` without any.
+fn is_successful_read(sample: &Sample) -> bool {
+    sample.operation == "get" && sample.result.is_success()
+}
+
+/// Returns latency quantiles of the successful operations in milliseconds, or `None` if there are none.
 pub(crate) fn quantiles_ms(samples: &[&Sample], quantiles: &[f64]) -> Option<Vec<f64>> {
-    let done = samples.iter().filter(|sample| sample.result.is_success());
-    let mut latencies: Vec<(u32, u32)> = done.map(|sample| (sample.latency_us, sample.weight)).collect();
+    let successes = samples.iter().filter(|sample| sample.result.is_success());
+    let mut latencies: Vec<(u32, u64)> = successes.map(|sample| (sample.latency_us, sample.weight.into())).collect();
     latencies.sort_unstable();
-    let all: u64 = latencies.iter().map(|(_, weight)| u64::from(*weight)).sum();
-    let last = latencies.last()?.0;
-    let at = |quantile: &f64| {
-        let rank = (quantile * all as f64).ceil().max(1.0) as u64;
-        let mut seen = 0;
-        let reaches = |(_, weight): &&(u32, u32)| {
-            seen += u64::from(*weight);
-            rank <= seen
-        };
-        f64::from(latencies.iter().find(reaches).map_or(last, |(latency, _)| *latency)) / 1_000.0
-    };
-    Some(quantiles.iter().map(at).collect())
+    // Turns the weights into ranks.
+    let mut total = 0;
+    for (_, weight) in &mut latencies {
+        total += *weight;
+        *weight = total;
+    }
+    let last = latencies.len().checked_sub(1)?;
+    let values = quantiles.iter().map(|quantile| {
+        let wanted = (quantile * total as f64).ceil().max(1.0) as u64;
+        let index = latencies.partition_point(|(_, rank)| *rank < wanted).min(last);
+        f64::from(latencies[index].0) / 1_000.0
+    });
+    Some(values.collect())
 }
 
 impl Selection<'_> {
-    /// A measure over all runs; `None` if it does not apply.
+    /// Computes a measure over all runs, or returns `None` if it does not apply.
     pub(crate) fn estimate(&self, measure: Measure) -> Option<Estimate> {
         if measure.is_percentage() {
-            let counts = self.sample_sets.iter().map(|part| part.fraction(measure));
-            let (part, of) = counts.fold((0.0, 0.0), |(part, of), (more, of_more)| (part + more, of + of_more));
-            return (0.0 < of).then(|| wilson_interval(part, of));
+            let matching: f64 = self.sample_sets.iter().map(|samples| samples.fraction(measure).0).sum();
+            let total: f64 = self.sample_sets.iter().map(|samples| samples.fraction(measure).1).sum();
+            return if total > 0.0 { Some(wilson_interval(matching, total)) } else { None };
         }
-        let mut values: Vec<f64> = self.sample_sets.iter().filter_map(|part| part.measure(measure)).collect();
-        values.sort_by(f64::total_cmp);
-        let (low, high) = (*values.first()?, *values.last()?);
-        let middle = values.len() / 2;
-        let value = if values.len() % 2 == 1 { values[middle] } else { (values[middle - 1] + values[middle]) / 2.0 };
-        Some(Estimate { value, low, high })
+        let Spread { median, min, max } =
+            Spread::of(self.sample_sets.iter().filter_map(|samples| samples.measure(measure)))?;
+        Some(Estimate { value: median, low: min, high: max })
     }
 }
 
-/// A percentage with its 95 % confidence interval (Wilson, 1927). This interval is also valid near 0, and for few
+/// Returns a percentage with its 95 % Wilson score interval (Wilson, 1927), which remains valid near 0 and for few
 /// trials.
-fn wilson_interval(part: f64, of: f64) -> Estimate {
+fn wilson_interval(matching: f64, total: f64) -> Estimate {
     const Z: f64 = 1.96;
-    let share = part / of;
-    let scale = 1.0 + Z * Z / of;
-    let centre = (share + Z * Z / (2.0 * of)) / scale;
-    let half_width = Z * (share * (1.0 - share) / of + Z * Z / (4.0 * of * of)).sqrt() / scale;
-    let percent = |share: f64| 100.0 * share.clamp(0.0, 1.0);
-    Estimate { value: percent(share), low: percent(centre - half_width), high: percent(centre + half_width) }
+    let fraction = matching / total;
+    let scale = 1.0 + Z * Z / total;
+    let centre = (fraction + Z * Z / (2.0 * total)) / scale;
+    let half_width = Z * (fraction * (1.0 - fraction) / total + Z * Z / (4.0 * total * total)).sqrt() / scale;
+    let percent = |fraction: f64| 100.0 * fraction.clamp(0.0, 1.0);
+    Estimate { value: percent(fraction), low: percent(centre - half_width), high: percent(centre + half_width) }
 }
 
 #[cfg(test)]
 mod tests {
-    use sloop_loadgen::samples::OpResult;
-
     use super::*;
 
     fn sample(latency_us: u32, weight: u32) -> Sample {
-        let (operation, ending) = ("get", OpResult::Found);
-        Sample { start_us: 0, latency_us, operation, result: ending, is_stale: false, delay_ms: None, weight }
+        Sample {
+            start_us: 0,
+            latency_us,
+            operation: "get",
+            result: OpResult::Found,
+            is_stale: false,
+            delay_ms: None,
+            weight,
+        }
     }
 
     #[test]
@@ -242,7 +248,8 @@ mod tests {
         let samples: Vec<Sample> = (1..=100).map(|latency| sample(1_000 * latency, 1)).collect();
         let all: Vec<&Sample> = samples.iter().collect();
         assert_eq!(quantiles_ms(&all, &[0.0, 0.5, 0.99, 1.0]), Some(vec![1.0, 50.0, 99.0, 100.0]));
-        let (few, many) = (sample(9_000, 1), sample(1_000, 99));
+        let few = sample(9_000, 1);
+        let many = sample(1_000, 99);
         assert_eq!(quantiles_ms(&[&few, &many], &[0.99, 0.991]), Some(vec![1.0, 9.0]));
         assert_eq!(quantiles_ms(&[], &[0.5]), None);
     }

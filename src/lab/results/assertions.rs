@@ -1,4 +1,4 @@
-//! Checks the claims of a job. A claim fails if its measure has no value.
+//! Checks the assertions of an experiment. An assertion fails if nothing was measured for it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,105 +11,110 @@ use crate::runner::ExperimentResult;
 pub struct AssertionResult {
     pub description: String,
     pub passed: bool,
-    /// The measured value of the worst case, and the allowed values.
+    /// The value in the worst case, and the allowed range.
     pub detail: String,
 }
 
-/// Checks all claims of the job, and that no run ended early.
-pub fn check_assertions(outcome: &ExperimentResult) -> Vec<AssertionResult> {
-    let broken = outcome.runs.iter().find_map(|run| run.abort_reason.clone());
-    let ended = AssertionResult {
-        description: "Every run came to its end".to_owned(),
-        passed: broken.is_none(),
-        detail: broken.unwrap_or_else(|| format!("{} runs", outcome.runs.len())),
+/// Checks all assertions of the experiment, preceded by the implicit one that no run was aborted.
+pub fn check_assertions(result: &ExperimentResult) -> Vec<AssertionResult> {
+    let abort_reason = result.runs.iter().find_map(|run| run.abort_reason.clone());
+    let completed = AssertionResult {
+        description: "Every run completed".to_owned(),
+        passed: abort_reason.is_none(),
+        detail: abort_reason.unwrap_or_else(|| format!("{} runs", result.runs.len())),
     };
-    let of_job = outcome.experiment.assertions.iter().map(|must| check(outcome, must.get_ref()));
-    std::iter::once(ended).chain(of_job).collect()
+    let explicit = result.experiment.assertions.iter().map(|assertion| check(result, assertion.get_ref()));
+    std::iter::once(completed).chain(explicit).collect()
 }
 
-fn check(outcome: &ExperimentResult, must: &Assertion) -> AssertionResult {
-    let (what, values) = match (must.measure, &must.metric) {
-        (Some(measure), _) if must.growth => {
-            (format!("growth of {}, %", measure.name()), measure_growths(outcome, &must.filter, measure))
+fn check(result: &ExperimentResult, assertion: &Assertion) -> AssertionResult {
+    let (quantity, values) = match (assertion.measure, &assertion.metric) {
+        (Some(measure), _) if assertion.growth => {
+            (format!("growth of {}, %", measure.name()), measure_growths(result, &assertion.filter, measure))
         }
-        (Some(measure), _) => (measure.label().to_owned(), values(outcome, must, measure)),
-        (None, Some(metric)) => (format!("growth of {metric}, %"), metric_growths(outcome, &must.filter, metric)),
-        (None, None) => unreachable!("the job was checked"),
+        (Some(measure), _) => (measure.label().to_owned(), values(result, assertion, measure)),
+        (None, Some(metric)) => (format!("growth of {metric}, %"), metric_growths(result, &assertion.filter, metric)),
+        (None, None) => unreachable!("the experiment was validated"),
     };
-    let mut worst: Option<(f64, String)> = None;
-    for (label, value) in values {
-        let excess = |value: f64| must.at_most.map_or(f64::MIN, |most| value - most);
-        let lack = |value: f64| must.at_least.map_or(f64::MIN, |least| least - value);
-        let badness = |value: f64| excess(value).max(lack(value));
-        if worst.as_ref().is_none_or(|(known, _)| badness(*known) < badness(value)) {
-            worst = Some((value, label));
-        }
-    }
-    let Some((value, label)) = worst else {
+    let worst = values
+        .into_iter()
+        .reduce(|worst, next| if excess(assertion, next.1) > excess(assertion, worst.1) { next } else { worst });
+    let Some((label, value)) = worst else {
         return AssertionResult {
-            description: must.description.clone(),
+            description: assertion.description.clone(),
             passed: false,
             detail: "nothing was measured".to_owned(),
         };
     };
-    let holds = must.at_most.is_none_or(|most| value <= most) && must.at_least.is_none_or(|least| least <= value);
-    let bounds = [(must.at_most, "at most"), (must.at_least, "at least")];
+    let passed = assertion.at_most.is_none_or(|max| value <= max) && assertion.at_least.is_none_or(|min| value >= min);
+    let bounds = [(assertion.at_most, "at most"), (assertion.at_least, "at least")];
     let bounds = bounds.into_iter().filter_map(|(bound, word)| Some(format!("{word} {}", bound?)));
-    let times = if must.relative_to.is_some() { " times" } else { "" };
-    let place = if label.is_empty() { String::new() } else { format!(" ({label})") };
-    let found =
-        format!("{what}: {}{times}{place}, allowed: {}", format_number(value), bounds.collect::<Vec<_>>().join(", "));
-    AssertionResult { description: must.description.clone(), passed: holds, detail: found }
+    let times = if assertion.relative_to.is_some() { " times" } else { "" };
+    let case = if label.is_empty() { String::new() } else { format!(" ({label})") };
+    let detail = format!(
+        "{quantity}: {}{times}{case}, allowed: {}",
+        format_number(value),
+        bounds.collect::<Vec<_>>().join(", ")
+    );
+    AssertionResult { description: assertion.description.clone(), passed, detail }
 }
 
-/// The value of each case, with a label.
-fn values(outcome: &ExperimentResult, must: &Assertion, measure: Measure) -> Vec<(String, f64)> {
-    let selections = outcome.select(&must.filter, &CASE_DIMENSIONS);
+/// Returns how far a value lies outside the bounds of an assertion. It is negative for a value within them.
+fn excess(assertion: &Assertion, value: f64) -> f64 {
+    let above = assertion.at_most.map_or(f64::MIN, |max| value - max);
+    let below = assertion.at_least.map_or(f64::MIN, |min| min - value);
+    above.max(below)
+}
+
+/// Returns the label and the value of each case.
+fn values(result: &ExperimentResult, assertion: &Assertion, measure: Measure) -> Vec<(String, f64)> {
+    let selections = result.select(&assertion.filter, &CASE_DIMENSIONS);
     let value = |selection: &Selection<'_>| selection.estimate(measure).map(|estimate| estimate.value);
-    let Some(base) = &must.relative_to else {
-        return selections.iter().filter_map(|one| Some((label(outcome, one), value(one)?))).collect();
+    let Some(base) = &assertion.relative_to else {
+        return selections.iter().filter_map(|selection| Some((label(result, selection), value(selection)?))).collect();
     };
-    // A case is compared with the one that differs only in the dimensions of the filters.
-    let is_named = |dimension: &Dimension| must.filter.contains_key(dimension) || base.contains_key(dimension);
-    let of_quorum = [Dimension::N, Dimension::R, Dimension::W].iter().any(is_named);
-    let is_named = |dimension: &Dimension| is_named(dimension) || *dimension == Dimension::Quorum && of_quorum;
-    let rest = |selection: &Selection<'_>| -> BTreeMap<Dimension, String> {
+    // Each case is compared with the one that differs from it only in the dimensions that the filters name.
+    let is_named = |dimension: &Dimension| assertion.filter.contains_key(dimension) || base.contains_key(dimension);
+    let names_quorum = [Dimension::N, Dimension::R, Dimension::W].iter().any(is_named);
+    let is_named = |dimension: &Dimension| is_named(dimension) || *dimension == Dimension::Quorum && names_quorum;
+    let other_dimensions = |selection: &Selection<'_>| -> BTreeMap<Dimension, String> {
         let all = CASE_DIMENSIONS.into_iter().zip(selection.values.iter().cloned());
         all.filter(|(dimension, _)| !is_named(dimension)).collect()
     };
-    let all: Filter = must.filter.iter().chain(base).map(|(dimension, wanted)| (*dimension, wanted.clone())).collect();
-    let bases = outcome.select(&all, &CASE_DIMENSIONS);
+    let all: Filter =
+        assertion.filter.iter().chain(base).map(|(dimension, wanted)| (*dimension, wanted.clone())).collect();
+    let bases = result.select(&all, &CASE_DIMENSIONS);
     let ratio = |selection: &Selection<'_>| {
-        let base = bases.iter().find(|base| rest(base) == rest(selection))?;
-        Some((label(outcome, selection), value(selection)? / value(base).filter(|value| 0.0 < *value)?))
+        let base = bases.iter().find(|base| other_dimensions(base) == other_dimensions(selection))?;
+        Some((label(result, selection), value(selection)? / value(base).filter(|value| *value > 0.0)?))
     };
     selections.iter().filter_map(ratio).collect()
 }
 
-/// The growth of a measure in each run, with a label. It is infinite if samples are missing, so that a bound fails.
-fn measure_growths(outcome: &ExperimentResult, filter: &Filter, measure: Measure) -> Vec<(String, f64)> {
-    let duration = outcome.experiment.run.duration.0;
+/// Returns the label and the growth of a measure for each run. Missing samples give infinite growth, which fails.
+fn measure_growths(result: &ExperimentResult, filter: &Filter, measure: Measure) -> Vec<(String, f64)> {
+    let duration = result.experiment.run.duration.0;
     let mut growths = vec![];
-    for selection in outcome.select(filter, &CASE_DIMENSIONS) {
-        for part in &selection.sample_sets {
-            let growth = growth(&part.over_time(measure, duration), duration.as_secs_f64(), Statistic::Median);
-            growths.push((label(outcome, &selection), growth.unwrap_or(f64::INFINITY)));
+    for selection in result.select(filter, &CASE_DIMENSIONS) {
+        for samples in &selection.sample_sets {
+            let growth = growth(&samples.over_time(measure, duration), duration.as_secs_f64(), Statistic::Median);
+            growths.push((label(result, &selection), growth.unwrap_or(f64::INFINITY)));
         }
     }
     growths
 }
 
-/// The growth of a metric on each node in each run, with a label. A sum over the nodes would let one that restarts hide
-/// the growth of another. It is infinite for a node that has stopped reporting.
-fn metric_growths(outcome: &ExperimentResult, filter: &Filter, metric: &str) -> Vec<(String, f64)> {
-    let seconds = outcome.experiment.run.duration.0.as_secs_f64();
+/// Returns the label and the growth of a metric for each node in each run. Summing over the nodes would let a restart
+/// of one hide the growth of another. A node that has stopped reporting has infinite growth.
+fn metric_growths(result: &ExperimentResult, filter: &Filter, metric: &str) -> Vec<(String, f64)> {
+    let seconds = result.experiment.run.duration.0.as_secs_f64();
     let mut growths = vec![];
-    for run in &outcome.runs {
-        let case = &outcome.cases[run.case];
+    for run in &result.runs {
+        let case = &result.cases[run.case];
         if !(0..case.clients.len()).any(|group| case.matches(filter, group)) {
             continue;
         }
-        let case = case.label(&outcome.cases);
+        let case = case.label(&result.cases);
         for (node, points) in run.metric_by_node(metric) {
             let is_wanted = filter.get(&Dimension::Node).is_none_or(|wanted| is_one_of(node, wanted));
             if is_wanted {
@@ -121,25 +126,25 @@ fn metric_growths(outcome: &ExperimentResult, filter: &Filter, metric: &str) -> 
     growths
 }
 
-fn label(outcome: &ExperimentResult, selection: &Selection<'_>) -> String {
-    let swept = swept_dimensions(outcome);
+fn label(result: &ExperimentResult, selection: &Selection<'_>) -> String {
+    let swept = swept_dimensions(result);
     let parts = CASE_DIMENSIONS.into_iter().zip(&selection.values).filter(|(dimension, _)| swept.contains(dimension));
     parts.map(|(dimension, value)| format!("{} {value}", dimension.name())).collect::<Vec<_>>().join(", ")
 }
 
-/// Dimensions that have several values in the results.
-pub(super) fn swept_dimensions(outcome: &ExperimentResult) -> Vec<Dimension> {
-    let groups = || outcome.cases.iter().flat_map(|case| (0..case.clients.len()).map(move |at| (case, at)));
-    let values = |dimension| groups().map(|(case, at)| case.value(dimension, at)).collect::<BTreeSet<_>>();
-    CASE_DIMENSIONS.into_iter().filter(|dimension| 1 < values(*dimension).len()).collect()
+/// Returns the dimensions that have more than one value in the results.
+pub(super) fn swept_dimensions(result: &ExperimentResult) -> Vec<Dimension> {
+    let groups = || result.cases.iter().flat_map(|case| (0..case.clients.len()).map(move |group| (case, group)));
+    let values = |dimension| groups().map(|(case, group)| case.value(dimension, group)).collect::<BTreeSet<_>>();
+    CASE_DIMENSIONS.into_iter().filter(|dimension| values(*dimension).len() > 1).collect()
 }
 
-/// Formats a number with three digits, or with all digits before the point.
+/// Formats a number with three significant digits, or as an integer if it has more.
 pub(super) fn format_number(value: f64) -> String {
     let digits = match value.abs() {
-        less if less < 1.0 => 3,
-        less if less < 10.0 => 2,
-        less if less < 100.0 => 1,
+        ..1.0 => 3,
+        ..10.0 => 2,
+        ..100.0 => 1,
         _ => 0,
     };
     let text = format!("{value:.digits$}");

@@ -5,11 +5,11 @@
 //! compared with that of the middle third. For a steady leak, the difference is exactly what leaks in one third. For a
 //! sawtooth whose period is at most a third of the run, it is close to zero.
 
-/// How the samples in a third of the run are reduced to one level.
+/// The statistic that reduces the samples in a third of the run to one level.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Statistic {
-    /// The 95th percentile: the peaks of a sawtooth, which are what a node needs room for. Unlike the maximum, a short
-    /// spike after a restart does not raise it, and so cannot hide later growth.
+    /// The 95th percentile, which tracks the peaks of a sawtooth that a node needs capacity for. Unlike the maximum, it
+    /// is not raised by a short spike after a restart, which could hide later growth.
     Peak,
     /// The median, for noisy series such as latencies.
     Median,
@@ -17,10 +17,10 @@ pub(super) enum Statistic {
 
 /// Returns the growth in percent of `points`, which are pairs of seconds and values, in a run of `seconds`. Returns
 /// `None` if the middle or the last third has no points.
-pub(super) fn growth(points: &[(f64, f64)], seconds: f64, level: Statistic) -> Option<f64> {
+pub(super) fn growth(points: &[(f64, f64)], seconds: f64, statistic: Statistic) -> Option<f64> {
     let third = seconds / 3.0;
-    let before = level.between(points, third, 2.0 * third)?;
-    let after = level.between(points, 2.0 * third, seconds)?;
+    let before = statistic.between(points, third, 2.0 * third)?;
+    let after = statistic.between(points, 2.0 * third, seconds)?;
     Some(if after == before { 0.0 } else { 100.0 * (after - before) / before })
 }
 
@@ -41,7 +41,7 @@ impl Statistic {
 mod tests {
     use super::*;
 
-    /// The growth of a function of the minute, sampled every 3 s for 45 minutes.
+    /// Returns the growth of a function of the minute, sampled every 3 s for 45 minutes.
     fn growth_of(value: impl Fn(f64) -> f64) -> f64 {
         let points: Vec<(f64, f64)> =
             (0..900).map(|i| f64::from(3 * i)).map(|time| (time, value(time / 60.0))).collect();
@@ -53,7 +53,7 @@ mod tests {
         100.0 + 100.0 * (minute / period).fract()
     }
 
-    /// Sawtooths of 1 to 15 minutes, each at ten phases: pairs of period and phase.
+    /// Returns pairs of period and phase: periods of 1 to 15 minutes, each at ten phases.
     fn cycles() -> impl Iterator<Item = (f64, f64)> {
         (1..=15).map(f64::from).flat_map(|period| (0..10).map(move |i| (period, period * f64::from(i) / 10.0)))
     }
@@ -67,8 +67,8 @@ mod tests {
     #[test]
     fn steady_leak_is_measured_per_third() {
         // 1,000 at minute 30, and 1,060 at minute 45.
-        let found = growth_of(|minute| 880.0 + 4.0 * minute);
-        assert!((found - 6.0).abs() < 0.1, "{found}");
+        let percent = growth_of(|minute| 880.0 + 4.0 * minute);
+        assert!((percent - 6.0).abs() < 0.1, "{percent}");
         assert!(growth_of(|minute| minute) > 50.0);
     }
 
@@ -80,16 +80,16 @@ mod tests {
     #[test]
     fn a_sawtooth_levels_off_at_any_phase() {
         for (period, phase) in cycles() {
-            let found = growth_of(|minute| sawtooth(minute + phase, period));
-            assert!(found.abs() < 2.5, "period {period}, phase {phase}: {found}");
+            let percent = growth_of(|minute| sawtooth(minute + phase, period));
+            assert!(percent.abs() < 2.5, "period {period}, phase {phase}: {percent}");
         }
     }
 
     #[test]
     fn a_sawtooth_does_not_hide_a_leak() {
         for (period, phase) in cycles() {
-            let found = growth_of(|minute| sawtooth(minute + phase, period) + 2.0 * minute);
-            assert!(found > 5.0, "period {period}, phase {phase}: {found}");
+            let percent = growth_of(|minute| sawtooth(minute + phase, period) + 2.0 * minute);
+            assert!(percent > 5.0, "period {period}, phase {phase}: {percent}");
         }
     }
 

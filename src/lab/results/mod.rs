@@ -1,4 +1,4 @@
-//! Writes the results of a job: a report, plots, tables, the job itself, and a description of the machine.
+//! Writes the results of an experiment: a report, plots, CSV tables, the experiment itself and a machine description.
 
 mod aggregate;
 mod growth;
@@ -20,59 +20,59 @@ use crate::experiment::{Dimension, Filter, Plot, PlotKind};
 use crate::plot::DrawError;
 use crate::runner::ExperimentResult;
 
-/// The report, in the folder of the results.
+/// The file name of the report in the results directory.
 pub const REPORT: &str = "report.html";
 
-/// The table of all cases, in the folder of the results.
+/// The file name of the table of all cases.
 pub(crate) const SUMMARY: &str = "summary.csv";
 
 #[derive(Debug, thiserror::Error)]
 pub enum ResultsError {
-    #[error("the results cannot be written: {0}")]
+    #[error("cannot write the results: {0}")]
     File(#[from] io::Error),
     #[error(transparent)]
     Draw(#[from] DrawError),
 }
 
 struct RenderedFigure {
-    /// Name of the files, without an ending.
+    /// The file name, without an extension.
     name: String,
     svg: String,
 }
 
-/// Writes all results into a directory. `text` is the text of the job.
+/// Writes all results into a directory. `text` is the TOML text of the experiment.
 pub fn write(
-    outcome: &ExperimentResult,
-    claims: &[AssertionResult],
+    result: &ExperimentResult,
+    assertions: &[AssertionResult],
     text: &str,
     commit: &str,
-    folder: &Path,
+    directory: &Path,
 ) -> Result<(), ResultsError> {
-    fs::write(folder.join("job.toml"), text)?;
-    let machine = report::machine(outcome, commit);
+    fs::write(directory.join("experiment.toml"), text)?;
+    let machine = report::machine(result, commit);
     let lines: String = machine.iter().map(|(name, value)| format!("{name}: {value}\n")).collect();
-    fs::write(folder.join("machine.txt"), lines)?;
-    tables::write_samples(outcome, &folder.join("samples.csv"))?;
-    let summary = Table::summary(outcome);
-    summary.write(&folder.join(SUMMARY))?;
-    let drawn = draw(outcome, folder)?;
-    let page = report::html(outcome, claims, &summary, &machine, &drawn, text).map_err(io::Error::other)?;
-    fs::write(folder.join(REPORT), page)?;
+    fs::write(directory.join("machine.txt"), lines)?;
+    tables::write_samples(result, &directory.join("samples.csv"))?;
+    let summary = Table::summary(result);
+    summary.write(&directory.join(SUMMARY))?;
+    let figures = draw(result, directory)?;
+    let page = report::html(result, assertions, &summary, &machine, &figures, text).map_err(io::Error::other)?;
+    fs::write(directory.join(REPORT), page)?;
     Ok(())
 }
 
-/// Draws the plots of the job, or default plots.
-fn draw(outcome: &ExperimentResult, folder: &Path) -> Result<Vec<RenderedFigure>, ResultsError> {
-    let given: Vec<Plot> = outcome.experiment.plots.iter().map(|plot| plot.get_ref().clone()).collect();
-    let plots = if given.is_empty() { default_plots() } else { given };
-    let mut drawn = vec![];
-    for picture in plots.iter().filter_map(|plot| charts::figure(outcome, plot)) {
-        let (name, svg) = (file_name(&picture.title), picture.svg()?);
-        fs::write(folder.join(format!("{name}.svg")), &svg)?;
-        fs::write(folder.join(format!("{name}.png")), picture.png()?)?;
-        drawn.push(RenderedFigure { name, svg });
+/// Draws the plots of the experiment, or the default plots if it has none.
+fn draw(result: &ExperimentResult, directory: &Path) -> Result<Vec<RenderedFigure>, ResultsError> {
+    let configured: Vec<Plot> = result.experiment.plots.iter().map(|plot| plot.get_ref().clone()).collect();
+    let plots = if configured.is_empty() { default_plots() } else { configured };
+    let mut figures = vec![];
+    for figure in plots.iter().filter_map(|plot| charts::figure(result, plot)) {
+        let (name, svg) = (file_name(&figure.title), figure.svg()?);
+        fs::write(directory.join(format!("{name}.svg")), &svg)?;
+        fs::write(directory.join(format!("{name}.png")), figure.png()?)?;
+        figures.push(RenderedFigure { name, svg });
     }
-    Ok(drawn)
+    Ok(figures)
 }
 
 fn default_plots() -> Vec<Plot> {

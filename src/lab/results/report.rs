@@ -1,4 +1,4 @@
-//! The report: an HTML file without external resources.
+//! Renders the report, a self-contained HTML file.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -14,18 +14,18 @@ use crate::runner::ExperimentResult;
 
 const STYLE: &str = include_str!("report.css");
 
-/// Number of violations that are shown. `sloop check` finds all of them.
+/// Maximum number of violations in the report. `sloop check` finds all of them.
 const MAX_VIOLATIONS: usize = 10;
 
 pub(super) fn html(
-    outcome: &ExperimentResult,
-    claims: &[AssertionResult],
+    result: &ExperimentResult,
+    assertions: &[AssertionResult],
     summary: &Table,
     machine: &[(&'static str, String)],
-    drawn: &[RenderedFigure],
+    figures: &[RenderedFigure],
     text: &str,
 ) -> Result<String, std::fmt::Error> {
-    let title = escape_html(&outcome.experiment.title);
+    let title = escape_html(&result.experiment.title);
     let mut page = format!(
         "<!doctype html>\n<html lang=\"en\">\n<meta charset=\"utf-8\">\n\
          <meta name=\"viewport\" content=\"width=device-width\">\n<title>{title}</title>\n\
@@ -33,54 +33,60 @@ pub(super) fn html(
          <main>\n<h1>{title}</h1>\n<p>{}</p>\n",
         fonts(),
         dark_mode_css(),
-        escape_html(&outcome.experiment.about)
+        escape_html(&result.experiment.about)
     );
-    writeln!(page, "<h2>{}</h2>\n<ul class=\"claims\">", headline(claims))?;
-    for AssertionResult { description: that, passed: holds, detail: found } in claims {
-        let (class, mark) = if *holds { ("holds", "\u{2713}") } else { ("fails", "\u{2717}") };
-        writeln!(page, "<li class=\"{class}\"><b>{mark} {}</b><br>{}</li>", escape_html(that), escape_html(found))?;
+    writeln!(page, "<h2>{}</h2>\n<ul class=\"assertions\">", headline(assertions))?;
+    for AssertionResult { description, passed, detail } in assertions {
+        let (class, icon) = if *passed { ("passed", "\u{2713}") } else { ("failed", "\u{2717}") };
+        writeln!(
+            page,
+            "<li class=\"{class}\"><b>{icon} {}</b><br>{}</li>",
+            escape_html(description),
+            escape_html(detail)
+        )?;
     }
     writeln!(page, "</ul>")?;
-    let violations: Vec<&String> = outcome.runs.iter().flat_map(|run| &run.violations).collect();
+    let violations: Vec<&String> = result.runs.iter().flat_map(|run| &run.violations).collect();
     if !violations.is_empty() {
-        writeln!(page, "<h2>{} broken promises</h2>\n<pre>", violations.len())?;
-        violations
-            .iter()
-            .take(MAX_VIOLATIONS)
-            .try_for_each(|violation| writeln!(page, "{}", escape_html(violation)))?;
+        writeln!(page, "<h2>{} consistency violations</h2>\n<pre>", violations.len())?;
+        for violation in violations.iter().take(MAX_VIOLATIONS) {
+            writeln!(page, "{}", escape_html(violation))?;
+        }
         let proof = "<p><code>sloop check history-1.jsonl</code> lists the operations that prove them.</p>";
         writeln!(page, "</pre>\n{proof}")?;
     }
-    for RenderedFigure { name, svg } in drawn {
+    for RenderedFigure { name, svg } in figures {
         writeln!(page, "<figure id=\"{name}\">\n{svg}\n</figure>")?;
     }
     writeln!(page, "<h2>All cases</h2>\n<div class=\"wide\"><table>\n<tr>")?;
-    summary.header.iter().try_for_each(|name| write!(page, "<th>{}</th>", escape_html(name)))?;
+    for name in &summary.header {
+        write!(page, "<th>{}</th>", escape_html(name))?;
+    }
     for row in &summary.rows {
         writeln!(page, "</tr>\n<tr>")?;
-        for (at, value) in row.iter().enumerate() {
-            let class = if at < summary.key_columns { "" } else { " class=\"number\"" };
+        for (i, value) in row.iter().enumerate() {
+            let class = if i < summary.key_columns { "" } else { " class=\"number\"" };
             write!(page, "<td{class}>{}</td>", escape_html(value))?;
         }
     }
-    writeln!(page, "</tr>\n</table></div>\n<p>Latencies are in milliseconds, and shares in percent.</p>")?;
+    writeln!(page, "</tr>\n</table></div>\n<p>Latencies are in milliseconds, and fractions in percent.</p>")?;
     writeln!(page, "<h2>Machine</h2>\n<table>")?;
     for (name, value) in machine {
         writeln!(page, "<tr><td>{name}</td><td>{}</td></tr>", escape_html(value))?;
     }
-    writeln!(page, "</table>\n<h2>The job</h2>\n<pre>{}</pre>\n</main>\n</html>", escape_html(text))?;
+    writeln!(page, "</table>\n<h2>Experiment</h2>\n<pre>{}</pre>\n</main>\n</html>", escape_html(text))?;
     Ok(page)
 }
 
-fn headline(claims: &[AssertionResult]) -> String {
-    match claims.iter().filter(|claim| !claim.passed).count() {
-        0 => "Everything that must hold does".to_owned(),
-        1 => "One claim does not hold".to_owned(),
-        failed => format!("{failed} claims do not hold"),
+fn headline(assertions: &[AssertionResult]) -> String {
+    match assertions.iter().filter(|assertion| !assertion.passed).count() {
+        0 => "All assertions passed".to_owned(),
+        1 => "One assertion failed".to_owned(),
+        failed => format!("{failed} assertions failed"),
     }
 }
 
-/// CSS rules that replace the light colours of the plots in dark mode.
+/// Returns CSS rules that replace the light colours of the plots in dark mode.
 fn dark_mode_css() -> String {
     let mut rules = "@media (prefers-color-scheme: dark) {\n".to_owned();
     for (_, light, dark) in Colour::ALL {
@@ -105,7 +111,7 @@ fn escape_html(text: &str) -> String {
 }
 
 /// Describes the machine and the build.
-pub(super) fn machine(outcome: &ExperimentResult, commit: &str) -> Vec<(&'static str, String)> {
+pub(super) fn machine(result: &ExperimentResult, commit: &str) -> Vec<(&'static str, String)> {
     let line = |path: &str, name: &str| {
         let text = fs::read_to_string(path).unwrap_or_default();
         let found = text.lines().find_map(|line| line.strip_prefix(name));
@@ -123,14 +129,14 @@ pub(super) fn machine(outcome: &ExperimentResult, commit: &str) -> Vec<(&'static
         ("memory", line("/proc/meminfo", "MemTotal")),
         ("kernel", kernel.trim().to_owned()),
         ("load at the end", load.split(' ').take(3).collect::<Vec<_>>().join(" ")),
-        ("seed", outcome.experiment.run.seed.to_string()),
-        ("time", format!("{} s", outcome.elapsed.as_secs())),
+        ("seed", result.experiment.run.seed.to_string()),
+        ("time", format!("{} s", result.elapsed.as_secs())),
     ]
 }
 
-/// The current time in UTC.
+/// Returns the current UTC time in RFC 3339 format.
 pub fn date() -> String {
-    #[expect(clippy::disallowed_methods, reason = "people want to know when it was")]
+    #[expect(clippy::disallowed_methods, reason = "the report shows the date of the run")]
     let now = SystemTime::now();
     humantime::format_rfc3339_seconds(now).to_string()
 }

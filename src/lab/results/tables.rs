@@ -1,6 +1,5 @@
-//! CSV tables of the samples, the cases and the metrics, and the comparison of two results.
+//! Writes the CSV tables of samples and cases, and compares two results.
 
-use std::fmt::Write as _;
 use std::fs::{self, File};
 use std::io::{self, BufWriter, Write};
 use std::path::Path;
@@ -11,7 +10,7 @@ use super::assertions::{format_number, swept_dimensions};
 use crate::experiment::{Dimension, Filter, Measure};
 use crate::runner::ExperimentResult;
 
-/// The measures of a summary.
+/// The measures in a summary.
 const MEASURES: [Measure; 12] = [
     Measure::Operations,
     Measure::Throughput,
@@ -27,31 +26,32 @@ const MEASURES: [Measure; 12] = [
     Measure::InTime,
 ];
 
-/// The measures of a comparison.
+/// The measures in a comparison.
 const COMPARED: [&str; 6] = ["throughput", "capacity", "p50", "p99", "failed", "stale"];
 
-/// A table: a header and rows of the same length.
+/// A header and rows of the same length.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Table {
     pub(super) header: Vec<String>,
-    /// Number of columns with dimensions. They come before the measures.
+    /// Number of dimension columns, which precede the measure columns.
     pub(super) key_columns: usize,
     pub(super) rows: Vec<Vec<String>>,
 }
 
 impl Table {
-    /// A row for each case, group of clients and kind of operation. Empty columns are left out.
-    pub(super) fn summary(outcome: &ExperimentResult) -> Table {
-        let by = [swept_dimensions(outcome), vec![Dimension::Operation]].concat();
-        let selections = outcome.select(&Filter::default(), &by);
-        let value = |one: &Selection<'_>, measure| one.estimate(measure).map(|found| found.value);
-        let values: Vec<_> = selections.iter().map(|one| MEASURES.map(|measure| value(one, measure))).collect();
-        let shown: Vec<usize> = (0..MEASURES.len()).filter(|at| values.iter().any(|row| row[*at].is_some())).collect();
+    /// Builds a table with a row for each case, client group and kind of operation. Empty columns are omitted.
+    pub(super) fn summary(result: &ExperimentResult) -> Table {
+        let by = [swept_dimensions(result), vec![Dimension::Operation]].concat();
+        let selections = result.select(&Filter::default(), &by);
+        let value = |selection: &Selection<'_>, measure| selection.estimate(measure).map(|estimate| estimate.value);
+        let values: Vec<_> =
+            selections.iter().map(|selection| MEASURES.map(|measure| value(selection, measure))).collect();
+        let shown: Vec<usize> = (0..MEASURES.len()).filter(|i| values.iter().any(|row| row[*i].is_some())).collect();
         let row = |(selection, values): (&Selection<'_>, &[Option<f64>; MEASURES.len()])| {
-            let measures = shown.iter().map(|at| values[*at].map_or_else(String::new, format_number));
+            let measures = shown.iter().map(|i| values[*i].map_or_else(String::new, format_number));
             selection.values.iter().cloned().chain(measures).collect()
         };
-        let names = by.iter().map(|by| by.name()).chain(shown.iter().map(|at| MEASURES[*at].name()));
+        let names = by.iter().map(|by| by.name()).chain(shown.iter().map(|i| MEASURES[*i].name()));
         Table {
             header: names.map(str::to_owned).collect(),
             key_columns: by.len(),
@@ -59,87 +59,83 @@ impl Table {
         }
     }
 
-    /// Reads a table that [`Table::write`] has written.
-    fn read(path: &Path) -> io::Result<Table> {
-        let text = fs::read_to_string(path)?;
+    /// Reads the summary that [`Table::write`] has written to a results directory.
+    fn read_summary(directory: &Path) -> io::Result<Table> {
+        let text = fs::read_to_string(directory.join(SUMMARY)).map_err(|error| {
+            io::Error::new(error.kind(), format!("{} has no results: {error}", directory.display()))
+        })?;
         let mut rows = text.lines().map(|line| line.split(',').map(str::to_owned).collect::<Vec<String>>());
         let header = rows.next().unwrap_or_default();
         let is_measure = |name: &String| MEASURES.iter().any(|measure| measure.name() == name);
-        let keys = header.iter().position(is_measure).unwrap_or(header.len());
-        Ok(Table { rows: rows.filter(|row| row.len() == header.len()).collect(), header, key_columns: keys })
+        let key_columns = header.iter().position(is_measure).unwrap_or(header.len());
+        Ok(Table { rows: rows.filter(|row| row.len() == header.len()).collect(), header, key_columns })
     }
 
-    /// Writes the table as CSV. Values have no commas.
+    /// Writes the table as CSV. No quoting is needed, because values contain no commas.
     pub(super) fn write(&self, path: &Path) -> io::Result<()> {
         let lines: String = self.rows.iter().map(|row| row.join(",") + "\n").collect();
         fs::write(path, self.header.join(",") + "\n" + &lines)
     }
 
-    /// The value of a row in the column of this name.
+    /// Returns the value of a row in the named column.
     fn value<'a>(&self, row: &'a [String], column: &str) -> Option<&'a String> {
-        self.header.iter().position(|name| name == column).map(|at| &row[at])
+        self.header.iter().position(|name| name == column).map(|i| &row[i])
+    }
+
+    fn number(&self, row: &[String], column: &str) -> Option<f64> {
+        self.value(row, column)?.parse().ok()
+    }
+
+    /// Returns the values of a row in these dimensions.
+    fn case(&self, row: &[String], dimensions: &[String]) -> Vec<String> {
+        dimensions.iter().map(|name| self.value(row, name).cloned().unwrap_or_default()).collect()
     }
 }
 
-pub(super) fn write_samples(outcome: &ExperimentResult, path: &Path) -> io::Result<()> {
+pub(super) fn write_samples(result: &ExperimentResult, path: &Path) -> io::Result<()> {
     let mut file = BufWriter::new(File::create(path)?);
-    let swept = swept_dimensions(outcome);
+    let swept = swept_dimensions(result);
     let names: String = swept.iter().map(|dimension| format!("{},", dimension.name())).collect();
-    writeln!(file, "{names}repeat,seconds,operation,latency_ms,result,stale,delay_ms,stands_for")?;
-    for run in &outcome.runs {
-        for (at, group) in run.groups.iter().enumerate() {
-            let case = &outcome.cases[run.case];
+    writeln!(file, "{names}repeat,seconds,operation,latency_ms,result,stale,delay_ms,weight")?;
+    for run in &result.runs {
+        for (i, group) in run.groups.iter().enumerate() {
+            let case = &result.cases[run.case];
             let values: String =
-                swept.iter().map(|one| format!("{},", case.value(*one, at).unwrap_or_default())).collect();
+                swept.iter().map(|dimension| format!("{},", case.value(*dimension, i).unwrap_or_default())).collect();
             for sample in &group.samples {
-                let (seconds, latency) = (sample.start_us as f64 / 1e6, f64::from(sample.latency_us) / 1e3);
-                let delay = sample.delay_ms.map(|delay| delay.to_string()).unwrap_or_default();
-                let (operation, ending, weight) = (sample.operation, sample.result.name(), sample.weight);
-                let (repeat, stale) = (run.repeat + 1, u8::from(sample.is_stale));
-                write!(file, "{values}{repeat},{seconds:.6},{operation},{latency:.3},{ending},")?;
-                writeln!(file, "{stale},{delay},{weight}")?;
+                let seconds = sample.start_us as f64 / 1e6;
+                let latency_ms = f64::from(sample.latency_us) / 1e3;
+                let delay_ms = sample.delay_ms.map(|delay| delay.to_string()).unwrap_or_default();
+                write!(file, "{values}{},{seconds:.6},{},{latency_ms:.3},", run.repeat + 1, sample.operation)?;
+                writeln!(file, "{},{},{delay_ms},{}", sample.result.name(), u8::from(sample.is_stale), sample.weight)?;
             }
         }
     }
     file.flush()
 }
 
-/// Compares two results: the measures of all cases that both have, and their ratios.
+/// Compares the cases that two results have in common. Each row has a case, a measure, both values and their ratio.
 ///
 /// # Errors
-/// One of the folders has no results.
-pub fn compare(one: &Path, other: &Path) -> io::Result<String> {
-    let named = |folder: &Path| {
-        let table = Table::read(&folder.join(SUMMARY));
-        table.map_err(|error| io::Error::new(error.kind(), format!("{} has no results: {error}", folder.display())))
-    };
-    let (one, other) = (named(one)?, named(other)?);
-    let key_of = |table: &Table, row: &[String]| -> Vec<String> {
-        one.header[..one.key_columns].iter().map(|name| table.value(row, name).cloned().unwrap_or_default()).collect()
-    };
-    let mut lines: Vec<[String; 5]> = vec![["CASE", "MEASURE", "FIRST", "SECOND", "RATIO"].map(str::to_owned)];
-    for row in &one.rows {
-        let key = key_of(&one, row);
-        let Some(matching) = other.rows.iter().find(|row| key_of(&other, row) == key) else { continue };
+/// Fails if one of the directories has no results.
+pub fn compare(first: &Path, second: &Path) -> io::Result<Vec<[String; 5]>> {
+    let first = Table::read_summary(first)?;
+    let second = Table::read_summary(second)?;
+    let dimensions = &first.header[..first.key_columns];
+    let mut rows = vec![];
+    for row in &first.rows {
+        let case = first.case(row, dimensions);
+        let Some(matching) = second.rows.iter().find(|row| second.case(row, dimensions) == case) else { continue };
         for measure in COMPARED {
-            let value = |table: &Table, row: &[String]| table.value(row, measure)?.parse::<f64>().ok();
-            let (Some(first), Some(second)) = (value(&one, row), value(&other, matching)) else { continue };
-            if first == 0.0 && second == 0.0 {
+            let (Some(before), Some(after)) = (first.number(row, measure), second.number(matching, measure)) else {
+                continue;
+            };
+            if before == 0.0 && after == 0.0 {
                 continue;
             }
-            let ratio = if first == 0.0 { "-".to_owned() } else { format!("{:.2}", second / first) };
-            lines.push([key.join(" "), measure.to_owned(), first.to_string(), second.to_string(), ratio]);
+            let ratio = if before == 0.0 { "-".to_owned() } else { format!("{:.2}", after / before) };
+            rows.push([case.join(" "), measure.to_owned(), before.to_string(), after.to_string(), ratio]);
         }
     }
-    if lines.len() == 1 {
-        return Ok("The two results have no case in common.\n".to_owned());
-    }
-    let width = |column: usize| lines.iter().map(|line| line[column].chars().count()).max().unwrap_or(0);
-    let [a, b, c, d, e]: [usize; 5] = std::array::from_fn(width);
-    let mut text = String::new();
-    for [case, measure, first, second, ratio] in &lines {
-        // Writing to a string does not fail.
-        let _ = writeln!(text, "{case:a$}  {measure:b$}  {first:>c$}  {second:>d$}  {ratio:>e$}");
-    }
-    Ok(text)
+    Ok(rows)
 }

@@ -1,4 +1,4 @@
-//! Tests of tables, claims and plots with artificial results.
+//! Tests of tables, assertions and plots, with synthetic results.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use crate::runner::{FaultSpan, GroupResult, MetricSample, RunResult};
 
 const EXPERIMENT: &str = r#"
 title = "A test"
-about = "Invented."
+about = "Synthetic results."
 [run]
 duration = "20s"
 repeats = 3
@@ -23,21 +23,21 @@ at = "5s"
 kill = "n2"
 "#;
 
-/// Latencies grow with the number of clients. Writes are slower than reads, some operations fail, and workload b is
-/// twice as fast as a.
-fn synthetic_result(more: &str) -> ExperimentResult {
-    let job = Experiment::parse("test", &format!("{EXPERIMENT}{more}")).unwrap().experiment;
-    let cases = job.cases();
-    let mut random = Rng::new(7);
+/// Builds results in which latency grows with the number of clients, writes are slower than reads, some operations
+/// fail, and workload b is twice as fast as workload a.
+fn synthetic_result(extra_toml: &str) -> ExperimentResult {
+    let experiment = Experiment::parse("test", &format!("{EXPERIMENT}{extra_toml}")).unwrap().experiment;
+    let cases = experiment.cases();
+    let mut rng = Rng::new(7);
     let mut runs = vec![];
     for (case, repeat) in (0..cases.len()).flat_map(|case| (0..3).map(move |repeat| (case, repeat))) {
         let speed = if case < 3 { 1.0 } else { 0.5 };
         let slower = speed * f64::from(cases[case].clients[0].connections).sqrt() * (1.0 + 0.1 * f64::from(repeat));
         let samples = (0..2_000).map(|number| {
-            let is_read = random.below(2) == 0;
-            let spread = (-random.next_f64().max(1e-9).ln()).powf(1.5);
+            let is_read = rng.below(2) == 0;
+            let spread = (-rng.next_f64().max(1e-9).ln()).powf(1.5);
             let latency = slower * (if is_read { 400.0 } else { 1_500.0 }) * (0.5 + spread);
-            let ending = match (random.below(200), is_read) {
+            let op_result = match (rng.below(200), is_read) {
                 (0, _) => OpResult::Failed,
                 (_, true) => OpResult::Found,
                 (_, false) => OpResult::Written,
@@ -46,19 +46,19 @@ fn synthetic_result(more: &str) -> ExperimentResult {
                 start_us: number * 10_000,
                 latency_us: latency as u32,
                 operation: if is_read { "get" } else { "put" },
-                result: ending,
-                is_stale: is_read && random.below(10) == 0,
+                result: op_result,
+                is_stale: is_read && rng.below(10) == 0,
                 delay_ms: None,
                 weight: 1,
             }
         });
         let group = GroupResult { samples: samples.collect(), seconds: 20.0, capacity: Some(9_000.0 / speed) };
-        let fault = |from, until, what: &str| FaultSpan { from, until, label: what.to_owned() };
-        let metrics = (0..80).map(|at| MetricSample {
-            at: f64::from(at) / 4.0,
-            node: format!("n{}", 1 + at % 2),
+        let fault = |from, until, label: &str| FaultSpan { from, until, label: label.to_owned() };
+        let metrics = (0..80).map(|i| MetricSample {
+            i: f64::from(i) / 4.0,
+            node: format!("n{}", 1 + i % 2),
             metric: "sloop_keys".to_owned(),
-            value: f64::from(at * 10),
+            value: f64::from(i * 10),
         });
         runs.push(RunResult {
             case,
@@ -69,11 +69,11 @@ fn synthetic_result(more: &str) -> ExperimentResult {
             ..RunResult::default()
         });
     }
-    ExperimentResult { experiment: job, cases, runs, elapsed: Duration::from_secs(60) }
+    ExperimentResult { experiment, cases, runs, elapsed: Duration::from_secs(60) }
 }
 
-fn check(must: &str) -> AssertionResult {
-    check_assertions(&synthetic_result(&format!("[[must]]\nthat = \"it\"\n{must}\n"))).pop().unwrap()
+fn check(assertion: &str) -> AssertionResult {
+    check_assertions(&synthetic_result(&format!("[[assert]]\ndescription = \"it\"\n{assertion}\n"))).pop().unwrap()
 }
 
 #[test]
@@ -94,64 +94,64 @@ fn assertion_must_hold_for_every_case() {
 
 #[test]
 fn growth_is_checked_per_node() {
-    let must = "[[must]]\nthat = \"it\"\nmetric = \"sloop_keys\"\ngrowth = true\nat_most = 5\n";
-    let check = |must: &str| {
-        let mut outcome = synthetic_result(must);
-        for sample in outcome.runs.iter_mut().flat_map(|run| &mut run.metrics) {
+    let assertion = "[[assert]]\ndescription = \"it\"\nmetric = \"sloop_keys\"\ngrowth = true\nat_most = 5\n";
+    let check = |assertion: &str| {
+        let mut result = synthetic_result(assertion);
+        for sample in result.runs.iter_mut().flat_map(|run| &mut run.metrics) {
             if sample.node == "n2" {
                 sample.value = if sample.at < 13.0 { 10_000.0 } else { 0.0 };
             }
         }
-        check_assertions(&outcome).pop().unwrap()
+        check_assertions(&result).pop().unwrap()
     };
-    let leak = check(must);
+    let leak = check(assertion);
     assert!(!leak.passed && leak.detail.starts_with("growth of sloop_keys, %: 50 "), "{leak:?}");
     assert!(leak.detail.contains("connections 4, n1)"), "{leak:?}");
-    assert!(check(&format!("{must}where = {{ node = \"n2\" }}\n")).passed);
+    assert!(check(&format!("{assertion}where = {{ node = \"n2\" }}\n")).passed);
 
-    let misspelled = check(&must.replace("sloop_keys", "sloop_kyes"));
+    let misspelled = check(&assertion.replace("sloop_keys", "sloop_kyes"));
     assert!(!misspelled.passed && misspelled.detail == "nothing was measured");
 }
 
 #[test]
 fn aborted_run_fails_the_experiment() {
-    let mut outcome = synthetic_result("");
-    outcome.runs[0].abort_reason = Some("n1 exited".to_owned());
-    assert_eq!(check_assertions(&outcome)[0].detail, "n1 exited");
-    assert!(!check_assertions(&outcome)[0].passed);
+    let mut result = synthetic_result("");
+    result.runs[0].abort_reason = Some("n1 exited".to_owned());
+    assert_eq!(check_assertions(&result)[0].detail, "n1 exited");
+    assert!(!check_assertions(&result)[0].passed);
 }
 
-/// Results in which the measure of a claim is as high, or as low, as possible.
-fn extreme(job: &Experiment, must: &Assertion, is_high: bool) -> ExperimentResult {
+/// Builds results in which the measure of an assertion is as high, or as low, as possible.
+fn extreme(experiment: &Experiment, assertion: &Assertion, is_high: bool) -> ExperimentResult {
     // The time in seconds, and the value, of each of 40 steps.
     let step = |number: u32| {
-        let value = if is_high && must.growth { 1 + number * number } else { 1 };
-        (job.run.duration.0.as_secs_f64() * f64::from(number) / 40.0, value)
+        let value = if is_high && assertion.growth { 1 + number * number } else { 1 };
+        (experiment.run.duration.0.as_secs_f64() * f64::from(number) / 40.0, value)
     };
     let run = |(case, all): (usize, &Case)| {
-        let group = |at: usize| {
-            // One of two operations elsewhere, for claims that compare.
-            let share = if all.matches(&must.filter, at) { 2 * u32::from(is_high) } else { 1 };
+        let group = |group_index: usize| {
+            // Cases outside the filter get one operation in two, as the baseline of relative assertions.
+            let share = if all.matches(&assertion.filter, group_index) { 2 * u32::from(is_high) } else { 1 };
             let samples = (0..40).map(|number| {
-                let is_it = number / 2 % 2 < share;
-                let is_success = match must.measure {
-                    Some(Measure::Failed) => !is_it,
-                    Some(Measure::InTime | Measure::Throughput) => is_it,
+                let is_selected = number / 2 % 2 < share;
+                let is_success = match assertion.measure {
+                    Some(Measure::Failed) => !is_selected,
+                    Some(Measure::InTime | Measure::Throughput) => is_selected,
                     _ => true,
                 };
-                let ending = match (is_success, must.measure) {
+                let op_result = match (is_success, assertion.measure) {
                     (false, _) => OpResult::Failed,
-                    (true, Some(Measure::Absent)) if is_it => OpResult::Absent,
+                    (true, Some(Measure::Absent)) if is_selected => OpResult::Absent,
                     _ => OpResult::Found,
                 };
                 let operation = if number % 2 == 0 { "get" } else { "put" };
-                let (at, latency_us) = step(number);
+                let (seconds, latency_us) = step(number);
                 Sample {
-                    start_us: (at * 1e6) as i64,
+                    start_us: (seconds * 1e6) as i64,
                     latency_us,
                     operation,
-                    result: ending,
-                    is_stale: is_it,
+                    result: op_result,
+                    is_stale: is_selected,
                     delay_ms: None,
                     weight: 1,
                 }
@@ -159,9 +159,14 @@ fn extreme(job: &Experiment, must: &Assertion, is_high: bool) -> ExperimentResul
             GroupResult { samples: samples.collect(), seconds: 1.0, capacity: None }
         };
         let mut metrics = vec![];
-        if let Some(metric) = &must.metric {
-            for (at, value) in (0..40).map(step) {
-                metrics.push(MetricSample { at, node: "n1".to_owned(), metric: metric.clone(), value: value.into() });
+        if let Some(metric) = &assertion.metric {
+            for (seconds, value) in (0..40).map(step) {
+                metrics.push(MetricSample {
+                    seconds,
+                    node: "n1".to_owned(),
+                    metric: metric.clone(),
+                    value: value.into(),
+                });
             }
         }
         RunResult {
@@ -173,21 +178,21 @@ fn extreme(job: &Experiment, must: &Assertion, is_high: bool) -> ExperimentResul
             ..RunResult::default()
         }
     };
-    let cases = job.cases();
+    let cases = experiment.cases();
     let runs = cases.iter().enumerate().map(run).collect();
-    ExperimentResult { experiment: job.clone(), cases, runs, elapsed: Duration::ZERO }
+    ExperimentResult { experiment: experiment.clone(), cases, runs, elapsed: Duration::ZERO }
 }
 
 #[test]
 fn builtin_assertions_can_pass_and_fail() {
-    let jobs = BUILTIN.map(|shipped| shipped.parse().unwrap().experiment);
-    for job in jobs.into_iter().flat_map(|job| [job.clone(), job.quick()]) {
-        for (at, must) in (1..).zip(&job.assertions) {
-            let must = must.get_ref();
+    let experiments = BUILTIN.map(|builtin| builtin.parse().unwrap().experiment);
+    for experiment in experiments.into_iter().flat_map(|experiment| [experiment.clone(), experiment.quick()]) {
+        for (i, assertion) in (1..).zip(&experiment.assertions) {
+            let assertion = assertion.get_ref();
             let [low, high] =
-                [false, true].map(|is_high| check_assertions(&extreme(&job, must, is_high)).swap_remove(at));
-            let expected = must.at_most.is_some();
-            assert_eq!((low.passed, high.passed), (expected, !expected), "{}: {low:?} {high:?}", job.title);
+                [false, true].map(|is_high| check_assertions(&extreme(&experiment, assertion, is_high)).swap_remove(i));
+            let expected = assertion.at_most.is_some();
+            assert_eq!((low.passed, high.passed), (expected, !expected), "{}: {low:?} {high:?}", experiment.title);
         }
     }
 }
@@ -247,31 +252,32 @@ by = "connections"
 
 #[test]
 fn every_plot_kind_renders() {
-    let outcome = synthetic_result(PLOTS);
-    for plot in &outcome.experiment.plots {
-        let picture = charts::figure(&outcome, plot.get_ref()).expect("there is something to show");
-        let marks: usize = picture.panels.iter().map(|panel| panel.shapes.len()).sum();
-        assert!(0 < marks && !picture.subtitle.is_empty(), "{}", picture.title);
-        assert!(picture.svg().unwrap().contains(&picture.title));
+    let result = synthetic_result(PLOTS);
+    for plot in &result.experiment.plots {
+        let figure = charts::figure(&result, plot.get_ref()).expect("there is something to show");
+        let shapes: usize = figure.panels.iter().map(|panel| panel.shapes.len()).sum();
+        assert!(shapes > 0 && !figure.subtitle.is_empty(), "{}", figure.title);
+        assert!(figure.svg().unwrap().contains(&figure.title));
     }
 }
 
 #[test]
 fn results_are_written_and_can_be_compared() {
-    let (outcome, folder) = (synthetic_result(""), tempfile::tempdir().unwrap());
-    let folder = folder.path();
-    write(&outcome, &check_assertions(&outcome), EXPERIMENT, "test", folder).unwrap();
+    let result = synthetic_result("");
+    let directory = tempfile::tempdir().unwrap();
+    let directory = directory.path();
+    write(&result, &check_assertions(&result), EXPERIMENT, "test", directory).unwrap();
 
-    let report = fs::read_to_string(folder.join(REPORT)).unwrap();
+    let report = fs::read_to_string(directory.join(REPORT)).unwrap();
     assert_eq!(report.matches("<svg ").count(), 2);
     assert!(
-        report.contains("Everything that must hold does") && !report.contains("src=\"http"),
-        "it needs nothing else"
+        report.contains("All assertions passed") && !report.contains("src=\"http"),
+        "the report must be self-contained"
     );
-    for name in ["latency-over-time.png", "latency-by-percentile.svg", "machine.txt", "job.toml"] {
-        assert!(folder.join(name).is_file(), "{name}");
+    for name in ["latency-over-time.png", "latency-by-percentile.svg", "machine.txt", "experiment.toml"] {
+        assert!(directory.join(name).is_file(), "{name}");
     }
-    let samples = fs::read_to_string(folder.join("samples.csv")).unwrap();
+    let samples = fs::read_to_string(directory.join("samples.csv")).unwrap();
     assert_eq!(samples.lines().count(), 1 + 18 * 2_000);
     assert!(
         samples.starts_with("workload,connections,repeat,seconds,operation,latency_ms,result"),
@@ -279,7 +285,7 @@ fn results_are_written_and_can_be_compared() {
         &samples[..80]
     );
 
-    let compared = compare(folder, folder).unwrap();
-    assert!(compared.lines().nth(1).unwrap().ends_with("1.00"), "{compared}");
-    assert!(compare(folder, &folder.join("none")).unwrap_err().to_string().contains("has no results"));
+    let rows = compare(directory, directory).unwrap();
+    assert_eq!(rows[0][4], "1.00", "{rows:?}");
+    assert!(compare(directory, &directory.join("none")).unwrap_err().to_string().contains("has no results"));
 }

@@ -1,4 +1,4 @@
-//! One run of a case: writes the keys, runs clients and faults, waits for the recovery, and checks the history.
+//! One run of a case: preloads the keys, runs clients and faults, waits for recovery, and checks the history.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -14,89 +14,83 @@ use super::cluster::ExperimentCluster;
 use super::{FaultSpan, GroupResult, MetricSample, RunOptions, RunResult};
 use crate::experiment::{Case, Experiment};
 
-/// Longest time for the last requests after the end of a run.
+/// How long to wait for outstanding requests after the end of a run.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Measured capacities in operations a second. The key has the workload, the connections, the size of a value, R and W.
+/// Measured capacities in operations per second, by workload, connections, value size, R and W.
 pub(super) type Capacities = BTreeMap<(String, u16, u64, u8, u8), f64>;
 
-/// A run that is being prepared, or in progress.
+/// A run that is being prepared or is in progress.
 pub(super) struct CaseRun<'a, 'b> {
     pub(super) experiment: &'a Experiment,
     pub(super) case: &'a Case,
     pub(super) cluster: &'a mut ExperimentCluster<'b>,
     pub(super) options: &'a RunOptions,
-    /// Index of the run in the job.
+    /// The index of the run within the experiment.
     pub(super) index: usize,
-    /// The end of the warm-up, from which all times of the results count.
+    /// The end of the warm-up. All times in the results are relative to it.
     pub(super) measure_start: Instant,
     pub(super) faults: RefCell<Vec<FaultSpan>>,
 }
 
 pub(super) async fn run(
-    job: &Experiment,
+    experiment: &Experiment,
     case: &Case,
-    nodes: &mut ExperimentCluster<'_>,
+    cluster: &mut ExperimentCluster<'_>,
     options: &RunOptions,
     capacities: &mut Capacities,
-    number: usize,
+    index: usize,
 ) -> Result<RunResult> {
-    let seed = job.run.seed + number as u64;
-    let mut record = HistoryRecorder::new(seed);
-    if job.clients.iter().any(|clients| !clients.get_ref().raw) {
-        record = HistoryRecorder::with_file(seed, &options.directory.join(format!("history-{}.jsonl", number + 1)))?;
+    let seed = experiment.run.seed + index as u64;
+    let mut recorder = HistoryRecorder::new(seed);
+    if experiment.clients.iter().any(|clients| !clients.get_ref().raw) {
+        recorder = HistoryRecorder::with_file(seed, &options.directory.join(format!("history-{}.jsonl", index + 1)))?;
     }
-    record.samples = Some(vec![]);
-    record.credentials = Credentials { token: options.token.clone(), trust: options.tls.clone() };
-    nodes.test_run.recorder.replace(record);
-    let mut run = CaseRun {
-        experiment: job,
-        case,
-        cluster: nodes,
-        options,
-        index: number,
-        measure_start: now(),
-        faults: RefCell::default(),
-    };
-    let mut outcome = RunResult::default();
-    let ended = run.execute(&mut outcome, capacities).await;
-    let trial = &run.cluster.test_run;
-    outcome.abort_reason = trial.failure_reason(ended).await?;
-    trial.stop_clients()?;
-    outcome.violations = trial.recorder.borrow().check().iter().map(ToString::to_string).collect();
-    Ok(outcome)
+    recorder.samples = Some(vec![]);
+    recorder.credentials = Credentials { token: options.token.clone(), trust: options.tls.clone() };
+    cluster.test_run.recorder.replace(recorder);
+    let mut run =
+        CaseRun { experiment, case, cluster, options, index, measure_start: now(), faults: RefCell::default() };
+    let mut result = RunResult::default();
+    let ended = run.execute(&mut result, capacities).await;
+    let test_run = &run.cluster.test_run;
+    result.abort_reason = test_run.failure_reason(ended).await?;
+    test_run.stop_clients()?;
+    result.violations = test_run.recorder.borrow().check().iter().map(ToString::to_string).collect();
+    Ok(result)
 }
 
 impl CaseRun<'_, '_> {
-    async fn execute(&mut self, outcome: &mut RunResult, capacities: &mut Capacities) -> Result<()> {
+    async fn execute(&mut self, result: &mut RunResult, capacities: &mut Capacities) -> Result<()> {
         let keys = self.preload().await?;
         let mut groups = self.prepare_raw_clients(capacities).await?;
-        let (warmup, duration) = (self.experiment.run.warmup.0, self.experiment.run.duration.0);
+        let warmup = self.experiment.run.warmup.0;
+        let duration = self.experiment.run.duration.0;
         self.measure_start = now() + warmup;
         self.cluster.test_run.start_timer(warmup + duration);
-        // If the run ends early, the metrics and faults up to then help to explain why.
-        let measured = self.measure(&keys, &mut groups, &mut outcome.metrics).await;
-        outcome.faults = self.faults.take();
-        outcome.faults.sort_by(|one, other| one.from.total_cmp(&other.from));
+        // If the run is aborted, the metrics and faults up to that point help to explain why.
+        let measured = self.measure(&keys, &mut groups, &mut result.metrics).await;
+        result.faults = self.faults.take();
+        result.faults.sort_by(|left, right| left.from.total_cmp(&right.from));
         measured?;
         self.add_samples(&mut groups);
-        outcome.groups = groups;
+        result.groups = groups;
         if !self.experiment.faults.is_empty() {
-            let begun = now();
+            let start = now();
             self.cluster.test_run.wait_until_ready().await?;
             self.cluster.test_run.wait_until_converged().await?;
-            outcome.recovery = Some(begun.elapsed());
+            result.recovery = Some(start.elapsed());
             self.cluster.test_run.read_all().await?;
         }
         Ok(())
     }
 
-    /// The prefix of all keys of this run.
+    /// Returns the prefix of all keys of this run.
     pub(super) fn prefix(&self) -> String {
         format!("lab-{}-", self.index + 1)
     }
 
-    /// Writes the keys of all workloads that use the client library.
+    /// Preloads the keys of all workloads that use the client library.
     async fn preload(&self) -> Result<Arc<KeySpace>> {
         let workloads =
             self.experiment.clients.iter().zip(&self.case.clients).filter(|(clients, _)| !clients.get_ref().raw);
@@ -105,16 +99,16 @@ impl CaseRun<'_, '_> {
             .fold((0, 0), |(count, bytes), workload| (count.max(workload.keys), bytes.max(workload.value_bytes)));
         let keys = Arc::new(KeySpace::new(self.prefix(), count));
         let addresses = self.cluster.addresses(&[])?;
-        // Nothing else uses the record before there are clients.
-        let mut record = self.cluster.test_run.recorder.replace(HistoryRecorder::new(0));
-        let filled = record.write_keys(&addresses, count, &Preload::Keys(Arc::clone(&keys), bytes)).await;
-        let (writes, failure) = (record.counts().writes, record.counts().first_error.clone());
-        record.take_samples();
-        self.cluster.test_run.recorder.replace(record);
+        // Nothing else uses the recorder until the clients start.
+        let mut recorder = self.cluster.test_run.recorder.replace(HistoryRecorder::new(0));
+        let filled = recorder.write_keys(&addresses, count, &Preload::Keys(Arc::clone(&keys), bytes)).await;
+        let (writes, failure) = (recorder.counts().writes, recorder.counts().first_error.clone());
+        recorder.take_samples();
+        self.cluster.test_run.recorder.replace(recorder);
         filled?;
         if writes < count {
-            let why = failure.unwrap_or_default();
-            return Err(Error::Failed(format!("only {writes} of {count} keys were written before the run: {why}")));
+            let reason = failure.unwrap_or_default();
+            return Err(Error::Failed(format!("only {writes} of {count} keys were preloaded: {reason}")));
         }
         Ok(keys)
     }
@@ -133,22 +127,26 @@ impl CaseRun<'_, '_> {
             futures.push(Box::pin(self.collect_metrics(metrics)));
         }
         try_join_all(futures).await?;
-        // The last responses may still arrive.
-        let (trial, begun) = (&self.cluster.test_run, now());
-        trial.client_groups.borrow().iter().for_each(|clients| clients.set_phase(Phase::Finish));
-        while !trial.client_groups.borrow().iter().all(|clients| clients.is_done()) && begun.elapsed() < DRAIN_TIMEOUT {
+        // Waits for the outstanding responses.
+        let (test_run, start) = (&self.cluster.test_run, now());
+        test_run.client_groups.borrow().iter().for_each(|clients| clients.set_phase(Phase::Finish));
+        while !test_run.client_groups.borrow().iter().all(|clients| clients.is_done())
+            && start.elapsed() < DRAIN_TIMEOUT
+        {
             sleep(Duration::from_millis(10)).await;
         }
-        trial.check()
+        test_run.check()
     }
 
-    /// Adds the samples of the groups that use the client library, without those of the warm-up.
+    /// Adds the samples of the groups that use the client library, excluding the warm-up.
     fn add_samples(&self, groups: &mut [GroupResult]) {
-        let mut record = self.cluster.test_run.recorder.borrow_mut();
-        let zero = record.micros_at(self.measure_start);
-        for (number, mut sample) in record.take_samples() {
-            sample.start_us -= zero;
-            if let Some(group) = groups.get_mut(usize::from(number)).filter(|_| 0 <= sample.start_us) {
+        let mut recorder = self.cluster.test_run.recorder.borrow_mut();
+        let measure_start = recorder.micros_at(self.measure_start);
+        for (group, mut sample) in recorder.take_samples() {
+            sample.start_us -= measure_start;
+            if let Some(group) = groups.get_mut(usize::from(group))
+                && sample.start_us >= 0
+            {
                 group.samples.push(sample);
             }
         }

@@ -1,4 +1,4 @@
-//! The nodes of a case: a new cluster, or one that exists already.
+//! The cluster that a case runs on: either a new local one, or an existing one.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -14,59 +14,53 @@ use sloop_loadgen::workload::Rng;
 use super::RunOptions;
 use crate::experiment::{Case, ClusterCase, ClusterSpec, Delay, Experiment, RepairOrder, Setting};
 
-/// The nodes of a case. Similar cases can share them.
+/// The cluster of a case. Cases with the same node settings can share it.
 pub(super) struct ExperimentCluster<'a> {
     pub(super) test_run: TestRun<'a>,
     case: ClusterCase,
-    /// Addresses of a cluster that exists already; empty for a new cluster.
+    /// The addresses of an existing cluster. Empty for a local cluster.
     existing: Vec<SocketAddr>,
-    /// Loads by bare connections: the number of keys, and the size of their values in bytes.
+    /// What raw clients have preloaded: the number of keys, and the value size in bytes.
     pub(super) preloaded: Vec<(u64, usize)>,
-    /// Declared after `trial`, so that the nodes are killed before their files are removed.
+    /// Declared after `test_run`, so that the nodes are killed before their files are removed.
     pub(super) directory: NodesDirectory,
 }
 
-/// The directory for data and logs, which is removed when this is dropped.
+/// The directory for the data and logs of the nodes, which is removed on drop.
 pub(super) struct NodesDirectory {
     path: PathBuf,
-    /// Whether the logs are kept when the nodes have ended.
+    /// Whether to remove only the data and keep the logs.
     pub(super) keep_logs: bool,
 }
 
 impl<'a> ExperimentCluster<'a> {
-    /// Starts the nodes of a case, and waits until they are one cluster.
+    /// Starts the nodes of a case, and waits until they have formed a cluster.
     pub(super) async fn start(
-        job: &Experiment,
+        experiment: &Experiment,
         case: &Case,
         options: &RunOptions,
-        number: usize,
+        index: usize,
         progress: &'a dyn Fn(&str),
     ) -> Result<ExperimentCluster<'a>> {
-        let folder = options.directory.join(format!("nodes-{}", number + 1));
-        fs::create_dir_all(&folder)?;
+        let path = options.directory.join(format!("nodes-{}", index + 1));
+        fs::create_dir_all(&path)?;
         let setup = ClusterConfig {
             program: options.program.clone(),
-            dir: folder.clone(),
-            flags: flags(&job.cluster, &case.cluster),
-            zones: job.cluster.zones.clone(),
+            dir: path.clone(),
+            flags: flags(&experiment.cluster, &case.cluster),
+            zones: experiment.cluster.zones.clone(),
             link_delays: delays(case.cluster.links, 100.0),
-            has_slow_disks: job
+            has_slow_disks: experiment
                 .faults
                 .iter()
                 .any(|fault| fault.get_ref().slow_disk.is_some() || fault.get_ref().random),
         };
-        let log = EventLog::create(&folder, std::iter::empty(), progress)?;
-        let mut random = Rng::new(job.run.seed);
-        let trial = TestRun::new(setup, HistoryRecorder::new(job.run.seed), log, random.split());
-        let given = options.addresses.clone();
-        let directory = NodesDirectory { path: folder, keep_logs: false };
-        let nodes = ExperimentCluster {
-            test_run: trial,
-            case: case.cluster.clone(),
-            existing: given,
-            preloaded: vec![],
-            directory,
-        };
+        let log = EventLog::create(&path, std::iter::empty(), progress)?;
+        let mut rng = Rng::new(experiment.run.seed);
+        let test_run = TestRun::new(setup, HistoryRecorder::new(experiment.run.seed), log, rng.split());
+        let existing = options.addresses.clone();
+        let directory = NodesDirectory { path, keep_logs: false };
+        let nodes = ExperimentCluster { test_run, case: case.cluster.clone(), existing, preloaded: vec![], directory };
         if nodes.existing.is_empty() {
             nodes.test_run.add_nodes(case.cluster.nodes.into()).await?;
         }
@@ -77,17 +71,16 @@ impl<'a> ExperimentCluster<'a> {
         !self.existing.is_empty() || self.case.can_reuse_for(&case.cluster)
     }
 
-    /// Whether requests use the quorums of the existing cluster. They do, unless the job compares quorums.
-    pub(super) fn uses_default_quorums(&self, job: &Experiment) -> bool {
-        !self.existing.is_empty() && job.cluster.quorum.0.len() == 1
+    /// Returns whether requests use the default quorums of an existing cluster, which they do unless quorums are swept.
+    pub(super) fn uses_default_quorums(&self, experiment: &Experiment) -> bool {
+        !self.existing.is_empty() && experiment.cluster.quorum.0.len() == 1
     }
 
-    /// Whether faults can be injected.
     pub(super) fn can_inject_faults(&self) -> bool {
         self.existing.is_empty()
     }
 
-    /// Client addresses of these nodes; of all nodes if there are no names.
+    /// Returns the client addresses of the named nodes, or of all nodes if `names` is empty.
     pub(super) fn addresses(&self, names: &[String]) -> Result<Vec<SocketAddr>> {
         if !self.existing.is_empty() {
             return Ok(self.existing.clone());
@@ -105,16 +98,16 @@ impl<'a> ExperimentCluster<'a> {
 
 impl Drop for NodesDirectory {
     fn drop(&mut self) {
-        // After an error, the files stay with the results.
+        // After an error, the logs stay with the results.
         let remove = || if self.keep_logs { remove_data(&self.path) } else { fs::remove_dir_all(&self.path) };
-        // A node that was killed only just now may still have been creating a file.
+        // Retries once, because a node that was just killed may still have been creating a file.
         let _ = remove().or_else(|_| remove());
     }
 }
 
 /// Removes the data directories of all nodes, and keeps the logs.
-fn remove_data(folder: &PathBuf) -> io::Result<()> {
-    for entry in fs::read_dir(folder)? {
+fn remove_data(directory: &PathBuf) -> io::Result<()> {
+    for entry in fs::read_dir(directory)? {
         let path = entry?.path();
         if path.is_dir() {
             fs::remove_dir_all(path)?;
@@ -123,13 +116,13 @@ fn remove_data(folder: &PathBuf) -> io::Result<()> {
     Ok(())
 }
 
-/// Options of `sloop serve` for all nodes.
-fn flags(job: &ClusterSpec, case: &ClusterCase) -> Vec<String> {
+/// Returns the `sloop serve` options for all nodes.
+fn flags(spec: &ClusterSpec, case: &ClusterCase) -> Vec<String> {
     let quorum = case.quorum;
     let mut flags = vec!["--no-pin".to_owned()];
     let values = [
-        ("--cores", job.cores.to_string()),
-        ("--memory", job.memory.clone()),
+        ("--cores", spec.cores.to_string()),
+        ("--memory", spec.memory.clone()),
         ("--cluster-secret", "lab".to_owned()),
         ("--replicas", quorum.n.to_string()),
         ("--read-quorum", quorum.r.to_string()),
@@ -144,13 +137,17 @@ fn flags(job: &ClusterSpec, case: &ClusterCase) -> Vec<String> {
             value => flags.extend([format!("--{name}"), value.to_owned()]),
         }
     }
-    flags.extend((!case.hints).then(|| "--no-hints".to_owned()));
-    flags.extend((case.repairs == RepairOrder::Fifo).then(|| "--fifo-repairs".to_owned()));
+    if !case.hints {
+        flags.push("--no-hints".to_owned());
+    }
+    if case.repairs == RepairOrder::Fifo {
+        flags.push("--fifo-repairs".to_owned());
+    }
     flags
 }
 
-/// Delays this percentage of all messages.
-pub(super) fn delays(Delay { min: least, max: most }: Delay, percent: f64) -> Delays {
-    let per_thousand = if most.0.is_zero() { 0 } else { (10.0 * percent).round() as u64 };
-    Delays { per_thousand, min: least.0, jitter: most.0.saturating_sub(least.0) }
+/// Returns the proxy settings that delay this percentage of all messages.
+pub(super) fn delays(Delay { min, max }: Delay, percent: f64) -> Delays {
+    let per_thousand = if max.0.is_zero() { 0 } else { (10.0 * percent).round() as u64 };
+    Delays { per_thousand, min: min.0, jitter: max.0.saturating_sub(min.0) }
 }

@@ -1,4 +1,4 @@
-//! Groups of clients that use the client library. One history records all of them.
+//! Runs the client groups that use the client library. All of them are recorded in one history.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -12,26 +12,26 @@ use super::case::CaseRun;
 use crate::experiment::{ClientSpec, Rate};
 
 impl CaseRun<'_, '_> {
-    /// Starts and ends each group at its time, until the end of the run.
+    /// Starts and stops each group on schedule, until the end of the run.
     pub(super) async fn run_groups(&self, keys: &Arc<KeySpace>) -> Result<()> {
-        let trial = &self.cluster.test_run;
+        let test_run = &self.cluster.test_run;
         let groups = self.experiment.clients.iter().map(|clients| clients.get_ref()).enumerate();
         let mut waiting: Vec<(usize, &ClientSpec)> = groups.filter(|(_, clients)| !clients.raw).collect();
         waiting.sort_by_key(|(_, clients)| self.start_time(clients));
         let mut ends = vec![];
-        while !trial.is_over() {
-            trial.check()?;
-            while let Some((at, clients)) =
-                waiting.first().copied().filter(|(_, clients)| self.start_time(clients) <= now())
+        while !test_run.is_over() {
+            test_run.check()?;
+            while let Some(&(i, clients)) = waiting.first()
+                && self.start_time(clients) <= now()
             {
                 waiting.remove(0);
-                let group = self.group(at, clients, keys);
+                let group = self.group(i, clients, keys);
                 let addresses = self.cluster.addresses(&clients.via)?;
-                let started = trial.recorder.borrow_mut().start(&addresses, &group)?;
-                trial.client_groups.borrow_mut().push(started);
+                let started = test_run.recorder.borrow_mut().start(&addresses, &group)?;
+                test_run.client_groups.borrow_mut().push(started);
                 ends.push(clients.until.filter(|_| group.schedule.is_none()).map(|until| self.measure_start + until.0));
             }
-            for (clients, until) in trial.client_groups.borrow().iter().zip(&ends) {
+            for (clients, until) in test_run.client_groups.borrow().iter().zip(&ends) {
                 if until.is_some_and(|until| until <= now()) {
                     clients.set_phase(Phase::Finish);
                 }
@@ -39,12 +39,12 @@ impl CaseRun<'_, '_> {
             if waiting.is_empty() && self.is_done() {
                 return Ok(());
             }
-            sleep(trial.remaining().min(POLL_INTERVAL)).await;
+            sleep(test_run.remaining().min(POLL_INTERVAL)).await;
         }
         Ok(())
     }
 
-    /// Whether the run can end early: all clients have ended, and there are no faults.
+    /// Returns whether the run can end early, because all clients have finished and there are no faults.
     fn is_done(&self) -> bool {
         let has_end = self.experiment.clients.iter().all(|clients| !clients.get_ref().runs_until_end());
         has_end
@@ -52,7 +52,7 @@ impl CaseRun<'_, '_> {
             && self.cluster.test_run.client_groups.borrow().iter().all(|clients| clients.is_done())
     }
 
-    /// When a group begins. By default, clients that work until the end of the run also take part in the warm-up.
+    /// Returns when a group starts. By default, clients that run until the end also take part in the warm-up.
     fn start_time(&self, clients: &ClientSpec) -> Instant {
         if clients.from.0.is_zero() && clients.runs_until_end() {
             return self.measure_start - self.experiment.run.warmup.0;
@@ -60,16 +60,16 @@ impl CaseRun<'_, '_> {
         self.measure_start + clients.from.0
     }
 
-    fn group(&self, at: usize, clients: &ClientSpec, keys: &Arc<KeySpace>) -> GroupConfig {
-        let case = &self.case.clients[at];
+    fn group(&self, i: usize, clients: &ClientSpec, keys: &Arc<KeySpace>) -> GroupConfig {
+        let case = &self.case.clients[i];
         let is_checked = clients.quorum.unwrap_or(self.case.cluster.quorum).overlaps();
         let until: Duration = clients.until.map_or(self.experiment.run.duration.0, |until| until.0);
         let pace = |rate| RateSchedule { rate, start: self.start_time(clients), end: self.measure_start + until };
         GroupConfig {
-            id: u16::try_from(at).expect("a job has few groups"),
+            id: u16::try_from(i).expect("an experiment has few groups"),
             clients: case.connections.into(),
             workload: clients.client_workload(case, keys, &self.prefix(), is_checked),
-            options: clients.request_options(self.case, at, self.cluster.uses_default_quorums(self.experiment)),
+            options: clients.request_options(self.case, i, self.cluster.uses_default_quorums(self.experiment)),
             schedule: match case.rate {
                 Some(Rate::Number(rate)) => Some(pace(rate)),
                 Some(Rate::Percent(_)) | None => None,

@@ -1,4 +1,4 @@
-//! Collects metrics of the nodes, for the claims and plots that use them.
+//! Scrapes the node metrics that assertions and plots use.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -16,45 +16,45 @@ use tokio::time::{sleep, timeout};
 use super::MetricSample;
 use super::case::CaseRun;
 
-/// The file with all samples of metrics, in the directory of the results. It is written during the run, so that it
-/// survives an interruption.
+/// The name of the file with all metric samples. It is written during the run, so that it survives an interruption.
 pub const METRICS: &str = "metrics.csv";
 
 /// The disk space that a node's data directory takes. The lab measures this itself; nodes do not export it.
 const DATA_DIRECTORY_BYTES: &str = "data_directory_bytes";
 
-/// Minimum time between two samples.
+/// Minimum time between two scrapes.
 const MIN_SCRAPE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Maximum number of samples of a metric per node and run. A plot cannot show more.
 const MAX_SAMPLES: u32 = 900;
 
 impl CaseRun<'_, '_> {
-    /// Collects the metrics that the job uses, from all running nodes, until the end of the run.
+    /// Scrapes the metrics that the experiment uses from all running nodes, until the end of the run.
     pub(super) async fn collect_metrics(&self, samples: &mut Vec<MetricSample>) -> Result<()> {
-        let (trial, names) = (&self.cluster.test_run, self.experiment.metrics());
+        let test_run = &self.cluster.test_run;
+        let names = self.experiment.metrics();
         if names.is_empty() {
             return Ok(());
         }
         let mut file = open_csv(&self.options.directory.join(METRICS))?;
-        let period = MIN_SCRAPE_INTERVAL.max(self.experiment.run.duration.0 / MAX_SAMPLES);
-        while !trial.is_over() {
-            let begun = now();
-            for (node, http, directory) in trial.running() {
+        let interval = MIN_SCRAPE_INTERVAL.max(self.experiment.run.duration.0 / MAX_SAMPLES);
+        while !test_run.is_over() {
+            let start = now();
+            for (node, http, directory) in test_run.running() {
                 // A paused node does not respond.
-                let Ok(Some(text)) = timeout(period * 4 / 5, metrics(http)).await else { continue };
-                let at = now().saturating_duration_since(self.measure_start).as_secs_f64();
+                let Ok(Some(text)) = timeout(interval * 4 / 5, metrics(http)).await else { continue };
+                let seconds = now().saturating_duration_since(self.measure_start).as_secs_f64();
                 for &metric in &names {
                     let value = match metric {
                         DATA_DIRECTORY_BYTES => Some(allocated_bytes(&directory) as f64),
                         _ => sum(&text, metric),
                     };
                     let Some(value) = value else { continue };
-                    file.write_all(format!("{},{at:.3},{node},{metric},{value}\n", self.index + 1).as_bytes())?;
-                    samples.push(MetricSample { at, node: node.clone(), metric: metric.to_owned(), value });
+                    file.write_all(format!("{},{seconds:.3},{node},{metric},{value}\n", self.index + 1).as_bytes())?;
+                    samples.push(MetricSample { seconds, node: node.clone(), metric: metric.to_owned(), value });
                 }
             }
-            sleep(period.saturating_sub(begun.elapsed())).await;
+            sleep(interval.saturating_sub(start.elapsed())).await;
         }
         Ok(())
     }
@@ -89,11 +89,11 @@ async fn metrics(http: SocketAddr) -> Option<String> {
     Some(String::from_utf8_lossy(&reply).into_owned())
 }
 
-/// The sum of a metric over all labels; `None` if the node does not export it, for example because it is starting.
+/// Sums a metric over all its labels. Returns `None` if the node does not export it, for example during startup.
 fn sum(text: &str, name: &str) -> Option<f64> {
-    let is_it = |line: &&str| line.strip_prefix(name).is_some_and(|rest| rest.starts_with(['{', ' ']));
+    let has_name = |line: &&str| line.strip_prefix(name).is_some_and(|rest| rest.starts_with(['{', ' ']));
     let value = |line: &str| line.rsplit(' ').next().and_then(|number| number.trim().parse::<f64>().ok());
-    text.lines().filter(is_it).filter_map(value).filter(|value| value.is_finite()).reduce(|sum, value| sum + value)
+    text.lines().filter(has_name).filter_map(value).filter(|value| value.is_finite()).reduce(|sum, value| sum + value)
 }
 
 #[cfg(test)]
@@ -114,8 +114,8 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         fs::create_dir(directory.path().join("lsm")).unwrap();
         // Random bytes, in case the file system compresses.
-        let mut random = Rng::new(1);
-        let bytes: Vec<u8> = (0..MIB / 8).flat_map(|_| random.next_u64().to_le_bytes()).collect();
+        let mut rng = Rng::new(1);
+        let bytes: Vec<u8> = (0..MIB / 8).flat_map(|_| rng.next_u64().to_le_bytes()).collect();
         let mut table = File::create(directory.path().join("lsm/table")).unwrap();
         table.write_all(&bytes).unwrap();
         table.sync_all().unwrap();

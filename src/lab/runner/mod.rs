@@ -1,4 +1,4 @@
-//! Runs a job. Each case has a cluster of real processes, clients, a timetable of faults, and a check of the history.
+//! Runs an experiment. Each case gets a cluster of real processes, clients, a fault schedule and a consistency check.
 
 mod cluster;
 mod case;
@@ -22,14 +22,14 @@ use self::cluster::ExperimentCluster;
 pub use self::metrics::METRICS;
 use super::experiment::{Case, Experiment, Rate};
 
-/// Options of a run that are not part of the job.
+/// Options that are not part of the experiment file.
 #[derive(Clone, Debug)]
 pub struct RunOptions {
     /// The binary that the nodes run.
     pub program: PathBuf,
-    /// The directory of the results. During the run, it also has the data and logs of the nodes.
+    /// The results directory. During the run, it also contains the data and logs of the nodes.
     pub directory: PathBuf,
-    /// Addresses of a cluster that exists already; empty to start a new cluster.
+    /// The addresses of an existing cluster, or empty to start a local one.
     pub addresses: Vec<SocketAddr>,
     /// The CA of that cluster, if connections use TLS.
     pub tls: Option<ClientTls>,
@@ -50,17 +50,17 @@ pub struct ExperimentResult {
 pub struct RunResult {
     /// Index of the case.
     pub case: usize,
-    /// Number of the repeat, from 0.
+    /// The number of the repetition, starting at 0.
     pub repeat: u32,
     pub groups: Vec<GroupResult>,
     /// Faults and layout changes.
     pub faults: Vec<FaultSpan>,
     pub metrics: Vec<MetricSample>,
-    /// Broken promises to clients.
+    /// The violations that the history checker found.
     pub violations: Vec<String>,
-    /// Time from the last fault and the last request until all copies were in sync.
+    /// The time from the last fault and the last request until all replicas had converged.
     pub recovery: Option<Duration>,
-    /// Why the run ended early, if it did.
+    /// Why the run was aborted, if it was.
     pub abort_reason: Option<String>,
 }
 
@@ -71,7 +71,7 @@ pub struct GroupResult {
     pub samples: Vec<Sample>,
     /// Duration of the measurement.
     pub seconds: f64,
-    /// Operations a second in a closed loop, if this was measured.
+    /// The closed-loop throughput in operations per second, if it was measured.
     pub capacity: Option<f64>,
 }
 
@@ -87,78 +87,81 @@ pub struct FaultSpan {
 #[derive(Clone, Debug, PartialEq)]
 pub struct MetricSample {
     /// Seconds from the end of the warm-up.
-    pub at: f64,
+    pub seconds: f64,
     pub node: String,
     pub metric: String,
     /// The sum over all labels.
     pub value: f64,
 }
 
-/// Runs all cases of a job, with all repeats.
+/// Runs all repetitions of all cases of an experiment.
 ///
 /// # Errors
-/// An error of the machine or of the given cluster. Violations are in the outcome.
-pub async fn run(job: &Experiment, options: &RunOptions, progress: &dyn Fn(&str)) -> Result<ExperimentResult> {
-    let cases = dedup_cases(job.cases(), !options.addresses.is_empty());
-    let (begun, repeats) = (now(), job.run.repeats);
-    let (mut runs, mut nodes) = (vec![], None::<ExperimentCluster<'_>>);
+/// Fails on errors of the host or of an existing cluster. Consistency violations are part of the result instead.
+pub async fn run(experiment: &Experiment, options: &RunOptions, progress: &dyn Fn(&str)) -> Result<ExperimentResult> {
+    let cases = dedup_cases(experiment.cases(), !options.addresses.is_empty());
+    let start = now();
+    let repeats = experiment.run.repeats;
+    let mut runs = vec![];
+    let mut cluster: Option<ExperimentCluster<'_>> = None;
     let mut capacities = BTreeMap::new();
-    for (repeat, number) in (0..repeats).flat_map(|repeat| (0..cases.len()).map(move |number| (repeat, number))) {
-        let case = &cases[number];
-        let (done, all) = (runs.len() as u32, cases.len() as u32 * repeats);
-        let left = begun.elapsed().checked_div(done).unwrap_or(estimated_run_time(job)) * (all - done);
+    for (repeat, i) in (0..repeats).flat_map(|repeat| (0..cases.len()).map(move |i| (repeat, i))) {
+        let case = &cases[i];
+        let done = runs.len() as u32;
+        let all = cases.len() as u32 * repeats;
+        let left = start.elapsed().checked_div(done).unwrap_or(estimated_run_time(experiment)) * (all - done);
         let label = case.label(&cases);
-        let what = if label.is_empty() { label } else { format!(": {label}") };
-        progress(&format!("run {} of {all}{what}; about {} s left", done + 1, left.as_secs()));
-        nodes = match nodes {
-            Some(nodes) if job.faults.is_empty() && nodes.can_reuse_for(case) => Some(nodes),
+        let suffix = if label.is_empty() { label } else { format!(": {label}") };
+        progress(&format!("run {} of {all}{suffix}; about {} s left", done + 1, left.as_secs()));
+        cluster = match cluster {
+            Some(cluster) if experiment.faults.is_empty() && cluster.can_reuse_for(case) => Some(cluster),
             unusable => {
                 kill_nodes(unusable).await?;
                 capacities.clear();
-                Some(ExperimentCluster::start(job, case, options, runs.len(), progress).await?)
+                Some(ExperimentCluster::start(experiment, case, options, runs.len(), progress).await?)
             }
         };
-        let nodes = nodes.as_mut().expect("they were started");
-        let outcome = case::run(job, case, nodes, options, &mut capacities, runs.len()).await?;
-        // The logs show the reason. More runs would probably fail, too.
-        nodes.directory.keep_logs = outcome.abort_reason.is_some();
-        runs.push(RunResult { case: number, repeat, ..outcome });
-        if nodes.directory.keep_logs {
+        let cluster = cluster.as_mut().expect("the cluster was started above");
+        let result = case::run(experiment, case, cluster, options, &mut capacities, runs.len()).await?;
+        // Keeps the logs of an aborted run, and stops, because further runs would probably fail too.
+        cluster.directory.keep_logs = result.abort_reason.is_some();
+        runs.push(RunResult { case: i, repeat, ..result });
+        if cluster.directory.keep_logs {
             break;
         }
     }
-    kill_nodes(nodes).await?;
-    Ok(ExperimentResult { experiment: job.clone(), cases, runs, elapsed: begun.elapsed() })
+    kill_nodes(cluster).await?;
+    Ok(ExperimentResult { experiment: experiment.clone(), cases, runs, elapsed: start.elapsed() })
 }
 
 /// Kills the nodes. Their data is removed when the value is dropped.
-async fn kill_nodes(nodes: Option<ExperimentCluster<'_>>) -> Result<()> {
-    if let Some(nodes) = &nodes {
-        nodes.test_run.kill_nodes().await?;
+async fn kill_nodes(cluster: Option<ExperimentCluster<'_>>) -> Result<()> {
+    if let Some(cluster) = &cluster {
+        cluster.test_run.kill_nodes().await?;
     }
     Ok(())
 }
 
-/// For a cluster that exists already, drops cases that differ only in the settings of the nodes.
-fn dedup_cases(cases: Vec<Case>, is_given: bool) -> Vec<Case> {
+/// For an existing cluster, drops the cases that differ only in node settings.
+fn dedup_cases(cases: Vec<Case>, is_existing: bool) -> Vec<Case> {
     let mut kept: Vec<Case> = vec![];
     for case in cases {
         let is_known = |other: &Case| {
             let quorum = |case: &Case| (case.cluster.quorum.r, case.cluster.quorum.w);
             other.clients == case.clients && quorum(other) == quorum(&case)
         };
-        if !is_given || !kept.iter().any(is_known) {
+        if !is_existing || !kept.iter().any(is_known) {
             kept.push(case);
         }
     }
     kept
 }
 
-/// A rough estimate of the duration of a run.
-fn estimated_run_time(job: &Experiment) -> Duration {
+/// Roughly estimates the duration of one run.
+fn estimated_run_time(experiment: &Experiment) -> Duration {
     let is_percent = |rate: &Rate| matches!(rate, Rate::Percent(_));
-    let mut rates = job.clients.iter().filter_map(|clients| clients.get_ref().rate.as_ref());
+    let mut rates = experiment.clients.iter().filter_map(|clients| clients.get_ref().rate.as_ref());
     let passes = if rates.any(|rates| rates.0.iter().any(is_percent)) { 2 } else { 1 };
-    let recovery = Duration::from_secs(if job.faults.is_empty() { 0 } else { 8 });
-    (job.run.warmup.0 + job.run.duration.0) * passes + recovery
+    let recovery = Duration::from_secs(if experiment.faults.is_empty() { 0 } else { 8 });
+    (experiment.run.warmup.0 + experiment.run.duration.0) * passes + recovery
 }

@@ -84,13 +84,13 @@ for = "500ms"
 slow_disk = "n3"
 delay = "20ms"
 
-[[must]]
-that = "No promise to a client is broken"
+[[assert]]
+description = "No consistency violations"
 measure = "violations"
 at_most = 0
 
-[[must]]
-that = "Requests take no time at all"
+[[assert]]
+description = "Requests take no time at all"
 measure = "p50"
 at_most = 0
 "#;
@@ -98,9 +98,9 @@ at_most = 0
     let output = lab(folder.path(), &["run", "mine.toml"]);
     let (stdout, stderr) = (text(&output.stdout), text(&output.stderr));
     assert_eq!(output.status.code(), Some(1), "{stdout}{stderr}");
-    assert!(stdout.contains("holds  No promise to a client is broken"), "{stdout}{stderr}");
-    assert!(stdout.contains("FAILS  Requests take no time at all"), "{stdout}{stderr}");
-    assert!(stderr.contains("does not hold: mine: Requests take no time at all"), "{stderr}");
+    assert!(stdout.contains("pass  No consistency violations"), "{stdout}{stderr}");
+    assert!(stdout.contains("FAIL  Requests take no time at all"), "{stdout}{stderr}");
+    assert!(stderr.contains("assertions failed: mine: Requests take no time at all"), "{stderr}");
 
     let result = result(folder.path());
     let names: Vec<String> =
@@ -123,9 +123,9 @@ fn an_experiment_can_use_an_existing_cluster() {
     let (builder, folder) = (NodeBuilder::new(), folder());
     let node = builder.start();
     let job = "title = \"t\"\n[run]\nduration = \"500ms\"\nwarmup = \"100ms\"\n[[clients]]\nworkload = \"a\"\n\
-               bare = true\nrate = \"50%\"\nkeys = 50\n[[faults]]\nkill = 1\n\
-               [[must]]\nthat = \"all succeed\"\nmeasure = \"failed\"\nat_most = 0\n\
-               [[must]]\nthat = \"it recovers\"\nmeasure = \"recovery\"\nat_most = 9\n";
+               raw = true\nrate = \"50%\"\nkeys = 50\n[[faults]]\nkill = 1\n\
+               [[assert]]\ndescription = \"all succeed\"\nmeasure = \"failed\"\nat_most = 0\n\
+               [[assert]]\ndescription = \"it recovers\"\nmeasure = \"recovery\"\nat_most = 9\n";
     fs::write(folder.path().join("mine.toml"), job).unwrap();
     let output = lab(folder.path(), &["run", "mine.toml", "--addr", &node.addr.to_string()]);
     assert_eq!(output.status.code(), Some(0), "{}{}", text(&output.stdout), text(&output.stderr));
@@ -153,8 +153,8 @@ fn a_soak_fails_if_dead_keys_are_not_collected() {
     let output = lab(folder.path(), &["run", "leak.toml", "--quick"]);
     let (stdout, stderr) = (text(&output.stdout), text(&output.stderr));
     assert_eq!(output.status.code(), Some(1), "{stdout}{stderr}");
-    assert!(stdout.contains("holds  Every run came to its end"), "{stdout}{stderr}");
-    assert!(stdout.contains("FAILS  The number of keys levels off. growth of sloop_keys"), "{stdout}{stderr}");
+    assert!(stdout.contains("pass  Every run completed"), "{stdout}{stderr}");
+    assert!(stdout.contains("FAIL  The number of keys levels off. growth of sloop_keys"), "{stdout}{stderr}");
     let plot = fs::read_to_string(result(folder.path()).join("soak-keys-disk-use-memory-and-p99.svg")).unwrap();
     for label in ["sloop_keys", "data_directory_bytes", "process_resident_memory_bytes", "p99, ms", "n2 stopped"] {
         assert!(plot.contains(label), "{label}");

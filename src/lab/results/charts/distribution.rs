@@ -8,13 +8,13 @@ use crate::plot::{Axis, Figure, Panel, Shape};
 use crate::results::aggregate::quantiles_ms;
 use crate::runner::ExperimentResult;
 
-/// Bars of a histogram for each power of ten.
+/// Histogram bars per power of ten.
 const BARS_PER_DECADE: f64 = 20.0;
 
-/// Points of a cumulative distribution.
+/// Number of points on a CDF curve.
 const CDF_POINTS: usize = 200;
 
-/// The percentiles of a plot. The axis has equal distances between 90, 99 and 99.9.
+/// The percentiles to plot. The axis spaces 90, 99 and 99.9 evenly.
 const PERCENTILES: [(f64, &str); 7] =
     [(0.25, "25"), (0.5, "50"), (0.75, "75"), (0.9, "90"), (0.95, "95"), (0.99, "99"), (0.999, "99.9")];
 
@@ -23,115 +23,118 @@ type Points = Vec<(f64, f64)>;
 /// The name of a series, and its samples.
 type Series<'a> = (String, Vec<&'a Sample>);
 
-/// The panels of a plot with their series.
-fn series<'a>(outcome: &'a ExperimentResult, plot: &Plot) -> Vec<(String, Vec<Series<'a>>)> {
+/// Returns the title and the series of each panel.
+fn series<'a>(result: &'a ExperimentResult, plot: &Plot) -> Vec<(String, Vec<Series<'a>>)> {
     let mut panels = vec![];
-    for part in group_into_panels(outcome, plot, None) {
-        let series = part.series.into_iter().map(|(name, selections)| {
+    for panel in group_into_panels(result, plot, None) {
+        let series = panel.series.into_iter().map(|(name, selections)| {
             let runs = selections.into_iter().flat_map(|selection| selection.sample_sets);
             (name, runs.flat_map(|run| run.samples).collect())
         });
         let has_samples = |(_, samples): &Series<'_>| samples.iter().any(|sample| sample.result.is_success());
-        panels.push((part.title, series.filter(has_samples).collect()));
+        panels.push((panel.title, series.filter(has_samples).collect()));
     }
     panels.retain(|(_, series): &(String, Vec<Series<'_>>)| !series.is_empty());
     panels
 }
 
-pub(super) fn histogram(outcome: &ExperimentResult, plot: &Plot) -> Figure {
+pub(super) fn histogram(result: &ExperimentResult, plot: &Plot) -> Figure {
     let mut panels = vec![];
     let mut count = 0;
-    for (title, series) in series(outcome, plot) {
+    for (title, series) in series(result, plot) {
         let samples: Vec<&Sample> = series.into_iter().flat_map(|(_, samples)| samples).collect();
         let Some(ends) = quantiles_ms(&samples, &[0.0, 0.5, 0.99, 0.999]) else { continue };
-        let (low, high) = (ends[0].max(0.001), ends[3].max(ends[0] * 1.5).max(0.002));
-        let place = |bar: f64| 10f64.powf(bar / BARS_PER_DECADE);
+        let low = ends[0].max(0.001);
+        let high = ends[3].max(ends[0] * 1.5).max(0.002);
+        let position = |bar: f64| 10f64.powf(bar / BARS_PER_DECADE);
         let bar_of = |value: f64| (value.log10() * BARS_PER_DECADE).floor();
-        let (first, last) = (bar_of(low), bar_of(high));
+        let first = bar_of(low);
+        let last = bar_of(high);
         let mut bars = vec![0.0; (last - first) as usize + 1];
-        let mut all = 0.0;
+        let mut total = 0.0;
         for sample in samples.iter().filter(|sample| sample.result.is_success()) {
             let bar = bar_of(f64::from(sample.latency_us.max(1)) / 1_000.0).clamp(first, last) - first;
             bars[bar as usize] += f64::from(sample.weight);
-            all += f64::from(sample.weight);
+            total += f64::from(sample.weight);
         }
-        count += all as u64;
-        let bars: Vec<f64> = bars.into_iter().map(|bar| 100.0 * bar / all).collect();
-        let drawn = bars.iter().enumerate().map(|(at, height)| {
-            let left = first + at as f64;
-            Shape::Bar { between: (place(left), place(left + 1.0)), height: *height }
+        count += total as u64;
+        let bars: Vec<f64> = bars.into_iter().map(|bar| 100.0 * bar / total).collect();
+        let drawn = bars.iter().enumerate().map(|(i, height)| {
+            let left = first + i as f64;
+            Shape::Bar { between: (position(left), position(left + 1.0)), height: *height }
         });
-        let mut marks: Vec<Shape> = drawn.collect();
+        let mut shapes: Vec<Shape> = drawn.collect();
         for (row, (value, name)) in [(ends[1], "p50"), (ends[2], "p99")].into_iter().enumerate() {
-            marks.push(Shape::Marker { x: value, label: format!("{name} {}", format_millis(value)), row });
+            shapes.push(Shape::Marker { x: value, label: format!("{name} {}", format_millis(value)), row });
         }
-        let x = Axis::log([place(first), place(last + 1.0)].into_iter());
+        let x = Axis::log([position(first), position(last + 1.0)].into_iter());
         let y = Axis::linear(bars.into_iter().map(|bar| 1.15 * bar));
-        panels.push(Panel { title, x, x_label: "latency, ms".to_owned(), y, shapes: marks });
+        panels.push(Panel { title, x, x_label: "latency, ms".to_owned(), y, shapes });
     }
     new_figure(plot, format!("Percent of {count} operations. The slowest 0.1 % are in the last bar."), vec![], panels)
 }
 
-pub(super) fn cdf(outcome: &ExperimentResult, plot: &Plot) -> Figure {
-    let quantiles: Vec<f64> = (0..=CDF_POINTS).map(|at| at as f64 / CDF_POINTS as f64).collect();
+pub(super) fn cdf(result: &ExperimentResult, plot: &Plot) -> Figure {
+    let quantiles: Vec<f64> = (0..=CDF_POINTS).map(|i| i as f64 / CDF_POINTS as f64).collect();
     let curve = |samples: &[&Sample]| -> Points {
         let latencies = quantiles_ms(samples, &quantiles).unwrap_or_default().into_iter();
         latencies.zip(&quantiles).map(|(latency, quantile)| (latency.max(0.001), 100.0 * quantile)).collect()
     };
     let y = Axis::exactly(0.0, 100.0);
-    curves(outcome, plot, "Percent of all operations that took at most so long", &curve, |points| {
-        // A few slow operations would take most of the axis.
+    curves(result, plot, "Percent of all operations with at most this latency", &curve, |points| {
+        // A few slow operations would otherwise take up most of the axis.
         let shown = points.iter().filter(|(_, percent)| *percent <= 99.5).map(|(latency, _)| *latency);
         (Axis::log(shown), "latency, ms", y.clone())
     })
 }
 
-pub(super) fn percentiles(outcome: &ExperimentResult, plot: &Plot) -> Figure {
-    let place = |quantile: f64| -(1.0 - quantile).log10();
+pub(super) fn percentiles(result: &ExperimentResult, plot: &Plot) -> Figure {
+    let position = |quantile: f64| -(1.0 - quantile).log10();
     let curve = |samples: &[&Sample]| -> Points {
         let latencies = quantiles_ms(samples, &PERCENTILES.map(|(quantile, _)| quantile)).unwrap_or_default();
-        PERCENTILES.iter().zip(latencies).map(|((quantile, _), latency)| (place(*quantile), latency)).collect()
+        PERCENTILES.iter().zip(latencies).map(|((quantile, _), latency)| (position(*quantile), latency)).collect()
     };
-    let ticks: Vec<(f64, String)> = PERCENTILES.iter().map(|(at, name)| (place(*at), (*name).to_owned())).collect();
-    let x = Axis::exactly(0.05, place(0.999) + 0.05).with_ticks(ticks);
-    curves(outcome, plot, "Latency, ms. Percentiles are farther apart the rarer they are exceeded", &curve, |points| {
+    let ticks: Vec<(f64, String)> =
+        PERCENTILES.iter().map(|(quantile, name)| (position(*quantile), (*name).to_owned())).collect();
+    let x = Axis::exactly(0.05, position(0.999) + 0.05).with_ticks(ticks);
+    curves(result, plot, "Latency, ms. The percentile axis is logarithmic towards the tail", &curve, |points| {
         (x.clone(), "percentile", Axis::log(points.iter().map(|(_, latency)| *latency)))
     })
 }
 
-/// A curve for each series. `axes` gives the axes for all points of the picture.
+/// Draws a curve for each series. `axes` derives the axes from all points of the figure.
 fn curves(
-    outcome: &ExperimentResult,
+    result: &ExperimentResult,
     plot: &Plot,
     subtitle: &str,
     curve: &dyn Fn(&[&Sample]) -> Points,
     axes: impl Fn(&[(f64, f64)]) -> (Axis, &'static str, Axis),
 ) -> Figure {
-    let panels = series(outcome, plot);
+    let panels = series(result, plot);
     let all = || panels.iter().flat_map(|(_, series)| series);
     let entries = legend(all().map(|(name, _)| &**name));
     let (x, x_label, y) = axes(&all().flat_map(|(_, samples)| curve(samples)).collect::<Vec<_>>());
     let panel = |(title, series): &(String, Vec<Series<'_>>)| {
-        let marks = series.iter().map(|(name, samples)| line(&entries, name, curve(samples))).collect();
-        Panel { title: title.clone(), x: x.clone(), x_label: x_label.to_owned(), y: y.clone(), shapes: marks }
+        let shapes = series.iter().map(|(name, samples)| line(&entries, name, curve(samples))).collect();
+        Panel { title: title.clone(), x: x.clone(), x_label: x_label.to_owned(), y: y.clone(), shapes }
     };
     let drawn = panels.iter().map(panel).collect();
     new_figure(plot, format!("{subtitle}."), entries.clone(), drawn)
 }
 
-pub(super) fn boxes(outcome: &ExperimentResult, plot: &Plot) -> Figure {
-    let panels = series(outcome, plot).into_iter().map(|(title, series)| {
+pub(super) fn boxes(result: &ExperimentResult, plot: &Plot) -> Figure {
+    let panels = series(result, plot).into_iter().map(|(title, series)| {
         let quantiles = |(name, samples): Series<'_>| {
-            let found = quantiles_ms(&samples, &[0.01, 0.25, 0.5, 0.75, 0.99])?;
-            Some((name, <[f64; 5]>::try_from(found).ok()?))
+            let values = quantiles_ms(&samples, &[0.01, 0.25, 0.5, 0.75, 0.99])?;
+            Some((name, <[f64; 5]>::try_from(values).ok()?))
         };
         let boxes: Vec<(String, [f64; 5])> = series.into_iter().filter_map(quantiles).collect();
-        let from_below = (0..).zip(boxes.iter().rev());
-        let marks =
-            from_below.map(|(y, (_, quantiles))| Shape::Box { y: f64::from(y), quantiles: *quantiles }).collect();
+        let bottom_up = (0..).zip(boxes.iter().rev());
+        let shapes =
+            bottom_up.map(|(y, (_, quantiles))| Shape::Box { y: f64::from(y), quantiles: *quantiles }).collect();
         let x = Axis::log(boxes.iter().flat_map(|(_, quantiles)| *quantiles));
         let y = Axis::categories(boxes.iter().rev().map(|(name, _)| name.clone()).collect());
-        Panel { title, x, x_label: "latency, ms".to_owned(), y, shapes: marks }
+        Panel { title, x, x_label: "latency, ms".to_owned(), y, shapes }
     });
     let by = plot.by.map_or("group", Dimension::label);
     let subtitle = format!("By {by}: median, quartiles, and the range from 1 to 99 % of all operations.");

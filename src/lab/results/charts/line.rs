@@ -1,4 +1,4 @@
-//! Line plots: a measure by the value of a dimension.
+//! Line plots of a measure against a dimension.
 
 use super::{
     PanelData, axis_for_measure, capitalize, error_bar_note, group_into_panels, legend, line_name, measures,
@@ -9,20 +9,21 @@ use crate::plot::{Axis, Figure, LegendEntry, Panel, Shape};
 use crate::results::aggregate::Estimate;
 use crate::runner::ExperimentResult;
 
-/// With more values than this, their names are below each other.
+/// With more non-numeric values than this, the plot is rotated so that their labels fit.
 const MAX_HORIZONTAL_LABELS: usize = 8;
 
-/// A line with its name and its points. Each point has a value of the dimension, and the measure.
+/// A named line. Each point has a value of the dimension and an estimate of the measure.
 struct Line {
     name: String,
     points: Vec<(String, Estimate)>,
 }
 
-pub(super) fn figure(outcome: &ExperimentResult, plot: &Plot) -> Figure {
+pub(super) fn figure(result: &ExperimentResult, plot: &Plot) -> Figure {
     let measures = measures(plot, Measure::P50);
-    let x = plot.x.expect("the job was checked");
-    let parts = group_into_panels(outcome, plot, Some(x));
-    let panels: Vec<(&String, Vec<Line>)> = parts.iter().map(|part| (&part.title, lines(part, &measures))).collect();
+    let x = plot.x.expect("the experiment was validated");
+    let panel_data = group_into_panels(result, plot, Some(x));
+    let panels: Vec<(&String, Vec<Line>)> =
+        panel_data.iter().map(|panel| (&panel.title, lines(panel, &measures))).collect();
     let all = || panels.iter().flat_map(|(_, lines)| lines);
     let names: Vec<&str> = all().map(|line| &*line.name).collect();
     let mut values: Vec<String> = vec![];
@@ -33,27 +34,27 @@ pub(super) fn figure(outcome: &ExperimentResult, plot: &Plot) -> Figure {
     }
     let y = axis_for_measure(
         measures[0],
-        all().flat_map(|line| &line.points).flat_map(|(_, found)| [found.low, found.high]),
+        all().flat_map(|line| &line.points).flat_map(|(_, estimate)| [estimate.low, estimate.high]),
     );
     let entries = legend(names.iter().copied());
-    let is_long = MAX_HORIZONTAL_LABELS < values.len() && values.iter().any(|value| number(value).is_none());
+    let is_rotated = values.len() > MAX_HORIZONTAL_LABELS && values.iter().any(|value| number(value).is_none());
     let draw = |(title, lines): &(&String, Vec<Line>)| {
         let title = (*title).clone();
-        if is_long {
+        if is_rotated {
             vertical(title, lines, &values, &y, &entries)
         } else {
             horizontal(title, lines, &values, &y, x, &entries)
         }
     };
     let drawn = panels.iter().filter(|(_, lines)| lines.iter().any(|line| !line.points.is_empty())).map(draw).collect();
-    let what = if 1 < measures.len() { "Latency, ms" } else { measures[0].label() };
-    let what = if is_long { format!("{what}, by {}", x.label()) } else { what.to_owned() };
-    new_figure(plot, format!("{}.{}", capitalize(&what), error_bar_note(outcome, measures[0])), entries, drawn)
+    let quantity = if measures.len() > 1 { "Latency, ms" } else { measures[0].label() };
+    let quantity = if is_rotated { format!("{quantity}, by {}", x.label()) } else { quantity.to_owned() };
+    new_figure(plot, format!("{}.{}", capitalize(&quantity), error_bar_note(result, measures[0])), entries, drawn)
 }
 
-fn lines(part: &PanelData<'_>, measures: &[Measure]) -> Vec<Line> {
+fn lines(panel: &PanelData<'_>, measures: &[Measure]) -> Vec<Line> {
     let mut lines = vec![];
-    for (series, selections) in &part.series {
+    for (series, selections) in &panel.series {
         for measure in measures {
             let point = |selection: &super::Selection<'_>| {
                 Some((selection.values.first()?.clone(), selection.estimate(*measure)?))
@@ -65,7 +66,7 @@ fn lines(part: &PanelData<'_>, measures: &[Measure]) -> Vec<Line> {
     lines
 }
 
-/// A panel with the values from left to right.
+/// Creates a panel with the values from left to right.
 fn horizontal(
     title: String,
     lines: &[Line],
@@ -74,50 +75,50 @@ fn horizontal(
     x: Dimension,
     legend: &[LegendEntry],
 ) -> Panel {
-    let (axis, places) = axis_for(values);
-    let place = |value: &String| values.iter().position(|known| known == value).map_or(0.0, |at| places[at]);
-    let mut marks = vec![];
+    let (axis, positions) = axis_for(values);
+    let position = |value: &String| values.iter().position(|known| known == value).map_or(0.0, |i| positions[i]);
+    let mut shapes = vec![];
     for line in lines {
         let series = series_index(legend, &line.name);
         let mut points: Vec<(f64, Estimate)> =
-            line.points.iter().map(|(value, found)| (place(value), *found)).collect();
-        points.sort_by(|one, other| one.0.total_cmp(&other.0));
-        let error_bars = points.iter().filter(|(_, found)| found.low < found.high);
-        marks.extend(error_bars.map(|&(x, Estimate { low, high, .. })| Shape::ErrorBar { x, low, high, series }));
-        let points = points.into_iter().map(|(x, found)| (x, found.value)).collect();
+            line.points.iter().map(|(value, estimate)| (position(value), *estimate)).collect();
+        points.sort_by(|left, right| left.0.total_cmp(&right.0));
+        let error_bars = points.iter().filter(|(_, estimate)| estimate.low < estimate.high);
+        shapes.extend(error_bars.map(|&(x, Estimate { low, high, .. })| Shape::ErrorBar { x, low, high, series }));
+        let points = points.into_iter().map(|(x, estimate)| (x, estimate.value)).collect();
         // Lines only make sense between numbers.
         let has_order = values.iter().all(|value| number(value).is_some());
-        marks.push(if has_order { Shape::Line { points, series } } else { Shape::Points { points, series } });
+        shapes.push(if has_order { Shape::Line { points, series } } else { Shape::Points { points, series } });
     }
-    Panel { title, x: axis, x_label: x.label().to_owned(), y: y.clone(), shapes: marks }
+    Panel { title, x: axis, x_label: x.label().to_owned(), y: y.clone(), shapes }
 }
 
-/// A panel with the values from top to bottom, for long names.
+/// Creates a panel with the values from top to bottom, for long labels.
 fn vertical(title: String, lines: &[Line], values: &[String], measure: &Axis, legend: &[LegendEntry]) -> Panel {
-    let place = |value: &String| values.iter().rev().position(|known| known == value).unwrap_or(0) as f64;
-    let mark = |line: &Line| {
-        let points = line.points.iter().map(|(value, found)| (found.value, place(value))).collect();
+    let position = |value: &String| values.iter().rev().position(|known| known == value).unwrap_or(0) as f64;
+    let shape = |line: &Line| {
+        let points = line.points.iter().map(|(value, estimate)| (estimate.value, position(value))).collect();
         Shape::Points { points, series: series_index(legend, &line.name) }
     };
     let y = Axis::categories(values.iter().rev().cloned().collect());
-    Panel { title, x: measure.clone(), x_label: String::new(), y, shapes: lines.iter().map(mark).collect() }
+    Panel { title, x: measure.clone(), x_label: String::new(), y, shapes: lines.iter().map(shape).collect() }
 }
 
-/// Creates an axis for some values. Returns the position of each value, too.
+/// Creates an axis for some values, and also returns the position of each.
 fn axis_for(values: &[String]) -> (Axis, Vec<f64>) {
-    let numbers: Option<Vec<f64>> = values.iter().map(|value| number(value).filter(|number| 0.0 < *number)).collect();
-    let Some(numbers) = numbers.filter(|numbers| 1 < numbers.len()) else {
-        return (Axis::categories(values.to_vec()), (0..values.len()).map(|at| at as f64).collect());
+    let numbers: Option<Vec<f64>> = values.iter().map(|value| number(value).filter(|number| *number > 0.0)).collect();
+    let Some(numbers) = numbers.filter(|numbers| numbers.len() > 1) else {
+        return (Axis::categories(values.to_vec()), (0..values.len()).map(|i| i as f64).collect());
     };
-    let (low, high) =
-        numbers.iter().fold((f64::MAX, 0f64), |(low, high), number| (low.min(*number), high.max(*number)));
+    let low = numbers.iter().copied().fold(f64::MAX, f64::min);
+    let high = numbers.iter().copied().fold(0.0, f64::max);
     let ticks = numbers.iter().copied().zip(values.iter().cloned()).collect();
     let axis =
-        if low * 16.0 <= high { Axis::log(numbers.iter().copied()) } else { Axis::exactly(0.9 * low, 1.03 * high) };
+        if high >= low * 16.0 { Axis::log(numbers.iter().copied()) } else { Axis::exactly(0.9 * low, 1.03 * high) };
     (axis.with_ticks(ticks), numbers)
 }
 
-/// The number of a value such as `64` or `70%`.
+/// Parses a value such as `64` or `70%`.
 fn number(value: &str) -> Option<f64> {
     value.trim_end_matches('%').parse().ok()
 }

@@ -15,7 +15,7 @@ pub(crate) fn value(bytes: usize) -> Value {
     Value::new(vec![b'v'; bytes]).unwrap()
 }
 
-/// The options that the Rust client sends by default.
+/// Returns the options that the Rust client sends by default.
 fn request_options() -> RequestOptions {
     RequestOptions {
         timeout_ms: 4_500,
@@ -24,12 +24,12 @@ fn request_options() -> RequestOptions {
     }
 }
 
-/// A GET as the Rust client sends it.
+/// Returns a GET as the Rust client sends it.
 pub(crate) fn get(key: Key) -> Request {
     Request::Get(Get { key, options: request_options(), after: None })
 }
 
-/// A PUT as the Rust client sends it. `count` makes its operation id unique.
+/// Returns a PUT as the Rust client sends it. `count` makes its operation id unique.
 pub(crate) fn put(key: Key, bytes: usize, count: usize) -> Request {
     let operation = Some(OperationId::new(format!("5eed5eed5eed5eed-{count:x}")).unwrap());
     Request::Put(Put { key, value: value(bytes), mode: WriteMode::Blind, operation, options: request_options() })
@@ -39,7 +39,7 @@ pub(crate) fn dot(actor: usize, counter: u64) -> Dot {
     Dot { actor: ActorId((actor as u64 + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15)), counter }
 }
 
-/// The history of a key that these actors wrote.
+/// Returns the causal history of a key that these actors wrote.
 pub(crate) fn causal_history(actors: std::ops::Range<usize>, counter: u64) -> CausalHistory {
     actors.map(|actor| dot(actor, counter)).collect()
 }
@@ -49,9 +49,10 @@ pub(crate) fn write(bytes: usize, supersedes: Supersedes) -> Write {
     Write { value: Some(value(bytes)), supersedes, operation: None, is_retry: false, written_at, expires_at: None }
 }
 
-/// A set of siblings, one by each of these actors.
+/// Returns one sibling by each of these actors.
 pub(crate) fn siblings(actors: std::ops::Range<usize>, bytes: usize) -> VersionSet {
-    let beside =
-        |set: VersionSet, actor| set.create(dot(actor, 1), write(bytes, Supersedes::Nothing)).unwrap().versions;
-    actors.fold(VersionSet::default(), beside)
+    let add_sibling = |versions: VersionSet, actor| {
+        versions.create(dot(actor, 1), write(bytes, Supersedes::Nothing)).unwrap().versions
+    };
+    actors.fold(VersionSet::default(), add_sibling)
 }

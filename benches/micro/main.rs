@@ -1,8 +1,8 @@
 //! Measures the CPU time of the pure code, without disk, network or other threads.
 //!
-//! `cargo bench` runs all benchmarks, and `cargo bench -- sets` those with "sets" in their name.
+//! `cargo bench` runs all benchmarks, and `cargo bench -- wire` only those with "wire" in their name.
 
-#![allow(clippy::unwrap_used, reason = "a benchmark that cannot go on ends")]
+#![allow(clippy::unwrap_used, reason = "a benchmark may panic")]
 
 mod clock;
 mod versions;

@@ -1,4 +1,4 @@
-//! Placement of keys, computation of layouts, and Merkle trees.
+//! Key placement, layout computation and Merkle trees.
 
 use divan::{Bencher, black_box};
 use sloop_protocol::merkle::{MerkleSnapshot, TokenRange};
@@ -9,7 +9,7 @@ use sloop_wire::types::{CoreId, NodeId};
 
 use crate::fixtures::{key, siblings};
 
-/// Finds the partition and the core of a key.
+/// Finds the partition and the shard of a key.
 #[divan::bench]
 fn shard_of_key(bencher: Bencher<'_, '_>) {
     let (ring, cores, key) = (Ring::new(DEFAULT_PARTITIONS), ShardMap { count: 7, salt: 42 }, key(17));
@@ -19,9 +19,9 @@ fn shard_of_key(bencher: Bencher<'_, '_>) {
 /// Adds a key with this many siblings to its leaf, or removes it.
 #[divan::bench(args = [1, 8])]
 fn toggle(bencher: Bencher<'_, '_>, count: usize) {
-    let (key, set) = (key(17), siblings(0..count, 256));
+    let (key, versions) = (key(17), siblings(0..count, 256));
     let mut tree = MerkleSnapshot::new(TokenRange::new(i64::MIN, i64::MAX, 1_024).unwrap());
-    bencher.bench_local(|| tree.toggle(black_box(&key), black_box(&set)));
+    bencher.bench_local(|| tree.toggle(black_box(&key), black_box(&versions)));
 }
 
 /// Computes the root of this many leaves.
@@ -31,15 +31,15 @@ fn root(bencher: Bencher<'_, '_>, leaves: usize) {
     bencher.bench_local(|| black_box(&tree).root());
 }
 
-/// The rows of a cluster with this many zones.
+/// Returns the members of a cluster, spread over this many zones.
 fn members(nodes: u64, zones: u64) -> Vec<LayoutNode> {
-    let row = |n: u64| LayoutNode {
+    let member = |n: u64| LayoutNode {
         id: NodeId::from_name(&format!("node-{n}")),
         data_dir_id: n.into(),
         zone: format!("zone-{}", n % zones).into(),
         weight: 1,
     };
-    (0..nodes).map(row).collect()
+    (0..nodes).map(member).collect()
 }
 
 const REPLICATION: ReplicationConfig = ReplicationConfig { n: 3, r: 2, w: 2 };
@@ -53,24 +53,24 @@ fn cluster(nodes: u64, zones: u64) -> Layout {
 #[divan::bench(args = [(3, 1), (10, 1), (100, 1), (500, 1), (500, 5), (500, 500)])]
 fn next_with_one_more(bencher: Bencher<'_, '_>, (nodes, zones): (u64, u64)) {
     let (layout, grown) = (cluster(nodes - 1, zones), members(nodes, zones));
-    bencher.with_inputs(|| grown.clone()).bench_local_values(|rows| layout.next(rows, REPLICATION));
+    bencher.with_inputs(|| grown.clone()).bench_local_values(|members| layout.next(members, REPLICATION));
 }
 
-/// Computes the layout of a new cluster that this many nodes join at once.
+/// Computes the layout when this many nodes join a new cluster at once.
 #[divan::bench(args = [(3, 1), (10, 1), (100, 1), (500, 1), (500, 5), (500, 500)])]
 fn next_with_all(bencher: Bencher<'_, '_>, (nodes, zones): (u64, u64)) {
     let (layout, grown) = (cluster(1, zones), members(nodes, zones));
-    bencher.with_inputs(|| grown.clone()).bench_local_values(|rows| layout.next(rows, REPLICATION));
+    bencher.with_inputs(|| grown.clone()).bench_local_values(|members| layout.next(members, REPLICATION));
 }
 
-/// Computes the layout of a cluster that half of its nodes leave.
+/// Computes the layout when half of the nodes leave.
 #[divan::bench(args = [(500, 1), (500, 5), (500, 500)])]
 fn next_with_half(bencher: Bencher<'_, '_>, (nodes, zones): (u64, u64)) {
     let (layout, shrunk) = (cluster(nodes, zones), members(nodes / 2, zones));
-    bencher.with_inputs(|| shrunk.clone()).bench_local_values(|rows| layout.next(rows, REPLICATION));
+    bencher.with_inputs(|| shrunk.clone()).bench_local_values(|members| layout.next(members, REPLICATION));
 }
 
-/// Checks a layout, as every member does.
+/// Validates a layout, as every member does.
 #[divan::bench(args = [(3, 1), (500, 5)])]
 fn check(bencher: Bencher<'_, '_>, (nodes, zones): (u64, u64)) {
     let layout = cluster(nodes, zones);

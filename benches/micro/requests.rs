@@ -1,5 +1,5 @@
-//! A request from its frame to its response: decoding, the shard, the store and encoding. Sockets and the disk take no
-//! time.
+//! The whole request path from frame to response: decoding, the shard, the storage engine and encoding. There are no
+//! sockets and no disk.
 
 use std::cell::Cell;
 
@@ -29,7 +29,7 @@ const BATCH: usize = 64;
 
 const NOW: Now = Now { instant: Instant(1), wall: WallTime(1_728_000_000_000) };
 
-/// One core of a node alone.
+/// The only shard of a single-node cluster.
 struct SingleShard {
     shard: Shard,
     engine: Engine,
@@ -38,7 +38,7 @@ struct SingleShard {
 }
 
 impl SingleShard {
-    /// A node that holds all keys.
+    /// Creates a shard that stores all keys.
     fn new() -> SingleShard {
         let view = View::standalone("node-a", ShardMap { count: 1, salt: 0 }, DEFAULT_PARTITIONS);
         let config = ShardConfig::new(ContextKey::new(7), CoreId(0), ActorId(1), view);
@@ -50,7 +50,7 @@ impl SingleShard {
         node
     }
 
-    /// Serves encoded requests, up to the responses.
+    /// Serves a batch of encoded requests, including the encoding of the responses.
     fn serve_batch(&mut self, frames: &[Bytes]) {
         self.responses.clear();
         for (id, frame) in (0..).zip(frames) {
@@ -98,7 +98,7 @@ fn encoded(request: Request) -> Bytes {
     out.freeze()
 }
 
-/// The key of the `n`th request. The step is coprime to `KEYS`, so consecutive keys lie far apart in memory.
+/// Returns the key of the `n`th request. The step is coprime to `KEYS`, so consecutive keys are far apart in memory.
 fn nth_key(n: usize) -> Key {
     key(n * 7_919 % KEYS)
 }
@@ -111,12 +111,12 @@ fn put(n: usize) -> Request {
     fixtures::put(nth_key(n), 100, n)
 }
 
-/// Encodes a batch of requests, from the `first`th on.
+/// Encodes a batch of requests, starting with number `first`.
 fn batch(request: fn(usize) -> Request, first: usize) -> Vec<Bytes> {
     (first..first + BATCH).map(|n| encoded(request(n))).collect()
 }
 
-/// Each request is new, because the node would take a repeated operation id for a retry.
+/// Every request is distinct, because the shard would treat a repeated operation id as a retry.
 fn serve(bencher: Bencher<'_, '_>, request: fn(usize) -> Request) {
     let (mut node, next) = (SingleShard::new(), Cell::new(KEYS + BATCH));
     bencher
@@ -131,7 +131,7 @@ fn gets(bencher: Bencher<'_, '_>) {
     serve(bencher, get);
 }
 
-/// Replaces the values of 64 keys with others of 100 bytes, in one group commit.
+/// Overwrites 64 keys with values of 100 bytes, in one group commit.
 #[divan::bench]
 fn puts(bencher: Bencher<'_, '_>) {
     serve(bencher, put);

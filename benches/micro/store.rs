@@ -1,4 +1,4 @@
-//! Records of the log, and the store of a core. Disk writes take no time.
+//! Log records and the storage engine of a shard, without disk I/O.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,7 +25,7 @@ pub(crate) const SALT: SegmentSalt = SegmentSalt(7);
 /// Number of writes in one group commit.
 const BATCH: usize = 256;
 
-/// A write without a context, of a new key.
+/// Returns a blind write of a new key.
 fn append(n: usize, bytes: usize) -> Append {
     let id = n as u64 + 1;
     let created = VersionSet::default().create(dot(0, id), write(bytes, Supersedes::All)).unwrap();
@@ -59,7 +59,9 @@ pub(crate) fn engine() -> Engine {
 
 /// Appends records, and makes them durable.
 fn commit(engine: &mut Engine, batch: Vec<Append>) {
-    batch.into_iter().for_each(|append| engine.append(append));
+    for append in batch {
+        engine.append(append);
+    }
     while let Some(write) = engine.next_write(|| SALT) {
         engine.on_written(write);
     }
@@ -98,7 +100,7 @@ fn group_commit(bencher: Bencher<'_, '_>) {
     });
 }
 
-/// Looks up a key that is not flushed yet.
+/// Looks up a key that has not been flushed yet.
 #[divan::bench]
 fn lookup_in_memtable(bencher: Bencher<'_, '_>) {
     let (mut engine, key) = (engine(), key(17));

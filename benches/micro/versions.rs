@@ -1,4 +1,4 @@
-//! Sibling sets: how a write changes the state of a key, and how two copies are merged.
+//! The versions of a key: applying a write, and merging the states of two replicas.
 
 use divan::counter::BytesCount;
 use divan::{Bencher, black_box};
@@ -10,37 +10,39 @@ use crate::fixtures::{dot, siblings, write};
 /// An actor that has written none of the siblings.
 const OTHER: usize = 1_000;
 
-/// Joins two sets with this many siblings each. Half of the siblings are in both.
+/// Joins two version sets with this many siblings each. Half of the siblings are in both.
 #[divan::bench(args = [1, 2, 8, 64])]
 fn join(bencher: Bencher<'_, '_>, count: usize) {
-    let (mine, other) = (siblings(0..count, 16), siblings(count / 2..count + count / 2, 16));
-    bencher.bench_local(|| black_box(&mine).join(black_box(&other)));
+    let (local, other) = (siblings(0..count, 16), siblings(count / 2..count + count / 2, 16));
+    bencher.bench_local(|| black_box(&local).join(black_box(&other)));
 }
 
-/// Creates a version that replaces this many siblings, with the next set and its context.
+/// Creates a version that replaces this many siblings, along with the new version set and its context.
 #[divan::bench(args = [0, 1, 8, 64])]
 fn create(bencher: Bencher<'_, '_>, count: usize) {
-    let set = siblings(0..count, 16);
+    let versions = siblings(0..count, 16);
     let writes = bencher.with_inputs(|| write(16, Supersedes::All));
-    writes.bench_local_values(|write| black_box(&set).create(dot(OTHER, 1), write).unwrap());
+    writes.bench_local_values(|write| black_box(&versions).create(dot(OTHER, 1), write).unwrap());
 }
 
 /// Merges the delta of such a write on a replica.
 #[divan::bench(args = [0, 1, 8, 64])]
 fn join_delta(bencher: Bencher<'_, '_>, count: usize) {
-    let set = siblings(0..count, 16);
-    let created = set.create(dot(OTHER, 1), write(16, Supersedes::All)).unwrap();
-    bencher.bench_local(|| black_box(&set).join(black_box(created.delta())));
+    let versions = siblings(0..count, 16);
+    let created = versions.create(dot(OTHER, 1), write(16, Supersedes::All)).unwrap();
+    bencher.bench_local(|| black_box(&versions).join(black_box(created.delta())));
 }
 
-/// Encodes a set with this many siblings of 256 bytes, as for the log and the LSM tree.
+/// Encodes this many siblings of 256 bytes, as for the log and the LSM tree.
 #[divan::bench(args = [1, 8, 64])]
 fn encode(bencher: Bencher<'_, '_>, count: usize) {
-    let set = siblings(0..count, 256);
-    bencher.counter(BytesCount::new(encode_versions(&set).len())).bench_local(|| encode_versions(black_box(&set)));
+    let versions = siblings(0..count, 256);
+    bencher
+        .counter(BytesCount::new(encode_versions(&versions).len()))
+        .bench_local(|| encode_versions(black_box(&versions)));
 }
 
-/// Decodes the same set.
+/// Decodes the same siblings.
 #[divan::bench(args = [1, 8, 64])]
 fn decode(bencher: Bencher<'_, '_>, count: usize) {
     let encoded = encode_versions(&siblings(0..count, 256));

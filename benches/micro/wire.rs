@@ -1,4 +1,4 @@
-//! Encoding and decoding: what a core does for each call in addition to the call itself.
+//! The cost of encoding and decoding client requests and responses.
 
 use bytes::{Bytes, BytesMut};
 use divan::counter::{BytesCount, ItemsCount};
@@ -10,7 +10,7 @@ use sloop_wire::{CorrelationId, Frame, decode_request, decode_response, encode_r
 
 use crate::fixtures::{self, VALUE_BYTES, dot, key, value};
 
-/// Calls in one read from a busy connection.
+/// Number of requests in one read from a busy connection.
 const FRAMES: usize = 128;
 
 const WRITTEN_AT: WallTime = WallTime(1_728_000_000_000);
@@ -53,22 +53,22 @@ fn written() -> ClientResponse {
     ClientResponse::Single(Ok(Reply::Write(written)))
 }
 
-fn encoded_call(call: &ClientRequest) -> Bytes {
+fn encoded_request(request: &ClientRequest) -> Bytes {
     let mut out = BytesMut::new();
-    encode_request(&mut out, CorrelationId(7), call).unwrap();
+    encode_request(&mut out, CorrelationId(7), request).unwrap();
     out.freeze()
 }
 
-fn encoded_answer(answer: &ClientResponse) -> Bytes {
+fn encoded_response(response: &ClientResponse) -> Bytes {
     let mut out = BytesMut::new();
-    encode_response(&mut out, CorrelationId(7), answer);
+    encode_response(&mut out, CorrelationId(7), response);
     out.freeze()
 }
 
-/// Finds the frames of this many calls in the bytes of one read.
+/// Splits the bytes of one read into frames.
 #[divan::bench]
 fn split_frames(bencher: Bencher<'_, '_>) {
-    let read: Vec<u8> = (0..FRAMES).flat_map(|_| encoded_call(&put(256)).to_vec()).collect();
+    let read: Vec<u8> = (0..FRAMES).flat_map(|_| encoded_request(&put(256)).to_vec()).collect();
     let counted = bencher.counter(ItemsCount::new(FRAMES)).with_inputs(|| BytesMut::from(&read[..]));
     counted.bench_local_refs(|read| {
         while let Some(id) = next_frame(read, MAX_REQUEST_FRAME_BYTES, |frame| black_box(frame).id).unwrap() {
@@ -80,14 +80,14 @@ fn split_frames(bencher: Bencher<'_, '_>) {
 /// Decodes a read.
 #[divan::bench]
 fn decode_get(bencher: Bencher<'_, '_>) {
-    let encoded = encoded_call(&get());
+    let encoded = encoded_request(&get());
     bencher.bench_local(|| decode_request(Frame::owned(black_box(&encoded))).unwrap());
 }
 
 /// Decodes a write with this many bytes.
 #[divan::bench(args = VALUE_BYTES)]
 fn decode_put(bencher: Bencher<'_, '_>, bytes: usize) {
-    let encoded = encoded_call(&put(bytes));
+    let encoded = encoded_request(&put(bytes));
     let counted = bencher.counter(BytesCount::new(bytes));
     counted.bench_local(|| decode_request(Frame::owned(black_box(&encoded))).unwrap());
 }
@@ -95,50 +95,50 @@ fn decode_put(bencher: Bencher<'_, '_>, bytes: usize) {
 /// Encodes a read, as a client does.
 #[divan::bench]
 fn encode_get(bencher: Bencher<'_, '_>) {
-    let call = get();
+    let request = get();
     bencher
         .with_inputs(|| BytesMut::with_capacity(256))
-        .bench_local_refs(|out| encode_request(out, CorrelationId(7), &call));
+        .bench_local_refs(|out| encode_request(out, CorrelationId(7), &request));
 }
 
 /// Encodes a write with this many bytes, as a client does.
 #[divan::bench(args = VALUE_BYTES)]
 fn encode_put(bencher: Bencher<'_, '_>, bytes: usize) {
-    let call = put(bytes);
+    let request = put(bytes);
     let out = || BytesMut::with_capacity(bytes + 256);
     let output = bencher.counter(BytesCount::new(bytes)).with_inputs(out);
-    output.bench_local_refs(|out| encode_request(out, CorrelationId(7), &call));
+    output.bench_local_refs(|out| encode_request(out, CorrelationId(7), &request));
 }
 
-/// Encodes the answer to a read, with a value of this many bytes.
+/// Encodes the response to a read, with a value of this many bytes.
 #[divan::bench(args = VALUE_BYTES)]
 fn encode_found(bencher: Bencher<'_, '_>, bytes: usize) {
-    let answer = found(bytes);
+    let response = found(bytes);
     let out = || BytesMut::with_capacity(bytes + 256);
     let output = bencher.counter(BytesCount::new(bytes)).with_inputs(out);
-    output.bench_local_refs(|out| encode_response(out, CorrelationId(7), &answer));
+    output.bench_local_refs(|out| encode_response(out, CorrelationId(7), &response));
 }
 
-/// Encodes the answer to a write.
+/// Encodes the response to a write.
 #[divan::bench]
 fn encode_written(bencher: Bencher<'_, '_>) {
-    let answer = written();
+    let response = written();
     bencher
         .with_inputs(|| BytesMut::with_capacity(256))
-        .bench_local_refs(|out| encode_response(out, CorrelationId(7), &answer));
+        .bench_local_refs(|out| encode_response(out, CorrelationId(7), &response));
 }
 
-/// Decodes the answer to a read, with a value of this many bytes, as a client does.
+/// Decodes the response to a read, with a value of this many bytes, as a client does.
 #[divan::bench(args = VALUE_BYTES)]
 fn decode_found(bencher: Bencher<'_, '_>, bytes: usize) {
-    let encoded = encoded_answer(&found(bytes));
+    let encoded = encoded_response(&found(bytes));
     let counted = bencher.counter(BytesCount::new(bytes));
     counted.bench_local(|| decode_response(Frame::owned(black_box(&encoded))).unwrap());
 }
 
-/// Decodes the answer to a write, as a client does.
+/// Decodes the response to a write, as a client does.
 #[divan::bench]
 fn decode_written(bencher: Bencher<'_, '_>) {
-    let encoded = encoded_answer(&written());
+    let encoded = encoded_response(&written());
     bencher.bench_local(|| decode_response(Frame::owned(black_box(&encoded))).unwrap());
 }

@@ -1,12 +1,12 @@
-//! The floor: a server that speaks sloop's protocol and does only what every durable server must do. Its cost is the
-//! minimum on this machine with this protocol and this generator. The ratio of sloop's throughput to that of the floor
-//! shows how much sloop can still gain.
+//! The baseline server (`floor`), which speaks sloop's protocol but does only what every durable server must do. Its
+//! cost is the lower bound for this machine, protocol and load generator, so the ratio of the throughputs shows how
+//! much sloop can still gain.
 //!
-//! One thread reads from all connections that have sent something, and answers GETs from a hash map. It appends all
-//! PUTs that arrived together to a log with one durable write. Then it sends all answers, with one write for each
-//! connection. There are no versions, no replicas, no checksums and no recovery.
+//! A single thread reads from all ready connections and answers GETs from a hash map. It appends all PUTs that arrived
+//! together to a log in one durable write (group commit), and then sends all responses with one write per connection.
+//! There are no versions, replicas, checksums or recovery.
 //!
-//! The thread does nothing else during a log write. A server that does both at the same time can reach a higher
+//! The thread blocks during the log write. A server that overlaps the write with other work can reach a higher
 //! throughput, but not with less CPU time.
 #![expect(clippy::disallowed_types, reason = "nothing iterates over the map")]
 
@@ -34,24 +34,21 @@ use crate::log::Log;
 /// Maximum number of events that one system call returns.
 const MAX_EVENTS: usize = 1_024;
 
-/// Room for the bytes of one read.
+/// Buffer space for one read, in bytes.
 const READ_BYTES: usize = 64 * 1024;
 
-/// The position of the call id in a frame (docs/PROTOCOL.md).
+/// The position of the correlation id in a frame (docs/PROTOCOL.md).
 const ID: Range<usize> = 4..12;
 
-/// The listener's number among the sources of events. Connections have higher ones.
+/// The epoll token of the listener. Connections have higher ones.
 const LISTENER: u64 = 0;
 
-/// The id of every version. Answers have the size of sloop's answers, but not their content.
+/// The dot of every version. Responses have the same size as sloop's, but not the same content.
 const DOT: Dot = Dot { actor: ActorId(1), counter: 1 };
 
-/// Serves on this address until the process is killed. The log is below `home`.
-///
-/// # Errors
-/// An error of the kernel.
-pub(crate) fn serve(address: SocketAddr, home: &Path) -> io::Result<()> {
-    let mut store = Store::new(Log::new(home)?);
+/// Serves on this address until the process is killed, with the log in `directory`.
+pub(crate) fn serve(address: SocketAddr, directory: &Path) -> io::Result<()> {
+    let mut store = Store::new(Log::new(directory)?);
     let listener = TcpListener::bind(address)?;
     let epoll = epoll::create(CreateFlags::CLOEXEC)?;
     epoll::add(&epoll, &listener, EventData::new_u64(LISTENER), EventFlags::IN)?;
@@ -65,34 +62,34 @@ pub(crate) fn serve(address: SocketAddr, home: &Path) -> io::Result<()> {
             Err(error) => return Err(error.into()),
         }
         for event in events.drain(..) {
-            let source = event.data.u64();
-            if source == LISTENER {
+            let token = event.data.u64();
+            if token == LISTENER {
                 let (socket, _) = listener.accept()?;
                 socket.set_nodelay(true)?;
                 epoll::add(&epoll, &socket, EventData::new_u64(next), EventFlags::IN)?;
                 connections.insert(next, Connection { socket, is_ready: false, input: vec![], output: vec![] });
                 next += 1;
-            } else if let Some(connection) = connections.get_mut(&source) {
-                // The generator reports a connection that ends too early.
+            } else if let Some(connection) = connections.get_mut(&token) {
+                // The load generator reports connections that close too early.
                 if connection.receive(&mut store).unwrap_or(false) {
-                    answered.push(source);
+                    answered.push(token);
                 } else {
-                    connections.remove(&source);
+                    connections.remove(&token);
                 }
             }
         }
         store.commit()?;
-        for source in answered.drain(..) {
-            if let Some(connection) = connections.get_mut(&source)
+        for token in answered.drain(..) {
+            if let Some(connection) = connections.get_mut(&token)
                 && connection.send().is_err()
             {
-                connections.remove(&source);
+                connections.remove(&token);
             }
         }
     }
 }
 
-/// A client. The socket blocks, but it is only read after an event, and the generator never stops reading.
+/// A client connection. The socket is blocking, but it is read only when ready, and the generator never stops reading.
 struct Connection {
     socket: TcpStream,
     /// Whether the handshake is complete.
@@ -133,14 +130,14 @@ impl Connection {
     }
 }
 
-/// All keys, and the log. Each answer is encoded once, and copied for each request.
+/// The keys and the log. Each response is encoded once and copied for each request.
 struct Store {
-    /// The answers to GETs.
+    /// The encoded GET response of each key.
     found: HashMap<Key, BytesMut>,
     log: Log,
     /// PUTs that are not in the log yet.
     batch: Vec<u8>,
-    /// The context in all answers.
+    /// The context in every response.
     context: Bytes,
     welcome: BytesMut,
     absent: BytesMut,
@@ -163,27 +160,27 @@ impl Store {
         }
     }
 
-    /// Appends the answer to a request. The answer to a PUT may only be sent after [`Store::commit`].
+    /// Appends the response to a request. The response to a PUT must not be sent before [`Store::commit`].
     fn respond(&mut self, request: &[u8], out: &mut Vec<u8>) -> io::Result<()> {
         let frame = Frame::borrowed(request);
         let id = frame.id;
-        let answer = match decode_request(frame).map_err(io::Error::other)? {
+        let response = match decode_request(frame).map_err(io::Error::other)? {
             ClientRequest::Single(Request::Get(get)) => self.found.get(&get.key).unwrap_or(&self.absent),
             ClientRequest::Single(Request::Put(put)) => {
                 self.batch.extend_from_slice(request);
-                let answer = encode(found(&self.context, vec![sibling(put.value)]));
-                self.found.insert(put.key, answer);
+                let response = encode(found(&self.context, vec![sibling(put.value)]));
+                self.found.insert(put.key, response);
                 &self.written
             }
             _ => return Err(io::ErrorKind::Unsupported.into()),
         };
         let start = out.len();
-        out.extend_from_slice(answer);
+        out.extend_from_slice(response);
         out[start..][ID].copy_from_slice(&id.0.to_le_bytes());
         Ok(())
     }
 
-    /// Writes all new PUTs durably.
+    /// Writes all pending PUTs durably.
     fn commit(&mut self) -> io::Result<()> {
         if !self.batch.is_empty() {
             let batch = &self.batch;
@@ -207,7 +204,7 @@ fn sibling(value: Value) -> Sibling {
     Sibling { value, ..Sibling::default() }
 }
 
-/// Encodes an answer whose id is still missing.
+/// Encodes a response with a placeholder for the correlation id.
 fn encode(reply: Reply) -> BytesMut {
     let mut out = BytesMut::new();
     encode_response(&mut out, CorrelationId::NONE, &ClientResponse::Single(Ok(reply)));
@@ -233,7 +230,6 @@ fn welcome() -> BytesMut {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used, reason = "a test that cannot go on ends")]
 mod tests {
     use std::thread;
     use std::time::Duration;
@@ -249,32 +245,24 @@ mod tests {
 
     #[test]
     fn load_generator_reads_back_every_key() {
-        let home = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).unwrap();
-        let (address, path) = (free_addresses(1).unwrap()[0], home.path().to_owned());
-        // The server ends with the process.
+        let directory = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).unwrap();
+        let address = free_addresses(1).unwrap()[0];
+        let path = directory.path().to_owned();
+        // The server thread runs until the test process exits.
         let server = thread::Builder::new().spawn(move || serve(address, &path)).unwrap();
-        let dialect = SloopCodec::new(Token::default(), RequestConfig::default()).unwrap();
-        while let Err(error) = driver::probe(address, None, &dialect) {
+        let codec = SloopCodec::new(Token::default(), RequestConfig::default()).unwrap();
+        while let Err(error) = driver::probe(address, None, &codec) {
             assert!(!server.is_finished(), "{error}");
             thread::yield_now();
         }
-        let plan = LoadConfig {
-            addresses: vec![address],
-            tls: None,
-            connections: 3,
-            pipeline: 8,
-            warmup: Duration::ZERO,
-            limit: Limit::Exhaustion,
-            rate: None,
-            deadline: None,
-            samples: 0,
-        };
-        let run = |plan: &LoadConfig, sources| driver::start(plan, sources, &dialect).unwrap().join().unwrap();
-        let written = run(&plan, Workload::named("put", 500, 100).unwrap().preload(0, 1));
+        let config = LoadConfig { pipeline: 8, ..LoadConfig::new(vec![address], 3, Limit::Exhaustion) };
+        let run =
+            |config: &LoadConfig, generators| driver::start(config, generators, &codec, None).unwrap().join().unwrap();
+        let written = run(&config, Workload::named("put", 500, 100).unwrap().preload(0, 1));
         assert_eq!((written.operations(), written.errors.count()), (500, 0), "{:?}", written.errors);
 
-        let plan = LoadConfig { limit: Limit::Operations(2_000), ..plan };
-        let read = run(&plan, Workload::named("get", 500, 100).unwrap().generators(0, 1));
+        let config = LoadConfig { limit: Limit::Operations(2_000), ..config };
+        let read = run(&config, Workload::named("get", 500, 100).unwrap().generators(0, 1));
         assert_eq!((read.misses, read.errors.count()), (0, 0), "{:?}", read.errors);
         assert!(read.hits > 0);
     }

@@ -1,4 +1,4 @@
-//! A case: a workload, with a number of connections and of requests in flight.
+//! A benchmark case: a workload, a number of connections and a pipeline depth.
 
 use std::fmt;
 use std::str::FromStr;
@@ -19,7 +19,8 @@ pub(crate) struct Case {
 impl Case {
     /// Creates the workload of this case.
     pub(crate) fn workload(&self, distribution: Distribution, keys: u64, value_bytes: usize) -> Workload {
-        let workload = Workload::named(&self.workload, keys, value_bytes).expect("checked when it was read");
+        let workload =
+            Workload::named(&self.workload, keys, value_bytes).expect("the name was validated when it was parsed");
         Workload { distribution, ..workload }
     }
 }
@@ -28,19 +29,20 @@ impl FromStr for Case {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Case, String> {
-        let wrong = || format!("{text:?} is no case: one is put-64 or get-64-p16, connections and requests from 1 on");
+        let invalid =
+            || format!("{text:?} is not a case such as put-64 or get-64-p16 (both numbers must be at least 1)");
         let mut parts = text.split('-');
-        let workload = parts.next().and_then(|name| Workload::named(name, 1, 0)).ok_or_else(wrong)?;
+        let workload = parts.next().and_then(|name| Workload::named(name, 1, 0)).ok_or_else(invalid)?;
         if workload.mix.has_deletes() {
             return Err(format!("{text:?}: workloads with deletes cannot be compared. Choose another, such as put"));
         }
-        let connections = parts.next().and_then(|number| number.parse().ok()).ok_or_else(wrong)?;
+        let connections = parts.next().and_then(|number| number.parse().ok()).ok_or_else(invalid)?;
         let pipeline = match parts.next() {
             None => 1,
-            Some(depth) => depth.strip_prefix('p').and_then(|number| number.parse().ok()).ok_or_else(wrong)?,
+            Some(depth) => depth.strip_prefix('p').and_then(|number| number.parse().ok()).ok_or_else(invalid)?,
         };
         if connections == 0 || pipeline == 0 || parts.next().is_some() {
-            return Err(wrong());
+            return Err(invalid());
         }
         Ok(Case { workload: workload.name, connections, pipeline })
     }

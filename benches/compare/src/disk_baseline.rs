@@ -1,45 +1,43 @@
-//! The bare limit: group commit alone, without network, index or protocol. It shows what the disk and the kernel take
-//! for a durable write. A server's share of this limit shows how much its own work costs.
+//! The disk baseline (`bare`): group commit alone, without a network, an index or a protocol. It measures what the disk
+//! and the kernel need for a durable write, so the gap to a server shows the cost of the server's own work.
 
 use std::io;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use sloop_loadgen::now;
 use sloop_loadgen::stats::RunStats;
 use sloop_loadgen::workload::{KEY_BYTES, OpGenerator, OpKind};
 
 use crate::log::Log;
 
-/// Measures group commit for this time. Each write to the log has one record of each writer. The next write begins when
-/// the last one is durable.
-///
-/// # Errors
-/// An error of the kernel.
-#[expect(clippy::disallowed_methods, reason = "latencies are what this is about")]
+/// Measures group commit for `duration`. Each commit contains one record per writer, and starts as soon as the previous
+/// one is durable.
 pub(crate) fn measure_group_commit(
     log: &mut Log,
     writers: usize,
-    source: &mut OpGenerator,
-    time: Duration,
+    generator: &mut OpGenerator,
+    duration: Duration,
 ) -> io::Result<RunStats> {
-    let record_bytes = KEY_BYTES + source.value().len();
-    let mut tally = RunStats::new();
-    let begun = Instant::now();
-    while tally.elapsed < time {
-        let from = Instant::now();
+    let record_bytes = KEY_BYTES + generator.value().len();
+    let mut stats = RunStats::new();
+    let start = now();
+    while stats.elapsed < duration {
+        let commit_start = now();
         log.write(writers * record_bytes, |buffer| {
             for record in buffer.chunks_exact_mut(record_bytes).take(writers) {
-                record[KEY_BYTES..].copy_from_slice(source.value());
+                record[KEY_BYTES..].copy_from_slice(generator.value());
             }
         })?;
-        let latency = from.elapsed();
-        (0..writers).for_each(|_| tally.record_success(OpKind::Put, latency));
-        tally.elapsed = begun.elapsed();
+        let latency = commit_start.elapsed();
+        for _ in 0..writers {
+            stats.record_success(OpKind::Put, latency);
+        }
+        stats.elapsed = start.elapsed();
     }
-    Ok(tally)
+    Ok(stats)
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used, reason = "a test that cannot go on ends")]
 mod tests {
     use sloop_loadgen::workload::Workload;
 
@@ -47,11 +45,11 @@ mod tests {
 
     #[test]
     fn each_commit_has_one_record_per_writer() {
-        let home = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).unwrap();
-        let mut source = Workload::named("put", 1, 100).unwrap().generators(0, 1).remove(0);
-        let mut log = Log::new(home.path()).unwrap();
-        let tally = measure_group_commit(&mut log, 64, &mut source, Duration::from_millis(50)).unwrap();
-        assert_eq!(tally.operations() % 64, 0);
-        assert!(tally.operations() > 0 && tally.elapsed >= Duration::from_millis(50));
+        let directory = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).unwrap();
+        let mut generator = Workload::named("put", 1, 100).unwrap().generators(0, 1).remove(0);
+        let mut log = Log::new(directory.path()).unwrap();
+        let stats = measure_group_commit(&mut log, 64, &mut generator, Duration::from_millis(50)).unwrap();
+        assert_eq!(stats.operations() % 64, 0);
+        assert!(stats.operations() > 0 && stats.elapsed >= Duration::from_millis(50));
     }
 }

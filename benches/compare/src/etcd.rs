@@ -1,10 +1,10 @@
-//! The protocol of etcd: gRPC over HTTP/2, as far as Put and Range of one key need it.
+//! A minimal etcd client: gRPC over HTTP/2, with only Put and single-key Range.
 //!
-//! Each request is a call with its own stream, and several calls may be in flight. Reads are linearizable, as etcd's
-//! clients have them by default (`serializable` is false), so a majority confirms each read. Writes have no condition.
+//! Each request is a call on its own stream, and several calls may be in flight. Reads are linearizable, which is the
+//! default of etcd's clients (`serializable` is false), so a majority confirms each one. Writes are unconditional.
 //!
-//! A successful call has exactly one message, and a failed one has none. So the end of a call shows its result. The
-//! reason of a failure is in header fields, which this code does not read.
+//! A successful call has exactly one response message and a failed call has none, so the result is known when the
+//! stream ends. The reason for a failure is in the trailers, which are not decoded.
 
 use std::collections::VecDeque;
 use std::time::Instant;
@@ -17,17 +17,17 @@ use crate::http2::{
     flag, kind, setting,
 };
 
-/// Longest value in bytes: it must fit into the first window of a stream, together with its message.
+/// Maximum size of a value in bytes. The whole request must fit into the initial flow-control window of a stream.
 pub(crate) const MAX_VALUE_BYTES: usize = INITIAL_WINDOW_BYTES as usize - 64;
 
-/// Bytes that the server may send before the window is opened again. This happens when half of them have arrived.
+/// The flow-control window for responses, which is replenished when half of it has been used.
 const RECEIVE_WINDOW_BYTES: u32 = 16 << 20;
 
-/// Bytes before a message: whether it is compressed, and its length.
+/// Size of the gRPC message prefix: a compression flag and the length.
 const PREFIX_BYTES: usize = 5;
 
-/// Number of bytes that are kept from the start of a response. They contain the prefix, the header (at most four
-/// numbers of 11 bytes), and whether a key follows.
+/// Number of bytes stored from the start of a response. That covers the prefix, the response header (at most four
+/// fields of 11 bytes), and the tag that tells whether a key follows.
 const HEAD_BYTES: usize = 64;
 
 const METHOD_POST: HeaderField = HeaderField::Static(3);
@@ -38,35 +38,35 @@ const AUTHORITY: HeaderField = HeaderField::IndexedName(1, "localhost");
 const CONTENT_TYPE: HeaderField = HeaderField::IndexedName(31, "application/grpc");
 const TRAILERS: HeaderField = HeaderField::Literal("te", "trailers");
 
-/// One connection to a member.
+/// The protocol state of one connection to an etcd member.
 #[derive(Clone, Debug)]
 pub(crate) struct EtcdCodec {
     is_ready: bool,
     headers: HeaderEncoder,
     next_stream: u32,
-    /// Calls in flight, in the order of their streams.
+    /// In-flight calls, ordered by stream id.
     calls: VecDeque<Call>,
-    /// Bytes that have arrived since the window was opened last.
+    /// Bytes received since the last window update.
     received: u32,
-    /// Bytes that may still be sent on the connection.
+    /// The remaining flow-control window of the connection, in bytes.
     send_window: usize,
-    /// Messages that may not be sent yet, each with its stream, in order.
+    /// Messages that are waiting for the window to open, with their stream ids.
     unsent: VecDeque<(u32, Vec<u8>)>,
 }
 
-/// A request that has no response yet.
+/// An in-flight request.
 #[derive(Clone, Debug)]
 struct Call {
     stream: u32,
     slot: Slot,
     is_put: bool,
-    /// The first bytes of the response, and the number of all its bytes.
+    /// The first bytes of the response. `bytes` counts all of them.
     head: [u8; HEAD_BYTES],
     bytes: usize,
 }
 
 impl EtcdCodec {
-    /// Creates a connection to a member without TLS and without users.
+    /// Creates a codec without TLS or authentication.
     pub(crate) fn new() -> EtcdCodec {
         EtcdCodec {
             is_ready: false,
@@ -95,17 +95,18 @@ impl Codec for EtcdCodec {
     }
 
     fn encode(&mut self, slot: Slot, request: KeyRequest<'_>, _now: Instant, out: &mut Vec<u8>) {
-        let (stream, is_put) = (self.next_stream, matches!(request, KeyRequest::Put { .. }));
+        let stream = self.next_stream;
+        let is_put = matches!(request, KeyRequest::Put { .. });
         self.next_stream += 2;
         assert!(self.next_stream < 1 << 31, "a connection does not last for a billion calls");
         self.calls.push_back(Call { stream, slot, is_put, head: [0; HEAD_BYTES], bytes: 0 });
 
-        let head = http2::begin(out, kind::HEADERS, flag::END_HEADERS, stream);
+        let headers = http2::begin(out, kind::HEADERS, flag::END_HEADERS, stream);
         let path = if is_put { PATH_PUT } else { PATH_RANGE };
         for field in [METHOD_POST, SCHEME_HTTP, path, AUTHORITY, CONTENT_TYPE, TRAILERS] {
             self.headers.write(field, out);
         }
-        http2::end(out, head);
+        http2::end(out, headers);
 
         let bytes = PREFIX_BYTES + message_bytes(request);
         if self.unsent.is_empty() && bytes <= self.send_window && bytes <= MAX_PAYLOAD_BYTES {
@@ -122,7 +123,7 @@ impl Codec for EtcdCodec {
     }
 
     fn decode<'a>(&mut self, from: &'a [u8], out: &mut Vec<u8>) -> Result<Option<Decoded<'a>>, RequestError> {
-        let Some(frame) = Frame::read(from).map_err(malformed)? else { return Ok(None) };
+        let Some(frame) = Frame::read(from).map_err(RequestError::malformed)? else { return Ok(None) };
         let message = match frame.kind {
             kind::SETTINGS => self.on_settings(frame, out)?,
             kind::PING if !frame.has(flag::ACK) => {
@@ -141,15 +142,15 @@ impl Codec for EtcdCodec {
 }
 
 impl EtcdCodec {
-    /// Sends the waiting messages, as far as the window of the server allows it.
+    /// Sends as many waiting messages as the flow-control window allows.
     fn send(&mut self, out: &mut Vec<u8>) {
         while let Some((stream, message)) = self.unsent.front()
             && message.len() <= self.send_window
         {
             self.send_window -= message.len();
             let last = message.chunks(MAX_PAYLOAD_BYTES).len() - 1;
-            for (at, payload) in message.chunks(MAX_PAYLOAD_BYTES).enumerate() {
-                let flags = if at == last { flag::END_STREAM } else { 0 };
+            for (i, payload) in message.chunks(MAX_PAYLOAD_BYTES).enumerate() {
+                let flags = if i == last { flag::END_STREAM } else { 0 };
                 Frame { kind: kind::DATA, flags, stream: *stream, payload }.write(out);
             }
             self.unsent.pop_front();
@@ -160,13 +161,13 @@ impl EtcdCodec {
         if frame.has(flag::ACK) {
             return Ok(Message::Control);
         }
-        let is_less = |(name, value)| match name {
+        let is_below_default = |(name, value)| match name {
             setting::INITIAL_WINDOW_SIZE => value < INITIAL_WINDOW_BYTES,
             setting::HEADER_TABLE_SIZE => value < HEADER_TABLE_BYTES,
             _ => false,
         };
-        if frame.settings().any(is_less) {
-            return Err(malformed("settings below the defaults".to_owned()));
+        if frame.settings().any(is_below_default) {
+            return Err(RequestError::malformed("settings below the defaults"));
         }
         Frame { kind: kind::SETTINGS, flags: flag::ACK, stream: 0, payload: &[] }.write(out);
         let is_first = !self.is_ready;
@@ -174,11 +175,12 @@ impl EtcdCodec {
         Ok(if is_first { Message::Ready } else { Message::Control })
     }
 
-    /// Handles a window update of the connection. The window of a stream is large enough from the beginning.
+    /// Handles a window update. Only the connection's window matters, because that of a stream is always large enough.
     fn on_window_update<'a>(&mut self, frame: Frame<'_>, out: &mut Vec<u8>) -> Result<Message<'a>, RequestError> {
-        let by = frame.number().ok_or_else(|| malformed("a window without a number".to_owned()))?;
+        let increment =
+            frame.number().ok_or_else(|| RequestError::malformed("a WINDOW_UPDATE without an increment"))?;
         if frame.stream == 0 {
-            self.send_window = self.send_window.saturating_add(by as usize);
+            self.send_window = self.send_window.saturating_add(increment as usize);
             self.send(out);
         }
         Ok(Message::Control)
@@ -186,32 +188,32 @@ impl EtcdCodec {
 
     fn on_data<'a>(&mut self, frame: Frame<'_>, out: &mut Vec<u8>) -> Result<Message<'a>, RequestError> {
         self.received += frame.payload.len() as u32;
-        if RECEIVE_WINDOW_BYTES / 2 <= self.received {
+        if self.received >= RECEIVE_WINDOW_BYTES / 2 {
             http2::write_window_update(out, 0, self.received);
             self.received = 0;
         }
-        let at = self.find_call(frame.stream).ok_or_else(|| unknown_stream(frame))?;
-        let data = frame.data().ok_or_else(|| malformed("padding without an end".to_owned()))?;
-        self.calls[at].receive(data);
+        let i = self.find_call(frame.stream).ok_or_else(|| unknown_stream(frame))?;
+        let data = frame.data().ok_or_else(|| RequestError::malformed("the padding exceeds the frame"))?;
+        self.calls[i].receive(data);
         if frame.has(flag::END_STREAM) {
-            return Err(malformed(format!("stream {} ends without a status", frame.stream)));
+            return Err(RequestError::malformed(format!("stream {} ends without a status", frame.stream)));
         }
         Ok(Message::Control)
     }
 
     fn on_end<'a>(&mut self, frame: Frame<'_>) -> Result<Message<'a>, RequestError> {
-        let at = self.find_call(frame.stream).ok_or_else(|| unknown_stream(frame))?;
-        let call = self.calls.remove(at).expect("it was found");
+        let i = self.find_call(frame.stream).ok_or_else(|| unknown_stream(frame))?;
+        let call = self.calls.remove(i).expect("the index is valid");
         Ok(Message::Response { slot: call.slot, outcome: call.outcome().unwrap_or_else(Outcome::Failed) })
     }
 
     /// Handles a reset. A reset after the end of a stream is ignored.
     fn on_reset<'a>(&mut self, frame: Frame<'_>) -> Result<Message<'a>, RequestError> {
-        let Some(at) = self.find_call(frame.stream) else { return Ok(Message::Control) };
-        let call = self.calls.remove(at).expect("it was found");
-        // The message may still wait here, but the server does not want it.
+        let Some(i) = self.find_call(frame.stream) else { return Ok(Message::Control) };
+        let call = self.calls.remove(i).expect("the index is valid");
+        // The request may still be waiting to be sent, but the server no longer wants it.
         self.unsent.retain(|(stream, _)| *stream != frame.stream);
-        let code = frame.number().ok_or_else(|| malformed("a reset without a code".to_owned()))?;
+        let code = frame.number().ok_or_else(|| RequestError::malformed("a reset without a code"))?;
         let error = RequestError::retryable("reset", format!("the server reset the call, code {code}"));
         Ok(Message::Response { slot: call.slot, outcome: Outcome::Failed(error) })
     }
@@ -224,9 +226,9 @@ impl EtcdCodec {
 impl Call {
     /// Adds bytes to the response.
     fn receive(&mut self, data: &[u8]) {
-        if let Some(room) = self.head.get_mut(self.bytes..) {
-            let count = room.len().min(data.len());
-            room[..count].copy_from_slice(&data[..count]);
+        if let Some(space) = self.head.get_mut(self.bytes..) {
+            let count = space.len().min(data.len());
+            space[..count].copy_from_slice(&data[..count]);
         }
         self.bytes += data.len();
     }
@@ -236,14 +238,15 @@ impl Call {
         if self.bytes == 0 {
             return Err(RequestError::retryable("failed call", "the server ended a call without a message"));
         }
-        let odd = |what: &str| malformed(format!("{what}: \"{}\"", self.head.escape_ascii()));
-        let [compressed, length @ ..] = self.head.first_chunk::<PREFIX_BYTES>().expect("it is longer");
+        let invalid = |reason: &str| RequestError::malformed(format!("{reason}: \"{}\"", self.head.escape_ascii()));
+        let [compressed, length @ ..] =
+            self.head.first_chunk::<PREFIX_BYTES>().expect("the buffer is longer than the prefix");
         let length = u32::from_be_bytes(*length) as usize;
         if *compressed != 0 || PREFIX_BYTES + length != self.bytes {
-            return Err(odd("not one plain message"));
+            return Err(invalid("not a single uncompressed message"));
         }
         let message = &self.head[PREFIX_BYTES..self.bytes.min(HEAD_BYTES)];
-        match (self.is_put, has_key_values(message, length).ok_or_else(|| odd("not the message of a range"))?) {
+        match (self.is_put, has_key_values(message, length).ok_or_else(|| invalid("not a Put or Range response"))?) {
             (true, _) => Ok(Outcome::Written),
             (false, true) => Ok(Outcome::Found { context: &[] }),
             (false, false) => Ok(Outcome::Absent),
@@ -251,22 +254,23 @@ impl Call {
     }
 }
 
-/// Whether the message has field 2, according to its first bytes. In the response to a Range, this field has the pairs
-/// that were found. In the response to a Put, it has the previous pair, which is not requested. Returns `None` if this
-/// is no message with a header.
-fn has_key_values(front: &[u8], length: usize) -> Option<bool> {
+/// Returns whether a response has protobuf field 2, judging by its first bytes. In a RangeResponse, that field holds
+/// the key-value pairs. In a PutResponse, it is the previous pair, which is never requested. Returns `None` if the
+/// message does not start with a response header.
+fn has_key_values(head: &[u8], length: usize) -> Option<bool> {
     const HEADER: u8 = 0x0a;
     const PAIR: u8 = 0x12;
-    let [HEADER, header_bytes @ ..0x80, behind @ ..] = front else { return None };
-    match behind.get(usize::from(*header_bytes)..)?.first() {
+    let [HEADER, header_bytes @ ..0x80, rest @ ..] = head else { return None };
+    match rest.get(usize::from(*header_bytes)..)?.first() {
         Some(&tag) => Some(tag == PAIR),
-        None => (front.len() == length).then_some(false),
+        None if head.len() == length => Some(false),
+        None => None,
     }
 }
 
 const _: () = assert!(KEY_BYTES == 16, "the length of a message depends on it");
 
-/// Bytes of the key, with its tag and length.
+/// Size of the key field, including its tag and length.
 const KEY_FIELD_BYTES: usize = 2 + KEY_BYTES;
 
 fn message_bytes(request: KeyRequest<'_>) -> usize {
@@ -277,7 +281,7 @@ fn message_bytes(request: KeyRequest<'_>) -> usize {
     }
 }
 
-/// Encodes a RangeRequest or a PutRequest, after its prefix.
+/// Encodes a RangeRequest or a PutRequest with its gRPC prefix.
 fn write_message(request: KeyRequest<'_>, out: &mut Vec<u8>) {
     out.push(0);
     out.extend_from_slice(&(message_bytes(request) as u32).to_be_bytes());
@@ -292,30 +296,25 @@ fn write_message(request: KeyRequest<'_>, out: &mut Vec<u8>) {
     }
 }
 
-/// Encodes a number with seven bits in each byte, the lowest ones first.
+/// Encodes a protobuf varint.
 fn write_varint(number: usize, out: &mut Vec<u8>) {
-    let mut left = number;
-    while 0x80 <= left {
-        out.push(left as u8 | 0x80);
-        left >>= 7;
+    let mut rest = number;
+    while rest >= 0x80 {
+        out.push(rest as u8 | 0x80);
+        rest >>= 7;
     }
-    out.push(left as u8);
+    out.push(rest as u8);
 }
 
 fn varint_bytes(number: usize) -> usize {
     (number.max(1).ilog2() / 7 + 1) as usize
 }
 
-fn malformed(what: String) -> RequestError {
-    RequestError::permanent("malformed response", what)
-}
-
 fn unknown_stream(frame: Frame<'_>) -> RequestError {
-    malformed(format!("a frame of kind {} for stream {}, which has no call", frame.kind, frame.stream))
+    RequestError::malformed(format!("a frame of kind {} for stream {}, which has no call", frame.kind, frame.stream))
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used, reason = "a test that cannot go on ends")]
 mod tests {
     use sloop_loadgen::now;
 
@@ -343,23 +342,14 @@ mod tests {
         etcd
     }
 
-    /// Decodes all messages. Returns them without control messages, and the bytes that the client sends back.
-    fn decode_all(etcd: &mut EtcdCodec, mut from: &[u8]) -> Result<(Vec<Message<'static>>, Vec<u8>), RequestError> {
-        let (mut messages, mut out) = (vec![], vec![]);
+    /// Decodes all messages, and returns those that are not control messages, along with the bytes sent in reply.
+    fn decode_all<'a>(etcd: &mut EtcdCodec, mut from: &'a [u8]) -> Result<(Vec<Message<'a>>, Vec<u8>), RequestError> {
+        let mut messages = vec![];
+        let mut out = vec![];
         while let Some(decoded) = etcd.decode(from, &mut out)? {
             from = &from[decoded.bytes..];
-            match decoded.message {
-                Message::Control => {}
-                Message::Ready => messages.push(Message::Ready),
-                Message::Response { slot, outcome } => {
-                    let outcome = match outcome {
-                        Outcome::Found { .. } => Outcome::Found { context: &[] },
-                        Outcome::Written => Outcome::Written,
-                        Outcome::Absent => Outcome::Absent,
-                        Outcome::Failed(error) => Outcome::Failed(error),
-                    };
-                    messages.push(Message::Response { slot, outcome });
-                }
+            if decoded.message != Message::Control {
+                messages.push(decoded.message);
             }
         }
         assert!(from.is_empty());
@@ -370,7 +360,7 @@ mod tests {
         [&[0][..], &(body.len() as u32).to_be_bytes(), body].concat()
     }
 
-    /// The frames of a successful response. The header fields are not decoded.
+    /// Returns the frames of a successful response. The header fields are arbitrary, since they are not decoded.
     fn reply(stream: u32, body: &[u8]) -> Vec<u8> {
         let head = frame(kind::HEADERS, flag::END_HEADERS, stream, b"\x88\x5f\x8b");
         let data = frame(kind::DATA, 0, stream, &message(body));
@@ -420,7 +410,7 @@ mod tests {
             b"\x00\x00\x25\x00\x01\x00\x00\x00\x03",
             body,
         ];
-        assert_eq!(put(&mut etcd, 1, b"twelve bytes"), second.concat(), "a field that was sent before is a number");
+        assert_eq!(put(&mut etcd, 1, b"twelve bytes"), second.concat(), "repeated headers are indexed");
 
         let third = [
             &b"\x00\x00\x1d\x01\x04\x00\x00\x00\x05\x83\x86\x44\x16/etcdserverpb.KV/Range\xc1\xc0\xbf"[..],
@@ -441,7 +431,8 @@ mod tests {
         let failed = frame(kind::HEADERS, flag::END_HEADERS | flag::END_STREAM, 7, b"\x88");
         let reset = frame(kind::RST_STREAM, 0, 7, &[0, 0, 0, 8]);
         let frames = [reply(5, b"\x0a\x02\x18\x07"), reply(3, &found), failed, reset, reply(1, b"\x0a\x02\x18\x07")];
-        let (all, out) = decode_all(&mut etcd, &frames.concat()).unwrap();
+        let frames = frames.concat();
+        let (all, out) = decode_all(&mut etcd, &frames).unwrap();
         let [absent, present, Message::Response { slot: Slot(0), outcome: Outcome::Failed(error) }, written] = &all[..]
         else {
             panic!("{all:?}");
@@ -466,11 +457,14 @@ mod tests {
 
         let bytes = reply(3, b"\x0a\x02\x18\x07\x12\x01v");
         get(&mut etcd, 0);
-        let (mut from, mut messages) = (0, vec![]);
+        let mut from = 0;
+        let mut messages = vec![];
         for until in 0..=bytes.len() {
-            while let Some(one) = etcd.decode(&bytes[from..until], &mut vec![]).unwrap() {
-                from += one.bytes;
-                messages.extend(Some(one.message).filter(|message| *message != Message::Control));
+            while let Some(decoded) = etcd.decode(&bytes[from..until], &mut vec![]).unwrap() {
+                from += decoded.bytes;
+                if decoded.message != Message::Control {
+                    messages.push(decoded.message);
+                }
             }
         }
         assert_eq!(messages, [response(0, FOUND)]);
@@ -478,7 +472,7 @@ mod tests {
 
     #[test]
     fn malformed_messages_are_errors() {
-        let wrong: [&[u8]; 8] = [
+        let invalid: [&[u8]; 8] = [
             b"\x00",
             b"\x01\x00\x00\x00\x04\x0a\x02\x18\x07",
             b"\x00\x00\x00\x00\x05\x0a\x02\x18\x07",
@@ -488,11 +482,12 @@ mod tests {
             b"\x00\x00\x00\x00\x04\x0a\x03\x18\x07",
             b"\x00\x00\x00\x00\x04\x0a\x80\x18\x07",
         ];
-        for data in wrong {
+        for data in invalid {
             let mut etcd = ready();
             get(&mut etcd, 0);
             let end = frame(kind::HEADERS, flag::END_HEADERS | flag::END_STREAM, 1, b"");
-            let (all, _) = decode_all(&mut etcd, &[frame(kind::DATA, 0, 1, data), end].concat()).unwrap();
+            let frames = [frame(kind::DATA, 0, 1, data), end].concat();
+            let (all, _) = decode_all(&mut etcd, &frames).unwrap();
             let [Message::Response { outcome: Outcome::Failed(error), .. }] = &all[..] else { panic!("{all:?}") };
             assert_eq!(error.kind, "malformed response");
         }
@@ -510,7 +505,9 @@ mod tests {
 
     #[test]
     fn receive_window_is_replenished_in_time() {
-        let (mut etcd, mut given, mut sent) = (ready(), 0, 0_usize);
+        let mut etcd = ready();
+        let mut granted = 0;
+        let mut sent = 0_usize;
         get(&mut etcd, 0);
         let data = frame(kind::DATA, 0, 1, &[0; MAX_PAYLOAD_BYTES]);
         while sent < 4 * RECEIVE_WINDOW_BYTES as usize {
@@ -518,9 +515,9 @@ mod tests {
             sent += MAX_PAYLOAD_BYTES;
             if let Some(frame) = Frame::read(&out).unwrap() {
                 assert_eq!((frame.kind, frame.stream), (kind::WINDOW_UPDATE, 0));
-                given += frame.number().unwrap() as usize;
+                granted += frame.number().unwrap() as usize;
             }
-            assert!(sent - given < RECEIVE_WINDOW_BYTES as usize);
+            assert!(sent - granted < RECEIVE_WINDOW_BYTES as usize);
         }
     }
 
@@ -534,12 +531,12 @@ mod tests {
         assert_eq!(data_sent(&put(&mut etcd, 1, &value)), [], "65,535 bytes are not enough for two");
         assert_eq!(data_sent(&get(&mut etcd, 2)), [], "nor does a small one overtake it");
 
-        let mut wide = vec![];
-        http2::write_window_update(&mut wide, 3, 65_535);
-        assert_eq!(decode_all(&mut etcd, &wide), Ok((vec![], vec![])), "a stream is not the connection");
-        wide.clear();
-        http2::write_window_update(&mut wide, 0, 65_535);
-        let (_, out) = decode_all(&mut etcd, &wide).unwrap();
+        let mut update = vec![];
+        http2::write_window_update(&mut update, 3, 65_535);
+        assert_eq!(decode_all(&mut etcd, &update), Ok((vec![], vec![])), "a stream is not the connection");
+        update.clear();
+        http2::write_window_update(&mut update, 0, 65_535);
+        let (_, out) = decode_all(&mut etcd, &update).unwrap();
         let sent = data_sent(&out);
         assert_eq!(sent[2..], [(3, body - 2 * 16_384, true), (5, PREFIX_BYTES + KEY_FIELD_BYTES, true)]);
         assert_eq!(etcd.send_window, 2 * 65_535 - 2 * body - PREFIX_BYTES - KEY_FIELD_BYTES);
@@ -558,7 +555,7 @@ mod tests {
 
     #[test]
     fn protocol_violations_end_the_connection() {
-        let wrong = [
+        let invalid = [
             frame(kind::GOAWAY, 0, 0, &[0; 8]),
             frame(kind::DATA, 0, 3, b""),
             frame(kind::HEADERS, flag::END_STREAM, 3, b""),
@@ -568,7 +565,7 @@ mod tests {
             frame(kind::SETTINGS, 0, 0, b"\x00\x01\x00\x00\x00\x00"),
             b"\x7f\xff\xff\x00\x00\x00\x00\x00\x00".to_vec(),
         ];
-        for bytes in wrong {
+        for bytes in invalid {
             let mut etcd = ready();
             get(&mut etcd, 0);
             assert!(decode_all(&mut etcd, &bytes).is_err(), "{}", bytes.escape_ascii());
@@ -578,11 +575,12 @@ mod tests {
     #[test]
     fn no_corrupt_byte_causes_a_panic() {
         let bytes = [settings(), reply(1, b"\x0a\x02\x18\x07\x12\x01v"), frame(kind::PING, 0, 0, b"12345678")].concat();
-        for at in 0..bytes.len() {
+        for i in 0..bytes.len() {
             for byte in 0..=255 {
                 let mut bytes = bytes.clone();
-                bytes[at] = byte;
-                let (mut etcd, mut from) = (EtcdCodec::new(), 0);
+                bytes[i] = byte;
+                let mut etcd = EtcdCodec::new();
+                let mut from = 0;
                 etcd.open(&mut vec![]);
                 get(&mut etcd, 0);
                 while let Ok(Some(decoded)) = etcd.decode(&bytes[from..], &mut vec![]) {

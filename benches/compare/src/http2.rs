@@ -1,22 +1,22 @@
-//! HTTP/2 (RFC 9113) and HPACK (RFC 7541), as far as a gRPC client needs them. Header fields of the server are not
-//! read, because the frames show whether a call has succeeded.
+//! The subset of HTTP/2 (RFC 9113) and HPACK (RFC 7541) that a gRPC client needs. The server's header fields are not
+//! decoded, because the frames alone show whether a call succeeded.
 
-/// The first bytes of a connection, before the first frame.
+/// The client connection preface.
 pub(crate) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// Bytes of a frame before its payload: length, kind, flags and stream.
+/// Size of a frame header: length, type, flags and stream id.
 pub(crate) const FRAME_HEADER_BYTES: usize = 9;
 
-/// Longest payload in bytes, unless both sides agree on more. This client never does.
+/// Maximum payload size in bytes. This client never negotiates a larger one.
 pub(crate) const MAX_PAYLOAD_BYTES: usize = 16_384;
 
-/// Bytes that each side may send, on a connection and on each stream, before the window is opened again.
+/// The initial flow-control window of a connection and of each stream.
 pub(crate) const INITIAL_WINDOW_BYTES: u32 = 65_535;
 
-/// Bytes of header fields that each side remembers by default.
+/// The default size of the HPACK dynamic table.
 pub(crate) const HEADER_TABLE_BYTES: u32 = 4_096;
 
-/// Kinds of frames.
+/// Frame types.
 pub(crate) mod kind {
     pub(crate) const DATA: u8 = 0;
     pub(crate) const HEADERS: u8 = 1;
@@ -27,7 +27,7 @@ pub(crate) mod kind {
     pub(crate) const WINDOW_UPDATE: u8 = 8;
 }
 
-/// Flags of frames.
+/// Frame flags.
 pub(crate) mod flag {
     /// Flag of ping and settings frames.
     pub(crate) const ACK: u8 = 0x1;
@@ -37,65 +37,60 @@ pub(crate) mod flag {
     pub(crate) const PADDED: u8 = 0x8;
 }
 
-/// Settings.
+/// Identifiers of settings.
 pub(crate) mod setting {
     pub(crate) const HEADER_TABLE_SIZE: u16 = 1;
     pub(crate) const ENABLE_PUSH: u16 = 2;
     pub(crate) const INITIAL_WINDOW_SIZE: u16 = 4;
 }
 
-/// One frame.
+/// An HTTP/2 frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Frame<'a> {
-    /// Kind of the frame: one of [`kind`], or an unknown one.
+    /// One of the types in [`kind`], or an unknown one.
     pub kind: u8,
-    /// Flags of the frame, from [`flag`].
+    /// A combination of the flags in [`flag`].
     pub flags: u8,
-    /// Stream of the frame; 0 for the connection itself.
+    /// The stream id, or 0 for the connection itself.
     pub stream: u32,
-    /// Bytes after the head.
     pub payload: &'a [u8],
 }
 
 impl Frame<'_> {
-    /// Reads the frame at the start of `from`; `None` if it is not complete yet.
-    ///
-    /// # Errors
-    /// A sentence, if the frame is too long.
+    /// Parses the frame at the start of `from`. Returns `None` if it is incomplete, and an error if it is too long.
     pub(crate) fn read(from: &[u8]) -> Result<Option<Frame<'_>>, String> {
-        let Some((&[high, middle, low, kind, flags, a, b, c, d], behind)) = from.split_first_chunk() else {
+        let Some((&[high, middle, low, kind, flags, a, b, c, d], rest)) = from.split_first_chunk() else {
             return Ok(None);
         };
         let length = u32::from_be_bytes([0, high, middle, low]) as usize;
-        if MAX_PAYLOAD_BYTES < length {
+        if length > MAX_PAYLOAD_BYTES {
             return Err(format!("a frame of {length} bytes"));
         }
         let stream = u32::from_be_bytes([a, b, c, d]) & 0x7fff_ffff;
-        Ok(behind.get(..length).map(|payload| Frame { kind, flags, stream, payload }))
+        Ok(rest.get(..length).map(|payload| Frame { kind, flags, stream, payload }))
     }
 
-    /// Size of the frame in bytes.
+    /// Returns the encoded size of the frame in bytes.
     pub(crate) fn bytes(&self) -> usize {
         FRAME_HEADER_BYTES + self.payload.len()
     }
 
-    /// Whether the frame has this flag.
     pub(crate) fn has(&self, flag: u8) -> bool {
         self.flags & flag != 0
     }
 
-    /// The payload as a number.
+    /// Parses the payload as a 32-bit number.
     pub(crate) fn number(&self) -> Option<u32> {
         self.payload.first_chunk().map(|&bytes| u32::from_be_bytes(bytes))
     }
 
-    /// The payload as settings.
+    /// Parses the payload as a list of settings.
     pub(crate) fn settings(&self) -> impl Iterator<Item = (u16, u32)> {
         let (settings, _) = self.payload.as_chunks();
         settings.iter().map(|&[a, b, c, d, e, f]| (u16::from_be_bytes([a, b]), u32::from_be_bytes([c, d, e, f])))
     }
 
-    /// The payload of a data frame without padding; `None` if the padding is longer than the payload.
+    /// Returns the payload of a data frame without its padding, or `None` if the padding exceeds the payload.
     pub(crate) fn data(&self) -> Option<&[u8]> {
         if !self.has(flag::PADDED) {
             return Some(self.payload);
@@ -106,36 +101,36 @@ impl Frame<'_> {
 
     /// Encodes the frame.
     pub(crate) fn write(&self, out: &mut Vec<u8>) {
-        let at = begin(out, self.kind, self.flags, self.stream);
+        let offset = begin(out, self.kind, self.flags, self.stream);
         out.extend_from_slice(self.payload);
-        end(out, at);
+        end(out, offset);
     }
 }
 
-/// Begins a frame. The payload is then appended. Pass the returned position to [`end`].
+/// Writes a frame header and returns its offset. Append the payload, and then pass the offset to [`end`].
 pub(crate) fn begin(out: &mut Vec<u8>, kind: u8, flags: u8, stream: u32) -> usize {
-    let at = out.len();
+    let offset = out.len();
     out.extend_from_slice(&[0, 0, 0, kind, flags]);
     out.extend_from_slice(&stream.to_be_bytes());
-    at
+    offset
 }
 
-/// Ends a frame, whose length is now known.
-pub(crate) fn end(out: &mut [u8], at: usize) {
-    let length = out.len() - at - FRAME_HEADER_BYTES;
+/// Fills in the length of the frame that starts at `offset`.
+pub(crate) fn end(out: &mut [u8], offset: usize) {
+    let length = out.len() - offset - FRAME_HEADER_BYTES;
     assert!(length <= MAX_PAYLOAD_BYTES, "a frame of {length} bytes");
-    out[at..at + 3].copy_from_slice(&(length as u32).to_be_bytes()[1..]);
+    out[offset..offset + 3].copy_from_slice(&(length as u32).to_be_bytes()[1..]);
 }
 
-/// Encodes a window update: the server may send `by` more bytes. Stream 0 is the connection.
-pub(crate) fn write_window_update(out: &mut Vec<u8>, stream: u32, by: u32) {
-    Frame { kind: kind::WINDOW_UPDATE, flags: 0, stream, payload: &by.to_be_bytes() }.write(out);
+/// Encodes a WINDOW_UPDATE that lets the server send `increment` more bytes. Stream 0 is the connection.
+pub(crate) fn write_window_update(out: &mut Vec<u8>, stream: u32, increment: u32) {
+    Frame { kind: kind::WINDOW_UPDATE, flags: 0, stream, payload: &increment.to_be_bytes() }.write(out);
 }
 
-/// A header field: name and value, each of which may be in the static table.
+/// A header field in one of its HPACK representations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum HeaderField {
-    /// Both are in the static table, under this number.
+    /// Name and value are in the static table, at this index.
     Static(u8),
     /// Only the name is in the static table.
     IndexedName(u8, &'static str),
@@ -143,7 +138,7 @@ pub(crate) enum HeaderField {
     Literal(&'static str, &'static str),
 }
 
-/// The header fields that the server remembers for this connection. A field that was sent before takes one byte.
+/// An HPACK encoder. A field that was sent before on the connection takes a single byte.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct HeaderEncoder {
     dynamic_table: Vec<HeaderField>,
@@ -152,26 +147,26 @@ pub(crate) struct HeaderEncoder {
 /// Number of entries in the static table.
 const STATIC_TABLE_LEN: usize = 61;
 
-/// Numbers and lengths below this limit take one byte.
+/// Indexes and lengths below this limit are encoded in one byte.
 const ONE_BYTE_LIMIT: usize = 127;
 
 impl HeaderEncoder {
-    /// Encodes a field. All different fields together must fit into [`HEADER_TABLE_BYTES`].
+    /// Encodes a field. All distinct fields together must fit into [`HEADER_TABLE_BYTES`].
     pub(crate) fn write(&mut self, field: HeaderField, out: &mut Vec<u8>) {
         const INDEXED: u8 = 0x80;
-        const KEEP: u8 = 0x40;
-        if let Some(at) = self.dynamic_table.iter().position(|kept| *kept == field) {
-            // The newest field has the lowest number.
-            return out.push(INDEXED | (STATIC_TABLE_LEN + self.dynamic_table.len() - at) as u8);
+        const INCREMENTAL_INDEXING: u8 = 0x40;
+        if let Some(i) = self.dynamic_table.iter().position(|known| *known == field) {
+            // The newest field has the lowest index.
+            return out.push(INDEXED | (STATIC_TABLE_LEN + self.dynamic_table.len() - i) as u8);
         }
         let value = match field {
-            HeaderField::Static(number) => return out.push(INDEXED | number),
-            HeaderField::IndexedName(number, value) => {
-                out.push(KEEP | number);
+            HeaderField::Static(index) => return out.push(INDEXED | index),
+            HeaderField::IndexedName(index, value) => {
+                out.push(INCREMENTAL_INDEXING | index);
                 value
             }
             HeaderField::Literal(name, value) => {
-                out.push(KEEP);
+                out.push(INCREMENTAL_INDEXING);
                 write_string(name, out);
                 value
             }
@@ -189,7 +184,6 @@ fn write_string(text: &str, out: &mut Vec<u8>) {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used, reason = "a test that cannot go on ends")]
 mod tests {
     use super::*;
 
@@ -219,16 +213,18 @@ mod tests {
 
     #[test]
     fn repeated_headers_use_the_dynamic_table() {
-        let (mut fields, mut out) = (HeaderEncoder::default(), vec![]);
+        let mut encoder = HeaderEncoder::default();
+        let mut encode = |fields: &[HeaderField]| {
+            let mut out = vec![];
+            for field in fields {
+                encoder.write(*field, &mut out);
+            }
+            out
+        };
         let all = [HeaderField::Static(3), HeaderField::IndexedName(4, "/a"), HeaderField::Literal("te", "trailers")];
-        all.iter().for_each(|&field| fields.write(field, &mut out));
-        assert_eq!(out, b"\x83\x44\x02/a\x40\x02te\x08trailers");
-        out.clear();
-        all.iter().for_each(|&field| fields.write(field, &mut out));
-        assert_eq!(out, b"\x83\xbf\xbe");
-        fields.write(HeaderField::IndexedName(4, "/b"), &mut out);
-        out.clear();
-        all.iter().for_each(|&field| fields.write(field, &mut out));
-        assert_eq!(out, b"\x83\xc0\xbf", "a later one moves them on");
+        assert_eq!(encode(&all), b"\x83\x44\x02/a\x40\x02te\x08trailers");
+        assert_eq!(encode(&all), b"\x83\xbf\xbe");
+        encode(&[HeaderField::IndexedName(4, "/b")]);
+        assert_eq!(encode(&all), b"\x83\xc0\xbf", "a new field shifts the indexes");
     }
 }

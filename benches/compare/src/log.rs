@@ -7,13 +7,13 @@ use std::path::Path;
 
 use rustix::fs::OFlags;
 
-/// Size of the log in bytes. The writes start again at the beginning when they reach the end.
+/// Size of the log in bytes. Writes wrap around at the end.
 const FILE_BYTES: usize = 64 << 20;
 
-/// Direct writes begin and end at multiples of this many bytes.
+/// Alignment of direct writes, in bytes.
 const BLOCK: usize = 4_096;
 
-/// A log that is filled with zeros, so that no write changes file metadata.
+/// A log file that is preallocated with zeros, so that no write changes its metadata.
 #[derive(Debug)]
 pub(crate) struct Log {
     file: File,
@@ -22,16 +22,13 @@ pub(crate) struct Log {
 }
 
 impl Log {
-    /// Creates the log below `home`.
-    ///
-    /// # Errors
-    /// An error of the kernel.
-    pub(crate) fn new(home: &Path) -> io::Result<Log> {
-        let path = home.join("log");
+    /// Creates the log in `directory`.
+    pub(crate) fn new(directory: &Path) -> io::Result<Log> {
+        let path = directory.join("log");
         let zeros = vec![0; 1 << 20];
         let file = File::create(&path)?;
-        for at in (0..FILE_BYTES).step_by(zeros.len()) {
-            file.write_all_at(&zeros, at as u64)?;
+        for offset in (0..FILE_BYTES).step_by(zeros.len()) {
+            file.write_all_at(&zeros, offset as u64)?;
         }
         file.sync_all()?;
         let flags = OFlags::DIRECT | OFlags::DSYNC;
@@ -39,10 +36,7 @@ impl Log {
         Ok(Log { file, offset: 0, buffer: vec![] })
     }
 
-    /// Writes durably. `fill` gets a buffer of whole blocks, with at least `bytes` bytes.
-    ///
-    /// # Errors
-    /// An error of the kernel.
+    /// Writes durably. `fill` receives a buffer of whole blocks that is at least `bytes` long.
     pub(crate) fn write(&mut self, bytes: usize, fill: impl FnOnce(&mut [u8])) -> io::Result<()> {
         let bytes = bytes.next_multiple_of(BLOCK);
         if self.buffer.len() < bytes + BLOCK {
@@ -51,7 +45,7 @@ impl Log {
         let aligned = self.buffer.as_ptr().align_offset(BLOCK);
         let buffer = &mut self.buffer[aligned..aligned + bytes];
         fill(buffer);
-        if FILE_BYTES < self.offset + bytes {
+        if self.offset + bytes > FILE_BYTES {
             self.offset = 0;
         }
         self.file.write_all_at(buffer, self.offset as u64)?;

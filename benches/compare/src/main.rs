@@ -1,5 +1,5 @@
-//! Compares sloop with other durable stores on the same machine, with the same keys and the same workload, and reports
-//! ratios.
+//! Compares the throughput and CPU cost of sloop with those of other durable stores, on the same machine and with the
+//! same keys and workload.
 //!
 //! ```sh
 //! cargo run --release -p sloop-compare -- --server-cpus 0 --generator-cpus 1
@@ -11,24 +11,23 @@
 //! should be on a disk, not in memory. It writes the same keys to all servers, and then measures them with the same
 //! generator. Its requests to sloop are those of the bundled clients, so every write has an operation id.
 //!
-//! Each round measures the servers one after the other, case by case, and reverses their order every time. So the
-//! ratios stay valid on a machine whose speed changes by the minute. Each measurement begins with a warm-up on separate
-//! connections. With the default settings, a run takes about 40 minutes.
+//! Each round measures the servers one after the other, case by case, and reverses their order every time, so the
+//! ratios stay valid on a machine whose speed drifts. Each measurement starts with a warm-up on separate connections.
+//! With the default settings, a run takes about 40 minutes.
 //!
 //! - **sloop is**: sloop's throughput divided by that of the other server, as the median, minimum and maximum of all
 //!   rounds. `unknown` means that the rounds of one server differ by more than a factor of 1.5, so other programs
 //!   probably used the machine. The benchmark then prints the rates of these rounds, and exits with status 1.
-//! - **server us/op**: CPU time of the server for an operation, with all its nodes, threads and children. This is
-//!   comparable even if the disk or the generator is the limit.
-//! - **generator us/op**: CPU time of the generator for an operation. It shows whether the generator was the limit: one
-//!   CPU has a million microseconds per second.
-//! - **floor**: a minimal server that speaks sloop's protocol, with a hash map and a log ([`floor`]). `0.60 x` means
-//!   that sloop does 60 % of what is possible with one thread. The CPU time of the floor is the cost of the kernel and
+//! - **server us/op**: CPU time of the server per operation, including all its nodes, threads and children. This is
+//!   comparable even if the disk or the generator is the bottleneck.
+//! - **generator us/op**: CPU time of the load generator per operation, which shows whether it was the bottleneck.
+//! - **floor**: a minimal server that speaks sloop's protocol, with a hash map and a log ([`baseline_server`]). `0.60
+//!   x` means that sloop reaches 60 % of what is possible with one thread. Its CPU time is the cost of the kernel and
 //!   the protocol.
-//! - **bare**: no server, only group commit ([`bare`]). `0.40 x` means that sloop reaches 40 % of what this disk can do
-//!   for as many writers.
+//! - **bare**: no server, only group commit ([`disk_baseline`]). `0.40 x` means that sloop reaches 40 % of what the
+//!   disk can do for the same number of writers.
 //!
-//! To measure or profile the floor with other tools, run it alone. Its log of 64 MiB stays in `--dir`:
+//! To measure or profile the baseline server with other tools, run it alone. Its 64 MiB log stays in `--dir`:
 //!
 //! ```sh
 //! cargo run --release -p sloop-compare -- --serve-floor 127.0.0.1:7700 --dir target
@@ -37,14 +36,15 @@
 //! With `--nodes 3`, sloop and etcd have three nodes each (`sloop x3` in the table), all on the same CPUs. Connections
 //! are distributed over the nodes, and `put-1` uses only the first one.
 //!
-//! By default, etcd syncs a write on a majority before it responds. **Its reads are linearizable**: a majority confirms
-//! each one. Reads of sloop ask a quorum, and are not linearizable. The benchmark uses etcd's gRPC over HTTP/2
-//! ([`etcd`]), not its JSON gateway. Redis always has one node, and shows what a server without replicas costs. The
-//! Debian package of etcd is `etcd-server`.
+//! By default, etcd fsyncs a write on a majority before it responds. **Its reads are linearizable**: a majority
+//! confirms each one. sloop's reads use a quorum, but are not linearizable. The benchmark uses etcd's gRPC API
+//! ([`etcd`]) rather than its JSON gateway. The Debian package is `etcd-server`.
 //!
-//! Redis runs with `appendonly yes`, `appendfsync always` and `save ""`: like sloop, it syncs before it responds. All
-//! servers run during the whole benchmark, and are idle while another one is measured. The Debian package is
+//! Redis always has one node, and shows what a server without replication costs. It runs with `appendonly yes`,
+//! `appendfsync always` and `save ""`, so like sloop it fsyncs before it responds. The Debian package is
 //! `redis-server`.
+//!
+//! All servers run for the whole benchmark, and are idle while another one is measured.
 
 mod disk_baseline;
 mod case;
@@ -99,10 +99,10 @@ struct Options {
     /// size of a value in bytes (100)
     #[argh(option, default = "100")]
     value_size: usize,
-    /// how long to measure each (10s)
+    /// duration of each measurement (10s)
     #[argh(option, from_str_fn(parse_time), default = "Duration::from_secs(10)")]
     duration: Duration,
-    /// how long to run before each measurement begins (1s)
+    /// warm-up before each measurement (1s)
     #[argh(option, from_str_fn(parse_time), default = "Duration::from_secs(1)")]
     warmup: Duration,
     /// rounds (5)
@@ -132,26 +132,28 @@ struct Options {
     /// print one JSON object, with the result of every round
     #[argh(switch)]
     json: bool,
-    /// only run the server of the floor, on this address
+    /// only run the baseline server (floor), on this address
     #[argh(option)]
     serve_floor: Option<SocketAddr>,
 }
 
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
 
-/// What to do if rounds differ too much.
+/// The advice to print if the rounds are too noisy.
 const INCONCLUSIVE_ADVICE: &str = "no conclusion for these cases: other programs probably used the machine. Stop them, \
                              give the servers and the generator their own CPUs (--server-cpus 0 --generator-cpus 1), \
                              and run the cases again";
 
 fn main() -> ExitCode {
     let options: Options = argh::from_env();
-    let ended = match options.serve_floor {
+    let result = match options.serve_floor {
         Some(address) => baseline_server::serve(address, &directory(&options)).map(|()| vec![]),
         None => run(&options),
     };
-    let problems = ended.unwrap_or_else(|error| vec![error.to_string()]);
-    problems.iter().for_each(|problem| note(problem));
+    let problems = result.unwrap_or_else(|error| vec![error.to_string()]);
+    for problem in &problems {
+        note(problem);
+    }
     if problems.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
@@ -159,45 +161,46 @@ fn parse_time(text: &str) -> Result<Duration, String> {
     sloop_wire::duration::parse_duration(text).map_err(|error| format!("not a time such as 10s: {error}"))
 }
 
-/// Runs the comparison and prints the result. Returns the reasons to doubt it.
+/// Runs the comparison and prints the results. Returns the problems that make them unreliable.
 fn run(options: &Options) -> io::Result<Vec<String>> {
     let cases: Vec<Case> = parse_list(&options.cases, str::parse)?;
-    let named = |name: &str| Distribution::named(name).ok_or_else(|| format!("{name:?} is no distribution"));
+    let named = |name: &str| Distribution::named(name).ok_or_else(|| format!("{name:?} is not a distribution"));
     let distributions = parse_list(&options.distribution, named)?;
-    let rules = run_config(options)?;
+    let config = run_config(options)?;
     set_affinity(&parse_cpus(options.generator_cpus.as_deref())?)?;
 
-    let mut contestants = start_targets(options, &rules)?;
-    let mut memories = preload(&mut contestants, &rules)?;
-    let mut outcomes = empty_results(&cases, &distributions, &contestants);
+    let mut targets = start_targets(options, &config)?;
+    let mut memories = preload(&mut targets, &config)?;
+    let mut results = empty_results(&cases, &distributions, &targets);
     for round in 0..options.rounds {
-        for (at, outcome) in outcomes.iter_mut().enumerate() {
-            let (case, distribution) = (&cases[at % cases.len()], distributions[at / cases.len()]);
+        for (i, result) in results.iter_mut().enumerate() {
+            let case = &cases[i % cases.len()];
+            let distribution = distributions[i / cases.len()];
             note(&format!("round {} of {}: {case} {}", round + 1, options.rounds, distribution.name()));
-            let config = RoundConfig { case, distribution, seed: round as u64 };
-            measure(&mut contestants, outcome, config, round % 2 == 1, &rules)?;
+            let round_config = RoundConfig { case, distribution, seed: round as u64 };
+            measure(&mut targets, result, round_config, round % 2 == 1, &config)?;
         }
     }
     for memory in &mut memories {
-        let contestant = contestants.iter().find(|contestant| contestant.name() == memory.name);
-        memory.resident_bytes[2] = contestant.map_or(Ok(None), |one| one.resident_bytes())?.unwrap_or(0);
+        let target = targets.iter().find(|target| target.name() == memory.name);
+        memory.resident_bytes[2] = target.map_or(Ok(None), |target| target.resident_bytes())?.unwrap_or(0);
     }
     if options.json {
-        let outcomes: Vec<_> = outcomes.iter().map(CaseResult::json).collect();
+        let results: Vec<_> = results.iter().map(CaseResult::json).collect();
         let memories: Vec<_> = memories.iter().map(MemoryUsage::json).collect();
-        println!("{}", json!({ "options": options_json(options), "cases": outcomes, "memory": memories }));
+        println!("{}", json!({ "options": options_json(options), "cases": results, "memory": memories }));
     } else {
-        print!("{}", table(&outcomes, &memories));
+        print!("{}", table(&results, &memories));
     }
-    Ok(problems(&outcomes))
+    Ok(problems(&results))
 }
 
-fn problems(outcomes: &[CaseResult]) -> Vec<String> {
-    let mut problems: Vec<String> = outcomes.iter().flat_map(CaseResult::noise_warnings).collect();
+fn problems(results: &[CaseResult]) -> Vec<String> {
+    let mut problems: Vec<String> = results.iter().flat_map(CaseResult::noise_warnings).collect();
     if !problems.is_empty() {
         problems.push(INCONCLUSIVE_ADVICE.to_owned());
     }
-    let errors: u64 = outcomes.iter().flat_map(|outcome| &outcome.targets).map(TargetResult::errors).sum();
+    let errors: u64 = results.iter().flat_map(|result| &result.targets).map(TargetResult::errors).sum();
     if errors > 0 {
         problems.push(format!("{errors} errors"));
     }
@@ -224,26 +227,32 @@ fn run_config(options: &Options) -> io::Result<RunConfig> {
     })
 }
 
-/// Starts sloop first, and then the other contestants.
-fn start_targets(options: &Options, rules: &RunConfig) -> io::Result<Vec<Box<dyn Target>>> {
-    let below = directory(options);
-    let (name, nodes) = ("sloop".to_owned(), sloop_nodes(options));
-    let ours =
-        SloopServer { name, binary: binary(options)?, cores: options.cores, nodes, requests: RequestConfig::default() };
-    let mut contestants: Vec<Box<dyn Target>> =
-        vec![Box::new(ServerTarget::start(Box::new(ours.clone()), &below, rules)?)];
+/// Starts sloop, followed by the other targets.
+fn start_targets(options: &Options, config: &RunConfig) -> io::Result<Vec<Box<dyn Target>>> {
+    let parent = directory(options);
+    let ours = SloopServer {
+        name: "sloop".to_owned(),
+        binary: binary(options)?,
+        cores: options.cores,
+        nodes: sloop_nodes(options),
+        requests: RequestOptions::default(),
+    };
+    let mut targets: Vec<Box<dyn Target>> =
+        vec![Box::new(ServerTarget::start(Box::new(ours.clone()), &parent, config)?)];
     for name in options.peer.split(',').map(str::trim).filter(|name| !name.is_empty()) {
-        contestants.push(match name {
-            "redis" => Box::new(ServerTarget::start(Box::new(RedisServer), &below, rules)?),
-            "etcd" => Box::new(ServerTarget::start(Box::new(etcd(options)?), &below, rules)?),
-            "floor" => {
-                Box::new(ServerTarget::start(Box::new(BaselineServer { binary: env::current_exe()? }), &below, rules)?)
-            }
-            "bare" => Box::new(DiskBaseline::start(&below)?),
-            other => Box::new(ServerTarget::start(Box::new(other_sloop(other, &ours)?), &below, rules)?),
+        targets.push(match name {
+            "redis" => Box::new(ServerTarget::start(Box::new(RedisServer), &parent, config)?),
+            "etcd" => Box::new(ServerTarget::start(Box::new(etcd(options)?), &parent, config)?),
+            "floor" => Box::new(ServerTarget::start(
+                Box::new(BaselineServer { binary: env::current_exe()? }),
+                &parent,
+                config,
+            )?),
+            "bare" => Box::new(DiskBaseline::start(&parent)?),
+            other => Box::new(ServerTarget::start(Box::new(other_sloop(other, &ours)?), &parent, config)?),
         });
     }
-    Ok(contestants)
+    Ok(targets)
 }
 
 /// Returns sloop with another number of cores (`cores=2`), sloop without operation ids, or another build of sloop (its
@@ -269,13 +278,13 @@ fn sloop_nodes(options: &Options) -> usize {
 }
 
 fn etcd(options: &Options) -> io::Result<EtcdServer> {
-    if MAX_VALUE_BYTES < options.value_size {
+    if options.value_size > MAX_VALUE_BYTES {
         return Err(io::Error::other(format!("--value-size: for etcd, choose at most {MAX_VALUE_BYTES} bytes")));
     }
     Ok(EtcdServer { nodes: options.nodes.max(1) })
 }
 
-/// Returns the given binary, or builds the one of this source.
+/// Returns the binary given with `--sloop`, or else builds one from this source tree.
 fn binary(options: &Options) -> io::Result<PathBuf> {
     if let Some(path) = &options.sloop {
         return path.canonicalize().map_err(|error| io::Error::other(format!("--sloop {}: {error}", path.display())));
@@ -289,45 +298,54 @@ fn binary(options: &Options) -> io::Result<PathBuf> {
     Path::new(ROOT).join("target/release/sloop").canonicalize()
 }
 
-fn preload(contestants: &mut [Box<dyn Target>], rules: &RunConfig) -> io::Result<Vec<MemoryUsage>> {
+fn preload(targets: &mut [Box<dyn Target>], config: &RunConfig) -> io::Result<Vec<MemoryUsage>> {
     let mut memories = vec![];
-    for contestant in contestants {
-        let name = contestant.name().to_owned();
-        let Some(empty) = contestant.resident_bytes()? else { continue };
-        note(&format!("loading {} keys into {name}", rules.keys));
-        contestant.preload(rules)?;
-        let loaded = contestant.resident_bytes()?.unwrap_or(0);
-        memories.push(MemoryUsage { name, keys: rules.keys, resident_bytes: [empty, loaded, 0] });
+    for target in targets {
+        let name = target.name().to_owned();
+        let Some(empty) = target.resident_bytes()? else { continue };
+        note(&format!("loading {} keys into {name}", config.keys));
+        target.preload(config)?;
+        let loaded = target.resident_bytes()?.unwrap_or(0);
+        memories.push(MemoryUsage { name, keys: config.keys, resident_bytes: [empty, loaded, 0] });
     }
     Ok(memories)
 }
 
-/// Creates the results: all cases with the first distribution, then with the next one.
-fn empty_results(cases: &[Case], distributions: &[Distribution], contestants: &[Box<dyn Target>]) -> Vec<CaseResult> {
-    let one = |case: &Case, distribution: Distribution| {
-        let takers = contestants.iter().filter(|contestant| contestant.supports(case));
-        let entries =
-            takers.map(|taker| TargetResult { name: taker.name().to_owned(), nodes: taker.nodes(), rounds: vec![] });
-        let entries = entries.collect();
-        CaseResult { case: case.to_string(), distribution: distribution.name(), targets: entries }
-    };
-    distributions.iter().flat_map(|&distribution| cases.iter().map(move |case| one(case, distribution))).collect()
+/// Creates the empty results, ordered by distribution and then by case.
+fn empty_results(cases: &[Case], distributions: &[Distribution], targets: &[Box<dyn Target>]) -> Vec<CaseResult> {
+    let mut results = vec![];
+    for distribution in distributions {
+        for case in cases {
+            let supported = targets.iter().filter(|target| target.supports(case));
+            let targets = supported.map(|target| TargetResult {
+                name: target.name().to_owned(),
+                nodes: target.nodes(),
+                rounds: vec![],
+            });
+            results.push(CaseResult {
+                case: case.to_string(),
+                distribution: distribution.name(),
+                targets: targets.collect(),
+            });
+        }
+    }
+    results
 }
 
 fn measure(
-    contestants: &mut [Box<dyn Target>],
-    outcome: &mut CaseResult,
-    config: RoundConfig<'_>,
-    is_turned: bool,
-    rules: &RunConfig,
+    targets: &mut [Box<dyn Target>],
+    result: &mut CaseResult,
+    round: RoundConfig<'_>,
+    is_reversed: bool,
+    config: &RunConfig,
 ) -> io::Result<()> {
-    let takers = contestants.iter_mut().filter(|contestant| contestant.supports(config.case));
-    let mut pairs: Vec<_> = takers.zip(&mut outcome.targets).collect();
-    if is_turned {
+    let supported = targets.iter_mut().filter(|target| target.supports(round.case));
+    let mut pairs: Vec<_> = supported.zip(&mut result.targets).collect();
+    if is_reversed {
         pairs.reverse();
     }
-    for (contestant, entry) in pairs {
-        entry.rounds.push(contestant.measure(config, rules)?);
+    for (target, entry) in pairs {
+        entry.rounds.push(target.measure(round, config)?);
     }
     Ok(())
 }
@@ -337,7 +355,7 @@ fn parse_list<T>(text: &str, read: impl Fn(&str) -> Result<T, String>) -> io::Re
 }
 
 fn parse_cpus(text: Option<&str>) -> io::Result<Cpus> {
-    let number = |part: &str| part.parse().map_err(|_| format!("{part:?} is no number of a CPU"));
+    let number = |part: &str| part.parse().map_err(|_| format!("{part:?} is not a CPU number"));
     text.map(|text| parse_list(text, number)).transpose()
 }
 
@@ -358,5 +376,5 @@ fn options_json(options: &Options) -> serde_json::Value {
 
 /// Prints progress and problems.
 fn note(text: &str) {
-    eprintln!("peers: {text}");
+    eprintln!("compare: {text}");
 }

@@ -1,4 +1,4 @@
-//! The Redis protocol RESP2, as far as SET and GET need it. Replies arrive in the order of the requests.
+//! The subset of the Redis protocol (RESP2) that SET and GET need. Replies arrive in request order.
 
 use std::collections::VecDeque;
 use std::time::Instant;
@@ -6,10 +6,10 @@ use std::time::Instant;
 use sloop_loadgen::codec::{Codec, Decoded, HandshakeState, KeyRequest, Message, Outcome, RequestError, Slot};
 use sloop_loadgen::workload::KEY_BYTES;
 
-/// One connection.
+/// The protocol state of one connection.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RespCodec {
-    /// Requests without a reply, the oldest first.
+    /// The in-flight requests, oldest first.
     slots: VecDeque<Slot>,
 }
 
@@ -48,64 +48,64 @@ impl Codec for RespCodec {
     }
 }
 
-const _: () = assert!(KEY_BYTES == 16, "the length stands in the requests");
+const _: () = assert!(KEY_BYTES == 16, "the key length is hard-coded in the requests");
 
-/// Longest line of a reply in bytes. Errors of Redis are much shorter.
+/// Maximum length of a reply line in bytes. Redis error messages are much shorter.
 const MAX_LINE_BYTES: usize = 64 * 1024;
 
-/// Reads the reply at the start of `from`, and returns its length in bytes.
+/// Parses the reply at the start of `from`, and returns it with its length in bytes.
 fn parse_reply(from: &[u8]) -> Result<Option<(Outcome<'static>, usize)>, RequestError> {
     let Some(end) = from.iter().take(MAX_LINE_BYTES).position(|&byte| byte == b'\r') else {
-        return if from.len() < MAX_LINE_BYTES { Ok(None) } else { Err(malformed("a line without an end", from)) };
+        return if from.len() < MAX_LINE_BYTES { Ok(None) } else { Err(malformed("an unterminated line", from)) };
     };
     if from.len() < end + 2 {
         return Ok(None);
     }
-    let (line, behind) = (&from[..end], end + 2);
+    let line = &from[..end];
+    let line_bytes = end + 2;
     let outcome = match line.split_first() {
         Some((b'+', _)) => Outcome::Written,
         Some((b'-', text)) => Outcome::Failed(request_error(text)),
         Some((b'$', b"-1")) => Outcome::Absent,
         Some((b'$', length)) => {
             let length = std::str::from_utf8(length).ok().and_then(|digits| digits.parse::<usize>().ok());
-            let length = length.ok_or_else(|| malformed("a length that is no number", line))?;
-            let bytes = behind + length + 2;
-            return Ok((bytes <= from.len()).then_some((Outcome::Found { context: &[] }, bytes)));
+            let length = length.ok_or_else(|| malformed("an invalid length", line))?;
+            let bytes = line_bytes + length + 2;
+            return Ok(if from.len() >= bytes { Some((Outcome::Found { context: &[] }, bytes)) } else { None });
         }
-        _ => return Err(malformed("a reply of another kind", line)),
+        _ => return Err(malformed("an unexpected kind of reply", line)),
     };
-    Ok(Some((outcome, behind)))
+    Ok(Some((outcome, line_bytes)))
 }
 
 fn request_error(text: &[u8]) -> RequestError {
-    let kind = if text.starts_with(b"OOM") { "out of memory" } else { "refused" };
+    let kind = if text.starts_with(b"OOM") { "out of memory" } else { "rejected" };
     let message = String::from_utf8_lossy(text).into_owned();
     RequestError { kind, message, is_retryable: text.starts_with(b"LOADING") }
 }
 
-fn malformed(what: &str, found: &[u8]) -> RequestError {
+fn malformed(reason: &str, found: &[u8]) -> RequestError {
     let found = found[..found.len().min(64)].escape_ascii();
-    RequestError::permanent("malformed response", format!("{what}: \"{found}\""))
+    RequestError::malformed(format!("{reason}: \"{found}\""))
 }
 
 /// Writes the decimal digits of a number, without an allocation.
 fn write_decimal(out: &mut Vec<u8>, number: usize) {
     let mut digits = [0; 20];
-    let mut at = digits.len();
-    let mut left = number;
+    let mut start = digits.len();
+    let mut rest = number;
     loop {
-        at -= 1;
-        digits[at] = b'0' + (left % 10) as u8;
-        left /= 10;
-        if left == 0 {
+        start -= 1;
+        digits[start] = b'0' + (rest % 10) as u8;
+        rest /= 10;
+        if rest == 0 {
             break;
         }
     }
-    out.extend_from_slice(&digits[at..]);
+    out.extend_from_slice(&digits[start..]);
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used, reason = "a test that cannot go on ends")]
 mod tests {
     use sloop_loadgen::now;
 
@@ -117,7 +117,8 @@ mod tests {
 
     #[test]
     fn requests_are_encoded_as_the_protocol_says() {
-        let (mut resp, mut out) = (RespCodec::default(), vec![]);
+        let mut resp = RespCodec::default();
+        let mut out = vec![];
         let key = b"user000000000007";
         resp.encode(Slot(1), KeyRequest::Get { key }, now(), &mut out);
         resp.encode(Slot(0), KeyRequest::Put { key, value: b"twelve bytes", context: None }, now(), &mut out);

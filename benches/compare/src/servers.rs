@@ -16,41 +16,34 @@ use crate::etcd::EtcdCodec;
 use crate::http;
 use crate::resp::RespCodec;
 
-/// Directory and addresses of one node.
+/// The directory and addresses of one node.
 #[derive(Clone, Debug)]
 pub(crate) struct NodeConfig {
-    /// Directory of the node, which exists.
+    /// The directory of the node, which already exists.
     pub directory: PathBuf,
-    /// Address for requests.
+    /// The address for client requests.
     pub address: SocketAddr,
-    /// Second address: HTTP for sloop, and traffic between members for etcd.
+    /// The HTTP address for sloop, or the peer address for etcd.
     pub secondary_address: SocketAddr,
 }
 
 /// A server that stores keys durably. Implement this trait to compare another one.
 pub(crate) trait Server {
-    /// Name in the report.
+    /// Returns the name in the report.
     fn name(&self) -> &str;
 
-    /// Number of nodes.
     fn nodes(&self) -> usize;
 
-    /// Returns the command that starts node `at` in the foreground. The node must sync writes before it responds, and
-    /// keep all its files in its directory.
-    fn command(&self, places: &[NodeConfig], at: usize) -> Command;
+    /// Returns the command that runs the node at `index` in the foreground. The node must fsync writes before it
+    /// responds, and store all its files in its directory.
+    fn command(&self, nodes: &[NodeConfig], index: usize) -> Command;
 
-    /// Checks the nodes that were `started` so far. If some are still missing, returns whether the next one can be
-    /// started. After the last one, returns whether each node accepts requests.
-    ///
-    /// # Errors
-    /// The reason, as a sentence.
+    /// Checks the nodes that have been `started` so far. Succeeds once the next node can be started or, after the last
+    /// one, once all of them accept requests.
     fn probe(&self, started: &[NodeConfig]) -> Result<(), String>;
 
     /// Starts the load generator against this server.
-    ///
-    /// # Errors
-    /// An error of the kernel.
-    fn start_load(&self, plan: &LoadConfig, sources: Vec<OpGenerator>) -> io::Result<LoadHandle>;
+    fn start_load(&self, config: &LoadConfig, generators: Vec<OpGenerator>) -> io::Result<LoadHandle>;
 }
 
 /// sloop itself.
@@ -68,18 +61,18 @@ pub(crate) struct SloopServer {
     pub requests: RequestConfig,
 }
 
-/// Redis with one node. It syncs every write before its reply, and takes no snapshots.
+/// A single Redis node that fsyncs every write before it responds, and takes no snapshots.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RedisServer;
 
-/// The bare server of [`floor`](crate::floor), as a second process of this program.
+/// The [`baseline_server`](crate::baseline_server), which runs as a second process of this program.
 #[derive(Clone, Debug)]
 pub(crate) struct BaselineServer {
     /// Path of this program.
     pub binary: PathBuf,
 }
 
-/// etcd with default settings. A majority syncs a write before its reply, and reads are linearizable.
+/// etcd with its default settings: a majority fsyncs each write before the response, and reads are linearizable.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct EtcdServer {
     /// Number of members.
@@ -95,36 +88,36 @@ impl Server for SloopServer {
         self.nodes
     }
 
-    fn command(&self, places: &[NodeConfig], at: usize) -> Command {
-        let NodeConfig { directory: home, address, secondary_address: other_address } = &places[at];
+    fn command(&self, nodes: &[NodeConfig], index: usize) -> Command {
+        let NodeConfig { directory, address, secondary_address } = &nodes[index];
         let mut command = Command::new(&self.binary);
-        command.args(["serve", "--name", &node_name(at), "--log-level", "warn", "--cores", &self.cores.to_string()]);
-        command.args(["--listen", &address.to_string(), "--http", &other_address.to_string()]);
-        command.arg("--data-dir").arg(home.join("data"));
+        command.args(["serve", "--name", &node_name(index), "--log-level", "warn", "--cores", &self.cores.to_string()]);
+        command.args(["--listen", &address.to_string(), "--http", &secondary_address.to_string()]);
+        command.arg("--data-dir").arg(directory.join("data"));
         // Otherwise only the first node of the machine pins its cores, and the comparison is unfair.
         command.arg("--no-pin");
-        if at > 0 {
-            command.args(["--join", &places[0].address.to_string()]);
+        if index > 0 {
+            command.args(["--join", &nodes[0].address.to_string()]);
         }
-        quiet(command, home)
+        quiet(command, directory)
     }
 
     fn probe(&self, started: &[NodeConfig]) -> Result<(), String> {
-        for place in started {
-            probe_sloop(place)?;
-            http::get(place.secondary_address, "/health/ready")?;
+        for node in started {
+            probe_sloop(node)?;
+            http::get(node.secondary_address, "/health/ready")?;
         }
-        if self.nodes == 1 { Ok(()) } else { started.iter().try_for_each(|place| sees(place, started.len())) }
+        if self.nodes == 1 { Ok(()) } else { started.iter().try_for_each(|node| sees(node, started.len())) }
     }
 
-    fn start_load(&self, plan: &LoadConfig, sources: Vec<OpGenerator>) -> io::Result<LoadHandle> {
-        driver::start(plan, sources, &SloopCodec::new(Token::default(), self.requests)?)
+    fn start_load(&self, config: &LoadConfig, generators: Vec<OpGenerator>) -> io::Result<LoadHandle> {
+        driver::start(config, generators, &SloopCodec::new(Token::default(), self.requests)?, None)
     }
 }
 
 /// Checks that a node sees this many nodes that are up.
-fn sees(place: &NodeConfig, nodes: usize) -> Result<(), String> {
-    let response = http::get(place.secondary_address, "/admin/cluster")?;
+fn sees(node: &NodeConfig, nodes: usize) -> Result<(), String> {
+    let response = http::get(node.secondary_address, "/admin/cluster")?;
     match nodes_up(&response) {
         Some(up) if up == nodes => Ok(()),
         _ => Err(format!("/admin/cluster does not show {nodes} nodes that are up: {response}")),
@@ -139,15 +132,15 @@ fn nodes_up(response: &str) -> Option<usize> {
     Some(cluster["nodes"].as_array()?.iter().filter(is_up).count())
 }
 
-/// Name of the node with this index.
-fn node_name(at: usize) -> String {
-    format!("n{}", at + 1)
+/// Returns the name of the node at `index`.
+fn node_name(index: usize) -> String {
+    format!("n{}", index + 1)
 }
 
-/// Checks that a server of sloop's protocol completes a handshake.
-fn probe_sloop(place: &NodeConfig) -> Result<(), String> {
-    let dialect = SloopCodec::new(Token::default(), RequestConfig::default()).map_err(|error| error.to_string())?;
-    driver::probe(place.address, None, &dialect)
+/// Checks that a server completes the handshake of sloop's protocol.
+fn probe_sloop(node: &NodeConfig) -> Result<(), String> {
+    let codec = SloopCodec::new(Token::default(), RequestConfig::default()).map_err(|error| error.to_string())?;
+    driver::probe(node.address, None, &codec)
 }
 
 impl Server for RedisServer {
@@ -159,20 +152,20 @@ impl Server for RedisServer {
         1
     }
 
-    fn command(&self, places: &[NodeConfig], at: usize) -> Command {
-        let NodeConfig { directory: home, address, .. } = &places[at];
+    fn command(&self, nodes: &[NodeConfig], index: usize) -> Command {
+        let NodeConfig { directory, address, .. } = &nodes[index];
         let mut command = Command::new("redis-server");
         command.args(["--bind", &address.ip().to_string(), "--port", &address.port().to_string()]);
-        command.args(["--appendonly", "yes", "--appendfsync", "always", "--save", ""]).arg("--dir").arg(home);
-        quiet(command, home)
+        command.args(["--appendonly", "yes", "--appendfsync", "always", "--save", ""]).arg("--dir").arg(directory);
+        quiet(command, directory)
     }
 
     fn probe(&self, started: &[NodeConfig]) -> Result<(), String> {
-        started.iter().try_for_each(|place| driver::probe(place.address, None, &RespCodec::default()))
+        started.iter().try_for_each(|node| driver::probe(node.address, None, &RespCodec::default()))
     }
 
-    fn start_load(&self, plan: &LoadConfig, sources: Vec<OpGenerator>) -> io::Result<LoadHandle> {
-        driver::start(plan, sources, &RespCodec::default())
+    fn start_load(&self, config: &LoadConfig, generators: Vec<OpGenerator>) -> io::Result<LoadHandle> {
+        driver::start(config, generators, &RespCodec::default(), None)
     }
 }
 
@@ -185,24 +178,24 @@ impl Server for BaselineServer {
         1
     }
 
-    fn command(&self, places: &[NodeConfig], at: usize) -> Command {
-        let NodeConfig { directory: home, address, .. } = &places[at];
+    fn command(&self, nodes: &[NodeConfig], index: usize) -> Command {
+        let NodeConfig { directory, address, .. } = &nodes[index];
         let mut command = Command::new(&self.binary);
-        command.args(["--serve-floor", &address.to_string()]).arg("--dir").arg(home);
-        quiet(command, home)
+        command.args(["--serve-floor", &address.to_string()]).arg("--dir").arg(directory);
+        quiet(command, directory)
     }
 
     fn probe(&self, started: &[NodeConfig]) -> Result<(), String> {
         started.iter().try_for_each(probe_sloop)
     }
 
-    fn start_load(&self, plan: &LoadConfig, sources: Vec<OpGenerator>) -> io::Result<LoadHandle> {
-        driver::start(plan, sources, &SloopCodec::new(Token::default(), RequestConfig::default())?)
+    fn start_load(&self, config: &LoadConfig, generators: Vec<OpGenerator>) -> io::Result<LoadHandle> {
+        driver::start(config, generators, &SloopCodec::new(Token::default(), RequestConfig::default())?, None)
     }
 }
 
-/// Size at which etcd stops accepting writes. Its default of 2 GiB would end a long comparison, because nothing is
-/// compacted.
+/// The database size at which etcd stops accepting writes. The default of 2 GiB would end a long comparison, because
+/// nothing is compacted.
 const ETCD_QUOTA_BYTES: u64 = 8 << 30;
 
 impl Server for EtcdServer {
@@ -214,30 +207,31 @@ impl Server for EtcdServer {
         self.nodes
     }
 
-    fn command(&self, places: &[NodeConfig], at: usize) -> Command {
-        let NodeConfig { directory: home, address, secondary_address: other_address } = &places[at];
-        let (clients, members) = (format!("http://{address}"), format!("http://{other_address}"));
+    fn command(&self, nodes: &[NodeConfig], index: usize) -> Command {
+        let NodeConfig { directory, address, secondary_address } = &nodes[index];
+        let clients = format!("http://{address}");
+        let members = format!("http://{secondary_address}");
         let member =
-            |(at, place): (usize, &NodeConfig)| format!("{}=http://{}", node_name(at), place.secondary_address);
-        let cluster: Vec<String> = places.iter().enumerate().map(member).collect();
+            |(index, node): (usize, &NodeConfig)| format!("{}=http://{}", node_name(index), node.secondary_address);
+        let cluster: Vec<String> = nodes.iter().enumerate().map(member).collect();
         let mut command = Command::new("etcd");
-        command.args(["--name", &node_name(at)]).arg("--data-dir").arg(home.join("data"));
+        command.args(["--name", &node_name(index)]).arg("--data-dir").arg(directory.join("data"));
         command.args(["--listen-client-urls", &clients, "--advertise-client-urls", &clients]);
         command.args(["--listen-peer-urls", &members, "--initial-advertise-peer-urls", &members]);
         command.args(["--initial-cluster", &cluster.join(","), "--initial-cluster-state", "new"]);
         command.args(["--quota-backend-bytes", &ETCD_QUOTA_BYTES.to_string()]);
         command.args(["--logger", "zap", "--log-level", "error"]);
-        quiet(command, home)
+        quiet(command, directory)
     }
 
-    /// No member responds before a majority runs. After that, a linearizable read shows that a member is ready.
+    /// No member responds until a majority is running. After that, a linearizable read shows that a member is ready.
     fn probe(&self, started: &[NodeConfig]) -> Result<(), String> {
         if started.len() < self.nodes {
             return Ok(());
         }
-        for place in started {
-            driver::probe(place.address, None, &EtcdCodec::new())?;
-            let health = http::get(place.address, "/health")?;
+        for node in started {
+            driver::probe(node.address, None, &EtcdCodec::new())?;
+            let health = http::get(node.address, "/health")?;
             if !health.contains("\"true\"") {
                 return Err(format!("/health: {health}"));
             }
@@ -245,14 +239,14 @@ impl Server for EtcdServer {
         Ok(())
     }
 
-    fn start_load(&self, plan: &LoadConfig, sources: Vec<OpGenerator>) -> io::Result<LoadHandle> {
-        driver::start(plan, sources, &EtcdCodec::new())
+    fn start_load(&self, config: &LoadConfig, generators: Vec<OpGenerator>) -> io::Result<LoadHandle> {
+        driver::start(config, generators, &EtcdCodec::new(), None)
     }
 }
 
-/// Hides the output of a server, except errors.
-fn quiet(mut command: Command, home: &Path) -> Command {
-    command.current_dir(home).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::inherit());
+/// Runs a command in `directory`, and discards its output except for errors.
+fn quiet(mut command: Command, directory: &Path) -> Command {
+    command.current_dir(directory).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::inherit());
     command
 }
 
@@ -273,14 +267,14 @@ mod tests {
 
     #[test]
     fn each_node_of_a_cluster_is_told_how_to_find_the_others() {
-        let place = |port| NodeConfig {
+        let node = |port| NodeConfig {
             directory: PathBuf::from("/nowhere"),
             address: SocketAddr::from(([127, 0, 0, 1], port)),
             secondary_address: SocketAddr::from(([127, 0, 0, 1], port + 1)),
         };
-        let places = [place(10), place(20), place(30)];
+        let nodes = [node(10), node(20), node(30)];
         let line = |command: Command| format!("{command:?}").replace('"', "");
-        let etcd = line(EtcdServer { nodes: 3 }.command(&places, 1));
+        let etcd = line(EtcdServer { nodes: 3 }.command(&nodes, 1));
         let all = "--initial-cluster n1=http://127.0.0.1:11,n2=http://127.0.0.1:21,n3=http://127.0.0.1:31 ";
         assert!(etcd.contains("--name n2 ") && etcd.contains(all), "{etcd}");
 
@@ -291,7 +285,7 @@ mod tests {
             nodes: 3,
             requests: RequestConfig::default(),
         };
-        assert!(!line(sloop.command(&places, 0)).contains("--join"));
-        assert!(line(sloop.command(&places, 2)).contains("--join 127.0.0.1:10"));
+        assert!(!line(sloop.command(&nodes, 0)).contains("--join"));
+        assert!(line(sloop.command(&nodes, 2)).contains("--join 127.0.0.1:10"));
     }
 }

@@ -4,7 +4,6 @@ use std::fs::File;
 use std::io::{self, BufWriter, Write};
 use std::sync::mpsc::{Receiver, sync_channel};
 use std::thread::{Builder, JoinHandle};
-use std::time::Instant;
 
 use sloop_checker::{Event, Timestamp, jsonl};
 use sloop_loadgen::recorder::{Recorder, UNIQUE_BYTES};
@@ -12,7 +11,7 @@ use sloop_loadgen::workload::{OpGenerator, PREFIX_BYTES};
 
 use crate::command::CliError;
 
-/// Maximum number of events that wait to be written. At this limit, the run waits.
+/// Maximum number of events that wait to be written. The run blocks at this limit.
 const MAX_QUEUED_EVENTS: usize = 1 << 16;
 
 /// Writes the history of one run.
@@ -29,38 +28,43 @@ impl HistoryWriter {
     /// Creates the file. Fails if it exists, or if values of this size are too short to be unique.
     pub(super) fn create(path: &str, value_bytes: usize) -> Result<HistoryWriter, CliError> {
         if value_bytes < UNIQUE_BYTES {
-            let why = format!("with --history, values are unique, and have at least {UNIQUE_BYTES} bytes");
-            return Err(CliError::usage(format!("--value-size {value_bytes}: {why}")));
+            let reason = format!("with --history, values are unique, and have at least {UNIQUE_BYTES} bytes");
+            return Err(CliError::usage(format!("--value-size {value_bytes}: {reason}")));
         }
         let failed = |error: io::Error| CliError::failure(format!("--history {path}: {error}"));
         let file = File::create_new(path).map_err(failed)?;
-        let (to, events) = sync_channel(MAX_QUEUED_EVENTS);
+        let (sender, events) = sync_channel(MAX_QUEUED_EVENTS);
         let writer = Builder::new().name("history".to_owned()).spawn(move || write(jsonl, &events)).map_err(failed)?;
         let prefix = prefix(getrandom::u64().map_err(|error| CliError::failure(error.to_string()))?);
-        Ok(HistoryWriter { path: path.to_owned(), recorder: Recorder::new(to, clock()), writer, prefix })
+        Ok(HistoryWriter {
+            path: path.to_owned(),
+            recorder: Recorder::new(sender, sloop_loadgen::now()),
+            writer,
+            prefix,
+        })
     }
 
-    /// The recorder of a pass over the keys. Each pass has its own clients in the history.
-    pub(super) fn recorder(&self, pass: Phase, connections: usize) -> Recorder {
+    /// Returns the recorder for a phase. Each phase has its own client numbers in the history.
+    pub(super) fn recorder(&self, phase: Phase, connections: usize) -> Recorder {
         let connections = u32::try_from(connections).expect("there are fewer connections than ports");
-        self.recorder.with_first_client(connections * pass as u32)
+        self.recorder.with_first_client(connections * phase as u32)
     }
 
     /// Makes the keys unique to this run, and all values unique.
-    pub(super) fn make_unique(&self, pass: Phase, sources: Vec<OpGenerator>) -> Vec<OpGenerator> {
-        let unique = |(thread, source): (u16, OpGenerator)| source.unique(self.prefix, pass as u8, thread);
-        (0..).zip(sources).map(unique).collect()
+    pub(super) fn make_unique(&self, phase: Phase, generators: Vec<OpGenerator>) -> Vec<OpGenerator> {
+        let unique = |(thread, generator): (u16, OpGenerator)| generator.unique(self.prefix, phase as u8, thread);
+        (0..).zip(generators).map(unique).collect()
     }
 
-    /// Waits until everything is written.
+    /// Waits until all events have been written.
     pub(super) fn finish(self) -> Result<(), CliError> {
         drop(self.recorder);
-        let written = self.writer.join().expect("the writer ends without a panic");
+        let written = self.writer.join().expect("the history writer does not panic");
         written.map_err(|error| CliError::failure(format!("--history {}: {error}", self.path)))
     }
 }
 
-/// A pass over the keys.
+/// A phase of the benchmark.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Phase {
     Preload = 0,
@@ -70,23 +74,13 @@ pub(super) enum Phase {
 fn write(file: File, events: &Receiver<(Timestamp, Event)>) -> io::Result<()> {
     let mut out = BufWriter::new(jsonl);
     writeln!(out, "{}", jsonl::header())?;
-    for (at, event) in events {
-        writeln!(out, "{}", jsonl::encode_event(at, &event))?;
+    for (time, event) in events {
+        writeln!(out, "{}", jsonl::encode_event(time, &event))?;
     }
     out.flush()
 }
 
-/// Four capital letters, because keys of runs without a history begin with small letters.
-fn prefix(drawn: u64) -> [u8; PREFIX_BYTES] {
-    let mut left = drawn;
-    [0; PREFIX_BYTES].map(|_| {
-        let letter = b'A' + (left % 26) as u8;
-        left /= 26;
-        letter
-    })
-}
-
-#[expect(clippy::disallowed_methods, reason = "the moments of a history count from here")]
-fn clock() -> Instant {
-    Instant::now()
+/// Derives four capital letters from random bits. Runs without a history use a lowercase prefix, so keys never collide.
+fn prefix(bits: u64) -> [u8; PREFIX_BYTES] {
+    std::array::from_fn(|i| b'A' + (bits / 26u64.pow(i as u32) % 26) as u8)
 }

@@ -1,4 +1,4 @@
-//! `sloop bench`: measures throughput and latencies of running nodes.
+//! `sloop bench`: measures the throughput and latency of a running cluster.
 
 mod options;
 mod history;
@@ -11,7 +11,6 @@ use std::time::Duration;
 use serde_json::json;
 use sloop_loadgen::driver;
 use sloop_loadgen::driver::{Limit, LoadConfig, LoadHandle};
-use sloop_loadgen::report::Report;
 use sloop_loadgen::sloop_codec::SloopCodec;
 use sloop_loadgen::stats::RunStats;
 use sloop_loadgen::workload::OpGenerator;
@@ -26,123 +25,128 @@ use super::command::{CliError, CommandOutput, print_stderr};
 use super::format::merge_json;
 use super::options::{TOKEN_HINT, connect_error};
 
-/// A preload has at least this many requests in flight on each connection.
+/// Minimum pipeline depth during the preload.
 const MIN_PRELOAD_PIPELINE: u16 = 16;
 
 impl Bench {
     pub(crate) fn run(self) -> Result<CommandOutput, CliError> {
-        let mut setup = self.config()?;
-        let dialect = SloopCodec::new(self.token()?, setup.requests)?;
-        setup.load.tls = self.client_args().client_tls()?;
-        setup.load.addresses = probe_nodes(&self.client_args().addresses()?, setup.load.tls.as_ref(), &dialect)?;
-        if !setup.ignored.is_empty() {
-            print_stderr(&format!("sloop: note: {}: ignored properties: {}", self.workload, setup.ignored.join(", ")));
+        let mut config = self.config()?;
+        let codec = SloopCodec::new(self.token()?, config.requests)?;
+        config.load.tls = self.client_args().client_tls()?;
+        config.load.addresses = probe_nodes(&self.client_args().addresses()?, config.load.tls.as_ref(), &codec)?;
+        if !config.ignored.is_empty() {
+            print_stderr(&format!("sloop: note: {}: ignored properties: {}", self.workload, config.ignored.join(", ")));
         }
-        let begin = |path: &String| HistoryWriter::create(path, setup.workload.value_bytes);
+        let begin = |path: &String| HistoryWriter::create(path, config.workload.value_bytes);
         let history = self.history.as_ref().map(begin).transpose()?;
-        let done = self.run_phases(&setup, &dialect, history.as_ref());
+        let done = self.run_phases(&config, &codec, history.as_ref());
         history.map_or(Ok(()), HistoryWriter::finish)?;
         let (preload, measured) = done?;
-        self.summary(&setup, preload, measured)
+        self.summary(&config, preload, measured)
     }
 
-    /// Runs the preload and the measurement, if the options request them.
+    /// Runs the preload and the measurement, as far as the options ask for them.
     fn run_phases(
         &self,
-        setup: &BenchConfig,
-        dialect: &SloopCodec,
+        config: &BenchConfig,
+        codec: &SloopCodec,
         history: Option<&HistoryWriter>,
     ) -> Result<PhaseStats, CliError> {
-        let preload = if self.preload { Some(self.preload(setup, dialect, history)?) } else { None };
-        if self.preload && setup.load.limit == Limit::Operations(0) {
+        let preload = if self.preload { Some(self.preload(config, codec, history)?) } else { None };
+        if self.preload && config.load.limit == Limit::Operations(0) {
             return Ok((preload, None));
         }
-        let sources = setup.workload.generators(self.seed, self.threads as u64);
-        let running = start(&setup.load, sources, dialect, history.map(|history| (history, Phase::Measured)))?;
-        let FinishedRun { stats: tally, .. } = wait_with_progress(running, "measuring")?;
-        if tally.misses > 0 && !self.preload {
+        let generators = config.workload.generators(self.seed, self.threads as u64);
+        let handle = start(&config.load, generators, codec, history.map(|history| (history, Phase::Measured)))?;
+        let FinishedRun { stats, .. } = wait_with_progress(handle, "measuring")?;
+        if stats.misses > 0 && !self.preload {
             print_stderr(&format!(
                 "sloop: note: {} reads found no value: --preload writes all keys first",
-                tally.misses
+                stats.misses
             ));
         }
-        Ok((preload, Some(Report::new(tally))))
+        Ok((preload, Some(stats)))
     }
 
     fn preload(
         &self,
-        setup: &BenchConfig,
-        dialect: &SloopCodec,
+        config: &BenchConfig,
+        codec: &SloopCodec,
         history: Option<&HistoryWriter>,
-    ) -> Result<Report, CliError> {
-        let BenchConfig { workload, load: plan, .. } = setup;
-        let pipeline = plan.pipeline.max(MIN_PRELOAD_PIPELINE);
-        let plan =
-            LoadConfig { pipeline, warmup: Duration::ZERO, limit: Limit::Exhaustion, rate: None, ..plan.clone() };
-        let sources = workload.preload(self.seed, self.threads as u64);
-        let running = start(&plan, sources, dialect, history.map(|history| (history, Phase::Preload)))?;
-        let FinishedRun { stats: tally, interrupted: is_stopped } = wait_with_progress(running, "preloading")?;
-        if tally.operations() == workload.keys {
-            return Ok(Report::new(tally));
+    ) -> Result<RunStats, CliError> {
+        let BenchConfig { workload, load, .. } = config;
+        let pipeline = load.pipeline.max(MIN_PRELOAD_PIPELINE);
+        let load =
+            LoadConfig { pipeline, warmup: Duration::ZERO, limit: Limit::Exhaustion, rate: None, ..load.clone() };
+        let generators = workload.preload(self.seed, self.threads as u64);
+        let handle = start(&load, generators, codec, history.map(|history| (history, Phase::Preload)))?;
+        let FinishedRun { stats, interrupted } = wait_with_progress(handle, "preloading")?;
+        if stats.operations() == workload.keys {
+            return Ok(stats);
         }
-        let why = match tally.errors.kinds().next() {
-            _ if is_stopped => "stopped",
-            Some((_, failures)) => &failures.first_message,
+        let reason = match stats.errors.kinds().next() {
+            _ if interrupted => "stopped",
+            Some((_, errors)) => &errors.first_message,
             None => "the node does not respond",
         };
         Err(CliError::failure(format!(
-            "preload: only {} of {} keys were written: {why}",
-            tally.operations(),
+            "preload: only {} of {} keys were written: {reason}",
+            stats.operations(),
             workload.keys
         )))
     }
 
     fn summary(
         &self,
-        setup: &BenchConfig,
-        preload: Option<Report>,
-        measured: Option<Report>,
+        config: &BenchConfig,
+        preload: Option<RunStats>,
+        measured: Option<RunStats>,
     ) -> Result<CommandOutput, CliError> {
         let mut output = CommandOutput::default();
         if self.json {
-            let report = measured.as_ref().map_or_else(|| Report::new(RunStats::new()).json(), Report::json);
-            let load = preload.map(|load| json!({ "seconds": load.seconds(), "throughput": load.throughput() }));
-            let fields = merge_json(self.config_json(setup), json!({ "preload": load }));
+            let report = measured.as_ref().unwrap_or(&RunStats::new()).json();
+            let load =
+                preload.map(|load| json!({ "seconds": load.elapsed.as_secs_f64(), "throughput": load.throughput() }));
+            let fields = with(self.config_json(config), json!({ "preload": load }));
             output.line(&merge_json(fields, report).to_string());
         } else {
-            preload.iter().for_each(|load| output.line(&format!("preload: {}", load.headline())));
-            measured.iter().for_each(|report| output.bytes(report.table()));
+            if let Some(stats) = &preload {
+                output.line(&format!("preload: {}", stats.headline()));
+            }
+            if let Some(stats) = &measured {
+                output.bytes(stats.to_string());
+            }
         }
-        let errors = measured.map_or(0, |report| report.tally().errors.count());
+        let errors = measured.map_or(0, |stats| stats.errors.count());
         output.or_fail((errors != 0).then(|| CliError::failure(format!("{errors} errors"))))
     }
 }
 
-/// The reports of the preload and of the measurement.
-type PhaseStats = (Option<Report>, Option<Report>);
+/// The statistics of the preload and of the measurement.
+type PhaseStats = (Option<RunStats>, Option<RunStats>);
 
-/// Starts a pass over the keys, with or without a history.
+/// Starts a phase, recording it if there is a history.
 fn start(
-    plan: &LoadConfig,
-    sources: Vec<OpGenerator>,
-    dialect: &SloopCodec,
+    load: &LoadConfig,
+    generators: Vec<OpGenerator>,
+    codec: &SloopCodec,
     history: Option<(&HistoryWriter, Phase)>,
 ) -> io::Result<LoadHandle> {
-    let Some((history, pass)) = history else { return dialect.start(plan, sources, None) };
-    let recorder = history.recorder(pass, plan.connections);
-    dialect.start(plan, history.make_unique(pass, sources), Some(&recorder))
+    let Some((history, phase)) = history else { return codec.start(load, generators, None) };
+    let recorder = history.recorder(phase, load.connections);
+    codec.start(load, history.make_unique(phase, generators), Some(&recorder))
 }
 
-/// Resolves a list of hosts and ports, and checks that a node responds at each.
-fn probe_nodes(list: &str, trust: Option<&ClientTls>, dialect: &SloopCodec) -> Result<Vec<SocketAddr>, CliError> {
-    let one = |node: &str| {
+/// Resolves a comma-separated list of addresses, and checks that a node responds at each.
+fn probe_nodes(list: &str, tls: Option<&ClientTls>, codec: &SloopCodec) -> Result<Vec<SocketAddr>, CliError> {
+    let probe = |node: &str| {
         let mut addresses = node.to_socket_addrs().map_err(|error| connect_error(node, error))?;
         let address = addresses.next().ok_or_else(|| connect_error(node, "the name has no address"))?;
-        driver::probe(address, trust, dialect).map_err(|why| match why == ServerError::Unauthorized.to_string() {
-            true => CliError::failure(format!("{why}; {TOKEN_HINT}")),
-            false => connect_error(node, why),
+        driver::probe(address, tls, codec).map_err(|reason| match reason == ServerError::Unauthorized.to_string() {
+            true => CliError::failure(format!("{reason}; {TOKEN_HINT}")),
+            false => connect_error(node, reason),
         })?;
         Ok(address)
     };
-    list.split(',').map(|node| one(node.trim())).collect()
+    list.split(',').map(|node| probe(node.trim())).collect()
 }

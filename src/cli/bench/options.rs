@@ -21,24 +21,24 @@ const DEFAULT_VALUE_BYTES: usize = 100;
 const DEFAULT_DURATION: Duration = Duration::from_secs(10);
 const MAX_DURATION: Duration = Duration::from_secs(86_400);
 
-/// The default warm-up, unless `--operations` limits the run. Then there is none by default.
+/// The default warm-up. There is none by default if `--operations` limits the run.
 const DEFAULT_WARMUP: Duration = Duration::from_secs(1);
 
-/// Measure operations a second and latencies of a running cluster. It writes keys of its own (user and twelve digits),
-/// and leaves them there.
+/// Measure the throughput and latency of a running cluster. The benchmark writes its own keys ("user" and twelve
+/// digits), and does not delete them.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "bench", help_triggers("-h", "--help"))]
 pub(crate) struct Bench {
     /// put, get, YCSB's a, b, c, d or f, sessions, or a file with YCSB's properties (put)
     #[argh(option, default = "String::from(\"put\")")]
     pub(super) workload: String,
-    /// which keys to use: uniform, zipfian, latest or recent (that of the workload)
+    /// key distribution: uniform, zipfian, latest or recent (that of the workload)
     #[argh(option)]
     pub(super) distribution: Option<String>,
     /// number of keys (1000000)
     #[argh(option)]
     pub(super) keys: Option<u64>,
-    /// bytes of a value, such as 4KiB (100)
+    /// value size in bytes, such as 4KiB (100)
     #[argh(option)]
     pub(super) value_size: Option<String>,
     /// time to live of each value, such as 1m (none)
@@ -59,10 +59,10 @@ pub(crate) struct Bench {
     /// how many operations to measure, instead of --duration
     #[argh(option)]
     pub(super) operations: Option<u64>,
-    /// how long to run before the measurement begins (1s, or 0s with --operations)
+    /// how long to run before the measurement starts (1s, or 0s with --operations)
     #[argh(option)]
     pub(super) warmup: Option<String>,
-    /// operations a second (as many as possible). Latency then counts from the scheduled time of each operation
+    /// operations per second (as many as possible). Latency is then measured from each operation's scheduled time
     #[argh(option)]
     pub(super) rate: Option<f64>,
     /// write every key once first; with --operations 0, do nothing else
@@ -98,12 +98,12 @@ pub(super) struct BenchConfig {
     /// The addresses are added later.
     pub(super) load: LoadConfig,
     pub(super) requests: RequestConfig,
-    /// Properties of a file that have no effect.
+    /// Properties of the workload file that have no effect.
     pub(super) ignored: Vec<String>,
 }
 
 impl Bench {
-    /// Reads all options except those of the connection. Options override the file of a workload.
+    /// Parses all options except those of the connection. Options override the workload file.
     pub(super) fn config(&self) -> Result<BenchConfig, CliError> {
         let named = Workload::named(&self.workload, self.keys.unwrap_or(DEFAULT_KEYS), DEFAULT_VALUE_BYTES);
         let (workload, operations, rate, ignored) = match named {
@@ -111,15 +111,17 @@ impl Bench {
             None => {
                 let Properties { mix, distribution, keys, value_bytes, operations, rate, ignored } =
                     properties(&self.workload)?;
-                let (name, keys) = (self.workload.clone(), self.keys.or(keys).unwrap_or(DEFAULT_KEYS));
+                let name = self.workload.clone();
+                let keys = self.keys.or(keys).unwrap_or(DEFAULT_KEYS);
                 (Workload { name, mix, distribution, keys, value_bytes }, operations, rate, ignored)
             }
         };
         let limit = self.limit(operations)?;
-        let (workload, plan) = (self.apply_overrides(workload)?, self.load_config(limit, self.rate.or(rate))?);
+        let workload = self.apply_overrides(workload)?;
+        let load = self.load_config(limit, self.rate.or(rate))?;
         let requests =
             RequestConfig { operation_ids: !self.no_operation_ids, ttl: self.ttl()?, ..RequestConfig::default() };
-        Ok(BenchConfig { workload, load: plan, requests, ignored })
+        Ok(BenchConfig { workload, load, requests, ignored })
     }
 
     fn ttl(&self) -> Result<Option<Duration>, CliError> {
@@ -145,11 +147,11 @@ impl Bench {
         Ok(workload)
     }
 
-    fn limit(&self, of_file: Option<u64>) -> Result<Limit, CliError> {
+    fn limit(&self, from_file: Option<u64>) -> Result<Limit, CliError> {
         match (&self.duration, self.operations) {
             (Some(_), Some(_)) => Err(CliError::usage("--duration and --operations: choose one")),
             (Some(duration), None) => Ok(Limit::Time(parse_bounded_duration("--duration", duration, MAX_DURATION)?)),
-            (None, operations) => match operations.or(of_file) {
+            (None, operations) => match operations.or(from_file) {
                 Some(operations) => Ok(Limit::Operations(operations)),
                 None => Ok(Limit::Time(DEFAULT_DURATION)),
             },
@@ -163,48 +165,38 @@ impl Bench {
         if let Some(rate) = rate
             && !(0.001..=1e9).contains(&rate)
         {
-            return Err(CliError::usage(format!("--rate {rate}: choose 0.001 to 1000000000 operations a second")));
+            return Err(CliError::usage(format!("--rate {rate}: choose 0.001 to 1000000000 operations per second")));
         }
         let warmup = match &self.warmup {
             Some(warmup) => parse_bounded_duration("--warmup", warmup, MAX_DURATION)?,
             None if matches!(limit, Limit::Time(_)) => DEFAULT_WARMUP,
             None => Duration::ZERO,
         };
-        Ok(LoadConfig {
-            addresses: vec![],
-            tls: None,
-            connections: self.connections,
-            pipeline: self.pipeline,
-            warmup,
-            limit,
-            rate,
-            deadline: None,
-            samples: 0,
-        })
+        Ok(LoadConfig { pipeline: self.pipeline, warmup, rate, ..LoadConfig::new(vec![], self.connections, limit) })
     }
 
     pub(super) fn token(&self) -> Result<Token, CliError> {
         Token::new(token(self.token.clone())?.unwrap_or_default()).map_err(CliError::usage)
     }
 
-    /// The options of the connection.
+    /// Returns the connection options.
     pub(super) fn client_args(&self) -> ClientArgs {
         ClientArgs { addr: self.addr.clone(), token: self.token.clone(), tls_ca: self.tls_ca.clone(), deadline: None }
     }
 
-    /// The settings of the run, for the JSON output.
-    pub(super) fn config_json(&self, setup: &BenchConfig) -> Json {
-        let BenchConfig { workload, load: plan, requests, .. } = setup;
+    /// Returns the configuration of the run, for the JSON output.
+    pub(super) fn config_json(&self, config: &BenchConfig) -> Json {
+        let BenchConfig { workload, load, requests, .. } = config;
         json!({
             "workload": workload.name,
             "distribution": workload.distribution.name(),
             "keys": workload.keys,
             "value_bytes": workload.value_bytes,
-            "connections": plan.connections,
-            "pipeline": plan.pipeline,
+            "connections": load.connections,
+            "pipeline": load.pipeline,
             "threads": self.threads,
-            "rate": plan.rate,
-            "warmup": plan.warmup.as_secs_f64(),
+            "rate": load.rate,
+            "warmup": load.warmup.as_secs_f64(),
             "operation_ids": requests.operation_ids,
             "ttl": requests.ttl.map(|ttl| ttl.as_secs_f64()),
             "seed": self.seed,
@@ -221,8 +213,8 @@ fn properties(path: &str) -> Result<Properties, CliError> {
 }
 
 fn value_size(text: &str) -> Result<usize, CliError> {
-    let wrong = |error: String| CliError::usage(format!("--value-size {text}: {error}"));
-    let size: ByteSize = text.parse().map_err(wrong)?;
+    let invalid = |error: String| CliError::usage(format!("--value-size {text}: {error}"));
+    let size: ByteSize = text.parse().map_err(invalid)?;
     check_range("--value-size", size.as_u64(), 0, MAX_VALUE_BYTES as u64)?;
     Ok(size.as_u64() as usize)
 }
@@ -233,24 +225,24 @@ mod tests {
 
     use super::*;
 
-    fn parse(words: &[&str]) -> Result<BenchConfig, CliError> {
-        Bench::from_args(&["sloop", "bench"], words).expect("options that there are").config()
+    fn parse(args: &[&str]) -> Result<BenchConfig, CliError> {
+        Bench::from_args(&["sloop", "bench"], args).expect("the options exist").config()
     }
 
     #[test]
     fn all_options_have_defaults() {
-        let BenchConfig { workload, load: plan, .. } = parse(&[]).unwrap();
+        let BenchConfig { workload, load, .. } = parse(&[]).unwrap();
         assert_eq!((workload.name.as_str(), workload.keys, workload.value_bytes), ("put", 1_000_000, 100));
-        assert_eq!((plan.connections, plan.pipeline, plan.rate), (64, 1, None));
-        assert_eq!((plan.warmup, plan.limit), (Duration::from_secs(1), Limit::Time(Duration::from_secs(10))));
+        assert_eq!((load.connections, load.pipeline, load.rate), (64, 1, None));
+        assert_eq!((load.warmup, load.limit), (Duration::from_secs(1), Limit::Time(Duration::from_secs(10))));
     }
 
     #[test]
     fn options_change_the_workload_and_the_limit() {
-        let words = ["--workload", "a", "--distribution", "latest", "--keys", "7", "--value-size", "4KiB"];
-        let BenchConfig { workload, load: plan, .. } = parse(&[&words[..], &["--operations", "5"]].concat()).unwrap();
+        let args = ["--workload", "a", "--distribution", "latest", "--keys", "7", "--value-size", "4KiB"];
+        let BenchConfig { workload, load, .. } = parse(&[&args[..], &["--operations", "5"]].concat()).unwrap();
         assert_eq!((workload.distribution, workload.keys, workload.value_bytes), (Distribution::Latest, 7, 4_096));
-        assert_eq!((plan.warmup, plan.limit), (Duration::ZERO, Limit::Operations(5)));
+        assert_eq!((load.warmup, load.limit), (Duration::ZERO, Limit::Operations(5)));
     }
 
     #[test]
@@ -267,15 +259,15 @@ mod tests {
             "recordcount=50\noperationcount=60\nfieldcount=1\nrequestdistribution=zipfian\ntarget=9\nthreadcount=3";
         file.write_all(text.as_bytes()).unwrap();
         let path = file.path().to_str().unwrap();
-        let BenchConfig { workload, load: plan, ignored, .. } = parse(&["--workload", path]).unwrap();
+        let BenchConfig { workload, load, ignored, .. } = parse(&["--workload", path]).unwrap();
         assert_eq!((workload.distribution, workload.keys, workload.value_bytes), (Distribution::Zipfian, 50, 100));
-        assert_eq!((plan.rate, plan.limit), (Some(9.0), Limit::Operations(60)));
+        assert_eq!((load.rate, load.limit), (Some(9.0), Limit::Operations(60)));
         assert_eq!(ignored, ["threadcount"]);
 
-        let words = ["--workload", path, "--keys", "8", "--duration", "2s", "--rate", "10", "--value-size", "1"];
-        let BenchConfig { workload, load: plan, .. } = parse(&words).unwrap();
+        let args = ["--workload", path, "--keys", "8", "--duration", "2s", "--rate", "10", "--value-size", "1"];
+        let BenchConfig { workload, load, .. } = parse(&args).unwrap();
         assert_eq!((workload.keys, workload.value_bytes), (8, 1));
-        assert_eq!((plan.rate, plan.limit), (Some(10.0), Limit::Time(Duration::from_secs(2))));
+        assert_eq!((load.rate, load.limit), (Some(10.0), Limit::Time(Duration::from_secs(2))));
     }
 
     #[test]
@@ -295,11 +287,11 @@ mod tests {
             (&["--duration", "2days"], "--duration 2days: at most 1day"),
             (&["--connections", "3", "--threads", "4"], "--connections 3: choose 4 to 60000"),
             (&["--pipeline", "0"], "--pipeline 0: choose 1 to 10000"),
-            (&["--rate", "0"], "--rate 0: choose 0.001 to 1000000000 operations a second"),
+            (&["--rate", "0"], "--rate 0: choose 0.001 to 1000000000 operations per second"),
         ];
-        for (words, message) in cases {
-            let failed = parse(words).unwrap_err();
-            assert!(failed.message.starts_with(message) && failed.code == 2, "{words:?}: {failed:?}");
+        for (args, message) in cases {
+            let error = parse(args).unwrap_err();
+            assert!(error.message.starts_with(message) && error.code == 2, "{args:?}: {error:?}");
         }
     }
 }

@@ -232,7 +232,6 @@ fn welcome() -> BytesMut {
 #[cfg(test)]
 mod tests {
     use std::thread;
-    use std::time::Duration;
 
     use sloop_loadgen::driver;
     use sloop_loadgen::driver::{Limit, LoadConfig};

@@ -235,7 +235,7 @@ fn start_targets(options: &Options, config: &RunConfig) -> io::Result<Vec<Box<dy
         binary: binary(options)?,
         cores: options.cores,
         nodes: sloop_nodes(options),
-        requests: RequestOptions::default(),
+        requests: RequestConfig::default(),
     };
     let mut targets: Vec<Box<dyn Target>> =
         vec![Box::new(ServerTarget::start(Box::new(ours.clone()), &parent, config)?)];

@@ -71,7 +71,7 @@ impl RunResult {
     pub(crate) fn metric_by_node(&self, metric: &str) -> BTreeMap<&str, Vec<(f64, f64)>> {
         let mut nodes: BTreeMap<&str, Vec<(f64, f64)>> = BTreeMap::new();
         for sample in self.metrics.iter().filter(|sample| sample.metric == metric) {
-            nodes.entry(&sample.node).or_default().push((sample.at, sample.value));
+            nodes.entry(&sample.node).or_default().push((sample.seconds, sample.value));
         }
         nodes
     }

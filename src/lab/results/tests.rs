@@ -55,7 +55,7 @@ fn synthetic_result(extra_toml: &str) -> ExperimentResult {
         let group = GroupResult { samples: samples.collect(), seconds: 20.0, capacity: Some(9_000.0 / speed) };
         let fault = |from, until, label: &str| FaultSpan { from, until, label: label.to_owned() };
         let metrics = (0..80).map(|i| MetricSample {
-            i: f64::from(i) / 4.0,
+            seconds: f64::from(i) / 4.0,
             node: format!("n{}", 1 + i % 2),
             metric: "sloop_keys".to_owned(),
             value: f64::from(i * 10),
@@ -99,7 +99,7 @@ fn growth_is_checked_per_node() {
         let mut result = synthetic_result(assertion);
         for sample in result.runs.iter_mut().flat_map(|run| &mut run.metrics) {
             if sample.node == "n2" {
-                sample.value = if sample.at < 13.0 { 10_000.0 } else { 0.0 };
+                sample.value = if sample.seconds < 13.0 { 10_000.0 } else { 0.0 };
             }
         }
         check_assertions(&result).pop().unwrap()

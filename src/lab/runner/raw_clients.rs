@@ -1,7 +1,6 @@
 //! Runs the client groups with `raw = true`, using the load generator of `sloop bench`, which needs little CPU time.
 
 use std::io;
-use std::time::Duration;
 
 use sloop_cluster::clients::RequestOptions;
 use sloop_cluster::{Error, POLL_INTERVAL, Result};

@@ -95,7 +95,7 @@ proptest! {
                 Some(value) => KeyRequest::Put { key, value, context: context.as_deref() },
             };
             codec.encode(Slot(*slot), request, codec.epoch + Duration::from_millis((*at_ms).into()), &mut out);
-            let sent = Some(SendTime { sent_at_ms: *at_ms, max_delay_ms: 0 });
+            let send_time = Some(SendTime { sent_at_ms: *at_ms, max_delay_ms: 0 });
             let options = RequestOptions { timeout_ms: 4_500, send_time, ..RequestOptions::default() };
             let key = Key::new(key).unwrap();
             let request = match value {

@@ -149,13 +149,13 @@ impl ModelNode {
         let level = AchievedLevel::default();
         let Action::Write { value, .. } = &in_flight.action else {
             let tombstones = in_flight.id.number.is_multiple_of(2);
-            let visible = self.versions.versions().iter().filter(|version| tombstones || !version.is_tombstone());
+            let visible = self.versions.as_slice().iter().filter(|version| tombstones || !version.is_tombstone());
             let versions = visible.map(|version| ObservedVersion { dot: version.dot, value: version.value.clone() });
             return (Outcome::Read { versions: versions.collect(), tombstones, level }, self.versions.context());
         };
         let mut supersedes = in_flight.supersedes.clone();
         if self.bug == Bug::LeavesSibling && supersedes == Supersedes::All {
-            let first = self.versions.versions().first().map(|version| version.dot);
+            let first = self.versions.as_slice().first().map(|version| version.dot);
             supersedes = Supersedes::Seen(Context::from_history(first.into_iter().collect()));
         }
         self.counter += 1;
@@ -179,7 +179,7 @@ impl ModelNode {
         match self.bug {
             Bug::LosesLastWrite => self.versions = self.previous_versions.clone(),
             Bug::Resurrects => {
-                let both = self.previous_versions.versions().iter().chain(self.versions.versions());
+                let both = self.previous_versions.as_slice().iter().chain(self.versions.as_slice());
                 let by_dot: BTreeMap<_, _> = both.map(|version| (version.dot, version.clone())).collect();
                 let merged: Vec<_> = by_dot.into_values().collect();
                 self.versions = VersionSet::new(self.versions.history().clone(), merged).unwrap();

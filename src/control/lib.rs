@@ -19,7 +19,8 @@ pub mod acceptor;
 pub mod dialer;
 pub mod http;
 pub mod metrics;
-mod histograms;
+mod histogram;
+pub mod recorder;
 pub mod timeseries;
 pub mod systemd;
 #[cfg(test)]

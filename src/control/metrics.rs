@@ -18,7 +18,7 @@ use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::interval;
 
-use super::timeseries::Recorder;
+use super::recorder::Recorder;
 
 /// How often the free space of the data disk is measured.
 const DISK_PERIOD: Duration = Duration::from_secs(10);

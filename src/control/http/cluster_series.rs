@@ -6,7 +6,8 @@ use std::sync::Arc;
 use serde::Serialize;
 use sloop_wire::types::NodeId;
 
-use crate::timeseries::{LatencyHistogram, MAX_SAMPLES, SAMPLE_INTERVAL, Sample};
+use crate::histogram::LatencyHistogram;
+use crate::timeseries::{MAX_SAMPLES, SAMPLE_INTERVAL, Sample};
 
 /// Milliseconds after which a period is complete, because all nodes have taken their samples.
 const COMPLETION_DELAY_MS: u64 = 500;

@@ -3,8 +3,7 @@
 //!
 //! Samples end at even seconds of the wall clock, so samples of several nodes with the same time cover the same period.
 
-mod buckets;
-mod recorder;
+mod reading;
 mod sample;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -18,11 +17,10 @@ use sloop_runtime::clock::Clock;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-pub(crate) use self::buckets::LatencyHistogram;
-pub(crate) use self::recorder::Recorder;
 use self::sample::Sampler;
 pub(crate) use self::sample::{CurrentStats, PeerTraffic, Sample};
 use super::cluster_snapshot::ClusterSnapshot;
+use super::recorder::Recorder;
 
 /// Time from one sample to the next.
 pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
@@ -159,7 +157,7 @@ impl ClusterSummary {
 /// All metrics of the dashboard that a core has.
 #[cfg(test)]
 pub(super) fn dashboard_metrics() -> impl Iterator<Item = &'static str> {
-    [&recorder::COUNTS[..], &recorder::TIMES, &recorder::LEVELS].concat().into_iter().map(|row| row.metric)
+    [&reading::COUNTERS[..], &reading::HISTOGRAMS, &reading::GAUGES].concat().into_iter().map(|row| row.metric)
 }
 
 #[cfg(test)]

@@ -6,8 +6,9 @@ use std::time::Duration;
 use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 
-use super::buckets::{BUCKETS, LatencyHistogram};
-use super::recorder::{Reading, Recorder};
+use super::reading::Reading;
+use crate::histogram::{BUCKETS, LatencyHistogram};
+use crate::recorder::Recorder;
 
 /// The activity of one node in about two seconds. Metrics that this version of sloop does not have are missing.
 #[derive(Clone, Debug, PartialEq, Default, Serialize, Deserialize)]
@@ -62,7 +63,7 @@ pub(super) struct Sampler {
 impl Sampler {
     /// The sample since the last call, which had another `uptime`. The first call returns `None`.
     pub(super) fn take(&mut self, t: u64, uptime: Duration, recorder: &Recorder) -> Option<(Sample, CurrentStats)> {
-        let (cpu, reading) = (cpu_time(), recorder.read());
+        let (cpu, reading) = (cpu_time(), Reading::take(recorder));
         let before = self.last.replace((uptime, cpu, reading));
         let ((uptime_before, cpu_before, before), (_, _, after)) = (before?, self.last.as_ref()?);
         let span = uptime.saturating_sub(uptime_before);
@@ -73,33 +74,33 @@ impl Sampler {
             counts: counts(&before, after),
             times: times(&before, after),
         };
-        let levels = after.levels.iter().map(|(name, level)| ((*name).to_owned(), *level)).collect();
+        let levels = after.gauges.iter().map(|(name, level)| ((*name).to_owned(), *level)).collect();
         Some((sample, CurrentStats { cpu: busy, memory: memory(), levels, flows: flows(&before, after, span) }))
     }
 }
 
 fn counts(before: &Reading, after: &Reading) -> BTreeMap<String, u64> {
-    let since = |name: &str, count: u64| count.saturating_sub(before.counts.get(name).copied().unwrap_or(0));
-    after.counts.iter().map(|(name, count)| ((*name).to_owned(), since(name, *count))).collect()
+    let since = |name: &str, count: u64| count.saturating_sub(before.counters.get(name).copied().unwrap_or(0));
+    after.counters.iter().map(|(name, count)| ((*name).to_owned(), since(name, *count))).collect()
 }
 
 fn times(before: &Reading, after: &Reading) -> BTreeMap<String, LatencyHistogram> {
-    let since = |name: &str, counts: &[u64]| match before.times.get(name) {
+    let since = |name: &str, counts: &[u64]| match before.histograms.get(name) {
         Some(before) => LatencyHistogram::between(before, counts),
         None => LatencyHistogram::between(&[0; BUCKETS], counts),
     };
-    after.times.iter().map(|(name, counts)| ((*name).to_owned(), since(name, counts))).collect()
+    after.histograms.iter().map(|(name, counts)| ((*name).to_owned(), since(name, counts))).collect()
 }
 
 /// The traffic with peers that are not idle.
 fn flows(before: &Reading, after: &Reading, span: Duration) -> Vec<PeerTraffic> {
     let flow = |(ends, counts): (&(String, String), &[u64; 3])| {
-        let before = before.flows.get(ends).copied().unwrap_or_default();
+        let before = before.traffic.get(ends).copied().unwrap_or_default();
         let rate = |at: usize| counts[at].saturating_sub(before[at]) as f64 / span.as_secs_f64().max(f64::MIN_POSITIVE);
         let (peer, kind) = ends.clone();
         PeerTraffic { peer, kind, requests: rate(0), sent: rate(1), received: rate(2) }
     };
-    after.flows.iter().map(flow).filter(|flow| 0.0 < flow.requests).collect()
+    after.traffic.iter().map(flow).filter(|flow| 0.0 < flow.requests).collect()
 }
 
 /// The CPU time of this process.

@@ -1,0 +1,164 @@
+//! Stores all metrics of a node, and renders them in the Prometheus text format.
+//!
+//! `metrics-exporter-prometheus` does not fit: it only exposes text, while the dashboard needs numbers, and its
+//! histograms buffer every sample until another thread drains them.
+#![expect(clippy::disallowed_types, reason = "the lock is taken to describe and render metrics, never to update them")]
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use metrics::{Counter, Gauge, Key, KeyName, Metadata, SharedString, Unit};
+use metrics_util::registry::{Registry, Storage};
+use sloop_runtime::metrics::core::{RECORDS_BUCKETS, RECORDS_HISTOGRAMS, SECONDS_BUCKETS};
+
+use crate::histogram::Histogram;
+
+/// The metrics backend of a node.
+pub struct Recorder {
+    pub(crate) registry: Registry<Key, AtomicStorage>,
+    /// Help texts by metric name.
+    help: Mutex<BTreeMap<String, SharedString>>,
+}
+
+impl Recorder {
+    pub(crate) fn new() -> Recorder {
+        Recorder { registry: Registry::new(AtomicStorage), help: Mutex::default() }
+    }
+
+    /// Renders all metrics, sorted by name and labels. No lock is held while formatting, so workers can register new
+    /// series meanwhile.
+    pub(crate) fn render(&self) -> String {
+        let mut families = BTreeMap::<(String, &str), Vec<String>>::new();
+        let mut add = |key: &Key, kind, text| families.entry((key.name().to_owned(), kind)).or_default().push(text);
+        for (key, counter) in self.registry.get_counter_handles() {
+            add(&key, "counter", sample_line(key.name(), &labels(&key), counter.load(Relaxed)));
+        }
+        for (key, gauge) in self.registry.get_gauge_handles() {
+            add(&key, "gauge", sample_line(key.name(), &labels(&key), f64::from_bits(gauge.load(Relaxed))));
+        }
+        for (key, histogram) in self.registry.get_histogram_handles() {
+            add(&key, "histogram", histogram_lines(&key, &histogram));
+        }
+        let help = self.help().clone();
+        let mut text = String::new();
+        for ((name, kind), mut series) in families {
+            if let Some(help) = help.get(&name) {
+                text += &format!("# HELP {name} {}\n", escape(help));
+            }
+            series.sort_unstable();
+            text += &format!("# TYPE {name} {kind}\n{}\n", series.concat());
+        }
+        text
+    }
+
+    fn describe(&self, name: &KeyName, help: SharedString) {
+        self.help().entry(name.as_str().to_owned()).or_insert(help);
+    }
+
+    fn help(&self) -> MutexGuard<'_, BTreeMap<String, SharedString>> {
+        self.help.lock().expect("a panic aborts the process")
+    }
+}
+
+fn histogram_lines(key: &Key, histogram: &Histogram) -> String {
+    let name = key.name();
+    let labels = labels(key);
+    let separator = if labels.is_empty() { "" } else { "," };
+    let (buckets, count) = histogram.cumulative_counts();
+    let mut text = String::new();
+    for (bound, count) in buckets {
+        text += &format!("{name}_bucket{{{labels}{separator}le=\"{bound}\"}} {count}\n");
+    }
+    text += &format!("{name}_bucket{{{labels}{separator}le=\"+Inf\"}} {count}\n");
+    text += &sample_line(&format!("{name}_sum"), &labels, histogram.sum());
+    text + &sample_line(&format!("{name}_count"), &labels, count)
+}
+
+fn sample_line(name: &str, labels: &str, value: impl Display) -> String {
+    if labels.is_empty() { format!("{name} {value}\n") } else { format!("{name}{{{labels}}} {value}\n") }
+}
+
+fn labels(key: &Key) -> String {
+    let labels = key.labels().map(|label| format!("{}=\"{}\"", label.key(), escape(label.value()).replace('"', "\\\"")));
+    labels.collect::<Vec<_>>().join(",")
+}
+
+fn escape(text: &str) -> String {
+    text.replace('\\', "\\\\").replace('\n', "\\n")
+}
+
+impl metrics::Recorder for Recorder {
+    fn describe_counter(&self, name: KeyName, _: Option<Unit>, help: SharedString) {
+        self.describe(&name, help);
+    }
+
+    fn describe_gauge(&self, name: KeyName, _: Option<Unit>, help: SharedString) {
+        self.describe(&name, help);
+    }
+
+    fn describe_histogram(&self, name: KeyName, _: Option<Unit>, help: SharedString) {
+        self.describe(&name, help);
+    }
+
+    fn register_counter(&self, key: &Key, _: &Metadata<'_>) -> Counter {
+        Counter::from_arc(self.registry.get_or_create_counter(key, Arc::clone))
+    }
+
+    fn register_gauge(&self, key: &Key, _: &Metadata<'_>) -> Gauge {
+        Gauge::from_arc(self.registry.get_or_create_gauge(key, Arc::clone))
+    }
+
+    fn register_histogram(&self, key: &Key, _: &Metadata<'_>) -> metrics::Histogram {
+        metrics::Histogram::from_arc(self.registry.get_or_create_histogram(key, Arc::clone))
+    }
+}
+
+/// Backs each series with atomics, so that updates take no lock.
+pub(crate) struct AtomicStorage;
+
+impl Storage<Key> for AtomicStorage {
+    type Counter = Arc<AtomicU64>;
+    type Gauge = Arc<AtomicU64>;
+    type Histogram = Arc<Histogram>;
+
+    fn counter(&self, _: &Key) -> Arc<AtomicU64> {
+        Arc::default()
+    }
+
+    fn gauge(&self, _: &Key) -> Arc<AtomicU64> {
+        Arc::default()
+    }
+
+    fn histogram(&self, key: &Key) -> Arc<Histogram> {
+        let bounds = if RECORDS_HISTOGRAMS.contains(&key.name()) { &RECORDS_BUCKETS[..] } else { &SECONDS_BUCKETS };
+        Arc::new(Histogram::new(bounds))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use metrics::{counter, gauge, histogram, with_local_recorder};
+    use metrics_exporter_prometheus::PrometheusBuilder;
+
+    use super::*;
+
+    #[test]
+    fn text_matches_the_reference_exporter() {
+        let record = || {
+            counter!(description: "A\ncounter.", "a_total", "core" => "0").increment(7);
+            gauge!(description: "A gauge.", "b").set(1.5);
+            let seconds = histogram!(description: "Time.", "c_seconds", "core" => "0", "peer" => "a\"b");
+            for sample in [0.0, 0.000_02, 0.000_021, 0.5, 0.5, 60.0] {
+                seconds.record(sample);
+            }
+        };
+        let exporter = PrometheusBuilder::new().set_buckets(&SECONDS_BUCKETS).unwrap().build_recorder();
+        let recorder = Recorder::new();
+        with_local_recorder(&exporter, record);
+        with_local_recorder(&recorder, record);
+        assert_eq!(recorder.render(), exporter.handle().render());
+    }
+}

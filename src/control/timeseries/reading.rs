@@ -1,0 +1,118 @@
+//! Selects the metrics that the dashboard shows, and sums them over all workers.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering::Relaxed;
+
+use metrics::Key;
+use sloop_runtime::metrics::core::{
+    OPERATION_SECONDS, OPERATIONS, PEER_RECEIVED_BYTES, PEER_REQUESTS, PEER_SENT_BYTES,
+};
+
+use crate::histogram::BUCKETS;
+use crate::recorder::Recorder;
+
+/// Counters, which the dashboard shows as rates.
+pub(super) const COUNTERS: [SeriesSelector; 13] = [
+    by_label("reads", OPERATIONS, "kind", &["get"]),
+    by_label("writes", OPERATIONS, "kind", &["put", "delete"]),
+    by_label("ok", OPERATIONS, "outcome", &["ok"]),
+    by_label("quorum", OPERATIONS, "outcome", &["quorum"]),
+    by_label("overloaded", OPERATIONS, "outcome", &["overloaded"]),
+    by_label("error", OPERATIONS, "outcome", &["error"]),
+    by_label("refused", OPERATIONS, "outcome", &["refused"]),
+    by_label("inTime", "sloop_deadlines_total", "outcome", &["met"]),
+    by_label("reduced", "sloop_deadlines_total", "outcome", &["reduced"]),
+    by_label("missed", "sloop_deadlines_total", "outcome", &["missed"]),
+    by_label("hedgesOfSilent", "sloop_hedges_total", "cause", &["silent"]),
+    by_label("hedgesOfSlow", "sloop_hedges_total", "cause", &["slow"]),
+    all("readsReduced", "sloop_reads_reduced_total"),
+];
+
+/// Histograms of durations.
+pub(super) const HISTOGRAMS: [SeriesSelector; 3] = [
+    by_label("read", OPERATION_SECONDS, "kind", &["get"]),
+    by_label("write", OPERATION_SECONDS, "kind", &["put", "delete"]),
+    all("staleness", "sloop_read_staleness_seconds"),
+];
+
+/// Gauges, of which the dashboard shows the latest value.
+pub(super) const GAUGES: [SeriesSelector; 3] = [
+    all("diskFree", "sloop_data_disk_free_bytes"),
+    all("diskSize", "sloop_data_disk_size_bytes"),
+    all("damaged", "sloop_store_damaged"),
+];
+
+/// Counters that are summed per peer and kind of traffic.
+const TRAFFIC: [&str; 3] = [PEER_REQUESTS, PEER_SENT_BYTES, PEER_RECEIVED_BYTES];
+
+/// The cumulative values of the selected metrics at one time. Metrics without any series are absent.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Reading {
+    pub(super) counters: BTreeMap<&'static str, u64>,
+    /// Bucket counts.
+    pub(super) histograms: BTreeMap<&'static str, Vec<u64>>,
+    pub(super) gauges: BTreeMap<&'static str, f64>,
+    /// The values of [`TRAFFIC`], by peer and kind of traffic.
+    pub(super) traffic: BTreeMap<(String, String), [u64; TRAFFIC.len()]>,
+}
+
+impl Reading {
+    pub(super) fn take(recorder: &Recorder) -> Reading {
+        let mut reading = Reading::default();
+        recorder.registry.visit_counters(|key, counter| {
+            let count = counter.load(Relaxed);
+            for selector in COUNTERS.iter().filter(|selector| selector.matches(key)) {
+                *reading.counters.entry(selector.name).or_default() += count;
+            }
+            if let Some(i) = TRAFFIC.iter().position(|metric| *metric == key.name()) {
+                let peer_and_kind = (label_value(key, "peer").to_owned(), label_value(key, "kind").to_owned());
+                reading.traffic.entry(peer_and_kind).or_default()[i] += count;
+            }
+        });
+        recorder.registry.visit_histograms(|key, histogram| {
+            for selector in HISTOGRAMS.iter().filter(|selector| selector.matches(key)) {
+                histogram.add_to(reading.histograms.entry(selector.name).or_insert_with(|| vec![0; BUCKETS]));
+            }
+        });
+        recorder.registry.visit_gauges(|key, gauge| {
+            for selector in GAUGES.iter().filter(|selector| selector.matches(key)) {
+                *reading.gauges.entry(selector.name).or_default() += f64::from_bits(gauge.load(Relaxed));
+            }
+        });
+        reading
+    }
+}
+
+/// Selects the series of a metric that are summed into one number of the dashboard.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct SeriesSelector {
+    /// The name in the JSON.
+    name: &'static str,
+    pub(super) metric: &'static str,
+    /// A label and its accepted values; `None` selects all series.
+    label: Option<(&'static str, &'static [&'static str])>,
+}
+
+impl SeriesSelector {
+    fn matches(&self, key: &Key) -> bool {
+        self.metric == key.name() && self.label.is_none_or(|(label, values)| values.contains(&label_value(key, label)))
+    }
+}
+
+const fn by_label(
+    name: &'static str,
+    metric: &'static str,
+    label: &'static str,
+    values: &'static [&'static str],
+) -> SeriesSelector {
+    SeriesSelector { name, metric, label: Some((label, values)) }
+}
+
+const fn all(name: &'static str, metric: &'static str) -> SeriesSelector {
+    SeriesSelector { name, metric, label: None }
+}
+
+/// Returns the value of a label. As in Prometheus, a missing label is empty.
+fn label_value<'a>(key: &'a Key, name: &str) -> &'a str {
+    key.labels().find(|label| label.key() == name).map_or("", |label| label.value())
+}

@@ -21,7 +21,7 @@ tests:
       - {series: 'sloop_core_saturated{job="sloop", core="0"}', values: "0 0 0 1 0 0 0x4494"}
       - {series: 'sloop_wal_failures_total{job="sloop"}', values: "0x4500"}
       - {series: 'sloop_flush_failures_total{job="sloop"}', values: "3x4500"}
-      - {series: 'sloop_store_damaged{job="sloop"}', values: "0x4500"}
+      - {series: 'sloop_store_corrupt{job="sloop"}', values: "0x4500"}
       - {series: 'sloop_data_disk_writable_bytes{job="sloop"}', values: "21x4500"}
       - {series: 'sloop_data_disk_size_bytes{job="sloop"}', values: "100x4500"}
       - {series: 'sloop_layout_number{job="sloop", instance="n1"}', values: "2x4500"}
@@ -137,7 +137,7 @@ tests:
 
   - interval: 1m
     input_series:
-      - {series: 'sloop_store_damaged{job="sloop"}', values: "1x10"}
+      - {series: 'sloop_store_corrupt{job="sloop"}', values: "1x10"}
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 1m

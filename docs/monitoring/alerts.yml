@@ -71,7 +71,7 @@ groups:
         annotations: {summary: "{{ $labels.instance }} cannot write to its LSM tree."}
 
       - alert: SloopStoreDamaged
-        expr: sloop_store_damaged > 0
+        expr: sloop_store_corrupt > 0
         labels: {severity: ticket}
         annotations: {summary: "A part of the store of {{ $labels.instance }} is damaged: restart the node."}
 

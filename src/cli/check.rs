@@ -73,7 +73,7 @@ impl Check {
             STANDARD_INPUT => ("standard input", Box::new(io::stdin().lock())),
             path => {
                 let file = File::open(path).map_err(|error| CliError::usage(format!("{path}: {error}")))?;
-                (path, Box::new(BufReader::new(jsonl)))
+                (path, Box::new(BufReader::new(file)))
             }
         };
         jsonl::read(name, from).map_err(CliError::usage)

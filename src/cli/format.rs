@@ -93,20 +93,10 @@ pub(super) fn key_fields(key: &Key) -> Json {
 }
 
 pub(super) fn quorum_fields(level: QuorumReport) -> Json {
-    let QuorumReport {
-        n,
-        required: quorum,
-        replicas: owners,
-        fallbacks,
-        hedged,
-        degraded: reduced,
-        staleness_ms: stale_ms,
-        behind_context: unseen,
-        saturated,
-    } = level;
     json!({
-        "n": n, "quorum": quorum, "owners": owners, "fallbacks": fallbacks, "hedged": hedged, "reduced": reduced,
-        "staleMs": stale_ms, "unseen": unseen, "saturated": saturated,
+        "n": level.n, "quorum": level.required, "replicas": level.replicas, "fallbacks": level.fallbacks,
+        "hedged": level.hedged, "degraded": level.degraded, "staleMs": level.staleness_ms,
+        "unseen": level.behind_context, "saturated": level.saturated,
     })
 }
 

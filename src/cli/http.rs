@@ -4,12 +4,10 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use hyper::StatusCode;
 use serde::de::DeserializeOwned;
 use serde_json::Value as Json;
+use sloop_admin::client::{Endpoint, HttpResponse, Request, RequestError, StatusCode};
 use sloop_client::failover::{is_unreachable, race};
-use sloop_control::http::client;
-use sloop_control::http::client::{Answer, RequestError, To};
 use sloop_tls::ClientTls;
 use tokio::net::lookup_host;
 use tokio::time::timeout;
@@ -38,14 +36,23 @@ impl AdminClient {
         Ok(AdminClient { address: node.address()?, token: token(node.token.clone())?, trust: node.client_tls()? })
     }
 
-    fn to(&self, address: SocketAddr) -> To<'_> {
-        To { address, host: &self.address, token: self.token.as_deref().map(str::as_bytes), trust: self.trust.as_ref() }
+    fn endpoint(&self, address: SocketAddr) -> Endpoint {
+        Endpoint {
+            host: self.address.clone(),
+            token: self.token.clone(),
+            tls: self.trust.clone(),
+            ..Endpoint::new(address)
+        }
     }
 
     /// Sends a GET request, or a POST request with this body.
-    async fn send(&self, path: &str, body: Option<String>, time_max: Duration) -> Result<Answer, CliError> {
-        let exchange = async { client::send(self.to(self.resolve(time_max).await?), path, body, time_max).await };
-        let answer = timeout(time_max, exchange).await.unwrap_or(Err(RequestError::Late(time_max)));
+    async fn send(&self, path: &str, body: Option<String>, time_max: Duration) -> Result<HttpResponse, CliError> {
+        let exchange = async {
+            let endpoint = self.endpoint(self.resolve(time_max).await?);
+            let request = if body.is_some() { Request::post(path) } else { Request::get(path) };
+            endpoint.send(request, body.unwrap_or_default().into(), time_max).await
+        };
+        let answer = timeout(time_max, exchange).await.unwrap_or(Err(RequestError::Timeout(time_max)));
         answer.map_err(|error| self.unreachable(&error))
     }
 
@@ -57,13 +64,13 @@ impl AdminClient {
             return Ok(only);
         }
         let probes = addresses.into_iter().map(|address| {
-            let node = self.clone();
-            async move { client::send(node.to(address), "/health/live", None, time_max).await.map(|_| address) }
+            let endpoint = self.endpoint(address);
+            async move { endpoint.get("/health/live", time_max).await.map(|_| address) }
         });
         race(probes).await.map_err(|errors| {
             let error = errors
                 .into_iter()
-                .min_by_key(|error| matches!(error, RequestError::Unreachable(error) if is_unreachable(error)));
+                .min_by_key(|error| matches!(error, RequestError::Connect(error) if is_unreachable(error)));
             error.unwrap_or_else(|| io::Error::other("the name has no address").into())
         })
     }
@@ -74,7 +81,7 @@ impl AdminClient {
     }
 
     /// Sends a GET request. Returns the response with any status.
-    pub(super) async fn get_response(&self, path: &str, time_max: Duration) -> Result<Answer, CliError> {
+    pub(super) async fn get_response(&self, path: &str, time_max: Duration) -> Result<HttpResponse, CliError> {
         self.send(path, None, time_max).await
     }
 
@@ -99,7 +106,7 @@ impl AdminClient {
     }
 
     /// Parses the body, unless the node has refused the request.
-    pub(super) fn parse<T: DeserializeOwned>(&self, answer: &Answer) -> Result<T, CliError> {
+    pub(super) fn parse<T: DeserializeOwned>(&self, answer: &HttpResponse) -> Result<T, CliError> {
         if answer.status != StatusCode::OK {
             return Err(self.rejected(answer));
         }
@@ -117,7 +124,7 @@ impl AdminClient {
     }
 
     /// The error of a refused request, in the words of the node.
-    fn rejected(&self, answer: &Answer) -> CliError {
+    fn rejected(&self, answer: &HttpResponse) -> CliError {
         let response: Option<Json> = serde_json::from_slice(&answer.body).ok();
         let reason = response.as_ref().and_then(|response| response["error"].as_str()).unwrap_or("no reason given");
         let (url, status) = (self.url(), answer.status);

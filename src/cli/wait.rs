@@ -3,11 +3,12 @@
 use std::time::Duration;
 
 use argh::FromArgs;
-use hyper::StatusCode;
 use serde_json::{Value as Json, json};
+use sloop_admin::client::StatusCode;
+use sloop_admin::cluster::{ClusterStatus, Liveness, MemberState, MemberStatus};
 use tokio::time::{Instant, sleep};
 
-use super::cluster::{Cluster, Node};
+use super::cluster::status::{describe_problem, explain_staged};
 use super::command::{CliError, CommandOutput, block_on};
 use super::http::{AdminClient, GET_TIMEOUT};
 use super::options::{AdminArgs, parse_choice, parse_duration_arg};
@@ -39,13 +40,13 @@ pub(super) struct Wait {
 }
 
 /// Returns why the state is not reached after this time; `None` if it is reached.
-type Unmet = fn(&Cluster, Duration) -> Option<String>;
+type Unmet = fn(&ClusterStatus, Duration) -> Option<String>;
 
 /// The states that one can wait for.
 const GOALS: [(&str, Unmet); 3] = [
-    ("ready", |cluster, _waited| cluster.unready()),
-    ("converged", Cluster::unconverged),
-    ("no-transfers", |cluster, _waited| cluster.transferring()),
+    ("ready", |cluster, _waited| not_ready(cluster)),
+    ("converged", not_converged),
+    ("no-transfers", |cluster, _waited| pending_transfers(cluster)),
 ];
 
 impl Wait {
@@ -82,7 +83,10 @@ async fn wait(unmet: Unmet, api: &AdminClient, timeout: Duration) -> Result<(Dur
 }
 
 /// The cluster of a running node, or why it is not available yet. Fails if waiting would not help.
-pub(super) async fn poll_cluster(api: &AdminClient, time_max: Duration) -> Result<Result<Cluster, String>, CliError> {
+pub(super) async fn poll_cluster(
+    api: &AdminClient,
+    time_max: Duration,
+) -> Result<Result<ClusterStatus, String>, CliError> {
     let health = match api.get_response("/health/ready", time_max).await {
         Ok(health) => health,
         Err(failed) => return Ok(Err(failed.message)),
@@ -103,148 +107,143 @@ pub(super) async fn poll_cluster(api: &AdminClient, time_max: Duration) -> Resul
     }
 }
 
-impl Cluster {
-    /// Why the cluster is not ready: the node is not a member, or a member is not up or reports a
-    /// problem. In a rolling restart, stopping the next node would then fail requests.
-    pub(super) fn unready(&self) -> Option<String> {
-        let me = &self.me;
-        match self.node(me) {
-            Some(node) if node.state == "member" => {}
-            Some(node) if node.state == "staged" => return Some(self.staged(node)),
-            _ => return Some(format!("{me} is not a member")),
-        }
-        let mut members = self.nodes.iter().filter(|node| node.state == "member");
-        let absent = members.clone().filter(|node| node.liveness != "up").map(|node| &*node.name).collect::<Vec<_>>();
-        if !absent.is_empty() {
-            return Some(format!("{me} does not see {} up", absent.join(", ")));
-        }
-        members.find_map(|node| Some(node.problems.first()?.describe(&node.name)))
+/// Returns why the cluster is not ready: the queried node is not a member, or some member is not up or reports a
+/// problem. Stopping the next node of a rolling restart in that state would fail requests.
+pub(super) fn not_ready(cluster: &ClusterStatus) -> Option<String> {
+    let name = &cluster.local_node;
+    match cluster.node(name).map(|node| node.state) {
+        Some(MemberState::Member) => {}
+        Some(MemberState::Staged) => return Some(explain_staged(cluster, name)),
+        _ => return Some(format!("{name} is not a member")),
     }
-
-    /// Why a layout change is not complete.
-    fn transferring(&self) -> Option<String> {
-        if let Some(change) = &self.change {
-            return Some(format!("a change to layout {} is in progress ({})", change.to.number, change.step));
-        }
-        let busy = |node: &&Node| node.transfers_left.is_some_and(|left| 0 < left);
-        self.nodes.iter().find(busy).map(|node| format!("{} has not copied all its data", node.name))
+    let not_up = cluster.nodes_in(MemberState::Member).filter(|node| node.liveness != Liveness::Up);
+    let not_up: Vec<&str> = not_up.map(|node| &*node.name).collect();
+    if !not_up.is_empty() {
+        return Some(format!("{name} does not see {} up", not_up.join(", ")));
     }
-
-    /// Why copies may differ. Only comparisons that were made during the wait count.
-    fn unconverged(&self, waited: Duration) -> Option<String> {
-        self.transferring().or_else(|| {
-            let nodes = self.nodes.iter().filter(|node| node.state == "leaving" || node.liveness != "down");
-            nodes.filter_map(|node| node.unconverged(waited, 1 < self.layout.copies)).next()
-        })
-    }
+    cluster.nodes_in(MemberState::Member).find_map(|node| Some(describe_problem(&node.name, node.problems.first()?)))
 }
 
-impl Node {
-    fn unconverged(&self, waited: Duration, is_shared: bool) -> Option<String> {
-        let name = &self.name;
-        let some = |count: Option<u64>| count.filter(|count| 0 < *count);
-        let is_fresh = |millis| Duration::from_millis(millis) + MAX_STATS_AGE < waited;
-        if self.state == "leaving" {
-            Some(format!("{name} is leaving, and has not handed over all its data"))
-        } else if self.hints.is_none() {
-            Some(format!(
-                "{name} did not report its figures: check its address for HTTP, and that all nodes have the same \
-                 cluster_secret_file"
-            ))
-        } else if let Some(hints) = some(self.hints) {
-            Some(format!("{name} has {hints} hints to deliver"))
-        } else if let Some(unowned_partitions) = some(self.unowned_partitions) {
-            Some(format!("{name} has keys of {unowned_partitions} partitions that it does not own"))
-        } else if let Some(out_of_sync_partitions) = some(self.out_of_sync_partitions) {
-            Some(format!("{name} is out of sync in {out_of_sync_partitions} partitions"))
-        } else if is_shared && self.state == "member" && !self.in_sync_age_ms.is_some_and(is_fresh) {
-            Some(format!("{name} was not seen in sync since the wait began"))
-        } else {
-            None
-        }
+/// Describes the unfinished part of a layout change, if there is one.
+fn pending_transfers(cluster: &ClusterStatus) -> Option<String> {
+    if let Some(change) = &cluster.change {
+        return Some(format!("a change to layout {} is in progress ({})", change.to.number, change.step));
+    }
+    let node = cluster.nodes.iter().find(|node| node.stats.transfers_left.is_some_and(|left| left > 0))?;
+    Some(format!("{} has not copied all its data", node.name))
+}
+
+/// Returns why replicas may still differ. Only anti-entropy comparisons made during the wait count as evidence.
+fn not_converged(cluster: &ClusterStatus, waited: Duration) -> Option<String> {
+    pending_transfers(cluster).or_else(|| {
+        let mut nodes =
+            cluster.nodes.iter().filter(|node| node.state == MemberState::Leaving || node.liveness != Liveness::Down);
+        nodes.find_map(|node| node_not_converged(node, waited, cluster.layout.copies > 1))
+    })
+}
+
+fn node_not_converged(node: &MemberStatus, waited: Duration, is_replicated: bool) -> Option<String> {
+    let MemberStatus { name, state, stats, .. } = node;
+    let is_verified = stats.in_sync_age_ms.is_some_and(|age| Duration::from_millis(age) + MAX_STATS_AGE < waited);
+    if *state == MemberState::Leaving {
+        Some(format!("{name} is leaving, and has not handed over all its data"))
+    } else if stats.hints.is_none() {
+        Some(format!(
+            "{name} did not report its statistics: check its HTTP address, and that all nodes have the same \
+             cluster_secret_file"
+        ))
+    } else if let Some(hints @ 1..) = stats.hints {
+        Some(format!("{name} has {hints} hints to deliver"))
+    } else if let Some(partitions @ 1..) = stats.unowned_partitions {
+        Some(format!("{name} has keys of {partitions} partitions that it does not own"))
+    } else if let Some(partitions @ 1..) = stats.out_of_sync_partitions {
+        Some(format!("{name} is out of sync in {partitions} partitions"))
+    } else if is_replicated && *state == MemberState::Member && !is_verified {
+        Some(format!("{name} was not seen in sync since the wait began"))
+    } else {
+        None
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cluster::status::tests as fixtures;
 
-    fn cluster(nodes: &[(&str, &str, &str)]) -> Cluster {
-        let node = |(name, state, liveness): &(&str, &str, &str)| {
-            json!({"name": name, "address": "", "http": "", "state": state, "liveness": liveness, "zone": "",
-                   "weight": 1, "partitions": 16, "share": 0.0})
-        };
-        let layout = json!({"number": 1, "n": 3, "r": 2, "w": 2, "copies": 1, "partitions": 16});
-        let nodes: Vec<Json> = nodes.iter().map(node).collect();
-        serde_json::from_value(json!({"cluster": "c", "layout": layout, "self": "n1", "nodes": nodes})).unwrap()
+    fn cluster(nodes: &[(&str, &str, &str)]) -> ClusterStatus {
+        let nodes: Vec<Json> =
+            nodes.iter().map(|(name, state, liveness)| fixtures::node(name, state, liveness)).collect();
+        fixtures::cluster(&nodes)
     }
 
     #[test]
-    fn ready_is_a_member_that_sees_all_members_up() {
-        let well = [("n1", "member", "up"), ("n2", "member", "up"), ("n3", "staged", "down")];
-        assert_eq!(cluster(&well).unready(), None, "who is staged is no member");
+    fn ready_requires_all_members_up() {
+        let healthy = [("n1", "member", "up"), ("n2", "member", "up"), ("n3", "staged", "down")];
+        assert_eq!(not_ready(&cluster(&healthy)), None, "a staged node is not a member");
         let staged = [("n1", "staged", "up"), ("n2", "member", "up")];
-        assert!(cluster(&staged).unready().unwrap().starts_with("n1 has joined, and gets its data"));
-        assert_eq!(cluster(&[("n2", "member", "up")]).unready().unwrap(), "n1 is not a member");
-        let absent = [("n1", "member", "up"), ("n2", "member", "down"), ("n3", "member", "suspect")];
-        assert_eq!(cluster(&absent).unready().unwrap(), "n1 does not see n2, n3 up");
-        let mut unlinked = cluster(&well);
-        let problems = json!([{"name": "link_connecting", "message": "no link", "advice": "Wait.", "blocking": false}]);
-        unlinked.nodes[1].problems = serde_json::from_value(problems).unwrap();
-        assert_eq!(unlinked.unready().unwrap(), "n2 reports: no link. Wait.");
-        let mut draining = cluster(&well);
-        let problems = json!([{"name": "stopping", "message": "it drains", "advice": "Wait.", "blocking": true}]);
-        draining.nodes[1].problems = serde_json::from_value(problems).unwrap();
-        assert_eq!(draining.unready().unwrap(), "n2 is not ready: it drains. Wait.");
+        assert!(not_ready(&cluster(&staged)).unwrap().starts_with("n1 has joined, and gets its data"));
+        assert_eq!(not_ready(&cluster(&[("n2", "member", "up")])).unwrap(), "n1 is not a member");
+        let degraded = [("n1", "member", "up"), ("n2", "member", "down"), ("n3", "member", "suspect")];
+        assert_eq!(not_ready(&cluster(&degraded)).unwrap(), "n1 does not see n2, n3 up");
+        for (blocking, expected) in [(false, "n2 reports: no link. Wait."), (true, "n2 is not ready: no link. Wait.")] {
+            let mut cluster = cluster(&healthy);
+            let problems = json!([{"name": "any", "message": "no link", "advice": "Wait.", "blocking": blocking}]);
+            cluster.nodes[1].problems = serde_json::from_value(problems).unwrap();
+            assert_eq!(not_ready(&cluster).unwrap(), expected);
+        }
     }
 
-    /// Two members that were in sync 3 s ago.
-    fn converged() -> Cluster {
+    /// Two members that were in sync 3 s ago, and one that is down.
+    fn converged() -> ClusterStatus {
         let mut cluster = cluster(&[("n1", "member", "up"), ("n2", "member", "up"), ("n3", "member", "down")]);
-        cluster.layout.copies = 3;
+        cluster.nodes[2].stats = Default::default();
         for node in &mut cluster.nodes[..2] {
-            (node.hints, node.unowned_partitions, node.out_of_sync_partitions, node.in_sync_age_ms) =
-                (Some(0), Some(0), Some(0), Some(3_000));
+            node.stats.unowned_partitions = Some(0);
+            node.stats.out_of_sync_partitions = Some(0);
+            node.stats.in_sync_age_ms = Some(3_000);
         }
         cluster
     }
 
     #[test]
-    fn converged_means_in_sync_since_the_wait_began_and_no_hints() {
+    fn converged_requires_fresh_sync_and_no_hints() {
         let waited = Duration::from_secs(4);
-        assert_eq!(converged().unconverged(waited), None, "nodes that are down are left out");
-        let earlier = converged().unconverged(Duration::from_secs(3)).unwrap();
-        assert_eq!(earlier, "n1 was not seen in sync since the wait began");
-        let unmet = |change: fn(&mut Cluster)| {
+        assert_eq!(not_converged(&converged(), waited), None, "nodes that are down are ignored");
+        let too_early = not_converged(&converged(), Duration::from_secs(3)).unwrap();
+        assert_eq!(too_early, "n1 was not seen in sync since the wait began");
+        let unmet = |change: fn(&mut ClusterStatus)| {
             let mut cluster = converged();
             change(&mut cluster);
-            cluster.unconverged(waited).unwrap()
+            not_converged(&cluster, waited).unwrap()
         };
-        assert_eq!(unmet(|cluster| cluster.nodes[1].hints = Some(5)), "n2 has 5 hints to deliver");
-        let unowned_partitions = unmet(|cluster| cluster.nodes[1].unowned_partitions = Some(2));
-        assert_eq!(unowned_partitions, "n2 has keys of 2 partitions that it does not own");
-        let out_of_sync_partitions = unmet(|cluster| cluster.nodes[0].out_of_sync_partitions = Some(1));
-        assert_eq!(out_of_sync_partitions, "n1 is out of sync in 1 partitions");
-        let leaving = unmet(|cluster| cluster.nodes[1].state = "leaving".to_owned());
+        assert_eq!(unmet(|cluster| cluster.nodes[1].stats.hints = Some(5)), "n2 has 5 hints to deliver");
+        let unowned = unmet(|cluster| cluster.nodes[1].stats.unowned_partitions = Some(2));
+        assert_eq!(unowned, "n2 has keys of 2 partitions that it does not own");
+        let out_of_sync = unmet(|cluster| cluster.nodes[0].stats.out_of_sync_partitions = Some(1));
+        assert_eq!(out_of_sync, "n1 is out of sync in 1 partitions");
+        let leaving = unmet(|cluster| cluster.nodes[1].state = MemberState::Leaving);
         assert!(leaving.starts_with("n2 is leaving"), "{leaving}");
-        let left = unmet(|cluster| cluster.nodes[2].state = "leaving".to_owned());
-        assert!(left.starts_with("n3 is leaving"), "it is down, and may still have the only copy of a hint: {left}");
-        assert!(unmet(|cluster| cluster.nodes[1].hints = None).starts_with("n2 did not report"));
-        assert!(unmet(|cluster| cluster.nodes[1].in_sync_age_ms = None).starts_with("n2 was not seen in sync"));
-        let mut alone = converged();
-        (alone.layout.copies, alone.nodes[0].in_sync_age_ms, alone.nodes[1].in_sync_age_ms) = (1, None, None);
-        assert_eq!(alone.unconverged(waited), None, "with one copy there is nobody to agree with");
+        let down = unmet(|cluster| cluster.nodes[2].state = MemberState::Leaving);
+        assert!(down.starts_with("n3 is leaving"), "it is down, but may still have the only copy of a hint: {down}");
+        assert!(unmet(|cluster| cluster.nodes[1].stats.hints = None).starts_with("n2 did not report"));
+        assert!(unmet(|cluster| cluster.nodes[1].stats.in_sync_age_ms = None).starts_with("n2 was not seen in sync"));
+        let mut unreplicated = converged();
+        unreplicated.layout.copies = 1;
+        for node in &mut unreplicated.nodes {
+            node.stats.in_sync_age_ms = None;
+        }
+        assert_eq!(not_converged(&unreplicated, waited), None, "a single replica has nothing to compare with");
     }
 
     #[test]
-    fn transfers_end_with_the_change_and_its_last_fetch() {
+    fn pending_transfers_prevent_convergence() {
         let mut cluster = converged();
-        assert_eq!(cluster.transferring(), None);
-        cluster.nodes[0].transfers_left = Some(3);
-        assert_eq!(cluster.transferring().unwrap(), "n1 has not copied all its data");
-        cluster.change = serde_json::from_value(json!({"to": {"number": 4}, "step": "transfer"})).unwrap();
-        assert_eq!(cluster.transferring().unwrap(), "a change to layout 4 is in progress (transfer)");
-        assert_eq!(cluster.unconverged(Duration::from_secs(9)), cluster.transferring());
+        assert_eq!(pending_transfers(&cluster), None);
+        cluster.nodes[0].stats.transfers_left = Some(3);
+        assert_eq!(pending_transfers(&cluster).unwrap(), "n1 has not copied all its data");
+        cluster.change = fixtures::change();
+        assert_eq!(pending_transfers(&cluster).unwrap(), "a change to layout 4 is in progress (transfer)");
+        assert_eq!(not_converged(&cluster, Duration::from_secs(9)), pending_transfers(&cluster));
     }
 
     #[test]

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use metrics::{GaugeFn, HistogramFn};
 use serde::{Deserialize, Serialize};
-use sloop_runtime::metrics::core::SECONDS_BUCKETS;
+use sloop_runtime::metrics::worker::SECONDS_BUCKETS;
 
 /// Base-2 logarithm of the number of buckets per doubling.
 const SUB_BUCKET_BITS: u32 = 3;
@@ -72,7 +72,8 @@ impl Histogram {
     /// Returns each Prometheus bound with the number of samples up to it, and the total number of samples.
     pub(crate) fn cumulative_counts(&self) -> (Vec<(f64, u64)>, u64) {
         let counts = self.counts.each_ref().map(|count| count.load(Relaxed));
-        let buckets = self.exported_bounds.iter().map(|&bound| (bound, counts[..=self.scale.bucket(bound)].iter().sum()));
+        let buckets =
+            self.exported_bounds.iter().map(|&bound| (bound, counts[..=self.scale.bucket(bound)].iter().sum()));
         (buckets.collect(), counts.iter().sum())
     }
 

@@ -118,7 +118,7 @@ pub(super) const MAX_SECONDS: u32 = 600;
 /// The parameters of an experiment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-#[serde(rename = "ExperimentOrder", deny_unknown_fields)]
+#[serde(deny_unknown_fields)]
 pub struct BenchRequest {
     /// What the clients do.
     pub workload: Workload,

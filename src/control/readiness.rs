@@ -7,7 +7,6 @@
 
 use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
 use sloop_protocol::membership::MemberRecord;
 use sloop_protocol::quorum::Quorums;
 use sloop_protocol::ring::{Member, View};
@@ -43,21 +42,6 @@ pub(crate) enum Problem {
     LinkDisconnected(Arc<str>),
     #[error("{0} responds to gossip, but large messages to or from it do not arrive")]
     LinkStalled(Arc<str>),
-}
-
-/// A problem of a node.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-#[serde(rename = "Problem")]
-pub(crate) struct ProblemJson {
-    /// A stable identifier, such as `disk_full`.
-    name: String,
-    /// What is wrong.
-    pub(crate) message: String,
-    /// What to do about it.
-    pub(crate) advice: String,
-    /// Whether the problem makes the node unready.
-    pub(crate) blocking: bool,
 }
 
 impl Problem {
@@ -105,8 +89,8 @@ impl Problem {
         !matches!(self, Problem::LinkConnecting(_) | Problem::LinkDisconnected(_) | Problem::LinkStalled(_))
     }
 
-    pub(crate) fn json(&self) -> ProblemJson {
-        ProblemJson {
+    pub(crate) fn json(&self) -> sloop_admin::cluster::Problem {
+        sloop_admin::cluster::Problem {
             name: self.name().to_owned(),
             message: self.to_string(),
             advice: self.advice().to_owned(),

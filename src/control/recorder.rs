@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use metrics::{Counter, Gauge, Key, KeyName, Metadata, SharedString, Unit};
 use metrics_util::registry::{Registry, Storage};
-use sloop_runtime::metrics::core::{RECORDS_BUCKETS, RECORDS_HISTOGRAMS, SECONDS_BUCKETS};
+use sloop_runtime::metrics::worker::{RECORDS_BUCKETS, RECORDS_HISTOGRAMS, SECONDS_BUCKETS};
 
 use crate::histogram::Histogram;
 
@@ -82,7 +82,8 @@ fn sample_line(name: &str, labels: &str, value: impl Display) -> String {
 }
 
 fn labels(key: &Key) -> String {
-    let labels = key.labels().map(|label| format!("{}=\"{}\"", label.key(), escape(label.value()).replace('"', "\\\"")));
+    let labels =
+        key.labels().map(|label| format!("{}=\"{}\"", label.key(), escape(label.value()).replace('"', "\\\"")));
     labels.collect::<Vec<_>>().join(",")
 }
 

@@ -1,42 +1,26 @@
-//! Sends one GET request over HTTP/1.1, to check the state of a server. Nothing is measured here.
+//! Checks the state of a server over HTTP. Nothing is measured here.
 
-use std::io::{self, Read, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::net::SocketAddr;
 use std::time::Duration;
 
-/// Longest time to connect, and to wait for the next byte of a response.
-const PATIENCE: Duration = Duration::from_secs(5);
+use sloop_admin::client::{Endpoint, StatusCode, block_on};
 
-/// Maximum number of bytes that are read from a response.
-const RESPONSE_BYTES_MAX: u64 = 1 << 20;
+const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Returns the body of a response with status 200.
+/// Sends a GET request, and returns the response body.
 ///
 /// # Errors
-/// A sentence about what arrived instead.
+/// Returns a description of the failure unless the status is 200.
 pub(crate) fn get(address: SocketAddr, path: &str) -> Result<String, String> {
-    let response = exchange(address, path).map_err(|error| format!("{path}: {error}"))?;
-    let (head, body) = response.split_once("\r\n\r\n").ok_or_else(|| format!("{path}: no HTTP: {response:?}"))?;
-    let status = head.lines().next().unwrap_or_default();
-    match status.split(' ').nth(1) {
-        Some("200") => Ok(body.to_owned()),
-        _ => Err(format!("{path}: {status}: {body}")),
-    }
-}
-
-fn exchange(address: SocketAddr, path: &str) -> io::Result<String> {
-    let mut socket = TcpStream::connect_timeout(&address, PATIENCE)?;
-    socket.set_read_timeout(Some(PATIENCE))?;
-    write!(socket, "GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n")?;
-    let mut response = vec![];
-    socket.take(RESPONSE_BYTES_MAX).read_to_end(&mut response)?;
-    Ok(String::from_utf8_lossy(&response).into_owned())
+    let response = block_on(Endpoint::new(address).get(path, TIMEOUT)).map_err(|error| format!("{path}: {error}"))?;
+    let body = String::from_utf8_lossy(&response.body).into_owned();
+    if response.status == StatusCode::OK { Ok(body) } else { Err(format!("{path}: {}: {body}", response.status)) }
 }
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "a test that cannot go on ends")]
 mod tests {
-    use std::io::{BufRead, BufReader};
+    use std::io::{BufRead, BufReader, Write};
     use std::net::TcpListener;
     use std::thread;
 
@@ -59,7 +43,7 @@ mod tests {
         };
         let server = thread::Builder::new().spawn(serve).unwrap();
         assert_eq!(get(address, "/health"), Ok("well".to_owned()));
-        assert_eq!(get(address, "/health"), Err("/health: HTTP/1.1 503 Service Unavailable: wait".to_owned()));
+        assert_eq!(get(address, "/health"), Err("/health: 503 Service Unavailable: wait".to_owned()));
         assert!(get(address, "/health").is_err());
         server.join().unwrap();
     }

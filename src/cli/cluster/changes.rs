@@ -1,10 +1,10 @@
 //! Changes of the cluster: the commands that stage them, the plan, and the commit, which starts them together.
 
 use argh::FromArgs;
-use serde::Deserialize;
 use serde_json::{Value as Json, json};
+use sloop_admin::cluster::{ClusterStatus, MemberStatus};
+use sloop_admin::topology::{ChangeKind, ChangePlan, NodePlan, StagedChange};
 
-use super::status::{Cluster, Node, Stamp};
 use crate::command::{CliError, CommandOutput, confirm};
 use crate::format::{age, bytes, or_unknown, table};
 use crate::http::AdminClient;
@@ -156,10 +156,10 @@ impl Replace {
 
 impl Commit {
     pub(super) async fn run(self, api: &AdminClient) -> Result<CommandOutput, CliError> {
-        let plan: Plan = api.get("/admin/cluster/plan").await?;
-        if plan.refusal.is_none() {
+        let plan: ChangePlan = api.get("/admin/cluster/plan").await?;
+        if plan.rejection.is_none() {
             let mut costs = CommandOutput::default();
-            plan.costs(&mut costs);
+            add_costs(&mut costs, &plan);
             confirm(String::from_utf8_lossy(&costs.0).trim_end(), self.yes)?;
         }
         let left: Json = api.post("/admin/cluster/commit", &json!({})).await?;
@@ -184,150 +184,109 @@ pub(super) async fn stage(
     is_json: bool,
 ) -> Result<CommandOutput, CliError> {
     let response: Json = api.post(&format!("/admin/cluster/{order}"), body).await?;
-    if is_json { Ok(CommandOutput::json(&response)) } else { Ok(serde_json::from_value::<Plan>(response)?.shown()) }
+    if is_json { Ok(CommandOutput::json(&response)) } else { Ok(render_plan(&serde_json::from_value(response)?)) }
 }
 
 /// Says what the node owns, and what happens `then` with its copies, and asks for confirmation unless `is_sure`. Fails
 /// also if there is no such node.
 async fn confirm_change(api: &AdminClient, name: &str, then: &str, is_sure: bool) -> Result<(), CliError> {
-    let cluster: Cluster = api.get("/admin/cluster").await?;
+    let cluster: ClusterStatus = api.get("/admin/cluster").await?;
     let unknown = || CliError::failure(format!("there is no node \"{name}\": `sloop cluster status` lists the nodes"));
-    let Node { partitions, keys, bytes: size, .. } = cluster.node(name).ok_or_else(unknown)?;
-    let data = match (keys, size) {
-        (Some(keys), Some(size)) => format!(": {keys} keys, {}", bytes(*size)),
+    let MemberStatus { partitions, stats, .. } = cluster.node(name).ok_or_else(unknown)?;
+    let data = match (stats.keys, stats.bytes) {
+        (Some(keys), Some(size)) => format!(": {keys} keys, {}", bytes(size)),
         _ => String::new(),
     };
     let owns = format!("{name} owns copies of {partitions} of {} partitions{data}", cluster.layout.partitions);
     confirm(&format!("{owns}. After `sloop cluster commit`, {then}"), is_sure)
 }
 
-/// The response of `/admin/cluster/plan`, and of each order.
-#[derive(Clone, Debug, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub(super) struct Plan {
-    stored: Stamp,
-    pending: Option<Stamp>,
-    staged: Vec<Staged>,
-    nodes: Vec<Load>,
-    copies: u32,
-    rate: u64,
-    estimated_bytes: Option<u64>,
-    estimated_ms: Option<u64>,
-    refusal: Option<String>,
-}
-
-#[derive(Clone, Debug, Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct Staged {
-    node: String,
-    change: String,
-    from: Option<String>,
-    to: Option<String>,
-    is_there: Option<bool>,
-}
-
-#[derive(Clone, Debug, Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct Load {
-    name: String,
-    before: u32,
-    after: u32,
-    gains: u32,
-    estimated_bytes: Option<u64>,
-    estimated_ms: Option<u64>,
-}
-
-impl Plan {
-    /// Formats the plan for people: a line for each staged change and each node, the costs, and the next step.
-    pub(super) fn shown(&self) -> CommandOutput {
-        let mut output = CommandOutput::default();
-        if let Some(pending) = &self.pending {
-            let (from, to) = (self.stored.number, pending.number);
-            let change = format!("A change from layout {from} to {to} is in progress");
-            output.line(&format!("{change}: `sloop cluster transfers` shows it."));
-        }
-        if self.staged.is_empty() {
-            output.line("No changes are staged.");
-            return output;
-        }
-        self.costs(&mut output);
-        match &self.refusal {
-            None => output.line("Start the change with `sloop cluster commit`, or drop it with `sloop cluster clear`."),
-            Some(refusal) => output.line(&format!("A commit is not possible now: {refusal}")),
-        }
-        output
+/// Formats a plan: the staged changes, their cost, and the next step.
+pub(super) fn render_plan(plan: &ChangePlan) -> CommandOutput {
+    let mut output = CommandOutput::default();
+    if let Some(pending) = &plan.pending {
+        let change = format!("A change from layout {} to {} is in progress", plan.stored.number, pending.number);
+        output.line(&format!("{change}: `sloop cluster transfers` shows it."));
     }
+    if plan.staged.is_empty() {
+        output.line("No changes are staged.");
+        return output;
+    }
+    add_costs(&mut output, plan);
+    match &plan.rejection {
+        None => output.line("Start the change with `sloop cluster commit`, or drop it with `sloop cluster clear`."),
+        Some(reason) => output.line(&format!("A commit is not possible now: {reason}")),
+    }
+    output
+}
 
-    /// Adds the staged changes with their costs.
-    fn costs(&self, output: &mut CommandOutput) {
-        output.line(&format!("staged changes to layout {}:", self.stored.number));
-        self.staged.iter().for_each(|staged| output.line(&format!("  {}", staged.words())));
-        table(output, &["NODE", "OWNS", "WILL OWN", "GAINS", "BYTES", "TIME"], self.nodes.iter().map(Load::row));
-        let (all, time) = (or_unknown(self.estimated_bytes, bytes), or_unknown(self.estimated_ms, age));
-        let (rate, copies) = (bytes(self.rate), self.copies);
-        output.line(&format!(
-            "~{all} to copy, in ~{time} or more at {rate} a second for each node. Every key will have {copies} {}.",
-            if copies == 1 { "copy" } else { "copies" }
-        ));
+/// Appends the staged changes, and a table of the data that each node has to copy.
+fn add_costs(output: &mut CommandOutput, plan: &ChangePlan) {
+    output.line(&format!("staged changes to layout {}:", plan.stored.number));
+    for staged in &plan.staged {
+        output.line(&format!("  {}", describe(staged)));
+    }
+    table(output, &["NODE", "OWNS", "WILL OWN", "GAINS", "BYTES", "TIME"], plan.nodes.iter().map(row));
+    output.line(&format!(
+        "~{} to copy, in ~{} or more at {} a second for each node. Every key will have {} {}.",
+        or_unknown(plan.estimated_bytes, bytes),
+        or_unknown(plan.estimated_ms, age),
+        bytes(plan.rate),
+        plan.copies,
+        if plan.copies == 1 { "copy" } else { "copies" }
+    ));
+}
+
+fn describe(staged: &StagedChange) -> String {
+    let node = &staged.node;
+    let from = staged.from.as_deref().unwrap_or("");
+    let to = staged.to.as_deref().unwrap_or("");
+    match staged.change {
+        ChangeKind::Join => format!("{node} joins"),
+        ChangeKind::Leave => format!("{node} hands over its data, and leaves"),
+        ChangeKind::Remove => format!("{node} is removed, and its copies count as lost"),
+        ChangeKind::Replace if staged.has_joined == Some(true) => {
+            format!("{node} is replaced by an empty node of the same name")
+        }
+        ChangeKind::Replace => {
+            format!("{node} waits for its replacement: start a node with --name {node}, --join and an empty --data-dir")
+        }
+        ChangeKind::Weight => format!("{node} gets weight {to} instead of {from}"),
+        ChangeKind::Zone => format!("{node} gets zone \"{to}\" instead of \"{from}\""),
     }
 }
 
-impl Staged {
-    fn words(&self) -> String {
-        let Staged { node, change, from, to, is_there } = self;
-        let (from, to) = (from.as_deref().unwrap_or(""), to.as_deref().unwrap_or(""));
-        match &**change {
-            "join" => format!("{node} joins"),
-            "leave" => format!("{node} hands over its data, and leaves"),
-            "remove" => format!("{node} is removed, and its copies count as lost"),
-            "replace" if *is_there == Some(true) => format!("{node} is replaced by an empty node of the same name"),
-            "replace" => format!(
-                "{node} waits for its replacement: start a node with --name {node}, --join and an empty --data-dir"
-            ),
-            "weight" => format!("{node} gets weight {to} instead of {from}"),
-            "zone" => format!("{node} gets zone \"{to}\" instead of \"{from}\""),
-            other => format!("{node}: {other}"),
-        }
-    }
-}
-
-impl Load {
-    fn row(&self) -> [String; 6] {
-        let [before, after, gains] = [self.before, self.after, self.gains].map(|partitions| partitions.to_string());
-        let (size, time) = match self.gains {
-            0 => ("-".to_owned(), "-".to_owned()),
-            _ => {
-                let (size, time) = (or_unknown(self.estimated_bytes, bytes), or_unknown(self.estimated_ms, age));
-                (format!("~{size}"), format!("~{time}"))
-            }
-        };
-        [self.name.clone(), before, after, gains, size, time]
-    }
+fn row(node: &NodePlan) -> [String; 6] {
+    let estimate = |text| if node.gains == 0 { "-".to_owned() } else { format!("~{text}") };
+    [
+        node.name.clone(),
+        node.before.to_string(),
+        node.after.to_string(),
+        node.gains.to_string(),
+        estimate(or_unknown(node.estimated_bytes, bytes)),
+        estimate(or_unknown(node.estimated_ms, age)),
+    ]
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn plan(refusal: Option<&str>) -> Json {
-        let staged = |node: &str, change: &str| {
-            json!({"node": node, "change": change, "from": null, "to": null,
-                                                       "isThere": null})
-        };
-        let mut weight = staged("n1", "weight");
-        (weight["from"], weight["to"]) = (json!("1"), json!("2"));
+    fn plan(rejection: Option<&str>) -> Json {
+        let staged =
+            json!([{"node": "n4", "change": "join"}, {"node": "n1", "change": "weight", "from": "1", "to": "2"}]);
         let load = |name: &str, before: u32, after: u32, gains: u32| {
             let (size, time) = (u64::from(gains) << 20, gains * 10);
             json!({"name": name, "before": before, "after": after, "gains": gains, "estimatedBytes": size,
                    "estimatedMs": time})
         };
         json!({"stored": {"number": 3, "hash": "a"}, "pending": null, "copies": 3, "rate": 64 << 20,
-               "staged": [staged("n4", "join"), weight], "nodes": [load("n1", 16, 14, 0), load("n4", 0, 12, 12)],
-               "estimatedBytes": 12 << 20, "estimatedMs": 120, "refusal": refusal})
+               "staged": staged, "nodes": [load("n1", 16, 14, 0), load("n4", 0, 12, 12)],
+               "estimatedBytes": 12 << 20, "estimatedMs": 120, "rejection": rejection})
     }
 
     fn shown(plan: Json) -> String {
-        String::from_utf8(serde_json::from_value::<Plan>(plan).unwrap().shown().0).unwrap()
+        String::from_utf8(render_plan(&serde_json::from_value(plan).unwrap()).0).unwrap()
     }
 
     #[test]
@@ -356,9 +315,9 @@ mod tests {
     #[test]
     fn a_replacement_is_shown_with_how_to_start_the_new_node() {
         let mut replaced = plan(None);
-        replaced["staged"] = json!([{"node": "n2", "change": "replace", "from": null, "to": null, "isThere": false}]);
+        replaced["staged"] = json!([{"node": "n2", "change": "replace", "from": null, "to": null, "hasJoined": false}]);
         assert!(shown(replaced.clone()).contains("--name n2, --join"));
-        replaced["staged"][0]["isThere"] = json!(true);
+        replaced["staged"][0]["hasJoined"] = json!(true);
         assert!(shown(replaced).contains("n2 is replaced by an empty node of the same name"));
     }
 }

@@ -2,7 +2,7 @@
 
 use argh::FromArgs;
 use base64::Engine as _;
-use serde::Deserialize;
+use sloop_admin::hotspots::{ClusterHotspots, HotKey, PartitionSize};
 
 use super::list_unresponsive;
 use crate::command::CommandOutput;
@@ -21,77 +21,46 @@ pub(super) struct Show {
     pub(super) json: bool,
 }
 
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub(super) struct Hotspots {
-    requests_per_second: f64,
-    hot_keys: Vec<HotKey>,
-    largest_partition: Option<PartitionSize>,
-    tag: Option<String>,
-    silent: Vec<String>,
+pub(super) fn render(hotspots: &ClusterHotspots) -> CommandOutput {
+    let mut output = CommandOutput::default();
+    if hotspots.hot_keys.is_empty() {
+        output.line("No key stands out among the requests of the last minute.");
+    } else {
+        let rows = hotspots.hot_keys.iter().map(|key| row(key, hotspots.requests_per_second));
+        table(&mut output, &["SHARE", "REQUESTS/S", "KEY"], rows);
+    }
+    if let Some(line) = skew_warning(hotspots).or_else(|| hotspots.largest_partition.as_ref().map(describe)) {
+        output.line(&line);
+    }
+    list_unresponsive(&mut output, &hotspots.unresponsive);
+    output
 }
 
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct HotKey {
-    key_base64: Option<String>,
-    requests_per_second: f64,
+/// Describes the largest partition and the likely cause of its size, if it is skewed.
+pub(super) fn skew_warning(hotspots: &ClusterHotspots) -> Option<String> {
+    let largest = describe(hotspots.largest_partition.as_ref().filter(|largest| largest.is_skewed)?);
+    let cause = match &hotspots.tag {
+        Some(tag) => format!("Its keys share the tag {{{}}}", escape(tag.as_bytes())),
+        None => "Its keys probably share a tag, which only a token for all keys may see".to_owned(),
+    };
+    Some(format!(
+        "Data is skewed. {largest} {cause}. The text between the first {{ and the next }} of a key selects its \
+         partition: if that is unintended, encode or hash that part of the keys."
+    ))
 }
 
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct PartitionSize {
-    partition: u16,
-    keys: u64,
-    bytes: u64,
-    share: f64,
-    is_skewed: bool,
+fn row(hot: &HotKey, total_rate: f64) -> [String; 3] {
+    let key = hot.key_base64.as_ref().and_then(|key| BASE64.decode(key).ok());
+    [
+        format!("{:.1} %", 100.0 * (hot.requests_per_second / total_rate).min(1.0)),
+        format!("{:.1}", hot.requests_per_second),
+        key.map_or_else(|| "(hidden: the token may not read this key)".to_owned(), |key| escape(&key)),
+    ]
 }
 
-impl Hotspots {
-    pub(super) fn shown(&self) -> CommandOutput {
-        let mut output = CommandOutput::default();
-        if self.hot_keys.is_empty() {
-            output.line("No key stands out among the requests of the last minute.");
-        } else {
-            table(&mut output, &["SHARE", "REQUESTS/S", "KEY"], self.hot_keys.iter().map(|hot| self.row(hot)));
-        }
-        if let Some(line) = self.skew().or_else(|| self.largest_partition.as_ref().map(PartitionSize::describe)) {
-            output.line(&line);
-        }
-        list_unresponsive(&mut output, &self.silent);
-        output
-    }
-
-    /// Says which partition holds far more than its share, and why.
-    pub(super) fn skew(&self) -> Option<String> {
-        let largest = self.largest_partition.as_ref().filter(|largest| largest.is_skewed)?.describe();
-        let cause = match &self.tag {
-            Some(tag) => format!("Its keys share the tag {{{}}}", escape(tag.as_bytes())),
-            None => "Its keys probably share a tag, which only a token for all keys may see".to_owned(),
-        };
-        Some(format!(
-            "Data is skewed. {largest} {cause}. The text between the first {{ and the next }} of a key selects its \
-             partition: if that is unintended, encode or hash that part of the keys."
-        ))
-    }
-
-    fn row(&self, hot: &HotKey) -> [String; 3] {
-        let key = hot.key_base64.as_ref().and_then(|key| BASE64.decode(key).ok());
-        [
-            format!("{:.1} %", 100.0 * (hot.requests_per_second / self.requests_per_second).min(1.0)),
-            format!("{:.1}", hot.requests_per_second),
-            key.map_or_else(|| "(hidden: the token may not read this key)".to_owned(), |key| escape(&key)),
-        ]
-    }
-}
-
-impl PartitionSize {
-    fn describe(&self) -> String {
-        let PartitionSize { partition, keys, share, .. } = self;
-        let (size, percent) = (bytes(self.bytes), 100.0 * share);
-        format!(
-            "The largest partition is {partition}, with {keys} keys and {size}: {percent:.1} % of a replica's data."
-        )
-    }
+fn describe(largest: &PartitionSize) -> String {
+    let PartitionSize { partition, keys, share, .. } = largest;
+    let size = bytes(largest.bytes);
+    let percent = 100.0 * share;
+    format!("The largest partition is {partition}, with {keys} keys and {size}: {percent:.1} % of a replica's data.")
 }

@@ -1,7 +1,7 @@
 //! `sloop cluster ..`: shows the nodes of a cluster and who owns what, and changes the cluster. Changes are staged,
 //! then committed together.
 
-mod status;
+pub(crate) mod status;
 mod ring;
 mod changes;
 mod transfers;
@@ -12,11 +12,7 @@ mod hotspots;
 use argh::FromArgs;
 use serde_json::json;
 
-use self::changes::{Clear, Plan, ShowPlan, Weight, Zone, stage};
-use self::hotspots::Hotspots;
-use self::repairs::Repairs;
-pub(super) use self::status::{Cluster, Node};
-use self::transfers::Transfers;
+use self::changes::{Clear, ShowPlan, Weight, Zone, render_plan, stage};
 use super::command::{CliError, CommandOutput, block_on};
 use super::http::AdminClient;
 use super::options::AdminArgs;
@@ -55,7 +51,7 @@ impl Command {
             match self.subcommand {
                 Subcommand::Status(status) => status.run(api).await,
                 Subcommand::Ring(ring) => ring.run(api).await,
-                Subcommand::Plan(ShowPlan { json }) => api.show("/admin/cluster/plan", json, Plan::shown).await,
+                Subcommand::Plan(ShowPlan { json }) => api.show("/admin/cluster/plan", json, render_plan).await,
                 Subcommand::Leave(leave) => leave.run(api).await,
                 Subcommand::Remove(remove) => remove.run(api).await,
                 Subcommand::Replace(replace) => replace.run(api).await,
@@ -68,13 +64,13 @@ impl Command {
                 Subcommand::Commit(commit) => commit.run(api).await,
                 Subcommand::Clear(Clear { json }) => stage(api, "clear", &json!({}), json).await,
                 Subcommand::Transfers(transfers::Show { json }) => {
-                    api.show("/admin/cluster/transfers", json, Transfers::shown).await
+                    api.show("/admin/cluster/transfers", json, transfers::render).await
                 }
                 Subcommand::Repairs(repairs::Show { partitions, json }) => {
-                    api.show("/admin/repairs", json, |repairs: &Repairs| repairs.shown(partitions)).await
+                    api.show("/admin/repairs", json, |report| repairs::render(report, partitions)).await
                 }
                 Subcommand::Scrub(scrub) => scrub.run(api).await,
-                Subcommand::Hotspots(hotspots::Show { json }) => api.show(hotspots::PATH, json, Hotspots::shown).await,
+                Subcommand::Hotspots(hotspots::Show { json }) => api.show(hotspots::PATH, json, hotspots::render).await,
             }
         })
     }

@@ -1,7 +1,7 @@
 //! `sloop cluster repairs`: which copies are out of sync, since when, and what their repair waits for.
 
 use argh::FromArgs;
-use serde::Deserialize;
+use sloop_admin::repairs::{ClusterRepairs, NodeRepairs, RepairState};
 
 use super::list_unresponsive;
 use crate::command::CommandOutput;
@@ -19,123 +19,77 @@ pub(super) struct Show {
     pub(super) json: bool,
 }
 
-#[derive(Deserialize)]
-pub(super) struct Repairs {
-    nodes: Vec<NodeRepairs>,
-    silent: Vec<String>,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct NodeRepairs {
-    name: String,
-    estimated_left_ms: Option<u64>,
-    background_rate: u64,
-    background_rate_max: u64,
-    owners: Vec<Owner>,
-    partitions: Vec<Partition>,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct Owner {
-    name: String,
-    partitions: u64,
-    leaves: u64,
-    alone: u64,
-    age_ms: u64,
-    state: String,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct Partition {
-    partition: u16,
-    owner: String,
-    age_ms: u64,
-    leaves: u64,
-    is_alone: bool,
-    repairs: u32,
-    state: String,
-}
-
-impl Repairs {
-    pub(super) fn shown(&self, by_partition: bool) -> CommandOutput {
-        let mut output = CommandOutput::default();
-        if self.nodes.iter().all(|node| node.owners.is_empty()) {
-            output.line("all copies are in sync, as far as the nodes know");
-        } else if by_partition {
-            let names = ["NODE", "WITH", "PARTITION", "LEAVES", "ALONE", "SINCE", "REPAIRS", "STATE"];
-            table(&mut output, &names, self.nodes.iter().flat_map(NodeRepairs::by_partition));
-        } else {
-            let names = ["NODE", "WITH", "OUT OF SYNC", "LEAVES", "ALONE", "SINCE", "TIME LEFT", "THE OLDEST"];
-            table(&mut output, &names, self.nodes.iter().flat_map(NodeRepairs::by_owner));
-        }
-        for node in self.nodes.iter().filter(|node| node.is_slowed_down()) {
-            output.line(&format!(
-                "{} spends {} a second on background work, not {}: its requests take nearly as long as \
-                 latency_objective allows, or its disk is behind",
-                node.name,
-                bytes(node.background_rate),
-                bytes(node.background_rate_max)
-            ));
-        }
-        list_unresponsive(&mut output, &self.silent);
-        output
+pub(super) fn render(repairs: &ClusterRepairs, by_partition: bool) -> CommandOutput {
+    let mut output = CommandOutput::default();
+    if repairs.nodes.iter().all(|node| node.replicas.is_empty()) {
+        output.line("all copies are in sync, as far as the nodes know");
+    } else if by_partition {
+        let columns = ["NODE", "WITH", "PARTITION", "LEAVES", "ALONE", "SINCE", "REPAIRS", "STATE"];
+        table(&mut output, &columns, repairs.nodes.iter().flat_map(partition_rows));
+    } else {
+        let columns = ["NODE", "WITH", "OUT OF SYNC", "LEAVES", "ALONE", "SINCE", "TIME LEFT", "THE OLDEST"];
+        table(&mut output, &columns, repairs.nodes.iter().flat_map(replica_rows));
     }
+    for node in repairs.nodes.iter().filter(|node| is_throttled(node)) {
+        output.line(&format!(
+            "{} spends {} a second on background work, not {}: its requests take nearly as long as \
+             latency_objective allows, or its disk is behind",
+            node.name,
+            bytes(node.background_rate),
+            bytes(node.background_rate_max)
+        ));
+    }
+    list_unresponsive(&mut output, &repairs.unresponsive);
+    output
 }
 
-impl NodeRepairs {
-    fn by_owner(&self) -> impl Iterator<Item = [String; 8]> {
-        self.owners.iter().map(|owner| {
-            let left_ms = self.estimated_left_ms.filter(|_| owner.state != "replicaDown");
-            [
-                self.name.clone(),
-                owner.name.clone(),
-                owner.partitions.to_string(),
-                owner.leaves.to_string(),
-                owner.alone.to_string(),
-                age(owner.age_ms),
-                or_unknown(left_ms, |millis| format!("~{}", age(millis))),
-                words(&owner.state, &owner.name),
-            ]
-        })
-    }
-
-    fn by_partition(&self) -> impl Iterator<Item = [String; 8]> {
-        self.partitions.iter().map(|partition| {
-            [
-                self.name.clone(),
-                partition.owner.clone(),
-                partition.partition.to_string(),
-                partition.leaves.to_string(),
-                if partition.is_alone { "yes" } else { "no" }.to_owned(),
-                age(partition.age_ms),
-                partition.repairs.to_string(),
-                words(&partition.state, &partition.owner),
-            ]
-        })
-    }
-
-    /// Whether the node has copies to repair, and does so at less than half of its rate.
-    fn is_slowed_down(&self) -> bool {
-        !self.owners.is_empty() && 2 * self.background_rate < self.background_rate_max
-    }
+fn replica_rows(node: &NodeRepairs) -> impl Iterator<Item = [String; 8]> {
+    node.replicas.iter().map(|replica| {
+        let left_ms = if replica.state == RepairState::ReplicaDown { None } else { node.estimated_left_ms };
+        [
+            node.name.clone(),
+            replica.name.clone(),
+            replica.partitions.to_string(),
+            replica.leaves.to_string(),
+            replica.outliers.to_string(),
+            age(replica.age_ms),
+            or_unknown(left_ms, |millis| format!("~{}", age(millis))),
+            describe(replica.state, &replica.name),
+        ]
+    })
 }
 
-/// Explains what happens next with a difference to another owner.
-fn words(state: &str, owner: &str) -> String {
+fn partition_rows(node: &NodeRepairs) -> impl Iterator<Item = [String; 8]> {
+    node.partitions.iter().map(|partition| {
+        [
+            node.name.clone(),
+            partition.replica.clone(),
+            partition.partition.to_string(),
+            partition.leaves.to_string(),
+            if partition.is_outlier { "yes" } else { "no" }.to_owned(),
+            age(partition.age_ms),
+            partition.repairs.to_string(),
+            describe(partition.state, &partition.replica),
+        ]
+    })
+}
+
+/// Returns whether the node has pending repairs and is throttled to less than half of `background_rate`.
+fn is_throttled(node: &NodeRepairs) -> bool {
+    !node.replicas.is_empty() && 2 * node.background_rate < node.background_rate_max
+}
+
+fn describe(state: RepairState, replica: &str) -> String {
     match state {
-        "running" => "is being repaired".to_owned(),
-        "waiting" => "waits for its turn".to_owned(),
-        "throttled" => "waits, because background work is at its limit (background_rate)".to_owned(),
-        "unconfirmed" => "is compared again in a second".to_owned(),
-        "paused" => "is still out of sync after a repair, and is repaired again soon".to_owned(),
-        "replicaBusy" => format!("waits for {owner}, which is busy"),
-        "corrupt" => "waits for a copy that cannot be read: see `sloop cluster scrub`".to_owned(),
-        "replicaDown" => format!("waits for {owner}, which is down or cannot be reached"),
-        "writesStopped" => "waits for a restart of the node, whose log has failed".to_owned(),
-        other => other.to_owned(),
+        RepairState::Running => "is being repaired".to_owned(),
+        RepairState::Waiting => "waits for its turn".to_owned(),
+        RepairState::Throttled => "waits, because background work is at its limit (background_rate)".to_owned(),
+        RepairState::Unconfirmed => "is compared again in a second".to_owned(),
+        RepairState::Paused => "is still out of sync after a repair, and is repaired again soon".to_owned(),
+        RepairState::ReplicaBusy => format!("waits for {replica}, which is busy"),
+        RepairState::Corrupt => "waits for a copy that cannot be read: see `sloop cluster scrub`".to_owned(),
+        RepairState::ReplicaDown => format!("waits for {replica}, which is down or cannot be reached"),
+        RepairState::WritesStopped => "waits for a restart of the node, whose log has failed".to_owned(),
     }
 }
 
@@ -146,18 +100,18 @@ mod tests {
     use super::*;
 
     fn shown(response: Json, by_partition: bool) -> String {
-        String::from_utf8(serde_json::from_value::<Repairs>(response).unwrap().shown(by_partition).0).unwrap()
+        String::from_utf8(render(&serde_json::from_value(response).unwrap(), by_partition).0).unwrap()
     }
 
     #[test]
     fn repairs_say_who_differs_from_whom_and_what_is_next() {
-        let owner = json!({"name": "n1", "partitions": 412, "leaves": 3911, "alone": 400, "ageMs": 130_000,
+        let replica = json!({"name": "n1", "partitions": 412, "leaves": 3911, "outliers": 400, "ageMs": 130_000,
                            "state": "waiting"});
-        let partition = json!({"partition": 93, "owner": "n1", "ageMs": 130_000, "leaves": 12, "isAlone": true,
+        let partition = json!({"partition": 93, "replica": "n1", "ageMs": 130_000, "leaves": 12, "isOutlier": true,
                                "repairs": 2, "state": "replicaBusy"});
         let n3 = json!({"name": "n3", "cluster": "c", "estimatedLeftMs": 41_000, "backgroundRate": 4 << 20,
-                        "backgroundRateMax": 64 << 20, "owners": [owner], "partitions": [partition]});
-        let response = json!({"nodes": [n3], "silent": ["n2"]});
+                        "backgroundRateMax": 64 << 20, "replicas": [replica], "partitions": [partition]});
+        let response = json!({"nodes": [n3], "unresponsive": ["n2"]});
         assert_eq!(
             shown(response.clone(), false),
             "NODE  WITH  OUT OF SYNC  LEAVES  ALONE  SINCE    TIME LEFT  THE OLDEST\n\
@@ -178,7 +132,7 @@ mod tests {
 
     #[test]
     fn without_differences_there_is_a_message() {
-        let response = json!({"nodes": [], "silent": []});
+        let response = json!({"nodes": [], "unresponsive": []});
         assert_eq!(shown(response, false), "all copies are in sync, as far as the nodes know\n");
     }
 }

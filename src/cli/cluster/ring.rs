@@ -2,7 +2,7 @@
 
 use argh::FromArgs;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
-use serde::Deserialize;
+use sloop_admin::cluster::KeyLocation;
 
 use crate::command::{CliError, CommandOutput};
 use crate::format::{key, table};
@@ -23,39 +23,25 @@ pub(super) struct Show {
     json: bool,
 }
 
-#[derive(Deserialize)]
-struct Ring {
-    partition: u16,
-    layout: u64,
-    owners: Vec<Place>,
-    fallbacks: Vec<Place>,
-}
-
-#[derive(Deserialize)]
-struct Place {
-    name: String,
-    address: String,
-    liveness: String,
-    core: u16,
-}
-
 impl Show {
     pub(super) async fn run(self, api: &AdminClient) -> Result<CommandOutput, CliError> {
         let key = key(&self.key, self.hex)?;
         let path = format!("/admin/ring/{}", percent_encode(key.as_bytes(), NON_ALPHANUMERIC));
-        api.show(&path, self.json, placed).await
+        api.show(&path, self.json, render).await
     }
 }
 
-fn placed(ring: &Ring) -> CommandOutput {
+fn render(location: &KeyLocation) -> CommandOutput {
     let mut output = CommandOutput::default();
-    output.line(&format!("partition {} of layout {}", ring.partition, ring.layout));
-    let line = |role: &str, place: &Place| {
-        let core = format!("core {}", place.core);
-        [role.to_owned(), place.name.clone(), place.liveness.clone(), core, place.address.clone()]
-    };
-    let owners = ring.owners.iter().map(|place| line("owner", place));
-    table(&mut output, &[], owners.chain(ring.fallbacks.iter().map(|place| line("fallback", place))));
+    output.line(&format!("partition {} of layout {}", location.partition, location.layout));
+    let mut rows = Vec::new();
+    for (role, nodes) in [("replica", &location.replicas), ("fallback", &location.fallbacks)] {
+        for node in nodes {
+            let core = format!("core {}", node.core);
+            rows.push([role.to_owned(), node.name.clone(), node.liveness.to_string(), core, node.address.clone()]);
+        }
+    }
+    table(&mut output, &[], rows);
     output
 }
 
@@ -67,15 +53,15 @@ mod tests {
 
     #[test]
     fn owners_and_fallbacks_are_shown_in_preference_order() {
-        let place = |name: &str| json!({"name": name, "address": "a:1", "liveness": "up", "core": 2});
-        let ring =
-            json!({"partition": 17, "layout": 3, "owners": [place("n2"), place("n1")], "fallbacks": [place("n3")]});
-        let text = placed(&serde_json::from_value(ring).unwrap()).0;
+        let node = |name: &str| json!({"name": name, "address": "a:1", "liveness": "up", "core": 2});
+        let location = json!({"key": "k", "keyBase64": "aw==", "partition": 17, "layout": 3,
+                              "replicas": [node("n2"), node("n1")], "fallbacks": [node("n3")]});
+        let text = render(&serde_json::from_value(location).unwrap()).0;
         assert_eq!(
             String::from_utf8(text).unwrap(),
             "partition 17 of layout 3\n\
-             owner     n2  up  core 2  a:1\n\
-             owner     n1  up  core 2  a:1\n\
+             replica   n2  up  core 2  a:1\n\
+             replica   n1  up  core 2  a:1\n\
              fallback  n3  up  core 2  a:1\n"
         );
     }

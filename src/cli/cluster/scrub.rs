@@ -1,8 +1,8 @@
 //! `sloop cluster scrub`: whether the stores of the nodes are sound.
 
 use argh::FromArgs;
-use serde::Deserialize;
 use serde_json::{Value as Json, json};
+use sloop_admin::scrub::{ClusterScrubs, NodeScrub};
 
 use super::list_unresponsive;
 use crate::command::{CliError, CommandOutput};
@@ -21,33 +21,6 @@ pub(super) struct Scrub {
     json: bool,
 }
 
-#[derive(Deserialize)]
-struct Scrubs {
-    nodes: Vec<NodeScrub>,
-    silent: Vec<String>,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct NodeScrub {
-    name: String,
-    is_damaged: bool,
-    unreadable: Vec<u16>,
-    missing: Vec<u16>,
-    scrub: Option<Progress>,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct Progress {
-    begun_age_ms: u64,
-    ended_age_ms: Option<u64>,
-    done: u64,
-    all: u64,
-    bytes: u64,
-    damaged_files: u64,
-}
-
 impl Scrub {
     pub(super) async fn run(self, api: &AdminClient) -> Result<CommandOutput, CliError> {
         let path = "/admin/scrub";
@@ -55,50 +28,45 @@ impl Scrub {
         if self.json {
             return Ok(CommandOutput::json(&response));
         }
-        Ok(serde_json::from_value::<Scrubs>(response)?.shown())
+        Ok(render(&serde_json::from_value(response)?))
     }
 }
 
-impl Scrubs {
-    fn shown(&self) -> CommandOutput {
-        let mut output = CommandOutput::default();
-        let names = ["NODE", "STORE", "LAST SCRUB", "READ", "DAMAGED FILES"];
-        table(&mut output, &names, self.nodes.iter().map(NodeScrub::row));
-        self.nodes.iter().for_each(|node| node.advise(&mut output));
-        list_unresponsive(&mut output, &self.silent);
-        output
+fn render(scrubs: &ClusterScrubs) -> CommandOutput {
+    let mut output = CommandOutput::default();
+    table(&mut output, &["NODE", "STORE", "LAST SCRUB", "READ", "CORRUPT FILES"], scrubs.nodes.iter().map(row));
+    for node in &scrubs.nodes {
+        add_advice(&mut output, node);
     }
+    list_unresponsive(&mut output, &scrubs.unresponsive);
+    output
 }
 
-impl NodeScrub {
-    fn row(&self) -> [String; 5] {
-        let of_scrub = |none: &str, shown: fn(&Progress) -> String| self.scrub.as_ref().map_or(none.to_owned(), shown);
-        [
-            self.name.clone(),
-            if self.is_damaged { "damaged" } else { "sound" }.to_owned(),
-            of_scrub("none since the start", |scrub| match scrub.ended_age_ms {
-                Some(ended) => format!("ended {} ago", age(ended)),
-                None => format!("{} % after {}", 100 * scrub.done / scrub.all.max(1), age(scrub.begun_age_ms)),
-            }),
-            of_scrub("-", |scrub| bytes(scrub.bytes)),
-            of_scrub("-", |scrub| scrub.damaged_files.to_string()),
-        ]
-    }
+fn row(node: &NodeScrub) -> [String; 5] {
+    let health = if node.is_corrupt { "corrupt" } else { "healthy" };
+    let Some(scrub) = &node.scrub else {
+        return [&node.name, health, "none since the start", "-", "-"].map(str::to_owned);
+    };
+    let progress = match scrub.ended_age_ms {
+        Some(ended) => format!("ended {} ago", age(ended)),
+        None => format!("{} % after {}", 100 * scrub.done / scrub.all.max(1), age(scrub.begun_age_ms)),
+    };
+    [node.name.clone(), health.to_owned(), progress, bytes(scrub.bytes), scrub.corrupt_files.to_string()]
+}
 
-    fn advise(&self, output: &mut CommandOutput) {
-        let name = &self.name;
-        if self.is_damaged {
-            let known = match self.unreadable.len() {
-                0 => String::new(),
-                some => format!(" Some keys of {some} partitions are read from other owners until then."),
-            };
-            output.line(&format!(
-                "{name} is damaged: restart it. It then copies the damaged partitions from the other owners.{known}"
-            ));
-        }
-        if !self.missing.is_empty() {
-            output.line(&format!("{name} copies {} damaged partitions from the other owners", self.missing.len()));
-        }
+fn add_advice(output: &mut CommandOutput, node: &NodeScrub) {
+    let name = &node.name;
+    if node.is_corrupt {
+        let meanwhile = match node.unreadable.len() {
+            0 => String::new(),
+            count => format!(" Until then, some keys of {count} partitions are read from other replicas."),
+        };
+        output.line(&format!(
+            "{name} has corrupt data: restart it to restore that data from the other replicas.{meanwhile}"
+        ));
+    }
+    if !node.missing.is_empty() {
+        output.line(&format!("{name} is restoring {} corrupt partitions from the other replicas", node.missing.len()));
     }
 }
 
@@ -108,29 +76,29 @@ mod tests {
 
     #[test]
     fn damage_is_told_with_what_to_do() {
-        let scrub = |ended: Option<u64>, damaged: u64| {
+        let scrub = |ended: Option<u64>, corrupt: u64| {
             json!({"begunAgeMs": 90_000, "endedAgeMs": ended, "done": 50, "all": 200, "bytes": 3 << 20,
-                   "damagedFiles": damaged, "correctedTrees": 0})
+                   "corruptFiles": corrupt, "correctedTrees": 0})
         };
-        let node = |name: &str, is_damaged: bool, unreadable: Json, missing: Json, scrub: Json| {
-            json!({"name": name, "cluster": "c", "isDamaged": is_damaged, "unreadable": unreadable,
+        let node = |name: &str, is_corrupt: bool, unreadable: Json, missing: Json, scrub: Json| {
+            json!({"name": name, "cluster": "c", "isCorrupt": is_corrupt, "unreadable": unreadable,
                    "missing": missing, "scrub": scrub})
         };
-        let response = json!({"silent": ["n4"], "nodes": [
+        let response = json!({"unresponsive": ["n4"], "nodes": [
             node("n1", false, json!([]), json!([]), scrub(None, 0)),
             node("n2", true, json!([7, 9]), json!([]), scrub(Some(30_000), 1)),
             node("n3", false, json!([]), json!([3]), Json::Null),
         ]});
-        let shown = serde_json::from_value::<Scrubs>(response).unwrap().shown().0;
+        let text = render(&serde_json::from_value(response).unwrap()).0;
         assert_eq!(
-            String::from_utf8(shown).unwrap(),
-            "NODE  STORE    LAST SCRUB            READ     DAMAGED FILES\n\
-             n1    sound    25 % after 1.5 min    3.0 MiB  0\n\
-             n2    damaged  ended 30.0 s ago      3.0 MiB  1\n\
-             n3    sound    none since the start  -        -\n\
-             n2 is damaged: restart it. It then copies the damaged partitions from the other owners. Some keys of 2 \
-             partitions are read from other owners until then.\n\
-             n3 copies 1 damaged partitions from the other owners\n\
+            String::from_utf8(text).unwrap(),
+            "NODE  STORE    LAST SCRUB            READ     CORRUPT FILES\n\
+             n1    healthy  25 % after 1.5 min    3.0 MiB  0\n\
+             n2    corrupt  ended 30.0 s ago      3.0 MiB  1\n\
+             n3    healthy  none since the start  -        -\n\
+             n2 has corrupt data: restart it to restore that data from the other replicas. Until then, some keys of 2 \
+             partitions are read from other replicas.\n\
+             n3 is restoring 1 corrupt partitions from the other replicas\n\
              no answer from n4: `sloop cluster status` shows who is down\n"
         );
     }

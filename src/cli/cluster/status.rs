@@ -1,9 +1,9 @@
 //! `sloop cluster status`: shows all nodes, how much data each holds, whether copies are in sync, and what is wrong.
 
 use argh::FromArgs;
-use serde::Deserialize;
+use sloop_admin::cluster::{ClusterStatus, LayoutSummary, Liveness, MemberState, MemberStatus, Problem};
 
-use super::hotspots::{self, Hotspots};
+use super::hotspots::{self, skew_warning};
 use crate::command::{CliError, CommandOutput};
 use crate::format::{age, bytes, number, or_unknown, table};
 use crate::http::AdminClient;
@@ -25,295 +25,227 @@ pub(super) struct Show {
 
 impl Show {
     pub(super) async fn run(self, api: &AdminClient) -> Result<CommandOutput, CliError> {
-        let status = api.show("/admin/cluster", self.json, Cluster::shown);
+        let status = api.show("/admin/cluster", self.json, render);
         if self.json {
             return status.await;
         }
-        let (status, hotspots) = tokio::join!(status, api.get::<Hotspots>(hotspots::PATH));
+        let (status, hotspots) = tokio::join!(status, api.get(hotspots::PATH));
         let mut output = status?;
         // The status is needed most when nodes are in trouble, so it does not depend on the second report.
-        if let Some(skew) = hotspots.ok().and_then(|hotspots| hotspots.skew()) {
+        if let Some(skew) = hotspots.ok().and_then(|hotspots| skew_warning(&hotspots)) {
             output.line(&skew);
         }
         Ok(output)
     }
 }
 
-/// The response of `/admin/cluster`.
-#[derive(Clone, Debug, Deserialize)]
-pub(crate) struct Cluster {
-    pub(crate) cluster: String,
-    pub(crate) layout: Layout,
-    pub(crate) change: Option<Change>,
-    #[serde(rename = "self")]
-    pub(crate) me: String,
-    pub(crate) nodes: Vec<Node>,
+/// Formats the cluster: a summary line, a table of nodes, and advice.
+fn render(cluster: &ClusterStatus) -> CommandOutput {
+    let mut output = CommandOutput::default();
+    output.line(&summary(cluster));
+    let has_certificates = cluster.nodes.iter().any(|node| node.stats.certificate_left_ms.is_some());
+    let mut columns = vec!["NAME", "UP", "STATE", "READY", "ZONE", "WEIGHT", "SHARE", "KEYS", "DELETED", "BYTES"];
+    columns.extend(["HINTS", "IN SYNC", "OUT OF SYNC SINCE"]);
+    if has_certificates {
+        columns.push("CERTIFICATE EXPIRES");
+    }
+    columns.push("ADDRESS");
+    table(&mut output, &columns, cluster.nodes.iter().map(|node| row(node, has_certificates)));
+    for line in advice(cluster) {
+        output.line(&line);
+    }
+    output
 }
 
-#[derive(Clone, Debug, Deserialize)]
-pub(crate) struct Layout {
-    pub(crate) number: u64,
-    pub(crate) n: u8,
-    pub(crate) r: u8,
-    pub(crate) w: u8,
-    pub(crate) copies: u8,
-    pub(crate) partitions: u16,
+/// Summarizes the cluster's ID, layout, replication factor and quorums in one line.
+pub(crate) fn summary(cluster: &ClusterStatus) -> String {
+    let LayoutSummary { id, n, r, w, partitions, .. } = &cluster.layout;
+    format!("cluster {}, layout {}: N {n}, R {r}, W {w}, {partitions} partitions", cluster.cluster, id.number)
 }
 
-/// A layout change in progress.
-#[derive(Clone, Debug, Deserialize)]
-pub(crate) struct Change {
-    pub(crate) to: Stamp,
-    pub(crate) step: String,
+fn row(node: &MemberStatus, has_certificates: bool) -> Vec<String> {
+    let stats = &node.stats;
+    let ago = |millis: Option<u64>, never: &str| match (stats.keys, millis) {
+        (None, _) => "?".to_owned(),
+        (_, None) => never.to_owned(),
+        (_, Some(millis)) => format!("{} ago", age(millis)),
+    };
+    let mut row = vec![
+        node.name.clone(),
+        node.liveness.to_string(),
+        node.state.to_string(),
+        node.ready.map_or("?", |ready| if ready { "yes" } else { "no" }).to_owned(),
+        if node.zone.is_empty() { "-".to_owned() } else { node.zone.clone() },
+        node.weight.to_string(),
+        format!("{:.1} %", 100.0 * node.share),
+        number(stats.keys),
+        number(stats.tombstones),
+        or_unknown(stats.bytes, bytes),
+        number(stats.hints),
+        ago(stats.in_sync_age_ms, "not yet"),
+        ago(stats.out_of_sync_ms, "-"),
+    ];
+    if has_certificates {
+        row.push(match stats.certificate_left_ms {
+            None if stats.keys.is_none() => "?".to_owned(),
+            None => "-".to_owned(),
+            Some(0) => "expired".to_owned(),
+            Some(left) => format!("in {}", age(left)),
+        });
+    }
+    row.push(node.address.clone());
+    row
 }
 
-/// The id of a layout.
-#[derive(Clone, Debug, Deserialize)]
-pub(crate) struct Stamp {
-    pub(crate) number: u64,
+/// Returns one line for each problem of the cluster, with the recommended action.
+pub(crate) fn advice(cluster: &ClusterStatus) -> Vec<String> {
+    let LayoutSummary { n, r, w, copies, .. } = cluster.layout;
+    let members = cluster.nodes_in(MemberState::Member).count();
+    let up = cluster.nodes_in(MemberState::Member).filter(|node| node.liveness != Liveness::Down).count();
+    // With fewer than N nodes, both quorums are majorities.
+    let (r, w) = if copies < n { (copies / 2 + 1, copies / 2 + 1) } else { (r, w) };
+    let has_quorum = up >= usize::from(r.max(w));
+    let mut advice = vec![];
+    if !has_quorum {
+        advice.push(format!(
+            "Only {up} of {members} members {}. A read needs {r} and a write {w}, so requests fail until more members \
+             are up.",
+            if up == 1 { "is up" } else { "are up" }
+        ));
+    }
+    for node in &cluster.nodes {
+        advice.extend(liveness_warning(cluster, node, has_quorum));
+        advice.extend(node.problems.iter().map(|problem| describe_problem(&node.name, problem)));
+        if node.state == MemberState::Staged {
+            advice.push(explain_staged(cluster, &node.name));
+        }
+    }
+    advice.extend(clock_warnings(cluster));
+    advice.extend(cluster.nodes.iter().filter_map(certificate_warning));
+    if let Some(change) = &cluster.change {
+        advice.push(format!(
+            "A change to layout {} is in progress ({}): `sloop cluster transfers` shows it.",
+            change.to.number, change.step
+        ));
+    } else if copies < n && cluster.nodes_in(MemberState::Staged).next().is_none() {
+        let missing = n - copies;
+        let seed = cluster.node(&cluster.local_node).map_or("ADDR", |node| &node.address);
+        advice.push(format!("Each key has {copies} of {n} copies. Add {missing} more: sloop serve --join {seed}"));
+    }
+    advice
 }
 
-/// A node. Fields are `None` if the node does not respond.
-#[derive(Clone, Debug, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub(crate) struct Node {
-    pub(crate) name: String,
-    pub(crate) address: String,
-    pub(crate) http: String,
-    pub(crate) state: String,
-    pub(crate) liveness: String,
-    pub(crate) ready: Option<bool>,
-    #[serde(default)]
-    pub(crate) problems: Vec<Problem>,
-    pub(crate) zone: String,
-    pub(crate) weight: u32,
-    pub(crate) partitions: u32,
-    pub(crate) share: f64,
-    pub(crate) keys: Option<u64>,
-    pub(crate) tombstones: Option<u64>,
-    pub(crate) bytes: Option<u64>,
-    pub(crate) hints: Option<u64>,
-    pub(crate) unowned_partitions: Option<u64>,
-    pub(crate) out_of_sync_partitions: Option<u64>,
-    pub(crate) out_of_sync_ms: Option<u64>,
-    pub(crate) in_sync_age_ms: Option<u64>,
-    pub(crate) transfers_left: Option<u64>,
-    pub(crate) holds_data: Option<bool>,
-    pub(crate) clock_offset_ms: Option<i64>,
-    pub(crate) certificate_left_ms: Option<u64>,
-}
-
-/// Something that keeps a node from serving, or that impairs it.
-#[derive(Clone, Debug, Deserialize)]
-pub(crate) struct Problem {
-    message: String,
-    advice: String,
-    blocking: bool,
-}
-
-impl Problem {
-    /// Describes the problem of this node, and what to do about it.
-    pub(crate) fn describe(&self, node: &str) -> String {
-        let state = if self.blocking { "is not ready" } else { "reports" };
-        format!("{node} {state}: {}. {}", self.message, self.advice)
+/// Warns about a node that is down, suspect, or did not report its statistics.
+fn liveness_warning(cluster: &ClusterStatus, node: &MemberStatus, has_quorum: bool) -> Option<String> {
+    let MemberStatus { name, address, http, .. } = node;
+    match node.liveness {
+        Liveness::Down if node.state == MemberState::Leaving => Some(format!(
+            "{name} is down, and has not handed over all its data. Start it again on its data (it was at {address}). \
+             If the data is lost, run `sloop cluster remove {name}`."
+        )),
+        Liveness::Down => {
+            let meanwhile = match node.state {
+                MemberState::Member if has_quorum => " The other nodes serve its keys and keep hints for it.",
+                MemberState::Member => "",
+                _ => " It owns no data.",
+            };
+            Some(format!(
+                "{name} is down.{meanwhile} Start it again on its data (it was at {address}), or replace it: \
+                 `sloop cluster replace {name}`."
+            ))
+        }
+        Liveness::Suspect => Some(format!("{name} does not respond. It will be up or down within seconds.")),
+        Liveness::Up if node.stats.keys.is_none() && node.problems.is_empty() => Some(format!(
+            "{name} did not report its statistics. It may have just stopped; or {} cannot reach http://{http}, or has \
+             another token.",
+            cluster.local_node
+        )),
+        Liveness::Up => None,
     }
 }
 
-impl Cluster {
-    /// The node with this name.
-    pub(crate) fn node(&self, name: &str) -> Option<&Node> {
-        self.nodes.iter().find(|node| node.name == name)
-    }
+/// Formats a problem that a node has reported, with the recommended action.
+pub(crate) fn describe_problem(node: &str, problem: &Problem) -> String {
+    let state = if problem.blocking { "is not ready" } else { "reports" };
+    format!("{node} {state}: {}. {}", problem.message, problem.advice)
+}
 
-    /// The id of the cluster, its layout, and its copies and quorums.
-    pub(crate) fn summary(&self) -> String {
-        let Layout { number, n, r, w, partitions, .. } = self.layout;
-        format!("cluster {}, layout {number}: N {n}, R {r}, W {w}, {partitions} partitions", self.cluster)
+/// Explains why a node that has joined is not in the layout yet.
+pub(crate) fn explain_staged(cluster: &ClusterStatus, name: &str) -> String {
+    if cluster.change.is_some() {
+        format!("{name} has joined, and gets its data after the layout change in progress.")
+    } else if cluster.nodes.iter().any(|node| node.holds_data == Some(true)) {
+        format!(
+            "{name} has joined, but has no data yet. See `sloop cluster plan`, and start the transfer with `sloop \
+             cluster commit`."
+        )
+    } else if let Some(down) = cluster.nodes_in(MemberState::Member).find(|node| node.liveness == Liveness::Down) {
+        format!("{name} has joined, and waits for {}: all members must be up for a layout change.", down.name)
+    } else {
+        format!("{name} has joined, and gets its data within seconds.")
     }
+}
 
-    /// Formats the cluster for people: a line for the cluster, one for each node, and advice.
-    pub(super) fn shown(&self) -> CommandOutput {
-        let mut output = CommandOutput::default();
-        output.line(&self.summary());
-        let has_certificates = self.nodes.iter().any(|node| node.certificate_left_ms.is_some());
-        let names = ["NAME", "UP", "STATE", "READY", "ZONE", "WEIGHT", "SHARE", "KEYS", "DELETED", "BYTES", "HINTS"];
-        let certificate = has_certificates.then_some("CERTIFICATE EXPIRES");
-        let names = names.into_iter().chain(["IN SYNC", "OUT OF SYNC SINCE"]).chain(certificate).chain(["ADDRESS"]);
-        table(&mut output, &names.collect::<Vec<_>>(), self.nodes.iter().map(|node| node.row(has_certificates)));
-        self.advice().iter().for_each(|line| output.line(line));
-        output
-    }
-
-    /// What is wrong, and what to do about it.
-    pub(crate) fn advice(&self) -> Vec<String> {
-        let Layout { n, r, w, copies, .. } = self.layout;
-        let members = || self.nodes.iter().filter(|node| node.state == "member");
-        let (all, up) = (members().count(), members().filter(|node| node.liveness != "down").count());
-        // With fewer nodes than N, the quorums are majorities of the nodes.
-        let (r, w) = if copies < n { (copies / 2 + 1, copies / 2 + 1) } else { (r, w) };
-        let is_short = up < usize::from(r.max(w));
-        let mut advice = vec![];
-        if is_short {
-            advice.push(format!(
-                "Only {up} of {all} members {}. A read needs {r} and a write {w}, so requests fail until more \
-                 members are up.",
-                if up == 1 { "is up" } else { "are up" }
+/// Warns about each clock that is skewed from the median of all clocks.
+fn clock_warnings(cluster: &ClusterStatus) -> Vec<String> {
+    let mut offsets: Vec<i64> = cluster.nodes.iter().filter_map(|node| node.clock_offset_ms).collect();
+    offsets.sort_unstable();
+    let median = offsets.get(offsets.len().saturating_sub(1) / 2).copied().unwrap_or(0);
+    let mut warnings = vec![];
+    for node in &cluster.nodes {
+        let skew = node.clock_offset_ms.map_or(0, |offset| offset.saturating_sub(median));
+        if skew.unsigned_abs() >= MAX_CLOCK_OFFSET_MS {
+            warnings.push(format!(
+                "The clock of {} is {} {} the others. Fix its NTP. Until then, the node uses the median of all clocks.",
+                node.name,
+                age(skew.unsigned_abs()),
+                if skew < 0 { "behind" } else { "ahead of" }
             ));
         }
-        for node in &self.nodes {
-            let Node { name, address, http, .. } = node;
-            match &*node.liveness {
-                "down" if node.state == "leaving" => advice.push(format!(
-                    "{name} is down, and has not handed over all its data. Start it again on its data (it was at \
-                     {address}). If the data is lost, run `sloop cluster remove {name}`."
-                )),
-                "down" => {
-                    let meanwhile = match &*node.state {
-                        "member" if is_short => "",
-                        "member" => " The other nodes serve its keys and keep hints for it.",
-                        _ => " It owns no data.",
-                    };
-                    advice.push(format!(
-                        "{name} is down.{meanwhile} Start it again on its data (it was at {address}), or replace it: \
-                         `sloop cluster replace {name}`."
-                    ));
-                }
-                "suspect" => advice.push(format!("{name} does not respond. It will be up or down within seconds.")),
-                _ if node.keys.is_none() && node.problems.is_empty() => advice.push(format!(
-                    "{name} did not send its numbers. It may have just stopped; or {} cannot reach http://{http}, or \
-                     has another token.",
-                    self.me
-                )),
-                _ => {}
-            }
-            advice.extend(node.problems.iter().map(|problem| problem.describe(name)));
-            if node.state == "staged" {
-                advice.push(self.staged(node));
-            }
-        }
-        advice.extend(self.wrong_clocks());
-        advice.extend(self.nodes.iter().filter_map(Node::expiring_certificate));
-        if let Some(change) = &self.change {
-            advice.push(format!(
-                "A change to layout {} is in progress ({}): `sloop cluster transfers` shows it.",
-                change.to.number, change.step
-            ));
-        }
-        let is_growing = self.change.is_some() || self.nodes.iter().any(|node| node.state == "staged");
-        if copies < n && !is_growing {
-            let (missing, seed) = (n - copies, self.node(&self.me).map_or("ADDR", |me| &me.address));
-            advice.push(format!("Each key has {copies} of {n} copies. Add {missing} more: sloop serve --join {seed}"));
-        }
-        advice
     }
-
-    /// Clocks that differ from the median of all nodes.
-    fn wrong_clocks(&self) -> impl Iterator<Item = String> {
-        let mut offsets: Vec<i64> = self.nodes.iter().filter_map(|node| node.clock_offset_ms).collect();
-        offsets.sort_unstable();
-        let middle = offsets.get(offsets.len().saturating_sub(1) / 2).copied().unwrap_or(0);
-        self.nodes.iter().filter_map(move |node| {
-            let offset = node.clock_offset_ms?.saturating_sub(middle);
-            let (time, direction) = (age(offset.unsigned_abs()), if offset < 0 { "behind" } else { "ahead of" });
-            (MAX_CLOCK_OFFSET_MS <= offset.unsigned_abs()).then(|| {
-                format!(
-                    "The clock of {} is {time} {direction} the others. Fix its NTP. Until then, the node goes by the \
-                     median of all clocks.",
-                    node.name
-                )
-            })
-        })
-    }
-
-    /// Why a node that has joined is not in the layout.
-    pub(crate) fn staged(&self, node: &Node) -> String {
-        let name = &node.name;
-        let absent = self.nodes.iter().find(|other| other.state == "member" && other.liveness == "down");
-        match absent {
-            _ if self.change.is_some() => {
-                format!("{name} has joined, and gets its data after the layout change in progress.")
-            }
-            // A member is known to hold data.
-            _ if self.nodes.iter().any(|node| node.holds_data == Some(true)) => format!(
-                "{name} has joined, but has no data yet. See `sloop cluster plan`, and start the transfer with \
-                 `sloop cluster commit`."
-            ),
-            Some(absent) => {
-                format!("{name} has joined, and waits for {}: all members must be up for a layout change.", absent.name)
-            }
-            None => format!("{name} has joined, and gets its data within seconds."),
-        }
-    }
+    warnings
 }
 
-impl Node {
-    fn row(&self, has_certificates: bool) -> Vec<String> {
-        let ago = |millis: Option<u64>, none: &str| match (self.keys, millis) {
-            (None, _) => "?".to_owned(),
-            (_, None) => none.to_owned(),
-            (_, Some(millis)) => format!("{} ago", age(millis)),
-        };
-        let mut row = vec![
-            self.name.clone(),
-            self.liveness.clone(),
-            self.state.clone(),
-            self.ready.map_or("?", |ready| if ready { "yes" } else { "no" }).to_owned(),
-            if self.zone.is_empty() { "-".to_owned() } else { self.zone.clone() },
-            self.weight.to_string(),
-            format!("{:.1} %", 100.0 * self.share),
-            number(self.keys),
-            number(self.tombstones),
-            or_unknown(self.bytes, bytes),
-            number(self.hints),
-            ago(self.in_sync_age_ms, "not yet"),
-            ago(self.out_of_sync_ms, "-"),
-        ];
-        if has_certificates {
-            row.push(match self.certificate_left_ms {
-                None if self.keys.is_none() => "?".to_owned(),
-                None => "-".to_owned(),
-                Some(0) => "expired".to_owned(),
-                Some(left) => format!("in {}", age(left)),
-            });
-        }
-        row.push(self.address.clone());
-        row
-    }
-
-    /// Says that the certificate expires soon, or has expired.
-    fn expiring_certificate(&self) -> Option<String> {
-        let (name, left) = (&self.name, self.certificate_left_ms.filter(|left| *left < CERTIFICATE_WARNING_MS)?);
-        let state = match left {
-            0 => "has expired: clients and nodes refuse it".to_owned(),
-            _ => format!("expires in {}. Then clients and nodes refuse it", age(left)),
-        };
-        Some(format!(
-            "The certificate of {name} {state}. Renew it (`sloop tls init`), or its CA if the node's log names that."
-        ))
-    }
+/// Warns about a certificate that has expired or expires soon.
+fn certificate_warning(node: &MemberStatus) -> Option<String> {
+    let name = &node.name;
+    let state = match node.stats.certificate_left_ms? {
+        0 => "has expired: clients and nodes refuse it".to_owned(),
+        left @ ..CERTIFICATE_WARNING_MS => format!("expires in {}. Then clients and nodes refuse it", age(left)),
+        _ => return None,
+    };
+    Some(format!(
+        "The certificate of {name} {state}. Renew it (`sloop tls init`), or its CA if the node's log names that."
+    ))
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use serde_json::{Value as Json, json};
 
     use super::*;
 
-    fn node(name: &str, state: &str, liveness: &str) -> Json {
+    pub(crate) fn node(name: &str, state: &str, liveness: &str) -> Json {
         json!({"name": name, "address": "10.0.0.1:7600", "http": "10.0.0.1:7601", "state": state, "liveness": liveness,
                "zone": "", "weight": 1, "partitions": 512, "share": 0.5, "cores": 1, "keys": 12, "bytes": 3_145_728,
                "tombstones": 2, "hints": 0, "inSyncAgeMs": 4_321, "startCount": 1, "holdsData": false,
-               "ready": true})
+               "ready": true, "problems": []})
     }
 
-    fn cluster(nodes: &[Json]) -> Cluster {
+    pub(crate) fn cluster(nodes: &[Json]) -> ClusterStatus {
         let layout = json!({"number": 3, "hash": "0", "n": 3, "r": 2, "w": 2, "copies": 3, "partitions": 1024});
         serde_json::from_value(json!({"cluster": "c1", "layout": layout, "self": "n1", "nodes": nodes})).unwrap()
     }
 
+    /// A change from layout 3 to 4.
+    pub(crate) fn change() -> Option<sloop_admin::cluster::LayoutChange> {
+        let id = |number: u64| json!({"number": number, "hash": "0"});
+        serde_json::from_value(json!({"from": id(3), "to": id(4), "step": "transfer"})).unwrap()
+    }
+
     #[test]
     fn status_shows_a_line_for_the_cluster_and_for_each_node() {
-        let text = cluster(&[node("n1", "member", "up"), node("node-2", "member", "up")]).shown().0;
+        let text = render(&cluster(&[node("n1", "member", "up"), node("node-2", "member", "up")])).0;
         assert_eq!(
             String::from_utf8(text).unwrap(),
             "cluster c1, layout 3: N 3, R 2, W 2, 1024 partitions\n\
@@ -333,7 +265,7 @@ mod tests {
             node["certificateLeftMs"] = json!(left.map(|days| days * 86_400_000));
             node
         };
-        let text = |nodes: &[Json]| String::from_utf8(cluster(nodes).shown().0).unwrap();
+        let text = |nodes: &[Json]| String::from_utf8(render(&cluster(nodes)).0).unwrap();
         assert!(!text(&[with("n1", None)]).contains("CERTIFICATE"), "no node has one");
         let well = text(&[with("n1", Some(14)), with("n2", None)]);
         let lines: Vec<&str> = well.lines().collect();
@@ -341,7 +273,7 @@ mod tests {
         assert!(lines[2].ends_with("in 14.0 d            10.0.0.1:7600"), "{well}");
         assert!(lines[3].ends_with("-                    10.0.0.1:7600"), "{well}");
 
-        let late = cluster(&[with("n1", Some(13)), with("n2", Some(0)), with("n3", Some(300))]).advice();
+        let late = advice(&cluster(&[with("n1", Some(13)), with("n2", Some(0)), with("n3", Some(300))]));
         assert_eq!(late.len(), 2, "{late:?}");
         assert!(late[0].starts_with("The certificate of n1 expires in 13.0 d. ") && late[0].contains("Renew it"));
         assert!(late[1].starts_with("The certificate of n2 has expired: clients and nodes refuse it. Renew it"));
@@ -349,7 +281,7 @@ mod tests {
 
     #[test]
     fn problems_are_reported_with_advice() {
-        let advice = |nodes: &[Json]| cluster(nodes).advice();
+        let advice = |nodes: &[Json]| super::advice(&cluster(nodes));
         let well = node("n1", "member", "up");
 
         let down = advice(&[well.clone(), node("n2", "member", "down"), node("n3", "member", "up")]);
@@ -384,15 +316,17 @@ mod tests {
 
         let mut changing = cluster(&["n1", "n2"].map(|name| node(name, "member", "up")));
         changing.nodes.extend(cluster(&[node("n3", "staged", "up")]).nodes);
-        changing.change = Some(Change { to: Stamp { number: 4 }, step: "transfer".to_owned() });
-        let changing = changing.advice();
+        changing.change = change();
+        let changing = super::advice(&changing);
         assert!(changing[0].contains("after the layout change in progress"), "{changing:?}");
         assert!(changing[1].contains("layout 4 is in progress (transfer): `sloop cluster transfers`"), "{changing:?}");
 
         let mut clocks = cluster(&["n1", "n2", "n3"].map(|name| node(name, "member", "up")));
-        let offsets = |clocks: &mut Cluster, offsets: [i64; 3]| {
-            clocks.nodes.iter_mut().zip(offsets).for_each(|(node, offset)| node.clock_offset_ms = Some(offset));
-            clocks.advice()
+        let offsets = |clocks: &mut ClusterStatus, offsets: [i64; 3]| {
+            for (node, offset) in clocks.nodes.iter_mut().zip(offsets) {
+                node.clock_offset_ms = Some(offset);
+            }
+            super::advice(clocks)
         };
         assert_eq!(offsets(&mut clocks, [0, 900, -30]), Vec::<String>::new());
         let wrong = offsets(&mut clocks, [0, 30, 7_200_000]);
@@ -402,9 +336,11 @@ mod tests {
 
         let mut few = cluster(&[node("n1", "member", "up")]);
         few.layout.copies = 1;
-        assert!(few.advice()[0].contains("Add 2 more: sloop serve --join 10.0.0.1:7600"), "{:?}", few.advice());
+        let few = super::advice(&few);
+        assert!(few[0].contains("Add 2 more: sloop serve --join 10.0.0.1:7600"), "{few:?}");
         let mut growing = cluster(&[node("n1", "member", "up"), node("n2", "staged", "up")]);
         growing.layout.copies = 1;
-        assert!(!growing.advice().iter().any(|advice| advice.contains("Add ")), "{:?}", growing.advice());
+        let growing = super::advice(&growing);
+        assert!(!growing.iter().any(|advice| advice.contains("Add ")), "{growing:?}");
     }
 }

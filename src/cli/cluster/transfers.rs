@@ -1,9 +1,9 @@
 //! `sloop cluster transfers`: shows the progress of the layout change.
 
 use argh::FromArgs;
-use serde::Deserialize;
+use sloop_admin::cluster::{ChangeStep, LayoutChange};
+use sloop_admin::topology::{ChangeStatus, TransferProgress, TransferStatus};
 
-use super::status::Stamp;
 use crate::command::CommandOutput;
 use crate::format::{age, bytes, number, or_unknown, table};
 
@@ -16,84 +16,48 @@ pub(super) struct Show {
     pub(super) json: bool,
 }
 
-#[derive(Deserialize)]
-pub(super) struct Transfers {
-    change: Option<ChangeInProgress>,
+pub(super) fn render(transfers: &TransferStatus) -> CommandOutput {
+    let Some(status) = &transfers.change else {
+        return CommandOutput::from("No layout change is in progress.\n".to_owned());
+    };
+    let mut output = CommandOutput::default();
+    output.line(&summary(status));
+    let columns = ["NODE", "UP", "DONE", "LEFT", "OF", "COPIED", "A SECOND", "TIME LEFT"];
+    table(&mut output, &columns, status.nodes.iter().map(row));
+    output
 }
 
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct ChangeInProgress {
-    from: Stamp,
-    to: Stamp,
-    step: String,
-    nodes: Vec<Taker>,
-    estimated_left_ms: Option<u64>,
+fn summary(status: &ChangeStatus) -> String {
+    let LayoutChange { from, to, step } = &status.change;
+    let left = match status.estimated_left_ms {
+        Some(millis) if *step == ChangeStep::Transfer => format!(", ~{} left", age(millis)),
+        _ => String::new(),
+    };
+    let step = match step {
+        ChangeStep::Write => "1 of 3: all nodes start writing to old and new replicas",
+        ChangeStep::Transfer => "2 of 3: new replicas copy their data",
+        ChangeStep::Read => "3 of 3: all nodes start reading from the new replicas",
+    };
+    let pending: Vec<&str> = status.nodes.iter().filter(|node| node.is_waited_for).map(|node| &*node.name).collect();
+    let pending = if pending.is_empty() { "no node".to_owned() } else { pending.join(", ") };
+    format!("layout change from {} to {}, step {step}. Waiting for {pending}{left}", from.number, to.number)
 }
 
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct Taker {
-    name: String,
-    liveness: String,
-    progress: String,
-    is_waited_for: bool,
-    transfers: Option<u64>,
-    left: Option<u64>,
-    bytes: Option<u64>,
-    rate: Option<u64>,
-    estimated_left_ms: Option<u64>,
-}
-
-impl Transfers {
-    pub(super) fn shown(&self) -> CommandOutput {
-        let Some(change) = &self.change else {
-            return CommandOutput::from("No layout change is in progress.\n".to_owned());
-        };
-        let mut output = CommandOutput::default();
-        output.line(&change.summary());
-        let names = ["NODE", "UP", "DONE", "LEFT", "OF", "COPIED", "A SECOND", "TIME LEFT"];
-        table(&mut output, &names, change.nodes.iter().map(Taker::row));
-        output
-    }
-}
-
-impl ChangeInProgress {
-    fn summary(&self) -> String {
-        let (from, to) = (self.from.number, self.to.number);
-        let step = match &*self.step {
-            "write" => "1 of 3: all nodes begin to write to old and new owners",
-            "transfer" => "2 of 3: new owners copy their data",
-            "read" => "3 of 3: all nodes begin to read from the new owners",
-            other => other,
-        };
-        let waited: Vec<&str> =
-            self.nodes.iter().filter(|node| node.is_waited_for).map(|node| node.name.as_str()).collect();
-        let left = match self.estimated_left_ms {
-            Some(millis) if self.step == "transfer" => format!(", ~{} left", age(millis)),
-            _ => String::new(),
-        };
-        let waited = if waited.is_empty() { "no node".to_owned() } else { waited.join(", ") };
-        format!("layout change from {from} to {to}, step {step}. Waiting for {waited}{left}")
-    }
-}
-
-impl Taker {
-    fn row(&self) -> [String; 8] {
-        [
-            self.name.clone(),
-            self.liveness.clone(),
-            self.progress.clone(),
-            number(self.left),
-            number(self.transfers),
-            or_unknown(self.bytes, bytes),
-            or_unknown(self.rate, bytes),
-            match self.left {
-                Some(0) => "-".to_owned(),
-                _ => or_unknown(self.estimated_left_ms, |millis| format!("~{}", age(millis))),
-            },
-        ]
-    }
+fn row(node: &TransferProgress) -> [String; 8] {
+    let time_left = match node.left {
+        Some(0) => "-".to_owned(),
+        _ => or_unknown(node.estimated_left_ms, |millis| format!("~{}", age(millis))),
+    };
+    [
+        node.name.clone(),
+        node.liveness.to_string(),
+        node.progress.to_string(),
+        number(node.left),
+        number(node.transfers),
+        or_unknown(node.bytes, bytes),
+        or_unknown(node.rate, bytes),
+        time_left,
+    ]
 }
 
 #[cfg(test)]
@@ -103,7 +67,7 @@ mod tests {
     use super::*;
 
     fn shown(response: Json) -> String {
-        String::from_utf8(serde_json::from_value::<Transfers>(response).unwrap().shown().0).unwrap()
+        String::from_utf8(render(&serde_json::from_value(response).unwrap()).0).unwrap()
     }
 
     #[test]
@@ -120,7 +84,7 @@ mod tests {
                             "nodes": [done, busy, away], "estimatedLeftMs": 3_000});
         assert_eq!(
             shown(json!({"change": change})),
-            "layout change from 3 to 4, step 2 of 3: new owners copy their data. Waiting for n4, n5, ~3.0 s left\n\
+            "layout change from 3 to 4, step 2 of 3: new replicas copy their data. Waiting for n4, n5, ~3.0 s left\n\
              NODE  UP    DONE   LEFT  OF  COPIED   A SECOND  TIME LEFT\n\
              n1    up    hold   0     0   0 B      0 B       -\n\
              n4    up    write  9     36  9.0 MiB  1.0 MiB   ~3.0 s\n\

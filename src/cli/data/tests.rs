@@ -134,7 +134,7 @@ async fn write_prints_result_as_json() {
     let second = json(shell.del(&["a", "--json"]).await);
     assert_eq!(second["superseded"], Json::from(vec![first["dot"].clone()]));
     assert_eq!((&first["tombstone"], &second["tombstone"]), (&false.into(), &true.into()));
-    assert_eq!(first["level"]["owners"], 1);
+    assert_eq!(first["level"]["replicas"], 1);
     assert_eq!(shell.put(&["a", "1", "--quorum", "2"]).await.unwrap_err().code, 1);
 }
 

@@ -138,7 +138,7 @@ fn written_json(key: &Key, tombstone: bool, written: &WriteResult) -> Json {
         "expiresAtMillis": written.expires_at.map(|expires_at| expires_at.0),
         "dot": (written.dot != Dot::NONE).then(|| written.dot.to_string()),
         "superseded": written.superseded.iter().map(ToString::to_string).collect::<Vec<_>>(),
-        "remembered": written.deduplicated,
+        "deduplicated": written.deduplicated,
         "incomplete": written.incomplete,
         "context": BASE64.encode(&written.context),
         "level": quorum_fields(written.quorum),

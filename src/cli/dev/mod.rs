@@ -10,12 +10,13 @@ mod nodes;
 use std::time::Duration;
 
 use serde_json::{Value as Json, json};
+use sloop_admin::cluster::{ClusterStatus, MemberState};
 use tokio::time::{Instant, sleep};
 
 use self::nodes::{Ended, Nodes};
 pub(crate) use self::plan::Dev;
 use self::plan::{Plan, Planned};
-use super::cluster::Cluster;
+use super::cluster::status::{advice, summary};
 use super::command::{CliError, CommandOutput, block_on, print_stdout};
 use super::format::shell_quote;
 use super::http::{AdminClient, GET_TIMEOUT};
@@ -94,7 +95,7 @@ impl Plan {
 
     /// Starts all nodes, and waits until they are one cluster or one of them has ended. Members whose data directories
     /// are lost are replaced: the others restore their data.
-    async fn start(&self, nodes: &mut Nodes) -> Result<Result<Cluster, Ended>, CliError> {
+    async fn start(&self, nodes: &mut Nodes) -> Result<Result<ClusterStatus, Ended>, CliError> {
         nodes.start(self, (0..self.nodes.len()).filter(|at| !self.lost.contains(at)))?;
         if !self.lost.is_empty() {
             if let Err(ended) = unless_one_ends(nodes, self.stage_replacements()).await? {
@@ -133,14 +134,14 @@ impl Plan {
 
     /// Waits until each node serves, and sees all nodes as members. If the cluster had data before, new nodes have
     /// copied their share by then. Fails if a node refuses to report its state, because waiting would not help.
-    async fn ready(&self) -> Result<Cluster, CliError> {
+    async fn ready(&self) -> Result<ClusterStatus, CliError> {
         let mut polling = Polling::begin();
         loop {
             let mut seen = vec![];
             for node in &self.nodes {
                 seen.push(self.seen_by(node).await?);
             }
-            match seen.into_iter().collect::<Result<Vec<Cluster>, String>>() {
+            match seen.into_iter().collect::<Result<Vec<ClusterStatus>, String>>() {
                 Ok(mut clusters) => return Ok(clusters.swap_remove(0)),
                 Err(reason) => polling.next(&reason).await,
             }
@@ -148,15 +149,15 @@ impl Plan {
     }
 
     /// The cluster as a node sees it, or why the node is not ready.
-    async fn seen_by(&self, node: &Planned) -> Result<Result<Cluster, String>, CliError> {
+    async fn seen_by(&self, node: &Planned) -> Result<Result<ClusterStatus, String>, CliError> {
         let cluster = match super::wait::poll_cluster(&self.api(node), GET_TIMEOUT).await? {
             Ok(cluster) => cluster,
             Err(reason) => return Ok(Err(format!("{}: {reason}", node.name))),
         };
-        let lacks = |other: &&Planned| cluster.node(&other.name).is_none_or(|seen| seen.state != "member");
+        let lacks = |other: &&Planned| cluster.node(&other.name).is_none_or(|seen| seen.state != MemberState::Member);
         Ok(match self.nodes.iter().find(lacks) {
             Some(absent) => Err(format!("{} does not see {} as a member yet", node.name, absent.name)),
-            None => cluster.unready().map_or(Ok(cluster), Err),
+            None => super::wait::not_ready(&cluster).map_or(Ok(cluster), Err),
         })
     }
 
@@ -182,15 +183,15 @@ impl Plan {
     }
 
     /// Describes the running cluster, and what to try next.
-    fn ready_message(&self, cluster: &Cluster, nodes: &Nodes) -> String {
+    fn ready_message(&self, cluster: &ClusterStatus, nodes: &Nodes) -> String {
         let count = self.nodes.len();
         let are = if count == 1 { "1 node is".to_owned() } else { format!("{count} nodes are") };
-        let mut words = format!("{are} ready: {}, data in {}\n", cluster.summary(), self.data_dir.display());
+        let mut words = format!("{are} ready: {}, data in {}\n", summary(cluster), self.data_dir.display());
         for (at, Planned { name, binary, http, .. }) in self.nodes.iter().enumerate() {
             words += &format!("  {name}  clients {binary}  http://{http}  process {}\n", nodes.pid(at));
         }
         words += &format!("Dashboard: http://{0}\nMetrics:   http://{0}/metrics\n", self.nodes[0].http);
-        for line in cluster.advice() {
+        for line in advice(cluster) {
             words += &format!("{line}\n");
         }
         let (sloop, first, last) = (program(), &self.nodes[0], &self.nodes[count - 1]);

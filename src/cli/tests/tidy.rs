@@ -32,6 +32,7 @@ const ALLOWED_PATHS: [(&str, &[&str]); 13] = [
     (
         "tokio",
         &[
+            "src/admin/",
             "src/control/",
             "src/client/",
             "src/testkit/",

@@ -132,8 +132,8 @@ async function take(live) {
   state.apartSince = layouts.size > 1 ? (state.apartSince ?? live.at) : null
   // Who owns what is asked for only when it has changed.
   if (state.layout?.number !== live.cluster.layout.number) {
-    const { number, nodes, owners } = await ask('/admin/layout')
-    state.layout = { number, owners: owners.map(places => places.map(place => nodes[place])) }
+    const { number, nodes, replicas } = await ask('/admin/layout')
+    state.layout = { number, replicas: replicas.map(places => places.map(place => nodes[place])) }
   }
   state.live = live
 }

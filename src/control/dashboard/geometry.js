@@ -4,7 +4,7 @@ export const TAU = 2 * Math.PI
 export const at = (centre, radius, angle) => [centre + radius * Math.cos(angle), centre + radius * Math.sin(angle)]
 const distance = (a, b) => Math.hypot(a[0] - b[0], a[1] - b[1])
 
-/** One part of the ring for each node: the partitions of which the node is the first owner. `up[k]` is how much of the
+/** One part of the ring for each node: the partitions of which the node is the first replica. `up[k]` is how much of the
     part has more than k copies on nodes that are up; `of[name][k]` is how much of it has its copy k on that node. */
 export function parts({ cluster }, layout) {
   const { copies } = cluster.layout
@@ -12,12 +12,12 @@ export function parts({ cluster }, layout) {
   const byZone = (a, b) => a.zone.localeCompare(b.zone) || a.name.localeCompare(b.name, 'en', { numeric: true })
   const none = () => Array(copies).fill(0)
   const all = new Map(cluster.nodes.toSorted(byZone).map(node => [node.name, { node, led: 0, up: none(), of: {} }]))
-  for (const owners of layout?.owners ?? []) {
-    const part = all.get(owners[0])
+  for (const replicas of layout?.replicas ?? []) {
+    const part = all.get(replicas[0])
     if (!part) continue
     part.led++
-    owners.filter(name => up.has(name)).forEach((_, k) => part.up[k]++)
-    owners.forEach((name, k) => (part.of[name] ??= none())[k]++)
+    replicas.filter(name => up.has(name)).forEach((_, k) => part.up[k]++)
+    replicas.forEach((name, k) => (part.of[name] ??= none())[k]++)
   }
   for (const part of all.values()) {
     for (const counts of [part.up, ...Object.values(part.of)])

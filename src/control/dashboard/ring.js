@@ -1,6 +1,6 @@
 // The cluster as a picture. Outside is the ring of data: one line for each copy of every key. Three whole lines mean
 // three copies; a dotted line means that copies are missing. Inside are the nodes, each before the data of which it is
-// the first owner, and the traffic between them. The canvas only draws: nodes are buttons, for keyboards and readers.
+// the first replica, and the traffic between them. The canvas only draws: nodes are buttons, for keyboards and readers.
 
 import { each, h, mark, say } from './dom.js'
 import { brief, percent } from './format.js'
@@ -12,7 +12,7 @@ export const FLOWS = {
   request: { label: 'Replication', title: 'requests between nodes, to write and read copies' },
   hint: { label: 'Hints', title: 'writes that a node missed, and that are delivered now' },
   repair: { label: 'Repairs', title: 'copies that were out of sync, and are repaired now' },
-  transfer: { label: 'Transfers', title: 'data that a layout change moves to its new owners' },
+  transfer: { label: 'Transfers', title: 'data that a layout change moves to its new replicas' },
 }
 const KINDS = Object.keys(FLOWS)
 const COLOURS = ['soft', 'line', 'ok', 'warn', ...KINDS]

@@ -27,9 +27,9 @@ const verb = (count, one, many) => (count === 1 ? one : many)
 export function copiesUp(cluster, layout) {
   const up = new Set(cluster.nodes.filter(node => node.liveness === 'up').map(node => node.name))
   const parts = Array(cluster.layout.copies + 1).fill(0)
-  for (const owners of layout?.owners ?? []) {
-    const copies = owners.filter(name => up.has(name)).length
-    parts[Math.min(cluster.layout.copies, copies)] += 1 / layout.owners.length
+  for (const replicas of layout?.replicas ?? []) {
+    const copies = replicas.filter(name => up.has(name)).length
+    parts[Math.min(cluster.layout.copies, copies)] += 1 / layout.replicas.length
   }
   return parts
 }
@@ -144,7 +144,7 @@ function nearlyFull({ live }) {
 }
 
 function damaged({ live }) {
-  const all = Object.keys(live.nodes).filter(name => live.nodes[name].isDamaged)
+  const all = Object.keys(live.nodes).filter(name => live.nodes[name].isCorrupt)
   if (!all.length) return null
   const text = `Some files of ${names(all)} cannot be read. The other nodes serve their keys.`
   const restart = step(`Restart ${all[0]}: the node then repairs itself.`)
@@ -226,7 +226,7 @@ function unproven({ cluster, nodes, away }) {
   const oldest = Math.max(0, ...nodes.map(node => node.inSyncAgeMs ?? 0))
   if (away.length || cluster.change || oldest < UNPROVEN_MS) return null
   const { name } = nodes.find(node => node.inSyncAgeMs === oldest)
-  const text = `${name} last saw all its data equal on all owners ${ago(oldest)}. A copy may lack writes since then.`
+  const text = `${name} last saw all its data equal on all replicas ${ago(oldest)}. A copy may lack writes since then.`
   return finding('warn', 'Sync is unproven', text, step(`Look at the logs of ${name} and of its neighbours.`))
 }
 

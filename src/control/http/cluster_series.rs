@@ -15,7 +15,6 @@ const COMPLETION_DELAY_MS: u64 = 500;
 /// What the cluster did in two seconds.
 #[derive(Debug, Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-#[serde(rename = "Moment")]
 pub(super) struct DataPoint<'a> {
     /// When the moment ended, in milliseconds since 1970.
     t: u64,

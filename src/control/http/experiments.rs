@@ -26,7 +26,7 @@ const MAX_RUNS: usize = 20;
 
 #[derive(Clone, Debug, Default, Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-#[serde(rename = "Experiment", rename_all = "camelCase")]
+#[serde(rename_all = "camelCase")]
 pub(super) struct ExperimentRun {
     /// Counts the experiments of this node, from 1.
     id: u64,
@@ -51,7 +51,6 @@ pub(super) struct ExperimentRun {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-#[serde(rename = "Claim")]
 struct AssertionResult {
     /// The claim in words.
     that: String,
@@ -76,7 +75,7 @@ enum Outcome {
 
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-#[serde(rename = "Result", rename_all = "camelCase")]
+#[serde(rename_all = "camelCase")]
 struct BenchResult {
     /// Requests a second.
     throughput: f64,

@@ -34,7 +34,6 @@ const RESPONSE_BYTES_PER_KEY_BYTE: usize = 3;
 
 #[derive(Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-#[serde(rename = "Keys")]
 pub(super) struct ListResponse<'a> {
     /// By partition, then by key. Keys with the same tag are in the order of their bytes.
     keys: Vec<ListedKey<'a>>,
@@ -44,7 +43,7 @@ pub(super) struct ListResponse<'a> {
 
 #[derive(Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-#[serde(rename = "Key", rename_all = "camelCase")]
+#[serde(rename_all = "camelCase")]
 struct ListedKey<'a> {
     /// The key as text.
     key: Cow<'a, str>,

@@ -5,7 +5,6 @@
 //! a message that says what to do.
 
 pub mod server;
-pub mod client;
 mod access;
 mod conditional;
 mod request;

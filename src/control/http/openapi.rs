@@ -8,24 +8,25 @@ use std::slice;
 use schemars::generate::SchemaSettings;
 use schemars::{JsonSchema, SchemaGenerator};
 use serde_json::{Map, Value, json};
-use sloop_wire::limits::MAX_KEY_BYTES;
+use sloop_admin::cluster::{ClusterStatus, KeyLocation};
+use sloop_admin::hotspots::{ClusterHotspots, NodeHotspots};
+use sloop_admin::repairs::{ClusterRepairs, NodeRepairs};
+use sloop_admin::scrub::{ClusterScrubs, NodeScrub};
+use sloop_admin::topology::{ChangePlan, TransferStatus};
+use  sloop_wire::limits::MAX_KEY_BYTES;
 use sloop_wire::request::MAX_PAGE_LIMIT;
 
 use super::PUBLIC_PATHS;
 use super::admin::{Health, MerkleSnapshot, NodeInfo};
-use super::cluster::{ClusterJson, OwnersJson, RingJson};
+use super::cluster::PartitionMap;
 use super::experiments::ExperimentRun;
-use super::hotspots::{HotspotsJson, NodeHotspotsJson};
 use super::kv::ListResponse;
 use super::node_stats::NodeStats;
 use super::overview::Overview;
-use super::repairs::{NodeRepairsJson, RepairsJson};
 use super::replicas::KeyReplicas;
 use super::request::{VALUE_BYTES, WriteRequest};
 use super::response::{GetResponse, SiblingsResponse, WriteResponse};
-use super::scrub::{NodeScrubJson, ScrubsJson};
-use super::topology::{EmptyRequest, NodeRequest, PlanJson, ReplaceRequest, WeightRequest, ZoneRequest};
-use super::transfers::TransfersJson;
+use super::topology::{EmptyRequest, NodeRequest, ReplaceRequest, WeightRequest, ZoneRequest};
 use crate::node::BenchRequest;
 
 /// A refusal: the status and the reason.
@@ -96,7 +97,7 @@ pub(super) fn document() -> Value {
 
 /// Derives the bodies of PUT and DELETE from the type that parses both: only a PUT has a value.
 fn describe_envelopes(schemas: &mut Map<String, Value>) {
-    let mut put = schemas["Write"].clone();
+    let mut put = schemas["WriteRequest"].clone();
     put["properties"]["valueBase64"] = json!({"description": "The value.", "type": "string", "pattern": BASE64});
     put["properties"]["context"]["minLength"] = 1.into();
     let mut delete = put.clone();
@@ -111,8 +112,8 @@ fn describe_envelopes(schemas: &mut Map<String, Value>) {
     members["valueBase64"] = put["properties"]["valueBase64"].clone();
     let description = "The envelope if it has the member valueBase64. Any other JSON document is stored as it is.";
     let put = json!({"description": description, "properties": members, "dependentSchemas": {"valueBase64": put}});
-    schemas.insert("Write".to_owned(), put);
-    schemas.insert("Delete".to_owned(), delete);
+    schemas.insert("WriteRequest".to_owned(), put);
+    schemas.insert("DeleteRequest".to_owned(), delete);
 }
 
 fn error() -> Value {
@@ -185,7 +186,7 @@ fn operations(sent: &mut SchemaGenerator, read: &mut SchemaGenerator) -> Vec<Ope
     let absent = json!({"type": "object", "required": ["found"], "properties": {"found": {"type": "boolean"}}});
     let absent = json!({"application/json": {"schema": absent}});
     let value = json!({"application/json": schema::<WriteRequest>(read), "application/octet-stream": raw});
-    let delete = json!({"application/json": {"schema": {"$ref": "#/components/schemas/Delete"}}});
+    let delete = json!({"application/json": {"schema": {"$ref": "#/components/schemas/DeleteRequest"}}});
     let written = json_of::<WriteResponse>(sent);
     let object = json!({"application/json": {"schema": {"type": "object"}}});
     let info = json_of::<NodeInfo>(sent);
@@ -193,7 +194,7 @@ fn operations(sent: &mut SchemaGenerator, read: &mut SchemaGenerator) -> Vec<Ope
     let health = |path, id, summary, is_well| {
         node(path, id, summary).response(200, is_well, &status).response(503, "what is wrong", &status)
     };
-    let plan = json_of::<PlanJson>(sent);
+    let plan = json_of::<ChangePlan>(sent);
     let experiments = json_of::<Vec<ExperimentRun>>(sent);
     let order = |id, summary| {
         let order = Operation::new("post", &format!("/admin/cluster/{id}"), id, "cluster", summary);
@@ -242,14 +243,14 @@ fn operations(sent: &mut SchemaGenerator, read: &mut SchemaGenerator) -> Vec<Ope
         node("/admin/openapi.json", "openapi", "This document.").response(200, "OpenAPI 3.1", &object),
         node("/metrics", "metrics", "All metrics, for Prometheus.").response(200, "see docs/METRICS.md", &text),
         cluster("/admin/cluster", "cluster", "The cluster as this node sees it.")
-            .response(200, "layout and nodes", &json_of::<ClusterJson>(sent))
+            .response(200, "layout and nodes", &json_of::<ClusterStatus>(sent))
             .errors(&[MALFORMED, UNAVAILABLE]),
         cluster("/admin/live", "liveNumbers", "All that the dashboard shows.")
             .parameters(&since)
             .response(200, "the cluster, what each node does, and the last 15 minutes", &json_of::<Overview>(sent))
             .errors(&[MALFORMED, UNAVAILABLE]),
         cluster("/admin/layout", "layout", "The owners of all partitions.")
-            .response(200, "the preference list of each partition", &json_of::<OwnersJson>(sent))
+            .response(200, "the preference list of each partition", &json_of::<PartitionMap>(sent))
             .errors(&[MALFORMED, UNAVAILABLE]),
         cluster("/admin/node", "node", "What this node holds, and has to do.")
             .parameters(&since)
@@ -279,41 +280,41 @@ fn operations(sent: &mut SchemaGenerator, read: &mut SchemaGenerator) -> Vec<Ope
             .response(200, "all experiments", &experiments)
             .errors(&[MALFORMED]),
         cluster("/admin/node/repairs", "nodeRepairs", "Which copies are out of sync with this node's.")
-            .response(200, "what this node knows", &json_of::<NodeRepairsJson>(sent))
+            .response(200, "what this node knows", &json_of::<NodeRepairs>(sent))
             .errors(&[MALFORMED, UNAVAILABLE]),
         cluster("/admin/repairs", "repairs", "Which copies are out of sync, and what their repair waits for.")
-            .response(200, "what each node knows", &json_of::<RepairsJson>(sent))
+            .response(200, "what each node knows", &json_of::<ClusterRepairs>(sent))
             .errors(&[MALFORMED, UNAVAILABLE]),
         cluster("/admin/node/hotspots", "nodeHotspots", "The hottest keys and the largest partition of this node.")
-            .response(200, "keys that the token may not see are null", &json_of::<NodeHotspotsJson>(sent))
+            .response(200, "keys that the token may not see are null", &json_of::<NodeHotspots>(sent))
             .errors(&[MALFORMED, UNAVAILABLE]),
         cluster("/admin/hotspots", "hotspots", "The hottest keys and the largest partition of the cluster.")
-            .response(200, "keys that the token may not see are null", &json_of::<HotspotsJson>(sent))
+            .response(200, "keys that the token may not see are null", &json_of::<ClusterHotspots>(sent))
             .errors(&[MALFORMED, UNAVAILABLE]),
         cluster("/admin/node/scrub", "nodeScrub", "Whether this node's store is sound.")
-            .response(200, "what the node knows, and how far the last scrub came", &json_of::<NodeScrubJson>(sent))
+            .response(200, "what the node knows, and how far the last scrub came", &json_of::<NodeScrub>(sent))
             .errors(&[MALFORMED]),
         Operation::new("post", "/admin/node/scrub", "scrubNode", "cluster", "Let this node read its whole store now.")
             .body(&json_of::<EmptyRequest>(read))
-            .response(200, "the scrub that has begun", &json_of::<NodeScrubJson>(sent))
+            .response(200, "the scrub that has begun", &json_of::<NodeScrub>(sent))
             .errors(&[MALFORMED, TOO_SLOW, TOO_LARGE, ENCODED, UNAVAILABLE]),
         cluster("/admin/scrub", "scrubs", "Whether the stores of all nodes are sound.")
-            .response(200, "what each node knows", &json_of::<ScrubsJson>(sent))
+            .response(200, "what each node knows", &json_of::<ClusterScrubs>(sent))
             .errors(&[MALFORMED, UNAVAILABLE]),
         Operation::new("post", "/admin/scrub", "scrub", "cluster", "Let all nodes read their whole stores now.")
             .body(&json_of::<EmptyRequest>(read))
-            .response(200, "the scrubs that have begun", &json_of::<ScrubsJson>(sent))
+            .response(200, "the scrubs that have begun", &json_of::<ClusterScrubs>(sent))
             .errors(&[MALFORMED, TOO_SLOW, TOO_LARGE, ENCODED, UNAVAILABLE]),
         cluster("/admin/ring/{key}", "ring", "Which nodes have a key.")
             .parameters(&[key])
-            .response(200, "partition, owners and fallbacks", &json_of::<RingJson>(sent))
+            .response(200, "partition, owners and fallbacks", &json_of::<KeyLocation>(sent))
             .errors(&[MALFORMED, UNAVAILABLE]),
         cluster("/admin/ring/", "ringOfHexKey", "Which nodes have a key that is given in hexadecimal digits.")
             .parameters(&[hex])
-            .response(200, "partition, owners and fallbacks", &json_of::<RingJson>(sent))
+            .response(200, "partition, owners and fallbacks", &json_of::<KeyLocation>(sent))
             .errors(&[MALFORMED, UNAVAILABLE]),
         cluster("/admin/cluster/transfers", "transfers", "The layout change in progress.")
-            .response(200, "how far each member is", &json_of::<TransfersJson>(sent))
+            .response(200, "how far each member is", &json_of::<TransferStatus>(sent))
             .errors(&[MALFORMED, UNAVAILABLE]),
         cluster("/admin/cluster/plan", "plan", "The staged changes, and what a commit would do.")
             .response(200, "the plan", &plan)

@@ -5,12 +5,13 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::Serialize;
+use sloop_admin::cluster::ClusterStatus;
 use sloop_protocol::ring::View;
 use sloop_wire::types::NodeId;
 use tokio::time::Instant;
 
 use super::access::AuthorizedRequest;
-use super::cluster::ClusterJson;
+use super::cluster::cluster_status;
 use super::cluster_series::{ClusterSeries, DataPoint, round};
 use super::node_stats::{NodeStats, RecentActivity, collect_stats};
 use super::{AppState, Phase, Result, request, response};
@@ -26,13 +27,13 @@ const MAX_EVENTS: usize = 8;
 
 #[derive(Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-#[serde(rename = "Live", rename_all = "camelCase")]
+#[serde(rename_all = "camelCase")]
 pub(super) struct Overview<'a> {
     /// When the nodes were asked, in milliseconds since 1970.
     at: u64,
     /// Milliseconds between two moments of the history.
     every_ms: u64,
-    cluster: ClusterJson<'a>,
+    cluster: ClusterStatus,
     /// What each node does just now, by name. A node that does not respond is missing.
     nodes: BTreeMap<&'a str, NodeActivity>,
     /// What nodes exchange just now.
@@ -48,7 +49,7 @@ pub(super) struct Overview<'a> {
 /// What a node does just now. Rates are numbers a second.
 #[derive(Clone, Debug, Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-#[serde(rename = "Doing", rename_all = "camelCase")]
+#[serde(rename_all = "camelCase")]
 struct NodeActivity {
     /// The part of its data cores that the node keeps busy. It may be above 1: the node has other threads, too.
     cpu: f64,
@@ -65,7 +66,7 @@ struct NodeActivity {
     /// Bytes of the data disk.
     disk_size: Option<f64>,
     /// Whether a part of the node's store is damaged.
-    is_damaged: bool,
+    is_corrupt: bool,
     /// The number of the layout that is in force on the node.
     layout: u64,
 }
@@ -73,7 +74,6 @@ struct NodeActivity {
 /// What goes from one node to another, each second.
 #[derive(Debug, Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-#[serde(rename = "FlowBetween")]
 struct Traffic<'a> {
     from: &'a str,
     to: &'a str,
@@ -125,8 +125,8 @@ impl OverviewCache {
 
     fn overview<'a>(
         &'a self,
-        api: &'a AppState,
-        shown: &'a ClusterSnapshot,
+        api: &AppState,
+        shown: &ClusterSnapshot,
         view: &'a View,
         since: u64,
     ) -> Overview<'a> {
@@ -142,7 +142,7 @@ impl OverviewCache {
         Overview {
             at: self.refreshed_at_ms,
             every_ms: u64::try_from(SAMPLE_INTERVAL.as_millis()).unwrap_or(u64::MAX),
-            cluster: ClusterJson::of(&api.node, shown, view, &self.stats),
+            cluster: cluster_status(&api.node, shown, view, &self.stats),
             nodes: nodes.collect(),
             events: history.events.range(older..).cloned().collect(),
             history: self.series.since(since, self.refreshed_at_ms),
@@ -163,7 +163,7 @@ impl OverviewCache {
             p99: last.and_then(|last| last.p99),
             disk_free: level("diskFree"),
             disk_size: level("diskSize"),
-            is_damaged: level("damaged").is_some(),
+            is_corrupt: level("corrupt").is_some(),
             layout: *layout,
         }
     }

@@ -1,77 +1,78 @@
-//! `/admin/copies/{key}`: what each owner of a key has of it.
+//! `/admin/copies/{key}`: shows which replicas store which versions of a key.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use sloop_protocol::ring::{Liveness, Member};
+use sloop_admin::cluster::Liveness;
+use sloop_protocol::ring::{self, Member};
 use sloop_wire::message::Request;
 use tokio::task::JoinSet;
 
 use super::access::AuthorizedRequest;
-use super::cluster::LivenessJson;
 use super::node_stats::send_to_member;
 use super::request::VALUE_BYTES;
 use super::response::Base64;
 use super::{Result, kv, request, response};
 use crate::node::NodeContext;
 
-/// Bytes that are shown of each value. A read returns all of it.
+/// Number of bytes of each value that the response includes.
 const VALUE_PREVIEW_BYTES: usize = 4_096;
 
-/// Time in which an owner must have responded.
+/// Timeout for the request to each replica.
 const REPLICA_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// The versions of a key on each of its replicas.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-#[serde(rename = "Replicas", rename_all = "camelCase")]
+#[serde(rename_all = "camelCase")]
 pub(super) struct KeyReplicas<'a> {
-    /// The key as text.
+    /// The key as UTF-8, with invalid bytes replaced.
     key: String,
-    /// The exact key.
+    /// The key in base64.
     key_base64: Base64<'a>,
     partition: u16,
     /// The preference list of the key.
-    owners: Vec<ReplicaStatus<'a>>,
-    /// All versions that any owner has, the newest first.
+    replicas: Vec<ReplicaStatus<'a>>,
+    /// The versions that any replica stores, newest first.
     versions: Vec<ReplicatedVersion>,
 }
 
+/// A replica of a key.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-#[serde(rename = "Owner")]
 struct ReplicaStatus<'a> {
     name: &'a str,
-    #[serde(with = "LivenessJson")]
     liveness: Liveness,
-    /// Whether the owner responded within a second.
+    /// Whether the replica responded within a second.
     answered: bool,
 }
 
+/// A version of a key, and the replicas that store it.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-#[serde(rename = "Version", rename_all = "camelCase")]
+#[serde(rename_all = "camelCase")]
 struct ReplicatedVersion {
-    /// The id of the version.
+    /// Unique ID of the version.
     dot: String,
-    /// The node that wrote it; the actor in hexadecimal digits if the node has left.
+    /// The node that coordinated the write, or its actor ID in hexadecimal if that node has left.
     by: String,
-    /// When it was written, by the clock of that node.
+    /// Time of the write by that node's clock, in milliseconds since the Unix epoch.
     lww_millis: u64,
     tombstone: bool,
-    /// When the value expires, or has expired; null for never.
+    /// Expiry time in milliseconds since the Unix epoch, or null if the value never expires.
     expires_at_millis: Option<u64>,
     /// Whether the value has expired, so that reads no longer return it.
     expired: bool,
-    /// The first 4,096 bytes of the value; null for a tombstone.
+    /// The first 4,096 bytes of the value, or null for a tombstone.
     value_base64: Option<String>,
-    /// Bytes of the value; null for a tombstone.
+    /// Size of the whole value, or null for a tombstone.
     value_bytes: Option<u64>,
-    /// The owners that have the version.
+    /// Names of the replicas that store the version.
     on: Vec<String>,
 }
 
-/// What one owner has: its response to `/debug/siblings/{key}`, as far as it matters here.
+/// The relevant part of a replica's response to `/debug/siblings/{key}`.
 #[derive(Deserialize)]
 struct ReplicaResponse {
     siblings: Vec<ReplicaVersion>,
@@ -87,71 +88,69 @@ struct ReplicaVersion {
     expired: bool,
     value_base64: Option<String>,
     value_bytes: Option<u64>,
-    /// Names the writer.
+    /// Has a single entry, which names the coordinator.
     vector_clock: BTreeMap<String, u64>,
 }
 
 pub(super) async fn replicas(AuthorizedRequest { state: api, requester, uri, .. }: AuthorizedRequest) -> Result {
     request::no_query(&uri)?;
     let key = request::key(&uri, "/admin/copies/")?;
-    // Other owners trust this node, and do not ask for whom it reads.
+    // Authorize here: the other replicas see this node's credentials, not the requester's.
     requester.check(&Request::Siblings(key.clone()))?;
     let view = api.view()?;
     let partition = api.node.ring.partition(&key);
-    let owners: Vec<&Member> = view.layout.replicas(partition).filter_map(|node| view.member(node)).collect();
+    let replicas: Vec<&Member> = view.layout.replicas(partition).filter_map(|node| view.member(node)).collect();
     let mut requests = JoinSet::new();
     let path = uri.path().strip_prefix("/admin/copies/").unwrap_or_default();
     let path = format!("/debug/siblings/{path}?{VALUE_BYTES}={VALUE_PREVIEW_BYTES}");
-    for owner in owners.iter().filter(|owner| owner.node != view.me && owner.liveness != Liveness::Down) {
-        requests.spawn(query_replica(api.node.clone(), (*owner).clone(), path.clone()));
+    for replica in replicas.iter().filter(|replica| replica.node != view.me && replica.liveness != ring::Liveness::Down)
+    {
+        requests.spawn(query_replica(api.node.clone(), (*replica).clone(), path.clone()));
     }
     let mut responses: BTreeMap<String, ReplicaResponse> = BTreeMap::new();
-    if owners.iter().any(|owner| owner.node == view.me) {
-        let own = response::encode_siblings(
-            &key,
-            &kv::local_versions(&api, &requester, &key).await?,
-            Some(VALUE_PREVIEW_BYTES),
-            api.cluster_time(),
-        );
-        responses.insert(api.node.name.to_string(), serde_json::from_slice(&own).expect("this node has written it"));
+    if replicas.iter().any(|replica| replica.node == view.me) {
+        let versions = kv::local_versions(&api, &requester, &key).await?;
+        let json = response::encode_siblings(&key, &versions, Some(VALUE_PREVIEW_BYTES), api.cluster_time());
+        responses.insert(api.node.name.to_string(), serde_json::from_slice(&json).expect("the JSON was just encoded"));
     }
     responses.extend(requests.join_all().await.into_iter().flatten());
-    let shown = owners.iter().map(|owner| {
-        let answered = responses.contains_key(&*owner.name);
-        ReplicaStatus { name: &owner.name, liveness: owner.liveness, answered }
+    let statuses = replicas.iter().map(|replica| {
+        let answered = responses.contains_key(&*replica.name);
+        ReplicaStatus { name: &replica.name, liveness: replica.liveness.into(), answered }
     });
     Ok(response::json(&KeyReplicas {
         key: String::from_utf8_lossy(key.as_bytes()).into_owned(),
         key_base64: Base64(key.as_bytes()),
         partition: partition.0,
-        owners: shown.collect(),
+        replicas: statuses.collect(),
         versions: merge_versions(responses),
     }))
 }
 
-/// The copy on another owner; `None` if it does not respond in time.
-async fn query_replica(node: NodeContext, owner: Member, path: String) -> Option<(String, ReplicaResponse)> {
-    let answer = send_to_member(&node, &owner, None, &path, REPLICA_TIMEOUT).await;
-    let answer = answer.inspect_err(|error| tracing::debug!(name = %owner.name, %error, "an owner does not respond"));
-    Some((owner.name.to_string(), serde_json::from_slice(&answer.ok()?.body).ok()?))
+/// Returns a replica's name and versions, or `None` if the request fails.
+async fn query_replica(node: NodeContext, replica: Member, path: String) -> Option<(String, ReplicaResponse)> {
+    let result = send_to_member(&node, &replica, None, &path, REPLICA_TIMEOUT).await;
+    let response =
+        result.inspect_err(|error| tracing::debug!(name = %replica.name, %error, "a replica does not respond")).ok()?;
+    Some((replica.name.to_string(), serde_json::from_slice(&response.body).ok()?))
 }
 
 fn merge_versions(responses: BTreeMap<String, ReplicaResponse>) -> Vec<ReplicatedVersion> {
     let mut versions: BTreeMap<String, ReplicatedVersion> = BTreeMap::new();
-    for (owner, copies) in responses {
-        for copy in copies.siblings {
+    for (replica, response) in responses {
+        for sibling in response.siblings {
             let version = ReplicatedVersion {
-                dot: copy.dot,
-                by: copy.vector_clock.into_keys().next().unwrap_or_default(),
-                lww_millis: copy.lww_millis,
-                tombstone: copy.tombstone,
-                expires_at_millis: copy.expires_at_millis,
-                expired: copy.expired,
-                value_base64: copy.value_base64,
-                value_bytes: copy.value_bytes,
+                dot: sibling.dot,
+                by: sibling.vector_clock.into_keys().next().unwrap_or_default(),
+                lww_millis: sibling.lww_millis,
+                tombstone: sibling.tombstone,
+                expires_at_millis: sibling.expires_at_millis,
+                expired: sibling.expired,
+                value_base64: sibling.value_base64,
+                value_bytes: sibling.value_bytes,
                 on: vec![],
             };
-            versions.entry(version.dot.clone()).or_insert(version).on.push(owner.clone());
+            versions.entry(version.dot.clone()).or_insert(version).on.push(replica.clone());
         }
     }
     let mut versions: Vec<ReplicatedVersion> = versions.into_values().collect();

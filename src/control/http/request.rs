@@ -72,7 +72,7 @@ pub(super) struct WriteOptions {
 /// The body of a write in JSON.
 #[derive(Debug, Default, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-#[serde(rename = "Write", rename_all = "camelCase", deny_unknown_fields)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub(super) struct WriteRequest<'a> {
     /// The value in base64. A PUT needs it, a DELETE has none.
     #[serde(borrow)]

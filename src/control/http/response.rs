@@ -76,7 +76,7 @@ impl schemars::JsonSchema for Base64<'_> {
 
 #[derive(Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-#[serde(rename = "Found", rename_all = "camelCase")]
+#[serde(rename_all = "camelCase")]
 pub(super) struct GetResponse<'a> {
     found: bool,
     /// The value that was written last.
@@ -108,7 +108,7 @@ struct SiblingJson<'a> {
 
 #[derive(Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-#[serde(rename = "Written", rename_all = "camelCase")]
+#[serde(rename_all = "camelCase")]
 pub(super) struct WriteResponse<'a> {
     ok: bool,
     /// Whether it was a delete.
@@ -126,7 +126,7 @@ pub(super) struct WriteResponse<'a> {
     /// The versions that this write replaced.
     superseded: Vec<String>,
     /// Whether an earlier try of the same operation did the write.
-    remembered: bool,
+    deduplicated: bool,
     /// Whether the cluster may have created more than one version for this write, so that `superseded` may lack some.
     incomplete: bool,
     #[serde(with = "QuorumReportJson")]
@@ -135,7 +135,7 @@ pub(super) struct WriteResponse<'a> {
 
 #[derive(Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-#[serde(rename = "Copies", rename_all = "camelCase")]
+#[serde(rename_all = "camelCase")]
 pub(super) struct SiblingsResponse<'a> {
     /// The key as text.
     key: Cow<'a, str>,
@@ -148,7 +148,7 @@ pub(super) struct SiblingsResponse<'a> {
 
 #[derive(Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-#[serde(rename = "Copy", rename_all = "camelCase")]
+#[serde(rename_all = "camelCase")]
 struct StoredVersion<'a> {
     tombstone: bool,
     lww_millis: u64,
@@ -168,30 +168,30 @@ struct StoredVersion<'a> {
 /// How the request was served.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-#[serde(remote = "QuorumReport", rename = "Level", rename_all = "camelCase")]
+#[serde(remote = "QuorumReport", rename = "QuorumReport")]
 struct QuorumReportJson {
-    /// Copies that the cluster keeps of the key.
+    /// Replication factor.
     n: u8,
-    /// R or W of the request.
+    /// The R or W of the request.
     #[serde(rename = "quorum")]
     required: u8,
-    /// Owners that responded.
+    /// Number of replicas that responded.
     #[serde(rename = "owners")]
     replicas: u8,
-    /// Fallbacks that responded.
+    /// Number of fallback nodes that responded.
     fallbacks: u8,
-    /// Whether more replicas were asked because the first ones were slow.
+    /// Whether the request was hedged because the first replicas were slow.
     hedged: bool,
-    /// Whether fewer than R owners responded, because the read accepts that staleness.
+    /// Whether the read used fewer than R replicas, which its staleness bound allowed.
     #[serde(rename = "reduced")]
     degraded: bool,
-    /// The proven bound on staleness in milliseconds; null if nothing is proven.
+    /// Proven upper bound on staleness in milliseconds, or null if there is none.
     #[serde(rename = "staleMs")]
     staleness_ms: Option<u32>,
-    /// Whether the response lacks something that the context of the read has seen.
+    /// Whether the response lacks a write that the request's context covers.
     #[serde(rename = "unseen")]
     behind_context: bool,
-    /// Whether the node gets more work than it can do.
+    /// Whether the node is receiving more work than it can handle.
     saturated: bool,
 }
 
@@ -255,7 +255,7 @@ pub(super) fn written(node: &NodeContext, tombstone: bool, written: &WriteResult
         context: Base64(&written.context),
         dot: (written.dot != Dot::NONE).then(|| written.dot.to_string()),
         superseded: written.superseded.iter().map(ToString::to_string).collect(),
-        remembered: written.deduplicated,
+        deduplicated: written.deduplicated,
         incomplete: written.incomplete,
         level: written.quorum,
     };
@@ -343,21 +343,11 @@ fn insert_headers(headers: &mut HeaderMap, context: &[u8], level: QuorumReport) 
     if let Some(context) = context_header(context) {
         headers.insert(&CONTEXT, context);
     }
-    let QuorumReport {
-        n,
-        required: quorum,
-        replicas: owners,
-        fallbacks,
-        hedged,
-        degraded: reduced,
-        staleness_ms: stale_ms,
-        behind_context: unseen,
-        saturated,
-    } = level;
-    let stale_ms = stale_ms.map_or("unproven".to_owned(), |stale_ms| stale_ms.to_string());
+    let QuorumReport { n, required, replicas, fallbacks, hedged, degraded, staleness_ms, behind_context, saturated } = level;
+    let staleness_ms = staleness_ms.map_or("unproven".to_owned(), |millis| millis.to_string());
     let text = format!(
-        "n={n}, quorum={quorum}, owners={owners}, fallbacks={fallbacks}, hedged={hedged}, reduced={reduced}, \
-         stale_ms={stale_ms}, unseen={unseen}, saturated={saturated}"
+        "n={n}, quorum={required}, replicas={replicas}, fallbacks={fallbacks}, hedged={hedged}, degraded={degraded}, \
+         stale_ms={staleness_ms}, unseen={behind_context}, saturated={saturated}"
     );
     headers.insert(&LEVEL, text.try_into().expect("numbers are visible ASCII"));
 }

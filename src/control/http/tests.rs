@@ -2,13 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use axum::http::{HeaderMap, Method, StatusCode};
+use axum::http::{Method, StatusCode};
 use axum::response::IntoResponse;
 use base64::Engine as _;
-use http_body_util::{BodyExt, Full};
+use http_body_util::BodyExt;
 use hyper::body::Bytes;
-use hyper_util::rt::TokioIo;
 use serde_json::{Value as Json, json};
+use sloop_admin::client::{self, Endpoint, HeaderMap};
 use sloop_protocol::membership::AdminCommand;
 use sloop_tls::TlsConfig;
 use sloop_wire::message::ServerError;
@@ -29,8 +29,8 @@ mod dashboard;
 mod topology;
 mod openapi;
 
-/// No connection of these tests is idle for so long.
-const IDLE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(60);
+/// Timeout for requests and idle connections. No test comes close to it.
+const TIMEOUT: std::time::Duration = std::time::Duration::from_secs(60);
 
 /// A node's HTTP on a port of its own.
 struct TestServer {
@@ -92,7 +92,7 @@ impl TestServer {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         let (_, routers) = watch::channel(router);
-        server::spawn(Listener::unlimited(listener), routers, watch::channel(TlsConfig::default()).1, IDLE_TIMEOUT);
+        server::spawn(Listener::unlimited(listener), routers, watch::channel(TlsConfig::default()).1, TIMEOUT);
         TestServer { address, token, node }
     }
 
@@ -101,19 +101,13 @@ impl TestServer {
         for core in 0..self.node.cores.count {
             self.node.heartbeats.beat(CoreId(core));
         }
-        let socket = TcpStream::connect(self.address).await.unwrap();
-        let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(socket)).await.unwrap();
-        tokio::spawn(connection);
-        let mut request = hyper::Request::builder().method(method).uri(path).header("host", "sloop");
+        let mut request = client::Request::builder().method(method).uri(path);
         for (name, value) in headers {
-            request = request.header(*name, *value);
+        request = request.header(*name, *value);
         }
-        if let Some(token) = self.token {
-            request = request.header("authorization", format!("Bearer {token}"));
-        }
-        let request = request.body(Full::new(body.into())).unwrap();
-        let (parts, body) = sender.send_request(request).await.unwrap().into_parts();
-        HttpResponse { status: parts.status, headers: parts.headers, body: body.collect().await.unwrap().to_bytes() }
+        let endpoint = Endpoint { token: self.token.map(str::to_owned), ..Endpoint::new(self.address) };
+        let client::HttpResponse { status, headers, body } = endpoint.send(request, body.into(), TIMEOUT).await.unwrap();
+        HttpResponse { status, headers, body }
     }
 
     async fn get(&self, path: &str) -> HttpResponse {
@@ -509,14 +503,14 @@ async fn the_reply_says_what_it_got() {
         site.send(Method::PUT, "/kv/a?w=1&consistency=strict&deadline_ms=100", &[], r#"{"valueBase64":""}"#).await;
     let level = |stale_ms: Option<u32>| {
         json!({
-            "n": 1, "quorum": 1, "owners": 1, "fallbacks": 0, "hedged": false, "reduced": false, "staleMs": stale_ms,
+            "n": 1, "quorum": 1, "replicas": 1, "fallbacks": 0, "hedged": false, "degraded": false, "staleMs": stale_ms,
             "unseen": false, "saturated": false,
         })
     };
     assert_eq!(put.json()["level"], level(None));
     let got = site.get("/kv/a?r=1&stale_ms=any").await;
     assert_eq!(got.json()["level"], level(Some(0)));
-    let expected = "n=1, quorum=1, owners=1, fallbacks=0, hedged=false, reduced=false, stale_ms=0, unseen=false, \
+    let expected = "n=1, quorum=1, replicas=1, fallbacks=0, hedged=false, degraded=false, stale_ms=0, unseen=false, \
                     saturated=false";
     assert_eq!(got.header("x-sloop-level"), expected);
 }
@@ -542,12 +536,12 @@ async fn a_retry_under_the_same_operation_id_is_one_write() {
     let body = json!({"valueBase64": "aGk=", "opId": "once"});
     let first = site.put("/kv/a", &body).await.json();
     let again = site.put("/kv/a?retry=true", &body).await.json();
-    assert_eq!((&first["dot"], &first["remembered"]), (&again["dot"], &json!(false)));
-    assert_eq!(again["remembered"], json!(true));
+    assert_eq!((&first["dot"], &first["deduplicated"]), (&again["dot"], &json!(false)));
+    assert_eq!(again["deduplicated"], json!(true));
 
     let shown = [("x-sloop-op-id", "once")];
     let in_header = site.send(Method::PUT, "/kv/a", &shown, r#"{"valueBase64":"aGk="}"#).await;
-    assert_eq!(in_header.json()["remembered"], json!(true));
+    assert_eq!(in_header.json()["deduplicated"], json!(true));
     let differs = site.send(Method::PUT, "/kv/a", &[("x-sloop-op-id", "twice")], body.to_string()).await;
     assert_eq!(differs.status, StatusCode::BAD_REQUEST);
 

@@ -1,47 +1,46 @@
-//! Changes of the cluster by operators: staged one by one, shown with their costs, and committed together.
+//! Topology changes. Operators stage them one at a time, review the plan, and commit them together.
 
 use std::collections::BTreeMap;
 
 use axum::body::Body;
+use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
-use sloop_protocol::membership::{AdminCommand, ChangeKind, Plan, PlannedLoad, StagedChange};
+use sloop_admin::topology::{ChangePlan, NodePlan, StagedChange};
+use sloop_protocol::membership::{AdminCommand, Plan};
 use sloop_protocol::ring::View;
 use sloop_protocol::throttle::KEY_COST;
-use sloop_runtime::metrics::status::NodeStatus;
 use sloop_wire::types::NodeId;
 use tokio::sync::oneshot;
 
 use super::access::AuthorizedRequest;
-use super::cluster::StampJson;
-use super::node_stats::numbers_of_all;
+use super::cluster::member_name;
+use super::node_stats::{NodeStats, collect_stats};
 use super::{ApiError, AppState, Phase, Result, request, response};
-use crate::node::NodeContext;
 
 #[derive(Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-#[serde(rename = "NodeOrder", deny_unknown_fields)]
+#[serde(deny_unknown_fields)]
 pub(super) struct NodeRequest {
-    /// The name of the node.
+    /// Name of the node.
     node: String,
 }
 
 #[derive(Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-#[serde(rename = "ReplaceOrder", deny_unknown_fields)]
+#[serde(deny_unknown_fields)]
 pub(super) struct ReplaceRequest {
-    /// The name of the node that is down.
+    /// Name of the node that is down.
     node: String,
-    /// The node that takes its place. Without it, a node that starts under the same name on an empty data directory
-    /// does.
+    /// Name of the replacement. If absent, the replacement is a node that starts with the same name and an empty data
+    /// directory.
     by: Option<String>,
 }
 
 #[derive(Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-#[serde(rename = "WeightOrder", deny_unknown_fields)]
+#[serde(deny_unknown_fields)]
 pub(super) struct WeightRequest {
-    /// The name of the node.
+    /// Name of the node.
     node: String,
     #[cfg_attr(test, schemars(range(min = 1, max = sloop_wire::limits::MAX_WEIGHT)))]
     weight: u32,
@@ -49,75 +48,19 @@ pub(super) struct WeightRequest {
 
 #[derive(Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-#[serde(rename = "ZoneOrder", deny_unknown_fields)]
+#[serde(deny_unknown_fields)]
 pub(super) struct ZoneRequest {
-    /// The name of the node.
+    /// Name of the node.
     node: String,
-    /// At most 64 bytes.
+    /// Failure domain, such as a rack or an availability zone. At most 64 bytes.
     #[cfg_attr(test, schemars(length(max = sloop_wire::limits::MAX_ZONE_BYTES)))]
     zone: String,
 }
 
 #[derive(Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-#[serde(rename = "Nothing", deny_unknown_fields)]
+#[serde(deny_unknown_fields)]
 pub(super) struct EmptyRequest {}
-
-/// The staged changes, and what a commit would do.
-#[derive(Serialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-#[serde(rename = "Plan", rename_all = "camelCase")]
-pub(super) struct PlanJson<'a> {
-    stored: StampJson,
-    /// The new layout while a change is in progress.
-    pending: Option<StampJson>,
-    staged: Vec<StagedJson<'a>>,
-    /// Sorted by name.
-    nodes: Vec<LoadJson<'a>>,
-    /// Copies that the cluster will keep of each key.
-    copies: usize,
-    /// Bytes that a node copies a second at most.
-    rate: u64,
-    /// Bytes that all nodes copy; null if no node responds.
-    estimated_bytes: Option<u64>,
-    /// Time until the slowest node has its data; null if no node responds.
-    estimated_ms: Option<u64>,
-    /// Why a commit would be refused.
-    refusal: Option<String>,
-}
-
-#[derive(Serialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-#[serde(rename = "Staged", rename_all = "camelCase")]
-struct StagedJson<'a> {
-    /// The name of the node.
-    node: &'a str,
-    #[cfg_attr(test, schemars(extend("enum" = ["join", "leave", "remove", "replace", "weight", "zone"])))]
-    change: &'static str,
-    /// The weight or zone before the change.
-    from: Option<String>,
-    /// The weight or zone after the change.
-    to: Option<String>,
-    /// If a node is replaced under its own name: whether the empty node has joined.
-    is_there: Option<bool>,
-}
-
-#[derive(Serialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-#[serde(rename = "Load", rename_all = "camelCase")]
-struct LoadJson<'a> {
-    name: &'a str,
-    /// Partitions that the node owns.
-    before: u32,
-    /// Partitions that the node will own.
-    after: u32,
-    /// Partitions that the node copies.
-    gains: u32,
-    /// Bytes that the node copies; null if no node responds.
-    estimated_bytes: Option<u64>,
-    /// Time that the copying takes; null if no node responds.
-    estimated_ms: Option<u64>,
-}
 
 pub(super) async fn plan(AuthorizedRequest { state: api, uri, .. }: AuthorizedRequest) -> Result {
     request::no_query(&uri)?;
@@ -162,7 +105,7 @@ pub(super) async fn clear(request: AuthorizedRequest, body: Body) -> Result {
 }
 
 impl AuthorizedRequest {
-    /// Parses the body of an order, which must be an object. An empty body counts as an empty object.
+    /// Parses the JSON object in the body of an admin request. An empty body counts as `{}`.
     pub(super) async fn parse_body<T: DeserializeOwned>(&self, body: Body, form: &str) -> Result<T> {
         request::no_query(&self.uri)?;
         let (body, _taken) =
@@ -170,31 +113,32 @@ impl AuthorizedRequest {
         request::arguments(if body.is_empty() { b"{}" } else { &body }, form)
     }
 
-    /// The node of a name, if there is or was one.
+    /// Returns the ID of a current or former member.
     fn resolve_node(&self, name: &str) -> Result<NodeId> {
-        let (shown, node) = (self.state.node.snapshot.borrow(), NodeId::from_name(name));
-        let is_seen = shown.view.as_ref().is_some_and(|view| view.member(node).is_some());
-        if is_seen || shown.members.get(node).is_some() {
+        let snapshot = self.state.node.snapshot.borrow();
+        let node = NodeId::from_name(name);
+        let is_in_view = snapshot.view.as_ref().is_some_and(|view| view.member(node).is_some());
+        if is_in_view || snapshot.members.get(node).is_some() {
             Ok(node)
         } else {
             Err(ApiError::NoSuchNode { name: name.to_owned() })
         }
     }
 
-    /// Gives the order to the membership, and logs who has given it.
-    async fn execute(&self, order: AdminCommand) -> Result {
+    /// Submits a command, and writes it to the audit log.
+    async fn execute(&self, command: AdminCommand) -> Result {
         let view = self.state.view()?;
-        let text = command_line(&order, &view);
-        let outcome = submit(&self.state, &view, order).await;
+        let text = command_line(&command, &view);
+        let outcome = submit(&self.state, &view, command).await;
         self.requester.audit(&text, &outcome);
         outcome
     }
 }
 
-/// An order as `sloop cluster` takes it, for the log.
-fn command_line(order: &AdminCommand, view: &View) -> String {
-    let name = |node: &NodeId| view.member(*node).map_or_else(|| node.to_string(), |member| member.name.to_string());
-    match order {
+/// Formats a command as the arguments of `sloop cluster`.
+fn command_line(command: &AdminCommand, view: &View) -> String {
+    let name = |node: &NodeId| member_name(view, *node);
+    match command {
         AdminCommand::Plan => "plan".to_owned(),
         AdminCommand::Leave(node) => format!("leave {}", name(node)),
         AdminCommand::Remove(node) => format!("remove {}", name(node)),
@@ -207,77 +151,51 @@ fn command_line(order: &AdminCommand, view: &View) -> String {
     }
 }
 
-/// Sends an order to the membership, and returns the new plan.
-async fn submit(api: &AppState, view: &View, order: AdminCommand) -> Result {
-    let node = &api.node;
-    let (answer, answered) = oneshot::channel();
-    node.admin_commands.send((order, answer)).await.map_err(|_stopping| Phase::Stopping)?;
-    let plan = answered.await.map_err(|_stopping| Phase::Stopping)??;
-    let numbers = numbers_of_all(node, view).await;
-    Ok(response::json(&PlanJson::of(&plan, node, view, &numbers)))
+/// Sends a command to the membership task, and responds with the resulting plan.
+async fn submit(state: &AppState, view: &View, command: AdminCommand) -> Result {
+    let node = &state.node;
+    let (responder, result) = oneshot::channel();
+    node.admin_commands.send((command, responder)).await.map_err(|_stopping| Phase::Stopping)?;
+    let plan = result.await.map_err(|_stopping| Phase::Stopping)??;
+    let stats = collect_stats(node, view, |_| None).await;
+    Ok(response::json(&estimate(&plan, MeanPartitionSize::new(view, &stats), node.background_rate)))
 }
 
-impl<'a> PlanJson<'a> {
-    fn of(plan: &'a Plan, node: &NodeContext, view: &View, numbers: &BTreeMap<NodeId, NodeStatus>) -> PlanJson<'a> {
-        let (mean, rate) = (MeanPartitionSize::of(view, numbers), node.background_rate);
-        let mut nodes: Vec<_> = plan.loads.iter().map(|load| LoadJson::of(load, mean, rate)).collect();
-        nodes.sort_unstable_by_key(|load| load.name);
-        let mut staged: Vec<_> = plan.staged.iter().map(StagedJson::of).collect();
-        staged.sort_by_key(|staged| staged.node);
-        PlanJson {
-            stored: StampJson::of(plan.stored),
-            pending: plan.pending.map(StampJson::of),
-            staged,
-            copies: plan.replication_factor,
-            rate,
-            estimated_bytes: nodes.iter().map(|load| load.estimated_bytes).sum(),
-            // All nodes copy at the same time.
-            estimated_ms: nodes.iter().map(|load| load.estimated_ms).max().flatten(),
-            nodes,
-            refusal: plan.error.as_ref().map(ToString::to_string),
-        }
+/// Adds the size and duration of the transfers to a plan. `rate` is in bytes per second and node.
+fn estimate(plan: &Plan, mean: MeanPartitionSize, rate: u64) -> ChangePlan {
+    let nodes = plan.loads.iter().map(|load| NodePlan {
+        name: load.name.to_string(),
+        before: load.before,
+        after: load.after,
+        gains: load.gains,
+        estimated_bytes: mean.bytes_of(load.gains.into()),
+        estimated_ms: mean.cost_of(load.gains.into()).map(|cost| transfer_millis(cost, rate)),
+    });
+    let mut nodes: Vec<NodePlan> = nodes.collect();
+    nodes.sort_unstable_by(|a, b| a.name.cmp(&b.name));
+    let mut staged: Vec<StagedChange> = plan.staged.iter().map(Into::into).collect();
+    staged.sort_by(|a, b| a.node.cmp(&b.node));
+    ChangePlan {
+        stored: plan.stored.into(),
+        pending: plan.pending.map(Into::into),
+        staged,
+        copies: plan.replication_factor,
+        rate,
+        estimated_bytes: nodes.iter().map(|node| node.estimated_bytes).sum(),
+        // All nodes copy in parallel.
+        estimated_ms: nodes.iter().map(|node| node.estimated_ms).max().flatten(),
+        nodes,
+        rejection: plan.error.as_ref().map(ToString::to_string),
     }
 }
 
-impl<'a> StagedJson<'a> {
-    fn of(staged: &'a StagedChange) -> StagedJson<'a> {
-        let bare = |change| StagedJson { node: &staged.name, change, from: None, to: None, is_there: None };
-        match &staged.kind {
-            ChangeKind::Join => bare("join"),
-            ChangeKind::Leave => bare("leave"),
-            ChangeKind::Remove => bare("remove"),
-            ChangeKind::Replace { has_joined: is_there } => StagedJson { is_there: Some(*is_there), ..bare("replace") },
-            ChangeKind::Weight { from, to } => {
-                StagedJson { from: Some(from.to_string()), to: Some(to.to_string()), ..bare("weight") }
-            }
-            ChangeKind::Zone { from, to } => {
-                StagedJson { from: Some(from.to_string()), to: Some(to.to_string()), ..bare("zone") }
-            }
-        }
-    }
-}
-
-impl LoadJson<'_> {
-    fn of(load: &PlannedLoad, mean: MeanPartitionSize, rate: u64) -> LoadJson<'_> {
-        let estimated_bytes = mean.bytes_of(u64::from(load.gains));
-        LoadJson {
-            name: &load.name,
-            before: load.before,
-            after: load.after,
-            gains: load.gains,
-            estimated_bytes,
-            estimated_ms: mean.cost_of(u64::from(load.gains)).map(|cost| transfer_millis(cost, rate)),
-        }
-    }
-}
-
-/// The time for copying `bytes` at `rate` bytes a second.
+/// Returns how long it takes to copy `bytes` at `rate` bytes per second.
 pub(super) fn transfer_millis(bytes: u64, rate: u64) -> u64 {
     u64::try_from(u128::from(bytes) * 1_000 / u128::from(rate.max(1))).unwrap_or(u64::MAX)
 }
 
-/// The mean size of a partition's copy, from the nodes that report their data.
-#[derive(Clone, Copy)]
+/// The mean size of a partition replica, stored as totals over the nodes that reported their size.
+#[derive(Clone, Copy, Default)]
 pub(super) struct MeanPartitionSize {
     bytes: u64,
     keys: u64,
@@ -285,30 +203,30 @@ pub(super) struct MeanPartitionSize {
 }
 
 impl MeanPartitionSize {
-    pub(super) fn of(view: &View, numbers: &BTreeMap<NodeId, NodeStatus>) -> MeanPartitionSize {
-        let owners = view.layout.nodes().iter().zip(view.layout.partition_counts());
-        let holdings = owners.filter_map(|(row, load)| Some((numbers.get(&row.id)?, u64::from(load))));
-        holdings.fold(MeanPartitionSize { bytes: 0, keys: 0, partitions: 0 }, |sum, (held, partitions)| {
-            MeanPartitionSize {
-                bytes: sum.bytes + held.bytes,
-                keys: sum.keys + held.keys,
-                partitions: sum.partitions + partitions,
+    pub(super) fn new(view: &View, stats: &BTreeMap<NodeId, NodeStats>) -> MeanPartitionSize {
+        let mut totals = MeanPartitionSize::default();
+        for (node, partitions) in view.layout.nodes().iter().zip(view.layout.partition_counts()) {
+            if let Some(NodeStats { stats, .. }) = stats.get(&node.id) {
+                totals.bytes += stats.bytes.unwrap_or(0);
+                totals.keys += stats.keys.unwrap_or(0);
+                totals.partitions += u64::from(partitions);
             }
-        })
+        }
+        totals
     }
 
-    /// The estimated size of this many copies; `None` if no node reports its data.
+    /// Estimates the size of this many partitions. Returns `None` if no node reported its size.
     pub(super) fn bytes_of(self, partitions: u64) -> Option<u64> {
         self.scale(self.bytes, partitions)
     }
 
-    /// What their transfer takes out of the budget of background work.
+    /// Estimates the bytes that the throttle charges for transferring this many partitions.
     fn cost_of(self, partitions: u64) -> Option<u64> {
         self.scale(self.bytes + KEY_COST * self.keys, partitions)
     }
 
-    fn scale(self, of_all: u64, partitions: u64) -> Option<u64> {
-        let all = u128::from(of_all) * u128::from(partitions);
-        Some(u64::try_from(all.checked_div(u128::from(self.partitions))?).unwrap_or(u64::MAX))
+    fn scale(self, total: u64, partitions: u64) -> Option<u64> {
+        let product = u128::from(total) * u128::from(partitions);
+        Some(u64::try_from(product.checked_div(u128::from(self.partitions))?).unwrap_or(u64::MAX))
     }
 }

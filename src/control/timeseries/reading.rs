@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::Relaxed;
 
 use metrics::Key;
-use sloop_runtime::metrics::core::{
+use sloop_runtime::metrics::worker::{
     OPERATION_SECONDS, OPERATIONS, PEER_RECEIVED_BYTES, PEER_REQUESTS, PEER_SENT_BYTES,
 };
 
@@ -21,11 +21,11 @@ pub(super) const COUNTERS: [SeriesSelector; 13] = [
     by_label("error", OPERATIONS, "outcome", &["error"]),
     by_label("refused", OPERATIONS, "outcome", &["refused"]),
     by_label("inTime", "sloop_deadlines_total", "outcome", &["met"]),
-    by_label("reduced", "sloop_deadlines_total", "outcome", &["reduced"]),
+    by_label("degraded", "sloop_deadlines_total", "outcome", &["reduced"]),
     by_label("missed", "sloop_deadlines_total", "outcome", &["missed"]),
-    by_label("hedgesOfSilent", "sloop_hedges_total", "cause", &["silent"]),
+    by_label("hedgesOfUnresponsive", "sloop_hedges_total", "cause", &["silent"]),
     by_label("hedgesOfSlow", "sloop_hedges_total", "cause", &["slow"]),
-    all("readsReduced", "sloop_reads_reduced_total"),
+    all("readsDegraded", "sloop_reads_reduced_total"),
 ];
 
 /// Histograms of durations.
@@ -39,7 +39,7 @@ pub(super) const HISTOGRAMS: [SeriesSelector; 3] = [
 pub(super) const GAUGES: [SeriesSelector; 3] = [
     all("diskFree", "sloop_data_disk_free_bytes"),
     all("diskSize", "sloop_data_disk_size_bytes"),
-    all("damaged", "sloop_store_damaged"),
+    all("corrupt", "sloop_store_corrupt"),
 ];
 
 /// Counters that are summed per peer and kind of traffic.

@@ -32,7 +32,7 @@ pub struct CurrentStats {
     pub cpu: f64,
     /// Memory of the process, in bytes.
     pub memory: Option<u64>,
-    /// The last values of gauges: `diskFree` and `diskSize` in bytes, and `damaged`, 1 if a part of the store is.
+    /// The last values of gauges: `diskFree` and `diskSize` in bytes, and `corrupt`, 1 if a part of the store is.
     pub levels: BTreeMap<String, f64>,
     /// The traffic with other nodes.
     pub flows: Vec<PeerTraffic>,

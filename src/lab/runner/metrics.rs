@@ -2,16 +2,14 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
-use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Duration;
 
+use sloop_admin::client::Endpoint;
 use sloop_cluster::Result;
 use sloop_loadgen::now;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use super::MetricSample;
 use super::case::CaseRun;
@@ -42,12 +40,12 @@ impl CaseRun<'_, '_> {
             let start = now();
             for (node, http, directory) in test_run.running() {
                 // A paused node does not respond.
-                let Ok(Some(text)) = timeout(interval * 4 / 5, metrics(http)).await else { continue };
+                let Ok(metrics) = Endpoint::new(http).metrics(interval * 4 / 5).await else { continue };
                 let seconds = now().saturating_duration_since(self.measure_start).as_secs_f64();
                 for &metric in &names {
                     let value = match metric {
                         DATA_DIRECTORY_BYTES => Some(allocated_bytes(&directory) as f64),
-                        _ => sum(&text, metric),
+                        _ => metrics.get(metric),
                     };
                     let Some(value) = value else { continue };
                     file.write_all(format!("{},{seconds:.3},{node},{metric},{value}\n", self.index + 1).as_bytes())?;
@@ -79,34 +77,11 @@ fn allocated_bytes(directory: &Path) -> u64 {
     bytes
 }
 
-/// Fetches all metrics of a node; `None` after an error.
-async fn metrics(http: SocketAddr) -> Option<String> {
-    let mut stream = TcpStream::connect(http).await.ok()?;
-    let request = format!("GET /metrics HTTP/1.1\r\nHost: {http}\r\nConnection: close\r\n\r\n");
-    stream.write_all(request.as_bytes()).await.ok()?;
-    let mut reply = vec![];
-    stream.read_to_end(&mut reply).await.ok()?;
-    Some(String::from_utf8_lossy(&reply).into_owned())
-}
-
-/// Sums a metric over all its labels. Returns `None` if the node does not export it, for example during startup.
-fn sum(text: &str, name: &str) -> Option<f64> {
-    let has_name = |line: &&str| line.strip_prefix(name).is_some_and(|rest| rest.starts_with(['{', ' ']));
-    let value = |line: &str| line.rsplit(' ').next().and_then(|number| number.trim().parse::<f64>().ok());
-    text.lines().filter(has_name).filter_map(value).filter(|value| value.is_finite()).reduce(|sum, value| sum + value)
-}
-
 #[cfg(test)]
 mod tests {
     use sloop_loadgen::workload::Rng;
 
     use super::*;
-
-    #[test]
-    fn a_metric_is_summed_over_its_labels() {
-        let text = "# HELP a b\na{core=\"0\"} 1.5\na{core=\"1\"} 2\nab 7\na_total 9\na 0.5\na{core=\"2\"} NaN\n";
-        assert_eq!((sum(text, "a"), sum(text, "ab"), sum(text, "c")), (Some(4.0), Some(7.0), None));
-    }
 
     #[test]
     fn disk_use_includes_subdirectories_but_not_holes() {

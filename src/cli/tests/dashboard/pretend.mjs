@@ -58,7 +58,7 @@ const doing = (load, i) => ({
   p99: load ? 2 + noise(i + 3) : null,
   diskFree: 900 * GIB,
   diskSize: 1000 * GIB,
-  isDamaged: false,
+  isCorrupt: false,
   layout: 2,
 })
 
@@ -71,7 +71,7 @@ export function cluster({ nodes = 3, zones = 1, load = 700 } = {}) {
     zones,
     change: null,
     staged: [],
-    refusal: null,
+    rejection: null,
     events: [],
     experiments: [],
     doing: Object.fromEntries(all.map(({ name }, i) => [name, doing(load / nodes, i)])),
@@ -173,7 +173,7 @@ export const STATES = {
   refused() {
     const world = cluster()
     world.staged = [{ node: 'n3', change: 'leave', from: null, to: null }]
-    world.refusal = '2 nodes would be left, and each key has 3 copies: add a node first'
+    world.rejection = '2 nodes would be left, and each key has 3 copies: add a node first'
     return world
   },
   failing() {
@@ -193,7 +193,7 @@ export const STATES = {
   },
   decaying() {
     const world = cluster()
-    world.doing.n3.isDamaged = true
+    world.doing.n3.isCorrupt = true
     world.nodes[0].certificateLeftMs = 9 * 86400000
     return world
   },
@@ -244,11 +244,11 @@ export const STATES = {
     const world = cluster()
     Object.assign(world.rates, {
       inTime: 640,
-      reduced: 9,
+      degraded: 9,
       missed: 0.4,
-      hedgesOfSilent: 0.4,
+      hedgesOfUnresponsive: 0.4,
       hedgesOfSlow: 7,
-      readsReduced: 2,
+      readsDegraded: 2,
     })
     world.times.staleness = [2, 9, 40]
     return world
@@ -312,10 +312,10 @@ function live(world, since) {
 
 function layout(world) {
   const names = world.nodes.filter(({ state }) => state === 'member').map(({ name }) => name)
-  const owners = range(PARTITIONS, p =>
+  const replicas = range(PARTITIONS, p =>
     range(Math.min(3, names.length), k => (p + k * (names.length > 3 ? 1 + (p % 2) : 1)) % names.length),
   )
-  return { number: 2, nodes: names, owners }
+  return { number: 2, nodes: names, replicas }
 }
 
 function plan(world) {
@@ -327,7 +327,7 @@ function plan(world) {
   }
   const nodes = world.nodes.map(load)
   const estimated = { estimatedBytes: moves ? 768 * 9e6 : 0, estimatedMs: moves ? 768 * 140 : 0 }
-  return { staged: world.staged, refusal: world.refusal, nodes, copies: 3, ...estimated }
+  return { staged: world.staged, rejection: world.rejection, nodes, copies: 3, ...estimated }
 }
 
 function transfers({ change, nodes }) {
@@ -344,7 +344,7 @@ const copies = world => ({
   key: 'cart:17',
   partition: 602,
   versions: world.versions,
-  owners: world.nodes.slice(0, 3).map(({ name, liveness }) => ({ name, liveness, answered: liveness === 'up' })),
+  replicas: world.nodes.slice(0, 3).map(({ name, liveness }) => ({ name, liveness, answered: liveness === 'up' })),
 })
 
 function respond(world, { pathname, searchParams }) {

@@ -7,7 +7,7 @@ import { sentences } from '../../../control/dashboard/format.js'
 import { silence, verdict } from '../../../control/dashboard/verdict.js'
 
 const NOW = 1797525188000
-const OWNERS = [
+const REPLICAS = [
   ['a', 'b', 'c'],
   ['b', 'c', 'a'],
 ]
@@ -45,9 +45,9 @@ const live = (nodes, more) => ({
 })
 
 /** The headline of three nodes, of which `changed` differ. */
-function judge(changed = {}, { history = minute(), owners = OWNERS, apartSince, ...more } = {}) {
+function judge(changed = {}, { history = minute(), replicas = REPLICAS, apartSince, ...more } = {}) {
   const nodes = ['a', 'b', 'c'].map(name => node(name, changed[name]))
-  return verdict(live(nodes, more), owners && { owners }, history, apartSince)
+  return verdict(live(nodes, more), replicas && { replicas }, history, apartSince)
 }
 
 test('three nodes that are up and idle are well', () => {
@@ -113,16 +113,16 @@ test('copies that differ for a moment are usual, for a minute they are not', () 
 test('what can wait for a day is said, too', () => {
   const day = 86400000
   const titleOf = b => judge({ b }).title
-  assert.equal(judge({}, { doing: { b: { isDamaged: true } } }).title, 'b is damaged')
+  assert.equal(judge({}, { doing: { b: { isCorrupt: true } } }).title, 'b is damaged')
   const titles = [15 * day, 13 * day, 0].map(certificateLeftMs => titleOf({ certificateLeftMs }))
   assert.deepEqual(titles, ['All’s well', 'Certificate expires', 'Certificate expired'])
-  assert.match(judge({ b: { inSyncAgeMs: 600000 } }).text, /^b last saw all its data equal on all owners 10 min ago/)
+  assert.match(judge({ b: { inSyncAgeMs: 600000 } }).text, /^b last saw all its data equal on all replicas 10 min ago/)
   assert.equal(judge({ b: { inSyncAgeMs: 600000 }, c: { liveness: 'down' } }).title, 'c is down')
 })
 
 test('without a layout nothing is said about copies', () => {
   assert.deepEqual(
-    [judge({}, { owners: null }).level, judge({ b: { liveness: 'down' } }, { owners: null }).level],
+    [judge({}, { replicas: null }).level, judge({ b: { liveness: 'down' } }, { replicas: null }).level],
     ['ok', 'warn'],
   )
 })

@@ -57,7 +57,7 @@ fn a_single_node_shows_itself_and_owns_every_key() {
     assert!(ring.contains("\nowner  alder  up  core "), "{ring}");
     assert_eq!(done(&of(&node, &["cluster", "ring", "--hex", "636172742f3137"])), ring);
     let json: Value = serde_json::from_str(&done(&of(&node, &["cluster", "ring", "--json", "cart/17"]))).unwrap();
-    assert_eq!((&json["key"], &json["owners"][0]["name"]), (&json!("cart/17"), &json!("alder")));
+    assert_eq!((&json["key"], &json["replicas"][0]["name"]), (&json!("cart/17"), &json!("alder")));
 
     let json: Value = serde_json::from_str(&done(&of(&node, &["wait", "--for", "ready", "--json"]))).unwrap();
     assert_eq!((&json["for"], &json["met"]), (&json!("ready"), &json!(true)));

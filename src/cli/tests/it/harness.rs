@@ -1,4 +1,4 @@
-//! Starts nodes as child processes, and sends HTTP requests to them without a library.
+//! Starts nodes as child processes, and sends HTTP requests to them.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -16,6 +16,8 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
+use sloop_admin::client::{Endpoint, Request, block_on};
+use sloop_admin::metrics::Metrics;
 use tempfile::TempDir;
 use tokio::sync::watch;
 
@@ -294,7 +296,7 @@ impl TestNode {
 
     /// The sum of a metric over its labels.
     pub(crate) fn metric(&self, name: &str) -> f64 {
-        Metrics::of(self.http).expect("the node shows its metrics").sum(name)
+        scrape(self.http).expect("the node shows its metrics").sum(name)
     }
 
     /// Resident memory of the process in bytes.
@@ -339,30 +341,9 @@ impl TestNode {
     }
 }
 
-/// The metrics of a node.
-pub(crate) struct Metrics(String);
-
-impl Metrics {
-    /// Reads the metrics. `None` if no node responds.
-    pub(crate) fn of(http: SocketAddr) -> Option<Metrics> {
-        let head = format!("GET /metrics HTTP/1.1\r\nHost: {http}\r\nConnection: close\r\n\r\n");
-        let reply = try_exchange(http, head.as_bytes())?;
-        Some(Metrics(String::from_utf8(reply.body).expect("metrics are text")))
-    }
-
-    /// The sum of a metric over its labels.
-    pub(crate) fn sum(&self, name: &str) -> f64 {
-        let is_it = |line: &&str| line.strip_prefix(name).is_some_and(|rest| rest.starts_with(['{', ' ']));
-        let value = |line: &str| line.rsplit(' ').next().and_then(|number| number.parse::<f64>().ok());
-        self.0.lines().filter(is_it).filter_map(value).sum()
-    }
-
-    /// The sum of a metric over the lines with this label.
-    pub(crate) fn sum_where(&self, name: &str, label: &str) -> f64 {
-        let lines: String =
-            self.0.lines().filter(|line| line.contains(label)).map(|line| format!("{line}\n")).collect();
-        Metrics(lines).sum(name)
-    }
+/// Scrapes the metrics of a node. Returns `None` if it does not respond.
+pub(crate) fn scrape(http: SocketAddr) -> Option<Metrics> {
+    block_on(Endpoint::new(http).metrics(TIMEOUT)).ok()
 }
 
 impl Drop for TestNode {
@@ -400,14 +381,14 @@ impl Reply {
 
 /// Sends a request on a new connection.
 pub(crate) fn request(to: SocketAddr, method: &str, path: &str, headers: &[(&str, &str)], body: &[u8]) -> Reply {
-    let mut head = format!("{method} {path} HTTP/1.1\r\nHost: {to}\r\nConnection: close\r\n");
+    let mut request = Request::builder().method(method).uri(path).header("Connection", "close");
     for (name, value) in headers {
-        head.push_str(&format!("{name}: {value}\r\n"));
+        request = request.header(*name, *value);
     }
-    if !headers.iter().any(|(name, _)| name.eq_ignore_ascii_case("content-length")) && !body.is_empty() {
-        head.push_str(&format!("Content-Length: {}\r\n", body.len()));
-    }
-    exchange(to, &[head.as_bytes(), b"\r\n", body].concat())
+    let endpoint = Endpoint { max_response_bytes: usize::MAX, ..Endpoint::new(to) };
+    let response = block_on(endpoint.send(request, body.to_vec().into(), TIMEOUT)).expect("the node responds");
+    let headers = response.headers.iter().map(|(name, value)| (name.to_string(), value.to_str().unwrap_or_default().to_owned()));
+    Reply { status: response.status.as_u16(), headers: headers.collect(), body: response.body.into() }
 }
 
 /// Sends any bytes on a new connection, and reads the response.
@@ -430,20 +411,7 @@ pub(crate) fn try_exchange(to: SocketAddr, bytes: &[u8]) -> Option<Reply> {
     let header = |line: &str| line.split_once(':').map(|(name, value)| (name.to_lowercase(), value.trim().to_owned()));
     let headers: BTreeMap<String, String> = lines.filter_map(header).collect();
     let body = received.split_off(end + 4);
-    let is_chunked = headers.get("transfer-encoding").is_some_and(|coding| coding == "chunked");
-    Some(Reply { status, headers, body: if is_chunked { unchunk(&body) } else { body } })
-}
-
-fn unchunk(mut body: &[u8]) -> Vec<u8> {
-    let mut whole = vec![];
-    while let Some(end) = body.windows(2).position(|two| two == b"\r\n") {
-        let digits = std::str::from_utf8(&body[..end]).expect("a length in digits");
-        let length = usize::from_str_radix(digits, 16).expect("a length in digits");
-        let Some(chunk) = body.get(end + 2..end + 2 + length) else { break };
-        whole.extend(chunk);
-        body = body.get(end + 2 + length + 2..).unwrap_or_default();
-    }
-    whole
+    Some(Reply { status, headers, body })
 }
 
 pub(crate) fn base64(text: &str) -> String {

@@ -236,7 +236,7 @@ fn a_reply_names_its_quorum_and_what_it_replaced() {
     assert_eq!(second["superseded"], json!([first["dot"]]));
     for reply in [&second, &node.get("/kv/k?r=1&deadline_ms=1000").ok()] {
         let level = &reply["level"];
-        assert_eq!((&level["n"], &level["quorum"], &level["owners"]), (&json!(1), &json!(1), &json!(1)), "{reply}");
+        assert_eq!((&level["n"], &level["quorum"], &level["replicas"]), (&json!(1), &json!(1), &json!(1)), "{reply}");
     }
     assert_eq!(unbase64(&node.get("/kv/k").ok()["valueBase64"]), "two");
 }

@@ -109,12 +109,12 @@ fn fault_08_an_operation_id_belongs_to_its_key_and_survives_kill_9() {
         node.put_json(key, &json!({"valueBase64": base64(value), "opId": "op-1"}))
     };
     let first = put(&node, "a", "v").ok();
-    assert_eq!(first["remembered"], json!(false));
-    assert_eq!(put(&node, "b", "w").ok()["remembered"], json!(false), "an id belongs to one key");
+    assert_eq!(first["deduplicated"], json!(false));
+    assert_eq!(put(&node, "b", "w").ok()["deduplicated"], json!(false), "an id belongs to one key");
     assert_eq!(node.values("b"), ["w"]);
     for _ in 0..2 {
         let again = put(&node, "a", "v").ok();
-        assert_eq!((&again["dot"], &again["remembered"]), (&first["dot"], &json!(true)));
+        assert_eq!((&again["dot"], &again["deduplicated"]), (&first["dot"], &json!(true)));
         let refused = put(&node, "a", "another value");
         assert_eq!(refused.status, 409, "{refused:?}");
         assert!(refused.error().contains("operation id"), "{refused:?}");
@@ -125,7 +125,7 @@ fn fault_08_an_operation_id_belongs_to_its_key_and_survives_kill_9() {
     for round in 0..3 {
         let node = builder.start_with(&["--cores", ["1", "3", "2"][round]]);
         let again = put(&node, "a", "v").ok();
-        assert_eq!((&again["dot"], &again["remembered"]), (&json!(null), &json!(true)), "round {round}");
+        assert_eq!((&again["dot"], &again["deduplicated"]), (&json!(null), &json!(true)), "round {round}");
         assert_eq!(node.values("a"), ["later"], "the retry wrote nothing");
         if round == 1 {
             node.terminate()

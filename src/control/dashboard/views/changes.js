@@ -25,9 +25,9 @@ const ORDERS = {
 
 /** The steps of a layout change, in their order. */
 const STEPS = {
-  write: 'All nodes write to old and new owners',
-  transfer: 'The new owners copy the data',
-  read: 'All nodes read from the new owners',
+  write: 'All nodes write to old and new replicas',
+  transfer: 'The new replicas copy the data',
+  read: 'All nodes read from the new replicas',
 }
 const NAMES = Object.keys(STEPS)
 
@@ -40,7 +40,7 @@ function summary(told, change, nodes) {
   }
   if (!told.staged.length)
     return 'Start a node with --join and it appears here, or stage a change below. Nothing happens before you commit.'
-  return told.refusal ? 'You cannot commit them as they are.' : `${cost(told)} Requests go on meanwhile.`
+  return told.rejection ? 'You cannot commit them as they are.' : `${cost(told)} Requests go on meanwhile.`
 }
 
 function cost(told) {
@@ -55,7 +55,7 @@ export default function changes({ ask, refresh }) {
   const title = h('h2')
   const text = h('p')
   const staged = h('ul', { className: 'staged' })
-  const refusal = h('p', { className: 'problem' })
+  const rejection = h('p', { className: 'problem' })
   const error = h('p', { className: 'problem', role: 'alert' })
   const complain = (element, message) => element.replaceChildren(...(message ? [icon('bad'), message] : []))
 
@@ -104,7 +104,7 @@ export default function changes({ ask, refresh }) {
     text,
     steps,
     staged,
-    refusal,
+    rejection,
     h('div', { className: 'buttons' }, commit, clear),
   )
 
@@ -202,8 +202,8 @@ export default function changes({ ask, refresh }) {
     say(title, change ? 'A change is in progress' : count ? `${plural(count, 'change')} staged` : 'Nothing is staged')
     say(text, summary(told, change, nodes))
     each(staged, told.staged, JSON.stringify, one => h('li', {}, says(one)))
-    const refused = count > 0 && told.refusal
-    complain(refusal, refused)
+    const refused = count > 0 && told.rejection
+    complain(rejection, refused)
     commit.hidden = clear.hidden = !count
     commit.disabled = !!refused
     say(price, `${told.staged.map(says).join('; ')}. ${cost(told)} You cannot stop a change halfway.`)

@@ -44,7 +44,7 @@ const COLUMNS = [
   ['Hints', 'writes that the node keeps for nodes that are away', node => count(node.hints), node => node.hints > 0],
   [
     'In sync',
-    'when all that the node shares was last proven equal on all owners',
+    'when all that the node shares was last proven equal on all replicas',
     syncAge,
     node => node.outOfSyncMs > OUT_OF_SYNC_MS,
   ],

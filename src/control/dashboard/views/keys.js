@@ -1,4 +1,4 @@
-// One key: who owns it, what each owner has, who wrote that and when; and making one value out of several. Keys are
+// One key: who owns it, what each replica has, who wrote that and when; and making one value out of several. Keys are
 // looked up, never listed: a list would read the whole store.
 
 import { h, icon, say } from '../dom.js'
@@ -38,10 +38,10 @@ function readable({ valueBase64, valueBytes }) {
 }
 
 /** What all copies together say of the key. */
-function finding(owners, versions) {
+function finding(replicas, versions) {
   const values = versions.filter(isLive).length
-  const answering = owners.filter(owner => owner.answered)
-  const behind = answering.filter(owner => versions.some(version => !version.on.includes(owner.name)))
+  const answering = replicas.filter(replica => replica.answered)
+  const behind = answering.filter(replica => versions.some(version => !version.on.includes(replica.name)))
   if (!versions.length)
     return { level: 'ok', title: 'No value', text: 'The key was never written, or was deleted long ago.' }
   if (values > 1) {
@@ -51,16 +51,16 @@ function finding(owners, versions) {
   }
   const title = values ? 'One value' : versions[0].expired ? 'Expired' : 'Deleted'
   if (behind.length) {
-    const list = behind.map(owner => owner.name)
+    const list = behind.map(replica => replica.name)
     return {
       level: 'busy',
       title,
       text: `${names(list)} ${list.length > 1 ? 'lack' : 'lacks'} a version. The nodes repair that by themselves.`,
     }
   }
-  const all = `All ${plural(owners.length, 'owner')} have the same.`
-  const some = `${answering.length} of ${plural(owners.length, 'owner')} respond, and have the same.`
-  return { level: 'ok', title, text: answering.length === owners.length ? all : some }
+  const all = `All ${plural(replicas.length, 'replica')} have the same.`
+  const some = `${answering.length} of ${plural(replicas.length, 'replica')} respond, and have the same.`
+  return { level: 'ok', title, text: answering.length === replicas.length ? all : some }
 }
 
 export default function keys({ ask }) {
@@ -90,14 +90,14 @@ export default function keys({ ask }) {
   const hint = h(
     'p',
     { className: 'soft' },
-    'Type a whole key. You see its owners, what each of them has, and who wrote it. Press / from anywhere.',
+    'Type a whole key. You see its replicas, what each of them has, and who wrote it. Press / from anywhere.',
   )
 
   const fail = error => found.replaceChildren(h('p', { className: 'problem' }, icon('bad'), error.message))
 
   async function look(key) {
     field.value = key
-    const slow = setTimeout(() => say(found, 'Asking the owners …'), 300)
+    const slow = setTimeout(() => say(found, 'Asking the replicas …'), 300)
     try {
       show(key, await ask(`/admin/copies/${pathOf(key)}`))
     } catch (error) {
@@ -128,7 +128,7 @@ export default function keys({ ask }) {
   }
   const keep = (key, dot) => replace(key, siblings => siblings.find(sibling => sibling.dot === dot))
 
-  function versionRow(key, version, owners, isOne) {
+  function versionRow(key, version, replicas, isOne) {
     const { text, isCut, isText } = readable(version)
     const value = version.tombstone
       ? [h('em', {}, version.expired ? 'expired' : 'deleted')]
@@ -141,10 +141,10 @@ export default function keys({ ask }) {
       h('small', {}, `${clock(version.lwwMillis)}, by ${version.by}`),
       expiry(version),
     ]
-    const copy = owner => {
-      const has = owner.answered ? version.on.includes(owner.name) : 'unknown'
+    const copy = replica => {
+      const has = replica.answered ? version.on.includes(replica.name) : 'unknown'
       const says = { true: 'has it', false: 'lacks it', unknown: 'no response' }[has]
-      return h('td', { className: 'owner', 'data-name': owner.name, 'data-has': has }, h('span', {}, says))
+      return h('td', { className: 'replica', 'data-name': replica.name, 'data-has': has }, h('span', {}, says))
     }
     const choice = h('button', { type: 'button', onclick: () => keep(key, version.dot) }, 'Keep this')
     return h(
@@ -152,7 +152,7 @@ export default function keys({ ask }) {
       {},
       h('td', {}, value),
       h('td', { title: version.dot }, written),
-      owners.map(copy),
+      replicas.map(copy),
       isOne ? null : h('td', {}, isLive(version) ? choice : ''),
     )
   }
@@ -173,20 +173,20 @@ export default function keys({ ask }) {
     )
   }
 
-  function show(key, { owners, versions, partition }) {
-    const { level, title, text } = finding(owners, versions)
+  function show(key, { replicas, versions, partition }) {
+    const { level, title, text } = finding(replicas, versions)
     const values = versions.filter(isLive)
     const isOne = values.length < 2
     const heads = ['Value', 'Written'].map(name => h('th', {}, name))
-    const ownerHeads = owners.map(owner => h('th', { className: 'owner' }, owner.name))
+    const replicaHeads = replicas.map(replica => h('th', { className: 'replica' }, replica.name))
     const table = h(
       'table',
       { className: 'versions' },
-      h('thead', {}, h('tr', {}, heads, ownerHeads, isOne ? null : h('th'))),
+      h('thead', {}, h('tr', {}, heads, replicaHeads, isOne ? null : h('th'))),
       h(
         'tbody',
         {},
-        versions.map(version => versionRow(key, version, owners, isOne)),
+        versions.map(version => versionRow(key, version, replicas, isOne)),
       ),
     )
     found.replaceChildren(
@@ -201,7 +201,7 @@ export default function keys({ ask }) {
       h(
         'p',
         { className: 'soft' },
-        `The key is in partition ${partition}. ${owners[0].name} usually coordinates its requests.`,
+        `The key is in partition ${partition}. ${replicas[0].name} usually coordinates its requests.`,
       ),
     )
   }

@@ -48,19 +48,19 @@ const CHARTS = [
     query: metrics.DEADLINES,
     lines: [
       rated('inTime', 'met', 'ok'),
-      rated('reduced', 'met with fewer copies', 'hint'),
+      rated('degraded', 'met with fewer copies', 'hint'),
       rated('missed', 'missed', 'bad'),
     ],
   },
   {
-    title: 'Reads that asked one more owner',
+    title: 'Reads that asked one more replica',
     query: metrics.HEDGES,
-    lines: [rated('hedgesOfSilent', 'one was silent', 'bad'), rated('hedgesOfSlow', 'one was slow', 'hint')],
+    lines: [rated('hedgesOfUnresponsive', 'one was silent', 'bad'), rated('hedgesOfSlow', 'one was slow', 'hint')],
   },
   {
     title: 'Reads with fewer copies than R',
     query: metrics.REDUCED_READS,
-    lines: [rated('readsReduced', 'allowed by the client', 'repair')],
+    lines: [rated('readsDegraded', 'allowed by the client', 'repair')],
   },
   times('staleness', 'Staleness of reads, at most', metrics.STALENESS),
 ]

@@ -123,10 +123,10 @@ async fn the_ring_tells_where_a_key_lives() {
         places.iter().map(|place| place["name"].as_str().unwrap().to_owned()).collect()
     };
     let named = |node| view.member(node).unwrap().name.to_string();
-    assert_eq!(names("owners"), view.layout.replicas(partition).map(named).collect::<Vec<_>>());
+    assert_eq!(names("replicas"), view.layout.replicas(partition).map(named).collect::<Vec<_>>());
     assert_eq!(names("fallbacks"), view.fallbacks(partition).into_iter().map(named).collect::<Vec<_>>());
-    assert_eq!((names("owners").len(), names("fallbacks").len()), (3, 1));
-    assert_eq!(response["owners"][0]["core"], json!(ShardMap { count: 3, salt: 4 }.core_of(partition).0));
+    assert_eq!((names("replicas").len(), names("fallbacks").len()), (3, 1));
+    assert_eq!(response["replicas"][0]["core"], json!(ShardMap { count: 3, salt: 4 }.core_of(partition).0));
 
     for same in ["/admin/ring/cart%2F17", "/admin/ring/?hex=636172742f3137"] {
         assert_eq!(site.get(same).await.json(), response, "{same}");

@@ -90,7 +90,7 @@ async fn the_layout_names_the_owners_of_each_partition() {
     let site = TestServer::start(None).await;
     let layout = site.get("/admin/layout").await.json();
     assert_eq!(layout["nodes"], json!(["node-a"]));
-    assert_eq!(layout["owners"], json!(vec![[0]; 16]));
+    assert_eq!(layout["replicas"], json!(vec![[0]; 16]));
 }
 
 #[tokio::test]
@@ -101,7 +101,7 @@ async fn the_copies_of_a_key_are_shown_with_who_has_them() {
 
     let copies = site.get("/admin/copies/a/b").await.json();
 
-    assert_eq!(copies["owners"], json!([{"name": "node-a", "liveness": "up", "answered": true}]));
+    assert_eq!(copies["replicas"], json!([{"name": "node-a", "liveness": "up", "answered": true}]));
     let version = &copies["versions"][0];
     assert_eq!((&version["by"], &version["on"]), (&json!("node-a"), &json!(["node-a"])));
     assert_eq!(

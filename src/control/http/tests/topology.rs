@@ -42,15 +42,15 @@ async fn a_plan_says_what_is_staged_what_it_costs_and_why_it_cannot_be_committed
     let response = site.get("/admin/cluster/plan").await.json();
     assert_eq!(response["stored"], json!({"number": 3, "hash": "0000000000000abc"}));
     assert_eq!((&response["pending"], &response["copies"]), (&json!(null), &json!(2)));
-    let bare = json!({"node": "node-b", "change": "join", "from": null, "to": null, "isThere": null});
+    let bare = json!({"node": "node-b", "change": "join", "from": null, "to": null, "hasJoined": null});
     assert_eq!((&response["staged"][0]["node"], &response["staged"][1]), (&json!("node-a"), &bare), "by name");
     assert_eq!((&response["staged"][0]["from"], &response["staged"][0]["to"]), (&json!("1"), &json!("2")));
-    assert_eq!(response["staged"][2]["isThere"], json!(false));
+    assert_eq!(response["staged"][2]["hasJoined"], json!(false));
     // The node has 5 keys with 600 bytes in 16 partitions, and copies 1 MiB a second. Each key counts as 1 KiB more.
     let gain = json!({"name": "node-b", "before": 0, "after": 8, "gains": 8, "estimatedBytes": 300, "estimatedMs": 2});
     assert_eq!((&response["nodes"][0]["name"], &response["nodes"][1]), (&json!("node-a"), &gain), "by name");
     assert_eq!((&response["rate"], &response["estimatedBytes"]), (&json!(1 << 20), &json!(300)));
-    assert!(response["refusal"].as_str().unwrap().contains("--name node-c and --join"), "{response}");
+    assert!(response["rejection"].as_str().unwrap().contains("--name node-c and --join"), "{response}");
 }
 
 #[tokio::test]

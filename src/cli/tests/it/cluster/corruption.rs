@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use super::clients::{Record, put_all, runtime};
 use super::test_cluster::{Fleet, Kind, Meter};
-use crate::harness::{Metrics, eventually, list_files};
+use crate::harness::{scrape, eventually, list_files};
 use crate::settings::{Dice, seed};
 
 const KEYS: u64 = 8_000;
@@ -54,7 +54,7 @@ fn a_damaged_node_keeps_serving_and_a_restart_repairs_it() {
     let clients = record.start_clients(&addresses);
     flip_bits(&fleet);
     fleet.order(VICTIM, &["scrub", "--start"]);
-    eventually("the damage is found", || fleet.node(VICTIM).metric("sloop_store_damaged") == 1.0);
+    eventually("the damage is found", || fleet.node(VICTIM).metric("sloop_store_corrupt") == 1.0);
     for key in (0..KEYS).step_by(17) {
         let value = fleet.node(VICTIM).values(&name(key));
         assert_eq!(value, [format!("{key:VALUE$}")], "seed {}", seed());
@@ -68,10 +68,10 @@ fn a_damaged_node_keeps_serving_and_a_restart_repairs_it() {
     let ended = fleet.end(VICTIM);
     assert!(ended.stderr.contains("the store is damaged: restart the node"), "{}", ended.stderr);
     fleet.start(VICTIM);
-    let metrics = || Metrics::of(fleet.node(VICTIM).http).expect("the node runs");
+    let metrics = || scrape(fleet.node(VICTIM).http).expect("the node runs");
     eventually("the node has copied its partitions", || metrics().sum("sloop_partitions_missing") == 0.0);
     fleet.converge(VICTIM);
-    assert_eq!(metrics().sum("sloop_store_damaged"), 0.0);
+    assert_eq!(metrics().sum("sloop_store_corrupt"), 0.0);
     let copied = metrics().sum_where("sloop_replica_repairs_total", "anti_entropy");
     assert!(!fleet.data_dir(VICTIM).join("lsm-damaged").exists(), "the node has all its data again");
 

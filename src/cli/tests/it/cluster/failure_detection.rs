@@ -7,7 +7,7 @@ use sloop_client::Client;
 use tokio::runtime::Builder;
 
 use super::{agree, now, start, three};
-use crate::harness::{Metrics, NodeBuilder, TestNode, eventually};
+use crate::harness::{scrape, NodeBuilder, TestNode, eventually};
 use crate::settings::setting;
 use crate::timing::Timing;
 
@@ -22,7 +22,7 @@ fn rounds() -> u64 {
 }
 
 fn knows_one_down(node: &TestNode) -> bool {
-    let metrics = Metrics::of(node.http).expect("the node answers");
+    let metrics = scrape(node.http).expect("the node answers");
     metrics.sum_where("sloop_members", "liveness=\"down\"") == 1.0
 }
 

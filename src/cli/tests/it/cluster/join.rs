@@ -5,7 +5,7 @@ use std::fs;
 use sloop_cluster::addrs::NodeAddrs;
 
 use super::{agree, flags, secret, seen, start, start_new, three, together};
-use crate::harness::{Metrics, NodeBuilder, TestNode, eventually};
+use crate::harness::{scrape, NodeBuilder, TestNode, eventually};
 
 #[test]
 fn three_nodes_form_one_cluster_again_after_all_were_stopped() {
@@ -54,7 +54,7 @@ fn a_node_with_another_secret_is_refused_and_counted() {
     let (builder, other) = (NodeBuilder::new(), NodeBuilder::new());
     let node = start_new(&builder, "n0", "");
     let refused = |node: &TestNode| {
-        let metrics = Metrics::of(node.http).expect("the node answers");
+        let metrics = scrape(node.http).expect("the node answers");
         metrics.sum_where("sloop_handshakes_total", "outcome=\"refused\"")
     };
     let before = refused(&node);

@@ -8,7 +8,7 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use super::test_cluster::{Fleet, Kind};
-use crate::harness::{Metrics, TIMEOUT, TestNode, base64, eventually};
+use crate::harness::{scrape, TIMEOUT, TestNode, base64, eventually};
 
 const KEYS: usize = 60;
 
@@ -49,7 +49,7 @@ fn count_created(tries: Vec<TcpStream>) -> usize {
     let has_created = |mut stream: TcpStream| {
         let mut reply = String::new();
         stream.read_to_string(&mut reply).expect("every request gets a reply");
-        reply.starts_with("HTTP/1.1 200") && reply.contains(r#""remembered":false"#)
+        reply.starts_with("HTTP/1.1 200") && reply.contains(r#""deduplicated":false"#)
     };
     tries.into_iter().map(has_created).filter(|has_created| *has_created).count()
 }
@@ -72,7 +72,7 @@ fn delete(node: &TestNode, key: &str, context: &Value) {
 
 /// Whether a node has a connection to the victim.
 fn has_link(node: &TestNode) -> bool {
-    let metrics = Metrics::of(node.http).expect("the node answers");
+    let metrics = scrape(node.http).expect("the node answers");
     metrics.sum_where("sloop_peer_connections", &format!("peer=\"n{VICTIM}\"")) != 0.0
 }
 

@@ -40,7 +40,7 @@ mod upgrade;
 
 use std::time::{Duration, Instant};
 
-use crate::harness::{Metrics, NodeBuilder, TestNode, eventually};
+use crate::harness::{scrape, NodeBuilder, TestNode, eventually};
 use crate::machine::private_listen;
 use crate::settings::setting;
 
@@ -86,7 +86,7 @@ struct Seen {
 }
 
 fn seen(node: &TestNode) -> Seen {
-    let metrics = Metrics::of(node.http).expect("the node answers");
+    let metrics = scrape(node.http).expect("the node answers");
     let sum = |name| metrics.sum(name);
     let up = metrics.sum_where("sloop_members", "liveness=\"up\"");
     let is_changing = sum("sloop_layout_change_step") != 0.0;

@@ -13,7 +13,7 @@ use sloop_cluster::proxy::{Delays, Proxy, Traffic};
 use sloop_loadgen::workload::Rng;
 
 use super::{flags, secret, seen};
-use crate::harness::{Exit, Metrics, NodeBuilder, SLOOP, TIMEOUT, TestNode, eventually, eventually_within};
+use crate::harness::{Exit, scrape, NodeBuilder, SLOOP, TIMEOUT, TestNode, eventually, eventually_within};
 use crate::settings::{Dice, seed};
 
 /// Bytes that layout changes have transferred to a node since its start.
@@ -286,7 +286,7 @@ impl Fleet {
     pub(super) fn is_settled(&self, members: &[usize]) -> bool {
         let mut numbers = vec![];
         for &at in members {
-            let metrics = Metrics::of(self.node(at).http).expect("a node that runs answers");
+            let metrics = scrape(self.node(at).http).expect("a node that runs answers");
             let down = ["down", "suspect"].map(|how| metrics.sum_where("sloop_members", &format!("\"{how}\"")));
             let is_changing = metrics.sum("sloop_layout_change_step") != 0.0;
             let is_connected = metrics.sum("sloop_peer_connections") >= (members.len() - 1) as f64;
@@ -390,7 +390,7 @@ impl Meter {
     /// Adds the changes since the last look.
     pub(super) fn look(&mut self, fleet: &Fleet) {
         for (at, slot) in fleet.slots.iter().enumerate() {
-            let Some(metrics) = slot.node.as_ref().and_then(|node| Metrics::of(node.http)) else { continue };
+            let Some(metrics) = slot.node.as_ref().and_then(|node| scrape(node.http)) else { continue };
             let (now, last) = (metrics.sum(self.metric), self.last.entry((at, slot.starts)).or_default());
             self.sum += now - *last;
             *last = now;

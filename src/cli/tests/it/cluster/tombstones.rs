@@ -122,7 +122,7 @@ fn a_fallback_with_hints_that_was_down_during_deletes_does_not_bring_keys_back()
     let mut fleet = Fleet::of(4, Kind::Plain, &[GRACE, COMPARE].concat());
     let owned = |number: &usize| {
         let ring = fleet.node(0).get(&format!("/admin/ring/{}", key(*number))).ok();
-        let owners = ring["owners"].as_array().expect("owners").iter();
+        let owners = ring["replicas"].as_array().expect("replicas").iter();
         owners.map(|owner| owner["name"].as_str().expect("a name")).all(|name| name != fleet.name(3))
     };
     let numbers: Vec<usize> = (0..4 * KEYS).filter(owned).collect();

@@ -1,7 +1,7 @@
 //! TLS between nodes.
 
 use super::{Certificates, refused, sloop, text, words};
-use crate::harness::{Metrics, NodeBuilder, TestNode, eventually, exchange};
+use crate::harness::{scrape, NodeBuilder, TestNode, eventually, exchange};
 
 fn flags<'a>(name: &'a str, join: &'a str, tls: &'a [String]) -> Vec<&'a str> {
     let mut flags = vec!["--cores", "1", "--memory", "96MiB", "--name", name, "--cluster-secret", "s", "--auto-join"];
@@ -14,7 +14,7 @@ fn flags<'a>(name: &'a str, join: &'a str, tls: &'a [String]) -> Vec<&'a str> {
 
 /// Whether the node sees this number of members up, and has a connection to each of the others.
 fn sees(node: &TestNode, members: f64) -> bool {
-    let metrics = Metrics::of(node.http).expect("the node answers");
+    let metrics = scrape(node.http).expect("the node answers");
     metrics.sum_where("sloop_members", "liveness=\"up\"") == members
         && metrics.sum("sloop_peer_connections") == members - 1.0
         && metrics.sum("sloop_layout_nodes") == members
@@ -45,7 +45,7 @@ fn a_node_with_a_certificate_of_another_ca_cannot_join() {
     let (join, other) = (member.addr.to_string(), Certificates::new(&["n2"]));
     let tls = other.flags_with_ca("n2");
     let stranger = builders[1].spawn(([127, 0, 0, 1], 0).into(), &flags("n2", &join, &tls));
-    let refusal = |name: &str| Metrics::of(member.http).unwrap().sum_where(name, "outcome=\"refused\"");
+    let refusal = |name: &str| scrape(member.http).unwrap().sum_where(name, "outcome=\"refused\"");
     eventually("the stranger was refused", || refusal("sloop_handshakes_total") > 1.0);
     stranger.wait_for_log("its certificate is not signed by the given CA");
 }

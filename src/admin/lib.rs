@@ -1,0 +1,14 @@
+//! The admin API of a node (docs/HTTP.md): its response types, an HTTP client, and a parser for `/metrics`.
+//!
+//! The server serializes these types and its clients deserialize them. Their doc comments become the descriptions in
+//! the OpenAPI document.
+
+#![expect(missing_docs, reason = "fields such as `name` need no description in the OpenAPI document")]
+
+pub mod client;
+pub mod cluster;
+pub mod hotspots;
+pub mod metrics;
+pub mod repairs;
+pub mod scrub;
+pub mod topology;

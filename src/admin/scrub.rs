@@ -1,0 +1,53 @@
+//! The state of scrubs, which read the whole store to detect corruption.
+
+use serde::{Deserialize, Serialize};
+
+/// The scrub status of all nodes.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct ClusterScrubs {
+    /// The nodes that responded within a second, sorted by name.
+    pub nodes: Vec<NodeScrub>,
+    /// Members that are down or did not respond in time.
+    pub unresponsive: Vec<String>,
+}
+
+/// The health of a node's store.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "camelCase")]
+pub struct NodeScrub {
+    pub name: String,
+    /// Cluster ID, in hexadecimal.
+    pub cluster: String,
+    /// Whether corruption has been detected. On restart, the node drops the corrupt data and restores it from the other
+    /// replicas.
+    pub is_corrupt: bool,
+    /// Partitions in which this node has found unreadable keys.
+    pub unreadable: Vec<u16>,
+    /// Partitions that were dropped as corrupt, and have not been restored from the other replicas yet.
+    pub missing: Vec<u16>,
+    /// The running or most recent scrub, or null if there has been none since the node started.
+    pub scrub: Option<ScrubProgress>,
+}
+
+/// The progress and findings of one scrub.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "camelCase")]
+pub struct ScrubProgress {
+    /// Time since the scrub started.
+    pub begun_age_ms: u64,
+    /// Time since the scrub finished, or null while it is running.
+    pub ended_age_ms: Option<u64>,
+    /// Number of files and partitions checked so far.
+    pub done: usize,
+    /// Total number of files and partitions to check.
+    pub all: usize,
+    /// Bytes read so far.
+    pub bytes: u64,
+    /// Number of corrupt files found.
+    pub corrupt_files: usize,
+    /// Number of partitions whose Merkle tree was wrong and has been corrected.
+    pub corrected_trees: usize,
+}

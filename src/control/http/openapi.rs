@@ -13,7 +13,7 @@ use sloop_admin::hotspots::{ClusterHotspots, NodeHotspots};
 use sloop_admin::repairs::{ClusterRepairs, NodeRepairs};
 use sloop_admin::scrub::{ClusterScrubs, NodeScrub};
 use sloop_admin::topology::{ChangePlan, TransferStatus};
-use  sloop_wire::limits::MAX_KEY_BYTES;
+use sloop_wire::limits::MAX_KEY_BYTES;
 use sloop_wire::request::MAX_PAGE_LIMIT;
 
 use super::PUBLIC_PATHS;

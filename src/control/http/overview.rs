@@ -123,13 +123,7 @@ impl OverviewCache {
         (self.refreshed_at, self.refreshed_at_ms) = (Some(Instant::now()), wall);
     }
 
-    fn overview<'a>(
-        &'a self,
-        api: &AppState,
-        shown: &ClusterSnapshot,
-        view: &'a View,
-        since: u64,
-    ) -> Overview<'a> {
+    fn overview<'a>(&'a self, api: &AppState, shown: &ClusterSnapshot, view: &'a View, since: u64) -> Overview<'a> {
         let flow = self.traffic(view);
         let nodes = self.activities.iter().filter_map(|(node, activity)| {
             let member = view.member(*node)?;

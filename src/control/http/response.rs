@@ -343,7 +343,8 @@ fn insert_headers(headers: &mut HeaderMap, context: &[u8], level: QuorumReport) 
     if let Some(context) = context_header(context) {
         headers.insert(&CONTEXT, context);
     }
-    let QuorumReport { n, required, replicas, fallbacks, hedged, degraded, staleness_ms, behind_context, saturated } = level;
+    let QuorumReport { n, required, replicas, fallbacks, hedged, degraded, staleness_ms, behind_context, saturated } =
+        level;
     let staleness_ms = staleness_ms.map_or("unproven".to_owned(), |millis| millis.to_string());
     let text = format!(
         "n={n}, quorum={required}, replicas={replicas}, fallbacks={fallbacks}, hedged={hedged}, degraded={degraded}, \

@@ -387,7 +387,8 @@ pub(crate) fn request(to: SocketAddr, method: &str, path: &str, headers: &[(&str
     }
     let endpoint = Endpoint { max_response_bytes: usize::MAX, ..Endpoint::new(to) };
     let response = block_on(endpoint.send(request, body.to_vec().into(), TIMEOUT)).expect("the node responds");
-    let headers = response.headers.iter().map(|(name, value)| (name.to_string(), value.to_str().unwrap_or_default().to_owned()));
+    let headers =
+        response.headers.iter().map(|(name, value)| (name.to_string(), value.to_str().unwrap_or_default().to_owned()));
     Reply { status: response.status.as_u16(), headers: headers.collect(), body: response.body.into() }
 }
 

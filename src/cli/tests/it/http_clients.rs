@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 
-use crate::harness::{NodeBuilder, Reply, TestNode, eventually, exchange, request, unbase64};
+use crate::harness::{NodeBuilder, TestNode, eventually, exchange, request, unbase64};
+use crate::http::assert_error;
 use crate::machine::{private_address, private_listen, require_descriptors};
 use crate::timing::Timing;
 
@@ -43,11 +44,6 @@ fn value(node: &TestNode) -> Vec<u8> {
     reply.body
 }
 
-fn assert_refused(reply: &Reply, status: u16, words: &str) {
-    assert_eq!(reply.status, status, "{reply:?}");
-    assert!(reply.error().contains(words), "{:?} does not say {words:?}", reply.error());
-}
-
 #[test]
 fn a_condition_that_is_not_supported_is_refused_and_changes_nothing() {
     let builder = NodeBuilder::new();
@@ -63,7 +59,7 @@ fn a_condition_that_is_not_supported_is_refused_and_changes_nothing() {
         for (method, path) in [("PUT", "/kv/k"), ("DELETE", "/kv/k"), ("POST", "/admin/cluster/clear")] {
             let body: &[u8] = if method == "PUT" { b"new" } else { b"" };
             let refused = node.request(method, path, &[RAW, condition], body);
-            assert_refused(&refused, 400, &condition.0.to_lowercase());
+            assert_error(&refused, 400, &condition.0.to_lowercase());
         }
     }
     assert_eq!(value(&node), b"kept");
@@ -77,13 +73,13 @@ fn a_conditional_write_succeeds_only_if_the_key_is_unchanged() {
     let context = || format!("\"{}\"", node.request("GET", "/kv/k", &[], b"").headers["x-sloop-context"]);
 
     assert_eq!(write("PUT", ("If-None-Match", "*"), b"1").status, 200);
-    assert_refused(&write("PUT", ("If-None-Match", "*"), b"2"), 412, "the key has a value");
+    assert_error(&write("PUT", ("If-None-Match", "*"), b"2"), 412, "the key has a value");
     let seen = context();
     assert_eq!(write("PUT", ("If-Match", &seen), b"2").status, 200);
     let refused = write("PUT", ("If-Match", &seen), b"3");
-    assert_refused(&refused, 412, "has changed");
+    assert_error(&refused, 412, "has changed");
     assert_eq!(format!("\"{}\"", refused.headers["x-sloop-context"]), context());
-    assert_refused(&write("DELETE", ("If-Match", &seen), b""), 412, "has changed");
+    assert_error(&write("DELETE", ("If-Match", &seen), b""), 412, "has changed");
     assert_eq!(value(&node), b"2");
     assert_eq!(write("DELETE", ("If-Match", &context()), b"").status, 200);
 }
@@ -99,16 +95,16 @@ fn requests_from_web_pages_of_other_origins_are_refused() {
     };
     for origin in ["http://attacker.example", "https://127.0.0.1:1", "null"] {
         let refused = order(&format!("Host: 127.0.0.1:{port}\r\nOrigin: {origin}\r\n"));
-        assert_refused(&refused, 403, origin);
+        assert_error(&refused, 403, origin);
     }
     // DNS rebinding: the attacker's name has the address of this node, so page and node have the same origin.
     let rebound = format!("attacker.example:{port}");
-    assert_refused(&order(&format!("Host: {rebound}\r\nOrigin: http://{rebound}\r\n")), 403, "attacker.example");
+    assert_error(&order(&format!("Host: {rebound}\r\nOrigin: http://{rebound}\r\n")), 403, "attacker.example");
     // The dashboard behind a proxy that replaces `Host`, and an attacker's page behind the same proxy.
     let proxied = |origin| order(&format!("Host: 127.0.0.1:{port}\r\nOrigin: {origin}\r\nX-Requested-With: sloop\r\n"));
     assert_eq!(proxied("http://10.0.0.9:8080").status, 200);
-    assert_refused(&proxied("http://attacker.example:8080"), 403, "attacker.example");
-    assert_refused(&proxied("null"), 403, "null");
+    assert_error(&proxied("http://attacker.example:8080"), 403, "attacker.example");
+    assert_error(&proxied("null"), 403, "null");
     for host in ["localhost", "127.0.0.1", "[::1]", "N1.example.com", "sloop", "sloop-0.sloop.svc.cluster.local"] {
         let own = format!("{host}:{port}");
         assert_eq!(order(&format!("Host: {own}\r\nOrigin: http://{own}\r\n")).status, 200, "{host}");
@@ -307,13 +303,13 @@ fn curl_can_store_a_value_without_a_content_type() {
         assert_eq!(value(&node), b"hi");
         // An envelope with a misspelled field must not be stored as a value.
         let misspelled = put(content_type, br#"{"valueBase64":"aGk=","contxt":""}"#);
-        assert_refused(&misspelled, 400, "Content-Type: application/octet-stream");
+        assert_error(&misspelled, 400, "Content-Type: application/octet-stream");
     }
     for content_type in [RAW.1, "text/plain", "application/ld+json"] {
         put(Some(content_type), br#"{"valueBase64":"aGk="}"#).ok();
         assert_eq!(value(&node), br#"{"valueBase64":"aGk="}"#, "{content_type}");
     }
-    assert_refused(&node.request("PUT", "/kv/k", &[], b""), 400, "body");
+    assert_error(&node.request("PUT", "/kv/k", &[], b""), 400, "body");
 }
 
 #[test]
@@ -357,12 +353,12 @@ fn an_encoded_body_is_refused() {
     let node = builder.start();
     for method in ["PUT", "DELETE"] {
         let refused = node.request(method, "/kv/k", &[RAW, ("Content-Encoding", "gzip")], b"\x1f\x8b");
-        assert_refused(&refused, 415, "gzip");
+        assert_error(&refused, 415, "gzip");
         assert_eq!(refused.headers["accept-encoding"], "identity");
     }
-    assert_refused(&node.request("PUT", "/kv/k", &[RAW, ("Content-Range", "bytes 5-6/7")], b"ab"), 400, "Range");
+    assert_error(&node.request("PUT", "/kv/k", &[RAW, ("Content-Range", "bytes 5-6/7")], b"ab"), 400, "Range");
     let head = "PUT /kv/k HTTP/1.1\r\nHost: a\r\nConnection: close\r\nTransfer-Encoding: gzip, chunked\r\n\r\n";
-    assert_refused(&exchange(node.http, format!("{head}1\r\nx\r\n0\r\n\r\n").as_bytes()), 415, "gzip");
+    assert_error(&exchange(node.http, format!("{head}1\r\nx\r\n0\r\n\r\n").as_bytes()), 415, "gzip");
     assert_eq!(node.get("/kv/k").status, 404);
     assert_eq!(node.request("PUT", "/kv/k", &[RAW, ("Content-Encoding", "identity")], b"v").status, 200);
 }
@@ -395,7 +391,7 @@ fn a_node_that_waits_for_its_cluster_is_live_and_not_ready() {
     let ready = request(http, "GET", "/health/ready", &[], b"");
     let reason = ready.json()["status"].as_str().unwrap().to_owned();
     assert!(ready.status == 503 && reason.contains("starting"), "{ready:?}");
-    assert_refused(&request(http, "GET", "/kv/k", &[], b""), 503, "starting");
+    assert_error(&request(http, "GET", "/kv/k", &[], b""), 503, "starting");
     assert_eq!(node.terminate().status.code(), Some(0));
 }
 

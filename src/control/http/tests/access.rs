@@ -22,19 +22,14 @@ fn node(tokens: &[(&str, &str, &str)]) -> (NodeContext, Arc<AtomicU64>) {
     };
     let denied = Arc::new(AtomicU64::new(0));
     let guard = Authenticator::new(tokens.iter().map(grant), None, |_| Counter::from_arc(Arc::clone(&denied)));
-    let (orders, mut wanted) = member_rpc::command_channel();
-    tokio::spawn(async move {
-        while let Some((_, answer)) = wanted.recv().await {
-            answer.send(Ok(Box::new(plan()))).unwrap();
-        }
-    });
+    let orders = fake_membership(|_| Ok(Box::new(plan())));
     (NodeContext { authenticator: watch::channel(guard).1, admin_commands: orders, ..testing::node(None).0 }, denied)
 }
 
 #[tokio::test]
 async fn a_token_for_some_keys_opens_no_other_path() {
     let (node, denied) = node(&[("shop", "read,write", "cart:")]);
-    let site = TestServer::with_node(node, Some("shop"));
+    let server = TestServer::with_node(node, Some("shop"));
     let mut refused = 0;
     for (path, ..) in routes() {
         if PUBLIC_PATHS.contains(&path) || OPEN_TO_TOKENS.contains(&path) || path.ends_with('/') {
@@ -43,7 +38,7 @@ async fn a_token_for_some_keys_opens_no_other_path() {
         let path = path.replace("{*key}", "k");
         for method in [Method::GET, Method::PUT, Method::POST, Method::DELETE] {
             let response =
-                site.send(method.clone(), &path, &[("content-type", "application/octet-stream")], "{}").await;
+                server.send(method.clone(), &path, &[("content-type", "application/octet-stream")], "{}").await;
             if response.status != StatusCode::METHOD_NOT_ALLOWED {
                 assert_eq!(response.status, StatusCode::FORBIDDEN, "{method} {path}");
                 assert!(response.error().starts_with("not allowed: the token \"shop\""), "{}", response.error());
@@ -52,10 +47,10 @@ async fn a_token_for_some_keys_opens_no_other_path() {
         }
     }
     assert_eq!(denied.load(Ordering::Relaxed), refused);
-    assert_eq!(site.put_text("/kv/cart:1", "hi").await.status, StatusCode::OK);
-    assert_eq!(site.get("/debug/siblings/cart:1").await.status, StatusCode::OK);
-    assert_eq!(site.get("/kv/?prefix=cart:").await.json()["keys"][0]["key"], json!("cart:1"));
-    assert_eq!(site.get("/kv/?prefix=cart").await.status, StatusCode::FORBIDDEN);
+    assert_eq!(server.put_text("/kv/cart:1", "hi").await.status, StatusCode::OK);
+    assert_eq!(server.get("/debug/siblings/cart:1").await.status, StatusCode::OK);
+    assert_eq!(server.get("/kv/?prefix=cart:").await.json()["keys"][0]["key"], json!("cart:1"));
+    assert_eq!(server.get("/kv/?prefix=cart").await.status, StatusCode::FORBIDDEN);
 }
 
 #[tokio::test]
@@ -69,9 +64,10 @@ async fn each_right_opens_its_own_paths() {
         (Method::PUT, "/kv/k"),
     ];
     for (token, opened) in [("prometheus", 2), ("ops", 3), ("backup", 4)] {
-        let site = TestServer::with_node(node.clone(), Some(token));
+        let server = TestServer::with_node(node.clone(), Some(token));
         for (at, (method, path)) in paths.iter().enumerate() {
-            let response = site.send(method.clone(), path, &[("content-type", "application/octet-stream")], "{}").await;
+            let response =
+                server.send(method.clone(), path, &[("content-type", "application/octet-stream")], "{}").await;
             let expected = if at < opened { StatusCode::OK } else { StatusCode::FORBIDDEN };
             assert_eq!(response.status, expected, "{token}: {method} {path}");
         }
@@ -80,10 +76,10 @@ async fn each_right_opens_its_own_paths() {
 
 #[tokio::test]
 async fn another_node_passes_on_the_order_for_a_scrub_and_gives_no_other_order() {
-    let site = TestServer::start(Some("secret")).await;
-    let other = TestServer { address: site.address, token: None, node: site.node.clone() };
+    let server = TestServer::start(Some("secret")).await;
+    let other = server.with_token(None);
     for (path, status) in [("/admin/node/scrub", StatusCode::OK), ("/admin/scrub", StatusCode::FORBIDDEN)] {
-        let token = site.node.authenticator.borrow().node_token(path).unwrap();
+        let token = server.node.authenticator.borrow().node_token(path).unwrap();
         let bearer = format!("Bearer {token}");
         let response = other.send(Method::POST, path, &[("authorization", bearer.as_str())], "{}").await;
         assert_eq!(response.status, status, "{path}");

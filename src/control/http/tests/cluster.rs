@@ -38,8 +38,8 @@ fn node_with(view: Arc<View>, token: Option<&'static str>) -> NodeContext {
 
 #[tokio::test]
 async fn a_node_alone_is_a_cluster_of_one() {
-    let site = TestServer::start(None).await;
-    let cluster = site.get("/admin/cluster").await.json();
+    let server = TestServer::start(None).await;
+    let cluster = server.get("/admin/cluster").await.json();
     assert_eq!(cluster["cluster"], json!(testing::CLUSTER.to_string()));
     assert_eq!((&cluster["self"], &cluster["layout"]["number"]), (&json!("node-a"), &json!(1)));
     assert_eq!((&cluster["layout"]["n"], &cluster["layout"]["copies"]), (&json!(3), &json!(1)));
@@ -54,11 +54,10 @@ async fn a_node_alone_is_a_cluster_of_one() {
 #[tokio::test]
 async fn a_node_that_has_not_met_its_cluster_yet_says_so() {
     let node = NodeContext { snapshot: tokio::sync::watch::channel(Default::default()).1, ..testing::node(None).0 };
-    let site = TestServer::with_node(node, None);
+    let server = TestServer::with_node(node, None);
     for path in ["/admin/cluster", "/admin/ring/k"] {
-        let response = site.get(path).await;
-        assert_eq!(response.status, StatusCode::SERVICE_UNAVAILABLE, "{path}");
-        assert!(response.error().contains("starting"), "{path}: {}", response.error());
+        let response = server.get(path).await;
+        response.assert_error(StatusCode::SERVICE_UNAVAILABLE, "starting");
     }
 }
 
@@ -82,9 +81,9 @@ async fn every_node_that_answers_tells_its_own_numbers_and_the_others_have_none(
         member("node-e", other.address, Liveness::Down),
         member("node-f", nowhere, Liveness::Up),
     ]);
-    let site = TestServer::with_node(node_with(view, Some("secret")), Some("secret"));
+    let server = TestServer::with_node(node_with(view, Some("secret")), Some("secret"));
 
-    let cluster = site.get("/admin/cluster").await.json();
+    let cluster = server.get("/admin/cluster").await.json();
 
     let nodes = cluster["nodes"].as_array().unwrap();
     let numbers = |name: &str| {
@@ -111,11 +110,11 @@ async fn the_ring_tells_where_a_key_lives() {
     let nowhere = SocketAddr::from(([127, 0, 0, 1], 1));
     let names = ["node-a", "node-b", "node-c", "node-d", "node-e"];
     let view = view(names.map(|name| member(name, nowhere, Liveness::Up)).to_vec());
-    let site = TestServer::with_node(node_with(Arc::clone(&view), None), None);
+    let server = TestServer::with_node(node_with(Arc::clone(&view), None), None);
     let key = Key::new("cart/17").unwrap();
-    let partition = site.node.ring.partition(&key);
+    let partition = server.node.ring.partition(&key);
 
-    let response = site.get("/admin/ring/cart/17").await.json();
+    let response = server.get("/admin/ring/cart/17").await.json();
 
     assert_eq!((&response["key"], &response["partition"]), (&json!("cart/17"), &json!(partition.0)));
     let names = |of: &str| -> Vec<String> {
@@ -129,7 +128,7 @@ async fn the_ring_tells_where_a_key_lives() {
     assert_eq!(response["replicas"][0]["core"], json!(ShardMap { count: 3, salt: 4 }.core_of(partition).0));
 
     for same in ["/admin/ring/cart%2F17", "/admin/ring/?hex=636172742f3137"] {
-        assert_eq!(site.get(same).await.json(), response, "{same}");
+        assert_eq!(server.get(same).await.json(), response, "{same}");
     }
     for (wrong, why) in [
         ("/admin/ring/", "key"),
@@ -138,11 +137,10 @@ async fn the_ring_tells_where_a_key_lives() {
         ("/admin/ring/a?hex=61", "give it once"),
         ("/admin/ring/a?deep=1", "only hex is known here"),
     ] {
-        let response = site.get(wrong).await;
-        assert_eq!(response.status, StatusCode::BAD_REQUEST, "{wrong}");
-        assert!(response.error().contains(why), "{wrong}: {}", response.error());
+        let response = server.get(wrong).await;
+        response.assert_error(StatusCode::BAD_REQUEST, why);
     }
-    assert_eq!(site.get("/admin/cluster?a=b").await.status, StatusCode::BAD_REQUEST);
+    assert_eq!(server.get("/admin/cluster?a=b").await.status, StatusCode::BAD_REQUEST);
 }
 
 #[tokio::test]
@@ -150,7 +148,7 @@ async fn a_node_stays_ready_until_broken_links_cost_it_the_quorum() {
     use sloop_runtime::metrics::heartbeat::LinkState::{Connecting, Disconnected, Stalled, Working};
     let nowhere = SocketAddr::from(([127, 0, 0, 1], 1));
     let members = ["node-a", "node-b", "node-c", "staged"].map(|name| member(name, nowhere, Liveness::Up));
-    let site = TestServer::with_node(node_with(view(members.to_vec()), None), None);
+    let server = TestServer::with_node(node_with(view(members.to_vec()), None), None);
     let cases = [
         ([Working, Working], json!([true, null, null]), vec![]),
         ([Working, Stalled], json!([true, null, false]), vec!["link_stalled"]),
@@ -161,11 +159,11 @@ async fn a_node_stays_ready_until_broken_links_cost_it_the_quorum() {
         let mut links = [(members[1].node, states[0]), (members[2].node, states[1])];
         links.sort_unstable();
         for core in [CoreId(0), CoreId(1)] {
-            site.node.heartbeats.beat(core);
-            site.node.heartbeats.set_links(core, links.into_iter());
+            server.node.heartbeats.beat(core);
+            server.node.heartbeats.set_links(core, links.into_iter());
         }
-        let is_ready = site.get("/health/ready").await.status == StatusCode::OK;
-        let cluster = site.get("/admin/cluster").await.json();
+        let is_ready = server.get("/health/ready").await.status == StatusCode::OK;
+        let cluster = server.get("/admin/cluster").await.json();
         let nodes = &cluster["nodes"];
         assert_eq!(json!([nodes[0]["ready"], nodes[1]["ready"], nodes[2]["ready"]]), ready, "{states:?}");
         assert_eq!(ready[0], is_ready, "{states:?}");

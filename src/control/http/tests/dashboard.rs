@@ -24,10 +24,10 @@ fn with_experiment(script: &'static str) -> TestServer {
 }
 
 /// The experiments, once the newest one has ended.
-async fn finished_runs(site: &TestServer) -> Json {
+async fn finished_runs(server: &TestServer) -> Json {
     let look = async {
         loop {
-            let runs = site.get("/admin/experiments").await.json();
+            let runs = server.get("/admin/experiments").await.json();
             if !runs[0]["endedAt"].is_null() {
                 return runs;
             }
@@ -38,27 +38,26 @@ async fn finished_runs(site: &TestServer) -> Json {
 
 #[tokio::test]
 async fn the_page_needs_no_token_and_loads_nothing_from_elsewhere() {
-    let site = TestServer::start(Some("secret")).await;
-    let stranger = TestServer { token: None, ..site };
+    let server = TestServer::start(Some("secret")).await;
+    let anonymous = TestServer { token: None, ..server };
     for (path, kind) in [("/", "text/html"), ("/app.js", "text/javascript"), ("/style.css", "text/css")] {
-        let response = stranger.get(path).await;
+        let response = anonymous.get(path).await;
         assert_eq!(response.status, StatusCode::OK, "{path}");
         assert!(response.header("content-type").starts_with(kind), "{path}");
         assert!(response.header("content-security-policy").starts_with("default-src 'none'; script-src 'self'"));
     }
     for path in ["/admin/live", "/admin/layout", "/admin/copies/a", "/admin/experiments"] {
-        let response = stranger.get(path).await;
+        let response = anonymous.get(path).await;
         assert_eq!((response.status, response.header("x-content-type-options")), (StatusCode::UNAUTHORIZED, "nosniff"));
     }
 }
 
 #[tokio::test]
 async fn a_node_that_starts_serves_the_page() {
-    let site = TestServer::with_router(unready(Phase::Recovering), testing::node(None).0, None);
-    assert_eq!(site.get("/").await.status, StatusCode::OK);
-    let response = site.get("/admin/live").await;
-    assert_eq!(response.status, StatusCode::SERVICE_UNAVAILABLE);
-    assert!(response.error().contains("starting"), "{}", response.error());
+    let server = TestServer::with_router(unready(Phase::Recovering), testing::node(None).0, None);
+    assert_eq!(server.get("/").await.status, StatusCode::OK);
+    let response = server.get("/admin/live").await;
+    response.assert_error(StatusCode::SERVICE_UNAVAILABLE, "starting");
 }
 
 #[tokio::test]
@@ -69,37 +68,37 @@ async fn the_past_is_told_from_a_moment_on() {
         [2_000, 4_000].into_iter().for_each(|t| history.add((sample(t), Default::default())));
         history.add_events(3_000, vec!["n2 left".to_owned()]);
     });
-    let site = TestServer::with_node(NodeContext { time_series: past, ..testing::node(None).0 }, None);
+    let server = TestServer::with_node(NodeContext { time_series: past, ..testing::node(None).0 }, None);
 
-    let all = site.get("/admin/live").await.json();
+    let all = server.get("/admin/live").await.json();
     assert_eq!(all["history"].as_array().unwrap().len(), 2);
     assert_eq!(all["events"], json!([Event { t: 3_000, text: "n2 left".to_owned() }]));
     assert_eq!((&all["nodes"]["node-a"]["requests"], &all["experiments"]), (&json!(21.0), &json!(false)));
     assert_eq!(all["cluster"]["nodes"][0]["keys"], json!(5));
 
-    let later = site.get("/admin/live?since=2000").await.json();
+    let later = server.get("/admin/live?since=2000").await.json();
     assert_eq!(
         later["history"],
         json!([{"t": 4_000, "rates": {"reads": 21.0}, "times": {}, "nodes": {"node-a": [21.0, null, null]}}])
     );
-    assert_eq!(site.get("/admin/live?since=yesterday").await.status, StatusCode::BAD_REQUEST);
+    assert_eq!(server.get("/admin/live?since=yesterday").await.status, StatusCode::BAD_REQUEST);
 }
 
 #[tokio::test]
 async fn the_layout_names_the_owners_of_each_partition() {
-    let site = TestServer::start(None).await;
-    let layout = site.get("/admin/layout").await.json();
+    let server = TestServer::start(None).await;
+    let layout = server.get("/admin/layout").await.json();
     assert_eq!(layout["nodes"], json!(["node-a"]));
     assert_eq!(layout["replicas"], json!(vec![[0]; 16]));
 }
 
 #[tokio::test]
 async fn the_copies_of_a_key_are_shown_with_who_has_them() {
-    let site = TestServer::start(None).await;
+    let server = TestServer::start(None).await;
     let long = "v".repeat(5_000);
-    site.put_text("/kv/a/b", &long).await;
+    server.put_text("/kv/a/b", &long).await;
 
-    let copies = site.get("/admin/copies/a/b").await.json();
+    let copies = server.get("/admin/copies/a/b").await.json();
 
     assert_eq!(copies["replicas"], json!([{"name": "node-a", "liveness": "up", "answered": true}]));
     let version = &copies["versions"][0];
@@ -108,51 +107,53 @@ async fn the_copies_of_a_key_are_shown_with_who_has_them() {
         (&version["valueBytes"], &version["valueBase64"]),
         (&json!(5_000), &json!(BASE64.encode(&long[..4_096])))
     );
-    assert_eq!(site.get("/debug/siblings/a/b?value_bytes=3").await.json()["siblings"][0]["valueBase64"], json!("dnZ2"));
-    assert_eq!(site.get("/admin/copies/unknown").await.json()["versions"], json!([]));
+    assert_eq!(
+        server.get("/debug/siblings/a/b?value_bytes=3").await.json()["siblings"][0]["valueBase64"],
+        json!("dnZ2")
+    );
+    assert_eq!(server.get("/admin/copies/unknown").await.json()["versions"], json!([]));
 }
 
 #[tokio::test]
 async fn an_experiment_ends_with_its_result() {
-    let site = with_experiment(r#"echo '{"throughput": 6.9, "errors": 0, "latencies": {"get": {"p99_us": 1500}}}'"#);
+    let server = with_experiment(r#"echo '{"throughput": 6.9, "errors": 0, "latencies": {"get": {"p99_us": 1500}}}'"#);
     let order = json!({"workload": "b", "rate": 7, "seconds": 1});
-    assert_eq!(site.post("/admin/experiments", &order).await.status, StatusCode::OK);
-    let runs = finished_runs(&site).await;
+    assert_eq!(server.post("/admin/experiments", &order).await.status, StatusCode::OK);
+    let runs = finished_runs(&server).await;
     let result = json!({"throughput": 6.9, "errors": 0, "readP99": 1.5, "writeP99": null});
     assert_eq!((&runs[0]["result"], &runs[0]["workload"]), (&result, &json!("b")));
 }
 
 #[tokio::test]
 async fn an_experiment_of_the_lab_ends_with_its_claims() {
-    let site = with_experiment(
+    let server = with_experiment(
         r#"echo '{"claims": [{"that": "It is fast", "holds": false, "found": "9 ms"}], "report": "/r.html"}'; exit 1"#,
     );
-    assert_eq!(site.post("/admin/experiments/ycsb", &json!({})).await.status, StatusCode::OK);
-    let runs = finished_runs(&site).await;
+    assert_eq!(server.post("/admin/experiments/ycsb", &json!({})).await.status, StatusCode::OK);
+    let runs = finished_runs(&server).await;
     assert_eq!((&runs[0]["job"], &runs[0]["report"]), (&json!("ycsb"), &json!("/r.html")));
     assert_eq!((&runs[0]["claims"][0]["holds"], &runs[0]["failure"]), (&json!(false), &json!(null)));
-    assert_eq!(site.post("/admin/experiments/--help", &json!({})).await.status, StatusCode::BAD_REQUEST);
+    assert_eq!(server.post("/admin/experiments/--help", &json!({})).await.status, StatusCode::BAD_REQUEST);
 }
 
 #[tokio::test]
 async fn one_experiment_runs_at_a_time_and_can_be_stopped() {
-    let site = with_experiment("sleep 600");
+    let server = with_experiment("sleep 600");
     let order = json!({"workload": "a", "rate": 7, "seconds": 600});
-    site.post("/admin/experiments", &order).await;
-    let second = site.post("/admin/experiments", &order).await;
+    server.post("/admin/experiments", &order).await;
+    let second = server.post("/admin/experiments", &order).await;
     assert_eq!(second.status, StatusCode::CONFLICT);
     assert!(second.error().starts_with("an experiment is running"));
-    site.delete("/admin/experiments").await;
-    assert_eq!(finished_runs(&site).await[0]["failure"], json!("stopped"));
+    server.delete("/admin/experiments").await;
+    assert_eq!(finished_runs(&server).await[0]["failure"], json!("stopped"));
     for wrong in [json!({"workload": "x"}), json!({"workload": "a", "rate": 0, "seconds": 1}), json!({})] {
-        assert_eq!(site.post("/admin/experiments", &wrong).await.status, StatusCode::BAD_REQUEST);
+        assert_eq!(server.post("/admin/experiments", &wrong).await.status, StatusCode::BAD_REQUEST);
     }
 }
 
 #[tokio::test]
 async fn a_node_starts_no_experiment_unless_it_may() {
-    let site = TestServer::start(None).await;
-    let refused = site.post("/admin/experiments", &json!({"workload": "a", "rate": 7, "seconds": 1})).await;
-    assert_eq!(refused.status, StatusCode::FORBIDDEN);
-    assert!(refused.error().contains("experiments = true"), "{}", refused.error());
+    let server = TestServer::start(None).await;
+    let refused = server.post("/admin/experiments", &json!({"workload": "a", "rate": 7, "seconds": 1})).await;
+    refused.assert_error(StatusCode::FORBIDDEN, "experiments = true");
 }

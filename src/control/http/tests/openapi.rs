@@ -109,7 +109,7 @@ fn topology_requests() -> [(&'static str, Json); 7] {
 
 #[tokio::test]
 async fn document_and_routes_name_the_same_paths_and_methods() {
-    let site = TestServer::start(None).await;
+    let server = TestServer::start(None).await;
     let mut served = BTreeMap::new();
     for (path, ..) in routes() {
         // Without a key the same handlers say that one is missing.
@@ -117,7 +117,7 @@ async fn document_and_routes_name_the_same_paths_and_methods() {
             assert!(routes().iter().any(|(other, ..)| *other == format!("{path}{{*key}}")), "{path}");
             continue;
         }
-        let response = site.send(Method::PATCH, &path.replace("{*key}", "k"), &[], "").await;
+        let response = server.send(Method::PATCH, &path.replace("{*key}", "k"), &[], "").await;
         assert_eq!(response.status, StatusCode::METHOD_NOT_ALLOWED, "{path}");
         let allowed = response.header("allow").split(',').map(|method| method.trim().to_owned());
         let methods: BTreeSet<String> = allowed.filter(|method| method != "HEAD").collect();
@@ -151,7 +151,7 @@ fn the_document_holds_together() {
 #[tokio::test]
 async fn what_is_answered_is_what_the_document_says() {
     let document = document();
-    let site = TestServer::with_membership(None, |_| Ok(Box::new(topology::plan()))).await;
+    let server = TestServer::with_membership(None, |_| Ok(Box::new(topology::plan()))).await;
     let fits = |path: &str, method: &str, response: &HttpResponse| {
         let responses = &document["paths"][path][method]["responses"];
         let content_type = response.header("content-type").split(';').next().unwrap();
@@ -163,36 +163,36 @@ async fn what_is_answered_is_what_the_document_says() {
         }
     };
     let written = json!({"valueBase64": "aGk=", "opId": "o"});
-    fits("/kv/{key}", "put", &site.put("/kv/k", &written).await);
-    fits("/kv/{key}", "put", &site.put("/kv/k", &json!({"valueBase64": "", "opId": "o"})).await);
-    fits("/kv/{key}", "put", &site.put("/kv/k", &json!({"valueBase64": "*"})).await);
+    fits("/kv/{key}", "put", &server.put("/kv/k", &written).await);
+    fits("/kv/{key}", "put", &server.put("/kv/k", &json!({"valueBase64": "", "opId": "o"})).await);
+    fits("/kv/{key}", "put", &server.put("/kv/k", &json!({"valueBase64": "*"})).await);
     for path in get_paths(&document) {
-        fits(&path, "get", &site.get(&path.replace("{key}", "k")).await);
+        fits(&path, "get", &server.get(&path.replace("{key}", "k")).await);
     }
-    let raw = site.send(Method::GET, "/kv/k", &[("accept", "application/octet-stream")], "").await;
+    let raw = server.send(Method::GET, "/kv/k", &[("accept", "application/octet-stream")], "").await;
     fits("/kv/{key}", "get", &raw);
-    fits("/kv/{key}", "get", &site.get("/kv/k?r=9").await);
-    fits("/kv/{key}", "delete", &site.delete("/kv/k").await);
-    fits("/kv/{key}", "get", &site.get("/kv/k").await);
-    fits("/debug/siblings/{key}", "get", &site.get("/debug/siblings/k").await);
+    fits("/kv/{key}", "get", &server.get("/kv/k?r=9").await);
+    fits("/kv/{key}", "delete", &server.delete("/kv/k").await);
+    fits("/kv/{key}", "get", &server.get("/kv/k").await);
+    fits("/debug/siblings/{key}", "get", &server.get("/debug/siblings/k").await);
 
     let refusals = [("/admin/cluster/leave", json!({"node": "node-x"})), ("/admin/cluster/zone", json!({"zone": ""}))];
     for (path, body) in refusals {
-        fits(path, "post", &site.post(path, &body).await);
+        fits(path, "post", &server.post(path, &body).await);
     }
     for (path, body) in topology_requests() {
-        fits(path, "post", &site.post(path, &body).await);
+        fits(path, "post", &server.post(path, &body).await);
     }
 
     let (node, _) = testing::node(Some("secret"));
-    let stranger = TestServer::with_node(node, None);
+    let anonymous = TestServer::with_node(node, None);
     for path in get_paths(&document) {
-        fits(&path, "get", &stranger.get(&path.replace("{key}", "k")).await);
+        fits(&path, "get", &anonymous.get(&path.replace("{key}", "k")).await);
     }
     for (path, body) in topology_requests() {
-        fits(path, "post", &stranger.post(path, &body).await);
+        fits(path, "post", &anonymous.post(path, &body).await);
     }
-    assert_eq!(site.get("/admin/openapi.json").await.json(), document);
+    assert_eq!(server.get("/admin/openapi.json").await.json(), document);
 }
 
 #[test]

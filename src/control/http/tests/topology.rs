@@ -34,12 +34,12 @@ pub(super) fn plan() -> Plan {
 
 #[tokio::test]
 async fn a_plan_says_what_is_staged_what_it_costs_and_why_it_cannot_be_committed() {
-    let site = TestServer::with_membership(None, |order| {
+    let server = TestServer::with_membership(None, |order| {
         assert_eq!(order, AdminCommand::Plan);
         Ok(Box::new(plan()))
     })
     .await;
-    let response = site.get("/admin/cluster/plan").await.json();
+    let response = server.get("/admin/cluster/plan").await.json();
     assert_eq!(response["stored"], json!({"number": 3, "hash": "0000000000000abc"}));
     assert_eq!((&response["pending"], &response["copies"]), (&json!(null), &json!(2)));
     let bare = json!({"node": "node-b", "change": "join", "from": null, "to": null, "hasJoined": null});
@@ -56,7 +56,7 @@ async fn a_plan_says_what_is_staged_what_it_costs_and_why_it_cannot_be_committed
 #[tokio::test]
 async fn each_order_reaches_the_membership_as_it_was_given() {
     let (sender, received) = flume::unbounded();
-    let site = TestServer::with_membership(None, move |order| {
+    let server = TestServer::with_membership(None, move |order| {
         sender.send(order).unwrap();
         Ok(Box::new(plan()))
     })
@@ -72,18 +72,18 @@ async fn each_order_reaches_the_membership_as_it_was_given() {
         ("commit", &json!({}), AdminCommand::Commit),
         ("clear", &json!({}), AdminCommand::Clear),
     ] {
-        let response = site.post(&format!("/admin/cluster/{path}"), body).await;
+        let response = server.post(&format!("/admin/cluster/{path}"), body).await;
         assert_eq!(response.status, StatusCode::OK, "{path}: {:?}", response.body);
         assert_eq!(response.json()["staged"].as_array().unwrap().len(), 3, "{path}");
         assert_eq!(received.try_recv(), Ok(order), "{path}");
     }
-    let bare = site.send(Method::POST, "/admin/cluster/commit", &[], "").await;
+    let bare = server.send(Method::POST, "/admin/cluster/commit", &[], "").await;
     assert_eq!(bare.status, StatusCode::OK, "there is nothing to be said");
 }
 
 #[tokio::test]
 async fn what_cannot_be_done_says_why_and_how_bad_it_is() {
-    let site = TestServer::with_membership(None, |order| {
+    let server = TestServer::with_membership(None, |order| {
         Err(match order {
             AdminCommand::Weight(..) => CommandError::Invalid { reason: "weight: 0".to_owned() },
             AdminCommand::Zone(..) => CommandError::NoSuchNode,
@@ -105,9 +105,8 @@ async fn what_cannot_be_done_says_why_and_how_bad_it_is() {
         ("weight", &weight(-1), StatusCode::BAD_REQUEST, "-1"),
         ("commit", &node, StatusCode::BAD_REQUEST, "node"),
     ] {
-        let response = site.post(&format!("/admin/cluster/{path}"), body).await;
-        assert_eq!(response.status, status, "{path} {body}: {}", response.error());
-        assert!(response.error().contains(why), "{path} {body}: {}", response.error());
+        let response = server.post(&format!("/admin/cluster/{path}"), body).await;
+        response.assert_error(status, why);
     }
     let stopping = TestServer::start(None).await;
     let response = stopping.post("/admin/cluster/leave", &node).await;
@@ -116,8 +115,8 @@ async fn what_cannot_be_done_says_why_and_how_bad_it_is() {
 
 #[tokio::test]
 async fn without_a_change_there_are_no_transfers_and_with_one_they_say_whom_they_wait_for() {
-    let site = TestServer::start(None).await;
-    assert_eq!(site.get("/admin/cluster/transfers").await.json(), json!({"change": null}));
+    let server = TestServer::start(None).await;
+    assert_eq!(server.get("/admin/cluster/transfers").await.json(), json!({"change": null}));
 
     let (mut node, _) = testing::node(None);
     let before = node.snapshot.borrow().view.clone().unwrap();

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use super::clients::{Record, put_all, runtime};
 use super::test_cluster::{Fleet, Kind, Meter};
-use crate::harness::{scrape, eventually, list_files};
+use crate::harness::{eventually, list_files, scrape};
 use crate::settings::{Dice, seed};
 
 const KEYS: u64 = 8_000;

@@ -7,7 +7,7 @@ use sloop_client::Client;
 use tokio::runtime::Builder;
 
 use super::{agree, now, start, three};
-use crate::harness::{scrape, NodeBuilder, TestNode, eventually};
+use crate::harness::{NodeBuilder, TestNode, eventually, scrape};
 use crate::settings::setting;
 use crate::timing::Timing;
 

@@ -5,7 +5,7 @@ use std::fs;
 use sloop_cluster::addrs::NodeAddrs;
 
 use super::{agree, flags, secret, seen, start, start_new, three, together};
-use crate::harness::{scrape, NodeBuilder, TestNode, eventually};
+use crate::harness::{NodeBuilder, TestNode, eventually, scrape};
 
 #[test]
 fn three_nodes_form_one_cluster_again_after_all_were_stopped() {

@@ -8,7 +8,7 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use super::test_cluster::{Fleet, Kind};
-use crate::harness::{scrape, TIMEOUT, TestNode, base64, eventually};
+use crate::harness::{TIMEOUT, TestNode, base64, eventually, scrape};
 
 const KEYS: usize = 60;
 

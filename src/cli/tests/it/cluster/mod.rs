@@ -40,7 +40,7 @@ mod upgrade;
 
 use std::time::{Duration, Instant};
 
-use crate::harness::{scrape, NodeBuilder, TestNode, eventually};
+use crate::harness::{NodeBuilder, TestNode, eventually, scrape};
 use crate::machine::private_listen;
 use crate::settings::setting;
 

@@ -13,7 +13,7 @@ use sloop_cluster::proxy::{Delays, Proxy, Traffic};
 use sloop_loadgen::workload::Rng;
 
 use super::{flags, secret, seen};
-use crate::harness::{Exit, scrape, NodeBuilder, SLOOP, TIMEOUT, TestNode, eventually, eventually_within};
+use crate::harness::{Exit, NodeBuilder, SLOOP, TIMEOUT, TestNode, eventually, eventually_within, scrape};
 use crate::settings::{Dice, seed};
 
 /// Bytes that layout changes have transferred to a node since its start.

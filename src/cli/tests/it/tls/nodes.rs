@@ -1,7 +1,7 @@
 //! TLS between nodes.
 
 use super::{Certificates, refused, sloop, text, words};
-use crate::harness::{scrape, NodeBuilder, TestNode, eventually, exchange};
+use crate::harness::{NodeBuilder, TestNode, eventually, exchange, scrape};
 
 fn flags<'a>(name: &'a str, join: &'a str, tls: &'a [String]) -> Vec<&'a str> {
     let mut flags = vec!["--cores", "1", "--memory", "96MiB", "--name", name, "--cluster-secret", "s", "--auto-join"];

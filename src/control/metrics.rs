@@ -318,7 +318,7 @@ mod tests {
         let texts = [
             include_str!("../../docs/monitoring/alerts.yml"),
             include_str!("../../docs/monitoring/grafana.json"),
-            include_str!("dashboard/metrics.js"),
+            include_str!("dashboard/queries.js"),
         ];
         let metrics = Metrics::new("test");
         let _peer = metrics.worker(CoreId(0)).peer("node-b");

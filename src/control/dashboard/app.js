@@ -1,8 +1,8 @@
-// The shell: asks the node for what is shown, draws the view that the address names, and remembers settings.
+// The application shell: polls the node, renders the view that the URL names, and stores the user's settings.
 
-import { h, icon, iconUrl, mark, say } from './dom.js'
+import { h, icon, iconUrl, setAttr, setText } from './dom.js'
 import { clock, sentences } from './format.js'
-import { silence, verdict } from './verdict.js'
+import { unresponsiveFinding, health } from './health.js'
 import cluster from './views/cluster.js'
 import requests from './views/requests.js'
 import keys from './views/keys.js'
@@ -11,39 +11,39 @@ import experiments from './views/experiments.js'
 
 const VIEWS = { cluster, requests, keys, changes, experiments }
 const HISTORY_MS = 15 * 60 * 1000
-/** A response may take so long beyond the refresh before the node counts as silent. */
-const PATIENCE_MS = 2500
+/** The node counts as unresponsive if a response is this much overdue. */
+const GRACE_MS = 2500
 const RETRY_MS = 1000
 
 const $ = id => document.getElementById(id)
-const state = { live: null, layout: null, history: [], verdict: null, isSilent: false, apartSince: null }
+const state = { live: null, layout: null, history: [], health: null, isStale: false, layoutsDifferSince: null }
 let view = null
 let viewName = null
 let seenAt = Date.now()
-/** What the node says instead of its numbers, if it responds at all. */
+/** The node's error message, if it responded with one. */
 let problem = null
-/** What stands in place of a view. */
-let explained = ''
+/** The error that is shown instead of a view. */
+let shownError = ''
 
-/** Every request goes through here. It carries the token, and asks the operator for one if the node wants it. */
-export async function ask(path, { timeout = 10000, ...options } = {}) {
+/** Sends an API request with the token, and prompts for a token if the node responds with 401. */
+export async function request(path, { timeout = 10000, ...options } = {}) {
   const token = sessionStorage.getItem('token')
   const headers = { ...options.headers, 'X-Requested-With': 'sloop' }
   if (token) headers.Authorization = `Bearer ${token}`
   // Relative to the page, which a proxy may serve under a prefix.
   const response = await fetch(`.${path}`, { signal: AbortSignal.timeout(timeout), ...options, headers })
   if (response.status === 401) {
-    await askForToken({ isNeeded: true, why: token ? 'This token is wrong. ' : '' })
-    return ask(path, { timeout, ...options })
+    await promptForToken({ isNeeded: true, why: token ? 'This token is wrong. ' : '' })
+    return request(path, { timeout, ...options })
   }
-  const told = await response.json()
-  if (!response.ok && response.status !== 404) throw Object.assign(new Error(told.error), { status: response.status })
-  return told
+  const body = await response.json()
+  if (!response.ok && response.status !== 404) throw Object.assign(new Error(body.error), { status: response.status })
+  return body
 }
 
-/** One dialog for all requests that wait for a token. A token that the node accepts may stay: Esc closes the dialog. */
+/** All requests that need a token share one dialog. Esc closes it if the current token is still valid. */
 let dialog = null
-function askForToken({ isNeeded, why = '' }) {
+function promptForToken({ isNeeded, why = '' }) {
   dialog ??= new Promise(done => {
     const field = h('input', { type: 'password', id: 'token', autocomplete: 'off', required: true })
     function close() {
@@ -56,7 +56,7 @@ function askForToken({ isNeeded, why = '' }) {
     const form = h(
       'form',
       { method: 'dialog', onsubmit: () => sessionStorage.setItem('token', field.value) },
-      h('h2', {}, isNeeded ? 'This node wants a token' : 'Use another token'),
+      h('h2', {}, isNeeded ? 'This node requires a token' : 'Use another token'),
       h(
         'p',
         {},
@@ -78,96 +78,96 @@ function askForToken({ isNeeded, why = '' }) {
   })
   return dialog
 }
-const changeToken = () => askForToken({ isNeeded: false }).then(refresh)
+const changeToken = () => promptForToken({ isNeeded: false }).then(refresh)
 
 const period = () => +$('every').value * 1000
 let timer = 0
-let isAsking = false
+let isFetching = false
 
 async function refresh() {
   clearTimeout(timer)
-  if (isAsking) return
-  isAsking = true
+  if (isFetching) return
+  isFetching = true
   let next = period()
   try {
-    const live = await ask(`/admin/live?since=${state.history.at(-1)?.t ?? 0}`, { timeout: 4000 })
-    await take(live)
-    queueMicrotask(draw) // A mistake in drawing is no missing response.
+    const live = await request(`/admin/live?since=${state.history.at(-1)?.t ?? 0}`, { timeout: 4000 })
+    await accept(live)
+    queueMicrotask(draw) // A rendering error must not count as a failed request.
   } catch (error) {
     problem = error.status ? error.message : null
-    // What the token does not allow is not shown any longer.
+    // Stop showing data that the token may no longer see.
     if (error.status === 403) state.live = null
-    if (!state.live) explain(problem ?? 'The node does not respond: is it running?', error.status)
+    if (!state.live) showError(problem ?? 'The node does not respond: is it running?', error.status)
     next = Math.min(next, RETRY_MS)
   }
-  isAsking = false
-  showSilence()
+  isFetching = false
+  updateStaleness()
   if (period() && !document.hidden) timer = setTimeout(refresh, next)
 }
 
-/** Instead of a view, while there are no numbers: the reason, a colon, and more about it. */
-function explain(text, status) {
+/** Shows an error instead of the view. `text` has the form "reason: details". */
+function showError(text, status) {
   $('absent').hidden = !text
   $('view').hidden = !!text
-  if (text === explained) return
-  explained = text
+  if (text === shownError) return
+  shownError = text
   if (!text) return
   const [reason, more] = sentences(text)
   const [level, title] = [status === 503 ? 'busy' : 'bad', reason.slice(0, -1)]
-  nameTab({ level, title })
-  const isRefused = status === 403 && sessionStorage.getItem('token')
+  setTabStatus({ level, title })
+  const isForbidden = status === 403 && sessionStorage.getItem('token')
   $('absent').replaceChildren(
     h('div', { className: 'headline' }, icon(level), h('h1', {}, title)),
     h('p', { className: 'why' }, more),
-    isRefused ? h('button', { type: 'button', className: 'primary', onclick: changeToken }, 'Use another token') : '',
+    isForbidden ? h('button', { type: 'button', className: 'primary', onclick: changeToken }, 'Use another token') : '',
   )
 }
 
-async function take(live) {
+async function accept(live) {
   seenAt = Date.now()
   problem = null
-  explain('')
-  state.history = [...state.history, ...live.history].filter(moment => moment.t > live.at - HISTORY_MS)
+  showError('')
+  state.history = [...state.history, ...live.history].filter(point => point.t > live.at - HISTORY_MS)
   const layouts = new Set(Object.values(live.nodes).map(node => node.layout))
-  state.apartSince = layouts.size > 1 ? (state.apartSince ?? live.at) : null
-  // Who owns what is asked for only when it has changed.
+  state.layoutsDifferSince = layouts.size > 1 ? (state.layoutsDifferSince ?? live.at) : null
+  // Fetch the partition map only when the layout has changed.
   if (state.layout?.number !== live.cluster.layout.number) {
-    const { number, nodes, replicas } = await ask('/admin/layout')
-    state.layout = { number, replicas: replicas.map(places => places.map(place => nodes[place])) }
+    const { number, nodes, replicas } = await request('/admin/layout')
+    state.layout = { number, replicas: replicas.map(indexes => indexes.map(i => nodes[i])) }
   }
   state.live = live
 }
 
-/** A page that stands still must not look calm: the headline says that the node is silent, and nothing flows. */
+/** Marks the page as stale once a response is overdue, so that old data does not look healthy. */
 let overdue = 0
-function showSilence() {
+function updateStaleness() {
   clearTimeout(overdue)
-  const left = seenAt + period() + PATIENCE_MS - Date.now()
-  const isSilent = state.live !== null && !dialog && period() > 0 && !document.hidden && left <= 0
-  if (left > 0) overdue = setTimeout(showSilence, left + 1)
-  if (isSilent) say($('stale'), `No response from ${state.live.cluster.self} since ${clock(seenAt)}`)
-  if (isSilent === state.isSilent) return
-  state.isSilent = isSilent
-  document.body.classList.toggle('old', isSilent)
-  $('stale').hidden = !isSilent
+  const left = seenAt + period() + GRACE_MS - Date.now()
+  const isStale = state.live !== null && !dialog && period() > 0 && !document.hidden && left <= 0
+  if (left > 0) overdue = setTimeout(updateStaleness, left + 1)
+  if (isStale) setText($('stale'), `No response from ${state.live.cluster.self} since ${clock(seenAt)}`)
+  if (isStale === state.isStale) return
+  state.isStale = isStale
+  document.body.classList.toggle('old', isStale)
+  $('stale').hidden = !isStale
   draw()
 }
 
 const COLOURS = { ok: '#2fa390', busy: '#4d94f0', warn: '#e59a22', bad: '#ee5f3c' }
-function nameTab({ level, title }) {
-  mark($('favicon'), 'href', iconUrl(level, COLOURS[level]))
+function setTabStatus({ level, title }) {
+  setAttr($('favicon'), 'href', iconUrl(level, COLOURS[level]))
   const text = level === 'ok' ? 'sloop' : `${title} · sloop`
   if (document.title !== text) document.title = text
 }
 
 function draw() {
   if (!state.live) return
-  const live = state.isSilent ? { ...state.live, flow: [], nodes: {} } : state.live
-  const found = state.isSilent
-    ? silence(live, clock(seenAt), problem)
-    : verdict(live, state.layout, state.history, state.apartSince)
-  nameTab(found)
-  say($('served'), `seen from ${live.cluster.self}`)
+  const live = state.isStale ? { ...state.live, flow: [], nodes: {} } : state.live
+  const finding = state.isStale
+    ? unresponsiveFinding(live, clock(seenAt), problem)
+    : health(live, state.layout, state.history, state.layoutsDifferSince)
+  setTabStatus(finding)
+  setText($('served'), `seen from ${live.cluster.self}`)
   document.querySelector('nav [href="#experiments"]').hidden = !live.experiments
   const drawn = view
   const show = () => {
@@ -175,18 +175,18 @@ function draw() {
     drawn.root.hidden = false
     drawn.root.querySelector('[data-first]')?.focus({ preventScroll: true })
   }
-  const done = view.update({ ...state, live, verdict: found })
+  const done = view.update({ ...state, live, health: finding })
   done ? done.then(show) : show()
 }
 
 function route() {
-  const [wanted, ...rest] = location.hash.slice(1).split('/')
-  const next = VIEWS[wanted] ? wanted : 'cluster'
+  const [requested, ...rest] = location.hash.slice(1).split('/')
+  const next = VIEWS[requested] ? requested : 'cluster'
   if (next !== viewName) {
     view?.close?.()
     viewName = next
-    view = VIEWS[next]({ ask, refresh })
-    view.root.hidden = true // Until its numbers are there: then nothing moves.
+    view = VIEWS[next]({ request, refresh })
+    view.root.hidden = true // Hidden until it has data, to avoid layout shifts.
     $('view').replaceChildren(view.root)
     $('view').className = next
     for (const link of document.querySelectorAll('nav a')) link.ariaCurrent = link.hash === `#${next}` ? 'page' : null
@@ -196,7 +196,7 @@ function route() {
 }
 
 function link(name, i) {
-  // Whether there are experiments is known with the first numbers.
+  // The first response tells whether experiments are enabled.
   const hidden = name === 'experiments'
   return h('a', { href: `#${name}`, title: `${i + 1}`, hidden }, name[0].toUpperCase() + name.slice(1))
 }
@@ -237,7 +237,7 @@ addEventListener('keydown', event => {
 addEventListener('hashchange', route)
 document.addEventListener('visibilitychange', () => {
   if (document.hidden) return
-  seenAt = Date.now() // Nothing was asked meanwhile.
+  seenAt = Date.now() // A hidden tab does not poll.
   refresh()
 })
 route()

@@ -1,14 +1,14 @@
-// A line chart: SVG paths for the lines, HTML for all that is read. Gaps stay gaps. The pointer or the arrow keys read
-// single moments.
+// A line chart, with SVG paths for the lines and HTML for the text. Missing data leaves gaps. The pointer and the arrow
+// keys select a data point.
 
-import { each, h, mark, say, svg } from './dom.js'
+import { renderList, h, setAttr, setText, svg } from './dom.js'
 import { clock } from './format.js'
 
 const WIDTH = 1000
 const HEIGHT = 100
 const STEPS = [1, 2, 5, 10]
 const MINUTES = 10
-/** Two moments that are further apart are not joined by a line. */
+/** Points that are further apart are not connected. */
 const GAP_MS = 8000
 const KEY_STEP_MS = 10000
 
@@ -17,33 +17,33 @@ function ceiling(value) {
   return STEPS.find(step => step * power >= value) * power
 }
 
-/** Where a value stands, from 0 to 1, and the values that get a line. Times are drawn in powers of ten: then both half
-    of the requests and the slowest hundredth are readable. */
+/** Returns the y-axis: its ticks, and a function that maps values to 0..1. Latencies use a logarithmic scale, so that
+    both p50 and p99 are readable. */
 function scale(values, floor, log) {
   const high = ceiling(Math.max(floor, ...values))
-  if (!log) return { place: value => (value / high) * 0.96, ticks: [0, high / 2, high] }
+  if (!log) return { position: value => (value / high) * 0.96, ticks: [0, high / 2, high] }
   const top = Math.ceil(Math.log10(high))
   const bottom = Math.min(top - 2, Math.floor(Math.log10(Math.min(...values, floor))))
-  const place = value => Math.max(0, (Math.log10(value) - bottom) / (top - bottom)) * 0.96
-  return { place, ticks: Array.from({ length: top - bottom + 1 }, (_, i) => 10 ** (bottom + i)) }
+  const position = value => Math.max(0, (Math.log10(value) - bottom) / (top - bottom)) * 0.96
+  return { position, ticks: Array.from({ length: top - bottom + 1 }, (_, i) => 10 ** (bottom + i)) }
 }
 
-/** The path of one line. */
-function trace(seen, value, place, x) {
+/** Returns the SVG path of one line. */
+function linePath(points, value, position, x) {
   let path = ''
   let before = null
-  for (const moment of seen) {
-    const number = value(moment)
+  for (const point of points) {
+    const number = value(point)
     if (number != null) {
-      const joins = before != null && moment.t - before < GAP_MS
-      path += `${joins ? 'L' : 'M'}${x(moment.t).toFixed(1)} ${(HEIGHT * (1 - place(number))).toFixed(1)}`
+      const joins = before != null && point.t - before < GAP_MS
+      path += `${joins ? 'L' : 'M'}${x(point.t).toFixed(1)} ${(HEIGHT * (1 - position(number))).toFixed(1)}`
     }
-    before = number == null ? null : moment.t
+    before = number == null ? null : point.t
   }
   return path
 }
 
-/** The lines alone. Each has a tone, and a value of each moment. */
+/** Draws the lines without axes. Each line has a colour (`tone`) and a function from data points to values. */
 function plot({ lines, floor, log, minutes }) {
   const paths = lines.map(line => svg('path', { class: 'trace', 'data-tone': line.tone }))
   const cursor = svg('line', { class: 'cursor', y1: 0, y2: HEIGHT, hidden: '' })
@@ -52,18 +52,18 @@ function plot({ lines, floor, log, minutes }) {
   function update(history) {
     const to = history.at(-1)?.t ?? 0
     const from = to - minutes * 60000
-    const seen = history.filter(moment => moment.t >= from)
+    const points = history.filter(point => point.t >= from)
     const x = t => ((t - from) / (to - from)) * WIDTH
-    const values = lines.flatMap(line => seen.map(line.value)).filter(value => value > 0)
+    const values = lines.flatMap(line => points.map(line.value)).filter(value => value > 0)
     const axis = scale(values, floor, log)
-    lines.forEach((line, i) => mark(paths[i], 'd', trace(seen, line.value, axis.place, x)))
-    return { axis, from, to, seen, x }
+    lines.forEach((line, i) => setAttr(paths[i], 'd', linePath(points, line.value, axis.position, x)))
+    return { axis, from, to, points, x }
   }
   return { root, cursor, update }
 }
 
-/** A line without axes, beside a number. */
-export function spark({ tone, value, floor }) {
+/** Creates a sparkline. */
+export function sparkline({ tone, value, floor }) {
   const lines = plot({ lines: [{ tone, value }], floor, log: false, minutes: 5 })
   return { root: h('div', { className: 'spark' }, lines.root), update: lines.update }
 }
@@ -71,8 +71,8 @@ export function spark({ tone, value, floor }) {
 function queryButton(query) {
   const copy = event => {
     navigator.clipboard?.writeText(query)
-    say(event.target, 'copied')
-    setTimeout(() => say(event.target, 'Copy query'), 1500)
+    setText(event.target, 'copied')
+    setTimeout(() => setText(event.target, 'Copy query'), 1500)
   }
   return h(
     'button',
@@ -81,7 +81,7 @@ function queryButton(query) {
   )
 }
 
-/** `lines` have a label, a tone, and a value of each moment. `format` writes a number, `query` is for Prometheus. */
+/** Creates a chart. `lines` have a label, a tone and a value function. `query` is the equivalent PromQL. */
 export function chart({ title, query, lines, format, floor = 1, log = false }) {
   const drawing = plot({ lines, floor, log, minutes: MINUTES })
   const readings = lines.map(() => h('b', {}))
@@ -103,16 +103,17 @@ export function chart({ title, query, lines, format, floor = 1, log = false }) {
   let state = null
   let picked = null
 
-  const nearest = t => state.seen.reduce((best, one) => (Math.abs(one.t - t) < Math.abs(best.t - t) ? one : best))
+  const nearest = t =>
+    state.points.reduce((best, point) => (Math.abs(point.t - t) < Math.abs(best.t - t) ? point : best))
 
   function read() {
-    if (!state?.seen.length) return
-    const moment = picked == null ? state.seen.at(-1) : nearest(picked)
-    lines.forEach((line, i) => say(readings[i], format(line.value(moment))))
-    say(when, picked == null ? '' : clock(moment.t))
+    if (!state?.points.length) return
+    const point = picked == null ? state.points.at(-1) : nearest(picked)
+    lines.forEach((line, i) => setText(readings[i], format(line.value(point))))
+    setText(when, picked == null ? '' : clock(point.t))
     drawing.cursor.toggleAttribute('hidden', picked == null)
-    for (const end of ['x1', 'x2']) drawing.cursor.setAttribute(end, state.x(moment.t))
-    mark(
+    for (const end of ['x1', 'x2']) drawing.cursor.setAttribute(end, state.x(point.t))
+    setAttr(
       area,
       'aria-label',
       `${title}: ${lines.map((line, i) => `${line.label} ${readings[i].textContent}`).join(', ')}`,
@@ -137,15 +138,15 @@ export function chart({ title, query, lines, format, floor = 1, log = false }) {
 
   function update(history) {
     state = drawing.update(history)
-    const { ticks: values, place } = state.axis
+    const { ticks: values, position } = state.axis
     const label = value => h('span', {}, value > values[0] ? format(value) : '')
-    each(
+    renderList(
       ticks,
       values,
       value => value,
       label,
       (line, value) => {
-        line.style.bottom = `${value ? 100 * place(value) : 0}%`
+        line.style.bottom = `${value ? 100 * position(value) : 0}%`
       },
     )
     read()

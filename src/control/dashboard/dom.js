@@ -1,5 +1,5 @@
-// Small helpers: elements are built once and then only written to where something changed, so that nothing flickers,
-// moves or loses the focus.
+// DOM helpers. Elements are created once and updated only when a value changes, so that nothing flickers or loses the
+// focus.
 
 export function h(tag, props = {}, ...children) {
   const element = document.createElement(tag)
@@ -19,30 +19,30 @@ export const svg = (tag, attributes = {}, ...children) => {
   return element
 }
 
-export const say = (element, text) => {
+export const setText = (element, text) => {
   if (element.textContent !== String(text)) element.textContent = text
 }
-export const mark = (element, name, value) => {
+export const setAttr = (element, name, value) => {
   if (element.getAttribute(name) !== String(value)) element.setAttribute(name, value)
 }
 
-/** Keeps one child for each item, by key; `make` builds it, `fill` writes to it. */
-export function each(parent, items, key, make, fill) {
+/** Reconciles the children of `parent` with `items` by key. `create` builds a child, and `update` refreshes it. */
+export function renderList(parent, items, key, create, update) {
   const old = new Map([...parent.children].map(child => [child.dataset.key, child]))
   items.forEach((item, i) => {
     let child = old.get(String(key(item)))
     if (child) old.delete(String(key(item)))
     else {
-      child = make(item)
+      child = create(item)
       child.dataset.key = key(item)
     }
     if (parent.children[i] !== child) parent.insertBefore(child, parent.children[i] ?? null)
-    fill?.(child, item)
+    update?.(child, item)
   })
   for (const child of old.values()) child.remove()
 }
 
-// A shape for each level: it is never told by colour alone.
+// Each severity has its own shape, so that colour is never the only cue.
 const DISC = 'M12 2a10 10 0 1 0 0 20 10 10 0 0 0 0-20z'
 const SHAPES = {
   ok: `${DISC}m-1.5 14.5 7.5-7.5-1.7-1.7-5.8 5.8-2.3-2.3-1.7 1.7z`,
@@ -59,6 +59,6 @@ export function icon(level, more = {}) {
 }
 
 export function iconUrl(level, colour) {
-  const image = new XMLSerializer().serializeToString(icon(level, { fill: colour }))
+  const image = new XMLSerializer().serializeToString(icon(level, { update: colour }))
   return `data:image/svg+xml,${encodeURIComponent(image)}`
 }

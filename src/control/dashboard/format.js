@@ -1,8 +1,8 @@
-// Numbers for people: three digits that matter, a unit, and a dash for what nobody has told.
+// Formats numbers with three significant digits and a unit. Unknown values are shown as a dash.
 
 const NONE = '–'
 
-/** Three digits. */
+/** Rounds to three significant digits. */
 function short(n) {
   if (n >= 99.95) return n.toFixed(0)
   if (n >= 9.995) return n.toFixed(n % 1 ? 1 : 0)
@@ -29,7 +29,7 @@ export function rate(n) {
   return n < 9.95 ? n.toFixed(1) : count(n)
 }
 
-/** A rate in the room of four characters. */
+/** Formats a rate in at most four characters. */
 export function brief(n) {
   return n < 9.95
     ? rate(n)
@@ -40,7 +40,7 @@ export function brief(n) {
 
 export const bytes = n => (n == null ? NONE : scaled(n, 1024, ['B', 'KiB', 'MiB', 'GiB', 'TiB']).join(' '))
 
-/** Near the whole, each hundredth matters: 99.99 % is not 100 %. */
+/** Formats a fraction, with more digits near 100 % so that 99.99 % is not rounded up. */
 export function percent(n) {
   if (n == null) return NONE
   if (n <= 0.9 || n >= 1) return `${(100 * n).toFixed(0)} %`
@@ -58,7 +58,7 @@ const MINUTE = 60 * SECOND
 const HOUR = 60 * MINUTE
 const DAY = 24 * HOUR
 
-export function span(ms) {
+export function duration(ms) {
   if (ms == null) return NONE
   if (ms < SECOND) return 'a second'
   if (ms < 1.5 * MINUTE) return `${Math.round(ms / SECOND)} s`
@@ -68,7 +68,7 @@ export function span(ms) {
 
 export function ago(ms) {
   if (ms == null) return NONE
-  return ms < 1.5 * SECOND ? 'just now' : `${span(ms)} ago`
+  return ms < 1.5 * SECOND ? 'just now' : `${duration(ms)} ago`
 }
 
 export const clock = t => new Date(t).toLocaleTimeString('en-GB')
@@ -81,7 +81,7 @@ export function names(list) {
 
 export const plural = (n, one, many = `${one}s`) => `${count(n)} ${n === 1 ? one : many}`
 
-/** The API's messages give a reason, a colon, and more about it: two sentences. */
+/** Splits an API message of the form "reason: details" into two sentences. */
 export function sentences(message) {
   const [reason, ...more] = message.split(': ')
   const sentence = text => text && `${text[0].toUpperCase()}${text.slice(1)}.`

@@ -1,5 +1,5 @@
-// The dashboard of a real cluster, in a real browser: what an operator does, and what the page says when nodes join and
-// die. SLOOP names the binary.
+// Tests the dashboard of a real cluster in a browser: operator actions, and what the page shows when nodes join and
+// fail. SLOOP is the path of the binary.
 
 import assert from 'node:assert/strict'
 import { spawn } from 'node:child_process'
@@ -11,16 +11,16 @@ import { join } from 'node:path'
 import { createInterface } from 'node:readline'
 import { after, before, test } from 'node:test'
 
-import { Browser } from './browser.mjs'
-import { pretend } from './pretend.mjs'
+import { launchBrowser, openPage } from './browser.mjs'
+import { startMockServer } from './mock_server.mjs'
 
 const SLOOP = process.env.SLOOP ?? 'target/debug/sloop'
 const PORT = +(process.env.SLOOP_PORT ?? 24600)
 const SLOW = { timeout: 120000 }
-const folder = mkdtempSync(join(tmpdir(), 'dashboard-'))
+const directory = mkdtempSync(join(tmpdir(), 'dashboard-'))
 const http = node => `http://127.0.0.1:${PORT + 10 * (node - 1) + 1}`
 
-/** Shows an empty disk to the page: how full the disk of this machine is says nothing about the cluster. */
+/** Makes the disks look empty to the page, so that the tests do not depend on this machine's free space. */
 const EMPTY_DISK = `
 {
   const { json } = Response.prototype
@@ -31,26 +31,26 @@ const EMPTY_DISK = `
   }
 }`
 
-const browser = new Browser()
+const browser = await launchBrowser()
 const processes = []
 /** Process ids by the names of nodes. */
 const pids = {}
 let page
 
-function run(...words) {
-  const started = spawn(SLOOP, words, { stdio: ['ignore', 'pipe', 'ignore'] })
+function run(...args) {
+  const started = spawn(SLOOP, args, { stdio: ['ignore', 'pipe', 'ignore'] })
   processes.push(started)
   return started
 }
 
 before(async () => {
-  const dev = run('dev', '--base-port', PORT, '--data-dir', folder, '--log-level', 'error')
+  const dev = run('dev', '--base-port', PORT, '--data-dir', directory, '--log-level', 'error')
   for await (const line of createInterface(dev.stdout)) {
     const [, name, pid] = line.match(/^ +(n\d) .* process (\d+)$/) ?? []
     if (name) pids[name] = +pid
     if (line.startsWith('Ctrl-C')) break
   }
-  page = await browser.open(http(1), { before: EMPTY_DISK })
+  page = await openPage(browser, http(1), { initScript: EMPTY_DISK })
 }, SLOW)
 
 after(async () => {
@@ -59,10 +59,10 @@ after(async () => {
     one.kill()
     await once(one, 'exit')
   }
-  rmSync(folder, { recursive: true, force: true })
+  rmSync(directory, { recursive: true, force: true })
 }, SLOW)
 
-const headline = title => `$('.verdict h1')?.textContent === '${title}'`
+const headline = title => `$('.health h1')?.textContent === '${title}'`
 
 async function write(node, key, value, ttl) {
   const headers = { 'Content-Type': 'application/octet-stream', 'X-Sloop-Context': 'none' }
@@ -74,56 +74,56 @@ async function write(node, key, value, ttl) {
 
 const read = async key => (await fetch(`${http(1)}/kv/${key}`)).json()
 
-test('a new cluster is well', SLOW, async () => {
+test('a new cluster is healthy', SLOW, async () => {
   await page.until(headline('All’s well'))
   await page.until("$('.nodes tbody').children.length === 3")
   await page.until("/ago|just now/.test($('.vitals').innerText)")
-  assert.deepEqual(await page.faults(), [])
+  assert.deepEqual(await page.problems(), [])
 })
 
-/** The fields of an invented document that the real one lacks. */
-function invented(document, real, path = '') {
+/** Returns the fields of a mock response that the real response lacks. */
+function unknownFields(document, real, path = '') {
   if (real == null || document == null || typeof document !== 'object') return []
-  if (Array.isArray(document)) return invented(document[0], real[0], `${path}[]`)
+  if (Array.isArray(document)) return unknownFields(document[0], real[0], `${path}[]`)
   return Object.entries(document).flatMap(([name, value]) =>
-    name in real ? invented(value, real[name], `${path}.${name}`) : [`${path}.${name}`],
+    name in real ? unknownFields(value, real[name], `${path}.${name}`) : [`${path}.${name}`],
   )
 }
 
-test('the other tests invent no field that the API does not have', SLOW, async () => {
-  const { server, url } = await pretend()
+test('the mock server uses only fields of the real API', SLOW, async () => {
+  const { server, url } = await startMockServer()
   await write(1, 'cart:17', 'apple')
-  // Without the past: names of what has not happened yet are missing there.
+  // Skip the history, whose keys depend on what has happened so far.
   for (const path of ['live?since=9999999999999', 'layout', 'copies/cart:17', 'cluster/plan', 'cluster/transfers']) {
     const [document, real] = await Promise.all(
       [url, http(1)].map(async node => (await fetch(`${node}/admin/${path}`)).json()),
     )
-    assert.deepEqual(invented(document, real, path), [])
+    assert.deepEqual(unknownFields(document, real, path), [])
   }
   server.close()
 })
 
 test('the keyboard reaches everything', SLOW, async () => {
-  assert.match(await page.value("$('.discs button').ariaLabel"), /^n1, /)
-  await page.value("$('.discs button').focus()")
-  await page.press('Enter')
+  assert.match(await page.evaluate("$('.discs button').ariaLabel"), /^n1, /)
+  await page.evaluate("$('.discs button').focus()")
+  await page.tab.keyboard.press('Enter')
   await page.until("$('.scope h2').textContent === 'n1'")
-  await page.press('Escape')
+  await page.tab.keyboard.press('Escape')
   await page.until("$('.scope h2').textContent === 'All nodes'")
-  await page.press('t')
-  assert.equal(await page.value('document.documentElement.dataset.theme'), 'light')
-  await page.press('t')
-  await page.press('/')
+  await page.tab.keyboard.press('t')
+  assert.equal(await page.evaluate('document.documentElement.dataset.theme'), 'light')
+  await page.tab.keyboard.press('t')
+  await page.tab.keyboard.press('/')
   await page.until("document.activeElement?.id === 'key'")
 })
 
-test('of two values an operator keeps one', SLOW, async () => {
+test('an operator resolves siblings by keeping one', SLOW, async () => {
   await write(2, 'cart:17', 'pear')
   await page.submit('.lookup', { key: 'cart:17' })
   await page.until("$('.answer h2')?.textContent === '2 values'")
   await page.click('Keep this', '.versions tr', 'apple')
   await page.until("$('.answer h2')?.textContent === 'One value'")
-  assert.match(await page.value("$('.versions').innerText"), /apple/)
+  assert.match(await page.evaluate("$('.versions').innerText"), /apple/)
   const kept = await fetch(`${http(3)}/kv/cart:17`)
   assert.equal((await kept.json()).siblings.length, 1)
 })
@@ -146,8 +146,10 @@ test('resolving siblings keeps the expiry', SLOW, async () => {
 
 test('an expired value is shown as expired', SLOW, async () => {
   await write(1, 'session', 'ann', '1s')
-  await page.until("($('#key').value = 'session', $('.lookup').requestSubmit(), $('.answer h2')?.textContent === 'Expired')")
-  assert.match(await page.value("$('.versions').innerText"), /expired/)
+  await page.until(
+    "($('#key').value = 'session', $('.lookup').requestSubmit(), $('.answer h2')?.textContent === 'Expired')",
+  )
+  assert.match(await page.evaluate("$('.versions').innerText"), /expired/)
 })
 
 /** Starts a proxy that serves n1 under /sloop. It buffers responses and replaces `Host`, as nginx does by default. */
@@ -172,26 +174,26 @@ test('the dashboard reads and writes behind a proxy with a path prefix', SLOW, a
   for (const [key, prefix] of Object.entries({ slash: '/sloop/', bare: '/sloop' })) {
     await write(1, key, 'apple')
     await write(2, key, 'pear')
-    const proxied = await browser.open(`http://127.0.0.1:${proxy.address().port}${prefix}#keys/${key}`)
+    const proxied = await openPage(browser, `http://127.0.0.1:${proxy.address().port}${prefix}#keys/${key}`)
     await proxied.until("$('main > :not([hidden])') && $('.answer h2')?.textContent === '2 values'")
     await proxied.click('Keep this', '.versions tr', 'apple')
     await proxied.until("$('.answer h2')?.textContent === 'One value'")
-    await proxied.close()
+    await proxied.tab.close()
   }
 })
 
-test('a change is staged with its cost, and forgotten', SLOW, async () => {
-  await page.value('document.activeElement.blur()')
-  await page.press('4')
+test('a change can be staged and discarded', SLOW, async () => {
+  await page.evaluate('document.activeElement.blur()')
+  await page.tab.keyboard.press('4')
   await page.until("$('.plan tbody tr')")
   await page.submit('.stage', { what: 'weight', value: 2 })
   await page.until("$('.staged li')?.textContent === 'n1 gets weight 2 instead of 1'")
-  await page.click('Forget them')
+  await page.click('Discard')
   await page.until("!$('.staged li')")
 })
 
 test('an experiment puts a load on the cluster', SLOW, async () => {
-  await page.press('5')
+  await page.tab.keyboard.press('5')
   await page.until("$('.stage')")
   await page.submit('.stage', { speed: 100, seconds: 5 })
   await page.until("$('.runs li')?.dataset.state === 'running'")
@@ -199,24 +201,24 @@ test('an experiment puts a load on the cluster', SLOW, async () => {
 })
 
 test('a node that joins gets its share', SLOW, async () => {
-  await page.press('1')
+  await page.tab.keyboard.press('1')
   const addresses = ['--listen', `127.0.0.1:${PORT + 30}`, '--http', `127.0.0.1:${PORT + 31}`]
   const rest = ['--join', `127.0.0.1:${PORT}`, '--auto-join', '--cores', '1', '--no-pin', '--memory', '128MiB']
-  run('serve', '--name', 'n4', '--data-dir', join(folder, 'n4'), ...addresses, ...rest)
+  run('serve', '--name', 'n4', '--data-dir', join(directory, 'n4'), ...addresses, ...rest)
   await page.until("/n4 joined/.test($('.events')?.textContent)")
   await page.until(`${headline('All’s well')} && $('.why').textContent.startsWith('4 nodes are up')`, 90000)
-  assert.deepEqual(await page.faults(), [])
+  assert.deepEqual(await page.problems(), [])
 })
 
 test('a node that is killed is down within 20 seconds', SLOW, async () => {
   process.kill(pids.n2, 'SIGKILL')
   await page.until(headline('n2 is down'), 20000)
   await page.until("$('.hub b').textContent === '2'")
-  assert.match(await page.value('document.title'), /^n2 is down/)
+  assert.match(await page.evaluate('document.title'), /^n2 is down/)
 })
 
-test('without the node that serves it the page says so within 5 seconds', SLOW, async () => {
+test('losing the serving node is shown within 5 seconds', SLOW, async () => {
   process.kill(pids.n1, 'SIGKILL')
-  await page.until(headline('n1 is silent'), 5000)
-  assert.match(await page.value("$('.steps a').href"), /:\d+\/$/)
+  await page.until(headline('n1 is unresponsive'), 5000)
+  assert.match(await page.evaluate("$('.steps a').href"), /:\d+\/$/)
 })

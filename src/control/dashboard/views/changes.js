@@ -1,21 +1,21 @@
-// Who belongs to the cluster, and owns how much. Changes are staged, shown with their cost, and committed together, by
-// the same API as `sloop cluster`.
+// The topology view. Changes are staged, shown with their cost, and committed together, through the same API as
+// `sloop cluster`.
 
-import { each, h, icon, mark, say } from '../dom.js'
-import { bytes, count, percent, plural, span } from '../format.js'
-import { timeLeft } from '../verdict.js'
+import { renderList, h, icon, setAttr, setText } from '../dom.js'
+import { bytes, count, percent, plural, duration } from '../format.js'
+import { timeLeft } from '../health.js'
 
-const SAYS = {
-  join: one => `${one.node} joins`,
-  leave: one => `${one.node} leaves`,
-  remove: one => `${one.node} is removed, and the other nodes make its copies again`,
-  replace: one => `${one.node} is replaced${one.to ? ` by ${one.to}` : ''}`,
-  weight: one => `${one.node} gets weight ${one.to} instead of ${one.from}`,
-  zone: one => `${one.node} moves to zone ${one.to || '(none)'}`,
+const DESCRIPTIONS = {
+  join: item => `${item.node} joins`,
+  leave: item => `${item.node} leaves`,
+  remove: item => `${item.node} is removed, and the other nodes re-replicate its data`,
+  replace: item => `${item.node} is replaced${item.to ? ` by ${item.to}` : ''}`,
+  weight: item => `${item.node} gets weight ${item.to} instead of ${item.from}`,
+  zone: item => `${item.node} moves to zone ${item.to || '(none)'}`,
 }
-const says = one => SAYS[one.change](one)
+const describe = item => DESCRIPTIONS[item.change](item)
 
-const ORDERS = {
+const ACTIONS = {
   leave: 'leaves',
   weight: 'gets another weight',
   zone: 'gets another zone',
@@ -23,7 +23,7 @@ const ORDERS = {
   replace: 'is lost: replace it',
 }
 
-/** The steps of a layout change, in their order. */
+/** The steps of a layout change, in order. */
 const STEPS = {
   write: 'All nodes write to old and new replicas',
   transfer: 'The new replicas copy the data',
@@ -31,48 +31,48 @@ const STEPS = {
 }
 const NAMES = Object.keys(STEPS)
 
-function summary(told, change, nodes) {
+function summary(plan, change, nodes) {
   if (change) {
     const all = change.nodes.reduce((sum, node) => sum + node.transfers, 0)
     const left = change.nodes.reduce((sum, node) => sum + node.left, 0)
     const done = all ? `${percent(1 - left / all)} of the data is copied${timeLeft(nodes)}. ` : ''
-    return `${done}Requests go on. The change also goes on when this page is closed.`
+    return `${done}Requests continue, and so does the change if you close this page.`
   }
-  if (!told.staged.length)
+  if (!plan.staged.length)
     return 'Start a node with --join and it appears here, or stage a change below. Nothing happens before you commit.'
-  return told.rejection ? 'You cannot commit them as they are.' : `${cost(told)} Requests go on meanwhile.`
+  return plan.rejection ? 'You cannot commit them as they are.' : `${cost(plan)} Requests continue meanwhile.`
 }
 
-function cost(told) {
-  if (!told.estimatedBytes) return 'No data has to move.'
-  return `About ${bytes(told.estimatedBytes)} move between nodes. This takes ${span(told.estimatedMs)} or more.`
+function cost(plan) {
+  if (!plan.estimatedBytes) return 'No data has to move.'
+  return `About ${bytes(plan.estimatedBytes)} move between nodes. This takes ${duration(plan.estimatedMs)} or more.`
 }
 
-export default function changes({ ask, refresh }) {
+export default function changes({ request, refresh }) {
   let state = null
   let drawing = null
-  let wanted = null
+  let preselected = null
   const title = h('h2')
   const text = h('p')
   const staged = h('ul', { className: 'staged' })
   const rejection = h('p', { className: 'problem' })
   const error = h('p', { className: 'problem', role: 'alert' })
-  const complain = (element, message) => element.replaceChildren(...(message ? [icon('bad'), message] : []))
+  const showError = (element, message) => element.replaceChildren(...(message ? [icon('bad'), message] : []))
 
-  async function order(name, body = {}) {
-    complain(error, '')
+  async function submit(name, body = {}) {
+    showError(error, '')
     try {
-      await ask(`/admin/cluster/${name}`, { method: 'POST', body: JSON.stringify(body) })
+      await request(`/admin/cluster/${name}`, { method: 'POST', body: JSON.stringify(body) })
     } catch (failed) {
-      complain(error, failed.message)
+      showError(error, failed.message)
     }
     await refresh()
     await draw()
   }
 
-  const price = h('p')
+  const confirmation = h('p')
   const decide = event => {
-    if (event.submitter.value) order('commit')
+    if (event.submitter.value) submit('commit')
   }
   const confirm = h(
     'dialog',
@@ -81,7 +81,7 @@ export default function changes({ ask, refresh }) {
       'form',
       { method: 'dialog', onsubmit: decide },
       h('h2', {}, 'Start the change?'),
-      price,
+      confirmation,
       h(
         'div',
         { className: 'buttons' },
@@ -91,10 +91,10 @@ export default function changes({ ask, refresh }) {
     ),
   )
   const commit = h('button', { type: 'button', className: 'primary', onclick: () => confirm.showModal() }, 'Commit')
-  const clear = h('button', { type: 'button', onclick: () => order('clear') }, 'Forget them')
+  const clear = h('button', { type: 'button', onclick: () => submit('clear') }, 'Discard')
   const steps = h(
     'ol',
-    { className: 'course' },
+    { className: 'change-steps' },
     NAMES.map(step => h('li', { 'data-step': step }, STEPS[step])),
   )
   const now = h(
@@ -109,20 +109,20 @@ export default function changes({ ask, refresh }) {
   )
 
   const node = h('select', { id: 'who' })
-  const what = h(
+  const action = h(
     'select',
-    { id: 'what', onchange: shape },
-    Object.entries(ORDERS).map(([value, text]) => h('option', { value }, text)),
+    { id: 'what', onchange: updateForm },
+    Object.entries(ACTIONS).map(([value, text]) => h('option', { value }, text)),
   )
   const value = h('input', { id: 'value', size: 8, required: true })
-  function shape() {
-    const needsValue = what.value === 'weight' || what.value === 'zone'
-    Object.assign(value, { hidden: !needsValue, disabled: !needsValue, placeholder: what.value })
+  function updateForm() {
+    const needsValue = action.value === 'weight' || action.value === 'zone'
+    Object.assign(value, { hidden: !needsValue, disabled: !needsValue, placeholder: action.value })
   }
   function stage(event) {
     event.preventDefault()
-    const more = { weight: { weight: +value.value }, zone: { zone: value.value } }[what.value]
-    order(what.value, { node: node.value, ...more })
+    const more = { weight: { weight: +value.value }, zone: { zone: value.value } }[action.value]
+    submit(action.value, { node: node.value, ...more })
   }
   const form = h(
     'form',
@@ -130,19 +130,19 @@ export default function changes({ ask, refresh }) {
     h('label', { htmlFor: 'who' }, 'Node'),
     node,
     h('label', { htmlFor: 'what', className: 'unseen' }, 'Change'),
-    what,
+    action,
     h('label', { htmlFor: 'value', className: 'unseen' }, 'Value'),
     value,
     h('button', {}, 'Stage'),
   )
-  shape()
+  updateForm()
 
   const rows = h('tbody')
   const heads = ['Node', 'Now and after', 'Partitions', 'To copy', 'Time'].map(name => h('th', { scope: 'col' }, name))
   const table = h(
     'table',
     { className: 'plan' },
-    h('caption', {}, 'What each node owns'),
+    h('caption', {}, 'Partitions per node'),
     h('thead', {}, h('tr', {}, heads)),
     rows,
   )
@@ -157,76 +157,85 @@ export default function changes({ ask, refresh }) {
     return h('tr', {}, h('th', { scope: 'row' }, name), bars, h('td'), h('td'), h('td'))
   }
 
-  function drawRow(row, load, most, change) {
+  function drawRow(row, load, max, change) {
     const [before, after] = row.querySelectorAll('meter')
-    before.max = after.max = most
+    before.max = after.max = max
     before.value = load.before
     after.value = load.after
     before.hidden = load.before === load.after
     const moving = change?.nodes.find(other => other.name === load.name)
     const member = state.live.cluster.nodes.filter(other => other.name === load.name)
     const [, , partitions, toCopy, time] = row.children
-    say(partitions, load.before === load.after ? count(load.before) : `${count(load.before)} → ${count(load.after)}`)
+    setText(
+      partitions,
+      load.before === load.after ? count(load.before) : `${count(load.before)} → ${count(load.after)}`,
+    )
     if (moving) {
-      say(
+      setText(
         toCopy,
         moving.transfers ? `${percent(1 - moving.left / moving.transfers)} of ${count(moving.transfers)}` : '–',
       )
-      say(time, moving.isWaitedFor ? `not done${timeLeft(member)}` : 'done')
+      setText(time, moving.isWaitedFor ? `not done${timeLeft(member)}` : 'done')
     } else {
-      say(toCopy, load.gains ? bytes(load.estimatedBytes) : '–')
-      say(time, load.gains ? span(load.estimatedMs) : '–')
+      setText(toCopy, load.gains ? bytes(load.estimatedBytes) : '–')
+      setText(time, load.gains ? duration(load.estimatedMs) : '–')
     }
   }
 
   function drawSteps(change) {
-    mark(steps, 'data-on', !!change)
+    setAttr(steps, 'data-on', !!change)
     const current = NAMES.indexOf(change?.step)
     ;[...steps.children].forEach((step, i) =>
-      mark(step, 'data-at', i < current ? 'done' : i === current ? 'now' : 'later'),
+      setAttr(step, 'data-at', i < current ? 'done' : i === current ? 'now' : 'later'),
     )
   }
 
-  function drawPlan(told, change) {
+  function drawPlan(plan, change) {
     const { nodes } = state.live.cluster
-    each(
+    renderList(
       node,
       nodes,
-      one => one.name,
-      one => h('option', { value: one.name }, one.name),
+      item => item.name,
+      item => h('option', { value: item.name }, item.name),
     )
-    if (wanted && nodes.some(one => one.name === wanted)) node.value = wanted
-    wanted = null
+    if (preselected && nodes.some(item => item.name === preselected)) node.value = preselected
+    preselected = null
     drawSteps(change)
-    const count = told.staged.length
-    say(title, change ? 'A change is in progress' : count ? `${plural(count, 'change')} staged` : 'Nothing is staged')
-    say(text, summary(told, change, nodes))
-    each(staged, told.staged, JSON.stringify, one => h('li', {}, says(one)))
-    const refused = count > 0 && told.rejection
-    complain(rejection, refused)
+    const count = plan.staged.length
+    setText(
+      title,
+      change ? 'A change is in progress' : count ? `${plural(count, 'change')} staged` : 'Nothing is staged',
+    )
+    setText(text, summary(plan, change, nodes))
+    renderList(staged, plan.staged, JSON.stringify, item => h('li', {}, describe(item)))
+    const refused = count > 0 && plan.rejection
+    showError(rejection, refused)
     commit.hidden = clear.hidden = !count
     commit.disabled = !!refused
-    say(price, `${told.staged.map(says).join('; ')}. ${cost(told)} You cannot stop a change halfway.`)
-    const most = Math.max(...told.nodes.map(load => Math.max(load.before, load.after)), 1)
-    each(
+    setText(confirmation, `${plan.staged.map(describe).join('; ')}. ${cost(plan)} You cannot stop a change halfway.`)
+    const max = Math.max(...plan.nodes.map(load => Math.max(load.before, load.after)), 1)
+    renderList(
       rows,
-      told.nodes,
+      plan.nodes,
       load => load.name,
       row,
-      (row, load) => drawRow(row, load, most, change),
+      (row, load) => drawRow(row, load, max, change),
     )
   }
 
-  async function askAndDraw() {
+  async function fetchAndDraw() {
     try {
-      const [told, { change }] = await Promise.all([ask('/admin/cluster/plan'), ask('/admin/cluster/transfers')])
-      drawPlan(told, change)
+      const [plan, { change }] = await Promise.all([
+        request('/admin/cluster/plan'),
+        request('/admin/cluster/transfers'),
+      ])
+      drawPlan(plan, change)
     } catch (failed) {
-      complain(error, failed.message)
+      showError(error, failed.message)
     }
     drawing = null
   }
-  const draw = () => (drawing ??= askAndDraw())
+  const draw = () => (drawing ??= fetchAndDraw())
 
   return {
     root: h(
@@ -242,12 +251,12 @@ export default function changes({ ask, refresh }) {
       state = next
       return draw()
     },
-    /** The address may name a lost node, which is to be replaced. */
+    /** Preselects the replacement of the node that the URL names. */
     open(name) {
       if (!name) return
-      wanted = name
-      what.value = 'replace'
-      shape()
+      preselected = name
+      action.value = 'replace'
+      updateForm()
     },
   }
 }

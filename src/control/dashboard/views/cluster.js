@@ -1,73 +1,73 @@
-// Is all well, what to do if not, and the cluster at work. If one node is chosen, the same place tells about that node.
+// The cluster view: health, key metrics, the ring and the nodes. Selecting a node narrows the metrics to it.
 
-import { spark } from '../chart.js'
-import { each, h, icon, mark, say } from '../dom.js'
-import { ago, bytes, clock, count, millis, percent, rate, span } from '../format.js'
+import { sparkline } from '../chart.js'
+import { renderList, h, icon, setAttr, setText } from '../dom.js'
+import { ago, bytes, clock, count, millis, percent, rate, duration } from '../format.js'
 import { FLOWS, amount, ring } from '../ring.js'
 
-/** Under load, copies always differ for a moment. */
+/** Under load, replicas always differ briefly. */
 const OUT_OF_SYNC_MS = 10000
 const IDLE = 0.05
 
 const slowest = ({ times }) => Math.max(times.read?.[2] ?? 0, times.write?.[2] ?? 0) || null
-function answered({ rates }) {
+function successRate({ rates }) {
   const all = rates.ok + rates.quorum + rates.overloaded + rates.error
   return all ? rates.ok / all : null
 }
 
-/** `value` is that of the cluster; `at` is where a moment has that of one node. `over`: the mean of so many moments. */
+/** `value` reads the cluster's value, `index` selects a node's, and `window` is the number of points to average. */
 const VITALS = [
   {
     label: 'Requests',
     value: ({ rates }) => rates.reads + rates.writes,
-    at: 0,
+    index: 0,
     format: n => `${rate(n)}/s`,
     tone: 'client',
     floor: 10,
   },
-  { label: 'Latency, p99', value: slowest, at: 1, format: millis, tone: 'request', floor: 1 },
-  { label: 'Answered, last minute', value: answered, at: 2, over: 30, format: percent, tone: 'ok', floor: 1 },
+  { label: 'Latency, p99', value: slowest, index: 1, formindex: millis, tone: 'request', floor: 1 },
+  { label: 'Success, last minute', value: successRate, index: 2, window: 30, format: percent, tone: 'ok', floor: 1 },
 ]
 
 const syncAge = node =>
-  node.outOfSyncMs > OUT_OF_SYNC_MS ? `not for ${span(node.outOfSyncMs)}` : ago(node.inSyncAgeMs)
+  node.outOfSyncMs > OUT_OF_SYNC_MS ? `not for ${duration(node.outOfSyncMs)}` : ago(node.inSyncAgeMs)
 
-/** Title, explanation, and the text for a node; `doing` is what the node does just now, if it responds. */
+/** Each column has a title, a tooltip and a formatter. `activity` is undefined if the node does not respond. */
 const COLUMNS = [
-  ['Requests', 'of clients, each second, that this node answers', (node, doing) => doing && rate(doing.requests)],
-  ['p99', 'latency: one request in a hundred takes longer', (node, doing) => doing && millis(doing.p99)],
-  ['CPU', 'of its data cores', (node, doing) => doing && percent(doing.cpu)],
-  ['Memory', 'of the process', (node, doing) => doing && bytes(doing.memory)],
-  ['Network', 'to and from other nodes', (node, doing) => doing && `${bytes(doing.network)}/s`],
-  ['Data', 'files on the disk', node => bytes(node.diskBytes)],
-  ['Keys', 'of which the node has a copy', node => count(node.keys)],
-  ['Hints', 'writes that the node keeps for nodes that are away', node => count(node.hints), node => node.hints > 0],
+  ['Requests', 'client requests per second on this node', (node, activity) => activity && rate(activity.requests)],
+  ['p99', 'latency: one request in a hundred takes longer', (node, activity) => activity && millis(activity.p99)],
+  ['CPU', 'of its data cores', (node, activity) => activity && percent(activity.cpu)],
+  ['Memory', 'of the process', (node, activity) => activity && bytes(activity.memory)],
+  ['Network', 'to and from other nodes', (node, activity) => activity && `${bytes(activity.network)}/s`],
+  ['Data', 'size on disk', node => bytes(node.diskBytes)],
+  ['Keys', 'keys that the node replicates', node => count(node.keys)],
+  ['Hints', 'writes stored for nodes that are down', node => count(node.hints), node => node.hints > 0],
   [
     'In sync',
-    'when all that the node shares was last proven equal on all replicas',
+    'when the node last verified that all its replicas were in sync',
     syncAge,
     node => node.outOfSyncMs > OUT_OF_SYNC_MS,
   ],
 ]
 
-/** Nodes that are not well come first if there are many. */
-const NODES_FEW = 16
-const isWell = node => node.liveness === 'up' && node.state === 'member'
+/** In larger clusters, unhealthy nodes are listed first. */
+const SMALL_CLUSTER = 16
+const isHealthy = node => node.liveness === 'up' && node.state === 'member'
 function inOrder(nodes) {
   const byName = (a, b) => a.name.localeCompare(b.name, 'en', { numeric: true })
-  const byHealth = nodes.length > NODES_FEW ? (a, b) => isWell(a) - isWell(b) : () => 0
+  const byHealth = nodes.length > SMALL_CLUSTER ? (a, b) => isHealthy(a) - isHealthy(b) : () => 0
   return nodes.toSorted((a, b) => byHealth(a, b) || byName(a, b))
 }
 
 const LEVELS = { suspect: 'warn', down: 'bad' }
-const LIVENESS = { suspect: 'silent', down: 'down' }
-const STATES = { staged: 'joins', leaving: 'leaves' }
+const LIVENESS = { suspect: 'suspect', down: 'down' }
+const STATES = { staged: 'joining', leaving: 'leaving' }
 
 export default function cluster() {
-  let chosen = null
+  let selected = null
   let state = null
-  function choose(name) {
-    chosen = chosen === name ? null : name
+  function select(name) {
+    selected = selected === name ? null : name
     draw()
   }
 
@@ -76,10 +76,10 @@ export default function cluster() {
   const text = h('p', { className: 'why' })
   const steps = h('ol', { className: 'steps' })
   const also = h('p', { className: 'also' })
-  const events = h('ol', { className: 'events', ariaLabel: 'Lately' })
-  const verdict = h(
+  const events = h('ol', { className: 'events', ariaLabel: 'Recent events' })
+  const health = h(
     'section',
-    { className: 'verdict', ariaLive: 'polite' },
+    { className: 'health', ariaLive: 'polite' },
     h('div', { className: 'headline' }, sign, title),
     text,
     steps,
@@ -88,10 +88,10 @@ export default function cluster() {
   )
 
   const scope = h('h2')
-  const back = h('button', { type: 'button', className: 'quiet', onclick: () => choose(chosen) }, 'Whole cluster')
+  const back = h('button', { type: 'button', className: 'quiet', onclick: () => select(selected) }, 'Whole cluster')
   const vitals = VITALS.map(vital => {
-    const value = moment => (chosen ? moment.nodes[chosen]?.[vital.at] : vital.value(moment))
-    const line = spark({ tone: vital.tone, value, floor: vital.floor })
+    const value = point => (selected ? point.nodes[selected]?.[vital.index] : vital.value(point))
+    const line = sparkline({ tone: vital.tone, value, floor: vital.floor })
     const number = h('dd')
     return {
       ...vital,
@@ -115,16 +115,16 @@ export default function cluster() {
     ),
   )
 
-  const picture = ring({ choose })
+  const diagram = ring({ select })
   const legend = h(
     'ul',
     { className: 'legend' },
     Object.entries(FLOWS).map(([kind, { label, title }]) => h('li', { 'data-tone': kind, title }, label, ' ', h('b'))),
   )
-  const sea = h(
+  const diagramPanel = h(
     'section',
-    { className: 'sea', ariaLabel: 'The ring of data, the nodes, and the traffic between them' },
-    picture.root,
+    { className: 'diagram', ariaLabel: 'The ring of data, the nodes, and the traffic between them' },
+    diagram.root,
     legend,
   )
 
@@ -135,47 +135,57 @@ export default function cluster() {
   ]
   const table = h('table', { className: 'nodes' }, h('caption', {}, 'Nodes'), h('thead', {}, h('tr', {}, heads)), rows)
 
-  const root = h('div', { className: 'deck' }, verdict, numbers, sea, h('section', { className: 'list' }, table))
+  const root = h(
+    'div',
+    { className: 'overview' },
+    health,
+    numbers,
+    diagramPanel,
+    h('section', { className: 'list' }, table),
+  )
   root.addEventListener('keydown', event => {
-    if (event.key === 'Escape' && chosen) choose(chosen)
+    if (event.key === 'Escape' && selected) select(selected)
   })
 
-  function drawVerdict({ live, verdict: found }) {
-    mark(verdict, 'data-level', found.level)
+  function drawHealth({ live, health: found }) {
+    setAttr(health, 'data-level', found.level)
     if (sign.dataset.level !== found.level) {
       sign.replaceChildren(icon(found.level))
       sign.dataset.level = found.level
     }
-    say(title, found.title)
-    say(text, found.text)
-    const todo = found.steps.length ? found.steps : [{ say: 'Nothing to do.' }]
-    each(
+    setText(title, found.title)
+    setText(text, found.text)
+    const todo = found.steps.length ? found.steps : [{ text: 'Nothing to do.' }]
+    renderList(
       steps,
       todo,
-      step => step.say,
-      step => h('li', {}, step.to ? h('a', { href: step.to }, step.say) : step.say),
+      step => step.text,
+      step => h('li', {}, step.to ? h('a', { href: step.to }, step.text) : step.text),
     )
-    say(also, found.also.length ? `Also: ${found.also.map(other => other.title).join(' · ')}` : '')
+    setText(also, found.also.length ? `Also: ${found.also.map(other => other.title).join(' · ')}` : '')
     const event = ({ t, text }) => h('li', {}, h('time', {}, clock(t)), text)
-    each(events, [...live.events].reverse(), ({ t, text }) => t + text, event)
+    renderList(events, [...live.events].reverse(), ({ t, text }) => t + text, event)
   }
 
   function drawVitals({ live, history }) {
-    say(scope, chosen ?? 'All nodes')
-    back.hidden = !chosen
+    setText(scope, selected ?? 'All nodes')
+    back.hidden = !selected
     for (const vital of vitals) {
       vital.line.update(history)
-      const told = history
-        .slice(-(vital.over ?? 1))
+      const values = history
+        .slice(-(vital.window ?? 1))
         .map(vital.value)
         .filter(value => value != null)
-      say(vital.number, vital.format(told.length ? told.reduce((sum, value) => sum + value, 0) / told.length : null))
+      setText(
+        vital.number,
+        vital.format(values.length ? values.reduce((sum, value) => sum + value, 0) / values.length : null),
+      )
     }
-    const members = live.cluster.nodes.filter(node => (!chosen || node.name === chosen) && node.state === 'member')
+    const members = live.cluster.nodes.filter(node => (!selected || node.name === selected) && node.state === 'member')
     const ages = members.map(node => node.inSyncAgeMs).filter(age => age != null)
     const isOld = ages.length < members.length || Math.max(...ages) > 60000
-    say(sync, ages.length ? ago(Math.max(...ages)) : '–')
-    say(syncNote, isOld ? 'a copy may lack writes since then' : 'every copy has all older writes')
+    setText(sync, ages.length ? ago(Math.max(...ages)) : '–')
+    setText(syncNote, isOld ? 'a replica may lack newer writes' : 'every replica has all older writes')
   }
 
   function drawFlow({ live, history }) {
@@ -185,8 +195,8 @@ export default function cluster() {
     for (const item of legend.children) {
       const kind = item.dataset.tone
       const sum = sums[kind] ?? 0
-      say(item.lastChild, sum < IDLE ? '0' : `${kind === 'transfer' ? bytes(sum) : rate(sum)}/s`)
-      mark(item, 'data-idle', sum < IDLE)
+      setText(item.lastChild, sum < IDLE ? '0' : `${kind === 'transfer' ? bytes(sum) : rate(sum)}/s`)
+      setAttr(item, 'data-idle', sum < IDLE)
     }
   }
 
@@ -194,17 +204,17 @@ export default function cluster() {
     const name = h('th', { scope: 'row' }, h('span', { className: 'state' }), h('b', {}, node.name), h('small'))
     return h(
       'tr',
-      { onclick: () => choose(node.name) },
+      { onclick: () => select(node.name) },
       name,
       COLUMNS.map(([title]) => h('td', { 'data-name': title })),
     )
   }
 
   function drawRow(row, node) {
-    const doing = state.live.nodes[node.name]
+    const activity = state.live.nodes[node.name]
     const level = LEVELS[node.liveness] ?? (node.ready === false ? 'bad' : node.state === 'member' ? 'ok' : 'busy')
-    mark(row, 'aria-selected', node.name === chosen)
-    mark(row, 'data-away', node.liveness === 'down')
+    setAttr(row, 'aria-selected', node.name === selected)
+    setAttr(row, 'data-away', node.liveness === 'down')
     const sign = row.querySelector('.state')
     if (sign.dataset.level !== level) {
       sign.replaceChildren(icon(level))
@@ -216,27 +226,27 @@ export default function cluster() {
       STATES[node.state],
       node.zone && `zone ${node.zone}`,
     ]
-    say(row.querySelector('small'), notes.filter(Boolean).join(', '))
+    setText(row.querySelector('small'), notes.filter(Boolean).join(', '))
     COLUMNS.forEach(([, , text, isNote], i) => {
       const cell = row.children[i + 1]
-      say(cell, text(node, doing) ?? '–')
-      if (isNote) mark(cell, 'data-note', isNote(node))
+      setText(cell, text(node, activity) ?? '–')
+      if (isNote) setAttr(cell, 'data-note', isNote(node))
     })
   }
 
   function draw() {
     const { nodes } = state.live.cluster
-    if (!nodes.some(node => node.name === chosen)) chosen = null
-    drawVerdict(state)
+    if (!nodes.some(node => node.name === selected)) selected = null
+    drawHealth(state)
     drawVitals(state)
-    picture.update(state, chosen)
+    diagram.update(state, selected)
     drawFlow(state)
-    each(rows, inOrder(nodes), node => node.name, row, drawRow)
+    renderList(rows, inOrder(nodes), node => node.name, row, drawRow)
   }
 
   function update(next) {
     state = next
     draw()
   }
-  return { root, update, close: picture.close }
+  return { root, update, close: diagram.close }
 }

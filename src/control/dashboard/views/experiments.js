@@ -1,18 +1,18 @@
-// Loads and experiments that run on the cluster while one watches it: only where the node allows it (`sloop dev` does).
+// The experiments view: runs load tests against the cluster, if the node allows it (`sloop dev` does).
 
-import { each, h, icon, mark, say } from '../dom.js'
+import { renderList, h, icon, setAttr, setText } from '../dom.js'
 import { clock, count, millis, rate } from '../format.js'
 
 const PATH = '/admin/experiments'
 const WORKLOADS = { a: 'Half reads, half writes', b: 'Mostly reads', put: 'Writes only', get: 'Reads only' }
 
-// Those of `sloop lab` that need no faults, and about how many seconds each takes.
-const JOBS = { ycsb: ['YCSB: how much, and how fast', 45], overload: ['More requests than the cluster can do', 30] }
+// The `sloop lab` experiments that inject no faults, with their approximate duration in seconds.
+const JOBS = { ycsb: ['YCSB: throughput and latency', 45], overload: ['Overload beyond capacity', 30] }
 
 function claims({ claims, report }) {
   const failed = claims.filter(claim => !claim.holds)
-  const verdict = failed.length ? `Does not hold: ${failed.map(claim => claim.that).join('; ')}` : 'All claims hold'
-  return `${verdict}. Report on the node's machine: ${report}`
+  const outcome = failed.length ? `Does not hold: ${failed.map(claim => claim.that).join('; ')}` : 'All claims hold'
+  return `${outcome}. Report on the node's machine: ${report}`
 }
 
 function summary({ errors, throughput, readP99, writeP99 }) {
@@ -23,7 +23,7 @@ function summary({ errors, throughput, readP99, writeP99 }) {
     .join(', ')
 }
 
-export default function experiments({ ask }) {
+export default function experiments({ request }) {
   const workload = h(
     'select',
     { id: 'kind' },
@@ -36,13 +36,13 @@ export default function experiments({ ask }) {
   const none = h(
     'p',
     { className: 'soft' },
-    'None so far. Start one and watch it under Cluster. Then kill a node: requests should go on.',
+    'None so far. Start one and watch it under Cluster. Then kill a node: requests should continue.',
   )
 
   async function call(options, path = PATH) {
     try {
-      draw(await ask(path, options))
-      say(problem, '')
+      draw(await request(path, options))
+      setText(problem, '')
     } catch (error) {
       problem.replaceChildren(icon('bad'), error.message)
     }
@@ -59,7 +59,7 @@ export default function experiments({ ask }) {
     { className: 'stage', onsubmit: start },
     h('label', { htmlFor: 'kind' }, 'Load'),
     workload,
-    h('label', { htmlFor: 'speed' }, 'Requests a second'),
+    h('label', { htmlFor: 'speed' }, 'Requests per second'),
     speed,
     h('label', { htmlFor: 'seconds' }, 'Seconds'),
     seconds,
@@ -99,19 +99,19 @@ export default function experiments({ ask }) {
 
   function draw(runs) {
     none.hidden = runs.length > 0
-    each(
+    renderList(
       list,
       runs,
       run => run.id,
       row,
       (item, run) => {
-        const [, bar, words] = item.children
+        const [, bar, status] = item.children
         const isRunning = run.endedAt == null
-        mark(item, 'data-state', isRunning ? 'running' : 'ended')
-        const told = run.result ? summary(run.result) : run.report ? claims(run) : run.failure
+        setAttr(item, 'data-state', isRunning ? 'running' : 'ended')
+        const outcome = run.result ? summary(run.result) : run.report ? claims(run) : run.failure
         bar.value = run.result || run.report ? bar.max : (run.endedAt ?? Date.now()) - run.startedAt
         const progress = `${Math.min(99, Math.floor((100 * bar.value) / bar.max))} %`
-        say(words, isRunning ? progress : told)
+        setText(status, isRunning ? progress : outcome)
       },
     )
   }

@@ -1,18 +1,18 @@
-// One key: who owns it, what each replica has, who wrote that and when; and making one value out of several. Keys are
-// looked up, never listed: a list would read the whole store.
+// The key view: shows the versions of a key on each replica, and resolves siblings. It does not list keys, because that
+// would scan the whole store.
 
-import { h, icon, say } from '../dom.js'
-import { ago, bytes, clock, names, plural, span } from '../format.js'
+import { h, icon, setText } from '../dom.js'
+import { ago, bytes, clock, names, plural, duration } from '../format.js'
 
-/** Bytes that are shown of a value that is not text. */
-const HEX_SHOWN = 256
+/** Number of bytes that are shown of a binary value. */
+const HEX_PREVIEW_BYTES = 256
 
 const decode = base64 => Uint8Array.from(atob(base64 ?? ''), c => c.charCodeAt(0))
 const encode = text => btoa(Array.from(new TextEncoder().encode(text), byte => String.fromCharCode(byte)).join(''))
 const pathOf = key => encodeURIComponent(key)
 const isLive = version => !version.tombstone && !version.expired
 
-/** When the last of the siblings expires; null if one of them never does. */
+/** Returns the latest expiry of the siblings, or null if one of them never expires. */
 function lastExpiry(siblings) {
   const times = siblings.map(sibling => sibling.expiresAtMillis)
   return times.includes(null) ? null : Math.max(...times)
@@ -22,31 +22,34 @@ function lastExpiry(siblings) {
 function expiry({ expiresAtMillis, expired }) {
   if (expiresAtMillis == null) return ''
   const left = expiresAtMillis - Date.now()
-  return h('small', {}, expired ? `expired ${ago(-left)}` : `expires in ${span(left)}`)
+  return h('small', {}, expired ? `expired ${ago(-left)}` : `expires in ${duration(left)}`)
 }
 
-/** The first bytes of a value as text; a character that is cut off at the end is left out. */
+/** Decodes the start of a value as text, without a truncated last character, or else as hexadecimal. */
 function readable({ valueBase64, valueBytes }) {
   const data = decode(valueBase64)
-  const isCut = data.length < valueBytes
+  const isTruncated = data.length < valueBytes
   try {
-    return { text: new TextDecoder('utf-8', { fatal: true }).decode(data, { stream: isCut }), isCut, isText: true }
+    return {
+      text: new TextDecoder('utf-8', { fatal: true }).decode(data, { stream: isTruncated }),
+      isTruncated,
+      isText: true,
+    }
   } catch {
-    const hex = [...data.slice(0, HEX_SHOWN)].map(byte => byte.toString(16).padStart(2, '0'))
-    return { text: hex.join(' '), isCut: HEX_SHOWN < valueBytes, isText: false }
+    const hex = [...data.slice(0, HEX_PREVIEW_BYTES)].map(byte => byte.toString(16).padStart(2, '0'))
+    return { text: hex.join(' '), isTruncated: HEX_PREVIEW_BYTES < valueBytes, isText: false }
   }
 }
 
-/** What all copies together say of the key. */
+/** Summarizes the state of a key across its replicas. */
 function finding(replicas, versions) {
   const values = versions.filter(isLive).length
-  const answering = replicas.filter(replica => replica.answered)
-  const behind = answering.filter(replica => versions.some(version => !version.on.includes(replica.name)))
+  const responded = replicas.filter(replica => replica.answered)
+  const behind = responded.filter(replica => versions.some(version => !version.on.includes(replica.name)))
   if (!versions.length)
     return { level: 'ok', title: 'No value', text: 'The key was never written, or was deleted long ago.' }
   if (values > 1) {
-    const text =
-      'Clients wrote them at the same time, without reading each other. Keep one, or write a value that joins them.'
+    const text = 'Clients wrote these siblings concurrently. Keep one, or write a value that merges them.'
     return { level: 'warn', title: `${values} values`, text }
   }
   const title = values ? 'One value' : versions[0].expired ? 'Expired' : 'Deleted'
@@ -58,12 +61,12 @@ function finding(replicas, versions) {
       text: `${names(list)} ${list.length > 1 ? 'lack' : 'lacks'} a version. The nodes repair that by themselves.`,
     }
   }
-  const all = `All ${plural(replicas.length, 'replica')} have the same.`
-  const some = `${answering.length} of ${plural(replicas.length, 'replica')} respond, and have the same.`
-  return { level: 'ok', title, text: answering.length === replicas.length ? all : some }
+  const all = `All ${plural(replicas.length, 'replica')} agree.`
+  const some = `${responded.length} of ${plural(replicas.length, 'replica')} responded, and agree.`
+  return { level: 'ok', title, text: responded.length === replicas.length ? all : some }
 }
 
-export default function keys({ ask }) {
+export default function keys({ request }) {
   const field = h('input', {
     id: 'key',
     type: 'search',
@@ -77,7 +80,7 @@ export default function keys({ ask }) {
   function submit(event) {
     event.preventDefault()
     const hash = `#keys/${pathOf(field.value)}`
-    if (location.hash === hash) look(field.value)
+    if (location.hash === hash) lookUp(field.value)
     else location.hash = hash
   }
   const form = h(
@@ -95,11 +98,11 @@ export default function keys({ ask }) {
 
   const fail = error => found.replaceChildren(h('p', { className: 'problem' }, icon('bad'), error.message))
 
-  async function look(key) {
+  async function lookUp(key) {
     field.value = key
-    const slow = setTimeout(() => say(found, 'Asking the replicas …'), 300)
+    const slow = setTimeout(() => setText(found, 'Querying the replicas …'), 300)
     try {
-      show(key, await ask(`/admin/copies/${pathOf(key)}`))
+      show(key, await request(`/admin/copies/${pathOf(key)}`))
     } catch (error) {
       fail(error)
     }
@@ -107,21 +110,21 @@ export default function keys({ ask }) {
   }
 
   /**
-   * Writes one value in place of all that were read: the context says which. `choose` returns the value and its
-   * expiry. Nothing is written if the values have expired or were deleted since the page showed them.
+   * Replaces all siblings with the value and expiry that `choose` returns. It writes nothing if the siblings have
+   * expired or been deleted since the page showed them.
    */
   async function replace(key, choose) {
     const path = `/kv/${pathOf(key)}`
     try {
-      const read = await ask(path)
+      const read = await request(path)
       const chosen = read.found && choose(read.siblings)
       if (chosen) {
         const body = JSON.stringify({ valueBase64: chosen.valueBase64, context: read.context })
         const headers = { 'Content-Type': 'application/json' }
         if (chosen.expiresAtMillis !== null) headers['X-Sloop-Expires-At'] = chosen.expiresAtMillis
-        await ask(path, { method: 'PUT', headers, body })
+        await request(path, { method: 'PUT', headers, body })
       }
-      await look(key)
+      await lookUp(key)
     } catch (error) {
       fail(error)
     }
@@ -129,11 +132,11 @@ export default function keys({ ask }) {
   const keep = (key, dot) => replace(key, siblings => siblings.find(sibling => sibling.dot === dot))
 
   function versionRow(key, version, replicas, isOne) {
-    const { text, isCut, isText } = readable(version)
+    const { text, isTruncated, isText } = readable(version)
     const value = version.tombstone
       ? [h('em', {}, version.expired ? 'expired' : 'deleted')]
       : [
-          h('pre', {}, h(version.expired ? 's' : 'span', {}, text, isCut ? ' …' : '')),
+          h('pre', {}, h(version.expired ? 's' : 'span', {}, text, isTruncated ? ' …' : '')),
           h('small', {}, `${bytes(version.valueBytes)}${isText ? '' : ', not text'}`),
         ]
     const written = [
@@ -141,10 +144,10 @@ export default function keys({ ask }) {
       h('small', {}, `${clock(version.lwwMillis)}, by ${version.by}`),
       expiry(version),
     ]
-    const copy = replica => {
+    const replicaCell = replica => {
       const has = replica.answered ? version.on.includes(replica.name) : 'unknown'
-      const says = { true: 'has it', false: 'lacks it', unknown: 'no response' }[has]
-      return h('td', { className: 'replica', 'data-name': replica.name, 'data-has': has }, h('span', {}, says))
+      const label = { true: 'has it', false: 'lacks it', unknown: 'no response' }[has]
+      return h('td', { className: 'replica', 'data-name': replica.name, 'data-has': has }, h('span', {}, label))
     }
     const choice = h('button', { type: 'button', onclick: () => keep(key, version.dot) }, 'Keep this')
     return h(
@@ -152,14 +155,14 @@ export default function keys({ ask }) {
       {},
       h('td', {}, value),
       h('td', { title: version.dot }, written),
-      replicas.map(copy),
+      replicas.map(replicaCell),
       isOne ? null : h('td', {}, isLive(version) ? choice : ''),
     )
   }
 
   function mergeForm(key, latest) {
-    const { text, isCut, isText } = readable(latest)
-    const draft = h('textarea', { id: 'draft', rows: 3, value: isText && !isCut ? text : '' })
+    const { text, isTruncated, isText } = readable(latest)
+    const draft = h('textarea', { id: 'draft', rows: 3, value: isText && !isTruncated ? text : '' })
     function submit(event) {
       event.preventDefault()
       replace(key, siblings => ({ valueBase64: encode(draft.value), expiresAtMillis: lastExpiry(siblings) }))
@@ -210,7 +213,7 @@ export default function keys({ ask }) {
     root: h('div', { className: 'page' }, h('h1', {}, 'Keys'), form, hint, found),
     update() {},
     open(key) {
-      if (key) look(key)
+      if (key) lookUp(key)
     },
   }
 }

@@ -1,23 +1,22 @@
-// What clients get: how many requests, how fast, and what became of them. A chart takes no room if no node counts what
-// it shows.
+// The requests view: throughput, latency and outcomes. Optional charts are hidden while no node reports their data.
 
 import { chart } from '../chart.js'
-import { each, h, say } from '../dom.js'
+import { renderList, h, setText } from '../dom.js'
 import { millis, percent, rate } from '../format.js'
-import * as metrics from '../metrics.js'
+import * as queries from '../queries.js'
 
 const perSecond = n => `${rate(n)}/s`
-const rated = (name, label, tone) => ({
+const rateLine = (name, label, tone) => ({
   label,
   tone,
-  value: moment => moment.rates[name],
-  has: moment => name in moment.rates,
+  value: point => point.rates[name],
+  has: point => name in point.rates,
 })
 
-/** The times within which half of all, 95 % and 99 % were done. */
+/** Describes a chart of p50, p95 and p99. */
 function times(name, title, query) {
-  const has = moment => name in moment.times
-  const line = (label, tone, i) => ({ label, tone, value: moment => moment.times[name]?.[i], has })
+  const has = point => name in point.times
+  const line = (label, tone, i) => ({ label, tone, value: point => point.times[name]?.[i], has })
   const lines = [line('p50', 'ok', 0), line('p95', 'transfer', 1), line('p99', 'hint', 2)]
   return { title, query, lines, format: millis, log: true }
 }
@@ -25,85 +24,88 @@ function times(name, title, query) {
 const CHARTS = [
   {
     title: 'Requests',
-    query: metrics.REQUESTS,
-    lines: [rated('reads', 'reads', 'request'), rated('writes', 'writes', 'hint')],
+    query: queries.REQUESTS,
+    lines: [rateLine('reads', 'reads', 'request'), rateLine('writes', 'writes', 'hint')],
     floor: 10,
     always: true,
   },
   {
     title: 'Failures',
-    query: metrics.FAILURES,
+    query: queries.FAILURES,
     lines: [
-      rated('quorum', 'too few copies', 'bad'),
-      rated('overloaded', 'overloaded', 'hint'),
-      rated('error', 'errors', 'repair'),
-      rated('refused', 'refused', 'transfer'),
+      rateLine('quorum', 'no quorum', 'bad'),
+      rateLine('overloaded', 'overloaded', 'hint'),
+      rateLine('error', 'errors', 'repair'),
+      rateLine('refused', 'rejected', 'transfer'),
     ],
     always: true,
   },
-  { ...times('read', 'Read latency', metrics.READ_TIME), always: true },
-  { ...times('write', 'Write latency', metrics.WRITE_TIME), always: true },
+  { ...times('read', 'Read latency', queries.READ_TIME), always: true },
+  { ...times('write', 'Write latency', queries.WRITE_TIME), always: true },
   {
     title: 'Deadlines',
-    query: metrics.DEADLINES,
+    query: queries.DEADLINES,
     lines: [
-      rated('inTime', 'met', 'ok'),
-      rated('degraded', 'met with fewer copies', 'hint'),
-      rated('missed', 'missed', 'bad'),
+      rateLine('inTime', 'met', 'ok'),
+      rateLine('degraded', 'met with fewer replicas', 'hint'),
+      rateLine('missed', 'missed', 'bad'),
     ],
   },
   {
-    title: 'Reads that asked one more replica',
-    query: metrics.HEDGES,
-    lines: [rated('hedgesOfUnresponsive', 'one was silent', 'bad'), rated('hedgesOfSlow', 'one was slow', 'hint')],
+    title: 'Hedged reads',
+    query: queries.HEDGES,
+    lines: [
+      rateLine('hedgesOfUnresponsive', 'unresponsive replica', 'bad'),
+      rateLine('hedgesOfSlow', 'slow replica', 'hint'),
+    ],
   },
   {
-    title: 'Reads with fewer copies than R',
-    query: metrics.REDUCED_READS,
-    lines: [rated('readsDegraded', 'allowed by the client', 'repair')],
+    title: 'Reads with fewer replicas than R',
+    query: queries.REDUCED_READS,
+    lines: [rateLine('readsDegraded', 'allowed by the client', 'repair')],
   },
-  times('staleness', 'Staleness of reads, at most', metrics.STALENESS),
+  times('staleness', 'Staleness bound of reads', queries.STALENESS),
 ]
 
 /** The table of the hottest keys. It is hidden while no key stands out. */
-function hotKeys(ask) {
+function hotKeys(request) {
   const rows = h('tbody')
   const heads = ['Share', 'Requests', 'Key'].map(name => h('th', { scope: 'col' }, name))
   const caption = h('caption', {}, 'Hottest keys, last minute')
   const root = h('table', { className: 'hot', hidden: true }, caption, h('thead', {}, h('tr', {}, heads)), rows)
-  let isAsking = false
+  let isFetching = false
   async function update() {
-    if (isAsking) return
-    isAsking = true
-    const { hotKeys = [], requestsPerSecond } = await ask('/admin/hotspots').catch(() => ({}))
-    isAsking = false
+    if (isFetching) return
+    isFetching = true
+    const { hotKeys = [], requestsPerSecond } = await request('/admin/hotspots').catch(() => ({}))
+    isFetching = false
     root.hidden = !hotKeys.length
-    const make = () => h('tr', {}, h('td'), h('td'), h('td'))
+    const create = () => h('tr', {}, h('td'), h('td'), h('td'))
     const fill = ({ cells }, hot) => {
-      say(cells[0], percent(Math.min(1, hot.requestsPerSecond / requestsPerSecond)))
-      say(cells[1], perSecond(hot.requestsPerSecond))
-      say(cells[2], hot.key ?? 'Hidden: the token may not read this key')
+      setText(cells[0], percent(Math.min(1, hot.requestsPerSecond / requestsPerSecond)))
+      setText(cells[1], perSecond(hot.requestsPerSecond))
+      setText(cells[2], hot.key ?? 'Hidden: the token may not read this key')
     }
-    each(rows, hotKeys, hot => hotKeys.indexOf(hot), make, fill)
+    renderList(rows, hotKeys, hot => hotKeys.indexOf(hot), create, fill)
   }
   return { root, update }
 }
 
-export default function requests({ ask }) {
-  const hot = hotKeys(ask)
+export default function requests({ request }) {
+  const hot = hotKeys(request)
   const charts = CHARTS.map(spec => ({ ...spec, ...chart({ format: perSecond, ...spec }) }))
   return {
     root: h(
       'div',
       { className: 'charts' },
       h('h1', {}, 'Requests'),
-      charts.map(one => one.root),
+      charts.map(panel => panel.root),
       hot.root,
     ),
     update({ history }) {
-      for (const one of charts) {
-        one.root.hidden = !one.always && !history.some(moment => one.lines.some(line => line.has(moment)))
-        if (!one.root.hidden) one.update(history)
+      for (const panel of charts) {
+        panel.root.hidden = !panel.always && !history.some(point => panel.lines.some(line => line.has(point)))
+        if (!panel.root.hidden) panel.update(history)
       }
       hot.update()
     },

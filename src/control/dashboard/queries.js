@@ -1,4 +1,4 @@
-// Queries for Prometheus, as the charts show them. Every metric that the page names is named here.
+// The PromQL query behind each chart. A test checks that the metrics in this file exist.
 
 const rate = (by, metric) => `sum by (${by}) (rate(${metric}[1m]))`
 const within = (part, histogram) => `histogram_quantile(${part}, ${rate('le', histogram)})`

@@ -1,6 +1,6 @@
-// Serves the dashboard with invented data, so that each state can be looked at without a cluster.
+// Serves the dashboard with mock data, so that each state can be viewed without a cluster.
 //
-//   node src/cli/tests/dashboard/pretend.mjs [PORT]          then open http://127.0.0.1:PORT/?state=down
+//   node src/cli/tests/dashboard/mock_server.mjs [PORT]          then open http://127.0.0.1:PORT/?state=down
 //
 // The states are below. To work on the page, edit src/control/dashboard/ and reload.
 
@@ -16,7 +16,7 @@ const PARTITIONS = 1024
 const GIB = 2 ** 30
 
 const base64 = text => Buffer.from(text).toString('base64')
-/** The same numbers in each run. */
+/** Deterministic pseudo-random numbers from 0 to 1. */
 const noise = i => (((i * 16807) % 2147483647) % 1000) / 1000
 const range = (count, of) => Array.from({ length: count }, (_, i) => of(i))
 
@@ -49,8 +49,8 @@ function node(i, { zones = 1 } = {}) {
   }
 }
 
-/** What a node does that carries its part of `load` requests a second. */
-const doing = (load, i) => ({
+/** Returns the activity of a node that serves `load` requests per second. */
+const activity = (load, i) => ({
   cpu: 0.2 + 0.2 * noise(i + 1),
   memory: 9 * GIB,
   network: load * 900,
@@ -62,7 +62,7 @@ const doing = (load, i) => ({
   layout: 2,
 })
 
-/** A cluster of so many nodes, which answers `load` requests a second. */
+/** Returns a healthy cluster that serves `load` requests per second. */
 export function cluster({ nodes = 3, zones = 1, load = 700 } = {}) {
   const all = range(nodes, i => node(i, { zones }))
   return {
@@ -74,7 +74,7 @@ export function cluster({ nodes = 3, zones = 1, load = 700 } = {}) {
     rejection: null,
     events: [],
     experiments: [],
-    doing: Object.fromEntries(all.map(({ name }, i) => [name, doing(load / nodes, i)])),
+    activity: Object.fromEntries(all.map(({ name }, i) => [name, activity(load / nodes, i)])),
     flow: [],
     rates: {},
     times: { read: [0.4, 1.1, 2.3], write: [1.2, 2.4, 4.8] },
@@ -98,20 +98,20 @@ const version = (text, by, nodes, more = {}) => ({
   ...more,
 })
 
-function lose(world, ...names) {
-  for (const one of world.nodes.filter(({ name }) => names.includes(name))) {
+function markDown(state, ...names) {
+  for (const member of state.nodes.filter(({ name }) => names.includes(name))) {
     const unknown = { keys: null, diskBytes: null, hints: null, outOfSyncPartitions: null, inSyncAgeMs: null }
-    Object.assign(one, { liveness: 'down', ...unknown })
-    delete world.doing[one.name]
-    world.events.push({ t: Date.now() - 30000, text: `${one.name} went down` })
+    Object.assign(member, { liveness: 'down', ...unknown })
+    delete state.activity[member.name]
+    state.events.push({ t: Date.now() - 30000, text: `${member.name} went down` })
   }
-  for (const one of world.nodes.filter(({ liveness }) => liveness === 'up'))
-    Object.assign(one, { hints: 2838, inSyncAgeMs: 26000 })
-  return world
+  for (const member of state.nodes.filter(({ liveness }) => liveness === 'up'))
+    Object.assign(member, { hints: 2838, inSyncAgeMs: 26000 })
+  return state
 }
 
-function joining(world) {
-  const last = world.nodes.at(-1)
+function joining(state) {
+  const last = state.nodes.at(-1)
   const bytes = { transfersBytes: 2 * GIB, transfersRate: 60 * 2 ** 20 }
   Object.assign(last, {
     state: 'staged',
@@ -122,15 +122,15 @@ function joining(world) {
     transfersLeft: 300,
     ...bytes,
   })
-  world.change = { from: { number: 2 }, to: { number: 3 }, step: 'transfer' }
-  world.flow = world.nodes
+  state.change = { from: { number: 2 }, to: { number: 3 }, step: 'transfer' }
+  state.flow = state.nodes
     .slice(0, -1)
     .map(({ name }) => ({ from: name, to: last.name, kind: 'transfer', requests: 40, bytes: 2e7 }))
-  world.events.push(
+  state.events.push(
     { t: Date.now() - 60000, text: `${last.name} joined` },
     { t: Date.now() - 58000, text: 'Data began to move' },
   )
-  return world
+  return state
 }
 
 const run = (id, more) => ({
@@ -147,102 +147,102 @@ const run = (id, more) => ({
   ...more,
 })
 
-/** Every state of the page, by name. */
+/** The mock states, by name. */
 export const STATES = {
   calm: () => cluster(),
   idle: () => Object.assign(cluster({ load: 0 }), { times: {} }),
-  one: () => cluster({ nodes: 1, load: 40 }),
-  down: () => lose(cluster(), 'n2'),
-  unavailable: () => lose(cluster({ nodes: 5, load: 900 }), 'n2', 'n4'),
-  silent() {
-    const world = cluster()
-    world.nodes[2].liveness = 'suspect'
-    return world
+  single: () => cluster({ nodes: 1, load: 40 }),
+  down: () => markDown(cluster(), 'n2'),
+  unavailable: () => markDown(cluster({ nodes: 5, load: 900 }), 'n2', 'n4'),
+  suspect() {
+    const state = cluster()
+    state.nodes[2].liveness = 'suspect'
+    return state
   },
   joining: () => joining(cluster({ nodes: 4 })),
   staged() {
-    const world = cluster({ nodes: 4 })
-    world.nodes[3].state = 'staged'
-    world.staged = [
+    const state = cluster({ nodes: 4 })
+    state.nodes[3].state = 'staged'
+    state.staged = [
       { node: 'n4', change: 'join', from: null, to: null },
       { node: 'n1', change: 'weight', from: '1', to: '2' },
       { node: 'n2', change: 'zone', from: '', to: 'rack-b' },
     ]
-    return world
+    return state
   },
-  refused() {
-    const world = cluster()
-    world.staged = [{ node: 'n3', change: 'leave', from: null, to: null }]
-    world.rejection = '2 nodes would be left, and each key has 3 copies: add a node first'
-    return world
+  rejected() {
+    const state = cluster()
+    state.staged = [{ node: 'n3', change: 'leave', from: null, to: null }]
+    state.rejection = '2 nodes would be left, and each key has 3 copies: add a node first'
+    return state
   },
   failing() {
-    const world = cluster()
-    Object.assign(world.rates, { ok: 640, quorum: 12, overloaded: 40, error: 3 })
-    world.times = { read: [12, 300, 900], write: [30, 800, 2400] }
-    return world
+    const state = cluster()
+    Object.assign(state.rates, { ok: 640, quorum: 12, overloaded: 40, error: 3 })
+    state.times = { read: [12, 300, 900], write: [30, 800, 2400] }
+    return state
   },
   broken() {
-    const world = cluster()
+    const state = cluster()
     const message = 'core 0 accepts no writes, because its log has failed'
     const problem = { name: 'log_failed', message, advice: 'Check the disk, and restart the node.', blocking: true }
-    Object.assign(world.nodes[1], { ready: false, problems: [problem] })
-    Object.assign(world.doing.n3, { diskFree: 60 * GIB })
-    world.nodes[2].clockOffsetMs = 5300
-    return world
+    Object.assign(state.nodes[1], { ready: false, problems: [problem] })
+    Object.assign(state.activity.n3, { diskFree: 60 * GIB })
+    state.nodes[2].clockOffsetMs = 5300
+    return state
   },
-  decaying() {
-    const world = cluster()
-    world.doing.n3.isCorrupt = true
-    world.nodes[0].certificateLeftMs = 9 * 86400000
-    return world
+  corrupt() {
+    const state = cluster()
+    state.activity.n3.isCorrupt = true
+    state.nodes[0].certificateLeftMs = 9 * 86400000
+    return state
   },
   repairing() {
-    const world = cluster()
-    Object.assign(world.nodes[1], { outOfSyncPartitions: 14, outOfSyncMs: 21000 })
-    world.flow = [
+    const state = cluster()
+    Object.assign(state.nodes[1], { outOfSyncPartitions: 14, outOfSyncMs: 21000 })
+    state.flow = [
       { from: 'n1', to: 'n2', kind: 'repair', requests: 40, bytes: 9000 },
       { from: 'n3', to: 'n2', kind: 'hint', requests: 300, bytes: 60000 },
     ]
-    return world
+    return state
   },
-  many: () => lose(cluster({ nodes: 48, zones: 3, load: 50000 }), 'n5'),
+  many: () => markDown(cluster({ nodes: 48, zones: 3, load: 50000 }), 'n5'),
   siblings() {
-    const world = cluster()
+    const state = cluster()
     const [a, b] = [
-      version('{"items": ["apple"]}', 1, world.nodes),
-      version('{"items": ["pear", "plum"]}', 2, world.nodes),
+      version('{"items": ["apple"]}', 1, state.nodes),
+      version('{"items": ["pear", "plum"]}', 2, state.nodes),
     ]
-    world.versions = [a, { ...b, on: ['n1', 'n3'] }]
-    world.experiments = [
+    state.versions = [a, { ...b, on: ['n1', 'n3'] }]
+    state.experiments = [
       run(3),
       run(2, { endedAt: Date.now() - 9000, result: { throughput: 499.8, errors: 0, readP99: 2.1, writeP99: 5.4 } }),
       run(1, { endedAt: Date.now() - 30000, failure: 'stopped' }),
       run(4, { job: 'ycsb', endedAt: Date.now() - 60000, report: '/tmp/sloop-experiments/ycsb/report.html' }),
     ]
-    return world
+    return state
   },
   deleted() {
-    const world = cluster()
-    world.versions = [
-      version('', 2, world.nodes, { tombstone: true, valueBase64: null, valueBytes: null, on: ['n1', 'n2'] }),
+    const state = cluster()
+    state.versions = [
+      version('', 2, state.nodes, { tombstone: true, valueBase64: null, valueBytes: null, on: ['n1', 'n2'] }),
     ]
-    return world
+    return state
   },
   expired() {
-    const world = cluster()
-    world.versions = [version('token', 2, world.nodes, { expiresAtMillis: Date.now() - 60000, expired: true })]
-    return world
+    const state = cluster()
+    state.versions = [version('token', 2, state.nodes, { expiresAtMillis: Date.now() - 60000, expired: true })]
+    return state
   },
   binary() {
-    const world = cluster()
+    const state = cluster()
     const bytes = Buffer.from(range(4096, i => (i * 37) % 256))
-    world.versions = [version('', 3, world.nodes, { valueBase64: bytes.toString('base64'), valueBytes: 9000000 })]
-    return world
+    state.versions = [version('', 3, state.nodes, { valueBase64: bytes.toString('base64'), valueBytes: 9000000 })]
+    return state
   },
   features() {
-    const world = cluster()
-    Object.assign(world.rates, {
+    const state = cluster()
+    Object.assign(state.rates, {
       inTime: 640,
       degraded: 9,
       missed: 0.4,
@@ -250,41 +250,41 @@ export const STATES = {
       hedgesOfSlow: 7,
       readsDegraded: 2,
     })
-    world.times.staleness = [2, 9, 40]
-    return world
+    state.times.staleness = [2, 9, 40]
+    return state
   },
   token: () => Object.assign(cluster(), { token: 'right' }),
   starting: () => Object.assign(cluster(), { isStarting: true }),
-  /** The node answers once, and then no more. */
+  /** The node responds once, and then stops. */
   gone: () => Object.assign(cluster(), { isGone: true }),
 }
 
-/** A token that is valid, and allows nothing here. */
-export const POOR_TOKEN = 'poor'
+/** A valid token without the permissions that the dashboard needs. */
+export const UNPRIVILEGED_TOKEN = 'poor'
 
-function moment(world, t) {
+function dataPoint(state, t) {
   const rates = {
-    reads: world.load * 0.9,
-    writes: world.load * 0.1,
-    ok: world.load,
+    reads: state.load * 0.9,
+    writes: state.load * 0.1,
+    ok: state.load,
     quorum: 0,
     overloaded: 0,
     error: 0,
     refused: 0,
   }
   const wave = 1 + 0.08 * noise(t / EVERY_MS)
-  const scaled = Object.entries({ ...rates, ...world.rates }).map(([name, rate]) => [name, rate * wave])
-  const times = Object.entries(world.times).map(([name, all]) => [name, all.map(time => time * wave)])
-  const nodes = Object.entries(world.doing).map(([name, now]) => [
+  const scaled = Object.entries({ ...rates, ...state.rates }).map(([name, rate]) => [name, rate * wave])
+  const times = Object.entries(state.times).map(([name, all]) => [name, all.map(time => time * wave)])
+  const nodes = Object.entries(state.activity).map(([name, now]) => [
     name,
     [now.requests * wave, now.p99 * wave, now.requests ? 1 : null],
   ])
   return { t, rates: Object.fromEntries(scaled), times: Object.fromEntries(times), nodes: Object.fromEntries(nodes) }
 }
 
-function replication(world) {
-  const names = Object.keys(world.doing)
-  const requests = world.load / names.length
+function replication(state) {
+  const names = Object.keys(state.activity)
+  const requests = state.load / names.length
   return names.flatMap(from =>
     names
       .filter(to => to !== from)
@@ -292,42 +292,42 @@ function replication(world) {
   )
 }
 
-function live(world, since) {
+function live(state, since) {
   const at = Date.now()
   const last = at - (at % EVERY_MS)
-  const layout = { number: 2, n: 3, r: 2, w: 2, copies: Math.min(3, world.nodes.length), partitions: PARTITIONS }
+  const layout = { number: 2, n: 3, r: 2, w: 2, copies: Math.min(3, state.nodes.length), partitions: PARTITIONS }
   return {
     at,
     everyMs: EVERY_MS,
-    cluster: { self: 'n1', layout, change: world.change, nodes: world.nodes },
-    nodes: world.doing,
-    flow: [...(world.load ? replication(world) : []), ...world.flow],
-    events: world.events,
+    cluster: { self: 'n1', layout, change: state.change, nodes: state.nodes },
+    nodes: state.activity,
+    flow: [...(state.load ? replication(state) : []), ...state.flow],
+    events: state.events,
     experiments: true,
     history: range(HISTORY, i => last - (HISTORY - 1 - i) * EVERY_MS)
       .filter(t => t > since)
-      .map(t => moment(world, t)),
+      .map(t => dataPoint(state, t)),
   }
 }
 
-function layout(world) {
-  const names = world.nodes.filter(({ state }) => state === 'member').map(({ name }) => name)
+function layout(state) {
+  const names = state.nodes.filter(({ state }) => state === 'member').map(({ name }) => name)
   const replicas = range(PARTITIONS, p =>
     range(Math.min(3, names.length), k => (p + k * (names.length > 3 ? 1 + (p % 2) : 1)) % names.length),
   )
   return { number: 2, nodes: names, replicas }
 }
 
-function plan(world) {
-  const moves = world.staged.some(({ change }) => change === 'join') || !!world.change
+function plan(state) {
+  const moves = state.staged.some(({ change }) => change === 'join') || !!state.change
   const load = ({ name, state }) => {
     const [before, after] = !moves ? [1024, 1024] : state === 'staged' ? [0, 768] : [1024, 768]
     const gains = Math.max(0, after - before)
     return { name, before, after, gains, estimatedBytes: gains * 9e6, estimatedMs: gains * 140 }
   }
-  const nodes = world.nodes.map(load)
+  const nodes = state.nodes.map(load)
   const estimated = { estimatedBytes: moves ? 768 * 9e6 : 0, estimatedMs: moves ? 768 * 140 : 0 }
-  return { staged: world.staged, rejection: world.rejection, nodes, copies: 3, ...estimated }
+  return { staged: state.staged, rejection: state.rejection, nodes, copies: 3, ...estimated }
 }
 
 function transfers({ change, nodes }) {
@@ -340,15 +340,15 @@ function transfers({ change, nodes }) {
   return { change: change && { ...change, nodes: nodes.map(member) } }
 }
 
-const copies = world => ({
+const copies = state => ({
   key: 'cart:17',
   partition: 602,
-  versions: world.versions,
-  replicas: world.nodes.slice(0, 3).map(({ name, liveness }) => ({ name, liveness, answered: liveness === 'up' })),
+  versions: state.versions,
+  replicas: state.nodes.slice(0, 3).map(({ name, liveness }) => ({ name, liveness, answered: liveness === 'up' })),
 })
 
-function respond(world, { pathname, searchParams }) {
-  if (pathname === '/admin/live') return live(world, +searchParams.get('since'))
+function respond(state, { pathname, searchParams }) {
+  if (pathname === '/admin/live') return live(state, +searchParams.get('since'))
   if (pathname === '/admin/hotspots') {
     const hotKeys = [
       { key: 'cart:17', requestsPerSecond: 610 },
@@ -356,16 +356,16 @@ function respond(world, { pathname, searchParams }) {
     ]
     return { requestsPerSecond: 1000, hotKeys, largestPartition: null, tag: null, silent: [] }
   }
-  if (pathname === '/admin/layout') return layout(world)
-  if (pathname === '/admin/cluster/plan') return plan(world)
-  if (pathname === '/admin/cluster/transfers') return transfers(world)
-  if (pathname === '/admin/experiments') return world.experiments
-  if (pathname.startsWith('/admin/copies/')) return copies(world)
+  if (pathname === '/admin/layout') return layout(state)
+  if (pathname === '/admin/cluster/plan') return plan(state)
+  if (pathname === '/admin/cluster/transfers') return transfers(state)
+  if (pathname === '/admin/experiments') return state.experiments
+  if (pathname.startsWith('/admin/copies/')) return copies(state)
   return null
 }
 
-/** Serves the state that the page's own address names. Gives the server and its address. */
-export async function pretend(port = 0) {
+/** Starts a server for the state in the page's `state` parameter. Returns the server and its URL. */
+export async function startMockServer(port = 0) {
   async function serve(request, response) {
     const url = new URL(request.url, 'http://localhost')
     const send = (status, type, body) => response.writeHead(status, { 'Content-Type': type }).end(body)
@@ -376,14 +376,14 @@ export async function pretend(port = 0) {
       return text ? send(200, TYPES[name.split('.').at(-1)], text) : json(404, { error: 'not found' })
     }
     const page = new URL(request.headers.referer ?? url, url)
-    const world = (STATES[page.searchParams.get('state')] ?? STATES.calm)()
+    const state = (STATES[page.searchParams.get('state')] ?? STATES.calm)()
     const { authorization } = request.headers
-    if (world.token && authorization === `Bearer ${POOR_TOKEN}`)
+    if (state.token && authorization === `Bearer ${UNPRIVILEGED_TOKEN}`)
       return json(403, { error: 'not allowed: the token "shop" does not have the right "metrics"' })
-    if (world.token && authorization !== `Bearer ${world.token}`) return json(401, { error: 'no token' })
-    if (world.isStarting) return json(503, { error: 'starting: the node recovers its data' })
-    if (world.isGone && +url.searchParams.get('since')) return request.socket.destroy()
-    const body = respond(world, url)
+    if (state.token && authorization !== `Bearer ${state.token}`) return json(401, { error: 'no token' })
+    if (state.isStarting) return json(503, { error: 'starting: the node recovers its data' })
+    if (state.isGone && +url.searchParams.get('since')) return request.socket.destroy()
+    const body = respond(state, url)
     return body ? json(200, body) : json(404, { error: 'not found' })
   }
   const server = createServer(serve)
@@ -392,6 +392,6 @@ export async function pretend(port = 0) {
 }
 
 if (import.meta.url === pathToFileURL(process.argv[1]).href) {
-  const { url } = await pretend(+(process.argv[2] ?? 28080))
+  const { url } = await startMockServer(+(process.argv[2] ?? 28080))
   console.log(`${url}/?state=calm, or another one of: ${Object.keys(STATES).join(', ')}`)
 }

@@ -1,6 +1,6 @@
-// How much CPU time open pages cost a cluster: `sloop dev` with three idle nodes, asked as often as pages ask.
+// Measures the CPU time that open dashboards cost an idle three-node `sloop dev` cluster.
 //
-//   SLOOP=target/release/sloop node src/cli/tests/dashboard/cost.mjs [ROUNDS] [SECONDS]
+//   SLOOP=target/release/sloop node src/cli/tests/dashboard/cpu_overhead.mjs [ROUNDS] [SECONDS]
 
 import { spawn } from 'node:child_process'
 import { once } from 'node:events'
@@ -17,8 +17,8 @@ const EVERY_MS = 2000
 const PORT = 25600
 const TICKS = 100
 
-const folder = mkdtempSync(join(tmpdir(), 'dashboard-'))
-const dev = spawn(process.env.SLOOP ?? 'target/release/sloop', ['dev', '--base-port', PORT, '--data-dir', folder])
+const directory = mkdtempSync(join(tmpdir(), 'dashboard-'))
+const dev = spawn(process.env.SLOOP ?? 'target/release/sloop', ['dev', '--base-port', PORT, '--data-dir', directory])
 const pids = []
 for await (const line of createInterface(dev.stdout)) {
   const [, pid] = line.match(/ process (\d+)$/) ?? []
@@ -26,21 +26,21 @@ for await (const line of createInterface(dev.stdout)) {
   if (line.startsWith('Ctrl-C')) break
 }
 
-/** Seconds of CPU time that all nodes have used. */
+/** Returns the CPU time of all nodes, in seconds. */
 function used() {
   const ticks = pids.flatMap(pid => readFileSync(`/proc/${pid}/stat`, 'utf8').split(') ')[1].split(' ').slice(11, 13))
   return ticks.reduce((sum, ticks) => sum + +ticks, 0) / TICKS
 }
 
-/** A page that is open: a connection of its own, and the moments since its last request. */
+/** Simulates an open page, which polls for new data points on its own connection. */
 async function open(begin, end) {
   const agent = new Agent({ keepAlive: true, maxSockets: 1 })
   let since = 0
   for (let at = begin; at < end; at += EVERY_MS) {
     await sleep(at - Date.now())
     const [response] = await once(get(`http://127.0.0.1:${PORT + 1}/admin/live?since=${since}`, { agent }), 'response')
-    const told = JSON.parse((await response.toArray()).join(''))
-    since = told.history.at(-1)?.t ?? since
+    const body = JSON.parse((await response.toArray()).join(''))
+    since = body.history.at(-1)?.t ?? since
   }
   agent.destroy()
 }
@@ -48,7 +48,7 @@ async function open(begin, end) {
 const shares = PAGES.map(() => [])
 for (let round = 0; round < ROUNDS; round++) {
   for (const [at, pages] of PAGES.entries()) {
-    // The first request of a page asks for 15 minutes, and is not measured.
+    // A page's first request fetches 15 minutes of history, and is not measured.
     const begin = Date.now() + 100
     const from = begin + EVERY_MS
     const opened = Array.from({ length: pages }, (_, i) => open(begin + (i * EVERY_MS) / pages, from + 1000 * SECONDS))
@@ -65,4 +65,4 @@ for (const [at, pages] of PAGES.entries()) {
 }
 dev.kill()
 await once(dev, 'exit')
-rmSync(folder, { recursive: true, force: true })
+rmSync(directory, { recursive: true, force: true })

@@ -53,12 +53,12 @@ pub(super) struct Requester {
 
 /// What a path needs of the requester's token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Permission {
+pub(super) enum Policy {
     /// A valid token. Requests about a key also need a right on this key: [`AppState::request`] checks it.
     Authenticated,
     /// The right `metrics`; the right `admin` if the request changes something.
     Cluster,
-    /// As [`Permission::Cluster`], but other nodes need no right: they pass on the order of an administrator.
+    /// As [`Policy::Cluster`], but other nodes need no right: they pass on the order of an administrator.
     ClusterOrNode,
     /// The right `admin`, and no limit to prefixes: the response reveals which keys exist.
     AllKeys,
@@ -119,14 +119,14 @@ pub(super) async fn authenticate(api: &AppState, mut request: Request, next: Nex
 }
 
 /// Refuses a request whose token lacks the right that the path needs.
-pub(super) async fn authorize(State(need): State<Permission>, request: Request, next: Next) -> Result {
+pub(super) async fn authorize(State(need): State<Policy>, request: Request, next: Next) -> Result {
     let requester = request.extensions().get::<Requester>().ok_or(ServerError::Unauthorized)?;
     let right = if request.method().is_safe() { Permission::Metrics } else { Permission::Admin };
     match need {
-        Permission::Authenticated => {}
-        Permission::ClusterOrNode if requester.access.name() == NODE => {}
-        Permission::Cluster | Permission::ClusterOrNode => requester.access.require(right)?,
-        Permission::AllKeys => {
+        Policy::Authenticated => {}
+        Policy::ClusterOrNode if requester.access.name() == NODE => {}
+        Policy::Cluster | Policy::ClusterOrNode => requester.access.require(right)?,
+        Policy::AllKeys => {
             requester.access.require(Permission::Admin)?;
             requester.access.require_all_keys()?;
         }

@@ -14,7 +14,7 @@ use sloop_wire::message::ServerError;
 use super::access::AuthorizedRequest;
 use super::request::token_range;
 use super::{ApiError, AppState, BASE64, Result, response};
-use crate::readiness::{self, Problem, ProblemJson};
+use crate::readiness::{self, Problem};
 
 #[derive(Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
@@ -23,7 +23,7 @@ pub(super) struct Health {
     status: String,
     /// Everything that makes the check fail. Absent if it passes.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    problems: Vec<ProblemJson>,
+    problems: Vec<sloop_admin::cluster::Problem>,
 }
 
 #[derive(Serialize)]

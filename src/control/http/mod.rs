@@ -47,7 +47,7 @@ use sloop_runtime::fair::Limiter;
 use sloop_wire::types::WallTime;
 use tokio::sync::{Mutex, Semaphore};
 
-use self::access::Permission;
+use self::access::Policy;
 use self::conditional::Preconditions;
 use self::error::ApiError;
 use self::experiments::Experiments;
@@ -148,7 +148,7 @@ pub fn router(node: NodeContext) -> Router {
         experiments: Experiments::new(),
     });
     let routed = routes().into_iter().fold(Router::new(), |router, (path, need, mut methods)| {
-        if need != Permission::Authenticated {
+        if need != Policy::Authenticated {
             methods = methods
                 .route_layer(from_fn_with_state(cluster_requests.clone(), access::limit_concurrency))
                 .route_layer(from_fn_with_state(need, access::authorize));
@@ -191,46 +191,46 @@ fn context_header(context: &[u8]) -> Option<HeaderValue> {
 
 /// All paths, and what they need. The key is everything after the prefix of a path. An empty key is refused, except
 /// that `/kv/` is the list of keys.
-fn routes() -> Vec<(&'static str, Permission, MethodRouter<Arc<AppState>>)> {
+fn routes() -> Vec<(&'static str, Policy, MethodRouter<Arc<AppState>>)> {
     let key = get(kv::get).put(kv::put).delete(kv::delete);
     let (siblings, ring, replicas) = (get(kv::siblings), get(cluster::ring), get(replicas::replicas));
     let experiments = get(experiments::list).post(experiments::start).delete(experiments::stop);
     vec![
-        ("/kv/", Permission::Authenticated, get(kv::list)),
-        ("/kv/{*key}", Permission::Authenticated, key),
-        ("/debug/siblings/", Permission::Authenticated, siblings.clone()),
-        ("/debug/siblings/{*key}", Permission::Authenticated, siblings),
-        ("/health/live", Permission::Authenticated, get(admin::live)),
-        ("/health/ready", Permission::Authenticated, get(admin::ready)),
-        ("/admin/health", Permission::Authenticated, get(admin::ready)),
-        ("/admin/info", Permission::Authenticated, get(admin::info)),
-        ("/admin/cluster", Permission::Cluster, get(cluster::cluster)),
-        ("/admin/node", Permission::Cluster, get(node_stats::get)),
-        ("/admin/live", Permission::Cluster, get(overview::get)),
-        ("/admin/layout", Permission::Cluster, get(cluster::layout)),
-        ("/admin/copies/", Permission::Cluster, replicas.clone()),
-        ("/admin/copies/{*key}", Permission::Cluster, replicas),
-        ("/admin/experiments", Permission::Cluster, experiments),
-        ("/admin/experiments/{job}", Permission::Cluster, post(experiments::start_job)),
-        ("/admin/node/repairs", Permission::Cluster, get(repairs::local)),
-        ("/admin/repairs", Permission::Cluster, get(repairs::cluster)),
-        ("/admin/node/hotspots", Permission::Cluster, get(hotspots::local)),
-        ("/admin/hotspots", Permission::Cluster, get(hotspots::cluster)),
-        ("/admin/node/scrub", Permission::ClusterOrNode, get(scrub::local).post(scrub::start_local)),
-        ("/admin/scrub", Permission::Cluster, get(scrub::cluster).post(scrub::start)),
-        ("/admin/cluster/plan", Permission::Cluster, get(topology::plan)),
-        ("/admin/cluster/leave", Permission::Cluster, post(topology::leave)),
-        ("/admin/cluster/remove", Permission::Cluster, post(topology::remove)),
-        ("/admin/cluster/replace", Permission::Cluster, post(topology::replace)),
-        ("/admin/cluster/weight", Permission::Cluster, post(topology::weight)),
-        ("/admin/cluster/zone", Permission::Cluster, post(topology::zone)),
-        ("/admin/cluster/commit", Permission::Cluster, post(topology::commit)),
-        ("/admin/cluster/clear", Permission::Cluster, post(topology::clear)),
-        ("/admin/cluster/transfers", Permission::Cluster, get(transfers::transfers)),
-        ("/admin/ring/", Permission::Cluster, ring.clone()),
-        ("/admin/ring/{*key}", Permission::Cluster, ring),
-        ("/admin/anti-entropy/merkle-snapshot", Permission::AllKeys, get(admin::merkle_snapshot)),
-        ("/admin/openapi.json", Permission::Authenticated, get(admin::openapi)),
-        ("/metrics", Permission::Cluster, get(admin::metrics)),
+        ("/kv/", Policy::Authenticated, get(kv::list)),
+        ("/kv/{*key}", Policy::Authenticated, key),
+        ("/debug/siblings/", Policy::Authenticated, siblings.clone()),
+        ("/debug/siblings/{*key}", Policy::Authenticated, siblings),
+        ("/health/live", Policy::Authenticated, get(admin::live)),
+        ("/health/ready", Policy::Authenticated, get(admin::ready)),
+        ("/admin/health", Policy::Authenticated, get(admin::ready)),
+        ("/admin/info", Policy::Authenticated, get(admin::info)),
+        ("/admin/cluster", Policy::Cluster, get(cluster::cluster)),
+        ("/admin/node", Policy::Cluster, get(node_stats::get)),
+        ("/admin/live", Policy::Cluster, get(overview::get)),
+        ("/admin/layout", Policy::Cluster, get(cluster::layout)),
+        ("/admin/copies/", Policy::Cluster, replicas.clone()),
+        ("/admin/copies/{*key}", Policy::Cluster, replicas),
+        ("/admin/experiments", Policy::Cluster, experiments),
+        ("/admin/experiments/{job}", Policy::Cluster, post(experiments::start_job)),
+        ("/admin/node/repairs", Policy::Cluster, get(repairs::local)),
+        ("/admin/repairs", Policy::Cluster, get(repairs::cluster)),
+        ("/admin/node/hotspots", Policy::Cluster, get(hotspots::local)),
+        ("/admin/hotspots", Policy::Cluster, get(hotspots::cluster)),
+        ("/admin/node/scrub", Policy::ClusterOrNode, get(scrub::local).post(scrub::start_local)),
+        ("/admin/scrub", Policy::Cluster, get(scrub::cluster).post(scrub::start)),
+        ("/admin/cluster/plan", Policy::Cluster, get(topology::plan)),
+        ("/admin/cluster/leave", Policy::Cluster, post(topology::leave)),
+        ("/admin/cluster/remove", Policy::Cluster, post(topology::remove)),
+        ("/admin/cluster/replace", Policy::Cluster, post(topology::replace)),
+        ("/admin/cluster/weight", Policy::Cluster, post(topology::weight)),
+        ("/admin/cluster/zone", Policy::Cluster, post(topology::zone)),
+        ("/admin/cluster/commit", Policy::Cluster, post(topology::commit)),
+        ("/admin/cluster/clear", Policy::Cluster, post(topology::clear)),
+        ("/admin/cluster/transfers", Policy::Cluster, get(transfers::transfers)),
+        ("/admin/ring/", Policy::Cluster, ring.clone()),
+        ("/admin/ring/{*key}", Policy::Cluster, ring),
+        ("/admin/anti-entropy/merkle-snapshot", Policy::AllKeys, get(admin::merkle_snapshot)),
+        ("/admin/openapi.json", Policy::Authenticated, get(admin::openapi)),
+        ("/metrics", Policy::Cluster, get(admin::metrics)),
     ]
 }

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use argh::FromArgs;
 use serde_json::{Value as Json, json};
 use sloop_lab::experiment::{BUILTIN, Builtin, Experiment, Parsed, nearest};
-use sloop_lab::results::{AssertionResult, REPORT, assertions, date};
+use sloop_lab::results::{AssertionResult, REPORT, check_assertions, date};
 use sloop_lab::runner::RunOptions;
 use sloop_lab::{results, runner};
 use sloop_wire::handshake::Token;
@@ -87,7 +87,7 @@ struct Compare {
 impl Lab {
     pub(super) fn run(self) -> Result<CommandOutput, CliError> {
         match self.command {
-            Subcommand::Run(run) => runner.run(),
+            Subcommand::Run(run) => run.run(),
             Subcommand::List(_) => list(),
             Subcommand::Show(Show { name }) => Ok(CommandOutput::from(builtin(&name)?.text.to_owned())),
             Subcommand::Compare(Compare { first, second }) => {

@@ -247,7 +247,7 @@ fn check_acl_is_complete(current: &Config, new: &Config) -> Result<(), CliError>
 }
 
 fn publish_certificate_expiry(metrics: &Metrics, tls: &TlsConfig) {
-    if let Some(identity) = &tls.identity {
+    if let Some(identity) = &tls.server {
         metrics.set_certificate_expiry(identity.expires_at);
     }
 }

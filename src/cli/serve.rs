@@ -278,8 +278,8 @@ async fn start(
         admin_commands: orders,
         background_rate: config.background_rate,
         memory: config.memory,
-        snapshot: member_rpc,
-        time_series: timeseries,
+        snapshot: members,
+        time_series: history,
         experiments: config.experiments.then(load_source),
         status: Arc::new(node.status_reader()),
         store_health: store,
@@ -374,7 +374,7 @@ async fn wait_for_first_members(context: &NodeContext, gate: &HttpGate) {
     let mut members = context.snapshot.clone();
     let mut logged = Vec::new();
     loop {
-        let rows = Arc::clone(&member_rpc.borrow_and_update().members);
+        let rows = Arc::clone(&members.borrow_and_update().members);
         let missing = rows.iter().filter(|row| !row.has_started() && !row.is_removed());
         let missing: Vec<String> = missing.map(|row| row.name.to_string()).collect();
         if missing.is_empty() {
@@ -385,7 +385,7 @@ async fn wait_for_first_members(context: &NodeContext, gate: &HttpGate) {
             gate.close(Phase::Bootstrapping);
             logged = missing;
         }
-        member_rpc.changed().await.expect("the membership task runs as long as this one");
+        members.changed().await.expect("the membership task runs as long as this one");
     }
 }
 

@@ -1,6 +1,6 @@
 //! `sloop token add`: creates tokens for clients.
 
-use std::fs::{OpenOptions, Permissions};
+use std::fs::{self, OpenOptions};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -95,7 +95,7 @@ fn append(path: &Path, grant: &Grant) -> io::Result<usize> {
     let separator = match before.as_str() {
         "" => {
             // Nodes often run as a different user than this command.
-            file.set_permissions(Permissions::from_mode(0o644))?;
+            file.set_permissions(fs::Permissions::from_mode(0o644))?;
             HEADER
         }
         text if text.ends_with('\n') => "",

@@ -34,7 +34,7 @@ impl HistoryWriter {
         let failed = |error: io::Error| CliError::failure(format!("--history {path}: {error}"));
         let file = File::create_new(path).map_err(failed)?;
         let (sender, events) = sync_channel(MAX_QUEUED_EVENTS);
-        let writer = Builder::new().name("history".to_owned()).spawn(move || write(jsonl, &events)).map_err(failed)?;
+        let writer = Builder::new().name("history".to_owned()).spawn(move || write(file, &events)).map_err(failed)?;
         let prefix = prefix(getrandom::u64().map_err(|error| CliError::failure(error.to_string()))?);
         Ok(HistoryWriter {
             path: path.to_owned(),
@@ -72,7 +72,7 @@ pub(super) enum Phase {
 }
 
 fn write(file: File, events: &Receiver<(Timestamp, Event)>) -> io::Result<()> {
-    let mut out = BufWriter::new(jsonl);
+    let mut out = BufWriter::new(file);
     writeln!(out, "{}", jsonl::header())?;
     for (time, event) in events {
         writeln!(out, "{}", jsonl::encode_event(time, &event))?;

@@ -54,7 +54,13 @@ impl Quorums {
 
     /// The quorum of the read that checks a guard: R, or more if R owners may miss an acknowledged write.
     pub fn precondition_read(self) -> Quorum {
-        Quorum::new(self.n, self.r.max(self.n + 1 - self.w))
+        Quorum::new(self.n, self.r.max(self.write_at_most(0).min_intersecting()))
+    }
+
+    /// Returns whether any `replicas` replicas include one that has every acknowledged write: the quorum intersection
+    /// rule R + W > N (Dynamo, §4.5).
+    pub fn intersects_writes(self, replicas: usize) -> bool {
+        replicas >= usize::from(self.write_at_most(0).min_intersecting())
     }
 
     fn count(self, asked: u8, default: u8) -> Result<Quorum, ServerError> {
@@ -96,6 +102,11 @@ impl Quorum {
     /// How many nodes have to respond.
     pub fn needed(self) -> u8 {
         self.needed
+    }
+
+    /// Returns the smallest number of replicas that is guaranteed to intersect this quorum: N - W + 1 for a write.
+    pub fn min_intersecting(self) -> u8 {
+        self.n + 1 - self.needed
     }
 
     /// N: how many copies there are.

@@ -25,7 +25,7 @@ use sloop_wire::types::{ActorId, Instant, Key, NodeId, Now, WallTime};
 
 use super::background_work::BackgroundWork;
 use super::coordinator::staleness::bound_of_own_copy;
-use super::coordinator::{Coordinator, owners};
+use super::coordinator::{Coordinator, fanout};
 use super::gc::GarbageCollector;
 use super::hints::delivery;
 use super::io::{Effect, Effects, Held, Input, ScanResult, SenderState, Unreadable};
@@ -137,7 +137,7 @@ impl Shard {
 
     /// When the shard needs [`Input::Timers`]: the owners that a request waits for are late then.
     pub fn next_timer(&mut self) -> Option<Instant> {
-        self.coordinator.wakes_at()
+        self.coordinator.next_timer()
     }
 
     /// The counters since the start, and the present gauges.
@@ -247,9 +247,11 @@ impl Shard {
             RpcPurpose::Read(requester, attempt) => {
                 coordinator.on_read_response(state, (requester, attempt), to, response)
             }
-            RpcPurpose::List(requester, attempt) => coordinator.on_page_response(state, (requester, attempt), response),
+            RpcPurpose::List(requester, attempt) => {
+                coordinator.on_list_response(state, (requester, attempt), to, response)
+            }
             RpcPurpose::Replicate(requester, round, owner) => {
-                coordinator.on_copy_response(state, (requester, round), owner, to, response);
+                coordinator.on_write_response(state, (requester, round), owner, to, response);
             }
             RpcPurpose::Forward(requester, number) => {
                 coordinator.on_forward_response(state, requester, number, response);
@@ -271,7 +273,7 @@ impl Shard {
             LoadPurpose::Read(requester, _) if state.pending_responses.contains(&requester) => {
                 replica::on_copy(state, requester, found)
             }
-            LoadPurpose::Read(requester, attempt) => coordinator.on_copy(state, (requester, attempt), found),
+            LoadPurpose::Read(requester, attempt) => coordinator.on_local_read(state, (requester, attempt), found),
             LoadPurpose::KeyTasks(key) => self.on_state(&key, found),
             LoadPurpose::Hint(due) => delivery::on_loaded(state, due, found),
             LoadPurpose::Push(job, key) => repair.on_lacking_read(state, job, key, found),
@@ -300,7 +302,7 @@ impl Shard {
     fn run_task(&mut self, key: &Key, task: KeyTask, newest: KeyVersions) -> KeyVersions {
         let Shard { state, coordinator, repair, gc, .. } = self;
         match task {
-            KeyTask::Write(requester) => coordinator.on_state(state, requester, newest),
+            KeyTask::Write(requester) => coordinator.on_key_loaded(state, requester, newest),
             KeyTask::Serve(requester) => replica::on_state(state, requester, newest),
             KeyTask::Merge(set) => state.merge(key, &set, newest).0,
             KeyTask::Pulled(job, set) => repair.merge_pulled(state, job, key, &set, newest),
@@ -313,7 +315,7 @@ impl Shard {
     fn fail_task(&mut self, key: &Key, task: &KeyTask, unreadable: &Unreadable) {
         let Shard { state, coordinator, repair, gc, .. } = self;
         match task {
-            KeyTask::Write(requester) => coordinator.write_elsewhere(state, *requester, unreadable),
+            KeyTask::Write(requester) => coordinator.on_key_unreadable(state, *requester, unreadable),
             KeyTask::Serve(requester) => {
                 state.respond_to_waiting(*requester, PeerResponse::Rejected(Rejection::Unreadable))
             }
@@ -328,7 +330,7 @@ impl Shard {
     fn on_scanned(&mut self, scan: ScanId, page: ScanResult) {
         let Shard { state, coordinator, repair, .. } = self;
         match state.store_reads.on_scanned(scan) {
-            ScanPurpose::List(requester, attempt) => coordinator.on_own_page(state, (requester, attempt), page),
+            ScanPurpose::List(requester, attempt) => coordinator.on_local_page(state, (requester, attempt), page),
             ScanPurpose::ServeList(requester) => replica::on_listed(state, requester, page),
             ScanPurpose::Pull(requester, pull) => repair.respond_with_page(state, requester, &pull, page),
             ScanPurpose::Session(job) => repair.on_job_scanned(state, job, page),
@@ -343,7 +345,7 @@ impl Shard {
             match state.pending_responses.remove(requester) {
                 Some((_, PendingResponse::Durable(response))) => state.respond(requester, response),
                 Some((reply_to, served)) => state.pending_responses.insert(reply_to, served),
-                None => coordinator.on_own_copy(state, requester),
+                None => coordinator.on_durable(state, requester),
             }
         }
         repair.settle_jobs(state);
@@ -359,7 +361,7 @@ impl Shard {
             if state.pending_responses.contains(&requester) {
                 state.respond_to_waiting(requester, PeerResponse::Rejected(Rejection::WritesStopped));
             } else {
-                coordinator.on_own_copy_failed(state, requester);
+                coordinator.on_wal_failed(state, requester);
             }
         }
     }
@@ -414,10 +416,10 @@ impl Shard {
                 coordinator.on_deadline(state, requester);
             }
         }
-        coordinator.forget_expired();
+        coordinator.purge_expired();
         state.pending_responses.update_earliest_deadline();
         let ShardState { keys, rpcs: peer_requests, pending_responses: served, .. } = state;
-        let is_waiting = |requester: &Requester| coordinator.is_waiting(requester) || served.contains(requester);
+        let is_waiting = |requester: &Requester| coordinator.contains(requester) || served.contains(requester);
         keys.retain_requests(is_waiting);
         peer_requests.retain_requests(is_waiting);
     }
@@ -466,13 +468,13 @@ impl Shard {
 
     /// Whether a write that has its reply has waited for silent owners for longer than this.
     pub fn has_stragglers_older_than(&self, longer: Duration) -> bool {
-        self.coordinator.has_answered_write(self.state.now.instant, longer)
+        self.coordinator.has_stragglers_older_than(self.state.now.instant, longer)
     }
 
     /// The time after which a read of a partition is late, and the time in which the fastest other owner answers 99 of
     /// 100 reads. `None` without other owners.
     pub fn read_hedge_delay(&self, partition: Partition) -> Option<(Duration, Duration)> {
-        owners::read_pace(&self.state, partition)
+        fanout::read_hedge_delay(&self.state, partition)
     }
 
     /// How stale a read of this core's copy alone would be. `None` if nothing is proven.

@@ -1,4 +1,5 @@
-//! Forwards a request to a node that can coordinate it. A forwarded request is never forwarded again.
+//! Request forwarding: sends a request to a node that can coordinate it, and fails over to the next one. The receiver
+//! never forwards the request again.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -6,367 +7,302 @@ use std::time::Duration;
 use sloop_hedging::DEFAULT_HEDGE_DELAY;
 use sloop_wire::message::{Delete, Outcome, Request, SendTime, ServerError, WriteMode};
 use sloop_wire::ring::Partition;
-use sloop_wire::types::{Instant, NodeId, OperationId};
+use sloop_wire::types::{ActorId, Instant, NodeId, OperationId};
 use smallvec::SmallVec;
 
-use super::{Coordinated, Coordinator};
-use crate::io::Held;
+use super::context::{Progress, RequestContext};
 use crate::limits::{FALLBACK_DELAY, FORWARD_RETRY_DELAY, LIST_HEDGE_DELAY};
-use crate::peer::{PeerRequest, PeerResponse, Rejection, RpcError};
+use crate::peer::{PeerRequest, PeerResponse, PeerResult, Rejection, RpcError};
 use crate::ring::View;
-use crate::state::continuations::{ReplyTo, Requester, RpcPurpose};
+use crate::state::continuations::RpcPurpose;
 use crate::state::{MaybeWritten, ShardState};
 
-/// A request that another node coordinates.
+/// A request that another node coordinates. Its next phase, if any, is to coordinate the request locally after all.
 #[derive(Debug)]
 pub(super) struct Forward {
-    /// The number of this attempt to forward the request. Responses to earlier attempts have other numbers.
-    number: u64,
+    /// Distinguishes the responses from those to an earlier forwarding of the same request.
+    pub(super) id: u64,
     request: Request,
-    partition: Partition,
-    /// Nodes that can coordinate the request and were not asked yet, the best first.
+    pub(super) partition: Partition,
+    /// Possible coordinators that have not been tried yet, best first.
     candidates: VecDeque<NodeId>,
-    /// Forwarded copies of the request that have no response yet.
+    /// The nodes that have been tried, in order.
+    tried: SmallVec<[NodeId; 2]>,
+    /// Number of RPCs without a response.
     in_flight: usize,
-    /// The nodes that were asked, the last one at the end.
-    asked: SmallVec<[NodeId; 2]>,
-    /// Whether a further node was asked because another was slow or silent.
     hedged: bool,
-    began: Instant,
-    /// The R or W that the request needs.
+    started_at: Instant,
+    /// The request's R or W.
     needed: u8,
-    /// Whether this node may coordinate the request. A node whose disk is full does not coordinate writes.
-    is_possible_here: bool,
-    /// The failure of the last node that refused the request.
-    refused: Option<ServerError>,
+    /// Whether this node may become the coordinator. It may not, for example, if its disk is full.
+    may_run_locally: bool,
+    /// The error of the last node that rejected the request.
+    last_error: Option<ServerError>,
 }
 
 impl Forward {
-    /// The request for the next node. If another node was asked before, a write is a retry, since that node may have
-    /// done the write.
-    fn next_request(&self) -> Request {
-        let mut request = self.request.clone();
-        let is_retry = !self.asked.is_empty() && request.is_write();
-        if let Some(terms) = request.options_mut() {
-            terms.retry |= is_retry;
+    /// Prepares a request for forwarding. A write without an operation id gets one, made of `id_prefix` and `id`, so
+    /// that it is deduplicated if two coordinators receive it.
+    pub(super) fn new(
+        state: &ShardState,
+        id_prefix: ActorId,
+        id: u64,
+        mut request: Request,
+        local_error: Option<ServerError>,
+    ) -> Forward {
+        if let Some(operation @ None) = request.operation_mut() {
+            let bytes = [id_prefix.0, id].map(u64::to_le_bytes).concat();
+            *operation = Some(OperationId::new(bytes).expect("16 bytes are a valid operation id"));
         }
-        request
+        let needed = match request.options().quorum {
+            0 if request.is_write() => state.quorums.w,
+            0 => state.quorums.r,
+            quorum => quorum,
+        };
+        let mut forward = Forward {
+            id,
+            partition: request.partition(state.ring),
+            request,
+            candidates: VecDeque::new(),
+            tried: SmallVec::new(),
+            in_flight: 0,
+            hedged: false,
+            started_at: state.now.instant,
+            needed,
+            may_run_locally: local_error.is_none(),
+            last_error: local_error,
+        };
+        forward.candidates = forward.find_candidates(state);
+        forward
     }
 
-    /// The time after which the response is late. A page of a listing takes longer than a request for one key.
-    fn hedge_after(&self) -> Duration {
-        if matches!(self.request, Request::ListKeys(_)) { LIST_HEDGE_DELAY } else { DEFAULT_HEDGE_DELAY }
+    /// Sends the request to the next candidate. The request fails if none is left and no response is outstanding.
+    pub(super) fn send_to_next(&mut self, cx: &mut RequestContext) -> Progress {
+        match self.candidates.pop_front() {
+            Some(node) if node == cx.state.view.me => Progress::NextPhase,
+            Some(node) => {
+                self.send(cx, node);
+                Progress::Pending
+            }
+            None if self.in_flight > 0 => Progress::Pending,
+            None => {
+                cx.fail_quorum(self.error());
+                Progress::Done
+            }
+        }
     }
 
-    pub(crate) fn not_met(&self) -> ServerError {
+    fn send(&mut self, cx: &mut RequestContext, to: NodeId) {
+        let mut request = Box::new(self.next_request());
+        // A write goes to the next candidate after this delay, so the receiver must not start it any later. 0 means no
+        // limit.
+        let will_retry = request.is_write() && !self.candidates.is_empty();
+        let max_delay_ms = if will_retry { FORWARD_RETRY_DELAY.as_millis() as u16 } else { 0 };
+        if let Some(options) = request.options_mut() {
+            options.timeout_ms = u32::try_from(cx.time_left().as_millis()).unwrap_or(u32::MAX).max(1);
+            options.send_time = Some(SendTime { sent_at_ms: (cx.now().0 / 1_000) as u32, max_delay_ms });
+        }
+        self.tried.push(to);
+        self.in_flight += 1;
+        cx.set_timer(self.hedge_delay());
+        let purpose = RpcPurpose::Forward(cx.requester(), self.id);
+        cx.state.send(to, self.partition, PeerRequest::Forward(request), purpose);
+    }
+
+    /// Relays a coordinator's outcome to the client, or fails over if another coordinator may succeed.
+    pub(super) fn on_response(&mut self, cx: &mut RequestContext, response: PeerResult) -> Progress {
+        self.in_flight -= 1;
+        let (error, may_have_written) = match response {
+            Ok(PeerResponse::Outcome(outcome)) => match *outcome {
+                Err(error) if may_succeed_elsewhere(&error) => {
+                    let may_have_written = error.may_have_written();
+                    (Some(error), may_have_written)
+                }
+                outcome => return self.relay(cx, outcome),
+            },
+            Ok(PeerResponse::Rejected(Rejection::LayoutMismatch(layout))) => {
+                return if cx.await_layout(layout) { Progress::Pending } else { self.resume(cx) };
+            }
+            Ok(PeerResponse::Rejected(Rejection::Overloaded)) => (Some(ServerError::overloaded()), false),
+            Ok(PeerResponse::Rejected(Rejection::DiskFull)) => (Some(ServerError::DiskFull), false),
+            Err(RpcError::Lost) => (None, true),
+            _ => (None, false),
+        };
+        if may_have_written && self.request.is_write() {
+            self.note_maybe_written(cx);
+        }
+        if error.is_some() {
+            self.last_error = error;
+        }
+        self.send_to_next(cx)
+    }
+
+    fn relay(&self, cx: &mut RequestContext, mut outcome: Outcome) -> Progress {
+        match &mut outcome {
+            Ok(reply) => {
+                if let Some(report) = reply.quorum_mut() {
+                    report.hedged |= self.hedged;
+                    cx.state.hedge_budget.on_success();
+                }
+            }
+            // Another coordinator may have applied the write, and thereby made the precondition false.
+            Err(ServerError::PreconditionFailed { is_retry, .. }) => *is_retry |= self.tried.len() > 1,
+            Err(_) => {}
+        }
+        if self.has_write_in_flight() {
+            self.note_maybe_written(cx);
+        }
+        cx.reply(outcome);
+        Progress::Done
+    }
+
+    /// Hedges the request, because the last coordinator is slow.
+    ///
+    /// The hedge budget applies unless that node is unresponsive, or has taken longer than [`FORWARD_RETRY_DELAY`] and
+    /// so may be partitioned from the other replicas. A fallback does not know what the replicas hold, so it is only
+    /// tried after [`FALLBACK_DELAY`].
+    pub(super) fn on_timer(&mut self, cx: &mut RequestContext) -> Progress {
+        if self.in_flight == 0 {
+            return self.send_to_next(cx);
+        }
+        let elapsed = cx.now().since(self.started_at);
+        let is_unresponsive = elapsed > FORWARD_RETRY_DELAY
+            || self.tried.last().is_none_or(|node| cx.state.is_unresponsive(self.partition, *node));
+        let may_hedge = match self.candidates.front() {
+            None => false,
+            Some(&next) if elapsed < FALLBACK_DELAY && !cx.state.view.layout.is_replica(next, self.partition) => false,
+            Some(&next) => is_unresponsive || cx.state.may_hedge(self.partition, next),
+        };
+        if !may_hedge {
+            cx.set_timer(self.hedge_delay());
+            return Progress::Pending;
+        }
+        self.hedged = true;
+        cx.state.stats.hedges += 1;
+        cx.state.stats.hedges_for_slow += u64::from(!is_unresponsive);
+        self.send_to_next(cx)
+    }
+
+    /// Chooses the coordinator again after a layout change.
+    pub(super) fn resume(&mut self, cx: &mut RequestContext) -> Progress {
+        if self.may_run_locally && cx.state.has_readable_copy(self.partition) {
+            return Progress::NextPhase;
+        }
+        self.candidates = self.find_candidates(cx.state);
+        self.send_to_next(cx)
+    }
+
+    /// Returns the request for this node to coordinate.
+    pub(super) fn local_request(&self, cx: &mut RequestContext) -> Request {
+        if self.has_write_in_flight() {
+            self.note_maybe_written(cx);
+        }
+        self.next_request()
+    }
+
+    /// Returns the error for a request that has timed out or run out of candidates.
+    pub(super) fn error(&self) -> ServerError {
         let needed = self.needed;
-        match &self.refused {
-            Some(refused @ ServerError::QuorumNotMet { .. }) => refused.clone(),
-            Some(refused) if !self.may_be_done() => refused.clone(),
-            None if self.request.is_conditional() && self.asked.is_empty() => {
+        match &self.last_error {
+            Some(error @ ServerError::QuorumNotMet { .. }) => error.clone(),
+            Some(error) if !self.has_write_in_flight() => error.clone(),
+            None if self.request.is_conditional() && self.tried.is_empty() => {
                 ServerError::PreconditionUnchecked { needed, got: 0 }
             }
             _ => ServerError::QuorumNotMet { needed, got: 0 },
         }
     }
 
-    fn maybe_written(&self) -> MaybeWritten {
-        MaybeWritten { needed: self.needed, is_retry: self.request.options().retry }
-    }
-
-    /// Whether a node that has not responded yet may have done the write.
-    fn may_be_done(&self) -> bool {
-        self.request.is_write() && 0 < self.in_flight
-    }
-}
-
-impl Coordinator {
-    /// Coordinates a client's request on this node, or forwards the request.
-    pub(crate) fn route(&mut self, state: &mut ShardState, reply_to: ReplyTo, request: Request, held: Held) {
-        let is_possible_here = match &request {
-            Request::ListKeys(keys) => state.has_readable_copy(keys.partition),
-            other => state.has_readable_copy(other.partition(state.ring)),
-        };
-        match is_possible_here {
-            // This node's log has failed. If no other node can do the write, the reply says so.
-            true if state.wal_failed && request.is_write() => {
-                let stopped = ServerError::WalFailed { core: state.core };
-                self.forward(state, reply_to, request, Some(stopped));
-            }
-            true => self.coordinate(state, reply_to, request, held),
-            false => self.forward(state, reply_to, request, None),
-        }
-    }
-
-    /// Forwards a request. If no node can coordinate it, the reply is `refused`.
-    pub(crate) fn forward(
-        &mut self,
-        state: &mut ShardState,
-        reply_to: ReplyTo,
-        request: Request,
-        refused: Option<ServerError>,
-    ) {
-        if !state.has_capacity() {
-            return state.reply(reply_to.requester, Err(ServerError::overloaded()));
-        }
-        let partition = request.partition(state.ring);
-        let is_possible_here = refused.is_none();
-        let candidates = self.coordinators(state, partition, &request, is_possible_here);
-        self.forwards += 1;
-        let request = self.with_operation_id(request);
-        let needed = self.needed(state, &request);
-        let forward = Forward {
-            number: self.forwards,
-            request,
-            partition,
-            candidates,
-            in_flight: 0,
-            asked: SmallVec::new(),
-            hedged: false,
-            began: state.now.instant,
-            needed,
-            is_possible_here,
-            refused,
-        };
-        state.stats.forwarded += 1;
-        self.wait(state, reply_to, Coordinated::Forward(Box::new(forward)));
-        self.ask_next_coordinator(state, reply_to.requester);
-    }
-
-    /// A peer has forwarded a request to this node, which may not forward the request again.
-    pub(crate) fn on_forwarded(&mut self, state: &mut ShardState, reply_to: ReplyTo, request: Request, held: Held) {
-        if matches!(request, Request::Siblings(_)) {
-            return state.respond(reply_to.requester, PeerResponse::Rejected(Rejection::Timeout));
-        }
-        let (partition, me) = (request.partition(state.ring), state.view.me);
-        // Every layout change waits for all nodes of both layouts, so such a node knows from whom to read. Any other
-        // node may be outdated.
-        let is_able = match request.is_write() {
-            true => !needs_owner(&request) || state.view.is_write_replica(me, partition),
-            false => state.view.write_layouts().any(|layout| layout.contains(me)),
-        };
-        if !is_able {
-            return state.respond(reply_to.requester, PeerResponse::Rejected(Rejection::NoData));
-        }
-        self.coordinate(state, reply_to, request, held);
-    }
-
-    /// Asks the next node that can coordinate the request. If no node is left and none may still respond, the request
-    /// fails.
-    pub(crate) fn ask_next_coordinator(&mut self, state: &mut ShardState, requester: Requester) {
-        let Some((reply_to, Coordinated::Forward(mut forward))) = self.take(state, requester) else {
-            return;
-        };
-        match forward.candidates.pop_front() {
-            Some(next) if next == state.view.me => self.coordinate_after_all(state, reply_to, &forward),
-            Some(next) => {
-                let left_ms =
-                    u32::try_from(reply_to.deadline.since(state.now.instant).as_millis()).unwrap_or(u32::MAX).max(1);
-                let mut request = Box::new(forward.next_request());
-                // Another node gets the write meanwhile, unless this is the last one that can do it.
-                let is_limited = request.is_write() && !forward.candidates.is_empty();
-                let begin = if is_limited { FORWARD_RETRY_DELAY } else { Duration::ZERO };
-                if let Some(terms) = request.options_mut() {
-                    terms.timeout_ms = left_ms;
-                    terms.send_time = Some(sent(state.now.instant, begin));
-                }
-                forward.asked.push(next);
-                let request = PeerRequest::Forward(request);
-                let (number, partition) = (forward.number, forward.partition);
-                forward.in_flight += 1;
-                let late = forward.hedge_after();
-                self.wait(state, reply_to, Coordinated::Forward(forward));
-                self.set_timer(state, requester, late);
-                state.send(next, partition, request, RpcPurpose::Forward(requester, number));
-            }
-            None if forward.in_flight == 0 => {
-                state.stats.quorum_failures += 1;
-                let failure = forward.not_met();
-                state.reply(requester, Err(failure));
-            }
-            None => self.wait(state, reply_to, Coordinated::Forward(forward)),
-        }
-    }
-
-    /// Hedges a forwarded request: the last node is late, so the next node is asked too. The budget has to allow it,
-    /// unless the last node is silent, or has not done the request after [`FORWARD_RETRY_DELAY`]: that node may be cut off from
-    /// the other owners. A fallback does not know what the owners hold, so fallbacks are asked only after
-    /// [`FALLBACK_DELAY`].
-    pub(crate) fn hedge_forward(&mut self, state: &mut ShardState, requester: Requester) {
-        let Some(Coordinated::Forward(forward)) = self.waiting.get_mut(requester) else { return };
-        let (partition, waited) = (forward.partition, state.now.instant.since(forward.began));
-        let next = forward.candidates.front().copied();
-        let is_waited_for = 0 < forward.in_flight;
-        let is_silent = FORWARD_RETRY_DELAY < waited
-            || forward.asked.last().is_none_or(|asked| state.is_unresponsive(partition, *asked));
-        let is_allowed = match next {
-            _ if !is_waited_for => true,
-            None => false,
-            Some(next) if waited < FALLBACK_DELAY && !state.view.layout.is_replica(next, partition) => false,
-            Some(next) => is_silent || state.may_hedge(partition, next),
-        };
-        if !is_allowed {
-            let late = forward.hedge_after();
-            return self.set_timer(state, requester, late);
-        }
-        if is_waited_for {
-            forward.hedged = true;
-            state.stats.hedges += 1;
-            state.stats.hedges_for_slow += u64::from(!is_silent);
-        }
-        self.ask_next_coordinator(state, requester);
-    }
-
-    pub(crate) fn on_forward_response(
-        &mut self,
-        state: &mut ShardState,
-        requester: Requester,
-        number: u64,
-        response: Result<PeerResponse, RpcError>,
-    ) {
-        let Some(Coordinated::Forward(forward)) = self.waiting.get_mut(requester) else { return };
-        if forward.number != number {
-            return;
-        }
-        forward.in_flight -= 1;
-        match response {
-            Ok(PeerResponse::Outcome(mut outcome)) if !may_succeed_elsewhere(&outcome) => {
-                match &mut *outcome {
-                    Ok(reply) => {
-                        if let Some(level) = reply.quorum_mut() {
-                            level.hedged |= forward.hedged;
-                            state.hedge_budget.on_success();
-                        }
-                    }
-                    // Another node that was asked may have done the write.
-                    Err(ServerError::PreconditionFailed { is_retry, .. }) => *is_retry |= 1 < forward.asked.len(),
-                    Err(_) => {}
-                }
-                if forward.may_be_done() {
-                    state.note_maybe_written(requester, forward.maybe_written());
-                }
-                self.answer(state, requester, *outcome)
-            }
-            Ok(PeerResponse::Rejected(Rejection::LayoutMismatch(newer))) => {
-                self.resume_once_known(state, requester, newer)
-            }
-            other => {
-                let may_have_written = match &other {
-                    Ok(PeerResponse::Outcome(outcome)) => {
-                        outcome.as_ref().as_ref().is_err_and(|failure| failure.may_have_written())
-                    }
-                    other => matches!(other, Err(RpcError::Lost)),
-                };
-                if may_have_written && forward.request.is_write() {
-                    state.note_maybe_written(requester, forward.maybe_written());
-                }
-                let refused = match other {
-                    Ok(PeerResponse::Outcome(outcome)) => outcome.err(),
-                    Ok(PeerResponse::Rejected(Rejection::Overloaded)) => Some(ServerError::overloaded()),
-                    Ok(PeerResponse::Rejected(Rejection::DiskFull)) => Some(ServerError::DiskFull),
-                    _ => None,
-                };
-                forward.refused = refused.or(forward.refused.take());
-                self.ask_next_coordinator(state, requester);
-            }
-        }
-    }
-
-    /// Coordinates a request here that was forwarded before.
-    fn coordinate_after_all(&mut self, state: &mut ShardState, reply_to: ReplyTo, forward: &Forward) {
-        if forward.may_be_done() {
-            state.note_maybe_written(reply_to.requester, forward.maybe_written());
-        }
-        self.coordinate(state, reply_to, forward.next_request(), Held::Unknown);
-    }
-
-    /// The layout has changed: looks for nodes that can coordinate the request again.
-    pub(crate) fn restart_forward(&mut self, state: &mut ShardState, requester: Requester) {
-        let Some((reply_to, Coordinated::Forward(mut forward))) = self.take(state, requester) else {
-            return;
-        };
-        if forward.is_possible_here && state.has_readable_copy(forward.partition) {
-            return self.coordinate_after_all(state, reply_to, &forward);
-        }
-        forward.candidates = self.coordinators(state, forward.partition, &forward.request, forward.is_possible_here);
-        self.wait(state, reply_to, Coordinated::Forward(forward));
-        self.ask_next_coordinator(state, requester);
-    }
-
-    /// The nodes that can coordinate a request, the best first: connected owners that have their data. A write can also
-    /// use other owners and, unless it is strict, the first connected fallback. This node may be among them.
-    fn coordinators(
-        &self,
-        state: &ShardState,
-        partition: Partition,
-        request: &Request,
-        here: bool,
-    ) -> VecDeque<NodeId> {
-        let View { me, layout, .. } = &*state.view;
-        let has_its_data = |owner: &NodeId| match owner == me {
-            true => state.has_readable_copy(partition),
-            false => layout.is_replica(*owner, partition) && state.view.has_data(layout, *owner),
-        };
-        let is_good = |node: &NodeId| if node == me { here } else { state.can_reach(partition, *node) };
-        let owners = layout.replicas(partition).filter(|owner| owner != me && has_its_data(owner) && is_good(owner));
-        let mut ranked: Vec<NodeId> = owners.collect();
-        ranked.sort_by_key(|owner| state.rank(partition, *owner));
-        let mut candidates = VecDeque::from(ranked);
-        if request.is_write() {
-            let all = state.view.write_layouts().flat_map(|layout| layout.replicas(partition));
-            let mut others: Vec<NodeId> = all.filter(|owner| !has_its_data(owner) && is_good(owner)).collect();
-            others.sort_unstable();
-            others.dedup();
-            candidates.extend(others);
-        }
-        if request.is_write() && !needs_owner(request) {
-            candidates.extend(state.view.fallbacks(partition).into_iter().find(is_good));
-        }
-        candidates
-    }
-
-    /// The R or W that a request needs.
-    fn needed(&self, state: &ShardState, request: &Request) -> u8 {
-        match request.options().quorum {
-            0 if request.is_write() => state.quorums.w,
-            0 => state.quorums.r,
-            quorum => quorum,
-        }
-    }
-
-    /// Gives an operation id to a write that has none. If two nodes then get the write, it still counts as one.
-    fn with_operation_id(&self, mut request: Request) -> Request {
-        if let Some(operation @ None) = request.operation_mut() {
-            let id = [self.own_ids.0, self.forwards].map(u64::to_le_bytes).concat();
-            *operation = Some(OperationId::new(id).expect("16 bytes are an id"));
+    /// Returns the request for the next coordinator. A write is marked as a retry if an earlier coordinator may have
+    /// applied it.
+    fn next_request(&self) -> Request {
+        let mut request = self.request.clone();
+        let is_retry = !self.tried.is_empty() && request.is_write();
+        if let Some(options) = request.options_mut() {
+            options.retry |= is_retry;
         }
         request
     }
+
+    fn hedge_delay(&self) -> Duration {
+        if matches!(self.request, Request::ListKeys(_)) { LIST_HEDGE_DELAY } else { DEFAULT_HEDGE_DELAY }
+    }
+
+    fn has_write_in_flight(&self) -> bool {
+        self.request.is_write() && self.in_flight > 0
+    }
+
+    fn note_maybe_written(&self, cx: &mut RequestContext) {
+        let write = MaybeWritten { needed: self.needed, is_retry: self.request.options().retry };
+        cx.state.note_maybe_written(cx.reply_to.requester, write);
+    }
+
+    /// Returns the possible coordinators, best first: the reachable replicas that have their data. A write can then
+    /// also use the other replicas and, unless it requires a replica, the first reachable fallback. Those may include
+    /// this node.
+    fn find_candidates(&self, state: &ShardState) -> VecDeque<NodeId> {
+        let view = &*state.view;
+        let mut candidates: Vec<NodeId> = view.layout.replicas(self.partition).collect();
+        candidates.retain(|&node| node != view.me && self.has_data(state, node) && self.is_available(state, node));
+        candidates.sort_by_key(|&node| state.rank(self.partition, node));
+        if self.request.is_write() {
+            let mut others: Vec<NodeId> =
+                view.write_layouts().flat_map(|layout| layout.replicas(self.partition)).collect();
+            others.retain(|&node| !self.has_data(state, node) && self.is_available(state, node));
+            others.sort_unstable();
+            others.dedup();
+            candidates.extend(others);
+            if !requires_replica(&self.request) {
+                let mut fallbacks = view.fallbacks(self.partition).into_iter();
+                candidates.extend(fallbacks.find(|&node| self.is_available(state, node)));
+            }
+        }
+        candidates.into()
+    }
+
+    fn has_data(&self, state: &ShardState, node: NodeId) -> bool {
+        let view = &*state.view;
+        if node == view.me {
+            state.has_readable_copy(self.partition)
+        } else {
+            view.layout.is_replica(node, self.partition) && view.has_data(&view.layout, node)
+        }
+    }
+
+    fn is_available(&self, state: &ShardState, node: NodeId) -> bool {
+        if node == state.view.me { self.may_run_locally } else { state.can_reach(self.partition, node) }
+    }
 }
 
-/// The note that a request is sent now, and that a peer may begin it within this time; zero for any time.
-fn sent(now: Instant, begin: Duration) -> SendTime {
-    SendTime { sent_at_ms: (now.0 / 1_000) as u32, max_delay_ms: u16::try_from(begin.as_millis()).unwrap_or(u16::MAX) }
+/// Returns whether this node may coordinate a request that a peer has forwarded.
+pub(super) fn can_coordinate(view: &View, request: &Request, partition: Partition) -> bool {
+    if request.is_write() {
+        !requires_replica(request) || view.is_write_replica(view.me, partition)
+    } else {
+        // A layout change waits for all nodes of both layouts, so those know which replicas to read from. Any other
+        // node may have an outdated layout.
+        view.write_layouts().any(|layout| layout.contains(view.me))
+    }
 }
 
-/// Whether only an owner of the key may coordinate a write. A fallback does not know what the owners hold, so it can
-/// neither check a guard nor delete without a context.
-fn needs_owner(request: &Request) -> bool {
+/// Returns whether only a replica may coordinate a write. A fallback does not know what the replicas hold, so it can
+/// neither check a precondition nor delete without a context.
+fn requires_replica(request: &Request) -> bool {
     let is_blind_delete = matches!(request, Request::Delete(Delete { mode: WriteMode::Blind, .. }));
     request.options().strict || request.is_conditional() || is_blind_delete
 }
 
-/// Whether another coordinator may succeed where this one has failed. One that has just started, or is cut off, reaches
-/// fewer owners than others.
-fn may_succeed_elsewhere(outcome: &Outcome) -> bool {
+/// Returns whether another coordinator may succeed after this error. For example, a node that has just started or is
+/// partitioned reaches fewer replicas than others do.
+fn may_succeed_elsewhere(error: &ServerError) -> bool {
     matches!(
-        outcome,
-        Err(ServerError::WalFailed { .. }
+        error,
+        ServerError::WalFailed { .. }
             | ServerError::DiskFull
             | ServerError::ShuttingDown
             | ServerError::Unreadable { .. }
             | ServerError::TooLate { .. }
             | ServerError::QuorumNotMet { .. }
-            | ServerError::PreconditionUnchecked { .. })
+            | ServerError::PreconditionUnchecked { .. }
     )
 }

@@ -1,7 +1,7 @@
-//! The joint quorum of a write: during a layout change, a write needs W owners in the old layout and W in the new one.
+//! The joint quorum of a write. During a layout change, a write needs W acknowledgements in the old layout and W in the
+//! new one, like joint consensus in Raft.
 //!
-//! Each copy belongs to a node. So when the layouts change, the same copies are counted again for the new layouts, and
-//! no work is lost.
+//! Acknowledgements are tracked per node, so when the layouts change they are simply recounted and no work is lost.
 
 use sloop_wire::message::{QuorumReport, ServerError};
 use sloop_wire::ring::Partition;
@@ -11,215 +11,213 @@ use smallvec::SmallVec;
 use crate::quorum::{Quorum, QuorumStatus, Quorums};
 use crate::ring::View;
 
-/// A short list of nodes.
 pub(super) type Nodes = SmallVec<[NodeId; 3]>;
 
-/// The copies of one write, counted for each layout.
+/// The acknowledgements of one write, counted separately for each layout.
 #[derive(Debug)]
 pub(super) struct JointQuorum {
     me: NodeId,
-    /// Whether this node's own copy is durable, or its log has failed.
-    pub(super) own_settled: bool,
-    /// The copies for all other owners. A copy that is stored or in flight stays when its owner leaves the layout.
-    copies: SmallVec<[OwnerCopy; 2]>,
-    counts: SmallVec<[LayoutCount; 1]>,
+    /// Whether this node has fsynced the write.
+    pub(super) is_locally_durable: bool,
+    /// One entry per remote replica. An entry that is stored or in flight stays when its replica leaves the layout.
+    writes: SmallVec<[ReplicaWrite; 2]>,
+    layouts: SmallVec<[LayoutQuorum; 1]>,
 }
 
-/// The copy for one owner.
+/// The progress of the write for one replica.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct OwnerCopy {
-    pub(super) owner: NodeId,
-    /// Requests to store this copy that have no response yet.
+pub(super) struct ReplicaWrite {
+    replica: NodeId,
+    /// Number of outstanding RPCs, to the replica or to fallbacks.
     pub(super) in_flight: u8,
-    pub(super) state: CopyState,
+    pub(super) status: WriteStatus,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum CopyState {
-    /// No node has stored the copy yet.
-    Missing,
-    /// This node has stored the copy: the owner itself, or a fallback.
+pub(super) enum WriteStatus {
+    /// No node has stored the write for this replica yet.
+    Pending,
+    /// The given node has stored it: the replica itself, or a fallback.
     Stored(NodeId),
-    /// No further node can be asked. This node has a hint for the owner, which does not count.
+    /// No node is left to try. The coordinator has a hint for the replica, which does not count towards W.
     Hinted,
 }
 
-/// The owners of the key in one layout, and the quorum that a write needs there.
+/// The key's replicas in one layout, and the quorum that the write needs there.
 #[derive(Debug)]
-struct LayoutCount {
-    owners: Nodes,
+struct LayoutQuorum {
+    replicas: Nodes,
     /// The quorum before any node has responded.
     initial: Quorum,
 }
 
 impl JointQuorum {
-    /// The quorum of a new write. In each layout the write needs `asked` owners, 0 for the layout's W.
-    pub(super) fn new(view: &View, partition: Partition, asked: u8) -> JointQuorum {
-        let (copies, counts) = (SmallVec::new(), SmallVec::new());
-        let mut quorum = JointQuorum { me: view.me, own_settled: false, copies, counts };
-        quorum.rebase(view, partition, asked);
+    /// Creates a quorum of `requested` nodes in each layout, or of the layout's W if `requested` is 0.
+    pub(super) fn new(view: &View, partition: Partition, requested: u8) -> JointQuorum {
+        let mut quorum =
+            JointQuorum { me: view.me, is_locally_durable: false, writes: SmallVec::new(), layouts: SmallVec::new() };
+        quorum.rebase(view, partition, requested);
         quorum
     }
 
-    /// Counts for the layouts of this view from now on. Stored copies stay.
-    pub(super) fn rebase(&mut self, view: &View, partition: Partition, asked: u8) {
-        self.counts.clear();
+    /// Switches to the layouts of `view`, keeping the acknowledgements so far.
+    pub(super) fn rebase(&mut self, view: &View, partition: Partition, requested: u8) {
+        self.layouts.clear();
         for layout in view.write_layouts() {
-            let initial = Quorums::of(layout).write_at_most(asked);
-            self.counts.push(LayoutCount { owners: layout.replicas(partition).collect(), initial });
+            let initial = Quorums::of(layout).write_at_most(requested);
+            self.layouts.push(LayoutQuorum { replicas: layout.replicas(partition).collect(), initial });
         }
-        self.drop_needless_copies();
-        for count in &self.counts {
-            for &owner in count.owners.iter().filter(|owner| **owner != self.me) {
-                // A fallback may have become an owner: its copy then counts for itself.
-                let state = if self.has(owner) { CopyState::Stored(owner) } else { CopyState::Missing };
-                match self.copies.iter_mut().find(|copy| copy.owner == owner) {
-                    None => self.copies.push(OwnerCopy { owner, in_flight: 0, state }),
-                    Some(copy) if copy.state == CopyState::Missing => copy.state = state,
+        self.drop_former_replicas();
+        for layout in &self.layouts {
+            for &replica in layout.replicas.iter().filter(|replica| **replica != self.me) {
+                // A fallback may have become a replica, and its acknowledgement then counts for itself.
+                let status =
+                    if self.is_stored_on(replica) { WriteStatus::Stored(replica) } else { WriteStatus::Pending };
+                match self.writes.iter_mut().find(|write| write.replica == replica) {
+                    None => self.writes.push(ReplicaWrite { replica, in_flight: 0, status }),
+                    Some(write) if write.status == WriteStatus::Pending => write.status = status,
                     Some(_) => {}
                 }
             }
         }
     }
 
-    /// Forgets the copy for a former owner, unless that copy is stored or in flight.
-    fn drop_needless_copies(&mut self) {
-        let counts = &self.counts;
-        self.copies
-            .retain(|copy| copy.state != CopyState::Missing || 0 < copy.in_flight || is_owner(counts, copy.owner));
+    fn drop_former_replicas(&mut self) {
+        self.writes.retain(|write| {
+            write.status != WriteStatus::Pending || write.in_flight > 0 || is_replica(&self.layouts, write.replica)
+        });
     }
 
-    /// This node is no owner: its copy stands in for the first owner of each layout. Returns these owners.
-    pub(super) fn stand_in(&mut self) -> Nodes {
-        let mut stood_for = Nodes::new();
-        for count in &self.counts {
-            if !count.owners.iter().any(|owner| *owner == self.me || stood_for.contains(owner)) {
-                stood_for.extend(count.owners.first().copied());
+    /// Counts this node, which is not a replica, as the fallback for the first replica of each layout. Returns those
+    /// replicas.
+    pub(super) fn act_as_fallback(&mut self) -> Nodes {
+        let mut replaced = Nodes::new();
+        for layout in &self.layouts {
+            if !layout.replicas.iter().any(|replica| *replica == self.me || replaced.contains(replica)) {
+                replaced.extend(layout.replicas.first().copied());
             }
         }
-        let me = self.me;
-        self.copies
-            .iter_mut()
-            .filter(|copy| stood_for.contains(&copy.owner))
-            .for_each(|copy| copy.state = CopyState::Stored(me));
-        stood_for
+        for &replica in &replaced {
+            self.write_for(replica).status = WriteStatus::Stored(self.me);
+        }
+        replaced
     }
 
-    pub(super) fn copy_for(&mut self, owner: NodeId) -> Option<&mut OwnerCopy> {
-        self.copies.iter_mut().find(|copy| copy.owner == owner)
+    /// Returns the entry of a remote node that is a replica or has an RPC in flight.
+    pub(super) fn write_for(&mut self, replica: NodeId) -> &mut ReplicaWrite {
+        let write = self.writes.iter_mut().find(|write| write.replica == replica);
+        write.expect("an entry stays while its node is a replica or has an RPC in flight")
     }
 
-    /// Owners for which no copy is stored or in flight.
-    pub(super) fn lacking(&self) -> Nodes {
-        let lacks = |copy: &&OwnerCopy| {
-            copy.state == CopyState::Missing && copy.in_flight == 0 && is_owner(&self.counts, copy.owner)
-        };
-        self.copies.iter().filter(lacks).map(|copy| copy.owner).collect()
+    /// Returns the replicas for which the write is neither stored, hinted nor in flight.
+    pub(super) fn unsent(&self) -> Nodes {
+        self.pending_where(|write| write.in_flight == 0 && self.is_replica(write.replica))
     }
 
-    /// Owners whose copy is not stored yet, and is in flight to the owner alone.
-    pub(super) fn late(&self) -> Nodes {
-        let is_late = |copy: &&OwnerCopy| copy.state == CopyState::Missing && copy.in_flight == 1;
-        self.copies.iter().filter(is_late).map(|copy| copy.owner).collect()
+    /// Returns the nodes whose write is pending with a single RPC in flight, so that it has not been hedged.
+    pub(super) fn awaiting_one_response(&self) -> Nodes {
+        self.pending_where(|write| write.in_flight == 1)
     }
 
-    /// Owners whose copy is not stored yet.
-    pub(super) fn missing(&self) -> Nodes {
-        let is_missing = |copy: &&OwnerCopy| copy.state == CopyState::Missing && is_owner(&self.counts, copy.owner);
-        self.copies.iter().filter(is_missing).map(|copy| copy.owner).collect()
+    /// Returns the replicas for which the write is neither stored nor hinted.
+    pub(super) fn unacknowledged(&self) -> Nodes {
+        self.pending_where(|write| self.is_replica(write.replica))
     }
 
-    /// Whether the node owns the key in any of the current layouts.
-    pub(super) fn is_owner(&self, node: NodeId) -> bool {
-        is_owner(&self.counts, node)
+    fn pending_where(&self, predicate: impl Fn(&ReplicaWrite) -> bool) -> Nodes {
+        let matching = self.writes.iter().filter(|write| write.status == WriteStatus::Pending && predicate(write));
+        matching.map(|write| write.replica).collect()
     }
 
-    /// Whether the node has stored a copy, for itself or in place of an owner.
-    pub(super) fn has(&self, node: NodeId) -> bool {
-        self.copies.iter().any(|copy| copy.state == CopyState::Stored(node))
+    /// Returns whether the node is a replica of the key in any of the current layouts.
+    pub(super) fn is_replica(&self, node: NodeId) -> bool {
+        is_replica(&self.layouts, node)
     }
 
-    /// Whether copies are in flight.
+    /// Returns whether the node has stored the write, as a replica or as a fallback.
+    pub(super) fn is_stored_on(&self, node: NodeId) -> bool {
+        self.writes.iter().any(|write| write.status == WriteStatus::Stored(node))
+    }
+
     pub(super) fn is_in_flight(&self) -> bool {
-        self.copies.iter().any(|copy| 0 < copy.in_flight)
+        self.writes.iter().any(|write| write.in_flight > 0)
     }
 
-    /// Whether every owner has its copy, or a hint.
+    /// Returns whether the write is stored or hinted for every replica.
     pub(super) fn is_complete(&self) -> bool {
-        let is_settled = |copy: &OwnerCopy| copy.state != CopyState::Missing || !is_owner(&self.counts, copy.owner);
-        self.own_settled && self.copies.iter().all(is_settled)
+        self.is_locally_durable
+            && self.writes.iter().all(|write| write.status != WriteStatus::Pending || !self.is_replica(write.replica))
     }
 
-    /// Enough if every layout has its quorum; impossible if one layout cannot reach its quorum.
-    pub(super) fn verdict(&self) -> QuorumStatus {
-        let verdicts = self.counts.iter().map(|count| self.count(count).status());
-        verdicts.max().expect("a view always has a layout")
+    /// Returns the worst status of any layout.
+    pub(super) fn status(&self) -> QuorumStatus {
+        self.counts().map(Quorum::status).max().expect("a view always has a layout")
     }
 
-    /// The count of the layout that lacks the most owners.
-    fn least(&self) -> Quorum {
-        let counts = self.counts.iter().map(|count| self.count(count));
-        let owners = |quorum: &Quorum| i16::from(quorum.report().replicas) - i16::from(quorum.needed());
-        counts.min_by_key(owners).expect("a view always has a layout")
-    }
-
-    /// The write's W, in the layout that needs the most copies.
+    /// Returns the largest W of any layout.
     pub(super) fn needed(&self) -> u8 {
-        self.counts.iter().map(|count| count.initial.needed()).max().expect("a view always has a layout")
+        self.layouts.iter().map(|layout| layout.initial.needed()).max().expect("a view always has a layout")
     }
 
-    /// The counts that the reply shows: those of the layout that lacks the most owners.
-    pub(super) fn level(&self) -> QuorumReport {
-        self.least().report()
+    /// Returns the counts for the reply, from the layout that is furthest from a strict quorum.
+    pub(super) fn report(&self) -> QuorumReport {
+        self.weakest().report()
     }
 
-    /// The failure of a write that has timed out.
+    /// Returns the error for a write that has timed out or cannot reach its quorum.
     pub(super) fn not_met(&self) -> ServerError {
-        let counts = self.counts.iter().map(|count| self.count(count));
-        let unmet = counts
-            .filter(|quorum| quorum.status() != QuorumStatus::Reached)
-            .min_by_key(|quorum| quorum.report().replicas);
-        unmet.unwrap_or_else(|| self.least()).not_met()
+        let unmet = self.counts().filter(|quorum| quorum.status() != QuorumStatus::Reached);
+        unmet.min_by_key(|quorum| quorum.report().replicas).unwrap_or_else(|| self.weakest()).not_met()
     }
 
-    /// Counts the copies for one layout. Each node counts once. A fallback counts in every layout whose owner it
-    /// replaces.
-    fn count(&self, count: &LayoutCount) -> Quorum {
-        let (mut quorum, mut fallbacks) = (count.initial, Nodes::new());
-        for owner in &count.owners {
-            let state = match self.copies.iter().find(|copy| copy.owner == *owner) {
-                Some(copy) => copy.state,
-                None if *owner == self.me => CopyState::Stored(self.me),
-                None => CopyState::Missing,
+    fn weakest(&self) -> Quorum {
+        let weakest =
+            self.counts().min_by_key(|quorum| i16::from(quorum.report().replicas) - i16::from(quorum.needed()));
+        weakest.expect("a view always has a layout")
+    }
+
+    fn counts(&self) -> impl Iterator<Item = Quorum> {
+        self.layouts.iter().map(|layout| self.count(layout))
+    }
+
+    /// Counts the acknowledgements for one layout. Each node counts once, and a fallback counts in every layout that
+    /// contains the replica for which it stands in.
+    fn count(&self, layout: &LayoutQuorum) -> Quorum {
+        let mut quorum = layout.initial;
+        let mut fallbacks = Nodes::new();
+        for &replica in &layout.replicas {
+            let status = match self.writes.iter().find(|write| write.replica == replica) {
+                Some(write) => write.status,
+                None if replica == self.me => WriteStatus::Stored(self.me),
+                None => WriteStatus::Pending,
             };
-            match state {
-                CopyState::Stored(node) if node == self.me && !self.own_settled => {}
-                CopyState::Stored(node) if node == *owner => quorum.on_replica(),
-                CopyState::Stored(node) if !count.owners.contains(&node) && !fallbacks.contains(&node) => {
+            match status {
+                WriteStatus::Stored(node) if node == self.me && !self.is_locally_durable => {}
+                WriteStatus::Stored(node) if node == replica => quorum.on_replica(),
+                WriteStatus::Stored(node) if !layout.replicas.contains(&node) && !fallbacks.contains(&node) => {
                     fallbacks.push(node);
                     quorum.on_fallback();
                 }
-                CopyState::Hinted => quorum.on_failed(),
-                CopyState::Stored(_) | CopyState::Missing => {}
+                WriteStatus::Hinted => quorum.on_failed(),
+                WriteStatus::Stored(_) | WriteStatus::Pending => {}
             }
         }
         quorum
     }
 
-    /// No further nodes will be asked. Returns the owners without a copy, which need a hint now.
+    /// Marks the replicas that the write has not been sent to as hinted, and returns them. The caller stores the hints.
     pub(super) fn give_up(&mut self) -> Nodes {
-        let lacking = self.lacking();
-        self.copies
-            .iter_mut()
-            .filter(|copy| lacking.contains(&copy.owner))
-            .for_each(|copy| copy.state = CopyState::Hinted);
-        self.drop_needless_copies();
-        lacking
+        let unsent = self.unsent();
+        for &replica in &unsent {
+            self.write_for(replica).status = WriteStatus::Hinted;
+        }
+        self.drop_former_replicas();
+        unsent
     }
 }
 
-fn is_owner(counts: &[LayoutCount], node: NodeId) -> bool {
-    counts.iter().any(|count| count.owners.contains(&node))
+fn is_replica(layouts: &[LayoutQuorum], node: NodeId) -> bool {
+    layouts.iter().any(|layout| layout.replicas.contains(&node))
 }
 
 #[cfg(test)]
@@ -235,8 +233,8 @@ mod tests {
 
     fn layout(number: u64, nodes: &[u64]) -> Arc<Layout> {
         let row = |node: &u64| LayoutNode { id: NodeId(*node), data_dir_id: 1, zone: "".into(), weight: 1 };
-        let owners = (0..3).collect();
-        Arc::new(Layout::new(number, ReplicationConfig { n: 3, r: 2, w: 2 }, nodes.iter().map(row).collect(), owners))
+        let replicas = (0..3).collect();
+        Arc::new(Layout::new(number, ReplicationConfig { n: 3, r: 2, w: 2 }, nodes.iter().map(row).collect(), replicas))
     }
 
     fn view(stored: &[u64], pending: Option<&[u64]>) -> View {
@@ -252,72 +250,72 @@ mod tests {
         JointQuorum::new(view, ONE, 0)
     }
 
-    fn done(quorum: &mut JointQuorum, owner: u64, by: u64) {
-        quorum.copy_for(NodeId(owner)).unwrap().state = CopyState::Stored(NodeId(by));
+    fn store(quorum: &mut JointQuorum, replica: u64, on: u64) {
+        quorum.write_for(NodeId(replica)).status = WriteStatus::Stored(NodeId(on));
     }
 
     #[test]
-    fn w_owners_of_both_layouts_together_are_not_enough() {
+    fn write_needs_a_quorum_in_each_layout() {
         let mut quorum = quorum(&view(&[1, 2, 3], Some(&[3, 4, 5])));
-        assert_eq!(quorum.lacking().as_slice(), [2, 3, 4, 5].map(NodeId));
-        quorum.own_settled = true;
-        done(&mut quorum, 2, 2);
-        assert_eq!(quorum.verdict(), QuorumStatus::Pending);
+        assert_eq!(quorum.unsent().as_slice(), [2, 3, 4, 5].map(NodeId));
+        quorum.is_locally_durable = true;
+        store(&mut quorum, 2, 2);
+        assert_eq!(quorum.status(), QuorumStatus::Pending);
         assert_eq!(quorum.not_met(), ServerError::QuorumNotMet { needed: 2, got: 0 });
-        done(&mut quorum, 3, 3);
-        assert_eq!(quorum.verdict(), QuorumStatus::Pending);
-        done(&mut quorum, 5, 5);
-        assert_eq!((quorum.verdict(), quorum.level().replicas), (QuorumStatus::Reached, 2));
+        store(&mut quorum, 3, 3);
+        assert_eq!(quorum.status(), QuorumStatus::Pending);
+        store(&mut quorum, 5, 5);
+        assert_eq!((quorum.status(), quorum.report().replicas), (QuorumStatus::Reached, 2));
     }
 
     #[test]
-    fn copies_are_counted_again_when_the_layout_changes() {
+    fn layout_change_recounts_acknowledgements() {
         let mut quorum = quorum(&view(&[1, 2, 3], None));
-        quorum.own_settled = true;
-        // Node 4 has stored the copy for node 2, and is an owner itself in the next layout.
-        done(&mut quorum, 2, 4);
-        let level = quorum.level();
-        assert_eq!((quorum.verdict(), level.replicas, level.fallbacks), (QuorumStatus::Reached, 1, 1));
+        quorum.is_locally_durable = true;
+        // Node 4 has stored the write as a fallback for node 2, and is a replica in the next layout.
+        store(&mut quorum, 2, 4);
+        let report = quorum.report();
+        assert_eq!((quorum.status(), report.replicas, report.fallbacks), (QuorumStatus::Reached, 1, 1));
 
         quorum.rebase(&view(&[1, 2, 3], Some(&[3, 4, 5])), ONE, 0);
-        assert_eq!(quorum.lacking().as_slice(), [3, 5].map(NodeId));
+        assert_eq!(quorum.unsent().as_slice(), [3, 5].map(NodeId));
         assert_eq!(
-            (quorum.verdict(), quorum.not_met()),
+            (quorum.status(), quorum.not_met()),
             (QuorumStatus::Pending, ServerError::QuorumNotMet { needed: 2, got: 1 })
         );
-        done(&mut quorum, 3, 3);
-        assert_eq!(quorum.verdict(), QuorumStatus::Reached);
+        store(&mut quorum, 3, 3);
+        assert_eq!(quorum.status(), QuorumStatus::Reached);
 
-        // Former owners are neither asked nor waited for.
+        // The write is not sent to former replicas, and does not wait for them.
         quorum.rebase(&view(&[3, 4, 5], None), ONE, 0);
-        assert_eq!((quorum.lacking().as_slice(), quorum.level().replicas), ([NodeId(5)].as_slice(), 2));
-        done(&mut quorum, 5, 5);
+        assert_eq!((quorum.unsent().as_slice(), quorum.report().replicas), ([NodeId(5)].as_slice(), 2));
+        store(&mut quorum, 5, 5);
         assert!(quorum.is_complete());
     }
 
     #[test]
     fn a_fallback_counts_once_in_each_layout() {
         let mut quorum = quorum(&view(&[2, 3, 4], Some(&[4, 5, 6])));
-        // This node owns nothing: its copy stands in for one owner of each layout.
-        assert_eq!(quorum.stand_in().as_slice(), [2, 4].map(NodeId));
-        quorum.own_settled = true;
+        // This node is not a replica, so it acts as a fallback for one replica of each layout.
+        assert_eq!(quorum.act_as_fallback().as_slice(), [2, 4].map(NodeId));
+        quorum.is_locally_durable = true;
         assert_eq!(quorum.not_met(), ServerError::QuorumNotMet { needed: 2, got: 1 });
-        done(&mut quorum, 3, 7);
-        done(&mut quorum, 5, 7);
-        let level = quorum.level();
-        assert_eq!((quorum.verdict(), level.replicas, level.fallbacks), (QuorumStatus::Reached, 0, 2));
-        done(&mut quorum, 3, 1);
-        assert_eq!(quorum.verdict(), QuorumStatus::Pending, "this node stands in for two, and is one");
+        store(&mut quorum, 3, 7);
+        store(&mut quorum, 5, 7);
+        let report = quorum.report();
+        assert_eq!((quorum.status(), report.replicas, report.fallbacks), (QuorumStatus::Reached, 0, 2));
+        store(&mut quorum, 3, 1);
+        assert_eq!(quorum.status(), QuorumStatus::Pending, "a fallback for two replicas counts once");
     }
 
     #[test]
-    fn a_write_fails_when_one_layout_cannot_reach_its_quorum() {
+    fn write_fails_if_either_layout_loses_quorum() {
         let mut quorum = quorum(&view(&[1, 2, 3], Some(&[3, 4, 5])));
-        quorum.own_settled = true;
-        done(&mut quorum, 2, 2);
-        quorum.copy_for(NodeId(4)).unwrap().state = CopyState::Hinted;
-        assert_eq!(quorum.verdict(), QuorumStatus::Pending);
-        quorum.copy_for(NodeId(5)).unwrap().state = CopyState::Hinted;
-        assert_eq!(quorum.verdict(), QuorumStatus::Impossible);
+        quorum.is_locally_durable = true;
+        store(&mut quorum, 2, 2);
+        quorum.write_for(NodeId(4)).status = WriteStatus::Hinted;
+        assert_eq!(quorum.status(), QuorumStatus::Pending);
+        quorum.write_for(NodeId(5)).status = WriteStatus::Hinted;
+        assert_eq!(quorum.status(), QuorumStatus::Impossible);
     }
 }

@@ -1,269 +1,202 @@
-//! Listings: a page is a read of R owners, of a range of keys in place of one key.
+//! Key listings. Each page is a quorum read of a key range.
 //!
-//! Each owner gives its sets without their values. The coordinator merges them key by key, and shows the keys that hold
-//! a value, up to the *horizon*: the end of the shortest page. After the horizon, the owner of that page may have
-//! further keys, or newer sets of keys that the other owners have sent.
+//! Each replica returns its keys with their versions, but without values. The coordinator merges them key by key, and
+//! lists the keys that have a value, up to the *horizon*: the end of the shortest replica page. Beyond the horizon, that
+//! replica may have further keys, or newer versions of keys that the other replicas have returned.
 
 use std::sync::Arc;
 
 use sloop_wire::message::{ListKeys, Page, QuorumReport, Reply, ServerError};
-use sloop_wire::ring::Partition;
 use sloop_wire::types::{Key, NodeId, WallTime};
 use smallvec::SmallVec;
 
-use super::owners::find_other_owners;
-use super::{Coordinated, Coordinator};
+use super::context::{Progress, RequestContext};
+use super::fanout::{Fanout, on_layout_mismatch};
+use super::responses::merge_all;
 use crate::causality::VersionSet;
-use crate::io::{ScanPage, Unreadable};
+use crate::io::{ScanPage, ScanResult, Unreadable};
 use crate::limits::{LIST_HEDGE_DELAY, MAX_SCANS_IN_FLIGHT};
-use crate::peer::{List, PeerRequest, PeerResponse, Rejection, RpcError};
-use crate::quorum::{Quorum, QuorumStatus};
+use crate::peer::{List, PeerRequest, PeerResponse, PeerResult, Rejection};
+use crate::quorum::{Quorum, QuorumStatus, Quorums};
 use crate::state::ShardState;
-use crate::state::continuations::{ReplyTo, Requester, RpcPurpose, ScanPurpose};
+use crate::state::continuations::{RpcPurpose, ScanPurpose};
 
-/// One page of a listing in flight.
+/// A request for one page of a listing.
 #[derive(Debug)]
 pub(super) struct Listing {
-    keys: ListKeys,
-    quorum: Quorum,
-    /// How often the page was begun again. Responses to earlier attempts are ignored.
-    attempt: u32,
-    /// Owners that were not asked yet, the best first.
-    not_asked: SmallVec<[NodeId; 3]>,
-    /// What the owners hold that have responded.
-    pages: SmallVec<[OwnerPage; 3]>,
-    /// Why an owner has failed.
-    failure: Option<ServerError>,
-    hedged: bool,
+    request: ListKeys,
+    pub(super) fanout: Fanout,
+    pages: SmallVec<[ReplicaPage; 3]>,
+    /// The error of the last replica that failed with one.
+    last_error: Option<ServerError>,
 }
 
-/// The sets of one owner in a range of keys, without their values.
+/// One replica's keys and versions in a key range, without values.
 #[derive(Clone, Debug, Default)]
-struct OwnerPage {
-    sets: Vec<(Key, Arc<VersionSet>)>,
-    /// The owner may have more sets after this key.
+struct ReplicaPage {
+    entries: Vec<(Key, Arc<VersionSet>)>,
+    /// The last key scanned, if the replica may have more after it.
     next: Option<Key>,
 }
 
 impl Listing {
-    fn new(keys: ListKeys, quorum: Quorum, attempt: u32) -> Listing {
-        let (not_asked, pages) = (SmallVec::new(), SmallVec::new());
-        Listing { keys, quorum, attempt, not_asked, pages, failure: None, hedged: false }
+    pub(super) fn new(request: ListKeys, quorum: Quorum) -> Listing {
+        Listing { fanout: Fanout::new(request.partition, 0, quorum), request, pages: SmallVec::new(), last_error: None }
     }
 
-    pub(super) fn partition(&self) -> Partition {
-        self.keys.partition
+    /// Discards all pages, which do not count under a new layout.
+    pub(super) fn into_next_attempt(self, quorums: Quorums) -> Listing {
+        let quorum = quorums.read_at_most(self.request.options.quorum);
+        let mut next = Listing::new(self.request, quorum);
+        next.fanout.attempt = self.fanout.attempt + 1;
+        next
     }
 
-    /// The failure of a page to which too few owners have responded.
-    pub(super) fn not_met(&self) -> ServerError {
-        self.failure.clone().unwrap_or_else(|| self.quorum.not_met())
+    /// Scans the local replica, which counts as a response, and asks as many others as the quorum needs.
+    pub(super) fn start(&mut self, cx: &mut RequestContext) -> Progress {
+        let scans = cx.state.store_reads.scans_in_flight().max(cx.shared.listings);
+        if !cx.state.has_capacity() || scans >= MAX_SCANS_IN_FLIGHT {
+            cx.reply(Err(ServerError::overloaded()));
+            return Progress::Done;
+        }
+        let reads_locally = cx.state.has_readable_copy(self.fanout.partition);
+        self.fanout.select_replicas(cx.state, reads_locally);
+        if reads_locally {
+            let purpose = ScanPurpose::List(cx.requester(), self.fanout.attempt);
+            cx.state.scan(purpose, self.key_range().scan());
+        }
+        for _ in 0..self.fanout.remote_needed(reads_locally) {
+            self.send_to_next(cx);
+        }
+        cx.set_timer(LIST_HEDGE_DELAY);
+        self.check_quorum(cx)
     }
 
-    /// What each owner has to read.
-    fn list(&self) -> List {
-        let ListKeys { partition, prefix, after, limit, .. } = self.keys.clone();
+    fn key_range(&self) -> List {
+        let ListKeys { partition, prefix, after, limit, .. } = self.request.clone();
         List { partition, prefix, after, limit }
     }
 
-    /// Adds the page of an owner. Returns false if the page does not advance: the client would ask for it for ever.
-    fn add(&mut self, page: OwnerPage) -> bool {
-        let advances = page.next.as_ref().is_none_or(|next| self.keys.after.as_ref().is_none_or(|after| after < next));
+    fn send_to_next(&mut self, cx: &mut RequestContext) {
+        if let Some(replica) = self.fanout.next_replica() {
+            let purpose = RpcPurpose::List(cx.requester(), self.fanout.attempt);
+            cx.state.send(replica, self.fanout.partition, PeerRequest::List(Box::new(self.key_range())), purpose);
+        }
+    }
+
+    pub(super) fn on_response(&mut self, cx: &mut RequestContext, from: NodeId, response: PeerResult) -> Progress {
+        self.fanout.on_response(from);
+        match response {
+            Ok(PeerResponse::Page(page)) => {
+                let is_valid = self.add(ReplicaPage { entries: page.entries, next: page.next });
+                if !is_valid {
+                    self.on_replica_failed(cx, None);
+                }
+            }
+            Ok(PeerResponse::Rejected(Rejection::LayoutMismatch(layout))) => {
+                return on_layout_mismatch(cx, layout).unwrap_or_else(|| {
+                    self.send_to_next(cx);
+                    Progress::Pending
+                });
+            }
+            Ok(PeerResponse::Rejected(Rejection::Overloaded)) => {
+                self.on_replica_failed(cx, Some(ServerError::overloaded()));
+            }
+            _ => self.on_replica_failed(cx, None),
+        }
+        self.check_quorum(cx)
+    }
+
+    pub(super) fn on_local_page(&mut self, cx: &mut RequestContext, page: ScanResult) -> Progress {
+        match page {
+            Ok(page) => {
+                let ScanPage { entries, next, .. } = cx.state.visible_page(page);
+                self.add(ReplicaPage { entries, next });
+            }
+            Err(Unreadable { reason, .. }) => self.on_replica_failed(cx, Some(ServerError::Unreadable { reason })),
+        }
+        self.check_quorum(cx)
+    }
+
+    /// Hedges against a slow replica by asking one more. The hedge budget does not apply.
+    pub(super) fn on_timer(&mut self, cx: &mut RequestContext) -> Progress {
+        if let Some(&next) = self.fanout.candidates.first() {
+            self.fanout.hedged_to = Some(next);
+            cx.state.stats.hedges += 1;
+            self.send_to_next(cx);
+            cx.set_timer(LIST_HEDGE_DELAY);
+        }
+        Progress::Pending
+    }
+
+    /// Counts a replica's page. Returns false for a page that does not advance the cursor, which would make the client
+    /// loop forever.
+    fn add(&mut self, page: ReplicaPage) -> bool {
+        let advances = page.next.is_none() || page.next > self.request.after;
         if advances {
-            self.quorum.on_replica();
+            self.fanout.quorum.on_replica();
             self.pages.push(page);
         }
         advances
     }
-}
 
-impl Coordinator {
-    /// Coordinates a page of a listing on this node.
-    pub(super) fn on_keys(&mut self, state: &mut ShardState, reply_to: ReplyTo, keys: ListKeys) {
-        match state.quorums.read(keys.options.quorum) {
-            Ok(quorum) => self.list(state, reply_to, Listing::new(keys, quorum, 0)),
-            Err(failure) => state.reply(reply_to.requester, Err(failure)),
+    fn on_replica_failed(&mut self, cx: &mut RequestContext, error: Option<ServerError>) {
+        self.fanout.quorum.on_failed();
+        if error.is_some() {
+            self.last_error = error;
         }
+        self.send_to_next(cx);
     }
 
-    /// Begins a page. This owner's own sets count as a response, and may be all that the page needs.
-    fn list(&mut self, state: &mut ShardState, reply_to: ReplyTo, mut listing: Listing) {
-        if !state.has_capacity() || MAX_SCANS_IN_FLIGHT <= state.store_reads.scans_in_flight().max(self.listings) {
-            return state.reply(reply_to.requester, Err(ServerError::overloaded()));
-        }
-        let (requester, partition) = (reply_to.requester, listing.partition());
-        let is_read_here = state.has_readable_copy(partition);
-        listing.not_asked = find_other_owners(state, partition).0;
-        // Owners that are down or have lost their data are not asked. If too few others remain, the page fails at once.
-        let others = usize::from(listing.quorum.replication_factor()) - usize::from(is_read_here);
-        (listing.not_asked.len()..others).for_each(|_| listing.quorum.on_failed());
-        let more = usize::from(listing.quorum.needed()) - usize::from(is_read_here);
-        if is_read_here {
-            state.scan(ScanPurpose::List(requester, listing.attempt), listing.list().scan());
-        }
-        self.wait(state, reply_to, Coordinated::List(Box::new(listing)));
-        (0..more).for_each(|_| self.ask_for_page(state, requester));
-        self.set_timer(state, requester, LIST_HEDGE_DELAY);
-        self.check_list(state, requester);
-    }
-
-    /// Begins a page again, because the layout has changed. Pages under the old layout do not count.
-    pub(super) fn restart_list(&mut self, state: &mut ShardState, requester: Requester) {
-        if let Some((reply_to, Coordinated::List(listing))) = self.take(state, requester) {
-            let quorum = state.quorums.read_at_most(listing.keys.options.quorum);
-            self.list(state, reply_to, Listing::new(listing.keys, quorum, listing.attempt + 1));
-        }
-    }
-
-    fn ask_for_page(&mut self, state: &mut ShardState, requester: Requester) {
-        let Some(Coordinated::List(listing)) = self.waiting.get_mut(requester) else { return };
-        if listing.not_asked.is_empty() {
-            return;
-        }
-        let next = listing.not_asked.remove(0);
-        let (request, about) =
-            (PeerRequest::List(Box::new(listing.list())), RpcPurpose::List(requester, listing.attempt));
-        state.send(next, listing.partition(), request, about);
-    }
-
-    /// An owner is late. One more owner is asked, at no cost to the budget of hedges.
-    pub(super) fn hedge_list(&mut self, state: &mut ShardState, requester: Requester) {
-        let Some(Coordinated::List(listing)) = self.waiting.get_mut(requester) else { return };
-        if !listing.not_asked.is_empty() {
-            listing.hedged = true;
-            state.stats.hedges += 1;
-            self.ask_for_page(state, requester);
-            self.set_timer(state, requester, LIST_HEDGE_DELAY);
-        }
-    }
-
-    /// The store has read this node's own sets.
-    pub(crate) fn on_own_page(
-        &mut self,
-        state: &mut ShardState,
-        (requester, attempt): (Requester, u32),
-        page: Result<ScanPage, Unreadable>,
-    ) {
-        let Some(listing) = self.listing(requester, attempt) else { return };
-        match page.map(|page| state.visible_page(page)) {
-            Ok(ScanPage { entries: sets, next, .. }) => _ = listing.add(OwnerPage { sets, next }),
-            Err(Unreadable { reason, .. }) => {
-                listing.quorum.on_failed();
-                listing.failure = Some(ServerError::Unreadable { reason });
-                self.ask_for_page(state, requester);
+    fn check_quorum(&mut self, cx: &mut RequestContext) -> Progress {
+        match self.fanout.quorum.status() {
+            QuorumStatus::Pending => return Progress::Pending,
+            QuorumStatus::Impossible => cx.fail_quorum(self.error()),
+            QuorumStatus::Reached => {
+                let page = self.take_page(cx.state);
+                cx.reply(Ok(Reply::Keys(page)));
             }
         }
-        self.check_list(state, requester);
+        Progress::Done
     }
 
-    /// An owner has sent its sets, or will not send them.
-    pub(crate) fn on_page_response(
-        &mut self,
-        state: &mut ShardState,
-        (requester, attempt): (Requester, u32),
-        response: Result<PeerResponse, RpcError>,
-    ) {
-        let Some(listing) = self.listing(requester, attempt) else { return };
-        let failure = match response {
-            Ok(PeerResponse::Page(page)) => {
-                if listing.add(OwnerPage { sets: page.entries, next: page.next }) {
-                    return self.check_list(state, requester);
-                }
-                None
-            }
-            // The peer is one step ahead, and reads by that layout already. This node soon gets there, and then begins
-            // the page again.
-            Ok(PeerResponse::Rejected(Rejection::LayoutMismatch(newer)))
-                if newer == state.view.newest_layout_id() && !state.view.reads_use_newest() =>
-            {
-                return self.ask_for_page(state, requester);
-            }
-            Ok(PeerResponse::Rejected(Rejection::LayoutMismatch(newer))) => {
-                return self.resume_once_known(state, requester, newer);
-            }
-            Ok(PeerResponse::Rejected(Rejection::Overloaded)) => Some(ServerError::overloaded()),
-            _ => None,
+    /// Merges the replica pages into the reply.
+    fn take_page(&mut self, state: &ShardState) -> Page {
+        let quorum = QuorumReport {
+            hedged: self.fanout.hedged_to.is_some(),
+            staleness_ms: state.quorums.intersects_writes(self.pages.len()).then_some(0),
+            ..self.fanout.quorum.report()
         };
-        listing.quorum.on_failed();
-        listing.failure = failure.or(listing.failure.take());
-        self.ask_for_page(state, requester);
-        self.check_list(state, requester);
+        let (keys, next) = merge_pages(&mut self.pages, self.request.limit.into(), state.cluster_time());
+        Page { keys, next, quorum }
     }
 
-    /// The listing that this attempt belongs to, unless it has timed out or was begun again.
-    fn listing(&mut self, requester: Requester, attempt: u32) -> Option<&mut Listing> {
-        match self.waiting.get_mut(requester) {
-            Some(Coordinated::List(listing)) if listing.attempt == attempt => Some(listing),
-            _ => None,
-        }
-    }
-
-    fn check_list(&mut self, state: &mut ShardState, requester: Requester) {
-        let Some(Coordinated::List(listing)) = self.waiting.get(requester) else { return };
-        let verdict = listing.quorum.status();
-        if verdict == QuorumStatus::Pending {
-            return;
-        }
-        let Some((_, Coordinated::List(listing))) = self.take(state, requester) else {
-            unreachable!("the listing was in the table just before")
-        };
-        if verdict == QuorumStatus::Impossible {
-            state.stats.quorum_failures += 1;
-            return state.reply(requester, Err(listing.not_met()));
-        }
-        state.reply(requester, Ok(Reply::Keys(page(state, *listing))));
+    /// Returns the error for too few responses.
+    pub(super) fn error(&self) -> ServerError {
+        self.last_error.clone().unwrap_or_else(|| self.fanout.quorum.not_met())
     }
 }
 
-/// The page that all owners together give.
-fn page(state: &ShardState, listing: Listing) -> Page {
-    let Listing { keys, quorum, pages, hedged, .. } = listing;
-    let horizon = horizon(&pages).cloned();
-    let (keys, next) = merge(pages, horizon, keys.limit.into(), state.cluster_time());
-    let level = quorum.report();
-    // R owners and W owners have one in common if there are fewer than R + W copies.
-    let is_proven = state.quorums.n < level.replicas + state.quorums.w;
-    Page { keys, next, quorum: QuorumReport { hedged, staleness_ms: is_proven.then_some(0), ..level } }
-}
-
-/// The end of the shortest page; `None` if all pages go to the end of the partition.
-fn horizon(pages: &[OwnerPage]) -> Option<&Key> {
-    pages.iter().filter_map(|page| page.next.as_ref()).min()
-}
-
-/// The first `limit` keys up to the horizon that hold a value, and the key after which the next page begins.
-fn merge(
-    pages: impl IntoIterator<Item = OwnerPage>,
-    horizon: Option<Key>,
-    limit: usize,
-    now: WallTime,
-) -> (Vec<Key>, Option<Key>) {
-    let mut sets: Vec<(Key, Arc<VersionSet>)> = pages.into_iter().flat_map(|page| page.sets).collect();
-    sets.retain(|(key, _)| horizon.as_ref().is_none_or(|horizon| key <= horizon));
-    sets.sort_by(|(one, _), (other, _)| one.cmp(other));
+/// Drains `pages`, and returns the first `limit` keys up to the horizon that have a value, and the cursor for the next
+/// page.
+fn merge_pages(pages: &mut [ReplicaPage], limit: usize, now: WallTime) -> (Vec<Key>, Option<Key>) {
+    let horizon = pages.iter().filter_map(|page| page.next.as_ref()).min().cloned();
+    let mut entries: Vec<_> = pages.iter_mut().flat_map(|page| page.entries.drain(..)).collect();
+    entries.retain(|(key, _)| horizon.as_ref().is_none_or(|horizon| key <= horizon));
+    entries.sort_by(|(a, _), (b, _)| a.cmp(b));
     let mut keys: Vec<Key> = Vec::new();
-    for of_key in sets.chunk_by(|(one, _), (other, _)| one == other) {
-        if !has_value(of_key, now) {
+    for group in entries.chunk_by(|(a, _), (b, _)| a == b) {
+        let merged = merge_all(group.iter().map(|(_, versions)| versions));
+        if merged.is_none_or(|merged| merged.visible(now).next().is_none()) {
             continue;
         }
         if keys.len() == limit {
             let next = keys.last().cloned();
             return (keys, next);
         }
-        keys.push(of_key[0].0.clone());
+        keys.push(group[0].0.clone());
     }
     (keys, horizon)
-}
-
-/// Whether the sets of one key, merged, show a value.
-fn has_value(of_key: &[(Key, Arc<VersionSet>)], now: WallTime) -> bool {
-    let mut joined = Arc::clone(&of_key[0].1);
-    for (_, set) in &of_key[1..] {
-        if !joined.is_in_sync(set) {
-            joined = Arc::new(joined.join(set));
-        }
-    }
-    joined.visible(now).next().is_some()
 }
 
 #[cfg(test)]
@@ -272,7 +205,7 @@ mod tests {
 
     use bytes::Bytes;
     use proptest::prelude::*;
-    use sloop_wire::ring::Ring;
+    use sloop_wire::ring::{Partition, Ring};
     use sloop_wire::types::{ActorId, Dot, Value};
 
     use super::*;
@@ -280,10 +213,9 @@ mod tests {
     use crate::io::ScanMode;
     use crate::scan::Scanner;
 
-    /// What one owner holds, by key.
-    type Owner = BTreeMap<Key, Arc<VersionSet>>;
+    type Replica = BTreeMap<Key, Arc<VersionSet>>;
 
-    /// One write: the key, the owner that coordinates it, what it does, and the owners that it reaches.
+    /// A write: its key, its coordinator, a byte that selects the kind of write, and which replicas it reaches.
     type Step = (u8, usize, u8, [bool; 3]);
 
     const NOW: WallTime = WallTime(1_000);
@@ -292,71 +224,73 @@ mod tests {
         Key::new(format!("key {n:02}")).unwrap()
     }
 
-    /// Owners that lack some of each other's writes.
-    fn owners(steps: &[Step]) -> [Owner; 3] {
-        let mut owners: [Owner; 3] = Default::default();
-        for (counter, (n, at, verb, reached)) in (1..).zip(steps) {
-            let (key, held) = (key(n % 12), owners[*at].get(&key(n % 12)).cloned().unwrap_or_default());
+    /// Builds replicas that lack some of each other's writes.
+    fn replicas(steps: &[Step]) -> [Replica; 3] {
+        let mut replicas: [Replica; 3] = Default::default();
+        for (counter, &(n, coordinator, kind, reached)) in (1..).zip(steps) {
+            let key = key(n);
+            let before = replicas[coordinator].get(&key).cloned().unwrap_or_default();
             let write = Write {
-                value: (verb % 3 != 0).then(|| Value::new(vec![*verb; 9]).unwrap()),
-                supersedes: if verb % 5 == 0 { Supersedes::Nothing } else { Supersedes::All },
+                value: (kind % 3 != 0).then(|| Value::new(vec![kind; 9]).unwrap()),
+                supersedes: if kind % 5 == 0 { Supersedes::Nothing } else { Supersedes::All },
                 operation: None,
                 is_retry: false,
                 written_at: WallTime(1),
-                expires_at: (verb % 7 == 0).then_some(WallTime(u64::from(*verb) * 10)),
+                expires_at: (kind % 7 == 0).then_some(WallTime(u64::from(kind) * 10)),
             };
-            let created = held.create(Dot { actor: ActorId(*at as u64), counter }, write).unwrap();
+            let created = before.create(Dot { actor: ActorId(coordinator as u64), counter }, write).unwrap();
             let delta = created.delta.unwrap_or_else(|| created.versions.clone());
-            owners[*at].insert(key.clone(), Arc::new(created.versions));
-            for owner in owners.iter_mut().zip(reached).filter(|(_, reached)| **reached).map(|(owner, _)| owner) {
-                let merged = owner.get(&key).map_or(delta.clone(), |held| held.join(&delta));
-                owner.insert(key.clone(), Arc::new(merged));
+            replicas[coordinator].insert(key.clone(), Arc::new(created.versions));
+            for (replica, is_reached) in replicas.iter_mut().zip(reached) {
+                if is_reached {
+                    let merged = replica.get(&key).map_or(delta.clone(), |versions| versions.join(&delta));
+                    replica.insert(key.clone(), Arc::new(merged));
+                }
             }
         }
-        owners
+        replicas
     }
 
-    /// What the owners hold together, merged without pages.
-    fn naive(owners: &[Owner]) -> Vec<Key> {
-        let joined = |key: &Key| {
-            let sets = owners.iter().filter_map(|owner| owner.get(key));
-            sets.fold(VersionSet::default(), |joined, set| joined.join(set))
+    /// Lists the live keys of all replicas without pagination.
+    fn reference_listing(replicas: &[Replica]) -> Vec<Key> {
+        let is_live = |key: &Key| {
+            let copies = replicas.iter().filter_map(|replica| replica.get(key));
+            let merged = copies.fold(VersionSet::default(), |merged, versions| merged.join(versions));
+            merged.with_values().any(|(version, _)| version.is_live(NOW))
         };
-        (0..12).map(key).filter(|key| joined(key).with_values().any(|(version, _)| version.is_live(NOW))).collect()
+        (0..12).map(key).filter(is_live).collect()
     }
 
     proptest! {
         #[test]
-        fn pages_show_what_a_merge_of_all_sets_shows(
-            steps in prop::collection::vec(any::<(u8, usize, u8, [bool; 3])>(), 0..80),
-            bytes_max in prop::array::uniform3(1..600_usize),
+        fn paginated_listing_matches_a_full_merge(
+            steps in prop::collection::vec((0..12_u8, 0..3_usize, any::<u8>(), any::<[bool; 3]>()), 0..80),
+            page_bytes in prop::array::uniform3(1..600_usize),
             limit in 1..6_u16,
             responded in 1..=3_usize,
         ) {
-            let steps: Vec<Step> = steps.into_iter().map(|(n, at, verb, reached)| (n, at % 3, verb, reached)).collect();
-            let owners = owners(&steps);
-            let (mut listed, mut after) = (Vec::new(), None);
+            let replicas = &replicas(&steps)[..responded];
+            let mut listed = Vec::new();
+            let mut after = None;
             loop {
-                // The pages of some owners are shorter than those of others.
-                let read = |(owner, bytes_max): (&Owner, &usize)| {
+                let mut pages = Vec::new();
+                for (replica, max_bytes) in replicas.iter().zip(page_bytes) {
                     let list = List { partition: Partition(0), prefix: Bytes::new(), after: after.clone(), limit };
                     let mut scan = list.scan();
-                    scan.mode = ScanMode::WithoutValues { max_live: limit.into(), max_bytes: *bytes_max };
-                    let ScanPage { entries, next, .. } = Scanner::read(Ring::new(1), &scan, owner);
-                    OwnerPage { sets: entries, next }
-                };
-                let pages: Vec<OwnerPage> = owners.iter().zip(&bytes_max).take(responded).map(read).collect();
-                let horizon = horizon(&pages).cloned();
-                let (keys, next) = merge(pages, horizon, limit.into(), NOW);
+                    scan.mode = ScanMode::WithoutValues { max_live: limit.into(), max_bytes };
+                    let ScanPage { entries, next, .. } = Scanner::read(Ring::new(1), &scan, replica);
+                    pages.push(ReplicaPage { entries, next });
+                }
+                let (keys, next) = merge_pages(&mut pages, limit.into(), NOW);
                 prop_assert!(keys.len() <= usize::from(limit));
-                prop_assert!(next.is_none() || after < next, "a page advances");
+                prop_assert!(next.is_none() || next > after, "each page advances the cursor");
                 listed.extend(keys);
                 after = next;
                 if after.is_none() {
                     break;
                 }
             }
-            prop_assert_eq!(listed, naive(&owners[..responded]));
+            prop_assert_eq!(listed, reference_listing(replicas));
         }
     }
 }

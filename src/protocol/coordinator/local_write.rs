@@ -1,56 +1,109 @@
-//! Local writes: this node is the only owner of the key, as with N 1. A local write waits for the log, and counts no
-//! copies. So a single node serves pipelined writes faster (docs/RESULTS.md).
+//! A write whose version has been appended to the coordinator's WAL.
 //!
-//! If the layouts change meanwhile, the write goes to its new owners too (`replicate.rs`).
+//! If the coordinator is the only replica (N = 1), the write only waits for the fsync and skips all quorum bookkeeping,
+//! which speeds up pipelined writes on a single node (docs/RESULTS.md). Otherwise, or if the layout changes in the
+//! meantime, it is replicated (`replicate.rs`).
 
+use std::mem;
 use std::sync::Arc;
 
 use sloop_wire::message::{QuorumReport, Reply, WriteResult};
 use sloop_wire::ring::Partition;
-use sloop_wire::types::Key;
+use sloop_wire::types::{Dot, Key};
 
-use super::{Coordinated, Coordinator};
-use crate::causality::{Replacement, VersionSet};
+use super::context::{Progress, RequestContext};
+use crate::causality::{CreatedVersion, Replacement, Version, VersionSet};
+use crate::ids::Lsn;
+use crate::io::Mutation;
 use crate::state::ShardState;
-use crate::state::continuations::Requester;
 
-/// A write that this node has appended to its log. A write with further owners starts from this too.
-#[derive(Debug)]
-pub(super) struct LocalWrite {
-    /// The reply, without its counts.
-    pub(super) written: WriteResult,
-    /// The W that the client asks for, 0 for the layout's W.
-    pub(super) asked: u8,
-    pub(super) strict: bool,
+/// The key of a write and its consistency options, which are the same in all phases.
+#[derive(Clone, Debug)]
+pub(super) struct WriteSpec {
     pub(super) key: Key,
     pub(super) partition: Partition,
+    /// The requested W, or 0 for the layout's default.
+    pub(super) requested_quorum: u8,
+    /// Whether the client has ruled out a sloppy quorum.
+    pub(super) strict: bool,
+}
+
+/// A write that this node has appended to its WAL, or an earlier attempt that a retry has found there.
+#[derive(Debug)]
+pub(super) struct LocalWrite {
+    pub(super) spec: WriteSpec,
+    /// The reply, still without its quorum report.
+    pub(super) result: WriteResult,
+    /// The WAL record that makes the write durable on this node.
+    pub(super) lsn: Lsn,
+    /// All versions of the key after the write.
     pub(super) versions: Arc<VersionSet>,
-    /// For a retry: what has replaced its operation, if anything.
+    /// What an up-to-date replica has to merge.
+    pub(super) delta: Arc<VersionSet>,
+    /// For a retry: the write that replaced its operation, if any.
     pub(super) replaced: Box<[Replacement]>,
 }
 
-/// Whether writes of this partition have no owner but this node.
-pub(super) fn is_only_owner(state: &ShardState, partition: Partition) -> bool {
-    state.quorums.n == 1 && state.view.change.is_none() && state.view.layout.is_replica(state.view.me, partition)
-}
-
-/// Replies that a write is durable, and counts it.
-pub(super) fn acknowledge(state: &mut ShardState, requester: Requester, written: WriteResult) {
-    state.hedge_budget.on_success();
-    state.stats.deduplicated_writes += u64::from(written.deduplicated);
-    match written.quorum.fallbacks {
-        0 => state.stats.writes_by_replicas += 1,
-        _ => state.stats.writes_with_fallbacks += 1,
-    }
-    state.reply(requester, Ok(Reply::Write(written)));
-}
-
-impl Coordinator {
-    /// The only copy is durable: replies to the client.
-    pub(super) fn acknowledge_local_write(&mut self, state: &mut ShardState, requester: Requester) {
-        if let Some((_, Coordinated::LocalWrite(write))) = self.take(state, requester) {
-            let level = QuorumReport { n: 1, required: 1, replicas: 1, ..QuorumReport::default() };
-            acknowledge(state, requester, WriteResult { quorum: level, ..write.written });
+impl LocalWrite {
+    /// Appends a new version to the WAL. `before` is what the key held when the version was created.
+    #[inline(always)]
+    pub(super) fn append(
+        state: &mut ShardState,
+        spec: WriteSpec,
+        before: Option<&VersionSet>,
+        dot: Dot,
+        created: CreatedVersion,
+    ) -> LocalWrite {
+        state.actor.use_dot(dot);
+        let key = &spec.key;
+        let context = created.delta().context_token(state.context_key, key);
+        let CreatedVersion { versions, delta, superseded } = created;
+        let result = WriteResult {
+            dot,
+            context,
+            superseded,
+            written_at: state.cluster_time(),
+            expires_at: versions.version(dot).and_then(Version::expires_at),
+            deduplicated: false,
+            incomplete: false,
+            quorum: QuorumReport::default(),
+        };
+        let versions = Arc::new(versions);
+        let delta = delta.map_or_else(|| Arc::clone(&versions), Arc::new);
+        let mut mutation = Mutation::merge(key, before, Arc::clone(&delta), Arc::clone(&versions));
+        if let Mutation::Merge { replaced, .. } = &mut mutation
+            && !replaced.is_empty()
+        {
+            state.retain_new(key, replaced, before, &versions);
+            state.record_replaced(key, replaced);
         }
+        let lsn = state.append_versions(key.clone(), Some(Arc::clone(&versions)), mutation);
+        LocalWrite { spec, result, lsn, versions, delta, replaced: Box::default() }
+    }
+
+    /// Returns whether the write has no replica other than this node.
+    pub(super) fn has_only_local_replica(&self, state: &ShardState) -> bool {
+        state.quorums.n == 1 && state.view.change.is_none() && state.is_replica(self.spec.partition)
+    }
+
+    /// Acknowledges a write that has no other replica.
+    pub(super) fn on_durable(&mut self, cx: &mut RequestContext) -> Progress {
+        assert!(cx.state.is_durable(self.lsn), "a write is acknowledged only after its fsync");
+        self.acknowledge(cx, QuorumReport { n: 1, required: 1, replicas: 1, ..QuorumReport::default() });
+        Progress::Done
+    }
+
+    /// Replies that the write is durable on a quorum. This consumes `result`.
+    pub(super) fn acknowledge(&mut self, cx: &mut RequestContext, quorum: QuorumReport) {
+        cx.state.hedge_budget.on_success();
+        cx.state.stats.deduplicated_writes += u64::from(self.result.deduplicated);
+        if quorum.fallbacks == 0 {
+            cx.state.stats.writes_by_replicas += 1;
+        } else {
+            cx.state.stats.writes_with_fallbacks += 1;
+        }
+        let context = mem::take(&mut self.result.context);
+        let superseded = mem::take(&mut self.result.superseded);
+        cx.reply(Ok(Reply::Write(WriteResult { context, superseded, quorum, ..self.result })));
     }
 }

@@ -1,331 +1,636 @@
-//! The coordinator of puts, gets, deletes and listings (Dynamo 4.5).
+//! The coordinator of puts, gets, deletes and listings (Dynamo, §4.5).
 //!
-//! Any node accepts any request. An owner of the key coordinates the request; any other node forwards it, at most once.
-//! If no owner can be reached, the first fallback coordinates writes. Each copy then comes with a hint, and counts
-//! towards W.
+//! Any node accepts any request. A replica of the key coordinates the request itself, and any other node forwards it,
+//! at most once. If no replica is reachable, the first fallback node coordinates writes (sloppy quorum).
+//!
+//! Each request is a state machine that handles its own responses and timers. [`Coordinator`] keeps the table of
+//! requests, routes inputs to them, and moves them from one phase to the next:
+//!
+//! ```text
+//!   get            [Forward] ─▶ Read ─▶ [read repair]
+//!   put, delete    [Forward] ─▶ [Read] ─▶ PendingWrite ─┬─▶ LocalWrite (N = 1)
+//!                                                       └─▶ Replication ─▶ [further rounds of a blind put]
+//!   list           [Forward] ─▶ Listing
+//! ```
 
+mod context;
+pub(super) mod fanout;
 mod forward;
-pub(super) mod owners;
 mod read;
-mod read_state;
-mod list;
-mod pending;
-mod write;
+mod responses;
 mod read_repair;
-mod joint_quorum;
-mod replicate;
+pub(super) mod staleness;
+mod list;
+mod write;
 mod local_write;
+mod replicate;
+mod joint_quorum;
 mod overwrite;
 mod rewrite;
-pub(super) mod staleness;
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
+use context::{Progress, RequestContext, Shared};
 use forward::Forward;
 use list::Listing;
 use local_write::LocalWrite;
-use overwrite::Reconciliation;
-use pending::PendingWrite;
-use read_state::Read;
+use overwrite::Overwrite;
+use read::{Read, ReadPurpose};
 use replicate::Replication;
-use sloop_wire::message::{Outcome, Request, ServerError};
+use sloop_wire::message::{Delete, Put, Request, ServerError};
 use sloop_wire::ring::{LayoutId, Partition};
-use sloop_wire::types::{ActorId, Instant};
+use sloop_wire::types::{ActorId, Instant, NodeId};
+use write::PendingWrite;
 
-use super::io::Held;
-use super::ring::View;
-use super::state::ShardState;
-use super::state::continuations::{ReplyTo, Requester};
-use super::state::request_table::RequestTable;
-use super::table::Table;
-use super::timers::Timers;
+use crate::io::{Held, ScanResult, Unreadable};
+use crate::limits::MAX_PENDING_READ_REPAIRS;
+use crate::peer::{PeerResponse, PeerResult, Rejection};
+use crate::ring::View;
+use crate::state::ShardState;
+use crate::state::continuations::{KeyTask, ReplyTo, Requester};
+use crate::state::key_queues::KeyVersions;
+use crate::state::request_table::RequestTable;
+use crate::table::Table;
 
-/// Requests of clients, and requests that peers have forwarded.
+/// The client requests that a shard is handling, including those forwarded by peers.
 #[derive(Debug)]
 pub(super) struct Coordinator {
-    /// Requests that have no reply yet, and writes that have a reply and still send copies to other owners.
-    waiting: RequestTable<Coordinated>,
-    /// One timer for each request in `waiting`: if the request still waits then, it may ask a further node.
-    timers: Timers<Requester>,
-    /// Requests that wait until this node knows this layout, or a newer one.
-    awaiting_layout: BTreeMap<Requester, LayoutId>,
-    /// Reads that have a reply, and still wait for responses, for read repair.
-    late: Table<Requester, Read>,
-    reads: u64,
-    /// The number of forwarded requests since the start.
+    /// Requests without a reply, and acknowledged writes that are still waiting for the remaining replicas.
+    requests: RequestTable<ActiveRequest>,
+    /// Reads that have replied, and are waiting for the remaining responses before read repair.
+    read_repairs: Table<Requester, Box<Read>>,
+    shared: Shared,
+    /// Number of requests forwarded since startup.
     forwards: u64,
-    /// The first half of the operation ids that this core gives to writes. It differs from start to start.
-    own_ids: ActorId,
-    /// Bytes of the writes in `waiting` whose version is not created yet.
-    write_bytes: usize,
-    /// Pages of listings in `waiting`. Each can hold the sets of several owners.
-    listings: usize,
+    /// The first half of the operation ids that this shard assigns to forwarded writes.
+    operation_id_prefix: ActorId,
 }
 
-/// What a request waits for.
+/// A request in its current phase. The variants are boxed to keep the table's entries small.
 #[derive(Debug)]
-enum Coordinated {
-    Read(Box<Read>),
-    /// Boxed, because few writes wait for the store, and a waiting write is large.
-    Create(Box<PendingWrite>),
-    Write(Box<Replication>),
-    /// A put without a context that waits for the store before its next round.
-    Reconcile(Box<Reconciliation>),
-    LocalWrite(Box<LocalWrite>),
+enum ActiveRequest {
     Forward(Box<Forward>),
+    Read(Box<Read>),
     List(Box<Listing>),
+    /// A write that is waiting for the store to load its key.
+    PendingWrite(Box<PendingWrite>),
+    LocalWrite(Box<LocalWrite>),
+    Replicate(Box<Replication>),
+    /// A blind put that is waiting for the store to load its key before the next round.
+    Reconcile(Box<Replication>),
 }
 
-impl Coordinated {
-    /// Bytes of a write whose version is not created yet.
-    fn write_bytes(&self) -> usize {
+impl ActiveRequest {
+    /// Returns the size of the request's write if that has no version yet, and 0 otherwise.
+    fn pending_write_bytes(&self) -> usize {
         match self {
-            Coordinated::Create(pending) => pending.bytes(),
-            Coordinated::Read(read) => read.write_bytes(),
+            ActiveRequest::PendingWrite(write) => write.bytes(),
+            ActiveRequest::Read(read) => read.pending_write().map_or(0, PendingWrite::bytes),
             _ => 0,
         }
     }
 
-    /// The partition whose sets the request holds, or will hold.
+    /// Returns the partition whose versions the request holds or is about to hold. A forwarded request holds none.
     fn partition(&self) -> Option<Partition> {
         match self {
-            Coordinated::Read(read) => Some(read.partition()),
-            Coordinated::Create(pending) => Some(pending.partition),
-            Coordinated::Write(replication) => Some(replication.partition()),
-            Coordinated::Reconcile(put) => Some(put.write.partition),
-            Coordinated::LocalWrite(write) => Some(write.partition),
-            Coordinated::List(listing) => Some(listing.partition()),
-            // A forwarded request carries no set.
-            Coordinated::Forward(_) => None,
+            ActiveRequest::Forward(_) => None,
+            ActiveRequest::Read(read) => Some(read.fanout.partition),
+            ActiveRequest::List(listing) => Some(listing.fanout.partition),
+            ActiveRequest::PendingWrite(write) => Some(write.spec.partition),
+            ActiveRequest::LocalWrite(write) => Some(write.spec.partition),
+            ActiveRequest::Replicate(put) | ActiveRequest::Reconcile(put) => Some(put.write.spec.partition),
         }
     }
 
-    /// The failure of a request that has timed out.
-    fn timeout_failure(&self, state: &ShardState) -> ServerError {
+    fn on_timer(&mut self, cx: &mut RequestContext) -> Progress {
         match self {
-            Coordinated::Read(read) => read.timeout_failure(state),
-            Coordinated::Create(pending) => pending.not_met(),
-            Coordinated::Write(replication) => replication.not_met(),
-            Coordinated::Reconcile(put) => put.quorum_failure(),
-            Coordinated::LocalWrite(_) => ServerError::QuorumNotMet { needed: 1, got: 0 },
-            Coordinated::Forward(forward) => forward.not_met(),
-            Coordinated::List(listing) => listing.not_met(),
+            ActiveRequest::Forward(forward) => forward.on_timer(cx),
+            ActiveRequest::Read(read) => read.on_timer(cx),
+            ActiveRequest::List(listing) => listing.on_timer(cx),
+            ActiveRequest::Replicate(replication) => replication.on_timer(cx),
+            // The timer is left over from an earlier phase.
+            _ => Progress::Pending,
+        }
+    }
+
+    /// Continues the request under a layout that this node has just learned.
+    fn resume(&mut self, cx: &mut RequestContext) -> Progress {
+        match self {
+            ActiveRequest::Forward(forward) => forward.resume(cx),
+            ActiveRequest::Read(read) if !read.is_local() => Progress::Restart,
+            ActiveRequest::List(_) => Progress::Restart,
+            ActiveRequest::Replicate(replication) => {
+                replication.resume(cx);
+                Progress::Pending
+            }
+            _ => Progress::Pending,
+        }
+    }
+
+    fn on_deadline(&mut self, cx: &mut RequestContext) -> Progress {
+        let error = match self {
+            ActiveRequest::Forward(forward) => forward.error(),
+            ActiveRequest::Read(read) => read.timeout_error(cx.state),
+            ActiveRequest::List(listing) => listing.error(),
+            ActiveRequest::PendingWrite(write) => write.quorum_error(),
+            ActiveRequest::LocalWrite(_) => ServerError::QuorumNotMet { needed: 1, got: 0 },
+            ActiveRequest::Replicate(replication) => return replication.on_deadline(cx),
+            ActiveRequest::Reconcile(put) => put.reconcile_error(),
+        };
+        cx.fail_quorum(error);
+        Progress::Done
+    }
+}
+
+/// New requests.
+impl Coordinator {
+    /// Creates a coordinator whose tables hash with `seed`. `operation_id_prefix` must be unique to this shard and
+    /// startup.
+    pub(super) fn new(seed: u64, operation_id_prefix: ActorId) -> Coordinator {
+        Coordinator {
+            requests: RequestTable::new(seed),
+            read_repairs: Table::new(seed),
+            shared: Shared::default(),
+            forwards: 0,
+            operation_id_prefix,
+        }
+    }
+
+    /// Validates a client's request, and coordinates or forwards it.
+    pub(super) fn on_request(&mut self, state: &mut ShardState, reply_to: ReplyTo, request: Request, held: Held) {
+        if let Err(error) = request.validate() {
+            return state.reply(reply_to.requester, Err(error));
+        }
+        let partition = request.partition(state.ring);
+        if !state.ring.contains(partition) {
+            let count = state.ring.partitions();
+            let reason = format!("there is no partition {partition}: the ring has {count} partitions, numbered from 0");
+            state.reply(reply_to.requester, Err(ServerError::Malformed { reason }));
+        } else if let Request::Siblings(key) = request {
+            self.start_read(state, reply_to, Read::new(key, partition, ReadPurpose::Siblings), held);
+        } else if !state.has_readable_copy(partition) {
+            self.forward(state, reply_to, request, None);
+        } else if state.wal_failed && request.is_write() {
+            let error = ServerError::WalFailed { core: state.core };
+            self.forward(state, reply_to, request, Some(error));
+        } else {
+            self.coordinate(state, reply_to, request, partition, held);
+        }
+    }
+
+    /// Coordinates a request that a peer has forwarded. It is never forwarded again.
+    pub(super) fn on_forwarded(&mut self, state: &mut ShardState, reply_to: ReplyTo, request: Request, held: Held) {
+        let partition = request.partition(state.ring);
+        if matches!(request, Request::Siblings(_)) {
+            state.respond(reply_to.requester, PeerResponse::Rejected(Rejection::Timeout));
+        } else if forward::can_coordinate(&state.view, &request, partition) {
+            self.coordinate(state, reply_to, request, partition, held);
+        } else {
+            state.respond(reply_to.requester, PeerResponse::Rejected(Rejection::NoData));
+        }
+    }
+
+    /// Forwards a request to another coordinator. `local_error` is why this node cannot execute the request even as a
+    /// replica; it becomes the reply if no other node can either.
+    pub(super) fn forward(
+        &mut self,
+        state: &mut ShardState,
+        reply_to: ReplyTo,
+        request: Request,
+        local_error: Option<ServerError>,
+    ) {
+        if !state.has_capacity() {
+            return state.reply(reply_to.requester, Err(ServerError::overloaded()));
+        }
+        self.forwards += 1;
+        state.stats.forwarded += 1;
+        let mut forward = Box::new(Forward::new(state, self.operation_id_prefix, self.forwards, request, local_error));
+        let progress = forward.send_to_next(&mut self.context(state, reply_to));
+        self.advance(state, reply_to, ActiveRequest::Forward(forward), progress);
+    }
+
+    fn coordinate(
+        &mut self,
+        state: &mut ShardState,
+        reply_to: ReplyTo,
+        request: Request,
+        partition: Partition,
+        held: Held,
+    ) {
+        let cx = &mut self.context(state, reply_to);
+        let write = match request {
+            Request::Get(get) => {
+                return match Read::for_get(cx, get, partition) {
+                    Ok(read) => self.start_read(state, reply_to, read, held),
+                    Err(error) => cx.reply(Err(error)),
+                };
+            }
+            Request::ListKeys(request) => {
+                return match cx.state.quorums.read(request.options.quorum) {
+                    Ok(quorum) => self.start_listing(state, reply_to, Listing::new(request, quorum)),
+                    Err(error) => cx.reply(Err(error)),
+                };
+            }
+            Request::Put(Put { key, value, mode, operation, options }) => {
+                PendingWrite::new(cx, key, partition, Some(value), mode, operation, options)
+            }
+            Request::Delete(Delete { key, mode, operation, options }) => {
+                PendingWrite::new(cx, key, partition, None, mode, operation, options)
+            }
+            Request::Siblings(_) => unreachable!("a request for the local versions is never forwarded"),
+        };
+        match write {
+            Ok(write) => match write.pre_read(state, &held) {
+                Some(pre_read) => self.start_read(state, reply_to, Read::before_write(write, pre_read), held),
+                None => self.start_write(state, reply_to, write, held),
+            },
+            Err(error) => state.reply(reply_to.requester, Err(error)),
         }
     }
 }
 
+/// Transitions between phases.
 impl Coordinator {
-    /// A coordinator without requests. `seed` is the hash seed of its tables. Each core needs new `own_ids` at each
-    /// start.
-    pub(super) fn new(seed: u64, own_ids: ActorId) -> Coordinator {
-        Coordinator {
-            waiting: RequestTable::new(seed),
-            timers: Timers::default(),
-            awaiting_layout: BTreeMap::new(),
-            late: Table::new(seed),
-            reads: 0,
-            forwards: 0,
-            own_ids,
-            write_bytes: 0,
-            listings: 0,
+    fn start_read(&mut self, state: &mut ShardState, reply_to: ReplyTo, mut read: Read, held: Held) {
+        let progress = read.start(&mut self.context(state, reply_to), held);
+        // A read that is served from memory is never boxed.
+        if progress != Progress::Done {
+            self.advance(state, reply_to, ActiveRequest::Read(Box::new(read)), progress);
         }
     }
 
-    /// A client's request.
-    pub(super) fn on_request(&mut self, state: &mut ShardState, reply_to: ReplyTo, request: Request, held: Held) {
-        if let Err(failure) = request.validate() {
-            return state.reply(reply_to.requester, Err(failure));
-        }
-        match request {
-            Request::Siblings(key) => self.on_siblings(state, reply_to, key, held),
-            Request::ListKeys(keys) if !state.ring.contains(keys.partition) => {
-                let (partition, all) = (keys.partition, state.ring.partitions());
-                let reason = format!("there is no partition {partition}: the ring has {all} partitions, from 0 on");
-                state.reply(reply_to.requester, Err(ServerError::Malformed { reason }));
-            }
-            request => self.route(state, reply_to, request, held),
-        }
+    fn start_listing(&mut self, state: &mut ShardState, reply_to: ReplyTo, mut listing: Listing) {
+        let progress = listing.start(&mut self.context(state, reply_to));
+        self.advance(state, reply_to, ActiveRequest::List(Box::new(listing)), progress);
     }
 
-    /// Coordinates a request on this node.
-    fn coordinate(&mut self, state: &mut ShardState, reply_to: ReplyTo, request: Request, held: Held) {
-        match request {
-            Request::Get(get) => self.on_get(state, reply_to, get, held),
-            Request::Put(put) => self.on_put(state, reply_to, put, held),
-            Request::Delete(delete) => self.on_delete(state, reply_to, delete, held),
-            Request::ListKeys(keys) => self.on_keys(state, reply_to, keys),
-            Request::Siblings(_) => unreachable!("a request about this node's own copy is never coordinated"),
-        }
-    }
-
-    /// A new view of the cluster. Writes count their copies again for the new layouts, and reads and listings start
-    /// again.
-    pub(super) fn on_view(&mut self, state: &mut ShardState, before: &View) {
-        if !stamps(&state.view).eq(stamps(before)) {
-            self.replicate_local_writes(state);
-            for requester in self.waiting.matching(|request| matches!(request, Coordinated::Write(_))) {
-                self.rebase_write(state, requester);
-            }
-        }
-        // Nodes that know the newer layout refuse requests that use the older one.
-        let asked_by = |view: &View| (view.newest_layout_id(), view.layout.id());
-        if asked_by(&state.view) != asked_by(before) {
-            for requester in self.waiting.matching(|request| matches!(request, Coordinated::Read(_))) {
-                self.restart_read(state, requester);
-            }
-            for requester in self.waiting.matching(|request| matches!(request, Coordinated::List(_))) {
-                self.restart_list(state, requester);
-            }
-        }
-        for (requester, newer) in std::mem::take(&mut self.awaiting_layout) {
-            if newer.is_newer_than(state.view.newest_layout_id()) {
-                self.awaiting_layout.insert(requester, newer);
-            } else {
-                self.resume(state, requester);
+    /// Creates a write's version as soon as the newest versions of its key are in memory.
+    fn start_write(&mut self, state: &mut ShardState, reply_to: ReplyTo, write: PendingWrite, held: Held) {
+        match state.newest(&write.spec.key, held) {
+            Held::Known(mut newest) => self.create_version(state, reply_to, write, &mut newest),
+            Held::Unknown => {
+                state.enqueue(&write.spec.key, KeyTask::Write(reply_to.requester));
+                self.insert(state, reply_to, ActiveRequest::PendingWrite(Box::new(write)));
             }
         }
     }
 
-    /// A peer has refused a request because it uses another layout. The request continues when this node knows that
-    /// layout too, unless the request times out first.
-    fn resume_once_known(&mut self, state: &mut ShardState, requester: Requester, newer: LayoutId) {
-        let mine = state.view.newest_layout_id();
-        if mine.number <= newer.number && mine != newer {
-            self.awaiting_layout.insert(requester, newer);
+    /// Adds a write's version to `newest`, and starts replicating it.
+    fn create_version(
+        &mut self,
+        state: &mut ShardState,
+        reply_to: ReplyTo,
+        write: PendingWrite,
+        newest: &mut KeyVersions,
+    ) {
+        let is_blind_put = write.is_blind_put();
+        let write = match write.apply(state, newest) {
+            Ok(write) => write,
+            Err(error) => return state.reply(reply_to.requester, Err(error)),
+        };
+        let is_only_replica = write.has_only_local_replica(state);
+        // The only replica cannot have missed a value, unless a fallback coordinated the first attempt.
+        let may_have_missed = is_blind_put && (!is_only_replica || write.result.deduplicated);
+        let overwrite = if may_have_missed { Overwrite::new(state, &write, reply_to.deadline) } else { None };
+        if is_only_replica && overwrite.is_none() && !state.is_durable(write.lsn) {
+            state.keys.await_append(write.lsn, reply_to.requester);
+            self.insert(state, reply_to, ActiveRequest::LocalWrite(Box::new(write)));
         } else {
-            self.resume(state, requester);
+            let replication = Box::new(Replication::new(&state.view, write, 0, overwrite));
+            self.start_replication(state, reply_to, replication);
         }
     }
 
-    fn resume(&mut self, state: &mut ShardState, requester: Requester) {
-        match self.waiting.get(requester) {
-            Some(Coordinated::Write(_)) => self.send_to_missing_owners(state, requester),
-            Some(Coordinated::Read(_)) => self.restart_read(state, requester),
-            Some(Coordinated::List(_)) => self.restart_list(state, requester),
-            Some(Coordinated::Forward(_)) => self.restart_forward(state, requester),
-            _ => {}
+    fn start_replication(&mut self, state: &mut ShardState, reply_to: ReplyTo, mut replication: Box<Replication>) {
+        let progress = replication.start(&mut self.context(state, reply_to));
+        self.advance(state, reply_to, ActiveRequest::Replicate(replication), progress);
+    }
+
+    /// Starts the next round of a blind put, and updates `newest` with what that round writes.
+    fn reconcile(&mut self, state: &mut ShardState, reply_to: ReplyTo, put: Replication, newest: &mut KeyVersions) {
+        match put.into_next_round(state, reply_to.deadline, newest) {
+            Ok(next_round) => self.start_replication(state, reply_to, Box::new(next_round)),
+            Err(error) => state.reply(reply_to.requester, Err(error)),
         }
     }
 
-    /// Looks at a request again after `delay`, if the request still waits then.
-    fn set_timer(&mut self, state: &ShardState, requester: Requester, delay: Duration) {
-        self.timers.set(state.now.instant, state.now.instant + delay, requester);
+    /// Acts on the progress of a request that is not in the table.
+    fn advance(&mut self, state: &mut ShardState, reply_to: ReplyTo, request: ActiveRequest, progress: Progress) {
+        match (progress, request) {
+            (Progress::Pending, request) => self.insert(state, reply_to, request),
+            (Progress::Done, _) => {}
+            (Progress::Restart, ActiveRequest::Read(read)) => {
+                self.start_read(state, reply_to, read.into_next_attempt(), Held::Unknown);
+            }
+            (Progress::Restart, ActiveRequest::List(listing)) => {
+                self.start_listing(state, reply_to, listing.into_next_attempt(state.quorums));
+            }
+            (Progress::NextPhase, ActiveRequest::Forward(forward)) => {
+                let request = forward.local_request(&mut self.context(state, reply_to));
+                self.coordinate(state, reply_to, request, forward.partition, Held::Unknown);
+            }
+            (Progress::NextPhase, ActiveRequest::Read(read)) => match read.purpose {
+                ReadPurpose::Write(write, _) => self.start_write(state, reply_to, *write, Held::Unknown),
+                _ if self.read_repairs.len() >= MAX_PENDING_READ_REPAIRS => read.repair(state),
+                _ => _ = self.read_repairs.insert(reply_to.requester, read),
+            },
+            (Progress::NextPhase, ActiveRequest::Replicate(put)) => {
+                match state.newest(&put.write.spec.key, Held::Unknown) {
+                    Held::Known(mut newest) => self.reconcile(state, reply_to, *put, &mut newest),
+                    Held::Unknown => {
+                        state.enqueue(&put.write.spec.key, KeyTask::Write(reply_to.requester));
+                        self.insert(state, reply_to, ActiveRequest::Reconcile(put));
+                    }
+                }
+            }
+            (progress, request) => unreachable!("{progress:?} does not apply to {request:?}"),
+        }
+    }
+}
+
+/// Inputs for requests in the table.
+impl Coordinator {
+    /// Passes an input to a request.
+    ///
+    /// Late inputs are normal, and are ignored: the request may have finished or timed out, and is then no longer in
+    /// the table. For the same reason, `handle` must ignore an input that belongs to an earlier phase or attempt.
+    fn dispatch(
+        &mut self,
+        state: &mut ShardState,
+        requester: Requester,
+        handle: impl FnOnce(&mut ActiveRequest, &mut RequestContext) -> Progress,
+    ) {
+        let Some((reply_to, request)) = self.requests.get_mut(requester) else { return };
+        let progress = handle(request, &mut RequestContext { state, shared: &mut self.shared, reply_to });
+        if progress != Progress::Pending {
+            let (_, request) = self.remove(state, requester).expect("a request cannot remove itself");
+            self.advance(state, reply_to, request, progress);
+        }
     }
 
-    /// When [`Coordinator::on_timers`] has something to do. `None` if no request waits for other nodes.
-    pub(super) fn wakes_at(&mut self) -> Option<Instant> {
-        let Coordinator { timers, waiting, .. } = self;
-        timers.wakes_at(|requester| waiting.contains(requester))
+    pub(super) fn on_forward_response(
+        &mut self,
+        state: &mut ShardState,
+        requester: Requester,
+        forward_id: u64,
+        response: PeerResult,
+    ) {
+        self.dispatch(state, requester, |request, cx| match request {
+            ActiveRequest::Forward(forward) if forward.id == forward_id => forward.on_response(cx, response),
+            _ => Progress::Pending,
+        });
     }
 
-    /// Looks at the requests whose timer has run out. The nodes that were asked may be slow or silent.
+    pub(super) fn on_read_response(
+        &mut self,
+        state: &mut ShardState,
+        (requester, attempt): (Requester, u32),
+        from: NodeId,
+        response: PeerResult,
+    ) {
+        if let Some(read) = self.read_repairs.get_mut(&requester) {
+            if read.fanout.attempt == attempt && read.on_response_after_reply(state, from, response) == Progress::Done {
+                self.read_repairs.remove(&requester);
+            }
+            return;
+        }
+        self.dispatch(state, requester, |request, cx| match request {
+            ActiveRequest::Read(read) if read.fanout.attempt == attempt => read.on_response(cx, from, response),
+            _ => Progress::Pending,
+        });
+    }
+
+    /// Passes the durable versions that the store has loaded to a read.
+    pub(super) fn on_local_read(
+        &mut self,
+        state: &mut ShardState,
+        (requester, attempt): (Requester, u32),
+        result: Result<KeyVersions, Unreadable>,
+    ) {
+        self.dispatch(state, requester, |request, cx| match request {
+            ActiveRequest::Read(read) if read.fanout.attempt == attempt => read.on_local_read(cx, result),
+            _ => Progress::Pending,
+        });
+    }
+
+    pub(super) fn on_list_response(
+        &mut self,
+        state: &mut ShardState,
+        (requester, attempt): (Requester, u32),
+        from: NodeId,
+        response: PeerResult,
+    ) {
+        self.dispatch(state, requester, |request, cx| match request {
+            ActiveRequest::List(listing) if listing.fanout.attempt == attempt => {
+                listing.on_response(cx, from, response)
+            }
+            _ => Progress::Pending,
+        });
+    }
+
+    /// Passes the page that the store has scanned to a listing.
+    pub(super) fn on_local_page(
+        &mut self,
+        state: &mut ShardState,
+        (requester, attempt): (Requester, u32),
+        page: ScanResult,
+    ) {
+        self.dispatch(state, requester, |request, cx| match request {
+            ActiveRequest::List(listing) if listing.fanout.attempt == attempt => listing.on_local_page(cx, page),
+            _ => Progress::Pending,
+        });
+    }
+
+    /// Passes the response of `from`, which is `replica` itself or its fallback, to a write.
+    pub(super) fn on_write_response(
+        &mut self,
+        state: &mut ShardState,
+        (requester, round): (Requester, u8),
+        replica: NodeId,
+        from: NodeId,
+        response: PeerResult,
+    ) {
+        self.dispatch(state, requester, |request, cx| match request {
+            ActiveRequest::Replicate(write) if write.round == round => write.on_response(cx, replica, from, response),
+            _ => Progress::Pending,
+        });
+    }
+
+    /// Continues a write whose key the store has loaded, and returns the key's versions after that write.
+    pub(super) fn on_key_loaded(
+        &mut self,
+        state: &mut ShardState,
+        requester: Requester,
+        mut newest: KeyVersions,
+    ) -> KeyVersions {
+        let Some((reply_to, request)) = self.remove(state, requester) else { return newest };
+        match request {
+            ActiveRequest::PendingWrite(write) => self.create_version(state, reply_to, *write, &mut newest),
+            ActiveRequest::Reconcile(put) => self.reconcile(state, reply_to, *put, &mut newest),
+            request => unreachable!("{request:?} is not waiting for its key"),
+        }
+        newest
+    }
+
+    /// Hands a write whose key the store cannot read to another replica. If a peer forwarded the write, it gets the
+    /// error instead, and tries the next replica itself.
+    pub(super) fn on_key_unreadable(&mut self, state: &mut ShardState, requester: Requester, unreadable: &Unreadable) {
+        let Some((reply_to, request)) = self.remove(state, requester) else { return };
+        let error = ServerError::Unreadable { reason: unreadable.reason.clone() };
+        match (request, requester) {
+            (ActiveRequest::PendingWrite(write), Requester::Client(_)) => {
+                let request = write.into_request(state.context_key);
+                self.forward(state, reply_to, request, Some(error));
+            }
+            (ActiveRequest::PendingWrite(_), Requester::Peer(_)) => state.reply(requester, Err(error)),
+            (ActiveRequest::Reconcile(put), _) => state.reply(requester, Err(put.reconcile_error())),
+            (request, _) => unreachable!("{request:?} is not waiting for its key"),
+        }
+    }
+
+    /// Tells a write that its WAL record has been fsynced.
+    pub(super) fn on_durable(&mut self, state: &mut ShardState, requester: Requester) {
+        self.dispatch(state, requester, |request, cx| match request {
+            ActiveRequest::LocalWrite(write) => write.on_durable(cx),
+            ActiveRequest::Replicate(replication) => replication.on_durable(cx),
+            request => unreachable!("{request:?} is not waiting for the WAL"),
+        });
+    }
+
+    /// Ends a write whose WAL record could not be written.
+    pub(super) fn on_wal_failed(&mut self, state: &mut ShardState, requester: Requester) {
+        self.dispatch(state, requester, |request, cx| {
+            if !matches!(request, ActiveRequest::Replicate(replication) if replication.replied_at.is_some()) {
+                cx.reply(Err(ServerError::WalFailed { core: cx.state.core }));
+            }
+            Progress::Done
+        });
+    }
+
+    /// Adapts all requests to a new view. Writes recount their acknowledgements for the new layouts, and reads and
+    /// listings restart.
+    pub(super) fn on_view(&mut self, state: &mut ShardState, previous: &View) {
+        if !write_layout_ids(&state.view).eq(write_layout_ids(previous)) {
+            for requester in self.requests.matching(|request| matches!(request, ActiveRequest::LocalWrite(_))) {
+                if let Some((reply_to, ActiveRequest::LocalWrite(write))) = self.remove(state, requester) {
+                    let replication = Replication::new(&state.view, *write, 0, None);
+                    self.insert(state, reply_to, ActiveRequest::Replicate(Box::new(replication)));
+                }
+            }
+            for requester in self.requests.matching(|request| matches!(request, ActiveRequest::Replicate(_))) {
+                self.dispatch(state, requester, |request, cx| match request {
+                    ActiveRequest::Replicate(replication) => replication.on_layout_change(cx),
+                    _ => Progress::Pending,
+                });
+            }
+        }
+        // Nodes that know the newer layout reject requests that use the older one.
+        if state.view.newest_layout_id() != previous.newest_layout_id()
+            || state.view.layout.id() != previous.layout.id()
+        {
+            let reads = self.requests.matching(|request| matches!(request, ActiveRequest::Read(_)));
+            let listings = self.requests.matching(|request| matches!(request, ActiveRequest::List(_)));
+            for requester in reads.into_iter().chain(listings) {
+                self.dispatch(state, requester, ActiveRequest::resume);
+            }
+        }
+        for (requester, layout) in std::mem::take(&mut self.shared.awaiting_layout) {
+            if layout.is_newer_than(state.view.newest_layout_id()) {
+                self.shared.awaiting_layout.insert(requester, layout);
+            } else {
+                self.dispatch(state, requester, ActiveRequest::resume);
+            }
+        }
+    }
+
+    /// Returns when [`Coordinator::on_timers`] has to be called next, or `None` if no request has a timer.
+    pub(super) fn next_timer(&mut self) -> Option<Instant> {
+        self.shared.timers.wakes_at(|requester| self.requests.contains(requester))
+    }
+
+    /// Fires the timers that have expired, which lets requests hedge against slow or unresponsive nodes.
     pub(super) fn on_timers(&mut self, state: &mut ShardState) {
-        while let Some(requester) = self.timers.next(state.now.instant) {
-            match self.waiting.get(requester) {
-                Some(Coordinated::Read(_)) => self.hedge_read(state, requester),
-                Some(Coordinated::List(_)) => self.hedge_list(state, requester),
-                Some(Coordinated::Write(_)) => self.hedge_write(state, requester),
-                Some(Coordinated::Forward(_)) => self.hedge_forward(state, requester),
-                _ => {}
-            }
+        while let Some(requester) = self.shared.timers.next(state.now.instant) {
+            self.dispatch(state, requester, ActiveRequest::on_timer);
         }
     }
 
-    /// Whether the deadline of a request may have passed.
-    pub(super) fn is_due(&self, now: Instant) -> bool {
-        self.waiting.is_due(now)
-    }
-
-    /// Requests whose deadline has passed, sorted.
-    pub(super) fn expired(&self, now: Instant) -> Vec<Requester> {
-        self.waiting.expired(now)
-    }
-
-    /// A request's deadline has passed. Copies of a write that are in flight may still arrive, so the write stays after
-    /// its reply. Owners without a copy get a hint.
+    /// Times out a request. A write with RPCs in flight stays in the table, without a deadline, until they complete.
     pub(super) fn on_deadline(&mut self, state: &mut ShardState, requester: Requester) {
-        match self.take(state, requester) {
-            Some((_, Coordinated::Write(mut replication))) => {
-                if !replication.is_answered() {
-                    state.stats.quorum_failures += 1;
-                    replication.set_answered(state.now.instant);
-                    state.reply(requester, Err(replication.not_met()));
-                }
-                self.hint_missing_replicas(state, &mut replication);
-                if replication.is_in_flight() {
-                    let reply_to = ReplyTo { requester, deadline: Instant(u64::MAX) };
-                    self.wait(state, reply_to, Coordinated::Write(replication));
-                }
-            }
-            Some((_, request)) => {
-                state.stats.quorum_failures += 1;
-                state.reply(requester, Err(request.timeout_failure(state)));
-            }
-            None => {}
-        }
+        let (reply_to, mut request) = self.remove(state, requester).expect("an expired request is in the table");
+        let progress = request.on_deadline(&mut self.context(state, reply_to));
+        self.advance(state, ReplyTo { requester, deadline: Instant(u64::MAX) }, request, progress);
+    }
+}
+
+/// The table of requests.
+impl Coordinator {
+    /// Returns whether the deadline of some request may have passed.
+    pub(super) fn is_due(&self, now: Instant) -> bool {
+        self.requests.is_due(now)
     }
 
-    /// Forgets what is kept for requests that have timed out.
-    pub(super) fn forget_expired(&mut self) {
-        let Coordinator { waiting, timers, awaiting_layout, .. } = self;
-        waiting.update_earliest_deadline();
-        awaiting_layout.retain(|requester, _| waiting.contains(requester));
-        timers.retain(|requester| waiting.contains(requester));
+    /// Returns the requests whose deadline has passed, sorted.
+    pub(super) fn expired(&self, now: Instant) -> Vec<Requester> {
+        self.requests.expired(now)
     }
 
-    /// Whether the request has no reply yet.
-    pub(super) fn is_waiting(&self, requester: &Requester) -> bool {
-        self.waiting.contains(requester)
+    /// Drops the timers and layout waits of requests that have timed out.
+    pub(super) fn purge_expired(&mut self) {
+        self.requests.update_earliest_deadline();
+        self.shared.awaiting_layout.retain(|requester, _| self.requests.contains(requester));
+        self.shared.timers.retain(|requester| self.requests.contains(requester));
     }
 
-    /// Requests that hold sets of a partition, also reads that have a reply already.
+    pub(super) fn contains(&self, requester: &Requester) -> bool {
+        self.requests.contains(requester)
+    }
+
+    /// Returns the requests that hold versions of a partition, including reads that have already replied.
     pub(super) fn requests_of(&self, partition: Partition) -> Vec<Requester> {
-        let mut requests = self.waiting.matching(|request| request.partition() == Some(partition));
-        requests.extend(self.late.keys_where(|read| read.partition() == partition));
+        let mut requests = self.requests.matching(|request| request.partition() == Some(partition));
+        requests.extend(self.read_repairs.keys_where(|read| read.fanout.partition == partition));
         requests
     }
 
-    /// Whether a write that has its reply has waited for silent owners for longer than this.
-    pub(super) fn has_answered_write(&self, now: Instant, longer: Duration) -> bool {
-        let is_old = |request: &Coordinated| match request {
-            Coordinated::Write(replication) => longer < replication.answered_for(now),
+    /// Returns whether a write is still waiting for replicas more than `age` after its reply.
+    pub(super) fn has_stragglers_older_than(&self, now: Instant, age: Duration) -> bool {
+        let stragglers = self.requests.matching(|request| match request {
+            ActiveRequest::Replicate(write) => write.replied_at.is_some_and(|replied_at| now.since(replied_at) > age),
             _ => false,
-        };
-        !self.waiting.matching(is_old).is_empty()
+        });
+        !stragglers.is_empty()
     }
 
-    /// The number of entries in all tables.
+    /// Returns the sum of all table sizes and byte counts, which is 0 for an idle coordinator.
     pub(super) fn in_flight(&self) -> usize {
-        self.waiting.len() + self.late.len() + self.awaiting_layout.len() + self.write_bytes
+        let shared = &self.shared;
+        self.requests.len() + self.read_repairs.len() + shared.awaiting_layout.len() + shared.pending_write_bytes
     }
 
-    /// Adds a request to the table. The caller has checked that there is room.
-    fn wait(&mut self, state: &mut ShardState, reply_to: ReplyTo, request: Coordinated) {
+    fn context<'a>(&'a mut self, state: &'a mut ShardState, reply_to: ReplyTo) -> RequestContext<'a> {
+        RequestContext { state, shared: &mut self.shared, reply_to }
+    }
+
+    /// Adds a request that has passed admission control.
+    fn insert(&mut self, state: &mut ShardState, reply_to: ReplyTo, request: ActiveRequest) {
         state.coordinated_requests += 1;
-        self.write_bytes += request.write_bytes();
-        self.listings += usize::from(matches!(request, Coordinated::List(_)));
-        self.waiting.insert(reply_to, request);
+        self.shared.pending_write_bytes += request.pending_write_bytes();
+        self.shared.listings += usize::from(matches!(request, ActiveRequest::List(_)));
+        self.requests.insert(reply_to, request);
     }
 
-    /// Removes a request from the table. The caller replies, or adds the request again.
-    fn take(&mut self, state: &mut ShardState, requester: Requester) -> Option<(ReplyTo, Coordinated)> {
-        let (reply_to, request) = self.waiting.remove(requester)?;
+    /// Removes a request. Returns `None` if it has timed out.
+    fn remove(&mut self, state: &mut ShardState, requester: Requester) -> Option<(ReplyTo, ActiveRequest)> {
+        let (reply_to, request) = self.requests.remove(requester)?;
         state.coordinated_requests -= 1;
-        self.write_bytes -= request.write_bytes();
-        self.listings -= usize::from(matches!(request, Coordinated::List(_)));
+        self.shared.pending_write_bytes -= request.pending_write_bytes();
+        self.shared.listings -= usize::from(matches!(request, ActiveRequest::List(_)));
         Some((reply_to, request))
-    }
-
-    /// Replies to a request, unless it has a reply already.
-    fn answer(&mut self, state: &mut ShardState, requester: Requester, outcome: Outcome) {
-        if self.take(state, requester).is_some() {
-            state.reply(requester, outcome);
-        }
     }
 }
 
-/// The layouts in which a write needs its quorum.
-fn stamps(view: &View) -> impl Iterator<Item = LayoutId> {
+/// Returns the layouts in which a write needs a quorum.
+fn write_layout_ids(view: &View) -> impl Iterator<Item = LayoutId> {
     view.write_layouts().map(|layout| layout.id())
 }

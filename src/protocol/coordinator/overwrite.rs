@@ -21,14 +21,14 @@
 use std::sync::Arc;
 
 use sloop_hedging::DEFAULT_HEDGE_DELAY;
-use sloop_wire::message::{ServerError, WriteResult};
+use sloop_wire::message::WriteResult;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Dot, Instant, NodeId};
 use smallvec::SmallVec;
 
 use super::local_write::LocalWrite;
 use crate::causality::{Operation, Version, VersionSet};
-use crate::peer::{PeerResponse, RpcError};
+use crate::peer::{PeerResponse, PeerResult};
 use crate::state::ShardState;
 use crate::state::key_queues::KeyVersions;
 
@@ -76,7 +76,7 @@ enum Report {
 
 /// What a put does next, once W copies of it are durable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Next {
+pub(super) enum Decision {
     Acknowledge,
     /// Wait for the report of another replica.
     Wait,
@@ -84,21 +84,10 @@ pub(super) enum Next {
     Reconcile,
 }
 
-/// A put between two rounds of replication.
-#[derive(Debug)]
-pub(super) struct Reconciliation {
-    pub(super) write: LocalWrite,
-    pub(super) overwrite: Overwrite,
-    /// The round that has just ended, from 0.
-    pub(super) round: u8,
-    /// The put's W.
-    pub(super) needed: u8,
-}
-
 impl Overwrite {
     /// Starts tracking a put whose version is in `write`. Returns `None` for a retry whose value has been replaced.
     pub(super) fn new(state: &ShardState, write: &LocalWrite, deadline: Instant) -> Option<Overwrite> {
-        let WriteResult { dot, deduplicated: remembered, .. } = write.written;
+        let WriteResult { dot, deduplicated: remembered, .. } = write.result;
         write.versions.version(dot)?.value.as_ref()?;
         let now = state.now.instant;
         let mut overwrite = Overwrite {
@@ -117,7 +106,7 @@ impl Overwrite {
             overwrite.reported = Some(Arc::clone(&write.versions));
             overwrite.phase = Phase::Preliminary;
         }
-        if state.has_readable_copy(write.partition) {
+        if state.has_readable_copy(write.spec.partition) {
             overwrite.reports.push((state.view.me, Report::Covered));
         }
         Some(overwrite)
@@ -149,7 +138,7 @@ impl Overwrite {
     }
 
     /// Records the response of a node.
-    pub(super) fn on_response(&mut self, from: NodeId, response: &Result<PeerResponse, RpcError>) {
+    pub(super) fn on_response(&mut self, from: NodeId, response: &PeerResult) {
         let report = match response {
             Ok(PeerResponse::Stored) => Report::Covered,
             Ok(PeerResponse::Report(Some(set))) => self.add_reported(set),
@@ -179,13 +168,13 @@ impl Overwrite {
     }
 
     /// Decides how the put continues. `needed` is its W.
-    pub(super) fn next(&self, state: &ShardState, partition: Partition, needed: u8) -> Next {
+    pub(super) fn decide(&self, state: &ShardState, partition: Partition, needed: u8) -> Decision {
         if self.phase == Phase::Deferred {
-            return Next::Reconcile;
+            return Decision::Reconcile;
         }
         let covered = self.replicas(state, partition).filter(|(_, report)| *report == Report::Covered).count();
         if covered >= usize::from(needed) && self.phase == Phase::Tentative {
-            return Next::Acknowledge;
+            return Decision::Acknowledge;
         }
         // With W reports, another one can only save the rewrite, so it gets little time. With fewer, as when a fallback
         // has completed the quorum, it may be the only one that names an acknowledged value.
@@ -195,9 +184,9 @@ impl Overwrite {
         }
         let is_expected = |(node, report)| report == Report::Pending && !state.is_unresponsive(partition, node);
         if state.now.instant < wait_until && self.replicas(state, partition).any(is_expected) {
-            return Next::Wait;
+            return Decision::Wait;
         }
-        if self.reported.is_some() { Next::Reconcile } else { Next::Acknowledge }
+        if self.reported.is_some() { Decision::Reconcile } else { Decision::Acknowledge }
     }
 
     /// The reports of the replicas that serve reads, without those of fallbacks.
@@ -241,12 +230,5 @@ impl Overwrite {
                 && cutoff.is_none_or(|cutoff| version.written_at < cutoff)
         };
         newest.as_slice().iter().filter(is_missed).collect()
-    }
-}
-
-impl Reconciliation {
-    /// The failure of a put that cannot continue. Its first version is stored, so this must not say "nothing written".
-    pub(super) fn quorum_failure(&self) -> ServerError {
-        ServerError::QuorumNotMet { needed: self.needed, got: 0 }
     }
 }

@@ -1,446 +1,606 @@
-//! Reads of one key: ask R healthy owners, merge the responses, reply, and repair owners that were behind.
+//! Quorum reads of one key (Dynamo, §4.5): ask R healthy replicas, merge their responses, reply, and start read repair.
+//! If a replica is slow, one more is asked (a hedged request; Dean and Barroso, "The Tail at Scale").
 //!
-//! Some writes read first. A delete without a context and a conditional write read what R owners hold. A retry asks
-//! N - W + 1 owners for its first try.
+//! Some writes start with a read: see [`PreRead`].
 
 use std::time::Duration;
 
 use sloop_wire::message::{
-    Get, Outcome, QuorumReport, ReadResult, Reply, RequestOptions, ServerError, Sibling, VersionInfo, VersionList,
+    Get, QuorumReport, ReadResult, Reply, RequestOptions, ServerError, Sibling, VersionInfo, VersionList,
 };
-use sloop_wire::types::{Key, NodeId};
+use sloop_wire::ring::Partition;
+use sloop_wire::types::{Instant, Key, NodeId, Now};
+use smallvec::SmallVec;
 
-use super::owners::find_other_owners;
-use super::read_state::{Read, ReadPurpose, in_millis};
-use super::{Coordinated, Coordinator};
+use super::context::{Progress, RequestContext};
+use super::fanout::{Fanout, on_layout_mismatch};
+use super::responses::Responses;
+use super::staleness::{self, ReplicaFreshness};
+use super::write::{PendingWrite, PreRead, knows_operation};
 use crate::background_work::BackgroundWork;
-use crate::causality::{Context, Version, VersionSet};
+use crate::causality::{CausalHistory, Context, Operation, VersionSet};
 use crate::io::{Held, Unreadable};
 use crate::limits::{MAX_EXTRA_REPLICA_WAIT, READ_ALL_ONE_IN};
-use crate::peer::{PeerRequest, PeerResponse, Rejection, RpcError};
+use crate::peer::{PeerRequest, PeerResponse, PeerResult, Rejection};
 use crate::quorum::{Quorum, QuorumStatus};
+use crate::repair::sync_proofs::age;
 use crate::state::ShardState;
-use crate::state::continuations::{LoadPurpose, ReplyTo, Requester, RpcPurpose};
+use crate::state::continuations::{LoadPurpose, RpcPurpose};
 use crate::state::key_queues::KeyVersions;
 use crate::throttle::LOOKUP_COST;
 
-impl Coordinator {
-    pub(crate) fn on_get(&mut self, state: &mut ShardState, reply_to: ReplyTo, get: Get, held: Held) {
-        match read_of(state, get) {
-            Ok(mut read) => {
-                if read.stale_ms.is_some() {
-                    let left = reply_to.deadline.since(state.now.instant);
-                    read.reduce_at = Some(state.now.instant + left * 7 / 8);
+/// A read in flight. Its next phase is the write that it precedes, or else waiting for more responses for read repair.
+#[derive(Debug)]
+pub(super) struct Read {
+    pub(super) key: Key,
+    pub(super) purpose: ReadPurpose,
+    options: GetOptions,
+    pub(super) fanout: Fanout,
+    pub(super) responses: Responses,
+    /// Number of responses that the reply was based on; 0 before the reply.
+    pub(super) responses_in_reply: usize,
+    /// The local replica's versions. Peers whose digest matches do not send theirs.
+    local: KeyVersions,
+    local_error: Option<Unreadable>,
+    /// For each replica, when it was last proven in sync with the local one. The proofs are captured as responses
+    /// arrive, because a later proof says nothing about what was read before it.
+    sync_proofs: SmallVec<[(NodeId, Now); 2]>,
+    hedge_delay: Duration,
+    /// Number of hedges sent in place of unresponsive replicas, which are exempt from the hedge budget.
+    free_hedges: usize,
+    /// Halfway to the deadline. From then on, every replica that has not responded counts as unresponsive.
+    halfway: Instant,
+    /// Until then the read waits for R + 1 responses, because the local replica may be behind.
+    extra_replica_until: Option<Instant>,
+    /// Whether the read waits for all replicas, because one with undecodable data was counted as empty.
+    waits_for_all: bool,
+    /// For a retry: whether a replica has reported that the operation was replaced.
+    is_operation_replaced: bool,
+}
+
+/// What a read does with the merged responses.
+#[derive(Debug)]
+pub(super) enum ReadPurpose {
+    /// Reply with the live siblings.
+    Get,
+    /// Reply with all versions of the local replica, including tombstones.
+    Siblings,
+    /// Continue with this write.
+    Write(Box<PendingWrite>, PreRead),
+}
+
+/// The client's options for a GET.
+#[derive(Debug, Default)]
+struct GetOptions {
+    /// The requested R, or 0 for the layout's default.
+    quorum: u8,
+    max_staleness_ms: Option<u32>,
+    /// Whether the reply lists the replicas that responded.
+    replica_names: bool,
+    /// The history of the client's context, which the reply has to include (read-your-writes).
+    after: Option<Box<CausalHistory>>,
+    /// When a read that accepts staleness gives up on its quorum, and replies with what it has.
+    degrade_at: Option<Instant>,
+}
+
+impl Read {
+    pub(super) fn new(key: Key, partition: Partition, purpose: ReadPurpose) -> Read {
+        Read {
+            key,
+            purpose,
+            options: GetOptions::default(),
+            fanout: Fanout::new(partition, 0, Quorum::default()),
+            responses: Responses::default(),
+            responses_in_reply: 0,
+            local: None,
+            local_error: None,
+            sync_proofs: SmallVec::new(),
+            hedge_delay: Duration::ZERO,
+            free_hedges: 0,
+            halfway: Instant::default(),
+            extra_replica_until: None,
+            waits_for_all: false,
+            is_operation_replaced: false,
+        }
+    }
+
+    /// Creates the read for a client's GET. Fails if the quorum exceeds N or the context is invalid.
+    pub(super) fn for_get(cx: &RequestContext, get: Get, partition: Partition) -> Result<Read, ServerError> {
+        let RequestOptions { quorum, max_staleness_ms, replica_names, .. } = get.options;
+        cx.state.quorums.read(quorum)?;
+        let mut options = GetOptions { quorum, max_staleness_ms, replica_names, after: None, degrade_at: None };
+        if let Some(token) = &get.after {
+            let context = Context::decode(token, cx.state.context_key, &get.key)?;
+            options.after = Some(Box::new(context.history().clone()));
+        }
+        if max_staleness_ms.is_some() {
+            options.degrade_at = Some(cx.now() + cx.time_left() * 7 / 8);
+        }
+        Ok(Read { options, ..Read::new(get.key, partition, ReadPurpose::Get) })
+    }
+
+    pub(super) fn before_write(write: PendingWrite, pre_read: PreRead) -> Read {
+        Read::new(write.spec.key.clone(), write.spec.partition, ReadPurpose::Write(Box::new(write), pre_read))
+    }
+
+    /// Discards all responses, which do not count under a new layout.
+    pub(super) fn into_next_attempt(self) -> Read {
+        let mut next = Read { options: self.options, ..Read::new(self.key, self.fanout.partition, self.purpose) };
+        next.fanout.attempt = self.fanout.attempt + 1;
+        next
+    }
+
+    /// Reads the local replica, which counts as a response and may be all that is needed, and asks the others.
+    pub(super) fn start(&mut self, cx: &mut RequestContext, held: Held) -> Progress {
+        if !cx.state.has_capacity() {
+            cx.reply(Err(ServerError::overloaded()));
+            return Progress::Done;
+        }
+        self.halfway = cx.now() + cx.time_left() / 2;
+        self.fanout.quorum = match &self.purpose {
+            ReadPurpose::Get => cx.state.quorums.read_at_most(self.options.quorum),
+            ReadPurpose::Siblings => cx.state.quorums.read_at_most(1),
+            ReadPurpose::Write(write, pre_read) => write.read_quorum(cx.state.quorums, *pre_read),
+        };
+        let reads_locally = self.is_local() || cx.state.has_readable_copy(self.fanout.partition);
+        let is_only_replica = self.is_local() || (reads_locally && cx.state.quorums.n == 1);
+        let remote_needed = self.fanout.remote_needed(reads_locally);
+        let asks_all = !is_only_replica && self.decide_to_ask_all(cx, reads_locally);
+        if reads_locally {
+            match held {
+                Held::Known(versions) => {
+                    self.add_local(cx.state, versions);
+                    if remote_needed == 0 && !asks_all && self.freshness_error(cx.state).is_none() {
+                        return self.complete(cx);
+                    }
                 }
-                self.read(state, reply_to, read, held);
-            }
-            Err(failure) => state.reply(reply_to.requester, Err(failure)),
-        }
-    }
-
-    pub(crate) fn on_siblings(&mut self, state: &mut ShardState, reply_to: ReplyTo, key: Key, held: Held) {
-        let partition = state.ring.partition(&key);
-        self.read(state, reply_to, Read::new(key, partition, ReadPurpose::Siblings), held);
-    }
-
-    /// Begins a read. This owner's own copy counts as a response, and may be all that the read needs.
-    pub(super) fn read(&mut self, state: &mut ShardState, reply_to: ReplyTo, mut read: Read, held: Held) {
-        if !state.has_capacity() {
-            return state.reply(reply_to.requester, Err(ServerError::overloaded()));
-        }
-        read.half_over_at = state.now.instant + reply_to.deadline.since(state.now.instant) / 2;
-        let is_local = matches!(read.purpose, ReadPurpose::Siblings);
-        let is_read_here = is_local || state.has_readable_copy(read.partition);
-        read.quorum = self.quorum_for(state, &read);
-        let mut more = usize::from(read.quorum.needed()) - usize::from(is_read_here);
-        let is_all_here = is_read_here && (is_local || state.quorums.n == 1);
-        let mut asks_all = false;
-        if !is_all_here {
-            self.reads += 1;
-            asks_all = self.reads.is_multiple_of(READ_ALL_ONE_IN);
-            if let (ReadPurpose::Get, true) = (&read.purpose, is_read_here)
-                && let Some(doubt) = state.divergence_of(&read.key)
-            {
-                let (now, needs_more) = (state.now.instant, read.needs_more(state, doubt));
-                // The repair of the key can wait for the budget, but a read that may miss writes cannot. Such a read
-                // costs no budget: it would delay the repair that makes such reads unnecessary.
-                let is_repair = !needs_more && state.throttle.allows(now, BackgroundWork::ReadRepair);
-                if is_repair {
-                    let others = u64::from(state.quorums.n) - 1;
-                    state.throttle.charge(now, BackgroundWork::ReadRepair, LOOKUP_COST * others);
+                Held::Unknown => {
+                    let purpose = LoadPurpose::Read(cx.requester(), self.fanout.attempt);
+                    cx.state.load(purpose, self.key.clone());
                 }
-                asks_all |= needs_more || is_repair;
-                state.stats.first_reads += u64::from(needs_more || is_repair);
-                let left = reply_to.deadline.since(now);
-                let longest = MAX_EXTRA_REPLICA_WAIT.min(left * 7 / 8);
-                read.wait_for_more_until = needs_more.then(|| now + longest);
             }
         }
-        let mut is_known = !is_read_here;
-        if let Held::Known(set) = &held
-            && is_read_here
-        {
-            is_known = true;
-            read.own = state.visible(&read.key, set.clone());
-            let own = read.own.clone();
-            read.add_response(state, state.view.me, own);
-            let is_enough = more == 0 && !asks_all && read.quorum.status() == QuorumStatus::Reached;
-            if is_enough && read.shortfall(state).is_none() {
-                return self.end_read(state, reply_to, read);
+        if !is_only_replica {
+            self.hedge_delay = self.fanout.select_replicas(cx.state, reads_locally);
+            self.set_timer(cx);
+            let count = if asks_all { self.fanout.candidates.len() } else { remote_needed };
+            for _ in 0..count {
+                self.send_to_next(cx);
             }
         }
-        if !is_all_here {
-            (read.not_asked, read.hedge_after) = find_other_owners(state, read.partition);
-            // Owners that are down or have lost their data are not asked. If too few others remain, the read fails at
-            // once.
-            let others = usize::from(read.quorum.replication_factor()) - usize::from(is_read_here);
-            (read.not_asked.len()..others).for_each(|_| read.quorum.on_failed());
-            more = if asks_all { read.not_asked.len() } else { more };
-        }
-        let (key, attempt) = (read.key.clone(), read.attempt);
-        self.wait(state, reply_to, Coordinated::Read(Box::new(read)));
-        if !is_known {
-            state.load(LoadPurpose::Read(reply_to.requester, attempt), key);
-        }
-        if !is_all_here {
-            self.set_read_timer(state, reply_to.requester);
-            (0..more).for_each(|_| self.ask_next_owner(state, reply_to.requester));
-        }
-        self.check_read(state, reply_to.requester);
+        self.check_quorum(cx)
     }
 
-    /// Starts a read again, because the layout has changed. Responses under the old layout do not count.
-    pub(crate) fn restart_read(&mut self, state: &mut ShardState, requester: Requester) {
-        let is_local = |read: &Read| matches!(read.purpose, ReadPurpose::Siblings);
-        if !matches!(self.waiting.get_mut(requester), Some(Coordinated::Read(read)) if !is_local(read)) {
-            return;
+    /// Decides whether to read from all replicas, for the sake of read repair. That applies to a sample of all reads,
+    /// and to the first GET of a key in a partition whose replicas have diverged.
+    fn decide_to_ask_all(&mut self, cx: &mut RequestContext, reads_locally: bool) -> bool {
+        cx.shared.replicated_reads += 1;
+        let is_sampled = cx.shared.replicated_reads.is_multiple_of(READ_ALL_ONE_IN);
+        if !reads_locally || !matches!(self.purpose, ReadPurpose::Get) {
+            return is_sampled;
         }
-        let Some((reply_to, Coordinated::Read(read))) = self.take(state, requester) else {
-            unreachable!("the read was in the table just before")
-        };
-        let Read { key, partition, purpose, asked, attempt, stale_ms, names, after, reduce_at, .. } = *read;
-        let attempt = attempt + 1;
-        let anew = Read { asked, attempt, stale_ms, names, after, reduce_at, ..Read::new(key, partition, purpose) };
-        self.read(state, reply_to, anew, Held::Unknown);
+        let Some(divergence) = cx.state.divergence_of(&self.key) else { return is_sampled };
+        let now = cx.now();
+        if divergence.may_be_stale && self.is_below_quorum(cx.state) && self.options.max_staleness_ms.is_none() {
+            // This read could miss acknowledged writes, so it cannot wait for the throttle. Nor is it charged, which
+            // would delay the repair that makes such reads unnecessary.
+            self.extra_replica_until = Some(now + MAX_EXTRA_REPLICA_WAIT.min(cx.time_left() * 7 / 8));
+        } else if cx.state.throttle.allows(now, BackgroundWork::ReadRepair) {
+            let remote_replicas = u64::from(cx.state.quorums.n) - 1;
+            cx.state.throttle.charge(now, BackgroundWork::ReadRepair, LOOKUP_COST * remote_replicas);
+        } else {
+            return is_sampled;
+        }
+        cx.state.stats.first_reads += 1;
+        true
     }
 
-    /// How many owners have to respond, in the layout that reads use.
-    fn quorum_for(&self, state: &ShardState, read: &Read) -> Quorum {
-        match &read.purpose {
-            ReadPurpose::Get => state.quorums.read_at_most(read.asked),
-            ReadPurpose::Siblings => state.quorums.read_at_most(1),
-            ReadPurpose::Write(pending) => pending.read_quorum(state.quorums),
-            ReadPurpose::Retry(pending) => {
-                // This many owners include at least one of any W owners.
-                let enough = state.quorums.n - state.quorums.write_at_most(pending.asked).needed() + 1;
-                let needs_quorum = pending.needs_quorum_read();
-                let least = if needs_quorum { pending.read_quorum(state.quorums).needed() } else { 1 };
-                state.quorums.read_at_most(enough.max(least))
+    fn send_to_next(&mut self, cx: &mut RequestContext) {
+        if let Some(replica) = self.fanout.next_replica() {
+            let key = self.key.clone();
+            let request = match self.retried_operation() {
+                Some(operation) => PeerRequest::FindOperation { key, operation: operation.hash() },
+                None => PeerRequest::Fetch { key, known: self.local.as_ref().map(|local| local.digest()) },
+            };
+            let purpose = RpcPurpose::Read(cx.requester(), self.fanout.attempt);
+            cx.state.send(replica, self.fanout.partition, request, purpose);
+        }
+    }
+
+    pub(super) fn on_response(&mut self, cx: &mut RequestContext, from: NodeId, response: PeerResult) -> Progress {
+        self.fanout.on_response(from);
+        match response {
+            Ok(PeerResponse::Rejected(Rejection::LayoutMismatch(layout))) => {
+                return on_layout_mismatch(cx, layout).unwrap_or_else(|| {
+                    self.send_to_next(cx);
+                    Progress::Pending
+                });
+            }
+            Ok(PeerResponse::Rejected(Rejection::Undecodable)) if self.ignores_undecodable() => {
+                self.add_undecodable(cx, from);
+            }
+            response => {
+                if !self.add_remote(cx.state, from, response) {
+                    self.fanout.quorum.on_failed();
+                    self.send_to_next(cx);
+                }
             }
         }
+        self.check_quorum(cx)
     }
 
-    fn ask_next_owner(&mut self, state: &mut ShardState, requester: Requester) {
-        let Some(Coordinated::Read(read)) = self.waiting.get_mut(requester) else {
-            return;
-        };
-        if read.not_asked.is_empty() {
-            return;
-        }
-        let next = read.not_asked.remove(0);
-        read.in_flight.push(next);
-        let (key, partition, attempt) = (read.key.clone(), read.partition, read.attempt);
-        let request = match &read.purpose {
-            ReadPurpose::Retry(pending) => PeerRequest::FindOperation { key, operation: pending.operation().hash() },
-            _ => PeerRequest::Fetch { key, known: read.own.as_ref().map(|own| own.digest()) },
-        };
-        state.send(next, partition, request, RpcPurpose::Read(requester, attempt));
-    }
-
-    /// Looks at a read again when the owners that were asked should have responded.
-    fn set_read_timer(&mut self, state: &mut ShardState, requester: Requester) {
-        let Some(Coordinated::Read(read)) = self.waiting.get(requester) else { return };
-        let hedge_at = (!read.not_asked.is_empty()).then(|| state.now.instant + read.hedge_after);
-        let next = [hedge_at, read.reduce_at, read.wait_for_more_until].into_iter().flatten().min();
-        if let Some(next) = next {
-            self.set_timer(state, requester, next.since(state.now.instant));
-        }
-    }
-
-    /// The owners that were asked are late. One more owner is asked: for a silent owner at any time, for a slow one
-    /// only if the budget allows it.
-    pub(crate) fn hedge_read(&mut self, state: &mut ShardState, requester: Requester) {
-        if let Some(Coordinated::Read(read)) = self.waiting.get_mut(requester)
-            && read.wait_for_more_until.take_if(|until| *until <= state.now.instant).is_some()
-        {
-            self.check_read(state, requester);
-        }
-        let Some(Coordinated::Read(read)) = self.waiting.get_mut(requester) else { return };
-        if read.reduce_at.take_if(|at| *at <= state.now.instant).is_some() && read.may_be_reduced(state) {
-            return self.reply_reduced(state, requester);
-        }
-        let partition = read.partition;
-        let is_half_over = read.half_over_at <= state.now.instant && !state.is_saturated;
-        let is_silent = |node: &&NodeId| is_half_over || state.is_unresponsive(partition, **node);
-        let silent = read.in_flight.iter().filter(is_silent).count();
-        for node in &read.in_flight {
-            if let Some(peer) = state.peer_core((partition, *node)) {
-                state.peers.on_late(peer);
-            }
-        }
-        let Some(next) = read.not_asked.first().copied() else {
-            return self.set_read_timer(state, requester);
-        };
-        let replaces_silent = read.replaced < silent;
-        if replaces_silent || state.may_hedge(partition, next) {
-            read.replaced += usize::from(replaces_silent);
-            read.hedged = Some(next);
-            state.stats.hedges += 1;
-            state.stats.hedges_for_slow += u64::from(!replaces_silent);
-            self.ask_next_owner(state, requester);
-        }
-        self.set_read_timer(state, requester);
-    }
-
-    /// Replies with what fewer than R owners hold, because the client accepts that.
-    fn reply_reduced(&mut self, state: &mut ShardState, requester: Requester) {
-        if let Some((reply_to, Coordinated::Read(read))) = self.take(state, requester) {
-            state.stats.degraded_reads += 1;
-            self.end_read(state, reply_to, *read);
-        }
-    }
-
-    /// An owner has responded to a read, or will not respond.
-    pub(crate) fn on_read_response(
+    pub(super) fn on_local_read(
         &mut self,
-        state: &mut ShardState,
-        (requester, attempt): (Requester, u32),
-        from: NodeId,
-        response: Result<PeerResponse, RpcError>,
-    ) {
-        if let Some(read) = self.late.get_mut(&requester) {
-            if read.attempt != attempt {
-                return;
+        cx: &mut RequestContext,
+        result: Result<KeyVersions, Unreadable>,
+    ) -> Progress {
+        match result {
+            Ok(versions) => self.add_local(cx.state, versions),
+            Err(error) if error.is_undecodable && self.ignores_undecodable() => {
+                self.add_undecodable(cx, cx.state.view.me);
             }
-            read.take_in(state, from, response);
-            if read.in_flight.is_empty() {
-                let read = self.late.remove(&requester).expect("the read was in the table just before");
-                self.repair(state, &read);
+            Err(error) => {
+                self.fanout.quorum.on_failed();
+                self.local_error = Some(error);
+                self.send_to_next(cx);
             }
-            return;
         }
-        let Some(Coordinated::Read(read)) = self.waiting.get_mut(requester) else {
-            return;
-        };
-        if read.attempt != attempt {
-            return;
-        }
-        if let Ok(PeerResponse::Rejected(Rejection::LayoutMismatch(newer))) = response {
-            read.in_flight.retain(|node| *node != from);
-            if newer == state.view.newest_layout_id() && !state.view.reads_use_newest() {
-                // The peer is one step ahead, and reads by that layout already. This node soon gets there, and then
-                // starts the read again.
-                return self.ask_next_owner(state, requester);
-            }
-            return self.resume_once_known(state, requester, newer);
-        }
-        if response == Ok(PeerResponse::Rejected(Rejection::Undecodable)) && read.ignores_undecodable() {
-            return self.count_undecodable(state, requester, from);
-        }
-        if !read.take_in(state, from, response) {
-            read.quorum.on_failed();
-            self.ask_next_owner(state, requester);
-        }
-        self.check_read(state, requester);
+        self.check_quorum(cx)
     }
 
-    /// The store has read this node's own copy for a read, which may have timed out since.
-    pub(crate) fn on_copy(
-        &mut self,
-        state: &mut ShardState,
-        (requester, attempt): (Requester, u32),
-        found: Result<KeyVersions, Unreadable>,
-    ) {
-        let Some(Coordinated::Read(read)) = self.waiting.get_mut(requester) else { return };
-        if read.attempt != attempt {
-            return;
-        }
-        match found {
-            Ok(set) => {
-                read.own = state.visible(&read.key, set);
-                read.add_response(state, state.view.me, read.own.clone());
-            }
-            Err(unreadable) if unreadable.is_undecodable && read.ignores_undecodable() => {
-                return self.count_undecodable(state, requester, state.view.me);
-            }
-            Err(unreadable) => {
-                read.quorum.on_failed();
-                read.unreadable = Some(unreadable);
-                self.ask_next_owner(state, requester);
+    /// Stops waiting for an extra replica, degrades the read, or hedges it, depending on which delay has passed.
+    pub(super) fn on_timer(&mut self, cx: &mut RequestContext) -> Progress {
+        let now = cx.now();
+        if self.extra_replica_until.take_if(|until| now >= *until).is_some() {
+            let progress = self.check_quorum(cx);
+            if progress != Progress::Pending {
+                return progress;
             }
         }
-        self.check_read(state, requester);
+        if self.options.degrade_at.take_if(|degrade_at| now >= *degrade_at).is_some() && self.may_degrade(cx.state) {
+            return self.complete_degraded(cx);
+        }
+        self.hedge(cx);
+        self.set_timer(cx);
+        Progress::Pending
     }
 
-    /// Counts a replica with an undecodable copy as empty. That copy may have held an acknowledged value, so the read
-    /// asks all other replicas and waits for them.
-    fn count_undecodable(&mut self, state: &mut ShardState, requester: Requester, replica: NodeId) {
-        let Some(Coordinated::Read(read)) = self.waiting.get_mut(requester) else { return };
-        read.take_in(state, replica, Ok(PeerResponse::Versions(None)));
-        read.waits_for_all = true;
-        for _ in 0..read.not_asked.len() {
-            self.ask_next_owner(state, requester);
+    /// Asks one more replica: always in place of an unresponsive one, and in place of a slow one if the hedge budget
+    /// allows it.
+    fn hedge(&mut self, cx: &mut RequestContext) {
+        let partition = self.fanout.partition;
+        let is_overdue = cx.now() >= self.halfway && !cx.state.is_saturated;
+        let mut unresponsive = 0;
+        for &replica in &self.fanout.in_flight {
+            unresponsive += usize::from(is_overdue || cx.state.is_unresponsive(partition, replica));
+            if let Some(peer) = cx.state.peer_core((partition, replica)) {
+                cx.state.peers.on_late(peer);
+            }
         }
-        self.check_read(state, requester);
-    }
-
-    fn check_read(&mut self, state: &mut ShardState, requester: Requester) {
-        let Some(Coordinated::Read(read)) = self.waiting.get_mut(requester) else {
-            return;
-        };
-        let verdict = match (read.verdict(), read.shortfall(state)) {
-            (QuorumStatus::Pending, _) => return,
-            (QuorumStatus::Reached, _) if read.waits_for_more(state) => return,
-            (QuorumStatus::Reached, Some(failure)) => return self.read_on(state, requester, failure),
-            (QuorumStatus::Impossible, _) if read.may_be_reduced(state) => return self.reply_reduced(state, requester),
-            (verdict, _) => verdict,
-        };
-        let Some((reply_to, Coordinated::Read(read))) = self.take(state, requester) else {
-            unreachable!("the read was in the table just before")
-        };
-        if verdict == QuorumStatus::Reached {
-            return self.end_read(state, reply_to, *read);
-        }
-        let (joined, not_met) = (read.joined(), read.not_met());
-        if let ReadPurpose::Retry(mut pending) | ReadPurpose::Write(mut pending) = read.purpose
-            && !pending.needs_owner()
+        let is_free = self.free_hedges < unresponsive;
+        if let Some(&next) = self.fanout.candidates.first()
+            && (is_free || cx.state.may_hedge(partition, next))
         {
-            // Too few owners are left to read from, but the key must stay writable. If the first try was done too,
-            // readers see only one of the two copies.
-            pending.seen = joined;
-            return self.create_upon(state, reply_to, *pending);
+            self.free_hedges += usize::from(is_free);
+            self.fanout.hedged_to = Some(next);
+            cx.state.stats.hedges += 1;
+            cx.state.stats.hedges_for_slow += u64::from(!is_free);
+            self.send_to_next(cx);
         }
-        state.stats.quorum_failures += 1;
-        let failure = match read.unreadable {
+    }
+
+    fn set_timer(&self, cx: &mut RequestContext) {
+        let hedge_at = if self.fanout.candidates.is_empty() { None } else { Some(cx.now() + self.hedge_delay) };
+        if let Some(next) = [hedge_at, self.options.degrade_at, self.extra_replica_until].into_iter().flatten().min() {
+            cx.set_timer(next.since(cx.now()));
+        }
+    }
+
+    fn add_local(&mut self, state: &ShardState, versions: KeyVersions) {
+        self.local = state.visible(&self.key, versions);
+        self.add_response(state, state.view.me, self.local.clone());
+    }
+
+    /// Counts a peer's response. Returns false if the RPC failed.
+    pub(super) fn add_remote(&mut self, state: &mut ShardState, from: NodeId, response: PeerResult) -> bool {
+        let versions = match response {
+            Ok(PeerResponse::Versions(versions)) => versions,
+            Ok(PeerResponse::DigestMatch) => self.local.clone(),
+            Ok(PeerResponse::Replaced { set: versions, replaced }) => {
+                state.learn_replaced(&self.key, &versions, &replaced);
+                self.is_operation_replaced = true;
+                Some(versions)
+            }
+            _ => return false,
+        };
+        self.add_response(state, from, versions);
+        true
+    }
+
+    /// Counts a replica with undecodable data as empty. It may have held an acknowledged value, so the read then waits
+    /// for all other replicas.
+    fn add_undecodable(&mut self, cx: &mut RequestContext, replica: NodeId) {
+        self.add_response(cx.state, replica, None);
+        self.waits_for_all = true;
+        while !self.fanout.candidates.is_empty() {
+            self.send_to_next(cx);
+        }
+    }
+
+    fn add_response(&mut self, state: &ShardState, replica: NodeId, versions: KeyVersions) {
+        self.fanout.quorum.on_replica();
+        self.responses.push(replica, versions);
+        // Sync proofs only matter for a reply that may miss acknowledged writes.
+        let may_reply_early = self.options.max_staleness_ms.is_some() || self.is_below_quorum(state);
+        if !may_reply_early || state.quorums.intersects_writes(self.responses.len()) {
+            return;
+        }
+        let partition = self.fanout.partition;
+        let proof = |node| Some((node, state.sync_proofs.get(partition, node)?));
+        if replica == state.view.me {
+            self.sync_proofs = state.view.layout.replicas(partition).filter_map(proof).collect();
+        } else if !self.responses.contains(state.view.me) {
+            self.sync_proofs.extend(proof(replica));
+        }
+    }
+
+    /// Finishes the read if the responses so far decide its outcome.
+    fn check_quorum(&mut self, cx: &mut RequestContext) -> Progress {
+        // A retry needs only one replica that knows the earlier attempt.
+        let status = if self.has_found_earlier_attempt() { QuorumStatus::Reached } else { self.fanout.quorum.status() };
+        match status {
+            QuorumStatus::Pending => Progress::Pending,
+            QuorumStatus::Reached if self.wants_more_responses() && self.has_outstanding(cx.state) => Progress::Pending,
+            QuorumStatus::Reached => match self.freshness_error(cx.state) {
+                None => self.complete(cx),
+                Some(error) => self.on_not_fresh(cx, error),
+            },
+            QuorumStatus::Impossible if self.may_degrade(cx.state) => self.complete_degraded(cx),
+            QuorumStatus::Impossible => self.on_quorum_impossible(cx),
+        }
+    }
+
+    /// Tries the remaining replicas one at a time, because the quorum's data is older than the client accepts.
+    fn on_not_fresh(&mut self, cx: &mut RequestContext, error: ServerError) -> Progress {
+        if self.has_outstanding(cx.state) {
+            Progress::Pending
+        } else if !self.fanout.candidates.is_empty() {
+            self.send_to_next(cx);
+            Progress::Pending
+        } else if self.may_degrade(cx.state) {
+            self.complete_degraded(cx)
+        } else {
+            cx.fail_quorum(error);
+            Progress::Done
+        }
+    }
+
+    fn on_quorum_impossible(&mut self, cx: &mut RequestContext) -> Progress {
+        if let ReadPurpose::Write(write, _) = &mut self.purpose
+            && !write.requires_replica()
+        {
+            // The key must stay writable. If an earlier attempt succeeded too, readers see only one of the duplicates.
+            write.read_versions = self.responses.merge();
+            return Progress::NextPhase;
+        }
+        let error = match self.local_error.take() {
             Some(Unreadable { reason, .. }) => ServerError::Unreadable { reason },
-            None => not_met,
+            None => self.quorum_error(),
         };
-        state.reply(requester, Err(failure));
+        cx.fail_quorum(error);
+        Progress::Done
     }
 
-    /// R owners have responded, and the client asks for fresher data than theirs. One more owner is asked. If there is
-    /// none, the read fails.
-    fn read_on(&mut self, state: &mut ShardState, requester: Requester, failure: ServerError) {
-        let Some(Coordinated::Read(read)) = self.waiting.get(requester) else { return };
-        match () {
-            () if read.is_loading(state) || !read.in_flight.is_empty() => {}
-            () if !read.not_asked.is_empty() => self.ask_next_owner(state, requester),
-            () if read.may_be_reduced(state) => self.reply_reduced(state, requester),
-            () => {
-                state.stats.quorum_failures += 1;
-                self.answer(state, requester, Err(failure));
-            }
-        }
+    fn complete_degraded(&mut self, cx: &mut RequestContext) -> Progress {
+        cx.state.stats.degraded_reads += 1;
+        self.complete(cx)
     }
 
-    /// Enough owners have responded.
-    fn end_read(&mut self, state: &mut ShardState, reply_to: ReplyTo, mut read: Read) {
-        let joined = read.joined();
-        if let Some(joined) = &joined {
-            state.actor.detect_rollback(joined);
+    /// Merges the responses, and either replies and starts read repair or passes the result to the pending write.
+    fn complete(&mut self, cx: &mut RequestContext) -> Progress {
+        let merged = self.responses.merge();
+        if let Some(merged) = &merged {
+            cx.state.actor.detect_rollback(merged);
         }
-        let purpose = std::mem::replace(&mut read.purpose, ReadPurpose::Get);
-        match purpose {
+        let has_found_earlier_attempt = self.has_found_earlier_attempt();
+        let empty = VersionSet::default();
+        match &mut self.purpose {
             ReadPurpose::Get => {
-                state.hedge_budget.on_success();
-                state.stats.reads_by_replicas += 1;
-                state.stats.stale_reads += u64::from(read.is_out_of_sync());
-                state.stats.hedges_won += u64::from(read.hedged.is_some_and(|owner| read.has_response_from(owner)));
-                read.answered = read.responses.len();
-                let outcome = self.show(state, joined.as_deref(), &read);
-                state.reply(reply_to.requester, outcome);
-                self.repair_later(state, reply_to.requester, read);
+                self.responses_in_reply = self.responses.len();
+                let result = self.result(cx.state, merged.as_deref().unwrap_or(&empty));
+                self.record_stats(cx.state, &result);
+                cx.reply(Ok(Reply::Read(result)));
+                if !self.fanout.in_flight.is_empty() {
+                    return Progress::NextPhase;
+                }
+                self.repair(cx.state);
+                Progress::Done
             }
             ReadPurpose::Siblings => {
-                let outcome = self.list_versions(state, joined.as_deref(), &read.key);
-                state.reply(reply_to.requester, outcome);
+                let list = list_versions(cx.state, &self.key, merged.as_deref().unwrap_or(&empty));
+                cx.reply(Ok(Reply::Siblings(list)));
+                Progress::Done
             }
-            ReadPurpose::Write(mut pending) => {
-                pending.seen = joined;
-                self.create_upon(state, reply_to, *pending);
-            }
-            ReadPurpose::Retry(mut pending) => {
-                if pending.needs_quorum_read() || read.has_seen_operation(pending.operation()) {
-                    pending.seen = joined;
+            ReadPurpose::Write(write, pre_read) => {
+                if *pre_read == PreRead::Versions || write.needs_quorum_read() || has_found_earlier_attempt {
+                    write.read_versions = merged;
                 }
-                self.create_upon(state, reply_to, *pending);
+                Progress::NextPhase
             }
         }
     }
 
-    /// The reply to a GET. A key that was never written has no siblings, but a context.
-    fn show(&mut self, state: &mut ShardState, set: Option<&VersionSet>, read: &Read) -> Outcome {
-        let empty = VersionSet::default();
-        let set = set.unwrap_or(&empty);
-        let context = set.context_token(state.context_key, &read.key);
-        let siblings = set.visible(state.cluster_time()).map(|(version, value)| Sibling {
+    /// Builds the reply to a GET. A key that was never written has no siblings, but still has a context.
+    fn result(&self, state: &ShardState, versions: &VersionSet) -> ReadResult {
+        let siblings = versions.visible(state.cluster_time()).map(|(version, value)| Sibling {
             dot: version.dot,
             value: value.clone(),
             written_at: version.written_at,
             expires_at: version.expires_at(),
         });
-        let siblings: Vec<Sibling> = siblings.collect();
-        state.stats.sibling_reads += u64::from(1 < siblings.len());
-        let owners = if read.names {
-            read.responses.iter().map(|(owner, _)| state.view.node_name(*owner)).collect()
-        } else {
-            vec![]
+        let mut replica_names = Vec::new();
+        if self.options.replica_names {
+            replica_names.extend(self.responses.iter().map(|(replica, _)| state.view.node_name(*replica)));
+        }
+        let counts = self.fanout.quorum.report();
+        let quorum = QuorumReport {
+            hedged: self.fanout.hedged_to.is_some(),
+            degraded: counts.replicas < counts.required,
+            staleness_ms: self.staleness_ms(state),
+            behind_context: self.is_behind_context(),
+            ..counts
         };
-        Ok(Reply::Read(ReadResult { siblings, context, quorum: read_level(state, read), replica_names: owners }))
+        let context = versions.context_token(state.context_key, &self.key);
+        ReadResult { siblings: siblings.collect(), context, quorum, replica_names }
     }
 
-    fn list_versions(&self, state: &ShardState, set: Option<&VersionSet>, key: &Key) -> Outcome {
-        let empty = VersionSet::default();
-        let set = set.unwrap_or(&empty);
-        let copies = set.as_slice().iter().map(|version| self.describe_version(state, version)).collect();
-        Ok(Reply::Siblings(VersionList { versions: copies, context: set.context_token(state.context_key, key) }))
-    }
-
-    fn describe_version(&self, state: &ShardState, version: &Version) -> VersionInfo {
-        VersionInfo {
-            dot: version.dot,
-            node: state.view.actor_name(version.dot.actor),
-            value: version.value.clone(),
-            written_at: version.written_at,
-            expires_at: version.expires_at(),
-            operation: version.operation().map(|operation| operation.id.clone()),
+    fn record_stats(&self, state: &mut ShardState, result: &ReadResult) {
+        state.hedge_budget.on_success();
+        state.stats.reads_by_replicas += 1;
+        state.stats.stale_reads += u64::from(self.responses.differ());
+        state.stats.sibling_reads += u64::from(result.siblings.len() > 1);
+        state.stats.hedges_won += u64::from(self.fanout.hedged_to.is_some_and(|node| self.responses.contains(node)));
+        if result.quorum.staleness_ms != Some(0) {
+            state.sync_proofs.on_read(state.now.instant);
         }
     }
+
+    pub(super) fn timeout_error(&self, state: &ShardState) -> ServerError {
+        if self.fanout.quorum.status() == QuorumStatus::Reached
+            && let Some(error) = self.freshness_error(state)
+        {
+            return error;
+        }
+        self.quorum_error()
+    }
+
+    /// Returns the error for too few responses. For a conditional write, it says that nothing was written.
+    fn quorum_error(&self) -> ServerError {
+        match self.fanout.quorum.not_met() {
+            ServerError::QuorumNotMet { needed, got }
+                if self.pending_write().is_some_and(PendingWrite::is_conditional) =>
+            {
+                ServerError::PreconditionUnchecked { needed, got }
+            }
+            error => error,
+        }
+    }
+
+    /// Returns whether the read involves only this node, whatever the layout.
+    pub(super) fn is_local(&self) -> bool {
+        matches!(self.purpose, ReadPurpose::Siblings)
+    }
+
+    pub(super) fn pending_write(&self) -> Option<&PendingWrite> {
+        match &self.purpose {
+            ReadPurpose::Write(write, _) => Some(write),
+            ReadPurpose::Get | ReadPurpose::Siblings => None,
+        }
+    }
+
+    fn retried_operation(&self) -> Option<&Operation> {
+        match &self.purpose {
+            ReadPurpose::Write(write, PreRead::EarlierAttempt) => write.operation.as_ref(),
+            _ => None,
+        }
+    }
+
+    fn has_found_earlier_attempt(&self) -> bool {
+        self.retried_operation().is_some_and(|operation| {
+            let mut replicas = self.responses.iter().filter_map(|(_, versions)| versions.as_ref());
+            self.is_operation_replaced || replicas.any(|versions| knows_operation(versions, operation))
+        })
+    }
+
+    /// Returns whether a replica with undecodable data counts as empty. It does for a blind delete, or else such a key
+    /// could never be deleted.
+    fn ignores_undecodable(&self) -> bool {
+        self.pending_write().is_some_and(PendingWrite::is_blind_delete)
+    }
+
+    fn wants_more_responses(&self) -> bool {
+        let has_extra = self.responses.len() > usize::from(self.fanout.quorum.needed());
+        self.waits_for_all || (self.extra_replica_until.is_some() && !has_extra)
+    }
+
+    /// Returns whether an RPC or the local read is still in flight.
+    fn has_outstanding(&self, state: &ShardState) -> bool {
+        let has_local_result = self.responses.contains(state.view.me) || self.local_error.is_some();
+        !self.fanout.in_flight.is_empty() || (!has_local_result && state.has_readable_copy(self.fanout.partition))
+    }
+
+    /// Returns whether R + W ≤ N, so that the read can miss acknowledged writes.
+    pub(super) fn is_below_quorum(&self, state: &ShardState) -> bool {
+        !state.quorums.intersects_writes(self.fanout.quorum.needed().into())
+    }
+
+    /// Returns whether the responses lack a write that the client's context has seen.
+    fn is_behind_context(&self) -> bool {
+        self.options.after.as_ref().is_some_and(|after| {
+            let merged = self.responses.merge();
+            !merged.as_ref().map_or(&CausalHistory::default(), |versions| versions.history()).covers_all(after)
+        })
+    }
+
+    /// Returns the staleness bound of the responses, rounded up, or `None` if there is no proven bound.
+    fn staleness_ms(&self, state: &ShardState) -> Option<u32> {
+        if state.quorums.intersects_writes(self.responses.len()) {
+            return Some(0);
+        }
+        let mut replicas = SmallVec::<[ReplicaFreshness; 3]>::new();
+        for replica in state.view.layout.replicas(self.fanout.partition) {
+            let proof = self.sync_proofs.iter().find(|(node, _)| *node == replica);
+            replicas.push(ReplicaFreshness {
+                has_responded: self.responses.contains(replica),
+                is_local: replica == state.view.me && state.has_readable_copy(self.fanout.partition),
+                proof_age: proof.map(|(_, proven_at)| age(*proven_at, state.now)),
+            });
+        }
+        let bound = staleness::bound(&replicas, state.quorums.w)?;
+        Some(u32::try_from(bound.as_micros().div_ceil(1_000)).unwrap_or(u32::MAX - 1))
+    }
+
+    /// Checks the responses against the client's context and staleness limit.
+    fn freshness_error(&self, state: &ShardState) -> Option<ServerError> {
+        let replicas = self.fanout.quorum.replication_factor();
+        let responded = u8::try_from(self.responses.len()).unwrap_or(u8::MAX);
+        // If all replicas lack a write that the context has seen, the key was garbage-collected or only a fallback has
+        // the write. The read then succeeds, and the reply reports it.
+        if responded < replicas && self.is_behind_context() {
+            return Some(ServerError::BehindContext { responded, replicas });
+        }
+        let max_staleness_ms = self.options.max_staleness_ms?;
+        // The cluster's default R always counts as fresh enough.
+        if responded >= state.quorums.r || self.accepts_any_response() {
+            return None;
+        }
+        match self.staleness_ms(state) {
+            Some(staleness_ms) if staleness_ms <= max_staleness_ms => None,
+            staleness_ms => Some(ServerError::TooStale { max_staleness_ms, staleness_ms }),
+        }
+    }
+
+    /// Returns whether there is a response and the client accepts any staleness.
+    fn accepts_any_response(&self) -> bool {
+        self.options.max_staleness_ms == Some(RequestOptions::ANY_STALENESS) && !self.responses.is_empty()
+    }
+
+    /// Returns whether the read may reply without its quorum. A client that accepts any staleness even gets data that
+    /// is behind its context, and the reply says so.
+    fn may_degrade(&self, state: &ShardState) -> bool {
+        self.accepts_any_response()
+            || (self.options.max_staleness_ms.is_some() && self.freshness_error(state).is_none())
+    }
 }
 
-/// The read that a client asks for.
-fn read_of(state: &ShardState, get: Get) -> Result<Read, ServerError> {
-    let Get { key, options: terms, after } = get;
-    state.quorums.read(terms.quorum)?;
-    let after = after.map(|token| Context::decode(&token, state.context_key, &key)).transpose()?;
-    let after = after.map(|context| Box::new(context.history().clone()));
-    let partition = state.ring.partition(&key);
-    let RequestOptions { quorum: asked, max_staleness_ms: stale_ms, replica_names: names, .. } = terms;
-    Ok(Read { asked, stale_ms, names, after, ..Read::new(key, partition, ReadPurpose::Get) })
-}
-
-/// The reply's account of a read.
-fn read_level(state: &mut ShardState, read: &Read) -> QuorumReport {
-    let staleness = read.staleness(state);
-    if staleness != Some(Duration::ZERO) {
-        state.sync_proofs.on_read(state.now.instant);
-    }
-    let level = read.quorum.report();
-    QuorumReport {
-        hedged: read.hedged.is_some(),
-        degraded: level.replicas < level.required,
-        staleness_ms: staleness.map(in_millis),
-        behind_context: read.is_behind_context(),
-        ..level
-    }
+fn list_versions(state: &ShardState, key: &Key, versions: &VersionSet) -> VersionList {
+    let infos = versions.as_slice().iter().map(|version| VersionInfo {
+        dot: version.dot,
+        node: state.view.actor_name(version.dot.actor),
+        value: version.value.clone(),
+        written_at: version.written_at,
+        expires_at: version.expires_at(),
+        operation: version.operation().map(|operation| operation.id.clone()),
+    });
+    VersionList { versions: infos.collect(), context: versions.context_token(state.context_key, key) }
 }

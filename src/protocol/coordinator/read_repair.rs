@@ -1,64 +1,82 @@
-//! Read repair: sends the merged set to every replica that a read found behind, also to replicas that have nothing.
-//! Read repair creates no versions, and no client waits for it.
+//! Read repair (Dynamo, §5): sends the merged versions to every replica that a read found to be behind, including those
+//! that lack the key entirely. It creates no new versions, and no client waits for it.
 
 use std::sync::Arc;
 
-use super::Coordinator;
-use super::read_state::Read;
-use crate::limits::MAX_PENDING_READ_REPAIRS;
-use crate::peer::PeerRequest;
-use crate::quorum::Quorums;
+use sloop_wire::types::NodeId;
+
+use super::context::Progress;
+use super::read::Read;
+use crate::peer::{PeerRequest, PeerResult};
 use crate::state::ShardState;
-use crate::state::continuations::{Requester, RpcPurpose};
+use crate::state::continuations::RpcPurpose;
 use crate::state::key_queues::{KeyVersions, are_in_sync};
 
-impl Coordinator {
-    /// Repairs once all nodes that were asked have responded, or will not respond.
-    pub(super) fn repair_later(&mut self, state: &mut ShardState, requester: Requester, read: Read) {
-        if read.in_flight.is_empty() || MAX_PENDING_READ_REPAIRS <= self.late.len() {
-            self.repair(state, &read);
-        } else {
-            self.late.insert(requester, read);
+impl Read {
+    /// Collects a response that arrives after the reply, and runs read repair after the last one.
+    pub(super) fn on_response_after_reply(
+        &mut self,
+        state: &mut ShardState,
+        from: NodeId,
+        response: PeerResult,
+    ) -> Progress {
+        self.fanout.on_response(from);
+        self.add_remote(state, from, response);
+        if !self.fanout.in_flight.is_empty() {
+            return Progress::Pending;
         }
+        self.repair(state);
+        Progress::Done
     }
 
-    pub(super) fn repair(&mut self, state: &mut ShardState, read: &Read) {
-        if read.responses.len() < 2 {
+    /// Sends the merged responses to each replica whose response differs from them.
+    pub(super) fn repair(&self, state: &mut ShardState) {
+        if self.responses.len() < 2 {
             return;
         }
-        if let Some(was_stale) = read.was_stale() {
-            let samples = match read.is_below_quorum(state) {
-                true => &mut state.stats.samples_below_quorum,
-                false => &mut state.stats.samples_at_quorum,
-            };
-            samples.reads += 1;
-            samples.stale += u64::from(was_stale);
+        let merged = self.responses.merge();
+        if self.responses.len() == usize::from(self.fanout.quorum.replication_factor()) {
+            self.sample_staleness(state, &merged);
         }
-        let joined = state.visible(&read.key, read.joined());
-        if is_up_to_date(state, read, &joined) {
-            state.mark_verified(&read.key);
+        let merged = state.visible(&self.key, merged);
+        if self.is_local_up_to_date(state, &merged) {
+            state.mark_verified(&self.key);
         }
-        let Some(joined) = joined else { return };
-        state.actor.detect_rollback(&joined);
-        let is_behind = |(_, set): &&(_, KeyVersions)| set.as_ref().is_none_or(|set| !set.is_in_sync(&joined));
-        for (node, _) in read.responses.iter().filter(is_behind) {
+        let Some(merged) = merged else { return };
+        state.actor.detect_rollback(&merged);
+        for (replica, versions) in self.responses.iter() {
+            if versions.as_ref().is_some_and(|versions| versions.is_in_sync(&merged)) {
+                continue;
+            }
             state.stats.read_repairs += 1;
-            let (key, set) = (read.key.clone(), Arc::clone(&joined));
-            if *node == state.view.me {
-                state.merge_in_background(key, set);
+            if *replica == state.view.me {
+                state.merge_in_background(self.key.clone(), Arc::clone(&merged));
             } else {
-                let request = PeerRequest::merge(&key, &set, None);
-                state.send(*node, read.partition, request, RpcPurpose::ReadRepair);
+                let request = PeerRequest::merge(&self.key, &merged, None);
+                state.send(*replica, self.fanout.partition, request, RpcPurpose::ReadRepair);
             }
         }
     }
-}
 
-/// Whether this core's own copy holds everything that the other owners hold. All of them were asked, and enough have
-/// responded to know every acknowledged write.
-fn is_up_to_date(state: &ShardState, read: &Read, joined: &KeyVersions) -> bool {
-    let own = read.responses.iter().find(|(node, _)| *node == state.view.me);
-    let Quorums { n, w, .. } = state.quorums;
-    let is_complete = read.not_asked.is_empty() && usize::from(n) < read.responses.len() + usize::from(w);
-    is_complete && own.is_some_and(|(_, own)| are_in_sync(own, joined))
+    /// Records whether the reply was stale, given the merged versions of all replicas.
+    fn sample_staleness(&self, state: &mut ShardState, merged: &KeyVersions) {
+        if self.responses_in_reply == 0 {
+            return;
+        }
+        let samples = if self.is_below_quorum(state) {
+            &mut state.stats.samples_below_quorum
+        } else {
+            &mut state.stats.samples_at_quorum
+        };
+        samples.reads += 1;
+        samples.stale += u64::from(!are_in_sync(&self.responses.merge_first(self.responses_in_reply), merged));
+    }
+
+    /// Returns whether the local replica has everything that the others have. That requires that all of them were
+    /// asked, and that enough responded to include every acknowledged write.
+    fn is_local_up_to_date(&self, state: &ShardState, merged: &KeyVersions) -> bool {
+        self.fanout.candidates.is_empty()
+            && state.quorums.intersects_writes(self.responses.len())
+            && self.responses.get(state.view.me).is_some_and(|local| are_in_sync(local, merged))
+    }
 }

@@ -15,45 +15,45 @@ use crate::state::ShardState;
 
 /// How fresh the copy of one owner is, as far as a read knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct OwnerFreshness {
+pub(super) struct ReplicaFreshness {
     /// The owner has responded.
-    pub(super) is_read: bool,
+    pub(super) has_responded: bool,
     /// The owner is this core itself.
-    pub(super) is_own: bool,
+    pub(super) is_local: bool,
     /// How long ago this core held everything that the owner held then, and the other way round.
-    pub(super) in_sync: Option<Duration>,
+    pub(super) proof_age: Option<Duration>,
 }
 
 /// A read from these owners shows every write that `w` owners had acknowledged longer ago than this. `None` if nothing
 /// is proven.
-pub(super) fn bound(owners: &[OwnerFreshness], w: u8) -> Option<Duration> {
+pub(super) fn bound(owners: &[ReplicaFreshness], w: u8) -> Option<Duration> {
     let needed = (owners.len() + 1).saturating_sub(usize::from(w));
-    let read = owners.iter().filter(|owner| owner.is_read).count();
+    let read = owners.iter().filter(|owner| owner.has_responded).count();
     let missing = needed.saturating_sub(read);
     if missing == 0 {
         return Some(Duration::ZERO);
     }
-    if owners.iter().any(|owner| owner.is_own && owner.is_read) {
+    if owners.iter().any(|owner| owner.is_local && owner.has_responded) {
         let mut others: Vec<Duration> =
-            owners.iter().filter(|owner| !owner.is_read).filter_map(|owner| owner.in_sync).collect();
+            owners.iter().filter(|owner| !owner.has_responded).filter_map(|owner| owner.proof_age).collect();
         others.sort_unstable();
         return others.get(missing - 1).copied();
     }
     // An owner that was equal to this core's copy has what this core held then. It does not have what further owners
     // held that this core was equal to later.
-    let through_own = owners.iter().filter(|owner| owner.is_read).filter_map(|owner| owner.in_sync).min();
-    through_own.filter(|_| missing == 1 && owners.iter().any(|owner| owner.is_own))
+    let through_own = owners.iter().filter(|owner| owner.has_responded).filter_map(|owner| owner.proof_age).min();
+    through_own.filter(|_| missing == 1 && owners.iter().any(|owner| owner.is_local))
 }
 
 /// How stale a read of this core's copy alone would be. `None` if nothing is proven, or if the copy is not read.
 pub(crate) fn bound_of_own_copy(state: &ShardState, partition: Partition) -> Option<Duration> {
     let me = state.view.me;
-    let owner = |owner| OwnerFreshness {
-        is_read: owner == me,
-        is_own: owner == me,
-        in_sync: state.sync_proofs.get(partition, owner).map(|proof| age(proof, state.now)),
+    let owner = |owner| ReplicaFreshness {
+        has_responded: owner == me,
+        is_local: owner == me,
+        proof_age: state.sync_proofs.get(partition, owner).map(|proof| age(proof, state.now)),
     };
-    let owners: SmallVec<[OwnerFreshness; 3]> = state.view.layout.replicas(partition).map(owner).collect();
+    let owners: SmallVec<[ReplicaFreshness; 3]> = state.view.layout.replicas(partition).map(owner).collect();
     bound(&owners, state.quorums.w).filter(|_| state.has_readable_copy(partition))
 }
 
@@ -61,11 +61,11 @@ pub(crate) fn bound_of_own_copy(state: &ShardState, partition: Partition) -> Opt
 mod tests {
     use super::*;
 
-    fn owners(text: &str) -> Vec<OwnerFreshness> {
-        let owner = |word: &str| OwnerFreshness {
-            is_read: word.starts_with('+'),
-            is_own: word.contains("me"),
-            in_sync: word.split('@').nth(1).map(|age| Duration::from_secs(age.parse().unwrap())),
+    fn owners(text: &str) -> Vec<ReplicaFreshness> {
+        let owner = |word: &str| ReplicaFreshness {
+            has_responded: word.starts_with('+'),
+            is_local: word.contains("me"),
+            proof_age: word.split('@').nth(1).map(|age| Duration::from_secs(age.parse().unwrap())),
         };
         text.split(' ').map(owner).collect()
     }

@@ -1,336 +1,218 @@
-//! Writes of one key: read the newest state, create a version, append and send it at the same time, count the copies,
-//! reply.
+//! The first phase of a put or delete: admission, deduplication of retries, the precondition of a conditional write
+//! (compare-and-set), and the creation of the new version. `replicate.rs` has the second phase.
 
 use std::sync::Arc;
 
 use sloop_wire::message::{
-    ContextError, Delete, Precondition, Put, QuorumReport, RequestOptions, ServerError, WriteMode, WriteResult,
+    ContextError, Delete, Expiry, Precondition, Put, QuorumReport, Request, RequestOptions, ServerError, WriteMode,
+    WriteResult,
 };
-use sloop_wire::types::{Dot, Key, Value};
+use sloop_wire::ring::Partition;
+use sloop_wire::types::{Dot, Key, OperationId, Value};
 use smallvec::SmallVec;
 
-use super::joint_quorum::JointQuorum;
-use super::local_write::{LocalWrite, is_only_owner};
-use super::overwrite::Overwrite;
-use super::pending::PendingWrite;
-use super::read_state::{Read, ReadPurpose, knows_operation};
-use super::replicate::Replication;
-use super::{Coordinated, Coordinator};
+use super::context::RequestContext;
+use super::local_write::{LocalWrite, WriteSpec};
 use crate::causality::{
-    Context, CreatedVersion, Operation, Replacement, Supersedes, Version, VersionSet, Write, precondition_holds,
+    Context, ContextKey, Operation, Replacement, Supersedes, Version, VersionSet, Write, precondition_holds,
 };
-use crate::ids::Lsn;
-use crate::io::{Held, Mutation, Unreadable};
+use crate::io::Held;
 use crate::limits::MAX_PENDING_WRITE_BYTES;
+use crate::quorum::{Quorum, Quorums};
 use crate::state::ShardState;
-use crate::state::continuations::{KeyTask, ReplyTo, Requester};
 use crate::state::key_queues::KeyVersions;
 
-/// A write that is appended, or an earlier write that a retry has found.
-pub(super) struct AppendedWrite {
-    /// The reply, without its counts.
-    pub(super) written: WriteResult,
-    /// The append that makes this node's copy durable.
-    pub(super) append: Lsn,
-    /// The newest state of the key, with the write in it.
-    pub(super) versions: Arc<VersionSet>,
-    /// The set that the other owners have to merge.
-    delta: Arc<VersionSet>,
-    /// See [`LocalWrite::replaced`].
-    replaced: Box<[Replacement]>,
-}
-
-/// A client's PUT or DELETE.
-struct WriteRequest {
-    key: Key,
+/// A put or delete whose version has not been created yet.
+#[derive(Debug)]
+pub(super) struct PendingWrite {
+    pub(super) spec: WriteSpec,
+    /// The new value, or `None` for a delete.
     value: Option<Value>,
-    causality: WriteMode,
-    operation: Option<Operation>,
-    terms: RequestOptions,
+    supersedes: Supersedes,
+    precondition: Option<Precondition>,
+    pub(super) operation: Option<Operation>,
+    is_retry: bool,
+    /// The write's W at the time it arrived.
+    needed: u8,
+    /// The value's TTL or expiry time, which is resolved when the version is created.
+    expiry: Option<Expiry>,
+    /// The result of the [`PreRead`], which is merged into the key before the version is created.
+    pub(super) read_versions: KeyVersions,
 }
 
-impl Coordinator {
-    pub(crate) fn on_put(&mut self, state: &mut ShardState, reply_to: ReplyTo, put: Put, held: Held) {
-        let Put { key, value, mode: causality, operation: name, options: terms } = put;
-        let operation = Operation::from_request(name, Some(&value), &causality, terms.expiry);
-        self.write(state, reply_to, WriteRequest { key, value: Some(value), causality, operation, terms }, held);
-    }
+/// Why a write reads from other replicas before it creates its version.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum PreRead {
+    /// The write depends on the key's current versions, like a conditional write or a blind delete.
+    Versions,
+    /// The write is a retry, and must not create a second version if an earlier attempt succeeded.
+    EarlierAttempt,
+}
 
-    pub(crate) fn on_delete(&mut self, state: &mut ShardState, reply_to: ReplyTo, delete: Delete, held: Held) {
-        let Delete { key, mode: causality, operation: name, options: terms } = delete;
-        let operation = Operation::from_request(name, None, &causality, None);
-        self.write(state, reply_to, WriteRequest { key, value: None, causality, operation, terms }, held);
-    }
-
-    fn write(&mut self, state: &mut ShardState, reply_to: ReplyTo, request: WriteRequest, held: Held) {
-        let retry = request.terms.retry;
-        let partition = state.ring.partition(&request.key);
-        let is_owner = state.view.is_write_replica(state.view.me, partition);
-        let pending = match self.pending(state, request) {
-            // This node is no owner, so every copy would need a hint that counts.
-            Ok(pending) if !is_owner && (pending.needs_owner() || !state.hints.has_capacity()) => {
-                state.stats.quorum_failures += 1;
-                return state.reply(reply_to.requester, Err(pending.not_met()));
-            }
-            Ok(pending) if state.has_capacity() => pending,
-            Ok(_) => return state.reply(reply_to.requester, Err(ServerError::overloaded())),
-            Err(failure) => return state.reply(reply_to.requester, Err(failure)),
-        };
-        let is_read_here = state.has_readable_copy(partition);
-        if is_owner && !(is_read_here && state.quorums.n == 1) {
-            if retry && pending.operation.is_some() && !self.knows_of(state, &pending, held.clone()) {
-                return self.read_first(state, reply_to, ReadPurpose::Retry, pending, held);
-            }
-            // Any write that depends on what is stored reads first if this owner is new, or has lost its data.
-            let needs_read = pending.needs_quorum_read();
-            let needs_others = needs_read && 1 < pending.read_quorum(state.quorums).needed();
-            if needs_others || ((needs_read || pending.is_blind()) && !is_read_here) {
-                return self.read_first(state, reply_to, ReadPurpose::Write, pending, held);
-            }
-        }
-        match state.newest(&pending.key, held) {
-            Held::Known(newest) => {
-                self.create(state, reply_to, pending, newest);
-            }
-            Held::Unknown => self.create_later(state, reply_to, pending),
-        }
-    }
-
-    /// Whether this node knows that an earlier try of the write was done.
-    fn knows_of(&self, state: &ShardState, pending: &PendingWrite, held: Held) -> bool {
-        let Held::Known(Some(set)) = state.newest(&pending.key, held) else { return false };
-        let operation = pending.operation();
-        knows_operation(&set, operation) || 0 < state.keys.dedup.rank_over(&pending.key, operation.hash(), &set)
-    }
-
-    fn read_first(
-        &mut self,
-        state: &mut ShardState,
-        reply_to: ReplyTo,
-        purpose: impl FnOnce(Box<PendingWrite>) -> ReadPurpose,
-        pending: PendingWrite,
-        held: Held,
-    ) {
-        let (key, partition) = (pending.key.clone(), pending.partition);
-        self.read(state, reply_to, Read::new(key, partition, purpose(Box::new(pending))), held);
-    }
-
-    /// Creates the version as soon as the newest state of the key is known.
-    pub(super) fn create_upon(&mut self, state: &mut ShardState, reply_to: ReplyTo, pending: PendingWrite) {
-        match state.newest(&pending.key, Held::Unknown) {
-            Held::Known(newest) => {
-                self.create(state, reply_to, pending, newest);
-            }
-            Held::Unknown => self.create_later(state, reply_to, pending),
-        }
-    }
-
-    /// The newest state of a key is known, and a write waits for it. Returns the state after the write.
-    pub(crate) fn on_state(
-        &mut self,
-        state: &mut ShardState,
-        requester: Requester,
-        newest: KeyVersions,
-    ) -> KeyVersions {
-        match self.take(state, requester) {
-            Some((reply_to, Coordinated::Create(pending))) => self.create(state, reply_to, *pending, newest),
-            Some((reply_to, Coordinated::Reconcile(put))) => self.reconcile_with(state, reply_to, *put, newest),
-            // The request has timed out.
-            _ => newest,
-        }
-    }
-
-    fn create_later(&mut self, state: &mut ShardState, reply_to: ReplyTo, pending: PendingWrite) {
-        let key = pending.key.clone();
-        self.wait(state, reply_to, Coordinated::Create(Box::new(pending)));
-        state.enqueue(&key, KeyTask::Write(reply_to.requester));
-    }
-
-    /// The store cannot read the key, so another owner has to do the write. If a peer forwarded the request, this node
-    /// sends a failure, and the peer asks the next owner.
-    pub(crate) fn write_elsewhere(&mut self, state: &mut ShardState, requester: Requester, unreadable: &Unreadable) {
-        let failure = ServerError::Unreadable { reason: unreadable.reason.clone() };
-        match self.take(state, requester) {
-            Some((reply_to, Coordinated::Create(pending))) if matches!(requester, Requester::Client(_)) => {
-                let request = pending.into_request(state.context_key);
-                self.forward(state, reply_to, request, Some(failure));
-            }
-            Some((_, Coordinated::Reconcile(put))) => state.reply(requester, Err(put.quorum_failure())),
-            Some(_) => state.reply(requester, Err(failure)),
-            // The request has timed out.
-            None => {}
-        }
-    }
-
-    fn pending(&self, state: &ShardState, request: WriteRequest) -> Result<PendingWrite, ServerError> {
-        if request.key.is_reserved() {
+impl PendingWrite {
+    /// Validates and admits a put or, if `value` is `None`, a delete.
+    pub(super) fn new(
+        cx: &mut RequestContext,
+        key: Key,
+        partition: Partition,
+        value: Option<Value>,
+        mode: WriteMode,
+        operation_id: Option<OperationId>,
+        options: RequestOptions,
+    ) -> Result<PendingWrite, ServerError> {
+        let state = &mut *cx.state;
+        if key.is_reserved() {
             return Err(ServerError::ReservedKey);
         }
         if state.wal_failed {
             return Err(ServerError::WalFailed { core: state.core });
         }
-        if self.write_bytes >= MAX_PENDING_WRITE_BYTES {
+        if cx.shared.pending_write_bytes >= MAX_PENDING_WRITE_BYTES {
             return Err(ServerError::overloaded());
         }
-        let WriteRequest { key, value, causality, operation, terms } = request;
-        let needed = state.quorums.write(terms.quorum)?.needed();
-        let (supersedes, guard) = match causality {
-            WriteMode::Blind => (Supersedes::All, None),
-            WriteMode::Sibling => (Supersedes::Nothing, None),
-            WriteMode::Context(token) => (Supersedes::Seen(self.open(state, &token, &key, operation.as_ref())?), None),
-            WriteMode::Unchanged(token) => {
-                (Supersedes::Seen(self.open(state, &token, &key, operation.as_ref())?), Some(Precondition::Unchanged))
-            }
-            WriteMode::Absent => (Supersedes::All, Some(Precondition::Absent)),
+        let needed = state.quorums.write(options.quorum)?.needed();
+        let expiry = if value.is_some() { options.expiry } else { None };
+        let operation = Operation::from_request(operation_id, value.as_ref(), &mode, expiry);
+        let precondition = match mode {
+            WriteMode::Unchanged(_) => Some(Precondition::Unchanged),
+            WriteMode::Absent => Some(Precondition::Absent),
+            WriteMode::Blind | WriteMode::Sibling | WriteMode::Context(_) => None,
         };
-        let RequestOptions { strict, quorum: asked, retry: is_retry, expiry, .. } = terms;
-        let (partition, seen) = (state.ring.partition(&key), None);
-        Ok(PendingWrite {
-            key,
-            partition,
+        let supersedes = match mode {
+            WriteMode::Blind | WriteMode::Absent => Supersedes::All,
+            WriteMode::Sibling => Supersedes::Nothing,
+            WriteMode::Context(token) | WriteMode::Unchanged(token) => {
+                Supersedes::Seen(decode_context(state, &token, &key, operation.as_ref())?)
+            }
+        };
+        let write = PendingWrite {
+            spec: WriteSpec { key, partition, requested_quorum: options.quorum, strict: options.strict },
             value,
             supersedes,
-            guard,
+            precondition,
             operation,
-            is_retry,
-            asked,
+            is_retry: options.retry,
             needed,
-            strict,
-            expiry,
-            seen,
-        })
-    }
-
-    /// Authenticates and decodes a client's context. A context from before a rollback of the disk may name dots that
-    /// this actor has not used yet. It would mark them as seen, so it is rejected, as is one that calls its own write
-    /// replaced.
-    fn open(
-        &self,
-        state: &ShardState,
-        token: &[u8],
-        key: &Key,
-        operation: Option<&Operation>,
-    ) -> Result<Context, ContextError> {
-        let context = Context::decode(token, state.context_key, key)?;
-        let history = context.history();
-        let names_itself = operation.is_some_and(|operation| 0 < history.replaced_at(operation.hash()));
-        if names_itself || state.actor.is_unknown(history) {
-            return Err(ContextError::Corrupt { bytes: token.len() });
-        }
-        Ok(context)
-    }
-
-    /// Creates the version of a write, and returns the key's new state.
-    fn create(
-        &mut self,
-        state: &mut ShardState,
-        reply_to: ReplyTo,
-        mut pending: PendingWrite,
-        mut newest: KeyVersions,
-    ) -> KeyVersions {
-        let seen = pending.seen.take();
-        if let Some(seen) = state.visible(&pending.key, seen) {
-            (newest, _) = state.merge(&pending.key, &seen, newest);
-        }
-        let (key, partition) = (pending.key.clone(), pending.partition);
-        let (strict, asked) = (pending.strict, pending.asked);
-        // The other writes without a context have read from a quorum already.
-        let is_overwrite = pending.is_blind() && !pending.needs_quorum_read();
-        // Checked again, since the layout may have changed after the request arrived.
-        if pending.needs_owner() && !state.view.is_write_replica(state.view.me, partition) {
+            expiry: options.expiry,
+            read_versions: None,
+        };
+        // A coordinator that is not a replica acts as a fallback, and has to store a hint.
+        if !write.is_on_replica(state) && (write.requires_replica() || !state.hints.has_capacity()) {
             state.stats.quorum_failures += 1;
-            state.reply(reply_to.requester, Err(pending.not_met()));
-            return newest;
+            return Err(write.quorum_error());
         }
-        match self.create_version(state, pending, newest.clone()) {
-            Err(failure) => {
-                state.reply(reply_to.requester, Err(failure));
-                newest
+        if !state.has_capacity() {
+            return Err(ServerError::overloaded());
+        }
+        Ok(write)
+    }
+
+    /// Returns the read that has to precede this write, if any.
+    pub(super) fn pre_read(&self, state: &ShardState, held: &Held) -> Option<PreRead> {
+        let has_local_copy = state.has_readable_copy(self.spec.partition);
+        if (has_local_copy && state.quorums.n == 1) || !self.is_on_replica(state) {
+            return None;
+        }
+        if self.is_retry
+            && let Some(operation) = &self.operation
+            && !is_known_locally(state, &self.spec.key, operation, held)
+        {
+            return Some(PreRead::EarlierAttempt);
+        }
+        let must_read = if has_local_copy {
+            self.needs_quorum_read() && self.read_quorum(state.quorums, PreRead::Versions).needed() > 1
+        } else {
+            // This replica is new or has lost its data, so every write that depends on the stored versions must read.
+            self.needs_quorum_read() || self.supersedes == Supersedes::All
+        };
+        must_read.then_some(PreRead::Versions)
+    }
+
+    /// Returns how many replicas have to respond to the read before this write.
+    pub(super) fn read_quorum(&self, quorums: Quorums, pre_read: PreRead) -> Quorum {
+        let versions = if self.is_conditional() { quorums.precondition_read() } else { quorums.read_at_most(0) };
+        let earlier_attempt = quorums.write_at_most(self.spec.requested_quorum).min_intersecting();
+        match pre_read {
+            PreRead::Versions => versions,
+            PreRead::EarlierAttempt if self.needs_quorum_read() => {
+                quorums.read_at_most(earlier_attempt.max(versions.needed()))
             }
-            Ok(AppendedWrite { written, append, versions, delta, replaced }) => {
-                let newest = Arc::clone(&versions);
-                let write = LocalWrite { written, asked, strict, key, partition, versions, replaced };
-                let is_local = is_only_owner(state, partition);
-                // A sole replica has missed nothing, unless a fallback took the first attempt.
-                let may_have_missed = is_overwrite && (!is_local || write.written.deduplicated);
-                let overwrite = if may_have_missed { Overwrite::new(state, &write, reply_to.deadline) } else { None };
-                if is_local && overwrite.is_none() && !state.is_durable(append) {
-                    state.keys.await_append(append, reply_to.requester);
-                    self.wait(state, reply_to, Coordinated::LocalWrite(Box::new(write)));
-                } else {
-                    let quorum = JointQuorum::new(&state.view, partition, asked);
-                    let replication = Replication::new(write, quorum, 0, overwrite);
-                    self.replicate(state, reply_to, Box::new(replication), append, &delta);
-                }
-                Some(newest)
-            }
+            PreRead::EarlierAttempt => quorums.read_at_most(earlier_attempt),
         }
     }
 
-    fn create_version(
-        &mut self,
-        state: &mut ShardState,
-        pending: PendingWrite,
-        newest: KeyVersions,
-    ) -> Result<AppendedWrite, ServerError> {
+    /// Creates the write's version on top of `newest` and appends it to the WAL. `newest` is kept up to date even if
+    /// the write fails.
+    pub(super) fn apply(mut self, state: &mut ShardState, newest: &mut KeyVersions) -> Result<LocalWrite, ServerError> {
+        if let Some(read_versions) = state.visible(&self.spec.key, self.read_versions.take()) {
+            *newest = state.merge(&self.spec.key, &read_versions, newest.take()).0;
+        }
+        // The layout or the WAL may have changed since the write was admitted.
+        if self.requires_replica() && !self.is_on_replica(state) {
+            state.stats.quorum_failures += 1;
+            return Err(self.quorum_error());
+        }
         if state.wal_failed {
             return Err(ServerError::WalFailed { core: state.core });
         }
-        if let (Some(operation), Some(set)) = (&pending.operation, &newest)
-            && let Some(appended) = self.find_first_try(state, &pending, operation, set)?
+        if let (Some(operation), Some(versions)) = (&self.operation, &*newest)
+            && let Some(earlier_attempt) = self.find_earlier_attempt(state, operation, versions)?
         {
-            return Ok(appended);
+            return Ok(earlier_attempt);
         }
-        let PendingWrite { key, partition, value, supersedes, guard, operation, is_retry, expiry, .. } = pending;
+        let PendingWrite { spec, value, supersedes, precondition, operation, is_retry, expiry, .. } = self;
         let has_read = matches!(&supersedes, Supersedes::Seen(context) if !context.history().ranges().is_empty());
-        state.actor.renew_if_dropped(partition);
-        let dot = state.actor.next_dot(newest.as_deref());
+        let before = newest.as_deref();
+        state.actor.renew_if_dropped(spec.partition);
+        let dot = state.actor.next_dot(before);
         let now = state.cluster_time();
-        // Checked only now, because a retry of a write that succeeded may arrive after the value has expired.
+        // Validated only here, because a retry of a successful write may arrive after its value has expired.
         let expires_at = expiry.map(|expiry| expiry.resolve(now)).transpose()?;
         let write = Write { value, supersedes, operation, is_retry, written_at: now, expires_at };
-        let created = match &newest {
-            Some(newest) => newest.create(dot, write)?,
+        let created = match before {
+            Some(before) => before.create(dot, write)?,
             None => VersionSet::default().create(dot, write)?,
         };
-        if let Some(guard) =
-            guard.filter(|&guard| !precondition_holds(guard, now, newest.as_deref(), has_read, &created))
+        if let Some(precondition) = precondition
+            && !precondition_holds(precondition, now, before, has_read, &created)
         {
-            let context = newest.unwrap_or_default().context_token(state.context_key, &key);
-            return Err(ServerError::PreconditionFailed { precondition: guard, is_retry, context });
+            let context = before.unwrap_or(&VersionSet::default()).context_token(state.context_key, &spec.key);
+            return Err(ServerError::PreconditionFailed { precondition, is_retry, context });
         }
-        state.actor.use_dot(dot);
-        Ok(self.append(state, key, newest.as_deref(), dot, created))
+        let write = LocalWrite::append(state, spec, before, dot, created);
+        *newest = Some(Arc::clone(&write.versions));
+        Ok(write)
     }
 
-    /// Answers a retry whose first try was done: the other owners get the key's newest state, and no version is
-    /// created. Returns `None` if there was no first try.
-    fn find_first_try(
-        &mut self,
-        state: &mut ShardState,
-        pending: &PendingWrite,
+    /// Deduplicates a retry (idempotence). If an earlier attempt succeeded, no version is created, and the key's
+    /// current versions are replicated instead.
+    fn find_earlier_attempt(
+        &self,
+        state: &ShardState,
         operation: &Operation,
         newest: &Arc<VersionSet>,
-    ) -> Result<Option<AppendedWrite>, ServerError> {
-        let key = &pending.key;
+    ) -> Result<Option<LocalWrite>, ServerError> {
+        let key = &self.spec.key;
         let hash = operation.hash();
         let replacement = state.keys.dedup.replacement(key, hash, newest);
-        let copies = || newest.as_slice().iter().filter(|version| version.operation() == Some(operation));
-        let (version, rank) = match newest.version_of(operation) {
+        let duplicates = newest.as_slice().iter().filter(|version| version.operation() == Some(operation));
+        let version = newest.version_of(operation);
+        let logical_time = match version {
             Some(version) if version.operation() != Some(operation) => return Err(ServerError::OperationReused),
-            Some(version) => (Some(version), copies().map(|copy| copy.logical_time).fold(0, u64::max)),
-            None => (None, newest.history().replaced_at(hash).max(replacement.map_or(0, |known| known.logical_time))),
+            Some(_) => duplicates.clone().map(|duplicate| duplicate.logical_time).fold(0, u64::max),
+            None => newest.history().replaced_at(hash).max(replacement.map_or(0, |known| known.logical_time)),
         };
-        if rank == 0 {
+        if logical_time == 0 {
             return Ok(None);
         }
-        let context = match &pending.supersedes {
+        let context = match &self.supersedes {
             Supersedes::All | Supersedes::Nothing => Context::default(),
             Supersedes::Seen(context) => context.clone(),
         };
-        let written = WriteResult {
+        let context = context.after_retry(hash, logical_time, duplicates.map(|duplicate| duplicate.dot));
+        let result = WriteResult {
             dot: version.map_or(Dot::NONE, |version| version.dot),
-            context: context.after_retry(hash, rank, copies().map(|copy| copy.dot)).encode(state.context_key, key),
+            context: context.encode(state.context_key, key),
             superseded: SmallVec::new(),
             written_at: version.map(|version| version.written_at).unwrap_or_default(),
             expires_at: version.and_then(Version::expires_at),
@@ -338,44 +220,111 @@ impl Coordinator {
             incomplete: false,
             quorum: QuorumReport::default(),
         };
-        // The reply says that W owners have the write, so they must all recognise the next retry. This node may only
-        // just have learned of the replacement, in a record that is not about the key's state.
+        // The reply says that W replicas have the write, so all of them must recognize the next retry. This node may
+        // have only just learned of the replacement, in a WAL record separate from the key's versions.
         let replaced: Box<[Replacement]> = replacement.into_iter().collect();
-        let append = if replaced.is_empty() { state.lsn_of(key) } else { state.keys.appended() };
-        Ok(Some(AppendedWrite { written, append, versions: Arc::clone(newest), delta: Arc::clone(newest), replaced }))
+        Ok(Some(LocalWrite {
+            spec: self.spec.clone(),
+            result,
+            lsn: if replaced.is_empty() { state.lsn_of(key) } else { state.keys.appended() },
+            versions: Arc::clone(newest),
+            delta: Arc::clone(newest),
+            replaced,
+        }))
     }
 
-    #[inline(always)]
-    pub(super) fn append(
-        &mut self,
-        state: &mut ShardState,
-        key: Key,
-        before: Option<&VersionSet>,
-        dot: Dot,
-        created: CreatedVersion,
-    ) -> AppendedWrite {
-        let context = created.delta().context_token(state.context_key, &key);
-        let CreatedVersion { versions: set, delta, superseded } = created;
-        let written = WriteResult {
-            dot,
-            context,
-            superseded,
-            written_at: state.cluster_time(),
-            expires_at: set.version(dot).and_then(Version::expires_at),
-            deduplicated: false,
-            incomplete: false,
-            quorum: QuorumReport::default(),
+    /// Converts the write back into the client's request, without its timeout, in order to forward it.
+    pub(super) fn into_request(self, context_key: ContextKey) -> Request {
+        let WriteSpec { key, requested_quorum: quorum, strict, .. } = self.spec;
+        let mode = match (self.supersedes, self.precondition) {
+            (Supersedes::All, None) => WriteMode::Blind,
+            (Supersedes::All, Some(_)) => WriteMode::Absent,
+            (Supersedes::Nothing, _) => WriteMode::Sibling,
+            (Supersedes::Seen(context), None) => WriteMode::Context(context.encode(context_key, &key)),
+            (Supersedes::Seen(context), Some(_)) => WriteMode::Unchanged(context.encode(context_key, &key)),
         };
-        let versions = Arc::new(set);
-        let delta = delta.map_or_else(|| Arc::clone(&versions), Arc::new);
-        let mut change = Mutation::merge(&key, before, Arc::clone(&delta), Arc::clone(&versions));
-        if let Mutation::Merge { replaced, .. } = &mut change
-            && !replaced.is_empty()
-        {
-            state.retain_new(&key, replaced, before, &versions);
-            state.record_replaced(&key, replaced);
+        let operation = self.operation.map(|operation| operation.id);
+        let options =
+            RequestOptions { quorum, strict, retry: self.is_retry, expiry: self.expiry, ..RequestOptions::default() };
+        match self.value {
+            Some(value) => Request::Put(Put { key, value, mode, operation, options }),
+            None => Request::Delete(Delete { key, mode, operation, options }),
         }
-        let append = state.append_versions(key, Some(Arc::clone(&versions)), change);
-        AppendedWrite { written, append, versions, delta, replaced: Box::default() }
     }
+
+    /// Returns the error for a write that times out or loses its quorum before its version is created.
+    pub(super) fn quorum_error(&self) -> ServerError {
+        match self.precondition {
+            Some(_) => ServerError::PreconditionUnchecked { needed: self.needed, got: 0 },
+            None => ServerError::QuorumNotMet { needed: self.needed, got: 0 },
+        }
+    }
+
+    /// Returns the size of the key, value and context in bytes.
+    pub(super) fn bytes(&self) -> usize {
+        let context = match &self.supersedes {
+            Supersedes::All | Supersedes::Nothing => 0,
+            Supersedes::Seen(context) => context.bytes(),
+        };
+        self.spec.key.as_bytes().len() + self.value.as_ref().map_or(0, Value::len) + context
+    }
+
+    pub(super) fn is_conditional(&self) -> bool {
+        self.precondition.is_some()
+    }
+
+    /// Returns whether this is an unconditional put without a context, which replaces all values (`overwrite.rs`).
+    pub(super) fn is_blind_put(&self) -> bool {
+        self.value.is_some() && self.supersedes == Supersedes::All && !self.is_conditional()
+    }
+
+    /// Returns whether this is a delete without a context, which deletes whatever a read quorum holds.
+    pub(super) fn is_blind_delete(&self) -> bool {
+        self.value.is_none() && self.supersedes == Supersedes::All
+    }
+
+    /// Returns whether the write has to know what a read quorum holds.
+    pub(super) fn needs_quorum_read(&self) -> bool {
+        self.is_conditional() || self.is_blind_delete()
+    }
+
+    /// Returns whether only a replica may create the version. A fallback does not know what the replicas hold.
+    pub(super) fn requires_replica(&self) -> bool {
+        self.spec.strict || self.needs_quorum_read()
+    }
+
+    fn is_on_replica(&self, state: &ShardState) -> bool {
+        state.view.is_write_replica(state.view.me, self.spec.partition)
+    }
+}
+
+/// Authenticates and decodes a client's context.
+///
+/// A context from before a disk rollback may contain dots that this actor has not used yet, and would mark them as
+/// seen. It is rejected, as is a context that claims that its own write was replaced.
+fn decode_context(
+    state: &ShardState,
+    token: &[u8],
+    key: &Key,
+    operation: Option<&Operation>,
+) -> Result<Context, ContextError> {
+    let context = Context::decode(token, state.context_key, key)?;
+    let history = context.history();
+    let replaces_itself = operation.is_some_and(|operation| history.replaced_at(operation.hash()) > 0);
+    if replaces_itself || state.actor.is_unknown(history) {
+        return Err(ContextError::Corrupt { bytes: token.len() });
+    }
+    Ok(context)
+}
+
+/// Returns whether this node can tell from memory that an earlier attempt of an operation succeeded.
+fn is_known_locally(state: &ShardState, key: &Key, operation: &Operation, held: &Held) -> bool {
+    let Held::Known(Some(versions)) = state.newest(key, held.clone()) else { return false };
+    knows_operation(&versions, operation) || state.keys.dedup.rank_over(key, operation.hash(), &versions) > 0
+}
+
+/// Returns whether `versions` contains an operation's version, or records that it was replaced.
+pub(super) fn knows_operation(versions: &VersionSet, operation: &Operation) -> bool {
+    versions.version_of(operation).is_some_and(|version| version.operation() == Some(operation))
+        || versions.history().replaced_at(operation.hash()) > 0
 }

@@ -27,12 +27,10 @@ impl<T> RequestTable<T> {
         self.requests.contains(requester)
     }
 
-    pub(crate) fn get(&self, requester: Requester) -> Option<&T> {
-        self.requests.get(&requester).map(|(_, request)| request)
-    }
-
-    pub(crate) fn get_mut(&mut self, requester: Requester) -> Option<&mut T> {
-        self.requests.get_mut(&requester).map(|(_, request)| request)
+    pub(crate) fn get_mut(&mut self, requester: Requester) -> Option<(ReplyTo, &mut T)> {
+        self.requests
+            .get_mut(&requester)
+            .map(|(deadline, request)| (ReplyTo { requester, deadline: *deadline }, request))
     }
 
     /// Adds a request. A requester can wait only once.

@@ -1,0 +1,90 @@
+//! The interface between the coordinator and the requests in its table.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use sloop_wire::message::{Outcome, ServerError};
+use sloop_wire::ring::LayoutId;
+use sloop_wire::types::Instant;
+
+use crate::state::ShardState;
+use crate::state::continuations::{ReplyTo, Requester};
+use crate::timers::Timers;
+
+/// What the coordinator does with a request after the request has handled an input.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[must_use]
+pub(super) enum Progress {
+    /// Keep the request in the table until its next input.
+    Pending,
+    /// Drop the request, which has replied and has nothing left to do.
+    Done,
+    /// Continue with the request's next phase, such as the write that follows a read.
+    NextPhase,
+    /// Start the read or listing again under the current layout.
+    Restart,
+}
+
+/// The coordinator's state that all requests share.
+#[derive(Debug, Default)]
+pub(super) struct Shared {
+    pub(super) timers: Timers<Requester>,
+    /// Requests that are suspended until this node knows the given layout or a newer one.
+    pub(super) awaiting_layout: BTreeMap<Requester, LayoutId>,
+    /// Number of reads so far that could have involved other replicas.
+    pub(super) replicated_reads: u64,
+    /// Total size of the writes in the table that have no version yet.
+    pub(super) pending_write_bytes: usize,
+    /// Number of listings in the table. Each may hold a page from several replicas.
+    pub(super) listings: usize,
+}
+
+/// Everything that a request can use while it handles an input.
+pub(super) struct RequestContext<'a> {
+    pub(super) state: &'a mut ShardState,
+    pub(super) shared: &'a mut Shared,
+    pub(super) reply_to: ReplyTo,
+}
+
+impl RequestContext<'_> {
+    pub(super) fn requester(&self) -> Requester {
+        self.reply_to.requester
+    }
+
+    pub(super) fn now(&self) -> Instant {
+        self.state.now.instant
+    }
+
+    /// Returns the time until the request's deadline.
+    pub(super) fn time_left(&self) -> Duration {
+        self.reply_to.deadline.since(self.now())
+    }
+
+    /// Schedules a call of the request's `on_timer`. The timer has no effect if the request finishes first.
+    pub(super) fn set_timer(&mut self, delay: Duration) {
+        let now = self.now();
+        self.shared.timers.set(now, now + delay, self.reply_to.requester);
+    }
+
+    /// Sends the request's only reply.
+    pub(super) fn reply(&mut self, outcome: Outcome) {
+        self.state.reply(self.reply_to.requester, outcome);
+    }
+
+    /// Replies with an error, and counts the request as a quorum failure.
+    pub(super) fn fail_quorum(&mut self, error: ServerError) {
+        self.state.stats.quorum_failures += 1;
+        self.reply(Err(error));
+    }
+
+    /// Suspends the request until this node knows the layout with which a peer rejected it. Returns false if the layout
+    /// is already known, in which case the request can retry immediately.
+    pub(super) fn await_layout(&mut self, peer_layout: LayoutId) -> bool {
+        let local_layout = self.state.view.newest_layout_id();
+        let is_unknown = peer_layout.number >= local_layout.number && peer_layout != local_layout;
+        if is_unknown {
+            self.shared.awaiting_layout.insert(self.reply_to.requester, peer_layout);
+        }
+        is_unknown
+    }
+}

@@ -1,0 +1,101 @@
+//! Replica selection for reads and listings: which replicas to ask, in which order, and how many have responded.
+
+use std::time::Duration;
+
+use sloop_hedging::peers::{Rank, hedge_delay};
+use sloop_wire::ring::{LayoutId, Partition};
+use sloop_wire::types::NodeId;
+use smallvec::SmallVec;
+
+use super::context::{Progress, RequestContext};
+use crate::quorum::Quorum;
+use crate::ring::View;
+use crate::state::ShardState;
+
+/// One attempt to get responses from a quorum of a partition's replicas.
+#[derive(Debug)]
+pub(super) struct Fanout {
+    pub(super) partition: Partition,
+    /// Number of restarts so far. Responses to earlier attempts are ignored.
+    pub(super) attempt: u32,
+    pub(super) quorum: Quorum,
+    /// Remote replicas that have not been asked yet, best first.
+    pub(super) candidates: SmallVec<[NodeId; 3]>,
+    /// Remote replicas that have been asked and have not responded.
+    pub(super) in_flight: SmallVec<[NodeId; 3]>,
+    /// The replica that received the most recent hedged request.
+    pub(super) hedged_to: Option<NodeId>,
+}
+
+impl Fanout {
+    pub(super) fn new(partition: Partition, attempt: u32, quorum: Quorum) -> Fanout {
+        Fanout { partition, attempt, quorum, candidates: SmallVec::new(), in_flight: SmallVec::new(), hedged_to: None }
+    }
+
+    /// Returns how many remote responses the quorum needs.
+    pub(super) fn remote_needed(&self, reads_locally: bool) -> usize {
+        usize::from(self.quorum.needed()) - usize::from(reads_locally)
+    }
+
+    /// Chooses the candidates, and returns the hedge delay for a read of one key from them.
+    ///
+    /// Replicas that are down or have lost their data count as failed, so a request without enough candidates fails
+    /// immediately.
+    pub(super) fn select_replicas(&mut self, state: &ShardState, reads_locally: bool) -> Duration {
+        let ranked = rank_remote_replicas(state, self.partition);
+        self.candidates = ranked.iter().map(|(_, replica)| *replica).collect();
+        let remote_replicas = usize::from(self.quorum.replication_factor()) - usize::from(reads_locally);
+        for _ in ranked.len()..remote_replicas {
+            self.quorum.on_failed();
+        }
+        hedge_delay(ranked.iter().map(|(rank, _)| rank.p99))
+    }
+
+    /// Takes the best remaining candidate, to which the caller must send a request.
+    pub(super) fn next_replica(&mut self) -> Option<NodeId> {
+        if self.candidates.is_empty() {
+            return None;
+        }
+        let replica = self.candidates.remove(0);
+        self.in_flight.push(replica);
+        Some(replica)
+    }
+
+    /// Records that the RPC to a replica has completed, whether or not it succeeded.
+    pub(super) fn on_response(&mut self, from: NodeId) {
+        self.in_flight.retain(|replica| *replica != from);
+    }
+}
+
+/// Handles a replica's rejection of a read because of its layout. Returns `None` if the caller should try another
+/// replica.
+pub(super) fn on_layout_mismatch(cx: &mut RequestContext, peer_layout: LayoutId) -> Option<Progress> {
+    if peer_layout == cx.state.view.newest_layout_id() && !cx.state.view.reads_use_newest() {
+        // The peer is one step ahead in the layout change. This node will catch up soon, and then restarts the read.
+        None
+    } else if cx.await_layout(peer_layout) {
+        Some(Progress::Pending)
+    } else {
+        Some(Progress::Restart)
+    }
+}
+
+/// Returns the other replicas of a partition that are up and have their data, best first.
+fn rank_remote_replicas(state: &ShardState, partition: Partition) -> SmallVec<[(Rank, NodeId); 3]> {
+    let View { me, layout, .. } = &*state.view;
+    let mut ranked = SmallVec::new();
+    for replica in layout.replicas(partition) {
+        if replica != *me && state.view.is_up(replica) && state.view.has_data(layout, replica) {
+            ranked.push((state.rank(partition, replica), replica));
+        }
+    }
+    ranked.sort_unstable();
+    ranked
+}
+
+/// Returns the hedge delay for reads of a partition and the p99 latency of its fastest remote replica, or `None` if no
+/// remote replica is available.
+pub(crate) fn read_hedge_delay(state: &ShardState, partition: Partition) -> Option<(Duration, Duration)> {
+    let fastest = rank_remote_replicas(state, partition).iter().map(|(rank, _)| rank.p99).min()?;
+    Some((hedge_delay(std::iter::once(fastest)), fastest))
+}

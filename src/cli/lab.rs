@@ -165,7 +165,7 @@ impl Run {
 
     fn plan(&self, name: &str, Parsed { experiment: mut experiment, notes, mut text }: Parsed) -> PlannedExperiment {
         for line in notes {
-            note(&format!("{name}: {line}"));
+            print_stderr(&format!("{name}: {line}"));
         }
         if self.quick {
             experiment = experiment.quick();
@@ -174,7 +174,7 @@ impl Run {
         if self.addr.is_some() {
             let (adapted, skipped) = experiment.for_existing_cluster();
             for description in skipped {
-                note(&format!("{name}: not checked without faults: {description}"));
+                print_stderr(&format!("{name}: not checked without faults: {description}"));
             }
             experiment = adapted;
             text.insert_str(0, "# This ran on an existing cluster: faults were skipped.\n");

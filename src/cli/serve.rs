@@ -375,7 +375,7 @@ async fn wait_for_first_members(context: &NodeContext, gate: &HttpGate) {
     let mut logged = Vec::new();
     loop {
         let rows = Arc::clone(&members.borrow_and_update().members);
-        let missing = rows.iter().filter(|row| !row.has_started() && !row.is_removed());
+        let missing = rows.iter().filter(|row| !row.has_booted() && !row.is_removed());
         let missing: Vec<String> = missing.map(|row| row.name.to_string()).collect();
         if missing.is_empty() {
             return;

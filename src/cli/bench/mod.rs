@@ -107,7 +107,7 @@ impl Bench {
             let report = measured.as_ref().unwrap_or(&RunStats::new()).json();
             let load =
                 preload.map(|load| json!({ "seconds": load.elapsed.as_secs_f64(), "throughput": load.throughput() }));
-            let fields = with(self.config_json(config), json!({ "preload": load }));
+            let fields = merge_json(self.config_json(config), json!({ "preload": load }));
             output.line(&merge_json(fields, report).to_string());
         } else {
             if let Some(stats) = &preload {

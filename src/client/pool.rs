@@ -200,7 +200,7 @@ impl Pool {
 
     /// The address of a node: from the ring, or the one at which the client has reached it.
     fn address(&self, node: NodeId) -> Option<String> {
-        let reported = self.table.map.as_ref()?.node(node).filter(|node| !is_unroutable(node.address));
+        let reported = self.table.topology.as_ref()?.node(node).filter(|node| !is_unroutable(node.address));
         let reached = || self.table.connections_to(node).next().map(|link| link.remote.address.clone());
         reported.map(|node| node.address.to_string()).or_else(reached)
     }
@@ -209,7 +209,7 @@ impl Pool {
     fn discover(&mut self) {
         self.is_discovering = true;
         let (options, start) = (self.config.clone(), self.next_seed);
-        let others = self.table.map.as_ref().map(|map| map.addresses()).unwrap_or_default();
+        let others = self.table.topology.as_ref().map(|map| map.addresses()).unwrap_or_default();
         self.tasks.spawn(async move { TaskResult::Discovered(connect(&options, start, others).await) });
     }
 
@@ -287,7 +287,7 @@ impl Pool {
         let next = sound().find(|(target, _)| self.ring_source.as_ref() < Some(*target)).or_else(|| sound().next());
         let Some((from, link)) = next else { return };
         let (jobs, ends) = (link.requests.clone(), now + RING_REQUEST_TIMEOUT);
-        let known = self.table.map.as_ref().map_or(Default::default(), |map| map.layout_id);
+        let known = self.table.topology.as_ref().map_or(Default::default(), |map| map.layout_id);
         self.ring_source = Some(*from);
         self.is_refreshing = true;
         self.tasks.spawn(async move {
@@ -307,7 +307,7 @@ impl Pool {
 
     fn on_ring(&mut self, reported: Option<RingMap>) {
         self.is_refreshing = false;
-        let before = self.table.map.as_deref();
+        let before = self.table.topology.as_deref();
         let Some(map) = reported
             .zip(self.ring_source)
             .and_then(|(reported, from)| Topology::from_report(reported, from.node, before))
@@ -315,7 +315,7 @@ impl Pool {
             return;
         };
         self.backoffs.retain(|node, _| map.node(*node).is_some());
-        self.table.map = Some(Arc::new(map));
+        self.table.topology = Some(Arc::new(map));
         self.publish();
     }
 

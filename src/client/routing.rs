@@ -23,7 +23,7 @@ pub(super) struct ConnectionHandle {
 /// The open connections and the ring. The driver publishes a new value when something changes.
 #[derive(Clone, Debug, Default)]
 pub(super) struct RoutingTable {
-    pub map: Option<Arc<Topology>>,
+    pub topology: Option<Arc<Topology>>,
     pub connections: BTreeMap<Target, ConnectionHandle>,
     /// The connection for calls without a key: to the first node that the user has named, as long as it is up.
     pub default_target: Option<Target>,
@@ -74,7 +74,7 @@ impl RoutingTable {
         }
         let home = self.default_target.and_then(|home| self.connections.get_key_value(&home));
         let all = || home.into_iter().chain(&self.connections).map(|(target, link)| (target.node, link));
-        let is_up = |node| self.map.as_ref().is_none_or(|map| map.is_up(node));
+        let is_up = |node| self.topology.as_ref().is_none_or(|map| map.is_up(node));
         let link = all()
             .find(|(node, link)| is_fit(*node) && is_up(*node) && link.is_usable())
             .or_else(|| all().find(|(node, link)| is_fit(*node) && link.is_usable()))
@@ -87,7 +87,7 @@ impl RoutingTable {
     /// The best open connection to a node, also if the node is silent.
     pub(super) fn connection_to(&self, node: NodeId, key: &Key) -> Option<&ConnectionHandle> {
         let owners = |map: &Topology| map.replicas(map.ring.partition(key)).find(|owner| owner.node == node);
-        let exact = self.map.as_deref().and_then(owners);
+        let exact = self.topology.as_deref().and_then(owners);
         let exact = exact.and_then(|owner| self.connections.get(&owner));
         exact.into_iter().chain(self.connections_to(node)).find(|link| !link.requests.is_closed())
     }
@@ -116,14 +116,14 @@ impl RoutingTable {
             ClientRequest::Single(request) => (request, true),
             ClientRequest::Batch(requests) => (requests.first()?, false),
         };
-        let map = self.map.as_deref()?;
+        let map = self.topology.as_deref()?;
         let partition = request.partition(map.ring);
         map.ring.contains(partition).then_some((map, partition, is_alone))
     }
 
     /// The owner that a request of a batch is sent to, if the ring is known.
     pub(super) fn preferred_replica(&self, key: &Key) -> Option<NodeId> {
-        let map = self.map.as_ref()?;
+        let map = self.topology.as_ref()?;
         let is_fit = |owner: &Target| !self.backoff_until.contains_key(&owner.node) && map.is_up(owner.node);
         map.replicas(map.ring.partition(key)).find(is_fit).map(|owner| owner.node)
     }
@@ -182,7 +182,7 @@ mod tests {
     /// Open connections. Drop the receiver to close one.
     fn links(open: &[Target], is_up: impl Fn(u64) -> bool) -> (RoutingTable, Vec<mpsc::Receiver<QueuedRequest>>) {
         let (mut links, mut receivers) =
-            (RoutingTable { map: Some(map(is_up).into()), ..RoutingTable::default() }, Vec::new());
+            (RoutingTable { topology: Some(map(is_up).into()), ..RoutingTable::default() }, Vec::new());
         for target in open {
             let (jobs, receiver) = mpsc::channel(1);
             links.connections.insert(*target, ConnectionHandle { requests: jobs, remote: Arc::default() });
@@ -277,12 +277,12 @@ mod tests {
         assert_eq!(way(&links, &get(), &[]).0, Some(3));
 
         // Node 1 is disconnected, and sees all others as down.
-        let reported = map_of(NodeId(1), links.map.as_deref(), |node| node == 1);
-        links.map = Some(reported.into());
+        let reported = map_of(NodeId(1), links.topology.as_deref(), |node| node == 1);
+        links.topology = Some(reported.into());
         assert_eq!(way(&links, &get(), &[]).0, Some(3), "node 2 was down before, and nobody has seen it since");
 
         // No other node has reported a ring.
-        links.map = Some(map_of(NodeId(1), None, |node| node == 1).into());
+        links.topology = Some(map_of(NodeId(1), None, |node| node == 1).into());
         assert_eq!(way(&links, &get(), &[]).0, Some(2));
 
         // The client prefers connected nodes for forwarding.

@@ -10,7 +10,7 @@ use sloop_protocol::membership::{AdminCommand, CommandId, ExchangeId, Transport}
 use sloop_protocol::peer::RpcError;
 use sloop_protocol::ring::{ChangeStep, View};
 use sloop_store::wal::SpareSegment;
-use sloop_store::{KeyVersions, QueueRead};
+use sloop_store::{QueueRead, UnflushedKey};
 use sloop_wire::ring::{LayoutId, Partition};
 use sloop_wire::types::{CoreId, Instant, Key, NodeId};
 
@@ -64,7 +64,7 @@ pub(super) enum CoreEvent {
     /// The scrubber checks the Merkle tree of a partition against its data.
     Scrubbed(Partition),
     /// A scan of the LSM tree starts, with the newer entries that were in memory when the shard requested it.
-    Scanned(ScanId, Box<Scan>, Vec<KeyVersions>),
+    Scanned(ScanId, Box<Scan>, Vec<UnflushedKey>),
     /// A read of a garbage collection queue reaches the tree.
     QueueRead(Box<QueueRead>),
     View(Arc<View>),

@@ -70,16 +70,16 @@ impl LoadedOperations {
         for (_, &id) in newest_first {
             let mut is_needed = false;
             for operation in read(id)?.into_iter().rev() {
-                let of_core = &mut by_core[cores.core_of(operation.partition).index()];
-                if of_core.len() < capacity as usize {
-                    of_core.push(operation);
+                let entries = &mut by_core[cores.core_of(operation.partition).index()];
+                if entries.len() < capacity as usize {
+                    entries.push(operation);
                     is_needed = true;
                 }
             }
             if is_needed { &mut blocks.needed } else { &mut blocks.obsolete }.push(id);
         }
-        for of_core in &mut by_core {
-            of_core.reverse();
+        for entries in &mut by_core {
+            entries.reverse();
         }
         Ok(LoadedOperations { by_core, blocks })
     }
@@ -148,8 +148,8 @@ mod tests {
 
     use super::*;
 
-    fn id(start: u64, core: u16, append: u64) -> BlockId {
-        BlockId { log: LogId { start, core: CoreId(core) }, lsn: Lsn(append) }
+    fn id(start: u64, core: u16, lsn: u64) -> BlockId {
+        BlockId { log: LogId { start, core: CoreId(core) }, lsn: Lsn(lsn) }
     }
 
     /// Loads three WALs of two blocks each into one shard. Each block has one operation, whose hash is the block's LSN.
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn startup_keeps_the_newest_operations_of_every_log() {
+    fn load_keeps_newest_entries_of_every_wal() {
         for (capacity, expected) in [(2, &[6, 5][..]), (5, &[2, 4, 3, 6, 5])] {
             let loaded = load(capacity);
             let found: Vec<u64> = loaded.by_core[0].iter().map(|found| found.replacement.operation.0).collect();

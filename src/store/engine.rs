@@ -32,7 +32,7 @@ use super::gc_queue::QueueRead;
 use super::memtable::{MAX_PREFETCH, Memtable};
 use super::wal::log::WalConfig;
 use super::wal::{SegmentRequest, SegmentSalt, SpareSegment, Wal, WalWrite};
-use crate::memtable::flush::{Flush, KeyVersions, StoredVersions};
+use crate::memtable::flush::{Flush, StoredVersions, UnflushedKey};
 
 mod admission;
 
@@ -387,7 +387,7 @@ impl Engine {
     ///
     /// Call this *before* reading the LSM tree. Then a key that is flushed in between appears in both, and never in
     /// neither.
-    pub fn scan_unflushed(&mut self, scan: &Scan) -> Vec<KeyVersions> {
+    pub fn scan_unflushed(&mut self, scan: &Scan) -> Vec<UnflushedKey> {
         let frozen = self.frozen.as_ref().map(|frozen| &*frozen.flush);
         let mut page = Scanner::new(scan.mode.clone());
         let mut newer = Vec::new();

@@ -14,7 +14,7 @@ use sloop_wire::types::{ActorId, CoreId, Dot, Key, OperationId, Value, WallTime}
 
 use crate::memtable::flush::StoredVersions;
 use crate::memtable::slab::{self, Age, Slab};
-use crate::{Flush, KeyVersions, PartitionKey};
+use crate::{Flush, PartitionKey, UnflushedKey};
 
 pub fn ring() -> Ring {
     Ring::new(8)
@@ -35,33 +35,33 @@ pub fn state(append: &Append) -> Arc<VersionSet> {
 }
 
 /// Returns the mutation that a shard appends when `incoming` changes a key's versions from `before` to `state`.
-pub fn change(name: &str, before: Option<&VersionSet>, came: Arc<VersionSet>, state: Arc<VersionSet>) -> Mutation {
-    Mutation::merge(&key(name), before, came, state)
+pub fn change(name: &str, before: Option<&VersionSet>, incoming: Arc<VersionSet>, state: Arc<VersionSet>) -> Mutation {
+    Mutation::merge(&key(name), before, incoming, state)
 }
 
 /// Returns the key and its versions after the record.
-pub fn key_state(append: &Append) -> KeyVersions {
-    KeyVersions { key: append.key.clone(), versions: append.versions().cloned() }
+pub fn key_state(append: &Append) -> UnflushedKey {
+    UnflushedKey { key: append.key.clone(), versions: append.versions().cloned() }
 }
 
 /// Builds a flush from distinct keys, each with an explicit partition.
-pub fn flush_of(sets: impl IntoIterator<Item = (Partition, Key, StoredVersions)>) -> Flush {
+pub fn flush_of(entries: impl IntoIterator<Item = (Partition, Key, StoredVersions)>) -> Flush {
     let (mut flush, mut slab, mut buffer) = (Flush::default(), Slab::default(), Vec::new());
-    for (partition, key, set) in sets {
-        let encoded = slab::Encoded::new(&key, set.as_ref(), &mut buffer);
+    for (partition, key, versions) in entries {
+        let encoded = slab::Encoded::new(&key, versions.as_ref(), &mut buffer);
         let slot = slab.allocate(encoded.class());
-        let position = flush.add_set(partition, slab.pages(), slot, encoded.bytes());
-        slab.pages().entry(slot).write(&encoded, Age { generation: 1, is_touched: false }, position);
+        let position = flush.add_key(partition, slab.pages(), slot, encoded.bytes());
+        slab.pages().entry(slot).write(&encoded, Age { generation: 1, is_referenced: false }, position);
     }
     flush
 }
 
 /// Builds a flush for an empty LSM tree, with the keys and their Merkle trees.
-pub fn flush(ring: Ring, sets: impl IntoIterator<Item = (PartitionKey, VersionSet)>) -> Flush {
+pub fn flush(ring: Ring, entries: impl IntoIterator<Item = (PartitionKey, VersionSet)>) -> Flush {
     let mut trees = MerkleTrees::default();
-    let mut flush = flush_of(sets.into_iter().map(|(place, set)| {
-        trees.apply_delta(ring, &place.key, LeafDelta::between(&place.key, None, Some(&set)));
-        (place.partition, place.key, Some(Arc::new(set)))
+    let mut flush = flush_of(entries.into_iter().map(|(partition_key, versions)| {
+        trees.apply_delta(ring, &partition_key.key, LeafDelta::between(&partition_key.key, None, Some(&versions)));
+        (partition_key.partition, partition_key.key, Some(Arc::new(versions)))
     }));
     trees.iter().for_each(|(partition, tree)| flush.put_merkle_tree(partition, tree));
     flush
@@ -102,12 +102,12 @@ impl TestShard {
     }
 
     /// Adds a sibling to the versions in `before`.
-    pub fn put_beside(&mut self, name: &str, value: &[u8], before: &VersionSet) -> Append {
+    pub fn put_sibling(&mut self, name: &str, value: &[u8], before: &VersionSet) -> Append {
         self.write(name, value, before, Supersedes::Nothing, None)
     }
 
     /// Overwrites the versions in `before`, with an operation id.
-    pub fn put_as(&mut self, name: &str, value: &[u8], before: &VersionSet, id: &str) -> Append {
+    pub fn put_with_id(&mut self, name: &str, value: &[u8], before: &VersionSet, id: &str) -> Append {
         let operation = Operation::new(OperationId::new(id).unwrap(), 7);
         self.write(name, value, before, Supersedes::All, Some(operation))
     }
@@ -124,10 +124,10 @@ impl TestShard {
         let value = Some(Value::new(value.to_vec()).unwrap());
         let write = Write { value, supersedes, operation, is_retry: false, written_at: WallTime(9), expires_at: None };
         let created = before.create(dot, write).unwrap();
-        let held = Some(before).filter(|before| **before != VersionSet::default());
+        let current = Some(before).filter(|before| **before != VersionSet::default());
         let state = Arc::new(created.versions);
-        let came = created.delta.map_or_else(|| Arc::clone(&state), Arc::new);
-        self.append(name, change(name, held, came, state))
+        let incoming = created.delta.map_or_else(|| Arc::clone(&state), Arc::new);
+        self.append(name, change(name, current, incoming, state))
     }
 
     /// Returns the next record, with an arbitrary mutation.

@@ -16,18 +16,18 @@ use sloop_wire::types::Key;
 use super::keyspace;
 
 /// Memory overhead per change beyond its key, in bytes, assuming half-full B-tree nodes.
-const CHANGE_BYTES: usize = 128;
+const CHANGE_OVERHEAD_BYTES: usize = 128;
 
 /// The changes that one flush makes to the queues.
 #[derive(Debug, Default)]
 pub(crate) struct QueueChanges {
     /// Indexed by partition, then by queue.
-    partitions: Vec<[BTreeMap<QueuePosition, Change>; GcQueue::ALL.len()]>,
+    partitions: Vec<[BTreeMap<QueuePosition, QueueChange>; GcQueue::ALL.len()]>,
     bytes: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Change {
+struct QueueChange {
     /// The digest of the key's versions, or `None` to delete the entry.
     digest: Option<u64>,
     /// Whether the entry existed before this flush. If not, removing it needs no deletion in the LSM tree.
@@ -40,7 +40,7 @@ impl QueueChanges {
         match self.entry(partition, key, deletion) {
             Entry::Occupied(mut change) => change.get_mut().digest = Some(digest),
             Entry::Vacant(change) => {
-                change.insert(Change { digest: Some(digest), existed: false });
+                change.insert(QueueChange { digest: Some(digest), existed: false });
                 self.bytes += change_bytes(key);
             }
         }
@@ -55,7 +55,7 @@ impl QueueChanges {
                 self.bytes -= change_bytes(key);
             }
             Entry::Vacant(change) => {
-                change.insert(Change { digest: None, existed: true });
+                change.insert(QueueChange { digest: None, existed: true });
                 self.bytes += change_bytes(key);
             }
         }
@@ -79,7 +79,7 @@ impl QueueChanges {
         Ok(())
     }
 
-    fn entry(&mut self, partition: Partition, key: &Key, deletion: Deletion) -> Entry<'_, QueuePosition, Change> {
+    fn entry(&mut self, partition: Partition, key: &Key, deletion: Deletion) -> Entry<'_, QueuePosition, QueueChange> {
         let index = usize::from(partition.0);
         if self.partitions.len() <= index {
             self.partitions.resize_with(index + 1, Default::default);
@@ -89,7 +89,7 @@ impl QueueChanges {
 }
 
 fn change_bytes(key: &Key) -> u64 {
-    (CHANGE_BYTES + key.as_bytes().len()) as u64
+    (CHANGE_OVERHEAD_BYTES + key.as_bytes().len()) as u64
 }
 
 /// A queue read that has collected the unflushed changes and still has to read the LSM tree. In this order, an entry
@@ -180,7 +180,7 @@ mod tests {
     use crate::sim_disk::SimLsm;
 
     /// Returns a permanent value, an expiring value, a tombstone or nothing, depending on `kind`.
-    fn set(kind: u8, time: u64, counter: u64) -> Option<Arc<VersionSet>> {
+    fn versions(kind: u8, time: u64, counter: u64) -> Option<Arc<VersionSet>> {
         let write = Write {
             value: (kind < 2).then(Value::default),
             supersedes: Supersedes::All,
@@ -202,13 +202,13 @@ mod tests {
         ) {
             let (ring, partition, until) = (Ring::new(1), Partition(0), WallTime(until));
             let (mut table, mut tree, mut frozen) = (Memtable::new(ring, u64::MAX, 7), SimLsm::default(), None);
-            let mut sets: BTreeMap<Key, Arc<VersionSet>> = BTreeMap::new();
+            let mut model: BTreeMap<Key, Arc<VersionSet>> = BTreeMap::new();
             for (counter, (name, kind, time, advances_flush)) in (1..).zip(writes) {
-                let (key, set) = (key(&name), set(kind, time, counter));
-                let shift = LeafDelta::between(&key, sets.remove(&key).as_deref(), set.as_deref());
-                table.requeue(&key, shift, set.as_deref());
-                table.put(&key, set.as_ref());
-                sets.extend(set.map(|set| (key, set)));
+                let (key, versions) = (key(&name), versions(kind, time, counter));
+                let leaf_delta = LeafDelta::between(&key, model.remove(&key).as_deref(), versions.as_deref());
+                table.requeue(&key, leaf_delta, versions.as_deref());
+                table.put(&key, versions.as_ref());
+                model.extend(versions.map(|versions| (key, versions)));
                 if !advances_flush {
                     continue;
                 }
@@ -225,9 +225,9 @@ mod tests {
 
             for queue in GcQueue::ALL {
                 let mut expected = Vec::new();
-                for (key, set) in &sets {
-                    if let Some(deletion) = Deletion::of(set).filter(|deletion| deletion.queue == queue) {
-                        expected.push((QueuePosition { time: deletion.time, key: key.clone() }, key_digest(key, set)));
+                for (key, versions) in &model {
+                    if let Some(deletion) = Deletion::of(versions).filter(|deletion| deletion.queue == queue) {
+                        expected.push((QueuePosition { time: deletion.time, key: key.clone() }, key_digest(key, versions)));
                     }
                 }
                 expected.sort();
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn refreshing_a_key_between_flushes_leaves_one_entry() {
+    fn repeated_refresh_leaves_one_entry() {
         let (mut changes, key) = (QueueChanges::default(), key("session"));
         let deletion = |time| Deletion { queue: GcQueue::Expiring, time: WallTime(time) };
         changes.insert(Partition(0), &key, deletion(0), 0);

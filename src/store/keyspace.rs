@@ -32,10 +32,10 @@ use sloop_wire::{DecodeError, Reader};
 use crate::dedup::{BlockId, DedupBlock};
 
 const HINT: u8 = b'h';
-const SET: u8 = b'k';
+const DATA: u8 = b'k';
 const META: u8 = b'm';
-const OPERATION: u8 = b'o';
-const TREE: u8 = b't';
+const DEDUP: u8 = b'o';
+const MERKLE: u8 = b't';
 const QUEUE: u8 = b'x';
 
 const CLOCK: &[u8] = b"clock";
@@ -94,13 +94,13 @@ impl PartitionKey {
     /// # Errors
     /// Returns [`KeyspaceError::Key`] for any other LSM key.
     pub fn from_data_key(key: &[u8]) -> Result<PartitionKey, KeyspaceError> {
-        let foreign = || KeyspaceError::Key(key.to_vec());
+        let invalid = || KeyspaceError::Key(key.to_vec());
         match key {
-            [SET, high, low, name @ ..] => Ok(PartitionKey {
+            [DATA, high, low, name @ ..] => Ok(PartitionKey {
                 partition: Partition(u16::from_be_bytes([*high, *low])),
-                key: Key::new(name).map_err(|_| foreign())?,
+                key: Key::new(name).map_err(|_| invalid())?,
             }),
-            _ => Err(foreign()),
+            _ => Err(invalid()),
         }
     }
 }
@@ -114,14 +114,14 @@ pub fn data_key(partition: Partition, prefix: &[u8]) -> Vec<u8> {
 
 /// Appends the LSM key for a user key to `out`.
 pub fn put_data_key(out: &mut Vec<u8>, partition: Partition, name: &[u8]) {
-    out.push(SET);
+    out.push(DATA);
     out.extend_from_slice(&partition.0.to_be_bytes());
     out.extend_from_slice(name);
 }
 
 /// Returns the prefix of all user data.
 pub const fn data_prefix() -> [u8; 1] {
-    [SET]
+    [DATA]
 }
 
 /// Returns the prefix of all hints.
@@ -130,12 +130,12 @@ pub const fn hint_prefix() -> [u8; 1] {
 }
 
 /// Returns the LSM key of a hint. Hints sort by target node, so that those for one node are adjacent.
-pub fn hint_key(place: &PartitionKey, target: NodeId) -> Vec<u8> {
-    let name = place.key.as_bytes();
+pub fn hint_key(partition_key: &PartitionKey, target: NodeId) -> Vec<u8> {
+    let name = partition_key.key.as_bytes();
     let mut key = Vec::with_capacity(11 + name.len());
     key.push(HINT);
     key.extend_from_slice(&target.0.to_be_bytes());
-    key.extend_from_slice(&place.partition.0.to_be_bytes());
+    key.extend_from_slice(&partition_key.partition.0.to_be_bytes());
     key.extend_from_slice(name);
     key
 }
@@ -145,12 +145,12 @@ pub fn hint_key(place: &PartitionKey, target: NodeId) -> Vec<u8> {
 /// # Errors
 /// Fails if the entry is not a valid hint.
 pub fn decode_hint(key: &[u8], value: &[u8]) -> Result<(PartitionKey, Hint), KeyspaceError> {
-    let (place, target) = hint_place(key).ok_or_else(|| KeyspaceError::Key(key.to_vec()))?;
-    let unreadable = |cause| KeyspaceError::Value { key: key.to_vec(), cause };
+    let (partition_key, target) = parse_hint_key(key).ok_or_else(|| KeyspaceError::Key(key.to_vec()))?;
+    let invalid_value = |cause| KeyspaceError::Value { key: key.to_vec(), cause };
     let mut reader = Reader::new(value);
-    let counted = get_counted(&mut reader).map_err(unreadable)?;
-    reader.finish().map_err(unreadable)?;
-    Ok((place, Hint { target, counted }))
+    let counted = get_counted(&mut reader).map_err(invalid_value)?;
+    reader.finish().map_err(invalid_value)?;
+    Ok((partition_key, Hint { target, counted }))
 }
 
 /// Decodes whether a hint counted towards W.
@@ -162,11 +162,12 @@ pub(super) fn get_counted(from: &mut Reader) -> Result<bool, DecodeError> {
     }
 }
 
-fn hint_place(key: &[u8]) -> Option<(PartitionKey, NodeId)> {
+fn parse_hint_key(key: &[u8]) -> Option<(PartitionKey, NodeId)> {
     let (target, rest) = key.strip_prefix(&[HINT])?.split_first_chunk()?;
     let (partition, name) = rest.split_first_chunk()?;
-    let place = PartitionKey { partition: Partition(u16::from_be_bytes(*partition)), key: Key::new(name).ok()? };
-    Some((place, NodeId(u64::from_be_bytes(*target))))
+    let partition_key =
+        PartitionKey { partition: Partition(u16::from_be_bytes(*partition)), key: Key::new(name).ok()? };
+    Some((partition_key, NodeId(u64::from_be_bytes(*target))))
 }
 
 /// Returns the prefix of the metadata entries, which [`FlushedPositions::decode_entry`] reads.
@@ -176,15 +177,15 @@ pub const fn meta_prefix() -> [u8; 1] {
 
 /// Returns the prefix of all dedup blocks.
 pub const fn dedup_prefix() -> [u8; 1] {
-    [OPERATION]
+    [DEDUP]
 }
 
 /// Encoded size of one operation in a dedup block, in bytes.
 pub(crate) const OPERATION_ENTRY_BYTES: usize = 42;
 
 /// Returns the LSM key of a dedup block.
-pub fn dedup_block_key(BlockId { log, lsn: append }: BlockId) -> Vec<u8> {
-    [&[OPERATION][..], &log.start.to_be_bytes(), &log.core.0.to_be_bytes(), &append.0.to_be_bytes()].concat()
+pub fn dedup_block_key(BlockId { log, lsn: lsn }: BlockId) -> Vec<u8> {
+    [&[DEDUP][..], &log.start.to_be_bytes(), &log.core.0.to_be_bytes(), &lsn.0.to_be_bytes()].concat()
 }
 
 /// Appends a replaced operation to an encoded dedup block.
@@ -210,7 +211,7 @@ pub fn decode_dedup_block(key: &[u8], value: &[u8]) -> Result<DedupBlock, Keyspa
 /// # Errors
 /// Returns [`KeyspaceError::Key`] for any other LSM key.
 pub fn decode_block_id(key: &[u8]) -> Result<BlockId, KeyspaceError> {
-    block_id(key).ok_or_else(|| KeyspaceError::Key(key.to_vec()))
+    parse_block_id(key).ok_or_else(|| KeyspaceError::Key(key.to_vec()))
 }
 
 fn get_operation(from: &mut Reader) -> Result<ReplacedOperation, DecodeError> {
@@ -221,28 +222,28 @@ fn get_operation(from: &mut Reader) -> Result<ReplacedOperation, DecodeError> {
     Ok(ReplacedOperation { partition, key, replacement })
 }
 
-fn block_id(key: &[u8]) -> Option<BlockId> {
-    let (start, rest) = key.strip_prefix(&[OPERATION])?.split_first_chunk()?;
-    let (core, append) = rest.split_first_chunk()?;
+fn parse_block_id(key: &[u8]) -> Option<BlockId> {
+    let (start, rest) = key.strip_prefix(&[DEDUP])?.split_first_chunk()?;
+    let (core, lsn) = rest.split_first_chunk()?;
     let log = LogId { start: u64::from_be_bytes(*start), core: CoreId(u16::from_be_bytes(*core)) };
-    Some(BlockId { log, lsn: Lsn(u64::from_be_bytes(append.try_into().ok()?)) })
+    Some(BlockId { log, lsn: Lsn(u64::from_be_bytes(lsn.try_into().ok()?)) })
 }
 
 /// Returns the prefix of all Merkle trees.
 pub const fn merkle_prefix() -> [u8; 1] {
-    [TREE]
+    [MERKLE]
 }
 
 /// Encodes a partition's Merkle tree as an LSM key and value.
 pub fn merkle_entry(partition: Partition, tree: &MerkleTree) -> (Vec<u8>, Vec<u8>) {
-    let sum = tree.summary();
-    let parts = [sum.keys, sum.tombstones, sum.expiring, sum.bytes].into_iter().chain(*tree.leaves());
+    let summary = tree.summary();
+    let parts = [summary.keys, summary.tombstones, summary.expiring, summary.bytes].into_iter().chain(*tree.leaves());
     (merkle_key(partition), parts.flat_map(u64::to_le_bytes).collect())
 }
 
 /// Returns the LSM key of a partition's Merkle tree.
 pub fn merkle_key(partition: Partition) -> Vec<u8> {
-    [&[TREE][..], &partition.0.to_be_bytes()].concat()
+    [&[MERKLE][..], &partition.0.to_be_bytes()].concat()
 }
 
 /// Decodes a Merkle tree and its partition.
@@ -250,15 +251,15 @@ pub fn merkle_key(partition: Partition) -> Vec<u8> {
 /// # Errors
 /// Fails if the entry is not a valid Merkle tree.
 pub fn decode_merkle_tree(key: &[u8], value: &[u8]) -> Result<(Partition, MerkleTree), KeyspaceError> {
-    let [TREE, high, low] = key else {
+    let [MERKLE, high, low] = key else {
         return Err(KeyspaceError::Key(key.to_vec()));
     };
-    let unreadable = |cause| KeyspaceError::Value { key: key.to_vec(), cause };
-    let tree = get_tree(&mut Reader::new(value)).map_err(unreadable)?;
+    let invalid_value = |cause| KeyspaceError::Value { key: key.to_vec(), cause };
+    let tree = get_merkle_tree(&mut Reader::new(value)).map_err(invalid_value)?;
     Ok((Partition(u16::from_be_bytes([*high, *low])), tree))
 }
 
-fn get_tree(from: &mut Reader) -> Result<MerkleTree, DecodeError> {
+fn get_merkle_tree(from: &mut Reader) -> Result<MerkleTree, DecodeError> {
     let (keys, tombstones) = (from.u64("keys")?, from.u64("tombstones")?);
     let (expiring, bytes) = (from.u64("expiring keys")?, from.u64("bytes")?);
     let mut leaves = [0; LEAVES_PER_TREE];
@@ -290,10 +291,10 @@ pub fn queue_value(digest: u64) -> [u8; 8] {
 }
 
 /// Returns a key's garbage collection queue entry, or `None` if the key has a value that never expires.
-pub fn queue_entry(place: &PartitionKey, set: &VersionSet) -> Option<(Vec<u8>, [u8; 8])> {
-    let Deletion { queue, time: at } = Deletion::of(set)?;
-    let position = QueuePosition { time: at, key: place.key.clone() };
-    Some((queue_key(place.partition, queue, &position), queue_value(key_digest(&place.key, set))))
+pub fn queue_entry(partition_key: &PartitionKey, versions: &VersionSet) -> Option<(Vec<u8>, [u8; 8])> {
+    let Deletion { queue, time: at } = Deletion::of(versions)?;
+    let position = QueuePosition { time: at, key: partition_key.key.clone() };
+    Some((queue_key(partition_key.partition, queue, &position), queue_value(key_digest(&partition_key.key, versions))))
 }
 
 /// Decodes a garbage collection queue entry into its position and digest.
@@ -301,15 +302,15 @@ pub fn queue_entry(place: &PartitionKey, set: &VersionSet) -> Option<(Vec<u8>, [
 /// # Errors
 /// Fails if the entry is not a valid queue entry.
 pub fn decode_queue_entry(key: &[u8], value: &[u8]) -> Result<(QueuePosition, u64), KeyspaceError> {
-    let position = queue_position(key).ok_or_else(|| KeyspaceError::Key(key.to_vec()))?;
-    let unreadable = |cause| KeyspaceError::Value { key: key.to_vec(), cause };
+    let position = parse_queue_key(key).ok_or_else(|| KeyspaceError::Key(key.to_vec()))?;
+    let invalid_value = |cause| KeyspaceError::Value { key: key.to_vec(), cause };
     let mut reader = Reader::new(value);
-    let digest = reader.u64("digest").map_err(unreadable)?;
-    reader.finish().map_err(unreadable)?;
+    let digest = reader.u64("digest").map_err(invalid_value)?;
+    reader.finish().map_err(invalid_value)?;
     Ok((position, digest))
 }
 
-fn queue_position(key: &[u8]) -> Option<QueuePosition> {
+fn parse_queue_key(key: &[u8]) -> Option<QueuePosition> {
     let [QUEUE, _, _, _, rest @ ..] = key else {
         return None;
     };
@@ -341,16 +342,16 @@ impl FlushedPositions {
     /// Returns [`KeyspaceError::Value`] if the value cannot be decoded.
     pub fn decode_entry(&mut self, key: &[u8], value: &[u8]) -> Result<(), KeyspaceError> {
         let mut reader = Reader::new(value);
-        let learned = match key.strip_prefix(&[META]) {
+        let result = match key.strip_prefix(&[META]) {
             Some(CLOCK) => reader.u64("clock").map(|time| self.clock = Some(WallTime(time))),
-            Some(CLOSED_BELOW) => self.learn_closed(&mut reader),
+            Some(CLOSED_BELOW) => self.decode_closed_below(&mut reader),
             Some(name) => match name.strip_prefix(POSITION) {
-                Some(&[high, low]) => self.learn_position(CoreId(u16::from_be_bytes([high, low])), &mut reader),
+                Some(&[high, low]) => self.decode_position(CoreId(u16::from_be_bytes([high, low])), &mut reader),
                 _ => return Ok(()),
             },
             None => return Ok(()),
         };
-        learned.and_then(|()| reader.finish()).map_err(|cause| KeyspaceError::Value { key: key.to_vec(), cause })
+        result.and_then(|()| reader.finish()).map_err(|cause| KeyspaceError::Value { key: key.to_vec(), cause })
     }
 
     /// Returns whether `log` is completely flushed.
@@ -366,12 +367,12 @@ impl FlushedPositions {
         }
     }
 
-    fn learn_closed(&mut self, from: &mut Reader) -> Result<(), DecodeError> {
+    fn decode_closed_below(&mut self, from: &mut Reader) -> Result<(), DecodeError> {
         self.closed_below = from.u64("closed below")?;
         Ok(())
     }
 
-    fn learn_position(&mut self, core: CoreId, from: &mut Reader) -> Result<(), DecodeError> {
+    fn decode_position(&mut self, core: CoreId, from: &mut Reader) -> Result<(), DecodeError> {
         let start = from.u64("start")?;
         let position = Lsn(from.u64("position")?);
         self.positions.insert(core, (start, position));
@@ -387,24 +388,30 @@ mod tests {
 
     const BLOCK: BlockId = BlockId { log: LogId { start: 4, core: CoreId(258) }, lsn: Lsn(5) };
 
-    fn place(partition: u16, key: &'static str) -> PartitionKey {
+    fn partition_key(partition: u16, key: &'static str) -> PartitionKey {
         PartitionKey { partition: Partition(partition), key: Key::new(key).unwrap() }
     }
 
     #[test]
-    fn the_tree_is_ordered_as_places_are() {
-        let places = [place(0, "b"), place(1, "a"), place(1, "aa"), place(1, "b"), place(256, "a")];
-        assert!(places.is_sorted());
-        assert!(places.iter().map(PartitionKey::data_key).is_sorted());
+    fn data_keys_sort_like_partition_keys() {
+        let keys = [
+            partition_key(0, "b"),
+            partition_key(1, "a"),
+            partition_key(1, "aa"),
+            partition_key(1, "b"),
+            partition_key(256, "a"),
+        ];
+        assert!(keys.is_sorted());
+        assert!(keys.iter().map(PartitionKey::data_key).is_sorted());
     }
 
     #[test]
-    fn the_bytes_of_keys_and_meta_never_change() {
-        assert_eq!(place(258, "cart").data_key(), b"k\x01\x02cart");
+    fn keys_and_metadata_match_golden_bytes() {
+        assert_eq!(partition_key(258, "cart").data_key(), b"k\x01\x02cart");
         assert_eq!(dedup_block_key(BLOCK), b"o\0\0\0\0\0\0\0\x04\x01\x02\0\0\0\0\0\0\0\x05");
-        assert_eq!(KeyHash::of(&place(258, "cart").key), KeyHash(895_353_130_889_249_712));
+        assert_eq!(KeyHash::of(&partition_key(258, "cart").key), KeyHash(895_353_130_889_249_712));
         assert_eq!(closed_below_entry(3), (b"mclosed-below".to_vec(), vec![3, 0, 0, 0, 0, 0, 0, 0]));
-        assert_eq!(hint_key(&place(258, "cart"), NodeId(7)), b"h\0\0\0\0\0\0\0\x07\x01\x02cart");
+        assert_eq!(hint_key(&partition_key(258, "cart"), NodeId(7)), b"h\0\0\0\0\0\0\0\x07\x01\x02cart");
         let position = QueuePosition { time: WallTime(0x0304), key: Key::new("cart").unwrap() };
         assert_eq!(queue_key(Partition(258), GcQueue::Tombstones, &position), b"x\x01\x02\x01\0\0\0\0\0\0\x03\x04cart");
         assert_eq!(clock_entry(WallTime(3)), (b"mclock".to_vec(), vec![3, 0, 0, 0, 0, 0, 0, 0]));
@@ -415,15 +422,15 @@ mod tests {
     }
 
     #[test]
-    fn a_set_key_reads_back_and_a_foreign_one_is_refused() {
-        assert_eq!(PartitionKey::from_data_key(&place(258, "cart").data_key()), Ok(place(258, "cart")));
-        for foreign in [&b""[..], b"k\x01", b"k\x01\x02", b"x\x01\x02a"] {
-            assert_eq!(PartitionKey::from_data_key(foreign), Err(KeyspaceError::Key(foreign.to_vec())));
+    fn data_key_round_trips_and_rejects_invalid() {
+        assert_eq!(PartitionKey::from_data_key(&partition_key(258, "cart").data_key()), Ok(partition_key(258, "cart")));
+        for invalid in [&b""[..], b"k\x01", b"k\x01\x02", b"x\x01\x02a"] {
+            assert_eq!(PartitionKey::from_data_key(invalid), Err(KeyspaceError::Key(invalid.to_vec())));
         }
     }
 
     #[test]
-    fn an_operation_reads_back_and_a_foreign_one_is_refused() {
+    fn dedup_block_round_trips_and_rejects_invalid() {
         let by = Dot { actor: ActorId(1), counter: 2 };
         let replacement = Replacement { operation: OperationHash(7), logical_time: 5, by };
         let operations = [1, 2].map(|n| ReplacedOperation { partition: Partition(258), key: KeyHash(n), replacement });
@@ -438,30 +445,33 @@ mod tests {
     }
 
     #[test]
-    fn a_hint_reads_back_and_a_foreign_one_is_refused() {
+    fn hint_round_trips_and_rejects_invalid() {
         let target = NodeId(u64::MAX - 1);
-        let key = hint_key(&place(258, "cart"), target);
+        let key = hint_key(&partition_key(258, "cart"), target);
         for counted in [false, true] {
-            assert_eq!(decode_hint(&key, &[counted.into()]), Ok((place(258, "cart"), Hint { target, counted })));
+            assert_eq!(
+                decode_hint(&key, &[counted.into()]),
+                Ok((partition_key(258, "cart"), Hint { target, counted }))
+            );
         }
-        for foreign in [&b""[..], &[2], &[1, 0]] {
-            assert!(matches!(decode_hint(&key, foreign), Err(KeyspaceError::Value { .. })), "{foreign:?}");
+        for invalid in [&b""[..], &[2], &[1, 0]] {
+            assert!(matches!(decode_hint(&key, invalid), Err(KeyspaceError::Value { .. })), "{invalid:?}");
         }
-        for foreign in [&key[..11], &key[1..], b"h", b"h\0\0\0\0\0\0\0\x07\x01"] {
-            assert_eq!(decode_hint(foreign, &[1]), Err(KeyspaceError::Key(foreign.to_vec())));
+        for invalid in [&key[..11], &key[1..], b"h", b"h\0\0\0\0\0\0\0\x07\x01"] {
+            assert_eq!(decode_hint(invalid, &[1]), Err(KeyspaceError::Key(invalid.to_vec())));
         }
     }
 
     #[test]
-    fn a_tree_reads_back_and_a_foreign_one_is_refused() {
+    fn merkle_tree_round_trips_and_rejects_invalid() {
         let mut leaves = [0; LEAVES_PER_TREE];
         leaves[1] = 0x0102;
-        let sum = PartitionSummary { root: 0, keys: 3, tombstones: 2, expiring: 1, bytes: 1 << 40 };
-        let tree = MerkleTree::from_parts(sum, leaves);
+        let summary = PartitionSummary { root: 0, keys: 3, tombstones: 2, expiring: 1, bytes: 1 << 40 };
+        let tree = MerkleTree::from_parts(summary, leaves);
         let (key, value) = merkle_entry(Partition(258), &tree);
         assert_eq!((&key[..], value.len()), (&b"t\x01\x02"[..], 32 + 8 * LEAVES_PER_TREE));
-        let sums = "0300000000000000 0200000000000000 0100000000000000 0000000000010000";
-        assert_eq!(hex::encode(&value[..32]), sums.replace(' ', ""));
+        let counts = "0300000000000000 0200000000000000 0100000000000000 0000000000010000";
+        assert_eq!(hex::encode(&value[..32]), counts.replace(' ', ""));
         assert_eq!(hex::encode(&value[32..48]), "00000000000000000201000000000000");
 
         assert_eq!(decode_merkle_tree(&key, &value), Ok((Partition(258), tree)));
@@ -470,19 +480,19 @@ mod tests {
     }
 
     #[test]
-    fn positions_of_logs_are_decoded_again() {
+    fn flushed_positions_round_trip() {
         let log = |start, core| LogId { start, core: CoreId(core) };
-        let mut known = FlushedPositions::default();
+        let mut positions = FlushedPositions::default();
         let entries =
             [closed_below_entry(4), position_entry(log(4, 1), Lsn(9)), (b"mother-name".to_vec(), vec![1, 2, 3])];
         for (key, value) in entries {
-            known.decode_entry(&key, &value).unwrap();
+            positions.decode_entry(&key, &value).unwrap();
         }
 
-        assert!(known.is_closed(log(3, 1)) && !known.is_closed(log(4, 1)));
-        assert_eq!(known.position(log(4, 1)), Lsn(9));
-        assert_eq!(known.position(log(5, 1)), Lsn(0), "a position counts for its own start only");
-        assert_eq!(known.position(log(4, 0)), Lsn(0));
-        assert!(known.decode_entry(b"mclosed-below", &[1]).is_err());
+        assert!(positions.is_closed(log(3, 1)) && !positions.is_closed(log(4, 1)));
+        assert_eq!(positions.position(log(4, 1)), Lsn(9));
+        assert_eq!(positions.position(log(5, 1)), Lsn(0), "a position applies only to its own boot");
+        assert_eq!(positions.position(log(4, 0)), Lsn(0));
+        assert!(positions.decode_entry(b"mclosed-below", &[1]).is_err());
     }
 }

@@ -23,4 +23,4 @@ pub use engine::{Engine, EngineConfig, EngineStats, Lookup};
 pub use gc_queue::QueueRead;
 pub use keyspace::{FlushedPositions, PartitionKey};
 pub use memtable::MAX_PREFETCH;
-pub use memtable::flush::{Flush, KeyVersions};
+pub use memtable::flush::{Flush, UnflushedKey};

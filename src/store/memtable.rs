@@ -38,41 +38,41 @@ use sloop_protocol::table::SeededHasher;
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{Key, NodeId};
 
-use self::flush::{Flush, KeyVersions};
+use self::flush::{Flush, UnflushedKey};
 use self::order::KeyOrder;
 use self::slab::{Age, Encoded, Entry, Slab, Slot};
 use super::dedup::BlockId;
 use super::keyspace::PartitionKey;
 
 /// Memory overhead per entry beyond its slot, in bytes: its share of the index and of the free slots.
-const ENTRY_BYTES: u64 = 24;
+const ENTRY_OVERHEAD_BYTES: u64 = 24;
 
 /// The age of a retired slot. This generation is never flushed, so the slot is never evicted.
-const RETIRED: Age = Age { generation: Age::GENERATION_MAX, is_touched: false };
+const RETIRED: Age = Age { generation: Age::GENERATION_MAX, is_referenced: false };
 
 /// Target number of entries per hash table of the index. Larger tables stall requests for longer when they double, and
 /// smaller ones lengthen the list of tables, which causes more CPU cache misses.
 const TABLE_ENTRIES: u64 = 8_192;
 
 /// Maximum number of hash tables in the index. Beyond 268 million entries, the tables grow larger instead.
-const TABLES_MAX: u64 = 32_768;
+const MAX_TABLES: u64 = 32_768;
 
 /// Approximate size of an entry with a short key and a short value, in bytes.
-const USUAL_BYTES: u64 = 176;
+const TYPICAL_ENTRY_BYTES: u64 = 176;
 
 /// Steps of the CLOCK hand per call to [`Memtable::evict`], plus one for every [`BYTES_PER_EVICTION_STEP`] added.
 ///
 /// Each operation marks at most one entry as read, which costs the hand one step later, and fewer than half of the
 /// entries are dirty. So this many steps free enough memory, except while the hand passes a run of dirty entries.
-const STEPS: usize = 32;
-const STEP_BYTES: u64 = 16;
+const EVICTION_STEPS: usize = 32;
+const BYTES_PER_EVICTION_STEP: u64 = 16;
 
 /// Maximum number of lookups to prefetch together. More would evict each other from the CPU caches.
 pub const MAX_PREFETCH: usize = 32;
 
 /// The number and size of the dirty, frozen or clean entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
-pub struct Share {
+pub struct Usage {
     /// Number of entries.
     pub keys: usize,
     /// Memory usage in bytes.
@@ -85,7 +85,7 @@ pub struct Memtable {
     hashes: SeededHasher,
     /// Scratch space for encoding an entry.
     buffer: Vec<u8>,
-    bytes_max: u64,
+    max_bytes: u64,
     slab: Slab,
     /// Maps key hashes to slots. Some bits of the hash select the table.
     index: Vec<HashTable<Slot>>,
@@ -102,35 +102,35 @@ pub struct Memtable {
     retired: VecDeque<(u32, Slot)>,
     /// Memory usage of the frozen flush in bytes, including its retired slots.
     frozen_bytes: u64,
-    dirty: Share,
-    frozen: Share,
-    clean: Share,
+    dirty: Usage,
+    frozen: Usage,
+    clean: Usage,
 }
 
-impl Share {
+impl Usage {
     /// Counts an entry. `bytes` excludes [`ENTRY_OVERHEAD_BYTES`].
     fn add(&mut self, bytes: u64) {
         self.keys += 1;
-        self.bytes += ENTRY_BYTES + bytes;
+        self.bytes += ENTRY_OVERHEAD_BYTES + bytes;
     }
 
-    fn take(&mut self, bytes: u64) {
+    fn remove(&mut self, bytes: u64) {
         self.keys -= 1;
-        self.bytes -= ENTRY_BYTES + bytes;
+        self.bytes -= ENTRY_OVERHEAD_BYTES + bytes;
     }
 }
 
 impl Memtable {
     /// Creates an empty table that uses about `max_bytes`, or more if the dirty entries alone exceed that. `seed` must
     /// be secret, so that clients cannot choose colliding keys.
-    pub fn new(ring: Ring, bytes_max: u64, seed: u64) -> Memtable {
-        let entries = bytes_max / USUAL_BYTES;
-        let tables = (entries / TABLE_ENTRIES).clamp(1, TABLES_MAX).next_power_of_two();
+    pub fn new(ring: Ring, max_bytes: u64, seed: u64) -> Memtable {
+        let entries = max_bytes / TYPICAL_ENTRY_BYTES;
+        let tables = (entries / TABLE_ENTRIES).clamp(1, MAX_TABLES).next_power_of_two();
         Memtable {
             ring,
             hashes: SeededHasher::new(seed),
             buffer: Vec::new(),
-            bytes_max,
+            max_bytes,
             slab: Slab::default(),
             index: (0..tables).map(|_| HashTable::new()).collect(),
             unflushed: Flush::default(),
@@ -140,9 +140,9 @@ impl Memtable {
             flushed: 0,
             retired: VecDeque::new(),
             frozen_bytes: 0,
-            dirty: Share::default(),
-            frozen: Share::default(),
-            clean: Share::default(),
+            dirty: Usage::default(),
+            frozen: Usage::default(),
+            clean: Usage::default(),
         }
     }
 
@@ -173,26 +173,26 @@ impl Memtable {
         let entry = self.entry(slot);
         let age = entry.age();
         // An unconditional store would dirty the cache line.
-        if !age.is_touched {
-            entry.set_age(Age { is_touched: true, ..age });
+        if !age.is_referenced {
+            entry.set_age(Age { is_referenced: true, ..age });
         }
-        Held::Known(entry.set())
+        Held::Known(entry.versions())
     }
 
     /// Stores a key's latest durable versions as a dirty entry. `None` deletes the key from the LSM tree.
-    pub fn put(&mut self, key: &Key, set: Option<&Arc<VersionSet>>) {
+    pub fn put(&mut self, key: &Key, versions: Option<&Arc<VersionSet>>) {
         let mut buffer = std::mem::take(&mut self.buffer);
-        let encoded = Encoded::new(key, set, &mut buffer);
+        let encoded = Encoded::new(key, versions, &mut buffer);
         let (hash, partition, bytes) = (self.hash(key.as_bytes()), self.ring.partition(key), encoded.bytes());
         let found = self.find(hash, key);
         let (slot, position) = match found {
             Some(old) => self.replace(hash, old, partition, &encoded),
             None => {
                 let slot = self.insert(hash, &encoded);
-                (slot, self.unflushed.add_set(partition, self.slab.pages(), slot, bytes))
+                (slot, self.unflushed.add_key(partition, self.slab.pages(), slot, bytes))
             }
         };
-        self.entry(slot).write(&encoded, Age { generation: self.generation, is_touched: found.is_some() }, position);
+        self.entry(slot).write(&encoded, Age { generation: self.generation, is_referenced: found.is_some() }, position);
         self.dirty.add(bytes);
         self.buffer = buffer;
         self.evict(bytes);
@@ -201,24 +201,24 @@ impl Memtable {
     /// Makes the next flush update a key's entry in the garbage collection queues. `leaf_delta` describes the change
     /// that produced `versions`.
     #[inline]
-    pub fn requeue(&mut self, key: &Key, shift: LeafDelta, set: Option<&VersionSet>) {
-        if let Some(queue) = shift.before.queue() {
-            self.unflushed.queues.remove(self.ring.partition(key), key, Deletion { queue, time: shift.queued_at });
+    pub fn requeue(&mut self, key: &Key, leaf_delta: LeafDelta, versions: Option<&VersionSet>) {
+        if let Some(queue) = leaf_delta.before.queue() {
+            self.unflushed.queues.remove(self.ring.partition(key), key, Deletion { queue, time: leaf_delta.queued_at });
         }
-        if shift.after.queue().is_some()
-            && let Some(set) = set
-            && let Some(deletion) = Deletion::of(set)
+        if leaf_delta.after.queue().is_some()
+            && let Some(versions) = versions
+            && let Some(deletion) = Deletion::of(versions)
         {
-            self.unflushed.queues.insert(self.ring.partition(key), key, deletion, key_digest(key, set));
+            self.unflushed.queues.insert(self.ring.partition(key), key, deletion, key_digest(key, versions));
         }
     }
 
     /// Caches the result of a read from the LSM tree as a clean entry. The key must not be in the table.
-    pub fn cache(&mut self, key: &Key, set: Option<&Arc<VersionSet>>) {
+    pub fn cache(&mut self, key: &Key, versions: Option<&Arc<VersionSet>>) {
         let mut buffer = std::mem::take(&mut self.buffer);
-        let encoded = Encoded::new(key, set, &mut buffer);
+        let encoded = Encoded::new(key, versions, &mut buffer);
         let (slot, bytes) = (self.insert(self.hash(key.as_bytes()), &encoded), encoded.bytes());
-        self.entry(slot).write(&encoded, Age { generation: 0, is_touched: false }, 0);
+        self.entry(slot).write(&encoded, Age { generation: 0, is_referenced: false }, 0);
         self.clean.add(bytes);
         self.buffer = buffer;
         self.evict(bytes);
@@ -275,7 +275,7 @@ impl Memtable {
     /// Marks the entries of the frozen flush as clean, now that they are in the LSM tree.
     pub fn on_flushed(&mut self) {
         self.flushed = self.generation - 1;
-        let Share { keys, bytes } = std::mem::take(&mut self.frozen);
+        let Usage { keys, bytes } = std::mem::take(&mut self.frozen);
         self.clean.keys += keys;
         self.clean.bytes += bytes;
         self.frozen_bytes = 0;
@@ -290,7 +290,7 @@ impl Memtable {
         &'a mut self,
         scan: &'a Scan,
         frozen: Option<&'a Flush>,
-    ) -> impl Iterator<Item = KeyVersions> {
+    ) -> impl Iterator<Item = UnflushedKey> {
         let (ring, pages) = (self.ring, self.slab.pages());
         let frozen = frozen.map_or(&[][..], |flush| flush.slots_of(scan.partition));
         let unflushed = self.unflushed.slots_of(scan.partition);
@@ -318,32 +318,33 @@ impl Memtable {
     }
 
     /// Returns the number and size of the clean entries, which can be evicted.
-    pub fn clean(&self) -> Share {
+    pub fn clean(&self) -> Usage {
         self.clean
     }
 
     /// Frees some retired slots of completed flushes, then evicts clean entries while the table is over its limit. The
     /// work is bounded in proportion to `bytes`, the size of the last insertion.
     pub fn evict(&mut self, bytes: u64) {
-        let steps = STEPS + usize::try_from(bytes / STEP_BYTES).expect("a set has less than 4 GiB");
-        let flushed = std::iter::from_fn(|| self.retired.pop_front_if(|(since, _)| *since <= self.flushed));
+        let steps =
+            EVICTION_STEPS + usize::try_from(bytes / BYTES_PER_EVICTION_STEP).expect("an entry is smaller than 4 GiB");
+        let flushed = std::iter::from_fn(|| self.retired.pop_front_if(|(generation, _)| *generation <= self.flushed));
         flushed.take(steps).for_each(|(_, slot)| self.slab.free(slot));
         for _ in 0..steps {
-            if self.bytes() <= self.bytes_max || self.clean.keys == 0 {
+            if self.bytes() <= self.max_bytes || self.clean.keys == 0 {
                 return;
             }
-            self.step();
+            self.advance_hand();
         }
     }
 
     /// Advances the CLOCK hand by one entry, and evicts that entry if it is clean and was not read recently.
-    fn step(&mut self) {
+    fn advance_hand(&mut self) {
         let Some(slot) = self.slab.next_in_use() else { return };
         let age = self.entry(slot).age();
-        if age.generation <= self.flushed && !age.is_touched {
+        if age.generation <= self.flushed && !age.is_referenced {
             self.remove(slot);
         } else {
-            self.entry(slot).set_age(Age { is_touched: false, ..age });
+            self.entry(slot).set_age(Age { is_referenced: false, ..age });
         }
     }
 
@@ -351,7 +352,7 @@ impl Memtable {
         let entry = self.entry(slot);
         let (hash, bytes) = (entry.with_key(|key| self.hash(key)), entry.bytes());
         self.index_entry(hash, slot).remove();
-        self.clean.take(bytes);
+        self.clean.remove(bytes);
         self.slab.free(slot);
     }
 
@@ -366,34 +367,34 @@ impl Memtable {
     /// Replaces a key's `old` entry. Returns the slot for the new entry, and its position in the next flush.
     fn replace(&mut self, hash: u64, old: Slot, partition: Partition, encoded: &Encoded) -> (Slot, u32) {
         let entry = self.entry(old);
-        let (since, position, old_bytes) = (entry.age().generation, entry.position(), entry.bytes());
-        self.share(since).take(old_bytes);
-        let is_frozen = self.flushed < since && since < self.generation;
+        let (generation, position, old_bytes) = (entry.age().generation, entry.position(), entry.bytes());
+        self.usage_mut(generation).remove(old_bytes);
+        let is_frozen = self.flushed < generation && generation < self.generation;
         let mut slot = old;
         if is_frozen || self.slab.pages().class(old) != encoded.class() {
             slot = self.slab.allocate(encoded.class());
             *self.index_entry(hash, old).get_mut() = slot;
             if is_frozen {
                 self.entry(old).set_age(RETIRED);
-                self.retired.push_back((since, old));
+                self.retired.push_back((generation, old));
             } else {
                 self.slab.free(old);
             }
         }
-        if since != self.generation {
-            return (slot, self.unflushed.add_set(partition, self.slab.pages(), slot, encoded.bytes()));
+        if generation != self.generation {
+            return (slot, self.unflushed.add_key(partition, self.slab.pages(), slot, encoded.bytes()));
         }
         if slot != old {
-            self.unflushed.move_set(partition, position, self.slab.pages(), slot);
+            self.unflushed.move_key(partition, position, self.slab.pages(), slot);
         }
-        self.unflushed.resize_set(old_bytes, encoded.bytes());
+        self.unflushed.resize_key(old_bytes, encoded.bytes());
         (slot, position)
     }
 
-    fn share(&mut self, since: u32) -> &mut Share {
-        if since == self.generation {
+    fn usage_mut(&mut self, generation: u32) -> &mut Usage {
+        if generation == self.generation {
             &mut self.dirty
-        } else if self.flushed < since {
+        } else if self.flushed < generation {
             &mut self.frozen
         } else {
             &mut self.clean
@@ -419,16 +420,20 @@ impl Memtable {
     }
 
     #[inline]
-    fn hash(&self, name: &[u8]) -> u64 {
-        self.hashes.hash(name)
+    fn hash(&self, key: &[u8]) -> u64 {
+        self.hashes.hash(key)
     }
 }
 
 /// Decodes the entries that are not retired and that a scan covers.
-fn covered<'a>(ring: Ring, scan: &Scan, entries: impl Iterator<Item = Entry<'a>>) -> impl Iterator<Item = KeyVersions> {
+fn covered<'a>(
+    ring: Ring,
+    scan: &Scan,
+    entries: impl Iterator<Item = Entry<'a>>,
+) -> impl Iterator<Item = UnflushedKey> {
     entries.filter(|entry| entry.age() != RETIRED).filter_map(move |entry| {
         let key = entry.key();
-        scan.covers(ring, &key).then(|| KeyVersions { key, versions: entry.set() })
+        scan.covers(ring, &key).then(|| UnflushedKey { key, versions: entry.versions() })
     })
 }
 

@@ -64,30 +64,30 @@ pub fn recover(
     ring: Ring,
     start: u64,
     seed: u64,
-    damaged: &mut CorruptPartitions,
-    base: impl FnMut(&Key) -> Result<Option<Arc<VersionSet>>, Unreadable>,
+    corrupt: &mut CorruptPartitions,
+    read_versions: impl FnMut(&Key) -> Result<Option<Arc<VersionSet>>, Unreadable>,
     tree: impl FnMut(Partition) -> Result<Option<MerkleTree>, Unreadable>,
 ) -> Result<Flush, RecoveryError> {
     let bytes: usize = replay.logs.values().flatten().map(|logged| logged.raw.bytes()).sum();
-    let sets = Memtable::new(ring, bytes as u64, seed);
-    let mut recovery = Recovery { base, tree, ring, sets, merkle_trees: MerkleTrees::default(), damaged };
+    let memtable = Memtable::new(ring, bytes as u64, seed);
+    let mut recovery = Recovery { read_versions, tree, ring, memtable, merkle_trees: MerkleTrees::default(), corrupt };
     for (log, records) in &replay.logs {
-        records.iter().try_for_each(|logged| recovery.take(*log, logged.raw.lsn, logged.decode(*log)?))?;
+        records.iter().try_for_each(|logged| recovery.apply(*log, logged.raw.lsn, logged.decode(*log)?))?;
     }
-    let mut flush = recovery.sets.into_unflushed();
+    let mut flush = recovery.memtable.into_unflushed();
     recovery.merkle_trees.iter().for_each(|(partition, tree)| flush.put_merkle_tree(partition, tree));
     flush.close_logs_before(start);
     Ok(flush)
 }
 
 struct Recovery<'a, B, T> {
-    base: B,
+    read_versions: B,
     tree: T,
     ring: Ring,
     /// All entries are dirty, so none is evicted.
-    sets: Memtable,
+    memtable: Memtable,
     merkle_trees: MerkleTrees,
-    damaged: &'a mut CorruptPartitions,
+    corrupt: &'a mut CorruptPartitions,
 }
 
 impl<B, T> Recovery<'_, B, T>
@@ -95,80 +95,80 @@ where
     B: FnMut(&Key) -> Result<Option<Arc<VersionSet>>, Unreadable>,
     T: FnMut(Partition) -> Result<Option<MerkleTree>, Unreadable>,
 {
-    fn take(&mut self, log: LogId, append: Lsn, record: Record) -> Result<(), RecoveryError> {
+    fn apply(&mut self, log: LogId, append: Lsn, record: Record) -> Result<(), RecoveryError> {
         match record {
-            Record::Versions { key, set: came, whole, shift } => {
-                self.grow(&key, shift)?;
-                let (set, replaced) = match whole {
-                    true => (came.clone(), came.replacements(&came, None)),
-                    false => self.joined(log, &key, &came, shift)?,
+            Record::Versions { key, versions: incoming, is_full_state, leaf_delta } => {
+                self.apply_delta(&key, leaf_delta)?;
+                let (versions, replaced) = match is_full_state {
+                    true => (incoming.clone(), incoming.replacements(&incoming, None)),
+                    false => self.merged(log, &key, &incoming, leaf_delta)?,
                 };
-                self.sets.add_operations(BlockId { log, lsn: append }, &key, &replaced);
-                self.sets.requeue(&key, shift, Some(&set));
-                self.sets.put(&key, Some(&Arc::new(set)));
+                self.memtable.add_operations(BlockId { log, lsn: append }, &key, &replaced);
+                self.memtable.requeue(&key, leaf_delta, Some(&versions));
+                self.memtable.put(&key, Some(&Arc::new(versions)));
             }
-            Record::Drop { key, shift } => {
-                self.grow(&key, shift)?;
-                self.sets.requeue(&key, shift, None);
-                self.sets.put(&key, None);
+            Record::Drop { key, leaf_delta } => {
+                self.apply_delta(&key, leaf_delta)?;
+                self.memtable.requeue(&key, leaf_delta, None);
+                self.memtable.put(&key, None);
             }
             Record::Replaced { key, replaced } => {
-                self.sets.add_operations(BlockId { log, lsn: append }, &key, &replaced);
+                self.memtable.add_operations(BlockId { log, lsn: append }, &key, &replaced);
             }
-            Record::Hint { key, hint } => self.sets.add_hint(&key, hint),
-            Record::Delivered { key, target } => self.sets.delete_hint(&key, target),
+            Record::Hint { key, hint } => self.memtable.add_hint(&key, hint),
+            Record::Delivered { key, target } => self.memtable.delete_hint(&key, target),
         }
         Ok(())
     }
 
     /// Merges a record into the key's versions. Returns the result and the operations that the record replaced. The
     /// record's leaf delta must match, unless the previous versions were lost to corruption.
-    fn joined(
+    fn merged(
         &mut self,
         log: LogId,
         key: &Key,
-        came: &VersionSet,
-        shift: LeafDelta,
+        incoming: &VersionSet,
+        leaf_delta: LeafDelta,
     ) -> Result<(VersionSet, SmallVec<[Replacement; 1]>), RecoveryError> {
-        let before = match self.sets.get(key) {
-            Held::Known(set) => set,
-            Held::Unknown => match (self.base)(key) {
+        let before = match self.memtable.get(key) {
+            Held::Known(versions) => versions,
+            Held::Unknown => match (self.read_versions)(key) {
                 Err(unreadable) if unreadable.is_corrupt => {
-                    self.on_damage(self.ring.partition(key));
+                    self.on_corruption(self.ring.partition(key));
                     None
                 }
                 before => before?,
             },
         };
-        let joined = before.as_ref().map_or_else(|| came.clone(), |before| before.join(came));
-        if LeafDelta::between(key, before.as_deref(), Some(&joined)) != shift {
-            if !self.damaged.corruption_detected {
+        let merged = before.as_ref().map_or_else(|| incoming.clone(), |before| before.join(incoming));
+        if LeafDelta::between(key, before.as_deref(), Some(&merged)) != leaf_delta {
+            if !self.corrupt.corruption_detected {
                 return Err(RecoveryError::Lost { log, key: key.clone() });
             }
-            self.on_damage(self.ring.partition(key));
+            self.on_corruption(self.ring.partition(key));
         }
-        let replaced = joined.replacements(came, before.as_deref());
-        Ok((joined, replaced))
+        let replaced = merged.replacements(incoming, before.as_deref());
+        Ok((merged, replaced))
     }
 
-    fn on_damage(&mut self, partition: Partition) {
-        self.damaged.corruption_detected = true;
-        self.damaged.partitions.insert(partition);
+    fn on_corruption(&mut self, partition: Partition) {
+        self.corrupt.corruption_detected = true;
+        self.corrupt.partitions.insert(partition);
     }
 
-    fn grow(&mut self, key: &Key, shift: LeafDelta) -> Result<(), RecoveryError> {
+    fn apply_delta(&mut self, key: &Key, leaf_delta: LeafDelta) -> Result<(), RecoveryError> {
         let partition = self.ring.partition(key);
         if self.merkle_trees.tree(partition).is_none() {
             let tree = match (self.tree)(partition) {
                 Err(unreadable) if unreadable.is_corrupt => {
-                    self.on_damage(partition);
+                    self.on_corruption(partition);
                     None
                 }
                 tree => tree?,
             };
             self.merkle_trees.insert(partition, tree.unwrap_or_default());
         }
-        self.merkle_trees.apply_delta(self.ring, key, shift);
+        self.merkle_trees.apply_delta(self.ring, key, leaf_delta);
         Ok(())
     }
 }
@@ -184,7 +184,7 @@ mod tests {
     use crate::wal::record::{RawRecord, put_append};
     use crate::wal::segment::SegmentSalt;
     use crate::wal::{LoggedRecord, SegmentId};
-    use crate::{KeyVersions, keyspace};
+    use crate::{UnflushedKey, keyspace};
 
     fn replayed(append: &Append) -> LoggedRecord {
         let mut bytes = Vec::new();
@@ -194,45 +194,45 @@ mod tests {
 
     fn recovered(
         records: Vec<LoggedRecord>,
-        base: Option<&Arc<VersionSet>>,
+        read_versions: Option<&Arc<VersionSet>>,
     ) -> Result<(Option<Arc<VersionSet>>, usize), RecoveryError> {
         let replay = Replay { logs: [(log_id(1), records)].into(), torn_tails: vec![] };
-        let mut asked = 0;
-        let base = |_: &Key| {
-            asked += 1;
-            Ok(base.cloned())
+        let mut reads = 0;
+        let read_versions = |_: &Key| {
+            reads += 1;
+            Ok(read_versions.cloned())
         };
-        let flush = recover(&replay, ring(), 2, 7, &mut CorruptPartitions::default(), base, |_| Ok(None))?;
-        let of_a = flush.sets_of(ring().partition(&key("a")));
-        Ok((of_a.into_iter().next().and_then(|state| state.versions), asked))
+        let flush = recover(&replay, ring(), 2, 7, &mut CorruptPartitions::default(), read_versions, |_| Ok(None))?;
+        let of_a = flush.versions_of(ring().partition(&key("a")));
+        Ok((of_a.into_iter().next().and_then(|state| state.versions), reads))
     }
 
     #[test]
-    fn the_lsm_tree_is_read_only_if_the_log_lacks_the_whole_state() {
+    fn lsm_tree_is_read_only_for_deltas() {
         let mut shard = TestShard::new();
         let first = shard.put("a", b"1", &VersionSet::default());
-        let beside = shard.put_beside("a", b"2", &state(&first));
-        let (one, two) = (replayed(&first), replayed(&beside));
+        let sibling = shard.put_sibling("a", b"2", &state(&first));
+        let (one, two) = (replayed(&first), replayed(&sibling));
 
-        assert_eq!(recovered(vec![one, two.clone()], None), Ok((Some(state(&beside)), 0)));
-        assert_eq!(recovered(vec![two.clone()], Some(&state(&first))), Ok((Some(state(&beside)), 1)));
+        assert_eq!(recovered(vec![one, two.clone()], None), Ok((Some(state(&sibling)), 0)));
+        assert_eq!(recovered(vec![two.clone()], Some(&state(&first))), Ok((Some(state(&sibling)), 1)));
         let gone = recovered(vec![two], None).unwrap_err().to_string();
         assert_eq!(gone, "log of start 1 core 0: the store has lost a durable state of key \"a\"");
     }
 
     #[test]
-    fn a_set_joins_what_the_tree_holds() {
+    fn delta_is_merged_with_stored_versions() {
         let mut shard = TestShard::new();
         let stored = state(&shard.put("a", b"1", &VersionSet::default()));
-        let came = state(&shard.put("a", b"2", &VersionSet::default()));
-        let merged = Arc::new(stored.join(&came));
-        let joined = change("a", Some(&stored), came, merged.clone());
-        let record = replayed(&shard.append("a", joined));
+        let incoming = state(&shard.put("a", b"2", &VersionSet::default()));
+        let merged = Arc::new(stored.join(&incoming));
+        let merged = change("a", Some(&stored), incoming, merged.clone());
+        let record = replayed(&shard.append("a", merged));
         assert_eq!(recovered(vec![record], Some(&stored)), Ok((Some(merged), 1)));
     }
 
     #[test]
-    fn the_last_hint_or_delivery_in_the_log_counts() {
+    fn last_hint_or_delivery_wins() {
         let mut shard = TestShard::new();
         let [one, two] = [1, 2].map(NodeId);
         let hint = |target, counted| Mutation::Hint(Hint { target, counted });
@@ -247,8 +247,8 @@ mod tests {
             2,
             7,
             &mut CorruptPartitions::default(),
-            |_| panic!("a hint is no set"),
-            |_| panic!("nor in a tree"),
+            |_| panic!("a hint reads no versions"),
+            |_| panic!("a hint reads no Merkle tree"),
         )
         .unwrap();
         let hints: Vec<_> = entries(&flush).into_iter().filter(|(key, _)| key.starts_with(b"h")).collect();
@@ -257,15 +257,16 @@ mod tests {
     }
 
     #[test]
-    fn replaced_operations_are_recovered_from_every_kind_of_record() {
+    fn every_record_kind_restores_dedup_entries() {
         let mut shard = TestShard::new();
-        let first = shard.put_as("a", b"1", &VersionSet::default(), "op");
-        let over = shard.put("a", b"2", &state(&first));
+        let first = shard.put_with_id("a", b"1", &VersionSet::default(), "op");
+        let overwrite = shard.put("a", b"2", &state(&first));
         // Another replica sends versions that do not mention the replaced operation.
-        let elsewhere = change("a", Some(&state(&first)), state(&over), Arc::new(VersionSet::clone(&state(&over))));
-        for (change, whole) in [(over.mutation.clone(), true), (elsewhere, false)] {
-            let append = Append { mutation: change, ..over.clone() };
-            assert_eq!(append.is_joined(), !whole);
+        let remote =
+            change("a", Some(&state(&first)), state(&overwrite), Arc::new(VersionSet::clone(&state(&overwrite))));
+        for (change, is_full_state) in [(overwrite.mutation.clone(), true), (remote, false)] {
+            let append = Append { mutation: change, ..overwrite.clone() };
+            assert_eq!(append.is_joined(), !is_full_state);
             let replay =
                 Replay { logs: [(log_id(1), vec![replayed(&first), replayed(&append)])].into(), torn_tails: vec![] };
             let flush =
@@ -274,19 +275,19 @@ mod tests {
             let blocks = operations.map(|(key, value)| keyspace::decode_dedup_block(&key, &value.unwrap()).unwrap());
             let found = blocks.flat_map(|block| block.operations).map(|operation| operation.replacement);
             let operation = state(&first).as_slice()[0].operation().unwrap().hash();
-            let by = state(&over).as_slice()[0].dot;
+            let by = state(&overwrite).as_slice()[0].dot;
             assert_eq!(found.collect::<Vec<_>>(), [Replacement { operation, logical_time: 3, by }]);
         }
     }
 
     #[test]
-    fn a_tree_that_cannot_be_read_ends_the_recovery() {
+    fn unreadable_tree_fails_recovery() {
         let mut shard = TestShard::new();
         let first = shard.put("a", b"1", &VersionSet::default());
-        let beside = replayed(&shard.put_beside("a", b"2", &state(&first)));
-        let replay = Replay { logs: [(log_id(1), vec![beside])].into(), torn_tails: vec![] };
-        let unreadable = Unreadable { reason: "no luck".to_owned(), is_corrupt: false, is_undecodable: false };
-        let ended = recover(
+        let sibling = replayed(&shard.put_sibling("a", b"2", &state(&first)));
+        let replay = Replay { logs: [(log_id(1), vec![sibling])].into(), torn_tails: vec![] };
+        let unreadable = Unreadable { reason: "I/O error".to_owned(), is_corrupt: false, is_undecodable: false };
+        let result = recover(
             &replay,
             ring(),
             2,
@@ -295,8 +296,8 @@ mod tests {
             |_| Err(unreadable.clone()),
             |_| Ok(None),
         );
-        assert_eq!(ended.err(), Some(RecoveryError::Unreadable(unreadable.clone())));
-        let ended = recover(
+        assert_eq!(result.err(), Some(RecoveryError::Unreadable(unreadable.clone())));
+        let result = recover(
             &replay,
             ring(),
             2,
@@ -305,26 +306,31 @@ mod tests {
             |_| Ok(None),
             |_| Err(unreadable.clone()),
         );
-        assert_eq!(ended.err(), Some(RecoveryError::Unreadable(unreadable)));
+        assert_eq!(result.err(), Some(RecoveryError::Unreadable(unreadable)));
     }
 
     #[test]
-    fn a_damaged_state_leaves_what_the_log_has_and_its_partition_is_named() {
+    fn corrupt_key_is_recovered_from_wal_and_reported() {
         let mut shard = TestShard::new();
         let first = shard.put("a", b"1", &VersionSet::default());
-        let beside = shard.put_beside("a", b"2", &state(&first));
-        let damaged = Unreadable { reason: "a checksum differs".to_owned(), is_corrupt: true, is_undecodable: false };
-        let replay = Replay { logs: [(log_id(1), vec![replayed(&beside)])].into(), torn_tails: vec![] };
+        let sibling = shard.put_sibling("a", b"2", &state(&first));
+        let corrupt = Unreadable { reason: "a checksum differs".to_owned(), is_corrupt: true, is_undecodable: false };
+        let replay = Replay { logs: [(log_id(1), vec![replayed(&sibling)])].into(), torn_tails: vec![] };
         let mut partitions = CorruptPartitions::default();
-        let flush = recover(&replay, ring(), 2, 7, &mut partitions, |_| Err(damaged.clone()), |_| Ok(None)).unwrap();
+        let flush = recover(&replay, ring(), 2, 7, &mut partitions, |_| Err(corrupt.clone()), |_| Ok(None)).unwrap();
         let partition = ring().partition(&key("a"));
         assert_eq!(partitions, CorruptPartitions { corruption_detected: true, partitions: [partition].into() });
-        let Mutation::Merge { incoming: came, .. } = &beside.mutation else { panic!("a write changes a set") };
-        assert_eq!(flush.sets_of(partition), [KeyVersions { key: key("a"), versions: Some(Arc::clone(came)) }]);
+        let Mutation::Merge { incoming: incoming, .. } = &sibling.mutation else {
+            panic!("a write changes the versions")
+        };
+        assert_eq!(
+            flush.versions_of(partition),
+            [UnflushedKey { key: key("a"), versions: Some(Arc::clone(incoming)) }]
+        );
     }
 
     #[test]
-    fn a_dropped_key_is_deleted_and_a_later_write_begins_anew() {
+    fn write_after_drop_starts_from_empty() {
         let mut shard = TestShard::new();
         let first = shard.put("a", b"1", &VersionSet::default());
         let stored = state(&first);
@@ -332,25 +338,26 @@ mod tests {
         let dropped = replayed(&shard.append("a", gone(&stored)));
         assert_eq!(recovered(vec![dropped.clone()], Some(&stored)), Ok((None, 0)));
 
-        let again = shard.put_beside("a", b"2", &VersionSet::default());
+        let again = shard.put_sibling("a", b"2", &VersionSet::default());
         assert_eq!(recovered(vec![dropped, replayed(&again)], Some(&stored)), Ok((Some(state(&again)), 0)));
     }
 
     #[test]
-    fn merkle_trees_continue_from_those_of_the_store() {
+    fn merkle_trees_continue_from_stored_ones() {
         let mut shard = TestShard::new();
         let (a, b) = (shard.put("a", b"1", &VersionSet::default()), shard.put("b", b"1", &VersionSet::default()));
-        let over = shard.put("a", b"2", &state(&a));
+        let overwrite = shard.put("a", b"2", &state(&a));
         let (mut stored, mut expected) = (MerkleTrees::default(), MerkleTrees::default());
-        let grow = |merkle_trees: &mut MerkleTrees, append: &Append| {
-            let shift = LeafDelta::between(&append.key, None, append.versions().map(|set| &**set));
-            merkle_trees.apply_delta(ring(), &append.key, shift);
+        let apply_delta = |merkle_trees: &mut MerkleTrees, append: &Append| {
+            let leaf_delta = LeafDelta::between(&append.key, None, append.versions().map(|versions| &**versions));
+            merkle_trees.apply_delta(ring(), &append.key, leaf_delta);
         };
-        grow(&mut stored, &a);
-        grow(&mut expected, &over);
-        grow(&mut expected, &b);
+        apply_delta(&mut stored, &a);
+        apply_delta(&mut expected, &overwrite);
+        apply_delta(&mut expected, &b);
 
-        let replay = Replay { logs: [(log_id(1), vec![replayed(&b), replayed(&over)])].into(), torn_tails: vec![] };
+        let replay =
+            Replay { logs: [(log_id(1), vec![replayed(&b), replayed(&overwrite)])].into(), torn_tails: vec![] };
         let tree = |partition| Ok(stored.tree(partition).cloned());
         let flush = recover(&replay, ring(), 2, 7, &mut CorruptPartitions::default(), |_| Ok(None), tree).unwrap();
         let trees = entries(&flush).into_iter().filter(|(key, _)| key.starts_with(b"t"));
@@ -361,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn a_recovery_of_nothing_still_closes_the_logs() {
+    fn empty_recovery_still_closes_wals() {
         let flush =
             recover(&Replay::default(), ring(), 2, 7, &mut CorruptPartitions::default(), |_| Ok(None), |_| Ok(None))
                 .unwrap();

@@ -13,7 +13,7 @@ use sloop_protocol::causality::VersionSet;
 use sloop_protocol::gc_queue::QueuePage;
 use sloop_protocol::ids::ScanId;
 use sloop_protocol::io::{Scan, ScanPage, Unreadable};
-use sloop_store::{Flush, KeyVersions, PartitionKey, QueueRead};
+use sloop_store::{Flush, PartitionKey, QueueRead, UnflushedKey};
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{CoreId, Key};
 
@@ -28,7 +28,7 @@ pub enum IoJob {
     /// Read these keys.
     Fetch(Vec<Key>),
     /// Read a page of sets. `newer` are the sets in memory that the tree may lack, by key.
-    Scan { scan: ScanId, of: Scan, newer: Vec<KeyVersions> },
+    Scan { scan: ScanId, of: Scan, newer: Vec<UnflushedKey> },
     /// Read a page of a garbage collection queue.
     ReadQueue(QueueRead),
     /// Write a flush to the tree.
@@ -106,7 +106,7 @@ impl IoThread {
     }
 
     /// Scans continue from page to page. The limit on each page ([`Lsm::scan`]) is the longest time that flushes wait.
-    fn scan(&self, scan: ScanId, of: Scan, newer: Vec<KeyVersions>, later: &mut VecDeque<IoJob>) {
+    fn scan(&self, scan: ScanId, of: Scan, newer: Vec<UnflushedKey>, later: &mut VecDeque<IoJob>) {
         let go_on = || {
             self.serve_reads(later);
             !later.iter().any(|job| matches!(job, IoJob::Exit))
@@ -241,8 +241,8 @@ mod tests {
             mode: want(),
         };
         let newer = vec![
-            KeyVersions { key: one.clone(), versions: Some(Arc::default()) },
-            KeyVersions { key: other, versions: None },
+            UnflushedKey { key: one.clone(), versions: Some(Arc::default()) },
+            UnflushedKey { key: other, versions: None },
         ];
         for scan in [1, 2].map(ScanId) {
             sender.send(IoJob::Scan { scan, of: of(), newer: newer.clone() }).unwrap();

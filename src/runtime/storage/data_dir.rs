@@ -37,10 +37,10 @@ pub enum DataDirError {
         path: PathBuf,
     },
     /// A file operation failed.
-    #[error("{doing} {path}: {cause}{hint}")]
+    #[error("{operation} {path}: {cause}{hint}")]
     Io {
         /// The operation, such as "cannot read".
-        doing: &'static str,
+        operation: &'static str,
         /// The file or directory.
         path: PathBuf,
         /// The OS error.
@@ -70,7 +70,7 @@ pub enum DataDirError {
         known: u32,
     },
     /// The file is corrupt.
-    #[error("{path} is damaged ({reason}): treat the disk as lost (docs/OPERATING.md)")]
+    #[error("{path} is corrupt ({reason}): treat the disk as lost (docs/OPERATING.md)")]
     Corrupt {
         /// The file.
         path: PathBuf,
@@ -79,14 +79,14 @@ pub enum DataDirError {
     },
 }
 
-pub(super) fn io_error(doing: &'static str, path: &Path, cause: io::Error) -> DataDirError {
+pub(super) fn io_error(operation: &'static str, path: &Path, cause: io::Error) -> DataDirError {
     let hint = match cause.kind() {
         io::ErrorKind::PermissionDenied => " (run as the user who owns it, or choose another --data-dir)",
         io::ErrorKind::StorageFull => " (free some space first)",
         io::ErrorKind::ReadOnlyFilesystem => " (choose a --data-dir on a file system that can be written)",
         _ => "",
     };
-    DataDirError::Io { doing, path: path.to_owned(), cause, hint }
+    DataDirError::Io { operation, path: path.to_owned(), cause, hint }
 }
 
 /// The exclusive lock on a data directory.
@@ -158,25 +158,25 @@ impl DataDir {
     ///
     /// # Errors
     /// Returns [`DataDirError::Io`] if the `node` file cannot be written.
-    pub fn record_boot(&mut self, start: Boot) -> Result<Vec<(ActorId, u64)>, DataDirError> {
-        let place = self.inode()?;
+    pub fn record_boot(&mut self, boot: Boot) -> Result<Vec<(ActorId, u64)>, DataDirError> {
+        let inode = self.inode()?;
         let identity = &mut self.identity;
         let clean = identity
             .clean_shutdown
             .take()
-            .filter(|clean| clean.len() == start.new_actors.len() && identity.inode == place);
+            .filter(|clean| clean.len() == boot.new_actors.len() && identity.inode == inode);
         let actors = match clean {
-            Some(clean) => clean.into_iter().map(|left| (left.actor, left.counter)).collect(),
+            Some(clean) => clean.into_iter().map(|state| (state.actor, state.counter)).collect(),
             None => {
-                identity.actors.extend(&start.new_actors);
-                let beyond = identity.actors.len().saturating_sub(node_file::MAX_ACTORS);
-                identity.actors.drain(..beyond);
-                start.new_actors.iter().map(|actor| (*actor, 0)).collect()
+                identity.actors.extend(&boot.new_actors);
+                let excess = identity.actors.len().saturating_sub(node_file::MAX_ACTORS);
+                identity.actors.drain(..excess);
+                boot.new_actors.iter().map(|actor| (*actor, 0)).collect()
             }
         };
         identity.boot_count += 1;
-        identity.boot_id = start.boot_id;
-        identity.inode = place;
+        identity.boot_id = boot.boot_id;
+        identity.inode = inode;
         self.write_identity()?;
         remove_file(&self.path.join(FIRST_BOOT_MARKER))?;
         Ok(actors)
@@ -196,23 +196,23 @@ impl DataDir {
     ///
     /// # Errors
     /// Fails if the directory is locked, inaccessible, corrupt, in an unsupported format, or not a data directory.
-    pub fn open(path: &Path, founding: NewIdentity) -> Result<DataDir, DataDirError> {
+    pub fn open(path: &Path, new_identity: NewIdentity) -> Result<DataDir, DataDirError> {
         fs::create_dir_all(path).map_err(|cause| io_error("cannot create", path, cause))?;
         // glommio cannot open relative paths.
-        let path = &fs::canonicalize(path).map_err(|cause| io_error("cannot look at", path, cause))?;
+        let path = &fs::canonicalize(path).map_err(|cause| io_error("cannot stat", path, cause))?;
         // A directory with unrelated files is left untouched: not even a lock file is created.
         if !path.join("node").exists() && !has_only_first_boot_files(path)? {
-            let reason = "it holds other files".to_owned();
+            let reason = "it contains other files".to_owned();
             return Err(DataDirError::Foreign { path: path.to_owned(), reason });
         }
         let lock = lock(path)?;
         corruption::resume_salvage(path)?;
-        for folder in ["wal", "lsm"] {
-            let folder = path.join(folder);
-            fs::create_dir_all(&folder).map_err(|cause| io_error("cannot create", &folder, cause))?;
+        for dir in ["wal", "lsm"] {
+            let dir = path.join(dir);
+            fs::create_dir_all(&dir).map_err(|cause| io_error("cannot create", &dir, cause))?;
             // Check permissions before the WAL is replayed, so that a failed startup changes nothing.
             let all = Access::READ_OK | Access::WRITE_OK | Access::EXEC_OK;
-            access(&folder, all).map_err(|errno| io_error("cannot write in", &folder, errno.into()))?;
+            access(&dir, all).map_err(|errno| io_error("cannot write in", &dir, errno.into()))?;
         }
         let file = path.join("node");
         if !file.exists() && path.join(FIRST_BOOT_MARKER).exists() {
@@ -221,7 +221,7 @@ impl DataDir {
         let identity = match fs::read(&file) {
             Ok(bytes) => node_file::decode(&file, &bytes)?,
             Err(cause) if cause.kind() == io::ErrorKind::NotFound && has_no_data(path)? => {
-                node_file::new_identity(founding)
+                node_file::new_identity(new_identity)
             }
             Err(cause) if cause.kind() == io::ErrorKind::NotFound => {
                 let reason = "the file \"node\" is missing, but there is data".to_owned();
@@ -290,7 +290,7 @@ impl DataDir {
 
     fn inode(&self) -> Result<u64, DataDirError> {
         let path = &self.path;
-        let metadata = fs::metadata(path).map_err(|cause| io_error("cannot look at", path, cause))?;
+        let metadata = fs::metadata(path).map_err(|cause| io_error("cannot stat", path, cause))?;
         Ok(metadata.ino())
     }
 
@@ -301,14 +301,14 @@ impl DataDir {
 
 /// Replaces a file atomically and durably: writes and fsyncs a temporary file, renames it, and fsyncs the directory.
 pub(super) fn write_atomically(path: &Path, bytes: &[u8]) -> Result<(), DataDirError> {
-    let fresh = path.with_extension("tmp");
+    let tmp_path = path.with_extension("tmp");
     let write = || -> io::Result<()> {
-        let mut file = File::create(&fresh)?;
+        let mut file = File::create(&tmp_path)?;
         file.write_all(bytes)?;
         file.sync_all()?;
-        fs::rename(&fresh, path)?;
-        let folder = path.parent().expect("a file stands in a folder");
-        File::open(folder)?.sync_all()
+        fs::rename(&tmp_path, path)?;
+        let dir = path.parent().expect("a file has a parent directory");
+        File::open(dir)?.sync_all()
     };
     write().map_err(|cause| io_error("cannot write", path, cause))
 }
@@ -330,7 +330,7 @@ fn has_only_first_boot_files(path: &Path) -> Result<bool, DataDirError> {
     for entry in entries {
         let entry = entry.map_err(|cause| io_error("cannot list", path, cause))?;
         let name = entry.file_name();
-        if !FIRST_BOOT_FILES.iter().any(|ours| name == *ours) {
+        if !FIRST_BOOT_FILES.iter().any(|allowed| name == *allowed) {
             return Ok(false);
         }
     }
@@ -339,10 +339,10 @@ fn has_only_first_boot_files(path: &Path) -> Result<bool, DataDirError> {
 
 /// Deletes the data of an interrupted first boot, which cannot have acknowledged any write.
 fn clear_first_boot(path: &Path) -> Result<(), DataDirError> {
-    for folder in ["wal", "lsm"] {
-        let folder = path.join(folder);
-        fs::remove_dir_all(&folder).map_err(|cause| io_error("cannot remove", &folder, cause))?;
-        fs::create_dir(&folder).map_err(|cause| io_error("cannot create", &folder, cause))?;
+    for dir in ["wal", "lsm"] {
+        let dir = path.join(dir);
+        fs::remove_dir_all(&dir).map_err(|cause| io_error("cannot remove", &dir, cause))?;
+        fs::create_dir(&dir).map_err(|cause| io_error("cannot create", &dir, cause))?;
     }
     remove_file(&path.join(FIRST_BOOT_MARKER))
 }
@@ -356,9 +356,9 @@ fn remove_file(file: &Path) -> Result<(), DataDirError> {
 
 /// Returns whether `wal/` and `lsm/` are both empty, as they can be after a crash during the first boot.
 fn has_no_data(path: &Path) -> Result<bool, DataDirError> {
-    for folder in ["wal", "lsm"] {
-        let folder = path.join(folder);
-        let mut entries = fs::read_dir(&folder).map_err(|cause| io_error("cannot list", &folder, cause))?;
+    for dir in ["wal", "lsm"] {
+        let dir = path.join(dir);
+        let mut entries = fs::read_dir(&dir).map_err(|cause| io_error("cannot list", &dir, cause))?;
         if entries.next().is_some() {
             return Ok(false);
         }
@@ -372,7 +372,7 @@ mod tests {
 
     use super::*;
 
-    fn founding() -> NewIdentity {
+    fn new_identity() -> NewIdentity {
         NewIdentity {
             cluster: ClusterId(7),
             context_key: ContextKey::new(6),
@@ -382,123 +382,126 @@ mod tests {
         }
     }
 
-    fn left(actor: u64, counter: u64) -> ShutdownState {
+    fn state(actor: u64, counter: u64) -> ShutdownState {
         ShutdownState { actor: ActorId(actor), counter, last_lsn: Lsn(counter) }
     }
 
-    fn start(path: &Path, fresh: &[u64]) -> (DataDir, Vec<(ActorId, u64)>) {
-        let fresh = fresh.iter().map(|actor| ActorId(*actor)).collect();
-        let mut home = DataDir::open(path, founding()).unwrap();
-        let actors = home.record_boot(Boot { boot_id: 1, new_actors: fresh }).unwrap();
-        (home, actors)
+    fn boot(path: &Path, tmp_path: &[u64]) -> (DataDir, Vec<(ActorId, u64)>) {
+        let tmp_path = tmp_path.iter().map(|actor| ActorId(*actor)).collect();
+        let mut data_dir = DataDir::open(path, new_identity()).unwrap();
+        let actors = data_dir.record_boot(Boot { boot_id: 1, new_actors: tmp_path }).unwrap();
+        (data_dir, actors)
     }
 
     #[test]
-    fn a_crash_draws_fresh_actors_and_a_clean_stop_keeps_them() {
+    fn only_clean_shutdown_keeps_actors() {
         let dir = tempfile::tempdir().unwrap();
-        let (home, actors) = start(dir.path(), &[1, 2]);
+        let (data_dir, actors) = boot(dir.path(), &[1, 2]);
         assert_eq!(actors, [(ActorId(1), 0), (ActorId(2), 0)]);
-        drop(home);
+        drop(data_dir);
 
-        let (mut home, actors) = start(dir.path(), &[3, 4]);
-        assert_eq!(actors, [(ActorId(3), 0), (ActorId(4), 0)], "the first start did not end with a clean stop");
-        home.record_clean_shutdown(vec![left(3, 30), left(4, 40)]).unwrap();
-        drop(home);
+        let (mut data_dir, actors) = boot(dir.path(), &[3, 4]);
+        assert_eq!(actors, [(ActorId(3), 0), (ActorId(4), 0)], "the first boot did not shut down cleanly");
+        data_dir.record_clean_shutdown(vec![state(3, 30), state(4, 40)]).unwrap();
+        drop(data_dir);
 
-        let (home, actors) = start(dir.path(), &[5, 6]);
+        let (data_dir, actors) = boot(dir.path(), &[5, 6]);
         assert_eq!(actors, [(ActorId(3), 30), (ActorId(4), 40)]);
-        assert_eq!(home.identity.boot_count, 3);
-        drop(home);
+        assert_eq!(data_dir.identity.boot_count, 3);
+        drop(data_dir);
 
-        let (home, actors) = start(dir.path(), &[7, 8]);
-        assert_eq!(actors[0], (ActorId(7), 0), "the note of a clean stop counts for one start");
-        assert_eq!(home.identity.actors, [1, 2, 3, 4, 7, 8].map(ActorId));
+        let (data_dir, actors) = boot(dir.path(), &[7, 8]);
+        assert_eq!(actors[0], (ActorId(7), 0), "a clean shutdown marker is valid for one boot");
+        assert_eq!(data_dir.identity.actors, [1, 2, 3, 4, 7, 8].map(ActorId));
     }
 
     #[test]
-    fn a_first_start_that_was_interrupted_begins_again() {
+    fn interrupted_first_boot_starts_over() {
         let dir = tempfile::tempdir().unwrap();
-        let home = DataDir::open(dir.path(), founding()).unwrap();
-        home.mark_first_boot().unwrap();
-        fs::create_dir(home.lsm_dir().join("keyspaces")).unwrap();
-        fs::write(home.wal_dir().join("1.seg"), [0; 9]).unwrap();
-        drop(home);
+        let data_dir = DataDir::open(dir.path(), new_identity()).unwrap();
+        data_dir.mark_first_boot().unwrap();
+        fs::create_dir(data_dir.lsm_dir().join("keyspaces")).unwrap();
+        fs::write(data_dir.wal_dir().join("1.seg"), [0; 9]).unwrap();
+        drop(data_dir);
 
-        let (home, actors) = start(dir.path(), &[3]);
-        assert_eq!((actors, home.identity.boot_count), (vec![(ActorId(3), 0)], 1));
+        let (data_dir, actors) = boot(dir.path(), &[3]);
+        assert_eq!((actors, data_dir.identity.boot_count), (vec![(ActorId(3), 0)], 1));
         assert!(has_no_data(dir.path()).unwrap() && !dir.path().join(FIRST_BOOT_MARKER).exists());
-        fs::write(home.lsm_dir().join("data"), "of a node").unwrap();
-        home.mark_first_boot().unwrap();
-        drop(home);
-        drop(start(dir.path(), &[4]));
+        fs::write(data_dir.lsm_dir().join("data"), "of a node").unwrap();
+        data_dir.mark_first_boot().unwrap();
+        drop(data_dir);
+        drop(boot(dir.path(), &[4]));
         assert!(dir.path().join("lsm/data").exists(), "a node's data is never deleted");
 
         fs::remove_file(dir.path().join("node")).unwrap();
-        let damaged = DataDir::open(dir.path(), founding()).unwrap_err();
-        assert!(matches!(damaged, DataDirError::Corrupt { .. }), "{damaged}");
+        let error = DataDir::open(dir.path(), new_identity()).unwrap_err();
+        assert!(matches!(error, DataDirError::Corrupt { .. }), "{error}");
     }
 
     #[test]
-    fn another_number_of_cores_draws_fresh_actors() {
+    fn changed_shard_count_renews_actors() {
         let dir = tempfile::tempdir().unwrap();
-        let (mut home, _) = start(dir.path(), &[1, 2]);
-        home.record_clean_shutdown(vec![left(1, 10), left(2, 20)]).unwrap();
-        drop(home);
-        let (_, actors) = start(dir.path(), &[3]);
+        let (mut data_dir, _) = boot(dir.path(), &[1, 2]);
+        data_dir.record_clean_shutdown(vec![state(1, 10), state(2, 20)]).unwrap();
+        drop(data_dir);
+        let (_, actors) = boot(dir.path(), &[3]);
         assert_eq!(actors, [(ActorId(3), 0)]);
     }
 
     #[test]
-    fn a_copy_of_a_directory_draws_fresh_actors() {
+    fn copied_directory_renews_actors() {
         let (dir, copy) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        let (mut home, _) = start(dir.path(), &[1]);
-        home.record_clean_shutdown(vec![left(1, 10)]).unwrap();
+        let (mut data_dir, _) = boot(dir.path(), &[1]);
+        data_dir.record_clean_shutdown(vec![state(1, 10)]).unwrap();
         fs::create_dir(copy.path().join("wal")).unwrap();
         fs::create_dir(copy.path().join("lsm")).unwrap();
         fs::copy(dir.path().join("node"), copy.path().join("node")).unwrap();
-        let (_, actors) = start(copy.path(), &[2]);
+        let (_, actors) = boot(copy.path(), &[2]);
         assert_eq!(actors, [(ActorId(2), 0)]);
     }
 
     #[test]
-    fn a_directory_serves_one_process() {
+    fn second_process_cannot_open_directory() {
         let dir = tempfile::tempdir().unwrap();
-        let _home = start(dir.path(), &[1]);
-        let second = DataDir::open(dir.path(), founding());
+        let _home = boot(dir.path(), &[1]);
+        let second = DataDir::open(dir.path(), new_identity());
         assert!(matches!(second, Err(DataDirError::Locked { .. })));
     }
 
     #[test]
-    fn a_temporary_file_that_a_crash_left_does_not_prevent_a_start() {
+    fn leftover_temporary_file_is_ignored() {
         let dir = tempfile::tempdir().unwrap();
-        drop(start(dir.path(), &[1]));
+        drop(boot(dir.path(), &[1]));
         fs::write(dir.path().join("node.tmp"), b"half").unwrap();
-        let (home, _) = start(dir.path(), &[2]);
-        assert_eq!(home.identity.boot_count, 2);
+        let (data_dir, _) = boot(dir.path(), &[2]);
+        assert_eq!(data_dir.identity.boot_count, 2);
     }
 
     #[test]
-    fn foreign_newer_and_damaged_directories_are_refused() {
+    fn foreign_newer_and_corrupt_directories_are_rejected() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("thesis.tex"), b"do not touch").unwrap();
-        assert!(matches!(DataDir::open(dir.path(), founding()), Err(DataDirError::Foreign { .. })));
+        assert!(matches!(DataDir::open(dir.path(), new_identity()), Err(DataDirError::Foreign { .. })));
         fs::remove_file(dir.path().join("thesis.tex")).unwrap();
 
-        drop(start(dir.path(), &[1]));
+        drop(boot(dir.path(), &[1]));
         let good = fs::read(dir.path().join("node")).unwrap();
-        for at in 12..good.len() {
+        for offset in 12..good.len() {
             let mut flipped = good.clone();
-            flipped[at] ^= 4;
+            flipped[offset] ^= 4;
             fs::write(dir.path().join("node"), &flipped).unwrap();
-            assert!(matches!(DataDir::open(dir.path(), founding()), Err(DataDirError::Corrupt { .. })), "byte {at}");
+            assert!(
+                matches!(DataDir::open(dir.path(), new_identity()), Err(DataDirError::Corrupt { .. })),
+                "byte {offset}"
+            );
         }
         let mut newer = good.clone();
         newer[8] = 99;
         fs::write(dir.path().join("node"), &newer).unwrap();
-        assert!(matches!(DataDir::open(dir.path(), founding()), Err(DataDirError::Format { found: 99, .. })));
+        assert!(matches!(DataDir::open(dir.path(), new_identity()), Err(DataDirError::Format { found: 99, .. })));
 
         fs::remove_file(dir.path().join("node")).unwrap();
         fs::write(dir.path().join("wal/00000001.seg"), b"data").unwrap();
-        assert!(matches!(DataDir::open(dir.path(), founding()), Err(DataDirError::Corrupt { .. })));
+        assert!(matches!(DataDir::open(dir.path(), new_identity()), Err(DataDirError::Corrupt { .. })));
     }
 }

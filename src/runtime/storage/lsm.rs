@@ -28,7 +28,7 @@ use sloop_protocol::merkle::{LeafIndex, MerkleTree, MerkleTrees};
 use sloop_protocol::scan::Scanner;
 use sloop_store::dedup::LoadedOperations;
 use sloop_store::keyspace::{FlushedPositions, KeyspaceError, PartitionKey};
-use sloop_store::memtable::flush::{Flush, KeyVersions};
+use sloop_store::memtable::flush::{Flush, UnflushedKey};
 use sloop_store::{QueueRead, keyspace};
 use sloop_wire::ring::{Partition, Ring, ShardMap};
 use sloop_wire::types::Key;
@@ -122,7 +122,7 @@ impl Lsm {
     ///
     /// # Errors
     /// Fails if a file is corrupt or unreadable, or if another process has the tree open.
-    pub fn open(path: &Path, blocks_bytes: u64) -> Result<Lsm, LsmError> {
+    pub fn open(path: &Path, cache_bytes: u64) -> Result<Lsm, LsmError> {
         match manifest::find_corrupt_manifest(path) {
             Ok(None) => {}
             Ok(Some(path)) => return Err(LsmError::Corrupt { path }),
@@ -130,16 +130,16 @@ impl Lsm {
         }
         let open = || -> fjall::Result<(Database, Keyspace)> {
             // fjall's own worker would compact whether or not the output fits, and exit at its first error.
-            let builder = Database::builder(path).cache_size(blocks_bytes).worker_threads_unchecked(0);
+            let builder = Database::builder(path).cache_size(cache_bytes).worker_threads_unchecked(0);
             let database = builder.max_cached_files(Some(max_open_tables())).open()?;
-            let separated = KvSeparationOptions::default()
+            let blob_options = KvSeparationOptions::default()
                 .separation_threshold(MIN_BLOB_BYTES)
                 .file_target_size((free_bytes(path) / MIN_BLOB_FILES).clamp(MIN_BLOB_FILE_BYTES, MAX_BLOB_FILE_BYTES))
                 .staleness_threshold(1.0 / f32::from(BLOB_GC_STALE_DIVISOR))
                 .age_cutoff(1.0 / f32::from(BLOB_GC_DIVISOR));
             let levels = Leveled::default().with_l0_threshold(L0_COMPACTION_TRIGGER);
             let options = || {
-                let options = KeyspaceCreateOptions::default().with_kv_separation(Some(separated.clone()));
+                let options = KeyspaceCreateOptions::default().with_kv_separation(Some(blob_options.clone()));
                 options.compaction_strategy(Arc::new(levels.clone()))
             };
             let data = database.keyspace("data", options)?;
@@ -164,10 +164,10 @@ impl Lsm {
     ///
     /// # Errors
     /// Fails on an I/O error or a corrupt block, or with [`LsmError::Undecodable`] if only this entry is invalid.
-    pub fn get(&self, place: &PartitionKey) -> Result<Option<VersionSet>, LsmError> {
-        match self.data.get(place.data_key()).map_err(|cause| self.error("cannot read", cause))? {
+    pub fn get(&self, partition_key: &PartitionKey) -> Result<Option<VersionSet>, LsmError> {
+        match self.data.get(partition_key.data_key()).map_err(|cause| self.error("cannot read", cause))? {
             None => Ok(None),
-            Some(value) => self.decode(&place.key, &value).map(Some),
+            Some(value) => self.decode(&partition_key.key, &value).map(Some),
         }
     }
 
@@ -176,7 +176,7 @@ impl Lsm {
     ///
     /// # Errors
     /// Fails on an I/O error, if the disk is full, or if level 0 has too many tables. Nothing is written in that case.
-    pub fn write_flush(&self, flush: &Flush, mut between: impl FnMut()) -> Result<(), LsmError> {
+    pub fn write_flush(&self, flush: &Flush, mut on_yield: impl FnMut()) -> Result<(), LsmError> {
         if L0_FAIL_TRIGGER <= self.data.l0_table_count() {
             return Err(LsmError::CompactionStalled { path: self.path.clone() });
         }
@@ -184,16 +184,16 @@ impl Lsm {
         // On disk, a flush usually takes two thirds of its size in memory, or less if it compresses well. So it gets
         // one attempt even if it may not fit, but is not retried until there is enough space.
         let failed = self.failures.flush_bytes.load(Relaxed);
-        let room = self.ensure_space(flush.bytes()).or_else(|_| self.ensure_space(flush.bytes() / 3 * 2));
+        let space = self.ensure_space(flush.bytes()).or_else(|_| self.ensure_space(flush.bytes() / 3 * 2));
         if 0 < failed {
-            room?;
+            space?;
         }
-        let mut slice = 0;
+        let mut entries = 0;
         let written = self.write_entries(|put| {
             flush.encode(|key, value| {
-                slice = (slice + 1) % YIELD_ENTRIES;
-                if slice == 0 {
-                    between();
+                entries = (entries + 1) % YIELD_ENTRIES;
+                if entries == 0 {
+                    on_yield();
                 }
                 put(key, value)
             })
@@ -226,12 +226,12 @@ impl Lsm {
     /// # Errors
     /// Fails on an I/O error or a corrupt entry.
     pub fn flushed_positions(&self) -> Result<FlushedPositions, LsmError> {
-        let mut known = FlushedPositions::default();
+        let mut positions = FlushedPositions::default();
         for entry in self.data.prefix(keyspace::meta_prefix()) {
             let (key, value) = entry.into_inner().map_err(|cause| self.error("cannot read", cause))?;
-            known.decode_entry(&key, &value).map_err(|cause| self.entry_error(cause))?;
+            positions.decode_entry(&key, &value).map_err(|cause| self.entry_error(cause))?;
         }
-        Ok(known)
+        Ok(positions)
     }
 
     /// Reads the Merkle tree of a partition. Returns `None` if the partition is empty.
@@ -311,8 +311,8 @@ impl Lsm {
         &self,
         ring: Ring,
         of: Scan,
-        newer: Vec<KeyVersions>,
-        mut go_on: impl FnMut() -> bool,
+        newer: Vec<UnflushedKey>,
+        mut should_continue: impl FnMut() -> bool,
     ) -> Result<Option<ScanPage>, LsmError> {
         let mut scanner = Scanner::new(of.mode);
         let mut newer = newer.into_iter().peekable();
@@ -320,35 +320,36 @@ impl Lsm {
         let range = page_range(of.partition, &of.prefix, after.as_ref());
         // Avoid reading blob files for keys outside the requested Merkle leaves.
         let is_wanted = |key: &fjall::UserKey| {
-            PartitionKey::from_data_key(key).is_ok_and(|place| of.leaves.contains(LeafIndex::of(ring, &place.key)))
+            PartitionKey::from_data_key(key)
+                .is_ok_and(|partition_key| of.leaves.contains(LeafIndex::of(ring, &partition_key.key)))
         };
-        let (mut read_bytes, mut slice_bytes) = (0, 0);
-        for (at, entry) in range.into_iter().flat_map(|range| self.data.range(range)).enumerate() {
-            if at % YIELD_ENTRIES == YIELD_ENTRIES - 1 || YIELD_BYTES <= slice_bytes {
-                slice_bytes = 0;
-                if !go_on() {
+        let (mut read_bytes, mut bytes_since_yield) = (0, 0);
+        for (index, entry) in range.into_iter().flat_map(|range| self.data.range(range)).enumerate() {
+            if index % YIELD_ENTRIES == YIELD_ENTRIES - 1 || YIELD_BYTES <= bytes_since_yield {
+                bytes_since_yield = 0;
+                if !should_continue() {
                     return Ok(None);
                 }
             }
             let (key, value) = entry.into_inner_if(is_wanted).map_err(|cause| self.error("cannot read", cause))?;
             let bytes = value.as_ref().map_or(0, |value| value.len());
-            (read_bytes, slice_bytes) = (read_bytes + bytes, slice_bytes + bytes);
-            let place = PartitionKey::from_data_key(&key).map_err(|cause| self.entry_error(cause))?;
-            while let Some(before) = newer.next_if(|before| before.key < place.key) {
+            (read_bytes, bytes_since_yield) = (read_bytes + bytes, bytes_since_yield + bytes);
+            let partition_key = PartitionKey::from_data_key(&key).map_err(|cause| self.entry_error(cause))?;
+            while let Some(before) = newer.next_if(|before| before.key < partition_key.key) {
                 if scanner.push(before.key, before.versions).is_break() {
                     return Ok(Some(scanner.finish()));
                 }
             }
-            let set = match (newer.next_if(|newer| newer.key == place.key), value) {
+            let versions = match (newer.next_if(|newer| newer.key == partition_key.key), value) {
                 (Some(newer), _) => newer.versions,
-                (None, Some(value)) => self.decode_or_skip(&place.key, &value).map(Arc::new),
+                (None, Some(value)) => self.decode_or_skip(&partition_key.key, &value).map(Arc::new),
                 (None, None) => None,
             };
-            if scanner.push(place.key.clone(), set).is_break() {
+            if scanner.push(partition_key.key.clone(), versions).is_break() {
                 return Ok(Some(scanner.finish()));
             }
-            if at == MAX_SCAN_KEYS || MAX_SCAN_BYTES <= read_bytes {
-                return Ok(Some(scanner.finish_after(place.key)));
+            if index == MAX_SCAN_KEYS || MAX_SCAN_BYTES <= read_bytes {
+                return Ok(Some(scanner.finish_after(partition_key.key)));
             }
         }
         let _full = newer.try_for_each(|newer| scanner.push(newer.key, newer.versions));
@@ -373,8 +374,8 @@ impl Lsm {
         let snapshot = self.database.snapshot();
         let sets = snapshot.prefix(&self.data, keyspace::data_prefix()).map(move |entry| {
             let (key, value) = entry.into_inner().map_err(|cause| lsm.error("cannot read", cause))?;
-            let place = PartitionKey::from_data_key(&key).map_err(|cause| lsm.entry_error(cause))?;
-            Ok(lsm.decode_or_skip(&place.key, &value).map(|set| (place, set)))
+            let partition_key = PartitionKey::from_data_key(&key).map_err(|cause| lsm.entry_error(cause))?;
+            Ok(lsm.decode_or_skip(&partition_key.key, &value).map(|versions| (partition_key, versions)))
         });
         sets.filter_map(Result::transpose)
     }
@@ -413,8 +414,8 @@ impl Lsm {
         self.decode(key, value).inspect_err(|error| tracing::error!(%error, "skipping a key")).ok()
     }
 
-    fn error(&self, doing: &'static str, cause: fjall::Error) -> LsmError {
-        error(doing, &self.path, cause)
+    fn error(&self, operation: &'static str, cause: fjall::Error) -> LsmError {
+        error(operation, &self.path, cause)
     }
 
     fn entry_error(&self, cause: KeyspaceError) -> LsmError {
@@ -435,16 +436,16 @@ type KeyRange = (Bound<Vec<u8>>, Bound<Vec<u8>>);
 /// that range is empty.
 fn page_range(partition: Partition, prefix: &[u8], after: Option<&PartitionKey>) -> Option<KeyRange> {
     let from = keyspace::data_key(partition, prefix);
-    let mut behind = from.clone();
-    while behind.pop_if(|last| *last == u8::MAX).is_some() {}
-    *behind.last_mut().expect("the first byte of a set's key is not 255") += 1;
+    let mut end = from.clone();
+    while end.pop_if(|last| *last == u8::MAX).is_some() {}
+    *end.last_mut().expect("a data key does not start with 255") += 1;
     let after = after.map(PartitionKey::data_key).filter(|after| from <= *after);
-    let begin = match after {
-        Some(after) if behind <= after => return None,
+    let start = match after {
+        Some(after) if end <= after => return None,
         Some(after) => Bound::Excluded(after),
         None => Bound::Included(from),
     };
-    Some((begin, Bound::Excluded(behind)))
+    Some((start, Bound::Excluded(end)))
 }
 
 #[cfg(test)]

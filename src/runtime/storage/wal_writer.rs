@@ -110,16 +110,16 @@ pub(crate) async fn create_segment(
     let path = directory.join(id.to_string());
     let file = backend.open(&path, OpenMode::CreateNew).await;
     let file = file.map_err(|cause| WalIoError::new("creating", &path, cause))?;
-    let mut made = fill_with_zeros(backend, &file, &path, bytes).await;
-    if made.is_ok() {
-        made = backend.sync_directory(directory).await.map_err(|cause| WalIoError::new("syncing", directory, cause));
+    let mut result = fill_with_zeros(backend, &file, &path, bytes).await;
+    if result.is_ok() {
+        result = backend.sync_directory(directory).await.map_err(|cause| WalIoError::new("syncing", directory, cause));
     }
     backend.close(file).await;
-    if made.is_err() {
+    if result.is_err() {
         // Free the space for the next attempt. If the removal fails, the next boot reuses the file.
         let _ = backend.remove(&path).await;
     }
-    made.map(|()| SpareSegment { id, bytes })
+    result.map(|()| SpareSegment { id, bytes })
 }
 
 /// Tests durable direct I/O by writing one block to a temporary file and reading it back.
@@ -137,9 +137,9 @@ pub(crate) async fn probe_direct_io(backend: &impl Backend, directory: &Path, co
         file.sync_all()
     });
     prepared.map_err(|cause| WalIoError::new("writing", &path, cause))?;
-    let tried = write_and_read_back(backend, &path, &block).await;
+    let result = write_and_read_back(backend, &path, &block).await;
     fs::remove_file(&path).map_err(|cause| WalIoError::new("removing", &path, cause))?;
-    tried.map_err(|error| match error {
+    result.map_err(|error| match error {
         WalIoError::Failed { cause, .. }
             if matches!(cause.kind(), io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported) =>
         {
@@ -169,12 +169,12 @@ async fn open<B: Backend>(backend: &B, path: &Path) -> Result<B::File> {
 }
 
 async fn fill_with_zeros<B: Backend>(backend: &B, file: &B::File, path: &Path, bytes: u64) -> Result<()> {
-    let mut at = 0;
-    while at < bytes {
-        let left = usize::try_from(bytes - at).unwrap_or(usize::MAX);
-        let zeros = &ZEROS[..left.min(ZEROS.len())];
-        write_all(backend, file, path, zeros, at).await?;
-        at += zeros.len() as u64;
+    let mut offset = 0;
+    while offset < bytes {
+        let remaining = usize::try_from(bytes - offset).unwrap_or(usize::MAX);
+        let zeros = &ZEROS[..remaining.min(ZEROS.len())];
+        write_all(backend, file, path, zeros, offset).await?;
+        offset += zeros.len() as u64;
     }
     backend.sync_data(file).await.map_err(|cause| WalIoError::new("syncing", path, cause))
 }
@@ -222,9 +222,9 @@ mod tests {
     }
 
     fn check_backend<B: Backend>() {
-        run::<B>(records_in_real_files_are_replayed);
-        run::<B>(the_error_for_a_missing_file_names_it);
-        run::<B>(a_new_segment_never_overwrites_another);
+        run::<B>(written_records_are_replayed);
+        run::<B>(missing_file_error_has_its_path);
+        run::<B>(new_segment_never_overwrites_another);
     }
 
     fn run<B: Backend>(check: impl AsyncFnOnce(B, &Path)) {
@@ -246,7 +246,7 @@ mod tests {
             .collect()
     }
 
-    async fn records_in_real_files_are_replayed(backend: impl Backend, directory: &Path) {
+    async fn written_records_are_replayed(backend: impl Backend, directory: &Path) {
         let config = WalConfig {
             id: log_id(1),
             max_write_bytes: 64 * 1024,
@@ -257,14 +257,14 @@ mod tests {
         let mut log = Wal::new(config, vec![]);
         let mut writer = WalWriter::new(backend.clone(), directory);
         let mut shard = TestShard::new();
-        for turn in 0..300 {
+        for round in 0..300 {
             let value = vec![7; 20_000];
-            (0..turn % 4 + 1).for_each(|_| log.append(shard.put("k", &value, &VersionSet::default())));
+            (0..round % 4 + 1).for_each(|_| log.append(shard.put("k", &value, &VersionSet::default())));
             if let Some(request) = log.next_segment(Default::default()) {
-                let id = SegmentId(turn);
+                let id = SegmentId(round);
                 log.on_segment_ready(create_segment(&backend, directory, id, request.bytes).await.unwrap());
             }
-            if let Some(write) = log.next_write(|| SegmentSalt(turn.into())) {
+            if let Some(write) = log.next_write(|| SegmentSalt(round.into())) {
                 writer.write(&write).await.unwrap();
                 log.on_written(write);
             }
@@ -278,7 +278,7 @@ mod tests {
         assert!(records > 500);
     }
 
-    async fn the_error_for_a_missing_file_names_it(backend: impl Backend, directory: &Path) {
+    async fn missing_file_error_has_its_path(backend: impl Backend, directory: &Path) {
         let write =
             WalWrite { segment: SegmentId(3), offset: 0, bytes: vec![0; BLOCK], starts_segment: true, records: 1 };
         let error = WalWriter::new(backend.clone(), directory).write(&write).await.unwrap_err();
@@ -286,18 +286,18 @@ mod tests {
         assert_eq!(error.to_string(), format!("opening {}: No such file or directory (os error 2)", path.display()));
     }
 
-    async fn a_new_segment_never_overwrites_another(backend: impl Backend, directory: &Path) {
+    async fn new_segment_never_overwrites_another(backend: impl Backend, directory: &Path) {
         create_segment(&backend, directory, SegmentId(1), 8_192).await.unwrap();
         let error = create_segment(&backend, directory, SegmentId(1), 8_192).await.unwrap_err();
         assert!(error.to_string().contains("File exists"), "{error}");
     }
 
     #[test]
-    fn a_full_disk_is_told_from_other_errors() {
-        let of = |code| WalIoError::new("writing", Path::new("x"), io::Error::from_raw_os_error(code));
-        let full = of(rustix::io::Errno::NOSPC.raw_os_error());
+    fn full_disk_is_distinguished_from_other_errors() {
+        let error = |code| WalIoError::new("writing", Path::new("x"), io::Error::from_raw_os_error(code));
+        let full = error(rustix::io::Errno::NOSPC.raw_os_error());
         assert_eq!(full.to_string(), "the disk is full: cannot write x: No space left on device (os error 28)");
-        assert!(full.is_disk_full() && of(rustix::io::Errno::DQUOT.raw_os_error()).is_disk_full());
-        assert!(!of(rustix::io::Errno::IO.raw_os_error()).is_disk_full());
+        assert!(full.is_disk_full() && error(rustix::io::Errno::DQUOT.raw_os_error()).is_disk_full());
+        assert!(!error(rustix::io::Errno::IO.raw_os_error()).is_disk_full());
     }
 }

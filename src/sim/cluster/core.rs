@@ -14,7 +14,7 @@ use sloop_protocol::queueing_delay::QueueingDelay;
 use sloop_protocol::shard::Shard;
 use sloop_store::driver::{peer_request_deadline, request_deadline};
 use sloop_store::wal::{SegmentId, SegmentSalt as LogLife, WalWrite};
-use sloop_store::{Engine, KeyVersions, PartitionKey as StorePlace, QueueRead, ShardDriver};
+use sloop_store::{Engine, PartitionKey, as StorePlace QueueRead, UnflushedKey, ShardDriver};
 use sloop_wire::frame::{CorrelationId, Frame};
 use sloop_wire::message::{ClientRequest, ClientResponse, Outcome, Request};
 use sloop_wire::ring::Partition;
@@ -312,7 +312,7 @@ impl Core {
         self.drain_inputs(env);
     }
 
-    fn on_scanned(&mut self, scan: ScanId, of: Scan, newer: Vec<KeyVersions>, store: &Store, env: &mut Env) {
+    fn on_scanned(&mut self, scan: ScanId, of: Scan, newer: Vec<UnflushedKey>, store: &Store, env: &mut Env) {
         if store.hangs {
             let event = CoreEvent::Scanned(scan, Box::new(of), newer);
             return env.after(TICK_IDLE, Event::Core(self.place, event));

@@ -8,7 +8,7 @@ use sloop_protocol::causality::VersionSet;
 use sloop_protocol::io::{Scan, ScanPage, Unreadable};
 use sloop_store::sim_disk::{SimDisk, SimLsm};
 use sloop_store::wal::{SegmentId, SpareSegment};
-use sloop_store::{KeyVersions, PartitionKey as StorePlace};
+use sloop_store::{PartitionKey as StorePlace, UnflushedKey};
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::Key;
 
@@ -56,7 +56,7 @@ impl Store {
         }
     }
 
-    pub(crate) fn scan(&self, ring: Ring, of: Scan, newer: Vec<KeyVersions>) -> Result<ScanPage, Unreadable> {
+    pub(crate) fn scan(&self, ring: Ring, of: Scan, newer: Vec<UnflushedKey>) -> Result<ScanPage, Unreadable> {
         match self.damaged.iter().any(|key| ring.partition(key) == of.partition) {
             true => Err(damage()),
             false => self.tree.scan(ring, of, newer),

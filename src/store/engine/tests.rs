@@ -14,10 +14,10 @@ const NOW: Instant = Instant(0);
 const SECOND: Duration = Duration::from_secs(1);
 
 fn engine() -> Engine {
-    engine_that_keeps(1024 * 1024)
+    engine_with_cache(1024 * 1024)
 }
 
-fn engine_that_keeps(cache_bytes: u64) -> Engine {
+fn engine_with_cache(cache_bytes: u64) -> Engine {
     let log = WalConfig {
         id: log_id(1),
         max_write_bytes: 64 * 1024,
@@ -55,7 +55,7 @@ fn flush_all(engine: &mut Engine) {
 }
 
 #[test]
-fn a_state_is_read_once_it_is_durable_and_not_before() {
+fn write_is_readable_only_once_durable() {
     let (mut engine, mut shard) = (engine(), TestShard::new());
     let append = shard.put("a", b"1", &VersionSet::default());
     engine.append(append.clone());
@@ -68,7 +68,7 @@ fn a_state_is_read_once_it_is_durable_and_not_before() {
 }
 
 #[test]
-fn a_state_stays_readable_while_it_is_flushed() {
+fn key_stays_readable_during_flush() {
     let (mut engine, mut shard) = (engine(), TestShard::new());
     let append = shard.put("a", b"1", &VersionSet::default());
     let found = Lookup::Found(state(&append));
@@ -80,13 +80,13 @@ fn a_state_stays_readable_while_it_is_flushed() {
     drop(flush);
 
     engine.on_flushed();
-    assert_eq!(engine.lookup(&key("a")), found, "kept");
+    assert_eq!(engine.lookup(&key("a")), found, "cached");
     assert_eq!(engine.stats().cache_keys, 1);
 }
 
 #[test]
-fn a_fetch_that_a_write_overtook_neither_serves_nor_caches_the_old_state() {
-    let (mut engine, mut shard) = (engine_that_keeps(0), TestShard::new());
+fn stale_fetch_is_neither_served_nor_cached() {
+    let (mut engine, mut shard) = (engine_with_cache(0), TestShard::new());
     let old = shard.put("a", b"1", &VersionSet::default());
     write(&mut engine, old.clone());
     flush_all(&mut engine);
@@ -96,7 +96,7 @@ fn a_fetch_that_a_write_overtook_neither_serves_nor_caches_the_old_state() {
     let new = shard.put("a", b"2", &state(&old));
     write(&mut engine, new.clone());
     let served = engine.on_fetched(key("a"), Some(state(&old)));
-    assert_eq!(served, Lookup::Found(state(&new)), "the unflushed wins");
+    assert_eq!(served, Lookup::Found(state(&new)), "the memtable wins");
 
     // The new versions are flushed and evicted before the old fetch completes.
     flush_all(&mut engine);
@@ -112,9 +112,9 @@ fn a_fetch_that_a_write_overtook_neither_serves_nor_caches_the_old_state() {
 }
 
 #[test]
-fn the_absence_of_a_key_is_cached_until_it_is_written() {
+fn absence_is_cached_until_key_is_written() {
     let (mut engine, mut shard) = (engine(), TestShard::new());
-    assert!(matches!(engine.get(&key("a")), Held::Unknown), "and no fetch is begun");
+    assert!(matches!(engine.get(&key("a")), Held::Unknown), "no fetch is started");
     assert_eq!(engine.lookup(&key("a")), Lookup::Fetch);
     assert_eq!(engine.on_fetched(key("a"), None), Lookup::Absent);
     assert_eq!(engine.lookup(&key("a")), Lookup::Absent);
@@ -127,7 +127,7 @@ fn the_absence_of_a_key_is_cached_until_it_is_written() {
 }
 
 #[test]
-fn a_fetch_that_failed_is_asked_for_again() {
+fn failed_fetch_is_retried() {
     let mut engine = engine();
     assert_eq!(engine.lookup(&key("a")), Lookup::Fetch);
     engine.on_fetch_failed(&key("a"));
@@ -135,7 +135,7 @@ fn a_fetch_that_failed_is_asked_for_again() {
 }
 
 #[test]
-fn a_flush_begins_by_size_by_age_by_length_of_the_log_and_on_request() {
+fn flush_triggers_on_size_age_wal_and_checkpoint() {
     let (mut engine, mut shard) = (engine(), TestShard::new());
     assert!(engine.next_flush(NOW).is_none(), "there is nothing to freeze");
     write(&mut engine, shard.put("a", b"1", &VersionSet::default()));
@@ -163,7 +163,7 @@ fn a_flush_begins_by_size_by_age_by_length_of_the_log_and_on_request() {
 }
 
 #[test]
-fn without_headroom_only_deletes_are_admitted_and_they_are_flushed_early() {
+fn full_disk_admits_only_deletes_and_flushes_early() {
     let (mut engine, mut shard) = (engine(), TestShard::new());
     write(&mut engine, shard.put("a", b"1", &VersionSet::default()));
     assert!(engine.next_flush(NOW).is_none() && engine.next_flush(NOW + FLUSH_AGE_WHEN_FULL).is_none());
@@ -178,7 +178,7 @@ fn without_headroom_only_deletes_are_admitted_and_they_are_flushed_early() {
 }
 
 #[test]
-fn a_failed_flush_is_repeated_and_a_full_disk_refuses_writes_until_then() {
+fn failed_flush_is_retried_and_rejects_writes() {
     let (mut engine, mut shard) = (engine(), TestShard::new());
     write(&mut engine, shard.put("a", b"1", &VersionSet::default()));
     engine.checkpoint();
@@ -194,7 +194,7 @@ fn a_failed_flush_is_repeated_and_a_full_disk_refuses_writes_until_then() {
 }
 
 #[test]
-fn a_damaged_partition_takes_no_writes_and_the_others_do() {
+fn only_corrupt_partition_rejects_writes() {
     let mut engine = engine();
     engine.mark_corrupt(Partition(1));
     assert_eq!(engine.admit_to(|| Partition(1), || false), Err(AdmissionError::Corrupt(Partition(1))));
@@ -202,7 +202,7 @@ fn a_damaged_partition_takes_no_writes_and_the_others_do() {
 }
 
 #[test]
-fn writes_are_refused_with_numbers_while_too_much_waits() {
+fn backlog_rejects_writes_as_overloaded() {
     let (mut engine, mut shard) = (engine(), TestShard::new());
     engine.append(shard.put("a", &[0; 5_000], &VersionSet::default()));
     let Err(AdmissionError::Overloaded { held, max: 4_096 }) = engine.admit() else {
@@ -220,19 +220,19 @@ fn writes_are_refused_with_numbers_while_too_much_waits() {
 }
 
 #[test]
-fn while_flushes_fail_the_log_of_an_overwritten_key_stays_bounded() {
+fn wal_stays_bounded_while_flushes_fail() {
     let (mut engine, mut shard) = (engine(), TestShard::new());
     write(&mut engine, shard.put("a", b"1", &VersionSet::default()));
     engine.checkpoint();
     engine.next_flush(NOW).unwrap();
     engine.on_flush_failed(NOW, false);
 
-    let mut turns = 0;
+    let mut segments = 0;
     while engine.admit().is_ok() {
         write(&mut engine, shard.put("a", b"1", &VersionSet::default()));
         if let Some(request) = engine.next_segment(NOW) {
-            turns += 1;
-            engine.on_segment_ready(SpareSegment { id: SegmentId(10 + turns), bytes: request.bytes });
+            segments += 1;
+            engine.on_segment_ready(SpareSegment { id: SegmentId(10 + segments), bytes: request.bytes });
         }
     }
     assert!(matches!(engine.admit(), Err(AdmissionError::Overloaded { held: 131_072.., max: 131_072 })));
@@ -243,7 +243,7 @@ fn while_flushes_fail_the_log_of_an_overwritten_key_stays_bounded() {
 }
 
 #[test]
-fn after_a_failed_write_reads_go_on_and_writes_do_not() {
+fn failed_wal_rejects_writes_but_serves_reads() {
     let (mut engine, mut shard) = (engine(), TestShard::new());
     let durable = shard.put("a", b"1", &VersionSet::default());
     write(&mut engine, durable.clone());
@@ -264,7 +264,7 @@ fn scan(partition: Partition, prefix: &'static str) -> Scan {
 }
 
 #[test]
-fn page_takes_only_as_many_unflushed_keys_as_fill_it() {
+fn scan_takes_one_page_of_unflushed_keys() {
     let (mut engine, mut shard) = (engine(), TestShard::new());
     let name = |n: u32| format!("{{tag}}{n:02}");
     let want = ScanMode::WithoutValues { max_live: 3, max_bytes: usize::MAX };
@@ -283,7 +283,7 @@ fn page_takes_only_as_many_unflushed_keys_as_fill_it() {
 }
 
 #[test]
-fn unflushed_keys_are_listed_in_order_with_their_newest_state() {
+fn unflushed_scan_is_sorted_and_current() {
     let (mut engine, mut shard) = (engine(), TestShard::new());
     for name in ["a", "b", "c", "d"] {
         write(&mut engine, shard.put(name, b"old", &VersionSet::default()));
@@ -294,7 +294,7 @@ fn unflushed_keys_are_listed_in_order_with_their_newest_state() {
     write(&mut engine, new.clone());
     write(&mut engine, shard.put("e", b"new", &VersionSet::default()));
 
-    let mut newer = |prefix| -> Vec<KeyVersions> {
+    let mut newer = |prefix| -> Vec<UnflushedKey> {
         let partitions = (0..ring().partitions()).map(Partition);
         partitions.flat_map(|partition| engine.scan_unflushed(&scan(partition, prefix))).collect()
     };
@@ -307,11 +307,11 @@ fn unflushed_keys_are_listed_in_order_with_their_newest_state() {
 }
 
 #[test]
-fn a_replaced_operation_is_flushed_with_the_write_and_deleted_by_a_later_flush() {
+fn dedup_block_is_flushed_and_later_expires() {
     let (mut engine, mut shard) = (engine(), TestShard::new());
-    let named = shard.put_as("a", b"1", &VersionSet::default(), "op");
-    let over = shard.put("a", b"2", &state(&named));
-    [named, over].into_iter().for_each(|append| write(&mut engine, append));
+    let named = shard.put_with_id("a", b"1", &VersionSet::default(), "op");
+    let overwrite = shard.put("a", b"2", &state(&named));
+    [named, overwrite].into_iter().for_each(|append| write(&mut engine, append));
     let values = |engine: &mut Engine, now| {
         let flush = engine.next_flush(now).unwrap();
         let operations = entries(&flush).into_iter().filter(|(key, _)| key.starts_with(b"o"));
@@ -322,17 +322,17 @@ fn a_replaced_operation_is_flushed_with_the_write_and_deleted_by_a_later_flush()
     engine.checkpoint();
     assert_eq!(values(&mut engine, NOW), [true]);
 
-    assert!(engine.next_flush(NOW + DEDUP_WINDOW).is_none(), "nothing is in a hurry");
+    assert!(engine.next_flush(NOW + DEDUP_WINDOW).is_none(), "no flush is due");
     assert_eq!(values(&mut engine, NOW + DEDUP_WINDOW + 60 * SECOND), [false]);
 }
 
 #[test]
-fn block_of_operations_is_deleted_once_newer_ones_fill_the_memory() {
+fn dedup_block_is_deleted_at_capacity() {
     let (mut engine, mut shard) = (engine(), TestShard::new());
     let mut held = VersionSet::default();
     let mut flushes = Vec::new();
     for n in 0..7 {
-        let append = shard.put_as("a", b"1", &held, &format!("op {n}"));
+        let append = shard.put_with_id("a", b"1", &held, &format!("op {n}"));
         held = VersionSet::clone(&state(&append));
         write(&mut engine, append);
         flushes.push(encoded(&mut engine, b'o'));
@@ -351,34 +351,34 @@ fn encoded(engine: &mut Engine, first: u8) -> Vec<bool> {
 }
 
 #[test]
-fn a_merged_set_is_readable_when_it_is_durable_and_its_replaced_operation_is_flushed() {
+fn merged_versions_are_readable_once_durable() {
     let (mut engine, mut shard) = (engine(), TestShard::new());
     let held = shard.put("a", b"1", &VersionSet::default());
     write(&mut engine, held.clone());
-    let mut elsewhere = TestShard::new();
-    let before = elsewhere.put_as("a", b"1", &VersionSet::default(), "op");
-    let came = state(&elsewhere.put("a", b"2", &state(&before)));
-    let joined = Arc::new(state(&held).join(&came));
-    engine.append(shard.append("a", change("a", Some(&state(&held)), came, joined.clone())));
+    let mut remote = TestShard::new();
+    let before = remote.put_with_id("a", b"1", &VersionSet::default(), "op");
+    let incoming = state(&remote.put("a", b"2", &state(&before)));
+    let merged = Arc::new(state(&held).join(&incoming));
+    engine.append(shard.append("a", change("a", Some(&state(&held)), incoming, merged.clone())));
     assert_eq!(engine.lookup(&key("a")), Lookup::Found(state(&held)), "it is not durable");
 
     let write = engine.next_write(|| SegmentSalt(7)).unwrap();
     engine.on_written(write);
-    assert_eq!(engine.lookup(&key("a")), Lookup::Found(joined));
+    assert_eq!(engine.lookup(&key("a")), Lookup::Found(merged));
     assert_eq!(encoded(&mut engine, b'o'), [true]);
 }
 
 #[test]
-fn a_fetch_that_a_whole_set_overtook_does_not_return_the_old_state() {
-    let (mut engine, mut shard) = (engine_that_keeps(0), TestShard::new());
+fn fetch_racing_with_write_returns_new_versions() {
+    let (mut engine, mut shard) = (engine_with_cache(0), TestShard::new());
     assert_eq!(engine.lookup(&key("a")), Lookup::Fetch);
-    let came = state(&TestShard::new().put("a", b"1", &VersionSet::default()));
-    write(&mut engine, shard.append("a", change("a", None, came.clone(), came.clone())));
-    assert_eq!(engine.on_fetched(key("a"), None), Lookup::Found(came));
+    let incoming = state(&TestShard::new().put("a", b"1", &VersionSet::default()));
+    write(&mut engine, shard.append("a", change("a", None, incoming.clone(), incoming.clone())));
+    assert_eq!(engine.on_fetched(key("a"), None), Lookup::Found(incoming));
 }
 
 #[test]
-fn only_the_newest_hint_or_delivery_is_flushed() {
+fn only_latest_hint_or_delivery_is_flushed() {
     let (mut engine, mut shard) = (engine(), TestShard::new());
     let [one, two] = [1, 2].map(NodeId);
     let hint = |target| Mutation::Hint(Hint { target, counted: true });
@@ -386,7 +386,7 @@ fn only_the_newest_hint_or_delivery_is_flushed() {
     for change in [hint(one), hint(two), delivered(one)] {
         write(&mut engine, shard.append("a", change));
     }
-    assert_eq!(engine.lookup(&key("a")), Lookup::Fetch, "a hint is no set");
+    assert_eq!(engine.lookup(&key("a")), Lookup::Fetch, "a hint does not create the key");
     assert_eq!((engine.stats().memtable_keys, engine.holds_data()), (2, false));
     assert_eq!(encoded(&mut engine, b'h'), [false, true]);
 
@@ -419,7 +419,7 @@ fn a_core_holds_data_from_the_append_until_the_end_of_the_flush() {
 }
 
 #[test]
-fn on_a_full_disk_a_flush_frees_segments_and_new_segments_are_small() {
+fn full_disk_recycles_and_shrinks_segments() {
     let (mut engine, mut shard) = (engine(), TestShard::new());
     // Fill the first spare segment, and start the second one.
     while engine.stats().segments_spare > 0 {
@@ -429,14 +429,14 @@ fn on_a_full_disk_a_flush_frees_segments_and_new_segments_are_small() {
         }
     }
     write(&mut engine, shard.put("a", b"2", &VersionSet::default()));
-    assert!(engine.next_flush(NOW).is_none(), "there is no hurry");
+    assert!(engine.next_flush(NOW).is_none(), "no flush is due");
 
     let request = engine.next_segment(NOW).unwrap();
     engine.on_segment_failed(NOW, true);
     assert_eq!(engine.admit(), Err(AdmissionError::DiskFull));
     assert!(engine.next_flush(NOW).is_some());
     engine.on_flushed();
-    assert_eq!(engine.admit(), Ok(()), "the segment behind is free again");
+    assert_eq!(engine.admit(), Ok(()), "the sealed segment was recycled");
 
     let later = NOW + SECOND;
     while engine.stats().segments_spare > 0 {
@@ -446,26 +446,26 @@ fn on_a_full_disk_a_flush_frees_segments_and_new_segments_are_small() {
 }
 
 #[test]
-fn writes_are_delayed_more_and_more_before_they_are_refused() {
+fn write_delay_grows_before_rejection() {
     let (mut engine, mut shard) = (engine(), TestShard::new());
-    let mut waits = vec![engine.write_delay()];
+    let mut delays = vec![engine.write_delay()];
     for n in 0.. {
         if engine.admit().is_err() {
             break;
         }
-        waits.push(engine.write_delay());
+        delays.push(engine.write_delay());
         write(&mut engine, shard.put(&n.to_string(), &[0; 100], &VersionSet::default()));
     }
-    assert_eq!(waits[0], Duration::ZERO);
-    assert!(waits.is_sorted() && waits[waits.len() / 2] < MAX_WRITE_DELAY / 50, "{waits:?}");
-    assert!(waits.last().is_some_and(|wait| *wait > MAX_WRITE_DELAY / 2 && *wait <= MAX_WRITE_DELAY), "{waits:?}");
+    assert_eq!(delays[0], Duration::ZERO);
+    assert!(delays.is_sorted() && delays[delays.len() / 2] < MAX_WRITE_DELAY / 50, "{delays:?}");
+    assert!(delays.last().is_some_and(|delay| *delay > MAX_WRITE_DELAY / 2 && *delay <= MAX_WRITE_DELAY), "{delays:?}");
 
     flush_all(&mut engine);
     assert_eq!((engine.write_delay(), engine.admit()), (Duration::ZERO, Ok(())));
 }
 
 #[test]
-fn a_dropped_key_stays_absent_and_its_deletion_is_flushed() {
+fn dropped_key_stays_absent_and_is_flushed() {
     let (mut engine, mut shard) = (engine(), TestShard::new());
     let held = shard.put("a", b"1", &VersionSet::default());
     write(&mut engine, held.clone());
@@ -474,27 +474,27 @@ fn a_dropped_key_stays_absent_and_its_deletion_is_flushed() {
     let summary = |engine: &Engine| engine.merkle_trees().summary(partition);
     let full = summary(&engine);
 
-    let shift = LeafDelta::between(&key("a"), Some(&state(&held)), None);
-    engine.append(shard.append("a", Mutation::Remove { leaf_delta: shift }));
+    let leaf_delta = LeafDelta::between(&key("a"), Some(&state(&held)), None);
+    engine.append(shard.append("a", Mutation::Remove { leaf_delta }));
     assert_eq!((engine.lookup(&key("a")), summary(&engine)), (Lookup::Found(state(&held)), full), "it is not durable");
     let write = engine.next_write(|| SegmentSalt(7)).unwrap();
     engine.on_written(write);
     assert_eq!(summary(&engine), PartitionSummary::default());
     assert_eq!(engine.lookup(&key("a")), Lookup::Absent);
-    assert_eq!(engine.scan_unflushed(&scan(partition, "")), [KeyVersions { key: key("a"), versions: None }]);
+    assert_eq!(engine.scan_unflushed(&scan(partition, "")), [UnflushedKey { key: key("a"), versions: None }]);
 
     engine.checkpoint();
     let flush = engine.next_flush(NOW).unwrap();
     assert_eq!(engine.lookup(&key("a")), Lookup::Absent, "frozen");
-    let gone: Vec<u8> =
+    let deleted: Vec<u8> =
         entries(&flush).into_iter().filter(|(_, value)| value.is_none()).map(|(key, _)| key[0]).collect();
-    assert_eq!(gone, *b"kt", "the set, and the tree of a partition that holds nothing");
+    assert_eq!(deleted, *b"kt", "the key, and the Merkle tree of its empty partition");
     engine.on_flushed();
-    assert_eq!(engine.lookup(&key("a")), Lookup::Absent, "kept");
+    assert_eq!(engine.lookup(&key("a")), Lookup::Absent, "cached");
 }
 
 #[test]
-fn merkle_leaves_cover_durable_data() {
+fn merkle_leaves_reflect_durable_data() {
     let (mut engine, mut shard) = (engine(), TestShard::new());
     let append = shard.put("a", b"1", &VersionSet::default());
     write(&mut engine, append.clone());

@@ -24,17 +24,17 @@ use crate::keyspace::{self, OPERATION_ENTRY_BYTES, PartitionKey};
 
 /// Memory overhead per key beyond its slot, in bytes: its entry in a growing `Vec`, its share of the memtable's index,
 /// and its share of fjall's buffers during the flush.
-const SET_BYTES: u64 = 48;
+const KEY_OVERHEAD_BYTES: u64 = 48;
 
 /// Memory overhead per hint or dedup block, in bytes.
-const ENTRY_BYTES: usize = 192;
+const ENTRY_OVERHEAD_BYTES: usize = 192;
 
 /// Size in bytes at which a dedup block is closed and a new one is started.
-const BLOCK_BYTES: usize = 3_000 * OPERATION_ENTRY_BYTES;
+const DEDUP_BLOCK_BYTES: usize = 3_000 * OPERATION_ENTRY_BYTES;
 
 /// A key and its durable versions.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct KeyVersions {
+pub struct UnflushedKey {
     /// The key.
     pub key: Key,
     /// The key's versions, or `None` if the key does not exist.
@@ -45,12 +45,12 @@ pub struct KeyVersions {
 #[derive(Debug, Default)]
 pub struct Flush {
     /// One slot per key, grouped by partition. A slot without versions deletes its key.
-    sets: Vec<Vec<Slot>>,
+    slots: Vec<Vec<Slot>>,
     /// The slab pages that contain these slots.
     pages: Pages,
     keys: usize,
     /// The Merkle trees of the modified partitions, as of the end of this flush.
-    trees: BTreeMap<Partition, Box<MerkleTree>>,
+    merkle_trees: BTreeMap<Partition, Box<MerkleTree>>,
     /// Encoded dedup blocks. `None` deletes the block.
     operations: BTreeMap<BlockId, Option<Vec<u8>>>,
     /// Hints by LSM key, each with whether it counted towards W. `None` deletes the hint.
@@ -67,38 +67,38 @@ pub struct Flush {
 impl Flush {
     /// Adds a key that is not in the flush yet, whose entry of `bytes` is in `slot`. Returns the key's position within
     /// its partition.
-    pub(crate) fn add_set(&mut self, partition: Partition, pages: &Pages, slot: Slot, bytes: u64) -> u32 {
+    pub(crate) fn add_key(&mut self, partition: Partition, pages: &Pages, slot: Slot, bytes: u64) -> u32 {
         let partition = usize::from(partition.0);
-        if self.sets.len() <= partition {
-            self.sets.resize_with(partition + 1, Vec::new);
+        if self.slots.len() <= partition {
+            self.slots.resize_with(partition + 1, Vec::new);
         }
         self.pages.share(pages, slot);
-        self.bytes += SET_BYTES + bytes;
+        self.bytes += KEY_OVERHEAD_BYTES + bytes;
         self.keys += 1;
-        let sets = &mut self.sets[partition];
-        sets.push(slot);
-        u32::try_from(sets.len() - 1).expect("a partition has fewer than 2^32 dirty keys")
+        let slots = &mut self.slots[partition];
+        slots.push(slot);
+        u32::try_from(slots.len() - 1).expect("a partition has fewer than 2^32 dirty keys")
     }
 
     /// Updates the slot of the key at `position` within `partition`.
-    pub(crate) fn move_set(&mut self, partition: Partition, position: u32, pages: &Pages, slot: Slot) {
+    pub(crate) fn move_key(&mut self, partition: Partition, position: u32, pages: &Pages, slot: Slot) {
         self.pages.share(pages, slot);
-        self.sets[usize::from(partition.0)][position as usize] = slot;
+        self.slots[usize::from(partition.0)][position as usize] = slot;
     }
 
     /// Accounts for an overwrite that changed an entry's size from `old_bytes` to `bytes`.
-    pub(crate) fn resize_set(&mut self, old_bytes: u64, bytes: u64) {
+    pub(crate) fn resize_key(&mut self, old_bytes: u64, bytes: u64) {
         self.bytes = self.bytes + bytes - old_bytes;
     }
 
     /// Adds the Merkle tree of a partition, as of the end of this flush.
     pub fn put_merkle_tree(&mut self, partition: Partition, tree: &MerkleTree) {
-        self.trees.insert(partition, Box::new(tree.clone()));
+        self.merkle_trees.insert(partition, Box::new(tree.clone()));
     }
 
     /// Returns the partitions that have keys in this flush.
     pub fn partitions(&self) -> impl Iterator<Item = Partition> {
-        (0..).map(Partition).zip(&self.sets).filter(|(_, sets)| !sets.is_empty()).map(|(partition, _)| partition)
+        (0..).map(Partition).zip(&self.slots).filter(|(_, slots)| !slots.is_empty()).map(|(partition, _)| partition)
     }
 
     /// Adds the operations that a WAL record replaced to the current dedup block. Records must be added in order.
@@ -107,9 +107,9 @@ impl Flush {
             return;
         }
         let last = self.operations.last_key_value().and_then(|(id, block)| Some((id.log, block.as_ref()?.len())));
-        if last.is_none_or(|(log, bytes)| log != record.log || bytes >= BLOCK_BYTES) {
+        if last.is_none_or(|(log, bytes)| log != record.log || bytes >= DEDUP_BLOCK_BYTES) {
             self.operations.insert(record, Some(Vec::new()));
-            self.bytes += ENTRY_BYTES as u64;
+            self.bytes += ENTRY_OVERHEAD_BYTES as u64;
         }
         let block = self.operations.values_mut().next_back().and_then(Option::as_mut).expect("the last block is open");
         for operation in operations {
@@ -121,7 +121,7 @@ impl Flush {
     /// Deletes a dedup block that an earlier flush wrote.
     pub fn delete_dedup_block(&mut self, block: BlockId) {
         self.operations.insert(block, None);
-        self.bytes += ENTRY_BYTES as u64;
+        self.bytes += ENTRY_OVERHEAD_BYTES as u64;
     }
 
     /// Returns the dedup blocks that this flush writes, each with its number of operations.
@@ -130,13 +130,13 @@ impl Flush {
     }
 
     /// Adds a hint.
-    pub fn add_hint(&mut self, place: &PartitionKey, hint: Hint) {
-        self.put_hint(keyspace::hint_key(place, hint.target), Some(hint.counted));
+    pub fn add_hint(&mut self, key: &PartitionKey, hint: Hint) {
+        self.put_hint(keyspace::hint_key(key, hint.target), Some(hint.counted));
     }
 
     /// Deletes a key's hint for `target`.
-    pub fn delete_hint(&mut self, place: &PartitionKey, target: NodeId) {
-        self.put_hint(keyspace::hint_key(place, target), None);
+    pub fn delete_hint(&mut self, key: &PartitionKey, target: NodeId) {
+        self.put_hint(keyspace::hint_key(key, target), None);
     }
 
     /// Records that this flush covers `log` up to and including `position`.
@@ -156,14 +156,14 @@ impl Flush {
 
     /// Returns the slots of a partition's keys, unsorted.
     pub(crate) fn slots_of(&self, partition: Partition) -> &[Slot] {
-        self.sets.get(usize::from(partition.0)).map_or(&[], Vec::as_slice)
+        self.slots.get(usize::from(partition.0)).map_or(&[], Vec::as_slice)
     }
 
     /// Returns the keys of a partition with their versions, unsorted.
     #[cfg(test)]
-    pub(crate) fn sets_of(&self, partition: Partition) -> Vec<KeyVersions> {
+    pub(crate) fn versions_of(&self, partition: Partition) -> Vec<UnflushedKey> {
         let entries = self.slots_of(partition).iter().map(|slot| self.pages.entry(*slot));
-        entries.map(|entry| KeyVersions { key: entry.key(), versions: entry.set() }).collect()
+        entries.map(|entry| UnflushedKey { key: entry.key(), versions: entry.set() }).collect()
     }
 
     /// Returns the WAL that this flush covers, and the LSN of the last record included.
@@ -201,7 +201,7 @@ impl Flush {
             let value = counted.map(|counted| [u8::from(counted)]);
             put(key, value.as_ref().map(|value| &value[..]))
         })?;
-        self.partitions().try_for_each(|partition| self.encode_sets(partition, &mut put))?;
+        self.partitions().try_for_each(|partition| self.encode_partition(partition, &mut put))?;
         let closed_below = self.closed_below.map(keyspace::closed_below_entry);
         let position = self.position.map(|(log, position)| keyspace::position_entry(log, position));
         let clock = self.clock.map(keyspace::clock_entry);
@@ -209,7 +209,7 @@ impl Flush {
         for (id, block) in &self.operations {
             put(&keyspace::dedup_block_key(*id), block.as_deref())?;
         }
-        self.trees.iter().try_for_each(|(partition, tree)| {
+        self.merkle_trees.iter().try_for_each(|(partition, tree)| {
             let (key, value) = keyspace::merkle_entry(*partition, tree);
             put(&key, (!tree.is_empty()).then_some(&value))
         })?;
@@ -217,32 +217,32 @@ impl Flush {
     }
 
     /// Encodes the keys of one partition in ascending order.
-    fn encode_sets<E>(
+    fn encode_partition<E>(
         &self,
         partition: Partition,
         mut put: impl FnMut(&[u8], Option<&[u8]>) -> Result<(), E>,
     ) -> Result<(), E> {
         let entries: Vec<Entry> = self.slots_of(partition).iter().map(|slot| self.pages.entry(*slot)).collect();
         entries.iter().for_each(|entry| entry.prefetch());
-        let mut names = Vec::new();
-        let named = entries.iter().map(|entry| {
-            let start = names.len();
-            entry.with_key(|name| names.extend_from_slice(name));
-            (head(&names[start..]), start..names.len(), entry)
+        let mut key_bytes = Vec::new();
+        let keyed = entries.iter().map(|entry| {
+            let start = key_bytes.len();
+            entry.with_key(|key| key_bytes.extend_from_slice(key));
+            (sort_prefix(&key_bytes[start..]), start..key_bytes.len(), entry)
         });
-        let mut sorted: Vec<_> = named.collect();
-        let name = |range: &Range<usize>| &names[range.clone()];
-        sorted.sort_unstable_by(|one, other| one.0.cmp(&other.0).then_with(|| name(&one.1).cmp(name(&other.1))));
+        let mut sorted: Vec<_> = keyed.collect();
+        let key = |range: &Range<usize>| &key_bytes[range.clone()];
+        sorted.sort_unstable_by(|a, b| a.0.cmp(&b.0).then_with(|| key(&a.1).cmp(key(&b.1))));
         let mut key = Vec::new();
         sorted.iter().try_for_each(|(_, range, entry)| {
             key.clear();
-            keyspace::put_data_key(&mut key, partition, name(range));
+            keyspace::put_data_key(&mut key, partition, key(range));
             entry.with_encoded_set(|set| put(&key, set))
         })
     }
 
     fn put_hint(&mut self, key: Vec<u8>, counted: Option<bool>) {
-        let bytes = (ENTRY_BYTES + key.len()) as u64;
+        let bytes = (ENTRY_OVERHEAD_BYTES + key.len()) as u64;
         if self.hints.insert(key, counted).is_none() {
             self.bytes += bytes;
         }
@@ -250,10 +250,10 @@ impl Flush {
 }
 
 /// Returns the first 16 bytes of a key as an integer with the same sort order, which is faster to compare.
-fn head(key: &[u8]) -> u128 {
-    let (mut head, length) = ([0; 16], key.len().min(16));
-    head[..length].copy_from_slice(&key[..length]);
-    u128::from_be_bytes(head)
+fn sort_prefix(key: &[u8]) -> u128 {
+    let (mut sort_prefix, length) = ([0; 16], key.len().min(16));
+    sort_prefix[..length].copy_from_slice(&key[..length]);
+    u128::from_be_bytes(sort_prefix)
 }
 
 #[cfg(test)]
@@ -267,10 +267,10 @@ mod tests {
     use crate::memtable::Memtable;
 
     #[test]
-    fn entries_ascend_and_their_bytes_never_change() {
+    fn encoding_is_sorted_and_matches_golden_bytes() {
         let (mut table, mut shard) = (Memtable::new(ring(), u64::MAX, 7), TestShard::new());
-        for name in ["b", "a", "b"] {
-            let append = shard.put(name, b"v", &VersionSet::default());
+        for key in ["b", "a", "b"] {
+            let append = shard.put(key, b"v", &VersionSet::default());
             table.put(&append.key, append.versions());
         }
         let mut flush = table.into_unflushed();
@@ -283,8 +283,8 @@ mod tests {
         flush.delete_dedup_block(BlockId { log: log_id(1), lsn: Lsn(8) });
 
         let entries = entries(&flush);
-        assert!(entries.is_sorted_by(|one, other| one.0 < other.0));
-        let shown = |(key, value): &Encoded| match value {
+        assert!(entries.is_sorted_by(|a, b| a.0 < b.0));
+        let format_entry = |(key, value): &Encoded| match value {
             Some(value) => format!("{} = {}", key.escape_ascii(), hex::encode(value)),
             None => format!("{} gone", key.escape_ascii()),
         };
@@ -302,20 +302,20 @@ mod tests {
                 dot(3)
             ),
         ];
-        let squeezed = |line: &str| line.replace(' ', "");
-        let found: Vec<String> = entries.iter().map(|entry| squeezed(&shown(entry))).collect();
-        assert_eq!(found, expected.map(|line| squeezed(&line)));
+        let strip_spaces = |line: &str| line.replace(' ', "");
+        let found: Vec<String> = entries.iter().map(|entry| strip_spaces(&format_entry(entry))).collect();
+        assert_eq!(found, expected.map(|line| strip_spaces(&line)));
     }
 
     #[test]
-    fn keys_that_begin_alike_ascend() {
-        let names = ["0123456789abcdefb", "a\0", "0123456789abcdef", "a", "0123456789abcdefa", "a\0\0", "1"];
-        let flush = flush_of(names.map(|name| (Partition(0), key(name), None)));
-        assert!(entries(&flush).is_sorted_by(|one, other| one.0 < other.0));
+    fn keys_with_common_prefix_are_sorted() {
+        let key_bytes = ["0123456789abcdefb", "a\0", "0123456789abcdef", "a", "0123456789abcdefa", "a\0\0", "1"];
+        let flush = flush_of(key_bytes.map(|key| (Partition(0), key(key), None)));
+        assert!(entries(&flush).is_sorted_by(|a, b| a.0 < b.0));
     }
 
     #[test]
-    fn a_newer_state_of_a_key_replaces_the_older_one() {
+    fn overwrite_replaces_earlier_entry() {
         let (mut table, mut shard) = (Memtable::new(ring(), u64::MAX, 7), TestShard::new());
         let mut put = |bytes: usize| shard.put("a", &vec![0; bytes], &VersionSet::default());
         let (first, second) = (put(500), put(10));
@@ -324,7 +324,7 @@ mod tests {
         table.put(&second.key, second.versions());
 
         let flush = table.into_unflushed();
-        assert_eq!((flush.sets_of(ring().partition(&first.key)), flush.len()), (vec![key_state(&second)], 1));
-        assert_eq!(large - flush.bytes(), 544 - 40, "the states fill slots of these sizes");
+        assert_eq!((flush.versions_of(ring().partition(&first.key)), flush.len()), (vec![key_state(&second)], 1));
+        assert_eq!(large - flush.bytes(), 544 - 40, "the slot sizes of the two entries");
     }
 }

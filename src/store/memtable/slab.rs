@@ -19,7 +19,7 @@ pub(crate) use self::entry::{Age, Encoded, Entry};
 mod entry;
 
 /// Maximum number of slots per page. Every page has at least half as many.
-const SLOTS: usize = u128::BITS as usize;
+const MAX_SLOTS: usize = u128::BITS as usize;
 
 /// Size of the two reference counts in front of an [`Arc`]'s contents, in words.
 const ARC_WORDS: usize = 2;
@@ -36,7 +36,7 @@ pub(crate) struct Slot(u32);
 pub(crate) struct SizeClass {
     words: u16,
     /// Whether each slot also has a pointer to versions that are too large to store inline.
-    has_large_set: bool,
+    is_out_of_line: bool,
 }
 
 /// A page table: either all pages of a slab, or those that a flush shares with it.
@@ -48,7 +48,7 @@ struct Page {
     class: SizeClass,
     words: Arc<[AtomicU64]>,
     /// These locks are never contended, because both threads only read a frozen slot.
-    large_sets: Option<Arc<[RwLock<StoredVersions>; SLOTS]>>,
+    out_of_line: Option<Arc<[RwLock<StoredVersions>; MAX_SLOTS]>>,
 }
 
 /// The slot allocator.
@@ -67,37 +67,37 @@ pub(crate) struct Slab {
 
 impl Slot {
     fn new(page: usize, index: usize) -> Slot {
-        Slot(u32::try_from(page * SLOTS + index).expect("a core has fewer than 2 billion keys in memory"))
+        Slot(u32::try_from(page * MAX_SLOTS + index).expect("a core has fewer than 2 billion keys in memory"))
     }
 
     fn page(self) -> usize {
-        self.0 as usize / SLOTS
+        self.0 as usize / MAX_SLOTS
     }
 
     fn index(self) -> usize {
-        self.0 as usize % SLOTS
+        self.0 as usize % MAX_SLOTS
     }
 }
 
 impl SizeClass {
     /// Returns the smallest class that fits `bytes`. Classes are 8 bytes apart up to 256 bytes, with 16 per doubling
     /// after that.
-    fn new(bytes: usize, has_large_set: bool) -> SizeClass {
+    fn new(bytes: usize, is_out_of_line: bool) -> SizeClass {
         let words = bytes.div_ceil(size_of::<u64>());
         let words = words.next_multiple_of((words.next_power_of_two() / 32).max(1));
-        SizeClass { words: u16::try_from(words).expect("an entry has a few KiB at most"), has_large_set }
+        SizeClass { words: u16::try_from(words).expect("an entry has a few KiB at most"), is_out_of_line }
     }
 
     /// Returns the number of slots per page, chosen to nearly fill a power of two, since allocators use such block
     /// sizes.
     fn slots(self) -> usize {
         let words = usize::from(self.words);
-        ((words * SLOTS / 2 + 1).next_power_of_two() - ARC_WORDS) / words
+        ((words * MAX_SLOTS / 2 + 1).next_power_of_two() - ARC_WORDS) / words
     }
 
     /// Returns the bitmap of a full page.
     fn full(self) -> u128 {
-        u128::MAX >> (SLOTS - self.slots())
+        u128::MAX >> (MAX_SLOTS - self.slots())
     }
 }
 
@@ -110,7 +110,7 @@ impl Pages {
     pub(crate) fn entry(&self, slot: Slot) -> Entry<'_> {
         let (page, index) = (self.page(slot.page()), slot.index());
         let words = usize::from(page.class.words);
-        Entry::new(&page.words[index * words..][..words], page.large_sets.as_ref().map(|sets| &sets[index]))
+        Entry::new(&page.words[index * words..][..words], page.out_of_line.as_ref().map(|slots| &slots[index]))
     }
 
     /// Returns the size class of a slot.
@@ -120,7 +120,7 @@ impl Pages {
 
     /// Shares the page of `all` that contains `slot`, so that both tables see the same entries in it.
     pub(crate) fn share(&mut self, all: &Pages, slot: Slot) {
-        let (page, own) = (all.page(slot.page()), self.place(slot.page()));
+        let (page, own) = (all.page(slot.page()), self.page_mut(slot.page()));
         // The slab may have released an earlier page with this number.
         if !own.as_ref().is_some_and(|own| Arc::ptr_eq(&own.words, &page.words)) {
             *own = Some(page.clone());
@@ -132,15 +132,15 @@ impl Pages {
         self.0[number / GROUP_PAGES][number % GROUP_PAGES].as_ref().expect("a slot in use has a page")
     }
 
-    fn place(&mut self, number: usize) -> &mut Option<Page> {
-        let (group, at) = (number / GROUP_PAGES, number % GROUP_PAGES);
+    fn page_mut(&mut self, number: usize) -> &mut Option<Page> {
+        let (group, index) = (number / GROUP_PAGES, number % GROUP_PAGES);
         if self.0.len() <= group {
             self.0.resize_with(group + 1, Vec::new);
         }
-        if self.0[group].len() <= at {
-            self.0[group].resize(at + 1, None);
+        if self.0[group].len() <= index {
+            self.0[group].resize(index + 1, None);
         }
-        &mut self.0[group][at]
+        &mut self.0[group][index]
     }
 }
 
@@ -155,7 +155,7 @@ impl Page {
         Page {
             class,
             words: (0..class.slots() * usize::from(class.words)).map(|_| AtomicU64::new(0)).collect(),
-            large_sets: class.has_large_set.then(|| Arc::new([const { RwLock::new(None) }; SLOTS])),
+            out_of_line: class.is_out_of_line.then(|| Arc::new([const { RwLock::new(None) }; MAX_SLOTS])),
         }
     }
 }
@@ -185,14 +185,14 @@ impl Slab {
     pub(crate) fn free(&mut self, slot: Slot) {
         let (page, bit, class) = (slot.page(), 1 << slot.index(), self.pages.class(slot));
         assert!(self.used[page] & bit != 0, "a slot is freed once");
-        self.pages.entry(slot).drop_large_set();
+        self.pages.entry(slot).drop_out_of_line();
         if self.used[page] == class.full() {
             self.open.insert((class, page));
         }
         self.used[page] &= !bit;
         if self.used[page] == 0 && self.open_pages(class).any(|other| other != page) {
             self.open.remove(&(class, page));
-            *self.pages.place(page) = None;
+            *self.pages.page_mut(page) = None;
             self.released.push(page);
         }
     }
@@ -200,10 +200,10 @@ impl Slab {
     /// Advances the hand to the next slot in use. Returns `None` at the end of each page, and wraps around after the
     /// last.
     pub(crate) fn next_in_use(&mut self) -> Option<Slot> {
-        let (page, index) = (self.hand / SLOTS % self.used.len().max(1), self.hand % SLOTS);
+        let (page, index) = (self.hand / MAX_SLOTS % self.used.len().max(1), self.hand % MAX_SLOTS);
         let ahead = self.used.get(page)? >> index;
         let found = (ahead != 0).then(|| Slot::new(page, index + ahead.trailing_zeros() as usize));
-        self.hand = found.map_or((page + 1) * SLOTS, |slot| slot.0 as usize + 1);
+        self.hand = found.map_or((page + 1) * MAX_SLOTS, |slot| slot.0 as usize + 1);
         found
     }
 
@@ -222,7 +222,7 @@ impl Slab {
             self.used.push(0);
             self.used.len() - 1
         });
-        *self.pages.place(number) = Some(Page::new(class));
+        *self.pages.page_mut(number) = Some(Page::new(class));
         self.open.insert((class, number));
         number
     }
@@ -233,19 +233,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_slot_wastes_at_most_a_sixteenth_and_a_page_fills_its_block() {
+    fn size_classes_waste_little_memory() {
         for bytes in 13..4_000 {
             let class = SizeClass::new(bytes, false);
             let slot_bytes = 8 * usize::from(class.words);
             assert!(bytes <= slot_bytes && slot_bytes - bytes <= (bytes / 16).max(7), "{bytes}: {class:?}");
-            assert!((SLOTS / 2..=SLOTS).contains(&class.slots()), "{class:?}");
+            assert!((MAX_SLOTS / 2..=MAX_SLOTS).contains(&class.slots()), "{class:?}");
             let page_bytes = 8 * ARC_WORDS + class.slots() * slot_bytes;
             assert!(page_bytes.next_power_of_two() - page_bytes < slot_bytes, "{class:?}");
         }
     }
 
     #[test]
-    fn free_slots_are_used_again_and_empty_pages_are_released() {
+    fn slots_are_reused_and_empty_pages_released() {
         let (mut slab, small, large) = (Slab::default(), SizeClass::new(152, false), SizeClass::new(800, false));
         let slots: Vec<Slot> = (0..10 * small.slots()).map(|_| slab.allocate(small)).collect();
         slab.free(slots[200]);
@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flush_keeps_only_the_pages_of_its_slots() {
+    fn flush_shares_only_pages_of_its_slots() {
         let (mut slab, class, mut shared) = (Slab::default(), SizeClass::new(152, false), Pages::default());
         let slots: Vec<Slot> = (0..10 * class.slots()).map(|_| slab.allocate(class)).collect();
         shared.share(slab.pages(), slots[500]);
@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn the_hand_finds_each_slot_in_use_once_in_a_round() {
+    fn hand_visits_each_used_slot_once() {
         let mut slab = Slab::default();
         assert_eq!(slab.next_in_use(), None);
         let mut slots: Vec<Slot> = (0..1_000).map(|n| slab.allocate(SizeClass::new(16 + n % 3 * 68, false))).collect();

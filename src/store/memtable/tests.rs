@@ -8,21 +8,21 @@ use super::*;
 use crate::fixtures::{TestShard, entries, key, log_id, ring, state};
 use crate::memtable::flush::StoredVersions;
 
-fn table(bytes_max: u64) -> Memtable {
-    Memtable::new(ring(), bytes_max, 7)
+fn table(max_bytes: u64) -> Memtable {
+    Memtable::new(ring(), max_bytes, 7)
 }
 
-fn name(n: usize) -> Key {
+fn nth_key(n: usize) -> Key {
     key(&format!("key {n}"))
 }
 
-fn set(n: usize) -> Arc<VersionSet> {
+fn versions(n: usize) -> Arc<VersionSet> {
     state(&TestShard::new().put("k", &n.to_le_bytes(), &VersionSet::default()))
 }
 
-fn held(table: &mut Memtable, n: usize) -> Option<StoredVersions> {
-    match table.get(&name(n)) {
-        Held::Known(set) => Some(set),
+fn cached(table: &mut Memtable, n: usize) -> Option<StoredVersions> {
+    match table.get(&nth_key(n)) {
+        Held::Known(versions) => Some(versions),
         Held::Unknown => None,
     }
 }
@@ -34,97 +34,100 @@ fn flush_all(table: &mut Memtable) -> Flush {
 }
 
 #[test]
-fn present_and_absent_keys_stay_while_there_is_room() {
+fn nothing_is_evicted_below_the_limit() {
     let mut table = table(64 * 1024 * 1024);
-    (0..20_000).for_each(|n| table.put(&name(n), Some(&set(n))));
-    (20_000..30_000).for_each(|n| table.cache(&name(n), None));
+    (0..20_000).for_each(|n| table.put(&nth_key(n), Some(&versions(n))));
+    (20_000..30_000).for_each(|n| table.cache(&nth_key(n), None));
 
-    assert!((0..20_000).all(|n| held(&mut table, n) == Some(Some(set(n)))));
-    assert!((20_000..30_000).all(|n| held(&mut table, n) == Some(None)));
-    assert_eq!(held(&mut table, 30_000), None);
+    assert!((0..20_000).all(|n| cached(&mut table, n) == Some(Some(versions(n)))));
+    assert!((20_000..30_000).all(|n| cached(&mut table, n) == Some(None)));
+    assert_eq!(cached(&mut table, 30_000), None);
 }
 
 #[test]
-fn at_the_limit_clean_entries_are_evicted_and_dirty_ones_stay() {
+fn eviction_spares_dirty_entries() {
     let mut table = table(256 * 1024);
     // Allow for the bytes that are added while the hand passes the dirty entries.
-    let slack = (500 / STEPS * 256) as u64;
-    (0..500).for_each(|n| table.put(&name(n), Some(&set(n))));
+    let slack = (500 / EVICTION_STEPS * 256) as u64;
+    (0..500).for_each(|n| table.put(&nth_key(n), Some(&versions(n))));
     for n in 500..10_000 {
-        table.cache(&name(n), None);
+        table.cache(&nth_key(n), None);
         assert!(table.bytes() <= 256 * 1024 + slack, "{} bytes", table.bytes());
     }
-    assert!((0..500).all(|n| held(&mut table, n).is_some()));
+    assert!((0..500).all(|n| cached(&mut table, n).is_some()));
 
     flush_all(&mut table);
-    (10_000..20_000).for_each(|n| table.cache(&name(n), None));
-    assert_eq!((0..500).filter(|&n| held(&mut table, n).is_some()).count(), 0);
+    (10_000..20_000).for_each(|n| table.cache(&nth_key(n), None));
+    assert_eq!((0..500).filter(|&n| cached(&mut table, n).is_some()).count(), 0);
 }
 
 #[test]
-fn a_large_set_makes_its_own_room() {
+fn large_entry_evicts_enough_for_itself() {
     let mut table = table(1024 * 1024);
     // These are the smallest possible entries. The hand has to pass each one twice, because each was read.
-    (0..30_000).for_each(|n| table.cache(&name(n), None));
-    (0..30_000).for_each(|n| _ = held(&mut table, n));
+    (0..30_000).for_each(|n| table.cache(&nth_key(n), None));
+    (0..30_000).for_each(|n| _ = cached(&mut table, n));
     let large = state(&TestShard::new().put("k", &vec![0; 900 * 1024], &VersionSet::default()));
     table.put(&key("large"), Some(&large));
     assert!(table.bytes() <= 1024 * 1024, "{} bytes", table.bytes());
 }
 
 #[test]
-fn entries_that_are_read_often_stay() {
+fn hot_entries_are_not_evicted() {
     let mut table = table(64 * 1024);
-    (0..20).for_each(|n| table.cache(&name(n), Some(&set(n))));
+    (0..20).for_each(|n| table.cache(&nth_key(n), Some(&versions(n))));
     for n in 20..10_000 {
-        table.cache(&name(n), None);
-        assert!(held(&mut table, n % 20).is_some(), "{} of {n}", n % 20);
+        table.cache(&nth_key(n), None);
+        assert!(cached(&mut table, n % 20).is_some(), "{} of {n}", n % 20);
     }
 }
 
 #[test]
-fn an_entry_that_is_written_during_a_flush_stays_dirty() {
+fn entry_written_during_flush_stays_dirty() {
     let mut table = table(0);
-    table.put(&name(1), Some(&set(1)));
+    table.put(&nth_key(1), Some(&versions(1)));
     let flush = table.freeze(log_id(1), Lsn(1));
-    table.put(&name(1), Some(&set(2)));
-    assert_eq!(flush.sets_of(ring().partition(&name(1))), [KeyVersions { key: name(1), versions: Some(set(1)) }]);
+    table.put(&nth_key(1), Some(&versions(2)));
+    assert_eq!(
+        flush.versions_of(ring().partition(&nth_key(1))),
+        [UnflushedKey { key: nth_key(1), versions: Some(versions(1)) }]
+    );
     table.on_flushed();
     table.evict(0);
 
-    assert_eq!(held(&mut table, 1), Some(Some(set(2))));
-    assert_eq!(table.clean(), Share::default());
+    assert_eq!(cached(&mut table, 1), Some(Some(versions(2))));
+    assert_eq!(table.clean(), Usage::default());
     flush_all(&mut table);
     table.evict(0);
     table.evict(0);
-    assert_eq!(held(&mut table, 1), None);
+    assert_eq!(cached(&mut table, 1), None);
     assert_eq!((table.bytes(), table.keys()), (0, 0));
 }
 
 #[test]
-fn equal_inputs_and_seeds_give_equal_evictions() {
+fn eviction_is_deterministic() {
     let survivors = |seed| {
         let mut table = Memtable::new(ring(), 16 * 1024, seed);
         for n in 0..1_000 {
-            if held(&mut table, n * 7 % 500).is_none() {
-                table.cache(&name(n * 7 % 500), None);
+            if cached(&mut table, n * 7 % 500).is_none() {
+                table.cache(&nth_key(n * 7 % 500), None);
             }
         }
-        (0..500).map(|n| held(&mut table, n).is_some()).collect::<Vec<_>>()
+        (0..500).map(|n| cached(&mut table, n).is_some()).collect::<Vec<_>>()
     };
     assert_eq!(survivors(7), survivors(7));
 }
 
 #[test]
-fn another_thread_reads_a_frozen_flush_while_its_keys_are_written_again() {
+fn frozen_flush_is_stable_under_concurrent_writes() {
     let mut table = table(u64::MAX);
-    (0..2_000).for_each(|n| table.put(&name(n), Some(&set(n))));
+    (0..2_000).for_each(|n| table.put(&nth_key(n), Some(&versions(n))));
     let flush = table.freeze(log_id(1), Lsn(1));
     let expected = entries(&flush);
     std::thread::scope(|threads| {
         let reader = threads.spawn(|| (0..20).all(|_| entries(&flush) == expected));
         for n in (0..).take_while(|n| *n < 4_000 || !reader.is_finished()) {
-            table.put(&name(n % 4_000), Some(&set(n + 1)));
+            table.put(&nth_key(n % 4_000), Some(&versions(n + 1)));
         }
         assert!(reader.join().unwrap() && entries(&flush) == expected);
     });
@@ -135,7 +138,7 @@ fn another_thread_reads_a_frozen_flush_while_its_keys_are_written_again() {
 enum Step {
     Put(usize, Option<usize>),
     Read(usize),
-    FreezeOrEnd,
+    FreezeOrFinish,
 }
 
 fn step() -> impl Strategy<Value = Step> {
@@ -143,51 +146,51 @@ fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
         8 => (0..30_usize, value_bytes).prop_map(|(n, bytes)| Step::Put(n, bytes)),
         4 => (0..30_usize).prop_map(Step::Read),
-        1 => Just(Step::FreezeOrEnd),
+        1 => Just(Step::FreezeOrFinish),
     ]
 }
 
 proptest! {
     #[test]
-    fn with_sets_of_all_sizes_no_flush_changes_and_no_slot_is_lost(
-        bytes_max in 0..20_000_u64,
+    fn flushes_are_immutable_and_slots_never_leak(
+        max_bytes in 0..20_000_u64,
         steps in prop::collection::vec(step(), 0..300),
     ) {
-        let (mut table, mut shard) = (table(bytes_max), TestShard::new());
+        let (mut table, mut shard) = (table(max_bytes), TestShard::new());
         let (mut newest, mut unflushed) = (BTreeMap::<Key, StoredVersions>::new(), BTreeMap::new());
         let mut frozen: Option<(Flush, BTreeMap<Key, StoredVersions>)> = None;
-        for step in steps.into_iter().chain(std::iter::repeat_n(Step::FreezeOrEnd, 4)) {
+        for step in steps.into_iter().chain(std::iter::repeat_n(Step::FreezeOrFinish, 4)) {
             match (step, &frozen) {
                 (Step::Put(n, bytes), _) => {
-                    let set = bytes.map(|bytes| state(&shard.put("k", &vec![7; bytes], &VersionSet::default())));
-                    table.put(&name(n), set.as_ref());
-                    newest.insert(name(n), set.clone());
-                    unflushed.insert(name(n), set);
+                    let versions = bytes.map(|bytes| state(&shard.put("k", &vec![7; bytes], &VersionSet::default())));
+                    table.put(&nth_key(n), versions.as_ref());
+                    newest.insert(nth_key(n), versions.clone());
+                    unflushed.insert(nth_key(n), versions);
                 }
                 (Step::Read(n), _) => {
-                    let expected = newest.get(&name(n)).cloned().flatten();
-                    let is_frozen = frozen.as_ref().is_some_and(|(_, sets)| sets.contains_key(&name(n)));
-                    match held(&mut table, n) {
-                        Some(set) => prop_assert_eq!(set, expected),
+                    let expected = newest.get(&nth_key(n)).cloned().flatten();
+                    let is_frozen = frozen.as_ref().is_some_and(|(_, entries_by_key)| entries_by_key.contains_key(&nth_key(n)));
+                    match cached(&mut table, n) {
+                        Some(versions) => prop_assert_eq!(versions, expected),
                         None => {
-                            prop_assert!(!is_frozen && !unflushed.contains_key(&name(n)), "a dirty key was evicted");
-                            table.cache(&name(n), expected.as_ref());
+                            prop_assert!(!is_frozen && !unflushed.contains_key(&nth_key(n)), "a dirty key was evicted");
+                            table.cache(&nth_key(n), expected.as_ref());
                         }
                     }
                 }
-                (Step::FreezeOrEnd, None) => {
+                (Step::FreezeOrFinish, None) => {
                     frozen = Some((table.freeze(log_id(1), Lsn(1)), std::mem::take(&mut unflushed)));
                 }
-                (Step::FreezeOrEnd, Some((flush, expected))) => {
-                    let sets = flush.partitions().flat_map(|partition| flush.sets_of(partition));
-                    prop_assert_eq!(&sets.map(|state| (state.key, state.versions)).collect::<BTreeMap<_, _>>(), expected);
+                (Step::FreezeOrFinish, Some((flush, expected))) => {
+                    let entries_by_key = flush.partitions().flat_map(|partition| flush.versions_of(partition));
+                    prop_assert_eq!(&entries_by_key.map(|state| (state.key, state.versions)).collect::<BTreeMap<_, _>>(), expected);
                     table.on_flushed();
                     frozen = None;
                 }
             }
             prop_assert_eq!(table.slab.count().0, table.keys() + table.retired.len());
         }
-        table.bytes_max = 0;
+        table.max_bytes = 0;
         (0..100).for_each(|_| table.evict(0));
         prop_assert_eq!((table.slab.count().0, table.bytes()), (0, 0));
     }

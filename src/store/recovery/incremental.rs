@@ -23,7 +23,7 @@ use crate::wal::segment::SegmentHeader;
 use crate::wal::{Replay, ReplayError, SegmentFile, SegmentId, replay};
 
 /// Memory overhead per record during recovery, in bytes, summed over the replay, the memtable and the flush.
-const RECORD_BYTES: usize = 400;
+const RECORD_OVERHEAD_BYTES: usize = 400;
 
 /// A WAL segment to replay, with the context needed to verify it.
 #[derive(Clone, Debug)]
@@ -45,16 +45,16 @@ pub struct ReplayBatch {
 impl ReplaySegment {
     /// Returns the segments of all open WALs in replay order. `heads` holds the first block of each, in any order.
     pub fn plan(heads: Vec<SegmentFile>) -> Vec<ReplaySegment> {
-        let (mut rows, mut unreadable) = (Vec::new(), Vec::new());
+        let (mut segments, mut unreadable) = (Vec::new(), Vec::new());
         for head in heads {
             match SegmentHeader::read(&head.bytes) {
-                Ok(header) => rows.push(((header.log, header.index), head)),
+                Ok(header) => segments.push(((header.log, header.index), head)),
                 Err(_) => unreadable.push(head),
             }
         }
-        rows.sort_by_key(|(place, _)| *place);
-        let readable = rows.iter().enumerate().map(|(at, ((log, _), head))| {
-            let next = rows.get(at + 1).filter(|((other, _), _)| other == log);
+        segments.sort_by_key(|(position, _)| *position);
+        let readable = segments.iter().enumerate().map(|(index, ((log, _), head))| {
+            let next = segments.get(index + 1).filter(|((other, _), _)| other == log);
             let heads = next.map(|(_, head)| head).into_iter().chain(&unreadable).cloned().collect();
             ReplaySegment { segment: head.id, heads }
         });
@@ -68,13 +68,13 @@ impl ReplaySegment {
     ///
     /// # Errors
     /// Fails if a durable record is missing, or if the segment has an unsupported format.
-    pub fn replay(&self, bytes: Bytes, known: &mut FlushedPositions) -> Result<Replay, ReplayError> {
+    pub fn replay(&self, bytes: Bytes, positions: &mut FlushedPositions) -> Result<Replay, ReplayError> {
         let mut files = vec![SegmentFile { id: self.segment, bytes }];
         files.extend(self.heads.iter().cloned());
-        let replayed = replay(&files, known)?;
+        let replayed = replay(&files, positions)?;
         for (log, records) in &replayed.logs {
             if let Some(last) = records.last() {
-                known.positions.insert(log.core, (log.start, last.raw.lsn));
+                positions.positions.insert(log.core, (log.start, last.raw.lsn));
             }
         }
         Ok(replayed)
@@ -83,19 +83,19 @@ impl ReplaySegment {
 
 impl ReplayBatch {
     /// Splits replayed records into batches that each need about `max_bytes` of memory to recover.
-    pub fn split(replayed: Replay, bytes_max: u64) -> impl Iterator<Item = ReplayBatch> {
+    pub fn split(replayed: Replay, max_bytes: u64) -> impl Iterator<Item = ReplayBatch> {
         replayed.logs.into_iter().flat_map(move |(log, mut records)| {
             std::iter::from_fn(move || {
                 let mut bytes = 0;
                 let fits = records.iter().take_while(|record| {
-                    let has_room = bytes < bytes_max;
-                    bytes += (RECORD_BYTES + record.raw.bytes()) as u64;
+                    let has_room = bytes < max_bytes;
+                    bytes += (RECORD_OVERHEAD_BYTES + record.raw.bytes()) as u64;
                     has_room
                 });
                 let fits = fits.count();
-                let part: Vec<_> = records.drain(..fits).collect();
-                let last = part.last()?.raw.lsn;
-                Some(ReplayBatch { log, last, records: Replay { logs: [(log, part)].into(), torn_tails: Vec::new() } })
+                let batch: Vec<_> = records.drain(..fits).collect();
+                let last = batch.last()?.raw.lsn;
+                Some(ReplayBatch { log, last, records: Replay { logs: [(log, batch)].into(), torn_tails: Vec::new() } })
             })
         })
     }
@@ -108,12 +108,12 @@ impl ReplayBatch {
         &self,
         ring: Ring,
         seed: u64,
-        damaged: &mut CorruptPartitions,
-        base: impl FnMut(&Key) -> Result<Option<Arc<VersionSet>>, Unreadable>,
-        tree: impl FnMut(Partition) -> Result<Option<MerkleTree>, Unreadable>,
+        corrupt: &mut CorruptPartitions,
+        read_versions: impl FnMut(&Key) -> Result<Option<Arc<VersionSet>>, Unreadable>,
+        read_merkle_tree: impl FnMut(Partition) -> Result<Option<MerkleTree>, Unreadable>,
     ) -> Result<Flush, RecoveryError> {
         // The boot that wrote this WAL had already closed all earlier ones, so this flush closes nothing new.
-        let mut flush = recover(&self.records, ring, self.log.start, seed, damaged, base, tree)?;
+        let mut flush = recover(&self.records, ring, self.log.start, seed, corrupt, read_versions, read_merkle_tree)?;
         flush.set_position(self.log, self.last);
         Ok(flush)
     }

@@ -16,11 +16,11 @@ const SECTOR: usize = 512;
 pub struct SimDisk {
     durable: BTreeMap<SegmentId, Vec<u8>>,
     /// Writes in flight, in order.
-    pending: Vec<Pending>,
+    pending: Vec<PendingWrite>,
 }
 
 #[derive(Clone, Debug)]
-struct Pending {
+struct PendingWrite {
     segment: SegmentId,
     offset: usize,
     bytes: Vec<u8>,
@@ -30,20 +30,20 @@ impl SimDisk {
     /// Starts a write, which becomes durable at [`SimDisk::sync`]. An earlier crash preserves random sectors of it.
     pub fn write(&mut self, write: &WalWrite) {
         let offset = usize::try_from(write.offset).expect("a segment fits in memory");
-        self.put(write.segment, offset, write.bytes.clone());
+        self.start_write(write.segment, offset, write.bytes.clone());
     }
 
     /// Starts creating a zero-filled segment.
     pub fn create_segment(&mut self, spare: SpareSegment) {
         let bytes = usize::try_from(spare.bytes).expect("a segment fits in memory");
-        self.put(spare.id, 0, vec![0; bytes]);
+        self.start_write(spare.id, 0, vec![0; bytes]);
     }
 
     /// Completes all writes in flight, like an fsync of every file.
     pub fn sync(&mut self) {
         for pending in std::mem::take(&mut self.pending) {
             let file = self.durable.entry(pending.segment).or_default();
-            put_at(file, pending.offset, &pending.bytes);
+            write_at(file, pending.offset, &pending.bytes);
         }
     }
 
@@ -51,7 +51,7 @@ impl SimDisk {
     pub fn sync_segment(&mut self, segment: SegmentId) {
         for pending in self.pending.extract_if(.., |pending| pending.segment == segment) {
             let file = self.durable.entry(pending.segment).or_default();
-            put_at(file, pending.offset, &pending.bytes);
+            write_at(file, pending.offset, &pending.bytes);
         }
     }
 
@@ -68,7 +68,7 @@ impl SimDisk {
         let pending = std::mem::take(&mut self.pending);
         let (failed, others) = pending.into_iter().partition(|pending| pending.segment == segment);
         self.pending = others;
-        let failed: Vec<Pending> = failed;
+        let failed: Vec<PendingWrite> = failed;
         failed.iter().for_each(|pending| self.tear(pending, rng));
     }
 
@@ -84,17 +84,17 @@ impl SimDisk {
         self.durable.iter().map(file).collect()
     }
 
-    fn tear(&mut self, pending: &Pending, rng: &mut Rng) {
-        let kept = [0, 100, 50, 90, 10][rng.below(5)];
+    fn tear(&mut self, pending: &PendingWrite, rng: &mut Rng) {
+        let percent_kept = [0, 100, 50, 90, 10][rng.below(5)];
         match self.durable.get_mut(&pending.segment) {
             Some(file) => {
-                for (at, sector) in pending.bytes.chunks(SECTOR).enumerate() {
-                    if rng.percent(kept) {
-                        put_at(file, pending.offset + at * SECTOR, sector);
+                for (index, sector) in pending.bytes.chunks(SECTOR).enumerate() {
+                    if rng.percent(percent_kept) {
+                        write_at(file, pending.offset + index * SECTOR, sector);
                     }
                 }
             }
-            None if rng.percent(kept) => {
+            None if rng.percent(percent_kept) => {
                 let length = rng.below(pending.bytes.len() / SECTOR + 1) * SECTOR;
                 self.durable.insert(pending.segment, pending.bytes[..length].to_vec());
             }
@@ -102,12 +102,12 @@ impl SimDisk {
         }
     }
 
-    fn put(&mut self, segment: SegmentId, offset: usize, bytes: Vec<u8>) {
-        self.pending.push(Pending { segment, offset, bytes });
+    fn start_write(&mut self, segment: SegmentId, offset: usize, bytes: Vec<u8>) {
+        self.pending.push(PendingWrite { segment, offset, bytes });
     }
 }
 
-fn put_at(file: &mut Vec<u8>, offset: usize, bytes: &[u8]) {
+fn write_at(file: &mut Vec<u8>, offset: usize, bytes: &[u8]) {
     let end = offset + bytes.len();
     file.resize(file.len().max(end), 0);
     file[offset..end].copy_from_slice(bytes);

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use sloop_wire::ring::Ring;
 use sloop_wire::types::Key;
 
-use self::model::There;
+use self::model::Contents;
 use self::world::World;
 use crate::Flush;
 
@@ -34,106 +34,106 @@ fn key(n: usize) -> Key {
 
 /// Coverage counters. The tests assert that each case occurred, since they would otherwise prove nothing about it.
 #[derive(Debug, Default)]
-struct Tally {
+struct Coverage {
     crashes: usize,
     crashes_in_recovery: usize,
     tails: usize,
     replayed: usize,
-    sets_replayed: usize,
+    merges_replayed: usize,
     hints_replayed: usize,
     drops_replayed: usize,
     flushed: usize,
     segments_reused: usize,
     fetches_overtaken: usize,
     failed: usize,
-    rotten: usize,
-    damaged: usize,
+    bit_flips: usize,
+    corruption_reports: usize,
 }
 
 /// Runs a schedule for each seed, and adds up their counts.
-fn tally(seeds: std::ops::Range<u64>, run: fn(u64) -> Tally) -> Tally {
-    seeds.map(run).fold(Tally::default(), |sum, one| Tally {
+fn coverage(seeds: std::ops::Range<u64>, run: fn(u64) -> Coverage) -> Coverage {
+    seeds.map(run).fold(Coverage::default(), |sum, one| Coverage {
         crashes: sum.crashes + one.crashes,
         crashes_in_recovery: sum.crashes_in_recovery + one.crashes_in_recovery,
         tails: sum.tails + one.tails,
         replayed: sum.replayed + one.replayed,
-        sets_replayed: sum.sets_replayed + one.sets_replayed,
+        merges_replayed: sum.merges_replayed + one.merges_replayed,
         hints_replayed: sum.hints_replayed + one.hints_replayed,
         drops_replayed: sum.drops_replayed + one.drops_replayed,
         flushed: sum.flushed + one.flushed,
         segments_reused: sum.segments_reused + one.segments_reused,
         fetches_overtaken: sum.fetches_overtaken + one.fetches_overtaken,
         failed: sum.failed + one.failed,
-        rotten: sum.rotten + one.rotten,
-        damaged: sum.damaged + one.damaged,
+        bit_flips: sum.bit_flips + one.bit_flips,
+        corruption_reports: sum.corruption_reports + one.corruption_reports,
     })
 }
 
 #[test]
-fn every_crash_keeps_all_durable_data_and_adds_nothing() {
-    let tally = tally(0..250, |seed| {
+fn crash_preserves_exactly_the_durable_data() {
+    let coverage = coverage(0..250, |seed| {
         let mut world = World::new(seed);
         for _ in 0..4 {
-            world.live_and_crash();
+            world.run_and_crash();
             world.recover().unwrap_or_else(|error| panic!("seed {seed}: {error}"));
         }
-        world.tally
+        world.coverage
     });
 
-    assert!(tally.crashes == 1_000 && tally.crashes_in_recovery > 250, "{tally:?}");
-    assert!(tally.sets_replayed > 1_250 && tally.hints_replayed > 1_250, "{tally:?}");
-    assert!(tally.drops_replayed > 750, "{tally:?}");
-    assert!(tally.tails > 60 && tally.replayed > 12_000 && tally.flushed > 1_250, "{tally:?}");
-    assert!(tally.segments_reused > 60 && tally.fetches_overtaken > 3, "{tally:?}");
-    assert!(tally.failed > 20, "{tally:?}");
+    assert!(coverage.crashes == 1_000 && coverage.crashes_in_recovery > 250, "{coverage:?}");
+    assert!(coverage.merges_replayed > 1_250 && coverage.hints_replayed > 1_250, "{coverage:?}");
+    assert!(coverage.drops_replayed > 750, "{coverage:?}");
+    assert!(coverage.tails > 60 && coverage.replayed > 12_000 && coverage.flushed > 1_250, "{coverage:?}");
+    assert!(coverage.segments_reused > 60 && coverage.fetches_overtaken > 3, "{coverage:?}");
+    assert!(coverage.failed > 20, "{coverage:?}");
 }
 
 #[test]
-fn a_flipped_bit_never_loses_durable_data_silently() {
-    let tally = tally(0..250, |seed| {
+fn bit_flip_never_loses_data_silently() {
+    let coverage = coverage(0..250, |seed| {
         let mut world = World::new(seed);
         for _ in 0..4 {
-            world.live_and_crash();
-            let Some((segment, bit)) = world.rot() else {
+            world.run_and_crash();
+            let Some((segment, bit)) = world.flip_random_bit() else {
                 break;
             };
             if world.recover().is_err() {
-                world.tally.damaged += 1;
+                world.coverage.corruption_reports += 1;
                 world.disk.flip_bit(segment, bit);
                 world.recover().unwrap_or_else(|error| panic!("seed {seed}: {error} after healing"));
             }
         }
-        world.tally
+        world.coverage
     });
 
-    assert!(tally.rotten > 500 && tally.damaged > 40, "{tally:?}");
+    assert!(coverage.bit_flips > 500 && coverage.corruption_reports > 40, "{coverage:?}");
 }
 
 /// Regression: a torn tail stayed in the log, and everything after it was lost.
 #[test]
-fn what_is_written_after_a_torn_tail_survives_the_next_crash() {
-    let tally = tally(0..50, |seed| {
+fn writes_after_torn_tail_survive_next_crash() {
+    let coverage = coverage(0..50, |seed| {
         let mut world = World::new(seed);
         for _ in 0..3 {
             for _ in 0..3 {
-                world.end_writes();
-                (0..world.cores.len()).for_each(|at| world.request_segment(at));
-                world.end_writes();
+                world.finish_writes();
+                (0..world.cores.len()).for_each(|index| world.request_segment(index));
+                world.finish_writes();
                 (0..20).for_each(|_| world.append());
-                (0..world.cores.len()).for_each(|at| world.begin_write(at));
+                (0..world.cores.len()).for_each(|index| world.start_write(index));
             }
             world.crash();
             world.recover().unwrap();
         }
-        world.tally
+        world.coverage
     });
 
-    assert!(tally.tails > 20, "{tally:?}");
+    assert!(coverage.tails > 20, "{coverage:?}");
 }
 
 /// Regression: flushed records were replayed again, which doubled the siblings at each restart.
 #[test]
-fn replaying_records_that_the_tree_already_has_changes_nothing() {
+fn replaying_flushed_records_changes_nothing() {
     for seed in 0..50 {
         let mut world = World::new(seed);
         (0..200).for_each(|_| world.step());
@@ -151,22 +151,22 @@ fn replaying_records_that_the_tree_already_has_changes_nothing() {
         world.crash();
         world.recover().unwrap();
 
-        let there = There::read(&world.tree);
+        let contents = Contents::read(&world.tree);
         world.crash();
         world.recover().unwrap();
-        assert_eq!(world.model.base, there, "a restart changes nothing");
+        assert_eq!(world.model.base, contents, "a restart changes nothing");
     }
 }
 
 /// Shows that the checks can fail, using a disk that loses data after an fsync.
 #[test]
-fn a_disk_that_loses_synced_data_is_detected() {
+fn disk_that_ignores_fsync_is_detected() {
     let survives = |seed: &u64| {
         let mut world = World::new(*seed);
-        world.disk_lies = true;
-        world.live_and_crash();
+        world.disk_ignores_fsync = true;
+        world.run_and_crash();
         world.recover().is_ok()
     };
-    let found_out = (0..40).filter(|seed| !std::panic::catch_unwind(|| survives(seed)).unwrap_or(false));
-    assert!(found_out.count() > 20);
+    let detected = (0..40).filter(|seed| !std::panic::catch_unwind(|| survives(seed)).unwrap_or(false));
+    assert!(detected.count() > 20);
 }

@@ -19,7 +19,7 @@ use super::Rng;
 use crate::gc_queue::QueueRead;
 use crate::keyspace;
 use crate::keyspace::{FlushedPositions, PartitionKey};
-use crate::memtable::flush::{Flush, KeyVersions};
+use crate::memtable::flush::{Flush, UnflushedKey};
 
 /// The LSM tree of one node, shared by its shards.
 #[derive(Clone, Debug, Default)]
@@ -42,7 +42,7 @@ impl SimLsm {
         for flush in std::mem::take(&mut self.in_flight) {
             let mut last = Vec::new();
             let put = |key: &[u8], value: Option<&[u8]>| {
-                assert!(*last < *key, "entries ascend strictly");
+                assert!(*last < *key, "keys are strictly ascending");
                 last = key.to_vec();
                 match value {
                     Some(value) => self.entries.insert(key.to_vec(), Bytes::copy_from_slice(value)),
@@ -62,41 +62,43 @@ impl SimLsm {
 
     /// Returns how far each WAL has been flushed.
     pub fn flushed_positions(&self) -> FlushedPositions {
-        let mut known = FlushedPositions::default();
+        let mut positions = FlushedPositions::default();
         for (key, value) in &self.entries {
-            known.decode_entry(key, value).expect("the tree has only entries of flushes");
+            positions.decode_entry(key, value).expect("the tree has only entries of flushes");
         }
-        known
+        positions
     }
 
     /// Reads a key's versions.
     ///
     /// # Errors
     /// Fails if the entry cannot be decoded.
-    pub fn get(&self, place: &PartitionKey) -> Result<Option<Arc<VersionSet>>, Unreadable> {
-        let set = |value: &Bytes| versions::decode_versions(value).map(Arc::new);
-        let found = self.entries.get(&place.data_key()).map(set).transpose();
-        found.map_err(|cause| undecodable(&cause))
+    pub fn get(&self, partition_key: &PartitionKey) -> Result<Option<Arc<VersionSet>>, Unreadable> {
+        let versions = |value: &Bytes| versions::decode_versions(value).map(Arc::new);
+        let computed = self.entries.get(&partition_key.data_key()).map(versions).transpose();
+        computed.map_err(|cause| undecodable(&cause))
     }
 
     /// Returns one page of a scan, merged with `newer`: the partition's unflushed keys, sorted by key.
     ///
     /// # Errors
     /// Fails if an entry cannot be decoded.
-    pub fn scan(&self, ring: Ring, of: Scan, newer: Vec<KeyVersions>) -> Result<ScanPage, Unreadable> {
+    pub fn scan(&self, ring: Ring, of: Scan, newer: Vec<UnflushedKey>) -> Result<ScanPage, Unreadable> {
         let mut sets: BTreeMap<Key, Option<Arc<VersionSet>>> = BTreeMap::new();
         let first = keyspace::data_key(of.partition, b"");
         let of_partition = self.entries.range(first..).map_while(|(key, value)| {
-            let place = PartitionKey::from_data_key(key).ok().filter(|place| place.partition == of.partition)?;
-            Some((place.key, value))
+            let partition_key = PartitionKey::from_data_key(key)
+                .ok()
+                .filter(|partition_key| partition_key.partition == of.partition)?;
+            Some((partition_key.key, value))
         });
         for (key, value) in of_partition.filter(|(key, _)| of.is_in_range(key)) {
-            let set = of.covers(ring, &key).then(|| versions::decode_versions(value).map(Arc::new)).transpose();
-            sets.insert(key, set.map_err(|cause| undecodable(&cause))?);
+            let versions = of.covers(ring, &key).then(|| versions::decode_versions(value).map(Arc::new)).transpose();
+            sets.insert(key, versions.map_err(|cause| undecodable(&cause))?);
         }
         sets.extend(newer.into_iter().map(|state| (state.key, state.versions)));
         let mut scanner = Scanner::new(of.mode);
-        let _full = sets.into_iter().try_for_each(|(key, set)| scanner.push(key, set));
+        let _full = sets.into_iter().try_for_each(|(key, versions)| scanner.push(key, versions));
         Ok(scanner.finish())
     }
 
@@ -112,14 +114,14 @@ impl SimLsm {
 
     /// Returns whether the garbage collection queues match the data exactly.
     pub fn queues_match_data(&self) -> bool {
-        self.entries(keyspace::queue_prefix()).eq(&self.queues_of_sets())
+        self.entries(keyspace::queue_prefix()).eq(&self.expected_queues())
     }
 
-    fn queues_of_sets(&self) -> BTreeMap<Vec<u8>, Bytes> {
+    fn expected_queues(&self) -> BTreeMap<Vec<u8>, Bytes> {
         let mut entries = BTreeMap::new();
-        for place in self.keys() {
-            let set = self.get(&place).expect("a flush encoded it");
-            if let Some((key, value)) = set.and_then(|set| keyspace::queue_entry(&place, &set)) {
+        for partition_key in self.keys() {
+            let versions = self.get(&partition_key).expect("a flush encoded it");
+            if let Some((key, value)) = versions.and_then(|versions| keyspace::queue_entry(&partition_key, &versions)) {
                 entries.insert(key, Bytes::copy_from_slice(&value));
             }
         }
@@ -131,22 +133,28 @@ impl SimLsm {
     ///
     /// # Panics
     /// Panics if an entry cannot be decoded.
-    pub fn drop_partitions(&mut self, ring: Ring, partitions: &BTreeSet<Partition>, damaged: &BTreeSet<Key>) {
+    pub fn drop_partitions(&mut self, ring: Ring, partitions: &BTreeSet<Partition>, corrupt: &BTreeSet<Key>) {
         let hints: Vec<Vec<u8>> = self.entries(keyspace::hint_prefix()).map(|(key, _)| key.clone()).collect();
         let mut hinted = BTreeSet::new();
         for hint in hints {
-            let (place, _) = keyspace::decode_hint(&hint, &self.entries[&hint]).expect("a flush encoded it");
-            if partitions.contains(&place.partition) && damaged.contains(&place.key) {
+            let (partition_key, _) = keyspace::decode_hint(&hint, &self.entries[&hint]).expect("a flush encoded it");
+            if partitions.contains(&partition_key.partition) && corrupt.contains(&partition_key.key) {
                 self.entries.remove(&hint);
             } else {
-                hinted.insert(place);
+                hinted.insert(partition_key);
             }
         }
         let mut trees = MerkleTrees::default();
-        for place in self.keys().into_iter().filter(|place| partitions.contains(&place.partition)) {
-            match self.get(&place).expect("a flush encoded it").filter(|_| hinted.contains(&place)) {
-                Some(set) => trees.apply_delta(ring, &place.key, LeafDelta::between(&place.key, None, Some(&set))),
-                None => drop(self.entries.remove(&place.data_key())),
+        for partition_key in
+            self.keys().into_iter().filter(|partition_key| partitions.contains(&partition_key.partition))
+        {
+            match self.get(&partition_key).expect("a flush encoded it").filter(|_| hinted.contains(&partition_key)) {
+                Some(versions) => trees.apply_delta(
+                    ring,
+                    &partition_key.key,
+                    LeafDelta::between(&partition_key.key, None, Some(&versions)),
+                ),
+                None => drop(self.entries.remove(&partition_key.data_key())),
             }
         }
         for partition in partitions {
@@ -154,7 +162,7 @@ impl SimLsm {
         }
         trees.iter().for_each(|(partition, tree)| self.put_merkle_tree(partition, tree));
         self.entries.retain(|key, _| !key.starts_with(&keyspace::queue_prefix()));
-        self.entries.append(&mut self.queues_of_sets());
+        self.entries.append(&mut self.expected_queues());
     }
 
     /// Returns a partition's stored Merkle tree, and the one recomputed from its data.
@@ -162,13 +170,17 @@ impl SimLsm {
     /// # Panics
     /// Panics if an entry cannot be decoded.
     pub fn verify_partition(&self, ring: Ring, partition: Partition) -> (MerkleTree, MerkleTree) {
-        let mut found = MerkleTrees::default();
-        for place in self.keys().into_iter().filter(|place| place.partition == partition) {
-            let set = self.get(&place).expect("a flush encoded it");
-            found.apply_delta(ring, &place.key, LeafDelta::between(&place.key, None, set.as_deref()));
+        let mut computed = MerkleTrees::default();
+        for partition_key in self.keys().into_iter().filter(|partition_key| partition_key.partition == partition) {
+            let versions = self.get(&partition_key).expect("a flush encoded it");
+            computed.apply_delta(
+                ring,
+                &partition_key.key,
+                LeafDelta::between(&partition_key.key, None, versions.as_deref()),
+            );
         }
         let tree = |trees: MerkleTrees| trees.tree(partition).cloned().unwrap_or_default();
-        (tree(self.merkle_trees()), tree(found))
+        (tree(self.merkle_trees()), tree(computed))
     }
 
     /// Replaces the Merkle tree of a partition.

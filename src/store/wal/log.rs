@@ -66,43 +66,43 @@ pub struct Wal {
     config: WalConfig,
     queue: VecDeque<Append>,
     queue_bytes: u64,
-    writing: Option<Writing>,
+    in_flight: Option<WriteInFlight>,
     /// The LSN of the last appended record.
-    appended: Lsn,
-    synced: Lsn,
-    active: Option<Active>,
+    appended_lsn: Lsn,
+    durable_lsn: Lsn,
+    active: Option<ActiveSegment>,
     /// Full segments with the LSN of their last record, oldest first.
-    behind: VecDeque<(SpareSegment, Lsn)>,
+    sealed: VecDeque<(SpareSegment, Lsn)>,
     spares: VecDeque<SpareSegment>,
     segments_used: u64,
-    segment_bytes_next: u64,
+    next_segment_bytes: u64,
     /// Limit on the size of new segments while disk space is short.
     segment_bytes_limit: u64,
-    preparing: Preparing,
+    creation: SegmentCreation,
     /// The segment size needed for the next record, if no spare segment is large enough.
     needed: Option<u64>,
-    stopped: bool,
+    failed: bool,
     /// The buffer of the last write, retained for reuse.
     buffer: Vec<u8>,
 }
 
 #[derive(Debug)]
-struct Writing {
+struct WriteInFlight {
     appends: Vec<Append>,
     bytes: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Active {
+struct ActiveSegment {
     file: SpareSegment,
-    life: SegmentSalt,
+    salt: SegmentSalt,
     /// The offset of the next write, in bytes.
-    at: u64,
+    offset: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Preparing {
-    No,
+enum SegmentCreation {
+    Idle,
     InFlight,
     Failed { full: bool, until: Instant },
 }
@@ -117,18 +117,18 @@ impl Wal {
             config,
             queue: VecDeque::new(),
             queue_bytes: 0,
-            writing: None,
-            appended: Lsn(0),
-            synced: Lsn(0),
+            in_flight: None,
+            appended_lsn: Lsn(0),
+            durable_lsn: Lsn(0),
             active: None,
-            behind: VecDeque::new(),
+            sealed: VecDeque::new(),
             spares: spares.into(),
             segments_used: 0,
-            segment_bytes_next: next.clamp(config.min_segment_bytes, config.max_segment_bytes),
+            next_segment_bytes: next.clamp(config.min_segment_bytes, config.max_segment_bytes),
             segment_bytes_limit: u64::MAX,
-            preparing: Preparing::No,
+            creation: SegmentCreation::Idle,
             needed: None,
-            stopped: false,
+            failed: false,
             buffer: Vec::new(),
         }
     }
@@ -138,24 +138,24 @@ impl Wal {
     /// # Panics
     /// Panics if the record does not have the next LSN.
     pub fn append(&mut self, append: Append) {
-        if self.stopped {
+        if self.failed {
             return;
         }
-        assert_eq!(append.lsn, self.appended.next(), "records are appended in order");
-        self.appended = append.lsn;
-        self.queue_bytes += memory(&append);
+        assert_eq!(append.lsn, self.appended_lsn.next(), "records are appended in order");
+        self.appended_lsn = append.lsn;
+        self.queue_bytes += memory_usage(&append);
         self.queue.push_back(append);
     }
 
     /// Returns the next group commit, with all queued records that fit. Returns `None` if a write is in flight, the
     /// queue is empty, or no segment has enough space. `salt` is called for a random salt when a segment is started.
-    pub fn next_write(&mut self, life: impl FnOnce() -> SegmentSalt) -> Option<WalWrite> {
-        if self.stopped || self.writing.is_some() || self.queue.is_empty() {
+    pub fn next_write(&mut self, salt: impl FnOnce() -> SegmentSalt) -> Option<WalWrite> {
+        if self.failed || self.in_flight.is_some() || self.queue.is_empty() {
             return None;
         }
         match self.needed {
-            None => self.write_into_active().or_else(|| self.write_into_spare(life)),
-            Some(_) => self.write_into_spare(life),
+            None => self.write_into_active().or_else(|| self.write_into_spare(salt)),
+            Some(_) => self.write_into_spare(salt),
         }
     }
 
@@ -164,11 +164,11 @@ impl Wal {
     /// # Panics
     /// Panics if no write is in flight.
     pub fn on_written(&mut self, write: WalWrite) -> (Vec<Append>, Lsn) {
-        let writing = self.writing.take().expect("a write that ends was in flight");
+        let in_flight = self.in_flight.take().expect("a write is in flight");
         self.buffer = write.bytes;
-        self.queue_bytes -= writing.bytes;
-        self.synced = writing.appends.last().expect("a write holds at least one record").lsn;
-        (writing.appends, self.synced)
+        self.queue_bytes -= in_flight.bytes;
+        self.durable_lsn = in_flight.appends.last().expect("a write holds at least one record").lsn;
+        (in_flight.appends, self.durable_lsn)
     }
 
     /// Fails the write in flight and all queued records. The WAL is never written again.
@@ -176,8 +176,8 @@ impl Wal {
     /// Retrying would be unsafe: after a failed fsync the kernel drops the dirty pages, and the next fsync reports
     /// success.
     pub fn on_write_failed(&mut self) {
-        self.stopped = true;
-        self.writing = None;
+        self.failed = true;
+        self.in_flight = None;
         self.queue.clear();
         self.queue_bytes = 0;
         self.needed = None;
@@ -186,12 +186,12 @@ impl Wal {
     /// Returns whether a segment should be created now. The WAL keeps one spare that is large enough for the next
     /// record.
     pub fn needs_segment(&self, now: Instant) -> bool {
-        let is_ready = match self.preparing {
-            Preparing::No => true,
-            Preparing::InFlight => false,
-            Preparing::Failed { until, .. } => until <= now,
+        let is_ready = match self.creation {
+            SegmentCreation::Idle => true,
+            SegmentCreation::InFlight => false,
+            SegmentCreation::Failed { until, .. } => until <= now,
         };
-        is_ready && !self.stopped && !self.has_room_ahead()
+        is_ready && !self.failed && !self.has_spare()
     }
 
     /// Returns a request to create a segment, if one is needed and none is being created.
@@ -199,8 +199,8 @@ impl Wal {
         if !self.needs_segment(now) {
             return None;
         }
-        self.preparing = Preparing::InFlight;
-        let bytes = self.segment_bytes_next.min(self.segment_bytes_limit).max(self.needed.unwrap_or(0));
+        self.creation = SegmentCreation::InFlight;
+        let bytes = self.next_segment_bytes.min(self.segment_bytes_limit).max(self.needed.unwrap_or(0));
         Some(SegmentRequest { bytes })
     }
 
@@ -212,9 +212,9 @@ impl Wal {
 
     /// Adds a new segment, which must be zero-filled and fsynced along with its directory.
     pub fn on_segment_ready(&mut self, spare: SpareSegment) {
-        self.preparing = Preparing::No;
-        self.segment_bytes_next =
-            spare.bytes.saturating_mul(2).clamp(self.segment_bytes_next, self.config.max_segment_bytes);
+        self.creation = SegmentCreation::Idle;
+        self.next_segment_bytes =
+            spare.bytes.saturating_mul(2).clamp(self.next_segment_bytes, self.config.max_segment_bytes);
         self.spares.push_back(spare);
     }
 
@@ -222,40 +222,40 @@ impl Wal {
     /// size if the disk was full.
     pub fn on_segment_failed(&mut self, now: Instant, full: bool) {
         if full {
-            self.segment_bytes_next = self.config.min_segment_bytes;
+            self.next_segment_bytes = self.config.min_segment_bytes;
         }
         let until = now + self.config.retry_delay;
-        self.preparing = Preparing::Failed { full, until };
+        self.creation = SegmentCreation::Failed { full, until };
     }
 
     /// Recycles the segments whose records are all flushed, given that the LSM tree has everything up to `position`.
     pub fn recycle(&mut self, position: Lsn) {
-        while let Some((file, _)) = self.behind.pop_front_if(|(_, last)| *last <= position) {
+        while let Some((file, _)) = self.sealed.pop_front_if(|(_, last)| *last <= position) {
             self.spares.push_back(file);
         }
     }
 
     /// Returns whether a write has failed, which stops the WAL permanently.
     pub fn has_failed(&self) -> bool {
-        self.stopped
+        self.failed
     }
 
     /// Returns why the last segment creation failed, if the WAL has no usable spare segment as a result.
     pub fn segment_failure(&self) -> Option<bool> {
-        match self.preparing {
-            Preparing::Failed { full, .. } if !self.has_room_ahead() => Some(full),
+        match self.creation {
+            SegmentCreation::Failed { full, .. } if !self.has_spare() => Some(full),
             _ => None,
         }
     }
 
     /// Returns the LSN of the last durable record.
     pub fn durable_lsn(&self) -> Lsn {
-        self.synced
+        self.durable_lsn
     }
 
     /// Returns the number of records that are queued or being written.
     pub fn queued(&self) -> usize {
-        self.queue.len() + self.writing.as_ref().map_or(0, |writing| writing.appends.len())
+        self.queue.len() + self.in_flight.as_ref().map_or(0, |in_flight| in_flight.appends.len())
     }
 
     /// Returns the memory used by the records that are queued or being written, in bytes.
@@ -265,11 +265,11 @@ impl Wal {
 
     /// Returns the number of segments that hold records, and the number of spare segments.
     pub fn segments(&self) -> (usize, usize) {
-        (self.behind.len() + usize::from(self.active.is_some()), self.spares.len())
+        (self.sealed.len() + usize::from(self.active.is_some()), self.spares.len())
     }
 
     /// Returns whether a spare segment is large enough for the next record.
-    fn has_room_ahead(&self) -> bool {
+    fn has_spare(&self) -> bool {
         let needed = self.needed.unwrap_or(0);
         self.spares.iter().any(|spare| needed <= spare.bytes)
     }
@@ -277,43 +277,43 @@ impl Wal {
     fn write_into_active(&mut self) -> Option<WalWrite> {
         let active = self.active?;
         let mut bytes = self.empty_buffer();
-        let Some(records) = self.put_records(&mut bytes, active.life, active.file.bytes - active.at) else {
+        let Some(records) = self.put_records(&mut bytes, active.salt, active.file.bytes - active.offset) else {
             self.buffer = bytes;
             return None;
         };
-        Some(self.begin(active, bytes, records))
+        Some(self.start_write(active, bytes, records))
     }
 
     /// Starts writing to the first spare segment that is large enough for the next record.
-    fn write_into_spare(&mut self, life: impl FnOnce() -> SegmentSalt) -> Option<WalWrite> {
-        let needed = self.needed.unwrap_or_else(|| self.bytes_of_first());
-        let Some(at) = self.spares.iter().position(|spare| needed <= spare.bytes) else {
+    fn write_into_spare(&mut self, salt: impl FnOnce() -> SegmentSalt) -> Option<WalWrite> {
+        let needed = self.needed.unwrap_or_else(|| self.bytes_for_next_record());
+        let Some(offset) = self.spares.iter().position(|spare| needed <= spare.bytes) else {
             self.needed = Some(needed);
             return None;
         };
         self.needed = None;
-        let file = self.spares.remove(at).expect("the spare segment was just found");
+        let file = self.spares.remove(offset).expect("the spare segment was just found");
         if let Some(full) = self.active.take() {
-            self.behind.push_back((full.file, self.synced));
+            self.sealed.push_back((full.file, self.durable_lsn));
         }
-        let active = Active { file, life: life(), at: 0 };
+        let active = ActiveSegment { file, salt: salt(), offset: 0 };
         let header = SegmentHeader {
-            salt: active.life,
+            salt: active.salt,
             log: self.config.id,
             index: self.segments_used,
-            first_lsn: self.synced.next(),
+            first_lsn: self.durable_lsn.next(),
             bytes: file.bytes,
-            durable_lsn: self.synced,
+            durable_lsn: self.durable_lsn,
         };
         self.segments_used += 1;
         let mut bytes = self.empty_buffer();
         header.put(&mut bytes);
-        let records = self.put_records(&mut bytes, active.life, file.bytes);
-        Some(self.begin(active, bytes, records.expect("the spare segment has room for a record")))
+        let records = self.put_records(&mut bytes, active.salt, file.bytes);
+        Some(self.start_write(active, bytes, records.expect("the spare segment has room for a record")))
     }
 
     /// Returns the segment size needed for the next record, in bytes.
-    fn bytes_of_first(&mut self) -> u64 {
+    fn bytes_for_next_record(&mut self) -> u64 {
         let mut bytes = self.empty_buffer();
         record::put_append(&mut bytes, SegmentSalt(0), &self.queue[0]);
         let needed = BLOCK + align(BATCH_HEADER_BYTES + bytes.len());
@@ -323,15 +323,19 @@ impl Wal {
 
     /// Appends a batch header and as many records as fit, padded with zeros to a whole block. `capacity` counts from
     /// the start of `bytes`. Returns the number of records, or `None` if not even one fits.
-    fn put_records(&self, bytes: &mut Vec<u8>, life: SegmentSalt, room: u64) -> Option<usize> {
-        let statement =
-            BatchHeader { salt: life, log: self.config.id, first_lsn: self.synced.next(), durable_lsn: self.synced };
-        statement.put(bytes);
+    fn put_records(&self, bytes: &mut Vec<u8>, salt: SegmentSalt, capacity: u64) -> Option<usize> {
+        let header = BatchHeader {
+            salt,
+            log: self.config.id,
+            first_lsn: self.durable_lsn.next(),
+            durable_lsn: self.durable_lsn,
+        };
+        header.put(bytes);
         let mut records = 0;
         for append in &self.queue {
             let before = bytes.len();
-            record::put_append(bytes, life, append);
-            if room < align(bytes.len()) as u64 {
+            record::put_append(bytes, salt, append);
+            if capacity < align(bytes.len()) as u64 {
                 bytes.truncate(before);
                 break;
             }
@@ -344,14 +348,15 @@ impl Wal {
         (records != 0).then_some(records)
     }
 
-    fn begin(&mut self, active: Active, bytes: Vec<u8>, records: usize) -> WalWrite {
-        let end = active.at + bytes.len() as u64;
+    fn start_write(&mut self, active: ActiveSegment, bytes: Vec<u8>, records: usize) -> WalWrite {
+        let end = active.offset + bytes.len() as u64;
         assert!(end <= active.file.bytes, "a write ends within its segment");
-        self.active = Some(Active { at: end, ..active });
+        self.active = Some(ActiveSegment { offset: end, ..active });
         let appends: Vec<Append> = self.queue.drain(..records).collect();
-        let held = if self.queue.is_empty() { self.queue_bytes } else { appends.iter().map(memory).sum() };
-        self.writing = Some(Writing { bytes: held, appends });
-        WalWrite { segment: active.file.id, offset: active.at, bytes, starts_segment: active.at == 0, records }
+        let memory_bytes =
+            if self.queue.is_empty() { self.queue_bytes } else { appends.iter().map(memory_usage).sum() };
+        self.in_flight = Some(WriteInFlight { bytes: memory_bytes, appends });
+        WalWrite { segment: active.file.id, offset: active.offset, bytes, starts_segment: active.offset == 0, records }
     }
 
     /// Returns the cleared buffer of the last write, shrinking it if a large record had inflated it.
@@ -365,15 +370,15 @@ impl Wal {
 
 /// Estimates the memory used by a queued record, in bytes. Values count once, because the delta and the merged versions
 /// share them.
-fn memory(append: &Append) -> u64 {
+fn memory_usage(append: &Append) -> u64 {
     const FIXED: usize = 312;
     const VERSION: usize = 80;
     const RANGE: usize = 24;
     const REPLACED: usize = size_of::<Replacement>();
     let bytes = match &append.mutation {
-        Mutation::Merge { merged: state, incoming: came, replaced, .. } => {
-            let versions = VERSION * (came.as_slice().len() + state.as_slice().len());
-            came.bytes() + RANGE * state.history().ranges().len() + versions + REPLACED * replaced.len()
+        Mutation::Merge { merged: state, incoming: incoming, replaced, .. } => {
+            let versions = VERSION * (incoming.as_slice().len() + state.as_slice().len());
+            incoming.bytes() + RANGE * state.history().ranges().len() + versions + REPLACED * replaced.len()
         }
         Mutation::Replaced(replaced) => REPLACED * replaced.len(),
         Mutation::Remove { .. } | Mutation::Hint(_) | Mutation::HintDelivered { .. } => 0,
@@ -398,7 +403,8 @@ mod tests {
             max_segment_bytes: 16 * BLOCK as u64,
             retry_delay: Duration::from_secs(1),
         };
-        let spare = |(at, blocks): (u32, &u64)| SpareSegment { id: SegmentId(at), bytes: blocks * BLOCK as u64 };
+        let spare =
+            |(offset, blocks): (u32, &u64)| SpareSegment { id: SegmentId(offset), bytes: blocks * BLOCK as u64 };
         Wal::new(config, (0..).zip(spares).map(spare).collect())
     }
 
@@ -414,7 +420,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_takes_all_that_waits_and_the_next_waits_for_its_end() {
+    fn group_commit_takes_all_queued_records() {
         let (mut log, mut shard) = (log(&[8]), TestShard::new());
         append(&mut log, &mut shard, 10);
         let first = log.next_write(|| SegmentSalt(7)).unwrap();
@@ -430,7 +436,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_is_bounded_by_bytes_and_by_its_segment() {
+    fn write_is_bounded_by_size_and_segment() {
         let (mut log, mut shard) = (log(&[6, 8]), TestShard::new());
         (0..7).for_each(|_| append(&mut log, &mut shard, BLOCK));
 
@@ -441,7 +447,7 @@ mod tests {
     }
 
     #[test]
-    fn one_spare_segment_is_created_ahead_and_sizes_double_up_to_the_limit() {
+    fn segments_are_preallocated_with_doubling_sizes() {
         let mut log = log(&[]);
         let mut sizes = Vec::new();
         for id in 0..4 {
@@ -456,7 +462,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_larger_than_any_segment_gets_one_of_its_own_size() {
+    fn oversized_record_gets_its_own_segment() {
         let (mut log, mut shard) = (log(&[8]), TestShard::new());
         append(&mut log, &mut shard, 30 * BLOCK);
         assert_eq!(next(&mut log), None);
@@ -469,7 +475,7 @@ mod tests {
     }
 
     #[test]
-    fn a_segment_is_used_again_once_all_of_it_is_in_the_tree() {
+    fn segment_is_recycled_once_flushed() {
         let (mut log, mut shard) = (log(&[2, 2]), TestShard::new());
         for _ in 0..2 {
             append(&mut log, &mut shard, 10);
@@ -485,7 +491,7 @@ mod tests {
     }
 
     #[test]
-    fn on_a_full_disk_creation_is_tried_again_and_a_recycled_segment_ends_the_lack() {
+    fn full_disk_retries_until_segment_is_recycled() {
         let (mut log, mut shard) = (log(&[2, 2]), TestShard::new());
         for _ in 0..2 {
             append(&mut log, &mut shard, 10);
@@ -503,7 +509,7 @@ mod tests {
     }
 
     #[test]
-    fn after_a_failed_write_nothing_is_written_again() {
+    fn failed_write_stops_the_wal() {
         let (mut log, mut shard) = (log(&[8]), TestShard::new());
         append(&mut log, &mut shard, 10);
         log.next_write(|| SegmentSalt(7)).unwrap();

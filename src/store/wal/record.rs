@@ -42,15 +42,15 @@ use sloop_wire::{DecodeError, Reader};
 use super::segment::SegmentSalt;
 use crate::keyspace;
 
-const HEAD_BYTES: usize = 17;
-const STATEMENT_PAYLOAD_BYTES: usize = 26;
+const RECORD_HEADER_BYTES: usize = 17;
+const BATCH_HEADER_PAYLOAD_BYTES: usize = 26;
 
 /// Encoded size of a batch header, in bytes.
-pub const BATCH_HEADER_BYTES: usize = HEAD_BYTES + STATEMENT_PAYLOAD_BYTES;
+pub const BATCH_HEADER_BYTES: usize = RECORD_HEADER_BYTES + BATCH_HEADER_PAYLOAD_BYTES;
 
-const STATEMENT: u8 = 0;
-const WHOLE: u8 = 2;
-pub(crate) const SET: u8 = 3;
+const BATCH_HEADER: u8 = 0;
+const FULL_STATE: u8 = 2;
+pub(crate) const DELTA: u8 = 3;
 pub(crate) const HINT: u8 = 4;
 pub(crate) const DELIVERED: u8 = 5;
 pub(crate) const DROP: u8 = 6;
@@ -64,18 +64,18 @@ pub enum Record {
         /// The key.
         key: Key,
         /// The incoming versions.
-        set: VersionSet,
+        versions: VersionSet,
         /// Whether `versions` is the key's full state, rather than a delta to merge into it.
-        whole: bool,
+        is_full_state: bool,
         /// The change to the partition's Merkle tree.
-        shift: LeafDelta,
+        leaf_delta: LeafDelta,
     },
     /// The key was removed from this node, without leaving a tombstone.
     Drop {
         /// The key.
         key: Key,
         /// The change to the partition's Merkle tree.
-        shift: LeafDelta,
+        leaf_delta: LeafDelta,
     },
     /// Operations on the key were replaced.
     Replaced {
@@ -127,7 +127,7 @@ pub struct BatchHeader {
 impl BatchHeader {
     /// Appends the encoded header to `out`.
     pub fn put(&self, out: &mut Vec<u8>) {
-        put_frame(out, self.salt, self.first_lsn, STATEMENT, |out| {
+        put_record(out, self.salt, self.first_lsn, BATCH_HEADER, |out| {
             out.put_u64_le(self.salt.0);
             out.put_u64_le(self.log.start);
             out.put_u16_le(self.log.core.0);
@@ -136,8 +136,8 @@ impl BatchHeader {
     }
 
     /// Decodes the header at the start of `bytes`. Returns `None` if it is invalid or has a different salt.
-    pub fn read(bytes: &[u8], life: SegmentSalt) -> Option<BatchHeader> {
-        BatchHeader::read_with_any_salt(bytes).filter(|statement| statement.salt == life)
+    pub fn read(bytes: &[u8], salt: SegmentSalt) -> Option<BatchHeader> {
+        BatchHeader::read_with_any_salt(bytes).filter(|batch_header| batch_header.salt == salt)
     }
 
     /// Decodes a header regardless of its salt. This is less trustworthy than [`BatchHeader::read`], because a client
@@ -145,35 +145,30 @@ impl BatchHeader {
     pub fn read_with_any_salt(bytes: &[u8]) -> Option<BatchHeader> {
         // The length field is not trusted: these bytes can be part of a value.
         let bytes = bytes.get(..BATCH_HEADER_BYTES)?;
-        let payload = &bytes[HEAD_BYTES..];
-        let life = SegmentSalt(u64::from_le_bytes(*payload.first_chunk()?));
-        let (sequence, kind, length) = verify(bytes, life)?;
-        if kind != STATEMENT || length != STATEMENT_PAYLOAD_BYTES {
+        let payload = &bytes[RECORD_HEADER_BYTES..];
+        let salt = SegmentSalt(u64::from_le_bytes(*payload.first_chunk()?));
+        let (lsn, kind, length) = verify(bytes, salt)?;
+        if kind != BATCH_HEADER || length != BATCH_HEADER_PAYLOAD_BYTES {
             return None;
         }
         let mut rest = &payload[8..];
         let start = rest.get_u64_le();
         let core = CoreId(rest.get_u16_le());
-        Some(BatchHeader {
-            salt: life,
-            log: LogId { start, core },
-            first_lsn: sequence,
-            durable_lsn: Lsn(rest.get_u64_le()),
-        })
+        Some(BatchHeader { salt, log: LogId { start, core }, first_lsn: lsn, durable_lsn: Lsn(rest.get_u64_le()) })
     }
 }
 
 impl RawRecord {
     /// Reads the record at `offset`. Returns `None` if its checksum is wrong, or if it is a batch header.
-    pub fn read(bytes: &Bytes, at: usize, life: SegmentSalt) -> Option<RawRecord> {
-        let (sequence, kind, length) = verify(bytes.get(at..)?, life)?;
-        let payload = bytes.slice(at + HEAD_BYTES..at + HEAD_BYTES + length);
-        (kind != STATEMENT).then_some(RawRecord { lsn: sequence, kind, payload })
+    pub fn read(bytes: &Bytes, offset: usize, salt: SegmentSalt) -> Option<RawRecord> {
+        let (lsn, kind, length) = verify(bytes.get(offset..)?, salt)?;
+        let payload = bytes.slice(offset + RECORD_HEADER_BYTES..offset + RECORD_HEADER_BYTES + length);
+        (kind != BATCH_HEADER).then_some(RawRecord { lsn, kind, payload })
     }
 
     /// Returns the encoded size of the record, in bytes.
     pub fn bytes(&self) -> usize {
-        HEAD_BYTES + self.payload.len()
+        RECORD_HEADER_BYTES + self.payload.len()
     }
 
     /// Decodes the payload.
@@ -186,13 +181,13 @@ impl RawRecord {
         let mut reader = Reader::shared(&self.payload);
         let key = Key::new(reader.bytes16("key", MAX_KEY_BYTES)?)?;
         let record = match self.kind {
-            WHOLE | SET => get_set(&mut reader, key, self.kind == WHOLE)?,
+            FULL_STATE | DELTA => get_set(&mut reader, key, self.kind == FULL_STATE)?,
             HINT => {
                 let target = NodeId(reader.u64("target")?);
                 Record::Hint { key, hint: Hint { target, counted: keyspace::get_counted(&mut reader)? } }
             }
             DELIVERED => Record::Delivered { key, target: NodeId(reader.u64("target")?) },
-            DROP => Record::Drop { key, shift: get_leaf_delta(&mut reader)? },
+            DROP => Record::Drop { key, leaf_delta: get_leaf_delta(&mut reader)? },
             REPLACED => Record::Replaced { key, replaced: versions::get_replacements(&mut reader)? },
             kind => {
                 return Err(DecodeError::UnknownTag { what: "record kind", tag: kind.into() });
@@ -203,10 +198,10 @@ impl RawRecord {
     }
 }
 
-fn get_set(from: &mut Reader, key: Key, whole: bool) -> Result<Record, DecodeError> {
-    let shift = get_leaf_delta(from)?;
-    let set = versions::get_versions(from)?;
-    Ok(Record::Versions { key, set, whole, shift })
+fn get_set(from: &mut Reader, key: Key, is_full_state: bool) -> Result<Record, DecodeError> {
+    let leaf_delta = get_leaf_delta(from)?;
+    let versions = versions::get_versions(from)?;
+    Ok(Record::Versions { key, versions, is_full_state, leaf_delta })
 }
 
 fn get_leaf_delta(from: &mut Reader) -> Result<LeafDelta, DecodeError> {
@@ -217,8 +212,8 @@ fn get_leaf_delta(from: &mut Reader) -> Result<LeafDelta, DecodeError> {
         return Err(DecodeError::UnknownTag { what: "length of a leaf delta", tag: length as u64 });
     }
     let mut bytes = 0;
-    for at in 0..length {
-        bytes |= u64::from(from.u8("bytes of a leaf delta")?) << (8 * at);
+    for offset in 0..length {
+        bytes |= u64::from(from.u8("bytes of a leaf delta")?) << (8 * offset);
     }
     let bytes = (bytes >> 1).cast_signed() ^ -(bytes & 1).cast_signed();
     let queued_at = WallTime(if before.queue().is_some() { from.varint("queue time of a leaf delta")? } else { 0 });
@@ -234,7 +229,7 @@ fn content(bits: u8) -> KeyContent {
 }
 
 fn content_bits(content: KeyContent) -> u8 {
-    CONTENTS.iter().position(|other| *other == content).expect("the list has them all") as u8
+    CONTENTS.iter().position(|other| *other == content).expect("every kind of content has a code") as u8
 }
 
 fn put_leaf_delta(out: &mut Vec<u8>, LeafDelta { digest, before, after, bytes, queued_at }: LeafDelta) {
@@ -249,15 +244,15 @@ fn put_leaf_delta(out: &mut Vec<u8>, LeafDelta { digest, before, after, bytes, q
 }
 
 /// Appends an encoded record to `out`.
-pub fn put_append(out: &mut Vec<u8>, life: SegmentSalt, append: &Append) {
-    put_frame(out, life, append.lsn, kind(append), |out| {
+pub fn put_append(out: &mut Vec<u8>, salt: SegmentSalt, append: &Append) {
+    put_record(out, salt, append.lsn, kind(append), |out| {
         put_bytes16(out, append.key.as_bytes());
         match &append.mutation {
-            Mutation::Merge { incoming: came, leaf_delta: shift, .. } => {
-                put_leaf_delta(out, *shift);
-                versions::put_versions(out, came);
+            Mutation::Merge { incoming: incoming, leaf_delta: leaf_delta, .. } => {
+                put_leaf_delta(out, *leaf_delta);
+                versions::put_versions(out, incoming);
             }
-            Mutation::Remove { leaf_delta: shift } => put_leaf_delta(out, *shift),
+            Mutation::Remove { leaf_delta: leaf_delta } => put_leaf_delta(out, *leaf_delta),
             Mutation::Replaced(replaced) => versions::put_replacements(out, replaced),
             Mutation::Hint(Hint { target, counted }) => {
                 out.put_u64_le(target.0);
@@ -270,8 +265,8 @@ pub fn put_append(out: &mut Vec<u8>, life: SegmentSalt, append: &Append) {
 
 fn kind(append: &Append) -> u8 {
     match append.mutation {
-        Mutation::Merge { .. } if append.is_joined() => SET,
-        Mutation::Merge { .. } => WHOLE,
+        Mutation::Merge { .. } if append.is_joined() => DELTA,
+        Mutation::Merge { .. } => FULL_STATE,
         Mutation::Remove { .. } => DROP,
         Mutation::Replaced(_) => REPLACED,
         Mutation::Hint(_) => HINT,
@@ -279,36 +274,36 @@ fn kind(append: &Append) -> u8 {
     }
 }
 
-fn put_frame(out: &mut Vec<u8>, life: SegmentSalt, sequence: Lsn, kind: u8, payload: impl FnOnce(&mut Vec<u8>)) {
+fn put_record(out: &mut Vec<u8>, salt: SegmentSalt, lsn: Lsn, kind: u8, payload: impl FnOnce(&mut Vec<u8>)) {
     let from = out.len();
     out.put_u64_le(0);
-    out.put_u64_le(sequence.0);
+    out.put_u64_le(lsn.0);
     out.put_u8(kind);
     payload(out);
-    let length = u32::try_from(out.len() - from - HEAD_BYTES).expect("a set has less than 4 GiB");
-    let checksum = checksum(life, length, &out[from + 8..]);
+    let length = u32::try_from(out.len() - from - RECORD_HEADER_BYTES).expect("a record is smaller than 4 GiB");
+    let checksum = checksum(salt, length, &out[from + 8..]);
     out[from..from + 4].copy_from_slice(&length.to_le_bytes());
     out[from + 4..from + 8].copy_from_slice(&checksum.to_le_bytes());
 }
 
 /// Verifies a record's checksum, and returns its LSN, kind and payload length.
-fn verify(mut bytes: &[u8], life: SegmentSalt) -> Option<(Lsn, u8, usize)> {
+fn verify(mut bytes: &[u8], salt: SegmentSalt) -> Option<(Lsn, u8, usize)> {
     let length = bytes.try_get_u32_le().ok().filter(|&length| length != 0)?;
     let found = bytes.try_get_u32_le().ok()?;
-    let covered = bytes.get(..usize::try_from(length).ok()?.checked_add(HEAD_BYTES - 8)?)?;
-    if checksum(life, length, covered) != found {
+    let covered = bytes.get(..usize::try_from(length).ok()?.checked_add(RECORD_HEADER_BYTES - 8)?)?;
+    if checksum(salt, length, covered) != found {
         return None;
     }
-    let sequence = bytes.get_u64_le();
+    let lsn = bytes.get_u64_le();
     // LSNs start at 1, and no WAL reaches the maximum.
-    if sequence == 0 || sequence == u64::MAX {
+    if lsn == 0 || lsn == u64::MAX {
         return None;
     }
-    Some((Lsn(sequence), bytes.get_u8(), length as usize))
+    Some((Lsn(lsn), bytes.get_u8(), length as usize))
 }
 
-fn checksum(life: SegmentSalt, length: u32, covered: &[u8]) -> u32 {
-    let head = u128::from(life.0) | u128::from(length) << 64;
+fn checksum(salt: SegmentSalt, length: u32, covered: &[u8]) -> u32 {
+    let head = u128::from(salt.0) | u128::from(length) << 64;
     crc32c::crc32c_append(crc32c::crc32c(&head.to_le_bytes()[..12]), covered)
 }
 
@@ -322,15 +317,15 @@ mod tests {
     use super::*;
     use crate::fixtures::{TestShard, change, key, log_id, state};
 
-    const LIFE: SegmentSalt = SegmentSalt(0x0807_0605_0403_0201);
+    const SALT: SegmentSalt = SegmentSalt(0x0807_0605_0403_0201);
 
-    fn statement() -> BatchHeader {
-        BatchHeader { salt: LIFE, log: log_id(3), first_lsn: Lsn(5), durable_lsn: Lsn(4) }
+    fn batch_header() -> BatchHeader {
+        BatchHeader { salt: SALT, log: log_id(3), first_lsn: Lsn(5), durable_lsn: Lsn(4) }
     }
 
     fn encoded(append: &Append) -> Bytes {
         let mut bytes = Vec::new();
-        put_append(&mut bytes, LIFE, append);
+        put_append(&mut bytes, SALT, append);
         bytes.into()
     }
 
@@ -339,14 +334,14 @@ mod tests {
     }
 
     #[test]
-    fn the_bytes_of_records_never_change() {
-        let mut stated = Vec::new();
-        statement().put(&mut stated);
+    fn records_match_golden_bytes() {
+        let mut header_bytes = Vec::new();
+        batch_header().put(&mut header_bytes);
         let mut shard = TestShard::new();
-        let put = shard.put_as("k", b"v", &VersionSet::default(), "op");
-        let beside = shard.put_beside("k", b"w", &state(&put));
-        let (target, counted) = (NodeId(LIFE.0), true);
-        let shift = LeafDelta {
+        let put = shard.put_with_id("k", b"v", &VersionSet::default(), "op");
+        let sibling = shard.put_sibling("k", b"w", &state(&put));
+        let (target, counted) = (NodeId(SALT.0), true);
+        let leaf_delta = LeafDelta {
             digest: 5,
             before: KeyContent::Tombstones,
             after: KeyContent::Absent,
@@ -358,20 +353,20 @@ mod tests {
         let others = [
             hint,
             Mutation::HintDelivered { target },
-            Mutation::Remove { leaf_delta: shift },
+            Mutation::Remove { leaf_delta },
             Mutation::Replaced(vec![replacement()]),
         ]
         .map(|change| shard.append("k", change));
-        let records = [&put, &beside].into_iter().chain(&others).map(|append| hex::encode(encoded(append)));
-        let found: Vec<String> = std::iter::once(hex::encode(&stated)).chain(records).collect();
+        let records = [&put, &sibling].into_iter().chain(&others).map(|append| hex::encode(encoded(append)));
+        let found: Vec<String> = std::iter::once(hex::encode(&header_bytes)).chain(records).collect();
 
         let [dot, next] = ["0100000000000000 01", "0100000000000000 02"];
-        let set = format!("0100 6b a15f201ef382cbea 14 98 02 {dot} 05 09 01 0200 6f70 0700000000000000 01 76");
+        let versions = format!("0100 6b a15f201ef382cbea 14 98 02 {dot} 05 09 01 0200 6f70 0700000000000000 01 76");
         let delta = format!("0100 6b 50979826af2ce176 15 62 03 01 {dot} 01 00 {next} 01 09 02 01 77");
         let replacement = "0700000000000000 0500000000000000 0300000000000000 0400000000000000";
         let expected = [
             "1a000000 7fd07973 0500000000000000 00 0102030405060708 0300000000000000 0000 0400000000000000",
-            &format!("28000000 90b6b09b 0100000000000000 02 {set}"),
+            &format!("28000000 90b6b09b 0100000000000000 02 {versions}"),
             &format!("28000000 70805fd2 0200000000000000 03 {delta}"),
             "0c000000 4141cf2a 0400000000000000 04 0100 6b 0102030405060708 01",
             "0b000000 3c29202f 0500000000000000 05 0100 6b 0102030405060708",
@@ -382,60 +377,65 @@ mod tests {
     }
 
     #[test]
-    fn a_record_is_valid_only_in_its_own_life() {
-        let append = TestShard::new().put_as("k", b"value", &VersionSet::default(), "op");
+    fn record_is_valid_only_with_its_salt() {
+        let append = TestShard::new().put_with_id("k", b"value", &VersionSet::default(), "op");
         let bytes = encoded(&append);
 
-        let frame = RawRecord::read(&bytes, 0, LIFE).unwrap();
-        assert_eq!((frame.lsn, frame.bytes()), (Lsn(1), bytes.len()));
-        let shift = append.mutation.leaf_delta().unwrap();
-        let expected = Record::Versions { key: key("k"), set: VersionSet::clone(&state(&append)), whole: true, shift };
-        assert_eq!(frame.decode(), Ok(expected));
+        let raw = RawRecord::read(&bytes, 0, SALT).unwrap();
+        assert_eq!((raw.lsn, raw.bytes()), (Lsn(1), bytes.len()));
+        let leaf_delta = append.mutation.leaf_delta().unwrap();
+        let expected = Record::Versions {
+            key: key("k"),
+            versions: VersionSet::clone(&state(&append)),
+            is_full_state: true,
+            leaf_delta,
+        };
+        assert_eq!(raw.decode(), Ok(expected));
         assert_eq!(RawRecord::read(&bytes, 0, SegmentSalt(7)), None);
     }
 
     #[test]
-    fn a_record_with_any_bit_flipped_is_invalid() {
+    fn any_flipped_bit_invalidates_record() {
         let bytes = encoded(&TestShard::new().put("k", b"value", &VersionSet::default()));
         for bit in 0..bytes.len() * 8 {
             let mut flipped = bytes.to_vec();
             flipped[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!(RawRecord::read(&flipped.into(), 0, LIFE), None, "bit {bit}");
+            assert_eq!(RawRecord::read(&flipped.into(), 0, SALT), None, "bit {bit}");
         }
     }
 
     #[test]
-    fn a_record_says_whether_it_has_the_whole_state() {
+    fn record_kind_distinguishes_full_state_from_delta() {
         let mut shard = TestShard::new();
-        let whole = |append: &Append| RawRecord::read(&encoded(append), 0, LIFE).unwrap().kind == WHOLE;
+        let is_full_state = |append: &Append| RawRecord::read(&encoded(append), 0, SALT).unwrap().kind == FULL_STATE;
 
         let first = shard.put("k", b"1", &VersionSet::default());
-        let beside = shard.put_beside("k", b"2", &state(&first));
-        let over = shard.put("k", b"3", &state(&beside));
-        assert_eq!([&first, &beside, &over].map(whole), [true, false, true]);
+        let sibling = shard.put_sibling("k", b"2", &state(&first));
+        let overwrite = shard.put("k", b"3", &state(&sibling));
+        assert_eq!([&first, &sibling, &overwrite].map(is_full_state), [true, false, true]);
 
         // A replica may have more versions than the coordinator did, so the write alone is not its full state.
-        let elsewhere = change("k", None, state(&first), state(&beside));
-        assert!(!whole(&Append { mutation: elsewhere, ..first }));
+        let remote = change("k", None, state(&first), state(&sibling));
+        assert!(!is_full_state(&Append { mutation: remote, ..first }));
     }
 
     fn read(change: Mutation) -> Record {
         let bytes = encoded(&Append { lsn: Lsn(9), key: key("k"), mutation: change });
-        RawRecord::read(&bytes, 0, LIFE).unwrap().decode().unwrap()
+        RawRecord::read(&bytes, 0, SALT).unwrap().decode().unwrap()
     }
 
     #[test]
-    fn a_merged_set_is_logged_as_it_arrived() {
+    fn delta_is_logged_unmerged() {
         let mut shard = TestShard::new();
-        let came = state(&shard.put("k", b"1", &VersionSet::default()));
-        let held = state(&shard.put("k", b"2", &VersionSet::default()));
-        let joined = change("k", Some(&held), Arc::clone(&came), Arc::new(held.join(&came)));
-        let (set, shift) = (VersionSet::clone(&came), joined.leaf_delta().unwrap());
-        assert_eq!(read(joined), Record::Versions { key: key("k"), set, whole: false, shift });
+        let incoming = state(&shard.put("k", b"1", &VersionSet::default()));
+        let current = state(&shard.put("k", b"2", &VersionSet::default()));
+        let merged = change("k", Some(&current), Arc::clone(&incoming), Arc::new(current.join(&incoming)));
+        let (versions, leaf_delta) = (VersionSet::clone(&incoming), merged.leaf_delta().unwrap());
+        assert_eq!(read(merged), Record::Versions { key: key("k"), versions, is_full_state: false, leaf_delta });
     }
 
     #[test]
-    fn hints_deliveries_and_replaced_operations_read_back() {
+    fn hint_and_dedup_records_round_trip() {
         let target = NodeId(7);
         for counted in [false, true] {
             let hint = Hint { target, counted };
@@ -447,47 +447,48 @@ mod tests {
     }
 
     #[test]
-    fn every_leaf_delta_is_decoded_again_and_most_are_small() {
+    fn leaf_deltas_round_trip_and_are_compact() {
         for bytes in [0, 1, -1, 63, -64, 64, 255, -256, 1 << 20, i64::from(u32::MAX), i64::MAX, i64::MIN] {
             for (before, after) in (0..16).map(|bits: u8| (content(bits), content(bits >> 2))) {
                 let (queued_at, time_bytes) = if before.queue().is_some() { (1 << 41, 6) } else { (0, 0) };
-                let shift = LeafDelta { digest: u64::MAX - 5, before, after, bytes, queued_at: WallTime(queued_at) };
-                assert_eq!(read(Mutation::Remove { leaf_delta }), Record::Drop { key: key("k"), shift });
+                let leaf_delta =
+                    LeafDelta { digest: u64::MAX - 5, before, after, bytes, queued_at: WallTime(queued_at) };
+                assert_eq!(read(Mutation::Remove { leaf_delta }), Record::Drop { key: key("k"), leaf_delta });
                 let mut encoded = Vec::new();
-                put_leaf_delta(&mut encoded, shift);
+                put_leaf_delta(&mut encoded, leaf_delta);
                 let length = encoded.len() - time_bytes;
                 assert!(length <= 17);
                 assert!(length <= 10 || !(-128..128).contains(&bytes), "{bytes} takes {length}");
             }
         }
         for head in [0x90, 0xf0] {
-            let foreign = [&[0; 8][..], &[head], &[0; 16]].concat();
+            let invalid = [&[0; 8][..], &[head], &[0; 16]].concat();
             assert!(
-                matches!(get_leaf_delta(&mut Reader::new(&foreign)), Err(DecodeError::UnknownTag { .. })),
+                matches!(get_leaf_delta(&mut Reader::new(&invalid)), Err(DecodeError::UnknownTag { .. })),
                 "{head}"
             );
         }
     }
 
     #[test]
-    fn a_statement_is_no_record_and_a_record_no_statement() {
+    fn batch_headers_and_records_are_distinct() {
         let mut bytes = Vec::new();
-        statement().put(&mut bytes);
+        batch_header().put(&mut bytes);
         assert_eq!(bytes.len(), BATCH_HEADER_BYTES);
-        assert_eq!(BatchHeader::read(&bytes, LIFE), Some(statement()));
+        assert_eq!(BatchHeader::read(&bytes, SALT), Some(batch_header()));
         assert_eq!(BatchHeader::read(&bytes, SegmentSalt(7)), None);
-        assert_eq!(BatchHeader::read_with_any_salt(&bytes), Some(statement()));
-        assert_eq!(RawRecord::read(&bytes.into(), 0, LIFE), None);
+        assert_eq!(BatchHeader::read_with_any_salt(&bytes), Some(batch_header()));
+        assert_eq!(RawRecord::read(&bytes.into(), 0, SALT), None);
 
         let record = encoded(&TestShard::new().put("k", b"value", &VersionSet::default()));
         assert_eq!(BatchHeader::read_with_any_salt(&record), None);
     }
 
     #[test]
-    fn a_kind_of_a_later_version_is_named() {
+    fn unknown_record_kind_is_reported() {
         let mut bytes = Vec::new();
-        put_frame(&mut bytes, LIFE, Lsn(1), 8, |out| out.extend_from_slice(b"\x01\x00k"));
-        let frame = RawRecord::read(&bytes.into(), 0, LIFE).unwrap();
-        assert_eq!(frame.decode().unwrap_err().to_string(), "record kind: unknown tag 8");
+        put_record(&mut bytes, SALT, Lsn(1), 8, |out| out.extend_from_slice(b"\x01\x00k"));
+        let raw = RawRecord::read(&bytes.into(), 0, SALT).unwrap();
+        assert_eq!(raw.decode().unwrap_err().to_string(), "record kind: unknown tag 8");
     }
 }

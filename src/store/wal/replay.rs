@@ -83,9 +83,9 @@ pub struct WalCorruption {
     /// The LSN of the first missing record.
     pub missing: Lsn,
     /// The highest LSN that the WAL marks as durable.
-    pub synced: Lsn,
+    pub durable_lsn: Lsn,
     /// The segment and byte offset at which the record was expected, or `None` if its segment is missing.
-    pub place: Option<(SegmentId, usize)>,
+    pub location: Option<(SegmentId, usize)>,
     /// Segments with an unreadable header.
     pub unreadable: Vec<SegmentId>,
 }
@@ -108,12 +108,12 @@ pub enum ReplayError {
         found: u32,
     },
     /// A record has a valid checksum but cannot be decoded, so an incompatible version of sloop wrote it.
-    #[error("log of {log}: record {} in {file} at byte {offset} cannot be read: {cause}", .sequence.0)]
+    #[error("log of {log}: record {} in {file} at byte {offset} cannot be read: {cause}", .lsn.0)]
     Unknown {
         /// The WAL that contains the record.
         log: LogId,
         /// The record's LSN.
-        sequence: Lsn,
+        lsn: Lsn,
         /// The segment that contains the record.
         file: SegmentId,
         /// The offset within the segment, in bytes.
@@ -127,10 +127,10 @@ impl std::error::Error for WalCorruption {}
 
 impl std::fmt::Display for WalCorruption {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let (missing, synced) = (self.missing.0, self.synced.0);
-        write!(f, "log of {}: record {missing} is missing, but up to {synced} was durable: ", self.log)?;
-        match self.place {
-            Some((file, offset)) => write!(f, "{file} is damaged at byte {offset}")?,
+        let (missing, durable_lsn) = (self.missing.0, self.durable_lsn.0);
+        write!(f, "log of {}: record {missing} is missing, but up to {durable_lsn} was durable: ", self.log)?;
+        match self.location {
+            Some((file, offset)) => write!(f, "{file} is corrupt at byte {offset}")?,
             None => write!(f, "its segment is missing")?,
         }
         self.unreadable.iter().try_for_each(|file| write!(f, "; the header of {file} is unreadable"))
@@ -144,8 +144,8 @@ impl LoggedRecord {
     /// Returns [`ReplayError::Unknown`] if the payload is invalid.
     pub fn decode(&self, log: LogId) -> Result<Record, ReplayError> {
         let unknown = |cause| {
-            let (sequence, file, offset) = (self.raw.lsn, self.file, self.offset);
-            ReplayError::Unknown { log, sequence, file, offset, cause }
+            let (lsn, file, offset) = (self.raw.lsn, self.file, self.offset);
+            ReplayError::Unknown { log, lsn, file, offset, cause }
         };
         self.raw.decode().map_err(unknown)
     }
@@ -156,52 +156,53 @@ impl LoggedRecord {
 /// # Errors
 /// Fails if a durable record is missing or a segment has an unsupported format. The node must not start in that case,
 /// because it would lose acknowledged writes.
-pub fn replay(files: &[SegmentFile], known: &FlushedPositions) -> Result<Replay, ReplayError> {
-    let mut scans: BTreeMap<LogId, Scan> = BTreeMap::new();
+pub fn replay(files: &[SegmentFile], positions: &FlushedPositions) -> Result<Replay, ReplayError> {
+    let mut scans: BTreeMap<LogId, WalScan> = BTreeMap::new();
     let mut unreadable = Vec::new();
     for file in files {
         match SegmentHeader::read(&file.bytes) {
-            Ok(header) if known.is_closed(header.log) => {}
+            Ok(header) if positions.is_closed(header.log) => {}
             Ok(header) => scans
                 .entry(header.log)
-                .or_insert_with(|| Scan::behind(known.position(header.log)))
+                .or_insert_with(|| WalScan::after(positions.flushed_lsn(header.log)))
                 .read_segment(file, header),
             Err(HeaderError::Blank) => {}
             Err(HeaderError::Format(found)) => return Err(ReplayError::Format { file: file.id, found }),
             Err(HeaderError::Corrupt) => unreadable.push(file),
         }
     }
-    for statement in unreadable.iter().flat_map(|file| statements_of_any_life(&file.bytes)) {
-        if !known.is_closed(statement.log) {
-            let scan = scans.entry(statement.log);
-            scan.or_insert_with(|| Scan::behind(known.position(statement.log))).note_synced(statement.durable_lsn);
+    for batch in unreadable.iter().flat_map(|file| batch_headers_with_any_salt(&file.bytes)) {
+        if !positions.is_closed(batch.log) {
+            let scan = scans.entry(batch.log);
+            scan.or_insert_with(|| WalScan::after(positions.flushed_lsn(batch.log)))
+                .advance_durable_lsn(batch.durable_lsn);
         }
     }
     let unreadable: Vec<SegmentId> = unreadable.iter().map(|file| file.id).collect();
     let mut replay = Replay::default();
     for (log, mut scan) in scans {
         scan.sort();
-        replay.torn_tails.extend(scan.tail(log));
+        replay.torn_tails.extend(scan.torn_tail(log));
         replay.logs.insert(log, scan.check(log, &unreadable)?);
     }
     Ok(replay)
 }
 
-fn statements_of_any_life(bytes: &Bytes) -> impl Iterator<Item = BatchHeader> {
+fn batch_headers_with_any_salt(bytes: &Bytes) -> impl Iterator<Item = BatchHeader> {
     bytes.chunks(BLOCK).filter_map(BatchHeader::read_with_any_salt)
 }
 
 /// Everything that was found of one WAL.
-struct Scan {
-    position: Lsn,
-    synced: Lsn,
+struct WalScan {
+    flushed_lsn: Lsn,
+    durable_lsn: Lsn,
     /// Records in the order in which they were read, until [`Scan::sort`] sorts them.
     found: Vec<LoggedRecord>,
-    breaks: Vec<Break>,
+    batch_ends: Vec<BatchEnd>,
 }
 
 /// The point at which a batch's valid records end. The record `next` should be either there or in the next batch.
-struct Break {
+struct BatchEnd {
     next: Lsn,
     file: SegmentId,
     offset: usize,
@@ -209,46 +210,46 @@ struct Break {
     torn: bool,
 }
 
-impl Scan {
-    fn behind(position: Lsn) -> Scan {
-        Scan { position, synced: Lsn(0), found: Vec::new(), breaks: Vec::new() }
+impl WalScan {
+    fn after(flushed_lsn: Lsn) -> WalScan {
+        WalScan { flushed_lsn, durable_lsn: Lsn(0), found: Vec::new(), batch_ends: Vec::new() }
     }
 
-    fn note_synced(&mut self, synced: Lsn) {
-        self.synced = self.synced.max(synced);
+    fn advance_durable_lsn(&mut self, durable_lsn: Lsn) {
+        self.durable_lsn = self.durable_lsn.max(durable_lsn);
     }
 
     fn read_segment(&mut self, file: &SegmentFile, header: SegmentHeader) {
-        self.note_synced(header.durable_lsn);
-        self.breaks.push(Break { next: header.first_lsn, file: file.id, offset: BLOCK, torn: false });
-        let mut at = BLOCK;
-        while at < file.bytes.len() {
-            at = match BatchHeader::read(&file.bytes[at..], header.salt) {
-                Some(statement) if statement.log == header.log => self.read_write(file, at, statement),
-                _ => at + BLOCK,
+        self.advance_durable_lsn(header.durable_lsn);
+        self.batch_ends.push(BatchEnd { next: header.first_lsn, file: file.id, offset: BLOCK, torn: false });
+        let mut offset = BLOCK;
+        while offset < file.bytes.len() {
+            offset = match BatchHeader::read(&file.bytes[offset..], header.salt) {
+                Some(batch) if batch.log == header.log => self.read_batch(file, offset, batch),
+                _ => offset + BLOCK,
             };
         }
     }
 
     /// Reads the records of the batch whose header is at `offset`. Returns the next block boundary.
-    fn read_write(&mut self, file: &SegmentFile, at: usize, statement: BatchHeader) -> usize {
-        self.note_synced(statement.durable_lsn);
-        let (mut at, mut next) = (at + BATCH_HEADER_BYTES, statement.first_lsn);
-        while let Some(bytes) = self.read_record(file, statement.salt, at, next) {
-            at += bytes;
+    fn read_batch(&mut self, file: &SegmentFile, offset: usize, batch: BatchHeader) -> usize {
+        self.advance_durable_lsn(batch.durable_lsn);
+        let (mut offset, mut next) = (offset + BATCH_HEADER_BYTES, batch.first_lsn);
+        while let Some(bytes) = self.read_record(file, batch.salt, offset, next) {
+            offset += bytes;
             next = next.next();
         }
-        let padding = &file.bytes[at..align(at).min(file.bytes.len())];
-        self.breaks.push(Break { next, file: file.id, offset: at, torn: padding.iter().any(|&byte| byte != 0) });
-        align(at)
+        let padding = &file.bytes[offset..align(offset).min(file.bytes.len())];
+        self.batch_ends.push(BatchEnd { next, file: file.id, offset, torn: padding.iter().any(|&byte| byte != 0) });
+        align(offset)
     }
 
     /// Reads the record at `offset`, which must have the LSN `next`. Returns its size in bytes.
-    fn read_record(&mut self, file: &SegmentFile, life: SegmentSalt, at: usize, next: Lsn) -> Option<usize> {
-        let frame = RawRecord::read(&file.bytes, at, life).filter(|frame| frame.lsn == next)?;
-        let bytes = frame.bytes();
-        if self.position < next {
-            self.found.push(LoggedRecord { raw: frame, file: file.id, offset: at });
+    fn read_record(&mut self, file: &SegmentFile, salt: SegmentSalt, offset: usize, next: Lsn) -> Option<usize> {
+        let raw = RawRecord::read(&file.bytes, offset, salt).filter(|raw| raw.lsn == next)?;
+        let bytes = raw.bytes();
+        if self.flushed_lsn < next {
+            self.found.push(LoggedRecord { raw, file: file.id, offset });
         }
         Some(bytes)
     }
@@ -260,37 +261,47 @@ impl Scan {
     }
 
     /// Returns the first missing LSN after the flushed one.
-    fn gap(&self) -> Lsn {
-        let first = Lsn(self.position.0.saturating_add(1));
-        self.found.iter().fold(first, |gap, found| if found.raw.lsn == gap { gap.next() } else { gap })
+    fn first_gap(&self) -> Lsn {
+        let first = Lsn(self.flushed_lsn.0.saturating_add(1));
+        self.found
+            .iter()
+            .fold(first, |first_gap, found| if found.raw.lsn == first_gap { first_gap.next() } else { first_gap })
     }
 
-    fn tail(&self, log: LogId) -> Option<TornTail> {
-        let from = self.gap();
-        let (file, offset) = self.place_of(from)?;
-        let behind = self.found.iter().rev().take_while(|found| from <= found.raw.lsn);
-        let dropped: usize = behind.map(|found| found.raw.bytes()).sum();
-        let broken: usize =
-            self.breaks.iter().filter(|at| at.next == from && at.torn).map(|at| align(at.offset) - at.offset).sum();
+    fn torn_tail(&self, log: LogId) -> Option<TornTail> {
+        let from = self.first_gap();
+        let (file, offset) = self.location_of(from)?;
+        let after = self.found.iter().rev().take_while(|found| from <= found.raw.lsn);
+        let dropped: usize = after.map(|found| found.raw.bytes()).sum();
+        let broken: usize = self
+            .batch_ends
+            .iter()
+            .filter(|offset| offset.next == from && offset.torn)
+            .map(|offset| align(offset.offset) - offset.offset)
+            .sum();
         (dropped + broken != 0).then_some(TornTail { log, from, file, offset, bytes: dropped + broken })
     }
 
     /// Returns the segment and byte offset at which the search for a record ended.
-    fn place_of(&self, sequence: Lsn) -> Option<(SegmentId, usize)> {
-        self.breaks.iter().filter(|at| at.next <= sequence).max_by_key(|at| at.next).map(|at| (at.file, at.offset))
+    fn location_of(&self, lsn: Lsn) -> Option<(SegmentId, usize)> {
+        self.batch_ends
+            .iter()
+            .filter(|offset| offset.next <= lsn)
+            .max_by_key(|offset| offset.next)
+            .map(|offset| (offset.file, offset.offset))
     }
 
     fn check(mut self, log: LogId, unreadable: &[SegmentId]) -> Result<Vec<LoggedRecord>, WalCorruption> {
-        let missing = self.gap();
-        if missing <= self.synced {
-            let damage = WalCorruption {
+        let missing = self.first_gap();
+        if missing <= self.durable_lsn {
+            let corruption = WalCorruption {
                 log,
                 missing,
-                synced: self.synced,
-                place: self.place_of(missing),
+                durable_lsn: self.durable_lsn,
+                location: self.location_of(missing),
                 unreadable: unreadable.to_vec(),
             };
-            return Err(damage);
+            return Err(corruption);
         }
         self.found.retain(|found| found.raw.lsn < missing);
         Ok(self.found)

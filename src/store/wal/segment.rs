@@ -102,7 +102,7 @@ impl SpareSegment {
 impl SegmentHeader {
     /// Appends the encoded header to `out`, padded with zeros to a whole block.
     pub fn put(&self, out: &mut Vec<u8>) {
-        let from = out.len();
+        let header_start = out.len();
         out.put_slice(&MAGIC);
         out.put_u32_le(FORMAT);
         out.put_u16_le(self.log.core.0);
@@ -113,8 +113,8 @@ impl SegmentHeader {
         out.put_u64_le(self.first_lsn.0);
         out.put_u64_le(self.bytes);
         out.put_u64_le(self.durable_lsn.0);
-        out.put_u32_le(crc32c::crc32c(&out[from..]));
-        out.resize(from + BLOCK, 0);
+        out.put_u32_le(crc32c::crc32c(&out[header_start..]));
+        out.resize(header_start + BLOCK, 0);
     }
 
     /// Decodes the header at the start of a segment.
@@ -138,10 +138,10 @@ impl SegmentHeader {
         }
         let core = CoreId(rest.get_u16_le());
         rest.advance(2);
-        let life = SegmentSalt(rest.get_u64_le());
+        let salt = SegmentSalt(rest.get_u64_le());
         let start = rest.get_u64_le();
         Ok(SegmentHeader {
-            salt: life,
+            salt,
             log: LogId { start, core },
             index: rest.get_u64_le(),
             first_lsn: Lsn(rest.get_u64_le()),
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn the_bytes_of_a_header_never_change() {
+    fn header_matches_golden_bytes() {
         let expected = "736c6f6f7077616c 02000000 0201 0000 0102030405060708 0300000000000000 0400000000000000 \
                         0500000000000000 0000010000000000 0600000000000000"
             .replace(' ', "");
@@ -194,7 +194,7 @@ mod tests {
     const GOLDEN_CRC: &str = "c5e1e43e";
 
     #[test]
-    fn a_header_with_any_bit_flipped_is_none() {
+    fn any_flipped_bit_invalidates_header() {
         for bit in 0..68 * 8 {
             let mut block = block();
             block[bit / 8] ^= 1 << (bit % 8);
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn blank_short_and_newer_headers_are_told_apart() {
+    fn blank_short_and_newer_headers_are_distinguished() {
         assert_eq!(SegmentHeader::read(&[]), Err(HeaderError::Blank));
         assert_eq!(SegmentHeader::read(&[0; BLOCK]), Err(HeaderError::Blank));
         assert_eq!(SegmentHeader::read(&block()[..60]), Err(HeaderError::Corrupt));
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_named_by_its_number() {
+    fn file_name_round_trips() {
         assert_eq!(SegmentId(17).to_string(), "00000017.seg");
         assert_eq!(SegmentId::from_file_name("00000017.seg"), Some(SegmentId(17)));
         for other in ["17.seg", "00000017.sst", "+0000017.seg", "0000001x.seg", ""] {
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn a_spare_is_whole_blocks_and_at_least_two() {
+    fn spare_has_at_least_two_whole_blocks() {
         let spare = |bytes| SpareSegment::new(SegmentId(1), bytes).map(|spare| spare.bytes);
         assert_eq!(spare(8_191), None);
         assert_eq!(spare(12_287), Some(8_192));

@@ -46,8 +46,8 @@ impl Corruption {
     ///
     /// # Errors
     /// Fails if the file is unreadable or corrupt.
-    pub fn read(folder: &Path) -> Result<Corruption, DataDirError> {
-        let path = folder.join(FILE);
+    pub fn read(dir: &Path) -> Result<Corruption, DataDirError> {
+        let path = dir.join(FILE);
         match fs::read(&path) {
             Ok(bytes) => decode(&bytes).map_err(|reason| DataDirError::Corrupt { path, reason }),
             Err(cause) if cause.kind() == io::ErrorKind::NotFound => Ok(Corruption::default()),
@@ -59,8 +59,8 @@ impl Corruption {
     ///
     /// # Errors
     /// Returns [`DataDirError::Io`] if the file cannot be written.
-    pub fn write(&self, folder: &Path) -> Result<(), DataDirError> {
-        write_atomically(&folder.join(FILE), &self.encode())
+    pub fn write(&self, dir: &Path) -> Result<(), DataDirError> {
+        write_atomically(&dir.join(FILE), &self.encode())
     }
 
     fn encode(&self) -> Bytes {
@@ -101,9 +101,9 @@ fn get(from: &mut Reader) -> Result<Corruption, DecodeError> {
 ///
 /// # Errors
 /// Returns [`DataDirError::Io`] if the directory cannot be created.
-pub fn start_salvage(folder: &Path) -> Result<PathBuf, DataDirError> {
-    let path = folder.join(SALVAGED_DIR);
-    remove(&path)?;
+pub fn start_salvage(dir: &Path) -> Result<PathBuf, DataDirError> {
+    let path = dir.join(SALVAGED_DIR);
+    remove_dir(&path)?;
     fs::create_dir(&path).map_err(|cause| io_error("cannot create", &path, cause))?;
     Ok(path)
 }
@@ -112,47 +112,47 @@ pub fn start_salvage(folder: &Path) -> Result<PathBuf, DataDirError> {
 ///
 /// # Errors
 /// Returns [`DataDirError::Io`] if it cannot be removed.
-pub fn cancel_salvage(folder: &Path) -> Result<(), DataDirError> {
-    remove(&folder.join(SALVAGED_DIR))
+pub fn cancel_salvage(dir: &Path) -> Result<(), DataDirError> {
+    remove_dir(&dir.join(SALVAGED_DIR))
 }
 
 /// Replaces the corrupt tree with the salvaged one, which must be complete and durable.
 ///
 /// # Errors
 /// Returns [`DataDirError::Io`] if a rename fails. The next startup completes the swap or rolls it back.
-pub fn finish_salvage(folder: &Path) -> Result<(), DataDirError> {
-    remove(&folder.join(CORRUPT_DIR))?;
-    rename(folder, TREE_DIR, CORRUPT_DIR)?;
-    rename(folder, SALVAGED_DIR, TREE_DIR)
+pub fn finish_salvage(dir: &Path) -> Result<(), DataDirError> {
+    remove_dir(&dir.join(CORRUPT_DIR))?;
+    rename(dir, TREE_DIR, CORRUPT_DIR)?;
+    rename(dir, SALVAGED_DIR, TREE_DIR)
 }
 
 /// Completes a swap of the trees that a crash interrupted, or removes the output of an interrupted salvage. Must run
 /// before the tree is opened.
-pub(super) fn resume_salvage(folder: &Path) -> Result<(), DataDirError> {
-    let exists = |name: &str| folder.join(name).exists();
+pub(super) fn resume_salvage(dir: &Path) -> Result<(), DataDirError> {
+    let exists = |name: &str| dir.join(name).exists();
     if exists(CORRUPT_DIR) && !exists(TREE_DIR) {
-        return rename(folder, if exists(SALVAGED_DIR) { SALVAGED_DIR } else { CORRUPT_DIR }, TREE_DIR);
+        return rename(dir, if exists(SALVAGED_DIR) { SALVAGED_DIR } else { CORRUPT_DIR }, TREE_DIR);
     }
-    remove(&folder.join(SALVAGED_DIR))
+    remove_dir(&dir.join(SALVAGED_DIR))
 }
 
 /// Removes the corrupt tree, once all of its data has been restored.
 ///
 /// # Errors
 /// Returns [`DataDirError::Io`] if it cannot be removed.
-pub fn remove_corrupt_tree(folder: &Path) -> Result<(), DataDirError> {
-    remove(&folder.join(CORRUPT_DIR))
+pub fn remove_corrupt_tree(dir: &Path) -> Result<(), DataDirError> {
+    remove_dir(&dir.join(CORRUPT_DIR))
 }
 
-fn rename(folder: &Path, from: &str, to: &str) -> Result<(), DataDirError> {
-    let path = folder.join(from);
-    let renamed = fs::rename(&path, folder.join(to)).and_then(|()| fs::File::open(folder)?.sync_all());
+fn rename(dir: &Path, from: &str, to: &str) -> Result<(), DataDirError> {
+    let path = dir.join(from);
+    let renamed = fs::rename(&path, dir.join(to)).and_then(|()| fs::File::open(dir)?.sync_all());
     renamed.map_err(|cause| io_error("cannot rename", &path, cause))
 }
 
-fn remove(folder: &Path) -> Result<(), DataDirError> {
-    match fs::remove_dir_all(folder) {
-        Err(cause) if cause.kind() != io::ErrorKind::NotFound => Err(io_error("cannot remove", folder, cause)),
+fn remove_dir(dir: &Path) -> Result<(), DataDirError> {
+    match fs::remove_dir_all(dir) {
+        Err(cause) if cause.kind() != io::ErrorKind::NotFound => Err(io_error("cannot remove", dir, cause)),
         _ => Ok(()),
     }
 }
@@ -162,42 +162,42 @@ mod tests {
     use super::*;
 
     #[test]
-    fn damage_is_read_as_it_was_written_and_a_changed_file_is_refused() {
-        let folder = tempfile::tempdir().unwrap();
-        assert_eq!(Corruption::read(folder.path()).unwrap(), Corruption::default());
-        let damage = Corruption { needs_salvage: true, missing: [3, 517].map(Partition).into() };
-        damage.write(folder.path()).unwrap();
-        assert_eq!(Corruption::read(folder.path()).unwrap(), damage);
+    fn round_trips_and_rejects_flipped_bits() {
+        let dir = tempfile::tempdir().unwrap();
+        assert_eq!(Corruption::read(dir.path()).unwrap(), Corruption::default());
+        let corruption = Corruption { needs_salvage: true, missing: [3, 517].map(Partition).into() };
+        corruption.write(dir.path()).unwrap();
+        assert_eq!(Corruption::read(dir.path()).unwrap(), corruption);
 
-        let path = folder.path().join(FILE);
+        let path = dir.path().join(FILE);
         let bytes = fs::read(&path).unwrap();
         assert_eq!(hex::encode(&bytes[..21]), "534c4f4f50444d47010000000102000000030005 02".replace(' ', ""));
-        for at in 0..bytes.len() {
+        for offset in 0..bytes.len() {
             let mut changed = bytes.clone();
-            changed[at] ^= 1;
+            changed[offset] ^= 1;
             fs::write(&path, changed).unwrap();
-            assert!(Corruption::read(folder.path()).is_err(), "byte {at}");
+            assert!(Corruption::read(dir.path()).is_err(), "byte {offset}");
         }
     }
 
     /// Simulates a restart after a crash left these directories. Returns the name of the one that became the tree, and
     /// whether a salvaged tree remains.
-    fn resumed(folders: &[&str]) -> (String, bool) {
-        let home = tempfile::tempdir().unwrap();
-        for name in folders {
-            fs::create_dir(home.path().join(name)).unwrap();
-            fs::write(home.path().join(name).join("name"), name).unwrap();
+    fn resume(dirs: &[&str]) -> (String, bool) {
+        let data_dir = tempfile::tempdir().unwrap();
+        for name in dirs {
+            fs::create_dir(data_dir.path().join(name)).unwrap();
+            fs::write(data_dir.path().join(name).join("name"), name).unwrap();
         }
-        resume_salvage(home.path()).unwrap();
-        let tree = fs::read_to_string(home.path().join(TREE_DIR).join("name")).unwrap();
-        (tree, home.path().join(SALVAGED_DIR).exists())
+        resume_salvage(data_dir.path()).unwrap();
+        let tree = fs::read_to_string(data_dir.path().join(TREE_DIR).join("name")).unwrap();
+        (tree, data_dir.path().join(SALVAGED_DIR).exists())
     }
 
     #[test]
-    fn a_crash_leaves_the_old_tree_or_the_whole_new_one() {
-        assert_eq!(resumed(&[TREE_DIR, SALVAGED_DIR]), (TREE_DIR.to_owned(), false), "the new tree may be incomplete");
-        assert_eq!(resumed(&[CORRUPT_DIR, SALVAGED_DIR]), (SALVAGED_DIR.to_owned(), false));
-        assert_eq!(resumed(&[TREE_DIR, CORRUPT_DIR]), (TREE_DIR.to_owned(), false));
-        assert_eq!(resumed(&[CORRUPT_DIR]), (CORRUPT_DIR.to_owned(), false));
+    fn crash_leaves_old_or_complete_new_tree() {
+        assert_eq!(resume(&[TREE_DIR, SALVAGED_DIR]), (TREE_DIR.to_owned(), false), "the new tree may be incomplete");
+        assert_eq!(resume(&[CORRUPT_DIR, SALVAGED_DIR]), (SALVAGED_DIR.to_owned(), false));
+        assert_eq!(resume(&[TREE_DIR, CORRUPT_DIR]), (TREE_DIR.to_owned(), false));
+        assert_eq!(resume(&[CORRUPT_DIR]), (CORRUPT_DIR.to_owned(), false));
     }
 }

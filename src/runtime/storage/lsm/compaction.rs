@@ -168,8 +168,8 @@ impl Lsm {
     }
 }
 
-pub(super) fn is_half_garbage(deletions: u64, entries: u64, bytes_held: u64, bytes_on_disk: u64) -> bool {
+pub(super) fn is_half_garbage(deletions: u64, entries: u64, live_bytes: u64, bytes_on_disk: u64) -> bool {
     let by_entries = MIN_DELETIONS <= deletions && entries <= 4 * deletions;
-    let by_bytes = 2 * bytes_held + MIN_GARBAGE_BYTES <= bytes_on_disk;
+    let by_bytes = 2 * live_bytes + MIN_GARBAGE_BYTES <= bytes_on_disk;
     by_entries || by_bytes
 }

@@ -14,10 +14,10 @@ use super::max_open_files;
 #[derive(Debug, thiserror::Error)]
 pub enum LsmError {
     /// fjall returned an error.
-    #[error("{doing} the store in {path}: {cause}{hint}")]
+    #[error("{operation} the store in {path}: {cause}{hint}")]
     Fjall {
         /// The operation, such as "cannot read".
-        doing: &'static str,
+        operation: &'static str,
         /// The directory of the LSM tree.
         path: PathBuf,
         /// The underlying error.
@@ -42,7 +42,7 @@ pub enum LsmError {
         path: PathBuf,
     },
     /// A file does not match its checksum.
-    #[error("{path} is damaged. Treat the disk as lost (docs/OPERATING.md)")]
+    #[error("{path} is corrupt. Treat the disk as lost (docs/OPERATING.md)")]
     Corrupt {
         /// The file.
         path: PathBuf,
@@ -119,13 +119,13 @@ fn is_disk_full(cause: &(dyn std::error::Error + 'static)) -> bool {
 
 /// Finds the errno in an error's chain of sources.
 fn os_error(cause: &(dyn std::error::Error + 'static)) -> Option<Errno> {
-    let here = cause.downcast_ref::<io::Error>().and_then(Errno::from_io_error);
-    here.or_else(|| cause.source().and_then(os_error))
+    let errno = cause.downcast_ref::<io::Error>().and_then(Errno::from_io_error);
+    errno.or_else(|| cause.source().and_then(os_error))
 }
 
-pub(super) fn error(doing: &'static str, path: &Path, cause: fjall::Error) -> LsmError {
+pub(super) fn error(operation: &'static str, path: &Path, cause: fjall::Error) -> LsmError {
     let hint = os_error(&cause).and_then(resource_hint).unwrap_or_else(|| hint(&cause).into());
-    LsmError::Fjall { doing, path: path.to_owned(), cause, hint }
+    LsmError::Fjall { operation, path: path.to_owned(), cause, hint }
 }
 
 /// Returns advice for an errno that indicates missing resources or permissions rather than corruption.
@@ -134,9 +134,9 @@ fn resource_hint(errno: Errno) -> Option<Box<str>> {
         Errno::NOSPC | Errno::DQUOT => Some(" (the disk is full: free some space)".into()),
         Errno::MFILE => {
             let allowed = max_open_files();
-            let what =
+            let hint =
                 format!(" (no file descriptors left, {allowed} allowed: raise the limit, ulimit -n or LimitNOFILE)");
-            Some(what.into())
+            Some(hint.into())
         }
         Errno::NFILE | Errno::NOMEM | Errno::ACCESS | Errno::PERM | Errno::ROFS => Some("".into()),
         _ => None,
@@ -147,13 +147,13 @@ fn hint(cause: &fjall::Error) -> &'static str {
     match cause {
         fjall::Error::Locked => " (another process uses it)",
         fjall::Error::InvalidVersion(Some(_)) => {
-            " (another version of sloop wrote it: start that version. If none did, a file is damaged: treat the disk \
+            " (another version of sloop wrote it: start that version. If none did, a file is corrupt: treat the disk \
              as lost, docs/OPERATING.md)"
         }
         fjall::Error::Storage(_)
         | fjall::Error::JournalRecovery(_)
         | fjall::Error::Unrecoverable
-        | fjall::Error::InvalidVersion(None) => " (a file is damaged: treat the disk as lost, docs/OPERATING.md)",
+        | fjall::Error::InvalidVersion(None) => " (a file is corrupt: treat the disk as lost, docs/OPERATING.md)",
         _ => "",
     }
 }

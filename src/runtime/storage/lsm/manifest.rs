@@ -29,11 +29,11 @@ pub(super) fn find_corrupt_manifest(lsm: &Path) -> Result<Option<PathBuf>, (Path
         entries => entries.map_err(failed)?,
     };
     for entry in entries {
-        let folder = entry.map_err(failed)?.path();
-        let Some(current) = read(&folder.join("current"))? else { continue };
-        let Some((id, sum)) = parse_current(&current) else { continue };
-        let manifest = folder.join(format!("v{id}"));
-        if read(&manifest)?.is_none_or(|bytes| xxh3_128(&bytes) != sum) {
+        let dir = entry.map_err(failed)?.path();
+        let Some(current) = read(&dir.join("current"))? else { continue };
+        let Some((id, checksum)) = parse_current(&current) else { continue };
+        let manifest = dir.join(format!("v{id}"));
+        if read(&manifest)?.is_none_or(|bytes| xxh3_128(&bytes) != checksum) {
             return Ok(Some(manifest));
         }
     }
@@ -43,8 +43,8 @@ pub(super) fn find_corrupt_manifest(lsm: &Path) -> Result<Option<PathBuf>, (Path
 /// Parses a `current` file into the id and the checksum of the manifest.
 fn parse_current(current: &[u8]) -> Option<(u64, u128)> {
     let (id, rest) = current.split_first_chunk()?;
-    let (sum, rest) = rest.split_first_chunk()?;
-    (rest == [XXH3]).then(|| (u64::from_le_bytes(*id), u128::from_le_bytes(*sum)))
+    let (checksum, rest) = rest.split_first_chunk()?;
+    (rest == [XXH3]).then(|| (u64::from_le_bytes(*id), u128::from_le_bytes(*checksum)))
 }
 
 fn read(path: &Path) -> Result<Option<Vec<u8>>, (PathBuf, io::Error)> {

@@ -23,7 +23,7 @@ impl Lsm {
     /// Fails on any error other than corruption of this tree. `target` must then be discarded; this tree is unchanged.
     pub fn salvage_into(
         &self,
-        to: &Lsm,
+        target: &Lsm,
         ring: Ring,
         mut lost: BTreeSet<Partition>,
     ) -> Result<BTreeSet<Partition>, LsmError> {
@@ -33,38 +33,45 @@ impl Lsm {
                 continue;
             }
             match self.verify_partition(ring, partition, || {}) {
-                Ok(checked) if checked.computed.is_empty() => {}
-                Ok(checked) => trees.insert(partition, checked.computed),
+                Ok(verified) if verified.computed.is_empty() => {}
+                Ok(verified) => trees.insert(partition, verified.computed),
                 Err(error) if error.is_corruption() => {
                     lost.insert(partition);
                 }
                 Err(error) => return Err(error),
             }
         }
-        let read = |place: &PartitionKey| self.get(place).ok().flatten();
+        let read = |partition_key: &PartitionKey| self.get(partition_key).ok().flatten();
         let mut hints = self.readable_entries(keyspace::hint_prefix(), keyspace::decode_hint)?;
-        hints.retain(|(place, _)| !lost.contains(&place.partition) || read(place).is_some());
-        let hinted: BTreeSet<&PartitionKey> =
-            hints.iter().map(|(place, _)| place).filter(|place| lost.contains(&place.partition)).collect();
+        hints.retain(|(partition_key, _)| !lost.contains(&partition_key.partition) || read(partition_key).is_some());
+        let hinted: BTreeSet<&PartitionKey> = hints
+            .iter()
+            .map(|(partition_key, _)| partition_key)
+            .filter(|partition_key| lost.contains(&partition_key.partition))
+            .collect();
         let operations = self.readable_entries(keyspace::dedup_prefix(), keyspace::decode_dedup_block)?;
-        let known = self.flushed_positions()?;
-        let (closed, closed_below) = keyspace::closed_below_entry(known.closed_below);
-        to.write_entries(|put| {
-            for (place, Hint { target, counted }) in &hints {
-                put(&keyspace::hint_key(place, *target), Some(&[u8::from(*counted)]))?;
+        let positions = self.flushed_positions()?;
+        let (closed, closed_below) = keyspace::closed_below_entry(positions.closed_below);
+        target.write_entries(|put| {
+            for (partition_key, Hint { target, counted }) in &hints {
+                put(&keyspace::hint_key(partition_key, *target), Some(&[u8::from(*counted)]))?;
             }
             for partition in (0..ring.partitions()).map(Partition) {
                 if !lost.contains(&partition) {
                     self.copy_partition(partition, put)?;
                     continue;
                 }
-                for place in hinted.iter().filter(|place| place.partition == partition) {
-                    let Some(set): Option<VersionSet> = read(place) else { continue };
-                    trees.apply_delta(ring, &place.key, LeafDelta::between(&place.key, None, Some(&set)));
-                    put(&place.data_key(), Some(&versions::encode_versions(&set)))?;
+                for partition_key in hinted.iter().filter(|partition_key| partition_key.partition == partition) {
+                    let Some(versions): Option<VersionSet> = read(partition_key) else { continue };
+                    trees.apply_delta(
+                        ring,
+                        &partition_key.key,
+                        LeafDelta::between(&partition_key.key, None, Some(&versions)),
+                    );
+                    put(&partition_key.data_key(), Some(&versions::encode_versions(&versions)))?;
                 }
             }
-            if let Some((key, value)) = known.clock.map(keyspace::clock_entry) {
+            if let Some((key, value)) = positions.clock.map(keyspace::clock_entry) {
                 put(&key, Some(&value))?;
             }
             put(&closed, Some(&closed_below))?;
@@ -80,7 +87,7 @@ impl Lsm {
                 put(&key, Some(&value))
             })
         })?;
-        to.build_queues(&trees)?;
+        target.build_queues(&trees)?;
         Ok(lost)
     }
 
@@ -95,9 +102,9 @@ impl Lsm {
                 let mut queued = Vec::new();
                 for entry in page_range(partition, b"", None).into_iter().flat_map(|range| self.data.range(range)) {
                     let (key, value) = entry.into_inner().map_err(|cause| self.error("cannot read", cause))?;
-                    let place = PartitionKey::from_data_key(&key).map_err(|cause| self.entry_error(cause))?;
-                    if let Some(set) = self.decode_or_skip(&place.key, &value) {
-                        queued.extend(keyspace::queue_entry(&place, &set));
+                    let partition_key = PartitionKey::from_data_key(&key).map_err(|cause| self.entry_error(cause))?;
+                    if let Some(versions) = self.decode_or_skip(&partition_key.key, &value) {
+                        queued.extend(keyspace::queue_entry(&partition_key, &versions));
                     }
                 }
                 queued.sort_unstable();
@@ -126,7 +133,7 @@ impl Lsm {
             match entry {
                 Ok(entry) => found.push(entry),
                 Err(error) if error.is_corruption() => {
-                    tracing::warn!(%error, found = found.len(), "some hints or notes of replaced operations are lost");
+                    tracing::warn!(%error, found = found.len(), "some hints or deduplication entries are lost");
                     break;
                 }
                 Err(error) => return Err(error),
@@ -146,66 +153,66 @@ mod tests {
     use super::*;
     use crate::storage::lsm::FileStatus;
 
-    fn lsm(folder: &std::path::Path) -> Lsm {
-        Lsm::open(folder, 1024 * 1024).unwrap()
+    fn lsm(dir: &std::path::Path) -> Lsm {
+        Lsm::open(dir, 1024 * 1024).unwrap()
     }
 
     /// Returns enough keys to fill several blocks.
-    fn places() -> Vec<(PartitionKey, VersionSet)> {
+    fn entries() -> Vec<(PartitionKey, VersionSet)> {
         let mut shard = TestShard::new();
-        let mut place = |n: u32| {
+        let mut partition_key = |n: u32| {
             let append = shard.put(&format!("key {n}"), &n.to_le_bytes().repeat(25), &VersionSet::default());
             (PartitionKey::of(ring(), &append.key), VersionSet::clone(&state(&append)))
         };
-        let mut places: Vec<_> = (0..3_000).map(&mut place).collect();
-        places.sort_by(|one, other| one.0.cmp(&other.0));
-        places
+        let mut entries: Vec<_> = (0..3_000).map(&mut partition_key).collect();
+        entries.sort_by(|a, b| a.0.cmp(&b.0));
+        entries
     }
 
     #[test]
-    fn a_repair_rebuilds_the_garbage_collection_queues() {
+    fn salvage_rebuilds_gc_queues() {
         let (old, new) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        let mut places = places();
-        for (_, set) in places.iter_mut().step_by(2) {
-            *set = set.without_values();
+        let mut entries = entries();
+        for (_, versions) in entries.iter_mut().step_by(2) {
+            *versions = versions.without_values();
         }
-        let (tree, repaired) = (lsm(old.path()), lsm(new.path()));
-        tree.write_flush(&fixtures::flush(ring(), places.clone()), || {}).unwrap();
-        let lost = tree.salvage_into(&repaired, ring(), [Partition(1)].into()).unwrap();
+        let (tree, salvaged) = (lsm(old.path()), lsm(new.path()));
+        tree.write_flush(&fixtures::flush(ring(), entries.clone()), || {}).unwrap();
+        let lost = tree.salvage_into(&salvaged, ring(), [Partition(1)].into()).unwrap();
 
-        let deleted = places.iter().step_by(2).filter(|(place, _)| !lost.contains(&place.partition));
-        let expected: Vec<_> = deleted.map(|(place, _)| place.key.clone()).collect();
-        let queued = repaired.collect_entries(keyspace::queue_prefix(), keyspace::decode_queue_entry).unwrap();
+        let deleted = entries.iter().step_by(2).filter(|(partition_key, _)| !lost.contains(&partition_key.partition));
+        let expected: Vec<_> = deleted.map(|(partition_key, _)| partition_key.key.clone()).collect();
+        let queued = salvaged.collect_entries(keyspace::queue_prefix(), keyspace::decode_queue_entry).unwrap();
         assert_eq!(queued.into_iter().map(|(position, _)| position.key).collect::<Vec<_>>(), expected);
     }
 
     #[test]
-    fn a_repair_leaves_out_the_damaged_partitions_and_nothing_else() {
-        let (old, new, places) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap(), places());
+    fn salvage_drops_only_corrupt_partitions() {
+        let (old, new, entries) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap(), entries());
         let tree = lsm(old.path());
-        tree.write_flush(&fixtures::flush(ring(), places.clone()), || {}).unwrap();
+        tree.write_flush(&fixtures::flush(ring(), entries.clone()), || {}).unwrap();
         let file = tree.files().remove(0);
         let bytes = fs::read(&file.path).unwrap();
         assert_eq!(file.verify().unwrap(), FileStatus::Intact(bytes.len() as u64));
         tree.close().unwrap();
 
         // Flip a bit in the first half of the table, which holds the data blocks.
-        let mut damaged = bytes.clone();
-        damaged[bytes.len() / 4] ^= 8;
-        fs::write(&file.path, &damaged).unwrap();
+        let mut corrupt = bytes.clone();
+        corrupt[bytes.len() / 4] ^= 8;
+        fs::write(&file.path, &corrupt).unwrap();
         assert_eq!(file.verify().unwrap(), FileStatus::Corrupt(bytes.len() as u64));
 
-        let (tree, repaired) = (lsm(old.path()), lsm(new.path()));
-        let lost = tree.salvage_into(&repaired, ring(), BTreeSet::new()).unwrap();
-        assert!((1..4).contains(&lost.len()), "a block lies in few partitions: {lost:?}");
-        for (place, set) in &places {
-            let expected = (!lost.contains(&place.partition)).then(|| set.clone());
-            assert_eq!(repaired.get(place).unwrap(), expected, "{place:?}");
+        let (tree, salvaged) = (lsm(old.path()), lsm(new.path()));
+        let lost = tree.salvage_into(&salvaged, ring(), BTreeSet::new()).unwrap();
+        assert!((1..4).contains(&lost.len()), "a block spans few partitions: {lost:?}");
+        for (partition_key, versions) in &entries {
+            let expected = (!lost.contains(&partition_key.partition)).then(|| versions.clone());
+            assert_eq!(salvaged.get(partition_key).unwrap(), expected, "{partition_key:?}");
         }
         for partition in (0..ring().partitions()).map(Partition) {
-            let checked = repaired.verify_partition(ring(), partition, || {}).unwrap();
-            assert_eq!(checked.stored, checked.computed);
+            let verified = salvaged.verify_partition(ring(), partition, || {}).unwrap();
+            assert_eq!(verified.stored, verified.computed);
         }
-        assert!(repaired.files().iter().all(|file| matches!(file.verify(), Ok(FileStatus::Intact(_)))));
+        assert!(salvaged.files().iter().all(|file| matches!(file.verify(), Ok(FileStatus::Intact(_)))));
     }
 }

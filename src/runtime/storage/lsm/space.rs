@@ -100,8 +100,8 @@ impl Ballast {
             return Ok(());
         }
         let available = bytes.saturating_add(free_bytes(&self.wal));
-        let least = self.min_bytes().min(available.saturating_sub(METADATA_BYTES));
-        let wanted = available.saturating_sub(self.floor).clamp(least, target);
+        let min = self.min_bytes().min(available.saturating_sub(METADATA_BYTES));
+        let wanted = available.saturating_sub(self.floor).clamp(min, target);
         if wanted > bytes {
             let file = fs::File::options().write(true).create(true).truncate(false).open(&self.path)?;
             fallocate(&file, FallocateFlags::empty(), 0, wanted)?;
@@ -301,12 +301,12 @@ impl Lsm {
             self.space.has_orphans.store(true, Relaxed);
             return Ok(());
         }
-        let mut known = self.file_paths();
-        known.extend(self.space.ledger().obsolete.iter().cloned());
+        let mut live = self.file_paths();
+        live.extend(self.space.ledger().obsolete.iter().cloned());
         for directory in [lsm_tree::file::TABLES_FOLDER, lsm_tree::file::BLOBS_FOLDER] {
             for entry in fs::read_dir(self.data.path().join(directory))? {
                 let path = entry?.path();
-                if !known.contains(&path) {
+                if !live.contains(&path) {
                     fs::remove_file(path)?;
                 }
             }

@@ -14,67 +14,67 @@ use sloop_wire::types::{ActorId, Dot, Key, NodeId, WallTime};
 use super::compaction::{L0_HARD_STALL_TRIGGER, L0_STALL_TRIGGER, is_half_garbage};
 use super::*;
 
-const BLOCKS_BYTES: u64 = 1024 * 1024;
+const CACHE_BYTES: u64 = 1024 * 1024;
 
 /// Builds a flush from keys with explicit partitions.
-fn placed_sets(sets: impl IntoIterator<Item = (PartitionKey, StoredVersions)>) -> Flush {
-    flush_of(sets.into_iter().map(|(PartitionKey { partition, key }, set)| (partition, key, set)))
+fn flush_at(entries: impl IntoIterator<Item = (PartitionKey, StoredVersions)>) -> Flush {
+    flush_of(entries.into_iter().map(|(PartitionKey { partition, key }, versions)| (partition, key, versions)))
 }
 
 /// Flushes keys into partition 0.
-fn write_sets<'a>(lsm: &Lsm, sets: impl IntoIterator<Item = &'a (Key, Arc<VersionSet>)>) {
-    let sets = sets.into_iter().map(|(key, set)| (Partition(0), key.clone(), Some(Arc::clone(set))));
-    lsm.write_flush(&flush_of(sets), || {}).unwrap();
+fn write_keys<'a>(lsm: &Lsm, entries: impl IntoIterator<Item = &'a (Key, Arc<VersionSet>)>) {
+    let entries = entries.into_iter().map(|(key, versions)| (Partition(0), key.clone(), Some(Arc::clone(versions))));
+    lsm.write_flush(&flush_of(entries), || {}).unwrap();
 }
 
 fn write_key(lsm: &Lsm, name: &str) {
-    let set = state(&TestShard::new().put(name, b"x", &VersionSet::default()));
-    lsm.write_flush(&placed_sets([(PartitionKey::of(ring(), &key(name)), Some(set))]), || {}).unwrap();
+    let versions = state(&TestShard::new().put(name, b"x", &VersionSet::default()));
+    lsm.write_flush(&flush_at([(PartitionKey::of(ring(), &key(name)), Some(versions))]), || {}).unwrap();
 }
 
 #[test]
-fn a_store_without_file_descriptors_is_not_called_damaged() {
+fn descriptor_exhaustion_is_not_reported_as_corruption() {
     let message = |errno: Errno| {
         let cause = fjall::LsmError::Io(io::Error::from(errno));
         error("cannot write to", Path::new("lsm"), fjall::Error::Storage(cause)).to_string()
     };
-    let (lacking, gone) = (message(Errno::MFILE), message(Errno::NOENT));
-    assert!(lacking.contains("no file descriptors left") && !lacking.contains("damaged"), "{lacking}");
-    assert!(gone.contains("damaged"), "{gone}");
+    let (exhausted, missing) = (message(Errno::MFILE), message(Errno::NOENT));
+    assert!(exhausted.contains("no file descriptors left") && !exhausted.contains("corrupt"), "{exhausted}");
+    assert!(missing.contains("corrupt"), "{missing}");
 }
 
 #[test]
-fn while_compaction_fails_flushes_wait_only_before_the_tree_is_too_deep_to_open() {
+fn failing_compaction_relaxes_the_flush_stall() {
     let dir = tempfile::tempdir().unwrap();
-    let lsm = Lsm::open(dir.path(), BLOCKS_BYTES).unwrap();
+    let lsm = Lsm::open(dir.path(), CACHE_BYTES).unwrap();
     for n in 0..=L0_STALL_TRIGGER {
-        lsm.write_flush(&placed_sets([(placed(0), None)]), || {}).unwrap();
+        lsm.write_flush(&flush_at([(nth_key(0), None)]), || {}).unwrap();
         assert_eq!(lsm.should_stall_flushes(), n == L0_STALL_TRIGGER);
     }
     lsm.relax_flush_stall();
-    assert!(!lsm.should_stall_flushes(), "nobody compacts, and nobody is waited for");
+    assert!(!lsm.should_stall_flushes(), "flushes do not wait for a compaction that cannot run");
     for n in 0..=L0_HARD_STALL_TRIGGER - lsm.data.l0_table_count() {
         write_key(&lsm, &n.to_string());
     }
     assert!(lsm.should_stall_flushes());
     lsm.compact_level_0().unwrap();
     assert!(!lsm.should_stall_flushes());
-    let place = PartitionKey::of(ring(), &key("0"));
-    assert!(lsm.get(&place).unwrap().is_some());
+    let partition_key = PartitionKey::of(ring(), &key("0"));
+    assert!(lsm.get(&partition_key).unwrap().is_some());
     lsm.close().unwrap();
 }
 
 #[test]
-fn hints_are_listed_by_node_until_they_are_delivered() {
+fn hints_are_listed_by_node_until_delivered() {
     let dir = tempfile::tempdir().unwrap();
-    let lsm = Lsm::open(dir.path(), BLOCKS_BYTES).unwrap();
+    let lsm = Lsm::open(dir.path(), CACHE_BYTES).unwrap();
     let hinted =
         |name, target, counted| (PartitionKey::of(ring(), &key(name)), Hint { target: NodeId(target), counted });
     let mut flush = Flush::default();
-    for (place, hint) in
+    for (partition_key, hint) in
         [hinted("b", 2, true), hinted("a", 1, true), hinted("a", 0x1_0000, false), hinted("b", 1, false)]
     {
-        flush.add_hint(&place, hint);
+        flush.add_hint(&partition_key, hint);
     }
     lsm.write_flush(&flush, || {}).unwrap();
     let all = [hinted("a", 1, true), hinted("b", 1, false), hinted("b", 2, true), hinted("a", 0x1_0000, false)];
@@ -86,20 +86,20 @@ fn hints_are_listed_by_node_until_they_are_delivered() {
     flush.add_hint(&again.0, again.1);
     lsm.write_flush(&flush, || {}).unwrap();
     lsm.close().unwrap();
-    let lsm = Lsm::open(dir.path(), BLOCKS_BYTES).unwrap();
+    let lsm = Lsm::open(dir.path(), CACHE_BYTES).unwrap();
     assert_eq!(lsm.hints().unwrap(), [all[1].clone(), again, all[3].clone()]);
 }
 
 #[test]
 fn only_a_set_is_data() {
     let dir = tempfile::tempdir().unwrap();
-    let lsm = Lsm::open(dir.path(), BLOCKS_BYTES).unwrap();
+    let lsm = Lsm::open(dir.path(), CACHE_BYTES).unwrap();
     let empty = lsm.size();
     assert!(!lsm.holds_data().unwrap());
-    let place = PartitionKey::of(ring(), &key("a"));
+    let partition_key = PartitionKey::of(ring(), &key("a"));
     let mut flush = Flush::default();
     flush.close_logs_before(2);
-    flush.delete_hint(&place, NodeId(1));
+    flush.delete_hint(&partition_key, NodeId(1));
     lsm.write_flush(&flush, || {}).unwrap();
     assert!(!lsm.holds_data().unwrap());
 
@@ -111,49 +111,49 @@ fn only_a_set_is_data() {
 }
 
 #[test]
-fn a_page_begins_behind_the_last_key_of_the_page_before() {
+fn page_starts_after_previous_page() {
     let partition = Partition(0xffff);
-    let place =
+    let partition_key =
         |partition, name: &'static [u8]| PartitionKey { partition: Partition(partition), key: Key::new(name).unwrap() };
     let range = |prefix: &[u8], after: Option<PartitionKey>| page_range(partition, prefix, after.as_ref());
     let (all, some) = (Bound::Excluded(b"l".to_vec()), Bound::Excluded(b"k\xff\xffb".to_vec()));
 
     assert_eq!(range(b"", None), Some((Bound::Included(b"k\xff\xff".to_vec()), all.clone())));
     assert_eq!(range(b"a", None), Some((Bound::Included(b"k\xff\xffa".to_vec()), some.clone())));
-    let behind = place(0xffff, b"a\xff");
-    assert_eq!(range(b"a", Some(behind)), Some((Bound::Excluded(b"k\xff\xffa\xff".to_vec()), some.clone())));
-    let before = place(0xfffe, b"b");
+    let inside = partition_key(0xffff, b"a\xff");
+    assert_eq!(range(b"a", Some(inside)), Some((Bound::Excluded(b"k\xff\xffa\xff".to_vec()), some.clone())));
+    let before = partition_key(0xfffe, b"b");
     assert_eq!(range(b"a", Some(before)), Some((Bound::Included(b"k\xff\xffa".to_vec()), some)));
-    assert_eq!(range(b"a", Some(place(0xffff, b"b"))), None, "nothing is left of the prefix");
+    assert_eq!(range(b"a", Some(partition_key(0xffff, b"b"))), None, "nothing is left of the prefix");
     assert_eq!(range(b"\xff", None), Some((Bound::Included(b"k\xff\xff\xff".to_vec()), all)));
 }
 
-fn placed(n: usize) -> PartitionKey {
+fn nth_key(n: usize) -> PartitionKey {
     PartitionKey::of(ring(), &key(&format!("key {n:05}")))
 }
 
 /// Returns incompressible pseudo-random bytes.
-fn noise(n: usize, bytes: usize) -> Vec<u8> {
+fn random_bytes(n: usize, bytes: usize) -> Vec<u8> {
     (0..bytes.div_ceil(8) as u64)
-        .flat_map(|at| seahash::hash(&[n as u64, at].map(u64::to_le_bytes).concat()).to_le_bytes())
+        .flat_map(|index| seahash::hash(&[n as u64, index].map(u64::to_le_bytes).concat()).to_le_bytes())
         .collect()
 }
 
 #[test]
-fn reclaim_gives_back_the_room_of_deleted_keys() {
+fn major_compaction_frees_space_of_deleted_keys() {
     let dir = tempfile::tempdir().unwrap();
-    let lsm = Lsm::open(dir.path(), BLOCKS_BYTES).unwrap();
-    let set = |n: usize| {
+    let lsm = Lsm::open(dir.path(), CACHE_BYTES).unwrap();
+    let versions = |n: usize| {
         let bytes = if n.is_multiple_of(1_000) { 2 * MIN_BLOB_BYTES as usize } else { 100 };
-        VersionSet::clone(&state(&TestShard::new().put("k", &noise(n, bytes), &VersionSet::default())))
+        VersionSet::clone(&state(&TestShard::new().put("k", &random_bytes(n, bytes), &VersionSet::default())))
     };
-    lsm.write_flush(&fixtures::flush(ring(), (0..50_000).map(|n| (placed(n), set(n)))), || {}).unwrap();
+    lsm.write_flush(&fixtures::flush(ring(), (0..50_000).map(|n| (nth_key(n), versions(n)))), || {}).unwrap();
     let full = lsm.size();
     assert!(full.bytes_on_disk > 8_000_000 && !lsm.needs_major_compaction().unwrap(), "{full:?}");
 
-    let mut flush = placed_sets((0..50_000).map(|n| (placed(n), None)));
+    let mut flush = flush_at((0..50_000).map(|n| (nth_key(n), None)));
     flush.set_position(log_id(1), Lsn(1));
-    (0..50_000).for_each(|n| flush.put_merkle_tree(placed(n).partition, &MerkleTree::default()));
+    (0..50_000).for_each(|n| flush.put_merkle_tree(nth_key(n).partition, &MerkleTree::default()));
     lsm.write_flush(&flush, || {}).unwrap();
     assert!(!lsm.holds_data().unwrap() && lsm.needs_major_compaction().unwrap(), "{:?}", lsm.size());
     assert!(lsm.merkle_trees().unwrap().iter().next().is_none());
@@ -162,42 +162,42 @@ fn reclaim_gives_back_the_room_of_deleted_keys() {
     let left = lsm.size();
     assert!(left.bytes_on_disk < 100_000 && left.approximate_keys < 100, "{full:?} became {left:?}");
     assert!(!lsm.needs_major_compaction().unwrap());
-    let files = files_bytes(lsm.data.path());
+    let files = dir_size(lsm.data.path());
     assert!(files < 200_000, "{files} bytes of files are left");
 }
 
 #[test]
-fn reads_go_on_during_a_reclaim() {
+fn reads_continue_during_major_compaction() {
     let dir = tempfile::tempdir().unwrap();
-    let lsm = Lsm::open(dir.path(), BLOCKS_BYTES).unwrap();
-    let set = |n| Some(state(&TestShard::new().put("k", &noise(n, 1_000), &VersionSet::default())));
-    lsm.write_flush(&placed_sets((0..1_000).map(|n| (placed(n), set(n)))), || {}).unwrap();
+    let lsm = Lsm::open(dir.path(), CACHE_BYTES).unwrap();
+    let versions = |n| Some(state(&TestShard::new().put("k", &random_bytes(n, 1_000), &VersionSet::default())));
+    lsm.write_flush(&flush_at((0..1_000).map(|n| (nth_key(n), versions(n)))), || {}).unwrap();
     let mut reader = lsm.snapshot();
     assert!(reader.next().is_some());
-    lsm.write_flush(&placed_sets((0..1_000).map(|n| (placed(n), None))), || {}).unwrap();
+    lsm.write_flush(&flush_at((0..1_000).map(|n| (nth_key(n), None))), || {}).unwrap();
     lsm.major_compact().unwrap();
     assert_eq!(reader.map(Result::unwrap).count(), 999);
 
     lsm.major_compact().unwrap();
-    let files = files_bytes(lsm.data.path());
+    let files = dir_size(lsm.data.path());
     assert!(files < 100_000, "{files} bytes of files are left");
 }
 
-fn files_bytes(folder: &Path) -> u64 {
-    let entries = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap());
+fn dir_size(dir_path: &Path) -> u64 {
+    let entries = fs::read_dir(dir_path).unwrap().map(|entry| entry.unwrap());
     let bytes = |entry: fs::DirEntry| match entry.metadata().unwrap() {
-        metadata if metadata.is_dir() => files_bytes(&entry.path()),
+        metadata if metadata.is_dir() => dir_size(&entry.path()),
         metadata => metadata.len(),
     };
     entries.map(bytes).sum()
 }
 
 #[test]
-fn a_tree_is_wasteful_when_half_of_it_is_dead() {
+fn major_compaction_triggers_at_half_garbage() {
     let (million, gib) = (1_000_000, 1024 * 1024 * 1024);
     assert!(!is_half_garbage(0, million, gib, gib));
     assert!(!is_half_garbage(million / 5, million, gib, gib) && is_half_garbage(million / 4, million, gib, gib));
-    assert!(!is_half_garbage(9_999, 9_999, 0, 0), "it is not worth it");
+    assert!(!is_half_garbage(9_999, 9_999, 0, 0), "too few deletions");
     assert!(is_half_garbage(0, million, gib, 3 * gib) && !is_half_garbage(0, million, gib, 2 * gib));
 }
 
@@ -206,36 +206,36 @@ fn scan(leaves: LeafSet, after: Option<Key>, want: ScanMode) -> Scan {
 }
 
 /// Returns `keys` keys of partition 0 with their versions, sorted by key.
-fn scanned(keys: usize) -> Vec<(Key, Arc<VersionSet>)> {
+fn sorted_keys(keys: usize) -> Vec<(Key, Arc<VersionSet>)> {
     let mut shard = TestShard::new();
     let mut found: Vec<_> = (0..)
-        .map(placed)
-        .filter(|place| place.partition == Partition(0))
+        .map(nth_key)
+        .filter(|partition_key| partition_key.partition == Partition(0))
         .take(keys)
-        .map(|place| (place.key, state(&shard.put("k", &[7; 100], &VersionSet::default()))))
+        .map(|partition_key| (partition_key.key, state(&shard.put("k", &[7; 100], &VersionSet::default()))))
         .collect();
-    found.sort_by(|one, other| one.0.cmp(&other.0));
+    found.sort_by(|a, b| a.0.cmp(&b.0));
     found
 }
 
 #[test]
-fn a_scan_merges_the_tree_with_newer_sets_in_memory() {
+fn scan_merges_tree_with_memtable() {
     let dir = tempfile::tempdir().unwrap();
-    let lsm = Lsm::open(dir.path(), BLOCKS_BYTES).unwrap();
-    let sets = scanned(60);
-    let mut elsewhere = TestShard::new();
-    let newest = state(&elsewhere.put("k", &[8; 150], &VersionSet::default()));
-    write_sets(&lsm, sets.iter().filter(|(key, _)| *key != sets[0].0 && *key != sets[59].0));
+    let lsm = Lsm::open(dir.path(), CACHE_BYTES).unwrap();
+    let entries = sorted_keys(60);
+    let mut other_shard = TestShard::new();
+    let newest = state(&other_shard.put("k", &[8; 150], &VersionSet::default()));
+    write_keys(&lsm, entries.iter().filter(|(key, _)| *key != entries[0].0 && *key != entries[59].0));
     // The memtable has the first and the last key, a newer version of another one, and two deletions.
     let newer = [
-        (0, Some(sets[0].1.clone())),
+        (0, Some(entries[0].1.clone())),
         (3, Some(newest.clone())),
         (4, None),
         (58, None),
-        (59, Some(sets[59].1.clone())),
+        (59, Some(entries[59].1.clone())),
     ];
-    let newer = newer.map(|(at, set)| KeyVersions { key: sets[at].0.clone(), versions: set });
-    let mut expected = sets.clone();
+    let newer = newer.map(|(index, versions)| UnflushedKey { key: entries[index].0.clone(), versions });
+    let mut expected = entries.clone();
     expected[3].1 = newest;
     expected.remove(58);
     expected.remove(4);
@@ -263,10 +263,10 @@ fn a_scan_merges_the_tree_with_newer_sets_in_memory() {
 }
 
 #[test]
-fn a_scan_names_only_keys_of_its_leaves_and_the_age_of_tombstones() {
+fn digest_scan_returns_only_requested_leaves() {
     let dir = tempfile::tempdir().unwrap();
-    let lsm = Lsm::open(dir.path(), BLOCKS_BYTES).unwrap();
-    let mut sets = scanned(60);
+    let lsm = Lsm::open(dir.path(), CACHE_BYTES).unwrap();
+    let mut entries = sorted_keys(60);
     let write = Write {
         value: None,
         supersedes: Supersedes::All,
@@ -275,52 +275,54 @@ fn a_scan_names_only_keys_of_its_leaves_and_the_age_of_tombstones() {
         written_at: WallTime(77),
         expires_at: None,
     };
-    sets[9].1 = Arc::new(sets[9].1.create(Dot { actor: ActorId(9), counter: 9 }, write).unwrap().versions);
-    write_sets(&lsm, &sets);
+    entries[9].1 = Arc::new(entries[9].1.create(Dot { actor: ActorId(9), counter: 9 }, write).unwrap().versions);
+    write_keys(&lsm, &entries);
     let names = |leaves, after, max| {
         lsm.scan(ring(), scan(leaves, after, ScanMode::Digests { max }), vec![], || true).unwrap().unwrap()
     };
     let leaf = |key: &Key| LeafIndex::of(ring(), key);
-    let leaves: LeafSet = [leaf(&sets[9].0), leaf(&sets[30].0)].into_iter().collect();
-    let named = |(key, set): &(Key, Arc<VersionSet>)| KeyDigest { key: key.clone(), digest: key_digest(key, set) };
-    let expected: Vec<KeyDigest> = sets.iter().filter(|(key, _)| leaves.contains(leaf(key))).map(named).collect();
+    let leaves: LeafSet = [leaf(&entries[9].0), leaf(&entries[30].0)].into_iter().collect();
+    let named =
+        |(key, versions): &(Key, Arc<VersionSet>)| KeyDigest { key: key.clone(), digest: key_digest(key, versions) };
+    let expected: Vec<KeyDigest> = entries.iter().filter(|(key, _)| leaves.contains(leaf(key))).map(named).collect();
     let page = names(leaves, None, 100);
     assert_eq!((page.digests, page.next), (expected, None));
 
     let page = names(LeafSet::ALL, None, 10);
-    assert_eq!((page.digests.len(), page.next.as_ref()), (10, Some(&sets[9].0)));
+    assert_eq!((page.digests.len(), page.next.as_ref()), (10, Some(&entries[9].0)));
     let page = names(LeafSet::ALL, page.next, 50);
     assert_eq!((page.digests.len(), page.next), (50, None));
 }
 
 #[test]
-fn a_scan_reads_no_value_of_a_leaf_that_is_not_wanted() {
+fn scan_skips_values_of_other_leaves() {
     let dir = tempfile::tempdir().unwrap();
-    let lsm = Lsm::open(dir.path(), BLOCKS_BYTES).unwrap();
-    let mut sets = scanned(2);
+    let lsm = Lsm::open(dir.path(), CACHE_BYTES).unwrap();
+    let mut entries = sorted_keys(2);
     let leaf = |key: &Key| LeafIndex::of(ring(), key);
-    assert_ne!(leaf(&sets[0].0), leaf(&sets[1].0));
-    sets[0].1 = state(&TestShard::new().put("k", &noise(1, 2 * MIN_BLOB_BYTES as usize), &VersionSet::default()));
-    write_sets(&lsm, &sets);
+    assert_ne!(leaf(&entries[0].0), leaf(&entries[1].0));
+    entries[0].1 =
+        state(&TestShard::new().put("k", &random_bytes(1, 2 * MIN_BLOB_BYTES as usize), &VersionSet::default()));
+    write_keys(&lsm, &entries);
 
     // Truncate the blob file of the first value, so that every read of it fails.
     for file in fs::read_dir(lsm.data.path().join("blobs")).unwrap() {
         fs::OpenOptions::new().write(true).open(file.unwrap().path()).unwrap().set_len(0).unwrap();
     }
     let names = |n: usize| {
-        let leaves = [leaf(&sets[n].0)].into_iter().collect();
+        let leaves = [leaf(&entries[n].0)].into_iter().collect();
         lsm.scan(ring(), scan(leaves, None, ScanMode::Digests { max: 10 }), vec![], || true)
     };
     assert!(names(0).is_err());
     let page = names(1).unwrap().unwrap();
-    assert_eq!(page.digests.into_iter().map(|name| name.key).collect::<Vec<_>>(), [sets[1].0.clone()]);
+    assert_eq!(page.digests.into_iter().map(|name| name.key).collect::<Vec<_>>(), [entries[1].0.clone()]);
 }
 
 #[test]
-fn a_scan_ends_when_nobody_waits_for_it() {
+fn scan_can_be_cancelled() {
     let dir = tempfile::tempdir().unwrap();
-    let lsm = Lsm::open(dir.path(), BLOCKS_BYTES).unwrap();
-    write_sets(&lsm, &scanned(YIELD_ENTRIES));
+    let lsm = Lsm::open(dir.path(), CACHE_BYTES).unwrap();
+    write_keys(&lsm, &sorted_keys(YIELD_ENTRIES));
     let all = || scan(LeafSet::ALL, None, ScanMode::Digests { max: usize::MAX });
     assert_eq!(lsm.scan(ring(), all(), vec![], || false).unwrap(), None);
     assert_eq!(lsm.scan(ring(), all(), vec![], || true).unwrap().unwrap().digests.len(), YIELD_ENTRIES);
@@ -328,70 +330,71 @@ fn a_scan_ends_when_nobody_waits_for_it() {
 
 /// Every flipped bit in a manifest or in `current` is detected. fjall would open some of them as a different tree.
 #[test]
-fn a_manifest_that_is_not_as_it_was_written_is_refused_by_its_name() {
+fn corrupt_manifest_is_rejected_with_its_path() {
     let dir = tempfile::tempdir().unwrap();
-    let lsm = Lsm::open(dir.path(), BLOCKS_BYTES).unwrap();
-    let folder = lsm.data.path().to_owned();
+    let lsm = Lsm::open(dir.path(), CACHE_BYTES).unwrap();
+    let dir_path = lsm.data.path().to_owned();
     write_key(&lsm, "a");
     write_key(&lsm, "b");
     lsm.close().unwrap();
 
-    let current = fs::read(folder.join("current")).unwrap();
+    let current = fs::read(dir_path.join("current")).unwrap();
     let id = u64::from_le_bytes(*current.first_chunk().unwrap());
-    let manifest = folder.join(format!("v{id}"));
+    let manifest = dir_path.join(format!("v{id}"));
     // This relies on fjall's file format, so it is the first test to fail if an upgrade changes that.
-    let sums = current.len() - 1;
-    for (path, bytes) in [(&manifest, fs::metadata(&manifest).unwrap().len() as usize), (&folder.join("current"), sums)]
+    let checked_bytes = current.len() - 1;
+    for (path, bytes) in
+        [(&manifest, fs::metadata(&manifest).unwrap().len() as usize), (&dir_path.join("current"), checked_bytes)]
     {
         let written = fs::read(path).unwrap();
-        for at in 0..bytes {
-            let mut turned = written.clone();
-            turned[at] ^= 1 << (at % 8);
-            fs::write(path, turned).unwrap();
-            let refused = Lsm::open(dir.path(), BLOCKS_BYTES).err().expect("it is not opened").to_string();
+        for index in 0..bytes {
+            let mut flipped = written.clone();
+            flipped[index] ^= 1 << (index % 8);
+            fs::write(path, flipped).unwrap();
+            let error = Lsm::open(dir.path(), CACHE_BYTES).err().expect("the tree must not open").to_string();
             assert!(
-                refused.contains(&*folder.to_string_lossy()) && refused.contains("Treat the disk as lost"),
-                "{at}: {refused}"
+                error.contains(&*dir_path.to_string_lossy()) && error.contains("Treat the disk as lost"),
+                "{index}: {error}"
             );
         }
         fs::write(path, written).unwrap();
     }
-    let lsm = Lsm::open(dir.path(), BLOCKS_BYTES).unwrap();
+    let lsm = Lsm::open(dir.path(), CACHE_BYTES).unwrap();
     assert!(lsm.get(&PartitionKey::of(ring(), &key("a"))).unwrap().is_some());
 }
 
 #[test]
-fn an_undecodable_key_does_not_fail_the_rest_of_its_partition() {
-    let folder = tempfile::tempdir().unwrap();
-    let lsm = Lsm::open(folder.path(), BLOCKS_BYTES).unwrap();
-    let sets = scanned(3);
-    write_sets(&lsm, &sets);
-    let broken = PartitionKey { partition: Partition(0), key: sets[1].0.clone() };
+fn undecodable_key_does_not_fail_its_partition() {
+    let dir_path = tempfile::tempdir().unwrap();
+    let lsm = Lsm::open(dir_path.path(), CACHE_BYTES).unwrap();
+    let entries = sorted_keys(3);
+    write_keys(&lsm, &entries);
+    let broken = PartitionKey { partition: Partition(0), key: entries[1].0.clone() };
     lsm.write_entries(|put| put(&broken.data_key(), Some(b"\xff"))).unwrap();
 
     let error = lsm.get(&broken).unwrap_err();
     assert!(error.is_undecodable() && error.to_string().contains("Delete the key"), "{error}");
     let all = scan(LeafSet::ALL, None, ScanMode::Digests { max: 10 });
     let page = lsm.scan(ring(), all, vec![], || true).unwrap().unwrap();
-    assert_eq!(page.digests.iter().map(|name| &name.key).collect::<Vec<_>>(), [&sets[0].0, &sets[2].0]);
+    assert_eq!(page.digests.iter().map(|name| &name.key).collect::<Vec<_>>(), [&entries[0].0, &entries[2].0]);
     assert_eq!(lsm.snapshot().map(Result::unwrap).count(), 2);
     lsm.verify_partition(ring(), Partition(0), || {}).unwrap();
 }
 
 #[test]
-fn the_files_of_a_flush_that_ran_out_of_space_are_removed() {
+fn failed_flush_leaves_no_orphan_files() {
     let dir = tempfile::tempdir().unwrap();
-    let lsm = Lsm::open(dir.path(), BLOCKS_BYTES).unwrap();
+    let lsm = Lsm::open(dir.path(), CACHE_BYTES).unwrap();
     write_key(&lsm, "a");
-    let before = files_bytes(lsm.data.path());
+    let before = dir_size(lsm.data.path());
     let failed = lsm.write_entries(|put| {
-        put(b"x", Some(&noise(0, 1_000_000)))?;
+        put(b"x", Some(&random_bytes(0, 1_000_000)))?;
         Err(lsm.error("cannot write to", io::Error::from(Errno::NOSPC).into()))
     });
-    assert!(failed.is_err() && files_bytes(lsm.data.path()) > before);
+    assert!(failed.is_err() && dir_size(lsm.data.path()) > before);
 
     lsm.clean_up();
-    assert_eq!(files_bytes(lsm.data.path()), before);
+    assert_eq!(dir_size(lsm.data.path()), before);
     lsm.close().unwrap();
-    assert!(Lsm::open(dir.path(), BLOCKS_BYTES).unwrap().get(&PartitionKey::of(ring(), &key("a"))).unwrap().is_some());
+    assert!(Lsm::open(dir.path(), CACHE_BYTES).unwrap().get(&PartitionKey::of(ring(), &key("a"))).unwrap().is_some());
 }

@@ -57,12 +57,12 @@ impl TreeFile {
         };
         // Best effort: if this fails, the cached pages are verified instead.
         let _ = fadvise(&file, 0, None, Advice::DontNeed);
-        let (mut hasher, mut piece, mut bytes) = (Xxh3::new(), vec![0; CHUNK_BYTES], 0);
+        let (mut hasher, mut chunk, mut bytes) = (Xxh3::new(), vec![0; CHUNK_BYTES], 0);
         loop {
-            match file.read(&mut piece)? {
+            match file.read(&mut chunk)? {
                 0 => break,
                 read => {
-                    hasher.update(&piece[..read]);
+                    hasher.update(&chunk[..read]);
                     bytes += read as u64;
                 }
             }
@@ -89,25 +89,29 @@ impl Lsm {
         &self,
         ring: Ring,
         partition: Partition,
-        mut between: impl FnMut(),
+        mut on_yield: impl FnMut(),
     ) -> Result<VerifiedPartition, LsmError> {
         let snapshot = self.database.snapshot();
         let key = keyspace::merkle_key(partition);
         let stored = snapshot.get(&self.data, &key).map_err(|cause| self.error("cannot read", cause))?;
         let stored = stored.map(|value| keyspace::decode_merkle_tree(&key, &value)).transpose();
         let stored = stored.map_err(|cause| self.entry_error(cause))?.map(|(_, tree)| tree);
-        let mut found = MerkleTrees::default();
+        let mut computed = MerkleTrees::default();
         let range = page_range(partition, b"", None);
-        for (at, entry) in range.into_iter().flat_map(|range| snapshot.range(&self.data, range)).enumerate() {
-            if at % YIELD_ENTRIES == YIELD_ENTRIES - 1 {
-                between();
+        for (index, entry) in range.into_iter().flat_map(|range| snapshot.range(&self.data, range)).enumerate() {
+            if index % YIELD_ENTRIES == YIELD_ENTRIES - 1 {
+                on_yield();
             }
             let (key, value) = entry.into_inner().map_err(|cause| self.error("cannot read", cause))?;
-            let place = PartitionKey::from_data_key(&key).map_err(|cause| self.entry_error(cause))?;
-            let Some(set) = self.decode_or_skip(&place.key, &value) else { continue };
-            found.apply_delta(ring, &place.key, LeafDelta::between(&place.key, None, Some(&set)));
+            let partition_key = PartitionKey::from_data_key(&key).map_err(|cause| self.entry_error(cause))?;
+            let Some(versions) = self.decode_or_skip(&partition_key.key, &value) else { continue };
+            computed.apply_delta(
+                ring,
+                &partition_key.key,
+                LeafDelta::between(&partition_key.key, None, Some(&versions)),
+            );
         }
-        let found = found.tree(partition).cloned().unwrap_or_default();
-        Ok(VerifiedPartition { stored: stored.unwrap_or_default(), computed: found })
+        let computed = computed.tree(partition).cloned().unwrap_or_default();
+        Ok(VerifiedPartition { stored: stored.unwrap_or_default(), computed })
     }
 }

@@ -12,37 +12,37 @@ const KEYS: u8 = 40;
 
 #[derive(Clone, Copy, Debug)]
 enum Step {
-    Write { key: u8, bytes: u16, whole: bool },
+    Write { key: u8, bytes: u16, is_full_state: bool },
     Drop { key: u8 },
     Hint { key: u8, target: u8, counted: Option<bool> },
     Read { key: u8 },
-    EndFetch { key: u8 },
+    FinishFetch { key: u8 },
     FailFetch { key: u8 },
     Freeze,
-    EndFlush,
+    FinishFlush,
     FailFlush,
-    Turn,
+    Tick,
 }
 
 fn step() -> impl Strategy<Value = Step> {
     let key = || 0..KEYS;
     prop_oneof![
-        6 => (key(), 0..600_u16, any::<bool>()).prop_map(|(key, bytes, whole)| Step::Write { key, bytes, whole }),
+        6 => (key(), 0..600_u16, any::<bool>()).prop_map(|(key, bytes, is_full_state)| Step::Write { key, bytes, is_full_state }),
         2 => key().prop_map(|key| Step::Drop { key }),
         1 => (key(), 0..3_u8, any::<Option<bool>>())
             .prop_map(|(key, target, counted)| Step::Hint { key, target, counted }),
         6 => key().prop_map(|key| Step::Read { key }),
-        4 => key().prop_map(|key| Step::EndFetch { key }),
+        4 => key().prop_map(|key| Step::FinishFetch { key }),
         1 => key().prop_map(|key| Step::FailFetch { key }),
         2 => proptest::strategy::Just(Step::Freeze),
-        2 => proptest::strategy::Just(Step::EndFlush),
+        2 => proptest::strategy::Just(Step::FinishFlush),
         1 => proptest::strategy::Just(Step::FailFlush),
-        1 => proptest::strategy::Just(Step::Turn),
+        1 => proptest::strategy::Just(Step::Tick),
     ]
 }
 
 /// Versions by key. `None` is a deletion.
-type Sets = BTreeMap<Key, StoredVersions>;
+type Data = BTreeMap<Key, StoredVersions>;
 type Hints = BTreeMap<Vec<u8>, Option<bool>>;
 
 struct World {
@@ -50,14 +50,14 @@ struct World {
     shard: TestShard,
     segments: u32,
     now: Instant,
-    unflushed: Sets,
-    frozen: Option<Sets>,
+    unflushed: Data,
+    frozen: Option<Data>,
     in_flight: Option<Arc<Flush>>,
     tree: BTreeMap<Key, Arc<VersionSet>>,
     trees: MerkleTrees,
     /// The unflushed hints and those of the frozen flush. `None` deletes the hint.
     hints: Hints,
-    hints_frozen: Hints,
+    frozen_hints: Hints,
     /// The contents of the LSM tree when each fetch started.
     fetches: BTreeMap<Key, Option<Arc<VersionSet>>>,
 }
@@ -65,63 +65,64 @@ struct World {
 impl World {
     fn new(cache_bytes: u64) -> World {
         World {
-            engine: engine_that_keeps(cache_bytes),
+            engine: engine_with_cache(cache_bytes),
             shard: TestShard::new(),
             segments: 1,
             now: NOW,
-            unflushed: Sets::new(),
+            unflushed: Data::new(),
             frozen: None,
             in_flight: None,
             tree: BTreeMap::new(),
             trees: MerkleTrees::default(),
             hints: Hints::new(),
-            hints_frozen: Hints::new(),
+            frozen_hints: Hints::new(),
             fetches: BTreeMap::new(),
         }
     }
 
-    fn take(&mut self, step: Step) {
+    fn apply(&mut self, step: Step) {
         match step {
-            Step::Write { key, bytes, whole } => self.write(&name(key), bytes.into(), whole),
-            Step::Drop { key } => self.forget(&name(key)),
-            Step::Hint { key, target, counted } => self.owe(&name(key), NodeId(target.into()), counted),
+            Step::Write { key, bytes, is_full_state } => self.write(&name(key), bytes.into(), is_full_state),
+            Step::Drop { key } => self.drop_key(&name(key)),
+            Step::Hint { key, target, counted } => self.hint(&name(key), NodeId(target.into()), counted),
             Step::Read { key } => self.read(&super::key(&name(key))),
-            Step::EndFetch { key } => self.end_fetch(super::key(&name(key))),
+            Step::FinishFetch { key } => self.finish_fetch(super::key(&name(key))),
             Step::FailFetch { key } => self.fail_fetch(&super::key(&name(key))),
             Step::Freeze => {
                 self.engine.checkpoint();
-                self.turn();
+                self.tick();
             }
-            Step::EndFlush => self.end_flush(),
-            Step::FailFlush if self.in_flight.take().is_some() => self.engine.on_flush_failed(self.now, false),
+            Step::FinishFlush => self.finish_flush(),
+            Step::FailFlush if self.in_flight.apply().is_some() => self.engine.on_flush_failed(self.now, false),
             Step::FailFlush => {}
-            Step::Turn => self.turn(),
+            Step::Tick => self.tick(),
         }
     }
 
-    fn write(&mut self, name: &str, bytes: usize, whole: bool) {
+    fn write(&mut self, name: &str, bytes: usize, is_full_state: bool) {
         if self.engine.admit().is_err() {
             return;
         }
         let mut append = self.shard.put(name, &vec![0; bytes], &VersionSet::default());
         let state = state(&append);
-        let came = if whole { Arc::clone(&state) } else { Arc::new(VersionSet::clone(&state)) };
-        append.mutation = change(name, self.newest(&append.key).map(|set| &**set), came, Arc::clone(&state));
+        let incoming = if is_full_state { Arc::clone(&state) } else { Arc::new(VersionSet::clone(&state)) };
+        append.mutation =
+            change(name, self.newest(&append.key).map(|versions| &**versions), incoming, Arc::clone(&state));
         self.unflushed.insert(append.key.clone(), Some(state));
         self.commit(append);
     }
 
-    fn forget(&mut self, name: &str) {
+    fn drop_key(&mut self, name: &str) {
         if self.engine.admit().is_err() {
             return;
         }
-        let shift = LeafDelta::between(&key(name), self.newest(&key(name)).map(|set| &**set), None);
-        let append = self.shard.append(name, Mutation::Remove { leaf_delta: shift });
+        let leaf_delta = LeafDelta::between(&key(name), self.newest(&key(name)).map(|versions| &**versions), None);
+        let append = self.shard.append(name, Mutation::Remove { leaf_delta });
         self.unflushed.insert(append.key.clone(), None);
         self.commit(append);
     }
 
-    fn owe(&mut self, name: &str, target: NodeId, counted: Option<bool>) {
+    fn hint(&mut self, name: &str, target: NodeId, counted: Option<bool>) {
         if self.engine.admit().is_err() {
             return;
         }
@@ -158,13 +159,13 @@ impl World {
             (Held::Known(None), Lookup::Absent) | (Held::Unknown, Lookup::Fetch | Lookup::Fetching) => {}
             _ => panic!("{key}: {held:?} is held, but looked up {found:?}"),
         }
-        self.judge(key, found);
+        self.check_lookup(key, found);
     }
 
-    fn end_fetch(&mut self, key: Key) {
-        if let Some(had) = self.fetches.remove(&key) {
-            let found = self.engine.on_fetched(key.clone(), had);
-            self.judge(&key, found);
+    fn finish_fetch(&mut self, key: Key) {
+        if let Some(fetched) = self.fetches.remove(&key) {
+            let found = self.engine.on_fetched(key.clone(), fetched);
+            self.check_lookup(&key, found);
         }
     }
 
@@ -174,7 +175,7 @@ impl World {
         }
     }
 
-    fn judge(&mut self, key: &Key, found: Lookup) {
+    fn check_lookup(&mut self, key: &Key, found: Lookup) {
         let newest = self.newest(key).cloned();
         match found {
             Lookup::Found(found) => assert_eq!(Some(found), newest, "{key}"),
@@ -182,41 +183,41 @@ impl World {
             Lookup::Fetching => assert!(self.dirty(key).is_none() && self.fetches.contains_key(key), "{key}"),
             Lookup::Fetch => {
                 assert!(self.dirty(key).is_none(), "{key} was evicted, but the tree does not have it");
-                let had = self.tree.get(key).cloned();
-                assert!(self.fetches.insert(key.clone(), had).is_none(), "{key} is fetched twice");
+                let fetched = self.tree.get(key).cloned();
+                assert!(self.fetches.insert(key.clone(), fetched).is_none(), "{key} is fetched twice");
             }
         }
     }
 
-    fn turn(&mut self) {
+    fn tick(&mut self) {
         self.now = self.now + 2 * SECOND;
         if let Some(flush) = self.engine.next_flush(self.now) {
             assert!(self.in_flight.is_none(), "one flush at a time");
             if self.frozen.is_none() {
-                self.frozen = Some(std::mem::take(&mut self.unflushed));
-                self.hints_frozen = std::mem::take(&mut self.hints);
+                self.frozen = Some(std::mem::apply(&mut self.unflushed));
+                self.frozen_hints = std::mem::apply(&mut self.hints);
             }
             self.in_flight = Some(flush);
         }
     }
 
-    fn end_flush(&mut self) {
-        let Some(flush) = self.in_flight.take() else {
+    fn finish_flush(&mut self) {
+        let Some(flush) = self.in_flight.apply() else {
             return;
         };
-        let frozen = self.frozen.take().unwrap();
-        let sets = (0..ring().partitions()).flat_map(|partition| flush.sets_of(Partition(partition)));
+        let frozen = self.frozen.apply().unwrap();
+        let data = (0..ring().partitions()).flat_map(|partition| flush.versions_of(Partition(partition)));
         assert_eq!(
-            sets.map(|state| (state.key, state.versions)).collect::<Sets>(),
+            data.map(|state| (state.key, state.versions)).collect::<Data>(),
             frozen,
-            "what was written since is in the next flush"
+            "later writes belong to the next flush"
         );
         let entries = entries(&flush).into_iter().filter(|(key, _)| key.starts_with(b"h"));
         let hints: Hints = entries.map(|(key, value)| (key, value.map(|value| value == [1]))).collect();
-        assert_eq!(hints, std::mem::take(&mut self.hints_frozen), "the newest of each");
-        for (key, set) in frozen {
-            match set {
-                Some(set) => self.tree.insert(key, set),
+        assert_eq!(hints, std::mem::apply(&mut self.frozen_hints), "the newest of each");
+        for (key, versions) in frozen {
+            match versions {
+                Some(versions) => self.tree.insert(key, versions),
                 None => self.tree.remove(&key),
             };
         }
@@ -225,38 +226,38 @@ impl World {
             let tree = value.map(|value| decode_merkle_tree(&key, &value).unwrap().1);
             self.trees.insert(partition, tree.unwrap_or_default());
         }
-        self.assert_grown(&self.trees, self.tree.iter());
+        self.assert_merkle_trees(&self.trees, self.tree.iter());
         self.engine.on_flushed();
     }
 
     fn assert_listed(&mut self) {
         let partitions = (0..ring().partitions()).map(Partition);
-        let listed: Vec<KeyVersions> =
+        let listed: Vec<UnflushedKey> =
             partitions.flat_map(|partition| self.engine.scan_unflushed(&super::scan(partition, ""))).collect();
-        let place = |state: &KeyVersions| (ring().partition(&state.key), state.key.clone());
-        assert!(listed.is_sorted_by(|one, other| place(one) < place(other)), "in order, and none twice");
+        let position = |state: &UnflushedKey| (ring().partition(&state.key), state.key.clone());
+        assert!(listed.is_sorted_by(|a, b| position(a) < position(b)), "in order, and none twice");
         let mut expected = self.frozen.clone().unwrap_or_default();
         expected.extend(self.unflushed.clone());
-        assert_eq!(listed.into_iter().map(|state| (state.key, state.versions)).collect::<Sets>(), expected);
+        assert_eq!(listed.into_iter().map(|state| (state.key, state.versions)).collect::<Data>(), expected);
     }
 
     /// Checks that the Merkle trees match this data.
-    fn assert_grown<'a>(&self, trees: &MerkleTrees, sets: impl Iterator<Item = (&'a Key, &'a Arc<VersionSet>)>) {
-        let mut grown = MerkleTrees::default();
-        for (key, set) in sets {
-            let shift = LeafDelta::between(key, None, Some(set));
-            grown.apply_delta(ring(), key, shift);
+    fn assert_merkle_trees<'a>(&self, trees: &MerkleTrees, data: impl Iterator<Item = (&'a Key, &'a Arc<VersionSet>)>) {
+        let mut expected = MerkleTrees::default();
+        for (key, versions) in data {
+            let leaf_delta = LeafDelta::between(key, None, Some(versions));
+            expected.apply_delta(ring(), key, leaf_delta);
         }
         for partition in (0..ring().partitions()).map(Partition) {
             let tree = |merkle_trees: &MerkleTrees| merkle_trees.tree(partition).cloned().unwrap_or_default();
-            assert_eq!(tree(trees), tree(&grown));
+            assert_eq!(tree(trees), tree(&expected));
         }
     }
 
-    fn assert_merkle_trees(&self) {
+    fn assert_engine_trees(&self) {
         let keys = (0..KEYS).map(|n| super::key(&name(n)));
-        let sets: Vec<_> = keys.filter_map(|key| Some((key.clone(), self.newest(&key)?.clone()))).collect();
-        self.assert_grown(&self.engine.merkle_trees, sets.iter().map(|(key, set)| (key, set)));
+        let data: Vec<_> = keys.filter_map(|key| Some((key.clone(), self.newest(&key)?.clone()))).collect();
+        self.assert_merkle_trees(&self.engine.merkle_trees, data.iter().map(|(key, versions)| (key, versions)));
     }
 
     /// Checks that all dirty entries are in memory, and that clean ones stay within the limit after two passes of the
@@ -280,15 +281,15 @@ fn name(key: u8) -> String {
 
 proptest! {
     #[test]
-    fn memory_never_differs_from_the_model(
+    fn engine_matches_model(
         steps in proptest::collection::vec(step(), 0..400),
-        room in any::<u8>(),
+        cache_size in any::<u8>(),
     ) {
-        let mut world = World::new(u64::from(room) * 64);
+        let mut world = World::new(u64::from(cache_size) * 64);
         for step in steps {
-            world.take(step);
+            world.apply(step);
             world.assert_listed();
-            world.assert_merkle_trees();
+            world.assert_engine_trees();
             world.assert_bounded();
         }
     }

@@ -21,10 +21,10 @@ use smallvec::SmallVec;
 use super::SizeClass;
 
 /// Maximum [`VersionSet::bytes`] for versions that are stored inline, which every read has to decode.
-const ENCODED_BYTES_MAX: usize = 1024;
+const MAX_INLINE_BYTES: usize = 1024;
 
 /// Memory overhead of out-of-line versions beyond [`VersionSet::bytes`], for pointers and allocation headers.
-const DECODED_BYTES: usize = 264;
+const OUT_OF_LINE_OVERHEAD_BYTES: usize = 264;
 
 const WORD: usize = size_of::<u64>();
 
@@ -38,50 +38,50 @@ pub(crate) struct Age {
     /// the LSM tree.
     pub(crate) generation: u32,
     /// The CLOCK reference bit: whether the entry was used since the hand last passed it.
-    pub(crate) is_touched: bool,
+    pub(crate) is_referenced: bool,
 }
 
 /// A view of a slot's contents.
 #[derive(Clone, Copy)]
 pub(crate) struct Entry<'a> {
     words: &'a [AtomicU64],
-    large_set: Option<&'a RwLock<StoredVersions>>,
+    out_of_line: Option<&'a RwLock<StoredVersions>>,
 }
 
 /// A key and its versions, encoded for a slot of their size class.
 pub(crate) struct Encoded<'a> {
     /// The words of the slot, without the age and the position.
     bytes: &'a [u8],
-    large_set: Option<&'a Arc<VersionSet>>,
+    out_of_line: Option<&'a Arc<VersionSet>>,
     class: SizeClass,
 }
 
 impl Age {
     /// Enough for 68 years at one flush per second.
-    pub(crate) const GENERATION_MAX: u32 = u32::MAX >> 1;
+    pub(crate) const MAX_GENERATION: u32 = u32::MAX >> 1;
 
     fn bits(self) -> u64 {
-        u64::from(self.generation << 1 | u32::from(self.is_touched))
+        u64::from(self.generation << 1 | u32::from(self.is_referenced))
     }
 }
 
 impl<'a> Encoded<'a> {
     /// Encodes a key and its versions into `buffer`.
-    pub(crate) fn new(key: &Key, set: Option<&'a Arc<VersionSet>>, buffer: &'a mut Vec<u8>) -> Encoded<'a> {
-        let (key, large_set) = (key.as_bytes(), set.filter(|set| ENCODED_BYTES_MAX < set.bytes()));
+    pub(crate) fn new(key: &Key, versions: Option<&'a Arc<VersionSet>>, buffer: &'a mut Vec<u8>) -> Encoded<'a> {
+        let (key, out_of_line) = (key.as_bytes(), versions.filter(|versions| MAX_INLINE_BYTES < versions.bytes()));
         buffer.clear();
         buffer.extend_from_slice(&[0; WORD]);
         buffer.extend_from_slice(key);
-        if let (Some(small), None) = (set, large_set) {
+        if let (Some(small), None) = (versions, out_of_line) {
             versions::put_versions(buffer, small);
         }
         let length = |bytes: usize| u16::try_from(bytes).expect("an entry has a few KiB at most").to_le_bytes();
-        let set_bytes = buffer.len() - WORD - key.len();
+        let versions_bytes = buffer.len() - WORD - key.len();
         buffer[4..6].copy_from_slice(&length(key.len()));
-        buffer[6..8].copy_from_slice(&length(set_bytes));
-        let class = SizeClass::new(buffer.len() + size_of::<u32>(), large_set.is_some());
+        buffer[6..8].copy_from_slice(&length(versions_bytes));
+        let class = SizeClass::new(buffer.len() + size_of::<u32>(), out_of_line.is_some());
         buffer.resize(WORD * usize::from(class.words), 0);
-        Encoded { bytes: buffer, large_set, class }
+        Encoded { bytes: buffer, out_of_line, class }
     }
 
     pub(crate) fn class(&self) -> SizeClass {
@@ -90,29 +90,29 @@ impl<'a> Encoded<'a> {
 
     /// Returns the memory that the entry will use, in bytes.
     pub(crate) fn bytes(&self) -> u64 {
-        (self.bytes.len() + self.large_set.map_or(0, |set| DECODED_BYTES + set.bytes())) as u64
+        (self.bytes.len() + self.out_of_line.map_or(0, |versions| OUT_OF_LINE_OVERHEAD_BYTES + versions.bytes())) as u64
     }
 }
 
 impl<'a> Entry<'a> {
-    pub(super) fn new(words: &'a [AtomicU64], large_set: Option<&'a RwLock<StoredVersions>>) -> Entry<'a> {
-        Entry { words, large_set }
+    pub(super) fn new(words: &'a [AtomicU64], out_of_line: Option<&'a RwLock<StoredVersions>>) -> Entry<'a> {
+        Entry { words, out_of_line }
     }
 
     /// Overwrites the slot, which must have the size class of `encoded`.
     pub(crate) fn write(self, encoded: &Encoded, age: Age, position: u32) {
         let (words, _) = encoded.bytes.as_chunks();
-        assert_eq!((words.len(), encoded.large_set.is_some()), (self.words.len(), self.large_set.is_some()));
+        assert_eq!((words.len(), encoded.out_of_line.is_some()), (self.words.len(), self.out_of_line.is_some()));
         self.words.iter().zip(words).for_each(|(word, bytes)| word.store(u64::from_le_bytes(*bytes), Relaxed));
         self.set_age(age);
         let last = words.len() - 1;
         self.words[last].store(self.word(last) | u64::from(position) << 32, Relaxed);
-        self.replace_large_set(encoded.large_set.cloned());
+        self.replace_out_of_line(encoded.out_of_line.cloned());
     }
 
     pub(crate) fn age(self) -> Age {
         let bits = self.word(0) as u32;
-        Age { generation: bits >> 1, is_touched: bits & 1 == 1 }
+        Age { generation: bits >> 1, is_referenced: bits & 1 == 1 }
     }
 
     /// Sets the age. This is safe even in a frozen slot, because the I/O thread ignores the age.
@@ -129,7 +129,7 @@ impl<'a> Entry<'a> {
     pub(crate) fn has_key(self, key: &[u8]) -> bool {
         let (whole, rest) = key.as_chunks();
         self.key_range().len() == key.len()
-            && (1..).zip(whole).all(|(at, bytes)| self.word(at) == u64::from_le_bytes(*bytes))
+            && (1..).zip(whole).all(|(index, bytes)| self.word(index) == u64::from_le_bytes(*bytes))
             && (rest.is_empty() || self.word(1 + whole.len()).to_le_bytes().starts_with(rest))
     }
 
@@ -143,29 +143,28 @@ impl<'a> Entry<'a> {
     }
 
     /// Calls `read` with the versions in the LSM tree's encoding, or with `None` if the key is absent.
-    pub(crate) fn with_encoded_set<T>(self, read: impl FnOnce(Option<&[u8]>) -> T) -> T {
-        match self.large_set() {
+    pub(crate) fn with_encoded_versions<T>(self, read: impl FnOnce(Option<&[u8]>) -> T) -> T {
+        match self.out_of_line() {
             Some(large) => read(Some(&versions::encode_versions(&large))),
-            None => self.with_bytes(self.set_range(), |bytes| read(Some(bytes).filter(|bytes| !bytes.is_empty()))),
+            None => self.with_bytes(self.versions_range(), |bytes| read(Some(bytes).filter(|bytes| !bytes.is_empty()))),
         }
     }
 
     /// Decodes the versions. Returns `None` if the key is absent.
-    pub(crate) fn set(self) -> StoredVersions {
-        let range = self.set_range();
+    pub(crate) fn versions(self) -> StoredVersions {
+        let range = self.versions_range();
         if range.is_empty() {
-            return self.large_set();
+            return self.out_of_line();
         }
-        Some(
-            self.with_bytes(range, |bytes| {
-                Arc::new(versions::decode_versions(bytes).expect("a slot holds a valid set"))
-            }),
-        )
+        Some(self.with_bytes(range, |bytes| {
+            Arc::new(versions::decode_versions(bytes).expect("a slot holds valid versions"))
+        }))
     }
 
     /// Returns the memory usage in bytes.
     pub(crate) fn bytes(self) -> u64 {
-        (WORD * self.words.len() + self.large_set().map_or(0, |set| DECODED_BYTES + set.bytes())) as u64
+        (WORD * self.words.len()
+            + self.out_of_line().map_or(0, |versions| OUT_OF_LINE_OVERHEAD_BYTES + versions.bytes())) as u64
     }
 
     /// Prefetches the slot into the CPU caches. A typical slot spans three or four cache lines.
@@ -174,31 +173,31 @@ impl<'a> Entry<'a> {
         black_box(self.word(0) ^ self.word(last.min(8)) ^ self.word(last.min(16)) ^ self.word(last));
     }
 
-    pub(super) fn drop_large_set(self) {
-        self.replace_large_set(None);
+    pub(super) fn drop_out_of_line(self) {
+        self.replace_out_of_line(None);
     }
 
-    fn replace_large_set(self, set: StoredVersions) {
-        if let Some(lock) = self.large_set {
-            *lock.write().unwrap_or_else(PoisonError::into_inner) = set;
+    fn replace_out_of_line(self, versions: StoredVersions) {
+        if let Some(lock) = self.out_of_line {
+            *lock.write().unwrap_or_else(PoisonError::into_inner) = versions;
         }
     }
 
-    fn large_set(self) -> StoredVersions {
-        self.large_set?.read().unwrap_or_else(PoisonError::into_inner).clone()
+    fn out_of_line(self) -> StoredVersions {
+        self.out_of_line?.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     fn key_range(self) -> Range<usize> {
         WORD..WORD + usize::from((self.word(0) >> 32) as u16)
     }
 
-    fn set_range(self) -> Range<usize> {
+    fn versions_range(self) -> Range<usize> {
         let start = self.key_range().end;
         start..start + (self.word(0) >> 48) as usize
     }
 
-    fn word(self, at: usize) -> u64 {
-        self.words[at].load(Relaxed)
+    fn word(self, index: usize) -> u64 {
+        self.words[index].load(Relaxed)
     }
 
     /// Calls `read` with a copy of a byte range of the slot.
@@ -220,25 +219,25 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_slot_returns_what_was_written(
+        fn entry_round_trips(
             name in prop_oneof!["[a\0]{1,40}", "[a\0]{1000,1024}"],
             value_bytes in prop::option::of(0..2_000_usize),
-            generation in 0..=Age::GENERATION_MAX,
-            is_touched: bool,
+            generation in 0..=Age::MAX_GENERATION,
+            is_referenced: bool,
             position: u32,
         ) {
             let put = |bytes| state(&TestShard::new().put("k", &vec![0xff; bytes], &VersionSet::default()));
-            let (mut slab, mut buffer, set) = (Slab::default(), Vec::new(), value_bytes.map(put));
-            let encoded = Encoded::new(&key(&name), set.as_ref(), &mut buffer);
-            let (slot, age) = (slab.allocate(encoded.class()), Age { generation, is_touched });
+            let (mut slab, mut buffer, versions) = (Slab::default(), Vec::new(), value_bytes.map(put));
+            let encoded = Encoded::new(&key(&name), versions.as_ref(), &mut buffer);
+            let (slot, age) = (slab.allocate(encoded.class()), Age { generation, is_referenced });
             let entry = slab.pages().entry(slot);
             entry.write(&encoded, age, position);
 
             prop_assert_eq!((entry.age(), entry.position(), entry.bytes()), (age, position, encoded.bytes()));
-            entry.set_age(Age { generation: Age::GENERATION_MAX, is_touched: true });
-            prop_assert_eq!((entry.key(), &entry.set()), (key(&name), &set));
-            let stored = entry.with_encoded_set(|bytes| bytes.map(bytes::Bytes::copy_from_slice));
-            prop_assert_eq!(stored, set.as_deref().map(versions::encode_versions));
+            entry.set_age(Age { generation: Age::MAX_GENERATION, is_referenced: true });
+            prop_assert_eq!((entry.key(), &entry.versions()), (key(&name), &versions));
+            let stored = entry.with_encoded_versions(|bytes| bytes.map(bytes::Bytes::copy_from_slice));
+            prop_assert_eq!(stored, versions.as_deref().map(versions::encode_versions));
             let shorter = &name[..name.len() - 1];
             let others = [shorter.to_owned(), format!("{shorter}b"), format!("b{}", &name[1..]), format!("{name}\0")];
             prop_assert!(entry.has_key(name.as_bytes()) && !others.iter().any(|other| entry.has_key(other.as_bytes())));
@@ -246,10 +245,10 @@ mod tests {
     }
 
     #[test]
-    fn a_key_of_16_and_a_value_of_100_bytes_take_152_bytes() {
+    fn typical_entry_fits_in_152_bytes() {
         let mut shard = TestShard::new();
         (0..2_000_000).for_each(|_| shard.skip());
-        let set = state(&shard.put("a", &[7; 100], &VersionSet::default()));
-        assert!(Encoded::new(&key("0123456789abcdef"), Some(&set), &mut Vec::new()).bytes() <= 152);
+        let versions = state(&shard.put("a", &[7; 100], &VersionSet::default()));
+        assert!(Encoded::new(&key("0123456789abcdef"), Some(&versions), &mut Vec::new()).bytes() <= 152);
     }
 }

@@ -15,8 +15,8 @@ use crate::sim_disk::SimLsm;
 
 /// The decoded contents of an LSM tree.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct There {
-    pub(super) sets: BTreeMap<Key, Arc<VersionSet>>,
+pub(super) struct Contents {
+    pub(super) data: BTreeMap<Key, Arc<VersionSet>>,
     pub(super) operations: BTreeSet<(KeyHash, OperationHash)>,
     /// Whether each hint counted towards W, by key and target node.
     pub(super) hints: BTreeMap<(Key, NodeId), bool>,
@@ -31,22 +31,26 @@ pub(super) struct Appended {
 /// The contents of the LSM tree at boot, and all records appended since.
 #[derive(Default)]
 pub(super) struct Model {
-    pub(super) base: There,
+    pub(super) base: Contents,
     pub(super) appended: Vec<Appended>,
 }
 
-impl There {
-    pub(super) fn read(tree: &SimLsm) -> There {
-        let set = |place: keyspace::PartitionKey| Some((place.key.clone(), tree.get(&place).unwrap()?));
+impl Contents {
+    pub(super) fn read(tree: &SimLsm) -> Contents {
+        let read_versions = |partition_key: keyspace::PartitionKey| {
+            Some((partition_key.key.clone(), tree.get(&partition_key).unwrap()?))
+        };
         let operations = tree.entries(keyspace::dedup_prefix());
         let operations =
             operations.flat_map(|(key, value)| keyspace::decode_dedup_block(key, value).unwrap().operations);
         let hints = tree.entries(keyspace::hint_prefix());
         let hints = hints.map(|(key, value)| keyspace::decode_hint(key, value).unwrap());
-        There {
-            sets: tree.keys().into_iter().filter_map(set).collect(),
+        Contents {
+            data: tree.keys().into_iter().filter_map(read_versions).collect(),
             operations: operations.map(|replaced| (replaced.key, replaced.replacement.operation)).collect(),
-            hints: hints.map(|(place, Hint { target, counted })| ((place.key, target), counted)).collect(),
+            hints: hints
+                .map(|(partition_key, Hint { target, counted })| ((partition_key.key, target), counted))
+                .collect(),
         }
     }
 }
@@ -58,7 +62,7 @@ impl Appended {
 }
 
 /// Returns the key's versions after a record, or `None` if the record does not change them.
-fn set_after(append: &Append) -> Option<Option<&Arc<VersionSet>>> {
+fn versions_after(append: &Append) -> Option<Option<&Arc<VersionSet>>> {
     match append.mutation {
         Mutation::Remove { .. } => Some(None),
         _ => append.versions().map(Some),
@@ -67,15 +71,21 @@ fn set_after(append: &Append) -> Option<Option<&Arc<VersionSet>>> {
 
 impl Model {
     /// Returns a key's versions after its shard's records up to `through`.
-    pub(super) fn state_at(&self, key: &Key, through: Lsn) -> Option<&Arc<VersionSet>> {
+    pub(super) fn versions_at(&self, key: &Key, through: Lsn) -> Option<&Arc<VersionSet>> {
         let newest = self.appended.iter().rev().map(|appended| &appended.append);
         let newest = newest.filter(|append| append.lsn <= through && append.key == *key);
-        newest.filter_map(set_after).chain([self.base.sets.get(key)]).next().flatten()
+        newest.filter_map(versions_after).chain([self.base.data.get(key)]).next().flatten()
     }
 
     /// Returns the hints for a shard's keys after its records up to `through`.
-    fn hints_at(&self, core: CoreId, mine: impl Fn(&Key) -> bool, through: Lsn) -> BTreeMap<(Key, NodeId), bool> {
-        let mut hints: BTreeMap<_, _> = self.base.hints.clone().into_iter().filter(|((key, _), _)| mine(key)).collect();
+    fn hints_at(
+        &self,
+        core: CoreId,
+        is_in_shard: impl Fn(&Key) -> bool,
+        through: Lsn,
+    ) -> BTreeMap<(Key, NodeId), bool> {
+        let mut hints: BTreeMap<_, _> =
+            self.base.hints.clone().into_iter().filter(|((key, _), _)| is_in_shard(key)).collect();
         let appended = self.appended.iter().filter(|appended| appended.core == core && appended.append.lsn <= through);
         for Appended { append: Append { key, mutation: change, .. }, .. } in appended {
             match change {
@@ -92,29 +102,36 @@ impl Model {
     }
 
     /// Finds the prefix of a shard's WAL that explains the data and hints of all its keys. It must include `durable`.
-    pub(super) fn through(&self, there: &There, core: CoreId, mine: impl Fn(&Key) -> bool, durable: Lsn) -> Lsn {
+    pub(super) fn through(
+        &self,
+        contents: &Contents,
+        core: CoreId,
+        is_in_shard: impl Fn(&Key) -> bool,
+        durable: Lsn,
+    ) -> Lsn {
         let last = self.appended.iter().rev().find(|appended| appended.core == core);
         let last = last.map_or(0, |appended| appended.append.lsn.0);
-        let keys: Vec<Key> = (0..KEYS).map(super::key).filter(&mine).collect();
-        let hints: BTreeMap<_, _> = there.hints.clone().into_iter().filter(|((key, _), _)| mine(key)).collect();
+        let keys: Vec<Key> = (0..KEYS).map(super::key).filter(&is_in_shard).collect();
+        let hints: BTreeMap<_, _> =
+            contents.hints.clone().into_iter().filter(|((key, _), _)| is_in_shard(key)).collect();
         let explains = |through: &Lsn| {
-            keys.iter().all(|key| self.state_at(key, *through) == there.sets.get(key))
-                && self.hints_at(core, &mine, *through) == hints
+            keys.iter().all(|key| self.versions_at(key, *through) == contents.data.get(key))
+                && self.hints_at(core, &is_in_shard, *through) == hints
         };
         let mut candidates = (durable.0..=last).map(Lsn);
         candidates
             .find(explains)
-            .unwrap_or_else(|| panic!("core {core}: no prefix from {durable:?} on explains what is there"))
+            .unwrap_or_else(|| panic!("core {core}: no prefix from {durable:?} on explains the recovered data"))
     }
 
     /// Checks the dedup entries: those of durable records must exist, and those of other appended records may.
-    pub(super) fn judge_operations(&self, there: &There, durable: impl Fn(CoreId) -> Lsn) {
-        let asked: BTreeSet<_> = self.appended.iter().flat_map(Appended::operations).collect();
-        let ours = self.appended.iter().filter(|appended| appended.append.lsn <= durable(appended.core));
-        for expected in ours.flat_map(Appended::operations).chain(self.base.operations.iter().copied()) {
-            assert!(there.operations.contains(&expected), "{expected:?} was forgotten");
+    pub(super) fn check_dedup_entries(&self, contents: &Contents, durable: impl Fn(CoreId) -> Lsn) {
+        let appended: BTreeSet<_> = self.appended.iter().flat_map(Appended::operations).collect();
+        let durable_records = self.appended.iter().filter(|appended| appended.append.lsn <= durable(appended.core));
+        for expected in durable_records.flat_map(Appended::operations).chain(self.base.operations.iter().copied()) {
+            assert!(contents.operations.contains(&expected), "{expected:?} was forgotten");
         }
-        let strange = there.operations.difference(&self.base.operations).find(|kept| !asked.contains(kept));
-        assert_eq!(strange, None, "an operation that nobody asked for");
+        let unexpected = contents.operations.difference(&self.base.operations).find(|kept| !appended.contains(kept));
+        assert_eq!(unexpected, None, "a dedup entry without a record");
     }
 }

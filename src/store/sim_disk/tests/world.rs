@@ -15,8 +15,8 @@ use sloop_protocol::store::{AdmissionError, LocalStore};
 use sloop_wire::ring::{Partition, ShardMap};
 use sloop_wire::types::{ActorId, CoreId, Dot, Instant, Key, NodeId, OperationId, Value, WallTime};
 
-use super::model::{Appended, Model, There};
-use super::{KEYS, NODES, Tally, ring};
+use super::model::{Appended, Contents, Model};
+use super::{Coverage, KEYS, NODES, ring};
 use crate::engine::{Engine, EngineConfig, Lookup};
 use crate::keyspace::{FlushedPositions, PartitionKey};
 use crate::memtable::flush::Flush;
@@ -30,25 +30,25 @@ use crate::wal::{Replay, ReplayError, SegmentFile, SegmentId, SegmentSalt, Spare
 
 /// A node, and the model that checks it.
 pub(super) struct World {
-    pub(super) tally: Tally,
+    pub(super) coverage: Coverage,
     rng: Rng,
     pub(super) disk: SimDisk,
-    pub(super) disk_lies: bool,
+    pub(super) disk_ignores_fsync: bool,
     pub(super) tree: SimLsm,
     pub(super) now: Instant,
     start: u64,
-    pub(super) cores: Vec<Core>,
+    pub(super) cores: Vec<TestShard>,
     segments: u32,
     salt: u64,
     /// The latest appended versions of each key, as a shard would track them.
-    shards: BTreeMap<Key, Arc<VersionSet>>,
+    latest: BTreeMap<Key, Arc<VersionSet>>,
     /// Each key's versions on another replica.
-    elsewhere: BTreeMap<Key, Arc<VersionSet>>,
+    remote: BTreeMap<Key, Arc<VersionSet>>,
     pub(super) model: Model,
     created: u64,
 }
 
-pub(super) struct Core {
+pub(super) struct TestShard {
     pub(super) engine: Engine,
     writing: Option<WalWrite>,
     preparing: Option<SpareSegment>,
@@ -58,7 +58,7 @@ pub(super) struct Core {
     appended: Lsn,
     durable: Lsn,
     /// The highest LSN that batch headers on disk mark as durable, which covers everything before the last write.
-    stated: Lsn,
+    marked_durable: Lsn,
 }
 
 fn partitions() -> impl Iterator<Item = Partition> {
@@ -66,75 +66,75 @@ fn partitions() -> impl Iterator<Item = Partition> {
 }
 
 /// Builds the Merkle trees for this data.
-fn grown(sets: &BTreeMap<Key, Arc<VersionSet>>) -> MerkleTrees {
+fn build_merkle_trees(data: &BTreeMap<Key, Arc<VersionSet>>) -> MerkleTrees {
     let mut merkle_trees = MerkleTrees::default();
-    for (key, set) in sets {
-        let shift = LeafDelta::between(key, None, Some(set));
-        merkle_trees.apply_delta(ring(), key, shift);
+    for (key, versions) in data {
+        let leaf_delta = LeafDelta::between(key, None, Some(versions));
+        merkle_trees.apply_delta(ring(), key, leaf_delta);
     }
     merkle_trees
 }
 
 /// Returns the contents of all Merkle trees, treating a missing tree as empty.
-fn sums(merkle_trees: &MerkleTrees) -> Vec<(PartitionSummary, [u64; LEAVES_PER_TREE])> {
+fn merkle_contents(merkle_trees: &MerkleTrees) -> Vec<(PartitionSummary, [u64; LEAVES_PER_TREE])> {
     let leaves = |partition| merkle_trees.tree(partition).map_or([0; LEAVES_PER_TREE], |tree| *tree.leaves());
     partitions().map(|partition| (merkle_trees.summary(partition), leaves(partition))).collect()
 }
 
 /// Enough for about 25 records.
-const PART_BYTES: u64 = 12_000;
+const BATCH_BYTES: u64 = 12_000;
 
 /// Returns the segments of all open WALs, in replay order.
-fn portions(files: &[SegmentFile], known: &FlushedPositions) -> Vec<ReplaySegment> {
+fn replay_segments(files: &[SegmentFile], positions: &FlushedPositions) -> Vec<ReplaySegment> {
     let head = |file: &SegmentFile| SegmentFile { id: file.id, bytes: file.bytes.slice(..BLOCK.min(file.bytes.len())) };
     let is_open = |head: &SegmentFile| match SegmentHeader::read(&head.bytes) {
-        Ok(header) => !known.is_closed(header.log),
+        Ok(header) => !positions.is_closed(header.log),
         Err(error) => error != HeaderError::Blank,
     };
     ReplaySegment::plan(files.iter().map(head).filter(is_open).collect())
 }
 
-fn bytes(files: &[SegmentFile], portion: &ReplaySegment) -> Bytes {
-    files.iter().find(|file| file.id == portion.segment).unwrap().bytes.clone()
+fn bytes(files: &[SegmentFile], segment: &ReplaySegment) -> Bytes {
+    files.iter().find(|file| file.id == segment.segment).unwrap().bytes.clone()
 }
 
 fn judge(
-    portions: &[ReplaySegment],
+    replay_segments: &[ReplaySegment],
     files: &[SegmentFile],
-    mut known: FlushedPositions,
+    mut positions: FlushedPositions,
 ) -> Result<FlushedPositions, ReplayError> {
-    portions.iter().try_for_each(|portion| portion.replay(bytes(files, portion), &mut known).map(drop))?;
-    Ok(known)
+    replay_segments.iter().try_for_each(|segment| segment.replay(bytes(files, segment), &mut positions).map(drop))?;
+    Ok(positions)
 }
 
 /// Returns the positions after all replayed records have been flushed.
-fn records(replayed: &Replay, mut known: FlushedPositions) -> FlushedPositions {
-    for (log, records) in &replayed.logs {
-        if let Some(last) = records.last() {
-            known.positions.insert(log.core, (log.start, last.raw.lsn));
+fn positions_after(replayed: &Replay, mut positions: FlushedPositions) -> FlushedPositions {
+    for (log, positions_after) in &replayed.logs {
+        if let Some(last) = positions_after.last() {
+            positions.positions.insert(log.core, (log.start, last.raw.lsn));
         }
     }
-    known
+    positions
 }
 
 /// The actor of the other replica.
-const ELSEWHERE: ActorId = ActorId(u64::MAX);
+const REMOTE_ACTOR: ActorId = ActorId(u64::MAX);
 
 impl World {
     pub(super) fn new(seed: u64) -> World {
         let mut world = World {
-            tally: Tally::default(),
+            coverage: Coverage::default(),
             rng: Rng::new(seed),
             disk: SimDisk::default(),
-            disk_lies: false,
+            disk_ignores_fsync: false,
             tree: SimLsm::default(),
             now: Instant(0),
             start: 0,
             cores: Vec::new(),
             segments: 0,
             salt: 0,
-            shards: BTreeMap::new(),
-            elsewhere: BTreeMap::new(),
+            latest: BTreeMap::new(),
+            remote: BTreeMap::new(),
             model: Model::default(),
             created: 0,
         };
@@ -146,39 +146,44 @@ impl World {
     pub(super) fn recover(&mut self) -> Result<(), ReplayError> {
         loop {
             self.start += 1;
-            let (files, known) = (self.disk.files(), self.tree.flushed_positions());
-            let portions = portions(&files, &known);
-            let reach = judge(&portions, &files, known.clone());
+            let (files, positions) = (self.disk.files(), self.tree.flushed_positions());
+            let replay_segments = replay_segments(&files, &positions);
+            let incremental = judge(&replay_segments, &files, positions.clone());
             // Replaying segment by segment must give the same result as replaying everything, even after a bit flip.
-            let replayed = replay(&files, &known).inspect_err(|_| assert!(reach.is_err()))?;
-            assert_eq!(reach.unwrap(), records(&replayed, known.clone()));
-            self.tally.tails += replayed.torn_tails.len();
+            let replayed = replay(&files, &positions).inspect_err(|_| assert!(incremental.is_err()))?;
+            assert_eq!(incremental.unwrap(), positions_after(&replayed, positions.clone()));
+            self.coverage.tails += replayed.torn_tails.len();
             for logged in replayed.logs.values().flatten() {
-                self.tally.replayed += 1;
-                self.tally.sets_replayed += usize::from(logged.raw.kind == SET);
-                self.tally.drops_replayed += usize::from(logged.raw.kind == DROP);
-                self.tally.hints_replayed += usize::from(matches!(logged.raw.kind, HINT | DELIVERED));
+                self.coverage.replayed += 1;
+                self.coverage.merges_replayed += usize::from(logged.raw.kind == SET);
+                self.coverage.drops_replayed += usize::from(logged.raw.kind == DROP);
+                self.coverage.hints_replayed += usize::from(matches!(logged.raw.kind, HINT | DELIVERED));
             }
-            if self.flush_logs(&portions, &files, known) {
+            if self.flush_logs(&replay_segments, &files, positions) {
                 break;
             }
-            self.tally.crashes_in_recovery += 1;
+            self.coverage.crashes_in_recovery += 1;
             self.tree.crash(&mut self.rng);
         }
         self.judge();
-        self.begin();
+        self.start_engines();
         Ok(())
     }
 
     /// Flushes the contents of the WALs and closes them. Returns false if a simulated crash interrupted this.
-    fn flush_logs(&mut self, portions: &[ReplaySegment], files: &[SegmentFile], mut known: FlushedPositions) -> bool {
-        for portion in portions {
-            let replayed = portion.replay(bytes(files, portion), &mut known).unwrap();
-            for part in ReplayBatch::split(replayed, PART_BYTES) {
+    fn flush_logs(
+        &mut self,
+        replay_segments: &[ReplaySegment],
+        files: &[SegmentFile],
+        mut positions: FlushedPositions,
+    ) -> bool {
+        for segment in replay_segments {
+            let replayed = segment.replay(bytes(files, segment), &mut positions).unwrap();
+            for batch in ReplayBatch::split(replayed, BATCH_BYTES) {
                 let merkle_trees = self.tree.merkle_trees();
-                let set = |key: &Key| self.tree.get(&PartitionKey::of(ring(), key));
-                let flush = part
-                    .recover(ring(), 7, &mut CorruptPartitions::default(), set, |partition| {
+                let versions = |key: &Key| self.tree.get(&PartitionKey::of(ring(), key));
+                let flush = batch
+                    .recover(ring(), 7, &mut CorruptPartitions::default(), versions, |partition| {
                         Ok(merkle_trees.tree(partition).cloned())
                     })
                     .unwrap();
@@ -199,12 +204,12 @@ impl World {
         true
     }
 
-    fn begin(&mut self) {
+    fn start_engines(&mut self) {
         let count = self.rng.below(3) + 1;
         self.salt = self.start;
         let mut spares: Vec<Vec<SpareSegment>> = vec![Vec::new(); count];
-        for (at, file) in self.disk.files().into_iter().enumerate() {
-            spares[at % count].extend(SpareSegment::new(file.id, file.bytes.len() as u64));
+        for (index, file) in self.disk.files().into_iter().enumerate() {
+            spares[index % count].extend(SpareSegment::new(file.id, file.bytes.len() as u64));
         }
         let config = |core| EngineConfig {
             max_memtable_bytes: 64 * 1024,
@@ -227,9 +232,9 @@ impl World {
         };
         let (merkle_trees, cores) =
             (self.tree.merkle_trees(), ShardMap { count: u16::try_from(count).unwrap(), salt: self.salt });
-        let part = |core| merkle_trees.filtered(|partition| cores.core_of(partition) == core);
-        let core = |(at, spares)| Core {
-            engine: Engine::new(config(CoreId(at)), spares, part(CoreId(at))),
+        let batch = |core| merkle_trees.filtered(|partition| cores.core_of(partition) == core);
+        let core = |(index, spares)| TestShard {
+            engine: Engine::new(config(CoreId(index)), spares, batch(CoreId(index))),
             writing: None,
             preparing: None,
             flushing: false,
@@ -237,7 +242,7 @@ impl World {
             fetches: BTreeMap::new(),
             appended: Lsn(0),
             durable: Lsn(0),
-            stated: Lsn(0),
+            marked_durable: Lsn(0),
         };
         self.cores = (0..).zip(spares).map(core).collect();
     }
@@ -252,11 +257,11 @@ impl World {
     }
 
     /// Checks that a shard's Merkle trees match its durable data.
-    fn judge_merkle_trees(&self, core: CoreId) {
-        let Core { engine, durable, .. } = &self.cores[core.index()];
+    fn check_merkle_trees(&self, core: CoreId) {
+        let TestShard { engine, durable, .. } = &self.cores[core.index()];
         let keys = (0..KEYS).map(super::key).filter(|key| self.core_of(key) == core);
-        let sets = keys.filter_map(|key| Some((key.clone(), self.model.state_at(&key, *durable)?.clone())));
-        let expected = grown(&sets.collect());
+        let data = keys.filter_map(|key| Some((key.clone(), self.model.versions_at(&key, *durable)?.clone())));
+        let expected = build_merkle_trees(&data.collect());
         for partition in partitions().filter(|partition| self.cores().core_of(*partition) == core) {
             assert_eq!(engine.merkle_trees().summary(partition), expected.summary(partition));
         }
@@ -265,18 +270,18 @@ impl World {
     /// Takes one random step.
     pub(super) fn step(&mut self) {
         self.now = self.now + Duration::from_millis(1);
-        let at = self.rng.below(self.cores.len());
+        let index = self.rng.below(self.cores.len());
         match self.rng.below(10) {
             0..=3 => self.append(),
-            4 | 5 => self.begin_write(at),
-            6 if self.rng.percent(3) => self.fail_write(at),
-            6 => self.end_writes(),
-            7 => self.request_segment(at),
-            8 => self.tend_flushes(at),
+            4 | 5 => self.start_write(index),
+            6 if self.rng.percent(3) => self.fail_write(index),
+            6 => self.finish_writes(),
+            7 => self.request_segment(index),
+            8 => self.step_flush(index),
             _ => self.read(),
         }
         if self.rng.percent(20) {
-            self.judge_merkle_trees(CoreId(u16::try_from(at).unwrap()));
+            self.check_merkle_trees(CoreId(u16::try_from(index).unwrap()));
         }
     }
 
@@ -299,7 +304,7 @@ impl World {
         let change = match self.rng.below(12) {
             0..=5 => self.write(core, &key),
             6 | 7 => self.receive(&key),
-            8 => Mutation::Remove { leaf_delta: self.shift(&key, None) },
+            8 => Mutation::Remove { leaf_delta: self.leaf_delta(&key, None) },
             9 => Mutation::Replaced(vec![self.replacement()]),
             10 => Mutation::Hint(Hint { target: self.node(), counted: self.rng.percent(50) }),
             _ => Mutation::HintDelivered { target: self.node() },
@@ -309,9 +314,9 @@ impl World {
         let append = Append { lsn: state.appended, key, mutation: change };
         state.engine.append(append.clone());
         if let Mutation::Remove { .. } = append.mutation {
-            self.shards.remove(&append.key);
+            self.latest.remove(&append.key);
         }
-        self.shards.extend(append.versions().map(|set| (append.key.clone(), set.clone())));
+        self.latest.extend(append.versions().map(|versions| (append.key.clone(), versions.clone())));
         self.model.appended.push(Appended { core, append });
     }
 
@@ -321,39 +326,39 @@ impl World {
 
     /// Creates the record for a client's write.
     fn write(&mut self, core: CoreId, key: &Key) -> Mutation {
-        let held = self.shards.get(key).cloned().unwrap_or_default();
-        let created = self.create(ActorId(self.start << 8 | u64::from(core.0)), key, &held);
+        let current = self.latest.get(key).cloned().unwrap_or_default();
+        let created = self.create(ActorId(self.start << 8 | u64::from(core.0)), key, &current);
         let state = Arc::new(created.versions);
-        let came = created.delta.map_or_else(|| Arc::clone(&state), Arc::new);
-        self.change(key, came, state)
+        let incoming = created.delta.map_or_else(|| Arc::clone(&state), Arc::new);
+        self.change(key, incoming, state)
     }
 
-    fn change(&self, key: &Key, came: Arc<VersionSet>, state: Arc<VersionSet>) -> Mutation {
-        Mutation::merge(key, self.shards.get(key).map(|set| &**set), came, state)
+    fn change(&self, key: &Key, incoming: Arc<VersionSet>, state: Arc<VersionSet>) -> Mutation {
+        Mutation::merge(key, self.latest.get(key).map(|versions| &**versions), incoming, state)
     }
 
     /// Returns the leaf delta from the key's current versions to `after`.
-    fn shift(&self, key: &Key, after: Option<&VersionSet>) -> LeafDelta {
-        LeafDelta::between(key, self.shards.get(key).map(|set| &**set), after)
+    fn leaf_delta(&self, key: &Key, after: Option<&VersionSet>) -> LeafDelta {
+        LeafDelta::between(key, self.latest.get(key).map(|versions| &**versions), after)
     }
 
     /// Creates the record for versions from another replica, which has its own writes and may have seen those of this
     /// one.
     fn receive(&mut self, key: &Key) -> Mutation {
-        let held = self.shards.get(key).cloned().unwrap_or_default();
-        let mut came = self.elsewhere.get(key).cloned().unwrap_or_default();
+        let current = self.latest.get(key).cloned().unwrap_or_default();
+        let mut incoming = self.remote.get(key).cloned().unwrap_or_default();
         if self.rng.percent(30) {
-            came = Arc::new(came.join(&held));
+            incoming = Arc::new(incoming.join(&current));
         }
         for _ in 0..=self.rng.below(2) {
-            came = Arc::new(self.create(ELSEWHERE, key, &came).versions);
+            incoming = Arc::new(self.create(REMOTE_ACTOR, key, &incoming).versions);
         }
-        self.elsewhere.insert(key.clone(), came.clone());
-        let state = Arc::new(held.join(&came));
-        self.change(key, came, state)
+        self.remote.insert(key.clone(), incoming.clone());
+        let state = Arc::new(current.join(&incoming));
+        self.change(key, incoming, state)
     }
 
-    fn create(&mut self, actor: ActorId, key: &Key, held: &VersionSet) -> CreatedVersion {
+    fn create(&mut self, actor: ActorId, key: &Key, current: &VersionSet) -> CreatedVersion {
         self.created += 1;
         let operation = self
             .rng
@@ -369,7 +374,7 @@ impl World {
             expires_at: self.rng.percent(20).then_some(WallTime(self.now.0 + 1_000)),
         };
         let dot = Dot { actor, counter: self.created };
-        held.create(dot, write).unwrap()
+        current.create(dot, write).unwrap()
     }
 
     /// Returns a random value: usually small, sometimes several blocks, and rarely larger than any segment.
@@ -387,12 +392,12 @@ impl World {
             0..=5 => Supersedes::All,
             6 => Supersedes::Nothing,
             7 => Supersedes::Seen(Context::default()),
-            _ => Supersedes::Seen(self.shards.get(key).map(|set| set.context()).unwrap_or_default()),
+            _ => Supersedes::Seen(self.latest.get(key).map(|versions| versions.context()).unwrap_or_default()),
         }
     }
 
-    pub(super) fn begin_write(&mut self, at: usize) {
-        let core = &mut self.cores[at];
+    pub(super) fn start_write(&mut self, index: usize) {
+        let core = &mut self.cores[index];
         if core.writing.is_some() {
             return;
         }
@@ -402,32 +407,32 @@ impl World {
             assert_eq!(write.bytes.len() % BLOCK, 0);
             assert_eq!(write.offset % BLOCK as u64, 0);
             let reused = write.starts_segment && core.segments_seen.contains(&write.segment);
-            self.tally.segments_reused += usize::from(reused);
+            self.coverage.segments_reused += usize::from(reused);
             core.segments_seen.push(write.segment);
             self.disk.write(write);
         }
     }
 
     /// Fails a WAL write. The shard then rejects writes, but still serves reads.
-    fn fail_write(&mut self, at: usize) {
-        let core = &mut self.cores[at];
+    fn fail_write(&mut self, index: usize) {
+        let core = &mut self.cores[index];
         if let Some(write) = core.writing.take() {
             self.disk.fail(write.segment, &mut self.rng);
             core.engine.on_write_failed();
             assert_eq!(core.engine.admit(), Err(AdmissionError::WalFailed));
-            self.tally.failed += 1;
+            self.coverage.failed += 1;
         }
     }
 
     /// Completes the disk writes in flight on all shards.
-    pub(super) fn end_writes(&mut self) {
-        if self.disk_lies {
+    pub(super) fn finish_writes(&mut self) {
+        if self.disk_ignores_fsync {
             self.disk.crash(&mut self.rng);
         }
         self.disk.sync();
         for core in &mut self.cores {
             if let Some(write) = core.writing.take() {
-                core.stated = core.durable;
+                core.marked_durable = core.durable;
                 core.durable = core.engine.on_written(write);
             }
             if let Some(spare) = core.preparing.take() {
@@ -436,15 +441,15 @@ impl World {
         }
     }
 
-    pub(super) fn request_segment(&mut self, at: usize) {
-        let core = &mut self.cores[at];
+    pub(super) fn request_segment(&mut self, index: usize) {
+        let core = &mut self.cores[index];
         let Some(request) = core.engine.next_segment(self.now) else {
             return;
         };
         assert_eq!(core.preparing, None, "one segment at a time");
         if self.rng.percent(10) {
             core.engine.on_segment_failed(self.now, self.rng.percent(50));
-            assert!(core.engine.admit().is_err(), "without a segment ahead no write is taken");
+            assert!(core.engine.admit().is_err(), "writes are rejected without a spare segment");
             return;
         }
         self.segments += 1;
@@ -453,8 +458,8 @@ impl World {
         core.preparing = Some(spare);
     }
 
-    fn tend_flushes(&mut self, at: usize) {
-        let core = &mut self.cores[at];
+    fn step_flush(&mut self, index: usize) {
+        let core = &mut self.cores[index];
         if core.flushing && self.rng.percent(20) {
             // A failed flush writes nothing to the real tree. Here it stays in flight, which has the same effect.
             core.engine.on_flush_failed(self.now, self.rng.percent(50));
@@ -463,7 +468,7 @@ impl World {
             self.tree.finish_flushes();
             for core in self.cores.iter_mut().filter(|core| core.flushing) {
                 core.engine.on_flushed();
-                self.tally.flushed += 1;
+                self.coverage.flushed += 1;
                 core.flushing = false;
             }
         } else {
@@ -483,8 +488,8 @@ impl World {
         let core = self.core_of(&key);
         match self.cores[core.index()].engine.lookup(&key) {
             Lookup::Fetch => self.fetch(core, key),
-            Lookup::Fetching => self.end_fetch(core, &key),
-            found => self.judge_read(core, &key, found),
+            Lookup::Fetching => self.finish_fetch(core, &key),
+            found => self.check_read(core, &key, found),
         }
     }
 
@@ -493,38 +498,42 @@ impl World {
         self.cores[core.index()].fetches.insert(key, stored);
     }
 
-    fn end_fetch(&mut self, core: CoreId, key: &Key) {
+    fn finish_fetch(&mut self, core: CoreId, key: &Key) {
         let state = &mut self.cores[core.index()];
-        let stored = state.fetches.remove(key).expect("a fetch is under way");
+        let stored = state.fetches.remove(key).expect("a fetch is in flight");
         let found = state.engine.on_fetched(key.clone(), stored.clone());
         if found == Lookup::Fetch {
-            self.tally.fetches_overtaken += 1;
+            self.coverage.fetches_overtaken += 1;
             self.fetch(core, key.clone());
         } else {
-            self.judge_read(core, key, found);
+            self.check_read(core, key, found);
         }
     }
 
-    fn judge_read(&self, core: CoreId, key: &Key, found: Lookup) {
+    fn check_read(&self, core: CoreId, key: &Key, found: Lookup) {
         let found = match found {
-            Lookup::Found(set) => Some(set),
+            Lookup::Found(versions) => Some(versions),
             Lookup::Absent => None,
-            Lookup::Fetch | Lookup::Fetching => panic!("{key} was to be read"),
+            Lookup::Fetch | Lookup::Fetching => panic!("{key} should be in memory"),
         };
-        let expected = self.model.state_at(key, self.cores[core.index()].durable);
+        let expected = self.model.versions_at(key, self.cores[core.index()].durable);
         assert_eq!(found.as_ref(), expected, "{key}");
     }
 
     /// Compares the LSM tree with the model, and starts a new model from its contents.
     fn judge(&mut self) {
-        let there = There::read(&self.tree);
-        assert_eq!(sums(&self.tree.merkle_trees()), sums(&grown(&there.sets)), "the trees are those of the sets");
+        let contents = Contents::read(&self.tree);
+        assert_eq!(
+            merkle_contents(&self.tree.merkle_trees()),
+            merkle_contents(&build_merkle_trees(&contents.data)),
+            "the Merkle trees match the data"
+        );
         for (core, state) in (0..).map(CoreId).zip(&self.cores) {
-            self.model.through(&there, core, |key| self.core_of(key) == core, state.durable);
+            self.model.through(&contents, core, |key| self.core_of(key) == core, state.durable);
         }
-        self.model.judge_operations(&there, |core| self.cores[core.index()].durable);
-        self.shards.clone_from(&there.sets);
-        self.model = Model { base: there, appended: Vec::new() };
+        self.model.check_dedup_entries(&contents, |core| self.cores[core.index()].durable);
+        self.latest.clone_from(&contents.data);
+        self.model = Model { base: contents, appended: Vec::new() };
     }
 
     pub(super) fn crash(&mut self) {
@@ -534,16 +543,16 @@ impl World {
     }
 
     /// Flips one bit in a segment. Recovery can only detect the loss of records that a later write marked as durable.
-    pub(super) fn rot(&mut self) -> Option<(SegmentId, usize)> {
-        let place = self.place_to_rot()?;
-        self.disk.flip_bit(place.0, place.1);
-        self.cores.iter_mut().for_each(|core| core.durable = core.stated);
-        self.tally.rotten += 1;
-        Some(place)
+    pub(super) fn flip_random_bit(&mut self) -> Option<(SegmentId, usize)> {
+        let position = self.choose_bit()?;
+        self.disk.flip_bit(position.0, position.1);
+        self.cores.iter_mut().for_each(|core| core.durable = core.marked_durable);
+        self.coverage.bit_flips += 1;
+        Some(position)
     }
 
     /// Chooses a random bit in a nonzero byte.
-    fn place_to_rot(&mut self) -> Option<(SegmentId, usize)> {
+    fn choose_bit(&mut self) -> Option<(SegmentId, usize)> {
         let files = self.disk.files();
         for _ in 0..32 {
             let file = &files[self.rng.below(files.len().max(1)).min(files.len().checked_sub(1)?)];
@@ -555,10 +564,10 @@ impl World {
         None
     }
 
-    pub(super) fn live_and_crash(&mut self) {
+    pub(super) fn run_and_crash(&mut self) {
         let steps = self.rng.below(300);
         (0..steps).for_each(|_| self.step());
         self.crash();
-        self.tally.crashes += 1;
+        self.coverage.crashes += 1;
     }
 }

@@ -12,11 +12,11 @@ use crate::wal::segment::SpareSegment;
 const SEGMENT_BLOCKS: usize = 4;
 
 /// Writes the segments of one WAL. Each has four blocks: a header, and up to three small batches.
-fn written(log: LogId, first_file: u32, writes: &[usize]) -> Vec<SegmentFile> {
-    written_in(SegmentSalt(77), log, first_file, writes)
+fn write_wal(log: LogId, first_file: u32, writes: &[usize]) -> Vec<SegmentFile> {
+    write_wal_with_salt(SegmentSalt(77), log, first_file, writes)
 }
 
-fn written_in(life: SegmentSalt, log: LogId, first_file: u32, writes: &[usize]) -> Vec<SegmentFile> {
+fn write_wal_with_salt(salt: SegmentSalt, log: LogId, first_file: u32, writes: &[usize]) -> Vec<SegmentFile> {
     let config = WalConfig {
         id: log,
         max_write_bytes: 8 * BLOCK,
@@ -25,44 +25,44 @@ fn written_in(life: SegmentSalt, log: LogId, first_file: u32, writes: &[usize]) 
         retry_delay: Duration::ZERO,
     };
     let bytes = (SEGMENT_BLOCKS * BLOCK) as u64;
-    let spare = |at| SpareSegment { id: SegmentId(first_file + at), bytes };
+    let spare = |index| SpareSegment { id: SegmentId(first_file + index), bytes };
     let mut files = vec![vec![0; SEGMENT_BLOCKS * BLOCK]; 4];
     let mut log = Wal::new(config, (0..4).map(spare).collect());
     let mut shard = TestShard::new();
     for records in writes {
         (0..*records).for_each(|_| log.append(shard.put("k", b"value", &VersionSet::default())));
-        let write = log.next_write(|| life).unwrap();
-        let (file, at) = (&mut files[(write.segment.0 - first_file) as usize], write.offset as usize);
-        file[at..at + write.bytes.len()].copy_from_slice(&write.bytes);
+        let write = log.next_write(|| salt).unwrap();
+        let (file, index) = (&mut files[(write.segment.0 - first_file) as usize], write.offset as usize);
+        file[index..index + write.bytes.len()].copy_from_slice(&write.bytes);
         log.on_written(write);
     }
-    let file = |(at, bytes): (u32, Vec<u8>)| SegmentFile { id: SegmentId(first_file + at), bytes: bytes.into() };
+    let file = |(index, bytes): (u32, Vec<u8>)| SegmentFile { id: SegmentId(first_file + index), bytes: bytes.into() };
     (0..).zip(files).map(file).collect()
 }
 
-fn damage_at(files: &mut [SegmentFile], file: usize, offset: usize) {
+fn flip_bit(files: &mut [SegmentFile], file: usize, offset: usize) {
     let mut bytes = files[file].bytes.to_vec();
     bytes[offset] ^= 1;
     files[file].bytes = bytes.into();
 }
 
-fn records(files: &[SegmentFile], known: &FlushedPositions) -> usize {
-    replay(files, known).unwrap().logs.values().map(Vec::len).sum()
+fn records(files: &[SegmentFile], positions: &FlushedPositions) -> usize {
+    replay(files, positions).unwrap().logs.values().map(Vec::len).sum()
 }
 
-fn damage(files: &[SegmentFile]) -> WalCorruption {
+fn corruption(files: &[SegmentFile]) -> WalCorruption {
     match replay(files, &FlushedPositions::default()) {
-        Err(ReplayError::Corrupt(damage)) => damage,
+        Err(ReplayError::Corrupt(corruption)) => corruption,
         other => panic!("{other:?}"),
     }
 }
 
 #[test]
-fn all_segments_of_all_logs_are_read_in_any_order() {
+fn segments_are_replayed_in_any_order() {
     // Regression: recovery read only the first segment.
     let other = LogId { start: 1, core: CoreId(5) };
-    let mut files = written(log_id(1), 0, &[2, 2, 2, 2, 2, 2, 2]);
-    files.extend(written(other, 10, &[3, 1]));
+    let mut files = write_wal(log_id(1), 0, &[2, 2, 2, 2, 2, 2, 2]);
+    files.extend(write_wal(other, 10, &[3, 1]));
     files.reverse();
     let replayed = replay(&files, &FlushedPositions::default()).unwrap();
     let counts: Vec<_> = replayed.logs.values().map(Vec::len).collect();
@@ -70,24 +70,24 @@ fn all_segments_of_all_logs_are_read_in_any_order() {
 }
 
 #[test]
-fn records_that_the_tree_has_are_not_replayed() {
-    let files = written(log_id(4), 0, &[2, 2, 2, 2]);
-    let mut known = FlushedPositions::default();
+fn flushed_records_are_skipped() {
+    let files = write_wal(log_id(4), 0, &[2, 2, 2, 2]);
+    let mut positions = FlushedPositions::default();
     let (key, value) = keyspace::position_entry(log_id(4), Lsn(5));
-    known.decode_entry(&key, &value).unwrap();
-    assert_eq!(records(&files, &known), 3);
+    positions.decode_entry(&key, &value).unwrap();
+    assert_eq!(records(&files, &positions), 3);
 
     let (key, value) = keyspace::closed_below_entry(5);
-    known.decode_entry(&key, &value).unwrap();
-    assert_eq!(replay(&files, &known), Ok(Replay::default()));
+    positions.decode_entry(&key, &value).unwrap();
+    assert_eq!(replay(&files, &positions), Ok(Replay::default()));
 }
 
 #[test]
-fn a_torn_last_write_is_a_tail_that_is_dropped_and_reported() {
-    let mut files = written(log_id(1), 0, &[2, 3]);
+fn torn_tail_is_discarded_and_reported() {
+    let mut files = write_wal(log_id(1), 0, &[2, 3]);
     // Corrupt the second record of the second batch. The third record is intact.
-    let (_, offset) = place_of_record(&files[0], 2 * BLOCK, 1);
-    damage_at(&mut files, 0, offset + 20);
+    let (_, offset) = locate_record(&files[0], 2 * BLOCK, 1);
+    flip_bit(&mut files, 0, offset + 20);
 
     let replayed = replay(&files, &FlushedPositions::default()).unwrap();
     assert_eq!(replayed.logs[&log_id(1)].len(), 3);
@@ -98,59 +98,59 @@ fn a_torn_last_write_is_a_tail_that_is_dropped_and_reported() {
 }
 
 #[test]
-fn a_bad_record_that_was_durable_is_damage_with_its_place() {
-    let mut files = written(log_id(1), 0, &[2, 3, 1]);
-    let (_, offset) = place_of_record(&files[0], 2 * BLOCK, 1);
-    damage_at(&mut files, 0, offset + 20);
+fn corrupt_durable_record_is_reported_with_location() {
+    let mut files = write_wal(log_id(1), 0, &[2, 3, 1]);
+    let (_, offset) = locate_record(&files[0], 2 * BLOCK, 1);
+    flip_bit(&mut files, 0, offset + 20);
 
-    let damage = damage(&files);
-    assert_eq!((damage.missing, damage.synced), (Lsn(4), Lsn(5)));
+    let corruption = corruption(&files);
+    assert_eq!((corruption.missing, corruption.durable_lsn), (Lsn(4), Lsn(5)));
     assert_eq!(
-        damage.to_string(),
+        corruption.to_string(),
         format!(
-            "log of start 1 core 0: record 4 is missing, but up to 5 was durable: 00000000.seg is damaged at byte \
+            "log of start 1 core 0: record 4 is missing, but up to 5 was durable: 00000000.seg is corrupt at byte \
              {offset}"
         )
     );
 }
 
 #[test]
-fn a_lost_statement_is_damage_if_a_later_one_calls_its_records_durable() {
-    let mut files = written(log_id(1), 0, &[2, 3, 1]);
-    damage_at(&mut files, 0, 2 * BLOCK + 30);
-    assert_eq!(damage(&files).missing, Lsn(3));
+fn corrupt_batch_header_is_detected() {
+    let mut files = write_wal(log_id(1), 0, &[2, 3, 1]);
+    flip_bit(&mut files, 0, 2 * BLOCK + 30);
+    assert_eq!(corruption(&files).missing, Lsn(3));
 }
 
 #[test]
-fn a_segment_that_is_gone_is_damage() {
-    let mut files = written(log_id(1), 0, &[1; 7]);
+fn missing_segment_is_corruption() {
+    let mut files = write_wal(log_id(1), 0, &[1; 7]);
     files.remove(1);
-    let damage = damage(&files);
-    assert_eq!((damage.missing, damage.synced), (Lsn(4), Lsn(6)));
+    let corruption = corruption(&files);
+    assert_eq!((corruption.missing, corruption.durable_lsn), (Lsn(4), Lsn(6)));
     files.remove(0);
     let lost = super::replay(&files, &FlushedPositions::default()).unwrap_err().to_string();
     assert!(lost.ends_with("its segment is missing"), "{lost}");
 }
 
 #[test]
-fn an_unreadable_header_is_reported_with_the_missing_record() {
+fn unreadable_segment_header_is_reported() {
     // This is the only segment, so only its batch headers say what was durable.
-    let mut files = written(log_id(1), 0, &[1, 2]);
-    damage_at(&mut files, 0, 20);
-    let damage = damage(&files);
-    assert_eq!((damage.missing, damage.synced), (Lsn(1), Lsn(1)));
-    assert!(damage.to_string().ends_with("; the header of 00000000.seg is unreadable"));
+    let mut files = write_wal(log_id(1), 0, &[1, 2]);
+    flip_bit(&mut files, 0, 20);
+    let corruption = corruption(&files);
+    assert_eq!((corruption.missing, corruption.durable_lsn), (Lsn(1), Lsn(1)));
+    assert!(corruption.to_string().ends_with("; the header of 00000000.seg is unreadable"));
 
-    let mut known = FlushedPositions::default();
+    let mut positions = FlushedPositions::default();
     let (key, value) = keyspace::position_entry(log_id(1), Lsn(3));
-    known.decode_entry(&key, &value).unwrap();
-    assert_eq!(records(&files, &known), 0, "nothing that is missing was needed");
+    positions.decode_entry(&key, &value).unwrap();
+    assert_eq!(records(&files, &positions), 0, "nothing that is missing was needed");
 }
 
 #[test]
-fn records_of_an_earlier_life_are_never_valid() {
-    let old = written_in(SegmentSalt(77), log_id(1), 0, &[12, 12]);
-    let mut files = written_in(SegmentSalt(78), log_id(2), 0, &[12]);
+fn stale_records_in_recycled_segment_are_ignored() {
+    let old = write_wal_with_salt(SegmentSalt(77), log_id(1), 0, &[12, 12]);
+    let mut files = write_wal_with_salt(SegmentSalt(78), log_id(2), 0, &[12]);
     // Only the header and one sector of the new write reached the disk. The stale records after it have the expected
     // LSNs and offsets.
     let mut bytes = old[0].bytes.to_vec();
@@ -165,10 +165,10 @@ fn records_of_an_earlier_life_are_never_valid() {
 }
 
 #[test]
-fn a_value_that_looks_like_a_statement_is_ignored() {
+fn forged_batch_header_is_ignored() {
     let mut forged = Vec::new();
     BatchHeader { salt: SegmentSalt(1), log: log_id(1), first_lsn: Lsn(9), durable_lsn: Lsn(1_000) }.put(&mut forged);
-    let mut files = written(log_id(1), 0, &[1, 1]);
+    let mut files = write_wal(log_id(1), 0, &[1, 1]);
     let mut bytes = files[0].bytes.to_vec();
     bytes[3 * BLOCK..3 * BLOCK + forged.len()].copy_from_slice(&forged);
     files[0].bytes = bytes.into();
@@ -176,23 +176,23 @@ fn a_value_that_looks_like_a_statement_is_ignored() {
 }
 
 #[test]
-fn a_log_of_a_later_format_is_refused_with_its_number() {
-    let mut files = written(log_id(1), 0, &[1]);
+fn newer_format_is_rejected() {
+    let mut files = write_wal(log_id(1), 0, &[1]);
     let mut bytes = files[0].bytes.to_vec();
     bytes[8] = 9;
     let crc = crc32c::crc32c(&bytes[..64]).to_le_bytes();
     bytes[64..68].copy_from_slice(&crc);
     files[0].bytes = bytes.into();
-    let refused = replay(&files, &FlushedPositions::default()).unwrap_err().to_string();
+    let error = replay(&files, &FlushedPositions::default()).unwrap_err().to_string();
     assert_eq!(
-        refused,
+        error,
         "00000000.seg has log format 9, and this version of sloop reads format 2: use the version that wrote it"
     );
 }
 
 #[test]
-fn any_bytes_at_all_are_read_without_panic() {
-    let files = written(log_id(1), 0, &[2, 3, 1, 2, 5]);
+fn arbitrary_corruption_never_panics() {
+    let files = write_wal(log_id(1), 0, &[2, 3, 1, 2, 5]);
     let mut state = 1_u64;
     let mut random = |bound: usize| {
         state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
@@ -207,9 +207,9 @@ fn any_bytes_at_all_are_read_without_panic() {
             match random(3) {
                 0 => bytes[from] = random(256) as u8,
                 1 => bytes.truncate(from),
-                _ => (0..length).for_each(|at| {
-                    let byte = bytes[(from + at) % (SEGMENT_BLOCKS * BLOCK).min(bytes.len())];
-                    let to = (to + at) % bytes.len();
+                _ => (0..length).for_each(|index| {
+                    let byte = bytes[(from + index) % (SEGMENT_BLOCKS * BLOCK).min(bytes.len())];
+                    let to = (to + index) % bytes.len();
                     bytes[to] = byte;
                 }),
             }
@@ -222,8 +222,8 @@ fn any_bytes_at_all_are_read_without_panic() {
 }
 
 /// Returns the LSN and offset of the n-th record in the batch whose header is at `at`.
-fn place_of_record(file: &SegmentFile, at: usize, n: usize) -> (Lsn, usize) {
-    let mut offset = at + BATCH_HEADER_BYTES;
+fn locate_record(file: &SegmentFile, index: usize, n: usize) -> (Lsn, usize) {
+    let mut offset = index + BATCH_HEADER_BYTES;
     for _ in 0..n {
         offset += RawRecord::read(&file.bytes, offset, SegmentSalt(77)).unwrap().bytes();
     }

@@ -98,7 +98,8 @@ impl Client {
         let mut tasks = JoinSet::new();
         let owners = ring.replicas(ring.ring.partition(&key)).filter_map(|owner| ring.node(owner.node)).cloned();
         for (at, node) in owners.enumerate() {
-            let (client, key) = (self.clone(), key.clone());
+            let client = self.clone();
+            let key = key.clone();
             tasks.spawn(async move {
                 // A single node may be reached at an address that it does not know, for example through a forwarded
                 // port.

@@ -137,7 +137,8 @@ pub(super) async fn connect_to(
     let resolved = with_timeout(options.connect_timeout, lookup_host(&address)).await;
     let mut attempts = Vec::new();
     for socket_address in resolved.map_err(|error| failed(error.to_string()))? {
-        let (options, address) = (options.clone(), address.clone());
+        let options = options.clone();
+        let address = address.clone();
         attempts.push(async move {
             let handshake = perform_handshake(&options, &address, socket_address, core);
             match with_timeout(options.connect_timeout, handshake).await? {

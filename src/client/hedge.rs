@@ -70,7 +70,7 @@ impl Hedger {
     /// Hedges at most `percent` of the calls, or one each second, because their node is slow; none at all if that is 0.
     pub(super) fn new(percent: u8) -> Hedger {
         let known = HedgeState::new(percent);
-        Hedger { is_enabled: 0 < percent, started: Instant::now(), state: Mutex::new(known) }
+        Hedger { is_enabled: percent > 0, started: Instant::now(), state: Mutex::new(known) }
     }
 
     /// What to do with a call to these owners.
@@ -93,7 +93,8 @@ impl Hedger {
         first: impl Future<Output = Result<ClientResponse>>,
         second: impl Fn() -> Option<(NodeId, F)>,
     ) -> (Result<ClientResponse>, bool) {
-        let (sent, mut first) = (Instant::now(), pin!(first));
+        let sent = Instant::now();
+        let mut first = pin!(first);
         self.state().nodes.on_request(peer(node), self.now());
         let second = match hedge_after {
             None => None,
@@ -111,7 +112,8 @@ impl Hedger {
         let Some((other, second)) = second else {
             return (self.on_response(node, first.await, sent), false);
         };
-        let (hedged_at, mut second) = (Instant::now(), pin!(second));
+        let hedged_at = Instant::now();
+        let mut second = pin!(second);
         let answer = tokio::select! {
             biased;
             answer = &mut first => match self.on_response(node, answer, sent) {
@@ -133,7 +135,8 @@ impl Hedger {
         late: Duration,
         response: impl Future<Output = Result<ClientResponse>>,
     ) {
-        let (sent, mut response) = (Instant::now(), pin!(response));
+        let sent = Instant::now();
+        let mut response = pin!(response);
         let answer = match timeout(late, &mut response).await {
             Ok(answer) => answer,
             Err(_) => {
@@ -157,14 +160,16 @@ impl Hedger {
 
     /// Whether `other` may get the call that `late` has not answered.
     fn may_hedge(&self, late: NodeId, other: NodeId) -> bool {
-        let (now, mut known) = (self.now(), self.state());
-        let is_silent = UNRESPONSIVE_AFTER <= known.nodes.unresponsive_for(peer(late), now);
+        let now = self.now();
+        let mut known = self.state();
+        let is_silent = known.nodes.unresponsive_for(peer(late), now) >= UNRESPONSIVE_AFTER;
         is_silent || (!known.nodes.is_saturated(peer(other), now) && known.take_hedge(now))
     }
 
     /// Notes the response of a node.
     fn on_response(&self, node: NodeId, mut answer: Result<ClientResponse>, sent: Instant) -> Result<ClientResponse> {
-        let (now, mut known) = (self.now(), self.state());
+        let now = self.now();
+        let mut known = self.state();
         let Ok(response) = &mut answer else {
             known.nodes.on_connected(node);
             return answer;
@@ -216,7 +221,7 @@ impl HedgeState {
         let hedge_after = match call {
             // The second node needs time, too.
             ClientRequest::Single(Request::Get(get)) => {
-                let deadline = Some(get.options.timeout_ms).filter(|deadline_ms| 0 < *deadline_ms);
+                let deadline = Some(get.options.timeout_ms).filter(|deadline_ms| *deadline_ms > 0);
                 let half = deadline.map_or(Duration::MAX, |deadline_ms| Duration::from_millis(deadline_ms.into()) / 2);
                 Some(half.min(2 * late))
             }
@@ -224,7 +229,7 @@ impl HedgeState {
             _ => None,
         };
         let mut avoided = owners.clone();
-        let is_silent = |owner| UNRESPONSIVE_AFTER <= self.nodes.unresponsive_for(owner, now);
+        let is_silent = |owner| self.nodes.unresponsive_for(owner, now) >= UNRESPONSIVE_AFTER;
         avoided.retain(|owner| self.nodes.is_slow(peer(*owner)) || is_silent(peer(*owner)));
         let probe = avoided.first().copied().filter(|_| self.probe_at <= now);
         if probe.is_some() {
@@ -297,7 +302,9 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_saturated_node_gets_no_call_in_place_of_a_slow_one() {
         let hedges = Hedger::new(100);
-        (0..9).for_each(|_| hedges.state().budget.on_success());
+        for _ in 0..9 {
+            hedges.state().budget.on_success();
+        }
         assert!(hedges.may_hedge(A, B));
         hedges.state().nodes.on_saturated(peer(B), hedges.now());
         assert_eq!((hedges.may_hedge(A, B), hedges.may_hedge(B, A)), (false, true));
@@ -309,7 +316,9 @@ mod tests {
         let lost = || async { Err(Error::disconnected(true)) };
         for is_first_lost in [true, false] {
             let hedges = Hedger::new(100);
-            (0..9).for_each(|_| hedges.state().budget.on_success());
+            for _ in 0..9 {
+                hedges.state().budget.on_success();
+            }
             let hedged = Notify::new();
             let first = async {
                 hedged.notified().await;

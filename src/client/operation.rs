@@ -55,7 +55,9 @@ impl Client {
     /// [`Operation::context`], it replaces only what you have read. If the new value depends on the old one, use
     /// [`Client::update`].
     pub fn put(&self, key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Operation<WriteResult> {
-        let (causality, operation, terms) = (WriteMode::Blind, None, RequestOptions::default());
+        let causality = WriteMode::Blind;
+        let operation = None;
+        let terms = RequestOptions::default();
         let put =
             |key| Ok(Request::Put(Put { key, value: Value::new(value)?, mode: causality, operation, options: terms }));
         Operation::new(self, key, put, parse_write)
@@ -63,7 +65,9 @@ impl Client {
 
     /// Deletes all values that the owners of the key have. Deleting an absent key succeeds.
     pub fn delete(&self, key: impl AsRef<[u8]>) -> Operation<WriteResult> {
-        let (causality, operation, terms) = (WriteMode::Blind, None, RequestOptions::default());
+        let causality = WriteMode::Blind;
+        let operation = None;
+        let terms = RequestOptions::default();
         Operation::new(
             self,
             key,

@@ -208,7 +208,8 @@ impl Pool {
     /// Connects to any node: first those of the options in turn, then those of the ring.
     fn discover(&mut self) {
         self.is_discovering = true;
-        let (options, start) = (self.config.clone(), self.next_seed);
+        let options = self.config.clone();
+        let start = self.next_seed;
         let others = self.table.topology.as_ref().map(|map| map.addresses()).unwrap_or_default();
         self.tasks.spawn(async move { TaskResult::Discovered(connect(&options, start, others).await) });
     }
@@ -279,14 +280,16 @@ impl Pool {
     /// Requests the ring from another node than last time.
     fn refresh_ring(&mut self) {
         let now = Instant::now();
-        (self.last_refresh, self.next_refresh) = (now, now + self.config.ring_refresh_interval);
+        self.last_refresh = now;
+        self.next_refresh = now + self.config.ring_refresh_interval;
         if self.is_refreshing || !self.config.routing || self.config.core.is_some() {
             return;
         }
         let sound = || self.usable().filter(|(_, link)| !link.is_suspect());
         let next = sound().find(|(target, _)| self.ring_source.as_ref() < Some(*target)).or_else(|| sound().next());
         let Some((from, link)) = next else { return };
-        let (jobs, ends) = (link.requests.clone(), now + RING_REQUEST_TIMEOUT);
+        let jobs = link.requests.clone();
+        let ends = now + RING_REQUEST_TIMEOUT;
         let known = self.table.topology.as_ref().map_or(Default::default(), |map| map.layout_id);
         self.ring_source = Some(*from);
         self.is_refreshing = true;

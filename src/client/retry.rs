@@ -95,7 +95,8 @@ impl Client {
     async fn attempt(&self, call: &ClientRequest, tries: &mut RetryState) -> Result<ClientResponse> {
         let RetryState { timeout: time, deadline: ends, is_retry, has_send_time: is_dated, ref tried } = *tries;
         let late = Err(Error::Deadline { waited: time });
-        let (links, hedges) = (Arc::clone(&self.shared.table.borrow()), &self.shared.hedger);
+        let links = Arc::clone(&self.shared.table.borrow());
+        let hedges = &self.shared.hedger;
         let HedgePlan { avoided, probe, hedge_after } = hedges.plan(call, links.replicas(call));
         if let Some(node) = probe {
             self.probe(&links, call, node, hedge_after.unwrap_or(DEFAULT_HEDGE_DELAY));
@@ -169,7 +170,8 @@ impl Client {
         if let Some(command) = command {
             self.command(command);
         }
-        let (node, jobs) = (link.map(|(node, _)| node), link.map(|(_, link)| link.requests.clone()));
+        let node = link.map(|(node, _)| node);
+        let jobs = link.map(|(_, link)| link.requests.clone());
         let commands = self.shared.commands.clone();
         let answered = async move {
             let (answer, received) = oneshot::channel();

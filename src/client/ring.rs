@@ -34,7 +34,8 @@ impl Topology {
         let mut nodes = reported.nodes;
         // A node that sees most nodes as down is probably disconnected itself. If it sees half of them as down, both
         // are possible.
-        let (all, up) = (nodes.len(), nodes.iter().filter(|node| node.is_up).count());
+        let all = nodes.len();
+        let up = nodes.iter().filter(|node| node.is_up).count();
         if 2 * up <= all {
             let was_up = |node| before.and_then(|before| before.node(node)).is_none_or(|node| node.is_up);
             for node in &mut nodes {

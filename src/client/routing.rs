@@ -181,8 +181,8 @@ mod tests {
 
     /// Open connections. Drop the receiver to close one.
     fn links(open: &[Target], is_up: impl Fn(u64) -> bool) -> (RoutingTable, Vec<mpsc::Receiver<QueuedRequest>>) {
-        let (mut links, mut receivers) =
-            (RoutingTable { topology: Some(map(is_up).into()), ..RoutingTable::default() }, Vec::new());
+        let mut links = RoutingTable { topology: Some(map(is_up).into()), ..RoutingTable::default() };
+        let mut receivers = Vec::new();
         for target in open {
             let (jobs, receiver) = mpsc::channel(1);
             links.connections.insert(*target, ConnectionHandle { requests: jobs, remote: Arc::default() });
@@ -260,7 +260,9 @@ mod tests {
         assert_eq!(way(&closed, &get(), &[]).0, None, "all are closed");
 
         let (silent, _receivers) = links(&open, |_| true);
-        silent.connections.values().for_each(|link| link.remote.is_suspect.store(true, Ordering::Relaxed));
+        for link in silent.connections.values() {
+            link.remote.is_suspect.store(true, Ordering::Relaxed);
+        }
         assert_eq!(way(&silent, &get(), &[]).0, Some(0), "one that is quiet is better than none");
     }
 

@@ -78,7 +78,8 @@ impl Listing {
 
     /// Continues an earlier listing of the same prefix, at the position that its [`Listing::cursor`] returned.
     pub fn after(mut self, cursor: Cursor) -> Listing {
-        (self.start, self.pages) = (Some(cursor), None);
+        self.start = Some(cursor);
+        self.pages = None;
         self
     }
 
@@ -98,8 +99,8 @@ impl Listing {
             self.pages = Some(PageFetcher { pager: Pager::new(self.position().await?), in_flight: JoinSet::new() });
         }
         let pages = self.pages.as_mut().expect("they are there now");
-        let (prefix, terms) =
-            (self.prefix.clone(), RequestOptions { quorum: self.quorum, ..RequestOptions::default() });
+        let prefix = self.prefix.clone();
+        let terms = RequestOptions { quorum: self.quorum, ..RequestOptions::default() };
         // All keys of a tag come in one request, if a page can have so many.
         let limit = if hash_tag(&prefix).is_some() { MAX_PAGE_LIMIT } else { PAGE_KEYS };
         let request = ListKeys { partition: Partition(0), prefix, after: None, limit, options: terms };
@@ -145,7 +146,8 @@ impl PageFetcher {
             let page = self.pager.take().transpose()?;
             // The next pages are read while the caller uses this one.
             while let Some((partition, after)) = self.pager.next_request() {
-                let (client, keys) = (client.clone(), ListKeys { partition, after, ..request.clone() });
+                let client = client.clone();
+                let keys = ListKeys { partition, after, ..request.clone() };
                 self.in_flight.spawn(async move { (partition, fetch_page(&client, keys).await) });
             }
             match page {

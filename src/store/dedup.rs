@@ -108,7 +108,8 @@ struct OwnBlock {
 impl StoredBlocks {
     /// Creates an empty tracker for a shard whose deduplication table holds `capacity` entries.
     pub(crate) fn new(capacity: u32) -> StoredBlocks {
-        let (own, inherited) = (VecDeque::new(), Vec::new());
+        let own = VecDeque::new();
+        let inherited = Vec::new();
         StoredBlocks { own, operations: 0, capacity: capacity as usize, inherited, inherited_until: Instant(0) }
     }
 

@@ -21,7 +21,7 @@ use sloop_wire::types::{ActorId, Instant, Key, Now};
 
 use super::engine::{Engine, Lookup};
 use super::wal::WalWrite;
-use crate::KeyVersions;
+use crate::UnflushedKey;
 
 /// Minimum interval between two reports of the same layout mismatch. Every request of a peer may trigger one.
 const MISMATCH_REPORT_INTERVAL: Duration = Duration::from_millis(100);
@@ -186,7 +186,7 @@ impl ShardDriver {
     /// Starts a scan. Returns the unflushed entries that the caller must merge with those of the LSM tree, or `None`
     /// if the scan needs no disk read.
     #[must_use]
-    pub fn scan(&mut self, id: ScanId, scan: &Scan) -> Option<Vec<KeyVersions>> {
+    pub fn scan(&mut self, id: ScanId, scan: &Scan) -> Option<Vec<UnflushedKey>> {
         if self.engine.is_empty_listing(scan) {
             self.queue(Input::Scanned { scan: id, page: Ok(ScanPage::default()) });
             return None;

@@ -32,6 +32,7 @@ use super::gc_queue::QueueRead;
 use super::memtable::{MAX_PREFETCH, Memtable};
 use super::wal::log::WalConfig;
 use super::wal::{SegmentRequest, SegmentSalt, SpareSegment, Wal, WalWrite};
+use crate::DiskError;
 use crate::memtable::flush::{Flush, StoredVersions, UnflushedKey};
 
 mod admission;
@@ -166,7 +167,7 @@ struct FrozenFlush {
 #[derive(Clone, Copy)]
 enum FlushState {
     InFlight,
-    Failed { full: bool, until: Instant },
+    Failed { error: DiskError, until: Instant },
 }
 
 impl Engine {
@@ -309,8 +310,8 @@ impl Engine {
     }
 
     /// Notes that the segment could not be created. Writes are refused until there is a free segment.
-    pub fn on_segment_failed(&mut self, now: Instant, full: bool) {
-        self.log.on_segment_failed(now, full);
+    pub fn on_segment_failed(&mut self, now: Instant, error: DiskError) {
+        self.log.on_segment_failed(now, error);
     }
 
     /// Returns the next flush if one is due and none is in flight. The runtime calls this at every turn. It writes the
@@ -342,13 +343,6 @@ impl Engine {
         self.checkpoint_lsn
     }
 
-    /// Whether memory has data that the LSM tree may lack. After a failed log write this stays true: the write may be
-    /// on the disk, and return with the next start.
-    pub fn holds_data(&self) -> bool {
-        let dirty = self.memtable.keys() - self.memtable.clean().keys;
-        dirty != 0 || self.log.queued() != 0 || self.log.has_failed()
-    }
-
     /// The last durable record.
     pub fn durable_lsn(&self) -> Lsn {
         self.log.durable_lsn()
@@ -376,10 +370,10 @@ impl Engine {
     ///
     /// # Panics
     /// If no flush is in flight.
-    pub fn on_flush_failed(&mut self, now: Instant, full: bool) {
+    pub fn on_flush_failed(&mut self, now: Instant, error: DiskError) {
         let frozen = self.frozen.as_mut().expect("a flush that ends was in flight");
         let until = now + self.config.retry_delay;
-        frozen.state = FlushState::Failed { full, until };
+        frozen.state = FlushState::Failed { error, until };
     }
 
     /// Returns the sets that the LSM tree may lack for a page of a scan, by key: all of them, or enough to fill the
@@ -509,7 +503,7 @@ impl Engine {
         let age_max = if self.is_out_of_space() { FLUSH_AGE_WHEN_FULL } else { self.config.flush_age };
         let old = self.unflushed_since.is_some_and(|since| age_max <= now.since(since));
         // If no segment can be created, a flush makes room: it frees the segments that it covers.
-        let cramped = self.log.segment_failure() == Some(true) && !self.unflushed().is_empty();
+        let cramped = self.log.segment_failure() == Some(DiskError::Full) && !self.unflushed().is_empty();
         old || cramped
             || self.is_flush_urgent
             || !self.unflushed_trees.is_empty()
@@ -550,7 +544,7 @@ impl Engine {
 
     fn flush_hit_full_disk(&self) -> bool {
         let state = self.frozen.as_ref().map(|frozen| frozen.state);
-        matches!(state, Some(FlushState::Failed { full: true, .. }))
+        matches!(state, Some(FlushState::Failed { error: DiskError::Full, .. }))
     }
 }
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use sloop_protocol::causality::{Operation, Supersedes, VersionSet, Write};
 use sloop_protocol::ids::{LogId, Lsn};
 use sloop_protocol::io::{Append, Mutation};
-use sloop_protocol::merkle::{LeafDelta, MerkleTrees};
+use sloop_protocol::merkle::MerkleTrees;
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{ActorId, CoreId, Dot, Key, OperationId, Value, WallTime};
 
@@ -21,8 +21,7 @@ pub fn ring() -> Ring {
 }
 
 pub fn log_id(start: u64) -> LogId {
-    let core = CoreId(0);
-    LogId { start, core }
+    LogId { start, core: CoreId(0) }
 }
 
 pub fn key(name: &str) -> Key {
@@ -30,23 +29,30 @@ pub fn key(name: &str) -> Key {
 }
 
 /// Returns the key's versions after the record.
-pub fn state(append: &Append) -> Arc<VersionSet> {
+pub fn versions_of(append: &Append) -> Arc<VersionSet> {
     append.versions().unwrap().clone()
 }
 
-/// Returns the mutation that a shard appends when `incoming` changes a key's versions from `before` to `state`.
-pub fn change(name: &str, before: Option<&VersionSet>, incoming: Arc<VersionSet>, state: Arc<VersionSet>) -> Mutation {
-    Mutation::merge(&key(name), before, incoming, state)
+/// Returns the versions of a key that was written once, with this value.
+pub fn with_value(value: &[u8]) -> Arc<VersionSet> {
+    versions_of(&TestShard::new().insert("k", value))
+}
+
+/// Returns the mutation that a shard appends when `incoming` changes a key's versions from `before` to `merged`.
+pub fn merge(name: &str, before: Option<&VersionSet>, incoming: Arc<VersionSet>, merged: Arc<VersionSet>) -> Mutation {
+    Mutation::merge(&key(name), before, incoming, merged)
 }
 
 /// Returns the key and its versions after the record.
-pub fn key_state(append: &Append) -> UnflushedKey {
+pub fn unflushed_key(append: &Append) -> UnflushedKey {
     UnflushedKey { key: append.key.clone(), versions: append.versions().cloned() }
 }
 
 /// Builds a flush from distinct keys, each with an explicit partition.
 pub fn flush_of(entries: impl IntoIterator<Item = (Partition, Key, StoredVersions)>) -> Flush {
-    let (mut flush, mut slab, mut buffer) = (Flush::default(), Slab::default(), Vec::new());
+    let mut flush = Flush::default();
+    let mut slab = Slab::default();
+    let mut buffer = Vec::new();
     for (partition, key, versions) in entries {
         let encoded = slab::Encoded::new(&key, versions.as_ref(), &mut buffer);
         let slot = slab.allocate(encoded.class());
@@ -59,11 +65,13 @@ pub fn flush_of(entries: impl IntoIterator<Item = (Partition, Key, StoredVersion
 /// Builds a flush for an empty LSM tree, with the keys and their Merkle trees.
 pub fn flush(ring: Ring, entries: impl IntoIterator<Item = (PartitionKey, VersionSet)>) -> Flush {
     let mut trees = MerkleTrees::default();
-    let mut flush = flush_of(entries.into_iter().map(|(partition_key, versions)| {
-        trees.apply_delta(ring, &partition_key.key, LeafDelta::between(&partition_key.key, None, Some(&versions)));
-        (partition_key.partition, partition_key.key, Some(Arc::new(versions)))
+    let mut flush = flush_of(entries.into_iter().map(|(PartitionKey { partition, key }, versions)| {
+        trees.add_key(ring, &key, &versions);
+        (partition, key, Some(Arc::new(versions)))
     }));
-    trees.iter().for_each(|(partition, tree)| flush.put_merkle_tree(partition, tree));
+    for (partition, tree) in trees.iter() {
+        flush.put_merkle_tree(partition, tree);
+    }
     flush
 }
 
@@ -81,6 +89,11 @@ pub fn entries(flush: &Flush) -> Vec<Encoded> {
     entries
 }
 
+/// Returns the encoded entries of a flush whose keys start with `prefix`.
+pub fn entries_under(flush: &Flush, prefix: [u8; 1]) -> Vec<Encoded> {
+    entries(flush).into_iter().filter(|(key, _)| key.starts_with(&prefix)).collect()
+}
+
 /// Creates consecutive WAL records, as a shard does.
 pub struct TestShard {
     appended: u64,
@@ -94,6 +107,11 @@ impl TestShard {
     /// Skips one LSN.
     pub fn skip(&mut self) {
         self.appended += 1;
+    }
+
+    /// Writes a key as if it did not exist yet.
+    pub fn insert(&mut self, name: &str, value: &[u8]) -> Append {
+        self.write(name, value, &VersionSet::default(), Supersedes::All, None)
     }
 
     /// Overwrites the versions in `before`.
@@ -124,15 +142,15 @@ impl TestShard {
         let value = Some(Value::new(value.to_vec()).unwrap());
         let write = Write { value, supersedes, operation, is_retry: false, written_at: WallTime(9), expires_at: None };
         let created = before.create(dot, write).unwrap();
-        let current = Some(before).filter(|before| **before != VersionSet::default());
-        let state = Arc::new(created.versions);
-        let incoming = created.delta.map_or_else(|| Arc::clone(&state), Arc::new);
-        self.append(name, change(name, current, incoming, state))
+        let current = if *before == VersionSet::default() { None } else { Some(before) };
+        let merged = Arc::new(created.versions);
+        let incoming = created.delta.map_or_else(|| Arc::clone(&merged), Arc::new);
+        self.append(name, merge(name, current, incoming, merged))
     }
 
     /// Returns the next record, with an arbitrary mutation.
-    pub fn append(&mut self, name: &str, change: Mutation) -> Append {
+    pub fn append(&mut self, name: &str, mutation: Mutation) -> Append {
         self.appended += 1;
-        Append { lsn: Lsn(self.appended), key: key(name), mutation: change }
+        Append { lsn: Lsn(self.appended), key: key(name), mutation }
     }
 }

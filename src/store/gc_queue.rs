@@ -200,11 +200,16 @@ mod tests {
             until in 0..6_u64,
             max in 1..5_usize,
         ) {
-            let (ring, partition, until) = (Ring::new(1), Partition(0), WallTime(until));
-            let (mut table, mut tree, mut frozen) = (Memtable::new(ring, u64::MAX, 7), SimLsm::default(), None);
+            let ring = Ring::new(1);
+            let partition = Partition(0);
+            let until = WallTime(until);
+            let mut table = Memtable::new(ring, u64::MAX, 7);
+            let mut tree = SimLsm::default();
+            let mut frozen = None;
             let mut model: BTreeMap<Key, Arc<VersionSet>> = BTreeMap::new();
             for (counter, (name, kind, time, advances_flush)) in (1..).zip(writes) {
-                let (key, versions) = (key(&name), versions(kind, time, counter));
+                let key = key(&name);
+                let versions = versions(kind, time, counter);
                 let leaf_delta = LeafDelta::between(&key, model.remove(&key).as_deref(), versions.as_deref());
                 table.requeue(&key, leaf_delta, versions.as_deref());
                 table.put(&key, versions.as_ref());
@@ -233,7 +238,8 @@ mod tests {
                 expected.sort();
                 let later = expected.split_off(expected.partition_point(|(position, _)| position.time <= until));
 
-                let (mut found, mut next) = (Vec::new(), Some(QueuePosition::first_at(WallTime(0))));
+                let mut found = Vec::new();
+                let mut next = Some(QueuePosition::first_at(WallTime(0)));
                 while let Some(from) = next.take_if(|next| next.time <= until) {
                     let range = QueueRange { partition, queue, from, until, max };
                     let flushes = [table.unflushed()].into_iter().chain(frozen.as_deref());
@@ -252,7 +258,8 @@ mod tests {
 
     #[test]
     fn repeated_refresh_leaves_one_entry() {
-        let (mut changes, key) = (QueueChanges::default(), key("session"));
+        let mut changes = QueueChanges::default();
+        let key = key("session");
         let deletion = |time| Deletion { queue: GcQueue::Expiring, time: WallTime(time) };
         changes.insert(Partition(0), &key, deletion(0), 0);
         for time in 1..100 {

@@ -57,7 +57,7 @@ pub struct FlushedPositions {
     /// The WALs of all boots before this one are completely flushed.
     pub closed_below: u64,
     /// For each shard, the boot number of its newest flushed WAL and the LSN of the last flushed record.
-    pub positions: BTreeMap<CoreId, (u64, Lsn)>,
+    pub by_shard: BTreeMap<CoreId, (u64, Lsn)>,
     /// The last saved time of the garbage collection clock.
     pub clock: Option<WallTime>,
 }
@@ -146,11 +146,19 @@ pub fn hint_key(partition_key: &PartitionKey, target: NodeId) -> Vec<u8> {
 /// Fails if the entry is not a valid hint.
 pub fn decode_hint(key: &[u8], value: &[u8]) -> Result<(PartitionKey, Hint), KeyspaceError> {
     let (partition_key, target) = parse_hint_key(key).ok_or_else(|| KeyspaceError::Key(key.to_vec()))?;
-    let invalid_value = |cause| KeyspaceError::Value { key: key.to_vec(), cause };
-    let mut reader = Reader::new(value);
-    let counted = get_counted(&mut reader).map_err(invalid_value)?;
-    reader.finish().map_err(invalid_value)?;
+    let counted = decode_value(key, value, get_counted)?;
     Ok((partition_key, Hint { target, counted }))
+}
+
+/// Decodes the whole value of the entry `key` with `get`.
+fn decode_value<T>(
+    key: &[u8],
+    value: &[u8],
+    get: impl FnOnce(&mut Reader) -> Result<T, DecodeError>,
+) -> Result<T, KeyspaceError> {
+    let mut reader = Reader::new(value);
+    let decoded = get(&mut reader).and_then(|decoded| reader.finish().map(|()| decoded));
+    decoded.map_err(|cause| KeyspaceError::Value { key: key.to_vec(), cause })
 }
 
 /// Decodes whether a hint counted towards W.
@@ -184,15 +192,16 @@ pub const fn dedup_prefix() -> [u8; 1] {
 pub(crate) const OPERATION_ENTRY_BYTES: usize = 42;
 
 /// Returns the LSM key of a dedup block.
-pub fn dedup_block_key(BlockId { log, lsn: lsn }: BlockId) -> Vec<u8> {
+pub fn dedup_block_key(BlockId { log, lsn }: BlockId) -> Vec<u8> {
     [&[DEDUP][..], &log.start.to_be_bytes(), &log.core.0.to_be_bytes(), &lsn.0.to_be_bytes()].concat()
 }
 
 /// Appends a replaced operation to an encoded dedup block.
 pub fn put_operation(out: &mut Vec<u8>, ReplacedOperation { partition, key, replacement }: &ReplacedOperation) {
-    let Replacement { operation, logical_time: rank, by } = replacement;
+    let Replacement { operation, logical_time, by } = replacement;
     out.extend_from_slice(&partition.0.to_le_bytes());
-    out.extend_from_slice([key.0, operation.0, *rank, by.actor.0, by.counter].map(u64::to_le_bytes).as_flattened());
+    let fields = [key.0, operation.0, *logical_time, by.actor.0, by.counter];
+    out.extend_from_slice(fields.map(u64::to_le_bytes).as_flattened());
 }
 
 /// Decodes a dedup block.
@@ -201,9 +210,8 @@ pub fn put_operation(out: &mut Vec<u8>, ReplacedOperation { partition, key, repl
 /// Fails if the entry is not a valid dedup block.
 pub fn decode_dedup_block(key: &[u8], value: &[u8]) -> Result<DedupBlock, KeyspaceError> {
     let id = decode_block_id(key)?;
-    let operations = value.chunks(OPERATION_ENTRY_BYTES).map(|entry| get_operation(&mut Reader::new(entry)));
-    let operations = operations.collect::<Result<_, _>>();
-    Ok(DedupBlock { id, operations: operations.map_err(|cause| KeyspaceError::Value { key: key.to_vec(), cause })? })
+    let operations = value.chunks(OPERATION_ENTRY_BYTES).map(|entry| decode_value(key, entry, get_operation));
+    Ok(DedupBlock { id, operations: operations.collect::<Result<_, _>>()? })
 }
 
 /// Decodes the LSM key of a dedup block.
@@ -218,7 +226,7 @@ fn get_operation(from: &mut Reader) -> Result<ReplacedOperation, DecodeError> {
     let partition = Partition(from.u16("partition")?);
     let key = KeyHash(from.u64("key hash")?);
     let operation = OperationHash(from.u64("operation")?);
-    let replacement = Replacement { operation, logical_time: from.u64("rank")?, by: get_dot(from)? };
+    let replacement = Replacement { operation, logical_time: from.u64("logical time")?, by: get_dot(from)? };
     Ok(ReplacedOperation { partition, key, replacement })
 }
 
@@ -254,17 +262,19 @@ pub fn decode_merkle_tree(key: &[u8], value: &[u8]) -> Result<(Partition, Merkle
     let [MERKLE, high, low] = key else {
         return Err(KeyspaceError::Key(key.to_vec()));
     };
-    let invalid_value = |cause| KeyspaceError::Value { key: key.to_vec(), cause };
-    let tree = get_merkle_tree(&mut Reader::new(value)).map_err(invalid_value)?;
+    let tree = decode_value(key, value, get_merkle_tree)?;
     Ok((Partition(u16::from_be_bytes([*high, *low])), tree))
 }
 
 fn get_merkle_tree(from: &mut Reader) -> Result<MerkleTree, DecodeError> {
-    let (keys, tombstones) = (from.u64("keys")?, from.u64("tombstones")?);
-    let (expiring, bytes) = (from.u64("expiring keys")?, from.u64("bytes")?);
+    let keys = from.u64("keys")?;
+    let tombstones = from.u64("tombstones")?;
+    let expiring = from.u64("expiring keys")?;
+    let bytes = from.u64("bytes")?;
     let mut leaves = [0; LEAVES_PER_TREE];
-    leaves.iter_mut().try_for_each(|leaf| from.u64("leaf").map(|digest| *leaf = digest))?;
-    from.finish()?;
+    for leaf in &mut leaves {
+        *leaf = from.u64("leaf")?;
+    }
     Ok(MerkleTree::from_parts(PartitionSummary { root: 0, keys, tombstones, expiring, bytes }, leaves))
 }
 
@@ -292,8 +302,8 @@ pub fn queue_value(digest: u64) -> [u8; 8] {
 
 /// Returns a key's garbage collection queue entry, or `None` if the key has a value that never expires.
 pub fn queue_entry(partition_key: &PartitionKey, versions: &VersionSet) -> Option<(Vec<u8>, [u8; 8])> {
-    let Deletion { queue, time: at } = Deletion::of(versions)?;
-    let position = QueuePosition { time: at, key: partition_key.key.clone() };
+    let Deletion { queue, time } = Deletion::of(versions)?;
+    let position = QueuePosition { time, key: partition_key.key.clone() };
     Some((queue_key(partition_key.partition, queue, &position), queue_value(key_digest(&partition_key.key, versions))))
 }
 
@@ -303,19 +313,15 @@ pub fn queue_entry(partition_key: &PartitionKey, versions: &VersionSet) -> Optio
 /// Fails if the entry is not a valid queue entry.
 pub fn decode_queue_entry(key: &[u8], value: &[u8]) -> Result<(QueuePosition, u64), KeyspaceError> {
     let position = parse_queue_key(key).ok_or_else(|| KeyspaceError::Key(key.to_vec()))?;
-    let invalid_value = |cause| KeyspaceError::Value { key: key.to_vec(), cause };
-    let mut reader = Reader::new(value);
-    let digest = reader.u64("digest").map_err(invalid_value)?;
-    reader.finish().map_err(invalid_value)?;
-    Ok((position, digest))
+    Ok((position, decode_value(key, value, |from| from.u64("digest"))?))
 }
 
 fn parse_queue_key(key: &[u8]) -> Option<QueuePosition> {
     let [QUEUE, _, _, _, rest @ ..] = key else {
         return None;
     };
-    let (at, name) = rest.split_first_chunk()?;
-    Some(QueuePosition { time: WallTime(u64::from_be_bytes(*at)), key: Key::new(name).ok()? })
+    let (time, name) = rest.split_first_chunk()?;
+    Some(QueuePosition { time: WallTime(u64::from_be_bytes(*time)), key: Key::new(name).ok()? })
 }
 
 /// Encodes the entry for the time of the garbage collection clock.
@@ -341,17 +347,16 @@ impl FlushedPositions {
     /// # Errors
     /// Returns [`KeyspaceError::Value`] if the value cannot be decoded.
     pub fn decode_entry(&mut self, key: &[u8], value: &[u8]) -> Result<(), KeyspaceError> {
-        let mut reader = Reader::new(value);
-        let result = match key.strip_prefix(&[META]) {
-            Some(CLOCK) => reader.u64("clock").map(|time| self.clock = Some(WallTime(time))),
-            Some(CLOSED_BELOW) => self.decode_closed_below(&mut reader),
-            Some(name) => match name.strip_prefix(POSITION) {
-                Some(&[high, low]) => self.decode_position(CoreId(u16::from_be_bytes([high, low])), &mut reader),
-                _ => return Ok(()),
-            },
-            None => return Ok(()),
-        };
-        result.and_then(|()| reader.finish()).map_err(|cause| KeyspaceError::Value { key: key.to_vec(), cause })
+        let Some(name) = key.strip_prefix(&[META]) else { return Ok(()) };
+        if name == CLOCK {
+            self.clock = Some(WallTime(decode_value(key, value, |from| from.u64("clock"))?));
+        } else if name == CLOSED_BELOW {
+            self.closed_below = decode_value(key, value, |from| from.u64("closed below"))?;
+        } else if let Some(&[high, low]) = name.strip_prefix(POSITION) {
+            let position = decode_value(key, value, |from| Ok((from.u64("boot")?, Lsn(from.u64("position")?))))?;
+            self.by_shard.insert(CoreId(u16::from_be_bytes([high, low])), position);
+        }
+        Ok(())
     }
 
     /// Returns whether `log` is completely flushed.
@@ -361,22 +366,10 @@ impl FlushedPositions {
 
     /// Returns the LSN of the last flushed record of `log`, or 0 if none was flushed.
     pub fn position(&self, log: LogId) -> Lsn {
-        match self.positions.get(&log.core) {
+        match self.by_shard.get(&log.core) {
             Some((start, position)) if *start == log.start => *position,
             _ => Lsn(0),
         }
-    }
-
-    fn decode_closed_below(&mut self, from: &mut Reader) -> Result<(), DecodeError> {
-        self.closed_below = from.u64("closed below")?;
-        Ok(())
-    }
-
-    fn decode_position(&mut self, core: CoreId, from: &mut Reader) -> Result<(), DecodeError> {
-        let start = from.u64("start")?;
-        let position = Lsn(from.u64("position")?);
-        self.positions.insert(core, (start, position));
-        Ok(())
     }
 }
 
@@ -388,30 +381,24 @@ mod tests {
 
     const BLOCK: BlockId = BlockId { log: LogId { start: 4, core: CoreId(258) }, lsn: Lsn(5) };
 
-    fn partition_key(partition: u16, key: &'static str) -> PartitionKey {
+    fn key_in(partition: u16, key: &'static str) -> PartitionKey {
         PartitionKey { partition: Partition(partition), key: Key::new(key).unwrap() }
     }
 
     #[test]
     fn data_keys_sort_like_partition_keys() {
-        let keys = [
-            partition_key(0, "b"),
-            partition_key(1, "a"),
-            partition_key(1, "aa"),
-            partition_key(1, "b"),
-            partition_key(256, "a"),
-        ];
+        let keys = [key_in(0, "b"), key_in(1, "a"), key_in(1, "aa"), key_in(1, "b"), key_in(256, "a")];
         assert!(keys.is_sorted());
         assert!(keys.iter().map(PartitionKey::data_key).is_sorted());
     }
 
     #[test]
     fn keys_and_metadata_match_golden_bytes() {
-        assert_eq!(partition_key(258, "cart").data_key(), b"k\x01\x02cart");
+        assert_eq!(key_in(258, "cart").data_key(), b"k\x01\x02cart");
         assert_eq!(dedup_block_key(BLOCK), b"o\0\0\0\0\0\0\0\x04\x01\x02\0\0\0\0\0\0\0\x05");
-        assert_eq!(KeyHash::of(&partition_key(258, "cart").key), KeyHash(895_353_130_889_249_712));
+        assert_eq!(KeyHash::of(&key_in(258, "cart").key), KeyHash(895_353_130_889_249_712));
         assert_eq!(closed_below_entry(3), (b"mclosed-below".to_vec(), vec![3, 0, 0, 0, 0, 0, 0, 0]));
-        assert_eq!(hint_key(&partition_key(258, "cart"), NodeId(7)), b"h\0\0\0\0\0\0\0\x07\x01\x02cart");
+        assert_eq!(hint_key(&key_in(258, "cart"), NodeId(7)), b"h\0\0\0\0\0\0\0\x07\x01\x02cart");
         let position = QueuePosition { time: WallTime(0x0304), key: Key::new("cart").unwrap() };
         assert_eq!(queue_key(Partition(258), GcQueue::Tombstones, &position), b"x\x01\x02\x01\0\0\0\0\0\0\x03\x04cart");
         assert_eq!(clock_entry(WallTime(3)), (b"mclock".to_vec(), vec![3, 0, 0, 0, 0, 0, 0, 0]));
@@ -423,7 +410,7 @@ mod tests {
 
     #[test]
     fn data_key_round_trips_and_rejects_invalid() {
-        assert_eq!(PartitionKey::from_data_key(&partition_key(258, "cart").data_key()), Ok(partition_key(258, "cart")));
+        assert_eq!(PartitionKey::from_data_key(&key_in(258, "cart").data_key()), Ok(key_in(258, "cart")));
         for invalid in [&b""[..], b"k\x01", b"k\x01\x02", b"x\x01\x02a"] {
             assert_eq!(PartitionKey::from_data_key(invalid), Err(KeyspaceError::Key(invalid.to_vec())));
         }
@@ -434,7 +421,8 @@ mod tests {
         let by = Dot { actor: ActorId(1), counter: 2 };
         let replacement = Replacement { operation: OperationHash(7), logical_time: 5, by };
         let operations = [1, 2].map(|n| ReplacedOperation { partition: Partition(258), key: KeyHash(n), replacement });
-        let (key, mut value) = (dedup_block_key(BLOCK), Vec::new());
+        let key = dedup_block_key(BLOCK);
+        let mut value = Vec::new();
         for operation in &operations {
             put_operation(&mut value, operation);
         }
@@ -447,12 +435,9 @@ mod tests {
     #[test]
     fn hint_round_trips_and_rejects_invalid() {
         let target = NodeId(u64::MAX - 1);
-        let key = hint_key(&partition_key(258, "cart"), target);
+        let key = hint_key(&key_in(258, "cart"), target);
         for counted in [false, true] {
-            assert_eq!(
-                decode_hint(&key, &[counted.into()]),
-                Ok((partition_key(258, "cart"), Hint { target, counted }))
-            );
+            assert_eq!(decode_hint(&key, &[counted.into()]), Ok((key_in(258, "cart"), Hint { target, counted })));
         }
         for invalid in [&b""[..], &[2], &[1, 0]] {
             assert!(matches!(decode_hint(&key, invalid), Err(KeyspaceError::Value { .. })), "{invalid:?}");

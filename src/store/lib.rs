@@ -6,6 +6,7 @@
 //! The [`engine`] ties these together for one shard, and [`recovery`] replays the WAL after a crash. Both are pure
 //! state machines: the runtime drives them with real files, and tests drive them with [`sim_disk`].
 
+mod error;
 pub mod dedup;
 pub mod keyspace;
 pub mod wal;
@@ -20,6 +21,7 @@ pub mod fixtures;
 
 pub use driver::ShardDriver;
 pub use engine::{Engine, EngineConfig, EngineStats, Lookup};
+pub use error::DiskError;
 pub use gc_queue::QueueRead;
 pub use keyspace::{FlushedPositions, PartitionKey};
 pub use memtable::MAX_PREFETCH;

@@ -48,7 +48,7 @@ use super::keyspace::PartitionKey;
 const ENTRY_OVERHEAD_BYTES: u64 = 24;
 
 /// The age of a retired slot. This generation is never flushed, so the slot is never evicted.
-const RETIRED: Age = Age { generation: Age::GENERATION_MAX, is_referenced: false };
+const RETIRED: Age = Age { generation: Age::MAX_GENERATION, is_referenced: false };
 
 /// Target number of entries per hash table of the index. Larger tables stall requests for longer when they double, and
 /// smaller ones lengthen the list of tables, which causes more CPU cache misses.
@@ -149,7 +149,8 @@ impl Memtable {
     /// Prefetches the entries of the first [`MAX_PREFETCH`] keys into the CPU caches. A single lookup incurs several
     /// dependent cache misses, but those of different keys can overlap.
     pub fn prefetch<'a>(&self, keys: impl Iterator<Item = &'a Key>) {
-        let (mut hashes, mut count) = ([0; MAX_PREFETCH], 0);
+        let mut hashes = [0; MAX_PREFETCH];
+        let mut count = 0;
         for (hash, key) in hashes.iter_mut().zip(keys) {
             *hash = self.hash(key.as_bytes());
             count += 1;
@@ -157,14 +158,17 @@ impl Memtable {
         if count < 2 {
             return;
         }
-        let (mut slots, mut entries) = ([None; MAX_PREFETCH], [None; MAX_PREFETCH]);
+        let mut slots = [None; MAX_PREFETCH];
+        let mut entries = [None; MAX_PREFETCH];
         for (slot, hash) in slots.iter_mut().zip(&hashes[..count]) {
             *slot = self.index[self.table(*hash)].iter_hash(*hash).next().copied();
         }
         for (entry, slot) in entries.iter_mut().zip(&slots[..count]) {
             *entry = slot.map(|slot| self.entry(slot));
         }
-        entries[..count].iter().flatten().for_each(|entry| entry.prefetch());
+        for entry in entries[..count].iter().flatten() {
+            entry.prefetch();
+        }
     }
 
     /// Looks up a key, and marks its entry as recently used.
@@ -183,7 +187,9 @@ impl Memtable {
     pub fn put(&mut self, key: &Key, versions: Option<&Arc<VersionSet>>) {
         let mut buffer = std::mem::take(&mut self.buffer);
         let encoded = Encoded::new(key, versions, &mut buffer);
-        let (hash, partition, bytes) = (self.hash(key.as_bytes()), self.ring.partition(key), encoded.bytes());
+        let hash = self.hash(key.as_bytes());
+        let partition = self.ring.partition(key);
+        let bytes = encoded.bytes();
         let found = self.find(hash, key);
         let (slot, position) = match found {
             Some(old) => self.replace(hash, old, partition, &encoded),
@@ -217,7 +223,8 @@ impl Memtable {
     pub fn cache(&mut self, key: &Key, versions: Option<&Arc<VersionSet>>) {
         let mut buffer = std::mem::take(&mut self.buffer);
         let encoded = Encoded::new(key, versions, &mut buffer);
-        let (slot, bytes) = (self.insert(self.hash(key.as_bytes()), &encoded), encoded.bytes());
+        let slot = self.insert(self.hash(key.as_bytes()), &encoded);
+        let bytes = encoded.bytes();
         self.entry(slot).write(&encoded, Age { generation: 0, is_referenced: false }, 0);
         self.clean.add(bytes);
         self.buffer = buffer;
@@ -291,7 +298,8 @@ impl Memtable {
         scan: &'a Scan,
         frozen: Option<&'a Flush>,
     ) -> impl Iterator<Item = UnflushedKey> {
-        let (ring, pages) = (self.ring, self.slab.pages());
+        let ring = self.ring;
+        let pages = self.slab.pages();
         let frozen = frozen.map_or(&[][..], |flush| flush.slots_of(scan.partition));
         let unflushed = self.unflushed.slots_of(scan.partition);
         let mut newer = covered(ring, scan, self.unflushed_order.range(scan, pages, unflushed)).peekable();
@@ -328,7 +336,9 @@ impl Memtable {
         let steps =
             EVICTION_STEPS + usize::try_from(bytes / BYTES_PER_EVICTION_STEP).expect("an entry is smaller than 4 GiB");
         let flushed = std::iter::from_fn(|| self.retired.pop_front_if(|(generation, _)| *generation <= self.flushed));
-        flushed.take(steps).for_each(|(_, slot)| self.slab.free(slot));
+        for (_, slot) in flushed.take(steps) {
+            self.slab.free(slot);
+        }
         for _ in 0..steps {
             if self.bytes() <= self.max_bytes || self.clean.keys == 0 {
                 return;
@@ -350,7 +360,8 @@ impl Memtable {
 
     fn remove(&mut self, slot: Slot) {
         let entry = self.entry(slot);
-        let (hash, bytes) = (entry.with_key(|key| self.hash(key)), entry.bytes());
+        let hash = entry.with_key(|key| self.hash(key));
+        let bytes = entry.bytes();
         self.index_entry(hash, slot).remove();
         self.clean.remove(bytes);
         self.slab.free(slot);
@@ -359,7 +370,9 @@ impl Memtable {
     /// Allocates and indexes a slot for a new key.
     fn insert(&mut self, hash: u64, encoded: &Encoded) -> Slot {
         let slot = self.slab.allocate(encoded.class());
-        let (table, pages, hashes) = (self.table(hash), self.slab.pages(), &self.hashes);
+        let table = self.table(hash);
+        let pages = self.slab.pages();
+        let hashes = &self.hashes;
         self.index[table].insert_unique(hash, slot, |&other| pages.entry(other).with_key(|key| hashes.hash(key)));
         slot
     }
@@ -367,7 +380,9 @@ impl Memtable {
     /// Replaces a key's `old` entry. Returns the slot for the new entry, and its position in the next flush.
     fn replace(&mut self, hash: u64, old: Slot, partition: Partition, encoded: &Encoded) -> (Slot, u32) {
         let entry = self.entry(old);
-        let (generation, position, old_bytes) = (entry.age().generation, entry.position(), entry.bytes());
+        let generation = entry.age().generation;
+        let position = entry.position();
+        let old_bytes = entry.bytes();
         self.usage_mut(generation).remove(old_bytes);
         let is_frozen = self.flushed < generation && generation < self.generation;
         let mut slot = old;

@@ -33,7 +33,7 @@ pub enum RecoveryError {
     #[error(transparent)]
     Unknown(#[from] ReplayError),
     /// A record builds on versions that the key does not have, which means that the LSM tree has lost durable data.
-    #[error("log of {log}: the store has lost a durable state of key {key}")]
+    #[error("log of {log}: the store has lost durable versions of key {key}")]
     Lost {
         /// The WAL that contains the record.
         log: LogId,
@@ -66,23 +66,28 @@ pub fn recover(
     seed: u64,
     corrupt: &mut CorruptPartitions,
     read_versions: impl FnMut(&Key) -> Result<Option<Arc<VersionSet>>, Unreadable>,
-    tree: impl FnMut(Partition) -> Result<Option<MerkleTree>, Unreadable>,
+    read_merkle_tree: impl FnMut(Partition) -> Result<Option<MerkleTree>, Unreadable>,
 ) -> Result<Flush, RecoveryError> {
     let bytes: usize = replay.logs.values().flatten().map(|logged| logged.raw.bytes()).sum();
     let memtable = Memtable::new(ring, bytes as u64, seed);
-    let mut recovery = Recovery { read_versions, tree, ring, memtable, merkle_trees: MerkleTrees::default(), corrupt };
+    let mut recovery =
+        Recovery { read_versions, read_merkle_tree, ring, memtable, merkle_trees: MerkleTrees::default(), corrupt };
     for (log, records) in &replay.logs {
-        records.iter().try_for_each(|logged| recovery.apply(*log, logged.raw.lsn, logged.decode(*log)?))?;
+        for record in records {
+            recovery.apply(*log, record.raw.lsn, record.decode(*log)?)?;
+        }
     }
     let mut flush = recovery.memtable.into_unflushed();
-    recovery.merkle_trees.iter().for_each(|(partition, tree)| flush.put_merkle_tree(partition, tree));
+    for (partition, tree) in recovery.merkle_trees.iter() {
+        flush.put_merkle_tree(partition, tree);
+    }
     flush.close_logs_before(start);
     Ok(flush)
 }
 
 struct Recovery<'a, B, T> {
     read_versions: B,
-    tree: T,
+    read_merkle_tree: T,
     ring: Ring,
     /// All entries are dirty, so none is evicted.
     memtable: Memtable,
@@ -95,15 +100,16 @@ where
     B: FnMut(&Key) -> Result<Option<Arc<VersionSet>>, Unreadable>,
     T: FnMut(Partition) -> Result<Option<MerkleTree>, Unreadable>,
 {
-    fn apply(&mut self, log: LogId, append: Lsn, record: Record) -> Result<(), RecoveryError> {
+    fn apply(&mut self, log: LogId, lsn: Lsn, record: Record) -> Result<(), RecoveryError> {
         match record {
             Record::Versions { key, versions: incoming, is_full_state, leaf_delta } => {
                 self.apply_delta(&key, leaf_delta)?;
-                let (versions, replaced) = match is_full_state {
-                    true => (incoming.clone(), incoming.replacements(&incoming, None)),
-                    false => self.merged(log, &key, &incoming, leaf_delta)?,
+                let (versions, replaced) = if is_full_state {
+                    (incoming.clone(), incoming.replacements(&incoming, None))
+                } else {
+                    self.merge(log, &key, &incoming, leaf_delta)?
                 };
-                self.memtable.add_operations(BlockId { log, lsn: append }, &key, &replaced);
+                self.memtable.add_operations(BlockId { log, lsn }, &key, &replaced);
                 self.memtable.requeue(&key, leaf_delta, Some(&versions));
                 self.memtable.put(&key, Some(&Arc::new(versions)));
             }
@@ -113,7 +119,7 @@ where
                 self.memtable.put(&key, None);
             }
             Record::Replaced { key, replaced } => {
-                self.memtable.add_operations(BlockId { log, lsn: append }, &key, &replaced);
+                self.memtable.add_operations(BlockId { log, lsn }, &key, &replaced);
             }
             Record::Hint { key, hint } => self.memtable.add_hint(&key, hint),
             Record::Delivered { key, target } => self.memtable.delete_hint(&key, target),
@@ -123,7 +129,7 @@ where
 
     /// Merges a record into the key's versions. Returns the result and the operations that the record replaced. The
     /// record's leaf delta must match, unless the previous versions were lost to corruption.
-    fn merged(
+    fn merge(
         &mut self,
         log: LogId,
         key: &Key,
@@ -159,7 +165,7 @@ where
     fn apply_delta(&mut self, key: &Key, leaf_delta: LeafDelta) -> Result<(), RecoveryError> {
         let partition = self.ring.partition(key);
         if self.merkle_trees.tree(partition).is_none() {
-            let tree = match (self.tree)(partition) {
+            let tree = match (self.read_merkle_tree)(partition) {
                 Err(unreadable) if unreadable.is_corrupt => {
                     self.on_corruption(partition);
                     None
@@ -179,56 +185,69 @@ mod tests {
     use sloop_wire::types::NodeId;
 
     use super::*;
-    use crate::fixtures::{TestShard, change, entries, key, log_id, ring, state};
+    use crate::fixtures::{TestShard, entries, entries_under, key, log_id, merge, ring, versions_of};
     use crate::keyspace::PartitionKey;
+    use crate::memtable::flush::StoredVersions;
     use crate::wal::record::{RawRecord, put_append};
     use crate::wal::segment::SegmentSalt;
     use crate::wal::{LoggedRecord, SegmentId};
     use crate::{UnflushedKey, keyspace};
 
-    fn replayed(append: &Append) -> LoggedRecord {
-        let mut bytes = Vec::new();
-        put_append(&mut bytes, SegmentSalt(7), append);
-        LoggedRecord { raw: RawRecord::read(&bytes.into(), 0, SegmentSalt(7)).unwrap(), file: SegmentId(0), offset: 0 }
+    /// Encodes the records, and reads them back as one WAL.
+    fn replay_of(appends: &[&Append]) -> Replay {
+        let mut records = Vec::new();
+        for append in appends {
+            let mut bytes = Vec::new();
+            put_append(&mut bytes, SegmentSalt(7), append);
+            let raw = RawRecord::read(&bytes.into(), 0, SegmentSalt(7)).unwrap();
+            records.push(LoggedRecord { raw, file: SegmentId(0), offset: 0 });
+        }
+        Replay { logs: [(log_id(1), records)].into(), torn_tails: vec![] }
     }
 
-    fn recovered(
-        records: Vec<LoggedRecord>,
-        read_versions: Option<&Arc<VersionSet>>,
-    ) -> Result<(Option<Arc<VersionSet>>, usize), RecoveryError> {
-        let replay = Replay { logs: [(log_id(1), records)].into(), torn_tails: vec![] };
+    fn recover_with(
+        appends: &[&Append],
+        read_versions: impl FnMut(&Key) -> Result<StoredVersions, Unreadable>,
+        read_merkle_tree: impl FnMut(Partition) -> Result<Option<MerkleTree>, Unreadable>,
+    ) -> Result<Flush, RecoveryError> {
+        recover(&replay_of(appends), ring(), 2, 7, &mut CorruptPartitions::default(), read_versions, read_merkle_tree)
+    }
+
+    /// Recovers the key "a" on top of `stored`. Returns its versions, and the number of reads from the LSM tree.
+    fn recover_key(
+        appends: &[&Append],
+        stored: Option<&Arc<VersionSet>>,
+    ) -> Result<(StoredVersions, usize), RecoveryError> {
         let mut reads = 0;
         let read_versions = |_: &Key| {
             reads += 1;
-            Ok(read_versions.cloned())
+            Ok(stored.cloned())
         };
-        let flush = recover(&replay, ring(), 2, 7, &mut CorruptPartitions::default(), read_versions, |_| Ok(None))?;
-        let of_a = flush.versions_of(ring().partition(&key("a")));
-        Ok((of_a.into_iter().next().and_then(|state| state.versions), reads))
+        let flush = recover_with(appends, read_versions, |_| Ok(None))?;
+        let keys = flush.versions_of(ring().partition(&key("a")));
+        Ok((keys.into_iter().next().and_then(|key| key.versions), reads))
     }
 
     #[test]
     fn lsm_tree_is_read_only_for_deltas() {
         let mut shard = TestShard::new();
-        let first = shard.put("a", b"1", &VersionSet::default());
-        let sibling = shard.put_sibling("a", b"2", &state(&first));
-        let (one, two) = (replayed(&first), replayed(&sibling));
+        let first = shard.insert("a", b"1");
+        let sibling = shard.put_sibling("a", b"2", &versions_of(&first));
 
-        assert_eq!(recovered(vec![one, two.clone()], None), Ok((Some(state(&sibling)), 0)));
-        assert_eq!(recovered(vec![two.clone()], Some(&state(&first))), Ok((Some(state(&sibling)), 1)));
-        let gone = recovered(vec![two], None).unwrap_err().to_string();
-        assert_eq!(gone, "log of start 1 core 0: the store has lost a durable state of key \"a\"");
+        assert_eq!(recover_key(&[&first, &sibling], None), Ok((Some(versions_of(&sibling)), 0)));
+        assert_eq!(recover_key(&[&sibling], Some(&versions_of(&first))), Ok((Some(versions_of(&sibling)), 1)));
+        let error = recover_key(&[&sibling], None).unwrap_err().to_string();
+        assert_eq!(error, format!("log of {}: the store has lost durable versions of key \"a\"", log_id(1)));
     }
 
     #[test]
     fn delta_is_merged_with_stored_versions() {
         let mut shard = TestShard::new();
-        let stored = state(&shard.put("a", b"1", &VersionSet::default()));
-        let incoming = state(&shard.put("a", b"2", &VersionSet::default()));
+        let stored = versions_of(&shard.insert("a", b"1"));
+        let incoming = versions_of(&shard.insert("a", b"2"));
         let merged = Arc::new(stored.join(&incoming));
-        let merged = change("a", Some(&stored), incoming, merged.clone());
-        let record = replayed(&shard.append("a", merged));
-        assert_eq!(recovered(vec![record], Some(&stored)), Ok((Some(merged), 1)));
+        let record = shard.append("a", merge("a", Some(&stored), incoming, merged.clone()));
+        assert_eq!(recover_key(&[&record], Some(&stored)), Ok((Some(merged), 1)));
     }
 
     #[test]
@@ -238,20 +257,10 @@ mod tests {
         let hint = |target, counted| Mutation::Hint(Hint { target, counted });
         let delivered = |target| Mutation::HintDelivered { target };
         let log = [hint(one, false), hint(two, true), delivered(one), hint(one, true), delivered(two)];
-        let records = log.into_iter().map(|change| replayed(&shard.append("a", change))).collect();
-        let replay = Replay { logs: [(log_id(1), records)].into(), torn_tails: vec![] };
+        let records = log.map(|mutation| shard.append("a", mutation));
 
-        let flush = recover(
-            &replay,
-            ring(),
-            2,
-            7,
-            &mut CorruptPartitions::default(),
-            |_| panic!("a hint reads no versions"),
-            |_| panic!("a hint reads no Merkle tree"),
-        )
-        .unwrap();
-        let hints: Vec<_> = entries(&flush).into_iter().filter(|(key, _)| key.starts_with(b"h")).collect();
+        let flush = recover_with(&records.each_ref(), |_| panic!("reads versions"), |_| panic!("reads a Merkle tree"));
+        let hints = entries_under(&flush.unwrap(), keyspace::hint_prefix());
         let key = |target| keyspace::hint_key(&PartitionKey::of(ring(), &key("a")), target);
         assert_eq!(hints, [(key(one), Some(vec![1])), (key(two), None)]);
     }
@@ -260,22 +269,23 @@ mod tests {
     fn every_record_kind_restores_dedup_entries() {
         let mut shard = TestShard::new();
         let first = shard.put_with_id("a", b"1", &VersionSet::default(), "op");
-        let overwrite = shard.put("a", b"2", &state(&first));
+        let overwrite = shard.put("a", b"2", &versions_of(&first));
         // Another replica sends versions that do not mention the replaced operation.
-        let remote =
-            change("a", Some(&state(&first)), state(&overwrite), Arc::new(VersionSet::clone(&state(&overwrite))));
-        for (change, is_full_state) in [(overwrite.mutation.clone(), true), (remote, false)] {
-            let append = Append { mutation: change, ..overwrite.clone() };
+        let remote = merge(
+            "a",
+            Some(&versions_of(&first)),
+            versions_of(&overwrite),
+            Arc::new(VersionSet::clone(&versions_of(&overwrite))),
+        );
+        for (mutation, is_full_state) in [(overwrite.mutation.clone(), true), (remote, false)] {
+            let append = Append { mutation, ..overwrite.clone() };
             assert_eq!(append.is_joined(), !is_full_state);
-            let replay =
-                Replay { logs: [(log_id(1), vec![replayed(&first), replayed(&append)])].into(), torn_tails: vec![] };
-            let flush =
-                recover(&replay, ring(), 2, 7, &mut CorruptPartitions::default(), |_| Ok(None), |_| Ok(None)).unwrap();
-            let operations = entries(&flush).into_iter().filter(|(key, _)| key.starts_with(b"o"));
+            let flush = recover_with(&[&first, &append], |_| Ok(None), |_| Ok(None)).unwrap();
+            let operations = entries_under(&flush, keyspace::dedup_prefix()).into_iter();
             let blocks = operations.map(|(key, value)| keyspace::decode_dedup_block(&key, &value.unwrap()).unwrap());
             let found = blocks.flat_map(|block| block.operations).map(|operation| operation.replacement);
-            let operation = state(&first).as_slice()[0].operation().unwrap().hash();
-            let by = state(&overwrite).as_slice()[0].dot;
+            let operation = versions_of(&first).as_slice()[0].operation().unwrap().hash();
+            let by = versions_of(&overwrite).as_slice()[0].dot;
             assert_eq!(found.collect::<Vec<_>>(), [Replacement { operation, logical_time: 3, by }]);
         }
     }
@@ -283,84 +293,58 @@ mod tests {
     #[test]
     fn unreadable_tree_fails_recovery() {
         let mut shard = TestShard::new();
-        let first = shard.put("a", b"1", &VersionSet::default());
-        let sibling = replayed(&shard.put_sibling("a", b"2", &state(&first)));
-        let replay = Replay { logs: [(log_id(1), vec![sibling])].into(), torn_tails: vec![] };
+        let first = shard.insert("a", b"1");
+        let sibling = shard.put_sibling("a", b"2", &versions_of(&first));
         let unreadable = Unreadable { reason: "I/O error".to_owned(), is_corrupt: false, is_undecodable: false };
-        let result = recover(
-            &replay,
-            ring(),
-            2,
-            7,
-            &mut CorruptPartitions::default(),
-            |_| Err(unreadable.clone()),
-            |_| Ok(None),
-        );
+        let result = recover_with(&[&sibling], |_| Err(unreadable.clone()), |_| Ok(None));
         assert_eq!(result.err(), Some(RecoveryError::Unreadable(unreadable.clone())));
-        let result = recover(
-            &replay,
-            ring(),
-            2,
-            7,
-            &mut CorruptPartitions::default(),
-            |_| Ok(None),
-            |_| Err(unreadable.clone()),
-        );
+        let result = recover_with(&[&sibling], |_| Ok(None), |_| Err(unreadable.clone()));
         assert_eq!(result.err(), Some(RecoveryError::Unreadable(unreadable)));
     }
 
     #[test]
     fn corrupt_key_is_recovered_from_wal_and_reported() {
         let mut shard = TestShard::new();
-        let first = shard.put("a", b"1", &VersionSet::default());
-        let sibling = shard.put_sibling("a", b"2", &state(&first));
+        let first = shard.insert("a", b"1");
+        let sibling = shard.put_sibling("a", b"2", &versions_of(&first));
         let corrupt = Unreadable { reason: "a checksum differs".to_owned(), is_corrupt: true, is_undecodable: false };
-        let replay = Replay { logs: [(log_id(1), vec![replayed(&sibling)])].into(), torn_tails: vec![] };
+        let replay = replay_of(&[&sibling]);
         let mut partitions = CorruptPartitions::default();
         let flush = recover(&replay, ring(), 2, 7, &mut partitions, |_| Err(corrupt.clone()), |_| Ok(None)).unwrap();
         let partition = ring().partition(&key("a"));
         assert_eq!(partitions, CorruptPartitions { corruption_detected: true, partitions: [partition].into() });
-        let Mutation::Merge { incoming: incoming, .. } = &sibling.mutation else {
-            panic!("a write changes the versions")
-        };
-        assert_eq!(
-            flush.versions_of(partition),
-            [UnflushedKey { key: key("a"), versions: Some(Arc::clone(incoming)) }]
-        );
+        let Mutation::Merge { incoming, .. } = sibling.mutation else { panic!("a put is a merge") };
+        assert_eq!(flush.versions_of(partition), [UnflushedKey { key: key("a"), versions: Some(incoming) }]);
     }
 
     #[test]
     fn write_after_drop_starts_from_empty() {
         let mut shard = TestShard::new();
-        let first = shard.put("a", b"1", &VersionSet::default());
-        let stored = state(&first);
-        let gone = |before| Mutation::Remove { leaf_delta: LeafDelta::between(&key("a"), Some(before), None) };
-        let dropped = replayed(&shard.append("a", gone(&stored)));
-        assert_eq!(recovered(vec![dropped.clone()], Some(&stored)), Ok((None, 0)));
+        let first = shard.insert("a", b"1");
+        let stored = versions_of(&first);
+        let leaf_delta = LeafDelta::between(&key("a"), Some(&stored), None);
+        let dropped = shard.append("a", Mutation::Remove { leaf_delta });
+        assert_eq!(recover_key(&[&dropped], Some(&stored)), Ok((None, 0)));
 
         let again = shard.put_sibling("a", b"2", &VersionSet::default());
-        assert_eq!(recovered(vec![dropped, replayed(&again)], Some(&stored)), Ok((Some(state(&again)), 0)));
+        assert_eq!(recover_key(&[&dropped, &again], Some(&stored)), Ok((Some(versions_of(&again)), 0)));
     }
 
     #[test]
     fn merkle_trees_continue_from_stored_ones() {
         let mut shard = TestShard::new();
-        let (a, b) = (shard.put("a", b"1", &VersionSet::default()), shard.put("b", b"1", &VersionSet::default()));
-        let overwrite = shard.put("a", b"2", &state(&a));
-        let (mut stored, mut expected) = (MerkleTrees::default(), MerkleTrees::default());
-        let apply_delta = |merkle_trees: &mut MerkleTrees, append: &Append| {
-            let leaf_delta = LeafDelta::between(&append.key, None, append.versions().map(|versions| &**versions));
-            merkle_trees.apply_delta(ring(), &append.key, leaf_delta);
-        };
-        apply_delta(&mut stored, &a);
-        apply_delta(&mut expected, &overwrite);
-        apply_delta(&mut expected, &b);
+        let a = shard.insert("a", b"1");
+        let b = shard.insert("b", b"1");
+        let overwrite = shard.put("a", b"2", &versions_of(&a));
+        let mut stored = MerkleTrees::default();
+        stored.add_key(ring(), &a.key, &versions_of(&a));
+        let mut expected = MerkleTrees::default();
+        expected.add_key(ring(), &a.key, &versions_of(&overwrite));
+        expected.add_key(ring(), &b.key, &versions_of(&b));
 
-        let replay =
-            Replay { logs: [(log_id(1), vec![replayed(&b), replayed(&overwrite)])].into(), torn_tails: vec![] };
-        let tree = |partition| Ok(stored.tree(partition).cloned());
-        let flush = recover(&replay, ring(), 2, 7, &mut CorruptPartitions::default(), |_| Ok(None), tree).unwrap();
-        let trees = entries(&flush).into_iter().filter(|(key, _)| key.starts_with(b"t"));
+        let read_merkle_tree = |partition| Ok(stored.tree(partition).cloned());
+        let flush = recover_with(&[&b, &overwrite], |_| Ok(None), read_merkle_tree).unwrap();
+        let trees = entries_under(&flush, keyspace::merkle_prefix()).into_iter();
         let trees: Vec<_> =
             trees.map(|(key, value)| keyspace::decode_merkle_tree(&key, &value.unwrap()).unwrap()).collect();
         let expected: Vec<_> = expected.iter().map(|(partition, tree)| (partition, tree.clone())).collect();
@@ -369,9 +353,7 @@ mod tests {
 
     #[test]
     fn empty_recovery_still_closes_wals() {
-        let flush =
-            recover(&Replay::default(), ring(), 2, 7, &mut CorruptPartitions::default(), |_| Ok(None), |_| Ok(None))
-                .unwrap();
+        let flush = recover_with(&[], |_| Ok(None), |_| Ok(None)).unwrap();
         let keys: Vec<_> = entries(&flush).into_iter().map(|(key, _)| key).collect();
         assert_eq!(keys, [b"mclosed-below".to_vec()]);
     }

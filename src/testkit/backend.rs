@@ -139,7 +139,8 @@ impl Backend {
         match &self.layout {
             None => self.shard.view().ring_map(known),
             Some(layout) => {
-                let (layout, members) = (Arc::clone(layout), self.members.clone());
+                let layout = Arc::clone(layout);
+                let members = self.members.clone();
                 View { me, epoch: 1, layout, change: None, members, clock: ClusterClock::default() }.ring_map(known)
             }
         }

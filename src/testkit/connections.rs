@@ -53,7 +53,8 @@ async fn serve(mut stream: TcpStream, token: Token, welcome: Welcome, orders: mp
         return Ok(());
     };
     let at = Target { node: NodeId::from_name(&welcome.node), core: welcome.core };
-    let (begun, mut delay) = (tokio::time::Instant::now(), QueueingDelay::default());
+    let begun = tokio::time::Instant::now();
+    let mut delay = QueueingDelay::default();
     loop {
         let mut together = Vec::new();
         let broken = loop {
@@ -80,7 +81,9 @@ async fn serve(mut stream: TcpStream, token: Token, welcome: Welcome, orders: mp
             };
             answers.push((id, answer));
         }
-        answers.iter().rev().for_each(|(id, answer)| encode_response(&mut out, *id, answer));
+        for (id, answer) in answers.iter().rev() {
+            encode_response(&mut out, *id, answer);
+        }
         if let Some(error) = broken {
             encode_response(&mut out, CorrelationId::NONE, &ClientResponse::Single(Err(error.into())));
             return stream.write_all_buf(&mut out).await;

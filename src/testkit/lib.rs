@@ -108,7 +108,8 @@ impl TestNode {
     pub async fn start_with_token(token: &str) -> io::Result<TestNode> {
         let token = Token::new(token.to_owned()).map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
         let state = Backend::new(getrandom::u64().map_err(io::Error::other)?);
-        let (welcome, cores) = (state.welcome(), ShardMap { count: 1, salt: 0 });
+        let welcome = state.welcome();
+        let cores = ShardMap { count: 1, salt: 0 };
         let (orders, queue) = mpsc::channel(1);
         tokio::spawn(run(state, queue));
         TestNode::listen("127.0.0.1:0", token, welcome, cores, orders).await
@@ -168,7 +169,8 @@ impl TestCluster {
             cluster.reserved_ports.push(reserved);
             let node = TestNode::listen(&address.to_string(), Token::default(), welcome, cores, orders.clone()).await?;
             cluster.nodes.push(Some(node));
-            let (node, liveness) = (NodeId::from_name(&name), Liveness::Up);
+            let node = NodeId::from_name(&name);
+            let liveness = Liveness::Up;
             cluster.members.push(Member {
                 node,
                 name: name.into(),
@@ -226,7 +228,8 @@ impl TestCluster {
     pub async fn restart(&mut self, node: usize) -> io::Result<()> {
         let Member { name, cores, .. } = self.members[node].clone();
         let welcome = Welcome { node: name.to_string(), ..self.welcome.clone() };
-        let (addr, orders) = (self.addr(node), self.orders.clone());
+        let addr = self.addr(node);
+        let orders = self.orders.clone();
         self.nodes[node] = Some(TestNode::listen(&addr, Token::default(), welcome, cores, orders).await?);
         self.members[node].liveness = Liveness::Up;
         self.publish_view(None).await;

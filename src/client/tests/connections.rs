@@ -73,7 +73,8 @@ async fn a_node_that_does_not_listen_is_passed_over_and_one_that_goes_away_is_le
 #[tokio::test]
 async fn a_client_does_not_move_to_another_cluster() {
     ignore_stalls();
-    let (first, other) = (TestNode::start().await.unwrap(), TestNode::start().await.unwrap());
+    let first = TestNode::start().await.unwrap();
+    let other = TestNode::start().await.unwrap();
     let mut options = ClientConfig::new([first.addr(), other.addr()]);
     options.deadline = Duration::from_secs(1);
     let client = options.connect().await.unwrap();

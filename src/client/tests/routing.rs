@@ -52,7 +52,9 @@ async fn a_batch_is_split_by_owners_and_keeps_its_order() {
         goes(&cluster, &client, &name, async |received| came_straight(&cluster, received).await).await;
     }
     let pairs = names(300).into_iter().map(|name| (name.clone(), name));
-    client.put_many(pairs).await.into_iter().for_each(|written| drop(written.unwrap()));
+    for written in client.put_many(pairs).await {
+        drop(written.unwrap());
+    }
     for received in cluster.take_received().await {
         assert!(received.batched && came_straight(&cluster, &received).await, "{received:?}");
     }
@@ -140,7 +142,7 @@ async fn a_client_follows_a_changed_ring() {
     }
     cluster.set_layout(&[3, 4, 5]).await;
     for name in names(30) {
-        goes(&cluster, &client, &name, async |received| came_straight(&cluster, received).await && 3 <= received.node)
+        goes(&cluster, &client, &name, async |received| came_straight(&cluster, received).await && received.node >= 3)
             .await;
     }
 }
@@ -149,7 +151,8 @@ async fn a_client_follows_a_changed_ring() {
 fn load(client: &Client, tasks: u64, done: &tokio::sync::watch::Receiver<bool>) -> JoinSet<u64> {
     let mut running = JoinSet::new();
     for task in 0..tasks {
-        let (client, done) = (client.clone(), done.clone());
+        let client = client.clone();
+        let done = done.clone();
         running.spawn(async move {
             let mut rounds = 0;
             while !*done.borrow() {
@@ -186,7 +189,7 @@ async fn a_node_that_is_lost_in_the_middle_fails_nothing_and_is_found_again() {
         comes_to(&cluster, node).await;
     }
     end.send(true).unwrap();
-    assert!(tasks.join_all().await.into_iter().all(|rounds| 0 < rounds));
+    assert!(tasks.join_all().await.into_iter().all(|rounds| rounds > 0));
 }
 
 #[tokio::test]

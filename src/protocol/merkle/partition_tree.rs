@@ -277,6 +277,11 @@ impl MerkleTrees {
         self.apply_to_leaf(ring.partition_of_hash(hash), LeafIndex::from_hash(ring, hash), delta);
     }
 
+    /// Adds a key that the trees do not cover yet.
+    pub fn add_key(&mut self, ring: Ring, key: &Key, versions: &VersionSet) {
+        self.apply_delta(ring, key, LeafDelta::between(key, None, Some(versions)));
+    }
+
     /// Applies a change to one leaf of a partition.
     pub fn apply_to_leaf(&mut self, partition: Partition, leaf: LeafIndex, delta: LeafDelta) {
         self.slot(partition).get_or_insert_default().apply(leaf, delta);

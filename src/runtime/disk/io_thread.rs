@@ -13,7 +13,7 @@ use sloop_protocol::causality::VersionSet;
 use sloop_protocol::gc_queue::QueuePage;
 use sloop_protocol::ids::ScanId;
 use sloop_protocol::io::{Scan, ScanPage, Unreadable};
-use sloop_store::{Flush, PartitionKey, QueueRead, UnflushedKey};
+use sloop_store::{DiskError, Flush, PartitionKey, QueueRead, UnflushedKey};
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{CoreId, Key};
 
@@ -49,7 +49,7 @@ pub enum IoCompletion {
     /// A page of a garbage collection queue.
     QueueRead { partition: Partition, page: Result<QueuePage, Unreadable> },
     /// A flush has ended. An error says whether the disk is full.
-    Flushed { outcome: Result<(), bool>, took: Duration },
+    Flushed { outcome: Result<(), DiskError>, took: Duration },
 }
 
 /// The store thread of a core.
@@ -173,7 +173,7 @@ impl IoThread {
         if let Err(failed) = &outcome {
             tracing::error!(core = %self.core, error = %failed, "a flush failed; it is kept and tried again");
         }
-        let outcome = outcome.map_err(|failed| failed.is_disk_full());
+        let outcome = outcome.map_err(|error| error.kind());
         (self.on_completion)(IoCompletion::Flushed { outcome, took: self.clock.instant().since(begun) });
         if outcome.is_ok() {
             self.report(MaintenanceCommand::Flushed);

@@ -264,7 +264,7 @@ fn find_segments(wal: &Path, known: &FlushedPositions) -> Result<Segments, Start
             None => fs::remove_file(&path).map_err(failed(&path))?,
         }
     }
-    if found.last == 0 && !known.positions.is_empty() {
+    if found.last == 0 && !known.by_shard.is_empty() {
         found.mismatch = Some(Mismatch::MissingLog);
     }
     Ok(found)

@@ -161,13 +161,10 @@ impl DataDir {
     pub fn record_boot(&mut self, boot: Boot) -> Result<Vec<(ActorId, u64)>, DataDirError> {
         let inode = self.inode()?;
         let identity = &mut self.identity;
-        let clean = identity
-            .clean_shutdown
-            .take()
-            .filter(|clean| clean.len() == boot.new_actors.len() && identity.inode == inode);
-        let actors = match clean {
-            Some(clean) => clean.into_iter().map(|state| (state.actor, state.counter)).collect(),
-            None => {
+        let can_reuse = |shards: &Vec<_>| shards.len() == boot.new_actors.len() && identity.inode == inode;
+        let actors = match identity.clean_shutdown.take() {
+            Some(shards) if can_reuse(&shards) => shards.iter().map(|shard| (shard.actor, shard.counter)).collect(),
+            _ => {
                 identity.actors.extend(&boot.new_actors);
                 let excess = identity.actors.len().saturating_sub(node_file::MAX_ACTORS);
                 identity.actors.drain(..excess);
@@ -218,16 +215,13 @@ impl DataDir {
         if !file.exists() && path.join(FIRST_BOOT_MARKER).exists() {
             clear_first_boot(path)?;
         }
-        let identity = match fs::read(&file) {
-            Ok(bytes) => node_file::decode(&file, &bytes)?,
-            Err(cause) if cause.kind() == io::ErrorKind::NotFound && has_no_data(path)? => {
-                node_file::new_identity(new_identity)
-            }
-            Err(cause) if cause.kind() == io::ErrorKind::NotFound => {
+        let identity = match DataDir::read_identity(path)? {
+            Some(identity) => identity,
+            None if has_no_data(path)? => node_file::new_identity(new_identity),
+            None => {
                 let reason = "the file \"node\" is missing, but there is data".to_owned();
                 return Err(DataDirError::Corrupt { path: file, reason });
             }
-            Err(cause) => return Err(io_error("cannot read", &file, cause)),
         };
         Ok(DataDir { path: path.to_owned(), identity, _lock: lock })
     }
@@ -283,8 +277,8 @@ impl DataDir {
     /// # Errors
     /// Returns [`DataDirError::Io`] if the `node` file cannot be written. No data is lost: the next boot uses new
     /// actors.
-    pub fn record_clean_shutdown(&mut self, cores: Vec<ShutdownState>) -> Result<(), DataDirError> {
-        self.identity.clean_shutdown = Some(cores);
+    pub fn record_clean_shutdown(&mut self, shards: Vec<ShutdownState>) -> Result<(), DataDirError> {
+        self.identity.clean_shutdown = Some(shards);
         self.write_identity()
     }
 
@@ -372,24 +366,19 @@ mod tests {
 
     use super::*;
 
-    fn new_identity() -> NewIdentity {
-        NewIdentity {
-            cluster: ClusterId(7),
-            context_key: ContextKey::new(6),
-            data_dir_id: 8,
-            partitions: 1_024,
-            salt: 9,
-        }
+    fn open(path: &Path) -> Result<DataDir, DataDirError> {
+        let context_key = ContextKey::new(6);
+        DataDir::open(path, NewIdentity { cluster: ClusterId(7), context_key, data_dir_id: 8, partitions: 64, salt: 9 })
     }
 
     fn state(actor: u64, counter: u64) -> ShutdownState {
         ShutdownState { actor: ActorId(actor), counter, last_lsn: Lsn(counter) }
     }
 
-    fn boot(path: &Path, tmp_path: &[u64]) -> (DataDir, Vec<(ActorId, u64)>) {
-        let tmp_path = tmp_path.iter().map(|actor| ActorId(*actor)).collect();
-        let mut data_dir = DataDir::open(path, new_identity()).unwrap();
-        let actors = data_dir.record_boot(Boot { boot_id: 1, new_actors: tmp_path }).unwrap();
+    fn boot(path: &Path, new_actors: &[u64]) -> (DataDir, Vec<(ActorId, u64)>) {
+        let new_actors = new_actors.iter().map(|actor| ActorId(*actor)).collect();
+        let mut data_dir = open(path).unwrap();
+        let actors = data_dir.record_boot(Boot { boot_id: 1, new_actors }).unwrap();
         (data_dir, actors)
     }
 
@@ -418,7 +407,7 @@ mod tests {
     #[test]
     fn interrupted_first_boot_starts_over() {
         let dir = tempfile::tempdir().unwrap();
-        let data_dir = DataDir::open(dir.path(), new_identity()).unwrap();
+        let data_dir = open(dir.path()).unwrap();
         data_dir.mark_first_boot().unwrap();
         fs::create_dir(data_dir.lsm_dir().join("keyspaces")).unwrap();
         fs::write(data_dir.wal_dir().join("1.seg"), [0; 9]).unwrap();
@@ -434,7 +423,7 @@ mod tests {
         assert!(dir.path().join("lsm/data").exists(), "a node's data is never deleted");
 
         fs::remove_file(dir.path().join("node")).unwrap();
-        let error = DataDir::open(dir.path(), new_identity()).unwrap_err();
+        let error = open(dir.path()).unwrap_err();
         assert!(matches!(error, DataDirError::Corrupt { .. }), "{error}");
     }
 
@@ -450,7 +439,8 @@ mod tests {
 
     #[test]
     fn copied_directory_renews_actors() {
-        let (dir, copy) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let dir = tempfile::tempdir().unwrap();
+        let copy = tempfile::tempdir().unwrap();
         let (mut data_dir, _) = boot(dir.path(), &[1]);
         data_dir.record_clean_shutdown(vec![state(1, 10)]).unwrap();
         fs::create_dir(copy.path().join("wal")).unwrap();
@@ -463,8 +453,8 @@ mod tests {
     #[test]
     fn second_process_cannot_open_directory() {
         let dir = tempfile::tempdir().unwrap();
-        let _home = boot(dir.path(), &[1]);
-        let second = DataDir::open(dir.path(), new_identity());
+        let _first = boot(dir.path(), &[1]);
+        let second = open(dir.path());
         assert!(matches!(second, Err(DataDirError::Locked { .. })));
     }
 
@@ -481,7 +471,7 @@ mod tests {
     fn foreign_newer_and_corrupt_directories_are_rejected() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("thesis.tex"), b"do not touch").unwrap();
-        assert!(matches!(DataDir::open(dir.path(), new_identity()), Err(DataDirError::Foreign { .. })));
+        assert!(matches!(open(dir.path()), Err(DataDirError::Foreign { .. })));
         fs::remove_file(dir.path().join("thesis.tex")).unwrap();
 
         drop(boot(dir.path(), &[1]));
@@ -490,18 +480,15 @@ mod tests {
             let mut flipped = good.clone();
             flipped[offset] ^= 4;
             fs::write(dir.path().join("node"), &flipped).unwrap();
-            assert!(
-                matches!(DataDir::open(dir.path(), new_identity()), Err(DataDirError::Corrupt { .. })),
-                "byte {offset}"
-            );
+            assert!(matches!(open(dir.path()), Err(DataDirError::Corrupt { .. })), "byte {offset}");
         }
         let mut newer = good.clone();
         newer[8] = 99;
         fs::write(dir.path().join("node"), &newer).unwrap();
-        assert!(matches!(DataDir::open(dir.path(), new_identity()), Err(DataDirError::Format { found: 99, .. })));
+        assert!(matches!(open(dir.path()), Err(DataDirError::Format { found: 99, .. })));
 
         fs::remove_file(dir.path().join("node")).unwrap();
         fs::write(dir.path().join("wal/00000001.seg"), b"data").unwrap();
-        assert!(matches!(DataDir::open(dir.path(), new_identity()), Err(DataDirError::Corrupt { .. })));
+        assert!(matches!(open(dir.path()), Err(DataDirError::Corrupt { .. })));
     }
 }

@@ -6,6 +6,7 @@
 
 mod compaction;
 mod error;
+mod internals;
 mod manifest;
 mod salvage;
 mod space;
@@ -18,7 +19,9 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use fjall::compaction::Leveled;
-use fjall::{Database, Keyspace, KeyspaceCreateOptions, KvSeparationOptions, PersistMode, Readable};
+use fjall::{
+    Database, Guard, Keyspace, KeyspaceCreateOptions, KvPair, KvSeparationOptions, PersistMode, Readable, UserKey,
+};
 use rustix::process::{Resource, getrlimit};
 use sloop_protocol::causality::VersionSet;
 use sloop_protocol::codec::versions;
@@ -129,8 +132,7 @@ impl Lsm {
             Err((path, cause)) => return Err(LsmError::Io { path, cause }),
         }
         let open = || -> fjall::Result<(Database, Keyspace)> {
-            // fjall's own worker would compact whether or not the output fits, and exit at its first error.
-            let builder = Database::builder(path).cache_size(cache_bytes).worker_threads_unchecked(0);
+            let builder = internals::database_builder(path).cache_size(cache_bytes);
             let database = builder.max_cached_files(Some(max_open_tables())).open()?;
             let blob_options = KvSeparationOptions::default()
                 .separation_threshold(MIN_BLOB_BYTES)
@@ -164,10 +166,10 @@ impl Lsm {
     ///
     /// # Errors
     /// Fails on an I/O error or a corrupt block, or with [`LsmError::Undecodable`] if only this entry is invalid.
-    pub fn get(&self, partition_key: &PartitionKey) -> Result<Option<VersionSet>, LsmError> {
-        match self.data.get(partition_key.data_key()).map_err(|cause| self.error("cannot read", cause))? {
+    pub fn get(&self, key: &PartitionKey) -> Result<Option<VersionSet>, LsmError> {
+        match self.data.get(key.data_key()).map_err(|cause| self.read_error(cause))? {
             None => Ok(None),
-            Some(value) => self.decode(&partition_key.key, &value).map(Some),
+            Some(value) => self.decode(&key.key, &value).map(Some),
         }
     }
 
@@ -177,15 +179,15 @@ impl Lsm {
     /// # Errors
     /// Fails on an I/O error, if the disk is full, or if level 0 has too many tables. Nothing is written in that case.
     pub fn write_flush(&self, flush: &Flush, mut on_yield: impl FnMut()) -> Result<(), LsmError> {
-        if L0_FAIL_TRIGGER <= self.data.l0_table_count() {
+        if self.level_0_tables() >= L0_FAIL_TRIGGER {
             return Err(LsmError::CompactionStalled { path: self.path.clone() });
         }
         let _flushing = self.space.start_flush();
         // On disk, a flush usually takes two thirds of its size in memory, or less if it compresses well. So it gets
         // one attempt even if it may not fit, but is not retried until there is enough space.
-        let failed = self.failures.flush_bytes.load(Relaxed);
+        let failed_bytes = self.failures.flush_bytes.load(Relaxed);
         let space = self.ensure_space(flush.bytes()).or_else(|_| self.ensure_space(flush.bytes() / 3 * 2));
-        if 0 < failed {
+        if failed_bytes > 0 {
             space?;
         }
         let mut entries = 0;
@@ -201,7 +203,7 @@ impl Lsm {
         match &written {
             Err(error) if error.is_disk_full() => self.failures.flush_bytes.store(flush.bytes(), Relaxed),
             // The success of a smaller flush does not show that the failed one would fit.
-            _ if failed <= flush.bytes() => self.failures.flush_bytes.store(0, Relaxed),
+            _ if failed_bytes <= flush.bytes() => self.failures.flush_bytes.store(0, Relaxed),
             _ => {}
         }
         self.measure_space();
@@ -228,7 +230,7 @@ impl Lsm {
     pub fn flushed_positions(&self) -> Result<FlushedPositions, LsmError> {
         let mut positions = FlushedPositions::default();
         for entry in self.data.prefix(keyspace::meta_prefix()) {
-            let (key, value) = entry.into_inner().map_err(|cause| self.error("cannot read", cause))?;
+            let (key, value) = self.read_entry(entry)?;
             positions.decode_entry(&key, &value).map_err(|cause| self.entry_error(cause))?;
         }
         Ok(positions)
@@ -240,7 +242,7 @@ impl Lsm {
     /// Fails on an I/O error or a corrupt entry.
     pub fn merkle_tree(&self, partition: Partition) -> Result<Option<MerkleTree>, LsmError> {
         let key = keyspace::merkle_key(partition);
-        let Some(value) = self.data.get(&key).map_err(|cause| self.error("cannot read", cause))? else {
+        let Some(value) = self.data.get(&key).map_err(|cause| self.read_error(cause))? else {
             return Ok(None);
         };
         keyspace::decode_merkle_tree(&key, &value).map(|(_, tree)| Some(tree)).map_err(|cause| self.entry_error(cause))
@@ -262,15 +264,15 @@ impl Lsm {
     ///
     /// # Errors
     /// Fails on an I/O error or a corrupt entry.
-    pub fn load_dedup_blocks(&self, cores: ShardMap, capacity: u32) -> Result<LoadedOperations, LsmError> {
+    pub fn load_dedup_blocks(&self, shards: ShardMap, capacity: u32) -> Result<LoadedOperations, LsmError> {
         let mut ids = Vec::new();
         for entry in self.data.prefix(keyspace::dedup_prefix()) {
-            let key = entry.key().map_err(|cause| self.error("cannot read", cause))?;
+            let key = entry.key().map_err(|cause| self.read_error(cause))?;
             ids.push(keyspace::decode_block_id(&key).map_err(|cause| self.entry_error(cause))?);
         }
-        LoadedOperations::load(&ids, cores, capacity, |id| {
+        LoadedOperations::load(&ids, shards, capacity, |id| {
             let key = keyspace::dedup_block_key(id);
-            let value = self.data.get(&key).map_err(|cause| self.error("cannot read", cause))?;
+            let value = self.data.get(&key).map_err(|cause| self.read_error(cause))?;
             let block = keyspace::decode_dedup_block(&key, value.as_deref().unwrap_or_default());
             Ok(block.map_err(|cause| self.entry_error(cause))?.operations)
         })
@@ -282,17 +284,6 @@ impl Lsm {
     /// Fails on an I/O error or a corrupt entry.
     pub fn hints(&self) -> Result<Vec<(PartitionKey, Hint)>, LsmError> {
         self.collect_entries(keyspace::hint_prefix(), keyspace::decode_hint)
-    }
-
-    /// Whether the tree has a set, even one without a value. Ask [`sloop_store::Engine::holds_data`] of all cores
-    /// first, because data moves from memory to the tree.
-    ///
-    /// # Errors
-    /// [`LsmError`].
-    pub fn holds_data(&self) -> Result<bool, LsmError> {
-        let first = self.data.prefix(keyspace::data_prefix()).next();
-        let found = first.map(fjall::Guard::key).transpose().map_err(|cause| self.error("cannot read", cause))?;
-        Ok(found.is_some())
     }
 
     /// Returns the size of the tree without reading data.
@@ -310,49 +301,54 @@ impl Lsm {
     pub fn scan(
         &self,
         ring: Ring,
-        of: Scan,
+        scan: Scan,
         newer: Vec<UnflushedKey>,
         mut should_continue: impl FnMut() -> bool,
     ) -> Result<Option<ScanPage>, LsmError> {
-        let mut scanner = Scanner::new(of.mode);
+        let mut scanner = Scanner::new(scan.mode);
         let mut newer = newer.into_iter().peekable();
-        let after = of.after.map(|key| PartitionKey { partition: of.partition, key });
-        let range = page_range(of.partition, &of.prefix, after.as_ref());
+        let after = scan.after.map(|key| PartitionKey { partition: scan.partition, key });
+        let range = page_range(scan.partition, &scan.prefix, after.as_ref());
         // Avoid reading blob files for keys outside the requested Merkle leaves.
-        let is_wanted = |key: &fjall::UserKey| {
-            PartitionKey::from_data_key(key)
-                .is_ok_and(|partition_key| of.leaves.contains(LeafIndex::of(ring, &partition_key.key)))
+        let is_wanted = |raw_key: &UserKey| {
+            PartitionKey::from_data_key(raw_key).is_ok_and(|key| scan.leaves.contains(LeafIndex::of(ring, &key.key)))
         };
-        let (mut read_bytes, mut bytes_since_yield) = (0, 0);
+        let mut read_bytes = 0;
+        let mut bytes_since_yield = 0;
         for (index, entry) in range.into_iter().flat_map(|range| self.data.range(range)).enumerate() {
-            if index % YIELD_ENTRIES == YIELD_ENTRIES - 1 || YIELD_BYTES <= bytes_since_yield {
+            if index % YIELD_ENTRIES == YIELD_ENTRIES - 1 || bytes_since_yield >= YIELD_BYTES {
                 bytes_since_yield = 0;
                 if !should_continue() {
                     return Ok(None);
                 }
             }
-            let (key, value) = entry.into_inner_if(is_wanted).map_err(|cause| self.error("cannot read", cause))?;
+            let (raw_key, value) = entry.into_inner_if(is_wanted).map_err(|cause| self.read_error(cause))?;
             let bytes = value.as_ref().map_or(0, |value| value.len());
-            (read_bytes, bytes_since_yield) = (read_bytes + bytes, bytes_since_yield + bytes);
-            let partition_key = PartitionKey::from_data_key(&key).map_err(|cause| self.entry_error(cause))?;
-            while let Some(before) = newer.next_if(|before| before.key < partition_key.key) {
+            read_bytes += bytes;
+            bytes_since_yield += bytes;
+            let key = PartitionKey::from_data_key(&raw_key).map_err(|cause| self.entry_error(cause))?.key;
+            while let Some(before) = newer.next_if(|before| before.key < key) {
                 if scanner.push(before.key, before.versions).is_break() {
                     return Ok(Some(scanner.finish()));
                 }
             }
-            let versions = match (newer.next_if(|newer| newer.key == partition_key.key), value) {
+            let versions = match (newer.next_if(|newer| newer.key == key), value) {
                 (Some(newer), _) => newer.versions,
-                (None, Some(value)) => self.decode_or_skip(&partition_key.key, &value).map(Arc::new),
+                (None, Some(value)) => self.decode_or_skip(&key, &value).map(Arc::new),
                 (None, None) => None,
             };
-            if scanner.push(partition_key.key.clone(), versions).is_break() {
+            if scanner.push(key.clone(), versions).is_break() {
                 return Ok(Some(scanner.finish()));
             }
-            if index == MAX_SCAN_KEYS || MAX_SCAN_BYTES <= read_bytes {
-                return Ok(Some(scanner.finish_after(partition_key.key)));
+            if index == MAX_SCAN_KEYS || read_bytes >= MAX_SCAN_BYTES {
+                return Ok(Some(scanner.finish_after(key)));
             }
         }
-        let _full = newer.try_for_each(|newer| scanner.push(newer.key, newer.versions));
+        for unflushed in newer {
+            if scanner.push(unflushed.key, unflushed.versions).is_break() {
+                break;
+            }
+        }
         Ok(Some(scanner.finish()))
     }
 
@@ -361,23 +357,16 @@ impl Lsm {
     /// # Errors
     /// Fails on an I/O error or a corrupt entry.
     pub fn read_queue(&self, read: QueueRead) -> Result<QueuePage, LsmError> {
-        let stored = self.data.range(read.stored_keys()).map(|entry| {
-            let (key, value) = entry.into_inner().map_err(|cause| self.error("cannot read", cause))?;
-            keyspace::decode_queue_entry(&key, &value).map_err(|cause| self.entry_error(cause))
-        });
+        let entries = self.data.range(read.stored_keys());
+        let stored = entries.map(|entry| self.decode_entry(entry, keyspace::decode_queue_entry));
         read.finish(stored)
     }
 
     /// Iterates over a snapshot of all keys and their versions, ordered by partition and key.
     pub fn snapshot(&self) -> impl Iterator<Item = Result<(PartitionKey, VersionSet), LsmError>> + use<> {
         let lsm = self.clone();
-        let snapshot = self.database.snapshot();
-        let sets = snapshot.prefix(&self.data, keyspace::data_prefix()).map(move |entry| {
-            let (key, value) = entry.into_inner().map_err(|cause| lsm.error("cannot read", cause))?;
-            let partition_key = PartitionKey::from_data_key(&key).map_err(|cause| lsm.entry_error(cause))?;
-            Ok(lsm.decode_or_skip(&partition_key.key, &value).map(|versions| (partition_key, versions)))
-        });
-        sets.filter_map(Result::transpose)
+        let entries = self.database.snapshot().prefix(&self.data, keyspace::data_prefix());
+        entries.filter_map(move |entry| lsm.read_versions(entry).transpose())
     }
 
     /// Fsyncs everything that fjall has written, and closes the tree.
@@ -393,11 +382,23 @@ impl Lsm {
     }
 
     fn entries<T>(&self, prefix: [u8; 1], decode: Decode<T>) -> impl Iterator<Item = Result<T, LsmError>> {
-        let read = move |entry: fjall::Guard| {
-            let (key, value) = entry.into_inner().map_err(|cause| self.error("cannot read", cause))?;
-            decode(&key, &value).map_err(|cause| self.entry_error(cause))
-        };
-        self.data.prefix(prefix).map(read)
+        self.data.prefix(prefix).map(move |entry| self.decode_entry(entry, decode))
+    }
+
+    fn read_entry(&self, entry: Guard) -> Result<KvPair, LsmError> {
+        entry.into_inner().map_err(|cause| self.read_error(cause))
+    }
+
+    fn decode_entry<T>(&self, entry: Guard, decode: Decode<T>) -> Result<T, LsmError> {
+        let (key, value) = self.read_entry(entry)?;
+        decode(&key, &value).map_err(|cause| self.entry_error(cause))
+    }
+
+    /// Reads a user key and its versions. Returns `None` if the versions cannot be decoded.
+    fn read_versions(&self, entry: Guard) -> Result<Option<(PartitionKey, VersionSet)>, LsmError> {
+        let (key, value) = self.read_entry(entry)?;
+        let key = PartitionKey::from_data_key(&key).map_err(|cause| self.entry_error(cause))?;
+        Ok(self.decode_or_skip(&key.key, &value).map(|versions| (key, versions)))
     }
 
     fn decode(&self, key: &Key, value: &[u8]) -> Result<VersionSet, LsmError> {
@@ -416,6 +417,10 @@ impl Lsm {
 
     fn error(&self, operation: &'static str, cause: fjall::Error) -> LsmError {
         error(operation, &self.path, cause)
+    }
+
+    fn read_error(&self, cause: fjall::Error) -> LsmError {
+        self.error("cannot read", cause)
     }
 
     fn entry_error(&self, cause: KeyspaceError) -> LsmError {

@@ -9,6 +9,7 @@ use std::fs;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
+use sloop_store::DiskError;
 use sloop_store::wal::log::WalWrite;
 use sloop_store::wal::segment::{BLOCK, SegmentId, SpareSegment};
 use sloop_wire::types::CoreId;
@@ -54,9 +55,9 @@ pub enum WalIoError {
 }
 
 impl WalIoError {
-    /// Returns whether the disk or the quota is full.
-    pub fn is_disk_full(&self) -> bool {
-        matches!(self, WalIoError::DiskFull { .. })
+    /// Classifies the error for the engine.
+    pub fn kind(&self) -> DiskError {
+        if matches!(self, WalIoError::DiskFull { .. }) { DiskError::Full } else { DiskError::Io }
     }
 
     fn new(operation: &'static str, path: &Path, cause: io::Error) -> WalIoError {
@@ -200,7 +201,6 @@ async fn write_all<B: Backend>(backend: &B, file: &B::File, path: &Path, bytes: 
 mod tests {
     use std::time::Duration;
 
-    use sloop_protocol::causality::VersionSet;
     use sloop_protocol::ids::Lsn;
     use sloop_store::fixtures::{TestShard, log_id};
     use sloop_store::keyspace::FlushedPositions;
@@ -259,7 +259,9 @@ mod tests {
         let mut shard = TestShard::new();
         for round in 0..300 {
             let value = vec![7; 20_000];
-            (0..round % 4 + 1).for_each(|_| log.append(shard.put("k", &value, &VersionSet::default())));
+            for _ in 0..round % 4 + 1 {
+                log.append(shard.insert("k", &value));
+            }
             if let Some(request) = log.next_segment(Default::default()) {
                 let id = SegmentId(round);
                 log.on_segment_ready(create_segment(&backend, directory, id, request.bytes).await.unwrap());
@@ -297,7 +299,8 @@ mod tests {
         let error = |code| WalIoError::new("writing", Path::new("x"), io::Error::from_raw_os_error(code));
         let full = error(rustix::io::Errno::NOSPC.raw_os_error());
         assert_eq!(full.to_string(), "the disk is full: cannot write x: No space left on device (os error 28)");
-        assert!(full.is_disk_full() && error(rustix::io::Errno::DQUOT.raw_os_error()).is_disk_full());
-        assert!(!error(rustix::io::Errno::IO.raw_os_error()).is_disk_full());
+        assert_eq!(full.kind(), DiskError::Full);
+        assert_eq!(error(rustix::io::Errno::DQUOT.raw_os_error()).kind(), DiskError::Full);
+        assert_eq!(error(rustix::io::Errno::IO.raw_os_error()).kind(), DiskError::Io);
     }
 }

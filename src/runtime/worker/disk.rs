@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use sloop_protocol::io::Input;
 use sloop_protocol::store::AdmissionError;
+use sloop_store::DiskError;
 use sloop_store::wal::{SegmentRequest, SegmentSalt, SpareSegment, WalWrite};
 use sloop_wire::message::ServerError;
 use sloop_wire::types::ActorId;
@@ -60,10 +61,10 @@ impl Worker {
     }
 
     /// A spare segment is ready, or could not be created.
-    pub fn on_segment(&mut self, made: Result<SpareSegment, bool>) {
+    pub fn on_segment(&mut self, made: Result<SpareSegment, DiskError>) {
         match made {
             Ok(spare) => self.parts.driver.engine.on_segment_ready(spare),
-            Err(full) => self.parts.driver.engine.on_segment_failed(self.now.instant, full),
+            Err(error) => self.parts.driver.engine.on_segment_failed(self.now.instant, error),
         }
         self.wal_signal.raise();
     }
@@ -105,7 +106,7 @@ impl Worker {
         }
     }
 
-    fn on_flushed(&mut self, outcome: Result<(), bool>, took: Duration) {
+    fn on_flushed(&mut self, outcome: Result<(), DiskError>, took: Duration) {
         self.update_headroom();
         match outcome {
             Ok(()) => {
@@ -114,12 +115,12 @@ impl Worker {
                 self.parts.driver.engine.on_flushed();
                 self.start_flush();
             }
-            Err(full) => {
+            Err(error) => {
                 self.parts.metrics.flush_failures.increment(1);
-                self.parts.driver.engine.on_flush_failed(self.now.instant, full);
-                let failure = match full {
-                    true => ServerError::DiskFull,
-                    false => {
+                self.parts.driver.engine.on_flush_failed(self.now.instant, error);
+                let failure = match error {
+                    DiskError::Full => ServerError::DiskFull,
+                    DiskError::Io => {
                         ServerError::Unreadable { reason: "the flush has failed: see the log of the node".to_owned() }
                     }
                 };

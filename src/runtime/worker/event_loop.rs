@@ -367,7 +367,7 @@ impl<B: Backend> EventLoop<B> {
                 tracing::error!(core = %self.id, %error, "cannot create a log segment: retrying");
             }
             let mut core = self.worker();
-            core.on_segment(made.map_err(|error| error.is_disk_full()));
+            core.on_segment(made.map_err(|error| error.kind()));
             core.flush();
         }
     }

@@ -14,7 +14,7 @@ use sloop_protocol::queueing_delay::QueueingDelay;
 use sloop_protocol::shard::Shard;
 use sloop_store::driver::{peer_request_deadline, request_deadline};
 use sloop_store::wal::{SegmentId, SegmentSalt as LogLife, WalWrite};
-use sloop_store::{Engine, PartitionKey, as StorePlace QueueRead, UnflushedKey, ShardDriver};
+use sloop_store::{DiskError, Engine, PartitionKey as StorePlace, QueueRead, ShardDriver, UnflushedKey};
 use sloop_wire::frame::{CorrelationId, Frame};
 use sloop_wire::message::{ClientRequest, ClientResponse, Outcome, Request};
 use sloop_wire::ring::Partition;
@@ -278,7 +278,7 @@ impl Core {
         }
         self.flushing = false;
         if store.is_full {
-            self.driver.engine.on_flush_failed(self.instant(env), true);
+            self.driver.engine.on_flush_failed(self.instant(env), DiskError::Full);
         } else {
             store.tree.finish_flushes();
             self.driver.engine.on_flushed();
@@ -496,7 +496,7 @@ impl Core {
                     let took = store.sync_time(env);
                     env.after(took, Event::Core(self.place, CoreEvent::Prepared(spare)));
                 }
-                None => self.driver.engine.on_segment_failed(self.instant(env), true),
+                None => self.driver.engine.on_segment_failed(self.instant(env), DiskError::Full),
             }
         }
     }

@@ -6,6 +6,7 @@ use sloop_protocol::store::AdmissionError;
 use sloop_wire::ring::Partition;
 
 use super::Engine;
+use crate::DiskError;
 
 /// Writes are refused while the LSM tree lacks this many times `log_bytes_max` of log. One or two times are normal.
 /// Without this limit, a few keys that are often overwritten would fill the disk with log while flushes fail.
@@ -44,11 +45,11 @@ impl Engine {
 
     #[inline]
     pub(super) fn admit_write(&self, is_delete: impl FnOnce() -> bool) -> Result<(), AdmissionError> {
-        if self.log.has_failed() || self.log.segment_failure() == Some(false) {
+        if self.log.has_failed() || self.log.segment_failure() == Some(DiskError::Io) {
             return Err(AdmissionError::WalFailed);
         }
         let is_full = self.is_out_of_space() || self.flush_hit_full_disk();
-        if self.log.segment_failure() == Some(true) || (is_full && !is_delete()) {
+        if self.log.segment_failure() == Some(DiskError::Full) || (is_full && !is_delete()) {
             return Err(AdmissionError::DiskFull);
         }
         match self.backlogs().into_iter().find(|(held, max)| max <= held) {

@@ -5,7 +5,10 @@ use sloop_wire::types::NodeId;
 
 use super::admission::MAX_WRITE_DELAY;
 use super::*;
-use crate::fixtures::{TestShard, change, entries, key, key_state, log_id, ring, state};
+use crate::fixtures::{
+    TestShard, entries, entries_under, key, log_id, merge, ring, unflushed_key, versions_of, with_value,
+};
+use crate::keyspace::{dedup_prefix, hint_prefix};
 use crate::wal::SegmentId;
 
 mod model;
@@ -44,6 +47,11 @@ fn engine_with_cache(cache_bytes: u64) -> Engine {
 
 fn write(engine: &mut Engine, append: Append) {
     engine.append(append);
+    commit(engine);
+}
+
+/// Makes the queued records durable.
+fn commit(engine: &mut Engine) {
     let write = engine.next_write(|| SegmentSalt(7)).unwrap();
     engine.on_written(write);
 }
@@ -56,22 +64,24 @@ fn flush_all(engine: &mut Engine) {
 
 #[test]
 fn write_is_readable_only_once_durable() {
-    let (mut engine, mut shard) = (engine(), TestShard::new());
-    let append = shard.put("a", b"1", &VersionSet::default());
+    let mut engine = engine();
+    let mut shard = TestShard::new();
+    let append = shard.insert("a", b"1");
     engine.append(append.clone());
     assert_eq!(engine.lookup(&append.key), Lookup::Fetch);
     let write = engine.next_write(|| SegmentSalt(7)).unwrap();
     assert_eq!(engine.lookup(&append.key), Lookup::Fetching);
 
     assert_eq!(engine.on_written(write), Lsn(1));
-    assert_eq!(engine.lookup(&append.key), Lookup::Found(state(&append)));
+    assert_eq!(engine.lookup(&append.key), Lookup::Found(versions_of(&append)));
 }
 
 #[test]
 fn key_stays_readable_during_flush() {
-    let (mut engine, mut shard) = (engine(), TestShard::new());
-    let append = shard.put("a", b"1", &VersionSet::default());
-    let found = Lookup::Found(state(&append));
+    let mut engine = engine();
+    let mut shard = TestShard::new();
+    let append = shard.insert("a", b"1");
+    let found = Lookup::Found(versions_of(&append));
     write(&mut engine, append);
     engine.checkpoint();
     let flush = engine.next_flush(NOW).unwrap();
@@ -86,44 +96,46 @@ fn key_stays_readable_during_flush() {
 
 #[test]
 fn stale_fetch_is_neither_served_nor_cached() {
-    let (mut engine, mut shard) = (engine_with_cache(0), TestShard::new());
-    let old = shard.put("a", b"1", &VersionSet::default());
+    let mut engine = engine_with_cache(0);
+    let mut shard = TestShard::new();
+    let old = shard.insert("a", b"1");
     write(&mut engine, old.clone());
     flush_all(&mut engine);
     assert!(engine.next_flush(NOW).is_none());
 
     assert_eq!(engine.lookup(&key("a")), Lookup::Fetch);
-    let new = shard.put("a", b"2", &state(&old));
+    let new = shard.put("a", b"2", &versions_of(&old));
     write(&mut engine, new.clone());
-    let served = engine.on_fetched(key("a"), Some(state(&old)));
-    assert_eq!(served, Lookup::Found(state(&new)), "the memtable wins");
+    let served = engine.on_fetched(key("a"), Some(versions_of(&old)));
+    assert_eq!(served, Lookup::Found(versions_of(&new)), "the memtable wins");
 
     // The new versions are flushed and evicted before the old fetch completes.
     flush_all(&mut engine);
     assert!(engine.next_flush(NOW).is_none());
     assert_eq!(engine.lookup(&key("a")), Lookup::Fetch);
-    let newest = shard.put("a", b"3", &state(&new));
+    let newest = shard.put("a", b"3", &versions_of(&new));
     write(&mut engine, newest.clone());
     flush_all(&mut engine);
     assert!(engine.next_flush(NOW).is_none());
-    assert_eq!(engine.on_fetched(key("a"), Some(state(&new))), Lookup::Fetch, "to be fetched again");
-    let served = engine.on_fetched(key("a"), Some(state(&newest)));
-    assert_eq!(served, Lookup::Found(state(&newest)));
+    assert_eq!(engine.on_fetched(key("a"), Some(versions_of(&new))), Lookup::Fetch, "to be fetched again");
+    let served = engine.on_fetched(key("a"), Some(versions_of(&newest)));
+    assert_eq!(served, Lookup::Found(versions_of(&newest)));
 }
 
 #[test]
 fn absence_is_cached_until_key_is_written() {
-    let (mut engine, mut shard) = (engine(), TestShard::new());
+    let mut engine = engine();
+    let mut shard = TestShard::new();
     assert!(matches!(engine.get(&key("a")), Held::Unknown), "no fetch is started");
     assert_eq!(engine.lookup(&key("a")), Lookup::Fetch);
     assert_eq!(engine.on_fetched(key("a"), None), Lookup::Absent);
     assert_eq!(engine.lookup(&key("a")), Lookup::Absent);
     assert!(matches!(engine.get(&key("a")), Held::Known(None)));
 
-    let append = shard.put("a", b"1", &VersionSet::default());
+    let append = shard.insert("a", b"1");
     write(&mut engine, append.clone());
     flush_all(&mut engine);
-    assert_eq!(engine.lookup(&key("a")), Lookup::Found(state(&append)));
+    assert_eq!(engine.lookup(&key("a")), Lookup::Found(versions_of(&append)));
 }
 
 #[test]
@@ -136,26 +148,27 @@ fn failed_fetch_is_retried() {
 
 #[test]
 fn flush_triggers_on_size_age_wal_and_checkpoint() {
-    let (mut engine, mut shard) = (engine(), TestShard::new());
+    let mut engine = engine();
+    let mut shard = TestShard::new();
     assert!(engine.next_flush(NOW).is_none(), "there is nothing to freeze");
-    write(&mut engine, shard.put("a", b"1", &VersionSet::default()));
+    write(&mut engine, shard.insert("a", b"1"));
     assert!(engine.next_flush(NOW).is_none());
     assert!(engine.next_flush(NOW + 10 * SECOND).is_some(), "it is old");
     engine.on_flushed();
 
-    write(&mut engine, shard.put("a", &[0; 3_000], &VersionSet::default()));
+    write(&mut engine, shard.insert("a", &[0; 3_000]));
     assert!(engine.next_flush(NOW).is_some(), "it is large");
     assert!(engine.next_flush(NOW).is_none(), "one at a time");
     engine.on_flushed();
 
     for _ in 0..8 {
         assert!(engine.next_flush(NOW).is_none());
-        write(&mut engine, shard.put("a", b"1", &VersionSet::default()));
+        write(&mut engine, shard.insert("a", b"1"));
     }
     assert!(engine.next_flush(NOW).is_some(), "its log is long");
     engine.on_flushed();
 
-    write(&mut engine, shard.put("a", b"1", &VersionSet::default()));
+    write(&mut engine, shard.insert("a", b"1"));
     let requested = engine.checkpoint();
     assert!(engine.flushed_lsn() < requested && engine.next_flush(NOW).is_some(), "it was requested");
     engine.on_flushed();
@@ -164,8 +177,9 @@ fn flush_triggers_on_size_age_wal_and_checkpoint() {
 
 #[test]
 fn full_disk_admits_only_deletes_and_flushes_early() {
-    let (mut engine, mut shard) = (engine(), TestShard::new());
-    write(&mut engine, shard.put("a", b"1", &VersionSet::default()));
+    let mut engine = engine();
+    let mut shard = TestShard::new();
+    write(&mut engine, shard.insert("a", b"1"));
     assert!(engine.next_flush(NOW).is_none() && engine.next_flush(NOW + FLUSH_AGE_WHEN_FULL).is_none());
 
     engine.set_headroom(0);
@@ -179,11 +193,12 @@ fn full_disk_admits_only_deletes_and_flushes_early() {
 
 #[test]
 fn failed_flush_is_retried_and_rejects_writes() {
-    let (mut engine, mut shard) = (engine(), TestShard::new());
-    write(&mut engine, shard.put("a", b"1", &VersionSet::default()));
+    let mut engine = engine();
+    let mut shard = TestShard::new();
+    write(&mut engine, shard.insert("a", b"1"));
     engine.checkpoint();
     let flush = engine.next_flush(NOW).unwrap();
-    engine.on_flush_failed(NOW, true);
+    engine.on_flush_failed(NOW, DiskError::Full);
     assert_eq!(engine.admit(), Err(AdmissionError::DiskFull));
     assert!(engine.next_flush(NOW).is_none());
 
@@ -203,17 +218,17 @@ fn only_corrupt_partition_rejects_writes() {
 
 #[test]
 fn backlog_rejects_writes_as_overloaded() {
-    let (mut engine, mut shard) = (engine(), TestShard::new());
-    engine.append(shard.put("a", &[0; 5_000], &VersionSet::default()));
+    let mut engine = engine();
+    let mut shard = TestShard::new();
+    engine.append(shard.insert("a", &[0; 5_000]));
     let Err(AdmissionError::Overloaded { held, max: 4_096 }) = engine.admit() else {
         panic!("{:?}", engine.admit());
     };
     assert!(held > 5_000);
 
-    let write = engine.next_write(|| SegmentSalt(7)).unwrap();
-    engine.on_written(write);
+    commit(&mut engine);
     assert_eq!(engine.admit(), Ok(()));
-    self::write(&mut engine, shard.put("b", &[0; 3_500], &VersionSet::default()));
+    write(&mut engine, shard.insert("b", &[0; 3_500]));
     assert!(matches!(engine.admit(), Err(AdmissionError::Overloaded { max: 8_192, .. })));
     flush_all(&mut engine);
     assert_eq!(engine.admit(), Ok(()));
@@ -221,15 +236,16 @@ fn backlog_rejects_writes_as_overloaded() {
 
 #[test]
 fn wal_stays_bounded_while_flushes_fail() {
-    let (mut engine, mut shard) = (engine(), TestShard::new());
-    write(&mut engine, shard.put("a", b"1", &VersionSet::default()));
+    let mut engine = engine();
+    let mut shard = TestShard::new();
+    write(&mut engine, shard.insert("a", b"1"));
     engine.checkpoint();
     engine.next_flush(NOW).unwrap();
-    engine.on_flush_failed(NOW, false);
+    engine.on_flush_failed(NOW, DiskError::Io);
 
     let mut segments = 0;
     while engine.admit().is_ok() {
-        write(&mut engine, shard.put("a", b"1", &VersionSet::default()));
+        write(&mut engine, shard.insert("a", b"1"));
         if let Some(request) = engine.next_segment(NOW) {
             segments += 1;
             engine.on_segment_ready(SpareSegment { id: SegmentId(10 + segments), bytes: request.bytes });
@@ -238,43 +254,45 @@ fn wal_stays_bounded_while_flushes_fail() {
     assert!(matches!(engine.admit(), Err(AdmissionError::Overloaded { held: 131_072.., max: 131_072 })));
     assert!(engine.next_flush(NOW + SECOND).is_some());
     engine.on_flushed();
-    assert_eq!(engine.next_flush(NOW).map(|_| engine.on_flushed()), Some(()));
+    flush_all(&mut engine);
     assert_eq!(engine.admit(), Ok(()));
 }
 
 #[test]
 fn failed_wal_rejects_writes_but_serves_reads() {
-    let (mut engine, mut shard) = (engine(), TestShard::new());
-    let durable = shard.put("a", b"1", &VersionSet::default());
+    let mut engine = engine();
+    let mut shard = TestShard::new();
+    let durable = shard.insert("a", b"1");
     write(&mut engine, durable.clone());
-    engine.append(shard.put("a", b"2", &state(&durable)));
+    engine.append(shard.put("a", b"2", &versions_of(&durable)));
     engine.next_write(|| SegmentSalt(7)).unwrap();
     engine.on_write_failed();
 
     assert_eq!(engine.admit(), Err(AdmissionError::WalFailed));
-    assert_eq!(engine.lookup(&key("a")), Lookup::Found(state(&durable)));
+    assert_eq!(engine.lookup(&key("a")), Lookup::Found(versions_of(&durable)));
     flush_all(&mut engine);
     assert_eq!(engine.flushed_lsn(), Lsn(1));
 }
 
 /// Returns a scan of all keys with this prefix, in one page.
 fn scan(partition: Partition, prefix: &'static str) -> Scan {
-    let want = ScanMode::Digests { max: usize::MAX };
-    Scan { partition, prefix: prefix.into(), leaves: LeafSet::ALL, after: None, mode: want }
+    let mode = ScanMode::Digests { max: usize::MAX };
+    Scan { partition, prefix: prefix.into(), leaves: LeafSet::ALL, after: None, mode }
 }
 
 #[test]
 fn scan_takes_one_page_of_unflushed_keys() {
-    let (mut engine, mut shard) = (engine(), TestShard::new());
+    let mut engine = engine();
+    let mut shard = TestShard::new();
     let name = |n: u32| format!("{{tag}}{n:02}");
-    let want = ScanMode::WithoutValues { max_live: 3, max_bytes: usize::MAX };
-    let page = Scan { after: Some(key(&name(10))), mode: want, ..scan(ring().partition(&key("{tag}")), "{tag}") };
+    let mode = ScanMode::WithoutValues { max_live: 3, max_bytes: usize::MAX };
+    let page = Scan { after: Some(key(&name(10))), mode, ..scan(ring().partition(&key("{tag}")), "{tag}") };
     assert!(engine.is_empty_listing(&page));
     for (first, expected) in [(0, [12, 15, 18, 21]), (1, [12, 13, 15, 16]), (2, [11, 12, 13, 14])] {
         for n in (first..24).step_by(3).rev() {
-            write(&mut engine, shard.put(&name(n), b"v", &VersionSet::default()));
+            write(&mut engine, shard.insert(&name(n), b"v"));
         }
-        let found: Vec<Key> = engine.scan_unflushed(&page).into_iter().map(|state| state.key).collect();
+        let found: Vec<Key> = engine.scan_unflushed(&page).into_iter().map(|unflushed| unflushed.key).collect();
         assert_eq!(found, expected.map(|n| key(&name(n))));
         engine.checkpoint();
         engine.next_flush(NOW);
@@ -284,15 +302,16 @@ fn scan_takes_one_page_of_unflushed_keys() {
 
 #[test]
 fn unflushed_scan_is_sorted_and_current() {
-    let (mut engine, mut shard) = (engine(), TestShard::new());
+    let mut engine = engine();
+    let mut shard = TestShard::new();
     for name in ["a", "b", "c", "d"] {
-        write(&mut engine, shard.put(name, b"old", &VersionSet::default()));
+        write(&mut engine, shard.insert(name, b"old"));
     }
     engine.checkpoint();
     engine.next_flush(NOW).unwrap();
-    let new = shard.put("b", b"new", &VersionSet::default());
+    let new = shard.insert("b", b"new");
     write(&mut engine, new.clone());
-    write(&mut engine, shard.put("e", b"new", &VersionSet::default()));
+    write(&mut engine, shard.insert("e", b"new"));
 
     let mut newer = |prefix| -> Vec<UnflushedKey> {
         let partitions = (0..ring().partitions()).map(Partition);
@@ -302,137 +321,113 @@ fn unflushed_scan_is_sorted_and_current() {
         ["a", "b", "c", "d", "e"].map(|name| (ring().partition(&key(name)), key(name))).into();
     keys.sort();
     let all = newer("");
-    assert!(all.iter().map(|state| state.key.clone()).eq(keys.into_iter().map(|(_, key)| key)));
-    assert_eq!(newer("b"), [key_state(&new)]);
+    assert!(all.iter().map(|unflushed| unflushed.key.clone()).eq(keys.into_iter().map(|(_, key)| key)));
+    assert_eq!(newer("b"), [unflushed_key(&new)]);
 }
 
 #[test]
 fn dedup_block_is_flushed_and_later_expires() {
-    let (mut engine, mut shard) = (engine(), TestShard::new());
-    let named = shard.put_with_id("a", b"1", &VersionSet::default(), "op");
-    let overwrite = shard.put("a", b"2", &state(&named));
-    [named, overwrite].into_iter().for_each(|append| write(&mut engine, append));
-    let values = |engine: &mut Engine, now| {
-        let flush = engine.next_flush(now).unwrap();
-        let operations = entries(&flush).into_iter().filter(|(key, _)| key.starts_with(b"o"));
-        let values: Vec<bool> = operations.map(|(_, value)| value.is_some()).collect();
-        engine.on_flushed();
-        values
-    };
-    engine.checkpoint();
-    assert_eq!(values(&mut engine, NOW), [true]);
+    let mut engine = engine();
+    let mut shard = TestShard::new();
+    let first = shard.put_with_id("a", b"1", &VersionSet::default(), "op");
+    let overwrite = shard.put("a", b"2", &versions_of(&first));
+    write(&mut engine, first);
+    write(&mut engine, overwrite);
+    assert_eq!(flush_and_list(&mut engine, NOW, dedup_prefix()), [true]);
 
     assert!(engine.next_flush(NOW + DEDUP_WINDOW).is_none(), "no flush is due");
-    assert_eq!(values(&mut engine, NOW + DEDUP_WINDOW + 60 * SECOND), [false]);
+    assert_eq!(flush_and_list(&mut engine, NOW + DEDUP_WINDOW + 60 * SECOND, dedup_prefix()), [false]);
 }
 
 #[test]
 fn dedup_block_is_deleted_at_capacity() {
-    let (mut engine, mut shard) = (engine(), TestShard::new());
-    let mut held = VersionSet::default();
+    let mut engine = engine();
+    let mut shard = TestShard::new();
+    let mut current = VersionSet::default();
     let mut flushes = Vec::new();
     for n in 0..7 {
-        let append = shard.put_with_id("a", b"1", &held, &format!("op {n}"));
-        held = VersionSet::clone(&state(&append));
+        let append = shard.put_with_id("a", b"1", &current, &format!("op {n}"));
+        current = VersionSet::clone(&versions_of(&append));
         write(&mut engine, append);
-        flushes.push(encoded(&mut engine, b'o'));
+        flushes.push(flush_and_list(&mut engine, NOW, dedup_prefix()));
     }
     // The deduplication table holds four operations.
     let one = || vec![true];
     assert_eq!(flushes, [vec![], one(), one(), one(), one(), one(), vec![false, true]]);
 }
 
-/// Encodes the next flush. For each entry whose key starts with `first`, returns whether it has a value.
-fn encoded(engine: &mut Engine, first: u8) -> Vec<bool> {
+/// Flushes, and returns for each entry under `prefix` whether it has a value or is a deletion.
+fn flush_and_list(engine: &mut Engine, now: Instant, prefix: [u8; 1]) -> Vec<bool> {
     engine.checkpoint();
-    let flush = engine.next_flush(NOW).unwrap();
+    let flush = engine.next_flush(now).unwrap();
     engine.on_flushed();
-    entries(&flush).into_iter().filter(|(key, _)| key[0] == first).map(|(_, value)| value.is_some()).collect()
+    entries_under(&flush, prefix).into_iter().map(|(_, value)| value.is_some()).collect()
 }
 
 #[test]
 fn merged_versions_are_readable_once_durable() {
-    let (mut engine, mut shard) = (engine(), TestShard::new());
-    let held = shard.put("a", b"1", &VersionSet::default());
-    write(&mut engine, held.clone());
+    let mut engine = engine();
+    let mut shard = TestShard::new();
+    let current = shard.insert("a", b"1");
+    write(&mut engine, current.clone());
     let mut remote = TestShard::new();
     let before = remote.put_with_id("a", b"1", &VersionSet::default(), "op");
-    let incoming = state(&remote.put("a", b"2", &state(&before)));
-    let merged = Arc::new(state(&held).join(&incoming));
-    engine.append(shard.append("a", change("a", Some(&state(&held)), incoming, merged.clone())));
-    assert_eq!(engine.lookup(&key("a")), Lookup::Found(state(&held)), "it is not durable");
+    let incoming = versions_of(&remote.put("a", b"2", &versions_of(&before)));
+    let merged = Arc::new(versions_of(&current).join(&incoming));
+    engine.append(shard.append("a", merge("a", Some(&versions_of(&current)), incoming, merged.clone())));
+    assert_eq!(engine.lookup(&key("a")), Lookup::Found(versions_of(&current)), "it is not durable");
 
-    let write = engine.next_write(|| SegmentSalt(7)).unwrap();
-    engine.on_written(write);
+    commit(&mut engine);
     assert_eq!(engine.lookup(&key("a")), Lookup::Found(merged));
-    assert_eq!(encoded(&mut engine, b'o'), [true]);
+    assert_eq!(flush_and_list(&mut engine, NOW, dedup_prefix()), [true]);
 }
 
 #[test]
 fn fetch_racing_with_write_returns_new_versions() {
-    let (mut engine, mut shard) = (engine_with_cache(0), TestShard::new());
+    let mut engine = engine_with_cache(0);
+    let mut shard = TestShard::new();
     assert_eq!(engine.lookup(&key("a")), Lookup::Fetch);
-    let incoming = state(&TestShard::new().put("a", b"1", &VersionSet::default()));
-    write(&mut engine, shard.append("a", change("a", None, incoming.clone(), incoming.clone())));
+    let incoming = with_value(b"1");
+    write(&mut engine, shard.append("a", merge("a", None, incoming.clone(), incoming.clone())));
     assert_eq!(engine.on_fetched(key("a"), None), Lookup::Found(incoming));
 }
 
 #[test]
 fn only_latest_hint_or_delivery_is_flushed() {
-    let (mut engine, mut shard) = (engine(), TestShard::new());
+    let mut engine = engine();
+    let mut shard = TestShard::new();
     let [one, two] = [1, 2].map(NodeId);
     let hint = |target| Mutation::Hint(Hint { target, counted: true });
     let delivered = |target| Mutation::HintDelivered { target };
-    for change in [hint(one), hint(two), delivered(one)] {
-        write(&mut engine, shard.append("a", change));
+    for mutation in [hint(one), hint(two), delivered(one)] {
+        write(&mut engine, shard.append("a", mutation));
     }
     assert_eq!(engine.lookup(&key("a")), Lookup::Fetch, "a hint does not create the key");
-    assert_eq!((engine.stats().memtable_keys, engine.holds_data()), (2, false));
-    assert_eq!(encoded(&mut engine, b'h'), [false, true]);
+    assert_eq!(engine.stats().memtable_keys, 2);
+    assert_eq!(flush_and_list(&mut engine, NOW, hint_prefix()), [false, true]);
 
-    for change in [delivered(two), hint(two)] {
-        write(&mut engine, shard.append("a", change));
+    for mutation in [delivered(two), hint(two)] {
+        write(&mut engine, shard.append("a", mutation));
     }
-    assert_eq!(encoded(&mut engine, b'h'), [true]);
-}
-
-#[test]
-fn a_core_holds_data_from_the_append_until_the_end_of_the_flush() {
-    let (mut engine, mut shard) = (engine(), TestShard::new());
-    assert!(!engine.holds_data());
-    engine.append(shard.put("a", b"1", &VersionSet::default()));
-    assert!(engine.holds_data(), "it waits");
-    let write = engine.next_write(|| SegmentSalt(7)).unwrap();
-    assert!(engine.holds_data(), "it is written");
-    engine.on_written(write);
-    engine.checkpoint();
-    assert!(engine.holds_data(), "it is durable");
-    engine.next_flush(NOW).unwrap();
-    assert!(engine.holds_data(), "it is frozen");
-    engine.on_flushed();
-    assert!(!engine.holds_data(), "only kept");
-
-    engine.append(shard.put("a", b"2", &VersionSet::default()));
-    engine.next_write(|| SegmentSalt(7)).unwrap();
-    engine.on_write_failed();
-    assert!(engine.holds_data(), "it may be on the disk");
+    assert_eq!(flush_and_list(&mut engine, NOW, hint_prefix()), [true]);
 }
 
 #[test]
 fn full_disk_recycles_and_shrinks_segments() {
-    let (mut engine, mut shard) = (engine(), TestShard::new());
+    let mut engine = engine();
+    let mut shard = TestShard::new();
     // Fill the first spare segment, and start the second one.
     while engine.stats().segments_spare > 0 {
-        write(&mut engine, shard.put("a", b"1", &VersionSet::default()));
+        write(&mut engine, shard.insert("a", b"1"));
         if engine.next_flush(NOW).is_some() {
             engine.on_flushed();
         }
     }
-    write(&mut engine, shard.put("a", b"2", &VersionSet::default()));
+    write(&mut engine, shard.insert("a", b"2"));
     assert!(engine.next_flush(NOW).is_none(), "no flush is due");
 
     let request = engine.next_segment(NOW).unwrap();
-    engine.on_segment_failed(NOW, true);
+    engine.on_segment_failed(NOW, DiskError::Full);
     assert_eq!(engine.admit(), Err(AdmissionError::DiskFull));
     assert!(engine.next_flush(NOW).is_some());
     engine.on_flushed();
@@ -440,21 +435,22 @@ fn full_disk_recycles_and_shrinks_segments() {
 
     let later = NOW + SECOND;
     while engine.stats().segments_spare > 0 {
-        write(&mut engine, shard.put("a", b"1", &VersionSet::default()));
+        write(&mut engine, shard.insert("a", b"1"));
     }
     assert!(engine.next_segment(later).unwrap().bytes < request.bytes);
 }
 
 #[test]
 fn write_delay_grows_before_rejection() {
-    let (mut engine, mut shard) = (engine(), TestShard::new());
+    let mut engine = engine();
+    let mut shard = TestShard::new();
     let mut delays = vec![engine.write_delay()];
     for n in 0.. {
         if engine.admit().is_err() {
             break;
         }
         delays.push(engine.write_delay());
-        write(&mut engine, shard.put(&n.to_string(), &[0; 100], &VersionSet::default()));
+        write(&mut engine, shard.insert(&n.to_string(), &[0; 100]));
     }
     assert_eq!(delays[0], Duration::ZERO);
     assert!(delays.is_sorted() && delays[delays.len() / 2] < MAX_WRITE_DELAY / 50, "{delays:?}");
@@ -466,19 +462,23 @@ fn write_delay_grows_before_rejection() {
 
 #[test]
 fn dropped_key_stays_absent_and_is_flushed() {
-    let (mut engine, mut shard) = (engine(), TestShard::new());
-    let held = shard.put("a", b"1", &VersionSet::default());
-    write(&mut engine, held.clone());
+    let mut engine = engine();
+    let mut shard = TestShard::new();
+    let put = shard.insert("a", b"1");
+    write(&mut engine, put.clone());
     flush_all(&mut engine);
     let partition = ring().partition(&key("a"));
     let summary = |engine: &Engine| engine.merkle_trees().summary(partition);
     let full = summary(&engine);
 
-    let leaf_delta = LeafDelta::between(&key("a"), Some(&state(&held)), None);
+    let leaf_delta = LeafDelta::between(&key("a"), Some(&versions_of(&put)), None);
     engine.append(shard.append("a", Mutation::Remove { leaf_delta }));
-    assert_eq!((engine.lookup(&key("a")), summary(&engine)), (Lookup::Found(state(&held)), full), "it is not durable");
-    let write = engine.next_write(|| SegmentSalt(7)).unwrap();
-    engine.on_written(write);
+    assert_eq!(
+        (engine.lookup(&key("a")), summary(&engine)),
+        (Lookup::Found(versions_of(&put)), full),
+        "it is not durable"
+    );
+    commit(&mut engine);
     assert_eq!(summary(&engine), PartitionSummary::default());
     assert_eq!(engine.lookup(&key("a")), Lookup::Absent);
     assert_eq!(engine.scan_unflushed(&scan(partition, "")), [UnflushedKey { key: key("a"), versions: None }]);
@@ -495,13 +495,14 @@ fn dropped_key_stays_absent_and_is_flushed() {
 
 #[test]
 fn merkle_leaves_reflect_durable_data() {
-    let (mut engine, mut shard) = (engine(), TestShard::new());
-    let append = shard.put("a", b"1", &VersionSet::default());
+    let mut engine = engine();
+    let mut shard = TestShard::new();
+    let append = shard.insert("a", b"1");
     write(&mut engine, append.clone());
     let partition = ring().partition(&key("a"));
     let empty = Partition((partition.0 + 1) % 8);
     let leaf = usize::from(LeafIndex::of(ring(), &key("a")).0);
     let mut leaves = vec![0; 2 * LEAVES_PER_TREE];
-    leaves[LEAVES_PER_TREE + leaf] = key_digest(&key("a"), &state(&append));
+    leaves[LEAVES_PER_TREE + leaf] = key_digest(&key("a"), &versions_of(&append));
     assert_eq!(engine.merkle_trees().leaves(&[empty, partition]), leaves);
 }

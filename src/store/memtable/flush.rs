@@ -163,7 +163,7 @@ impl Flush {
     #[cfg(test)]
     pub(crate) fn versions_of(&self, partition: Partition) -> Vec<UnflushedKey> {
         let entries = self.slots_of(partition).iter().map(|slot| self.pages.entry(*slot));
-        entries.map(|entry| UnflushedKey { key: entry.key(), versions: entry.set() }).collect()
+        entries.map(|entry| UnflushedKey { key: entry.key(), versions: entry.versions() }).collect()
     }
 
     /// Returns the WAL that this flush covers, and the LSN of the last record included.
@@ -197,22 +197,26 @@ impl Flush {
     /// # Errors
     /// Stops at the first error from `put`, and returns it.
     pub fn encode<E>(&self, mut put: impl FnMut(&[u8], Option<&[u8]>) -> Result<(), E>) -> Result<(), E> {
-        self.hints.iter().try_for_each(|(key, counted)| {
+        for (key, counted) in &self.hints {
             let value = counted.map(|counted| [u8::from(counted)]);
-            put(key, value.as_ref().map(|value| &value[..]))
-        })?;
-        self.partitions().try_for_each(|partition| self.encode_partition(partition, &mut put))?;
+            put(key, value.as_ref().map(|value| &value[..]))?;
+        }
+        for partition in self.partitions() {
+            self.encode_partition(partition, &mut put)?;
+        }
         let closed_below = self.closed_below.map(keyspace::closed_below_entry);
         let position = self.position.map(|(log, position)| keyspace::position_entry(log, position));
         let clock = self.clock.map(keyspace::clock_entry);
-        clock.into_iter().chain(closed_below).chain(position).try_for_each(|(key, value)| put(&key, Some(&value)))?;
+        for (key, value) in [clock, closed_below, position].into_iter().flatten() {
+            put(&key, Some(&value))?;
+        }
         for (id, block) in &self.operations {
             put(&keyspace::dedup_block_key(*id), block.as_deref())?;
         }
-        self.merkle_trees.iter().try_for_each(|(partition, tree)| {
+        for (partition, tree) in &self.merkle_trees {
             let (key, value) = keyspace::merkle_entry(*partition, tree);
-            put(&key, (!tree.is_empty()).then_some(&value))
-        })?;
+            put(&key, if tree.is_empty() { None } else { Some(&value) })?;
+        }
         self.queues.encode(put)
     }
 
@@ -223,7 +227,9 @@ impl Flush {
         mut put: impl FnMut(&[u8], Option<&[u8]>) -> Result<(), E>,
     ) -> Result<(), E> {
         let entries: Vec<Entry> = self.slots_of(partition).iter().map(|slot| self.pages.entry(*slot)).collect();
-        entries.iter().for_each(|entry| entry.prefetch());
+        for entry in &entries {
+            entry.prefetch();
+        }
         let mut key_bytes = Vec::new();
         let keyed = entries.iter().map(|entry| {
             let start = key_bytes.len();
@@ -231,14 +237,15 @@ impl Flush {
             (sort_prefix(&key_bytes[start..]), start..key_bytes.len(), entry)
         });
         let mut sorted: Vec<_> = keyed.collect();
-        let key = |range: &Range<usize>| &key_bytes[range.clone()];
-        sorted.sort_unstable_by(|a, b| a.0.cmp(&b.0).then_with(|| key(&a.1).cmp(key(&b.1))));
+        let key_at = |range: &Range<usize>| &key_bytes[range.clone()];
+        sorted.sort_unstable_by(|a, b| a.0.cmp(&b.0).then_with(|| key_at(&a.1).cmp(key_at(&b.1))));
         let mut key = Vec::new();
-        sorted.iter().try_for_each(|(_, range, entry)| {
+        for (_, range, entry) in &sorted {
             key.clear();
-            keyspace::put_data_key(&mut key, partition, key(range));
-            entry.with_encoded_set(|set| put(&key, set))
-        })
+            keyspace::put_data_key(&mut key, partition, key_at(range));
+            entry.with_encoded_versions(|versions| put(&key, versions))?;
+        }
+        Ok(())
     }
 
     fn put_hint(&mut self, key: Vec<u8>, counted: Option<bool>) {
@@ -251,26 +258,28 @@ impl Flush {
 
 /// Returns the first 16 bytes of a key as an integer with the same sort order, which is faster to compare.
 fn sort_prefix(key: &[u8]) -> u128 {
-    let (mut sort_prefix, length) = ([0; 16], key.len().min(16));
-    sort_prefix[..length].copy_from_slice(&key[..length]);
-    u128::from_be_bytes(sort_prefix)
+    let mut prefix = [0; 16];
+    let length = key.len().min(16);
+    prefix[..length].copy_from_slice(&key[..length]);
+    u128::from_be_bytes(prefix)
 }
 
 #[cfg(test)]
 mod tests {
     use sloop_protocol::KeyHash;
-    use sloop_protocol::causality::{OperationHash, Replacement, VersionSet};
+    use sloop_protocol::causality::{OperationHash, Replacement};
     use sloop_wire::types::{ActorId, Dot};
 
     use super::*;
-    use crate::fixtures::{Encoded, TestShard, entries, flush_of, key, key_state, log_id, ring};
+    use crate::fixtures::{Encoded, TestShard, entries, flush_of, key, log_id, ring, unflushed_key};
     use crate::memtable::Memtable;
 
     #[test]
     fn encoding_is_sorted_and_matches_golden_bytes() {
-        let (mut table, mut shard) = (Memtable::new(ring(), u64::MAX, 7), TestShard::new());
+        let mut table = Memtable::new(ring(), u64::MAX, 7);
+        let mut shard = TestShard::new();
         for key in ["b", "a", "b"] {
-            let append = shard.put(key, b"v", &VersionSet::default());
+            let append = shard.insert(key, b"v");
             table.put(&append.key, append.versions());
         }
         let mut flush = table.into_unflushed();
@@ -289,11 +298,11 @@ mod tests {
             None => format!("{} gone", key.escape_ascii()),
         };
         let dot = |counter: u8| format!("0100000000000000 {counter:02x}00000000000000");
-        let set = |counter: u8| format!("02 0100000000000000 {counter:02x} 01 09 02 01 76");
+        let versions = |counter: u8| format!("02 0100000000000000 {counter:02x} 01 09 02 01 76");
         let zeros = r"\x00\x00\x00\x00\x00\x00\x00";
         let expected = [
-            format!(r"k\x00\x01a = {}", set(2)),
-            format!(r"k\x00\x03b = {}", set(3)),
+            format!(r"k\x00\x01a = {}", versions(2)),
+            format!(r"k\x00\x03b = {}", versions(3)),
             "mclosed-below = 0200000000000000".to_owned(),
             r"mposition\x00\x00 = 02000000000000000300000000000000".to_owned(),
             format!(r"o {zeros}\x01 \x00\x00 {zeros}\x08 gone"),
@@ -309,22 +318,24 @@ mod tests {
 
     #[test]
     fn keys_with_common_prefix_are_sorted() {
-        let key_bytes = ["0123456789abcdefb", "a\0", "0123456789abcdef", "a", "0123456789abcdefa", "a\0\0", "1"];
-        let flush = flush_of(key_bytes.map(|key| (Partition(0), key(key), None)));
+        let names = ["0123456789abcdefb", "a\0", "0123456789abcdef", "a", "0123456789abcdefa", "a\0\0", "1"];
+        let flush = flush_of(names.map(|name| (Partition(0), key(name), None)));
         assert!(entries(&flush).is_sorted_by(|a, b| a.0 < b.0));
     }
 
     #[test]
     fn overwrite_replaces_earlier_entry() {
-        let (mut table, mut shard) = (Memtable::new(ring(), u64::MAX, 7), TestShard::new());
-        let mut put = |bytes: usize| shard.put("a", &vec![0; bytes], &VersionSet::default());
-        let (first, second) = (put(500), put(10));
+        let mut table = Memtable::new(ring(), u64::MAX, 7);
+        let mut shard = TestShard::new();
+        let mut put = |bytes: usize| shard.insert("a", &vec![0; bytes]);
+        let first = put(500);
+        let second = put(10);
         table.put(&first.key, first.versions());
         let large = table.unflushed().bytes();
         table.put(&second.key, second.versions());
 
         let flush = table.into_unflushed();
-        assert_eq!((flush.versions_of(ring().partition(&first.key)), flush.len()), (vec![key_state(&second)], 1));
+        assert_eq!((flush.versions_of(ring().partition(&first.key)), flush.len()), (vec![unflushed_key(&second)], 1));
         assert_eq!(large - flush.bytes(), 544 - 40, "the slot sizes of the two entries");
     }
 }

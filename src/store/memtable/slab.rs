@@ -67,7 +67,7 @@ pub(crate) struct Slab {
 
 impl Slot {
     fn new(page: usize, index: usize) -> Slot {
-        Slot(u32::try_from(page * MAX_SLOTS + index).expect("a core has fewer than 2 billion keys in memory"))
+        Slot(u32::try_from(page * MAX_SLOTS + index).expect("a shard has fewer than 2 billion keys in memory"))
     }
 
     fn page(self) -> usize {
@@ -108,9 +108,10 @@ impl Pages {
     /// Panics if the slot's page does not exist.
     #[inline]
     pub(crate) fn entry(&self, slot: Slot) -> Entry<'_> {
-        let (page, index) = (self.page(slot.page()), slot.index());
+        let page = self.page(slot.page());
+        let index = slot.index();
         let words = usize::from(page.class.words);
-        Entry::new(&page.words[index * words..][..words], page.out_of_line.as_ref().map(|slots| &slots[index]))
+        Entry::new(&page.words[index * words..][..words], page.out_of_line.as_ref().map(|locks| &locks[index]))
     }
 
     /// Returns the size class of a slot.
@@ -120,7 +121,8 @@ impl Pages {
 
     /// Shares the page of `all` that contains `slot`, so that both tables see the same entries in it.
     pub(crate) fn share(&mut self, all: &Pages, slot: Slot) {
-        let (page, own) = (all.page(slot.page()), self.page_mut(slot.page()));
+        let page = all.page(slot.page());
+        let own = self.page_mut(slot.page());
         // The slab may have released an earlier page with this number.
         if !own.as_ref().is_some_and(|own| Arc::ptr_eq(&own.words, &page.words)) {
             *own = Some(page.clone());
@@ -133,7 +135,8 @@ impl Pages {
     }
 
     fn page_mut(&mut self, number: usize) -> &mut Option<Page> {
-        let (group, index) = (number / GROUP_PAGES, number % GROUP_PAGES);
+        let group = number / GROUP_PAGES;
+        let index = number % GROUP_PAGES;
         if self.0.len() <= group {
             self.0.resize_with(group + 1, Vec::new);
         }
@@ -183,7 +186,9 @@ impl Slab {
     /// # Panics
     /// Panics if the slot is already free.
     pub(crate) fn free(&mut self, slot: Slot) {
-        let (page, bit, class) = (slot.page(), 1 << slot.index(), self.pages.class(slot));
+        let page = slot.page();
+        let bit = 1 << slot.index();
+        let class = self.pages.class(slot);
         assert!(self.used[page] & bit != 0, "a slot is freed once");
         self.pages.entry(slot).drop_out_of_line();
         if self.used[page] == class.full() {
@@ -200,11 +205,16 @@ impl Slab {
     /// Advances the hand to the next slot in use. Returns `None` at the end of each page, and wraps around after the
     /// last.
     pub(crate) fn next_in_use(&mut self) -> Option<Slot> {
-        let (page, index) = (self.hand / MAX_SLOTS % self.used.len().max(1), self.hand % MAX_SLOTS);
+        let page = self.hand / MAX_SLOTS % self.used.len().max(1);
+        let index = self.hand % MAX_SLOTS;
         let ahead = self.used.get(page)? >> index;
-        let found = (ahead != 0).then(|| Slot::new(page, index + ahead.trailing_zeros() as usize));
-        self.hand = found.map_or((page + 1) * MAX_SLOTS, |slot| slot.0 as usize + 1);
-        found
+        if ahead == 0 {
+            self.hand = (page + 1) * MAX_SLOTS;
+            return None;
+        }
+        let slot = Slot::new(page, index + ahead.trailing_zeros() as usize);
+        self.hand = slot.0 as usize + 1;
+        Some(slot)
     }
 
     /// Returns the number of slots in use and the number of pages.
@@ -246,26 +256,36 @@ mod tests {
 
     #[test]
     fn slots_are_reused_and_empty_pages_released() {
-        let (mut slab, small, large) = (Slab::default(), SizeClass::new(152, false), SizeClass::new(800, false));
+        let mut slab = Slab::default();
+        let small = SizeClass::new(152, false);
+        let large = SizeClass::new(800, false);
         let slots: Vec<Slot> = (0..10 * small.slots()).map(|_| slab.allocate(small)).collect();
         slab.free(slots[200]);
         assert_eq!((slab.allocate(small), slab.count()), (slots[200], (slots.len(), 10)));
 
-        slots.iter().for_each(|slot| slab.free(*slot));
+        for slot in &slots {
+            slab.free(*slot);
+        }
         assert_eq!(slab.count(), (0, 1), "one page stays for the next slot");
-        (0..9 * large.slots()).for_each(|_| _ = slab.allocate(large));
+        for _ in 0..9 * large.slots() {
+            slab.allocate(large);
+        }
         assert_eq!(slab.used.len(), 10, "the other class gets the numbers of the released pages");
     }
 
     #[test]
     fn flush_shares_only_pages_of_its_slots() {
-        let (mut slab, class, mut shared) = (Slab::default(), SizeClass::new(152, false), Pages::default());
+        let mut slab = Slab::default();
+        let class = SizeClass::new(152, false);
+        let mut shared = Pages::default();
         let slots: Vec<Slot> = (0..10 * class.slots()).map(|_| slab.allocate(class)).collect();
         shared.share(slab.pages(), slots[500]);
         let holders = |slot: &Slot| Arc::strong_count(&slab.pages.page(slot.page()).words);
         assert_eq!(slots.iter().filter(|slot| holders(slot) == 2).count(), class.slots());
 
-        slots.iter().for_each(|slot| slab.free(*slot));
+        for slot in &slots {
+            slab.free(*slot);
+        }
         let other = SizeClass::new(800, false);
         let again = std::iter::repeat_with(|| slab.allocate(other)).find(|slot| slot.page() == slots[500].page());
         shared.share(slab.pages(), again.unwrap());
@@ -277,7 +297,9 @@ mod tests {
         let mut slab = Slab::default();
         assert_eq!(slab.next_in_use(), None);
         let mut slots: Vec<Slot> = (0..1_000).map(|n| slab.allocate(SizeClass::new(16 + n % 3 * 68, false))).collect();
-        slots.extract_if(.., |slot| slot.0 % 5 == 0 || slot.page() == 2).for_each(|slot| slab.free(slot));
+        for slot in slots.extract_if(.., |slot| slot.0 % 5 == 0 || slot.page() == 2) {
+            slab.free(slot);
+        }
         slots.sort_by_key(|slot| slot.0);
         let found = (0..2_000).filter_map(|_| slab.next_in_use());
         assert!(found.take(2 * slots.len()).eq(slots.repeat(2)));

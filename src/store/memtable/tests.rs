@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use sloop_protocol::causality::VersionSet;
 
 use super::*;
-use crate::fixtures::{TestShard, entries, key, log_id, ring, state};
+use crate::fixtures::{TestShard, entries, key, log_id, ring, versions_of, with_value};
 use crate::memtable::flush::StoredVersions;
 
 fn table(max_bytes: u64) -> Memtable {
@@ -17,7 +17,7 @@ fn nth_key(n: usize) -> Key {
 }
 
 fn versions(n: usize) -> Arc<VersionSet> {
-    state(&TestShard::new().put("k", &n.to_le_bytes(), &VersionSet::default()))
+    with_value(&n.to_le_bytes())
 }
 
 fn cached(table: &mut Memtable, n: usize) -> Option<StoredVersions> {
@@ -36,8 +36,12 @@ fn flush_all(table: &mut Memtable) -> Flush {
 #[test]
 fn nothing_is_evicted_below_the_limit() {
     let mut table = table(64 * 1024 * 1024);
-    (0..20_000).for_each(|n| table.put(&nth_key(n), Some(&versions(n))));
-    (20_000..30_000).for_each(|n| table.cache(&nth_key(n), None));
+    for n in 0..20_000 {
+        table.put(&nth_key(n), Some(&versions(n)));
+    }
+    for n in 20_000..30_000 {
+        table.cache(&nth_key(n), None);
+    }
 
     assert!((0..20_000).all(|n| cached(&mut table, n) == Some(Some(versions(n)))));
     assert!((20_000..30_000).all(|n| cached(&mut table, n) == Some(None)));
@@ -49,7 +53,9 @@ fn eviction_spares_dirty_entries() {
     let mut table = table(256 * 1024);
     // Allow for the bytes that are added while the hand passes the dirty entries.
     let slack = (500 / EVICTION_STEPS * 256) as u64;
-    (0..500).for_each(|n| table.put(&nth_key(n), Some(&versions(n))));
+    for n in 0..500 {
+        table.put(&nth_key(n), Some(&versions(n)));
+    }
     for n in 500..10_000 {
         table.cache(&nth_key(n), None);
         assert!(table.bytes() <= 256 * 1024 + slack, "{} bytes", table.bytes());
@@ -57,7 +63,9 @@ fn eviction_spares_dirty_entries() {
     assert!((0..500).all(|n| cached(&mut table, n).is_some()));
 
     flush_all(&mut table);
-    (10_000..20_000).for_each(|n| table.cache(&nth_key(n), None));
+    for n in 10_000..20_000 {
+        table.cache(&nth_key(n), None);
+    }
     assert_eq!((0..500).filter(|&n| cached(&mut table, n).is_some()).count(), 0);
 }
 
@@ -65,9 +73,13 @@ fn eviction_spares_dirty_entries() {
 fn large_entry_evicts_enough_for_itself() {
     let mut table = table(1024 * 1024);
     // These are the smallest possible entries. The hand has to pass each one twice, because each was read.
-    (0..30_000).for_each(|n| table.cache(&nth_key(n), None));
-    (0..30_000).for_each(|n| _ = cached(&mut table, n));
-    let large = state(&TestShard::new().put("k", &vec![0; 900 * 1024], &VersionSet::default()));
+    for n in 0..30_000 {
+        table.cache(&nth_key(n), None);
+    }
+    for n in 0..30_000 {
+        cached(&mut table, n);
+    }
+    let large = with_value(&vec![0; 900 * 1024]);
     table.put(&key("large"), Some(&large));
     assert!(table.bytes() <= 1024 * 1024, "{} bytes", table.bytes());
 }
@@ -75,7 +87,9 @@ fn large_entry_evicts_enough_for_itself() {
 #[test]
 fn hot_entries_are_not_evicted() {
     let mut table = table(64 * 1024);
-    (0..20).for_each(|n| table.cache(&nth_key(n), Some(&versions(n))));
+    for n in 0..20 {
+        table.cache(&nth_key(n), Some(&versions(n)));
+    }
     for n in 20..10_000 {
         table.cache(&nth_key(n), None);
         assert!(cached(&mut table, n % 20).is_some(), "{} of {n}", n % 20);
@@ -121,7 +135,9 @@ fn eviction_is_deterministic() {
 #[test]
 fn frozen_flush_is_stable_under_concurrent_writes() {
     let mut table = table(u64::MAX);
-    (0..2_000).for_each(|n| table.put(&nth_key(n), Some(&versions(n))));
+    for n in 0..2_000 {
+        table.put(&nth_key(n), Some(&versions(n)));
+    }
     let flush = table.freeze(log_id(1), Lsn(1));
     let expected = entries(&flush);
     std::thread::scope(|threads| {
@@ -156,20 +172,22 @@ proptest! {
         max_bytes in 0..20_000_u64,
         steps in prop::collection::vec(step(), 0..300),
     ) {
-        let (mut table, mut shard) = (table(max_bytes), TestShard::new());
-        let (mut newest, mut unflushed) = (BTreeMap::<Key, StoredVersions>::new(), BTreeMap::new());
+        let mut table = table(max_bytes);
+        let mut shard = TestShard::new();
+        let mut newest = BTreeMap::<Key, StoredVersions>::new();
+        let mut unflushed = BTreeMap::new();
         let mut frozen: Option<(Flush, BTreeMap<Key, StoredVersions>)> = None;
         for step in steps.into_iter().chain(std::iter::repeat_n(Step::FreezeOrFinish, 4)) {
             match (step, &frozen) {
                 (Step::Put(n, bytes), _) => {
-                    let versions = bytes.map(|bytes| state(&shard.put("k", &vec![7; bytes], &VersionSet::default())));
+                    let versions = bytes.map(|bytes| versions_of(&shard.insert("k", &vec![7; bytes])));
                     table.put(&nth_key(n), versions.as_ref());
                     newest.insert(nth_key(n), versions.clone());
                     unflushed.insert(nth_key(n), versions);
                 }
                 (Step::Read(n), _) => {
                     let expected = newest.get(&nth_key(n)).cloned().flatten();
-                    let is_frozen = frozen.as_ref().is_some_and(|(_, entries_by_key)| entries_by_key.contains_key(&nth_key(n)));
+                    let is_frozen = frozen.as_ref().is_some_and(|(_, keys)| keys.contains_key(&nth_key(n)));
                     match cached(&mut table, n) {
                         Some(versions) => prop_assert_eq!(versions, expected),
                         None => {
@@ -182,8 +200,8 @@ proptest! {
                     frozen = Some((table.freeze(log_id(1), Lsn(1)), std::mem::take(&mut unflushed)));
                 }
                 (Step::FreezeOrFinish, Some((flush, expected))) => {
-                    let entries_by_key = flush.partitions().flat_map(|partition| flush.versions_of(partition));
-                    prop_assert_eq!(&entries_by_key.map(|state| (state.key, state.versions)).collect::<BTreeMap<_, _>>(), expected);
+                    let keys = flush.partitions().flat_map(|partition| flush.versions_of(partition));
+                    prop_assert_eq!(&keys.map(|key| (key.key, key.versions)).collect::<BTreeMap<_, _>>(), expected);
                     table.on_flushed();
                     frozen = None;
                 }
@@ -191,7 +209,9 @@ proptest! {
             prop_assert_eq!(table.slab.count().0, table.keys() + table.retired.len());
         }
         table.max_bytes = 0;
-        (0..100).for_each(|_| table.evict(0));
+        for _ in 0..100 {
+table.evict(0);
+}
         prop_assert_eq!((table.slab.count().0, table.bytes()), (0, 0));
     }
 }

@@ -45,7 +45,8 @@ pub struct ReplayBatch {
 impl ReplaySegment {
     /// Returns the segments of all open WALs in replay order. `heads` holds the first block of each, in any order.
     pub fn plan(heads: Vec<SegmentFile>) -> Vec<ReplaySegment> {
-        let (mut segments, mut unreadable) = (Vec::new(), Vec::new());
+        let mut segments = Vec::new();
+        let mut unreadable = Vec::new();
         for head in heads {
             match SegmentHeader::read(&head.bytes) {
                 Ok(header) => segments.push(((header.log, header.index), head)),
@@ -74,7 +75,7 @@ impl ReplaySegment {
         let replayed = replay(&files, positions)?;
         for (log, records) in &replayed.logs {
             if let Some(last) = records.last() {
-                positions.positions.insert(log.core, (log.start, last.raw.lsn));
+                positions.by_shard.insert(log.core, (log.start, last.raw.lsn));
             }
         }
         Ok(replayed)
@@ -87,13 +88,12 @@ impl ReplayBatch {
         replayed.logs.into_iter().flat_map(move |(log, mut records)| {
             std::iter::from_fn(move || {
                 let mut bytes = 0;
-                let fits = records.iter().take_while(|record| {
-                    let has_room = bytes < max_bytes;
-                    bytes += (RECORD_OVERHEAD_BYTES + record.raw.bytes()) as u64;
-                    has_room
-                });
-                let fits = fits.count();
-                let batch: Vec<_> = records.drain(..fits).collect();
+                let mut count = 0;
+                while count < records.len() && bytes < max_bytes {
+                    bytes += (RECORD_OVERHEAD_BYTES + records[count].raw.bytes()) as u64;
+                    count += 1;
+                }
+                let batch: Vec<_> = records.drain(..count).collect();
                 let last = batch.last()?.raw.lsn;
                 Some(ReplayBatch { log, last, records: Replay { logs: [(log, batch)].into(), torn_tails: Vec::new() } })
             })

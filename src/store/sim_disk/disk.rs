@@ -65,11 +65,10 @@ impl SimDisk {
 
     /// Fails the write in flight to a segment, tearing it as a crash would.
     pub fn fail(&mut self, segment: SegmentId, rng: &mut Rng) {
-        let pending = std::mem::take(&mut self.pending);
-        let (failed, others) = pending.into_iter().partition(|pending| pending.segment == segment);
-        self.pending = others;
-        let failed: Vec<PendingWrite> = failed;
-        failed.iter().for_each(|pending| self.tear(pending, rng));
+        let failed: Vec<_> = self.pending.extract_if(.., |pending| pending.segment == segment).collect();
+        for pending in &failed {
+            self.tear(pending, rng);
+        }
     }
 
     /// Flips one bit of a file.

@@ -1,31 +1,29 @@
-//! Reproducible random numbers: splitmix64 (Steele, Lea, Flood, "Fast Splittable Pseudorandom Number Generators",
-//! 2014).
+//! Reproducible random numbers for simulations.
 
-/// The random numbers of one run, from one seed.
+use rand_xoshiro::SplitMix64;
+use rand_xoshiro::rand_core::{Rng as _, SeedableRng};
+
+/// A seeded random number generator.
 #[derive(Clone, Debug)]
-pub struct Rng(u64);
+pub struct Rng(SplitMix64);
 
 impl Rng {
-    /// Creates the random numbers of this seed.
+    /// Creates a generator from a seed.
     pub fn new(seed: u64) -> Rng {
-        Rng(seed)
+        Rng(SplitMix64::seed_from_u64(seed))
     }
 
-    /// 64 random bits.
+    /// Returns 64 random bits.
     pub fn bits(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
+        self.0.next_u64()
     }
 
-    /// A random number below `bound`, which must not be 0. The bias is far too small for a test to notice.
+    /// Returns a random number below `bound`, which must not be 0. The modulo bias is negligible for tests.
     pub fn below(&mut self, bound: usize) -> usize {
-        usize::try_from(self.bits() % bound as u64).expect("less than a usize")
+        usize::try_from(self.bits() % bound as u64).expect("the result is below a usize")
     }
 
-    /// Returns true in this percentage of calls.
+    /// Returns true with a probability of `percent` in 100.
     pub fn percent(&mut self, percent: usize) -> bool {
         self.below(100) < percent
     }

@@ -11,14 +11,11 @@
 mod model;
 mod world;
 
-use std::sync::Arc;
-
 use sloop_wire::ring::Ring;
 use sloop_wire::types::Key;
 
 use self::model::Contents;
 use self::world::World;
-use crate::Flush;
 
 /// The numbers of keys and of hint targets are small, so that changes to the same entry are frequent.
 const KEYS: usize = 24;
@@ -51,33 +48,23 @@ struct Coverage {
 }
 
 /// Runs a schedule for each seed, and adds up their counts.
-fn coverage(seeds: std::ops::Range<u64>, run: fn(u64) -> Coverage) -> Coverage {
-    seeds.map(run).fold(Coverage::default(), |sum, one| Coverage {
-        crashes: sum.crashes + one.crashes,
-        crashes_in_recovery: sum.crashes_in_recovery + one.crashes_in_recovery,
-        tails: sum.tails + one.tails,
-        replayed: sum.replayed + one.replayed,
-        merges_replayed: sum.merges_replayed + one.merges_replayed,
-        hints_replayed: sum.hints_replayed + one.hints_replayed,
-        drops_replayed: sum.drops_replayed + one.drops_replayed,
-        flushed: sum.flushed + one.flushed,
-        segments_reused: sum.segments_reused + one.segments_reused,
-        fetches_overtaken: sum.fetches_overtaken + one.fetches_overtaken,
-        failed: sum.failed + one.failed,
-        bit_flips: sum.bit_flips + one.bit_flips,
-        corruption_reports: sum.corruption_reports + one.corruption_reports,
-    })
+fn run_seeds(seeds: std::ops::Range<u64>, run: fn(&mut World, u64)) -> Coverage {
+    let mut coverage = Coverage::default();
+    for seed in seeds {
+        let mut world = World::new(seed, coverage);
+        run(&mut world, seed);
+        coverage = world.coverage;
+    }
+    coverage
 }
 
 #[test]
 fn crash_preserves_exactly_the_durable_data() {
-    let coverage = coverage(0..250, |seed| {
-        let mut world = World::new(seed);
+    let coverage = run_seeds(0..250, |world, seed| {
         for _ in 0..4 {
             world.run_and_crash();
             world.recover().unwrap_or_else(|error| panic!("seed {seed}: {error}"));
         }
-        world.coverage
     });
 
     assert!(coverage.crashes == 1_000 && coverage.crashes_in_recovery > 250, "{coverage:?}");
@@ -90,8 +77,7 @@ fn crash_preserves_exactly_the_durable_data() {
 
 #[test]
 fn bit_flip_never_loses_data_silently() {
-    let coverage = coverage(0..250, |seed| {
-        let mut world = World::new(seed);
+    let coverage = run_seeds(0..250, |world, seed| {
         for _ in 0..4 {
             world.run_and_crash();
             let Some((segment, bit)) = world.flip_random_bit() else {
@@ -103,7 +89,6 @@ fn bit_flip_never_loses_data_silently() {
                 world.recover().unwrap_or_else(|error| panic!("seed {seed}: {error} after healing"));
             }
         }
-        world.coverage
     });
 
     assert!(coverage.bit_flips > 500 && coverage.corruption_reports > 40, "{coverage:?}");
@@ -112,20 +97,24 @@ fn bit_flip_never_loses_data_silently() {
 /// Regression: a torn tail stayed in the log, and everything after it was lost.
 #[test]
 fn writes_after_torn_tail_survive_next_crash() {
-    let coverage = coverage(0..50, |seed| {
-        let mut world = World::new(seed);
+    let coverage = run_seeds(0..50, |world, _| {
         for _ in 0..3 {
             for _ in 0..3 {
                 world.finish_writes();
-                (0..world.cores.len()).for_each(|index| world.request_segment(index));
+                for index in 0..world.shards.len() {
+                    world.request_segment(index);
+                }
                 world.finish_writes();
-                (0..20).for_each(|_| world.append());
-                (0..world.cores.len()).for_each(|index| world.start_write(index));
+                for _ in 0..20 {
+                    world.append();
+                }
+                for index in 0..world.shards.len() {
+                    world.start_write(index);
+                }
             }
             world.crash();
             world.recover().unwrap();
         }
-        world.coverage
     });
 
     assert!(coverage.tails > 20, "{coverage:?}");
@@ -135,18 +124,16 @@ fn writes_after_torn_tail_survive_next_crash() {
 #[test]
 fn replaying_flushed_records_changes_nothing() {
     for seed in 0..50 {
-        let mut world = World::new(seed);
-        (0..200).for_each(|_| world.step());
-        let flushes: Vec<Arc<Flush>> = world
-            .cores
-            .iter_mut()
-            .filter(|core| !core.flushing)
-            .filter_map(|core| {
-                core.engine.checkpoint();
-                core.engine.next_flush(world.now)
-            })
-            .collect();
-        flushes.into_iter().for_each(|flush| world.tree.start_flush(flush));
+        let mut world = World::new(seed, Coverage::default());
+        for _ in 0..200 {
+            world.step();
+        }
+        for shard in world.shards.iter_mut().filter(|shard| !shard.flushing) {
+            shard.engine.checkpoint();
+            if let Some(flush) = shard.engine.next_flush(world.now) {
+                world.tree.start_flush(flush);
+            }
+        }
         world.tree.finish_flushes();
         world.crash();
         world.recover().unwrap();
@@ -162,7 +149,7 @@ fn replaying_flushed_records_changes_nothing() {
 #[test]
 fn disk_that_ignores_fsync_is_detected() {
     let survives = |seed: &u64| {
-        let mut world = World::new(*seed);
+        let mut world = World::new(*seed, Coverage::default());
         world.disk_ignores_fsync = true;
         world.run_and_crash();
         world.recover().is_ok()

@@ -9,9 +9,8 @@ use sloop_protocol::causality::VersionSet;
 use sloop_protocol::codec::versions;
 use sloop_protocol::gc_queue::QueuePage;
 use sloop_protocol::io::{Scan, ScanPage, Unreadable};
-use sloop_protocol::merkle::{LeafDelta, MerkleTree, MerkleTrees};
+use sloop_protocol::merkle::{MerkleTree, MerkleTrees};
 use sloop_protocol::scan::Scanner;
-use sloop_wire::DecodeError;
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::Key;
 
@@ -73,32 +72,31 @@ impl SimLsm {
     ///
     /// # Errors
     /// Fails if the entry cannot be decoded.
-    pub fn get(&self, partition_key: &PartitionKey) -> Result<Option<Arc<VersionSet>>, Unreadable> {
-        let versions = |value: &Bytes| versions::decode_versions(value).map(Arc::new);
-        let computed = self.entries.get(&partition_key.data_key()).map(versions).transpose();
-        computed.map_err(|cause| undecodable(&cause))
+    pub fn get(&self, key: &PartitionKey) -> Result<Option<Arc<VersionSet>>, Unreadable> {
+        self.entries.get(&key.data_key()).map(decode).transpose()
     }
 
     /// Returns one page of a scan, merged with `newer`: the partition's unflushed keys, sorted by key.
     ///
     /// # Errors
     /// Fails if an entry cannot be decoded.
-    pub fn scan(&self, ring: Ring, of: Scan, newer: Vec<UnflushedKey>) -> Result<ScanPage, Unreadable> {
-        let mut sets: BTreeMap<Key, Option<Arc<VersionSet>>> = BTreeMap::new();
-        let first = keyspace::data_key(of.partition, b"");
-        let of_partition = self.entries.range(first..).map_while(|(key, value)| {
-            let partition_key = PartitionKey::from_data_key(key)
-                .ok()
-                .filter(|partition_key| partition_key.partition == of.partition)?;
-            Some((partition_key.key, value))
-        });
-        for (key, value) in of_partition.filter(|(key, _)| of.is_in_range(key)) {
-            let versions = of.covers(ring, &key).then(|| versions::decode_versions(value).map(Arc::new)).transpose();
-            sets.insert(key, versions.map_err(|cause| undecodable(&cause))?);
+    pub fn scan(&self, ring: Ring, scan: Scan, newer: Vec<UnflushedKey>) -> Result<ScanPage, Unreadable> {
+        let mut merged = BTreeMap::new();
+        let prefix = keyspace::data_key(scan.partition, b"");
+        for (key, value) in self.entries.range(prefix.clone()..).take_while(|(key, _)| key.starts_with(&prefix)) {
+            let key = PartitionKey::from_data_key(key).expect("a flush encoded it").key;
+            if scan.is_in_range(&key) {
+                let versions = if scan.covers(ring, &key) { Some(decode(value)?) } else { None };
+                merged.insert(key, versions);
+            }
         }
-        sets.extend(newer.into_iter().map(|state| (state.key, state.versions)));
-        let mut scanner = Scanner::new(of.mode);
-        let _full = sets.into_iter().try_for_each(|(key, versions)| scanner.push(key, versions));
+        merged.extend(newer.into_iter().map(|unflushed| (unflushed.key, unflushed.versions)));
+        let mut scanner = Scanner::new(scan.mode);
+        for (key, versions) in merged {
+            if scanner.push(key, versions).is_break() {
+                break;
+            }
+        }
         Ok(scanner.finish())
     }
 
@@ -145,22 +143,18 @@ impl SimLsm {
             }
         }
         let mut trees = MerkleTrees::default();
-        for partition_key in
-            self.keys().into_iter().filter(|partition_key| partitions.contains(&partition_key.partition))
-        {
-            match self.get(&partition_key).expect("a flush encoded it").filter(|_| hinted.contains(&partition_key)) {
-                Some(versions) => trees.apply_delta(
-                    ring,
-                    &partition_key.key,
-                    LeafDelta::between(&partition_key.key, None, Some(&versions)),
-                ),
-                None => drop(self.entries.remove(&partition_key.data_key())),
+        for key in self.keys().into_iter().filter(|key| partitions.contains(&key.partition)) {
+            match self.get(&key).expect("a flush encoded it") {
+                Some(versions) if hinted.contains(&key) => trees.add_key(ring, &key.key, &versions),
+                _ => drop(self.entries.remove(&key.data_key())),
             }
         }
         for partition in partitions {
             self.entries.remove(&keyspace::merkle_key(*partition));
         }
-        trees.iter().for_each(|(partition, tree)| self.put_merkle_tree(partition, tree));
+        for (partition, tree) in trees.iter() {
+            self.put_merkle_tree(partition, tree);
+        }
         self.entries.retain(|key, _| !key.starts_with(&keyspace::queue_prefix()));
         self.entries.append(&mut self.expected_queues());
     }
@@ -171,13 +165,10 @@ impl SimLsm {
     /// Panics if an entry cannot be decoded.
     pub fn verify_partition(&self, ring: Ring, partition: Partition) -> (MerkleTree, MerkleTree) {
         let mut computed = MerkleTrees::default();
-        for partition_key in self.keys().into_iter().filter(|partition_key| partition_key.partition == partition) {
-            let versions = self.get(&partition_key).expect("a flush encoded it");
-            computed.apply_delta(
-                ring,
-                &partition_key.key,
-                LeafDelta::between(&partition_key.key, None, versions.as_deref()),
-            );
+        for key in self.keys().into_iter().filter(|key| key.partition == partition) {
+            if let Some(versions) = self.get(&key).expect("a flush encoded it") {
+                computed.add_key(ring, &key.key, &versions);
+            }
         }
         let tree = |trees: MerkleTrees| trees.tree(partition).cloned().unwrap_or_default();
         (tree(self.merkle_trees()), tree(computed))
@@ -196,8 +187,7 @@ impl SimLsm {
     pub fn merkle_trees(&self) -> MerkleTrees {
         let mut merkle_trees = MerkleTrees::default();
         for (key, value) in self.entries(keyspace::merkle_prefix()) {
-            let (partition, tree) =
-                keyspace::decode_merkle_tree(key, value).expect("the tree has only entries of flushes");
+            let (partition, tree) = keyspace::decode_merkle_tree(key, value).expect("a flush encoded it");
             merkle_trees.insert(partition, tree);
         }
         merkle_trees
@@ -210,11 +200,14 @@ impl SimLsm {
 
     /// Returns all user keys with their partitions.
     pub fn keys(&self) -> Vec<PartitionKey> {
-        let sets = self.entries(keyspace::data_prefix());
-        sets.map(|(key, _)| PartitionKey::from_data_key(key).expect("the tree has only entries of flushes")).collect()
+        let entries = self.entries(keyspace::data_prefix());
+        entries.map(|(key, _)| PartitionKey::from_data_key(key).expect("a flush encoded it")).collect()
     }
 }
 
-fn undecodable(cause: &DecodeError) -> Unreadable {
-    Unreadable { reason: cause.to_string(), is_corrupt: false, is_undecodable: true }
+fn decode(value: &Bytes) -> Result<Arc<VersionSet>, Unreadable> {
+    match versions::decode_versions(value) {
+        Ok(versions) => Ok(Arc::new(versions)),
+        Err(cause) => Err(Unreadable { reason: cause.to_string(), is_corrupt: false, is_undecodable: true }),
+    }
 }

@@ -21,6 +21,7 @@ use sloop_wire::types::Instant;
 
 use super::record::{self, BATCH_HEADER_BYTES, BatchHeader};
 use super::segment::{BLOCK, MIN_SEGMENT_BYTES, SegmentHeader, SegmentId, SegmentSalt, SpareSegment, align};
+use crate::DiskError;
 
 /// The settings of a [`Wal`].
 #[derive(Clone, Copy, Debug)]
@@ -104,13 +105,13 @@ struct ActiveSegment {
 enum SegmentCreation {
     Idle,
     InFlight,
-    Failed { full: bool, until: Instant },
+    Failed { error: DiskError, until: Instant },
 }
 
 impl Wal {
     /// Creates an empty WAL. The contents of the spare segments will be overwritten.
     pub fn new(config: WalConfig, spares: Vec<SpareSegment>) -> Wal {
-        assert!(MIN_SEGMENT_BYTES <= config.min_segment_bytes && config.min_segment_bytes <= config.max_segment_bytes);
+        assert!((MIN_SEGMENT_BYTES..=config.max_segment_bytes).contains(&config.min_segment_bytes));
         let largest = spares.iter().map(|spare| spare.bytes).max();
         let next = largest.map_or(config.min_segment_bytes, |bytes| bytes.saturating_mul(2));
         Wal {
@@ -220,12 +221,12 @@ impl Wal {
 
     /// Handles a failed segment creation. It is retried after [`WalConfig::retry_delay`], with the smallest possible
     /// size if the disk was full.
-    pub fn on_segment_failed(&mut self, now: Instant, full: bool) {
-        if full {
+    pub fn on_segment_failed(&mut self, now: Instant, error: DiskError) {
+        if error == DiskError::Full {
             self.next_segment_bytes = self.config.min_segment_bytes;
         }
         let until = now + self.config.retry_delay;
-        self.creation = SegmentCreation::Failed { full, until };
+        self.creation = SegmentCreation::Failed { error, until };
     }
 
     /// Recycles the segments whose records are all flushed, given that the LSM tree has everything up to `position`.
@@ -241,9 +242,9 @@ impl Wal {
     }
 
     /// Returns why the last segment creation failed, if the WAL has no usable spare segment as a result.
-    pub fn segment_failure(&self) -> Option<bool> {
+    pub fn segment_failure(&self) -> Option<DiskError> {
         match self.creation {
-            SegmentCreation::Failed { full, .. } if !self.has_spare() => Some(full),
+            SegmentCreation::Failed { error, .. } if !self.has_spare() => Some(error),
             _ => None,
         }
     }
@@ -271,7 +272,7 @@ impl Wal {
     /// Returns whether a spare segment is large enough for the next record.
     fn has_spare(&self) -> bool {
         let needed = self.needed.unwrap_or(0);
-        self.spares.iter().any(|spare| needed <= spare.bytes)
+        self.spares.iter().any(|spare| spare.bytes >= needed)
     }
 
     fn write_into_active(&mut self) -> Option<WalWrite> {
@@ -287,12 +288,12 @@ impl Wal {
     /// Starts writing to the first spare segment that is large enough for the next record.
     fn write_into_spare(&mut self, salt: impl FnOnce() -> SegmentSalt) -> Option<WalWrite> {
         let needed = self.needed.unwrap_or_else(|| self.bytes_for_next_record());
-        let Some(offset) = self.spares.iter().position(|spare| needed <= spare.bytes) else {
+        let Some(index) = self.spares.iter().position(|spare| spare.bytes >= needed) else {
             self.needed = Some(needed);
             return None;
         };
         self.needed = None;
-        let file = self.spares.remove(offset).expect("the spare segment was just found");
+        let file = self.spares.remove(index).expect("the spare segment was just found");
         if let Some(full) = self.active.take() {
             self.sealed.push_back((full.file, self.durable_lsn));
         }
@@ -335,17 +336,17 @@ impl Wal {
         for append in &self.queue {
             let before = bytes.len();
             record::put_append(bytes, salt, append);
-            if capacity < align(bytes.len()) as u64 {
+            if align(bytes.len()) as u64 > capacity {
                 bytes.truncate(before);
                 break;
             }
             records += 1;
-            if self.config.max_write_bytes <= bytes.len() {
+            if bytes.len() >= self.config.max_write_bytes {
                 break;
             }
         }
         bytes.resize(align(bytes.len()), 0);
-        (records != 0).then_some(records)
+        if records == 0 { None } else { Some(records) }
     }
 
     fn start_write(&mut self, active: ActiveSegment, bytes: Vec<u8>, records: usize) -> WalWrite {
@@ -376,9 +377,9 @@ fn memory_usage(append: &Append) -> u64 {
     const RANGE: usize = 24;
     const REPLACED: usize = size_of::<Replacement>();
     let bytes = match &append.mutation {
-        Mutation::Merge { merged: state, incoming: incoming, replaced, .. } => {
-            let versions = VERSION * (incoming.as_slice().len() + state.as_slice().len());
-            incoming.bytes() + RANGE * state.history().ranges().len() + versions + REPLACED * replaced.len()
+        Mutation::Merge { merged, incoming, replaced, .. } => {
+            let versions = VERSION * (incoming.as_slice().len() + merged.as_slice().len());
+            incoming.bytes() + RANGE * merged.history().ranges().len() + versions + REPLACED * replaced.len()
         }
         Mutation::Replaced(replaced) => REPLACED * replaced.len(),
         Mutation::Remove { .. } | Mutation::Hint(_) | Mutation::HintDelivered { .. } => 0,
@@ -388,8 +389,6 @@ fn memory_usage(append: &Append) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use sloop_protocol::causality::VersionSet;
-
     use super::*;
     use crate::fixtures::{TestShard, log_id};
 
@@ -403,13 +402,12 @@ mod tests {
             max_segment_bytes: 16 * BLOCK as u64,
             retry_delay: Duration::from_secs(1),
         };
-        let spare =
-            |(offset, blocks): (u32, &u64)| SpareSegment { id: SegmentId(offset), bytes: blocks * BLOCK as u64 };
+        let spare = |(id, blocks): (u32, &u64)| SpareSegment { id: SegmentId(id), bytes: blocks * BLOCK as u64 };
         Wal::new(config, (0..).zip(spares).map(spare).collect())
     }
 
     fn append(log: &mut Wal, shard: &mut TestShard, bytes: usize) {
-        log.append(shard.put("k", &vec![1; bytes], &VersionSet::default()));
+        log.append(shard.insert("k", &vec![1; bytes]));
     }
 
     fn next(log: &mut Wal) -> Option<(u32, u64, usize, usize)> {
@@ -421,10 +419,13 @@ mod tests {
 
     #[test]
     fn group_commit_takes_all_queued_records() {
-        let (mut log, mut shard) = (log(&[8]), TestShard::new());
+        let mut log = log(&[8]);
+        let mut shard = TestShard::new();
         append(&mut log, &mut shard, 10);
         let first = log.next_write(|| SegmentSalt(7)).unwrap();
-        (0..5).for_each(|_| append(&mut log, &mut shard, 10));
+        for _ in 0..5 {
+            append(&mut log, &mut shard, 10);
+        }
         assert!(log.next_write(|| SegmentSalt(8)).is_none(), "one write at a time");
         assert_eq!((log.queued(), log.durable_lsn()), (6, Lsn(0)));
 
@@ -437,8 +438,11 @@ mod tests {
 
     #[test]
     fn write_is_bounded_by_size_and_segment() {
-        let (mut log, mut shard) = (log(&[6, 8]), TestShard::new());
-        (0..7).for_each(|_| append(&mut log, &mut shard, BLOCK));
+        let mut log = log(&[6, 8]);
+        let mut shard = TestShard::new();
+        for _ in 0..7 {
+            append(&mut log, &mut shard, BLOCK);
+        }
 
         assert_eq!(next(&mut log), Some((0, 0, 4, 2)), "header and two records reach the bound of a write");
         assert_eq!(next(&mut log), Some((0, 4 * BLOCK as u64, 2, 1)), "the segment has two blocks left");
@@ -463,7 +467,8 @@ mod tests {
 
     #[test]
     fn oversized_record_gets_its_own_segment() {
-        let (mut log, mut shard) = (log(&[8]), TestShard::new());
+        let mut log = log(&[8]);
+        let mut shard = TestShard::new();
         append(&mut log, &mut shard, 30 * BLOCK);
         assert_eq!(next(&mut log), None);
         assert_eq!(log.next_segment(NOW), Some(SegmentRequest { bytes: 32 * BLOCK as u64 }));
@@ -476,7 +481,8 @@ mod tests {
 
     #[test]
     fn segment_is_recycled_once_flushed() {
-        let (mut log, mut shard) = (log(&[2, 2]), TestShard::new());
+        let mut log = log(&[2, 2]);
+        let mut shard = TestShard::new();
         for _ in 0..2 {
             append(&mut log, &mut shard, 10);
             next(&mut log).unwrap();
@@ -492,17 +498,18 @@ mod tests {
 
     #[test]
     fn full_disk_retries_until_segment_is_recycled() {
-        let (mut log, mut shard) = (log(&[2, 2]), TestShard::new());
+        let mut log = log(&[2, 2]);
+        let mut shard = TestShard::new();
         for _ in 0..2 {
             append(&mut log, &mut shard, 10);
             next(&mut log).unwrap();
         }
         log.next_segment(NOW).unwrap();
-        log.on_segment_failed(NOW, true);
-        assert_eq!(log.segment_failure(), Some(true));
+        log.on_segment_failed(NOW, DiskError::Full);
+        assert_eq!(log.segment_failure(), Some(DiskError::Full));
         assert_eq!(log.next_segment(NOW), None);
         assert!(log.next_segment(NOW + Duration::from_secs(1)).is_some());
-        log.on_segment_failed(NOW, true);
+        log.on_segment_failed(NOW, DiskError::Full);
 
         log.recycle(Lsn(1));
         assert_eq!(log.segment_failure(), None);
@@ -510,7 +517,8 @@ mod tests {
 
     #[test]
     fn failed_write_stops_the_wal() {
-        let (mut log, mut shard) = (log(&[8]), TestShard::new());
+        let mut log = log(&[8]);
+        let mut shard = TestShard::new();
         append(&mut log, &mut shard, 10);
         log.next_write(|| SegmentSalt(7)).unwrap();
         log.on_write_failed();

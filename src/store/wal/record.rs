@@ -163,7 +163,7 @@ impl RawRecord {
     pub fn read(bytes: &Bytes, offset: usize, salt: SegmentSalt) -> Option<RawRecord> {
         let (lsn, kind, length) = verify(bytes.get(offset..)?, salt)?;
         let payload = bytes.slice(offset + RECORD_HEADER_BYTES..offset + RECORD_HEADER_BYTES + length);
-        (kind != BATCH_HEADER).then_some(RawRecord { lsn, kind, payload })
+        if kind == BATCH_HEADER { None } else { Some(RawRecord { lsn, kind, payload }) }
     }
 
     /// Returns the encoded size of the record, in bytes.
@@ -181,7 +181,7 @@ impl RawRecord {
         let mut reader = Reader::shared(&self.payload);
         let key = Key::new(reader.bytes16("key", MAX_KEY_BYTES)?)?;
         let record = match self.kind {
-            FULL_STATE | DELTA => get_set(&mut reader, key, self.kind == FULL_STATE)?,
+            FULL_STATE | DELTA => get_versions_record(&mut reader, key, self.kind == FULL_STATE)?,
             HINT => {
                 let target = NodeId(reader.u64("target")?);
                 Record::Hint { key, hint: Hint { target, counted: keyspace::get_counted(&mut reader)? } }
@@ -198,7 +198,7 @@ impl RawRecord {
     }
 }
 
-fn get_set(from: &mut Reader, key: Key, is_full_state: bool) -> Result<Record, DecodeError> {
+fn get_versions_record(from: &mut Reader, key: Key, is_full_state: bool) -> Result<Record, DecodeError> {
     let leaf_delta = get_leaf_delta(from)?;
     let versions = versions::get_versions(from)?;
     Ok(Record::Versions { key, versions, is_full_state, leaf_delta })
@@ -207,13 +207,15 @@ fn get_set(from: &mut Reader, key: Key, is_full_state: bool) -> Result<Record, D
 fn get_leaf_delta(from: &mut Reader) -> Result<LeafDelta, DecodeError> {
     let digest = from.u64("digest of a leaf delta")?;
     let head = from.u8("contents of a leaf delta")?;
-    let (before, after, length) = (content(head & 3), content(head >> 2 & 3), usize::from(head >> 4));
-    if 8 < length {
+    let before = content(head & 3);
+    let after = content(head >> 2 & 3);
+    let length = usize::from(head >> 4);
+    if length > 8 {
         return Err(DecodeError::UnknownTag { what: "length of a leaf delta", tag: length as u64 });
     }
     let mut bytes = 0;
-    for offset in 0..length {
-        bytes |= u64::from(from.u8("bytes of a leaf delta")?) << (8 * offset);
+    for i in 0..length {
+        bytes |= u64::from(from.u8("bytes of a leaf delta")?) << (8 * i);
     }
     let bytes = (bytes >> 1).cast_signed() ^ -(bytes & 1).cast_signed();
     let queued_at = WallTime(if before.queue().is_some() { from.varint("queue time of a leaf delta")? } else { 0 });
@@ -248,11 +250,11 @@ pub fn put_append(out: &mut Vec<u8>, salt: SegmentSalt, append: &Append) {
     put_record(out, salt, append.lsn, kind(append), |out| {
         put_bytes16(out, append.key.as_bytes());
         match &append.mutation {
-            Mutation::Merge { incoming: incoming, leaf_delta: leaf_delta, .. } => {
+            Mutation::Merge { incoming, leaf_delta, .. } => {
                 put_leaf_delta(out, *leaf_delta);
                 versions::put_versions(out, incoming);
             }
-            Mutation::Remove { leaf_delta: leaf_delta } => put_leaf_delta(out, *leaf_delta),
+            Mutation::Remove { leaf_delta } => put_leaf_delta(out, *leaf_delta),
             Mutation::Replaced(replaced) => versions::put_replacements(out, replaced),
             Mutation::Hint(Hint { target, counted }) => {
                 out.put_u64_le(target.0);
@@ -275,15 +277,15 @@ fn kind(append: &Append) -> u8 {
 }
 
 fn put_record(out: &mut Vec<u8>, salt: SegmentSalt, lsn: Lsn, kind: u8, payload: impl FnOnce(&mut Vec<u8>)) {
-    let from = out.len();
+    let start = out.len();
     out.put_u64_le(0);
     out.put_u64_le(lsn.0);
     out.put_u8(kind);
     payload(out);
-    let length = u32::try_from(out.len() - from - RECORD_HEADER_BYTES).expect("a record is smaller than 4 GiB");
-    let checksum = checksum(salt, length, &out[from + 8..]);
-    out[from..from + 4].copy_from_slice(&length.to_le_bytes());
-    out[from + 4..from + 8].copy_from_slice(&checksum.to_le_bytes());
+    let length = u32::try_from(out.len() - start - RECORD_HEADER_BYTES).expect("a record is smaller than 4 GiB");
+    let checksum = checksum(salt, length, &out[start + 8..]);
+    out[start..start + 4].copy_from_slice(&length.to_le_bytes());
+    out[start + 4..start + 8].copy_from_slice(&checksum.to_le_bytes());
 }
 
 /// Verifies a record's checksum, and returns its LSN, kind and payload length.
@@ -315,7 +317,7 @@ mod tests {
     use sloop_wire::types::{ActorId, Dot};
 
     use super::*;
-    use crate::fixtures::{TestShard, change, key, log_id, state};
+    use crate::fixtures::{TestShard, key, log_id, merge, versions_of};
 
     const SALT: SegmentSalt = SegmentSalt(0x0807_0605_0403_0201);
 
@@ -339,8 +341,9 @@ mod tests {
         batch_header().put(&mut header_bytes);
         let mut shard = TestShard::new();
         let put = shard.put_with_id("k", b"v", &VersionSet::default(), "op");
-        let sibling = shard.put_sibling("k", b"w", &state(&put));
-        let (target, counted) = (NodeId(SALT.0), true);
+        let sibling = shard.put_sibling("k", b"w", &versions_of(&put));
+        let target = NodeId(SALT.0);
+        let counted = true;
         let leaf_delta = LeafDelta {
             digest: 5,
             before: KeyContent::Tombstones,
@@ -356,7 +359,7 @@ mod tests {
             Mutation::Remove { leaf_delta },
             Mutation::Replaced(vec![replacement()]),
         ]
-        .map(|change| shard.append("k", change));
+        .map(|mutation| shard.append("k", mutation));
         let records = [&put, &sibling].into_iter().chain(&others).map(|append| hex::encode(encoded(append)));
         let found: Vec<String> = std::iter::once(hex::encode(&header_bytes)).chain(records).collect();
 
@@ -386,7 +389,7 @@ mod tests {
         let leaf_delta = append.mutation.leaf_delta().unwrap();
         let expected = Record::Versions {
             key: key("k"),
-            versions: VersionSet::clone(&state(&append)),
+            versions: VersionSet::clone(&versions_of(&append)),
             is_full_state: true,
             leaf_delta,
         };
@@ -396,7 +399,7 @@ mod tests {
 
     #[test]
     fn any_flipped_bit_invalidates_record() {
-        let bytes = encoded(&TestShard::new().put("k", b"value", &VersionSet::default()));
+        let bytes = encoded(&TestShard::new().insert("k", b"value"));
         for bit in 0..bytes.len() * 8 {
             let mut flipped = bytes.to_vec();
             flipped[bit / 8] ^= 1 << (bit % 8);
@@ -409,28 +412,29 @@ mod tests {
         let mut shard = TestShard::new();
         let is_full_state = |append: &Append| RawRecord::read(&encoded(append), 0, SALT).unwrap().kind == FULL_STATE;
 
-        let first = shard.put("k", b"1", &VersionSet::default());
-        let sibling = shard.put_sibling("k", b"2", &state(&first));
-        let overwrite = shard.put("k", b"3", &state(&sibling));
+        let first = shard.insert("k", b"1");
+        let sibling = shard.put_sibling("k", b"2", &versions_of(&first));
+        let overwrite = shard.put("k", b"3", &versions_of(&sibling));
         assert_eq!([&first, &sibling, &overwrite].map(is_full_state), [true, false, true]);
 
         // A replica may have more versions than the coordinator did, so the write alone is not its full state.
-        let remote = change("k", None, state(&first), state(&sibling));
+        let remote = merge("k", None, versions_of(&first), versions_of(&sibling));
         assert!(!is_full_state(&Append { mutation: remote, ..first }));
     }
 
-    fn read(change: Mutation) -> Record {
-        let bytes = encoded(&Append { lsn: Lsn(9), key: key("k"), mutation: change });
+    fn read(mutation: Mutation) -> Record {
+        let bytes = encoded(&Append { lsn: Lsn(9), key: key("k"), mutation });
         RawRecord::read(&bytes, 0, SALT).unwrap().decode().unwrap()
     }
 
     #[test]
     fn delta_is_logged_unmerged() {
         let mut shard = TestShard::new();
-        let incoming = state(&shard.put("k", b"1", &VersionSet::default()));
-        let current = state(&shard.put("k", b"2", &VersionSet::default()));
-        let merged = change("k", Some(&current), Arc::clone(&incoming), Arc::new(current.join(&incoming)));
-        let (versions, leaf_delta) = (VersionSet::clone(&incoming), merged.leaf_delta().unwrap());
+        let incoming = versions_of(&shard.insert("k", b"1"));
+        let current = versions_of(&shard.insert("k", b"2"));
+        let merged = merge("k", Some(&current), Arc::clone(&incoming), Arc::new(current.join(&incoming)));
+        let versions = VersionSet::clone(&incoming);
+        let leaf_delta = merged.leaf_delta().unwrap();
         assert_eq!(read(merged), Record::Versions { key: key("k"), versions, is_full_state: false, leaf_delta });
     }
 
@@ -480,7 +484,7 @@ mod tests {
         assert_eq!(BatchHeader::read_with_any_salt(&bytes), Some(batch_header()));
         assert_eq!(RawRecord::read(&bytes.into(), 0, SALT), None);
 
-        let record = encoded(&TestShard::new().put("k", b"value", &VersionSet::default()));
+        let record = encoded(&TestShard::new().insert("k", b"value"));
         assert_eq!(BatchHeader::read_with_any_salt(&record), None);
     }
 

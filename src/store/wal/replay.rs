@@ -127,13 +127,17 @@ impl std::error::Error for WalCorruption {}
 
 impl std::fmt::Display for WalCorruption {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let (missing, durable_lsn) = (self.missing.0, self.durable_lsn.0);
+        let missing = self.missing.0;
+        let durable_lsn = self.durable_lsn.0;
         write!(f, "log of {}: record {missing} is missing, but up to {durable_lsn} was durable: ", self.log)?;
         match self.location {
             Some((file, offset)) => write!(f, "{file} is corrupt at byte {offset}")?,
             None => write!(f, "its segment is missing")?,
         }
-        self.unreadable.iter().try_for_each(|file| write!(f, "; the header of {file} is unreadable"))
+        for file in &self.unreadable {
+            write!(f, "; the header of {file} is unreadable")?;
+        }
+        Ok(())
     }
 }
 
@@ -143,11 +147,8 @@ impl LoggedRecord {
     /// # Errors
     /// Returns [`ReplayError::Unknown`] if the payload is invalid.
     pub fn decode(&self, log: LogId) -> Result<Record, ReplayError> {
-        let unknown = |cause| {
-            let (lsn, file, offset) = (self.raw.lsn, self.file, self.offset);
-            ReplayError::Unknown { log, lsn, file, offset, cause }
-        };
-        self.raw.decode().map_err(unknown)
+        let LoggedRecord { ref raw, file, offset } = *self;
+        raw.decode().map_err(|cause| ReplayError::Unknown { log, lsn: raw.lsn, file, offset, cause })
     }
 }
 
@@ -162,10 +163,10 @@ pub fn replay(files: &[SegmentFile], positions: &FlushedPositions) -> Result<Rep
     for file in files {
         match SegmentHeader::read(&file.bytes) {
             Ok(header) if positions.is_closed(header.log) => {}
-            Ok(header) => scans
-                .entry(header.log)
-                .or_insert_with(|| WalScan::after(positions.flushed_lsn(header.log)))
-                .read_segment(file, header),
+            Ok(header) => {
+                let scan = scans.entry(header.log).or_insert_with(|| WalScan::new(positions.position(header.log)));
+                scan.read_segment(file, header);
+            }
             Err(HeaderError::Blank) => {}
             Err(HeaderError::Format(found)) => return Err(ReplayError::Format { file: file.id, found }),
             Err(HeaderError::Corrupt) => unreadable.push(file),
@@ -173,9 +174,8 @@ pub fn replay(files: &[SegmentFile], positions: &FlushedPositions) -> Result<Rep
     }
     for batch in unreadable.iter().flat_map(|file| batch_headers_with_any_salt(&file.bytes)) {
         if !positions.is_closed(batch.log) {
-            let scan = scans.entry(batch.log);
-            scan.or_insert_with(|| WalScan::after(positions.flushed_lsn(batch.log)))
-                .advance_durable_lsn(batch.durable_lsn);
+            let scan = scans.entry(batch.log).or_insert_with(|| WalScan::new(positions.position(batch.log)));
+            scan.advance_durable_lsn(batch.durable_lsn);
         }
     }
     let unreadable: Vec<SegmentId> = unreadable.iter().map(|file| file.id).collect();
@@ -211,7 +211,7 @@ struct BatchEnd {
 }
 
 impl WalScan {
-    fn after(flushed_lsn: Lsn) -> WalScan {
+    fn new(flushed_lsn: Lsn) -> WalScan {
         WalScan { flushed_lsn, durable_lsn: Lsn(0), found: Vec::new(), batch_ends: Vec::new() }
     }
 
@@ -234,7 +234,8 @@ impl WalScan {
     /// Reads the records of the batch whose header is at `offset`. Returns the next block boundary.
     fn read_batch(&mut self, file: &SegmentFile, offset: usize, batch: BatchHeader) -> usize {
         self.advance_durable_lsn(batch.durable_lsn);
-        let (mut offset, mut next) = (offset + BATCH_HEADER_BYTES, batch.first_lsn);
+        let mut offset = offset + BATCH_HEADER_BYTES;
+        let mut next = batch.first_lsn;
         while let Some(bytes) = self.read_record(file, batch.salt, offset, next) {
             offset += bytes;
             next = next.next();
@@ -262,10 +263,13 @@ impl WalScan {
 
     /// Returns the first missing LSN after the flushed one.
     fn first_gap(&self) -> Lsn {
-        let first = Lsn(self.flushed_lsn.0.saturating_add(1));
-        self.found
-            .iter()
-            .fold(first, |first_gap, found| if found.raw.lsn == first_gap { first_gap.next() } else { first_gap })
+        let mut gap = Lsn(self.flushed_lsn.0.saturating_add(1));
+        for record in &self.found {
+            if record.raw.lsn == gap {
+                gap = gap.next();
+            }
+        }
+        gap
     }
 
     fn torn_tail(&self, log: LogId) -> Option<TornTail> {
@@ -273,35 +277,23 @@ impl WalScan {
         let (file, offset) = self.location_of(from)?;
         let after = self.found.iter().rev().take_while(|found| from <= found.raw.lsn);
         let dropped: usize = after.map(|found| found.raw.bytes()).sum();
-        let broken: usize = self
-            .batch_ends
-            .iter()
-            .filter(|offset| offset.next == from && offset.torn)
-            .map(|offset| align(offset.offset) - offset.offset)
-            .sum();
-        (dropped + broken != 0).then_some(TornTail { log, from, file, offset, bytes: dropped + broken })
+        let torn_ends = self.batch_ends.iter().filter(|end| end.next == from && end.torn);
+        let bytes = dropped + torn_ends.map(|end| align(end.offset) - end.offset).sum::<usize>();
+        if bytes == 0 { None } else { Some(TornTail { log, from, file, offset, bytes }) }
     }
 
     /// Returns the segment and byte offset at which the search for a record ended.
     fn location_of(&self, lsn: Lsn) -> Option<(SegmentId, usize)> {
-        self.batch_ends
-            .iter()
-            .filter(|offset| offset.next <= lsn)
-            .max_by_key(|offset| offset.next)
-            .map(|offset| (offset.file, offset.offset))
+        let end = self.batch_ends.iter().filter(|end| end.next <= lsn).max_by_key(|end| end.next)?;
+        Some((end.file, end.offset))
     }
 
     fn check(mut self, log: LogId, unreadable: &[SegmentId]) -> Result<Vec<LoggedRecord>, WalCorruption> {
         let missing = self.first_gap();
         if missing <= self.durable_lsn {
-            let corruption = WalCorruption {
-                log,
-                missing,
-                durable_lsn: self.durable_lsn,
-                location: self.location_of(missing),
-                unreadable: unreadable.to_vec(),
-            };
-            return Err(corruption);
+            let unreadable = unreadable.to_vec();
+            let location = self.location_of(missing);
+            return Err(WalCorruption { log, missing, durable_lsn: self.durable_lsn, location, unreadable });
         }
         self.found.retain(|found| found.raw.lsn < missing);
         Ok(self.found)

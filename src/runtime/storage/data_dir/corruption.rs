@@ -69,7 +69,9 @@ impl Corruption {
         out.put_u32_le(FORMAT);
         out.put_u8(self.needs_salvage.into());
         put_count(&mut out, self.missing.len());
-        self.missing.iter().for_each(|partition| out.put_u16_le(partition.0));
+        for partition in &self.missing {
+            out.put_u16_le(partition.0);
+        }
         out.put_u32_le(crc32c::crc32c(&out));
         out.freeze()
     }
@@ -90,11 +92,11 @@ fn get(from: &mut Reader) -> Result<Corruption, DecodeError> {
     if format != FORMAT {
         return Err(DecodeError::UnknownTag { what: "format", tag: format.into() });
     }
-    let is_suspected = from.u8("suspected")? != 0;
+    let needs_salvage = from.u8("suspected")? != 0;
     let count = from.count("partitions", MAX_PARTITIONS.into(), 2)?;
     let missing = (0..count).map(|_| from.u16("partition").map(Partition)).collect::<Result<_, _>>()?;
     from.finish()?;
-    Ok(Corruption { needs_salvage: is_suspected, missing })
+    Ok(Corruption { needs_salvage, missing })
 }
 
 /// Creates an empty directory for the salvaged tree, and returns its path.

@@ -4,6 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use rustix::io::Errno;
+use sloop_store::DiskError;
 use sloop_store::keyspace::KeyspaceError;
 use sloop_wire::DecodeError;
 use sloop_wire::types::Key;
@@ -89,6 +90,11 @@ impl LsmError {
         }
     }
 
+    /// Classifies the error of a flush for the engine.
+    pub fn kind(&self) -> DiskError {
+        if self.is_disk_full() { DiskError::Full } else { DiskError::Io }
+    }
+
     /// Returns whether a single key's versions cannot be decoded, while the rest of the tree is readable.
     pub fn is_undecodable(&self) -> bool {
         matches!(self, LsmError::Undecodable { .. })
@@ -99,7 +105,7 @@ impl LsmError {
     pub fn is_corruption(&self) -> bool {
         match self {
             LsmError::Fjall { cause: fjall::Error::Storage(cause), .. } => match cause {
-                fjall::LsmError::Io(cause) => Errno::from_io_error(cause) == Some(Errno::IO),
+                lsm_tree::Error::Io(cause) => Errno::from_io_error(cause) == Some(Errno::IO),
                 _ => true,
             },
             LsmError::Fjall { cause, .. } => os_error(cause) == Some(Errno::IO),

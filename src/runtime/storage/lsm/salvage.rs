@@ -2,15 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use sloop_protocol::causality::VersionSet;
 use sloop_protocol::codec::versions;
 use sloop_protocol::io::Hint;
-use sloop_protocol::merkle::{LeafDelta, MerkleTrees};
+use sloop_protocol::merkle::MerkleTrees;
 use sloop_store::keyspace;
 use sloop_store::keyspace::PartitionKey;
 use sloop_wire::ring::{Partition, Ring};
 
-use super::{Decode, Lsm, LsmError, page_range};
+use super::{Decode, Lsm, LsmError, Put};
 
 impl Lsm {
     /// Copies this tree into the empty tree `target`, and returns the partitions that were dropped: those in `lost`,
@@ -41,51 +40,45 @@ impl Lsm {
                 Err(error) => return Err(error),
             }
         }
-        let read = |partition_key: &PartitionKey| self.get(partition_key).ok().flatten();
+        let read = |key: &PartitionKey| self.get(key).ok().flatten();
         let mut hints = self.readable_entries(keyspace::hint_prefix(), keyspace::decode_hint)?;
-        hints.retain(|(partition_key, _)| !lost.contains(&partition_key.partition) || read(partition_key).is_some());
-        let hinted: BTreeSet<&PartitionKey> = hints
-            .iter()
-            .map(|(partition_key, _)| partition_key)
-            .filter(|partition_key| lost.contains(&partition_key.partition))
-            .collect();
-        let operations = self.readable_entries(keyspace::dedup_prefix(), keyspace::decode_dedup_block)?;
+        hints.retain(|(key, _)| !lost.contains(&key.partition) || read(key).is_some());
+        let hinted: BTreeSet<_> =
+            hints.iter().map(|(key, _)| key).filter(|key| lost.contains(&key.partition)).collect();
+        let dedup_blocks = self.readable_entries(keyspace::dedup_prefix(), keyspace::decode_dedup_block)?;
         let positions = self.flushed_positions()?;
         let (closed, closed_below) = keyspace::closed_below_entry(positions.closed_below);
         target.write_entries(|put| {
-            for (partition_key, Hint { target, counted }) in &hints {
-                put(&keyspace::hint_key(partition_key, *target), Some(&[u8::from(*counted)]))?;
+            for (key, Hint { target, counted }) in &hints {
+                put(&keyspace::hint_key(key, *target), Some(&[u8::from(*counted)]))?;
             }
             for partition in (0..ring.partitions()).map(Partition) {
                 if !lost.contains(&partition) {
                     self.copy_partition(partition, put)?;
                     continue;
                 }
-                for partition_key in hinted.iter().filter(|partition_key| partition_key.partition == partition) {
-                    let Some(versions): Option<VersionSet> = read(partition_key) else { continue };
-                    trees.apply_delta(
-                        ring,
-                        &partition_key.key,
-                        LeafDelta::between(&partition_key.key, None, Some(&versions)),
-                    );
-                    put(&partition_key.data_key(), Some(&versions::encode_versions(&versions)))?;
+                for key in hinted.iter().filter(|key| key.partition == partition) {
+                    let Some(versions) = read(key) else { continue };
+                    trees.add_key(ring, &key.key, &versions);
+                    put(&key.data_key(), Some(&versions::encode_versions(&versions)))?;
                 }
             }
             if let Some((key, value)) = positions.clock.map(keyspace::clock_entry) {
                 put(&key, Some(&value))?;
             }
             put(&closed, Some(&closed_below))?;
-            for block in &operations {
+            for block in &dedup_blocks {
                 let mut value = Vec::new();
                 for operation in &block.operations {
                     keyspace::put_operation(&mut value, operation);
                 }
                 put(&keyspace::dedup_block_key(block.id), Some(&value))?;
             }
-            trees.iter().try_for_each(|(partition, tree)| {
+            for (partition, tree) in trees.iter() {
                 let (key, value) = keyspace::merkle_entry(partition, tree);
-                put(&key, Some(&value))
-            })
+                put(&key, Some(&value))?;
+            }
+            Ok(())
         })?;
         target.build_queues(&trees)?;
         Ok(lost)
@@ -100,11 +93,9 @@ impl Lsm {
                     continue;
                 }
                 let mut queued = Vec::new();
-                for entry in page_range(partition, b"", None).into_iter().flat_map(|range| self.data.range(range)) {
-                    let (key, value) = entry.into_inner().map_err(|cause| self.error("cannot read", cause))?;
-                    let partition_key = PartitionKey::from_data_key(&key).map_err(|cause| self.entry_error(cause))?;
-                    if let Some(versions) = self.decode_or_skip(&partition_key.key, &value) {
-                        queued.extend(keyspace::queue_entry(&partition_key, &versions));
+                for entry in self.data.prefix(keyspace::data_key(partition, b"")) {
+                    if let Some((key, versions)) = self.read_versions(entry)? {
+                        queued.extend(keyspace::queue_entry(&key, &versions));
                     }
                 }
                 queued.sort_unstable();
@@ -116,10 +107,9 @@ impl Lsm {
         })
     }
 
-    fn copy_partition(&self, partition: Partition, put: super::Put) -> Result<(), LsmError> {
-        let range = page_range(partition, b"", None);
-        for entry in range.into_iter().flat_map(|range| self.data.range(range)) {
-            let (key, value) = entry.into_inner().map_err(|cause| self.error("cannot read", cause))?;
+    fn copy_partition(&self, partition: Partition, put: Put) -> Result<(), LsmError> {
+        for entry in self.data.prefix(keyspace::data_key(partition, b"")) {
+            let (key, value) = self.read_entry(entry)?;
             put(&key, Some(&value))?;
         }
         Ok(())
@@ -147,8 +137,8 @@ impl Lsm {
 mod tests {
     use std::fs;
 
-    use sloop_store::fixtures;
-    use sloop_store::fixtures::{TestShard, ring, state};
+    use sloop_protocol::causality::VersionSet;
+    use sloop_store::fixtures::{self, TestShard, ring, versions_of};
 
     use super::*;
     use crate::storage::lsm::FileStatus;
@@ -160,35 +150,39 @@ mod tests {
     /// Returns enough keys to fill several blocks.
     fn entries() -> Vec<(PartitionKey, VersionSet)> {
         let mut shard = TestShard::new();
-        let mut partition_key = |n: u32| {
-            let append = shard.put(&format!("key {n}"), &n.to_le_bytes().repeat(25), &VersionSet::default());
-            (PartitionKey::of(ring(), &append.key), VersionSet::clone(&state(&append)))
+        let entry = |n: u32| {
+            let append = shard.insert(&format!("key {n}"), &n.to_le_bytes().repeat(25));
+            (PartitionKey::of(ring(), &append.key), VersionSet::clone(&versions_of(&append)))
         };
-        let mut entries: Vec<_> = (0..3_000).map(&mut partition_key).collect();
+        let mut entries: Vec<_> = (0..3_000).map(entry).collect();
         entries.sort_by(|a, b| a.0.cmp(&b.0));
         entries
     }
 
     #[test]
     fn salvage_rebuilds_gc_queues() {
-        let (old, new) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let old = tempfile::tempdir().unwrap();
+        let new = tempfile::tempdir().unwrap();
         let mut entries = entries();
         for (_, versions) in entries.iter_mut().step_by(2) {
             *versions = versions.without_values();
         }
-        let (tree, salvaged) = (lsm(old.path()), lsm(new.path()));
+        let tree = lsm(old.path());
+        let salvaged = lsm(new.path());
         tree.write_flush(&fixtures::flush(ring(), entries.clone()), || {}).unwrap();
         let lost = tree.salvage_into(&salvaged, ring(), [Partition(1)].into()).unwrap();
 
-        let deleted = entries.iter().step_by(2).filter(|(partition_key, _)| !lost.contains(&partition_key.partition));
-        let expected: Vec<_> = deleted.map(|(partition_key, _)| partition_key.key.clone()).collect();
+        let deleted = entries.iter().step_by(2).filter(|(key, _)| !lost.contains(&key.partition));
+        let expected: Vec<_> = deleted.map(|(key, _)| key.key.clone()).collect();
         let queued = salvaged.collect_entries(keyspace::queue_prefix(), keyspace::decode_queue_entry).unwrap();
         assert_eq!(queued.into_iter().map(|(position, _)| position.key).collect::<Vec<_>>(), expected);
     }
 
     #[test]
     fn salvage_drops_only_corrupt_partitions() {
-        let (old, new, entries) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap(), entries());
+        let old = tempfile::tempdir().unwrap();
+        let new = tempfile::tempdir().unwrap();
+        let entries = entries();
         let tree = lsm(old.path());
         tree.write_flush(&fixtures::flush(ring(), entries.clone()), || {}).unwrap();
         let file = tree.files().remove(0);
@@ -202,12 +196,13 @@ mod tests {
         fs::write(&file.path, &corrupt).unwrap();
         assert_eq!(file.verify().unwrap(), FileStatus::Corrupt(bytes.len() as u64));
 
-        let (tree, salvaged) = (lsm(old.path()), lsm(new.path()));
+        let tree = lsm(old.path());
+        let salvaged = lsm(new.path());
         let lost = tree.salvage_into(&salvaged, ring(), BTreeSet::new()).unwrap();
         assert!((1..4).contains(&lost.len()), "a block spans few partitions: {lost:?}");
-        for (partition_key, versions) in &entries {
-            let expected = (!lost.contains(&partition_key.partition)).then(|| versions.clone());
-            assert_eq!(salvaged.get(partition_key).unwrap(), expected, "{partition_key:?}");
+        for (key, versions) in &entries {
+            let expected = (!lost.contains(&key.partition)).then(|| versions.clone());
+            assert_eq!(salvaged.get(key).unwrap(), expected, "{key:?}");
         }
         for partition in (0..ring().partitions()).map(Partition) {
             let verified = salvaged.verify_partition(ring(), partition, || {}).unwrap();

@@ -15,7 +15,6 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 use std::{fs, io};
 
-use fjall::AbstractTree;
 use rustix::fs::{FallocateFlags, StatVfs, fallocate, statvfs};
 
 use super::compaction::{BLOB_GC_DIVISOR, MAX_MAJOR_COMPACTION_BYTES};
@@ -94,7 +93,8 @@ impl Ballast {
 
     /// Moves the size towards the target, as far as the free space allows.
     fn adjust(&self) -> io::Result<()> {
-        let (bytes, target) = (self.bytes(), self.target_bytes());
+        let bytes = self.bytes();
+        let target = self.target_bytes();
         if bytes > target {
             self.truncate(target);
             return Ok(());
@@ -229,7 +229,8 @@ impl Lsm {
     /// # Errors
     /// Returns [`LsmError::NoSpace`], and leaves the ballast unchanged, if releasing it would not be enough.
     pub(super) fn ensure_space(&self, bytes: u64) -> Result<(), LsmError> {
-        let (needed, free) = (bytes + METADATA_BYTES, free_bytes(&self.path));
+        let needed = bytes + METADATA_BYTES;
+        let free = free_bytes(&self.path);
         if needed <= free {
             return Ok(());
         }
@@ -285,10 +286,6 @@ impl Lsm {
         }
     }
 
-    pub(super) fn table_bytes(&self) -> u64 {
-        self.data.tree.current_version().iter_levels().map(|level| level.size()).sum()
-    }
-
     fn file_paths(&self) -> BTreeSet<PathBuf> {
         self.files().into_iter().map(|file| file.path).collect()
     }
@@ -296,15 +293,14 @@ impl Lsm {
     /// Removes the output of failed operations, which fjall would keep until the next start.
     fn remove_orphans(&self) -> io::Result<()> {
         // If only the final fsync failed, the manifest on disk lists that output until the next manifest replaces it.
-        let current = fs::read(self.data.path().join(lsm_tree::file::CURRENT_VERSION_FILE))?;
-        if !current.starts_with(&self.data.tree.current_version().id().to_le_bytes()) {
+        if !self.is_manifest_current()? {
             self.space.has_orphans.store(true, Relaxed);
             return Ok(());
         }
         let mut live = self.file_paths();
         live.extend(self.space.ledger().obsolete.iter().cloned());
-        for directory in [lsm_tree::file::TABLES_FOLDER, lsm_tree::file::BLOBS_FOLDER] {
-            for entry in fs::read_dir(self.data.path().join(directory))? {
+        for dir in self.file_dirs() {
+            for entry in fs::read_dir(dir)? {
                 let path = entry?.path();
                 if !live.contains(&path) {
                     fs::remove_file(path)?;

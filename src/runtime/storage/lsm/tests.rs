@@ -7,14 +7,24 @@ use sloop_protocol::ids::Lsn;
 use sloop_protocol::io::{KeyDigest, ScanMode};
 use sloop_protocol::merkle::{LeafSet, MerkleTree, key_digest};
 use sloop_store::fixtures;
-use sloop_store::fixtures::{TestShard, flush_of, key, log_id, ring, state};
+use sloop_store::fixtures::{TestShard, flush_of, key, log_id, ring, versions_of, with_value};
 use sloop_store::memtable::flush::StoredVersions;
 use sloop_wire::types::{ActorId, Dot, Key, NodeId, WallTime};
+use tempfile::TempDir;
 
 use super::compaction::{L0_HARD_STALL_TRIGGER, L0_STALL_TRIGGER, is_half_garbage};
 use super::*;
 
-const CACHE_BYTES: u64 = 1024 * 1024;
+fn open(dir: &TempDir) -> Result<Lsm, LsmError> {
+    Lsm::open(dir.path(), 1024 * 1024)
+}
+
+/// Creates an empty tree, and returns it with its directory.
+fn new_lsm() -> (TempDir, Lsm) {
+    let dir = tempfile::tempdir().unwrap();
+    let lsm = open(&dir).unwrap();
+    (dir, lsm)
+}
 
 /// Builds a flush from keys with explicit partitions.
 fn flush_at(entries: impl IntoIterator<Item = (PartitionKey, StoredVersions)>) -> Flush {
@@ -28,32 +38,32 @@ fn write_keys<'a>(lsm: &Lsm, entries: impl IntoIterator<Item = &'a (Key, Arc<Ver
 }
 
 fn write_key(lsm: &Lsm, name: &str) {
-    let versions = state(&TestShard::new().put(name, b"x", &VersionSet::default()));
+    let versions = with_value(b"x");
     lsm.write_flush(&flush_at([(PartitionKey::of(ring(), &key(name)), Some(versions))]), || {}).unwrap();
 }
 
 #[test]
 fn descriptor_exhaustion_is_not_reported_as_corruption() {
     let message = |errno: Errno| {
-        let cause = fjall::LsmError::Io(io::Error::from(errno));
+        let cause = lsm_tree::Error::Io(io::Error::from(errno));
         error("cannot write to", Path::new("lsm"), fjall::Error::Storage(cause)).to_string()
     };
-    let (exhausted, missing) = (message(Errno::MFILE), message(Errno::NOENT));
+    let exhausted = message(Errno::MFILE);
+    let missing = message(Errno::NOENT);
     assert!(exhausted.contains("no file descriptors left") && !exhausted.contains("corrupt"), "{exhausted}");
     assert!(missing.contains("corrupt"), "{missing}");
 }
 
 #[test]
 fn failing_compaction_relaxes_the_flush_stall() {
-    let dir = tempfile::tempdir().unwrap();
-    let lsm = Lsm::open(dir.path(), CACHE_BYTES).unwrap();
+    let (_dir, lsm) = new_lsm();
     for n in 0..=L0_STALL_TRIGGER {
         lsm.write_flush(&flush_at([(nth_key(0), None)]), || {}).unwrap();
         assert_eq!(lsm.should_stall_flushes(), n == L0_STALL_TRIGGER);
     }
     lsm.relax_flush_stall();
     assert!(!lsm.should_stall_flushes(), "flushes do not wait for a compaction that cannot run");
-    for n in 0..=L0_HARD_STALL_TRIGGER - lsm.data.l0_table_count() {
+    for n in 0..=L0_HARD_STALL_TRIGGER - lsm.level_0_tables() {
         write_key(&lsm, &n.to_string());
     }
     assert!(lsm.should_stall_flushes());
@@ -66,8 +76,7 @@ fn failing_compaction_relaxes_the_flush_stall() {
 
 #[test]
 fn hints_are_listed_by_node_until_delivered() {
-    let dir = tempfile::tempdir().unwrap();
-    let lsm = Lsm::open(dir.path(), CACHE_BYTES).unwrap();
+    let (dir, lsm) = new_lsm();
     let hinted =
         |name, target, counted| (PartitionKey::of(ring(), &key(name)), Hint { target: NodeId(target), counted });
     let mut flush = Flush::default();
@@ -86,25 +95,24 @@ fn hints_are_listed_by_node_until_delivered() {
     flush.add_hint(&again.0, again.1);
     lsm.write_flush(&flush, || {}).unwrap();
     lsm.close().unwrap();
-    let lsm = Lsm::open(dir.path(), CACHE_BYTES).unwrap();
+    let lsm = open(&dir).unwrap();
     assert_eq!(lsm.hints().unwrap(), [all[1].clone(), again, all[3].clone()]);
 }
 
 #[test]
-fn only_a_set_is_data() {
-    let dir = tempfile::tempdir().unwrap();
-    let lsm = Lsm::open(dir.path(), CACHE_BYTES).unwrap();
+fn metadata_is_not_user_data() {
+    let (_dir, lsm) = new_lsm();
     let empty = lsm.size();
-    assert!(!lsm.holds_data().unwrap());
+    assert_eq!(lsm.snapshot().count(), 0);
     let partition_key = PartitionKey::of(ring(), &key("a"));
     let mut flush = Flush::default();
     flush.close_logs_before(2);
     flush.delete_hint(&partition_key, NodeId(1));
     lsm.write_flush(&flush, || {}).unwrap();
-    assert!(!lsm.holds_data().unwrap());
+    assert_eq!(lsm.snapshot().count(), 0);
 
     write_key(&lsm, "a");
-    assert!(lsm.holds_data().unwrap());
+    assert_eq!(lsm.snapshot().count(), 1);
     let size = lsm.size();
     assert!((1..=3).contains(&size.approximate_keys), "{size:?}");
     assert!(empty.bytes_on_disk < size.bytes_on_disk, "{empty:?} {size:?}");
@@ -116,7 +124,8 @@ fn page_starts_after_previous_page() {
     let partition_key =
         |partition, name: &'static [u8]| PartitionKey { partition: Partition(partition), key: Key::new(name).unwrap() };
     let range = |prefix: &[u8], after: Option<PartitionKey>| page_range(partition, prefix, after.as_ref());
-    let (all, some) = (Bound::Excluded(b"l".to_vec()), Bound::Excluded(b"k\xff\xffb".to_vec()));
+    let all = Bound::Excluded(b"l".to_vec());
+    let some = Bound::Excluded(b"k\xff\xffb".to_vec());
 
     assert_eq!(range(b"", None), Some((Bound::Included(b"k\xff\xff".to_vec()), all.clone())));
     assert_eq!(range(b"a", None), Some((Bound::Included(b"k\xff\xffa".to_vec()), some.clone())));
@@ -141,11 +150,10 @@ fn random_bytes(n: usize, bytes: usize) -> Vec<u8> {
 
 #[test]
 fn major_compaction_frees_space_of_deleted_keys() {
-    let dir = tempfile::tempdir().unwrap();
-    let lsm = Lsm::open(dir.path(), CACHE_BYTES).unwrap();
+    let (_dir, lsm) = new_lsm();
     let versions = |n: usize| {
         let bytes = if n.is_multiple_of(1_000) { 2 * MIN_BLOB_BYTES as usize } else { 100 };
-        VersionSet::clone(&state(&TestShard::new().put("k", &random_bytes(n, bytes), &VersionSet::default())))
+        VersionSet::clone(&with_value(&random_bytes(n, bytes)))
     };
     lsm.write_flush(&fixtures::flush(ring(), (0..50_000).map(|n| (nth_key(n), versions(n)))), || {}).unwrap();
     let full = lsm.size();
@@ -153,9 +161,11 @@ fn major_compaction_frees_space_of_deleted_keys() {
 
     let mut flush = flush_at((0..50_000).map(|n| (nth_key(n), None)));
     flush.set_position(log_id(1), Lsn(1));
-    (0..50_000).for_each(|n| flush.put_merkle_tree(nth_key(n).partition, &MerkleTree::default()));
+    for n in 0..50_000 {
+        flush.put_merkle_tree(nth_key(n).partition, &MerkleTree::default());
+    }
     lsm.write_flush(&flush, || {}).unwrap();
-    assert!(!lsm.holds_data().unwrap() && lsm.needs_major_compaction().unwrap(), "{:?}", lsm.size());
+    assert!(lsm.snapshot().count() == 0 && lsm.needs_major_compaction().unwrap(), "{:?}", lsm.size());
     assert!(lsm.merkle_trees().unwrap().iter().next().is_none());
 
     lsm.major_compact().unwrap();
@@ -168,9 +178,8 @@ fn major_compaction_frees_space_of_deleted_keys() {
 
 #[test]
 fn reads_continue_during_major_compaction() {
-    let dir = tempfile::tempdir().unwrap();
-    let lsm = Lsm::open(dir.path(), CACHE_BYTES).unwrap();
-    let versions = |n| Some(state(&TestShard::new().put("k", &random_bytes(n, 1_000), &VersionSet::default())));
+    let (_dir, lsm) = new_lsm();
+    let versions = |n| Some(with_value(&random_bytes(n, 1_000)));
     lsm.write_flush(&flush_at((0..1_000).map(|n| (nth_key(n), versions(n)))), || {}).unwrap();
     let mut reader = lsm.snapshot();
     assert!(reader.next().is_some());
@@ -183,8 +192,8 @@ fn reads_continue_during_major_compaction() {
     assert!(files < 100_000, "{files} bytes of files are left");
 }
 
-fn dir_size(dir_path: &Path) -> u64 {
-    let entries = fs::read_dir(dir_path).unwrap().map(|entry| entry.unwrap());
+fn dir_size(dir: &Path) -> u64 {
+    let entries = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap());
     let bytes = |entry: fs::DirEntry| match entry.metadata().unwrap() {
         metadata if metadata.is_dir() => dir_size(&entry.path()),
         metadata => metadata.len(),
@@ -194,15 +203,16 @@ fn dir_size(dir_path: &Path) -> u64 {
 
 #[test]
 fn major_compaction_triggers_at_half_garbage() {
-    let (million, gib) = (1_000_000, 1024 * 1024 * 1024);
+    let million = 1_000_000;
+    let gib = 1024 * 1024 * 1024;
     assert!(!is_half_garbage(0, million, gib, gib));
     assert!(!is_half_garbage(million / 5, million, gib, gib) && is_half_garbage(million / 4, million, gib, gib));
     assert!(!is_half_garbage(9_999, 9_999, 0, 0), "too few deletions");
     assert!(is_half_garbage(0, million, gib, 3 * gib) && !is_half_garbage(0, million, gib, 2 * gib));
 }
 
-fn scan(leaves: LeafSet, after: Option<Key>, want: ScanMode) -> Scan {
-    Scan { partition: Partition(0), prefix: Bytes::new(), leaves, after, mode: want }
+fn scan(leaves: LeafSet, after: Option<Key>, mode: ScanMode) -> Scan {
+    Scan { partition: Partition(0), prefix: Bytes::new(), leaves, after, mode }
 }
 
 /// Returns `keys` keys of partition 0 with their versions, sorted by key.
@@ -212,7 +222,7 @@ fn sorted_keys(keys: usize) -> Vec<(Key, Arc<VersionSet>)> {
         .map(nth_key)
         .filter(|partition_key| partition_key.partition == Partition(0))
         .take(keys)
-        .map(|partition_key| (partition_key.key, state(&shard.put("k", &[7; 100], &VersionSet::default()))))
+        .map(|partition_key| (partition_key.key, versions_of(&shard.insert("k", &[7; 100]))))
         .collect();
     found.sort_by(|a, b| a.0.cmp(&b.0));
     found
@@ -220,11 +230,10 @@ fn sorted_keys(keys: usize) -> Vec<(Key, Arc<VersionSet>)> {
 
 #[test]
 fn scan_merges_tree_with_memtable() {
-    let dir = tempfile::tempdir().unwrap();
-    let lsm = Lsm::open(dir.path(), CACHE_BYTES).unwrap();
+    let (_dir, lsm) = new_lsm();
     let entries = sorted_keys(60);
     let mut other_shard = TestShard::new();
-    let newest = state(&other_shard.put("k", &[8; 150], &VersionSet::default()));
+    let newest = versions_of(&other_shard.insert("k", &[8; 150]));
     write_keys(&lsm, entries.iter().filter(|(key, _)| *key != entries[0].0 && *key != entries[59].0));
     // The memtable has the first and the last key, a newer version of another one, and two deletions.
     let newer = [
@@ -242,21 +251,25 @@ fn scan_merges_tree_with_memtable() {
 
     let known: Arc<[u64]> =
         [1, key_digest(&expected[7].0, &expected[7].1), key_digest(&expected[20].0, &expected[20].1)].into();
-    let (mut merged, mut met, mut after) = (vec![], vec![false; 3], None);
+    let mut merged = Vec::new();
+    let mut matched = [false; 3];
+    let mut after = None;
     loop {
-        let want = ScanMode::Versions { known: known.clone(), max_bytes: 1_000 };
+        let mode = ScanMode::Versions { known: known.clone(), max_bytes: 1_000 };
         let wanted = |key: &Key| after.as_ref().is_none_or(|after| after < key);
-        let newer = newer.iter().filter(|state| wanted(&state.key)).cloned().collect();
-        let page = lsm.scan(ring(), scan(LeafSet::ALL, after.clone(), want), newer, || true).unwrap().unwrap();
+        let newer = newer.iter().filter(|unflushed| wanted(&unflushed.key)).cloned().collect();
+        let page = lsm.scan(ring(), scan(LeafSet::ALL, after.clone(), mode), newer, || true).unwrap().unwrap();
         assert!(page.entries.len() < 10, "the page is bounded");
-        met.iter_mut().zip(&page.matched).for_each(|(met, now)| *met |= now);
+        for (matched, on_page) in matched.iter_mut().zip(&page.matched) {
+            *matched |= on_page;
+        }
         merged.extend(page.entries);
         match page.next {
             Some(next) => after = Some(next),
             None => break,
         }
     }
-    assert_eq!(met, [false, true, true]);
+    assert_eq!(matched, [false, true, true]);
     expected.remove(20);
     expected.remove(7);
     assert_eq!(merged, expected);
@@ -264,8 +277,7 @@ fn scan_merges_tree_with_memtable() {
 
 #[test]
 fn digest_scan_returns_only_requested_leaves() {
-    let dir = tempfile::tempdir().unwrap();
-    let lsm = Lsm::open(dir.path(), CACHE_BYTES).unwrap();
+    let (_dir, lsm) = new_lsm();
     let mut entries = sorted_keys(60);
     let write = Write {
         value: None,
@@ -277,51 +289,48 @@ fn digest_scan_returns_only_requested_leaves() {
     };
     entries[9].1 = Arc::new(entries[9].1.create(Dot { actor: ActorId(9), counter: 9 }, write).unwrap().versions);
     write_keys(&lsm, &entries);
-    let names = |leaves, after, max| {
+    let digests = |leaves, after, max| {
         lsm.scan(ring(), scan(leaves, after, ScanMode::Digests { max }), vec![], || true).unwrap().unwrap()
     };
     let leaf = |key: &Key| LeafIndex::of(ring(), key);
     let leaves: LeafSet = [leaf(&entries[9].0), leaf(&entries[30].0)].into_iter().collect();
-    let named =
+    let digest =
         |(key, versions): &(Key, Arc<VersionSet>)| KeyDigest { key: key.clone(), digest: key_digest(key, versions) };
-    let expected: Vec<KeyDigest> = entries.iter().filter(|(key, _)| leaves.contains(leaf(key))).map(named).collect();
-    let page = names(leaves, None, 100);
+    let expected: Vec<KeyDigest> = entries.iter().filter(|(key, _)| leaves.contains(leaf(key))).map(digest).collect();
+    let page = digests(leaves, None, 100);
     assert_eq!((page.digests, page.next), (expected, None));
 
-    let page = names(LeafSet::ALL, None, 10);
+    let page = digests(LeafSet::ALL, None, 10);
     assert_eq!((page.digests.len(), page.next.as_ref()), (10, Some(&entries[9].0)));
-    let page = names(LeafSet::ALL, page.next, 50);
+    let page = digests(LeafSet::ALL, page.next, 50);
     assert_eq!((page.digests.len(), page.next), (50, None));
 }
 
 #[test]
 fn scan_skips_values_of_other_leaves() {
-    let dir = tempfile::tempdir().unwrap();
-    let lsm = Lsm::open(dir.path(), CACHE_BYTES).unwrap();
+    let (_dir, lsm) = new_lsm();
     let mut entries = sorted_keys(2);
     let leaf = |key: &Key| LeafIndex::of(ring(), key);
     assert_ne!(leaf(&entries[0].0), leaf(&entries[1].0));
-    entries[0].1 =
-        state(&TestShard::new().put("k", &random_bytes(1, 2 * MIN_BLOB_BYTES as usize), &VersionSet::default()));
+    entries[0].1 = with_value(&random_bytes(1, 2 * MIN_BLOB_BYTES as usize));
     write_keys(&lsm, &entries);
 
     // Truncate the blob file of the first value, so that every read of it fails.
     for file in fs::read_dir(lsm.data.path().join("blobs")).unwrap() {
         fs::OpenOptions::new().write(true).open(file.unwrap().path()).unwrap().set_len(0).unwrap();
     }
-    let names = |n: usize| {
+    let digests = |n: usize| {
         let leaves = [leaf(&entries[n].0)].into_iter().collect();
         lsm.scan(ring(), scan(leaves, None, ScanMode::Digests { max: 10 }), vec![], || true)
     };
-    assert!(names(0).is_err());
-    let page = names(1).unwrap().unwrap();
+    assert!(digests(0).is_err());
+    let page = digests(1).unwrap().unwrap();
     assert_eq!(page.digests.into_iter().map(|name| name.key).collect::<Vec<_>>(), [entries[1].0.clone()]);
 }
 
 #[test]
 fn scan_can_be_cancelled() {
-    let dir = tempfile::tempdir().unwrap();
-    let lsm = Lsm::open(dir.path(), CACHE_BYTES).unwrap();
+    let (_dir, lsm) = new_lsm();
     write_keys(&lsm, &sorted_keys(YIELD_ENTRIES));
     let all = || scan(LeafSet::ALL, None, ScanMode::Digests { max: usize::MAX });
     assert_eq!(lsm.scan(ring(), all(), vec![], || false).unwrap(), None);
@@ -331,42 +340,40 @@ fn scan_can_be_cancelled() {
 /// Every flipped bit in a manifest or in `current` is detected. fjall would open some of them as a different tree.
 #[test]
 fn corrupt_manifest_is_rejected_with_its_path() {
-    let dir = tempfile::tempdir().unwrap();
-    let lsm = Lsm::open(dir.path(), CACHE_BYTES).unwrap();
-    let dir_path = lsm.data.path().to_owned();
+    let (dir, lsm) = new_lsm();
+    let tree_dir = lsm.data.path().to_owned();
     write_key(&lsm, "a");
     write_key(&lsm, "b");
     lsm.close().unwrap();
 
-    let current = fs::read(dir_path.join("current")).unwrap();
+    let current = fs::read(tree_dir.join("current")).unwrap();
     let id = u64::from_le_bytes(*current.first_chunk().unwrap());
-    let manifest = dir_path.join(format!("v{id}"));
+    let manifest = tree_dir.join(format!("v{id}"));
     // This relies on fjall's file format, so it is the first test to fail if an upgrade changes that.
     let checked_bytes = current.len() - 1;
     for (path, bytes) in
-        [(&manifest, fs::metadata(&manifest).unwrap().len() as usize), (&dir_path.join("current"), checked_bytes)]
+        [(&manifest, fs::metadata(&manifest).unwrap().len() as usize), (&tree_dir.join("current"), checked_bytes)]
     {
         let written = fs::read(path).unwrap();
         for index in 0..bytes {
             let mut flipped = written.clone();
             flipped[index] ^= 1 << (index % 8);
             fs::write(path, flipped).unwrap();
-            let error = Lsm::open(dir.path(), CACHE_BYTES).err().expect("the tree must not open").to_string();
+            let error = open(&dir).err().expect("the tree must not open").to_string();
             assert!(
-                error.contains(&*dir_path.to_string_lossy()) && error.contains("Treat the disk as lost"),
+                error.contains(&*tree_dir.to_string_lossy()) && error.contains("Treat the disk as lost"),
                 "{index}: {error}"
             );
         }
         fs::write(path, written).unwrap();
     }
-    let lsm = Lsm::open(dir.path(), CACHE_BYTES).unwrap();
+    let lsm = open(&dir).unwrap();
     assert!(lsm.get(&PartitionKey::of(ring(), &key("a"))).unwrap().is_some());
 }
 
 #[test]
 fn undecodable_key_does_not_fail_its_partition() {
-    let dir_path = tempfile::tempdir().unwrap();
-    let lsm = Lsm::open(dir_path.path(), CACHE_BYTES).unwrap();
+    let (_dir, lsm) = new_lsm();
     let entries = sorted_keys(3);
     write_keys(&lsm, &entries);
     let broken = PartitionKey { partition: Partition(0), key: entries[1].0.clone() };
@@ -383,8 +390,7 @@ fn undecodable_key_does_not_fail_its_partition() {
 
 #[test]
 fn failed_flush_leaves_no_orphan_files() {
-    let dir = tempfile::tempdir().unwrap();
-    let lsm = Lsm::open(dir.path(), CACHE_BYTES).unwrap();
+    let (dir, lsm) = new_lsm();
     write_key(&lsm, "a");
     let before = dir_size(lsm.data.path());
     let failed = lsm.write_entries(|put| {
@@ -396,5 +402,5 @@ fn failed_flush_leaves_no_orphan_files() {
     lsm.clean_up();
     assert_eq!(dir_size(lsm.data.path()), before);
     lsm.close().unwrap();
-    assert!(Lsm::open(dir.path(), CACHE_BYTES).unwrap().get(&PartitionKey::of(ring(), &key("a"))).unwrap().is_some());
+    assert!(open(&dir).unwrap().get(&PartitionKey::of(ring(), &key("a"))).unwrap().is_some());
 }

@@ -4,15 +4,14 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::PathBuf;
 
-use fjall::{AbstractTree, Readable};
+use fjall::Readable;
 use rustix::fs::{Advice, fadvise};
-use sloop_protocol::merkle::{LeafDelta, MerkleTree, MerkleTrees};
+use sloop_protocol::merkle::{MerkleTree, MerkleTrees};
 use sloop_store::keyspace;
-use sloop_store::keyspace::PartitionKey;
 use sloop_wire::ring::{Partition, Ring};
 use xxhash_rust::xxh3::Xxh3;
 
-use super::{Lsm, LsmError, YIELD_ENTRIES, page_range};
+use super::{Lsm, LsmError, YIELD_ENTRIES};
 
 /// Size of the read buffer, in bytes.
 const CHUNK_BYTES: usize = 256 * 1024;
@@ -22,7 +21,7 @@ const CHUNK_BYTES: usize = 256 * 1024;
 pub struct TreeFile {
     /// The path of the file.
     pub path: PathBuf,
-    checksum: u128,
+    pub(super) checksum: u128,
 }
 
 /// The result of verifying a file.
@@ -57,7 +56,9 @@ impl TreeFile {
         };
         // Best effort: if this fails, the cached pages are verified instead.
         let _ = fadvise(&file, 0, None, Advice::DontNeed);
-        let (mut hasher, mut chunk, mut bytes) = (Xxh3::new(), vec![0; CHUNK_BYTES], 0);
+        let mut hasher = Xxh3::new();
+        let mut chunk = vec![0; CHUNK_BYTES];
+        let mut bytes = 0;
         loop {
             match file.read(&mut chunk)? {
                 0 => break,
@@ -72,14 +73,6 @@ impl TreeFile {
 }
 
 impl Lsm {
-    /// Returns all table and blob files of the current version of the tree.
-    pub fn files(&self) -> Vec<TreeFile> {
-        let version = self.data.tree.current_version();
-        let tables = version.iter_tables().map(|table| (table.path.to_path_buf(), table.checksum().into_u128()));
-        let values = version.blob_files.iter().map(|file| (file.path().to_owned(), file.checksum().into_u128()));
-        tables.chain(values).map(|(path, checksum)| TreeFile { path, checksum }).collect()
-    }
-
     /// Recomputes a partition's Merkle tree from its data. Calls `on_yield` every 512 entries, so that the thread can
     /// do other work.
     ///
@@ -93,23 +86,17 @@ impl Lsm {
     ) -> Result<VerifiedPartition, LsmError> {
         let snapshot = self.database.snapshot();
         let key = keyspace::merkle_key(partition);
-        let stored = snapshot.get(&self.data, &key).map_err(|cause| self.error("cannot read", cause))?;
+        let stored = snapshot.get(&self.data, &key).map_err(|cause| self.read_error(cause))?;
         let stored = stored.map(|value| keyspace::decode_merkle_tree(&key, &value)).transpose();
         let stored = stored.map_err(|cause| self.entry_error(cause))?.map(|(_, tree)| tree);
         let mut computed = MerkleTrees::default();
-        let range = page_range(partition, b"", None);
-        for (index, entry) in range.into_iter().flat_map(|range| snapshot.range(&self.data, range)).enumerate() {
+        for (index, entry) in snapshot.prefix(&self.data, keyspace::data_key(partition, b"")).enumerate() {
             if index % YIELD_ENTRIES == YIELD_ENTRIES - 1 {
                 on_yield();
             }
-            let (key, value) = entry.into_inner().map_err(|cause| self.error("cannot read", cause))?;
-            let partition_key = PartitionKey::from_data_key(&key).map_err(|cause| self.entry_error(cause))?;
-            let Some(versions) = self.decode_or_skip(&partition_key.key, &value) else { continue };
-            computed.apply_delta(
-                ring,
-                &partition_key.key,
-                LeafDelta::between(&partition_key.key, None, Some(&versions)),
-            );
+            if let Some((key, versions)) = self.read_versions(entry)? {
+                computed.add_key(ring, &key.key, &versions);
+            }
         }
         let computed = computed.tree(partition).cloned().unwrap_or_default();
         Ok(VerifiedPartition { stored: stored.unwrap_or_default(), computed })

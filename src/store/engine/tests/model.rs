@@ -1,11 +1,11 @@
 //! Compares the engine with a model of three maps. Random steps write, flush, evict and fetch keys in any order, and
 //! make flushes and fetches fail.
 
-use proptest::prelude::{Strategy, any, prop_oneof, proptest};
+use proptest::prelude::{Just, Strategy, any, prop_oneof, proptest};
 use sloop_protocol::merkle::LeafDelta;
 
 use super::*;
-use crate::keyspace::{PartitionKey, decode_merkle_tree, hint_key};
+use crate::keyspace::{PartitionKey, decode_merkle_tree, hint_key, merkle_prefix};
 
 /// There are few keys, so that steps often affect the same one. Some keys share a partition.
 const KEYS: u8 = 40;
@@ -27,17 +27,18 @@ enum Step {
 fn step() -> impl Strategy<Value = Step> {
     let key = || 0..KEYS;
     prop_oneof![
-        6 => (key(), 0..600_u16, any::<bool>()).prop_map(|(key, bytes, is_full_state)| Step::Write { key, bytes, is_full_state }),
+        6 => (key(), 0..600_u16, any::<bool>())
+    .prop_map(|(key, bytes, is_full_state)| Step::Write { key, bytes, is_full_state }),
         2 => key().prop_map(|key| Step::Drop { key }),
         1 => (key(), 0..3_u8, any::<Option<bool>>())
             .prop_map(|(key, target, counted)| Step::Hint { key, target, counted }),
         6 => key().prop_map(|key| Step::Read { key }),
         4 => key().prop_map(|key| Step::FinishFetch { key }),
         1 => key().prop_map(|key| Step::FailFetch { key }),
-        2 => proptest::strategy::Just(Step::Freeze),
-        2 => proptest::strategy::Just(Step::FinishFlush),
-        1 => proptest::strategy::Just(Step::FailFlush),
-        1 => proptest::strategy::Just(Step::Tick),
+        2 => Just(Step::Freeze),
+        2 => Just(Step::FinishFlush),
+        1 => Just(Step::FailFlush),
+        1 => Just(Step::Tick),
     ]
 }
 
@@ -93,7 +94,7 @@ impl World {
                 self.tick();
             }
             Step::FinishFlush => self.finish_flush(),
-            Step::FailFlush if self.in_flight.apply().is_some() => self.engine.on_flush_failed(self.now, false),
+            Step::FailFlush if self.in_flight.take().is_some() => self.engine.on_flush_failed(self.now, DiskError::Io),
             Step::FailFlush => {}
             Step::Tick => self.tick(),
         }
@@ -103,12 +104,11 @@ impl World {
         if self.engine.admit().is_err() {
             return;
         }
-        let mut append = self.shard.put(name, &vec![0; bytes], &VersionSet::default());
-        let state = state(&append);
-        let incoming = if is_full_state { Arc::clone(&state) } else { Arc::new(VersionSet::clone(&state)) };
-        append.mutation =
-            change(name, self.newest(&append.key).map(|versions| &**versions), incoming, Arc::clone(&state));
-        self.unflushed.insert(append.key.clone(), Some(state));
+        let mut append = self.shard.insert(name, &vec![0; bytes]);
+        let merged = versions_of(&append);
+        let incoming = if is_full_state { Arc::clone(&merged) } else { Arc::new(VersionSet::clone(&merged)) };
+        append.mutation = merge(name, self.newest(&append.key).map(Arc::as_ref), incoming, Arc::clone(&merged));
+        self.unflushed.insert(append.key.clone(), Some(merged));
         self.commit(append);
     }
 
@@ -126,11 +126,11 @@ impl World {
         if self.engine.admit().is_err() {
             return;
         }
-        let change = match counted {
+        let mutation = match counted {
             Some(counted) => Mutation::Hint(Hint { target, counted }),
             None => Mutation::HintDelivered { target },
         };
-        let append = self.shard.append(name, change);
+        let append = self.shard.append(name, mutation);
         self.hints.insert(hint_key(&PartitionKey::of(ring(), &append.key), target), counted);
         self.commit(append);
     }
@@ -152,12 +152,12 @@ impl World {
     }
 
     fn read(&mut self, key: &Key) {
-        let held = self.engine.get(key);
+        let cached = self.engine.get(key);
         let found = self.engine.lookup(key);
-        match (&held, &found) {
-            (Held::Known(Some(held)), Lookup::Found(found)) => assert_eq!(held, found),
+        match (&cached, &found) {
+            (Held::Known(Some(cached)), Lookup::Found(found)) => assert_eq!(cached, found),
             (Held::Known(None), Lookup::Absent) | (Held::Unknown, Lookup::Fetch | Lookup::Fetching) => {}
-            _ => panic!("{key}: {held:?} is held, but looked up {found:?}"),
+            _ => panic!("{key}: {cached:?} is held, but looked up {found:?}"),
         }
         self.check_lookup(key, found);
     }
@@ -194,34 +194,34 @@ impl World {
         if let Some(flush) = self.engine.next_flush(self.now) {
             assert!(self.in_flight.is_none(), "one flush at a time");
             if self.frozen.is_none() {
-                self.frozen = Some(std::mem::apply(&mut self.unflushed));
-                self.frozen_hints = std::mem::apply(&mut self.hints);
+                self.frozen = Some(std::mem::take(&mut self.unflushed));
+                self.frozen_hints = std::mem::take(&mut self.hints);
             }
             self.in_flight = Some(flush);
         }
     }
 
     fn finish_flush(&mut self) {
-        let Some(flush) = self.in_flight.apply() else {
+        let Some(flush) = self.in_flight.take() else {
             return;
         };
-        let frozen = self.frozen.apply().unwrap();
+        let frozen = self.frozen.take().unwrap();
         let data = (0..ring().partitions()).flat_map(|partition| flush.versions_of(Partition(partition)));
         assert_eq!(
-            data.map(|state| (state.key, state.versions)).collect::<Data>(),
+            data.map(|key| (key.key, key.versions)).collect::<Data>(),
             frozen,
             "later writes belong to the next flush"
         );
-        let entries = entries(&flush).into_iter().filter(|(key, _)| key.starts_with(b"h"));
+        let entries = entries_under(&flush, hint_prefix()).into_iter();
         let hints: Hints = entries.map(|(key, value)| (key, value.map(|value| value == [1]))).collect();
-        assert_eq!(hints, std::mem::apply(&mut self.frozen_hints), "the newest of each");
+        assert_eq!(hints, std::mem::take(&mut self.frozen_hints), "the newest of each");
         for (key, versions) in frozen {
             match versions {
                 Some(versions) => self.tree.insert(key, versions),
                 None => self.tree.remove(&key),
             };
         }
-        for (key, value) in super::entries(&flush).into_iter().filter(|(key, _)| key.starts_with(b"t")) {
+        for (key, value) in entries_under(&flush, merkle_prefix()) {
             let partition = Partition(u16::from_be_bytes([key[1], key[2]]));
             let tree = value.map(|value| decode_merkle_tree(&key, &value).unwrap().1);
             self.trees.insert(partition, tree.unwrap_or_default());
@@ -234,19 +234,18 @@ impl World {
         let partitions = (0..ring().partitions()).map(Partition);
         let listed: Vec<UnflushedKey> =
             partitions.flat_map(|partition| self.engine.scan_unflushed(&super::scan(partition, ""))).collect();
-        let position = |state: &UnflushedKey| (ring().partition(&state.key), state.key.clone());
+        let position = |entry: &UnflushedKey| (ring().partition(&entry.key), entry.key.clone());
         assert!(listed.is_sorted_by(|a, b| position(a) < position(b)), "in order, and none twice");
         let mut expected = self.frozen.clone().unwrap_or_default();
         expected.extend(self.unflushed.clone());
-        assert_eq!(listed.into_iter().map(|state| (state.key, state.versions)).collect::<Data>(), expected);
+        assert_eq!(listed.into_iter().map(|entry| (entry.key, entry.versions)).collect::<Data>(), expected);
     }
 
     /// Checks that the Merkle trees match this data.
     fn assert_merkle_trees<'a>(&self, trees: &MerkleTrees, data: impl Iterator<Item = (&'a Key, &'a Arc<VersionSet>)>) {
         let mut expected = MerkleTrees::default();
         for (key, versions) in data {
-            let leaf_delta = LeafDelta::between(key, None, Some(versions));
-            expected.apply_delta(ring(), key, leaf_delta);
+            expected.add_key(ring(), key, versions);
         }
         for partition in (0..ring().partitions()).map(Partition) {
             let tree = |merkle_trees: &MerkleTrees| merkle_trees.tree(partition).cloned().unwrap_or_default();
@@ -264,14 +263,16 @@ impl World {
     /// CLOCK hand.
     fn assert_bounded(&mut self) {
         let memtable = &mut self.engine.memtable;
-        (0..2 * KEYS).for_each(|_| memtable.evict(0));
-        let (held, clean) = (memtable.bytes(), memtable.clean());
-        assert!(held <= self.engine.config.cache_bytes || clean.keys == 0, "{held} bytes, {clean:?} could go");
-        let keys: std::collections::BTreeSet<&Key> =
+        for _ in 0..2 * KEYS {
+            memtable.evict(0);
+        }
+        let bytes = memtable.bytes();
+        let clean = memtable.clean();
+        assert!(bytes <= self.engine.config.cache_bytes || clean.keys == 0, "{bytes} bytes, {clean:?} could go");
+        let keys: BTreeSet<&Key> =
             self.unflushed.keys().chain(self.frozen.iter().flat_map(|frozen| frozen.keys())).collect();
         assert_eq!(memtable.keys() - clean.keys, keys.len());
         assert_eq!(self.engine.stats().memtable_keys, self.unflushed.len() + self.hints.len());
-        assert_eq!(self.engine.holds_data(), !keys.is_empty());
     }
 }
 

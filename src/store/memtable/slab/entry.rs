@@ -68,7 +68,8 @@ impl Age {
 impl<'a> Encoded<'a> {
     /// Encodes a key and its versions into `buffer`.
     pub(crate) fn new(key: &Key, versions: Option<&'a Arc<VersionSet>>, buffer: &'a mut Vec<u8>) -> Encoded<'a> {
-        let (key, out_of_line) = (key.as_bytes(), versions.filter(|versions| MAX_INLINE_BYTES < versions.bytes()));
+        let key = key.as_bytes();
+        let out_of_line = versions.filter(|versions| versions.bytes() > MAX_INLINE_BYTES);
         buffer.clear();
         buffer.extend_from_slice(&[0; WORD]);
         buffer.extend_from_slice(key);
@@ -103,7 +104,9 @@ impl<'a> Entry<'a> {
     pub(crate) fn write(self, encoded: &Encoded, age: Age, position: u32) {
         let (words, _) = encoded.bytes.as_chunks();
         assert_eq!((words.len(), encoded.out_of_line.is_some()), (self.words.len(), self.out_of_line.is_some()));
-        self.words.iter().zip(words).for_each(|(word, bytes)| word.store(u64::from_le_bytes(*bytes), Relaxed));
+        for (word, bytes) in self.words.iter().zip(words) {
+            word.store(u64::from_le_bytes(*bytes), Relaxed);
+        }
         self.set_age(age);
         let last = words.len() - 1;
         self.words[last].store(self.word(last) | u64::from(position) << 32, Relaxed);
@@ -146,7 +149,9 @@ impl<'a> Entry<'a> {
     pub(crate) fn with_encoded_versions<T>(self, read: impl FnOnce(Option<&[u8]>) -> T) -> T {
         match self.out_of_line() {
             Some(large) => read(Some(&versions::encode_versions(&large))),
-            None => self.with_bytes(self.versions_range(), |bytes| read(Some(bytes).filter(|bytes| !bytes.is_empty()))),
+            None => {
+                self.with_bytes(self.versions_range(), |bytes| read(if bytes.is_empty() { None } else { Some(bytes) }))
+            }
         }
     }
 
@@ -156,15 +161,14 @@ impl<'a> Entry<'a> {
         if range.is_empty() {
             return self.out_of_line();
         }
-        Some(self.with_bytes(range, |bytes| {
-            Arc::new(versions::decode_versions(bytes).expect("a slot holds valid versions"))
-        }))
+        let versions = self.with_bytes(range, versions::decode_versions);
+        Some(Arc::new(versions.expect("a slot holds valid versions")))
     }
 
     /// Returns the memory usage in bytes.
     pub(crate) fn bytes(self) -> u64 {
-        (WORD * self.words.len()
-            + self.out_of_line().map_or(0, |versions| OUT_OF_LINE_OVERHEAD_BYTES + versions.bytes())) as u64
+        let out_of_line = self.out_of_line().map_or(0, |versions| OUT_OF_LINE_OVERHEAD_BYTES + versions.bytes());
+        (WORD * self.words.len() + out_of_line) as u64
     }
 
     /// Prefetches the slot into the CPU caches. A typical slot spans three or four cache lines.
@@ -214,7 +218,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::fixtures::{TestShard, key, state};
+    use crate::fixtures::{TestShard, key, versions_of, with_value};
     use crate::memtable::slab::Slab;
 
     proptest! {
@@ -226,10 +230,12 @@ mod tests {
             is_referenced: bool,
             position: u32,
         ) {
-            let put = |bytes| state(&TestShard::new().put("k", &vec![0xff; bytes], &VersionSet::default()));
-            let (mut slab, mut buffer, versions) = (Slab::default(), Vec::new(), value_bytes.map(put));
+            let mut slab = Slab::default();
+            let mut buffer = Vec::new();
+            let versions = value_bytes.map(|bytes| with_value(&vec![0xff; bytes]));
             let encoded = Encoded::new(&key(&name), versions.as_ref(), &mut buffer);
-            let (slot, age) = (slab.allocate(encoded.class()), Age { generation, is_referenced });
+            let slot = slab.allocate(encoded.class());
+            let age = Age { generation, is_referenced };
             let entry = slab.pages().entry(slot);
             entry.write(&encoded, age, position);
 
@@ -247,8 +253,10 @@ mod tests {
     #[test]
     fn typical_entry_fits_in_152_bytes() {
         let mut shard = TestShard::new();
-        (0..2_000_000).for_each(|_| shard.skip());
-        let versions = state(&shard.put("a", &[7; 100], &VersionSet::default()));
+        for _ in 0..2_000_000 {
+            shard.skip();
+        }
+        let versions = versions_of(&shard.insert("a", &[7; 100]));
         assert!(Encoded::new(&key("0123456789abcdef"), Some(&versions), &mut Vec::new()).bytes() <= 152);
     }
 }

@@ -37,9 +37,7 @@ pub(super) struct Model {
 
 impl Contents {
     pub(super) fn read(tree: &SimLsm) -> Contents {
-        let read_versions = |partition_key: keyspace::PartitionKey| {
-            Some((partition_key.key.clone(), tree.get(&partition_key).unwrap()?))
-        };
+        let read_versions = |key: keyspace::PartitionKey| Some((key.key.clone(), tree.get(&key).unwrap()?));
         let operations = tree.entries(keyspace::dedup_prefix());
         let operations =
             operations.flat_map(|(key, value)| keyspace::decode_dedup_block(key, value).unwrap().operations);
@@ -48,9 +46,7 @@ impl Contents {
         Contents {
             data: tree.keys().into_iter().filter_map(read_versions).collect(),
             operations: operations.map(|replaced| (replaced.key, replaced.replacement.operation)).collect(),
-            hints: hints
-                .map(|(partition_key, Hint { target, counted })| ((partition_key.key, target), counted))
-                .collect(),
+            hints: hints.map(|(key, Hint { target, counted })| ((key.key, target), counted)).collect(),
         }
     }
 }
@@ -87,8 +83,8 @@ impl Model {
         let mut hints: BTreeMap<_, _> =
             self.base.hints.clone().into_iter().filter(|((key, _), _)| is_in_shard(key)).collect();
         let appended = self.appended.iter().filter(|appended| appended.core == core && appended.append.lsn <= through);
-        for Appended { append: Append { key, mutation: change, .. }, .. } in appended {
-            match change {
+        for Appended { append: Append { key, mutation, .. }, .. } in appended {
+            match mutation {
                 Mutation::Hint(hint) => {
                     hints.insert((key.clone(), hint.target), hint.counted);
                 }
@@ -102,7 +98,7 @@ impl Model {
     }
 
     /// Finds the prefix of a shard's WAL that explains the data and hints of all its keys. It must include `durable`.
-    pub(super) fn through(
+    pub(super) fn find_prefix(
         &self,
         contents: &Contents,
         core: CoreId,

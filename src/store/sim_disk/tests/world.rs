@@ -17,6 +17,7 @@ use sloop_wire::types::{ActorId, CoreId, Dot, Instant, Key, NodeId, OperationId,
 
 use super::model::{Appended, Contents, Model};
 use super::{Coverage, KEYS, NODES, ring};
+use crate::DiskError;
 use crate::engine::{Engine, EngineConfig, Lookup};
 use crate::keyspace::{FlushedPositions, PartitionKey};
 use crate::memtable::flush::Flush;
@@ -24,7 +25,7 @@ use crate::recovery::CorruptPartitions;
 use crate::recovery::incremental::{ReplayBatch, ReplaySegment};
 use crate::sim_disk::{Rng, SimDisk, SimLsm};
 use crate::wal::log::WalConfig;
-use crate::wal::record::{DELIVERED, DROP, HINT, SET};
+use crate::wal::record::{DELIVERED, DELTA, DROP, HINT};
 use crate::wal::segment::{BLOCK, HeaderError, SegmentHeader};
 use crate::wal::{Replay, ReplayError, SegmentFile, SegmentId, SegmentSalt, SpareSegment, WalWrite, replay};
 
@@ -37,7 +38,7 @@ pub(super) struct World {
     pub(super) tree: SimLsm,
     pub(super) now: Instant,
     start: u64,
-    pub(super) cores: Vec<TestShard>,
+    pub(super) shards: Vec<TestShard>,
     segments: u32,
     salt: u64,
     /// The latest appended versions of each key, as a shard would track them.
@@ -61,6 +62,10 @@ pub(super) struct TestShard {
     marked_durable: Lsn,
 }
 
+fn random_error(rng: &mut Rng) -> DiskError {
+    if rng.percent(50) { DiskError::Full } else { DiskError::Io }
+}
+
 fn partitions() -> impl Iterator<Item = Partition> {
     (0..ring().partitions()).map(Partition)
 }
@@ -69,8 +74,7 @@ fn partitions() -> impl Iterator<Item = Partition> {
 fn build_merkle_trees(data: &BTreeMap<Key, Arc<VersionSet>>) -> MerkleTrees {
     let mut merkle_trees = MerkleTrees::default();
     for (key, versions) in data {
-        let leaf_delta = LeafDelta::between(key, None, Some(versions));
-        merkle_trees.apply_delta(ring(), key, leaf_delta);
+        merkle_trees.add_key(ring(), key, versions);
     }
     merkle_trees
 }
@@ -98,20 +102,23 @@ fn bytes(files: &[SegmentFile], segment: &ReplaySegment) -> Bytes {
     files.iter().find(|file| file.id == segment.segment).unwrap().bytes.clone()
 }
 
-fn judge(
+/// Replays the segments one at a time, and returns the resulting positions.
+fn replay_incrementally(
     replay_segments: &[ReplaySegment],
     files: &[SegmentFile],
     mut positions: FlushedPositions,
 ) -> Result<FlushedPositions, ReplayError> {
-    replay_segments.iter().try_for_each(|segment| segment.replay(bytes(files, segment), &mut positions).map(drop))?;
+    for segment in replay_segments {
+        segment.replay(bytes(files, segment), &mut positions)?;
+    }
     Ok(positions)
 }
 
 /// Returns the positions after all replayed records have been flushed.
 fn positions_after(replayed: &Replay, mut positions: FlushedPositions) -> FlushedPositions {
-    for (log, positions_after) in &replayed.logs {
-        if let Some(last) = positions_after.last() {
-            positions.positions.insert(log.core, (log.start, last.raw.lsn));
+    for (log, records) in &replayed.logs {
+        if let Some(last) = records.last() {
+            positions.by_shard.insert(log.core, (log.start, last.raw.lsn));
         }
     }
     positions
@@ -121,16 +128,16 @@ fn positions_after(replayed: &Replay, mut positions: FlushedPositions) -> Flushe
 const REMOTE_ACTOR: ActorId = ActorId(u64::MAX);
 
 impl World {
-    pub(super) fn new(seed: u64) -> World {
+    pub(super) fn new(seed: u64, coverage: Coverage) -> World {
         let mut world = World {
-            coverage: Coverage::default(),
+            coverage,
             rng: Rng::new(seed),
             disk: SimDisk::default(),
             disk_ignores_fsync: false,
             tree: SimLsm::default(),
             now: Instant(0),
             start: 0,
-            cores: Vec::new(),
+            shards: Vec::new(),
             segments: 0,
             salt: 0,
             latest: BTreeMap::new(),
@@ -146,16 +153,17 @@ impl World {
     pub(super) fn recover(&mut self) -> Result<(), ReplayError> {
         loop {
             self.start += 1;
-            let (files, positions) = (self.disk.files(), self.tree.flushed_positions());
+            let files = self.disk.files();
+            let positions = self.tree.flushed_positions();
             let replay_segments = replay_segments(&files, &positions);
-            let incremental = judge(&replay_segments, &files, positions.clone());
+            let incremental = replay_incrementally(&replay_segments, &files, positions.clone());
             // Replaying segment by segment must give the same result as replaying everything, even after a bit flip.
             let replayed = replay(&files, &positions).inspect_err(|_| assert!(incremental.is_err()))?;
             assert_eq!(incremental.unwrap(), positions_after(&replayed, positions.clone()));
             self.coverage.tails += replayed.torn_tails.len();
             for logged in replayed.logs.values().flatten() {
                 self.coverage.replayed += 1;
-                self.coverage.merges_replayed += usize::from(logged.raw.kind == SET);
+                self.coverage.merges_replayed += usize::from(logged.raw.kind == DELTA);
                 self.coverage.drops_replayed += usize::from(logged.raw.kind == DROP);
                 self.coverage.hints_replayed += usize::from(matches!(logged.raw.kind, HINT | DELIVERED));
             }
@@ -165,7 +173,7 @@ impl World {
             self.coverage.crashes_in_recovery += 1;
             self.tree.crash(&mut self.rng);
         }
-        self.judge();
+        self.check_against_model();
         self.start_engines();
         Ok(())
     }
@@ -181,12 +189,10 @@ impl World {
             let replayed = segment.replay(bytes(files, segment), &mut positions).unwrap();
             for batch in ReplayBatch::split(replayed, BATCH_BYTES) {
                 let merkle_trees = self.tree.merkle_trees();
-                let versions = |key: &Key| self.tree.get(&PartitionKey::of(ring(), key));
-                let flush = batch
-                    .recover(ring(), 7, &mut CorruptPartitions::default(), versions, |partition| {
-                        Ok(merkle_trees.tree(partition).cloned())
-                    })
-                    .unwrap();
+                let read_versions = |key: &Key| self.tree.get(&PartitionKey::of(ring(), key));
+                let read_merkle_tree = |partition| Ok(merkle_trees.tree(partition).cloned());
+                let mut corrupt = CorruptPartitions::default();
+                let flush = batch.recover(ring(), 7, &mut corrupt, read_versions, read_merkle_tree).unwrap();
                 self.tree.start_flush(Arc::new(flush));
                 if self.rng.percent(10) {
                     return false;
@@ -230,11 +236,11 @@ impl World {
                 retry_delay: Duration::from_millis(5),
             },
         };
-        let (merkle_trees, cores) =
-            (self.tree.merkle_trees(), ShardMap { count: u16::try_from(count).unwrap(), salt: self.salt });
-        let batch = |core| merkle_trees.filtered(|partition| cores.core_of(partition) == core);
-        let core = |(index, spares)| TestShard {
-            engine: Engine::new(config(CoreId(index)), spares, batch(CoreId(index))),
+        let merkle_trees = self.tree.merkle_trees();
+        let cores = ShardMap { count: u16::try_from(count).unwrap(), salt: self.salt };
+        let trees_of = |core| merkle_trees.filtered(|partition| cores.core_of(partition) == core);
+        let shard = |(index, spares)| TestShard {
+            engine: Engine::new(config(CoreId(index)), spares, trees_of(CoreId(index))),
             writing: None,
             preparing: None,
             flushing: false,
@@ -244,25 +250,25 @@ impl World {
             durable: Lsn(0),
             marked_durable: Lsn(0),
         };
-        self.cores = (0..).zip(spares).map(core).collect();
+        self.shards = (0..).zip(spares).map(shard).collect();
     }
 
-    fn cores(&self) -> ShardMap {
-        let count = u16::try_from(self.cores.len()).unwrap();
+    fn shard_map(&self) -> ShardMap {
+        let count = u16::try_from(self.shards.len()).unwrap();
         ShardMap { count, salt: self.salt }
     }
 
     fn core_of(&self, key: &Key) -> CoreId {
-        self.cores().core_of(ring().partition(key))
+        self.shard_map().core_of(ring().partition(key))
     }
 
     /// Checks that a shard's Merkle trees match its durable data.
     fn check_merkle_trees(&self, core: CoreId) {
-        let TestShard { engine, durable, .. } = &self.cores[core.index()];
+        let TestShard { engine, durable, .. } = &self.shards[core.index()];
         let keys = (0..KEYS).map(super::key).filter(|key| self.core_of(key) == core);
         let data = keys.filter_map(|key| Some((key.clone(), self.model.versions_at(&key, *durable)?.clone())));
         let expected = build_merkle_trees(&data.collect());
-        for partition in partitions().filter(|partition| self.cores().core_of(*partition) == core) {
+        for partition in partitions().filter(|partition| self.shard_map().core_of(*partition) == core) {
             assert_eq!(engine.merkle_trees().summary(partition), expected.summary(partition));
         }
     }
@@ -270,7 +276,7 @@ impl World {
     /// Takes one random step.
     pub(super) fn step(&mut self) {
         self.now = self.now + Duration::from_millis(1);
-        let index = self.rng.below(self.cores.len());
+        let index = self.rng.below(self.shards.len());
         match self.rng.below(10) {
             0..=3 => self.append(),
             4 | 5 => self.start_write(index),
@@ -298,10 +304,10 @@ impl World {
     pub(super) fn append(&mut self) {
         let key = self.key();
         let core = self.core_of(&key);
-        if self.cores[core.index()].engine.admit().is_err() {
+        if self.shards[core.index()].engine.admit().is_err() {
             return;
         }
-        let change = match self.rng.below(12) {
+        let mutation = match self.rng.below(12) {
             0..=5 => self.write(core, &key),
             6 | 7 => self.receive(&key),
             8 => Mutation::Remove { leaf_delta: self.leaf_delta(&key, None) },
@@ -309,10 +315,10 @@ impl World {
             10 => Mutation::Hint(Hint { target: self.node(), counted: self.rng.percent(50) }),
             _ => Mutation::HintDelivered { target: self.node() },
         };
-        let state = &mut self.cores[core.index()];
-        state.appended = state.appended.next();
-        let append = Append { lsn: state.appended, key, mutation: change };
-        state.engine.append(append.clone());
+        let shard = &mut self.shards[core.index()];
+        shard.appended = shard.appended.next();
+        let append = Append { lsn: shard.appended, key, mutation };
+        shard.engine.append(append.clone());
         if let Mutation::Remove { .. } = append.mutation {
             self.latest.remove(&append.key);
         }
@@ -397,29 +403,29 @@ impl World {
     }
 
     pub(super) fn start_write(&mut self, index: usize) {
-        let core = &mut self.cores[index];
-        if core.writing.is_some() {
+        let shard = &mut self.shards[index];
+        if shard.writing.is_some() {
             return;
         }
         let rng = &mut self.rng;
-        core.writing = core.engine.next_write(|| SegmentSalt(rng.bits()));
-        if let Some(write) = &core.writing {
+        shard.writing = shard.engine.next_write(|| SegmentSalt(rng.bits()));
+        if let Some(write) = &shard.writing {
             assert_eq!(write.bytes.len() % BLOCK, 0);
             assert_eq!(write.offset % BLOCK as u64, 0);
-            let reused = write.starts_segment && core.segments_seen.contains(&write.segment);
+            let reused = write.starts_segment && shard.segments_seen.contains(&write.segment);
             self.coverage.segments_reused += usize::from(reused);
-            core.segments_seen.push(write.segment);
+            shard.segments_seen.push(write.segment);
             self.disk.write(write);
         }
     }
 
     /// Fails a WAL write. The shard then rejects writes, but still serves reads.
     fn fail_write(&mut self, index: usize) {
-        let core = &mut self.cores[index];
-        if let Some(write) = core.writing.take() {
+        let shard = &mut self.shards[index];
+        if let Some(write) = shard.writing.take() {
             self.disk.fail(write.segment, &mut self.rng);
-            core.engine.on_write_failed();
-            assert_eq!(core.engine.admit(), Err(AdmissionError::WalFailed));
+            shard.engine.on_write_failed();
+            assert_eq!(shard.engine.admit(), Err(AdmissionError::WalFailed));
             self.coverage.failed += 1;
         }
     }
@@ -430,54 +436,54 @@ impl World {
             self.disk.crash(&mut self.rng);
         }
         self.disk.sync();
-        for core in &mut self.cores {
-            if let Some(write) = core.writing.take() {
-                core.marked_durable = core.durable;
-                core.durable = core.engine.on_written(write);
+        for shard in &mut self.shards {
+            if let Some(write) = shard.writing.take() {
+                shard.marked_durable = shard.durable;
+                shard.durable = shard.engine.on_written(write);
             }
-            if let Some(spare) = core.preparing.take() {
-                core.engine.on_segment_ready(spare);
+            if let Some(spare) = shard.preparing.take() {
+                shard.engine.on_segment_ready(spare);
             }
         }
     }
 
     pub(super) fn request_segment(&mut self, index: usize) {
-        let core = &mut self.cores[index];
-        let Some(request) = core.engine.next_segment(self.now) else {
+        let shard = &mut self.shards[index];
+        let Some(request) = shard.engine.next_segment(self.now) else {
             return;
         };
-        assert_eq!(core.preparing, None, "one segment at a time");
+        assert_eq!(shard.preparing, None, "one segment at a time");
         if self.rng.percent(10) {
-            core.engine.on_segment_failed(self.now, self.rng.percent(50));
-            assert!(core.engine.admit().is_err(), "writes are rejected without a spare segment");
+            shard.engine.on_segment_failed(self.now, random_error(&mut self.rng));
+            assert!(shard.engine.admit().is_err(), "writes are rejected without a spare segment");
             return;
         }
         self.segments += 1;
         let spare = SpareSegment::new(SegmentId(self.segments), request.bytes).unwrap();
         self.disk.create_segment(spare);
-        core.preparing = Some(spare);
+        shard.preparing = Some(spare);
     }
 
     fn step_flush(&mut self, index: usize) {
-        let core = &mut self.cores[index];
-        if core.flushing && self.rng.percent(20) {
+        let shard = &mut self.shards[index];
+        if shard.flushing && self.rng.percent(20) {
             // A failed flush writes nothing to the real tree. Here it stays in flight, which has the same effect.
-            core.engine.on_flush_failed(self.now, self.rng.percent(50));
-            core.flushing = false;
-        } else if core.flushing {
+            shard.engine.on_flush_failed(self.now, random_error(&mut self.rng));
+            shard.flushing = false;
+        } else if shard.flushing {
             self.tree.finish_flushes();
-            for core in self.cores.iter_mut().filter(|core| core.flushing) {
-                core.engine.on_flushed();
+            for shard in self.shards.iter_mut().filter(|shard| shard.flushing) {
+                shard.engine.on_flushed();
                 self.coverage.flushed += 1;
-                core.flushing = false;
+                shard.flushing = false;
             }
         } else {
             if self.rng.percent(5) {
-                core.engine.checkpoint();
+                shard.engine.checkpoint();
             }
-            if let Some(flush) = core.engine.next_flush(self.now) {
+            if let Some(flush) = shard.engine.next_flush(self.now) {
                 self.tree.start_flush(flush);
-                core.flushing = true;
+                shard.flushing = true;
             }
         }
     }
@@ -486,7 +492,7 @@ impl World {
     fn read(&mut self) {
         let key = self.key();
         let core = self.core_of(&key);
-        match self.cores[core.index()].engine.lookup(&key) {
+        match self.shards[core.index()].engine.lookup(&key) {
             Lookup::Fetch => self.fetch(core, key),
             Lookup::Fetching => self.finish_fetch(core, &key),
             found => self.check_read(core, &key, found),
@@ -495,13 +501,13 @@ impl World {
 
     fn fetch(&mut self, core: CoreId, key: Key) {
         let stored = self.tree.get(&PartitionKey::of(ring(), &key)).unwrap();
-        self.cores[core.index()].fetches.insert(key, stored);
+        self.shards[core.index()].fetches.insert(key, stored);
     }
 
     fn finish_fetch(&mut self, core: CoreId, key: &Key) {
-        let state = &mut self.cores[core.index()];
-        let stored = state.fetches.remove(key).expect("a fetch is in flight");
-        let found = state.engine.on_fetched(key.clone(), stored.clone());
+        let shard = &mut self.shards[core.index()];
+        let stored = shard.fetches.remove(key).expect("a fetch is in flight");
+        let found = shard.engine.on_fetched(key.clone(), stored.clone());
         if found == Lookup::Fetch {
             self.coverage.fetches_overtaken += 1;
             self.fetch(core, key.clone());
@@ -516,22 +522,22 @@ impl World {
             Lookup::Absent => None,
             Lookup::Fetch | Lookup::Fetching => panic!("{key} should be in memory"),
         };
-        let expected = self.model.versions_at(key, self.cores[core.index()].durable);
+        let expected = self.model.versions_at(key, self.shards[core.index()].durable);
         assert_eq!(found.as_ref(), expected, "{key}");
     }
 
     /// Compares the LSM tree with the model, and starts a new model from its contents.
-    fn judge(&mut self) {
+    fn check_against_model(&mut self) {
         let contents = Contents::read(&self.tree);
         assert_eq!(
             merkle_contents(&self.tree.merkle_trees()),
             merkle_contents(&build_merkle_trees(&contents.data)),
             "the Merkle trees match the data"
         );
-        for (core, state) in (0..).map(CoreId).zip(&self.cores) {
-            self.model.through(&contents, core, |key| self.core_of(key) == core, state.durable);
+        for (core, shard) in (0..).map(CoreId).zip(&self.shards) {
+            self.model.find_prefix(&contents, core, |key| self.core_of(key) == core, shard.durable);
         }
-        self.model.check_dedup_entries(&contents, |core| self.cores[core.index()].durable);
+        self.model.check_dedup_entries(&contents, |core| self.shards[core.index()].durable);
         self.latest.clone_from(&contents.data);
         self.model = Model { base: contents, appended: Vec::new() };
     }
@@ -544,11 +550,13 @@ impl World {
 
     /// Flips one bit in a segment. Recovery can only detect the loss of records that a later write marked as durable.
     pub(super) fn flip_random_bit(&mut self) -> Option<(SegmentId, usize)> {
-        let position = self.choose_bit()?;
-        self.disk.flip_bit(position.0, position.1);
-        self.cores.iter_mut().for_each(|core| core.durable = core.marked_durable);
+        let (segment, bit) = self.choose_bit()?;
+        self.disk.flip_bit(segment, bit);
+        for shard in &mut self.shards {
+            shard.durable = shard.marked_durable;
+        }
         self.coverage.bit_flips += 1;
-        Some(position)
+        Some((segment, bit))
     }
 
     /// Chooses a random bit in a nonzero byte.
@@ -566,7 +574,9 @@ impl World {
 
     pub(super) fn run_and_crash(&mut self) {
         let steps = self.rng.below(300);
-        (0..steps).for_each(|_| self.step());
+        for _ in 0..steps {
+            self.step();
+        }
         self.crash();
         self.coverage.crashes += 1;
     }

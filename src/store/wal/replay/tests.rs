@@ -1,11 +1,11 @@
 use std::time::Duration;
 
-use sloop_protocol::causality::VersionSet;
 use sloop_wire::types::CoreId;
 
 use super::*;
 use crate::fixtures::{TestShard, log_id};
 use crate::keyspace;
+use crate::sim_disk::Rng;
 use crate::wal::log::{Wal, WalConfig};
 use crate::wal::segment::SpareSegment;
 
@@ -30,10 +30,13 @@ fn write_wal_with_salt(salt: SegmentSalt, log: LogId, first_file: u32, writes: &
     let mut log = Wal::new(config, (0..4).map(spare).collect());
     let mut shard = TestShard::new();
     for records in writes {
-        (0..*records).for_each(|_| log.append(shard.put("k", b"value", &VersionSet::default())));
+        for _ in 0..*records {
+            log.append(shard.insert("k", b"value"));
+        }
         let write = log.next_write(|| salt).unwrap();
-        let (file, index) = (&mut files[(write.segment.0 - first_file) as usize], write.offset as usize);
-        file[index..index + write.bytes.len()].copy_from_slice(&write.bytes);
+        let file = &mut files[(write.segment.0 - first_file) as usize];
+        let offset = write.offset as usize;
+        file[offset..offset + write.bytes.len()].copy_from_slice(&write.bytes);
         log.on_written(write);
     }
     let file = |(index, bytes): (u32, Vec<u8>)| SegmentFile { id: SegmentId(first_file + index), bytes: bytes.into() };
@@ -193,25 +196,25 @@ fn newer_format_is_rejected() {
 #[test]
 fn arbitrary_corruption_never_panics() {
     let files = write_wal(log_id(1), 0, &[2, 3, 1, 2, 5]);
-    let mut state = 1_u64;
-    let mut random = |bound: usize| {
-        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-        (state >> 33) as usize % bound
-    };
+    let mut rng = Rng::new(1);
+    let mut random = |bound| rng.below(bound);
     for _ in 0..3_000 {
         let mut files = files.clone();
         for _ in 0..random(4) + 1 {
             let file = random(2);
             let mut bytes = files[file].bytes.to_vec();
-            let (from, to, length) = (random(bytes.len()), random(bytes.len()), random(64));
+            let from = random(bytes.len());
+            let to = random(bytes.len());
+            let length = random(64);
             match random(3) {
                 0 => bytes[from] = random(256) as u8,
                 1 => bytes.truncate(from),
-                _ => (0..length).for_each(|index| {
-                    let byte = bytes[(from + index) % (SEGMENT_BLOCKS * BLOCK).min(bytes.len())];
-                    let to = (to + index) % bytes.len();
-                    bytes[to] = byte;
-                }),
+                _ => {
+                    for i in 0..length {
+                        let size = bytes.len();
+                        bytes[(to + i) % size] = bytes[(from + i) % size];
+                    }
+                }
             }
             if !bytes.is_empty() {
                 files[file].bytes = bytes.into();
@@ -221,9 +224,9 @@ fn arbitrary_corruption_never_panics() {
     }
 }
 
-/// Returns the LSN and offset of the n-th record in the batch whose header is at `at`.
-fn locate_record(file: &SegmentFile, index: usize, n: usize) -> (Lsn, usize) {
-    let mut offset = index + BATCH_HEADER_BYTES;
+/// Returns the LSN and offset of the n-th record in the batch at `batch_offset`.
+fn locate_record(file: &SegmentFile, batch_offset: usize, n: usize) -> (Lsn, usize) {
+    let mut offset = batch_offset + BATCH_HEADER_BYTES;
     for _ in 0..n {
         offset += RawRecord::read(&file.bytes, offset, SegmentSalt(77)).unwrap().bytes();
     }

@@ -1,10 +1,11 @@
-//! Batches: many keys in few frames. A batch is no transaction.
+//! Batch reads and writes: many keys in few frames. A batch is not a transaction.
 //!
-//! The client splits a batch by the owners of its keys, and into frames that a node accepts. If a node cannot serve a
-//! key as a part of the batch, because it has no room, the batch came too late or the response is too large, the client
-//! sends that request again, alone.
+//! The client groups the keys by replica and splits each group into frames that a node accepts. If a key fails only
+//! because it was part of a batch (the node is overloaded, the batch arrived too late or the response is too large),
+//! the client retries that key on its own.
 
 use std::collections::BTreeMap;
+use std::iter::zip;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -19,14 +20,15 @@ use super::error::{Error, Result};
 use super::operation::{Entry, Operation};
 
 impl Client {
-    /// Reads many keys. The results are in the order of the keys. Each read succeeds or fails by itself. The deadline
-    /// counts anew for each frame that the client sends, so many keys can take longer than one.
+    /// Reads many keys and returns the results in the same order. Each read succeeds or fails independently.
+    ///
+    /// The deadline applies to each frame that the client sends, so a large batch can take longer than one deadline.
     pub async fn get_many<K: AsRef<[u8]>>(&self, keys: impl IntoIterator<Item = K>) -> Vec<Result<Entry>> {
         self.execute_all(keys.into_iter().map(|key| self.get(key)).collect()).await
     }
 
-    /// Writes many keys, as [`Client::put`] does. The results are in the order of the pairs. Each write succeeds or
-    /// fails by itself. For the deadline, see [`Client::get_many`].
+    /// Writes many keys like [`Client::put`] and returns the results in the same order. Each write succeeds or fails
+    /// independently. The deadline applies as in [`Client::get_many`].
     pub async fn put_many<K: AsRef<[u8]>, V: Into<Bytes>>(
         &self,
         pairs: impl IntoIterator<Item = (K, V)>,
@@ -34,51 +36,57 @@ impl Client {
         self.execute_all(pairs.into_iter().map(|(key, value)| self.put(key, value)).collect()).await
     }
 
-    /// The results of many operations. Those that cannot be sent keep their error.
+    /// Executes operations in batches. An invalid operation returns its error without being sent.
     async fn execute_all<T>(&self, operations: Vec<Operation<T>>) -> Vec<Result<T>> {
         let mut requests = Vec::with_capacity(operations.len());
-        let take = |operation: Operation<T>| {
-            let (key, request) = operation.request?;
-            requests.push(self.with_operation_id(request));
-            Ok((key, operation.parse_reply))
-        };
-        let prepared: Vec<Result<_>> = operations.into_iter().map(take).collect();
+        let mut prepared = Vec::with_capacity(operations.len());
+        for operation in operations {
+            match operation.request {
+                Ok((key, request)) => {
+                    requests.push(self.with_operation_id(request));
+                    prepared.push(Ok((key, operation.parse_reply)));
+                }
+                Err(error) => prepared.push(Err(error)),
+            }
+        }
         let mut replies = self.request_many(requests).await.into_iter();
-        let mut next = || replies.next().expect("one reply for each request");
-        prepared.into_iter().map(|prepared| prepared.and_then(|(key, result)| result(key, next()?))).collect()
+        let results = prepared.into_iter().map(|prepared| {
+            let (key, parse_reply) = prepared?;
+            parse_reply(key, replies.next().expect("one reply for each request")?)
+        });
+        results.collect()
     }
 
-    /// Sends each owner its part, all at the same time. The replies are in the order of the requests.
+    /// Sends each replica its group of requests, concurrently. Returns the replies in request order.
     async fn request_many(&self, requests: Vec<Request>) -> Vec<Result<Reply>> {
-        let mut parts = self.group_by_replica(requests);
-        if parts.len() <= 1 {
-            let part = parts.pop_first().map(|(_, part)| part).unwrap_or_default();
-            return self.request_group(part.into_iter().map(|(_, request)| request).collect()).await;
+        let mut groups = self.group_by_replica(requests);
+        if groups.len() <= 1 {
+            let group = groups.pop_first().map(|(_, group)| group).unwrap_or_default();
+            return self.request_group(group.into_iter().map(|(_, request)| request).collect()).await;
         }
         let mut tasks = JoinSet::new();
-        for part in parts.into_values() {
-            let (places, requests): (Vec<usize>, Vec<Request>) = part.into_iter().unzip();
+        for group in groups.into_values() {
+            let (indexes, requests): (Vec<usize>, Vec<Request>) = group.into_iter().unzip();
             let client = self.clone();
-            tasks
-                .spawn(async move { places.into_iter().zip(client.request_group(requests).await).collect::<Vec<_>>() });
+            tasks.spawn(async move { Vec::from_iter(zip(indexes, client.request_group(requests).await)) });
         }
         let mut replies: Vec<(usize, Result<Reply>)> = tasks.join_all().await.into_iter().flatten().collect();
-        replies.sort_unstable_by_key(|(place, _)| *place);
+        replies.sort_unstable_by_key(|(index, _)| *index);
         replies.into_iter().map(|(_, reply)| reply).collect()
     }
 
-    /// Groups the requests by owner, each with its index.
+    /// Groups the requests by their preferred replica, and pairs each with its original index.
     fn group_by_replica(&self, requests: Vec<Request>) -> BTreeMap<Option<NodeId>, Vec<(usize, Request)>> {
-        let links = Arc::clone(&self.shared.table.borrow());
-        let mut parts: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        for (place, request) in requests.into_iter().enumerate() {
-            let owner = request.key().and_then(|key| links.preferred_replica(key));
-            parts.entry(owner).or_default().push((place, request));
+        let table = Arc::clone(&self.shared.table.borrow());
+        let mut groups: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for (index, request) in requests.into_iter().enumerate() {
+            let replica = request.key().and_then(|key| table.preferred_replica(key));
+            groups.entry(replica).or_default().push((index, request));
         }
-        parts
+        groups
     }
 
-    /// Sends the requests of one owner. The replies are in their order.
+    /// Sends the requests for one replica, and returns the replies in request order.
     async fn request_group(&self, requests: Vec<Request>) -> Vec<Result<Reply>> {
         let mut replies = Vec::with_capacity(requests.len());
         for batch in split_into_batches(requests) {
@@ -98,12 +106,12 @@ impl Client {
         let count = batch.len();
         match self.execute(ClientRequest::Batch(batch)).await? {
             ClientResponse::Batch(outcomes) if outcomes.len() == count => Ok(outcomes),
-            ClientResponse::Single(Err(failure)) => Err(failure.into()),
+            ClientResponse::Single(Err(error)) => Err(error.into()),
             other => Err(Error::unexpected("a batch", &other)),
         }
     }
 
-    /// Sends a request again, alone, if it failed only because it was part of a batch.
+    /// Retries a request on its own if it failed only because it was part of a batch.
     async fn retry_alone(&self, request: Request, outcome: Outcome) -> Result<Reply> {
         match outcome {
             Err(ServerError::Overloaded { .. } | ServerError::ShuttingDown | ServerError::TooLate { .. }) => {
@@ -118,18 +126,18 @@ impl Client {
 /// Splits requests into batches that fit into a frame.
 fn split_into_batches(requests: Vec<Request>) -> Vec<Vec<Request>> {
     let mut batches: Vec<Vec<Request>> = Vec::new();
-    let mut room = 0;
+    let mut free_bytes = 0;
     for request in requests {
-        // The client adds the time of sending to each request.
+        // The send time is added to each request later.
         let bytes = request_bytes(&request) + SEND_TIME_BYTES;
         match batches.last_mut() {
-            Some(batch) if bytes <= room && batch.len() < MAX_BATCH_KEYS => batch.push(request),
+            Some(batch) if bytes <= free_bytes && batch.len() < MAX_BATCH_KEYS => batch.push(request),
             _ => {
-                room = MAX_BATCH_BYTES;
+                free_bytes = MAX_BATCH_BYTES;
                 batches.push(vec![request]);
             }
         }
-        room = room.saturating_sub(bytes);
+        free_bytes = free_bytes.saturating_sub(bytes);
     }
     batches
 }
@@ -145,7 +153,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_batch_fits_into_a_frame_when_its_requests_say_when_they_were_sent() {
+    fn batch_with_send_times_fits_in_frame() {
         let value = Value::new(vec![b'v'; 18_670]).unwrap();
         let put = |number: u32| Put {
             key: Key::new(number.to_be_bytes()).unwrap(),
@@ -155,9 +163,9 @@ mod tests {
             options: RequestOptions::default(),
         };
         for mut batch in split_into_batches((0..2_000).map(|number| Request::Put(put(number))).collect()) {
-            batch.iter_mut().for_each(|one| {
-                one.options_mut().unwrap().send_time = Some(SendTime { sent_at_ms: 1, max_delay_ms: 1 })
-            });
+            for request in &mut batch {
+                request.options_mut().unwrap().send_time = Some(SendTime { sent_at_ms: 1, max_delay_ms: 1 });
+            }
             let count = batch.len();
             assert_eq!(
                 encode_request(&mut BytesMut::new(), CorrelationId(1), &ClientRequest::Batch(batch)),

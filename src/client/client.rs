@@ -1,4 +1,4 @@
-//! The client as programs use it.
+//! The [`Client`] handle: connecting, node-level requests and operation IDs.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,8 +17,8 @@ use super::pool::Pool;
 use super::ring::{Topology, is_unroutable};
 use super::routing::{PoolCommand, RoutingTable};
 
-/// A client of a cluster, for any number of tasks. Clones share its connections. They close when the last clone is
-/// dropped.
+/// A connection pool to a cluster, which any number of tasks can share. Cloning is cheap, and the connections close
+/// when the last clone is dropped.
 #[derive(Clone, Debug)]
 pub struct Client {
     pub(super) shared: Arc<Shared>,
@@ -33,12 +33,12 @@ pub(super) struct Shared {
     pub(super) hedger: Arc<Hedger>,
 }
 
-/// The versions of a key on one of its owners.
+/// The versions of a key on one of its replicas.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplicaState {
-    /// The owner's name.
+    /// The replica's node name.
     pub name: String,
-    /// Its versions of the key, tombstones included, or the error if it does not respond.
+    /// The replica's versions of the key, including tombstones, or the error if it could not be read.
     pub versions: Result<VersionList>,
 }
 
@@ -46,80 +46,81 @@ impl ClientConfig {
     /// Connects to the first node that accepts the handshake.
     ///
     /// # Errors
-    /// [`Error::Connection`] if no node can be reached, [`Error::Server`] if a node refuses.
+    /// [`Error::Connection`] if no node is reachable, and [`Error::Server`] if a node rejects the handshake.
     pub async fn connect(mut self) -> Result<Client> {
         let ids = IdGenerator::new()?;
-        // The client reaches other nodes at addresses that it learns from the ring.
+        // Nodes discovered from the ring are dialed by IP address, so also accept certificates for the seed hosts.
         #[cfg(feature = "tls")]
-        if let Some(trust) = self.tls.take() {
-            self.tls = Some(trust.for_hosts(self.nodes.iter().map(String::as_str)));
+        if let Some(tls) = self.tls.take() {
+            self.tls = Some(tls.for_hosts(self.nodes.iter().map(String::as_str)));
         }
         let connection = connection::connect(&self, 0, Vec::new()).await?;
         self.cluster = Some(connection.cluster());
-        let (commands, queue) = mpsc::channel(MAX_QUEUED_REQUESTS);
-        let (published, links) = watch::channel(Arc::default());
-        tokio::spawn(Pool::new(self.clone(), connection, queue, published).run());
-        let hedges = Arc::new(Hedger::new(self.hedge_percent));
-        Ok(Client { shared: Arc::new(Shared { config: self, ids, table: links, commands, hedger: hedges }) })
+        let (commands, command_receiver) = mpsc::channel(MAX_QUEUED_REQUESTS);
+        let (published, table) = watch::channel(Arc::default());
+        tokio::spawn(Pool::new(self.clone(), connection, command_receiver, published).run());
+        let hedger = Arc::new(Hedger::new(self.hedge_percent));
+        Ok(Client { shared: Arc::new(Shared { config: self, ids, table, commands, hedger }) })
     }
 }
 
 impl Client {
-    /// Connects to the first of `nodes` that accepts the handshake, and learns the other nodes from it. A node is
-    /// `host:port`. Give a list, or one text with commas.
+    /// Connects to the first of `nodes` that accepts the handshake, and discovers the rest of the cluster from it.
+    /// `nodes` is a list or a comma-separated string of `host:port` addresses.
     ///
     /// # Errors
-    /// [`Error::Connection`] if no node can be reached, [`Error::Server`] if a node refuses.
+    /// [`Error::Connection`] if no node is reachable, and [`Error::Server`] if a node rejects the handshake.
     pub async fn connect(nodes: impl IntoAddrs) -> Result<Client> {
         ClientConfig::new(nodes).connect().await
     }
 
-    /// Reads the versions of a key on one node, tombstones included. [`Client::replica_states`] reads those of all
-    /// owners.
+    /// Reads the versions of a key that the connected node stores, including tombstones. Use [`Client::replica_states`]
+    /// to read all replicas.
     ///
     /// # Errors
-    /// Any [`Error`].
+    /// [`Error::Server`] if the key is invalid or the node cannot read it, and [`Error::Connection`] or
+    /// [`Error::Deadline`] if the node does not respond.
     pub async fn local_versions(&self, key: impl AsRef<[u8]>) -> Result<VersionList> {
         match self.request(Request::Siblings(Key::new(key)?)).await? {
-            Reply::Siblings(copies) => Ok(copies),
+            Reply::Siblings(versions) => Ok(versions),
             other => Err(Error::unexpected("a siblings request", &other)),
         }
     }
 
-    /// Reads the versions of a key on each owner, in the order of the preference list. Owners that lack a version get
-    /// it by repair. A get returns the live versions of all owners together.
+    /// Reads the versions of a key from each replica, in preference list order, without merging or repairing them.
     ///
     /// # Errors
-    /// Any [`Error`] if no node returns the ring. An owner that does not respond has its error in the result.
+    /// Fails if the key is invalid or no node returns the ring. The error of an individual replica is reported in its
+    /// [`ReplicaState`].
     pub async fn replica_states(&self, key: impl AsRef<[u8]>) -> Result<Vec<ReplicaState>> {
         let key = Key::new(key)?;
-        let ring = self.fetch_topology().await?;
-        let is_alone = ring.nodes.len() == 1;
+        let topology = self.fetch_topology().await?;
+        let is_single_node = topology.nodes.len() == 1;
         let mut tasks = JoinSet::new();
-        let owners = ring.replicas(ring.ring.partition(&key)).filter_map(|owner| ring.node(owner.node)).cloned();
-        for (at, node) in owners.enumerate() {
+        let replicas =
+            topology.replicas(topology.ring.partition(&key)).filter_map(|replica| topology.node(replica.node)).cloned();
+        for (index, node) in replicas.enumerate() {
             let client = self.clone();
             let key = key.clone();
             tasks.spawn(async move {
-                // A single node may be reached at an address that it does not know, for example through a forwarded
-                // port.
-                let own = if is_alone { Ok(client) } else { client.connect_to_node(&node).await };
-                let copies = match own {
+                // A single node may not know the address at which it is reached, for example behind port forwarding.
+                let connected = if is_single_node { Ok(client) } else { client.connect_to_node(&node).await };
+                let versions = match connected {
                     Ok(client) => client.local_versions(key).await,
                     Err(error) => Err(error),
                 };
-                (at, ReplicaState { name: node.name, versions: copies })
+                (index, ReplicaState { name: node.name, versions })
             });
         }
-        let mut all = tasks.join_all().await;
-        all.sort_unstable_by_key(|(at, _)| *at);
-        Ok(all.into_iter().map(|(_, copies)| copies).collect())
+        let mut states = tasks.join_all().await;
+        states.sort_unstable_by_key(|(index, _)| *index);
+        Ok(states.into_iter().map(|(_, state)| state).collect())
     }
 
-    /// Checks that the node responds.
+    /// Checks that the connected node responds.
     ///
     /// # Errors
-    /// Any [`Error`].
+    /// [`Error::Connection`] or [`Error::Deadline`] if it does not.
     pub async fn ping(&self) -> Result<()> {
         match self.execute(ClientRequest::Ping).await? {
             ClientResponse::Pong => Ok(()),
@@ -127,10 +128,10 @@ impl Client {
         }
     }
 
-    /// Name, version and cluster of the node.
+    /// Returns the name, version and cluster ID of the connected node.
     ///
     /// # Errors
-    /// Any [`Error`].
+    /// [`Error::Connection`] or [`Error::Deadline`] if the node does not respond.
     pub async fn info(&self) -> Result<NodeInfo> {
         match self.execute(ClientRequest::Info).await? {
             ClientResponse::Info(info) => Ok(info),
@@ -138,20 +139,20 @@ impl Client {
         }
     }
 
-    /// The current ring.
+    /// Fetches the current ring from a node, bypassing the cached copy.
     async fn fetch_topology(&self) -> Result<Topology> {
-        let answer = self.execute(ClientRequest::Ring { known: LayoutId::default() }).await?;
-        // Calls without a key use this connection.
-        let home = self.shared.table.borrow().default_target.map_or(NodeId(0), |home| home.node);
-        match answer {
-            ClientResponse::Ring(map) if map.replicas.is_some() => {
-                Ok(Topology::from_report(map, home, None).expect("the owners were sent"))
+        let response = self.execute(ClientRequest::Ring { known: LayoutId::default() }).await?;
+        // Requests without a key go to the default target.
+        let source = self.shared.table.borrow().default_target.map_or(NodeId(0), |target| target.node);
+        match response {
+            ClientResponse::Ring(report) if report.replicas.is_some() => {
+                Ok(Topology::from_report(report, source, None).expect("the report includes the replicas"))
             }
             other => Err(Error::unexpected("a ring request", &other)),
         }
     }
 
-    /// A client that uses only this node.
+    /// Creates a client that is connected only to `node`.
     async fn connect_to_node(&self, node: &RingNode) -> Result<Client> {
         let failed = |reason| Error::connection(&format!("{} at {}", node.name, node.address), reason, false);
         if !node.is_up {
@@ -161,13 +162,13 @@ impl Client {
             return Err(failed("its address is unknown: set `advertise` on that node"));
         }
         let nodes = vec![node.address.to_string()];
-        let options = ClientConfig { nodes, core: None, routing: false, ..self.shared.config.clone() };
-        let client = options.connect().await?;
-        let is_it = client.shared.table.borrow().default_target.is_some_and(|home| home.node == node.id);
-        if is_it { Ok(client) } else { Err(failed("another node responds at its address")) }
+        let config = ClientConfig { nodes, core: None, routing: false, ..self.shared.config.clone() };
+        let client = config.connect().await?;
+        let is_same_node = client.shared.table.borrow().default_target.is_some_and(|target| target.node == node.id);
+        if is_same_node { Ok(client) } else { Err(failed("another node responds at its address")) }
     }
 
-    /// Sends a request, and waits for its reply.
+    /// Sends a single request and waits for its reply.
     pub(super) async fn request(&self, request: Request) -> Result<Reply> {
         match self.execute(ClientRequest::Single(self.with_operation_id(request))).await? {
             ClientResponse::Single(outcome) => Ok(outcome?),
@@ -175,7 +176,7 @@ impl Client {
         }
     }
 
-    /// Gives a write an operation id, unless it has one or the options turn ids off.
+    /// Assigns an operation ID to a write, unless it already has one or IDs are disabled.
     pub(super) fn with_operation_id(&self, mut request: Request) -> Request {
         if self.shared.config.operation_ids
             && let Some(operation @ None) = request.operation_mut()
@@ -186,7 +187,7 @@ impl Client {
     }
 }
 
-/// Creates unique operation ids: 64 random bits for each client, and a counter.
+/// Generates unique operation IDs from a random 64-bit prefix per client and a counter.
 #[derive(Debug)]
 pub(super) struct IdGenerator {
     prefix: u64,
@@ -195,17 +196,17 @@ pub(super) struct IdGenerator {
 
 impl IdGenerator {
     pub(super) fn new() -> Result<IdGenerator> {
-        let drawn = getrandom::u64().map_err(|error| Error::Random { reason: error.to_string() })?;
-        Ok(IdGenerator { prefix: drawn, counter: AtomicU64::new(0) })
+        let prefix = getrandom::u64().map_err(|error| Error::Random { reason: error.to_string() })?;
+        Ok(IdGenerator { prefix, counter: AtomicU64::new(0) })
     }
 
-    /// An id of some 18 letters and digits. People read it in lists of versions.
+    /// Returns the next ID. It is readable text of about 18 characters, because IDs appear in version listings.
     pub(super) fn next(&self) -> OperationId {
-        let name = format!("{:016x}-{:x}", self.prefix, self.next_count());
-        OperationId::new(name).expect("two numbers in hexadecimal digits take 33 bytes at most")
+        let id = format!("{:016x}-{:x}", self.prefix, self.next_count());
+        OperationId::new(id).expect("two hexadecimal numbers take at most 33 bytes")
     }
 
-    /// A number from 0 to 1 that differs from client to client and from call to call; not for secrets.
+    /// Returns a pseudorandom number from 0 to 1 for jitter. Not cryptographically secure.
     pub(super) fn random_fraction(&self) -> f64 {
         f64::from(seahash::hash(&(self.prefix ^ self.next_count()).to_le_bytes()) as u32) / f64::from(u32::MAX)
     }

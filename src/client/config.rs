@@ -1,4 +1,4 @@
-//! Settings of a client.
+//! Client configuration.
 
 #[cfg(feature = "tls")]
 use std::path::Path;
@@ -12,19 +12,19 @@ use sloop_wire::types::{ClusterId, CoreId};
 
 use super::error::Result;
 
-/// Settings of a client. [`Options::new`] has the defaults.
+/// Client configuration. [`ClientConfig::new`] sets the defaults.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// use std::time::Duration;
-/// use sloop_client::Options;
+/// use sloop_client::ClientConfig;
 ///
-/// let node = sloop_testkit::Node::start_with("secret").await?;
-/// let mut options = Options::new(node.addr());
-/// options.set_token("secret")?;
-/// options.deadline = Duration::from_secs(10);
-/// let client = options.connect().await?;
+/// let node = sloop_testkit::TestNode::start_with_token("secret").await?;
+/// let mut config = ClientConfig::new(node.addr());
+/// config.set_token("secret")?;
+/// config.deadline = Duration::from_secs(10);
+/// let client = config.connect().await?;
 /// client.ping().await?;
 /// # Ok(())
 /// # }
@@ -32,38 +32,40 @@ use super::error::Result;
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct ClientConfig {
-    /// Addresses of nodes, `host:port`. The client tries them in this order, giving each a head start of 250 ms, and
-    /// learns the other nodes from the cluster.
+    /// Seed nodes, as `host:port`. The client tries them in order, 250 ms apart, and discovers the other nodes from the
+    /// first one that responds.
     pub nodes: Vec<String>,
-    /// The authentication token; empty for none.
+    /// The authentication token, or empty if the cluster requires none.
     pub token: Token,
     /// The CAs that sign the nodes' certificates. `None` connects without TLS.
     #[cfg(feature = "tls")]
     pub(super) tls: Option<ClientTls>,
-    /// The cluster of the first connection. Later, a node at the same address may belong to another cluster.
+    /// The cluster ID of the first connection. A node that later reports another ID is not used.
     pub(super) cluster: Option<ClusterId>,
-    /// Use only this core of each node. `None` uses the core that owns the key.
+    /// Pins all connections to this core of each node. With `None`, each request goes to the core that serves its key.
     pub core: Option<CoreId>,
-    /// Whether to send requests directly to an owner of the key. Otherwise the first node forwards all requests.
+    /// Enables token-aware routing, which sends each request directly to a replica of its key. If disabled, the first
+    /// seed node forwards all requests.
     pub routing: bool,
-    /// How often the client requests the ring. It also does so when it loses a connection.
+    /// Interval at which the client refreshes the ring. It also refreshes it after losing a connection.
     pub ring_refresh_interval: Duration,
-    /// Time for an operation, retries included. [`Operation::deadline`](super::Operation::deadline) sets it for one
-    /// operation. The node gets nine tenths of this time, so that its own error, which has numbers, arrives before the
-    /// client gives up.
+    /// Default timeout of an operation, including retries. [`Operation::deadline`](super::Operation::deadline)
+    /// overrides it. The node is given 90% of the remaining time, so that its more detailed error arrives before the
+    /// client times out.
     pub deadline: Duration,
-    /// Time for connecting to a node, and for the handshake.
+    /// Timeout for connecting to a node, including the handshake.
     pub connect_timeout: Duration,
-    /// Whether each write gets a random operation id, so that a retry is safe. The module documentation has the cost.
+    /// Gives every write a unique operation ID, which makes retries idempotent. The crate documentation describes the
+    /// cost.
     pub operation_ids: bool,
-    /// Of 100 calls, so many may go to a second node because the first one is slow, and one more each second. Calls to
-    /// a node that is silent always go to another one too. 0 turns both off: each call goes to one node at a time.
+    /// Maximum percentage of requests that may be hedged because a node is slow, plus one request per second. Requests
+    /// to an unresponsive node are always hedged. 0 disables hedging altogether.
     pub hedge_percent: u8,
 }
 
 impl ClientConfig {
-    /// The defaults: 5 seconds for an operation, 2 for connecting, a new ring every 3 seconds, operation ids, and no
-    /// token.
+    /// Creates the default configuration: a 5 s deadline, a 2 s connect timeout, a ring refresh every 3 s, routing and
+    /// operation IDs enabled, 2% hedging, and no token or TLS.
     pub fn new(nodes: impl IntoAddrs) -> ClientConfig {
         ClientConfig {
             nodes: nodes.into_addrs(),
@@ -84,42 +86,42 @@ impl ClientConfig {
     /// Sets the authentication token.
     ///
     /// # Errors
-    /// [`Error::Server`](super::Error::Failure) if it is longer than 256 bytes.
+    /// [`Error::Server`](super::Error::Server) if the token is longer than 256 bytes.
     pub fn set_token(&mut self, token: &str) -> Result<()> {
         self.token = Token::new(token.to_owned())?;
         Ok(())
     }
 
-    /// Connects with TLS 1.3, and only to nodes whose certificate a CA of this file (PEM) has signed. The certificate
-    /// must name the host under which you reach the node, or one of the hosts in [`Options::nodes`].
+    /// Enables TLS 1.3 and trusts only the CAs in this PEM file. A node's certificate must be valid for the host that
+    /// the client dials, or for one of the hosts in [`ClientConfig::nodes`].
     ///
     /// ```no_run
-    /// # use sloop_client::{Client, Options, Result};
+    /// # use sloop_client::{Client, ClientConfig, Result};
     /// async fn connect() -> Result<Client> {
-    ///     let mut options = Options::new("n1.example.com:7600");
-    ///     options.set_tls_ca("tls/ca.pem")?;
-    ///     options.connect().await
+    ///     let mut config = ClientConfig::new("n1.example.com:7600");
+    ///     config.set_tls_ca("tls/ca.pem")?;
+    ///     config.connect().await
     /// }
     /// ```
     ///
     /// # Errors
-    /// [`Error::Certificate`](super::Error::Certificate) if the file has no certificates.
+    /// [`Error::Certificate`](super::Error::Certificate) if the file cannot be read or contains no certificates.
     #[cfg(feature = "tls")]
     pub fn set_tls_ca(&mut self, ca: impl AsRef<Path>) -> Result<()> {
         self.set_tls(ClientTls::load(ca.as_ref())?);
         Ok(())
     }
 
-    /// Like [`Options::set_tls_ca`], with certificates that are already loaded.
+    /// Enables TLS like [`ClientConfig::set_tls_ca`], with certificates that are already loaded.
     #[cfg(feature = "tls")]
-    pub fn set_tls(&mut self, trust: ClientTls) {
-        self.tls = Some(trust);
+    pub fn set_tls(&mut self, tls: ClientTls) {
+        self.tls = Some(tls);
     }
 }
 
-/// Addresses of nodes: one text with commas, or several texts.
+/// Conversion to a list of node addresses, from a comma-separated string or a list of strings.
 pub trait IntoAddrs {
-    /// The addresses, `host:port`.
+    /// Returns the addresses, each as `host:port`.
     fn into_addrs(self) -> Vec<String>;
 }
 
@@ -143,7 +145,7 @@ impl IntoAddrs for String {
 
 impl<S: AsRef<str>, const N: usize> IntoAddrs for [S; N] {
     fn into_addrs(self) -> Vec<String> {
-        self.iter().flat_map(|nodes| nodes.as_ref().into_addrs()).collect()
+        self.as_slice().into_addrs()
     }
 }
 

@@ -1,4 +1,4 @@
-//! One connection: the handshake, then requests and responses.
+//! A single connection to a node: the handshake, pipelined requests and liveness checks.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -28,50 +28,50 @@ use super::failover::{is_unreachable, race};
 use super::ring::Target;
 use super::transport::{self, Reader, Socket, Writer};
 
-/// Calls in the queue of a connection. Further calls wait in their own tasks.
+/// Capacity of a connection's request queue. When it is full, callers wait (backpressure).
 pub(super) const MAX_QUEUED_REQUESTS: usize = 1_024;
 
-/// Bytes of one read from the socket.
+/// Amount by which the read buffer grows when it is full.
 const READ_BYTES: usize = 16 * 1024;
 
-/// The connection accepts calls while fewer bytes than this wait to be written. Above it, the node does not read.
+/// The connection stops taking requests while this many bytes are unsent, which means that the node is not reading.
 const MAX_WRITE_BUFFER_BYTES: usize = 256 * 1024;
 
-/// A node responds by the deadline of each call. A node that is silent for this much longer is lost.
+/// A node responds by each request's deadline. If it has not responded this long after it, the connection is closed.
 const RESPONSE_GRACE_PERIOD: Duration = Duration::from_secs(2);
 
-/// A ping needs no disk. A node that does not respond to it within this time is paused or unreachable.
+/// A ping does no disk I/O, so a node that does not respond within this time is paused or unreachable.
 const PING_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// A node with calls in flight that is silent for this long is quiet: new calls prefer other nodes. A group commit on a
-/// busy disk takes less.
+/// A connection becomes suspect if it has requests in flight and receives nothing for this long. New requests then
+/// prefer other nodes. This is longer than a group commit on a busy disk.
 const SUSPECT_AFTER: Duration = Duration::from_millis(250);
 
-/// TCP keepalive probes start after this much idle time, and repeat at this interval. They keep the connection in the
-/// tables of firewalls and NAT gateways.
+/// Idle time before the first TCP keepalive probe, and the interval between probes. The probes stop firewalls and NAT
+/// gateways from dropping idle connections.
 const KEEPALIVE: Duration = Duration::from_secs(15);
 
-/// A call for the connection.
+/// A request that is waiting to be sent.
 #[derive(Debug)]
 pub(super) struct QueuedRequest {
     pub request: ClientRequest,
     pub deadline: Instant,
-    /// To the caller, which may have given up.
+    /// Delivers the response to the caller, which may already have timed out.
     pub responder: oneshot::Sender<Result<ClientResponse>>,
 }
 
-/// The other end of a connection.
+/// The state of a connection that the routing table can read.
 #[derive(Debug, Default)]
 pub(super) struct Remote {
-    /// The index of the node in [`Options::nodes`], if it is one of them.
+    /// The node's index in [`ClientConfig::nodes`], if it is a seed node.
     pub seed_index: Option<usize>,
     /// The address at which the client reached the node.
     pub address: String,
-    /// Whether calls are in flight and the node has been silent for [`SUSPECT_AFTER`].
+    /// Whether requests are in flight and nothing has been received for [`SUSPECT_AFTER`].
     pub is_suspect: AtomicBool,
 }
 
-/// An open connection, and its calls in flight.
+/// An open connection and its in-flight requests.
 #[derive(Debug)]
 pub(super) struct Connection {
     pub remote: Arc<Remote>,
@@ -81,7 +81,7 @@ pub(super) struct Connection {
     writer: Writer,
     read_buffer: BytesMut,
     write_buffer: BytesMut,
-    /// Whether encrypted bytes may wait in the writer.
+    /// Whether the TLS layer may still hold unsent bytes.
     is_unflushed: bool,
     pending: BTreeMap<CorrelationId, PendingRequest>,
     last_id: CorrelationId,
@@ -90,34 +90,32 @@ pub(super) struct Connection {
 
 #[derive(Debug)]
 struct PendingRequest {
-    /// The node is lost if it has not responded by then.
+    /// The connection is closed if the node has not responded by this time.
     timeout_at: Instant,
     responder: oneshot::Sender<Result<ClientResponse>>,
 }
 
-/// Connects to the first node that accepts the handshake: first those of the options, beginning at `start`, then the
-/// others. A node that has not responded after 250 ms no longer delays the next one.
+/// Connects to the first node that accepts the handshake, trying the seed nodes from index `start` and then `others`.
+/// Attempts start 250 ms apart, so an unresponsive node does not block the next one.
 ///
-/// The search ends if a node refuses the token or the version, because the other nodes would refuse them, too.
-pub(super) async fn connect(options: &ClientConfig, start: usize, others: Vec<String>) -> Result<Connection> {
-    let nodes = options.nodes.len();
-    let named = (start..start + nodes).map(|at| at % nodes).map(|at| (Some(at), options.nodes[at].clone()));
-    let others = others.into_iter().filter(|node| !options.nodes.contains(node)).map(|node| (None, node));
+/// Fails immediately if a node rejects the token or the protocol version, because the others would reject it too.
+pub(super) async fn connect(config: &ClientConfig, start: usize, others: Vec<String>) -> Result<Connection> {
+    let count = config.nodes.len();
+    let seeds = (start..start + count).map(|i| i % count).map(|i| (Some(i), config.nodes[i].clone()));
+    let others = others.into_iter().filter(|node| !config.nodes.contains(node)).map(|node| (None, node));
     let mut attempts = Vec::new();
-    for (place, node) in named.chain(others) {
-        let options = options.clone();
+    for (seed_index, node) in seeds.chain(others) {
+        let config = config.clone();
         attempts.push(async move {
-            match connect_to(&options, place, node, options.core).await {
+            match connect_to(&config, seed_index, node, config.core).await {
                 Err(error) if !is_fatal(&error) => Err(error),
                 outcome => Ok(outcome),
             }
         });
     }
     race(attempts).await.unwrap_or_else(|errors| {
-        Err(errors
-            .into_iter()
-            .next()
-            .unwrap_or_else(|| Error::connection("client", "the list of nodes is empty", false)))
+        let first = errors.into_iter().next();
+        Err(first.unwrap_or_else(|| Error::connection("client", "the list of nodes is empty", false)))
     })
 }
 
@@ -126,43 +124,43 @@ fn is_fatal(error: &Error) -> bool {
     matches!(error, Error::Server(ServerError::Unauthorized | ServerError::UnsupportedVersion { .. }))
 }
 
-/// Connects to one `host:port`. If the name has several addresses, the first to accept the handshake wins.
+/// Connects to one `host:port`. If the host resolves to several addresses, the first to accept the handshake wins.
 pub(super) async fn connect_to(
-    options: &ClientConfig,
-    place: Option<usize>,
+    config: &ClientConfig,
+    seed_index: Option<usize>,
     address: String,
     core: Option<CoreId>,
 ) -> Result<Connection> {
     let failed = |reason: String| Error::connection(&address, reason, false);
-    let resolved = with_timeout(options.connect_timeout, lookup_host(&address)).await;
+    let resolved = with_timeout(config.connect_timeout, lookup_host(&address)).await;
     let mut attempts = Vec::new();
     for socket_address in resolved.map_err(|error| failed(error.to_string()))? {
-        let options = options.clone();
+        let config = config.clone();
         let address = address.clone();
         attempts.push(async move {
-            let handshake = perform_handshake(&options, &address, socket_address, core);
-            match with_timeout(options.connect_timeout, handshake).await? {
-                Ok((_, welcome, _)) if options.cluster.is_some_and(|cluster| cluster != welcome.cluster) => {
+            let handshake = perform_handshake(&config, &address, socket_address, core);
+            match with_timeout(config.connect_timeout, handshake).await? {
+                Ok((_, welcome, _)) if config.cluster.is_some_and(|cluster| cluster != welcome.cluster) => {
                     Err(io::Error::other("the node belongs to another cluster now: restart this program to use it"))
                 }
-                Err(failure) if !is_fatal(&Error::Server(failure.clone())) => Err(io::Error::other(failure)),
-                shaken => Ok(shaken),
+                Err(error) if !is_fatal(&Error::Server(error.clone())) => Err(io::Error::other(error)),
+                outcome => Ok(outcome),
             }
         });
     }
-    let shaken = race(attempts).await.map_err(|errors| match errors.into_iter().min_by_key(is_unreachable) {
+    let outcome = race(attempts).await.map_err(|errors| match errors.into_iter().min_by_key(is_unreachable) {
         Some(error) => error.downcast().map_or_else(|error| failed(error.to_string()), Error::Server),
         None => failed("the name has no address".to_owned()),
     });
-    let (stream, welcome, read) = shaken??;
+    let (stream, welcome, read_buffer) = outcome??;
     let (reader, writer) = stream.into_split();
     Ok(Connection {
-        remote: Arc::new(Remote { seed_index: place, address, is_suspect: AtomicBool::new(false) }),
+        remote: Arc::new(Remote { seed_index, address, is_suspect: AtomicBool::new(false) }),
         received_at: Instant::now(),
         welcome,
         reader,
         writer,
-        read_buffer: read,
+        read_buffer,
         write_buffer: BytesMut::new(),
         is_unflushed: false,
         pending: BTreeMap::new(),
@@ -172,14 +170,16 @@ pub(super) async fn connect_to(
 }
 
 async fn with_timeout<T>(limit: Duration, operation: impl Future<Output = io::Result<T>>) -> io::Result<T> {
-    let late = |_| io::Error::new(io::ErrorKind::TimedOut, format!("no response within {} ms", limit.as_millis()));
-    timeout(limit, operation).await.map_err(late)?
+    match timeout(limit, operation).await {
+        Ok(result) => result,
+        Err(_) => Err(io::Error::new(io::ErrorKind::TimedOut, format!("no response within {} ms", limit.as_millis()))),
+    }
 }
 
 type HandshakeOutcome = std::result::Result<(Socket, Welcome, BytesMut), ServerError>;
 
 async fn perform_handshake(
-    options: &ClientConfig,
+    config: &ClientConfig,
     node: &str,
     address: SocketAddr,
     core: Option<CoreId>,
@@ -187,65 +187,66 @@ async fn perform_handshake(
     let socket = TcpStream::connect(address).await?;
     socket.set_nodelay(true)?;
     SockRef::from(&socket).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE))?;
-    let mut stream = transport::open(options, node, socket).await?;
+    let mut stream = transport::open(config, node, socket).await?;
     let handshake = Handshake {
         versions: SUPPORTED_VERSIONS,
         features: Features::default(),
         kind: ConnectionKind::Client,
         core,
-        token: options.token.clone(),
+        token: config.token.clone(),
     };
     let mut out = BytesMut::new();
     handshake.encode(&mut out);
     stream.write_all(&out).await?;
     stream.flush().await?;
-    let mut read = BytesMut::with_capacity(MAX_HANDSHAKE_REPLY_BYTES);
+    let mut buffer = BytesMut::with_capacity(MAX_HANDSHAKE_REPLY_BYTES);
     loop {
-        if let Some((handshake_reply, taken)) = decode_handshake_reply(&read).map_err(invalid)? {
-            let behind = BytesMut::from(&read[taken..]);
-            return Ok(handshake_reply.map(|welcome| (stream, welcome, behind)));
+        if let Some((handshake_reply, consumed)) = decode_handshake_reply(&buffer).map_err(invalid)? {
+            let remainder = BytesMut::from(&buffer[consumed..]);
+            return Ok(handshake_reply.map(|welcome| (stream, welcome, remainder)));
         }
-        if stream.read_buf(&mut read).await? == 0 {
+        if stream.read_buf(&mut buffer).await? == 0 {
             return Err(closed());
         }
     }
 }
 
 impl Connection {
-    /// The cluster of the node.
+    /// Returns the ID of the node's cluster.
     pub(super) fn cluster(&self) -> ClusterId {
         self.welcome.cluster
     }
 
-    /// The node and core of this connection.
+    /// Returns the node and core at the other end.
     pub(super) fn target(&self) -> Target {
         Target { node: NodeId::from_name(&self.welcome.node), core: self.welcome.core }
     }
 
-    /// Sends calls and receives responses, until no client uses the connection any more, or the connection breaks.
-    /// Returns whether the node is lost or stopping. If the node has only closed an idle connection, it is not lost.
+    /// Sends requests and receives responses until the connection breaks or is no longer used. Returns `true` if the
+    /// node has failed or is shutting down, and `false` if the connection was merely closed while idle.
     ///
     /// All connections of a client share `suspicion`. A firewall that has dropped one idle connection has probably
-    /// dropped them all, so when one goes quiet, the idle ones ping their nodes instead of failing one call each.
-    pub(super) async fn run(mut self, mut jobs: mpsc::Receiver<QueuedRequest>, suspicion: Arc<Notify>) -> bool {
-        let Err(error) = self.event_loop(&mut jobs, &suspicion).await else { return false };
+    /// dropped them all, so when one becomes suspect, the idle ones ping their nodes instead of failing one request
+    /// each.
+    pub(super) async fn run(mut self, mut requests: mpsc::Receiver<QueuedRequest>, suspicion: Arc<Notify>) -> bool {
+        let Err(error) = self.event_loop(&mut requests, &suspicion).await else { return false };
         let was_idle = self.pending.is_empty() && error.kind() == io::ErrorKind::UnexpectedEof;
         let reason = error.to_string();
-        self.reject_queued(&mut jobs, &reason);
+        self.reject_queued(&mut requests, &reason);
         for pending in self.pending.into_values() {
             let _ = pending.responder.send(Err(Error::connection(&self.remote.address, &reason, true)));
         }
         !was_idle
     }
 
-    /// Returns when no client uses the connection any more.
-    async fn event_loop(&mut self, jobs: &mut mpsc::Receiver<QueuedRequest>, suspicion: &Notify) -> io::Result<()> {
+    /// Runs the connection's event loop. Returns `Ok` when all senders of requests have been dropped.
+    async fn event_loop(&mut self, requests: &mut mpsc::Receiver<QueuedRequest>, suspicion: &Notify) -> io::Result<()> {
         let mut suspected = pin!(suspicion.notified());
-        let mut silence = interval(SUSPECT_AFTER / 2);
-        silence.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut liveness_timer = interval(SUSPECT_AFTER / 2);
+        liveness_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             if self.is_draining {
-                self.reject_queued(jobs, &ServerError::ShuttingDown.to_string());
+                self.reject_queued(requests, &ServerError::ShuttingDown.to_string());
                 if self.pending.is_empty() {
                     return Err(io::Error::other(ServerError::ShuttingDown));
                 }
@@ -256,8 +257,8 @@ impl Connection {
             }
             let has_unsent = self.is_unflushed || !self.write_buffer.is_empty();
             tokio::select! {
-                job = jobs.recv(), if self.has_capacity() => match job {
-                    Some(job) => self.write_queued(job, jobs),
+                queued = requests.recv(), if self.has_capacity() => match queued {
+                    Some(queued) => self.write_queued(queued, requests),
                     None => return Ok(()),
                 },
                 read = self.reader.read_buf(&mut self.read_buffer) => match read? {
@@ -267,7 +268,7 @@ impl Connection {
                 sent = send(&mut self.writer, &mut self.write_buffer), if has_unsent => {
                     self.is_unflushed = sent?;
                 }
-                _ = silence.tick(), if !self.pending.is_empty() => self.check_liveness(suspicion)?,
+                _ = liveness_timer.tick(), if !self.pending.is_empty() => self.check_liveness(suspicion)?,
                 () = &mut suspected => {
                     suspected.set(suspicion.notified());
                     if self.pending.is_empty() && self.received_at.elapsed() > SUSPECT_AFTER {
@@ -285,98 +286,97 @@ impl Connection {
             && self.write_buffer.len() < MAX_WRITE_BUFFER_BYTES
     }
 
-    /// Takes a call and all other calls in the queue, to send them in one write.
-    fn write_queued(&mut self, first: QueuedRequest, jobs: &mut mpsc::Receiver<QueuedRequest>) {
+    /// Encodes `first` and the requests queued behind it, so that they are sent in one write.
+    fn write_queued(&mut self, first: QueuedRequest, requests: &mut mpsc::Receiver<QueuedRequest>) {
         self.write_request(first);
         while self.has_capacity()
-            && let Ok(job) = jobs.try_recv()
+            && let Ok(queued) = requests.try_recv()
         {
-            self.write_request(job);
+            self.write_request(queued);
         }
     }
 
-    fn write_request(&mut self, job: QueuedRequest) {
-        let QueuedRequest { request: call, deadline: ends, responder: answer } = job;
-        if answer.is_closed() {
+    fn write_request(&mut self, queued: QueuedRequest) {
+        let QueuedRequest { request, deadline, responder } = queued;
+        if responder.is_closed() {
             return;
         }
         if self.pending.is_empty() {
             self.received_at = Instant::now();
         }
         let id = CorrelationId(self.last_id.0 + 1);
-        match encode_request(&mut self.write_buffer, id, &call) {
+        match encode_request(&mut self.write_buffer, id, &request) {
             Ok(()) => {
                 self.last_id = id;
-                self.pending.insert(id, PendingRequest { timeout_at: ends + RESPONSE_GRACE_PERIOD, responder: answer });
+                self.pending.insert(id, PendingRequest { timeout_at: deadline + RESPONSE_GRACE_PERIOD, responder });
             }
-            Err(error) => drop(answer.send(Err(error.into()))),
+            Err(error) => drop(responder.send(Err(error.into()))),
         }
     }
 
     fn read_responses(&mut self) -> io::Result<()> {
         self.received_at = Instant::now();
         self.remote.is_suspect.store(false, Ordering::Relaxed);
-        let read = |frame: Frame<'_>| (frame.id, decode_response(frame));
-        while let Some((id, answer)) =
-            next_frame(&mut self.read_buffer, MAX_RESPONSE_FRAME_BYTES, read).map_err(invalid)?
+        let decode = |frame: Frame<'_>| (frame.id, decode_response(frame));
+        while let Some((id, response)) =
+            next_frame(&mut self.read_buffer, MAX_RESPONSE_FRAME_BYTES, decode).map_err(invalid)?
         {
-            let answer = answer.map_err(invalid)?;
-            if let ClientResponse::Single(Err(failure)) = &answer {
-                self.is_draining |= *failure == ServerError::ShuttingDown;
+            let response = response.map_err(invalid)?;
+            if let ClientResponse::Single(Err(error)) = &response {
+                self.is_draining |= *error == ServerError::ShuttingDown;
                 if id == CorrelationId::NONE {
-                    return Err(io::Error::other(failure.clone()));
+                    return Err(io::Error::other(error.clone()));
                 }
             }
             if let Some(pending) = self.pending.remove(&id) {
-                let _ = pending.responder.send(Ok(answer));
+                let _ = pending.responder.send(Ok(response));
             }
         }
         Ok(())
     }
 
-    /// Pings a node that is silent, to learn whether it is slow or lost. If the ping fails, the node is lost, and its
-    /// calls can be retried on other nodes.
+    /// Pings a suspect node to find out whether it is slow or down. Fails if the ping or a request is overdue, so that
+    /// the requests can be retried on other nodes.
     fn check_liveness(&mut self, suspicion: &Notify) -> io::Result<()> {
         let now = Instant::now();
         if self.received_at + SUSPECT_AFTER < now && !self.remote.is_suspect.swap(true, Ordering::Relaxed) {
             self.ping();
             suspicion.notify_waiters();
         }
-        match self.pending.values().find(|pending| pending.timeout_at < now) {
-            Some(_) => Err(io::Error::new(io::ErrorKind::TimedOut, "the node stopped responding")),
-            None => Ok(()),
+        if self.pending.values().any(|pending| pending.timeout_at < now) {
+            return Err(io::Error::new(io::ErrorKind::TimedOut, "the node stopped responding"));
         }
+        Ok(())
     }
 
     /// Sends a ping that the node must answer within [`PING_TIMEOUT`], unless the connection is full.
     fn ping(&mut self) {
         if self.has_capacity() {
-            let (answer, _) = oneshot::channel();
+            let (responder, _) = oneshot::channel();
             self.last_id = CorrelationId(self.last_id.0 + 1);
             encode_request(&mut self.write_buffer, self.last_id, &ClientRequest::Ping)
                 .expect("a ping fits in any frame");
-            self.pending
-                .insert(self.last_id, PendingRequest { timeout_at: Instant::now() + PING_TIMEOUT, responder: answer });
+            self.pending.insert(self.last_id, PendingRequest { timeout_at: Instant::now() + PING_TIMEOUT, responder });
         }
     }
 
-    /// Refuses further calls. Those in the queue go to other nodes.
-    fn reject_queued(&self, jobs: &mut mpsc::Receiver<QueuedRequest>, reason: &str) {
-        jobs.close();
-        while let Ok(job) = jobs.try_recv() {
-            let _ = job.responder.send(Err(Error::connection(&self.remote.address, reason, false)));
+    /// Closes the queue and fails the requests in it, which are then retried on other nodes.
+    fn reject_queued(&self, requests: &mut mpsc::Receiver<QueuedRequest>, reason: &str) {
+        requests.close();
+        while let Ok(queued) = requests.try_recv() {
+            let _ = queued.responder.send(Err(Error::connection(&self.remote.address, reason, false)));
         }
     }
 }
 
-/// Writes once, or flushes if nothing is left to be written. Returns whether encrypted bytes may still wait. Nothing is
-/// lost if this is dropped.
-async fn send(writer: &mut Writer, unwritten: &mut BytesMut) -> io::Result<bool> {
-    if unwritten.is_empty() {
+/// Writes once, or flushes if the buffer is empty. Returns whether the TLS layer may still hold unsent bytes.
+/// Cancel-safe.
+async fn send(writer: &mut Writer, buffer: &mut BytesMut) -> io::Result<bool> {
+    if buffer.is_empty() {
         writer.flush().await?;
         return Ok(false);
     }
-    writer.write_buf(unwritten).await?;
+    writer.write_buf(buffer).await?;
     Ok(transport::is_buffered(writer))
 }
 

@@ -1,4 +1,4 @@
-//! Errors, and what each says about the data.
+//! Client errors, and whether a failed write may still have been applied.
 
 use std::fmt::Debug;
 use std::time::Duration;
@@ -9,69 +9,70 @@ use sloop_wire::message::ServerError;
 use sloop_wire::request::RequestTooLarge;
 use sloop_wire::types::{Key, LengthError};
 
-/// What an operation of the client returns.
+/// The result of a client operation.
 pub type Result<T> = std::result::Result<T, Error>;
 
-/// Why an operation failed.
+/// The error of a client operation. [`Error::may_have_written`] tells whether a write may still have been applied.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The node refused the request, or could not do it. Each [`Failure`] says what happened to the data. The client
-    /// itself returns this error for a key or value that is too long.
+    /// The node rejected the request or failed to execute it. Each [`ServerError`] documents whether a write may have
+    /// been applied. The client also returns this variant for a key or value that exceeds the size limits.
     #[error(transparent)]
     Server(#[from] ServerError),
-    /// No node could be reached, or the connection was lost. If `sent`, a write may have happened.
+    /// No node was reachable, or the connection was lost. If `sent` is true, a write may have been applied.
     #[error("{node}: {reason}")]
     Connection {
-        /// The node, as the options name it.
+        /// The address or name of the node.
         node: String,
-        /// What went wrong.
+        /// A description of the failure.
         reason: String,
-        /// Whether the request was given to the connection.
+        /// Whether the request may have reached the node.
         sent: bool,
     },
-    /// The file with the CA cannot be used.
+    /// The CA certificate file cannot be loaded.
     #[cfg(feature = "tls")]
     #[error(transparent)]
     Certificate(#[from] FileError),
-    /// No response came before the deadline. A write may have happened, or may still happen.
+    /// The operation timed out. A write may have been applied, or may still be applied later.
     #[error("no response within {} ms", .waited.as_millis())]
     Deadline {
-        /// The deadline of the operation.
+        /// The operation's timeout.
         waited: Duration,
     },
     /// The batch or context does not fit into a frame. Nothing was sent.
     #[error(transparent)]
     TooLarge(#[from] RequestTooLarge),
-    /// The response does not match the request. A write may have happened.
-    #[error("unexpected response to {request}: {answer}")]
+    /// The response does not match the request. A write may have been applied.
+    #[error("unexpected response to {request}: {response}")]
     Unexpected {
-        /// The request.
+        /// The kind of request.
         request: &'static str,
-        /// The beginning of the response.
-        answer: String,
+        /// The first 80 bytes of the response's debug representation.
+        response: String,
     },
-    /// A sibling of the key cannot be decoded as the requested type ([`Stored`](super::Stored)). Nothing was written.
+    /// A sibling of the key cannot be decoded as the requested [`Mergeable`](super::Mergeable) type. Nothing was
+    /// written.
     #[error("a value of key {key} cannot be decoded: {reason}")]
     Undecodable {
         /// The key.
         key: Key,
-        /// The error of [`Stored::from_bytes`](super::Stored::from_bytes).
+        /// The error from [`Mergeable::from_bytes`](super::Mergeable::from_bytes).
         reason: String,
     },
-    /// The operating system has no random bytes for operation ids. Nothing was sent.
+    /// The operating system's random number generator, which seeds the operation IDs, failed. Nothing was sent.
     #[error("no random bytes for operation ids: {reason}")]
     Random {
-        /// The error of the operating system.
+        /// The operating system's error.
         reason: String,
     },
 }
 
 impl Error {
-    /// Whether a write that failed with this error may have happened. If not, it certainly did not.
+    /// Returns whether a write that failed with this error may have been applied. `false` guarantees that it was not.
     pub fn may_have_written(&self) -> bool {
         match self {
-            Error::Server(failure) => failure.may_have_written(),
+            Error::Server(error) => error.may_have_written(),
             Error::Connection { sent, .. } => *sent,
             Error::Deadline { .. } | Error::Unexpected { .. } => true,
             Error::TooLarge(_) | Error::Undecodable { .. } | Error::Random { .. } => false,
@@ -84,15 +85,15 @@ impl Error {
         Error::Connection { node: node.to_owned(), reason: reason.into(), sent }
     }
 
-    /// The task of the connection has ended: the connection was lost just now, or the tokio runtime was shut down.
+    /// Creates the error for a connection whose task has ended, because it was just lost or the runtime shut down.
     pub(super) fn disconnected(sent: bool) -> Error {
         Error::connection("client", "the connection is gone", sent)
     }
 
-    pub(super) fn unexpected(request: &'static str, answer: &impl Debug) -> Error {
-        let mut answer = format!("{answer:?}");
-        answer.truncate(answer.floor_char_boundary(80));
-        Error::Unexpected { request, answer }
+    pub(super) fn unexpected(request: &'static str, response: &impl Debug) -> Error {
+        let mut response = format!("{response:?}");
+        response.truncate(response.floor_char_boundary(80));
+        Error::Unexpected { request, response }
     }
 }
 
@@ -102,10 +103,10 @@ impl From<LengthError> for Error {
     }
 }
 
-/// Whether the node reached too few owners. A node that is cut off from the others meets no quorum; another may.
-pub(super) fn is_quorum_error(failure: &ServerError) -> bool {
+/// Returns whether the coordinator reached too few replicas. It may be partitioned, so another node may succeed.
+pub(super) fn is_quorum_error(error: &ServerError) -> bool {
     matches!(
-        failure,
+        error,
         ServerError::QuorumNotMet { .. }
             | ServerError::PreconditionUnchecked { .. }
             | ServerError::TooStale { .. }

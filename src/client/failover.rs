@@ -13,7 +13,7 @@ const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 /// after the previous one, or as soon as one fails.
 ///
 /// # Errors
-/// The errors of all attempts, in the order in which they failed.
+/// Returns the errors of all attempts, in the order in which they failed, if none succeeds.
 pub async fn race<T, E, F>(attempts: impl IntoIterator<Item = F>) -> Result<T, Vec<E>>
 where
     T: Send + 'static,
@@ -41,8 +41,8 @@ where
     }
 }
 
-/// Returns whether an error only says that nothing is at an address. Of the errors for one name, any other is more
-/// useful: `localhost` often has an IPv6 address on which nothing listens.
+/// Returns whether an error only means that nothing is listening at an address. When a host has several addresses, any
+/// other error is more informative: `localhost` often resolves to an unused IPv6 address.
 pub fn is_unreachable(error: &io::Error) -> bool {
     matches!(
         error.kind(),

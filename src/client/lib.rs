@@ -1,4 +1,4 @@
-//! The client library, on tokio. It pipelines requests, and retries what is safe to retry.
+//! The async Rust client for sloop, built on Tokio, with pipelining, token-aware routing, hedging and safe retries.
 //!
 #![doc = include_str!("../../docs/CLIENT.md")]
 
@@ -13,7 +13,7 @@ mod connection;
 mod routing;
 mod pool;
 mod client;
-#[expect(clippy::disallowed_types, reason = "any thread may call; nothing waits under the lock")]
+#[expect(clippy::disallowed_types, reason = "shared between threads, and nothing blocks while the lock is held")]
 mod hedge;
 mod retry;
 mod operation;

@@ -1,4 +1,4 @@
-//! One operation on one key: built step by step, sent when it is awaited. A read returns an [`Entry`].
+//! Single-key operations. An [`Operation`] is a builder that sends its request when it is awaited.
 
 use std::pin::Pin;
 use std::time::{Duration, SystemTime};
@@ -12,15 +12,22 @@ use sloop_wire::types::{Key, OperationId, Value, WallTime};
 use super::client::Client;
 use super::error::{Error, Result};
 
-/// One operation on one key. Nothing is sent before it is awaited. A get gives an [`Entry`], a put and a delete give
-/// [`Written`].
+/// A get, put or delete of one key. Nothing is sent until it is awaited. A get returns an [`Entry`], and a put or
+/// delete returns a [`WriteResult`].
+///
+/// # Errors
+/// Awaiting an operation fails with [`Error::Server`] if the request is invalid or the node rejects it (for example
+/// with [`ServerError::QuorumNotMet`](super::ServerError::QuorumNotMet)), and with [`Error::Connection`] or
+/// [`Error::Deadline`] if no node responds in time.
+///
+/// # Examples
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// # use std::time::Duration;
 /// # use sloop_client::Client;
-/// # let node = sloop_testkit::Node::start().await?;
+/// # let node = sloop_testkit::TestNode::start().await?;
 /// # let client = Client::connect(node.addr()).await?;
 /// client.put("cart", "apples").await?;
 /// let cart = client.get("cart").quorum(1).deadline(Duration::from_secs(10)).await?;
@@ -32,13 +39,13 @@ use super::error::{Error, Result};
 #[must_use = "an operation is sent when it is awaited"]
 pub struct Operation<T> {
     client: Client,
-    /// An error if the key or value is too long. The caller gets it when it awaits the operation.
+    /// Holds an error if the key or value is too long, which is returned when the operation is awaited.
     pub(super) request: Result<(Key, Request)>,
     pub(super) parse_reply: fn(Key, Reply) -> Result<T>,
 }
 
-/// A key as one read saw it. The entry carries the context of that read: a write with it
-/// ([`Operation::context`](super::Operation::context)) replaces the siblings that the entry shows, and no others.
+/// The result of a get: the key's siblings and its causal context. A write that passes the entry to
+/// [`Operation::context`] replaces exactly these siblings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
     key: Key,
@@ -46,34 +53,28 @@ pub struct Entry {
 }
 
 impl Client {
-    /// Reads all live siblings of a key, and the context for the next write.
+    /// Reads all live siblings of a key (1 to 1,024 bytes), along with the causal context for the next write.
     pub fn get(&self, key: impl AsRef<[u8]>) -> Operation<Entry> {
         Operation::new(self, key, |key| Ok(Request::Get(Get::new(key))), parse_read)
     }
 
-    /// Writes a value. It replaces all values of the key, including those that you have not read. With
-    /// [`Operation::context`], it replaces only what you have read. If the new value depends on the old one, use
-    /// [`Client::update`].
+    /// Writes a value of up to 10 MiB. By default this is a blind write, which replaces all of the key's values, even
+    /// ones that you have not read. Add [`Operation::context`] to replace only what you have read, or use
+    /// [`Client::update`] for a read-modify-write.
     pub fn put(&self, key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Operation<WriteResult> {
-        let causality = WriteMode::Blind;
-        let operation = None;
-        let terms = RequestOptions::default();
-        let put =
-            |key| Ok(Request::Put(Put { key, value: Value::new(value)?, mode: causality, operation, options: terms }));
+        let put = |key| {
+            let value = Value::new(value)?;
+            let options = RequestOptions::default();
+            Ok(Request::Put(Put { key, value, mode: WriteMode::Blind, operation: None, options }))
+        };
         Operation::new(self, key, put, parse_write)
     }
 
-    /// Deletes all values that the owners of the key have. Deleting an absent key succeeds.
+    /// Deletes all of a key's values by writing a tombstone. Deleting an absent key succeeds.
     pub fn delete(&self, key: impl AsRef<[u8]>) -> Operation<WriteResult> {
-        let causality = WriteMode::Blind;
-        let operation = None;
-        let terms = RequestOptions::default();
-        Operation::new(
-            self,
-            key,
-            |key| Ok(Request::Delete(Delete { key, mode: causality, operation, options: terms })),
-            parse_write,
-        )
+        let options = RequestOptions::default();
+        let delete = |key| Ok(Request::Delete(Delete { key, mode: WriteMode::Blind, operation: None, options }));
+        Operation::new(self, key, delete, parse_write)
     }
 }
 
@@ -82,33 +83,33 @@ impl<T> Operation<T> {
         client: &Client,
         key: impl AsRef<[u8]>,
         request: impl FnOnce(Key) -> Result<Request>,
-        result: fn(Key, Reply) -> Result<T>,
+        parse_reply: fn(Key, Reply) -> Result<T>,
     ) -> Operation<T> {
         let request = Key::new(key).map_err(Error::from).and_then(|key| Ok((key.clone(), request(key)?)));
-        Operation { client: client.clone(), request, parse_reply: result }
+        Operation { client: client.clone(), request, parse_reply }
     }
 
-    /// Waits for this many copies: R of a read, W of a write. 0 is the default of the cluster.
+    /// Sets the number of replicas to wait for: R for a read, W for a write. 0 uses the cluster's default.
     pub fn quorum(self, replicas: u8) -> Operation<T> {
-        self.with_options(|terms| terms.quorum = replicas)
+        self.with_options(|options| options.quorum = replicas)
     }
 
-    /// Counts only owners of the key, and no fallbacks for owners that are down (no sloppy quorum).
+    /// Requires a strict quorum: fallback nodes that stand in for unavailable replicas do not count.
     pub fn strict(self) -> Operation<T> {
-        self.with_options(|terms| terms.strict = true)
+        self.with_options(|options| options.strict = true)
     }
 
-    /// Ends the operation after this time, retries included, instead of after
-    /// [`Options::deadline`](super::Options::deadline). Less than 1 ms counts as 1 ms.
-    pub fn deadline(self, time: Duration) -> Operation<T> {
-        let deadline_ms = u32::try_from(time.as_millis()).unwrap_or(u32::MAX).max(1);
-        self.with_options(|terms| terms.timeout_ms = deadline_ms)
+    /// Sets the timeout of this operation, including retries, overriding
+    /// [`ClientConfig::deadline`](super::ClientConfig::deadline). The minimum is 1 ms.
+    pub fn deadline(self, timeout: Duration) -> Operation<T> {
+        let timeout_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX).max(1);
+        self.with_options(|options| options.timeout_ms = timeout_ms)
     }
 
     fn with_options(self, change: impl FnOnce(&mut RequestOptions)) -> Operation<T> {
         self.with_request(|request| {
-            if let Some(terms) = request.options_mut() {
-                change(terms);
+            if let Some(options) = request.options_mut() {
+                change(options);
             }
         })
     }
@@ -124,34 +125,33 @@ impl<T> Operation<T> {
 impl Entry {
     /// Wraps the reply to a read of `key`.
     #[doc(hidden)]
-    pub fn new(key: Key, found: ReadResult) -> Entry {
-        Entry { key, result: found }
+    pub fn new(key: Key, result: ReadResult) -> Entry {
+        Entry { key, result }
     }
 
-    /// The key.
+    /// Returns the key that was read.
     pub fn key(&self) -> &Key {
         &self.key
     }
 
-    /// All live siblings. There are several if clients have written the key at the same time.
+    /// Returns all live siblings. There is more than one if the key was written concurrently.
     pub fn siblings(&self) -> &[Sibling] {
         &self.result.siblings
     }
 
-    /// Whether the key has no value: it was never written, or was deleted.
+    /// Returns whether the key has no value, because it was never written, was deleted or has expired.
     pub fn is_absent(&self) -> bool {
         self.result.siblings.is_empty()
     }
 
-    /// The latest sibling, by the clocks of the nodes. The other siblings are live, too: merge them before you write
-    /// this value back.
+    /// Returns the sibling with the latest timestamp (last write wins). The other siblings are just as valid, so merge
+    /// them before writing a value back.
     pub fn latest(&self) -> Option<&Sibling> {
-        let age = |sibling: &&Sibling| (sibling.written_at, sibling.dot);
-        self.result.siblings.iter().max_by_key(age)
+        self.result.siblings.iter().max_by_key(|sibling| (sibling.written_at, sibling.dot))
     }
 
-    /// When the last sibling expires; `None` if one of them never does, or if the key is absent. Pass it to
-    /// [`Operation::expires_at`] to replace the siblings without changing how long the key lives.
+    /// Returns when the last sibling expires, or `None` if the key is absent or a sibling never expires. Pass it to
+    /// [`Operation::expires_at`] to replace the siblings without changing the key's expiry.
     pub fn expires_at(&self) -> Option<SystemTime> {
         let mut last = None;
         for sibling in self.siblings() {
@@ -160,44 +160,43 @@ impl Entry {
         SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(last?.0))
     }
 
-    /// The context as bytes, to save it where the entry itself cannot be saved, such as in a web form.
+    /// Returns the causal context as opaque bytes, which can be stored between requests, for example in a web form.
     pub fn context(&self) -> &Bytes {
         &self.result.context
     }
 
-    /// How many copies have responded.
+    /// Returns how many replicas responded, and how stale the read may be.
     pub fn quorum_report(&self) -> QuorumReport {
         self.result.quorum
     }
 
-    /// The names of the owners that have responded, if the read asked for [`names`](super::Operation::names).
+    /// Returns the names of the replicas that responded, if the read used [`Operation::with_replica_names`].
     pub fn replica_names(&self) -> &[String] {
         &self.result.replica_names
     }
 }
 
 impl Operation<Entry> {
-    /// Asks which owners respond to a read. [`Entry::replica_names`] has their names.
+    /// Requests the names of the replicas that respond, for [`Entry::replica_names`].
     pub fn with_replica_names(self) -> Operation<Entry> {
-        self.with_options(|terms| terms.replica_names = true)
+        self.with_options(|options| options.replica_names = true)
     }
 
-    /// Accepts a read that is at most this stale, if the quorum does not respond in time. [`Entry::quorum_report`] says how
-    /// stale the read can be. [`Duration::MAX`] accepts everything.
-    pub fn staleness(self, most: Duration) -> Operation<Entry> {
-        let stale_ms = u32::try_from(most.as_millis()).unwrap_or(RequestOptions::ANY_STALENESS);
-        self.with_options(|terms| terms.max_staleness_ms = Some(stale_ms))
+    /// Accepts a result that is at most `max` stale if the quorum does not respond in time (bounded staleness).
+    /// [`Entry::quorum_report`] gives the actual bound. [`Duration::MAX`] accepts any staleness.
+    pub fn staleness(self, max: Duration) -> Operation<Entry> {
+        let staleness_ms = u32::try_from(max.as_millis()).unwrap_or(RequestOptions::ANY_STALENESS);
+        self.with_options(|options| options.max_staleness_ms = Some(staleness_ms))
     }
 
-    /// Shows everything that an earlier [`Entry`] or [`Written`] of this key has seen, or what replaced it. So a client
-    /// reads its own writes, and never sees an older state than before, also with [`quorum(1)`](Operation::quorum). A
-    /// saved [`Entry::context`] does the same.
+    /// Guarantees a result that is at least as new as an earlier [`Entry`], [`WriteResult`] or saved [`Entry::context`]
+    /// of this key. This provides read-your-writes and monotonic reads, even with [`quorum(1)`](Operation::quorum).
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # use sloop_client::Client;
-    /// # let node = sloop_testkit::Node::start().await?;
+    /// # let node = sloop_testkit::TestNode::start().await?;
     /// # let client = Client::connect(node.addr()).await?;
     /// let written = client.put("profile", "new photo").await?;
     /// let profile = client.get("profile").quorum(1).after(&written).await?;
@@ -205,9 +204,9 @@ impl Operation<Entry> {
     /// # Ok(())
     /// # }
     /// ```
-    pub fn after(self, seen: impl Into<WriteMode>) -> Operation<Entry> {
+    pub fn after(self, context: impl Into<WriteMode>) -> Operation<Entry> {
         self.with_request(|request| {
-            if let (Request::Get(get), WriteMode::Context(context)) = (request, seen.into()) {
+            if let (Request::Get(get), WriteMode::Context(context)) = (request, context.into()) {
                 get.after = Some(context);
             }
         })
@@ -215,57 +214,53 @@ impl Operation<Entry> {
 }
 
 impl Operation<WriteResult> {
-    /// Replaces exactly the siblings that an [`Entry`] shows, or that an earlier write of the key left ([`Written`]).
-    /// What other clients wrote since stays as a sibling. A saved [`Entry::context`] does the same, and
-    /// [`WriteMode::Sibling`] replaces nothing.
+    /// Sets the causal context, so that the write replaces exactly the siblings covered by an [`Entry`], an earlier
+    /// [`WriteResult`] or a saved [`Entry::context`]. Concurrent writes remain as siblings. [`WriteMode::Sibling`]
+    /// replaces nothing.
     pub fn context(self, context: impl Into<WriteMode>) -> Operation<WriteResult> {
         self.with_request(|request| {
-            if let Request::Put(Put { mode: causality, .. }) | Request::Delete(Delete { mode: causality, .. }) = request
-            {
-                *causality = context.into();
+            if let Request::Put(Put { mode, .. }) | Request::Delete(Delete { mode, .. }) = request {
+                *mode = context.into();
             }
         })
     }
 
-    /// Lets the value expire after this time: 1 second to 100 years. Without this call, the value never expires. Each
-    /// write has its own expiry, also if it replaces a value that had one.
-    pub fn ttl(self, time: Duration) -> Operation<WriteResult> {
-        let ms = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-        self.with_options(|terms| terms.expiry = Some(Expiry::After(ms)))
+    /// Sets the value's time to live, from 1 second to 100 years. By default a value never expires: a write does not
+    /// inherit the expiry of the value that it replaces.
+    pub fn ttl(self, ttl: Duration) -> Operation<WriteResult> {
+        let ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
+        self.with_options(|options| options.expiry = Some(Expiry::After(ms)))
     }
 
-    /// Lets the value expire at this time, by the clocks of the nodes. If that time has passed, the put fails with
-    /// [`Failure::AlreadyExpired`](super::Failure::AlreadyExpired), and the key keeps its value.
+    /// Sets the time at which the value expires, by the nodes' clocks. If it is in the past, the put fails with
+    /// [`ServerError::AlreadyExpired`](super::ServerError::AlreadyExpired) and the key is unchanged.
     pub fn expires_at(self, time: SystemTime) -> Operation<WriteResult> {
         let since_epoch = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or(Duration::ZERO);
         let time = WallTime(u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX));
-        self.with_options(|terms| terms.expiry = Some(Expiry::At(time)))
+        self.with_options(|options| options.expiry = Some(Expiry::At(time)))
     }
 
-    /// Writes only if the key has no value. Otherwise the write fails with [`Failure::PreconditionFailed`], and nothing is
-    /// written.
+    /// Makes the write conditional on the key having no value. Otherwise it fails with
+    /// [`ServerError::PreconditionFailed`](super::ServerError::PreconditionFailed) and nothing is written.
     ///
-    /// This is a guard against stale writers, not a lock: of two clients that write at the same time, both may succeed,
-    /// and both values are there.
-    ///
-    /// [`Failure::PreconditionFailed`]: super::Failure::GuardRefused
+    /// A precondition protects against stale writers, but it is not a lock: two concurrent writes may both succeed and
+    /// become siblings.
     pub fn if_absent(self) -> Operation<WriteResult> {
         self.context(WriteMode::Absent)
     }
 
-    /// Writes only if nobody has written the key since it was read. Otherwise the write fails with
-    /// [`Failure::PreconditionFailed`], and nothing is written. For a saved context, use [`WriteMode::Unchanged`].
+    /// Makes the write conditional on the key being unchanged since `entry` was read (compare-and-set). Otherwise it
+    /// fails with [`ServerError::PreconditionFailed`](super::ServerError::PreconditionFailed) and nothing is written.
+    /// For a saved context, use [`WriteMode::Unchanged`].
     ///
-    /// Like [`Operation::if_absent`], this is no lock.
-    ///
-    /// [`Failure::PreconditionFailed`]: super::Failure::GuardRefused
+    /// Like [`Operation::if_absent`], this is not a lock.
     pub fn if_unchanged(self, entry: &Entry) -> Operation<WriteResult> {
         self.context(WriteMode::Unchanged(entry.context().clone()))
     }
 
-    /// Sets the id of the write. A second write of the key with the same id does nothing, also if another process sends
-    /// it. Nodes remember an id for up to ten minutes after its value was replaced. Without this call, the client
-    /// creates a random id for each write.
+    /// Sets the write's operation ID (an idempotency key). A repeated write of the key with the same ID has no effect,
+    /// even if another process sends it. Nodes remember an ID for up to ten minutes after its value is replaced. By
+    /// default the client generates a unique ID for each write.
     pub fn operation_id(self, id: OperationId) -> Operation<WriteResult> {
         self.with_request(|request| {
             if let Some(operation) = request.operation_mut() {
@@ -280,24 +275,22 @@ impl<T: 'static> IntoFuture for Operation<T> {
     type IntoFuture = Pin<Box<dyn Future<Output = Result<T>> + Send>>;
 
     fn into_future(self) -> Self::IntoFuture {
-        let Operation { client, request, parse_reply: result } = self;
+        let Operation { client, request, parse_reply } = self;
         Box::pin(async move {
             let (key, request) = request?;
             request.validate()?;
-            result(key, client.request(request).await?)
+            parse_reply(key, client.request(request).await?)
         })
     }
 }
 
-/// The result of a get.
 fn parse_read(key: Key, reply: Reply) -> Result<Entry> {
     match reply {
-        Reply::Read(found) => Ok(Entry::new(key, found)),
+        Reply::Read(result) => Ok(Entry::new(key, result)),
         other => Err(Error::unexpected("a get", &other)),
     }
 }
 
-/// The result of a put or delete.
 fn parse_write(_: Key, reply: Reply) -> Result<WriteResult> {
     match reply {
         Reply::Write(written) => Ok(written),

@@ -1,4 +1,4 @@
-//! The client's driver: one task that opens connections, learns the ring, and avoids lost nodes for a while.
+//! The connection pool: a background task that opens connections, refreshes the ring and backs off from failed nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,26 +16,25 @@ use super::error::{Error, Result};
 use super::ring::{Target, Topology, is_unroutable};
 use super::routing::{ConnectionHandle, PoolCommand, RoutingTable};
 
-/// Connections of one client. This is enough for all cores of a medium cluster. Above it, requests for other cores use
-/// the open connections.
+/// Maximum number of connections per client, enough for every core of a medium-sized cluster. Beyond it, requests for
+/// other cores share the open connections.
 const MAX_CONNECTIONS: usize = 256;
 
-/// Timeout for a request for the ring.
 const RING_REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Minimum time between two requests for the ring, also if many connections are lost at once.
+/// Minimum interval between ring refreshes, even if many connections are lost at once.
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How long the client avoids a lost node: first this long, then twice as long each time, up to the maximum.
+/// Bounds of the exponential backoff before reconnecting to a failed node.
 const MIN_RECONNECT_DELAY: Duration = Duration::from_millis(100);
 const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(5);
 
-/// If a node offers another core than the client wants, the client does not ask for that core again for this long.
+/// If a node assigns a different core than requested, the client does not request that core again for this long.
 const WRONG_SHARD_DELAY: Duration = Duration::from_secs(30);
 
-/// The result of a task of the driver.
+/// The result of one of the pool's background tasks.
 enum TaskResult {
-    Closed { at: Target, remote: Arc<Remote>, is_lost: bool },
+    Closed { target: Target, remote: Arc<Remote>, is_lost: bool },
     Connected { to: Target, connection: Result<Connection> },
     Discovered(Result<Connection>),
     Ring(Option<RingMap>),
@@ -46,36 +45,36 @@ pub(super) struct Pool {
     commands: mpsc::Receiver<PoolCommand>,
     published: watch::Sender<Arc<RoutingTable>>,
     table: RoutingTable,
-    /// How long the client has avoided each lost node last time. A successful connection resets this.
+    /// The last backoff delay of each failed node. A successful connection resets it.
     backoffs: BTreeMap<NodeId, Duration>,
     connecting: BTreeSet<Target>,
-    /// Cores for which a node has offered another core.
+    /// Targets for which the node assigned a different core, and when they may be requested again.
     wrong_shards: BTreeMap<Target, Instant>,
-    /// Calls that wait for a connection.
+    /// Requests that are waiting for any connection to open.
     waiting: Vec<QueuedRequest>,
     is_discovering: bool,
-    /// The node of the options at which the next search begins.
+    /// Index of the seed node at which the next discovery starts.
     next_seed: usize,
     next_refresh: Instant,
     last_refresh: Instant,
     is_refreshing: bool,
     /// The node that was last asked for the ring.
     ring_source: Option<Target>,
-    /// Tells idle connections that another one has gone quiet.
+    /// Notifies idle connections that another connection has become suspect.
     suspicion: Arc<Notify>,
     tasks: JoinSet<TaskResult>,
 }
 
 impl Pool {
     pub(super) fn new(
-        options: ClientConfig,
+        config: ClientConfig,
         first: Connection,
         commands: mpsc::Receiver<PoolCommand>,
         published: watch::Sender<Arc<RoutingTable>>,
     ) -> Pool {
         let now = Instant::now();
-        let mut driver = Pool {
-            config: options,
+        let mut pool = Pool {
+            config,
             commands,
             published,
             table: RoutingTable::default(),
@@ -92,11 +91,11 @@ impl Pool {
             suspicion: Arc::default(),
             tasks: JoinSet::new(),
         };
-        driver.add_connection(first);
-        driver
+        pool.add_connection(first);
+        pool
     }
 
-    /// Runs until the last clone of the client is dropped. Then all connections close.
+    /// Runs until the last clone of the client is dropped, which closes all connections.
     pub(super) async fn run(mut self) {
         loop {
             let next = self.table.backoff_until.values().copied().fold(self.next_refresh, Instant::min);
@@ -105,8 +104,8 @@ impl Pool {
                     Some(command) => self.on_command(command),
                     None => return,
                 },
-                Some(done) = self.tasks.join_next() => if let Ok(done) = done {
-                    self.on_task_result(done);
+                Some(result) = self.tasks.join_next() => if let Ok(result) = result {
+                    self.on_task_result(result);
                 },
                 () = sleep_until(next) => self.on_timer(),
             }
@@ -118,8 +117,8 @@ impl Pool {
             PoolCommand::Connect(to) => self.open(to),
             PoolCommand::RefreshRing => self.schedule_refresh(),
             PoolCommand::FailOver(node) => self.fail_over(node),
-            PoolCommand::Send(job) => {
-                self.waiting.push(job);
+            PoolCommand::Send(queued) => {
+                self.waiting.push(queued);
                 self.dispatch_waiting();
                 if !self.waiting.is_empty() && !self.is_discovering {
                     self.discover();
@@ -128,22 +127,22 @@ impl Pool {
         }
     }
 
-    /// Connects to the next node of the options. The connection to this one stays, since the next one may reach no more
-    /// owners.
+    /// Connects to the next seed node if `node` is the only one connected. The existing connection stays open, because
+    /// the next node may be no better.
     fn fail_over(&mut self, node: NodeId) {
         let has_other = self.usable().any(|(target, _)| target.node != node);
         if has_other || self.is_discovering || self.config.nodes.len() < 2 {
             return;
         }
-        let place = self.table.connections_to(node).next().and_then(|link| link.remote.seed_index);
-        self.next_seed = place.map_or(self.next_seed, |place| place + 1);
+        let index = self.table.connections_to(node).next().and_then(|handle| handle.remote.seed_index);
+        self.next_seed = index.map_or(self.next_seed, |index| index + 1);
         self.table.default_target = None;
         self.discover();
     }
 
-    fn on_task_result(&mut self, done: TaskResult) {
-        match done {
-            TaskResult::Closed { at, remote, is_lost } => self.on_closed(at, &remote, is_lost),
+    fn on_task_result(&mut self, result: TaskResult) {
+        match result {
+            TaskResult::Closed { target, remote, is_lost } => self.on_closed(target, &remote, is_lost),
             TaskResult::Connected { to, connection } => {
                 self.connecting.remove(&to);
                 match connection {
@@ -160,115 +159,123 @@ impl Pool {
                 self.is_discovering = false;
                 match connection {
                     Ok(connection) => self.add_connection(connection),
-                    // Each caller decides for itself how long to retry.
-                    Err(error) => self.waiting.drain(..).for_each(|job| drop(job.responder.send(Err(error.clone())))),
+                    // Each caller retries until its own deadline.
+                    Err(error) => {
+                        for queued in self.waiting.drain(..) {
+                            let _ = queued.responder.send(Err(error.clone()));
+                        }
+                    }
                 }
             }
-            TaskResult::Ring(map) => self.on_ring(map),
+            TaskResult::Ring(report) => self.on_ring(report),
         }
     }
 
     fn on_timer(&mut self) {
         let now = Instant::now();
         self.wrong_shards.retain(|_, until| now < *until);
-        let aside = self.table.backoff_until.len();
-        // The next call that needs such a node tries it again.
+        let backed_off = self.table.backoff_until.len();
+        // The next request that needs such a node reconnects to it.
         self.table.backoff_until.retain(|_, until| now < *until);
-        if self.table.backoff_until.len() < aside {
+        if self.table.backoff_until.len() < backed_off {
             self.publish();
         }
-        if self.next_refresh <= now {
+        if now >= self.next_refresh {
             self.refresh_ring();
         }
     }
 
-    /// Opens a connection in the background, unless it is open, being opened, or useless now.
+    /// Opens a connection in the background, unless it already exists, the node is backed off or the pool is full.
     fn open(&mut self, to: Target) {
-        let is_vain = self.usable().any(|(target, _)| *target == to)
+        if self.usable().any(|(target, _)| *target == to)
             || self.wrong_shards.contains_key(&to)
             || self.table.backoff_until.contains_key(&to.node)
-            || MAX_CONNECTIONS <= self.table.connections.len() + self.connecting.len();
-        let Some(address) = self.address(to.node).filter(|_| !is_vain) else { return };
+            || self.table.connections.len() + self.connecting.len() >= MAX_CONNECTIONS
+        {
+            return;
+        }
+        let Some(address) = self.address(to.node) else { return };
         if self.connecting.insert(to) {
-            let options = self.config.clone();
+            let config = self.config.clone();
             self.tasks.spawn(async move {
-                let connection = connect_to(&options, None, address, Some(to.core)).await;
+                let connection = connect_to(&config, None, address, Some(to.core)).await;
                 TaskResult::Connected { to, connection }
             });
         }
     }
 
-    /// The address of a node: from the ring, or the one at which the client has reached it.
+    /// Returns the address that a node advertises in the ring, or else the one at which it is already connected.
     fn address(&self, node: NodeId) -> Option<String> {
-        let reported = self.table.topology.as_ref()?.node(node).filter(|node| !is_unroutable(node.address));
-        let reached = || self.table.connections_to(node).next().map(|link| link.remote.address.clone());
-        reported.map(|node| node.address.to_string()).or_else(reached)
+        match self.table.topology.as_ref()?.node(node) {
+            Some(node) if !is_unroutable(node.address) => Some(node.address.to_string()),
+            _ => self.table.connections_to(node).next().map(|handle| handle.remote.address.clone()),
+        }
     }
 
-    /// Connects to any node: first those of the options in turn, then those of the ring.
+    /// Connects to any node, trying the seed nodes first and then the other nodes in the ring.
     fn discover(&mut self) {
         self.is_discovering = true;
-        let options = self.config.clone();
+        let config = self.config.clone();
         let start = self.next_seed;
-        let others = self.table.topology.as_ref().map(|map| map.addresses()).unwrap_or_default();
-        self.tasks.spawn(async move { TaskResult::Discovered(connect(&options, start, others).await) });
+        let others = self.table.topology.as_ref().map(|topology| topology.addresses()).unwrap_or_default();
+        self.tasks.spawn(async move { TaskResult::Discovered(connect(&config, start, others).await) });
     }
 
-    /// Passes waiting calls to an open connection.
+    /// Hands the waiting requests to an open connection.
     fn dispatch_waiting(&mut self) {
-        let Some(jobs) = self.usable().next().map(|(_, link)| link.requests.clone()) else { return };
-        for job in self.waiting.drain(..) {
-            if let Err(refused) = jobs.try_send(job) {
-                let _ = refused.into_inner().responder.send(Err(Error::disconnected(false)));
+        let Some(requests) = self.usable().next().map(|(_, handle)| handle.requests.clone()) else { return };
+        for queued in self.waiting.drain(..) {
+            if let Err(rejected) = requests.try_send(queued) {
+                let _ = rejected.into_inner().responder.send(Err(Error::disconnected(false)));
             }
         }
     }
 
-    /// Connections that take calls.
+    /// Returns the connections that still accept requests.
     fn usable(&self) -> impl Iterator<Item = (&Target, &ConnectionHandle)> {
-        self.table.connections.iter().filter(|(_, link)| !link.requests.is_closed())
+        self.table.connections.iter().filter(|(_, handle)| !handle.requests.is_closed())
     }
 
     fn add_connection(&mut self, connection: Connection) {
-        let at = connection.target();
-        self.table.backoff_until.remove(&at.node);
-        self.backoffs.remove(&at.node);
-        if self.usable().all(|(target, _)| *target != at) {
-            let (jobs, queue) = mpsc::channel(MAX_QUEUED_REQUESTS);
+        let target = connection.target();
+        self.table.backoff_until.remove(&target.node);
+        self.backoffs.remove(&target.node);
+        if self.usable().all(|(open, _)| *open != target) {
+            let (requests, receiver) = mpsc::channel(MAX_QUEUED_REQUESTS);
             let remote = Arc::clone(&connection.remote);
-            self.table.connections.insert(at, ConnectionHandle { requests: jobs, remote: Arc::clone(&remote) });
-            self.table.default_target.get_or_insert(at);
-            let carried = connection.run(queue, Arc::clone(&self.suspicion));
-            self.tasks.spawn(async move { TaskResult::Closed { at, remote, is_lost: carried.await } });
+            self.table.connections.insert(target, ConnectionHandle { requests, remote: Arc::clone(&remote) });
+            self.table.default_target.get_or_insert(target);
+            let task = connection.run(receiver, Arc::clone(&self.suspicion));
+            self.tasks.spawn(async move { TaskResult::Closed { target, remote, is_lost: task.await } });
             self.schedule_refresh();
             self.dispatch_waiting();
         }
         self.publish();
     }
 
-    /// A connection has ended. There may be a newer one to the same core already, with another `remote`.
-    fn on_closed(&mut self, at: Target, remote: &Arc<Remote>, is_lost: bool) {
-        if self.table.connections.get(&at).is_none_or(|link| !Arc::ptr_eq(&link.remote, remote)) {
+    /// Removes a closed connection, unless a newer connection to the same target has already replaced it.
+    fn on_closed(&mut self, target: Target, remote: &Arc<Remote>, is_lost: bool) {
+        if self.table.connections.get(&target).is_none_or(|handle| !Arc::ptr_eq(&handle.remote, remote)) {
             return;
         }
-        self.table.connections.remove(&at);
-        self.next_seed = remote.seed_index.map_or(self.next_seed, |place| place + 1);
+        self.table.connections.remove(&target);
+        self.next_seed = remote.seed_index.map_or(self.next_seed, |index| index + 1);
         if is_lost {
-            self.back_off(at.node);
+            self.back_off(target.node);
         }
-        if self.table.default_target == Some(at) {
+        if self.table.default_target == Some(target) {
             let mut open = self.table.connections.keys();
-            self.table.default_target = open.clone().find(|target| target.node == at.node).or(open.next()).copied();
+            self.table.default_target = open.clone().find(|other| other.node == target.node).or(open.next()).copied();
         }
         self.schedule_refresh();
         self.publish();
     }
 
     fn back_off(&mut self, node: NodeId) {
-        let wait = self.backoffs.get(&node).map_or(MIN_RECONNECT_DELAY, |wait| (*wait * 2).min(MAX_RECONNECT_DELAY));
+        let delay = self.backoffs.get(&node).map_or(MIN_RECONNECT_DELAY, |delay| (*delay * 2).min(MAX_RECONNECT_DELAY));
         if !self.table.backoff_until.contains_key(&node) {
-            self.backoffs.insert(node, wait);
-            self.table.backoff_until.insert(node, Instant::now() + wait);
+            self.backoffs.insert(node, delay);
+            self.table.backoff_until.insert(node, Instant::now() + delay);
             self.publish();
         }
     }
@@ -277,7 +284,7 @@ impl Pool {
         self.next_refresh = self.next_refresh.min(self.last_refresh + MIN_REFRESH_INTERVAL);
     }
 
-    /// Requests the ring from another node than last time.
+    /// Requests the ring from the next healthy connection, round-robin.
     fn refresh_ring(&mut self) {
         let now = Instant::now();
         self.last_refresh = now;
@@ -285,40 +292,35 @@ impl Pool {
         if self.is_refreshing || !self.config.routing || self.config.core.is_some() {
             return;
         }
-        let sound = || self.usable().filter(|(_, link)| !link.is_suspect());
-        let next = sound().find(|(target, _)| self.ring_source.as_ref() < Some(*target)).or_else(|| sound().next());
-        let Some((from, link)) = next else { return };
-        let jobs = link.requests.clone();
-        let ends = now + RING_REQUEST_TIMEOUT;
-        let known = self.table.topology.as_ref().map_or(Default::default(), |map| map.layout_id);
+        let healthy = || self.usable().filter(|(_, handle)| !handle.is_suspect());
+        let next = healthy().find(|(target, _)| self.ring_source.as_ref() < Some(*target)).or_else(|| healthy().next());
+        let Some((from, handle)) = next else { return };
+        let requests = handle.requests.clone();
+        let deadline = now + RING_REQUEST_TIMEOUT;
+        let known = self.table.topology.as_ref().map_or(Default::default(), |topology| topology.layout_id);
         self.ring_source = Some(*from);
         self.is_refreshing = true;
         self.tasks.spawn(async move {
-            let request = async {
-                let (answer, received) = oneshot::channel();
-                jobs.send(QueuedRequest { request: ClientRequest::Ring { known }, deadline: ends, responder: answer })
-                    .await
-                    .ok()?;
+            let fetch = async {
+                let (responder, received) = oneshot::channel();
+                let request = ClientRequest::Ring { known };
+                requests.send(QueuedRequest { request, deadline, responder }).await.ok()?;
                 match received.await {
-                    Ok(Ok(ClientResponse::Ring(map))) => Some(map),
+                    Ok(Ok(ClientResponse::Ring(report))) => Some(report),
                     _ => None,
                 }
             };
-            TaskResult::Ring(timeout_at(ends, request).await.ok().flatten())
+            TaskResult::Ring(timeout_at(deadline, fetch).await.ok().flatten())
         });
     }
 
-    fn on_ring(&mut self, reported: Option<RingMap>) {
+    fn on_ring(&mut self, report: Option<RingMap>) {
         self.is_refreshing = false;
-        let before = self.table.topology.as_deref();
-        let Some(map) = reported
-            .zip(self.ring_source)
-            .and_then(|(reported, from)| Topology::from_report(reported, from.node, before))
-        else {
-            return;
-        };
-        self.backoffs.retain(|node, _| map.node(*node).is_some());
-        self.table.topology = Some(Arc::new(map));
+        let previous = self.table.topology.as_deref();
+        let (Some(report), Some(source)) = (report, self.ring_source) else { return };
+        let Some(topology) = Topology::from_report(report, source.node, previous) else { return };
+        self.backoffs.retain(|node, _| topology.node(*node).is_some());
+        self.table.topology = Some(Arc::new(topology));
         self.publish();
     }
 

@@ -1,4 +1,5 @@
-//! Retries a call until it succeeds, is not safe to retry, or its time is over.
+//! The life of a request in the client: attempts, retries with exponential backoff, and the timeout. A request is
+//! retried until it succeeds, its deadline passes or another attempt would be unsafe.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -17,194 +18,214 @@ use super::error::{Error, Result, is_quorum_error};
 use super::hedge::{HedgePlan, PROBE_TIMEOUT, UNRESPONSIVE_AFTER};
 use super::routing::{PoolCommand, RoutingTable};
 
-/// Pause before the first retry. Each further pause is twice as long, up to [`MAX_RETRY_DELAY`].
+/// Delay before the first retry. It doubles with each further retry, up to [`MAX_RETRY_DELAY`].
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(10);
 const MAX_RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// A call without a quorum is retried on this many other nodes. If all of them fail, the cause is not a single
-/// disconnected node.
+/// Number of other nodes on which a request is retried after missing its quorum. If they fail too, the cause is not a
+/// single partitioned coordinator.
 const MAX_QUORUM_RETRIES: usize = 2;
 
-/// What is known of a call that may be sent several times.
+/// The state of a request across its attempts.
 struct RetryState {
     timeout: Duration,
     deadline: Instant,
-    /// Whether an earlier try may have been done.
+    /// Whether an earlier attempt may have been applied.
     is_retry: bool,
-    /// Whether the call says when it was sent.
+    /// Whether attempts include their send time, which lets a node drop requests that were delayed for too long.
     has_send_time: bool,
-    /// Nodes that did not respond to the call, or could not do it.
+    /// Nodes that failed to respond or to execute the request.
     tried: Vec<NodeId>,
 }
 
 impl Client {
-    pub(super) async fn execute(&self, call: ClientRequest) -> Result<ClientResponse> {
-        let time = self.timeout_for(&call);
-        let ends = Instant::now() + time;
-        let mut tries =
-            RetryState { timeout: time, deadline: ends, is_retry: false, has_send_time: true, tried: Vec::new() };
-        let mut wait = MIN_RETRY_DELAY;
-        // The error of an earlier try that may have written.
-        let mut doubt = None;
+    /// Sends a request, and retries it while that is safe and its deadline has not passed.
+    pub(super) async fn execute(&self, request: ClientRequest) -> Result<ClientResponse> {
+        let timeout = self.timeout_for(&request);
+        let deadline = Instant::now() + timeout;
+        let mut state = RetryState { timeout, deadline, is_retry: false, has_send_time: true, tried: Vec::new() };
+        let mut backoff = MIN_RETRY_DELAY;
+        // The error of an earlier attempt that may have been applied.
+        let mut ambiguous_error = None;
         loop {
-            let error = match self.attempt(&call, &mut tries).await {
-                Ok(ClientResponse::Single(Err(failure))) => Error::Server(failure),
-                Ok(answer) => return Ok(answer),
+            let error = match self.attempt(&request, &mut state).await {
+                Ok(ClientResponse::Single(Err(error))) => Error::Server(error),
+                Ok(response) => return Ok(response),
                 Err(error) => error,
             };
-            // The clock of a machine stands still while the machine is suspended. Nodes then find all calls too late.
-            tries.has_send_time &= !matches!(error, Error::Server(ServerError::TooLate { .. }));
-            let is_unmet = matches!(&error, Error::Server(failure) if is_quorum_error(failure));
-            let pause =
-                retry_delay(&error, &call, wait).filter(|_| !is_unmet || tries.tried.len() <= MAX_QUORUM_RETRIES);
-            let pause = if is_unmet && self.needs_failover(&tries.tried) { pause.map(|_| wait) } else { pause };
-            let error = match doubt.take() {
+            // The client's clock stops while its machine is suspended, after which nodes would reject every request as
+            // late.
+            state.has_send_time &= !matches!(error, Error::Server(ServerError::TooLate { .. }));
+            let is_quorum_failure = matches!(&error, Error::Server(error) if is_quorum_error(error));
+            let mut delay = retry_delay(&error, &request, backoff);
+            if is_quorum_failure {
+                if self.needs_failover(&state.tried) && delay.is_some() {
+                    delay = Some(backoff);
+                }
+                if state.tried.len() > MAX_QUORUM_RETRIES {
+                    delay = None;
+                }
+            }
+            let error = match ambiguous_error.take() {
                 Some(earlier) if !error.may_have_written() => earlier,
                 _ => error,
             };
-            let Some(pause) = pause else {
+            let Some(delay) = delay else {
                 return Err(error);
             };
-            let again = Instant::now() + self.with_jitter(pause);
-            if ends <= again {
+            let retry_at = Instant::now() + self.with_jitter(delay);
+            if retry_at >= deadline {
                 return Err(error);
             }
-            tries.is_retry |= error.may_have_written();
-            doubt = Some(error).filter(|error| call.is_write() && error.may_have_written());
-            sleep_until(again).await;
-            wait = (wait * 2).min(MAX_RETRY_DELAY);
+            state.is_retry |= error.may_have_written();
+            if request.is_write() && error.may_have_written() {
+                ambiguous_error = Some(error);
+            }
+            sleep_until(retry_at).await;
+            backoff = (backoff * 2).min(MAX_RETRY_DELAY);
         }
     }
 
-    /// Whether the client has connections only to nodes that were tried. Then the driver connects to another node, and
-    /// the next try has to wait for this.
+    /// Returns whether all connected nodes have been tried. If so, asks the pool to connect to another node, which the
+    /// next attempt has to wait for.
     fn needs_failover(&self, tried: &[NodeId]) -> bool {
         let has_other = self.shared.table.borrow().has_other_than(tried);
-        if let Some(node) = tried.last().filter(|_| !has_other) {
+        if !has_other && let Some(node) = tried.last() {
             self.command(PoolCommand::FailOver(*node));
         }
         !has_other
     }
 
-    /// Sends a command to the driver. If the queue is full, the next call sends the same command.
+    /// Sends a command to the pool. If the queue is full the command is dropped, and a later request repeats it.
     fn command(&self, command: PoolCommand) {
         let _ = self.shared.commands.try_send(command);
     }
 
-    /// Sends the call to the best node, and to a second one if the first one is late.
-    async fn attempt(&self, call: &ClientRequest, tries: &mut RetryState) -> Result<ClientResponse> {
-        let RetryState { timeout: time, deadline: ends, is_retry, has_send_time: is_dated, ref tried } = *tries;
-        let late = Err(Error::Deadline { waited: time });
-        let links = Arc::clone(&self.shared.table.borrow());
-        let hedges = &self.shared.hedger;
-        let HedgePlan { avoided, probe, hedge_after } = hedges.plan(call, links.replicas(call));
+    /// Makes one attempt: sends the request to the best node, and hedges it if that node is slow.
+    async fn attempt(&self, request: &ClientRequest, state: &mut RetryState) -> Result<ClientResponse> {
+        let RetryState { timeout, deadline, is_retry, has_send_time, ref tried } = *state;
+        let timed_out = Err(Error::Deadline { waited: timeout });
+        let table = Arc::clone(&self.shared.table.borrow());
+        let hedger = &self.shared.hedger;
+        let HedgePlan { avoided, probe, hedge_after } = hedger.plan(request, table.replicas(request));
         if let Some(node) = probe {
-            self.probe(&links, call, node, hedge_after.unwrap_or(DEFAULT_HEDGE_DELAY));
+            self.probe(&table, request, node, hedge_after.unwrap_or(DEFAULT_HEDGE_DELAY));
         }
-        let begin = max_start_delay(call, hedge_after, links.replicas(call).nth(1).is_some());
-        let again = |is_retry, begin: Option<Duration>| {
-            let sent =
-                is_dated.then(|| SendTime { sent_at_ms: hedges.clock_ms(), max_delay_ms: begin.map_or(0, millis) });
-            prepare_attempt(call.clone(), ends - Instant::now(), is_retry, sent)
+        let max_delay = max_start_delay(request, hedge_after, table.replicas(request).nth(1).is_some());
+        let prepare = |is_retry, max_delay: Option<Duration>| {
+            let max_delay_ms = max_delay.map_or(0, millis);
+            let send_time = has_send_time.then(|| SendTime { sent_at_ms: hedger.clock_ms(), max_delay_ms });
+            prepare_attempt(request.clone(), deadline - Instant::now(), is_retry, send_time)
         };
-        let (node, first) = self.send(&links, again(is_retry, begin), ends, &[&tried[..], &avoided].concat());
+        let (node, first) = self.send(&table, prepare(is_retry, max_delay), deadline, &[&tried[..], &avoided].concat());
         let Some(node) = node else {
-            return timeout_at(ends, first).await.unwrap_or(late);
+            return timeout_at(deadline, first).await.unwrap_or(timed_out);
         };
         let second = || {
-            // A slow node is better than the one that is late already.
-            let others = [&tried[..], &avoided, &[node]].concat();
-            let others = if links.has_other_than(&others) { others } else { [&tried[..], &[node]].concat() };
-            if !links.has_other_than(&others) {
-                // This call has nowhere else to go, but the next ones will.
+            let mut excluded = [&tried[..], &avoided, &[node]].concat();
+            if !table.has_other_than(&excluded) {
+                // Even a node that is known to be slow is better than the one that has not responded.
+                excluded = [&tried[..], &[node]].concat();
+            }
+            if !table.has_other_than(&excluded) {
+                // This request cannot be hedged, but later ones can once another connection is open.
                 self.command(PoolCommand::FailOver(node));
                 return None;
             }
-            let (node, answered) = self.send(&links, again(true, None), ends, &others);
-            Some((node?, answered))
+            let (node, response) = self.send(&table, prepare(true, None), deadline, &excluded);
+            Some((node?, response))
         };
-        let raced = timeout_at(ends, hedges.race(call.is_write(), hedge_after, node, first, second)).await;
-        let (answered, is_hedged) = raced.unwrap_or((late, true));
-        let is_of_this_node = match &answered {
+        let raced = timeout_at(deadline, hedger.race(request.is_write(), hedge_after, node, first, second)).await;
+        let (response, is_hedged) = raced.unwrap_or((timed_out, true));
+        let is_node_failure = match &response {
             Err(Error::Connection { .. }) | Ok(ClientResponse::Single(Err(ServerError::ShuttingDown))) => true,
-            Ok(ClientResponse::Single(Err(failure))) => is_quorum_error(failure),
+            Ok(ClientResponse::Single(Err(error))) => is_quorum_error(error),
             _ => false,
         };
-        tries.tried.extend(is_of_this_node.then_some(node));
-        tries.is_retry |= is_hedged;
-        answered
+        if is_node_failure {
+            state.tried.push(node);
+        }
+        state.is_retry |= is_hedged;
+        response
     }
 
-    /// Reads the key of a call from a node that the client avoids, to learn whether the node is well again.
-    fn probe(&self, links: &RoutingTable, call: &ClientRequest, node: NodeId, late: Duration) {
-        let Some(key) = call.keys().next() else { return };
-        let Some(link) = links.connection_to(node, key) else { return self.shared.hedger.forget(node) };
+    /// Probes an avoided node by reading the request's key from it in the background, to find out whether it has
+    /// recovered.
+    fn probe(&self, table: &RoutingTable, request: &ClientRequest, node: NodeId, slow_after: Duration) {
+        let Some(key) = request.keys().next() else { return };
+        let Some(handle) = table.connection_to(node, key) else { return self.shared.hedger.forget(node) };
         let get = ClientRequest::Single(Request::Get(Get::new(key.clone())));
-        let (answer, received) = oneshot::channel();
-        let ends = Instant::now() + PROBE_TIMEOUT;
-        let sent = SendTime { sent_at_ms: self.shared.hedger.clock_ms(), max_delay_ms: millis(UNRESPONSIVE_AFTER) };
-        let job = QueuedRequest {
-            request: prepare_attempt(get, PROBE_TIMEOUT, false, Some(sent)),
-            deadline: ends,
-            responder: answer,
-        };
-        if link.requests.try_send(job).is_err() {
+        let (responder, received) = oneshot::channel();
+        let deadline = Instant::now() + PROBE_TIMEOUT;
+        let send_time =
+            SendTime { sent_at_ms: self.shared.hedger.clock_ms(), max_delay_ms: millis(UNRESPONSIVE_AFTER) };
+        let queued =
+            QueuedRequest { request: prepare_attempt(get, PROBE_TIMEOUT, false, Some(send_time)), deadline, responder };
+        if handle.requests.try_send(queued).is_err() {
             // The queue is full. The next probe comes soon.
             return;
         }
-        let hedges = Arc::clone(&self.shared.hedger);
+        let hedger = Arc::clone(&self.shared.hedger);
         let response = async { received.await.unwrap_or(Err(Error::disconnected(true))) };
-        tokio::spawn(async move { timeout_at(ends, hedges.probe(node, late, response)).await });
+        tokio::spawn(async move { timeout_at(deadline, hedger.probe(node, slow_after, response)).await });
     }
 
-    /// Hands the call to a connection, and returns its node and its answer. If the caller gives up, a call
-    /// that was not sent by then is never sent.
+    /// Routes a request to a connection, and returns the chosen node and a future for the response. If the caller gives
+    /// up while the request is still queued, it is never sent.
     fn send(
         &self,
-        links: &RoutingTable,
-        call: ClientRequest,
-        ends: Instant,
+        table: &RoutingTable,
+        request: ClientRequest,
+        deadline: Instant,
         avoided: &[NodeId],
     ) -> (Option<NodeId>, impl Future<Output = Result<ClientResponse>> + use<>) {
-        let (link, command) = links.route(&call, avoided);
+        let (handle, command) = table.route(&request, avoided);
         if let Some(command) = command {
             self.command(command);
         }
-        let node = link.map(|(node, _)| node);
-        let jobs = link.map(|(_, link)| link.requests.clone());
+        let node = handle.map(|(node, _)| node);
+        let requests = handle.map(|(_, handle)| handle.requests.clone());
         let commands = self.shared.commands.clone();
-        let answered = async move {
-            let (answer, received) = oneshot::channel();
-            let job = QueuedRequest { request: call, deadline: ends, responder: answer };
-            let is_sent = match jobs {
-                Some(jobs) => jobs.send(job).await.is_ok(),
-                None => commands.send(PoolCommand::Send(job)).await.is_ok(),
+        let response = async move {
+            let (responder, received) = oneshot::channel();
+            let queued = QueuedRequest { request, deadline, responder };
+            let is_sent = match requests {
+                Some(requests) => requests.send(queued).await.is_ok(),
+                None => commands.send(PoolCommand::Send(queued)).await.is_ok(),
             };
             received.await.unwrap_or_else(|_| Err(Error::disconnected(is_sent)))
         };
-        (node, answered)
+        (node, response)
     }
 
-    /// Time that the call has: its own deadline if it names one.
-    fn timeout_for(&self, call: &ClientRequest) -> Duration {
-        let own = call.requests().first().map_or(0, |request| request.options().timeout_ms);
-        let time = if own == 0 { self.shared.config.deadline } else { Duration::from_millis(own.into()) };
-        time.min(MAX_TIMEOUT)
+    /// Returns the request's own timeout, or else the configured default.
+    fn timeout_for(&self, request: &ClientRequest) -> Duration {
+        let timeout = match request.requests().first().map_or(0, |request| request.options().timeout_ms) {
+            0 => self.shared.config.deadline,
+            timeout_ms => Duration::from_millis(timeout_ms.into()),
+        };
+        timeout.min(MAX_TIMEOUT)
     }
 
-    /// A random pause between `pause` and twice as much, so that clients that failed together do not retry together.
-    fn with_jitter(&self, pause: Duration) -> Duration {
-        pause + pause.mul_f64(self.shared.ids.random_fraction())
+    /// Adds up to 100% jitter to a delay, so that clients that failed together do not retry together.
+    fn with_jitter(&self, delay: Duration) -> Duration {
+        delay + delay.mul_f64(self.shared.ids.random_fraction())
     }
 }
 
-/// The time within which the first node has to begin a call; `None` for any time. Once a write has gone to a second
-/// node, the first node must not begin it any more. A read goes to another owner when the first node is silent, and
-/// would only cost that node and its peers something after a pause.
-fn max_start_delay(call: &ClientRequest, hedge_after: Option<Duration>, has_other_owners: bool) -> Option<Duration> {
-    match call {
+/// Returns the time within which the first node must start the request, or `None` if there is no limit.
+///
+/// Once a write has been hedged, the first node must not start it. A read that has been hedged to another replica would
+/// only waste work on a node that resumes after a pause.
+fn max_start_delay(
+    request: &ClientRequest,
+    hedge_after: Option<Duration>,
+    has_other_replicas: bool,
+) -> Option<Duration> {
+    match request {
         ClientRequest::Single(request) if request.is_write() => hedge_after,
-        _ => hedge_after.filter(|_| has_other_owners).map(|late| late.max(UNRESPONSIVE_AFTER)),
+        _ if has_other_replicas => hedge_after.map(|delay| delay.max(UNRESPONSIVE_AFTER)),
+        _ => None,
     }
 }
 
@@ -212,40 +233,45 @@ fn millis(time: Duration) -> u16 {
     u16::try_from(time.as_millis()).unwrap_or(u16::MAX)
 }
 
-/// Pause before the retry; `None` if a retry is not safe.
-fn retry_delay(error: &Error, call: &ClientRequest, wait: Duration) -> Option<Duration> {
+/// Returns the delay before the next attempt, or `None` if the request must not be retried.
+fn retry_delay(error: &Error, request: &ClientRequest, backoff: Duration) -> Option<Duration> {
     match error {
         Error::Server(ServerError::Overloaded { retry_after_ms }) => {
-            Some(wait.max(Duration::from_millis((*retry_after_ms).into())))
+            Some(backoff.max(Duration::from_millis((*retry_after_ms).into())))
         }
-        Error::Server(ServerError::ShuttingDown | ServerError::TooManyConnections { .. }) => Some(wait),
+        Error::Server(ServerError::ShuttingDown | ServerError::TooManyConnections { .. }) => Some(backoff),
         Error::Server(ServerError::TooLate { .. } | ServerError::PreconditionUnchecked { .. }) => Some(Duration::ZERO),
-        Error::Server(failure) if is_quorum_error(failure) => is_idempotent(call).then_some(Duration::ZERO),
-        Error::Connection { sent, .. } => (!sent || is_idempotent(call)).then_some(wait),
+        Error::Server(error) if is_quorum_error(error) => is_idempotent(request).then_some(Duration::ZERO),
+        Error::Connection { sent, .. } => (!sent || is_idempotent(request)).then_some(backoff),
         _ => None,
     }
 }
 
-/// Whether a second try cannot do harm.
-fn is_idempotent(call: &ClientRequest) -> bool {
-    call.requests().iter().all(|request| !request.is_write() || request.operation().is_some())
+/// Returns whether the request can safely be applied twice.
+fn is_idempotent(request: &ClientRequest) -> bool {
+    request.requests().iter().all(|request| !request.is_write() || request.operation().is_some())
 }
 
-/// The call with the remaining time, less a tenth for the network, and marked if it is a retry.
-fn prepare_attempt(mut call: ClientRequest, left: Duration, is_retry: bool, sent: Option<SendTime>) -> ClientRequest {
-    let deadline_ms = u32::try_from(left.as_millis() * 9 / 10).expect("no longer than MAX_TIMEOUT");
-    let set = |request: &mut Request| {
-        let is_write = request.is_write();
-        if let Some(terms) = request.options_mut() {
-            terms.timeout_ms = deadline_ms.max(1);
-            terms.retry |= is_retry && is_write;
-            terms.send_time = sent;
-        }
+/// Sets an attempt's send time, retry flag and timeout. The timeout leaves 10% of the remaining time for the network.
+fn prepare_attempt(
+    mut request: ClientRequest,
+    remaining: Duration,
+    is_retry: bool,
+    send_time: Option<SendTime>,
+) -> ClientRequest {
+    let timeout_ms = u32::try_from(remaining.as_millis() * 9 / 10).expect("the timeout is at most MAX_TIMEOUT");
+    let requests = match &mut request {
+        ClientRequest::Single(request) => std::slice::from_mut(request),
+        ClientRequest::Batch(requests) => requests.as_mut_slice(),
+        ClientRequest::Ping | ClientRequest::Info | ClientRequest::Ring { .. } => &mut [],
     };
-    match &mut call {
-        ClientRequest::Single(request) => set(request),
-        ClientRequest::Batch(requests) => requests.iter_mut().for_each(set),
-        ClientRequest::Ping | ClientRequest::Info | ClientRequest::Ring { .. } => {}
+    for request in requests {
+        let is_write = request.is_write();
+        if let Some(options) = request.options_mut() {
+            options.timeout_ms = timeout_ms.max(1);
+            options.retry |= is_retry && is_write;
+            options.send_time = send_time;
+        }
     }
-    call
+    request
 }

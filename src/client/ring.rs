@@ -1,4 +1,4 @@
-//! The ring: which nodes own each key.
+//! The client's copy of the ring, which maps each key to its replicas.
 
 use core::net::SocketAddr;
 
@@ -6,71 +6,73 @@ use sloop_wire::message::{RingMap, RingNode};
 use sloop_wire::ring::{LayoutId, Partition, Ring};
 use sloop_wire::types::{CoreId, NodeId};
 
-/// A core of a node.
+/// The destination of a connection: one core of one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Target {
     pub node: NodeId,
     pub core: CoreId,
 }
 
-/// The ring, with its nodes and owners.
+/// The ring, its nodes and the replicas of each partition.
 #[derive(Debug)]
 pub(super) struct Topology {
     pub layout_id: LayoutId,
     pub ring: Ring,
     replication_factor: usize,
-    /// All nodes of the layout.
+    /// All nodes in the layout.
     pub nodes: Vec<RingNode>,
+    /// Indexes into `nodes`: `replication_factor` consecutive entries for each partition.
     replicas: Vec<u16>,
 }
 
 impl Topology {
-    /// The ring as `from` reports it. If the report has no owners, they are those of `before`. `None` if `before` has
-    /// another layout.
-    pub(super) fn from_report(reported: RingMap, from: NodeId, before: Option<&Topology>) -> Option<Topology> {
-        let known =
-            || before.filter(|before| before.layout_id == reported.layout_id).map(|before| before.replicas.clone());
-        let owners = reported.replicas.or_else(known)?;
-        let mut nodes = reported.nodes;
-        // A node that sees most nodes as down is probably disconnected itself. If it sees half of them as down, both
-        // are possible.
-        let all = nodes.len();
+    /// Builds the topology from the ring that `source` reported. A report omits the replicas if the layout is
+    /// unchanged, in which case they are taken from `previous`. Returns `None` if `previous` has a different layout.
+    pub(super) fn from_report(report: RingMap, source: NodeId, previous: Option<&Topology>) -> Option<Topology> {
+        let replicas = match report.replicas {
+            Some(replicas) => replicas,
+            None => previous.filter(|previous| previous.layout_id == report.layout_id)?.replicas.clone(),
+        };
+        let mut nodes = report.nodes;
+        // A node that sees most nodes as down is probably the one that is partitioned, so its view is ignored. If it
+        // sees exactly half as down, either side may be at fault.
+        let total = nodes.len();
         let up = nodes.iter().filter(|node| node.is_up).count();
-        if 2 * up <= all {
-            let was_up = |node| before.and_then(|before| before.node(node)).is_none_or(|node| node.is_up);
+        if 2 * up <= total {
+            let was_up = |node| previous.and_then(|previous| previous.node(node)).is_none_or(|node| node.is_up);
             for node in &mut nodes {
-                node.is_up = if node.id == from { 2 * up == all } else { was_up(node.id) };
+                node.is_up = if node.id == source { 2 * up == total } else { was_up(node.id) };
             }
         }
-        let ring = Ring::new(reported.partitions);
+        let ring = Ring::new(report.partitions);
         Some(Topology {
-            layout_id: reported.layout_id,
+            layout_id: report.layout_id,
             ring,
-            replication_factor: reported.replication_factor.into(),
+            replication_factor: report.replication_factor.into(),
             nodes,
-            replicas: owners,
+            replicas,
         })
     }
 
-    /// The owners of a partition with their cores, in the order of the preference list.
+    /// Returns the replicas of a partition and their cores, in preference list order.
     pub(super) fn replicas(&self, partition: Partition) -> impl Iterator<Item = Target> {
         let first = usize::from(partition.0) * self.replication_factor;
-        self.replicas[first..first + self.replication_factor].iter().map(move |row| {
-            let node = &self.nodes[usize::from(*row)];
+        self.replicas[first..first + self.replication_factor].iter().map(move |index| {
+            let node = &self.nodes[usize::from(*index)];
             Target { node: node.id, core: node.shard_map.core_of(partition) }
         })
     }
 
-    /// Whether a node is in the layout and not down.
+    /// Returns whether a node is in the layout and not down.
     pub(super) fn is_up(&self, node: NodeId) -> bool {
         self.node(node).is_some_and(|node| node.is_up)
     }
 
-    /// The addresses of all nodes, those that are up first.
+    /// Returns the routable addresses of all nodes, with those of live nodes first.
     pub(super) fn addresses(&self) -> Vec<String> {
-        let is = |is_up| self.nodes.iter().filter(move |node| node.is_up == is_up);
-        let nodes = is(true).chain(is(false)).filter(|node| !is_unroutable(node.address));
-        nodes.map(|node| node.address.to_string()).collect()
+        let mut nodes: Vec<_> = self.nodes.iter().filter(|node| !is_unroutable(node.address)).collect();
+        nodes.sort_by_key(|node| !node.is_up);
+        nodes.iter().map(|node| node.address.to_string()).collect()
     }
 
     pub(super) fn node(&self, node: NodeId) -> Option<&RingNode> {
@@ -78,7 +80,7 @@ impl Topology {
     }
 }
 
-/// Whether an address is useless on another machine.
+/// Returns whether an address cannot be dialed from another machine.
 pub(super) fn is_unroutable(address: SocketAddr) -> bool {
     address.port() == 0 || address.ip().is_unspecified()
 }

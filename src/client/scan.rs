@@ -1,4 +1,4 @@
-//! Lists the keys of the cluster.
+//! Key listing: a paginated prefix scan over the whole cluster.
 
 use std::panic::resume_unwind;
 
@@ -13,42 +13,42 @@ use tokio::task::JoinSet;
 use super::client::Client;
 use super::error::{Error, Result};
 
-/// Keys on a page. A core needs some 5 us for each key, and other clients wait so long: with 1,000 keys on a page, a
-/// listing of the whole cluster made their p99 three times as long.
+/// Number of keys per page. A core spends about 5 µs per key and serves nobody else meanwhile: with 1,000 keys per
+/// page, a full scan tripled the p99 latency of other clients.
 const PAGE_KEYS: u16 = 64;
 
-/// All keys that begin with a prefix, page by page. [`Client::list`] creates a listing.
+/// A paginated scan of the keys with a given prefix, created by [`Client::list`].
 ///
-/// A listing shows exactly the keys of which a get would have shown a value while their page was read. So a key that
-/// was there before the listing began, and that nobody touches, appears exactly once, also while nodes fail or the
-/// layout changes. Keys that are written or deleted meanwhile may appear or not. If too few owners of some keys
-/// respond, the listing fails. It never leaves a gap.
+/// A listing returns exactly the keys for which a get would have returned a value when their page was read. A key that
+/// exists throughout the listing appears exactly once, even while nodes fail or the layout changes. Keys that are
+/// written or deleted concurrently may or may not appear. If too few replicas of a partition respond, the listing fails
+/// rather than skipping keys.
 ///
-/// The order is by partition, then by key. It is stable, but only keys with the same tag are in the order of their
-/// bytes.
+/// Keys are ordered by partition and then by their bytes. The order is stable, but only keys with the same hash tag are
+/// sorted lexicographically.
 #[derive(Debug)]
-#[must_use = "a listing asks for keys when `next_page` is called"]
+#[must_use = "a listing does nothing until `next_page` is called"]
 pub struct Listing {
     client: Client,
     prefix: Bytes,
     quorum: u8,
-    /// Where the listing begins; `None` for the first key.
+    /// The starting position, or `None` to start at the first key.
     start: Option<Cursor>,
     /// `None` before the first page.
     pages: Option<PageFetcher>,
 }
 
 impl Client {
-    /// Lists all keys of the cluster that begin with `prefix`. An empty prefix lists all keys.
+    /// Lists all keys in the cluster that start with `prefix`. An empty prefix lists every key.
     ///
-    /// A prefix with a whole tag, such as `{cart:17}/`, is one request to one node. Any other prefix asks for all
-    /// partitions of the cluster: that is for tools, not for each request of a web application.
+    /// A prefix with a complete hash tag, such as `{cart:17}/`, reads a single partition. Any other prefix scans every
+    /// partition, which suits tools but is too expensive for an application's request path.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # use sloop_client::Client;
-    /// # let node = sloop_testkit::Node::start().await?;
+    /// # let node = sloop_testkit::TestNode::start().await?;
     /// # let client = Client::connect(node.addr()).await?;
     /// client.put("{cart:17}/apples", "2").await?;
     /// client.put("{cart:17}/pears", "5").await?;
@@ -69,55 +69,55 @@ impl Client {
 }
 
 impl Listing {
-    /// Waits for this many owners of each key; 0 is R of the cluster. With 1, the listing also works if one copy is all
-    /// that is left, but then keys can be missing.
-    pub fn quorum(mut self, owners: u8) -> Listing {
-        self.quorum = owners;
+    /// Sets the number of replicas to read for each partition. 0 uses the cluster's R. With 1, the listing works with a
+    /// single surviving replica, but may miss keys.
+    pub fn quorum(mut self, replicas: u8) -> Listing {
+        self.quorum = replicas;
         self
     }
 
-    /// Continues an earlier listing of the same prefix, at the position that its [`Listing::cursor`] returned.
+    /// Resumes an earlier listing of the same prefix from its [`Listing::cursor`].
     pub fn after(mut self, cursor: Cursor) -> Listing {
         self.start = Some(cursor);
         self.pages = None;
         self
     }
 
-    /// The position after the last page; `None` before the first call of [`Listing::next_page`]. A listing on any node
-    /// continues from there, also days later.
+    /// Returns the position after the last page, or `None` before the first call to [`Listing::next_page`]. A cursor is
+    /// valid on any node of the cluster and does not expire.
     pub fn cursor(&self) -> Option<&Cursor> {
         self.pages.as_ref().map(|pages| pages.pager.cursor()).or(self.start.as_ref())
     }
 
-    /// The keys of the next page, at least one; `None` after the last page. After an error, call this again to retry
+    /// Returns the next non-empty page of keys, or `None` after the last page. After an error, calling it again retries
     /// from the same position.
     ///
     /// # Errors
-    /// Any [`Error`]: [`Failure::QuorumNotMet`] if too few owners of some keys respond.
+    /// [`ServerError::QuorumNotMet`] if too few replicas of a partition respond, [`ServerError::Malformed`] if the
+    /// cursor belongs to another cluster, and [`Error::Connection`] or [`Error::Deadline`] if no node responds.
     pub async fn next_page(&mut self) -> Result<Option<Vec<Key>>> {
         if self.pages.is_none() {
             self.pages = Some(PageFetcher { pager: Pager::new(self.position().await?), in_flight: JoinSet::new() });
         }
-        let pages = self.pages.as_mut().expect("they are there now");
+        let pages = self.pages.as_mut().expect("initialized above");
         let prefix = self.prefix.clone();
-        let terms = RequestOptions { quorum: self.quorum, ..RequestOptions::default() };
-        // All keys of a tag come in one request, if a page can have so many.
+        let options = RequestOptions { quorum: self.quorum, ..RequestOptions::default() };
+        // Fetch all keys of a hash tag in one request, up to the protocol's page limit.
         let limit = if hash_tag(&prefix).is_some() { MAX_PAGE_LIMIT } else { PAGE_KEYS };
-        let request = ListKeys { partition: Partition(0), prefix, after: None, limit, options: terms };
+        let request = ListKeys { partition: Partition(0), prefix, after: None, limit, options };
         pages.next(&self.client, &request).await
     }
 
-    /// Splits the rest of the listing into at most `parts` listings without a common key, so that several tasks can
-    /// read at the same time.
+    /// Splits the rest of the listing into at most `parts` disjoint listings, which can be read in parallel.
     ///
     /// # Errors
-    /// Any [`Error`] if no node responds.
+    /// Fails if no node responds or the cursor belongs to another cluster.
     pub async fn split(self, parts: usize) -> Result<Vec<Listing>> {
         let part = |cursor| self.client.list(self.prefix.clone()).quorum(self.quorum).after(cursor);
         Ok(self.position().await?.split(parts).into_iter().map(part).collect())
     }
 
-    /// Where the listing continues.
+    /// Returns the cursor at which the listing continues, after checking it against the cluster's ring.
     async fn position(&self) -> Result<Cursor> {
         let info = self.client.info().await?;
         let ring = Ring::try_new(info.partitions).ok_or_else(|| Error::unexpected("an info request", &info))?;
@@ -125,14 +125,14 @@ impl Listing {
             None => Ok(Cursor::start(ring, &self.prefix)),
             Some(cursor) if cursor.ring() == ring => Ok(cursor.clone()),
             Some(_) => {
-                let reason = "the cursor belongs to another cluster: begin the listing again without it".to_owned();
+                let reason = "the cursor belongs to another cluster: restart the listing without it".to_owned();
                 Err(ServerError::Malformed { reason }.into())
             }
         }
     }
 }
 
-/// The pages of a listing that were asked for.
+/// Prefetches the pages of a listing.
 #[derive(Debug)]
 struct PageFetcher {
     pager: Pager<Error>,
@@ -140,11 +140,11 @@ struct PageFetcher {
 }
 
 impl PageFetcher {
-    /// The keys of the next page that has any.
+    /// Returns the keys of the next non-empty page.
     async fn next(&mut self, client: &Client, request: &ListKeys) -> Result<Option<Vec<Key>>> {
         while self.pager.cursor().partition().is_some() {
             let page = self.pager.take().transpose()?;
-            // The next pages are read while the caller uses this one.
+            // Prefetch the following pages while the caller processes this one.
             while let Some((partition, after)) = self.pager.next_request() {
                 let client = client.clone();
                 let keys = ListKeys { partition, after, ..request.clone() };
@@ -153,7 +153,7 @@ impl PageFetcher {
             match page {
                 Some(page) if !page.keys.is_empty() => return Ok(Some(page.keys)),
                 Some(_) => {}
-                None => match self.in_flight.join_next().await.expect("the next page was asked for") {
+                None => match self.in_flight.join_next().await.expect("the next page has been requested") {
                     Ok((partition, result)) => self.pager.on_result(partition, result),
                     Err(error) => resume_unwind(error.into_panic()),
                 },

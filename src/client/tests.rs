@@ -1,4 +1,4 @@
-//! The client against the in-memory node, which fails on request.
+//! Tests of the client against in-memory nodes with fault injection.
 
 mod batches;
 mod connections;
@@ -12,37 +12,38 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use sloop_testkit::{Fault, ReceivedRequest, TestCluster, TestNode, ignore_stalls};
+use sloop_wire::limits::MAX_VALUE_BYTES;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
 use super::*;
 
-const VALUE_MAX: usize = 10 * 1024 * 1024;
-const LIMIT: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
-async fn pair() -> (TestNode, Client) {
+async fn start_node() -> (TestNode, Client) {
     ignore_stalls();
     let node = TestNode::start().await.unwrap();
     let client = Client::connect(node.addr()).await.unwrap();
     (node, client)
 }
 
-async fn with(node: &TestNode, change: impl FnOnce(&mut ClientConfig)) -> Client {
+/// Connects to `nodes` with a configuration that `configure` has adjusted.
+async fn connect(nodes: impl IntoAddrs, configure: impl FnOnce(&mut ClientConfig)) -> Client {
     ignore_stalls();
-    let mut options = ClientConfig::new(node.addr());
-    change(&mut options);
-    options.connect().await.unwrap()
+    let mut config = ClientConfig::new(nodes);
+    configure(&mut config);
+    config.connect().await.unwrap()
 }
 
-/// A cluster of so many nodes of so many cores, and a client that was told of the first.
-async fn cluster(nodes: usize, cores: u16, change: impl FnOnce(&mut ClientConfig)) -> (TestCluster, Client) {
-    ignore_stalls();
+/// Starts a cluster and a client whose only seed is node 0.
+async fn start_cluster(nodes: usize, cores: u16, configure: impl FnOnce(&mut ClientConfig)) -> (TestCluster, Client) {
     let cluster = TestCluster::start(nodes, cores).await.unwrap();
-    let mut options = ClientConfig::new(cluster.addr(0));
-    // Tests count the requests that nodes get, on machines that may be busy.
-    options.hedge_percent = 0;
-    change(&mut options);
-    let client = options.connect().await.unwrap();
+    let client = connect(cluster.addr(0), |config| {
+        // Tests count requests, and a busy machine would cause extra hedged ones.
+        config.hedge_percent = 0;
+        configure(config);
+    })
+    .await;
     (cluster, client)
 }
 
@@ -53,8 +54,8 @@ async fn value(client: &Client, key: &str) -> Option<Vec<u8>> {
 }
 
 #[tokio::test]
-async fn what_is_put_is_got_and_what_is_deleted_is_gone() {
-    let (_node, client) = pair().await;
+async fn put_get_delete_round_trip() {
+    let (_node, client) = start_node().await;
     assert!(client.get("a").await.unwrap().is_absent());
 
     let written = client.put("a", "1").await.unwrap();
@@ -66,13 +67,13 @@ async fn what_is_put_is_got_and_what_is_deleted_is_gone() {
     let deleted = client.delete("a").await.unwrap();
     assert_eq!(deleted.superseded[..], [again.dot]);
     assert!(client.get("a").await.unwrap().is_absent());
-    let copies = client.local_versions("a").await.unwrap().versions;
-    assert_eq!((copies.len(), copies[0].value.is_none()), (1, true), "the tombstone shows among the copies");
+    let versions = client.local_versions("a").await.unwrap().versions;
+    assert_eq!((versions.len(), versions[0].value.is_none()), (1, true), "the tombstone is listed");
 }
 
 #[tokio::test]
-async fn many_tasks_share_a_connection_and_each_hears_its_own_answer() {
-    let (_node, client) = pair().await;
+async fn concurrent_tasks_get_their_own_responses() {
+    let (_node, client) = start_node().await;
     let mut tasks = JoinSet::new();
     for n in 0..500 {
         let client = client.clone();
@@ -86,12 +87,12 @@ async fn many_tasks_share_a_connection_and_each_hears_its_own_answer() {
 }
 
 #[tokio::test]
-async fn a_key_or_value_out_of_bounds_is_refused_before_it_is_sent() {
-    let (node, client) = pair().await;
+async fn invalid_sizes_are_rejected_before_sending() {
+    let (node, client) = start_node().await;
     drop(node);
     let error = client.put("", "1").await.unwrap_err();
     assert_eq!(error.to_string(), "key has 0 bytes, allowed are 1 to 1024");
-    let error = client.put("a", vec![0; VALUE_MAX + 1]).await.unwrap_err();
+    let error = client.put("a", vec![0; MAX_VALUE_BYTES + 1]).await.unwrap_err();
     assert_eq!(error.to_string(), "value has 10485761 bytes, allowed are 0 to 10485760");
     assert!(!error.may_have_written());
 }

@@ -1,4 +1,4 @@
-//! The byte stream of a connection: TCP, or TLS if the options name a CA.
+//! The byte stream of a connection: plain TCP, or TLS if a CA is configured.
 
 use std::io;
 
@@ -8,10 +8,10 @@ use tokio::net::TcpStream;
 
 use crate::config::ClientConfig;
 
-/// Performs the TLS handshake with `node`, if the options ask for TLS.
-pub(super) async fn open(options: &ClientConfig, node: &str, socket: TcpStream) -> io::Result<Socket> {
-    match &options.tls {
-        Some(trust) => trust.connect(node, socket).await,
+/// Performs the TLS handshake with `node`, if TLS is configured.
+pub(super) async fn open(config: &ClientConfig, node: &str, socket: TcpStream) -> io::Result<Socket> {
+    match &config.tls {
+        Some(tls) => tls.connect(node, socket).await,
         None => Ok(Transport::Plain(socket)),
     }
 }

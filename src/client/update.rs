@@ -1,4 +1,4 @@
-//! Reads a key, and writes a value that depends on it. Typed values merge their siblings.
+//! Read-modify-write helpers, and typed values that merge their siblings.
 
 use std::time::Duration;
 
@@ -9,12 +9,12 @@ use super::client::Client;
 use super::error::{Error, Result};
 use super::operation::Entry;
 
-/// What [`Client::update`] does with the key.
+/// The action that [`Client::update`] applies to a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// Write this value in place of all siblings, and keep their expiry ([`Entry::expires_at`]).
+    /// Replace all siblings with this value, preserving their expiry ([`Entry::expires_at`]).
     Put(Bytes),
-    /// Write this value in place of all siblings, with a new time to live; `None` for a value that never expires.
+    /// Replace all siblings with this value and a new time to live. `None` means that it never expires.
     PutWithTtl(Bytes, Option<Duration>),
     /// Delete all siblings.
     Delete,
@@ -22,21 +22,21 @@ pub enum Change {
     Keep,
 }
 
-/// A type that can be stored, and that merges siblings into one value.
+/// A value type that can be encoded as bytes and can resolve conflicts by merging siblings.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// # use sloop_client::Client;
-/// # let node = sloop_testkit::Node::start().await?;
+/// # let node = sloop_testkit::TestNode::start().await?;
 /// # let client = Client::connect(node.addr()).await?;
-/// use sloop_client::{Causality, Stored};
+/// use sloop_client::{Mergeable, WriteMode};
 ///
 /// /// The best score of a game.
 /// #[derive(Debug, Default, PartialEq)]
 /// struct Best(u64);
 ///
-/// impl Stored for Best {
+/// impl Mergeable for Best {
 ///     fn from_bytes(bytes: &[u8]) -> Result<Best, Box<dyn std::error::Error + Send + Sync>> {
 ///         Ok(Best(std::str::from_utf8(bytes)?.parse()?))
 ///     }
@@ -50,9 +50,9 @@ pub enum Change {
 ///     }
 /// }
 ///
-/// // Two players write at the same time and leave two siblings.
-/// client.put("best", "700").context(Causality::Sibling).await?;
-/// client.put("best", "900").context(Causality::Sibling).await?;
+/// // Two players write concurrently, which creates two siblings.
+/// client.put("best", "700").context(WriteMode::Sibling).await?;
+/// client.put("best", "900").context(WriteMode::Sibling).await?;
 /// assert_eq!(client.get("best").await?.merged()?, Some(Best(900)));
 ///
 /// client.modify("best", |best: &mut Best| best.0 += 50).await?;
@@ -64,21 +64,21 @@ pub trait Mergeable: Sized {
     /// Decodes a value.
     ///
     /// # Errors
-    /// Any error if the bytes are no value of this type.
+    /// Returns an error if the bytes are not a valid encoding of this type.
     fn from_bytes(bytes: &[u8]) -> std::result::Result<Self, Box<dyn std::error::Error + Send + Sync>>;
 
     /// Encodes the value.
     fn to_bytes(&self) -> Vec<u8>;
 
-    /// Merges a sibling into this value. The order of siblings must not matter.
+    /// Merges a sibling into this value. The result must not depend on the order in which siblings are merged.
     fn merge(&mut self, other: Self);
 }
 
 impl Entry {
-    /// All siblings, merged into one value; `None` if the key is absent.
+    /// Merges all siblings into one value. Returns `None` if the key is absent.
     ///
     /// # Errors
-    /// [`Error::Undecodable`] if a sibling is no value of this type.
+    /// [`Error::Undecodable`] if a sibling cannot be decoded as `T`.
     pub fn merged<T: Mergeable>(&self) -> Result<Option<T>> {
         let values = self.siblings().iter().map(|sibling| T::from_bytes(sibling.value.as_bytes()));
         let merged = values.reduce(|merged, value| {
@@ -91,20 +91,20 @@ impl Entry {
 }
 
 impl Client {
-    /// Reads a key, calls `change` with all its siblings, and does what it returns. Returns `None` if nothing was
+    /// Reads a key, passes it to `change` and applies the result (read-modify-write). Returns `None` if nothing was
     /// written.
     ///
-    /// This is no transaction. A write by another client in the meantime stays as a sibling, and the next reader sees
-    /// it.
+    /// This is not a transaction: a concurrent write by another client remains as a sibling for the next reader to
+    /// merge.
     ///
-    /// [`Change::Put`] keeps the key's expiry. If that time passes between the read and the write, nothing is written
-    /// and the key stays expired, just as if the write had arrived a moment earlier.
+    /// [`Change::Put`] preserves the key's expiry. If the key expires between the read and the write, nothing is
+    /// written, just as if the write had arrived a moment earlier and then expired.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # use sloop_client::Client;
-    /// # let node = sloop_testkit::Node::start().await?;
+    /// # let node = sloop_testkit::TestNode::start().await?;
     /// # let client = Client::connect(node.addr()).await?;
     /// use sloop_client::Change;
     ///
@@ -119,7 +119,7 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// Any [`Error`].
+    /// Fails if the read or the write fails; see [`Operation`](super::Operation).
     pub async fn update(
         &self,
         key: impl AsRef<[u8]>,
@@ -128,10 +128,10 @@ impl Client {
         self.try_update(key, |entry| Ok(change(entry))).await
     }
 
-    /// Like [`Client::update`], but `change` can fail. Then nothing is written.
+    /// Works like [`Client::update`], but `change` may fail, in which case nothing is written.
     ///
     /// # Errors
-    /// The error of `change`, or any [`Error`].
+    /// Returns the error from `change`, or that of the read or the write.
     pub async fn try_update<E: From<Error>>(
         &self,
         key: impl AsRef<[u8]>,
@@ -148,14 +148,13 @@ impl Client {
         Ok(Some(write.context(&entry).await?))
     }
 
-    /// Reads a key, merges its siblings, changes the value with `modify`, and writes it in place of the siblings. An
-    /// absent key starts with the default value. Returns the new value. If nothing has changed, nothing is written.
+    /// Reads a key, merges its siblings, applies `modify` and writes the result back if it has changed. An absent key
+    /// starts from `T::default()`. Returns the new value.
     ///
-    /// As with [`Client::update`], a write by another client in the meantime stays as a sibling, and the key keeps
-    /// its expiry.
+    /// As with [`Client::update`], a concurrent write remains as a sibling and the key's expiry is preserved.
     ///
     /// # Errors
-    /// Any [`Error`].
+    /// [`Error::Undecodable`] if a sibling cannot be decoded as `T`, or the error of the read or the write.
     pub async fn modify<T: Mergeable + Default>(
         &self,
         key: impl AsRef<[u8]>,
@@ -165,14 +164,14 @@ impl Client {
         let mut value: T = entry.merged()?.unwrap_or_default();
         modify(&mut value);
         let bytes = value.to_bytes();
-        let is_held = matches!(entry.siblings(), [only] if only.value.as_bytes() == bytes);
-        if !is_held {
+        let is_unchanged = matches!(entry.siblings(), [only] if only.value.as_bytes() == bytes);
+        if !is_unchanged {
             self.replace(&entry, bytes.into()).await?;
         }
         Ok(value)
     }
 
-    /// Replaces the siblings of `entry` and keeps their expiry. Returns `None` if they have expired since the read.
+    /// Replaces the siblings of `entry`, preserving their expiry. Returns `None` if they have expired since the read.
     pub(super) async fn replace(&self, entry: &Entry, value: Bytes) -> Result<Option<WriteResult>> {
         let put = self.put(entry.key(), value).context(entry);
         let Some(expires_at) = entry.expires_at() else { return put.await.map(Some) };

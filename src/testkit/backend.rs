@@ -1,4 +1,4 @@
-//! The memory that all nodes of a test share: one task owns it, and carries out requests and faults.
+//! The in-memory backend that all nodes of a test share. A single task owns it, executes requests and applies faults.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -29,12 +29,12 @@ pub(super) struct Target {
     pub core: CoreId,
 }
 
-/// The name of a node without a cluster.
+/// The name of a standalone test node, and the prefix of the node names in a test cluster.
 pub(super) const NAME: &str = "test-node";
 
-/// What the nodes and the tests ask of the memory.
+/// A message to the backend task from a connection or a test.
 pub(super) enum Command {
-    Request { at: Target, call: ClientRequest, reaction: oneshot::Sender<Action> },
+    Request { target: Target, request: ClientRequest, responder: oneshot::Sender<Action> },
     Inject(Fault, oneshot::Sender<()>),
     SetView { members: Vec<Member>, layout: Option<Layout>, done: oneshot::Sender<()> },
     PendingFaults(oneshot::Sender<usize>),
@@ -50,55 +50,57 @@ pub(super) enum Action {
     Close,
 }
 
-/// Sends an order, and waits until it is done.
+/// Sends a command to the backend and waits for its result.
 pub(super) async fn send_command<T>(
-    orders: &mpsc::Sender<Command>,
-    order: impl FnOnce(oneshot::Sender<T>) -> Command,
+    commands: &mpsc::Sender<Command>,
+    command: impl FnOnce(oneshot::Sender<T>) -> Command,
 ) -> T {
     let (done, result) = oneshot::channel();
-    drop(orders.send(order(done)).await);
-    result.await.expect("the memory lives as long as its nodes")
+    drop(commands.send(command(done)).await);
+    result.await.expect("the backend outlives its nodes")
 }
 
-/// The one task that owns the state. It ends with the last node.
-pub(super) async fn run(mut state: Backend, mut queue: mpsc::Receiver<Command>) {
+/// Runs the backend until the last node is dropped.
+pub(super) async fn run(mut backend: Backend, mut queue: mpsc::Receiver<Command>) {
     let mut faults = VecDeque::new();
-    let mut silent = BTreeSet::new();
-    while let Some(order) = queue.recv().await {
-        match order {
+    let mut unresponsive = BTreeSet::new();
+    while let Some(command) = queue.recv().await {
+        match command {
             Command::Inject(fault, done) => {
                 faults.push_back(fault);
                 let _ = done.send(());
             }
-            Command::SetUnresponsive(node, is_silent, done) => {
-                if is_silent {
-                    silent.insert(node)
+            Command::SetUnresponsive(node, is_unresponsive, done) => {
+                if is_unresponsive {
+                    unresponsive.insert(node);
                 } else {
-                    silent.remove(&node)
-                };
+                    unresponsive.remove(&node);
+                }
                 let _ = done.send(());
             }
             Command::SetView { members, layout, done } => {
-                state.members = members;
-                state.layout = layout.map(Arc::new).or(state.layout);
+                backend.members = members;
+                backend.layout = layout.map(Arc::new).or(backend.layout);
                 let _ = done.send(());
             }
             Command::PendingFaults(done) => drop(done.send(faults.len())),
-            Command::RingMap(done) => drop(done.send(state.ring_map(NodeId::from_name(NAME), LayoutId::default()))),
-            Command::TakeReceived(done) => drop(done.send(std::mem::take(&mut state.received))),
-            Command::Request { at, reaction, .. } if silent.contains(&at.node) => drop(reaction.send(Action::Ignore)),
-            Command::Request { at, call: ClientRequest::Ring { known }, reaction } => {
-                drop(reaction.send(Action::Respond(ClientResponse::Ring(state.ring_map(at.node, known)))));
+            Command::RingMap(done) => drop(done.send(backend.ring_map(NodeId::from_name(NAME), LayoutId::default()))),
+            Command::TakeReceived(done) => drop(done.send(std::mem::take(&mut backend.received))),
+            Command::Request { target, responder, .. } if unresponsive.contains(&target.node) => {
+                drop(responder.send(Action::Ignore))
             }
-            Command::Request { at, call, reaction } => {
-                state.record(at, &call);
-                drop(reaction.send(state.handle(call, faults.pop_front())));
+            Command::Request { target, request: ClientRequest::Ring { known }, responder } => {
+                drop(responder.send(Action::Respond(ClientResponse::Ring(backend.ring_map(target.node, known)))));
+            }
+            Command::Request { target, request, responder } => {
+                backend.record(target, &request);
+                drop(responder.send(backend.handle(request, faults.pop_front())));
             }
         }
     }
 }
 
-/// One core, with a map as its store.
+/// A single shard that stores its data in a map.
 pub(super) struct Backend {
     shard: Shard,
     cluster: ClusterId,
@@ -106,10 +108,10 @@ pub(super) struct Backend {
     data: BTreeMap<Key, Arc<VersionSet>>,
     requests: u64,
     started: tokio::time::Instant,
-    /// None for a single node.
+    /// `None` for a standalone node.
     layout: Option<Arc<Layout>>,
     members: Vec<Member>,
-    /// Requests of a cluster's clients.
+    /// The requests that a cluster has received: target, key and whether it was batched.
     received: Vec<(Target, Key, bool)>,
 }
 
@@ -134,7 +136,7 @@ impl Backend {
         }
     }
 
-    /// The ring as the node reports it.
+    /// Returns the ring as node `me` reports it.
     fn ring_map(&self, me: NodeId, known: LayoutId) -> RingMap {
         match &self.layout {
             None => self.shard.view().ring_map(known),
@@ -146,28 +148,28 @@ impl Backend {
         }
     }
 
-    fn record(&mut self, at: Target, call: &ClientRequest) {
+    fn record(&mut self, target: Target, request: &ClientRequest) {
         if self.layout.is_some() {
-            let batched = matches!(call, ClientRequest::Batch(_));
-            self.received.extend(call.keys().map(|key| (at, key.clone(), batched)));
+            let batched = matches!(request, ClientRequest::Batch(_));
+            self.received.extend(request.keys().map(|key| (target, key.clone(), batched)));
         }
     }
 
-    fn handle(&mut self, call: ClientRequest, fault: Option<Fault>) -> Action {
+    fn handle(&mut self, request: ClientRequest, fault: Option<Fault>) -> Action {
         match fault {
-            None => Action::Respond(self.respond(call)),
+            None => Action::Respond(self.respond(request)),
             Some(Fault::DropResponse) => {
-                self.respond(call);
+                self.respond(request);
                 Action::Close
             }
             Some(Fault::DropRequest) => Action::Close,
             Some(Fault::Ignore) => Action::Ignore,
-            Some(Fault::Reject(failure)) => Action::Respond(ClientResponse::Single(Err(failure))),
+            Some(Fault::Reject(error)) => Action::Respond(ClientResponse::Single(Err(error))),
         }
     }
 
-    fn respond(&mut self, call: ClientRequest) -> ClientResponse {
-        match call {
+    fn respond(&mut self, request: ClientRequest) -> ClientResponse {
+        match request {
             ClientRequest::Single(request) => ClientResponse::Single(self.execute(request)),
             ClientRequest::Batch(requests) => match validate_batch(&requests, self.now().wall) {
                 Ok(()) => ClientResponse::Batch(requests.into_iter().map(|request| self.execute(request)).collect()),
@@ -179,7 +181,7 @@ impl Backend {
         }
     }
 
-    /// Gives a request to the shard, and carries out its effects until it responds. Memory counts as durable.
+    /// Passes a request to the shard and executes the resulting effects until it replies. Appends complete immediately.
     fn execute(&mut self, request: Request) -> Outcome {
         self.requests += 1;
         let now = self.now();
@@ -198,7 +200,7 @@ impl Backend {
                     | Effect::Restored { .. }
                     | Effect::CheckTree { .. }
                     | Effect::StepCompleted { .. } => {
-                        unreachable!("a node alone asks nobody")
+                        unreachable!("a standalone node has no peers")
                     }
                     Effect::Load { load, key } => {
                         let found = self.data.get(&key).cloned();
@@ -206,8 +208,9 @@ impl Backend {
                     }
                     Effect::Append(append) => {
                         inputs.push_back(Input::Appended { through: append.lsn });
-                        let state = append.versions().map(Arc::clone);
-                        self.data.extend(state.map(|state| (append.key, state)));
+                        if let Some(versions) = append.versions().map(Arc::clone) {
+                            self.data.insert(append.key, versions);
+                        }
                     }
                     // Without garbage collection queues, no key is ever due.
                     Effect::ReadQueue(range) => {
@@ -223,14 +226,14 @@ impl Backend {
                 }
             }
         }
-        outcome.expect("a request is answered once its loads and appends have ended")
+        outcome.expect("the shard replies once its loads and appends have completed")
     }
 
-    #[expect(clippy::disallowed_methods, reason = "a node reads the wall clock where it takes the request")]
+    #[expect(clippy::disallowed_methods, reason = "the test node is the shard's runtime and supplies the time")]
     fn now(&self) -> Now {
-        let since_1970 = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        let since_epoch = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
-        Now { instant: Instant(micros(self.started.elapsed())), wall: WallTime(micros(since_1970) / 1_000) }
+        Now { instant: Instant(micros(self.started.elapsed())), wall: WallTime(micros(since_epoch) / 1_000) }
     }
 
     fn info(&self) -> NodeInfo {

@@ -1,4 +1,4 @@
-//! The connections of a node in memory, from the handshake to their end.
+//! The client connections of a test node.
 
 use std::io;
 use std::time::Duration;
@@ -18,31 +18,36 @@ use tokio::task::JoinSet;
 use super::backend::{Action, Command};
 use crate::backend::Target;
 
-/// The one task of a node. Its connections end with it.
-pub(super) async fn accept(listener: TcpListener, token: Token, welcome: Welcome, orders: mpsc::Sender<Command>) {
+/// Accepts and serves connections. Aborting this task closes them all.
+pub(super) async fn accept(listener: TcpListener, token: Token, welcome: Welcome, commands: mpsc::Sender<Command>) {
     let mut connections = JoinSet::new();
     loop {
         tokio::select! {
             Ok((stream, _)) = listener.accept() => {
-                connections.spawn(serve(stream, token.clone(), welcome.clone(), orders.clone()));
+                connections.spawn(serve(stream, token.clone(), welcome.clone(), commands.clone()));
             }
             Some(_) = connections.join_next() => {}
         }
     }
 }
 
-/// One connection, from the handshake to its end. Any error ends it.
-async fn serve(mut stream: TcpStream, token: Token, welcome: Welcome, orders: mpsc::Sender<Command>) -> io::Result<()> {
+/// Serves one connection until the client disconnects or an error occurs.
+async fn serve(
+    mut stream: TcpStream,
+    token: Token,
+    welcome: Welcome,
+    commands: mpsc::Sender<Command>,
+) -> io::Result<()> {
     stream.set_nodelay(true)?;
-    let mut read = BytesMut::new();
+    let mut buffer = BytesMut::new();
     let handshake_reply = loop {
-        match Handshake::decode(&read) {
+        match Handshake::decode(&buffer) {
             Err(error) => break Err(error.into()),
-            Ok(Some((handshake, taken))) => {
-                drop(read.split_to(taken));
+            Ok(Some((handshake, consumed))) => {
+                drop(buffer.split_to(consumed));
                 break answer_handshake(&handshake, &token, welcome);
             }
-            Ok(None) if stream.read_buf(&mut read).await? == 0 => return Ok(()),
+            Ok(None) if stream.read_buf(&mut buffer).await? == 0 => return Ok(()),
             Ok(None) => {}
         }
     };
@@ -52,57 +57,63 @@ async fn serve(mut stream: TcpStream, token: Token, welcome: Welcome, orders: mp
     let Ok(welcome) = handshake_reply else {
         return Ok(());
     };
-    let at = Target { node: NodeId::from_name(&welcome.node), core: welcome.core };
-    let begun = tokio::time::Instant::now();
+    let target = Target { node: NodeId::from_name(&welcome.node), core: welcome.core };
+    let connected_at = tokio::time::Instant::now();
     let mut delay = QueueingDelay::default();
     loop {
-        let mut together = Vec::new();
-        let broken = loop {
-            match next_frame(&mut read, MAX_REQUEST_FRAME_BYTES, |frame| (frame.id, decode_request(frame))) {
-                Ok(Some(call)) => together.push(call),
+        let mut requests = Vec::new();
+        let frame_error = loop {
+            match next_frame(&mut buffer, MAX_REQUEST_FRAME_BYTES, |frame| (frame.id, decode_request(frame))) {
+                Ok(Some(request)) => requests.push(request),
                 Ok(None) => break None,
                 Err(error) => break Some(error),
             }
         };
-        let mut answers = Vec::new();
-        for (id, call) in together {
-            let (reaction, received) = oneshot::channel();
-            let call = call.map_err(ServerError::from).and_then(|call| in_time(call, begun.elapsed(), &mut delay));
-            let answer = match call {
-                Err(failure) => ClientResponse::Single(Err(failure)),
-                Ok(call) => {
-                    orders.send(Command::Request { at, call, reaction }).await.map_err(io::Error::other)?;
+        let mut responses = Vec::new();
+        for (id, request) in requests {
+            let (responder, received) = oneshot::channel();
+            let request = request
+                .map_err(ServerError::from)
+                .and_then(|request| check_queueing_delay(request, connected_at.elapsed(), &mut delay));
+            let response = match request {
+                Err(error) => ClientResponse::Single(Err(error)),
+                Ok(request) => {
+                    commands.send(Command::Request { target, request, responder }).await.map_err(io::Error::other)?;
                     match received.await.map_err(io::Error::other)? {
-                        Action::Respond(answer) => answer,
+                        Action::Respond(response) => response,
                         Action::Ignore => continue,
                         Action::Close => return Ok(()),
                     }
                 }
             };
-            answers.push((id, answer));
+            responses.push((id, response));
         }
-        for (id, answer) in answers.iter().rev() {
-            encode_response(&mut out, *id, answer);
+        for (id, response) in responses.iter().rev() {
+            encode_response(&mut out, *id, response);
         }
-        if let Some(error) = broken {
+        if let Some(error) = frame_error {
             encode_response(&mut out, CorrelationId::NONE, &ClientResponse::Single(Err(error.into())));
             return stream.write_all_buf(&mut out).await;
         }
         stream.write_all_buf(&mut out).await?;
-        if stream.read_buf(&mut read).await? == 0 {
+        if stream.read_buf(&mut buffer).await? == 0 {
             return Ok(());
         }
     }
 }
 
-/// Refuses a request that was on its way for too long, as a real node does. `now` is the age of the connection.
-fn in_time(call: ClientRequest, now: Duration, delay: &mut QueueingDelay) -> Result<ClientRequest, ServerError> {
-    if let ClientRequest::Single(request) = &call
-        && let Some(sent) = request.options().send_time
+/// Rejects a request that was in transit for too long, as a real node does. `now` is the age of the connection.
+fn check_queueing_delay(
+    request: ClientRequest,
+    now: Duration,
+    delay: &mut QueueingDelay,
+) -> Result<ClientRequest, ServerError> {
+    if let ClientRequest::Single(request) = &request
+        && let Some(send_time) = request.options().send_time
     {
-        request.time_left(delay.measure(Instant(0) + now, sent.sent_at_ms))?;
+        request.time_left(delay.measure(Instant(0) + now, send_time.sent_at_ms))?;
     }
-    Ok(call)
+    Ok(request)
 }
 
 fn answer_handshake(handshake: &Handshake, token: &Token, welcome: Welcome) -> HandshakeReply {

@@ -1,25 +1,25 @@
-//! A node in memory for tests. It speaks the real protocol over a real socket.
+//! An in-memory sloop node for testing applications. It speaks the real protocol over a real socket.
 //!
-//! The node runs the same state machine as a real one, with one core and one copy of each key. It responds to requests
-//! that arrive together in reverse order, because a client must not rely on their order. A [`TestCluster`] has several
-//! nodes that share their memory, and shows which node a client uses. You can inject faults that are hard to cause with
-//! a real node:
+//! A [`TestNode`] runs the same state machine as a real node, with one core and a replication factor of 1. It responds
+//! to pipelined requests in reverse order, because clients must not rely on the order. A [`TestCluster`] has several
+//! nodes that share their data, and records which node each request went to. Both can inject faults that are hard to
+//! provoke on a real node:
 //!
 //! ```
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! use sloop_client::Client;
-//! use sloop_testkit::{Fault, Node};
+//! use sloop_testkit::{Fault, TestNode};
 //!
-//! let node = Node::start().await?;
+//! let node = TestNode::start().await?;
 //! let client = Client::connect(node.addr()).await?;
 //!
-//! // The write is done, but the connection breaks before its answer. The client tries again under the same operation
-//! // id, and the node remembers: one write, not two.
-//! node.inject(Fault::LoseAnswer).await;
+//! // The write is applied, but the connection breaks before the response. The client retries with the same
+//! // operation ID, so the node deduplicates the write.
+//! node.inject(Fault::DropResponse).await;
 //! let written = client.put("counter", "1").await?;
-//! assert!(written.remembered);
-//! assert_eq!(client.siblings("counter").await?.copies.len(), 1);
+//! assert!(written.deduplicated);
+//! assert_eq!(client.local_versions("counter").await?.versions.len(), 1);
 //! # Ok(())
 //! # }
 //! ```
@@ -31,7 +31,7 @@ mod backend;
 
 use std::io;
 
-use backend::{Backend, Command, NAME, Target, run, send_command};
+use backend::{Backend, Command, NAME, run, send_command};
 #[cfg(feature = "test-clock")]
 pub use clock::ignore_stalls;
 use connections::accept;
@@ -45,16 +45,16 @@ use tokio::net::{TcpListener, TcpSocket};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
-/// A running node. Drop it to close all its connections.
+/// A running in-memory node. Dropping it closes all its connections.
 #[derive(Debug)]
 pub struct TestNode {
     addr: String,
-    orders: mpsc::Sender<Command>,
+    commands: mpsc::Sender<Command>,
     task: JoinHandle<()>,
 }
 
-/// Several nodes that share their memory. Each serves every key, and the ring names the owners, so that tests see which
-/// node a client uses. Drop it to close all connections.
+/// Several in-memory nodes that share their data. Every node serves every key, but the ring assigns replicas as usual,
+/// so tests can check how a client routes. Dropping it closes all connections.
 #[derive(Debug)]
 pub struct TestCluster {
     nodes: Vec<Option<TestNode>>,
@@ -62,32 +62,32 @@ pub struct TestCluster {
     reserved_ports: Vec<TcpSocket>,
     members: Vec<Member>,
     welcome: Welcome,
-    orders: mpsc::Sender<Command>,
+    commands: mpsc::Sender<Command>,
 }
 
 /// A request that a node of a [`TestCluster`] has received.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReceivedRequest {
-    /// Number of the node, from 0.
+    /// The node's index, starting at 0.
     pub node: usize,
-    /// Core of the connection.
+    /// The core that the connection was assigned to.
     pub core: CoreId,
-    /// Key of the request.
+    /// The requested key.
     pub key: Key,
     /// Whether the request was part of a batch.
     pub batched: bool,
 }
 
-/// A fault of the next request. Several faults form a queue.
+/// A fault to inject into the next request. Several faults apply to consecutive requests, in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// Does the request, and closes the connection without a response.
+    /// Executes the request, then closes the connection without responding.
     DropResponse,
-    /// Closes the connection without doing the request.
+    /// Closes the connection without executing the request.
     DropRequest,
-    /// Ignores the request.
+    /// Neither executes the request nor responds.
     Ignore,
-    /// Does not do the request, and responds with this failure.
+    /// Responds with this error without executing the request.
     Reject(ServerError),
 }
 
@@ -95,7 +95,7 @@ impl TestNode {
     /// Starts a node on a free port of 127.0.0.1.
     ///
     /// # Errors
-    /// The error of the operating system about the port.
+    /// Fails if the port cannot be bound.
     pub async fn start() -> io::Result<TestNode> {
         TestNode::start_with_token("").await
     }
@@ -103,16 +103,11 @@ impl TestNode {
     /// Starts a node with an authentication token.
     ///
     /// # Errors
-    /// The error of the operating system about the port, and [`io::ErrorKind::InvalidInput`] for a token above 256
-    /// bytes.
+    /// Fails if the port cannot be bound, or with [`io::ErrorKind::InvalidInput`] if the token exceeds 256 bytes.
     pub async fn start_with_token(token: &str) -> io::Result<TestNode> {
         let token = Token::new(token.to_owned()).map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
-        let state = Backend::new(getrandom::u64().map_err(io::Error::other)?);
-        let welcome = state.welcome();
-        let cores = ShardMap { count: 1, salt: 0 };
-        let (orders, queue) = mpsc::channel(1);
-        tokio::spawn(run(state, queue));
-        TestNode::listen("127.0.0.1:0", token, welcome, cores, orders).await
+        let (welcome, commands) = spawn_backend()?;
+        TestNode::listen("127.0.0.1:0", token, welcome, ShardMap { count: 1, salt: 0 }, commands).await
     }
 
     async fn listen(
@@ -120,97 +115,86 @@ impl TestNode {
         token: Token,
         welcome: Welcome,
         cores: ShardMap,
-        orders: mpsc::Sender<Command>,
+        commands: mpsc::Sender<Command>,
     ) -> io::Result<TestNode> {
         let listener = TcpListener::bind(addr).await?;
         let addr = listener.local_addr()?.to_string();
         let welcome = Welcome { cores: cores.count, salt: cores.salt, ..welcome };
-        let task = tokio::spawn(accept(listener, token, welcome, orders.clone()));
-        Ok(TestNode { addr, orders, task })
+        let task = tokio::spawn(accept(listener, token, welcome, commands.clone()));
+        Ok(TestNode { addr, commands, task })
     }
 
-    /// The address of the node.
+    /// Returns the node's address, as `host:port`.
     pub fn addr(&self) -> &str {
         &self.addr
     }
 
     /// Injects a fault into the next request.
     pub async fn inject(&self, fault: Fault) {
-        send_command(&self.orders, |done| Command::Inject(fault, done)).await;
+        send_command(&self.commands, |done| Command::Inject(fault, done)).await;
     }
 }
 
 impl TestCluster {
-    /// Starts nodes with this many cores each, on free ports of 127.0.0.1. Each key has three owners, if there are
-    /// three nodes.
+    /// Starts `nodes` nodes with `cores` cores each on free ports of 127.0.0.1. The ring has up to three replicas per
+    /// key.
     ///
     /// # Errors
-    /// The error of the operating system about the ports.
+    /// Fails if a port cannot be bound.
     pub async fn start(nodes: usize, cores: u16) -> io::Result<TestCluster> {
-        let state = Backend::new(getrandom::u64().map_err(io::Error::other)?);
-        let welcome = state.welcome();
-        let (orders, queue) = mpsc::channel(1);
-        tokio::spawn(run(state, queue));
-        let mut cluster = TestCluster {
-            nodes: Vec::new(),
-            reserved_ports: Vec::new(),
-            members: Vec::new(),
-            welcome,
-            orders: orders.clone(),
-        };
-        for at in 0..nodes {
-            let name = format!("{NAME}-{at}");
-            let cores = ShardMap { count: cores, salt: at as u64 };
-            let welcome = Welcome { node: name.clone(), ..cluster.welcome.clone() };
+        let (welcome, commands) = spawn_backend()?;
+        let mut cluster =
+            TestCluster { nodes: Vec::new(), reserved_ports: Vec::new(), members: Vec::new(), welcome, commands };
+        for index in 0..nodes {
+            let name = format!("{NAME}-{index}");
             let reserved = TcpSocket::new_v4()?;
             reserved.set_reuseaddr(true)?;
             reserved.bind(([127, 0, 0, 1], 0).into())?;
             let address = reserved.local_addr()?;
             cluster.reserved_ports.push(reserved);
-            let node = TestNode::listen(&address.to_string(), Token::default(), welcome, cores, orders.clone()).await?;
-            cluster.nodes.push(Some(node));
-            let node = NodeId::from_name(&name);
-            let liveness = Liveness::Up;
+            cluster.nodes.push(None);
             cluster.members.push(Member {
-                node,
+                node: NodeId::from_name(&name),
                 name: name.into(),
                 data_dir_id: 0,
                 is_removed: false,
                 address,
                 http: address,
-                cores,
-                liveness,
+                cores: ShardMap { count: cores, salt: index as u64 },
+                liveness: Liveness::Down,
             });
+            cluster.restart(index).await?;
         }
         cluster.set_layout(&(0..nodes).collect::<Vec<_>>()).await;
         Ok(cluster)
     }
 
-    /// The address of a node.
+    /// Returns a node's address, as `host:port`.
     pub fn addr(&self, node: usize) -> String {
         self.members[node].address.to_string()
     }
 
-    /// The first owner of a key, and the core that serves it there.
+    /// Returns the index of a key's first replica, and the core that serves the key there.
     pub async fn primary(&self, key: &Key) -> (usize, CoreId) {
-        let map = send_command(&self.orders, Command::RingMap).await;
+        let map = send_command(&self.commands, Command::RingMap).await;
         let partition = Ring::new(map.partitions).partition(key);
-        let owners = map.replicas.expect("nothing is known beforehand");
-        let owner = &map.nodes[usize::from(owners[usize::from(partition.0) * usize::from(map.replication_factor)])];
-        (self.index_of(owner.id), owner.shard_map.core_of(partition))
+        let replicas = map.replicas.expect("a full ring report includes the replicas");
+        let primary = &map.nodes[usize::from(replicas[usize::from(partition.0) * usize::from(map.replication_factor)])];
+        (self.index_of(primary.id), primary.shard_map.core_of(partition))
     }
 
-    /// Makes these nodes the only owners.
+    /// Changes the layout so that only these nodes hold replicas.
     pub async fn set_layout(&mut self, nodes: &[usize]) {
-        let row = |node: &usize| LayoutNode {
+        let layout_node = |node: &usize| LayoutNode {
             id: self.members[*node].node,
             data_dir_id: *node as u128,
             zone: "".into(),
             weight: 1,
         };
-        let wanted = ReplicationConfig { n: 3, r: 2, w: 2 };
-        let rows: Vec<LayoutNode> = nodes.iter().map(row).collect();
-        let layout = Layout::bootstrap(DEFAULT_PARTITIONS, wanted, rows[0].clone()).next(rows, wanted);
+        let replication = ReplicationConfig { n: 3, r: 2, w: 2 };
+        let layout_nodes: Vec<LayoutNode> = nodes.iter().map(layout_node).collect();
+        let layout =
+            Layout::bootstrap(DEFAULT_PARTITIONS, replication, layout_nodes[0].clone()).next(layout_nodes, replication);
         self.publish_view(Some(layout)).await;
     }
 
@@ -224,55 +208,64 @@ impl TestCluster {
     /// Starts a stopped node again, at its old address.
     ///
     /// # Errors
-    /// The error of the operating system about the port.
+    /// Fails if the port cannot be bound.
     pub async fn restart(&mut self, node: usize) -> io::Result<()> {
         let Member { name, cores, .. } = self.members[node].clone();
         let welcome = Welcome { node: name.to_string(), ..self.welcome.clone() };
         let addr = self.addr(node);
-        let orders = self.orders.clone();
-        self.nodes[node] = Some(TestNode::listen(&addr, Token::default(), welcome, cores, orders).await?);
+        let commands = self.commands.clone();
+        self.nodes[node] = Some(TestNode::listen(&addr, Token::default(), welcome, cores, commands).await?);
         self.members[node].liveness = Liveness::Up;
         self.publish_view(None).await;
         Ok(())
     }
 
-    /// Makes a node accept requests without responding, or respond again. The other nodes report it as up.
-    pub async fn set_unresponsive(&self, node: usize, is_silent: bool) {
+    /// Makes a node stop or resume responding. It still accepts connections, and the other nodes report it as up.
+    pub async fn set_unresponsive(&self, node: usize, is_unresponsive: bool) {
         let node = self.members[node].node;
-        send_command(&self.orders, |done| Command::SetUnresponsive(node, is_silent, done)).await;
+        send_command(&self.commands, |done| Command::SetUnresponsive(node, is_unresponsive, done)).await;
     }
 
     /// Injects a fault into the next request to any node.
     pub async fn inject(&self, fault: Fault) {
-        send_command(&self.orders, |done| Command::Inject(fault, done)).await;
+        send_command(&self.commands, |done| Command::Inject(fault, done)).await;
     }
 
-    /// Number of faults that have not happened yet.
+    /// Returns the number of injected faults that have not been triggered yet.
     pub async fn pending_faults(&self) -> usize {
-        send_command(&self.orders, Command::PendingFaults).await
+        send_command(&self.commands, Command::PendingFaults).await
     }
 
-    /// All requests for keys since the last call of this function.
+    /// Returns the key requests received since the previous call.
     pub async fn take_received(&self) -> Vec<ReceivedRequest> {
-        let received = send_command(&self.orders, Command::TakeReceived).await;
-        let one = |(at, key, batched): (Target, Key, bool)| ReceivedRequest {
-            node: self.index_of(at.node),
-            core: at.core,
+        let received = send_command(&self.commands, Command::TakeReceived).await;
+        let requests = received.into_iter().map(|(target, key, batched)| ReceivedRequest {
+            node: self.index_of(target.node),
+            core: target.core,
             key,
             batched,
-        };
-        received.into_iter().map(one).collect()
+        });
+        requests.collect()
     }
 
     fn index_of(&self, node: NodeId) -> usize {
-        self.members.iter().position(|member| member.node == node).expect("a node of this cluster")
+        self.members.iter().position(|member| member.node == node).expect("the node belongs to this cluster")
     }
 
     async fn publish_view(&self, layout: Option<Layout>) {
         let mut members = self.members.clone();
         members.sort_by_key(|member| member.node);
-        send_command(&self.orders, |done| Command::SetView { members, layout, done }).await;
+        send_command(&self.commands, |done| Command::SetView { members, layout, done }).await;
     }
+}
+
+/// Starts a backend task. Returns the handshake reply for its nodes and the sender for its commands.
+fn spawn_backend() -> io::Result<(Welcome, mpsc::Sender<Command>)> {
+    let backend = Backend::new(getrandom::u64().map_err(io::Error::other)?);
+    let welcome = backend.welcome();
+    let (commands, receiver) = mpsc::channel(1);
+    tokio::spawn(run(backend, receiver));
+    Ok((welcome, commands))
 }
 
 impl Drop for TestNode {

@@ -1,4 +1,4 @@
-//! A shopping cart that a phone and a laptop fill at the same time, without losing an item.
+//! A shopping cart that a phone and a laptop update concurrently without losing an item.
 //!
 //! Start a cluster with `sloop dev`, then run `cargo run --example cart`.
 
@@ -34,7 +34,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let client = Client::connect("127.0.0.1:7600").await?;
     tokio::try_join!(add(&client, "apples"), add(&client, "pears"))?;
 
-    // If both read the cart before either of them wrote it, the cart has two siblings. This read merges them.
+    // If both read the cart before either wrote it, the cart now has two siblings, which this read merges.
     let entry = client.get("cart:17").await?;
     let cart: Cart = entry.merged()?.unwrap_or_default();
     println!("{} siblings, merged: {:?}", entry.siblings().len(), cart.0);

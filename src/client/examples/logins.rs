@@ -8,23 +8,23 @@ use sloop_client::{Change, Client, Entry, Result};
 
 const KEY: &str = "failed-logins:ada";
 
-/// The count. If there are siblings, the highest one counts, so concurrent logins do not help an attacker.
-fn failed(entry: &Entry) -> u32 {
+/// Returns the count. Of several siblings it takes the highest, so concurrent logins do not help an attacker.
+fn failed_logins(entry: &Entry) -> u32 {
     let count = |bytes| std::str::from_utf8(bytes).ok()?.parse().ok();
     entry.siblings().iter().filter_map(|sibling| count(sibling.value.as_bytes())).max().unwrap_or(0)
 }
 
-async fn login(client: &Client, is_right: bool) -> Result<()> {
-    let change = |entry: &Entry| match (is_right, failed(entry)) {
+async fn login(client: &Client, succeeded: bool) -> Result<()> {
+    let change = |entry: &Entry| match (succeeded, failed_logins(entry)) {
         (false, count) => Change::Put((count + 1).to_string().into()),
         (true, 0) => Change::Keep,
         (true, _) => Change::Delete,
     };
     client.update(KEY, change).await?;
 
-    // The page needs only one replica to show the count, and waits for half a second at most.
+    // One replica is enough to display the count, and the page should not wait longer than half a second.
     let entry = client.get(KEY).quorum(1).deadline(Duration::from_millis(500)).await?;
-    println!("{} failed logins", failed(&entry));
+    println!("{} failed logins", failed_logins(&entry));
     Ok(())
 }
 

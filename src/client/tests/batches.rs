@@ -5,8 +5,8 @@ use bytes::Bytes;
 use super::*;
 
 #[tokio::test]
-async fn a_batch_of_any_length_is_cut_into_frames() {
-    let (_node, client) = pair().await;
+async fn long_batch_is_split_into_frames() {
+    let (_node, client) = start_node().await;
     let pairs = (0..2_500).map(|n| (format!("key {n}"), format!("value {n}")));
     for written in client.put_many(pairs).await {
         written.unwrap();
@@ -22,9 +22,9 @@ async fn a_batch_of_any_length_is_cut_into_frames() {
 }
 
 #[tokio::test]
-async fn a_batch_that_is_larger_than_a_frame_comes_and_goes_in_several() {
-    let (_node, client) = pair().await;
-    let value = Bytes::from(vec![7; VALUE_MAX]);
+async fn oversized_batch_is_split_in_both_directions() {
+    let (_node, client) = start_node().await;
+    let value = Bytes::from(vec![7; MAX_VALUE_BYTES]);
     let keys: Vec<String> = (0..7).map(|n| format!("large {n}")).collect();
     for written in client.put_many(keys.iter().map(|key| (key, value.clone()))).await {
         written.unwrap();
@@ -35,17 +35,17 @@ async fn a_batch_that_is_larger_than_a_frame_comes_and_goes_in_several() {
 }
 
 #[tokio::test]
-async fn a_bad_key_in_a_batch_spoils_no_other() {
-    let (_node, client) = pair().await;
+async fn invalid_key_does_not_fail_batch() {
+    let (_node, client) = start_node().await;
     let written = client.put_many([("a", "1"), ("", "2"), ("c", "3")]).await;
-    let done: Vec<bool> = written.iter().map(|written| written.is_ok()).collect();
-    assert_eq!(done, [true, false, true]);
+    let succeeded: Vec<bool> = written.iter().map(|written| written.is_ok()).collect();
+    assert_eq!(succeeded, [true, false, true]);
     assert_eq!(value(&client, "c").await, Some(b"3".to_vec()));
 }
 
 #[tokio::test]
-async fn a_batch_whose_answer_is_lost_is_written_once() {
-    let (node, client) = pair().await;
+async fn retried_batch_is_deduplicated() {
+    let (node, client) = start_node().await;
     node.inject(Fault::DropResponse).await;
     for written in client.put_many([("a", "1"), ("b", "2")]).await {
         assert!(written.unwrap().deduplicated);

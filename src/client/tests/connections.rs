@@ -1,52 +1,53 @@
-//! Connections: addresses, tokens, and nodes that stop or fall silent.
+//! Tests of connections: seed addresses, authentication, and nodes that shut down or stop responding.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::BytesMut;
 use sloop_wire::handshake::{Features, Limits, Welcome, encode_handshake_reply};
-use sloop_wire::message::ClientRequest;
+use sloop_wire::message::{ClientRequest, ClientResponse};
 use sloop_wire::types::{ClusterId, CoreId};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 
 use super::*;
+use crate::connection::QueuedRequest;
 
 /// An address without a listener. Unlike a released ephemeral port, it cannot be assigned to another test.
 const UNREACHABLE: &str = "127.0.0.1:1";
 
 #[tokio::test]
-async fn nodes_are_named_in_one_text_or_in_many() {
+async fn seeds_can_be_a_string_or_list() {
     ignore_stalls();
     let node = TestNode::start().await.unwrap();
     let both = [UNREACHABLE, node.addr()];
     Client::connect(both.join(", ")).await.unwrap().ping().await.unwrap();
     Client::connect(both).await.unwrap().ping().await.unwrap();
     Client::connect(both.map(str::to_owned).to_vec()).await.unwrap().ping().await.unwrap();
-    let nobody: [&str; 0] = [];
-    assert!(matches!(Client::connect(nobody).await, Err(Error::Connection { sent: false, .. })));
+    let empty: [&str; 0] = [];
+    assert!(matches!(Client::connect(empty).await, Err(Error::Connection { sent: false, .. })));
 }
 
 #[tokio::test]
-async fn nobody_there_is_an_error_with_the_address() {
+async fn connection_error_names_the_address() {
     let error = Client::connect(UNREACHABLE).await.unwrap_err();
     assert!(matches!(&error, Error::Connection { sent: false, .. }), "{error:?}");
     assert!(error.to_string().starts_with(UNREACHABLE), "{error}");
 }
 
 #[tokio::test]
-async fn a_wrong_token_is_refused_at_the_door() {
+async fn wrong_token_is_rejected() {
     ignore_stalls();
     let node = TestNode::start_with_token("secret").await.unwrap();
     assert_eq!(Client::connect(node.addr()).await.unwrap_err(), Error::Server(ServerError::Unauthorized));
-    let client = with(&node, |options| options.set_token("secret").unwrap()).await;
+    let client = connect(node.addr(), |config| config.set_token("secret").unwrap()).await;
     client.ping().await.unwrap();
 }
 
 #[tokio::test]
-async fn a_stranger_behind_the_port_is_named_as_such() {
+async fn foreign_protocol_is_reported() {
     ignore_stalls();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let addr = listener.local_addr().unwrap().to_string();
@@ -61,7 +62,7 @@ async fn a_stranger_behind_the_port_is_named_as_such() {
 }
 
 #[tokio::test]
-async fn a_node_that_does_not_listen_is_passed_over_and_one_that_goes_away_is_left() {
+async fn client_skips_unreachable_and_stopped_seeds() {
     ignore_stalls();
     let mut cluster = TestCluster::start(2, 1).await.unwrap();
     let client = Client::connect(format!("{UNREACHABLE}, {}, {}", cluster.addr(0), cluster.addr(1))).await.unwrap();
@@ -71,13 +72,10 @@ async fn a_node_that_does_not_listen_is_passed_over_and_one_that_goes_away_is_le
 }
 
 #[tokio::test]
-async fn a_client_does_not_move_to_another_cluster() {
-    ignore_stalls();
+async fn client_does_not_fail_over_across_clusters() {
     let first = TestNode::start().await.unwrap();
     let other = TestNode::start().await.unwrap();
-    let mut options = ClientConfig::new([first.addr(), other.addr()]);
-    options.deadline = Duration::from_secs(1);
-    let client = options.connect().await.unwrap();
+    let client = connect([first.addr(), other.addr()], |config| config.deadline = Duration::from_secs(1)).await;
     client.put("a", "1").await.unwrap();
     drop(first);
     let error = client.get("a").await.unwrap_err();
@@ -88,12 +86,9 @@ async fn a_client_does_not_move_to_another_cluster() {
 }
 
 #[tokio::test]
-async fn a_node_that_is_stopping_is_left() {
-    ignore_stalls();
+async fn client_fails_over_from_stopping_node() {
     let cluster = TestCluster::start(2, 1).await.unwrap();
-    let mut options = ClientConfig::new([cluster.addr(0), cluster.addr(1)]);
-    options.routing = false;
-    let client = options.connect().await.unwrap();
+    let client = connect([cluster.addr(0), cluster.addr(1)], |config| config.routing = false).await;
     client.put("a", "1").await.unwrap();
     cluster.inject(Fault::Reject(ServerError::ShuttingDown)).await;
     client.put("a", "2").await.unwrap();
@@ -102,24 +97,21 @@ async fn a_node_that_is_stopping_is_left() {
 }
 
 #[tokio::test]
-async fn a_node_that_is_stopping_keeps_nobody_waiting_for_its_last_answers() {
-    let (cluster, client) = cluster(2, 1, |options| options.routing = false).await;
-    let change = |options: &mut ClientConfig| options.deadline = Duration::from_secs(60);
-    let mut options = ClientConfig::new([cluster.addr(0), cluster.addr(1)]);
-    change(&mut options);
-    let patient = options.connect().await.unwrap();
+async fn failover_does_not_wait_for_draining_connection() {
+    let (cluster, client) = start_cluster(2, 1, |config| config.routing = false).await;
+    let writer = connect([cluster.addr(0), cluster.addr(1)], |config| config.deadline = Duration::from_secs(60)).await;
     cluster.inject(Fault::Ignore).await;
-    let waiting = patient.clone();
-    let waits = tokio::spawn(async move { waiting.ping().await });
+    let waiting = writer.clone();
+    let ping = tokio::spawn(async move { waiting.ping().await });
     while cluster.pending_faults().await != 0 {}
     cluster.inject(Fault::Reject(ServerError::ShuttingDown)).await;
-    timeout(LIMIT, patient.put("a", "1")).await.expect("another node is there").unwrap();
+    timeout(TIMEOUT, writer.put("a", "1")).await.expect("the other node takes the write").unwrap();
     assert_eq!(value(&client, "a").await, Some(b"1".to_vec()));
-    waits.abort();
+    ping.abort();
 }
 
-/// A node that welcomes one client and never says another word; ends when the client closes the connection.
-async fn mute() -> (String, JoinHandle<()>) {
+/// Starts a node that accepts one handshake and never responds again. The task ends when the client disconnects.
+async fn unresponsive_node() -> (String, JoinHandle<()>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let addr = listener.local_addr().unwrap().to_string();
     let welcome = Welcome {
@@ -144,9 +136,9 @@ async fn mute() -> (String, JoinHandle<()>) {
 }
 
 #[tokio::test]
-async fn the_last_client_closes_the_connection() {
+async fn dropping_last_clone_closes_connection() {
     ignore_stalls();
-    let (addr, closed) = mute().await;
+    let (addr, closed) = unresponsive_node().await;
     let client = Client::connect(addr).await.unwrap();
     let other = client.clone();
     drop(client);
@@ -156,54 +148,56 @@ async fn the_last_client_closes_the_connection() {
 }
 
 #[tokio::test]
-async fn a_node_that_has_gone_silent_is_left() {
-    ignore_stalls();
-    let (addr, closed) = mute().await;
-    let mut options = ClientConfig::new(addr);
-    options.deadline = Duration::from_millis(20);
-    let client = options.connect().await.unwrap();
+async fn connection_to_unresponsive_node_is_closed() {
+    let (addr, closed) = unresponsive_node().await;
+    let client = connect(addr, |config| config.deadline = Duration::from_millis(20)).await;
     assert!(matches!(client.ping().await, Err(Error::Deadline { .. })));
     timeout(Duration::from_secs(20), closed).await.expect("the connection is closed").unwrap();
 }
 
+/// Returns an info request with a long deadline, and the receiver that keeps it from being cancelled.
+fn info_request() -> (QueuedRequest, oneshot::Receiver<Result<ClientResponse>>) {
+    let (responder, response) = oneshot::channel();
+    (QueuedRequest { request: ClientRequest::Info, deadline: Instant::now() + TIMEOUT, responder }, response)
+}
+
 #[tokio::test]
-async fn a_node_that_has_calls_and_says_nothing_is_quiet_and_one_that_answers_a_ping_is_not() {
+async fn connection_is_suspect_until_ping_is_answered() {
     ignore_stalls();
     let cluster = TestCluster::start(1, 1).await.unwrap();
-    let options = ClientConfig::new(cluster.addr(0));
-    let connection = connection::connect(&options, 0, Vec::new()).await.unwrap();
+    let config = ClientConfig::new(cluster.addr(0));
+    let connection = connection::connect(&config, 0, Vec::new()).await.unwrap();
     let remote = Arc::clone(&connection.remote);
-    let becomes = async |expected| {
-        let turned = async {
+    let wait_until_suspect_is = async |expected| {
+        let changed = async {
             while remote.is_suspect.load(Ordering::Relaxed) != expected {
                 tokio::task::yield_now().await
             }
         };
-        timeout(LIMIT, turned).await.expect("it turns");
+        timeout(TIMEOUT, changed).await.expect("the flag changes");
     };
     cluster.inject(Fault::Ignore).await;
-    let (jobs, queue) = mpsc::channel(1);
-    let carried = tokio::spawn(connection.run(queue, Arc::default()));
-    let (answer, _received) = tokio::sync::oneshot::channel();
-    let job = connection::QueuedRequest { request: ClientRequest::Info, deadline: Instant::now() + LIMIT, responder };
-    jobs.send(job).await.unwrap();
-    becomes(true).await;
-    becomes(false).await;
+    let (requests, queue) = mpsc::channel(1);
+    let task = tokio::spawn(connection.run(queue, Arc::default()));
+    let (request, _response) = info_request();
+    requests.send(request).await.unwrap();
+    wait_until_suspect_is(true).await;
+    wait_until_suspect_is(false).await;
     cluster.set_unresponsive(0, true).await;
-    becomes(true).await;
-    assert!(timeout(LIMIT, carried).await.expect("it is given up").unwrap(), "the node is lost");
+    wait_until_suspect_is(true).await;
+    assert!(timeout(TIMEOUT, task).await.expect("the connection is closed").unwrap(), "the node is reported as failed");
 }
 
 #[tokio::test]
-async fn a_paused_node_delays_the_next_address_by_250_ms() {
+async fn paused_seed_delays_next_by_250_ms() {
     ignore_stalls();
     let node = TestNode::start().await.unwrap();
-    // The kernel accepts connections to a listener that nobody serves.
+    // The kernel completes connections to a listener even if it never calls accept.
     let paused = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let mut options = ClientConfig::new([&paused.local_addr().unwrap().to_string(), node.addr()]);
-    options.connect_timeout = LIMIT;
+    let mut config = ClientConfig::new([&paused.local_addr().unwrap().to_string(), node.addr()]);
+    config.connect_timeout = TIMEOUT;
     let started = Instant::now();
-    options.connect().await.unwrap().ping().await.unwrap();
+    config.connect().await.unwrap().ping().await.unwrap();
     let waited = started.elapsed();
     assert!((Duration::from_millis(250)..Duration::from_millis(500)).contains(&waited), "{waited:?}");
 }
@@ -216,14 +210,14 @@ async fn firewall(node: String) -> (String, watch::Sender<()>) {
     let signal = drop_all.clone();
     tokio::spawn(async move {
         loop {
-            let (mut near, _) = listener.accept().await.unwrap();
-            let mut far = TcpStream::connect(&node).await.unwrap();
+            let (mut downstream, _) = listener.accept().await.unwrap();
+            let mut upstream = TcpStream::connect(&node).await.unwrap();
             let mut dropped = signal.subscribe();
             tokio::spawn(async move {
                 tokio::select! {
                     biased;
                     _ = dropped.changed() => std::future::pending().await,
-                    _ = tokio::io::copy_bidirectional(&mut near, &mut far) => {}
+                    _ = tokio::io::copy_bidirectional(&mut downstream, &mut upstream) => {}
                 }
             });
         }
@@ -232,14 +226,14 @@ async fn firewall(node: String) -> (String, watch::Sender<()>) {
 }
 
 #[tokio::test]
-async fn a_silently_dropped_connection_is_replaced_within_the_deadline() {
-    ignore_stalls();
+async fn silently_dropped_connection_is_replaced_in_time() {
     let node = TestNode::start().await.unwrap();
     let (address, drop_all) = firewall(node.addr().to_owned()).await;
-    let mut options = ClientConfig::new(address);
-    options.routing = false;
-    options.deadline = Duration::from_millis(1_500);
-    let client = options.connect().await.unwrap();
+    let client = connect(address, |config| {
+        config.routing = false;
+        config.deadline = Duration::from_millis(1_500);
+    })
+    .await;
     client.put("a", "1").await.unwrap();
     drop_all.send_replace(());
     client.put("a", "2").await.unwrap();
@@ -247,27 +241,23 @@ async fn a_silently_dropped_connection_is_replaced_within_the_deadline() {
 }
 
 #[tokio::test]
-async fn a_quiet_connection_makes_idle_ones_detect_that_they_were_dropped() {
+async fn suspect_connection_triggers_pings_on_idle_ones() {
     ignore_stalls();
     let node = TestNode::start().await.unwrap();
     let (address, drop_all) = firewall(node.addr().to_owned()).await;
-    let options = ClientConfig::new(address);
+    let config = ClientConfig::new(address);
     let suspicion = Arc::default();
     let mut connections = Vec::new();
     for _ in 0..3 {
-        let (jobs, queue) = mpsc::channel(1);
-        let connection = connection::connect(&options, 0, Vec::new()).await.unwrap();
-        connections.push((jobs, tokio::spawn(connection.run(queue, Arc::clone(&suspicion)))));
+        let (requests, queue) = mpsc::channel(1);
+        let connection = connection::connect(&config, 0, Vec::new()).await.unwrap();
+        connections.push((requests, tokio::spawn(connection.run(queue, Arc::clone(&suspicion)))));
     }
     drop_all.send_replace(());
 
-    let (answer, _received) = tokio::sync::oneshot::channel();
-    connections[0]
-        .0
-        .send(connection::QueuedRequest { request: ClientRequest::Info, deadline: Instant::now() + LIMIT, responder })
-        .await
-        .unwrap();
-    for (_jobs, carried) in connections {
-        assert!(timeout(Duration::from_secs(2), carried).await.expect("the connection ends").unwrap());
+    let (request, _response) = info_request();
+    connections[0].0.send(request).await.unwrap();
+    for (_requests, task) in connections {
+        assert!(timeout(Duration::from_secs(2), task).await.expect("the connection ends").unwrap());
     }
 }

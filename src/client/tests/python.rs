@@ -1,8 +1,8 @@
-//! The Python client against the in-memory node.
+//! Tests of the Python client against the in-memory node.
 
 use super::*;
 
-/// Runs a Python script with these arguments. It must succeed.
+/// Runs a Python script and asserts that it succeeds.
 async fn python(script: &str, arguments: &[&str]) {
     let mut command = std::process::Command::new("python3");
     command.arg("-B").arg(format!("{}/../python/tests/{script}", env!("CARGO_MANIFEST_DIR"))).args(arguments);
@@ -11,11 +11,11 @@ async fn python(script: &str, arguments: &[&str]) {
     assert!(output.status.success(), "{}{}", text(&output.stdout), text(&output.stderr));
 }
 
-/// The proof that docs/PROTOCOL.md suffices: a client of another language, written from it alone, holds the node behind
-/// these tests to every sentence of it. The same script holds a real node to them.
+/// Shows that docs/PROTOCOL.md is sufficient: a client written from that document alone checks the in-memory node
+/// against it. The same script also runs against a real node.
 #[tokio::test]
 #[ignore = "needs python3"]
-async fn the_python_client_gets_along_with_the_node_behind_these_tests() {
+async fn test_node_passes_python_protocol_checks() {
     for token in ["", "secret"] {
         let node = TestNode::start_with_token(token).await.unwrap();
         python("check.py", &[node.addr(), token]).await;
@@ -24,7 +24,7 @@ async fn the_python_client_gets_along_with_the_node_behind_these_tests() {
 
 #[tokio::test]
 #[ignore = "needs python3"]
-async fn the_python_client_writes_once_whatever_becomes_of_its_tries() {
+async fn python_client_retries_are_idempotent() {
     let cluster = TestCluster::start(2, 1).await.unwrap();
     let nodes = [cluster.addr(0), cluster.addr(1)].join(",");
     for fault in [

@@ -1,10 +1,10 @@
-//! Retries and deadlines: what the client does after a lost request, a refusal, or no response.
+//! Tests of retries and deadlines after lost requests, rejections and missing responses.
 
 use super::*;
 
 #[tokio::test]
-async fn a_write_whose_answer_is_lost_is_one_write() {
-    let (node, client) = pair().await;
+async fn lost_response_does_not_duplicate_write() {
+    let (node, client) = start_node().await;
     node.inject(Fault::DropResponse).await;
     assert!(client.put("a", "1").await.unwrap().deduplicated);
     node.inject(Fault::DropResponse).await;
@@ -15,8 +15,8 @@ async fn a_write_whose_answer_is_lost_is_one_write() {
 }
 
 #[tokio::test]
-async fn a_write_that_was_lost_on_its_way_is_done_by_the_retry() {
-    let (node, client) = pair().await;
+async fn lost_write_is_retried() {
+    let (node, client) = start_node().await;
     node.inject(Fault::DropRequest).await;
     node.inject(Fault::DropRequest).await;
     assert!(!client.put("a", "1").await.unwrap().deduplicated);
@@ -24,22 +24,21 @@ async fn a_write_that_was_lost_on_its_way_is_done_by_the_retry() {
 }
 
 #[tokio::test]
-async fn a_write_without_an_operation_id_is_not_tried_twice_and_the_error_says_that_it_may_be_done() {
+async fn write_without_operation_id_is_not_retried() {
     let node = TestNode::start().await.unwrap();
-    let client = with(&node, |options| options.operation_ids = false).await;
+    let client = connect(node.addr(), |config| config.operation_ids = false).await;
     node.inject(Fault::DropResponse).await;
 
     let error = client.put("a", "1").await.unwrap_err();
     assert!(matches!(error, Error::Connection { sent: true, .. }), "{error:?}");
     assert!(error.may_have_written());
-    assert_eq!(value(&client, "a").await, Some(b"1".to_vec()), "and here it was");
+    assert_eq!(value(&client, "a").await, Some(b"1".to_vec()), "the write was applied");
 }
 
-/// The first try has written, and then somebody else has. So the refusal of the retry is no proof that nothing was
-/// written.
+/// The first attempt was applied, so the rejection of the retry does not prove that nothing was written.
 #[tokio::test]
-async fn an_earlier_try_that_may_have_written_is_not_forgotten() {
-    let (node, client) = pair().await;
+async fn ambiguous_attempt_is_reported_after_rejected_retry() {
+    let (node, client) = start_node().await;
     node.inject(Fault::DropResponse).await;
     node.inject(Fault::Reject(ServerError::DiskFull)).await;
     let error = client.put("a", "1").await.unwrap_err();
@@ -48,16 +47,16 @@ async fn an_earlier_try_that_may_have_written_is_not_forgotten() {
 }
 
 #[tokio::test]
-async fn a_write_with_a_known_operation_id_is_done_once() {
-    let (_node, client) = pair().await;
+async fn explicit_operation_id_deduplicates_write() {
+    let (_node, client) = start_node().await;
     let id = OperationId::new("order 17").unwrap();
     assert!(!client.put("a", "1").operation_id(id.clone()).await.unwrap().deduplicated);
     assert!(client.put("a", "1").operation_id(id).await.unwrap().deduplicated);
 }
 
 #[tokio::test]
-async fn reads_are_tried_again() {
-    let (node, client) = pair().await;
+async fn reads_are_retried() {
+    let (node, client) = start_node().await;
     client.put("a", "1").await.unwrap();
     node.inject(Fault::DropRequest).await;
     assert_eq!(value(&client, "a").await, Some(b"1".to_vec()));
@@ -66,17 +65,17 @@ async fn reads_are_tried_again() {
 }
 
 #[tokio::test]
-async fn an_overloaded_node_is_asked_again_when_it_says() {
-    let (node, client) = pair().await;
+async fn retry_honors_retry_after() {
+    let (node, client) = start_node().await;
     node.inject(Fault::Reject(ServerError::Overloaded { retry_after_ms: 30 })).await;
     let started = Instant::now();
     client.put("a", "1").await.unwrap();
-    assert!(Duration::from_millis(30) <= started.elapsed());
+    assert!(started.elapsed() >= Duration::from_millis(30));
 }
 
 #[tokio::test]
-async fn a_full_disk_is_not_asked_again() {
-    let (node, client) = pair().await;
+async fn disk_full_is_not_retried() {
+    let (node, client) = start_node().await;
     node.inject(Fault::Reject(ServerError::DiskFull)).await;
     let error = client.put("a", "1").await.unwrap_err();
     assert_eq!(error, Error::Server(ServerError::DiskFull));
@@ -84,9 +83,9 @@ async fn a_full_disk_is_not_asked_again() {
 }
 
 #[tokio::test]
-async fn no_answer_ends_at_the_deadline() {
+async fn request_times_out_at_deadline() {
     let node = TestNode::start().await.unwrap();
-    let client = with(&node, |options| options.deadline = Duration::from_millis(100)).await;
+    let client = connect(node.addr(), |config| config.deadline = Duration::from_millis(100)).await;
     node.inject(Fault::Ignore).await;
     let error = client.put("a", "1").await.unwrap_err();
     assert_eq!(error, Error::Deadline { waited: Duration::from_millis(100) });
@@ -94,8 +93,8 @@ async fn no_answer_ends_at_the_deadline() {
 }
 
 #[tokio::test]
-async fn a_request_may_have_a_deadline_of_its_own() {
-    let (node, client) = pair().await;
+async fn per_request_deadline_overrides_default() {
+    let (node, client) = start_node().await;
     node.inject(Fault::Ignore).await;
     let error = client.get("a").deadline(Duration::from_millis(50)).await.unwrap_err();
     assert_eq!(error, Error::Deadline { waited: Duration::from_millis(50) });

@@ -1,127 +1,124 @@
-//! A client of several nodes: it goes straight to owners' cores, follows the ring, and leaves whoever falls silent.
+//! Tests of routing in a cluster: requests go directly to the right replica and core, follow ring changes and avoid
+//! failed nodes.
 
 use sloop_wire::types::CoreId;
 
 use super::*;
 
-fn names(count: usize) -> Vec<String> {
+fn keys(count: usize) -> Vec<String> {
     (0..count).map(|n| format!("key {n}")).collect()
 }
 
-/// Reads the key until the request takes this way, which a connection in the background opens.
-async fn goes(cluster: &TestCluster, client: &Client, name: &str, is_right: impl AsyncFn(&ReceivedRequest) -> bool) {
-    let gone = async {
-        loop {
-            client.get(name).await.unwrap();
-            let received = cluster.take_received().await.pop().unwrap();
-            if is_right(&received).await {
-                return;
+/// Reads `count` keys until each is routed directly to its primary, since connections open in the background.
+async fn warm_up(cluster: &TestCluster, client: &Client, count: usize) {
+    for key in keys(count) {
+        let routed = async {
+            loop {
+                client.get(&key).await.unwrap();
+                let received = cluster.take_received().await.pop().unwrap();
+                if reached_primary(cluster, &received).await {
+                    return;
+                }
             }
-        }
-    };
-    timeout(LIMIT, gone).await.unwrap_or_else(|_| panic!("{name} does not go the right way"));
+        };
+        timeout(TIMEOUT, routed).await.unwrap_or_else(|_| panic!("{key} is not routed to its primary"));
+    }
 }
 
-/// Whether a request came to the core of its key's first owner.
-async fn came_straight(cluster: &TestCluster, received: &ReceivedRequest) -> bool {
+/// Returns whether a request arrived at the right core of its key's first replica.
+async fn reached_primary(cluster: &TestCluster, received: &ReceivedRequest) -> bool {
     cluster.primary(&received.key).await == (received.node, received.core)
 }
 
 #[tokio::test]
-async fn a_request_goes_straight_to_the_core_of_the_first_owner() {
-    let (cluster, client) = cluster(5, 4, |_| {}).await;
-    for name in names(100) {
-        goes(&cluster, &client, &name, async |received| came_straight(&cluster, received).await).await;
-    }
-    for name in names(100) {
-        client.put(&name, "1").await.unwrap();
-        client.get(&name).await.unwrap();
-        client.delete(&name).await.unwrap();
+async fn request_goes_directly_to_primary_core() {
+    let (cluster, client) = start_cluster(5, 4, |_| {}).await;
+    warm_up(&cluster, &client, 100).await;
+    for key in keys(100) {
+        client.put(&key, "1").await.unwrap();
+        client.get(&key).await.unwrap();
+        client.delete(&key).await.unwrap();
     }
     let received = cluster.take_received().await;
     assert_eq!(received.len(), 300);
     for received in received {
-        assert!(came_straight(&cluster, &received).await, "{received:?}");
+        assert!(reached_primary(&cluster, &received).await, "{received:?}");
     }
 }
 
 #[tokio::test]
-async fn a_batch_is_split_by_owners_and_keeps_its_order() {
-    let (cluster, client) = cluster(4, 1, |_| {}).await;
-    for name in names(30) {
-        goes(&cluster, &client, &name, async |received| came_straight(&cluster, received).await).await;
-    }
-    let pairs = names(300).into_iter().map(|name| (name.clone(), name));
+async fn batch_is_split_by_replica_in_order() {
+    let (cluster, client) = start_cluster(4, 1, |_| {}).await;
+    warm_up(&cluster, &client, 30).await;
+    let pairs = keys(300).into_iter().map(|key| (key.clone(), key));
     for written in client.put_many(pairs).await {
         drop(written.unwrap());
     }
     for received in cluster.take_received().await {
-        assert!(received.batched && came_straight(&cluster, &received).await, "{received:?}");
+        assert!(received.batched && reached_primary(&cluster, &received).await, "{received:?}");
     }
-    for (name, entry) in names(300).iter().zip(client.get_many(names(300)).await) {
-        assert_eq!(entry.unwrap().latest().unwrap().value.as_bytes(), name.as_bytes());
+    for (key, entry) in keys(300).iter().zip(client.get_many(keys(300)).await) {
+        assert_eq!(entry.unwrap().latest().unwrap().value.as_bytes(), key.as_bytes());
     }
 }
 
 #[tokio::test]
-async fn what_is_about_a_node_goes_to_the_first_that_was_named() {
-    let (cluster, client) = cluster(3, 2, |_| {}).await;
-    for name in names(30) {
-        goes(&cluster, &client, &name, async |received| came_straight(&cluster, received).await).await;
-    }
-    for name in names(30) {
-        client.local_versions(&name).await.unwrap();
+async fn node_level_requests_go_to_first_seed() {
+    let (cluster, client) = start_cluster(3, 2, |_| {}).await;
+    warm_up(&cluster, &client, 30).await;
+    for key in keys(30) {
+        client.local_versions(&key).await.unwrap();
     }
     assert!(cluster.take_received().await.iter().all(|received| received.node == 0));
 }
 
 #[tokio::test]
-async fn a_client_without_routing_asks_the_node_that_it_was_told_of() {
+async fn client_without_routing_uses_only_its_seed() {
     for core in [None, Some(CoreId(1))] {
-        let change = |options: &mut ClientConfig| (options.routing, options.core) = (core.is_some(), core);
-        let (cluster, client) = cluster(3, 2, change).await;
-        client.put_many(names(30).into_iter().map(|name| (name, "1"))).await;
-        for name in names(30) {
-            client.get(name).await.unwrap();
+        let (cluster, client) = start_cluster(3, 2, |config| {
+            config.routing = core.is_some();
+            config.core = core;
+        })
+        .await;
+        client.put_many(keys(30).into_iter().map(|key| (key, "1"))).await;
+        for key in keys(30) {
+            client.get(key).await.unwrap();
         }
-        let is_there = |received: &ReceivedRequest| (received.node, received.core) == (0, core.unwrap_or(CoreId(0)));
-        assert!(cluster.take_received().await.iter().all(is_there));
+        let is_at_seed = |received: &ReceivedRequest| (received.node, received.core) == (0, core.unwrap_or(CoreId(0)));
+        assert!(cluster.take_received().await.iter().all(is_at_seed));
     }
 }
 
 #[tokio::test]
-async fn what_met_no_quorum_on_one_node_is_tried_on_two_others_and_no_more() {
-    let (cluster, client) = cluster(4, 1, |_| {}).await;
-    for name in names(10) {
-        goes(&cluster, &client, &name, async |received| came_straight(&cluster, received).await).await;
-    }
-    let unmet = || ServerError::QuorumNotMet { needed: 2, got: 1 };
+async fn quorum_failure_is_retried_on_two_nodes() {
+    let (cluster, client) = start_cluster(4, 1, |_| {}).await;
+    warm_up(&cluster, &client, 10).await;
+    let quorum_not_met = || ServerError::QuorumNotMet { needed: 2, got: 1 };
     for failures in 1..=3 {
         for _ in 0..failures {
-            cluster.inject(Fault::Reject(unmet())).await;
+            cluster.inject(Fault::Reject(quorum_not_met())).await;
         }
         let outcome = client.put("key 1", "1").await;
-        let is_tried_enough = failures <= 2;
-        assert_eq!(outcome.is_ok(), is_tried_enough, "{failures} failures: {outcome:?}");
-        assert_eq!(cluster.pending_faults().await, 0, "all of them were met");
+        let should_succeed = failures <= 2;
+        assert_eq!(outcome.is_ok(), should_succeed, "{failures} failures: {outcome:?}");
+        assert_eq!(cluster.pending_faults().await, 0, "every fault was triggered");
     }
-    // A write without a name may have been done.
-    let mut options = ClientConfig::new(cluster.addr(0));
-    options.operation_ids = false;
-    let nameless = options.connect().await.unwrap();
-    cluster.inject(Fault::Reject(unmet())).await;
-    assert!(matches!(nameless.put("key 1", "2").await, Err(Error::Server(ServerError::QuorumNotMet { .. }))));
+    // A write without an operation ID may have been applied, so it is not retried.
+    let without_ids = connect(cluster.addr(0), |config| config.operation_ids = false).await;
+    cluster.inject(Fault::Reject(quorum_not_met())).await;
+    assert!(matches!(without_ids.put("key 1", "2").await, Err(Error::Server(ServerError::QuorumNotMet { .. }))));
 }
 
-/// A node that is cut off from the others still answers, and a client without the ring knows only this node.
+/// A partitioned node still responds, and a client without routing is connected to no other node.
 #[tokio::test]
-async fn a_client_leaves_a_node_that_reaches_too_few_owners() {
-    let (cluster, _) = cluster(3, 1, |_| {}).await;
+async fn client_fails_over_from_partitioned_node() {
+    let (cluster, _) = start_cluster(3, 1, |_| {}).await;
     for routing in [false, true] {
-        let mut options = ClientConfig::new([cluster.addr(0), cluster.addr(1)]);
-        options.routing = routing;
-        options.hedge_percent = 0;
-        let client = options.connect().await.unwrap();
+        let client = connect([cluster.addr(0), cluster.addr(1)], |config| {
+            config.routing = routing;
+            config.hedge_percent = 0;
+        })
+        .await;
         cluster.inject(Fault::Reject(ServerError::QuorumNotMet { needed: 2, got: 1 })).await;
         client.put("a", "1").await.unwrap();
         client.get("a").await.unwrap();
@@ -132,23 +129,20 @@ async fn a_client_leaves_a_node_that_reaches_too_few_owners() {
 }
 
 #[tokio::test]
-async fn a_client_follows_a_changed_ring() {
+async fn client_follows_ring_changes() {
     let (mut cluster, client) =
-        cluster(6, 2, |options| options.ring_refresh_interval = Duration::from_millis(50)).await;
-    cluster.set_layout(&[0, 1, 2]).await;
-    for name in names(30) {
-        goes(&cluster, &client, &name, async |received| came_straight(&cluster, received).await && received.node < 3)
-            .await;
-    }
-    cluster.set_layout(&[3, 4, 5]).await;
-    for name in names(30) {
-        goes(&cluster, &client, &name, async |received| came_straight(&cluster, received).await && received.node >= 3)
-            .await;
+        start_cluster(6, 2, |config| config.ring_refresh_interval = Duration::from_millis(50)).await;
+    for layout in [[0, 1, 2], [3, 4, 5]] {
+        cluster.set_layout(&layout).await;
+        warm_up(&cluster, &client, 30).await;
+        for key in keys(30) {
+            assert!(layout.contains(&cluster.primary(&Key::new(key).unwrap()).await.0));
+        }
     }
 }
 
-/// Writes and reads by many tasks, until `done`; each must succeed.
-fn load(client: &Client, tasks: u64, done: &tokio::sync::watch::Receiver<bool>) -> JoinSet<u64> {
+/// Spawns tasks that write and read until `done`. Every operation must succeed.
+fn spawn_load(client: &Client, tasks: u64, done: &tokio::sync::watch::Receiver<bool>) -> JoinSet<u64> {
     let mut running = JoinSet::new();
     for task in 0..tasks {
         let client = client.clone();
@@ -156,10 +150,10 @@ fn load(client: &Client, tasks: u64, done: &tokio::sync::watch::Receiver<bool>) 
         running.spawn(async move {
             let mut rounds = 0;
             while !*done.borrow() {
-                let name = format!("key {task} {}", rounds % 50);
-                client.put(&name, format!("{rounds}")).await.unwrap();
-                let entry = client.get(&name).await.unwrap();
-                assert_eq!(entry.siblings().len(), 1, "one writer, and each write is one write");
+                let key = format!("key {task} {}", rounds % 50);
+                client.put(&key, format!("{rounds}")).await.unwrap();
+                let entry = client.get(&key).await.unwrap();
+                assert_eq!(entry.siblings().len(), 1, "a retried write must not create a sibling");
                 assert_eq!(entry.siblings()[0].value.as_bytes(), format!("{rounds}").as_bytes());
                 rounds += 1;
             }
@@ -169,61 +163,56 @@ fn load(client: &Client, tasks: u64, done: &tokio::sync::watch::Receiver<bool>) 
     running
 }
 
-/// Waits until requests have come to the node.
-async fn comes_to(cluster: &TestCluster, node: usize) {
-    let come = async { while cluster.take_received().await.iter().all(|received| received.node != node) {} };
-    timeout(LIMIT, come).await.unwrap_or_else(|_| panic!("nothing comes to node {node}"));
+/// Waits until the node has received a request.
+async fn wait_for_request(cluster: &TestCluster, node: usize) {
+    let received = async { while cluster.take_received().await.iter().all(|received| received.node != node) {} };
+    timeout(TIMEOUT, received).await.unwrap_or_else(|_| panic!("node {node} receives no requests"));
 }
 
 #[tokio::test]
-async fn a_node_that_is_lost_in_the_middle_fails_nothing_and_is_found_again() {
-    let (mut cluster, client) = cluster(4, 2, |_| {}).await;
-    let (end, done) = tokio::sync::watch::channel(false);
-    let tasks = load(&client, 16, &done);
+async fn node_restart_under_load_fails_no_requests() {
+    let (mut cluster, client) = start_cluster(4, 2, |_| {}).await;
+    let (stop, done) = tokio::sync::watch::channel(false);
+    let tasks = spawn_load(&client, 16, &done);
     for node in [1, 0, 3] {
-        comes_to(&cluster, node).await;
+        wait_for_request(&cluster, node).await;
         cluster.stop(node).await;
         cluster.take_received().await;
-        comes_to(&cluster, 2).await;
+        wait_for_request(&cluster, 2).await;
         cluster.restart(node).await.unwrap();
-        comes_to(&cluster, node).await;
+        wait_for_request(&cluster, node).await;
     }
-    end.send(true).unwrap();
+    stop.send(true).unwrap();
     assert!(tasks.join_all().await.into_iter().all(|rounds| rounds > 0));
 }
 
 #[tokio::test]
-async fn what_a_node_had_that_fell_silent_is_asked_elsewhere() {
-    let change = |options: &mut ClientConfig| options.deadline = Duration::from_secs(60);
-    let (cluster, client) = cluster(3, 1, change).await;
-    for name in names(60) {
-        goes(&cluster, &client, &name, async |received| came_straight(&cluster, received).await).await;
-    }
+async fn requests_to_unresponsive_node_are_rerouted() {
+    let (cluster, client) = start_cluster(3, 1, |config| config.deadline = Duration::from_secs(60)).await;
+    warm_up(&cluster, &client, 60).await;
     cluster.set_unresponsive(1, true).await;
     let mut tasks = JoinSet::new();
-    for name in names(60) {
+    for key in keys(60) {
         let client = client.clone();
         tasks.spawn(async move {
-            client.put(&name, "1").await?;
-            client.get(&name).await
+            client.put(&key, "1").await?;
+            client.get(&key).await
         });
     }
-    let all = timeout(LIMIT, tasks.join_all()).await.expect("none waits for its deadline");
-    assert!(all.into_iter().all(|entry| entry.unwrap().siblings().len() == 1));
+    let entries = timeout(TIMEOUT, tasks.join_all()).await.expect("no request waits for its deadline");
+    assert!(entries.into_iter().all(|entry| entry.unwrap().siblings().len() == 1));
     assert!(cluster.take_received().await.iter().all(|received| received.node != 1));
 }
 
 #[tokio::test]
-async fn a_read_that_an_owner_does_not_answer_is_answered_by_another() {
-    let (cluster, client) = cluster(3, 1, |options| options.hedge_percent = 2).await;
-    for name in names(30) {
-        goes(&cluster, &client, &name, async |received| came_straight(&cluster, received).await).await;
-    }
-    for name in names(10) {
-        client.put(&name, "1").await.unwrap();
+async fn unanswered_read_is_hedged() {
+    let (cluster, client) = start_cluster(3, 1, |config| config.hedge_percent = 2).await;
+    warm_up(&cluster, &client, 30).await;
+    for key in keys(10) {
+        client.put(&key, "1").await.unwrap();
         cluster.inject(Fault::Ignore).await;
-        let entry = client.get(&name).deadline(LIMIT).await.unwrap();
+        let entry = client.get(&key).deadline(TIMEOUT).await.unwrap();
         assert_eq!(entry.latest().unwrap().value.as_bytes(), b"1");
-        client.put(&name, "2").await.unwrap();
+        client.put(&key, "2").await.unwrap();
     }
 }

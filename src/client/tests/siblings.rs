@@ -1,10 +1,10 @@
-//! Siblings, and how an application replaces them: contexts, guards, updates, and values with a type.
+//! Tests of siblings and how applications resolve them: contexts, preconditions, updates and typed values.
 
 use super::*;
 
 #[tokio::test]
-async fn a_replacement_leaves_alone_what_it_has_not_seen() {
-    let (_node, client) = pair().await;
+async fn write_with_context_preserves_unseen_sibling() {
+    let (_node, client) = start_node().await;
     client.put("a", "old").await.unwrap();
     let entry = client.get("a").await.unwrap();
     client.put("a", "unseen").await.unwrap();
@@ -20,8 +20,8 @@ async fn a_replacement_leaves_alone_what_it_has_not_seen() {
 }
 
 #[tokio::test]
-async fn one_that_has_seen_an_absent_key_replaces_nothing() {
-    let (_node, client) = pair().await;
+async fn context_of_absent_key_replaces_nothing() {
+    let (_node, client) = start_node().await;
     let absent = client.get("a").await.unwrap();
     client.put("a", "first").await.unwrap();
     client.put("a", "second").context(&absent).await.unwrap();
@@ -29,28 +29,28 @@ async fn one_that_has_seen_an_absent_key_replaces_nothing() {
 }
 
 #[tokio::test]
-async fn a_guard_refuses_whoever_comes_late() {
-    let (_node, client) = pair().await;
+async fn precondition_rejects_stale_writer() {
+    let (_node, client) = start_node().await;
     let absent = client.get("page").await.unwrap();
     client.put("page", "1").if_absent().await.unwrap();
     let page = client.get("page").await.unwrap();
     client.put("page", "2").if_unchanged(&page).await.unwrap();
-    for late in [
+    for stale_write in [
         client.put("page", "3").if_absent().await,
         client.put("page", "3").if_unchanged(&absent).await,
         client.put("page", "3").if_unchanged(&page).await,
         client.delete("page").if_unchanged(&page).await,
     ] {
-        let refused = late.unwrap_err();
-        assert!(matches!(refused, Error::Server(ServerError::PreconditionFailed { .. })), "{refused}");
-        assert!(!refused.may_have_written());
+        let error = stale_write.unwrap_err();
+        assert!(matches!(error, Error::Server(ServerError::PreconditionFailed { .. })), "{error}");
+        assert!(!error.may_have_written());
     }
     assert_eq!(value(&client, "page").await.unwrap(), b"2");
 }
 
 #[tokio::test]
-async fn updates_of_many_clients_lose_nothing() {
-    let (_node, client) = pair().await;
+async fn concurrent_updates_lose_nothing() {
+    let (_node, client) = start_node().await;
     let add = |client: Client, item: String| async move {
         let merge = |cart: &Entry| {
             let text = |sibling: &Sibling| String::from_utf8(sibling.value.as_bytes().to_vec()).unwrap();
@@ -74,8 +74,8 @@ async fn updates_of_many_clients_lose_nothing() {
 }
 
 #[tokio::test]
-async fn an_update_puts_deletes_keeps_or_fails() {
-    let (_node, client) = pair().await;
+async fn update_puts_deletes_keeps_or_fails() {
+    let (_node, client) = start_node().await;
     assert_eq!(client.update("a", |_| Change::Keep).await.unwrap(), None);
     client.update("a", |_| Change::Put("1".into())).await.unwrap().expect("a write");
 
@@ -105,8 +105,8 @@ impl Mergeable for Tags {
 }
 
 #[tokio::test]
-async fn siblings_of_a_typed_value_are_merged_and_written_only_if_something_changes() {
-    let (_node, client) = pair().await;
+async fn modify_merges_siblings_and_skips_unchanged_value() {
+    let (_node, client) = start_node().await;
     assert_eq!(client.get("a").await.unwrap().merged::<Tags>().unwrap(), None);
     for tag in ["x", "y"] {
         client.put("a", tag).context(WriteMode::Sibling).await.unwrap();
@@ -121,8 +121,8 @@ async fn siblings_of_a_typed_value_are_merged_and_written_only_if_something_chan
 }
 
 #[tokio::test]
-async fn a_value_that_cannot_be_decoded_is_named_and_left_alone() {
-    let (_node, client) = pair().await;
+async fn undecodable_value_is_reported_and_preserved() {
+    let (_node, client) = start_node().await;
     client.put("a", vec![0xff]).await.unwrap();
     let error = client.modify("a", |tags: &mut Tags| tags.0.clear()).await.unwrap_err();
     assert!(error.to_string().starts_with("a value of key \"a\" cannot be decoded: invalid utf-8"), "{error}");
@@ -131,8 +131,8 @@ async fn a_value_that_cannot_be_decoded_is_named_and_left_alone() {
 }
 
 #[tokio::test]
-async fn updates_keep_the_latest_expiry_unless_they_set_one() {
-    let (_node, client) = pair().await;
+async fn update_preserves_latest_expiry_by_default() {
+    let (_node, client) = start_node().await;
     let hour = Duration::from_secs(3_600);
     let expiry = async || client.get("a").await.unwrap().siblings()[0].expires_at;
     let later = client.put("a", "x").ttl(2 * hour).await.unwrap().expires_at;
@@ -154,8 +154,8 @@ async fn updates_keep_the_latest_expiry_unless_they_set_one() {
 }
 
 #[tokio::test]
-async fn an_update_writes_nothing_if_the_value_has_expired_since_the_read() {
-    let (node, client) = pair().await;
+async fn update_of_expired_value_writes_nothing() {
+    let (node, client) = start_node().await;
     let expires_at = client.put("a", "1").ttl(Duration::from_secs(3_600)).await.unwrap().expires_at.unwrap();
     let entry = client.get("a").await.unwrap();
     node.inject(Fault::Reject(ServerError::AlreadyExpired { expires_at, now: expires_at })).await;

@@ -5,9 +5,9 @@ use std::io;
 pub(super) use tokio::net::TcpStream as Socket;
 pub(super) use tokio::net::tcp::{OwnedReadHalf as Reader, OwnedWriteHalf as Writer};
 
-use crate::config::Options;
+use crate::config::ClientConfig;
 
-pub(super) async fn open(_: &Options, _: &str, socket: Socket) -> io::Result<Socket> {
+pub(super) async fn open(_: &ClientConfig, _: &str, socket: Socket) -> io::Result<Socket> {
     Ok(socket)
 }
 

@@ -62,7 +62,7 @@ impl SingleShard {
         }
         while let Some(write) = self.engine.next_write(|| SALT) {
             let through = self.engine.on_written(write);
-            self.feed(Input::Appended { through });
+            self.feed(Input::Synced { through });
         }
         if let Some(flush) = self.engine.next_flush(NOW.instant) {
             drop(flush);
@@ -79,7 +79,7 @@ impl SingleShard {
                 Effect::Load { load, key } => {
                     assert_eq!(self.engine.lookup(&key), Lookup::Fetch);
                     self.engine.on_fetched(key, None);
-                    loaded.push(Input::Loaded { load, found: Ok(None) });
+                    loaded.push(Input::Loaded { load, result: Ok(None) });
                 }
                 Effect::Append(append) => self.engine.append(append),
                 Effect::Reply { id, outcome } => {

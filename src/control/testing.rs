@@ -172,15 +172,15 @@ impl FakeWorker {
                         inputs.push(Input::QueueRead { partition: range.partition, page: Ok(QueuePage::default()) });
                     }
                     Effect::SaveClock { .. } => {}
-                    Effect::Scan { scan, of } => {
+                    Effect::Scan { id: scan, scan: of } => {
                         let page = Scanner::read(Ring::new(PARTITIONS), &of, &self.store);
                         inputs.push(Input::Scanned { scan, page: Ok(page) });
                     }
                     Effect::Load { load, key } => {
-                        inputs.push(Input::Loaded { load, found: Ok(self.store.get(&key).cloned()) });
+                        inputs.push(Input::Loaded { load, result: Ok(self.store.get(&key).cloned()) });
                     }
                     Effect::Append(append) => {
-                        inputs.push(Input::Appended { through: append.lsn });
+                        inputs.push(Input::Synced { through: append.lsn });
                         let state = append.versions().map(Arc::clone);
                         self.store.extend(state.map(|state| (append.key, state)));
                     }

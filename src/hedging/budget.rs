@@ -46,7 +46,7 @@ mod tests {
     }
 
     #[test]
-    fn of_100_requests_5_may_be_hedged_and_128_at_once_at_most() {
+    fn budget_limits_hedge_rate_and_burst() {
         let mut budget = HedgeBudget::new(5);
         assert_eq!(hedges(&mut budget), 0, "a core that has just started sends none");
         (0..100).for_each(|_| budget.on_success());

@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_is_late_when_99_of_100_are_faster() {
+    fn p99_follows_the_slowest_percent() {
         let mut latency = LatencyTracker::default();
         for n in 0..MIN_SAMPLES {
             assert_eq!(latency.p99(), DEFAULT_HEDGE_DELAY, "unknown after {n} answers");

@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn fault_07_a_node_that_fails_is_never_the_preferred_reader() {
+    fn unresponsive_peer_ranks_last() {
         let mut peers = PeerTracker::default();
         (0..100).for_each(|_| peers.on_response(B, Some(FAST)));
         peers.on_request(B, Instant(0));
@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn three_late_responses_in_a_row_make_a_peer_slow_and_one_in_a_hundred_does_not() {
+    fn only_frequent_late_responses_mark_a_peer_slow() {
         let mut peers = PeerTracker::default();
         for _ in 0..1_000 {
             peers.on_late(A);
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_replica_does_not_raise_the_time_after_which_reads_are_hedged() {
+    fn slow_replica_does_not_raise_the_hedge_delay() {
         let mut peers = PeerTracker::default();
         (0..100).for_each(|_| peers.on_response(A, Some(Duration::from_millis(3))));
         (0..100).for_each(|_| peers.on_response(B, Some(Duration::from_millis(500))));
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_connection_counts_until_there_is_another() {
+    fn peer_stays_disconnected_until_it_reconnects() {
         let mut peers = PeerTracker::default();
         assert!(peers.is_connected(A));
         peers.on_disconnected(A);

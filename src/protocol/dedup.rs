@@ -25,7 +25,7 @@ use crate::table::SeededHasher;
 pub const OPERATION_BYTES: u64 = 40;
 
 /// Entries per allocation, which then has 32 KiB.
-const CHUNK: usize = 32 * 1024 / size_of::<Entry>();
+const CHUNK_ENTRIES: usize = 32 * 1024 / size_of::<Entry>();
 
 /// The index has seven buckets for every eight entries.
 const _: () = assert!(8 * size_of::<Entry>() + 7 * size_of::<u32>() < 8 * OPERATION_BYTES as usize);
@@ -96,7 +96,7 @@ pub(crate) struct DedupTable {
 struct Entry {
     /// A hash of the key and the operation.
     fingerprint: u64,
-    rank: u64,
+    logical_time: u64,
     by: Dot,
     /// What the bucket held before this entry was added.
     previous: u32,
@@ -142,7 +142,7 @@ impl DedupTable {
         }
         let (fingerprint, bucket) = self.locate(KeyHash::of(key), operation);
         let mut found: Option<Replacement> = None;
-        let mut consider = |Entry { rank, by, .. }| {
+        let mut consider = |Entry { logical_time: rank, by, .. }| {
             if set.history().covers(by) && rank > found.map_or(0, |found| found.logical_time) {
                 found = Some(Replacement { operation, logical_time: rank, by });
             }
@@ -164,7 +164,7 @@ impl DedupTable {
     }
 
     /// Returns the rank of that write, or 0 if there is none.
-    pub(crate) fn rank_over(&self, key: &Key, operation: OperationHash, set: &VersionSet) -> u64 {
+    pub(crate) fn replaced_at(&self, key: &Key, operation: OperationHash, set: &VersionSet) -> u64 {
         self.replacement(key, operation, set).map_or(0, |replacement| replacement.logical_time)
     }
 
@@ -187,12 +187,12 @@ impl DedupTable {
     }
 
     /// Forgets the operations whose replacement is not durable, because the log has failed.
-    pub(crate) fn on_appends_failed(&mut self) {
+    pub(crate) fn on_wal_failed(&mut self) {
         let Some(&(_, first)) = self.unsynced.front() else { return };
         self.unsynced.clear();
         // No write has rank 0, so these entries no longer match anything.
         for number in first.max(self.oldest)..self.next {
-            self.entry_mut(number).rank = 0;
+            self.entry_mut(number).logical_time = 0;
         }
     }
 
@@ -217,11 +217,11 @@ impl DedupTable {
             self.index();
         }
         self.unindexed.push((fingerprint, bucket));
-        if self.chunks.back().is_none_or(|chunk| chunk.len() == CHUNK) {
-            self.chunks.push_back(Vec::with_capacity(CHUNK));
+        if self.chunks.back().is_none_or(|chunk| chunk.len() == CHUNK_ENTRIES) {
+            self.chunks.push_back(Vec::with_capacity(CHUNK_ENTRIES));
         }
         let last = self.chunks.len() - 1;
-        self.chunks[last].push(Entry { fingerprint, rank, by, previous: 0 });
+        self.chunks[last].push(Entry { fingerprint, logical_time: rank, by, previous: 0 });
         self.next += 1;
         match self.batches.back_mut() {
             Some(batch) if now.since(batch.first_at) < AGE_RESOLUTION => {
@@ -250,9 +250,9 @@ impl DedupTable {
 
     fn evict_before(&mut self, number: u64) {
         self.oldest = number;
-        while self.base + CHUNK as u64 <= self.oldest {
+        while self.base + CHUNK_ENTRIES as u64 <= self.oldest {
             self.chunks.pop_front();
-            self.base += CHUNK as u64;
+            self.base += CHUNK_ENTRIES as u64;
         }
     }
 
@@ -275,7 +275,7 @@ impl DedupTable {
 
     fn position(&self, number: u64) -> (usize, usize) {
         let offset = (number - self.base) as usize;
-        (offset / CHUNK, offset % CHUNK)
+        (offset / CHUNK_ENTRIES, offset % CHUNK_ENTRIES)
     }
 
     /// Returns the fingerprint and the bucket of an operation.
@@ -320,17 +320,17 @@ mod tests {
         DedupTable::new(Instant(0), capacity, 7, &[])
     }
 
-    fn rank_of(operations: &DedupTable, operation: u64) -> u64 {
-        operations.rank_over(&key("k"), OperationHash(operation), &seen(1))
+    fn replaced_at(operations: &DedupTable, operation: u64) -> u64 {
+        operations.replaced_at(&key("k"), OperationHash(operation), &seen(1))
     }
 
     #[test]
-    fn operation_matches_only_its_key_and_sets_that_saw_the_replacing_write() {
+    fn lookup_requires_same_key_and_replacing_write() {
         let mut operations = empty(100);
         for rank in [3, 5, 4] {
             operations.insert(Instant(0), &key("a"), replacement(7, rank), Lsn(1));
         }
-        let rank = |name, set: &VersionSet| operations.rank_over(&key(name), OperationHash(7), set);
+        let rank = |name, set: &VersionSet| operations.replaced_at(&key(name), OperationHash(7), set);
         assert_eq!((rank("a", &seen(1)), rank("b", &seen(1)), rank("a", &seen(0))), (5, 0, 0));
     }
 
@@ -342,7 +342,7 @@ mod tests {
             operations.insert(now, &key("k"), replacement(n, 1), Lsn(n));
             assert_eq!(operations.window(now), if n < 30 { DEDUP_WINDOW } else { 30 * SECOND });
         }
-        assert_eq!((rank_of(&operations, 69), rank_of(&operations, 70)), (0, 1));
+        assert_eq!((replaced_at(&operations, 69), replaced_at(&operations, 70)), (0, 1));
         assert_eq!(operations.window(now + DEDUP_WINDOW), DEDUP_WINDOW);
     }
 
@@ -354,12 +354,12 @@ mod tests {
         }
         operations.insert(Instant(0) + SECOND, &key("k"), replacement(10_000, 1), Lsn(10_000));
         operations.expire(Instant(0) + DEDUP_WINDOW);
-        assert_eq!((rank_of(&operations, 9_999), rank_of(&operations, 10_000)), (0, 1));
+        assert_eq!((replaced_at(&operations, 9_999), replaced_at(&operations, 10_000)), (0, 1));
         assert_eq!((operations.len(), operations.chunks.len()), (1, 1));
     }
 
     #[test]
-    fn full_memory_stays_within_its_bytes_per_operation() {
+    fn full_table_respects_bytes_per_operation() {
         let capacity = 200_000;
         let mut operations = empty(capacity);
         for n in 0..3 * u64::from(capacity) {
@@ -372,13 +372,13 @@ mod tests {
     }
 
     #[test]
-    fn failed_log_discards_unsynced_replacements() {
+    fn wal_failure_discards_unsynced_replacements() {
         let mut operations = empty(100);
         for n in 0..4 {
             operations.insert(Instant(0), &key("k"), replacement(n, 1), Lsn(n));
         }
         operations.on_durable(Lsn(1));
-        operations.on_appends_failed();
+        operations.on_wal_failed();
         let is_known = |n| operations.replacement(&key("k"), OperationHash(n), &seen(1)).is_some();
         assert_eq!([0, 1, 2, 3].map(is_known), [true, true, false, false]);
     }
@@ -398,7 +398,7 @@ mod tests {
             for &(operation, rank) in added.iter().rev().take(capacity as usize) {
                 expected[operation as usize] = rank.max(expected[operation as usize]);
             }
-            prop_assert!((0..300).map(|operation| rank_of(&operations, operation)).eq(expected));
+            prop_assert!((0..300).map(|operation| replaced_at(&operations, operation)).eq(expected));
         }
     }
 }

@@ -26,13 +26,13 @@ pub enum Input {
     /// `deadline`.
     Request { id: RequestId, request: Request, deadline: Instant },
     /// The result of [`Effect::Load`]: the newest *durable* state of the key; `None` if the key has no set here.
-    Loaded { load: LoadId, found: Result<Option<Arc<VersionSet>>, Unreadable> },
+    Loaded { load: LoadId, result: Result<Option<Arc<VersionSet>>, Unreadable> },
     /// The result of every [`Effect::Append`] up to this number: the records are durable.
-    Appended { through: Lsn },
+    Synced { through: Lsn },
     /// The result of every [`Effect::Append`] in flight: the log has failed, and the core will never write again.
     /// It continues as `actor`: the appends in flight may be on disk or not, so the old actor must not create further
     /// dots.
-    AppendsFailed { actor: ActorId },
+    WalFailed { actor: ActorId },
     /// The result of [`Effect::Scan`].
     Scanned { scan: ScanId, page: ScanResult },
     /// The result of [`Effect::ReadQueue`].
@@ -78,12 +78,12 @@ pub struct LoadSample {
 
 /// What the memory of a core holds of a key when a request for the key arrives.
 #[derive(Clone, Debug, Default)]
-pub enum Held {
+pub enum Cached {
     /// Nothing: the store must load the key.
     #[default]
-    Unknown,
+    Miss,
     /// The newest durable state of the key; `None` if the key has no set here.
-    Known(Option<Arc<VersionSet>>),
+    Hit(Option<Arc<VersionSet>>),
 }
 
 /// What a shard wants done.
@@ -92,11 +92,11 @@ pub enum Held {
 pub enum Effect {
     /// Read the newest durable state of a key. Ended by [`Input::Loaded`].
     Load { load: LoadId, key: Key },
-    /// Write a record to the log; appends keep their order. Ended by [`Input::Appended`] or [`Input::AppendsFailed`].
+    /// Write a record to the log; appends keep their order. Ended by [`Input::Synced`] or [`Input::WalFailed`].
     /// Loads see the new state as soon as the record is durable.
     Append(Append),
     /// Read the durable sets of a partition, in the order of keys. Ended by [`Input::Scanned`].
-    Scan { scan: ScanId, of: Scan },
+    Scan { id: ScanId, scan: Scan },
     /// Read the entries of durable sets from a garbage collection queue. A partition has at most one such read in
     /// flight. Ended by [`Input::QueueRead`].
     ReadQueue(QueueRange),
@@ -107,7 +107,7 @@ pub enum Effect {
     SaveClock { time: WallTime, flush: bool },
     /// This core has completed a step of the change to this layout. The shard repeats this until the next step begins.
     /// No input follows.
-    StepCompleted { stamp: LayoutId, step: ChangeStep },
+    StepCompleted { layout: LayoutId, step: ChangeStep },
     /// This core has copied a partition again whose data was lost to damage ([`ShardConfig::missing`]). No input
     /// follows.
     ///
@@ -280,7 +280,7 @@ impl Mutation {
 
 impl Append {
     /// Whether `state` holds more than the set that was merged, so that the log alone does not give the state.
-    pub fn is_joined(&self) -> bool {
+    pub fn needs_earlier_records(&self) -> bool {
         matches!(&self.mutation, Mutation::Merge { merged, incoming, .. } if !Arc::ptr_eq(merged, incoming))
     }
 

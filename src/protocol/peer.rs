@@ -187,7 +187,7 @@ pub enum PeerResponse {
     /// of the request was replaced.
     Replaced {
         /// The receiver's state of the key.
-        set: Arc<VersionSet>,
+        versions: Arc<VersionSet>,
         /// What replaced the operations.
         replaced: Box<[Replacement]>,
     },
@@ -300,7 +300,7 @@ pub enum Rejection {
     /// The peer's disk is full.
     DiskFull,
     /// The peer's log has failed, and its core refuses writes until the node restarts.
-    WritesStopped,
+    WalFailed,
     /// The peer has no room for another hint.
     HintsFull,
     /// The peer's store could not read the data.
@@ -308,7 +308,7 @@ pub enum Rejection {
     /// The peer's copy of the key cannot be decoded. The next merge replaces it.
     Undecodable,
     /// The peer is stopping.
-    Stopping,
+    ShuttingDown,
     /// The request's deadline passed before the peer was done. The peer may still do what the request asked for.
     Timeout,
 }

@@ -25,10 +25,10 @@ const DRIFT_ONE_IN: u128 = 50;
 #[derive(Clone, Copy, Debug, Default)]
 pub struct QueueingDelay {
     /// The least difference between the two clocks, in milliseconds: in the present window, and in the one before.
-    least: Option<(u32, u32)>,
+    min_offsets: Option<(u32, u32)>,
     /// How much of the present window is over.
-    passed: Duration,
-    read_at: Instant,
+    window_elapsed: Duration,
+    last_read_at: Instant,
 }
 
 impl QueueingDelay {
@@ -36,23 +36,23 @@ impl QueueingDelay {
     /// clock, and is read now.
     pub fn measure(&mut self, now: Instant, sent_ms: u32) -> Duration {
         let offset = ((now.0 / 1_000) as u32).wrapping_sub(sent_ms);
-        let pause = now.since(self.read_at);
+        let pause = now.since(self.last_read_at);
         let drift = (pause.as_millis() / DRIFT_ONE_IN) as u32;
-        let least = self.least.map(|(present, before)| (present.wrapping_add(drift), before.wrapping_add(drift)));
+        let least = self.min_offsets.map(|(present, before)| (present.wrapping_add(drift), before.wrapping_add(drift)));
         let (mut present, mut before) = least.unwrap_or((offset, offset));
-        self.passed += pause.min(MAX_GAP);
-        self.read_at = now;
-        if WINDOW <= self.passed {
-            (present, before, self.passed) = (offset, present, Duration::ZERO);
+        self.window_elapsed += pause.min(MAX_GAP);
+        self.last_read_at = now;
+        if WINDOW <= self.window_elapsed {
+            (present, before, self.window_elapsed) = (offset, present, Duration::ZERO);
         }
-        present = earlier(present, offset);
-        self.least = Some((present, before));
-        Duration::from_millis(offset.wrapping_sub(earlier(present, before)).into())
+        present = wrapping_min(present, offset);
+        self.min_offsets = Some((present, before));
+        Duration::from_millis(offset.wrapping_sub(wrapping_min(present, before)).into())
     }
 }
 
 /// The smaller of two differences, which may have wrapped around.
-fn earlier(one: u32, other: u32) -> u32 {
+fn wrapping_min(one: u32, other: u32) -> u32 {
     if one.wrapping_sub(other).cast_signed() < 0 { one } else { other }
 }
 
@@ -67,7 +67,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_is_compared_with_the_fastest_one() {
+    fn delay_is_relative_to_the_fastest_request() {
         let mut delays = QueueingDelay::default();
         assert_eq!(delay(&mut delays, 0, 5), 0, "nothing is known at first");
         assert_eq!(delay(&mut delays, 10, 11), 0, "a faster one");
@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn a_core_that_was_paused_knows_old_requests() {
+    fn old_requests_are_detected_after_a_pause() {
         let mut delays = QueueingDelay::default();
         delay(&mut delays, 0, 0);
         for sent in 100..200 {
@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_request_after_a_night_is_not_late_although_the_clocks_have_drifted() {
+    fn clock_drift_while_idle_is_not_delay() {
         let mut delays = QueueingDelay::default();
         delay(&mut delays, 0, 0);
         let (night, drift) = (8 * 3_600_000, 30_000);
@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_has_lost_time_is_believed_again_after_two_windows() {
+    fn baseline_recovers_within_two_windows() {
         let mut delays = QueueingDelay::default();
         delay(&mut delays, 0, 0);
         let lost = 600_000;

@@ -31,7 +31,7 @@ impl Quorums {
     /// # Errors
     /// [`Failure::QuorumImpossible`] if `quorum` is larger than N.
     pub fn read(self, quorum: u8) -> Result<Quorum, ServerError> {
-        self.count(quorum, self.r)
+        self.validated(quorum, self.r)
     }
 
     /// The quorum of a write that needs `quorum` copies, 0 for the default W.
@@ -39,7 +39,7 @@ impl Quorums {
     /// # Errors
     /// [`Failure::QuorumImpossible`] if `quorum` is larger than N.
     pub fn write(self, quorum: u8) -> Result<Quorum, ServerError> {
-        self.count(quorum, self.w)
+        self.validated(quorum, self.w)
     }
 
     /// The quorum of a write that needs `quorum` copies, but at most N; 0 for the default W.
@@ -63,7 +63,7 @@ impl Quorums {
         replicas >= usize::from(self.write_at_most(0).min_intersecting())
     }
 
-    fn count(self, asked: u8, default: u8) -> Result<Quorum, ServerError> {
+    fn validated(self, asked: u8, default: u8) -> Result<Quorum, ServerError> {
         match asked {
             _ if asked > self.n => Err(ServerError::QuorumImpossible { requested: asked, replication_factor: self.n }),
             0 => Ok(Quorum::new(self.n, default)),
@@ -169,14 +169,14 @@ mod tests {
     }
 
     #[test]
-    fn fewer_nodes_than_n_keep_majorities() {
+    fn small_clusters_use_majority_quorums() {
         assert_eq!(Quorums::of(&layout(1)), Quorums { n: 1, r: 1, w: 1 });
         assert_eq!(Quorums::of(&layout(2)), Quorums { n: 2, r: 2, w: 2 });
         assert_eq!(Quorums::of(&layout(500)), Quorums { n: 3, r: 2, w: 2 });
     }
 
     #[test]
-    fn the_verdict_depends_on_the_counts_alone() {
+    fn status_depends_only_on_the_counts() {
         for needed in 1..=3 {
             for got in 0..=3_u8 {
                 for failed in 0..=3 - got {
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn a_quorum_larger_than_n_is_refused() {
+    fn quorum_larger_than_n_is_rejected() {
         let refused = Quorums::of(&layout(1)).write(2);
         assert_eq!(refused, Err(ServerError::QuorumImpossible { requested: 2, replication_factor: 1 }));
     }

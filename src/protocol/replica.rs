@@ -5,7 +5,7 @@ use std::sync::Arc;
 use sloop_wire::types::{Key, NodeId};
 
 use super::causality::{Operation, OperationHash, Replacement, VersionSet};
-use super::io::{Held, ScanPage, ScanResult, Unreadable};
+use super::io::{Cached, ScanPage, ScanResult, Unreadable};
 use super::limits::MAX_HINT_OPERATIONS;
 use super::peer::{List, Merge, Page, PeerResponse, Rejection};
 use super::state::ShardState;
@@ -15,10 +15,10 @@ use super::state::pending_responses::{PendingResponse, ReplicaRequest};
 use crate::ids::Lsn;
 
 /// A peer reads the durable state of a key.
-pub(super) fn on_fetch(state: &mut ShardState, reply_to: ReplyTo, key: Key, known: Option<u64>, held: Held) {
+pub(super) fn on_fetch(state: &mut ShardState, reply_to: ReplyTo, key: Key, known: Option<u64>, held: Cached) {
     match held {
-        Held::Known(set) => state.respond(reply_to.requester, fetched(state.visible(&key, set), known)),
-        Held::Unknown => {
+        Cached::Hit(set) => state.respond(reply_to.requester, fetch_response(state.visible(&key, set), known)),
+        Cached::Miss => {
             state
                 .pending_responses
                 .insert(reply_to, PendingResponse::Load(Box::new(ReplicaRequest::Fetch(key.clone(), known))));
@@ -28,11 +28,11 @@ pub(super) fn on_fetch(state: &mut ShardState, reply_to: ReplyTo, key: Key, know
 }
 
 /// The store has read the durable state that a peer asked for.
-pub(super) fn on_copy(state: &mut ShardState, requester: Requester, found: Result<KeyVersions, Unreadable>) {
+pub(super) fn on_fetch_loaded(state: &mut ShardState, requester: Requester, found: Result<KeyVersions, Unreadable>) {
     let Some((_, PendingResponse::Load(request))) = state.pending_responses.remove(requester) else { return };
     let ReplicaRequest::Fetch(key, known) = *request else { unreachable!("only a fetch waits for a durable copy") };
     let response = match found {
-        Ok(set) => fetched(state.visible(&key, set), known),
+        Ok(set) => fetch_response(state.visible(&key, set), known),
         Err(unreadable) if unreadable.is_undecodable => PeerResponse::Rejected(Rejection::Undecodable),
         Err(_) => PeerResponse::Rejected(Rejection::Unreadable),
     };
@@ -47,32 +47,32 @@ pub(super) fn on_list(state: &mut ShardState, reply_to: ReplyTo, list: List) {
 }
 
 /// The store has read the sets for a peer's listing.
-pub(super) fn on_listed(state: &mut ShardState, requester: Requester, page: ScanResult) {
+pub(super) fn on_list_scanned(state: &mut ShardState, requester: Requester, page: ScanResult) {
     let response = match page.map(|page| state.visible_page(page)) {
         Ok(ScanPage { entries: sets, next, .. }) => {
             PeerResponse::Page(Box::new(Page { entries: sets, matched: vec![], next, pause_ms: 0 }))
         }
         Err(_) => PeerResponse::Rejected(Rejection::Unreadable),
     };
-    state.respond_to_waiting(requester, response);
+    state.respond_if_pending(requester, response);
 }
 
 /// A peer sends a set to merge.
-pub(super) fn on_merge(state: &mut ShardState, reply_to: ReplyTo, merge: Merge, held: Held) {
+pub(super) fn on_merge(state: &mut ShardState, reply_to: ReplyTo, merge: Merge, held: Cached) {
     if state.wal_failed {
-        return state.respond(reply_to.requester, PeerResponse::Rejected(Rejection::WritesStopped));
+        return state.respond(reply_to.requester, PeerResponse::Rejected(Rejection::WalFailed));
     }
     if merge.hint_for.is_some() && !state.hints.has_capacity() {
         return state.respond(reply_to.requester, PeerResponse::Rejected(Rejection::HintsFull));
     }
-    serve_upon(state, reply_to, ReplicaRequest::Merge(merge), held);
+    serve_when_loaded(state, reply_to, ReplicaRequest::Merge(merge), held);
 }
 
 /// Serves a request once the newest state of its key is known.
-pub(super) fn serve_upon(state: &mut ShardState, reply_to: ReplyTo, request: ReplicaRequest, held: Held) {
+pub(super) fn serve_when_loaded(state: &mut ShardState, reply_to: ReplyTo, request: ReplicaRequest, held: Cached) {
     match state.newest(request.key(), held) {
-        Held::Known(newest) => _ = serve(state, reply_to, request, newest),
-        Held::Unknown => {
+        Cached::Hit(newest) => _ = serve(state, reply_to, request, newest),
+        Cached::Miss => {
             let key = request.key().clone();
             state.pending_responses.insert(reply_to, PendingResponse::Load(Box::new(request)));
             state.enqueue(&key, KeyTask::Serve(reply_to.requester));
@@ -81,7 +81,7 @@ pub(super) fn serve_upon(state: &mut ShardState, reply_to: ReplyTo, request: Rep
 }
 
 /// The newest state of a key is known, and a peer's request waits for it. Returns the state after that request.
-pub(super) fn on_state(state: &mut ShardState, requester: Requester, newest: KeyVersions) -> KeyVersions {
+pub(super) fn on_key_loaded(state: &mut ShardState, requester: Requester, newest: KeyVersions) -> KeyVersions {
     match state.pending_responses.remove(requester) {
         Some((reply_to, PendingResponse::Load(request))) => serve(state, reply_to, *request, newest),
         // The request has timed out.
@@ -94,9 +94,10 @@ fn serve(state: &mut ShardState, reply_to: ReplyTo, request: ReplicaRequest, new
         ReplicaRequest::Merge(Merge { key, versions: set, hint_for: stands_for, replaced, wants_report }) => {
             state.learn_replaced(&key, &set, &replaced);
             let (newest, append) = state.merge(&key, &set, newest);
-            let response = if wants_report { report(state, &key, &set, &newest) } else { PeerResponse::Stored };
+            let response =
+                if wants_report { report_response(state, &key, &set, &newest) } else { PeerResponse::Stored };
             // An earlier request may have brought the same replacements, in a record that is not durable yet.
-            let append = if replaced.is_empty() { append } else { state.keys.appended() };
+            let append = if replaced.is_empty() { append } else { state.keys.last_lsn() };
             on_merged(state, reply_to, key, stands_for, append, response);
             newest
         }
@@ -111,7 +112,7 @@ fn serve(state: &mut ShardState, reply_to: ReplyTo, request: ReplicaRequest, new
 }
 
 /// Acknowledges a set that is meant to replace everything (see [`Merge::wants_report`]).
-fn report(state: &ShardState, key: &Key, sent: &Arc<VersionSet>, merged: &KeyVersions) -> PeerResponse {
+fn report_response(state: &ShardState, key: &Key, sent: &Arc<VersionSet>, merged: &KeyVersions) -> PeerResponse {
     match merged {
         Some(merged) if !Arc::ptr_eq(sent, merged) && !sent.history().covers_all(merged.history()) => {
             // The sender may be a late attempt of a put that has been replaced, and must then leave newer values alone.
@@ -133,7 +134,7 @@ fn replaced_response(
 ) -> Option<PeerResponse> {
     let known = operations.into_iter().filter_map(|operation| state.keys.dedup.replacement(key, operation, set));
     let replaced: Box<[Replacement]> = known.take(MAX_HINT_OPERATIONS).collect();
-    (!replaced.is_empty()).then(|| PeerResponse::Replaced { set: Arc::clone(set), replaced })
+    (!replaced.is_empty()).then(|| PeerResponse::Replaced { versions: Arc::clone(set), replaced })
 }
 
 /// The set is appended. Responds to the peer once the set and its hint, if there is one, are durable.
@@ -146,14 +147,14 @@ fn on_merged(
     response: PeerResponse,
 ) {
     if state.wal_failed {
-        return state.respond(reply_to.requester, PeerResponse::Rejected(Rejection::WritesStopped));
+        return state.respond(reply_to.requester, PeerResponse::Rejected(Rejection::WalFailed));
     }
     let hint = stands_for.and_then(|owner| state.store_hint(owner, key, true));
     state.respond_once_durable(reply_to, response, hint.unwrap_or(append));
 }
 
 /// The response to a read of the durable state: the set, unless the peer has an equal one.
-fn fetched(set: Option<Arc<VersionSet>>, known: Option<u64>) -> PeerResponse {
+fn fetch_response(set: Option<Arc<VersionSet>>, known: Option<u64>) -> PeerResponse {
     match (&set, known) {
         (Some(held), Some(known)) if held.digest() == known => PeerResponse::DigestMatch,
         _ => PeerResponse::Versions(set),

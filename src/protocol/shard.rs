@@ -24,11 +24,11 @@ use sloop_wire::ring::Partition;
 use sloop_wire::types::{ActorId, Instant, Key, NodeId, Now, WallTime};
 
 use super::background_work::BackgroundWork;
-use super::coordinator::staleness::bound_of_own_copy;
+use super::coordinator::staleness::local_bound;
 use super::coordinator::{Coordinator, fanout};
 use super::gc::GarbageCollector;
 use super::hints::delivery;
-use super::io::{Effect, Effects, Held, Input, ScanResult, SenderState, Unreadable};
+use super::io::{Cached, Effect, Effects, Input, ScanResult, SenderState, Unreadable};
 use super::limits::MAX_CONCURRENT_SESSIONS;
 use super::merkle::MerkleTrees;
 use super::peer::{GcRequest, GcStep, PeerRequest, PeerResponse, PeerResult, Rejection, RpcError};
@@ -79,7 +79,7 @@ impl Shard {
         if self.repair.has_free_slot {
             self.repair.start_jobs(&mut self.state, store.merkle_trees());
         }
-        self.take_own_steps(store.merkle_trees());
+        self.run_local_gc_steps(store.merkle_trees());
         std::mem::swap(&mut self.state.effects, effects);
     }
 
@@ -97,11 +97,11 @@ impl Shard {
                     self.on_response(request, response);
                 }
             }
-            Input::Loaded { load, found } => self.on_loaded(load, found),
+            Input::Loaded { load, result: found } => self.on_loaded(load, found),
             Input::Scanned { scan, page } => self.on_scanned(scan, page),
             Input::QueueRead { partition, page } => gc.on_queue_read(state, partition, page),
-            Input::Appended { through } => self.on_appended(through),
-            Input::AppendsFailed { actor } => self.on_appends_failed(actor),
+            Input::Synced { through } => self.on_synced(through),
+            Input::WalFailed { actor } => self.on_wal_failed(actor),
             Input::View(view) => self.on_view(view),
             Input::Connected(node) => {
                 state.peers.on_connected(node);
@@ -112,7 +112,7 @@ impl Shard {
             Input::PeerSaturated(request) => state.on_peer_saturated(request),
             Input::Timers => {
                 coordinator.on_timers(state);
-                self.end_expired();
+                self.time_out_requests();
             }
             Input::LoadSample(served) => state.throttle.on_load_sample(state.now.instant, served),
             Input::Tick => self.on_tick(store.merkle_trees()),
@@ -122,7 +122,7 @@ impl Shard {
     /// The actor to continue as after a clean stop, and its last counter. This is a fresh actor if the core may have
     /// forgotten dots of the current one.
     pub fn actor(&self) -> (ActorId, u64) {
-        self.state.actor.after_stop()
+        self.state.actor.after_shutdown()
     }
 
     /// The newest view of the cluster that this core knows.
@@ -175,14 +175,14 @@ impl Shard {
         if request.is_write()
             && let Err(refusal) = store.admit_to(|| request.partition(state.ring), || request.is_delete())
         {
-            let failure = refusal.failure(state.core);
+            let failure = refusal.to_server_error(state.core);
             return match (refusal, request.validate()) {
                 (AdmissionError::Overloaded { .. }, _) => state.reply(reply_to.requester, Err(failure)),
                 (_, Err(invalid)) => state.reply(reply_to.requester, Err(invalid)),
                 (_, Ok(())) => coordinator.forward(state, reply_to, request, Some(failure)),
             };
         }
-        let held = request.key().map_or(Held::Unknown, |key| store.get(key));
+        let held = request.key().map_or(Cached::Miss, |key| store.get(key));
         coordinator.on_request(state, reply_to, request, held);
     }
 
@@ -200,16 +200,16 @@ impl Shard {
         {
             return state.respond(reply_to.requester, PeerResponse::Rejected(refusal.into()));
         }
-        if let Some(refused) = refusal(state, sender, &request) {
+        if let Some(refused) = check_peer_request(state, sender, &request) {
             return state.respond(reply_to.requester, PeerResponse::Rejected(refused));
         }
-        let held = request.key().map_or(Held::Unknown, |key| store.get(key));
+        let held = request.key().map_or(Cached::Miss, |key| store.get(key));
         match request {
             PeerRequest::Forward(request) => coordinator.on_forwarded(state, reply_to, *request, held),
             PeerRequest::Fetch { key, known } => replica::on_fetch(state, reply_to, key, known, held),
             PeerRequest::Merge(merge) => replica::on_merge(state, reply_to, merge, held),
             PeerRequest::FindOperation { key, operation } => {
-                replica::serve_upon(state, reply_to, ReplicaRequest::FindOperation(key, operation), held);
+                replica::serve_when_loaded(state, reply_to, ReplicaRequest::FindOperation(key, operation), held);
             }
             PeerRequest::Compare(compare) => repair.on_compare_request(state, reply_to, &compare, store.merkle_trees()),
             PeerRequest::Pull(pull) => repair.on_pull_request(state, reply_to, pull),
@@ -221,19 +221,19 @@ impl Shard {
                     PeerResponse::Rejected(Rejection::LayoutMismatch(state.view.newest_layout_id())),
                 );
             }
-            PeerRequest::Gc(collect) => self.take_part(Some(reply_to), *collect, store.merkle_trees()),
+            PeerRequest::Gc(collect) => self.run_gc_step(Some(reply_to), *collect, store.merkle_trees()),
         }
     }
 
     /// Takes part in the garbage collection rounds that this core itself leads.
-    fn take_own_steps(&mut self, trees: &MerkleTrees) {
+    fn run_local_gc_steps(&mut self, trees: &MerkleTrees) {
         while let Some(collect) = self.gc.own_steps.pop_front() {
-            self.take_part(None, collect, trees);
+            self.run_gc_step(None, collect, trees);
         }
     }
 
     /// Takes a step of garbage collection. Only the drain step has to wait for what is in flight.
-    fn take_part(&mut self, reply_to: Option<ReplyTo>, collect: GcRequest, trees: &MerkleTrees) {
+    fn run_gc_step(&mut self, reply_to: Option<ReplyTo>, collect: GcRequest, trees: &MerkleTrees) {
         let is_drain = collect.step == GcStep::Drain;
         let in_flight = if is_drain { self.in_flight(collect.partition) } else { BTreeSet::new() };
         self.gc.take_part(&mut self.state, reply_to, collect, in_flight, trees);
@@ -271,10 +271,10 @@ impl Shard {
         let Shard { state, coordinator, repair, gc, .. } = self;
         match state.store_reads.on_loaded(load) {
             LoadPurpose::Read(requester, _) if state.pending_responses.contains(&requester) => {
-                replica::on_copy(state, requester, found)
+                replica::on_fetch_loaded(state, requester, found)
             }
             LoadPurpose::Read(requester, attempt) => coordinator.on_local_read(state, (requester, attempt), found),
-            LoadPurpose::KeyTasks(key) => self.on_state(&key, found),
+            LoadPurpose::KeyTasks(key) => self.on_key_loaded(&key, found),
             LoadPurpose::Hint(due) => delivery::on_loaded(state, due, found),
             LoadPurpose::Push(job, key) => repair.on_lacking_read(state, job, key, found),
             LoadPurpose::Agree(partition, round, at) => gc.on_agree_read(state, partition, round, at, found),
@@ -283,7 +283,7 @@ impl Shard {
 
     /// The durable state of a key is known: runs all tasks that wait for it. Each task builds on the state that the
     /// task before it left.
-    fn on_state(&mut self, key: &Key, found: Result<KeyVersions, Unreadable>) {
+    fn on_key_loaded(&mut self, key: &Key, found: Result<KeyVersions, Unreadable>) {
         let tasks = self.state.keys.take_tasks(key);
         let mut newest = match found {
             Ok(newest) => newest,
@@ -303,7 +303,7 @@ impl Shard {
         let Shard { state, coordinator, repair, gc, .. } = self;
         match task {
             KeyTask::Write(requester) => coordinator.on_key_loaded(state, requester, newest),
-            KeyTask::Serve(requester) => replica::on_state(state, requester, newest),
+            KeyTask::Serve(requester) => replica::on_key_loaded(state, requester, newest),
             KeyTask::Merge(set) => state.merge(key, &set, newest).0,
             KeyTask::Pulled(job, set) => repair.merge_pulled(state, job, key, &set, newest),
             KeyTask::Cleanup(job, digest) => repair.drop_proven(state, job, key, digest, newest),
@@ -317,7 +317,7 @@ impl Shard {
         match task {
             KeyTask::Write(requester) => coordinator.on_key_unreadable(state, *requester, unreadable),
             KeyTask::Serve(requester) => {
-                state.respond_to_waiting(*requester, PeerResponse::Rejected(Rejection::Unreadable))
+                state.respond_if_pending(*requester, PeerResponse::Rejected(Rejection::Unreadable))
             }
             KeyTask::Merge(_) => {}
             KeyTask::DropValues => gc.on_drop_finished(state, key),
@@ -331,17 +331,17 @@ impl Shard {
         let Shard { state, coordinator, repair, .. } = self;
         match state.store_reads.on_scanned(scan) {
             ScanPurpose::List(requester, attempt) => coordinator.on_local_page(state, (requester, attempt), page),
-            ScanPurpose::ServeList(requester) => replica::on_listed(state, requester, page),
+            ScanPurpose::ServeList(requester) => replica::on_list_scanned(state, requester, page),
             ScanPurpose::Pull(requester, pull) => repair.respond_with_page(state, requester, &pull, page),
             ScanPurpose::Session(job) => repair.on_job_scanned(state, job, page),
         }
     }
 
     /// All appends up to `through` are durable: counts the copies of writes, and responds to peers.
-    fn on_appended(&mut self, through: Lsn) {
+    fn on_synced(&mut self, through: Lsn) {
         let Shard { state, coordinator, repair, .. } = self;
         state.keys.on_durable(through);
-        while let Some(requester) = state.keys.next_awaited() {
+        while let Some(requester) = state.keys.pop_durable_waiter() {
             match state.pending_responses.remove(requester) {
                 Some((_, PendingResponse::Durable(response))) => state.respond(requester, response),
                 Some((reply_to, served)) => state.pending_responses.insert(reply_to, served),
@@ -353,13 +353,13 @@ impl Shard {
 
     /// The log has failed. Appends in flight may be on disk or not, so this core continues as another actor, and
     /// refuses writes.
-    fn on_appends_failed(&mut self, actor: ActorId) {
+    fn on_wal_failed(&mut self, actor: ActorId) {
         let Shard { state, coordinator, .. } = self;
         state.wal_failed = true;
         state.actor.replace(actor);
-        for requester in state.keys.on_appends_failed() {
+        for requester in state.keys.on_wal_failed() {
             if state.pending_responses.contains(&requester) {
-                state.respond_to_waiting(requester, PeerResponse::Rejected(Rejection::WritesStopped));
+                state.respond_if_pending(requester, PeerResponse::Rejected(Rejection::WalFailed));
             } else {
                 coordinator.on_wal_failed(state, requester);
             }
@@ -386,7 +386,7 @@ impl Shard {
 
     fn on_tick(&mut self, trees: &MerkleTrees) {
         self.state.keys.dedup.expire(self.state.now.instant);
-        while let Some(request) = self.state.next_timed_out() {
+        while let Some(request) = self.state.pop_timed_out_rpc() {
             self.on_response(request, Err(RpcError::Lost));
         }
         let Shard { state, coordinator, repair, gc, progress } = self;
@@ -396,11 +396,11 @@ impl Shard {
         state.finish_restores();
         progress.report(state, repair.has_transferred_all(state));
         gc.on_tick(state);
-        self.end_expired();
+        self.time_out_requests();
     }
 
     /// Ends the requests whose deadline has passed, and forgets what was kept for them.
-    fn end_expired(&mut self) {
+    fn time_out_requests(&mut self) {
         let Shard { state, coordinator, .. } = self;
         let now = state.now.instant;
         if !coordinator.is_due(now) && !state.pending_responses.is_due(now) {
@@ -411,7 +411,7 @@ impl Shard {
         expired.sort_unstable();
         for requester in expired {
             if state.pending_responses.contains(&requester) {
-                state.respond_to_waiting(requester, PeerResponse::Rejected(Rejection::Timeout));
+                state.respond_if_pending(requester, PeerResponse::Rejected(Rejection::Timeout));
             } else {
                 coordinator.on_deadline(state, requester);
             }
@@ -478,8 +478,8 @@ impl Shard {
     }
 
     /// How stale a read of this core's copy alone would be. `None` if nothing is proven.
-    pub fn staleness_of_own_copy(&self, partition: Partition) -> Option<Duration> {
-        bound_of_own_copy(&self.state, partition)
+    pub fn local_staleness(&self, partition: Partition) -> Option<Duration> {
+        local_bound(&self.state, partition)
     }
 
     /// The mark of a key that a read has found up to date lately.
@@ -511,9 +511,9 @@ impl Shard {
 }
 
 /// Why this core refuses a peer's request at once; `None` if it does not.
-fn refusal(state: &mut ShardState, sender: SenderState, request: &PeerRequest) -> Option<Rejection> {
+fn check_peer_request(state: &mut ShardState, sender: SenderState, request: &PeerRequest) -> Option<Rejection> {
     let (mine, stamp) = (state.view.newest_layout_id(), sender.layout);
-    let is_outdated = state.view.is_outdated(stamp) || reads_old_owners(state, sender, request);
+    let is_outdated = state.view.is_outdated(stamp) || reads_from_old_layout(state, sender, request);
     if is_outdated {
         return Some(Rejection::LayoutMismatch(mine));
     }
@@ -535,7 +535,7 @@ fn refusal(state: &mut ShardState, sender: SenderState, request: &PeerRequest) -
 /// Whether the sender still reads from the old owners, while this node reads from the new ones. A node that was paused,
 /// and removed meanwhile, may lag so far behind that writes use the new owners alone. The reads of such a node would
 /// miss those writes.
-fn reads_old_owners(state: &ShardState, sender: SenderState, request: &PeerRequest) -> bool {
+fn reads_from_old_layout(state: &ShardState, sender: SenderState, request: &PeerRequest) -> bool {
     let is_behind =
         sender.layout == state.view.newest_layout_id() && !sender.reads_use_layout && state.view.reads_use_newest();
     is_behind && request.is_read()

@@ -42,7 +42,7 @@ pub struct Stats {
     /// Reads that found more than one value.
     pub sibling_reads: u64,
     /// Reads that asked all owners, because the copies of the key's partition differ.
-    pub first_reads: u64,
+    pub divergent_partition_reads: u64,
     /// Sets that read repair sent to owners.
     pub read_repairs: u64,
     /// Retries that were answered as their first try was, and wrote nothing.
@@ -91,8 +91,8 @@ pub struct Stats {
     pub repairs_by_urgency: RepairCounts,
     pub repairs_by_age: RepairCounts,
     /// Sets that anti-entropy copied to this core, and to others.
-    pub repairs_pulled: u64,
-    pub repairs_pushed: u64,
+    pub repair_keys_pulled: u64,
+    pub repair_keys_pushed: u64,
     /// Sets that layout changes brought to this core, and their bytes.
     pub transferred_keys: u64,
     pub transferred_bytes: u64,
@@ -128,5 +128,5 @@ pub struct Stats {
     pub differing_since: Option<Instant>,
     /// The time of the last proof that all owners are in sync: what they held then is on all of them. `None` if there
     /// is no proof yet.
-    pub agreed_at: Option<Instant>,
+    pub in_sync_at: Option<Instant>,
 }

@@ -5,14 +5,14 @@ use sloop_wire::message::ServerError;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{CoreId, Key};
 
-use crate::io::Held;
+use crate::io::Cached;
 use crate::merkle::MerkleTrees;
 use crate::peer::Rejection;
 
 /// The in-memory state of a shard's store. No method blocks.
 pub trait LocalStore {
     /// Returns the latest durable versions of a key if they are in memory. Does not start a disk read.
-    fn get(&mut self, key: &Key) -> Held;
+    fn get(&mut self, key: &Key) -> Cached;
 
     /// Returns the Merkle trees, which cover all durable data of the shard.
     fn merkle_trees(&self) -> &MerkleTrees;
@@ -34,8 +34,8 @@ pub trait LocalStore {
 pub struct Uncached(MerkleTrees);
 
 impl LocalStore for Uncached {
-    fn get(&mut self, _: &Key) -> Held {
-        Held::Unknown
+    fn get(&mut self, _: &Key) -> Cached {
+        Cached::Miss
     }
 
     fn merkle_trees(&self) -> &MerkleTrees {
@@ -51,10 +51,10 @@ impl LocalStore for Uncached {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AdmissionError {
     /// Backpressure: too much data is waiting for the disk. The client can retry after a short delay.
-    #[error("{held} bytes wait for the disk, the limit is {max}")]
+    #[error("{pending_bytes} bytes wait for the disk, the limit is {max}")]
     Overloaded {
         /// Bytes that are waiting for the disk.
-        held: u64,
+        pending_bytes: u64,
         /// Limit in bytes.
         max: u64,
     },
@@ -72,7 +72,7 @@ pub enum AdmissionError {
 
 impl AdmissionError {
     /// Converts the rejection into the error for a client.
-    pub fn failure(self, core: CoreId) -> ServerError {
+    pub fn to_server_error(self, core: CoreId) -> ServerError {
         match self {
             AdmissionError::Overloaded { .. } => ServerError::overloaded(),
             AdmissionError::DiskFull => ServerError::DiskFull,
@@ -88,7 +88,7 @@ impl From<AdmissionError> for Rejection {
         match refusal {
             AdmissionError::Overloaded { .. } => Rejection::Overloaded,
             AdmissionError::DiskFull => Rejection::DiskFull,
-            AdmissionError::WalFailed => Rejection::WritesStopped,
+            AdmissionError::WalFailed => Rejection::WalFailed,
             AdmissionError::Corrupt(_) => Rejection::Unreadable,
         }
     }

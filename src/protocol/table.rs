@@ -20,19 +20,19 @@ pub(super) struct Table<K, V> {
 /// The hash function. The random seed replaces the hasher's own constants too: with public constants, anybody could
 /// choose keys that collide for every start value.
 pub struct SeededHasher {
-    start: u64,
-    mixed_in: SharedSeed,
+    per_hasher_seed: u64,
+    shared_seed: SharedSeed,
 }
 
 impl SeededHasher {
     /// Creates the hash function for a random `seed`.
     pub fn new(seed: u64) -> SeededHasher {
-        SeededHasher { start: seed, mixed_in: SharedSeed::from_u64(seed) }
+        SeededHasher { per_hasher_seed: seed, shared_seed: SharedSeed::from_u64(seed) }
     }
 
     /// Hashes a key.
     pub fn hash(&self, key: &(impl Hash + ?Sized)) -> u64 {
-        let mut hasher = FoldHasher::with_seed(self.start, &self.mixed_in);
+        let mut hasher = FoldHasher::with_seed(self.per_hasher_seed, &self.shared_seed);
         key.hash(&mut hasher);
         hasher.finish()
     }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use sloop_wire::types::Instant;
 
 /// The delay of the first queue; each further queue has twice the delay of the one before.
-const SHORTEST: Duration = Duration::from_millis(1);
+const RESOLUTION: Duration = Duration::from_millis(1);
 const QUEUES: usize = 10;
 
 /// Timers of `T`, which ring once each, in no order within a millisecond.
@@ -22,10 +22,10 @@ pub(crate) struct Timers<T> {
 #[derive(Debug)]
 struct Timer<T> {
     /// When the timer leaves its queue. It then rings, or waits in a queue again.
-    due: Instant,
+    dequeue_at: Instant,
     /// When it rings.
-    rings: Instant,
-    of: T,
+    expires_at: Instant,
+    payload: T,
 }
 
 impl<T> Default for Timers<T> {
@@ -35,43 +35,43 @@ impl<T> Default for Timers<T> {
 }
 
 impl<T> Timers<T> {
-    /// Sets a timer. It rings at `rings` at the earliest, and at most [`SHORTEST`] later.
+    /// Sets a timer. It rings at `rings` at the earliest, and at most [`RESOLUTION`] later.
     pub(crate) fn set(&mut self, now: Instant, rings: Instant, of: T) {
         let left = rings.since(now);
         let fits = (0..QUEUES).rev().find(|queue| delay(*queue) <= left);
         let queue = fits.unwrap_or(0);
-        self.queues[queue].push_back(Timer { due: now + delay(queue), rings, of });
+        self.queues[queue].push_back(Timer { dequeue_at: now + delay(queue), expires_at: rings, payload: of });
     }
 
     /// The next one that rings by now.
-    pub(crate) fn next(&mut self, now: Instant) -> Option<T> {
+    pub(crate) fn pop_expired(&mut self, now: Instant) -> Option<T> {
         for queue in 0..QUEUES {
-            while let Some(timer) = self.queues[queue].pop_front_if(|timer| timer.due <= now) {
-                if timer.rings <= now {
-                    return Some(timer.of);
+            while let Some(timer) = self.queues[queue].pop_front_if(|timer| timer.dequeue_at <= now) {
+                if timer.expires_at <= now {
+                    return Some(timer.payload);
                 }
-                self.set(now, timer.rings, timer.of);
+                self.set(now, timer.expires_at, timer.payload);
             }
         }
         None
     }
 
-    /// When to call [`Timers::next`] again. Timers that are of no use any more are dropped from the front.
-    pub(crate) fn wakes_at(&mut self, is_needed: impl Fn(&T) -> bool) -> Option<Instant> {
+    /// When to call [`Timers::pop_expired`] again. Timers that are of no use any more are dropped from the front.
+    pub(crate) fn next_wakeup(&mut self, is_needed: impl Fn(&T) -> bool) -> Option<Instant> {
         for queue in &mut self.queues {
-            while queue.pop_front_if(|timer| !is_needed(&timer.of)).is_some() {}
+            while queue.pop_front_if(|timer| !is_needed(&timer.payload)).is_some() {}
         }
-        self.queues.iter().filter_map(|queue| queue.front()).map(|timer| timer.due).min()
+        self.queues.iter().filter_map(|queue| queue.front()).map(|timer| timer.dequeue_at).min()
     }
 
     /// Drops timers that are of no use any more.
     pub(crate) fn retain(&mut self, is_needed: impl Fn(&T) -> bool) {
-        self.queues.iter_mut().for_each(|queue| queue.retain(|timer| is_needed(&timer.of)));
+        self.queues.iter_mut().for_each(|queue| queue.retain(|timer| is_needed(&timer.payload)));
     }
 }
 
 fn delay(queue: usize) -> Duration {
-    SHORTEST * (1 << queue)
+    RESOLUTION * (1 << queue)
 }
 
 #[cfg(test)]
@@ -79,18 +79,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_timer_rings_once_and_at_most_a_millisecond_late() {
+    fn timers_fire_once_within_a_millisecond() {
         let mut timers = Timers::default();
         let mut now = Instant(0);
         for millis in [3, 0, 5_000, 1, 700, 25, 25, 1_999] {
             timers.set(now, now + Duration::from_millis(millis), now + Duration::from_millis(millis));
         }
         let mut rung = 0;
-        while let Some(wakes_at) = timers.wakes_at(|_| true) {
+        while let Some(wakes_at) = timers.next_wakeup(|_| true) {
             assert!(now < wakes_at, "a wake-up in vain");
             now = wakes_at;
-            while let Some(rings) = timers.next(now) {
-                assert!(rings <= now && now.since(rings) <= SHORTEST, "{rings:?} rings at {now:?}");
+            while let Some(rings) = timers.pop_expired(now) {
+                assert!(rings <= now && now.since(rings) <= RESOLUTION, "{rings:?} rings at {now:?}");
                 rung += 1;
             }
         }

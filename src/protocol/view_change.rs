@@ -15,36 +15,45 @@ pub(super) struct LayoutChangeProgress(Option<CurrentStep>);
 
 #[derive(Debug)]
 struct CurrentStep {
-    stamp: LayoutId,
+    layout: LayoutId,
     step: ChangeStep,
     /// The last append before the step began.
-    before: Lsn,
+    last_lsn_before: Lsn,
     /// When the core may report the step again.
-    repeat_at: Instant,
+    next_report_at: Instant,
 }
 
 impl LayoutChangeProgress {
     /// Enters the step of a new view, if that differs from the current one.
     pub(super) fn enter_step(&mut self, state: &ShardState) {
         let entered = state.view.change.as_ref().map(|change| (change.pending.id(), change.step));
-        if self.0.as_ref().map(|current| (current.stamp, current.step)) != entered {
-            let (before, repeat_at) = (state.keys.appended(), Instant::default());
-            self.0 = entered.map(|(stamp, step)| CurrentStep { stamp, step, before, repeat_at });
+        if self.0.as_ref().map(|current| (current.layout, current.step)) != entered {
+            let (before, repeat_at) = (state.keys.last_lsn(), Instant::default());
+            self.0 = entered.map(|(stamp, step)| CurrentStep {
+                layout: stamp,
+                step,
+                last_lsn_before: before,
+                next_report_at: repeat_at,
+            });
         }
     }
 
     /// Reports the step once this core has completed it: everything from before the step has ended, or all gained
     /// partitions are copied. The report is repeated, since it may get lost.
     pub(super) fn report(&mut self, state: &mut ShardState, has_fetched_all: bool) {
-        let Some(current) = self.0.as_mut().filter(|current| current.repeat_at <= state.now.instant) else { return };
+        let Some(current) = self.0.as_mut().filter(|current| current.next_report_at <= state.now.instant) else {
+            return;
+        };
         let is_reached = match current.step {
             // If the log has failed, no append is in flight.
-            ChangeStep::Write | ChangeStep::Read => state.wal_failed || current.before <= state.keys.durable(),
+            ChangeStep::Write | ChangeStep::Read => {
+                state.wal_failed || current.last_lsn_before <= state.keys.durable_lsn()
+            }
             ChangeStep::Transfer => has_fetched_all,
         };
         if is_reached {
-            state.effects.push(Effect::StepCompleted { stamp: current.stamp, step: current.step });
-            current.repeat_at = state.now.instant + STEP_REPORT_INTERVAL;
+            state.effects.push(Effect::StepCompleted { layout: current.layout, step: current.step });
+            current.next_report_at = state.now.instant + STEP_REPORT_INTERVAL;
         }
     }
 }

@@ -241,9 +241,11 @@ impl Coverage {
                 Rejection::NoData => CoveragePoint::RejectedLostData,
                 Rejection::Overloaded => CoveragePoint::RejectedOverloaded,
                 Rejection::DiskFull => CoveragePoint::RejectedDiskFull,
-                Rejection::WritesStopped => CoveragePoint::RejectedWalFailed,
+                Rejection::WalFailed => CoveragePoint::RejectedWalFailed,
                 Rejection::Timeout => CoveragePoint::RejectedTooLate,
-                Rejection::HintsFull | Rejection::Unreadable | Rejection::Undecodable | Rejection::Stopping => return,
+                Rejection::HintsFull | Rejection::Unreadable | Rejection::Undecodable | Rejection::ShuttingDown => {
+                    return;
+                }
             },
             Err(RpcError::NotConnected) => CoveragePoint::NotSent,
             Err(RpcError::NotAccepted) => CoveragePoint::NotTaken,

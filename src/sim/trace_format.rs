@@ -93,7 +93,7 @@ pub(super) fn peer_response(response: &PeerResponse) -> String {
     match response {
         PeerResponse::Stored | PeerResponse::Report(None) => "stored".to_owned(),
         PeerResponse::Report(Some(set)) => format!("stored, and has {}", versions(set)),
-        PeerResponse::Replaced { set, .. } => {
+        PeerResponse::Replaced { versions: set, .. } => {
             format!("has {}, and knows that the operation was replaced", versions(set))
         }
         PeerResponse::DigestMatch => "same".to_owned(),

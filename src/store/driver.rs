@@ -151,8 +151,8 @@ impl ShardDriver {
     #[must_use]
     pub fn load(&mut self, load: LoadId, key: Key) -> Option<Key> {
         match self.engine.lookup(&key) {
-            Lookup::Found(versions) => self.queue(Input::Loaded { load, found: Ok(Some(versions)) }),
-            Lookup::Absent => self.queue(Input::Loaded { load, found: Ok(None) }),
+            Lookup::Found(versions) => self.queue(Input::Loaded { load, result: Ok(Some(versions)) }),
+            Lookup::Absent => self.queue(Input::Loaded { load, result: Ok(None) }),
             Lookup::Fetching => self.pending_loads.entry(key).or_default().push(load),
             Lookup::Fetch => {
                 self.pending_loads.entry(key.clone()).or_default().push(load);
@@ -178,7 +178,7 @@ impl ShardDriver {
             }
         };
         for load in self.pending_loads.remove(&key).unwrap_or_default() {
-            self.queue(Input::Loaded { load, found: found.clone() });
+            self.queue(Input::Loaded { load, result: found.clone() });
         }
         None
     }
@@ -197,12 +197,12 @@ impl ShardDriver {
     /// Completes a group commit. Its records become visible to readers before the shard acknowledges them.
     pub fn on_written(&mut self, write: WalWrite) {
         let through = self.engine.on_written(write);
-        self.queue(Input::Appended { through });
+        self.queue(Input::Synced { through });
     }
 
     /// Fails a group commit. The shard accepts no more writes, and continues as `actor`.
     pub fn on_write_failed(&mut self, actor: ActorId) {
         self.engine.on_write_failed();
-        self.queue(Input::AppendsFailed { actor });
+        self.queue(Input::WalFailed { actor });
     }
 }

@@ -20,7 +20,7 @@ use std::time::Duration;
 use sloop_protocol::causality::VersionSet;
 use sloop_protocol::gc_queue::QueueRange;
 use sloop_protocol::ids::Lsn;
-use sloop_protocol::io::{Append, Held, Mutation, Scan, ScanMode};
+use sloop_protocol::io::{Append, Cached, Mutation, Scan, ScanMode};
 use sloop_protocol::merkle::{LeafDelta, MerkleTree, MerkleTrees, PartitionSummary};
 use sloop_protocol::scan::Scanner;
 use sloop_protocol::store::{AdmissionError, LocalStore};
@@ -219,7 +219,7 @@ impl Engine {
 
     /// Returns where the newest durable state of a key is.
     pub fn lookup(&mut self, key: &Key) -> Lookup {
-        if let Held::Known(set) = self.get(key) {
+        if let Cached::Hit(set) = self.get(key) {
             return lookup_result(set);
         }
         self.cache_misses += 1;
@@ -550,9 +550,9 @@ impl Engine {
 
 impl LocalStore for Engine {
     #[inline]
-    fn get(&mut self, key: &Key) -> Held {
+    fn get(&mut self, key: &Key) -> Cached {
         let held = self.memtable.get(key);
-        self.cache_hits += u64::from(matches!(held, Held::Known(_)));
+        self.cache_hits += u64::from(matches!(held, Cached::Hit(_)));
         held
     }
 

@@ -32,7 +32,7 @@ use sloop_protocol::ReplacedOperation;
 use sloop_protocol::causality::{Replacement, VersionSet};
 use sloop_protocol::gc_queue::Deletion;
 use sloop_protocol::ids::{LogId, Lsn};
-use sloop_protocol::io::{Held, Hint, Scan};
+use sloop_protocol::io::{Cached, Hint, Scan};
 use sloop_protocol::merkle::{LeafDelta, key_digest};
 use sloop_protocol::table::SeededHasher;
 use sloop_wire::ring::{Partition, Ring};
@@ -172,15 +172,15 @@ impl Memtable {
     }
 
     /// Looks up a key, and marks its entry as recently used.
-    pub fn get(&mut self, key: &Key) -> Held {
-        let Some(slot) = self.find(self.hash(key.as_bytes()), key) else { return Held::Unknown };
+    pub fn get(&mut self, key: &Key) -> Cached {
+        let Some(slot) = self.find(self.hash(key.as_bytes()), key) else { return Cached::Miss };
         let entry = self.entry(slot);
         let age = entry.age();
         // An unconditional store would dirty the cache line.
         if !age.is_referenced {
             entry.set_age(Age { is_referenced: true, ..age });
         }
-        Held::Known(entry.versions())
+        Cached::Hit(entry.versions())
     }
 
     /// Stores a key's latest durable versions as a dirty entry. `None` deletes the key from the LSM tree.

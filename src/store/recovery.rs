@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use sloop_protocol::causality::{Replacement, VersionSet};
 use sloop_protocol::ids::{LogId, Lsn};
-use sloop_protocol::io::{Held, Unreadable};
+use sloop_protocol::io::{Cached, Unreadable};
 use sloop_protocol::merkle::{LeafDelta, MerkleTree, MerkleTrees};
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::Key;
@@ -137,8 +137,8 @@ where
         leaf_delta: LeafDelta,
     ) -> Result<(VersionSet, SmallVec<[Replacement; 1]>), RecoveryError> {
         let before = match self.memtable.get(key) {
-            Held::Known(versions) => versions,
-            Held::Unknown => match (self.read_versions)(key) {
+            Cached::Hit(versions) => versions,
+            Cached::Miss => match (self.read_versions)(key) {
                 Err(unreadable) if unreadable.is_corrupt => {
                     self.on_corruption(self.ring.partition(key));
                     None
@@ -279,7 +279,7 @@ mod tests {
         );
         for (mutation, is_full_state) in [(overwrite.mutation.clone(), true), (remote, false)] {
             let append = Append { mutation, ..overwrite.clone() };
-            assert_eq!(append.is_joined(), !is_full_state);
+            assert_eq!(append.needs_earlier_records(), !is_full_state);
             let flush = recover_with(&[&first, &append], |_| Ok(None), |_| Ok(None)).unwrap();
             let operations = entries_under(&flush, keyspace::dedup_prefix()).into_iter();
             let blocks = operations.map(|(key, value)| keyspace::decode_dedup_block(&key, &value.unwrap()).unwrap());

@@ -204,10 +204,10 @@ impl Backend {
                     }
                     Effect::Load { load, key } => {
                         let found = self.data.get(&key).cloned();
-                        inputs.push_back(Input::Loaded { load, found: Ok(found) });
+                        inputs.push_back(Input::Loaded { load, result: Ok(found) });
                     }
                     Effect::Append(append) => {
-                        inputs.push_back(Input::Appended { through: append.lsn });
+                        inputs.push_back(Input::Synced { through: append.lsn });
                         if let Some(versions) = append.versions().map(Arc::clone) {
                             self.data.insert(append.key, versions);
                         }
@@ -218,7 +218,7 @@ impl Backend {
                             .push_back(Input::QueueRead { partition: range.partition, page: Ok(QueuePage::default()) });
                     }
                     Effect::SaveClock { .. } => {}
-                    Effect::Scan { scan, of } => {
+                    Effect::Scan { id: scan, scan: of } => {
                         let page = Scanner::read(self.ring, &of, &self.data);
                         inputs.push_back(Input::Scanned { scan, page: Ok(page) });
                     }

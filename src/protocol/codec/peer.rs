@@ -325,7 +325,7 @@ fn put_response(out: &mut BytesMut, response: &PeerResponse) {
             out.put_u8(REPORT);
             put_option(out, set.as_deref(), put_versions);
         }
-        PeerResponse::Replaced { set, replaced } => {
+        PeerResponse::Replaced { versions: set, replaced } => {
             out.put_u8(REPLACED);
             put_replacements(out, replaced);
             put_versions(out, set);
@@ -364,7 +364,7 @@ pub fn decode_peer_response(mut frame: Frame<'_>) -> Result<std::result::Result<
         REPORT => Ok(PeerResponse::Report(get_optional_set(body)?)),
         REPLACED => {
             let replaced = get_replacements(body)?.into();
-            Ok(PeerResponse::Replaced { set: Arc::new(get_versions(body)?), replaced })
+            Ok(PeerResponse::Replaced { versions: Arc::new(get_versions(body)?), replaced })
         }
         OUTCOME => {
             let kind = body.u8("kind of an outcome")?;
@@ -389,10 +389,10 @@ fn get_optional_set(from: &mut Reader) -> Result<Option<Arc<VersionSet>>> {
 const REFUSALS: [(u8, Rejection); 9] = [
     (1, Rejection::Overloaded),
     (2, Rejection::DiskFull),
-    (3, Rejection::WritesStopped),
+    (3, Rejection::WalFailed),
     (4, Rejection::HintsFull),
     (5, Rejection::Unreadable),
-    (6, Rejection::Stopping),
+    (6, Rejection::ShuttingDown),
     (7, Rejection::Timeout),
     (9, Rejection::NoData),
     (10, Rejection::Undecodable),

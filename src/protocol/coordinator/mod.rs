@@ -42,7 +42,7 @@ use sloop_wire::ring::{LayoutId, Partition};
 use sloop_wire::types::{ActorId, Instant, NodeId};
 use write::PendingWrite;
 
-use crate::io::{Held, ScanResult, Unreadable};
+use crate::io::{Cached, ScanResult, Unreadable};
 use crate::limits::MAX_PENDING_READ_REPAIRS;
 use crate::peer::{PeerResponse, PeerResult, Rejection};
 use crate::ring::View;
@@ -157,7 +157,7 @@ impl Coordinator {
     }
 
     /// Validates a client's request, and coordinates or forwards it.
-    pub(super) fn on_request(&mut self, state: &mut ShardState, reply_to: ReplyTo, request: Request, held: Held) {
+    pub(super) fn on_request(&mut self, state: &mut ShardState, reply_to: ReplyTo, request: Request, held: Cached) {
         if let Err(error) = request.validate() {
             return state.reply(reply_to.requester, Err(error));
         }
@@ -179,7 +179,7 @@ impl Coordinator {
     }
 
     /// Coordinates a request that a peer has forwarded. It is never forwarded again.
-    pub(super) fn on_forwarded(&mut self, state: &mut ShardState, reply_to: ReplyTo, request: Request, held: Held) {
+    pub(super) fn on_forwarded(&mut self, state: &mut ShardState, reply_to: ReplyTo, request: Request, held: Cached) {
         let partition = request.partition(state.ring);
         if matches!(request, Request::Siblings(_)) {
             state.respond(reply_to.requester, PeerResponse::Rejected(Rejection::Timeout));
@@ -215,7 +215,7 @@ impl Coordinator {
         reply_to: ReplyTo,
         request: Request,
         partition: Partition,
-        held: Held,
+        held: Cached,
     ) {
         let cx = &mut self.context(state, reply_to);
         let write = match request {
@@ -251,7 +251,7 @@ impl Coordinator {
 
 /// Transitions between phases.
 impl Coordinator {
-    fn start_read(&mut self, state: &mut ShardState, reply_to: ReplyTo, mut read: Read, held: Held) {
+    fn start_read(&mut self, state: &mut ShardState, reply_to: ReplyTo, mut read: Read, held: Cached) {
         let progress = read.start(&mut self.context(state, reply_to), held);
         // A read that is served from memory is never boxed.
         if progress != Progress::Done {
@@ -265,10 +265,10 @@ impl Coordinator {
     }
 
     /// Creates a write's version as soon as the newest versions of its key are in memory.
-    fn start_write(&mut self, state: &mut ShardState, reply_to: ReplyTo, write: PendingWrite, held: Held) {
+    fn start_write(&mut self, state: &mut ShardState, reply_to: ReplyTo, write: PendingWrite, held: Cached) {
         match state.newest(&write.spec.key, held) {
-            Held::Known(mut newest) => self.create_version(state, reply_to, write, &mut newest),
-            Held::Unknown => {
+            Cached::Hit(mut newest) => self.create_version(state, reply_to, write, &mut newest),
+            Cached::Miss => {
                 state.enqueue(&write.spec.key, KeyTask::Write(reply_to.requester));
                 self.insert(state, reply_to, ActiveRequest::PendingWrite(Box::new(write)));
             }
@@ -293,7 +293,7 @@ impl Coordinator {
         let may_have_missed = is_blind_put && (!is_only_replica || write.result.deduplicated);
         let overwrite = if may_have_missed { Overwrite::new(state, &write, reply_to.deadline) } else { None };
         if is_only_replica && overwrite.is_none() && !state.is_durable(write.lsn) {
-            state.keys.await_append(write.lsn, reply_to.requester);
+            state.keys.await_durable(write.lsn, reply_to.requester);
             self.insert(state, reply_to, ActiveRequest::LocalWrite(Box::new(write)));
         } else {
             let replication = Box::new(Replication::new(&state.view, write, 0, overwrite));
@@ -320,24 +320,24 @@ impl Coordinator {
             (Progress::Pending, request) => self.insert(state, reply_to, request),
             (Progress::Done, _) => {}
             (Progress::Restart, ActiveRequest::Read(read)) => {
-                self.start_read(state, reply_to, read.into_next_attempt(), Held::Unknown);
+                self.start_read(state, reply_to, read.into_next_attempt(), Cached::Miss);
             }
             (Progress::Restart, ActiveRequest::List(listing)) => {
                 self.start_listing(state, reply_to, listing.into_next_attempt(state.quorums));
             }
             (Progress::NextPhase, ActiveRequest::Forward(forward)) => {
                 let request = forward.local_request(&mut self.context(state, reply_to));
-                self.coordinate(state, reply_to, request, forward.partition, Held::Unknown);
+                self.coordinate(state, reply_to, request, forward.partition, Cached::Miss);
             }
             (Progress::NextPhase, ActiveRequest::Read(read)) => match read.purpose {
-                ReadPurpose::Write(write, _) => self.start_write(state, reply_to, *write, Held::Unknown),
+                ReadPurpose::Write(write, _) => self.start_write(state, reply_to, *write, Cached::Miss),
                 _ if self.read_repairs.len() >= MAX_PENDING_READ_REPAIRS => read.repair(state),
                 _ => _ = self.read_repairs.insert(reply_to.requester, read),
             },
             (Progress::NextPhase, ActiveRequest::Replicate(put)) => {
-                match state.newest(&put.write.spec.key, Held::Unknown) {
-                    Held::Known(mut newest) => self.reconcile(state, reply_to, *put, &mut newest),
-                    Held::Unknown => {
+                match state.newest(&put.write.spec.key, Cached::Miss) {
+                    Cached::Hit(mut newest) => self.reconcile(state, reply_to, *put, &mut newest),
+                    Cached::Miss => {
                         state.enqueue(&put.write.spec.key, KeyTask::Write(reply_to.requester));
                         self.insert(state, reply_to, ActiveRequest::Reconcile(put));
                     }
@@ -545,12 +545,12 @@ impl Coordinator {
 
     /// Returns when [`Coordinator::on_timers`] has to be called next, or `None` if no request has a timer.
     pub(super) fn next_timer(&mut self) -> Option<Instant> {
-        self.shared.timers.wakes_at(|requester| self.requests.contains(requester))
+        self.shared.timers.next_wakeup(|requester| self.requests.contains(requester))
     }
 
     /// Fires the timers that have expired, which lets requests hedge against slow or unresponsive nodes.
     pub(super) fn on_timers(&mut self, state: &mut ShardState) {
-        while let Some(requester) = self.shared.timers.next(state.now.instant) {
+        while let Some(requester) = self.shared.timers.pop_expired(state.now.instant) {
             self.dispatch(state, requester, ActiveRequest::on_timer);
         }
     }

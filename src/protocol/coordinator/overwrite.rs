@@ -142,7 +142,7 @@ impl Overwrite {
         let report = match response {
             Ok(PeerResponse::Stored) => Report::Covered,
             Ok(PeerResponse::Report(Some(set))) => self.add_reported(set),
-            Ok(PeerResponse::Replaced { set, replaced }) => {
+            Ok(PeerResponse::Replaced { versions: set, replaced }) => {
                 let operation = self.first_version().operation().map(Operation::hash);
                 if let Some(own) = replaced.iter().find(|replacement| Some(replacement.operation) == operation) {
                     self.replaced_rank = self.replaced_rank.max(own.logical_time);

@@ -19,7 +19,7 @@ use super::staleness::{self, ReplicaFreshness};
 use super::write::{PendingWrite, PreRead, knows_operation};
 use crate::background_work::BackgroundWork;
 use crate::causality::{CausalHistory, Context, Operation, VersionSet};
-use crate::io::{Held, Unreadable};
+use crate::io::{Cached, Unreadable};
 use crate::limits::{MAX_EXTRA_REPLICA_WAIT, READ_ALL_ONE_IN};
 use crate::peer::{PeerRequest, PeerResponse, PeerResult, Rejection};
 use crate::quorum::{Quorum, QuorumStatus};
@@ -131,7 +131,7 @@ impl Read {
     }
 
     /// Reads the local replica, which counts as a response and may be all that is needed, and asks the others.
-    pub(super) fn start(&mut self, cx: &mut RequestContext, held: Held) -> Progress {
+    pub(super) fn start(&mut self, cx: &mut RequestContext, held: Cached) -> Progress {
         if !cx.state.has_capacity() {
             cx.reply(Err(ServerError::overloaded()));
             return Progress::Done;
@@ -148,13 +148,13 @@ impl Read {
         let asks_all = !is_only_replica && self.decide_to_ask_all(cx, reads_locally);
         if reads_locally {
             match held {
-                Held::Known(versions) => {
+                Cached::Hit(versions) => {
                     self.add_local(cx.state, versions);
                     if remote_needed == 0 && !asks_all && self.freshness_error(cx.state).is_none() {
                         return self.complete(cx);
                     }
                 }
-                Held::Unknown => {
+                Cached::Miss => {
                     let purpose = LoadPurpose::Read(cx.requester(), self.fanout.attempt);
                     cx.state.load(purpose, self.key.clone());
                 }
@@ -191,7 +191,7 @@ impl Read {
         } else {
             return is_sampled;
         }
-        cx.state.stats.first_reads += 1;
+        cx.state.stats.divergent_partition_reads += 1;
         true
     }
 
@@ -306,7 +306,7 @@ impl Read {
         let versions = match response {
             Ok(PeerResponse::Versions(versions)) => versions,
             Ok(PeerResponse::DigestMatch) => self.local.clone(),
-            Ok(PeerResponse::Replaced { set: versions, replaced }) => {
+            Ok(PeerResponse::Replaced { versions, replaced }) => {
                 state.learn_replaced(&self.key, &versions, &replaced);
                 self.is_operation_replaced = true;
                 Some(versions)

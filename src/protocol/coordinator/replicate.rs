@@ -60,7 +60,7 @@ impl Replication {
         }
         self.quorum.is_locally_durable = cx.state.is_durable(self.write.lsn);
         if !self.quorum.is_locally_durable {
-            cx.state.keys.await_append(self.write.lsn, cx.reply_to.requester);
+            cx.state.keys.await_durable(self.write.lsn, cx.reply_to.requester);
         }
         self.send_to_replicas(cx, &Arc::clone(&self.write.delta));
         if self.overwrite.as_ref().is_some_and(Overwrite::needs_another_round) {

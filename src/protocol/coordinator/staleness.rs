@@ -46,7 +46,7 @@ pub(super) fn bound(owners: &[ReplicaFreshness], w: u8) -> Option<Duration> {
 }
 
 /// How stale a read of this core's copy alone would be. `None` if nothing is proven, or if the copy is not read.
-pub(crate) fn bound_of_own_copy(state: &ShardState, partition: Partition) -> Option<Duration> {
+pub(crate) fn local_bound(state: &ShardState, partition: Partition) -> Option<Duration> {
     let me = state.view.me;
     let owner = |owner| ReplicaFreshness {
         has_responded: owner == me,
@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn a_quorum_is_not_stale() {
+    fn quorum_reads_are_not_stale() {
         assert_eq!(
             (seconds("+me +a -b", 2), seconds("-me +a +b", 2), seconds("+me -a -b", 3)),
             (Some(0), Some(0), Some(0))
@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn the_own_copy_is_as_fresh_as_the_owners_that_were_equal_last() {
+    fn local_read_is_bounded_by_newest_proofs() {
         assert_eq!(seconds("+me -a@3 -b@1", 2), Some(1), "one other owner is enough");
         assert_eq!(seconds("+me -a@3 -b@1", 1), Some(3), "with W 1 any owner alone may have a write");
         assert_eq!(seconds("+me -a@3 -b -c@1 -d", 3), Some(3));
@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn another_owner_is_proven_through_the_own_copy_only() {
+    fn remote_read_is_bounded_through_local_replica() {
         assert_eq!(seconds("-me +a@3 -b@1", 2), Some(3), "what this core held 3 s ago");
         assert_eq!(seconds("-me +a@3 -b@1 -c@1 -d@1", 3), None, "that this core met b later says nothing about a");
         assert_eq!(seconds("+a@3 -b@1 -c", 2), None, "this core owns nothing");

@@ -16,7 +16,7 @@ use super::local_write::{LocalWrite, WriteSpec};
 use crate::causality::{
     Context, ContextKey, Operation, Replacement, Supersedes, Version, VersionSet, Write, precondition_holds,
 };
-use crate::io::Held;
+use crate::io::Cached;
 use crate::limits::MAX_PENDING_WRITE_BYTES;
 use crate::quorum::{Quorum, Quorums};
 use crate::state::ShardState;
@@ -108,7 +108,7 @@ impl PendingWrite {
     }
 
     /// Returns the read that has to precede this write, if any.
-    pub(super) fn pre_read(&self, state: &ShardState, held: &Held) -> Option<PreRead> {
+    pub(super) fn pre_read(&self, state: &ShardState, held: &Cached) -> Option<PreRead> {
         let has_local_copy = state.has_readable_copy(self.spec.partition);
         if (has_local_copy && state.quorums.n == 1) || !self.is_on_replica(state) {
             return None;
@@ -226,7 +226,7 @@ impl PendingWrite {
         Ok(Some(LocalWrite {
             spec: self.spec.clone(),
             result,
-            lsn: if replaced.is_empty() { state.lsn_of(key) } else { state.keys.appended() },
+            lsn: if replaced.is_empty() { state.lsn_of(key) } else { state.keys.last_lsn() },
             versions: Arc::clone(newest),
             delta: Arc::clone(newest),
             replaced,
@@ -311,16 +311,16 @@ fn decode_context(
     let context = Context::decode(token, state.context_key, key)?;
     let history = context.history();
     let replaces_itself = operation.is_some_and(|operation| history.replaced_at(operation.hash()) > 0);
-    if replaces_itself || state.actor.is_unknown(history) {
+    if replaces_itself || state.actor.has_unknown_dots(history) {
         return Err(ContextError::Corrupt { bytes: token.len() });
     }
     Ok(context)
 }
 
 /// Returns whether this node can tell from memory that an earlier attempt of an operation succeeded.
-fn is_known_locally(state: &ShardState, key: &Key, operation: &Operation, held: &Held) -> bool {
-    let Held::Known(Some(versions)) = state.newest(key, held.clone()) else { return false };
-    knows_operation(&versions, operation) || state.keys.dedup.rank_over(key, operation.hash(), &versions) > 0
+fn is_known_locally(state: &ShardState, key: &Key, operation: &Operation, held: &Cached) -> bool {
+    let Cached::Hit(Some(versions)) = state.newest(key, held.clone()) else { return false };
+    knows_operation(&versions, operation) || state.keys.dedup.replaced_at(key, operation.hash(), &versions) > 0
 }
 
 /// Returns whether `versions` contains an operation's version, or records that it was replaced.

@@ -9,7 +9,7 @@ use super::GarbageCollector;
 use super::clock::millis;
 use crate::causality::{Version, VersionSet};
 use crate::ids::Lsn;
-use crate::io::{Held, Mutation, Unreadable};
+use crate::io::{Cached, Mutation, Unreadable};
 use crate::limits::{HIDE_TIMEOUT, MAX_CLOCK_SKEW, MAX_ROUND_LOADS, MIN_ROUND_LOADS, PURGED_HIDE_TIME};
 use crate::merkle::{LeafDelta, MerkleTrees, key_digest};
 use crate::peer::{GcRequest, GcStep, PeerResponse, Rejection};
@@ -139,7 +139,7 @@ impl GarbageCollector {
         (known_round.number, known_round.keys) = (request.round, keys);
         known_round.expires_at = state.now.instant + HIDE_TIMEOUT;
         if state.wal_failed {
-            return self.respond_to_leader(state, request, PeerResponse::Rejected(Rejection::WritesStopped));
+            return self.respond_to_leader(state, request, PeerResponse::Rejected(Rejection::WalFailed));
         }
         self.start_step(state, request, Kind::Agree, flags);
     }
@@ -151,7 +151,7 @@ impl GarbageCollector {
         known_round.keys.drain(..).for_each(|(key, _)| state.fences.unhide(&key));
         known_round.drain_start = None;
         if let Some(reply_to) = known_round.pending.take().and_then(|pending| pending.request.reply_to) {
-            state.respond_to_waiting(reply_to.requester, PeerResponse::Rejected(Rejection::Timeout));
+            state.respond_if_pending(reply_to.requester, PeerResponse::Rejected(Rejection::Timeout));
         }
     }
 
@@ -194,9 +194,9 @@ impl GarbageCollector {
                     state.load(LoadPurpose::Agree(partition, round, at), key.clone());
                 }
                 Kind::Forget if !pending.flags[at] => {}
-                Kind::Forget => match state.newest(key, Held::Unknown) {
-                    Held::Known(newest) => _ = drop_agreed(state, pending, key, *digest, newest),
-                    Held::Unknown => {
+                Kind::Forget => match state.newest(key, Cached::Miss) {
+                    Cached::Hit(newest) => _ = drop_agreed(state, pending, key, *digest, newest),
+                    Cached::Miss => {
                         pending.in_flight += 1;
                         state.enqueue(key, KeyTask::Purge(round, *digest));
                     }
@@ -215,7 +215,7 @@ impl GarbageCollector {
         let Some(pending) = known_round.pending.take() else { return };
         let response = match pending.kind {
             Kind::Agree => PeerResponse::Gc(pending.flags),
-            Kind::Forget if state.wal_failed => PeerResponse::Rejected(Rejection::WritesStopped),
+            Kind::Forget if state.wal_failed => PeerResponse::Rejected(Rejection::WalFailed),
             Kind::Forget => PeerResponse::Gc(vec![true]),
         };
         if pending.kind == Kind::Forget {
@@ -302,10 +302,10 @@ impl GarbageCollector {
             known_round.drain_start = None;
         }
         let is_idle = in_flight.is_empty();
-        let appended = state.keys.appended();
+        let appended = state.keys.last_lsn();
         let drain_start =
             known_round.drain_start.get_or_insert_with(|| DrainStart { in_flight: in_flight.clone(), appended });
-        let is_over = drain_start.in_flight.is_disjoint(&in_flight) && drain_start.appended <= state.keys.durable();
+        let is_over = drain_start.in_flight.is_disjoint(&in_flight) && drain_start.appended <= state.keys.durable_lsn();
         let is_done = if is_owner {
             is_over
         } else {

@@ -7,7 +7,7 @@ use sloop_wire::types::NodeId;
 
 use crate::background_work::BackgroundWork;
 use crate::causality::VersionSet;
-use crate::hints::table::DueHint;
+use crate::hints::table::HintDelivery;
 use crate::io::{Mutation, Unreadable};
 use crate::peer::{Merge, PeerRequest, PeerResponse, RpcError};
 use crate::state::ShardState;
@@ -31,14 +31,14 @@ fn deliver_to(state: &mut ShardState, target: NodeId) {
     if state.wal_failed || !is_known || !is_allowed || (is_member && !state.is_reachable(target)) {
         return;
     }
-    for due in state.hints.next_due(target, state.now.instant, state.keys.durable()) {
+    for due in state.hints.next_batch(target, state.now.instant, state.keys.durable_lsn()) {
         let key = due.key.clone();
         state.load(LoadPurpose::Hint(due), key);
     }
 }
 
 /// The store has read the key of a hint.
-pub(crate) fn on_loaded(state: &mut ShardState, due: DueHint, found: Result<Option<Arc<VersionSet>>, Unreadable>) {
+pub(crate) fn on_loaded(state: &mut ShardState, due: HintDelivery, found: Result<Option<Arc<VersionSet>>, Unreadable>) {
     let partition = state.ring.partition(&due.key);
     match found {
         Err(_) => state.hints.on_failed(&due, state.now.instant),
@@ -51,12 +51,12 @@ pub(crate) fn on_loaded(state: &mut ShardState, due: DueHint, found: Result<Opti
             state.send(due.target, partition, request, RpcPurpose::Hint(due));
         }
         Ok(Some(_)) if state.wal_failed => {}
-        Ok(Some(_)) => pass_on(state, &due),
+        Ok(Some(_)) => redirect(state, &due),
     }
 }
 
 /// The target has responded to a hint, or will not respond.
-pub(crate) fn on_response(state: &mut ShardState, due: &DueHint, response: &Result<PeerResponse, RpcError>) {
+pub(crate) fn on_response(state: &mut ShardState, due: &HintDelivery, response: &Result<PeerResponse, RpcError>) {
     if *response == Ok(PeerResponse::Stored) {
         on_delivered(state, due);
         deliver_to(state, due.target);
@@ -66,7 +66,7 @@ pub(crate) fn on_response(state: &mut ShardState, due: &DueHint, response: &Resu
 }
 
 /// The target no longer owns the key: hints for all present owners replace this one.
-fn pass_on(state: &mut ShardState, due: &DueHint) {
+fn redirect(state: &mut ShardState, due: &HintDelivery) {
     let view = Arc::clone(&state.view);
     let counted = state.hints.is_counted(due.target, &due.key);
     let partition = state.ring.partition(&due.key);
@@ -77,7 +77,7 @@ fn pass_on(state: &mut ShardState, due: &DueHint) {
 }
 
 /// Removes a hint. A core whose log has failed cannot do so durably: it delivers the hint again after its next start.
-fn on_delivered(state: &mut ShardState, due: &DueHint) {
+fn on_delivered(state: &mut ShardState, due: &HintDelivery) {
     if !state.wal_failed && state.hints.on_delivered(due) {
         state.stats.hints_delivered += 1;
         state.append_metadata(due.key.clone(), Mutation::HintDelivered { target: due.target });

@@ -68,7 +68,7 @@ struct StoredHint {
 
 /// A hint to deliver now. If the key's hint is renewed meanwhile, another delivery follows.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct DueHint {
+pub(crate) struct HintDelivery {
     pub(crate) target: NodeId,
     pub(crate) key: Key,
     pub(crate) lsn: Lsn,
@@ -166,7 +166,7 @@ impl HintTable {
     }
 
     /// Returns the durable hints to send to the target now, and marks them as in flight.
-    pub(crate) fn next_due(&mut self, target: NodeId, now: Instant, durable: Lsn) -> Vec<DueHint> {
+    pub(crate) fn next_batch(&mut self, target: NodeId, now: Instant, durable: Lsn) -> Vec<HintDelivery> {
         let Some(target_hints) = self.targets.get_mut(&target).filter(|target_hints| target_hints.pause_until <= now)
         else {
             return Vec::new();
@@ -183,7 +183,7 @@ impl HintTable {
             }
             if !hint.in_flight && hint.lsn <= durable {
                 hint.in_flight = true;
-                due.push(DueHint { target, key: key.clone(), lsn: hint.lsn });
+                due.push(HintDelivery { target, key: key.clone(), lsn: hint.lsn });
             }
         }
         // After the last key, the next call begins again with the first.
@@ -193,7 +193,7 @@ impl HintTable {
     }
 
     /// The target has stored the data. Returns true if the hint is deleted, false if the hint was renewed meanwhile.
-    pub(crate) fn on_delivered(&mut self, due: &DueHint) -> bool {
+    pub(crate) fn on_delivered(&mut self, due: &HintDelivery) -> bool {
         let Some(target_hints) = self.targets.get_mut(&due.target) else {
             return false;
         };
@@ -211,7 +211,7 @@ impl HintTable {
     }
 
     /// The target has not stored the data: pauses the deliveries to this target, and then sends fewer hints at a time.
-    pub(crate) fn on_failed(&mut self, due: &DueHint, now: Instant) {
+    pub(crate) fn on_failed(&mut self, due: &HintDelivery, now: Instant) {
         let Some(target_hints) = self.targets.get_mut(&due.target) else {
             return;
         };
@@ -269,7 +269,7 @@ impl HintTable {
 mod tests {
     use super::*;
 
-    const ABSENT: NodeId = NodeId(1);
+    const TARGET: NodeId = NodeId(1);
 
     fn key(n: usize) -> Key {
         Key::new(format!("{n:05}")).unwrap()
@@ -277,16 +277,16 @@ mod tests {
 
     fn hints(count: usize) -> HintTable {
         let mut hints = HintTable::default();
-        (0..count).for_each(|n| hints.insert(ABSENT, key(n), false, Lsn(1)));
+        (0..count).for_each(|n| hints.insert(TARGET, key(n), false, Lsn(1)));
         hints
     }
 
     #[test]
-    fn delivered_hints_are_deleted_and_the_others_follow_in_order() {
+    fn hints_are_delivered_in_order_and_deleted() {
         let mut hints = hints(3 * MIN_HINTS_IN_FLIGHT);
         let mut delivered = Vec::new();
         while hints.len() > 0 {
-            let due = hints.next_due(ABSENT, Instant(0), Lsn(1));
+            let due = hints.next_batch(TARGET, Instant(0), Lsn(1));
             assert!(!due.is_empty() && due.len() <= MAX_HINTS_IN_FLIGHT);
             assert!(due.iter().all(|due| hints.on_delivered(due)));
             delivered.extend(due.into_iter().map(|due| due.key));
@@ -296,24 +296,24 @@ mod tests {
     }
 
     #[test]
-    fn a_hint_that_is_renewed_in_flight_is_delivered_again() {
+    fn hint_renewed_in_flight_is_delivered_again() {
         let mut hints = hints(1);
-        let due = hints.next_due(ABSENT, Instant(0), Lsn(1));
-        hints.insert(ABSENT, key(0), true, Lsn(2));
+        let due = hints.next_batch(TARGET, Instant(0), Lsn(1));
+        hints.insert(TARGET, key(0), true, Lsn(2));
         assert!(!hints.on_delivered(&due[0]));
-        assert!(hints.next_due(ABSENT, Instant(0), Lsn(1)).is_empty(), "it is not durable yet");
-        let again = hints.next_due(ABSENT, Instant(0), Lsn(2));
+        assert!(hints.next_batch(TARGET, Instant(0), Lsn(1)).is_empty(), "it is not durable yet");
+        let again = hints.next_batch(TARGET, Instant(0), Lsn(2));
         assert_eq!((again.len(), again[0].lsn), (1, Lsn(2)));
-        assert!(hints.is_counted(ABSENT, &key(0)) && hints.on_delivered(&again[0]));
+        assert!(hints.is_counted(TARGET, &key(0)) && hints.on_delivered(&again[0]));
     }
 
     #[test]
-    fn hints_that_always_fail_do_not_block_the_others() {
+    fn failing_hints_do_not_block_others() {
         let (mut hints, mut now) = (hints(3 * MIN_HINTS_IN_FLIGHT), Instant(0));
         for _ in 0..6 {
-            let mut due = hints.next_due(ABSENT, now, Lsn(1));
+            let mut due = hints.next_batch(TARGET, now, Lsn(1));
             // The core looks for hints again while some are in flight.
-            due.extend(hints.next_due(ABSENT, now, Lsn(1)));
+            due.extend(hints.next_batch(TARGET, now, Lsn(1)));
             for due in due {
                 // The first keys always fail.
                 if due.key < key(MIN_HINTS_IN_FLIGHT) {
@@ -328,33 +328,33 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_hint_tells_since_when_a_target_misses_writes() {
+    fn oldest_tracks_the_first_undelivered_hint() {
         let mut hints = HintTable::default();
         assert_eq!(hints.oldest(), None);
         for (second, name) in [(5, 0), (6, 1), (7, 2), (8, 0)] {
             hints.tick(Instant(second));
-            hints.insert(ABSENT, key(name), true, Lsn(second));
+            hints.insert(TARGET, key(name), true, Lsn(second));
         }
         assert_eq!(hints.oldest(), Some(Instant(5)), "a hint that is renewed has waited for as long");
-        let due = hints.next_due(ABSENT, Instant(9), Lsn(8));
+        let due = hints.next_batch(TARGET, Instant(9), Lsn(8));
         let left = due.iter().map(|due| (hints.on_delivered(due), hints.oldest()));
         assert_eq!(left.collect::<Vec<_>>(), [(true, Some(Instant(6))), (true, Some(Instant(7))), (true, None)]);
     }
 
     #[test]
-    fn a_target_that_fails_gets_a_pause_and_then_fewer_hints_at_a_time() {
+    fn failure_pauses_delivery_and_shrinks_the_window() {
         let mut hints = hints(10 * MIN_HINTS_IN_FLIGHT);
         for _ in 0..2 {
-            for due in hints.next_due(ABSENT, Instant(0), Lsn(1)) {
+            for due in hints.next_batch(TARGET, Instant(0), Lsn(1)) {
                 assert!(hints.on_delivered(&due));
             }
         }
-        let due = hints.next_due(ABSENT, Instant(0), Lsn(1));
+        let due = hints.next_batch(TARGET, Instant(0), Lsn(1));
         assert!(due.len() > MIN_HINTS_IN_FLIGHT, "it had grown");
         due.iter().for_each(|due| hints.on_failed(due, Instant(0)));
 
-        assert!(hints.next_due(ABSENT, Instant(0), Lsn(1)).is_empty());
+        assert!(hints.next_batch(TARGET, Instant(0), Lsn(1)).is_empty());
         let later = Instant(0) + HINT_RETRY_DELAY;
-        assert_eq!(hints.next_due(ABSENT, later, Lsn(1)).len(), MIN_HINTS_IN_FLIGHT);
+        assert_eq!(hints.next_batch(TARGET, later, Lsn(1)).len(), MIN_HINTS_IN_FLIGHT);
     }
 }

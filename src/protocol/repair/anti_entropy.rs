@@ -76,7 +76,7 @@ impl Comparisons {
             partitions_differing: seen().count() as u64,
             leaves_differing: seen().map(Divergence::leaf_count).sum(),
             differing_since: seen().map(Divergence::since).min(),
-            agreed_at: if self.is_alone { Some(self.checked_at) } else { in_sync.flatten() },
+            in_sync_at: if self.is_alone { Some(self.checked_at) } else { in_sync.flatten() },
             ..stats
         }
     }

@@ -10,7 +10,7 @@ use super::serve::page_cost;
 use super::{Purpose, Repair};
 use crate::background_work::BackgroundWork;
 use crate::causality::VersionSet;
-use crate::io::{Held, KeyDigest, Unreadable};
+use crate::io::{Cached, KeyDigest, Unreadable};
 use crate::limits::{MAX_PEER_PAUSE, MAX_SESSION_KEYS_IN_FLIGHT};
 use crate::merkle::key_digest;
 use crate::peer::{Page, PeerRequest, PeerResponse, PeerResult, Pull};
@@ -125,9 +125,9 @@ impl Repair {
             }
             if let Some((key, set)) = exchange.arrived.pop_front() {
                 exchange.merging += 1;
-                match state.newest(&key, Held::Unknown) {
-                    Held::Known(newest) => _ = self.merge_set(state, id, &key, &set, newest),
-                    Held::Unknown => state.enqueue(&key, KeyTask::Pulled(id, set)),
+                match state.newest(&key, Cached::Miss) {
+                    Cached::Hit(newest) => _ = self.merge_set(state, id, &key, &set, newest),
+                    Cached::Miss => state.enqueue(&key, KeyTask::Pulled(id, set)),
                 }
                 continue;
             }
@@ -208,7 +208,7 @@ impl Repair {
 
     pub(crate) fn on_lacking_response(&mut self, state: &mut ShardState, id: SessionId, response: PeerResult) {
         if response == Ok(PeerResponse::Stored) {
-            state.stats.repairs_pushed += 1;
+            state.stats.repair_keys_pushed += 1;
             self.on_sent(state, id, None);
         } else {
             self.on_unserved(state, id, &response);
@@ -232,7 +232,7 @@ fn count_pulled(state: &mut ShardState, purpose: Purpose, work: BackgroundWork, 
         let bytes = sets.iter().map(|(key, set)| key.as_bytes().len() + set.bytes()).sum::<usize>();
         state.stats.transferred_bytes += bytes as u64;
     } else {
-        state.stats.repairs_pulled += sets.len() as u64;
+        state.stats.repair_keys_pulled += sets.len() as u64;
     }
     state.throttle.charge(state.now.instant, work, page_cost(sets));
 }

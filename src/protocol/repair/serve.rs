@@ -85,7 +85,7 @@ impl Repair {
             Err(unreadable) if unreadable.is_corrupt => PeerResponse::Rejected(Rejection::NoData),
             Err(_) => PeerResponse::Rejected(Rejection::Unreadable),
         };
-        state.respond_to_waiting(requester, response);
+        state.respond_if_pending(requester, response);
     }
 }
 

@@ -16,7 +16,7 @@ use super::exchange::Exchange;
 use super::{Purpose, Repair};
 use crate::background_work::BackgroundWork;
 use crate::ids::Lsn;
-use crate::io::{Held, KeyDigest, Scan, ScanMode, ScanPage, ScanResult};
+use crate::io::{Cached, KeyDigest, Scan, ScanMode, ScanPage, ScanResult};
 use crate::limits::DIGESTS_PER_PAGE;
 use crate::merkle::{LeafIndex, LeafSet, MerkleTrees};
 use crate::peer::{PeerResponse, PeerResult, Rejection, RpcError, TreeLevel};
@@ -252,9 +252,9 @@ impl Repair {
                 return;
             };
             job.exchange.merging += 1;
-            match state.newest(&key, Held::Unknown) {
-                Held::Known(newest) => _ = self.drop_if_same(state, id, &key, digest, newest),
-                Held::Unknown => state.enqueue(&key, KeyTask::Cleanup(id, digest)),
+            match state.newest(&key, Cached::Miss) {
+                Cached::Hit(newest) => _ = self.drop_if_same(state, id, &key, digest, newest),
+                Cached::Miss => state.enqueue(&key, KeyTask::Cleanup(id, digest)),
             }
         }
     }
@@ -269,7 +269,7 @@ impl Repair {
 
     /// More of the log is durable: ends the syncs that waited for it.
     pub(crate) fn settle_jobs(&mut self, state: &mut ShardState) {
-        let durable = state.keys.durable();
+        let durable = state.keys.durable_lsn();
         let is_settled = |job: &Session| matches!(job.stage, Stage::Settle) && job.append <= durable;
         while let Some(id) = self.sessions.iter().find(|(_, job)| is_settled(job)).map(|(id, _)| *id) {
             self.remove_job(state, id, !state.wal_failed);

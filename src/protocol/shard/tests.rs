@@ -1,6 +1,6 @@
 //! The shard on virtual time: a store that is a map, a log that is a queue which syncs when the test says so.
 
-mod held;
+mod cache;
 mod hung;
 mod listing;
 mod peers;
@@ -27,15 +27,15 @@ use crate::merkle::MerkleTrees;
 use crate::scan::Scanner;
 use crate::store::Uncached;
 
-/// The part of a [`World`] that the shard reads directly. Without `cache`, every key is a cache miss.
+/// The part of a [`Harness`] that the shard reads directly. Without `cache`, every key is a cache miss.
 struct Memory<'a> {
     cache: Option<&'a BTreeMap<Key, Arc<VersionSet>>>,
     trees: MerkleTrees,
 }
 
 impl LocalStore for Memory<'_> {
-    fn get(&mut self, key: &Key) -> Held {
-        self.cache.map_or(Held::Unknown, |cache| Held::Known(cache.get(key).cloned()))
+    fn get(&mut self, key: &Key) -> Cached {
+        self.cache.map_or(Cached::Miss, |cache| Cached::Hit(cache.get(key).cloned()))
     }
 
     fn merkle_trees(&self) -> &MerkleTrees {
@@ -48,19 +48,19 @@ impl LocalStore for Memory<'_> {
 }
 
 /// One shard in a world of its own.
-struct World {
+struct Harness {
     shard: Shard,
     now: Instant,
     durable: BTreeMap<Key, Arc<VersionSet>>,
-    log: Vec<Append>,
-    slow_loads: Option<Vec<(LoadId, Key)>>,
+    wal: Vec<Append>,
+    stalled_loads: Option<Vec<(LoadId, Key)>>,
     replies: BTreeMap<RequestId, Outcome>,
     requests: u64,
     syncs: usize,
     /// The operations that the log has named as replaced.
     replaced: Vec<Replacement>,
     /// Whether a request comes with what is held of its key.
-    knows: bool,
+    is_cached: bool,
     /// Every effect but loads, as text.
     effects: Vec<String>,
 }
@@ -72,26 +72,26 @@ fn config(actor: u64, replaced: Vec<(Key, Replacement)>) -> ShardConfig {
     ShardConfig { replaced, ..ShardConfig::new(ContextKey::new(7), CoreId(0), ActorId(actor), view) }
 }
 
-impl World {
-    fn new() -> World {
-        World {
+impl Harness {
+    fn new() -> Harness {
+        Harness {
             shard: Shard::new(Instant(0), config(1, vec![])),
             now: Instant(0),
             durable: BTreeMap::new(),
-            log: vec![],
-            slow_loads: None,
+            wal: vec![],
+            stalled_loads: None,
             replies: BTreeMap::new(),
             requests: 0,
             syncs: 0,
             replaced: vec![],
-            knows: false,
+            is_cached: false,
             effects: vec![],
         }
     }
 
     fn feed(&mut self, input: Input) {
         let mut effects = Effects::new();
-        let mut memory = Memory { cache: self.knows.then_some(&self.durable), trees: MerkleTrees::default() };
+        let mut memory = Memory { cache: self.is_cached.then_some(&self.durable), trees: MerkleTrees::default() };
         self.shard.handle(Now { instant: self.now, wall: WallTime(self.now.0) }, input, &mut memory, &mut effects);
         for effect in effects {
             if !matches!(effect, Effect::Load { .. }) {
@@ -105,11 +105,11 @@ impl World {
                 | Effect::StepCompleted { .. } => {
                     unreachable!("a node alone asks nobody")
                 }
-                Effect::Load { load, key } => match &mut self.slow_loads {
+                Effect::Load { load, key } => match &mut self.stalled_loads {
                     Some(slow) => slow.push((load, key)),
-                    None => self.feed(Input::Loaded { load, found: Ok(self.durable.get(&key).cloned()) }),
+                    None => self.feed(Input::Loaded { load, result: Ok(self.durable.get(&key).cloned()) }),
                 },
-                Effect::Append(append) => self.log.push(append),
+                Effect::Append(append) => self.wal.push(append),
                 Effect::Reply { id, outcome } => {
                     assert!(self.replies.insert(id, outcome).is_none(), "{id:?} is answered once");
                 }
@@ -118,7 +118,7 @@ impl World {
                     self.feed(Input::QueueRead { partition: range.partition, page: Ok(QueuePage::default()) });
                 }
                 Effect::SaveClock { .. } => {}
-                Effect::Scan { scan, of } => {
+                Effect::Scan { id: scan, scan: of } => {
                     let page = Scanner::read(self.shard.state.ring, &of, &self.durable);
                     self.feed(Input::Scanned { scan, page: Ok(page) });
                 }
@@ -135,27 +135,27 @@ impl World {
     }
 
     fn finish_loads(&mut self) {
-        for (load, key) in self.slow_loads.take().unwrap_or_default() {
-            self.feed(Input::Loaded { load, found: Ok(self.durable.get(&key).cloned()) });
+        for (load, key) in self.stalled_loads.take().unwrap_or_default() {
+            self.feed(Input::Loaded { load, result: Ok(self.durable.get(&key).cloned()) });
         }
     }
 
     fn sync(&mut self) {
         self.syncs += 1;
-        let batch = std::mem::take(&mut self.log);
+        let batch = std::mem::take(&mut self.wal);
         let Some(last) = batch.last() else { return };
         let through = last.lsn;
         let state = |append: &Append| Some((append.key.clone(), append.versions()?.clone()));
         self.durable.extend(batch.iter().filter_map(state));
         self.replaced.extend(batch.iter().flat_map(|append| append.mutation.replaced()));
-        self.feed(Input::Appended { through });
+        self.feed(Input::Synced { through });
     }
 
     fn outcome(&mut self, id: RequestId) -> Outcome {
         self.replies.remove(&id).expect("the request has an answer")
     }
 
-    fn written(&mut self, request: Request) -> WriteResult {
+    fn write(&mut self, request: Request) -> WriteResult {
         let id = self.request(request);
         self.sync();
         match self.outcome(id) {
@@ -179,7 +179,7 @@ impl World {
 
     /// A restart after a crash: what was durable is there, and what the store says was replaced; the actor is another.
     fn crash(&mut self, replaced: Vec<(Key, Replacement)>) {
-        self.log.clear();
+        self.wal.clear();
         self.replies.clear();
         self.shard = Shard::new(self.now, config(2, replaced));
     }
@@ -213,21 +213,21 @@ fn delete(name: &str) -> Request {
 }
 
 #[test]
-fn no_hint_is_given_up_before_the_cluster_was_seen() {
+fn hints_are_kept_until_the_first_view() {
     let hint = Hint { target: NodeId::from_name("node-b"), counted: true };
     let config = ShardConfig { hints: vec![(key("k"), hint)], ..config(1, vec![]) };
-    let mut world = World { shard: Shard::new(Instant(0), config), ..World::new() };
-    world.written(put("k", "1"));
+    let mut world = Harness { shard: Shard::new(Instant(0), config), ..Harness::new() };
+    world.write(put("k", "1"));
     world.feed(Input::Tick);
     world.feed(Input::Connected(hint.target));
-    assert!(world.log.is_empty() && world.shard.stats().hints_pending == 1, "{:?}", world.log);
+    assert!(world.wal.is_empty() && world.shard.stats().hints_pending == 1, "{:?}", world.wal);
 }
 
 #[test]
-fn a_read_says_whether_it_lacks_something_that_its_context_has_seen() {
-    let mut world = World::new();
-    let written = world.written(put("a", "1"));
-    let is_unseen = |world: &mut World, context: Bytes| {
+fn read_reports_being_behind_its_context() {
+    let mut world = Harness::new();
+    let written = world.write(put("a", "1"));
+    let is_unseen = |world: &mut Harness, context: Bytes| {
         let id = world.request(Request::Get(Get { after: Some(context), ..Get::new(key("a")) }));
         match world.outcome(id) {
             Ok(Reply::Read(found)) => found.quorum.behind_context,
@@ -241,8 +241,8 @@ fn a_read_says_whether_it_lacks_something_that_its_context_has_seen() {
 }
 
 #[test]
-fn a_write_is_answered_only_once_it_is_durable() {
-    let mut world = World::new();
+fn write_is_acknowledged_only_after_fsync() {
+    let mut world = Harness::new();
     let id = world.request(put("a", "1"));
     assert!(world.replies.is_empty(), "the log has not synced yet");
     assert_eq!(world.values("a"), [""; 0], "readers see the newest durable state");
@@ -253,79 +253,79 @@ fn a_write_is_answered_only_once_it_is_durable() {
 }
 
 #[test]
-fn fault_03_a_deleted_key_stays_deleted_and_the_reply_names_what_went() {
-    let mut world = World::new();
-    let first = world.written(put("a", "1"));
-    let deleted = world.written(delete("a"));
+fn delete_hides_the_key_and_reports_superseded_versions() {
+    let mut world = Harness::new();
+    let first = world.write(put("a", "1"));
+    let deleted = world.write(delete("a"));
     assert_eq!(deleted.superseded[..], [first.dot]);
     assert_eq!(world.values("a"), [""; 0]);
 
-    let absent = world.written(delete("never written"));
+    let absent = world.write(delete("never written"));
     assert!(absent.superseded.is_empty(), "an absent key can be deleted as well");
 }
 
 #[test]
-fn fault_05_concurrent_writers_with_contexts_lose_no_update() {
-    let mut world = World::new();
-    world.written(put("cart", "milk"));
+fn concurrent_writers_with_contexts_lose_no_update() {
+    let mut world = Harness::new();
+    world.write(put("cart", "milk"));
     let (one, two) = (world.get("cart").context, world.get("cart").context);
-    world.written(put_as("cart", "milk,bread", WriteMode::Context(one), None));
-    world.written(put_as("cart", "milk,eggs", WriteMode::Context(two), None));
+    world.write(put_as("cart", "milk,bread", WriteMode::Context(one), None));
+    world.write(put_as("cart", "milk,eggs", WriteMode::Context(two), None));
     assert_eq!(world.values("cart"), ["milk,bread", "milk,eggs"]);
 
     let both = world.get("cart").context;
-    world.written(put_as("cart", "milk,bread,eggs", WriteMode::Context(both), None));
+    world.write(put_as("cart", "milk,bread,eggs", WriteMode::Context(both), None));
     assert_eq!(world.values("cart"), ["milk,bread,eggs"]);
 }
 
 /// The failure of a conditional write, or `None` if it was done.
-fn refused(world: &mut World, request: Request) -> Option<ServerError> {
+fn write_error(world: &mut Harness, request: Request) -> Option<ServerError> {
     let id = world.request(request);
     world.sync();
     world.outcome(id).err()
 }
 
 #[test]
-fn a_write_if_absent_is_done_once_and_its_retry_finds_it() {
-    let mut world = World::new();
+fn put_if_absent_succeeds_once_and_is_idempotent() {
+    let mut world = Harness::new();
     let if_absent = |value, id| put_as("name", value, WriteMode::Absent, id);
     let first = if_absent("ann", Some("op-1"));
-    assert_eq!(refused(&mut world, first.clone()), None);
+    assert_eq!(write_error(&mut world, first.clone()), None);
 
     let context = world.get("name").context;
     let expected = ServerError::PreconditionFailed { precondition: Precondition::Absent, is_retry: false, context };
-    assert_eq!(refused(&mut world, if_absent("bob", None)), Some(expected));
-    assert!(world.written(first).deduplicated, "its own first try is no stranger");
+    assert_eq!(write_error(&mut world, if_absent("bob", None)), Some(expected));
+    assert!(world.write(first).deduplicated, "its own first try is no stranger");
     assert_eq!(world.values("name"), ["ann"]);
 
-    world.written(delete("name"));
-    assert_eq!(refused(&mut world, if_absent("bob", None)), None);
+    world.write(delete("name"));
+    assert_eq!(write_error(&mut world, if_absent("bob", None)), None);
     assert_eq!(world.values("name"), ["bob"]);
 }
 
 #[test]
-fn a_write_if_unchanged_is_refused_to_those_who_read_before_the_last_write() {
-    let mut world = World::new();
-    world.written(put("page", "1"));
+fn put_if_unchanged_rejects_a_stale_context() {
+    let mut world = Harness::new();
+    world.write(put("page", "1"));
     let read = world.get("page").context;
     let if_unchanged = |value, context: &Bytes| put_as("page", value, WriteMode::Unchanged(context.clone()), None);
-    assert_eq!(refused(&mut world, if_unchanged("2", &read)), None);
+    assert_eq!(write_error(&mut world, if_unchanged("2", &read)), None);
 
     let expected = ServerError::PreconditionFailed {
         precondition: Precondition::Unchanged,
         is_retry: false,
         context: world.get("page").context,
     };
-    assert_eq!(refused(&mut world, if_unchanged("3", &read)), Some(expected));
+    assert_eq!(write_error(&mut world, if_unchanged("3", &read)), Some(expected));
     assert_eq!(world.values("page"), ["2"]);
 }
 
 #[test]
-fn fault_06_reading_merging_and_writing_a_key_is_atomic_even_when_the_store_is_slow() {
-    let mut world = World::new();
-    world.slow_loads = Some(vec![]);
+fn writes_are_atomic_with_a_slow_store() {
+    let mut world = Harness::new();
+    world.stalled_loads = Some(vec![]);
     let ids: Vec<RequestId> = (0..10).map(|n| world.request(put("a", &n.to_string()))).collect();
-    assert_eq!(world.slow_loads.as_ref().unwrap().len(), 1, "one load serves every write that waits for it");
+    assert_eq!(world.stalled_loads.as_ref().unwrap().len(), 1, "one load serves every write that waits for it");
 
     world.finish_loads();
     world.sync();
@@ -341,8 +341,8 @@ fn fault_06_reading_merging_and_writing_a_key_is_atomic_even_when_the_store_is_s
 }
 
 #[test]
-fn a_hot_key_is_not_limited_to_one_write_a_sync() {
-    let mut world = World::new();
+fn hot_key_writes_share_one_fsync() {
+    let mut world = Harness::new();
     let ids: Vec<RequestId> = (0..50).map(|n| world.request(put("hot", &n.to_string()))).collect();
     world.sync();
     assert_eq!(world.syncs, 1);
@@ -351,38 +351,38 @@ fn a_hot_key_is_not_limited_to_one_write_a_sync() {
 }
 
 #[test]
-fn fault_08_a_retry_under_the_same_operation_id_is_one_write() {
-    let mut world = World::new();
+fn retry_with_the_same_id_is_deduplicated() {
+    let mut world = Harness::new();
     let request = put_as("a", "1", WriteMode::Blind, Some("op-1"));
-    let first = world.written(request.clone());
-    world.written(put("a", "2"));
+    let first = world.write(request.clone());
+    world.write(put("a", "2"));
 
-    let retry = world.written(request);
+    let retry = world.write(request);
     assert_eq!((retry.dot, retry.deduplicated), (Dot::NONE, true), "another write has replaced {}", first.dot);
     assert_eq!(world.values("a"), ["2"], "the retry wrote nothing");
 }
 
 #[test]
-fn fault_08_the_same_id_on_another_key_is_another_operation() {
-    let mut world = World::new();
-    world.written(put_as("a", "1", WriteMode::Blind, Some("op-1")));
-    world.written(put_as("b", "2", WriteMode::Blind, Some("op-1")));
+fn operation_ids_are_scoped_to_a_key() {
+    let mut world = Harness::new();
+    world.write(put_as("a", "1", WriteMode::Blind, Some("op-1")));
+    world.write(put_as("b", "2", WriteMode::Blind, Some("op-1")));
     assert_eq!(world.values("b"), ["2"]);
 }
 
 #[test]
-fn the_same_id_with_another_operation_is_refused() {
-    let mut world = World::new();
-    world.written(put_as("a", "1", WriteMode::Blind, Some("op-1")));
+fn reused_operation_id_is_rejected() {
+    let mut world = Harness::new();
+    world.write(put_as("a", "1", WriteMode::Blind, Some("op-1")));
     let id = world.request(put_as("a", "2", WriteMode::Blind, Some("op-1")));
     assert_eq!(world.outcome(id), Err(ServerError::OperationReused));
 }
 
 #[test]
-fn a_delete_upon_a_remembered_retry_deletes_every_copy_of_the_write() {
-    let mut world = World::new();
+fn retry_context_covers_all_duplicates() {
+    let mut world = Harness::new();
     let request = put_as("a", "1", WriteMode::Blind, Some("op-1"));
-    world.written(request.clone());
+    world.write(request.clone());
     // Another node has created a second copy, upon versions with higher ranks.
     let set = Arc::clone(&world.durable[&key("a")]);
     let copy = Version { dot: Dot { actor: ActorId(9), counter: 1 }, logical_time: 7, ..set.as_slice()[0].clone() };
@@ -391,10 +391,10 @@ fn a_delete_upon_a_remembered_retry_deletes_every_copy_of_the_write() {
     let both = VersionSet::new(history, vec![set.as_slice()[0].clone(), copy]).unwrap();
     world.durable.insert(key("a"), Arc::new(both));
 
-    let retry = world.written(request);
+    let retry = world.write(request);
     assert!(retry.deduplicated);
     let causality = WriteMode::Context(retry.context);
-    world.written(Request::Delete(Delete {
+    world.write(Request::Delete(Delete {
         key: key("a"),
         mode: causality,
         operation: None,
@@ -404,8 +404,8 @@ fn a_delete_upon_a_remembered_retry_deletes_every_copy_of_the_write() {
 }
 
 #[test]
-fn a_retry_beside_its_first_try_waits_for_the_same_append() {
-    let mut world = World::new();
+fn concurrent_retry_waits_for_the_same_fsync() {
+    let mut world = Harness::new();
     let request = put_as("a", "1", WriteMode::Blind, Some("op-1"));
     let (first, retry) = (world.request(request.clone()), world.request(request));
     assert!(world.replies.is_empty());
@@ -418,43 +418,43 @@ fn a_retry_beside_its_first_try_waits_for_the_same_append() {
 }
 
 #[test]
-fn a_retry_waits_for_its_first_try_and_not_for_what_came_between() {
-    let mut world = World::new();
+fn retry_does_not_wait_for_unrelated_writes() {
+    let mut world = Harness::new();
     let request = put_as("a", "1", WriteMode::Blind, Some("op-1"));
     let first = world.request(request.clone());
     let between = world.request(put("b", "1"));
     let retry = world.request(request);
 
-    let through = world.log[0].lsn;
-    world.feed(Input::Appended { through });
+    let through = world.wal[0].lsn;
+    world.feed(Input::Synced { through });
     assert!(world.outcome(first).is_ok() && world.outcome(retry).is_ok());
     assert!(!world.replies.contains_key(&between));
 }
 
 #[test]
-fn fault_08_operation_ids_survive_a_restart() {
-    let mut world = World::new();
+fn operation_ids_survive_a_restart() {
+    let mut world = Harness::new();
     let request = put_as("a", "1", WriteMode::Blind, Some("op-1"));
-    let first = world.written(request.clone());
+    let first = world.write(request.clone());
     world.crash(vec![]);
-    assert_eq!(world.written(request.clone()).dot, first.dot);
+    assert_eq!(world.write(request.clone()).dot, first.dot);
 
     world.request(put("a", "2"));
-    let Mutation::Merge { replaced, .. } = &world.log[0].mutation else { panic!("{:?} is a set", world.log) };
+    let Mutation::Merge { replaced, .. } = &world.wal[0].mutation else { panic!("{:?} is a set", world.wal) };
     let replaced = vec![(key("a"), replaced[0])];
     world.sync();
     world.crash(replaced);
-    assert!(world.written(request).deduplicated);
+    assert!(world.write(request).deduplicated);
     assert_eq!(world.values("a"), ["2"]);
 }
 
 #[test]
-fn a_failed_log_fails_what_was_under_way_and_stops_writes_but_not_reads() {
-    let mut world = World::new();
-    world.written(put("a", "1"));
+fn wal_failure_stops_writes_but_not_reads() {
+    let mut world = Harness::new();
+    world.write(put("a", "1"));
     let id = world.request(put("a", "2"));
-    world.log.clear();
-    world.feed(Input::AppendsFailed { actor: ActorId(9) });
+    world.wal.clear();
+    world.feed(Input::WalFailed { actor: ActorId(9) });
 
     let stopped = Err(ServerError::WalFailed { core: CoreId(0) });
     assert_eq!(world.outcome(id), stopped);
@@ -465,21 +465,21 @@ fn a_failed_log_fails_what_was_under_way_and_stops_writes_but_not_reads() {
 }
 
 #[test]
-fn a_write_that_waited_for_the_store_when_the_log_failed_is_refused() {
-    let mut world = World::new();
-    world.slow_loads = Some(vec![]);
+fn wal_failure_rejects_writes_awaiting_a_load() {
+    let mut world = Harness::new();
+    world.stalled_loads = Some(vec![]);
     let id = world.request(put("a", "1"));
-    world.feed(Input::AppendsFailed { actor: ActorId(9) });
+    world.feed(Input::WalFailed { actor: ActorId(9) });
     world.finish_loads();
     assert_eq!(world.outcome(id), Err(ServerError::WalFailed { core: CoreId(0) }));
-    assert!(world.log.is_empty());
+    assert!(world.wal.is_empty());
 }
 
 #[test]
-fn every_request_ends_by_its_deadline_with_numbers() {
-    let mut world = World::new();
+fn requests_time_out_with_quorum_counts() {
+    let mut world = Harness::new();
     let append = world.request(put("a", "1"));
-    world.slow_loads = Some(vec![]);
+    world.stalled_loads = Some(vec![]);
     let (create, read) = (world.request(put("b", "1")), world.request(Request::Siblings(key("c"))));
 
     world.now = world.now + DEFAULT_TIMEOUT;
@@ -497,39 +497,39 @@ fn every_request_ends_by_its_deadline_with_numbers() {
 }
 
 #[test]
-fn no_actor_creates_versions_in_a_partition_whose_sets_its_core_has_dropped() {
-    let mut world = World::new();
-    let first = world.written(put("a", "1")).dot;
+fn dropping_keys_retires_the_actor() {
+    let mut world = Harness::new();
+    let first = world.write(put("a", "1")).dot;
     let partition = world.shard.state.ring.partition(&key("a"));
     world.shard.state.actor.note_dropped(partition);
     assert_eq!(world.shard.actor(), (ActorId(u64::MAX), 0), "a clean stop leaves a fresh one behind");
 
-    let second = world.written(put("a", "2")).dot;
+    let second = world.write(put("a", "2")).dot;
     assert_eq!((second.actor, second.counter), (ActorId(u64::MAX), 1));
     assert_ne!(first.actor, second.actor);
     assert_eq!(world.shard.actor(), (ActorId(u64::MAX), 1), "what is forgotten is another actor's");
-    assert_eq!(world.written(put("a", "3")).dot.counter, 2);
+    assert_eq!(world.write(put("a", "3")).dot.counter, 2);
     assert_eq!(world.values("a"), ["3"]);
 }
 
 #[test]
-fn too_many_siblings_are_refused_with_the_numbers() {
-    let mut world = World::new();
+fn sibling_limit_error_reports_the_counts() {
+    let mut world = Harness::new();
     for n in 0..MAX_SIBLINGS {
-        world.written(put_as("a", &n.to_string(), WriteMode::Sibling, None));
+        world.write(put_as("a", &n.to_string(), WriteMode::Sibling, None));
     }
     let id = world.request(put_as("a", "one more", WriteMode::Sibling, None));
     let refused = world.outcome(id).unwrap_err();
     assert!(refused.to_string().contains("101 siblings, allowed are 100"), "{refused}");
-    world.written(put("a", "all replaced"));
+    world.write(put("a", "all replaced"));
     assert_eq!(world.values("a"), ["all replaced"]);
 }
 
 #[test]
-fn a_context_of_another_key_is_refused() {
-    let mut world = World::new();
-    world.written(put("x", "1"));
-    world.written(put("y", "1"));
+fn context_of_another_key_is_rejected() {
+    let mut world = Harness::new();
+    world.write(put("x", "1"));
+    world.write(put("y", "1"));
     let context = world.get("y").context;
     let id = world.request(put_as("x", "2", WriteMode::Context(context), None));
     assert!(matches!(world.outcome(id), Err(ServerError::Context(_))));
@@ -537,36 +537,36 @@ fn a_context_of_another_key_is_refused() {
 }
 
 #[test]
-fn a_context_that_has_seen_versions_of_the_future_is_refused() {
-    let mut world = World::new();
+fn context_with_future_dots_is_rejected() {
+    let mut world = Harness::new();
     let dot = |counter| Dot { actor: ActorId(1), counter };
     for seen in [DotRange::up_to(dot(100)), DotRange::single(dot(100))] {
         let token = Context::from_history([seen].into_iter().collect()).encode(ContextKey::new(7), &key("a"));
         let id = world.request(put_as("a", "1", WriteMode::Context(token), None));
         assert!(matches!(world.outcome(id), Err(ServerError::Context(ContextError::Corrupt { .. }))));
-        world.written(put("a", "2"));
+        world.write(put("a", "2"));
     }
     let newest = Context::from_history([dot(2)].into_iter().collect()).encode(ContextKey::new(7), &key("a"));
-    world.written(put_as("a", "3", WriteMode::Context(newest), None));
+    world.write(put_as("a", "3", WriteMode::Context(newest), None));
     assert_eq!(world.values("a"), ["3"]);
 }
 
 #[test]
-fn retry_after_the_deduplication_window_is_a_new_write() {
-    let mut world = World::new();
+fn retry_after_the_dedup_window_writes_again() {
+    let mut world = Harness::new();
     let request = put_as("a", "1", WriteMode::Blind, Some("op-1"));
-    world.written(request.clone());
-    world.written(put("a", "2"));
+    world.write(request.clone());
+    world.write(put("a", "2"));
     for (elapsed, is_remembered) in [(DEDUP_WINDOW / 2, true), (DEDUP_WINDOW / 2, false)] {
         world.now = world.now + elapsed;
         world.feed(Input::Tick);
-        assert_eq!(world.written(request.clone()).deduplicated, is_remembered);
+        assert_eq!(world.write(request.clone()).deduplicated, is_remembered);
     }
 }
 
 #[test]
-fn reserved_names_can_be_read_and_not_written() {
-    let mut world = World::new();
+fn reserved_keys_are_read_only() {
+    let mut world = Harness::new();
     for write in [put("=a", "1"), delete("=a")] {
         let id = world.request(write);
         assert_eq!(world.outcome(id), Err(ServerError::ReservedKey));
@@ -575,21 +575,21 @@ fn reserved_names_can_be_read_and_not_written() {
 }
 
 #[test]
-fn a_quorum_beyond_the_copies_is_refused() {
-    let mut world = World::new();
+fn quorum_above_replication_factor_is_rejected() {
+    let mut world = Harness::new();
     let terms = RequestOptions { quorum: 2, ..RequestOptions::default() };
     let id = world.request(Request::Get(Get { key: key("a"), options: terms, after: None }));
     assert_eq!(world.outcome(id), Err(ServerError::QuorumImpossible { requested: 2, replication_factor: 1 }));
 }
 
 #[test]
-fn siblings_tell_who_wrote_what() {
-    let mut world = World::new();
+fn siblings_report_their_node_and_operation() {
+    let mut world = Harness::new();
     let actor = ActorId::new(NodeId::from_name("node-a"), 1);
     world.shard = Shard::new(Instant(0), ShardConfig { actor, ..config(1, vec![]) });
-    world.written(put_as("a", "1", WriteMode::Sibling, Some("op-1")));
-    world.written(put_as("a", "2", WriteMode::Sibling, None));
-    world.written(Request::Delete(Delete {
+    world.write(put_as("a", "1", WriteMode::Sibling, Some("op-1")));
+    world.write(put_as("a", "2", WriteMode::Sibling, None));
+    world.write(Request::Delete(Delete {
         key: key("a"),
         mode: WriteMode::Context(Context::default().encode(ContextKey::new(7), &key("a"))),
         operation: None,

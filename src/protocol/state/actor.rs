@@ -56,14 +56,14 @@ impl Actor {
 
     /// Whether a context has seen dots of this actor that this core never created. Such a context is older than a
     /// rollback of the disk, and does no harm once the core has continued as a fresh actor.
-    pub(crate) fn is_unknown(&self, context: &CausalHistory) -> bool {
+    pub(crate) fn has_unknown_dots(&self, context: &CausalHistory) -> bool {
         self.is_from_disk && self.counter < context.max_counter(self.id)
     }
 
     /// Checks a set that came from outside. If the set has seen a dot of this actor that this core never created, the
     /// node's disk was rolled back. The core then continues as a new actor. No disk has an older state of that actor.
     pub(crate) fn detect_rollback(&mut self, set: &VersionSet) {
-        if self.is_unknown(set.history()) {
+        if self.has_unknown_dots(set.history()) {
             self.rollbacks += 1;
             self.renew();
         }
@@ -89,7 +89,7 @@ impl Actor {
     }
 
     /// The actor to continue as after a clean stop, and its last counter.
-    pub(crate) fn after_stop(&self) -> (ActorId, u64) {
+    pub(crate) fn after_shutdown(&self) -> (ActorId, u64) {
         if self.dropped.is_empty() { (self.id, self.counter) } else { (self.spare, 0) }
     }
 
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn a_forged_context_spoils_neither_its_own_key_nor_others() {
+    fn forged_context_does_not_corrupt_any_key() {
         let mut actor = Actor::new(NodeId(1), ActorId(7), 5, ActorId(8));
         let first = actor.next_dot(Some(&forged(&[actor.id()])));
         let mut set = forged(&[actor.id(), first.actor]);
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn only_an_actor_from_the_disk_can_have_been_rolled_back() {
+    fn only_a_persisted_actor_detects_rollback() {
         let mut actor = Actor::new(NodeId(1), ActorId(7), 5, ActorId(8));
         actor.detect_rollback(&forged(&[ActorId(7)]));
         assert_eq!(actor.id(), ActorId(8));

@@ -8,7 +8,7 @@ use sloop_wire::ring::Partition;
 use sloop_wire::types::{Instant, Key, NodeId};
 
 use crate::causality::VersionSet;
-use crate::hints::table::DueHint;
+use crate::hints::table::HintDelivery;
 use crate::ids::{LoadId, PeerRequestId, RequestId, TicketId};
 use crate::peer::{Pull, Traffic};
 
@@ -49,7 +49,7 @@ pub(crate) enum RpcPurpose {
     /// A forwarded request. The number is that of the attempt to forward the request.
     Forward(Requester, u64),
     /// The delivery of a hint.
-    Hint(DueHint),
+    Hint(HintDelivery),
     /// A set for a replica that was behind. Nothing waits for the response.
     ReadRepair,
     /// A comparison: does the peer's core hold the same data?
@@ -72,7 +72,7 @@ pub(crate) enum LoadPurpose {
     /// The tasks that wait for the newest state of a key.
     KeyTasks(Key),
     /// The delivery of a hint.
-    Hint(DueHint),
+    Hint(HintDelivery),
     /// The sync of a partition, whose peer lacks this key.
     Push(SessionId, Key),
     /// A garbage collection round, which checks the key at this index.

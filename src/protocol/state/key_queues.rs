@@ -17,7 +17,7 @@ use crate::causality::{Operation, Replacement, Version, VersionSet};
 use crate::dedup::DedupTable;
 use crate::gc_queue::Deletion;
 use crate::ids::Lsn;
-use crate::io::{Append, Effect, Held, Mutation};
+use crate::io::{Append, Cached, Effect, Mutation};
 use crate::merkle::LeafDelta;
 use crate::table::Table;
 
@@ -43,8 +43,8 @@ pub(crate) struct KeyQueues {
     awaiting: VecDeque<(Lsn, Requester)>,
     /// Entries that appends add to the garbage collection queues, in order.
     deletions: VecDeque<(Lsn, Partition, Deletion)>,
-    appended: Lsn,
-    durable: Lsn,
+    last_lsn: Lsn,
+    durable_lsn: Lsn,
     /// Operations that were replaced on this core.
     pub(crate) dedup: DedupTable,
 }
@@ -67,20 +67,20 @@ impl KeyQueues {
             unsynced: settling,
             awaiting,
             deletions: VecDeque::new(),
-            appended,
-            durable,
+            last_lsn: appended,
+            durable_lsn: durable,
             dedup: operations,
         }
     }
 
     /// The last append.
-    pub(crate) fn appended(&self) -> Lsn {
-        self.appended
+    pub(crate) fn last_lsn(&self) -> Lsn {
+        self.last_lsn
     }
 
     /// The last durable append.
-    pub(crate) fn durable(&self) -> Lsn {
-        self.durable
+    pub(crate) fn durable_lsn(&self) -> Lsn {
+        self.durable_lsn
     }
 
     pub(crate) fn is_busy(&self, key: &Key) -> bool {
@@ -97,7 +97,7 @@ impl KeyQueues {
 
     /// Lets a request wait for an append. The list is sorted by append. Only a retry may wait for an earlier append
     /// than the last request in the list.
-    pub(crate) fn await_append(&mut self, append: Lsn, requester: Requester) {
+    pub(crate) fn await_durable(&mut self, append: Lsn, requester: Requester) {
         let at = match self.awaiting.back() {
             Some((last, _)) if append < *last => self.awaiting.partition_point(|(other, _)| *other <= append),
             _ => self.awaiting.len(),
@@ -112,7 +112,7 @@ impl KeyQueues {
 
     /// All appends up to `through` are durable: keys without a later append leave the table.
     pub(crate) fn on_durable(&mut self, through: Lsn) {
-        self.durable = through;
+        self.durable_lsn = through;
         self.dedup.on_durable(through);
         while let Some((append, key)) = self.unsynced.pop_front_if(|(append, _)| *append <= through) {
             self.busy.remove_if(&key, |busy| matches!(busy, BusyKey::Appended(_, newest) if *newest == append));
@@ -120,21 +120,21 @@ impl KeyQueues {
     }
 
     /// Removes and returns the next request whose append is durable.
-    pub(crate) fn next_awaited(&mut self) -> Option<Requester> {
-        let durable = self.durable;
+    pub(crate) fn pop_durable_waiter(&mut self) -> Option<Requester> {
+        let durable = self.durable_lsn;
         self.awaiting.pop_front_if(|(append, _)| *append <= durable).map(|(_, requester)| requester)
     }
 
     /// Removes and returns the next entry that a durable append has added to a garbage collection queue.
     pub(crate) fn next_durable_deletion(&mut self) -> Option<(Partition, Deletion)> {
-        let (_, partition, deletion) = self.deletions.pop_front_if(|(append, ..)| *append <= self.durable)?;
+        let (_, partition, deletion) = self.deletions.pop_front_if(|(append, ..)| *append <= self.durable_lsn)?;
         Some((partition, deletion))
     }
 
     /// The log has failed: drops all appended states that are not durable. Returns the requests that wait for an
     /// append.
-    pub(crate) fn on_appends_failed(&mut self) -> Vec<Requester> {
-        self.dedup.on_appends_failed();
+    pub(crate) fn on_wal_failed(&mut self) -> Vec<Requester> {
+        self.dedup.on_wal_failed();
         self.unsynced.clear();
         self.busy.retain(|busy| matches!(busy, BusyKey::Loading(_)));
         std::mem::take(&mut self.awaiting).into_iter().map(|(_, requester)| requester).collect()
@@ -174,10 +174,10 @@ impl KeyQueues {
 
 impl ShardState {
     /// The newest state of a key, if memory has it. `held` is the durable state that came with the request.
-    pub(crate) fn newest(&self, key: &Key, held: Held) -> Held {
+    pub(crate) fn newest(&self, key: &Key, held: Cached) -> Cached {
         match (self.keys.busy.get(key), held) {
-            (Some(BusyKey::Appended(newest, _)), _) => Held::Known(newest.clone()),
-            (Some(BusyKey::Loading(_)), _) => Held::Unknown,
+            (Some(BusyKey::Appended(newest, _)), _) => Cached::Hit(newest.clone()),
+            (Some(BusyKey::Loading(_)), _) => Cached::Miss,
             (None, held) => held,
         }
     }
@@ -196,11 +196,11 @@ impl ShardState {
         if self.throttle.is_out_of_space && set.with_values().next().is_some() {
             return;
         }
-        match self.newest(&key, Held::Unknown) {
-            Held::Known(newest) => {
+        match self.newest(&key, Cached::Miss) {
+            Cached::Hit(newest) => {
                 self.merge(&key, &set, newest);
             }
-            Held::Unknown => self.enqueue(&key, KeyTask::Merge(set)),
+            Cached::Miss => self.enqueue(&key, KeyTask::Merge(set)),
         }
     }
 
@@ -209,15 +209,15 @@ impl ShardState {
     pub(crate) fn merge(&mut self, key: &Key, came: &Arc<VersionSet>, newest: KeyVersions) -> (KeyVersions, Lsn) {
         self.actor.detect_rollback(came);
         let mut came = Arc::clone(came);
-        let mut merged = Self::joined(newest.as_deref(), &came);
+        let mut merged = Self::join(newest.as_deref(), &came);
         let mut replaced = merged.replacements(&came, newest.as_deref());
         self.retain_new(key, &mut replaced, newest.as_deref(), &merged);
         let rest = {
-            let outdated = self.outdated_copies(key, &merged, &replaced);
+            let outdated = self.outdated_duplicates(key, &merged, &replaced);
             (!outdated.is_empty()).then(|| Arc::new(came.without_replaced(&outdated)))
         };
         if let Some(rest) = rest {
-            merged = Self::joined(newest.as_deref(), &rest);
+            merged = Self::join(newest.as_deref(), &rest);
             came = rest;
         }
         let is_known = newest.as_ref().is_some_and(|newest| newest.is_in_sync(&merged));
@@ -232,7 +232,7 @@ impl ShardState {
         let log_has_all = merged.is_in_sync(&came)
             && merged.with_values().count() == came.with_values().count()
             && replaced.iter().all(|one| came.as_slice().iter().any(|by| by.replaced().contains(&one.operation)));
-        // `Append::is_joined` compares the pointers, so any other state needs an `Arc` of its own.
+        // `Append::needs_earlier_records` compares the pointers, so any other state needs an `Arc` of its own.
         let merged = if log_has_all { Arc::clone(&came) } else { Arc::new(Arc::unwrap_or_clone(merged)) };
         let change = Mutation::Merge { merged: Arc::clone(&merged), incoming: came, replaced, leaf_delta: shift };
         let append = self.append_versions(key.clone(), Some(Arc::clone(&merged)), change);
@@ -256,13 +256,13 @@ impl ShardState {
                     && version.operation().map(Operation::hash) == Some(one.operation)
             };
             matches!(held, [version] if is_replaced_now(version))
-                || self.keys.dedup.rank_over(key, one.operation, after) < one.logical_time
+                || self.keys.dedup.replaced_at(key, one.operation, after) < one.logical_time
         });
     }
 
     /// Remembers the operations that the next append replaces.
     pub(crate) fn record_replaced(&mut self, key: &Key, replaced: &[Replacement]) {
-        let append = self.keys.appended.next();
+        let append = self.keys.last_lsn.next();
         for replacement in replaced {
             self.keys.dedup.insert(self.now.instant, key, *replacement, append);
         }
@@ -272,7 +272,7 @@ impl ShardState {
     /// Remembers operations that were replaced while this core lacked the key, as a peer reports. `set` came with the
     /// report.
     pub(crate) fn learn_replaced(&mut self, key: &Key, set: &VersionSet, replaced: &[Replacement]) {
-        let rank = |one: &Replacement| self.keys.dedup.rank_over(key, one.operation, set);
+        let rank = |one: &Replacement| self.keys.dedup.replaced_at(key, one.operation, set);
         let new: Vec<Replacement> = replaced.iter().filter(|one| rank(one) < one.logical_time).copied().collect();
         if !new.is_empty() && !self.wal_failed {
             self.record_replaced(key, &new);
@@ -283,7 +283,7 @@ impl ShardState {
     /// The versions in a set that are outdated copies: a write of a higher rank has replaced another copy of the same
     /// operation. Each comes with the rank of that write, which this replica remembers, or `replaced` names. Empty if
     /// no other version would remain.
-    fn outdated_copies<'a>(
+    fn outdated_duplicates<'a>(
         &self,
         key: &Key,
         set: &'a VersionSet,
@@ -295,7 +295,7 @@ impl ShardState {
         let replaced_by = |version: &'a Version| {
             let operation = version.operation().map(Operation::hash)?;
             let given = replaced.iter().filter(|one| one.operation == operation).map(|one| one.logical_time).max();
-            let rank = given.unwrap_or(0).max(self.keys.dedup.rank_over(key, operation, set));
+            let rank = given.unwrap_or(0).max(self.keys.dedup.replaced_at(key, operation, set));
             (version.logical_time < rank).then_some((version, rank))
         };
         let outdated: SmallVec<[(&Version, u64); 1]> = set.as_slice().iter().filter_map(replaced_by).collect();
@@ -303,7 +303,7 @@ impl ShardState {
     }
 
     /// Merges an incoming state into the newest one.
-    fn joined(newest: Option<&VersionSet>, came: &Arc<VersionSet>) -> Arc<VersionSet> {
+    fn join(newest: Option<&VersionSet>, came: &Arc<VersionSet>) -> Arc<VersionSet> {
         match newest {
             Some(newest) if !came.supersedes(newest) => Arc::new(newest.join(came)),
             _ => Arc::clone(came),
@@ -354,13 +354,13 @@ impl ShardState {
 
     /// Whether a copy counts as stored: its append must be durable.
     pub(crate) fn is_durable(&self, append: Lsn) -> bool {
-        append <= self.keys.durable
+        append <= self.keys.durable_lsn
     }
 
     fn next_lsn(&mut self, key: &Key) -> Lsn {
         let ring = self.ring;
         self.fences.on_append(|| ring.partition(key));
-        self.keys.appended = self.keys.appended.next();
-        self.keys.appended
+        self.keys.last_lsn = self.keys.last_lsn.next();
+        self.keys.last_lsn
     }
 }

@@ -57,7 +57,7 @@ impl PendingResponse {
 
 impl ShardState {
     /// Responds to a peer that waits, unless the request has timed out.
-    pub(crate) fn respond_to_waiting(&mut self, requester: Requester, response: PeerResponse) {
+    pub(crate) fn respond_if_pending(&mut self, requester: Requester, response: PeerResponse) {
         if self.pending_responses.remove(requester).is_some() {
             self.respond(requester, response);
         }
@@ -80,7 +80,7 @@ impl ShardState {
             return self.respond(reply_to.requester, response);
         }
         self.pending_responses.insert(reply_to, PendingResponse::Durable(response));
-        self.keys.await_append(append, reply_to.requester);
+        self.keys.await_durable(append, reply_to.requester);
     }
 
     /// The layout has changed: refuses requests of peers that still wait for the store, since their senders may use an

@@ -146,7 +146,7 @@ impl ShardState {
     }
 
     /// Removes and returns the next request that has timed out.
-    pub(crate) fn next_timed_out(&mut self) -> Option<PendingRpc> {
+    pub(crate) fn pop_timed_out_rpc(&mut self) -> Option<PendingRpc> {
         while let Some((_, id)) = self.rpcs.timeouts.pop_front_if(|(until, _)| *until <= self.now.instant) {
             if let Some(request) = self.rpcs.pending.remove(&id) {
                 return Some(request);

@@ -48,7 +48,7 @@ impl StoreReads {
         self.scans.remove(&scan).unwrap_or_else(|| unreachable!("scan {scan:?} ended twice"))
     }
 
-    fn next(&mut self) -> u64 {
+    fn next_id(&mut self) -> u64 {
         self.last_id += 1;
         self.last_id
     }
@@ -57,15 +57,15 @@ impl StoreReads {
 impl ShardState {
     /// Loads the newest durable state of a key.
     pub(crate) fn load(&mut self, load: LoadPurpose, key: Key) {
-        let id = LoadId(self.store_reads.next());
+        let id = LoadId(self.store_reads.next_id());
         self.store_reads.loads.insert(id, (self.ring.partition(&key), load));
         self.effects.push(Effect::Load { load: id, key });
     }
 
     /// Reads a page of a partition's keys.
     pub(crate) fn scan(&mut self, why: ScanPurpose, of: Scan) {
-        let scan = ScanId(self.store_reads.next());
+        let scan = ScanId(self.store_reads.next_id());
         self.store_reads.scans.insert(scan, why);
-        self.effects.push(Effect::Scan { scan, of });
+        self.effects.push(Effect::Scan { id: scan, scan: of });
     }
 }

@@ -29,7 +29,9 @@ const COUNTERS: [Row<Stats>; 18] = [
     ("sloop_reads_reduced_total", "Reads that fewer than R owners answered, as their clients accept.", |stats| {
         stats.degraded_reads
     }),
-    ("sloop_first_reads_total", "Reads that asked all owners, as their copies differ.", |stats| stats.first_reads),
+    ("sloop_first_reads_total", "Reads that asked all owners, as their copies differ.", |stats| {
+        stats.divergent_partition_reads
+    }),
     ("sloop_read_repairs_total", "Keys sent to owners that a read found behind.", |stats| stats.read_repairs),
     ("sloop_hints_stored_total", "Hints stored for owners that were down.", |stats| stats.hints_stored),
     ("sloop_hints_delivered_total", "Hints that their targets have taken.", |stats| stats.hints_delivered),
@@ -79,7 +81,7 @@ const LABELLED_COUNTERS: [LabelledRow; 35] = [
     (REPAIRED, REPAIRED_HELP, ("cause", "read"), |stats| stats.read_repairs),
     (REPAIRED, REPAIRED_HELP, ("cause", "hint"), |stats| stats.hints_delivered),
     (REPAIRED, REPAIRED_HELP, ("cause", "handoff"), |stats| stats.transferred_keys),
-    (REPAIRED, REPAIRED_HELP, ("cause", "anti_entropy"), |stats| stats.repairs_pulled + stats.repairs_pushed),
+    (REPAIRED, REPAIRED_HELP, ("cause", "anti_entropy"), |stats| stats.repair_keys_pulled + stats.repair_keys_pushed),
     (SPENT, SPENT_HELP, ("work", "hints"), |stats| spent(stats, BackgroundWork::Hints)),
     (SPENT, SPENT_HELP, ("work", "restore"), |stats| spent(stats, BackgroundWork::Restore)),
     (SPENT, SPENT_HELP, ("work", "first_reads"), |stats| spent(stats, BackgroundWork::ReadRepair)),
@@ -210,7 +212,7 @@ impl ShardMetrics {
         let unknown = if stats.leaves_differing == 0 { 0.0 } else { f64::NAN };
         self.repair_left.set(repair_left.map_or(unknown, |left| left.as_secs_f64()));
         // The clock of a process starts at zero.
-        self.in_sync_age.set(now.since(stats.agreed_at.unwrap_or_default()).as_secs_f64());
+        self.in_sync_age.set(now.since(stats.in_sync_at.unwrap_or_default()).as_secs_f64());
     }
 }
 

@@ -75,7 +75,7 @@ impl NodeStatus {
             leaves_synced: stats.leaves_synced,
             background_rate: stats.background_rate,
             out_of_sync_age: stats.differing_since.map(age),
-            in_sync_age: stats.agreed_at.map(age),
+            in_sync_age: stats.in_sync_at.map(age),
             ..NodeStatus::default()
         }
     }

@@ -345,14 +345,14 @@ impl Worker {
             Effect::PeerResponse { ticket, response } => self.respond(ticket, &response),
             Effect::SyncLayout(stamp) => self.report_layout_mismatch(stamp),
             Effect::Load { load, key } => self.fetches.extend(self.parts.driver.load(load, key)),
-            Effect::Scan { scan, of } => {
+            Effect::Scan { id: scan, scan: of } => {
                 if let Some(newer) = self.parts.driver.scan(scan, &of) {
                     self.submit_io(IoJob::Scan { scan, of, newer });
                 }
             }
             Effect::ReadQueue(range) => self.submit_io(IoJob::ReadQueue(self.parts.driver.engine.read_queue(range))),
             Effect::SaveClock { time, flush } => self.parts.driver.engine.save_clock(time, flush),
-            Effect::StepCompleted { stamp, step } => {
+            Effect::StepCompleted { layout: stamp, step } => {
                 // If the channel is full, the core repeats this later.
                 let _ = self.parts.notices.try_send(Notice::StepCompleted { core: self.parts.id, stamp, step });
             }

@@ -44,7 +44,7 @@ impl Worker {
         }
         let ticket = TicketId(self.peer_requests.insert((Rc::clone(connection), id)).data().as_ffi());
         if self.phase != Phase::Serving {
-            return self.respond(ticket, &PeerResponse::Rejected(Rejection::Stopping));
+            return self.respond(ticket, &PeerResponse::Rejected(Rejection::ShuttingDown));
         }
         let now = self.now.instant;
         match peer_request_deadline(now, &request, deadline_ms, |request| connection.queueing_delay(now, request)) {
@@ -152,7 +152,7 @@ fn value_bytes(response: &PeerResponse) -> usize {
         PeerResponse::Digests(_) | PeerResponse::Gc(_) => 0,
         PeerResponse::Page(page) => page.entries.iter().map(|(_, set)| set.bytes()).sum(),
         PeerResponse::Versions(set) | PeerResponse::Report(set) => set.as_ref().map_or(0, |set| set.bytes()),
-        PeerResponse::Replaced { set, .. } => set.bytes(),
+        PeerResponse::Replaced { versions: set, .. } => set.bytes(),
         PeerResponse::Outcome(outcome) => batch::value_bytes(outcome),
     }
 }

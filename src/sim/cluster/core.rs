@@ -373,7 +373,7 @@ impl Core {
                     self.fetch(key, env);
                 }
             }
-            Effect::Scan { scan, of } => {
+            Effect::Scan { id: scan, scan: of } => {
                 if let Some(newer) = self.driver.scan(scan, &of) {
                     let took = env.config.read_time(&mut env.rng);
                     env.after(took, Event::Core(self.place, CoreEvent::Scanned(scan, Box::new(of), newer)));
@@ -385,7 +385,7 @@ impl Core {
                 env.after(took, Event::Core(self.place, CoreEvent::QueueRead(read)));
             }
             Effect::SaveClock { time, flush } => self.driver.engine.save_clock(time, flush),
-            Effect::StepCompleted { stamp, step } => {
+            Effect::StepCompleted { layout: stamp, step } => {
                 env.coverage.reached(step);
                 self.notify_members(MembersEvent::Reached(self.place.core, stamp, step), env);
             }

@@ -54,7 +54,7 @@ impl Engine {
         }
         match self.backlogs().into_iter().find(|(held, max)| max <= held) {
             Some(_) if self.flush_hit_full_disk() => Err(AdmissionError::DiskFull),
-            Some((held, max)) => Err(AdmissionError::Overloaded { held, max }),
+            Some((held, max)) => Err(AdmissionError::Overloaded { pending_bytes: held, max }),
             None => Ok(()),
         }
     }

@@ -126,11 +126,11 @@ fn stale_fetch_is_neither_served_nor_cached() {
 fn absence_is_cached_until_key_is_written() {
     let mut engine = engine();
     let mut shard = TestShard::new();
-    assert!(matches!(engine.get(&key("a")), Held::Unknown), "no fetch is started");
+    assert!(matches!(engine.get(&key("a")), Cached::Miss), "no fetch is started");
     assert_eq!(engine.lookup(&key("a")), Lookup::Fetch);
     assert_eq!(engine.on_fetched(key("a"), None), Lookup::Absent);
     assert_eq!(engine.lookup(&key("a")), Lookup::Absent);
-    assert!(matches!(engine.get(&key("a")), Held::Known(None)));
+    assert!(matches!(engine.get(&key("a")), Cached::Hit(None)));
 
     let append = shard.insert("a", b"1");
     write(&mut engine, append.clone());
@@ -221,7 +221,7 @@ fn backlog_rejects_writes_as_overloaded() {
     let mut engine = engine();
     let mut shard = TestShard::new();
     engine.append(shard.insert("a", &[0; 5_000]));
-    let Err(AdmissionError::Overloaded { held, max: 4_096 }) = engine.admit() else {
+    let Err(AdmissionError::Overloaded { pending_bytes: held, max: 4_096 }) = engine.admit() else {
         panic!("{:?}", engine.admit());
     };
     assert!(held > 5_000);
@@ -251,7 +251,7 @@ fn wal_stays_bounded_while_flushes_fail() {
             engine.on_segment_ready(SpareSegment { id: SegmentId(10 + segments), bytes: request.bytes });
         }
     }
-    assert!(matches!(engine.admit(), Err(AdmissionError::Overloaded { held: 131_072.., max: 131_072 })));
+    assert!(matches!(engine.admit(), Err(AdmissionError::Overloaded { pending_bytes: 131_072.., max: 131_072 })));
     assert!(engine.next_flush(NOW + SECOND).is_some());
     engine.on_flushed();
     flush_all(&mut engine);

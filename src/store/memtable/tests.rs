@@ -22,8 +22,8 @@ fn versions(n: usize) -> Arc<VersionSet> {
 
 fn cached(table: &mut Memtable, n: usize) -> Option<StoredVersions> {
     match table.get(&nth_key(n)) {
-        Held::Known(versions) => Some(versions),
-        Held::Unknown => None,
+        Cached::Hit(versions) => Some(versions),
+        Cached::Miss => None,
     }
 }
 

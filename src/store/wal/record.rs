@@ -267,7 +267,7 @@ pub fn put_append(out: &mut Vec<u8>, salt: SegmentSalt, append: &Append) {
 
 fn kind(append: &Append) -> u8 {
     match append.mutation {
-        Mutation::Merge { .. } if append.is_joined() => DELTA,
+        Mutation::Merge { .. } if append.needs_earlier_records() => DELTA,
         Mutation::Merge { .. } => FULL_STATE,
         Mutation::Remove { .. } => DROP,
         Mutation::Replaced(_) => REPLACED,

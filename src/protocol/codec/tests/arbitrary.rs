@@ -544,10 +544,10 @@ fn refused() -> BoxedStrategy<Rejection> {
         Just(Rejection::NoData),
         Just(Rejection::Overloaded),
         Just(Rejection::DiskFull),
-        Just(Rejection::WritesStopped),
+        Just(Rejection::WalFailed),
         Just(Rejection::HintsFull),
         prop_oneof![Just(Rejection::Unreadable), Just(Rejection::Undecodable)],
-        Just(Rejection::Stopping),
+        Just(Rejection::ShuttingDown),
         Just(Rejection::Timeout),
     ]
     .boxed()
@@ -560,7 +560,8 @@ pub(super) fn response() -> BoxedStrategy<PeerResponse> {
         Just(PeerResponse::DigestMatch),
         prop::option::of(set().prop_map(Arc::new)).prop_map(PeerResponse::Versions),
         prop::option::of(set().prop_map(Arc::new)).prop_map(PeerResponse::Report),
-        (set(), replacements()).prop_map(|(set, replaced)| PeerResponse::Replaced { set: Arc::new(set), replaced }),
+        (set(), replacements())
+            .prop_map(|(set, replaced)| PeerResponse::Replaced { versions: Arc::new(set), replaced }),
         outcome().prop_map(|outcome| PeerResponse::Outcome(Box::new(outcome))),
         refused().prop_map(PeerResponse::Rejected),
     ]

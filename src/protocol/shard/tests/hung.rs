@@ -3,9 +3,9 @@
 use super::*;
 
 /// A store that hangs: loads end when the test says so.
-fn hung() -> World {
-    let mut world = World::new();
-    world.slow_loads = Some(vec![]);
+fn hung() -> Harness {
+    let mut world = Harness::new();
+    world.stalled_loads = Some(vec![]);
     world
 }
 
@@ -14,7 +14,7 @@ fn is_overloaded(outcome: Outcome) -> bool {
 }
 
 #[test]
-fn a_store_that_hangs_holds_no_more_loads_than_requests_may_wait() {
+fn hung_store_limits_loads_in_flight() {
     let mut world = hung();
     let get = |n: usize| Request::Get(Get::new(key(&n.to_string())));
     for n in 0..MAX_PENDING_REQUESTS {
@@ -31,7 +31,7 @@ fn a_store_that_hangs_holds_no_more_loads_than_requests_may_wait() {
 }
 
 #[test]
-fn a_store_that_hangs_keeps_no_write_whose_deadline_is_over() {
+fn timed_out_writes_leave_the_queues() {
     let mut world = hung();
     let retried = put_as("b", "1", WriteMode::Blind, Some("op-1"));
     let late = world.request(put("a", "1"));
@@ -52,7 +52,7 @@ fn a_store_that_hangs_keeps_no_write_whose_deadline_is_over() {
 }
 
 #[test]
-fn writes_that_wait_for_a_store_that_hangs_are_bounded_by_their_bytes() {
+fn hung_store_limits_pending_write_bytes() {
     let mut world = hung();
     let value = "x".repeat(MAX_PENDING_WRITE_BYTES / 4);
     let taken: Vec<RequestId> = (0..4).map(|n| world.request(put(&format!("key {n}"), &value))).collect();
@@ -62,5 +62,5 @@ fn writes_that_wait_for_a_store_that_hangs_are_bounded_by_their_bytes() {
     world.finish_loads();
     world.sync();
     assert!(taken.into_iter().all(|id| world.outcome(id).is_ok()));
-    world.written(put("one more", "x"));
+    world.write(put("one more", "x"));
 }

@@ -11,7 +11,7 @@ fn keys(prefix: &'static str, after: Option<Key>, limit: u16) -> ListKeys {
     ListKeys { partition: Partition(3), prefix: prefix.into(), after, limit, options: RequestOptions::default() }
 }
 
-impl World {
+impl Harness {
     fn page(&mut self, keys: ListKeys) -> Page {
         let id = self.request(Request::ListKeys(keys));
         match self.outcome(id) {
@@ -22,11 +22,11 @@ impl World {
 }
 
 #[test]
-fn a_listing_shows_the_keys_of_which_a_get_shows_a_value() {
-    let mut world = World::new();
+fn listing_returns_exactly_the_live_keys() {
+    let mut world = Harness::new();
     let names: Vec<String> = (0..300).map(|n| format!("{n:03}")).collect();
-    names.iter().for_each(|name| drop(world.written(put(name, name))));
-    names.iter().step_by(3).for_each(|name| drop(world.written(delete(name))));
+    names.iter().for_each(|name| drop(world.write(put(name, name))));
+    names.iter().step_by(3).for_each(|name| drop(world.write(delete(name))));
     let ring = world.shard.state.ring;
     let is_listed = |name: &&String| name.starts_with('1') && ring.partition(&key(name)) == Partition(3);
     let mut expected: Vec<Key> = names.iter().filter(is_listed).map(|name| key(name)).collect();
@@ -47,15 +47,15 @@ fn a_listing_shows_the_keys_of_which_a_get_shows_a_value() {
 }
 
 #[test]
-fn a_partition_beyond_the_ring_is_refused() {
-    let mut world = World::new();
+fn partition_out_of_range_is_rejected() {
+    let mut world = Harness::new();
     let id = world.request(Request::ListKeys(ListKeys { partition: Partition(16), ..keys("", None, 1) }));
     let refused = world.outcome(id).unwrap_err().to_string();
     assert!(refused.contains("no partition 16"), "{refused}");
 }
 
 #[test]
-fn pages_are_bounded_until_the_store_has_read_them() {
+fn scans_in_flight_are_limited() {
     let mut shard = Shard::new(Instant(0), config(1, vec![]));
     let mut effects = Effects::new();
     let request = |shard: &mut Shard, id: usize, effects: &mut Effects| {
@@ -74,7 +74,7 @@ fn pages_are_bounded_until_the_store_has_read_them() {
     assert!(matches!(&effects[..], [Effect::Reply { outcome: Err(ServerError::Overloaded { .. }), .. }]));
     effects.clear();
     for effect in scans {
-        let Effect::Scan { scan, .. } = effect else { unreachable!("they are all scans") };
+        let Effect::Scan { id: scan, .. } = effect else { unreachable!("they are all scans") };
         let scanned = Input::Scanned { scan, page: Ok(ScanPage::default()) };
         shard.handle(late, scanned, &mut Uncached::default(), &mut effects);
     }

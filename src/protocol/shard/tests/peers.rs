@@ -10,7 +10,7 @@ use crate::peer::{GcRequest, GcStep, Merge};
 use crate::ring;
 use crate::ring::{ChangeStep, Layout, LayoutNode, ReplicationConfig};
 
-impl World {
+impl Harness {
     /// A peer with the same layout sends a request.
     fn receive_request(&mut self, request: PeerRequest) {
         let sender = SenderState { layout: self.shard.state.view.newest_layout_id(), ..SenderState::default() };
@@ -20,32 +20,32 @@ impl World {
 }
 
 #[test]
-fn an_owner_that_was_away_learns_from_a_hint_which_operations_were_replaced() {
+fn hints_carry_replaced_operations() {
     let retry = put_as("a", "1", WriteMode::Blind, Some("op-1"));
-    let mut fallback = World::new();
-    fallback.written(retry.clone());
+    let mut fallback = Harness::new();
+    fallback.write(retry.clone());
     for value in ["2", "3"] {
-        fallback.written(put("a", value));
+        fallback.write(put("a", value));
     }
     let replaced = fallback.replaced.clone();
     assert_eq!(replaced.len(), 1, "the last write names nothing");
 
-    let mut owner = World::new();
+    let mut owner = Harness::new();
     let merge = Merge { replaced: replaced.into(), ..Merge::new(&key("a"), &fallback.durable[&key("a")], None) };
     owner.receive_request(PeerRequest::Merge(merge));
     owner.sync();
-    assert!(owner.written(retry.clone()).deduplicated);
+    assert!(owner.write(retry.clone()).deduplicated);
     owner.crash(owner.replaced.iter().map(|replaced| (key("a"), *replaced)).collect());
-    assert!(owner.written(retry).deduplicated, "it is durable");
+    assert!(owner.write(retry).deduplicated, "it is durable");
     assert_eq!(owner.values("a"), ["3"]);
 }
 
 #[test]
-fn an_owner_agrees_to_forget_an_expired_value_by_its_own_time_only() {
-    let mut world = World::new();
+fn replica_checks_expiry_against_its_own_clock() {
+    let mut world = Harness::new();
     let terms = RequestOptions { expiry: Some(Expiry::After(1_000)), ..RequestOptions::default() };
     let Request::Put(put) = put("a", "1") else { unreachable!("it is a PUT") };
-    world.written(Request::Put(Put { options: terms, ..put }));
+    world.write(Request::Put(Put { options: terms, ..put }));
     let (key, partition) = (key("a"), world.shard.state.ring.partition(&key("a")));
     let keys = vec![(key.clone(), key_digest(&key, &world.durable[&key]))];
     for (round, is_over) in [(1, false), (2, true)] {
@@ -58,8 +58,8 @@ fn an_owner_agrees_to_forget_an_expired_value_by_its_own_time_only() {
 }
 
 #[test]
-fn a_write_of_the_only_owner_waits_for_a_new_owner_that_joins_meanwhile() {
-    let mut world = World::new();
+fn local_write_waits_for_a_joining_replica() {
+    let mut world = Harness::new();
     let id = world.request(put("a", "1"));
 
     let before = world.shard.view().clone();
@@ -74,7 +74,7 @@ fn a_write_of_the_only_owner_waits_for_a_new_owner_that_joins_meanwhile() {
     let now = Now { instant: world.now, wall: WallTime(0) };
     let mut effects = Effects::new();
     world.shard.handle(now, Input::View(Arc::new(view)), &mut Uncached::default(), &mut effects);
-    world.shard.handle(now, Input::Appended { through: world.log[0].lsn }, &mut Uncached::default(), &mut effects);
+    world.shard.handle(now, Input::Synced { through: world.wal[0].lsn }, &mut Uncached::default(), &mut effects);
 
     let is_acknowledged = |effect: &Effect| matches!(effect, Effect::Reply { id: of, outcome: Ok(_) } if *of == id);
     assert!(!effects.iter().any(is_acknowledged), "one copy is not enough any more: {effects:?}");
@@ -86,21 +86,21 @@ fn a_write_of_the_only_owner_waits_for_a_new_owner_that_joins_meanwhile() {
     assert!(effects.iter().any(is_for_other), "the new owner gets the write, or a hint: {effects:?}");
 }
 
-impl World {
+impl Harness {
     /// Fails the loads that wait, and those that follow from them, because the stored set cannot be decoded.
     fn fail_loads_as_undecodable(&mut self) {
-        while let Some((load, _)) = self.slow_loads.as_mut().and_then(Vec::pop) {
+        while let Some((load, _)) = self.stalled_loads.as_mut().and_then(Vec::pop) {
             let unreadable = Unreadable { reason: "not a set".to_owned(), is_corrupt: false, is_undecodable: true };
-            self.feed(Input::Loaded { load, found: Err(unreadable) });
+            self.feed(Input::Loaded { load, result: Err(unreadable) });
         }
     }
 }
 
 #[test]
-fn an_undecodable_key_fails_reads_until_it_is_deleted() {
-    let mut world = World::new();
-    let lost = world.written(put("a", "1")).dot;
-    world.slow_loads = Some(vec![]);
+fn undecodable_key_fails_reads_until_deleted() {
+    let mut world = Harness::new();
+    let lost = world.write(put("a", "1")).dot;
+    world.stalled_loads = Some(vec![]);
     let read = world.request(Request::Get(Get::new(key("a"))));
     let deleted = world.request(delete("a"));
     world.fail_loads_as_undecodable();
@@ -114,7 +114,7 @@ fn an_undecodable_key_fails_reads_until_it_is_deleted() {
 }
 
 #[test]
-fn a_delete_succeeds_if_no_replica_can_decode_the_key() {
+fn delete_succeeds_when_all_replicas_are_undecodable() {
     let names = ["node-a", "node-b", "node-c"];
     let views = names.map(|name| View::standalone(name, ShardMap { count: 1, salt: 0 }, 16));
     let mut rows: Vec<LayoutNode> = views.iter().map(|view| view.layout.nodes()[0].clone()).collect();
@@ -136,7 +136,7 @@ fn a_delete_succeeds_if_no_replica_can_decode_the_key() {
             match effect {
                 Effect::Load { load, .. } => {
                     let unreadable = Unreadable { reason: String::new(), is_corrupt: false, is_undecodable: true };
-                    inputs.push_back(Input::Loaded { load, found: Err(unreadable) });
+                    inputs.push_back(Input::Loaded { load, result: Err(unreadable) });
                 }
                 Effect::PeerRequest { id, request, .. } => {
                     let response = match request {
@@ -145,7 +145,7 @@ fn a_delete_succeeds_if_no_replica_can_decode_the_key() {
                     };
                     inputs.push_back(Input::PeerResponse { request: id, response: Ok(response) });
                 }
-                Effect::Append(append) => inputs.push_back(Input::Appended { through: append.lsn }),
+                Effect::Append(append) => inputs.push_back(Input::Synced { through: append.lsn }),
                 Effect::Reply { outcome, .. } => reply = Some(outcome),
                 _ => {}
             }

@@ -248,7 +248,7 @@ pub(super) fn throttle(_: &Model, _: Instant, observation: &Observation<'_>) -> 
 }
 
 fn check_charged(node: NodeIndex, stats: &Stats) -> CheckResult {
-    let keys = stats.transferred_keys + stats.repairs_pulled + stats.repairs_pushed;
+    let keys = stats.transferred_keys + stats.repair_keys_pulled + stats.repair_keys_pushed;
     let charged: u64 = stats.background_bytes.iter().sum();
     if charged < keys * KEY_COST {
         return fail(format!("n{node} has copied {keys} keys, but was charged for only {}", charged / KEY_COST));
@@ -318,7 +318,7 @@ mod tests {
     #[test]
     fn copied_keys_are_charged_to_the_throttle() {
         let stats = |charged| {
-            let mut stats = Stats { transferred_keys: 2, repairs_pulled: 1, ..Stats::default() };
+            let mut stats = Stats { transferred_keys: 2, repair_keys_pulled: 1, ..Stats::default() };
             stats.background_bytes[0] = charged;
             stats
         };

@@ -90,7 +90,7 @@ fn check_copies(model: &Model, now: Instant, (node, core): (NodeIndex, CoreId), 
         if node_model.cores.core_of(partition) != core {
             continue;
         }
-        let Some(bound) = shard.staleness_of_own_copy(partition) else { continue };
+        let Some(bound) = shard.local_staleness(partition) else { continue };
         // `missed` calls `has_seen` for every acknowledged write, so both lookups are hoisted out of it.
         let (held, gone) = (node_model.data.get(key).map(|set| set.history()), node_model.dropped.get(key));
         let has_seen = |dot| held.into_iter().chain(gone).any(|history| history.covers(dot));

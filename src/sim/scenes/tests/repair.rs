@@ -209,7 +209,7 @@ fn divergence_keeps_its_age_until_repaired() {
     perform(&mut script, "wait until rest / wait 3s");
     let stats = stats(&script, 0);
     assert_eq!((stats.partitions_differing, stats.differing_since), (0, None));
-    assert!(since < stats.agreed_at);
+    assert!(since < stats.in_sync_at);
 }
 
 #[test]
@@ -226,7 +226,7 @@ fn hot_key_raises_no_divergence_alert() {
         let (stats, now) = (stats(&script, 1), script.world.cluster.env.clocks(1).instant);
         differed += stats.partitions_differing;
         assert!(stats.differing_since.is_none_or(|since| now.since(since) < alarm), "{:?}", stats.differing_since);
-        assert!(now.since(stats.agreed_at.unwrap_or_default()) < alarm, "{:?}", stats.agreed_at);
+        assert!(now.since(stats.in_sync_at.unwrap_or_default()) < alarm, "{:?}", stats.in_sync_at);
     }
     assert!(differed > 0, "every comparison found the copies equal");
 }
@@ -286,7 +286,7 @@ fn lost_write_in_a_hot_leaf_is_repaired() {
 
 /// Returns the number of keys that each of two nodes has sent or fetched in repairs. Both repair concurrently.
 fn moved(script: &Script) -> [u64; 2] {
-    [0, 1].map(|node| stats(script, node)).map(|stats| stats.repairs_pulled + stats.repairs_pushed)
+    [0, 1].map(|node| stats(script, node)).map(|stats| stats.repair_keys_pulled + stats.repair_keys_pushed)
 }
 
 #[test]

@@ -155,8 +155,8 @@ impl World {
         let cached = self.engine.get(key);
         let found = self.engine.lookup(key);
         match (&cached, &found) {
-            (Held::Known(Some(cached)), Lookup::Found(found)) => assert_eq!(cached, found),
-            (Held::Known(None), Lookup::Absent) | (Held::Unknown, Lookup::Fetch | Lookup::Fetching) => {}
+            (Cached::Hit(Some(cached)), Lookup::Found(found)) => assert_eq!(cached, found),
+            (Cached::Hit(None), Lookup::Absent) | (Cached::Miss, Lookup::Fetch | Lookup::Fetching) => {}
             _ => panic!("{key}: {cached:?} is held, but looked up {found:?}"),
         }
         self.check_lookup(key, found);

@@ -232,7 +232,7 @@ fn failed_or_stopping_worker_rejects_peer_requests() {
     let spy = here.world.worker.spy.take();
     here.world.worker.on_write_failed(5);
     peer.request(1, &merge());
-    assert_eq!(peer.response(&mut here), (1, Ok(PeerResponse::Rejected(Rejection::WritesStopped))));
+    assert_eq!(peer.response(&mut here), (1, Ok(PeerResponse::Rejected(Rejection::WalFailed))));
     here.world.worker.spy = spy;
     peer.request(2, &fetch_of(CoreId(0)));
     peer.request(3, &forward(get()));
@@ -245,7 +245,7 @@ fn failed_or_stopping_worker_rejects_peer_requests() {
     here.world.worker.on_message(WorkerMessage::Drain);
     for (id, request) in [(4, fetch_of(CoreId(0))), (5, merge()), (6, forward(get()))] {
         peer.request(id, &request);
-        assert_eq!(peer.response(&mut here), (id, Ok(PeerResponse::Rejected(Rejection::Stopping))));
+        assert_eq!(peer.response(&mut here), (id, Ok(PeerResponse::Rejected(Rejection::ShuttingDown))));
     }
     assert!(here.take_requests().is_empty());
     here.respond(requests[0].0, PeerResponse::DigestMatch);

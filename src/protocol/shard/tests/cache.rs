@@ -10,7 +10,7 @@ use super::*;
 /// One step of a history, by numbers: what is done, to which key, and how.
 type Step = (u8, u8, u8);
 
-impl World {
+impl Harness {
     fn step(&mut self, (verb, which, how): Step, tokens: &mut BTreeMap<&'static str, Bytes>) {
         let name = ["a", "b", "a key too long to stand in the struct"][usize::from(which) % 3];
         let causality = match how % 4 {
@@ -32,8 +32,8 @@ impl World {
             5 | 6 => _ = tokens.insert(name, self.get(name).context),
             7 => _ = self.request(Request::Siblings(key(name))),
             8 if how % 16 == 0 => {
-                self.log.clear();
-                self.feed(Input::AppendsFailed { actor: ActorId(u64::from(how)) });
+                self.wal.clear();
+                self.feed(Input::WalFailed { actor: ActorId(u64::from(how)) });
             }
             8 => {
                 self.now = self.now + Duration::from_millis(u64::from(how) * 10);
@@ -50,7 +50,7 @@ proptest! {
         steps in prop::collection::vec(any::<Step>(), 0..60),
     ) {
         let run = |knows| {
-            let (mut world, mut tokens) = (World { knows, ..World::new() }, BTreeMap::new());
+            let (mut world, mut tokens) = (Harness { is_cached, ..Harness::new() }, BTreeMap::new());
             steps.iter().for_each(|step| world.step(*step, &mut tokens));
             (world.effects, world.durable, world.shard.actor())
         };
@@ -59,21 +59,21 @@ proptest! {
 }
 
 #[test]
-fn a_key_that_is_held_is_neither_loaded_nor_kept_waiting() {
-    let mut world = World { knows: true, slow_loads: Some(vec![]), ..World::new() };
+fn cached_key_needs_no_load() {
+    let mut world = Harness { is_cached: true, stalled_loads: Some(vec![]), ..Harness::new() };
     world.request(put("a", "1"));
-    assert_eq!(world.log.len(), 1, "the version is created at once");
+    assert_eq!(world.wal.len(), 1, "the version is created at once");
     world.sync();
     assert_eq!(world.values("a"), ["1"]);
-    assert_eq!(world.slow_loads.as_deref(), Some(&[][..]));
+    assert_eq!(world.stalled_loads.as_deref(), Some(&[][..]));
     assert_eq!(world.shard.state.coordinated_requests, 0);
 }
 
 #[test]
-fn what_is_appended_wins_over_what_is_held() {
-    let mut world = World { knows: true, ..World::new() };
+fn unsynced_write_takes_precedence_over_the_cache() {
+    let mut world = Harness { is_cached: true, ..Harness::new() };
     let first = world.request(put("a", "1"));
-    let second = world.written(put("a", "2"));
+    let second = world.write(put("a", "2"));
     let Ok(Reply::Write(first)) = world.outcome(first) else { panic!("the first is written") };
     assert_eq!(second.superseded[..], [first.dot], "the held state had not seen the first");
 }

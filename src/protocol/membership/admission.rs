@@ -1,4 +1,4 @@
-//! Admission: which data directories may serve, and which names a new node may take.
+//! Decides whether a data directory may serve, and whether a new node may take a name.
 
 use core::net::SocketAddr;
 use std::sync::Arc;
@@ -10,28 +10,28 @@ use super::io::{ClusterState, PersistedState};
 use super::member_table::{BootInfo, Intent, LwwRegister, MemberRecord, MemberState};
 use super::rejection::NodeRejection;
 
-/// What a data directory says of itself before the node starts.
+/// What a data directory has recorded about its last boot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LastBoot {
     /// Id of the node.
     pub node: NodeId,
     /// Random id of the data directory.
     pub data_dir_id: u128,
-    /// How often the data directory was started.
+    /// Number of times that the node has booted from the directory.
     pub boot_count: u64,
-    /// Random bits of the last start.
+    /// Random id of the last boot.
     pub boot_id: u64,
     /// The current value of the node's [`Watermark`](super::Watermark) on disk.
     pub watermark: u32,
-    /// The address that the node will have.
+    /// The address that the node is about to use.
     pub address: SocketAddr,
 }
 
 impl LastBoot {
-    /// Checks whether the node may start once more, by what a member of its cluster knows.
+    /// Checks against a member's state whether the node may boot again.
     ///
     /// # Errors
-    /// [`AdmissionError`] if the node may not start.
+    /// [`NodeRejection`] if the node was removed or replaced, is already running, or the directory is an old image.
     pub fn check_restart(&self, known: &ClusterState) -> Result<(), NodeRejection> {
         let Some(row) = known.members.get(self.node) else { return Ok(()) };
         check_start(row, self.data_dir_id, (self.boot_count, self.boot_id))?;
@@ -45,13 +45,13 @@ impl LastBoot {
     }
 }
 
-/// Whether a member sees the node respond, at an address other than `taken`. A node whose address was taken cannot
-/// respond there any more, though some members may not have noticed yet.
+/// Whether a member sees the node as up, at an address other than `taken`. A node whose address has been taken over
+/// cannot be running there, even if some members have not noticed yet.
 fn runs_elsewhere(known: &ClusterState, row: &MemberRecord, taken: SocketAddr) -> bool {
     known.up.contains(&row.node) && row.boot.address != taken
 }
 
-/// Checks whether a data directory with this last start may serve, by the row that other members have of it.
+/// Checks whether a data directory with this last boot may serve, given the record that other members have of it.
 pub(super) fn check_start(
     row: &MemberRecord,
     incarnation: u128,
@@ -75,13 +75,13 @@ pub(super) fn check_start(
     }
 }
 
-/// The state with which a new node of this name starts, by what the members of its cluster know. `start` has the
-/// addresses of the node, which has not started yet.
+/// Admits a node with an empty data directory to the cluster that `state` describes, and returns its initial state.
+/// `boot` has the node's addresses, and a count of 0.
 ///
 /// # Errors
-/// [`AdmissionError::NameTaken`] if another node has the name. A node that is down gives its name free if it is to be
-/// replaced, or has no place in a layout. [`AdmissionError::TableFull`] if the cluster has had [`MAX_NODES`] names, and this one is
-/// new.
+/// [`NodeRejection::NameTaken`] if another node has the name. A node that is down releases its name if it is staged to
+/// be replaced, or is not in a layout. [`NodeRejection::TableFull`] if the name is new, and the member table already
+/// has [`MAX_NODES`] records.
 pub fn admit(
     name: &str,
     incarnation: u128,
@@ -98,8 +98,8 @@ pub fn admit(
             return Err(NodeRejection::TableFull { free });
         }
         None => (0, incarnation, LwwRegister::new(me, Arc::from("")), LwwRegister::new(me, 1)),
-        // An earlier join was interrupted, or the first layout has a place for this node. A node that was restarted
-        // before it took that place has drawn another id since. It has never held data, so it adopts the old id.
+        // An earlier join was interrupted, or the first layout includes this node. If the node was restarted before its
+        // first boot, it has generated a new directory id since. It has never stored data, so it adopts the old id.
         Some(row) if row.data_dir_id == incarnation || (!row.has_booted() && !is_up) => {
             (row.generation, row.data_dir_id, row.zone.clone(), row.weight.clone())
         }

@@ -1,10 +1,12 @@
-//! Which node founds the cluster, if all of its nodes start on empty data directories with the same `join` list.
+//! Chooses the node that bootstraps the cluster when all nodes start with empty data directories and the same `join`
+//! list.
 //!
-//! Each candidate asks all nodes of its list. The candidate with the lowest name founds the cluster. Before that, every
-//! other node of the list must respond that it has no cluster, and uses the same list. The others then join. So a node
-//! that has lost its disk founds no second cluster: the other nodes have a cluster, or do not respond.
+//! Each candidate polls all nodes in its list. The one with the lowest name bootstraps the cluster, but only after
+//! every other node has confirmed that it has no cluster and uses the same list. The others then join. A node that has
+//! lost its disk therefore never bootstraps a second cluster (split brain): the other nodes either have a cluster, or
+//! do not respond.
 //!
-//! The first layout already includes every node of the list, so the configured quorums apply from the first write on.
+//! The first layout already includes every node in the list, so the configured quorums apply from the first write.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,34 +22,34 @@ use crate::ring::{Layout, ReplicationConfig};
 /// A node without a cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Candidate {
-    /// The row that the node will have in the member table. It has not started yet, so its start count is 0.
+    /// The record that the node will have in the member table. Its boot count is still 0.
     pub record: MemberRecord,
-    /// The nodes of the `join` list, with the candidate itself; empty while some of them do not respond.
+    /// The nodes in the `join` list, including the candidate. Empty while some of them do not respond.
     pub peers: BTreeSet<NodeId>,
 }
 
 /// What a candidate does next.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Decision {
-    /// The candidate founds the cluster.
+    /// Bootstrap the cluster.
     Bootstrap,
-    /// The candidate asks again, since a node of its list has not responded.
+    /// Poll again, because a node in the list has not responded.
     Retry,
-    /// The candidate waits for this node, which founds the cluster, or has not heard from all others yet.
+    /// Wait for this node, which either bootstraps the cluster or has not heard from all others yet.
     WaitFor(Arc<str>),
-    /// The candidate founds no cluster, since this node has another list.
+    /// Do not bootstrap, because this node has a different list.
     ListsDiffer(Arc<str>),
-    /// The candidate founds no cluster, since its list names no other node.
+    /// Do not bootstrap, because the list names no other node.
     Alone,
 }
 
 impl Candidate {
-    /// A candidate that has heard from no other node.
+    /// Creates a candidate that has not heard from any other node.
     pub fn new(row: MemberRecord) -> Candidate {
         Candidate { record: row, peers: BTreeSet::new() }
     }
 
-    /// What the candidate tells other nodes.
+    /// Returns the state that the candidate sends to other nodes.
     pub fn cluster_state(&self) -> ClusterState {
         ClusterState {
             members: MemberTable::from_iter([self.record.clone()]),
@@ -56,14 +58,14 @@ impl Candidate {
         }
     }
 
-    /// The candidate that sent this; `None` if the sender is a member of a cluster, or founds one by itself.
+    /// Returns the candidate that sent this state, or `None` if the sender has a cluster or is bootstrapping one alone.
     pub fn from_state(known: &ClusterState) -> Option<Candidate> {
         let row = known.members.iter().next().filter(|_| known.cluster.is_none())?;
         Some(Candidate { record: row.clone(), peers: known.up.iter().copied().collect() })
     }
 
-    /// Decides by the responses of the other nodes in the list; `None` stands for a node that has not responded. No
-    /// node of the list belongs to a cluster, or the candidate would join that cluster.
+    /// Decides from the responses of the other nodes in the list, with `None` for each node that did not respond. The
+    /// caller has checked that none of them belongs to a cluster.
     pub fn decide(&mut self, answers: &[Option<Candidate>]) -> Decision {
         let others: Vec<&Candidate> = answers.iter().flatten().collect();
         if others.len() < answers.len() {
@@ -82,11 +84,11 @@ impl Candidate {
         first.or(late).map_or(Decision::Bootstrap, |name| Decision::WaitFor(Arc::clone(name)))
     }
 
-    /// Creates a cluster that consists of this candidate and `others`, after [`Decision::Bootstrap`]. Every node, this one
-    /// included, then enters it with [`admit`](super::may_join).
+    /// Creates a cluster of this candidate and `others`, after [`Decision::Bootstrap`]. Every node, including this one,
+    /// then enters it with [`admit`](super::admit).
     ///
     /// # Panics
-    /// If `partitions` or `wanted` break a rule of [`Layout::validate`].
+    /// If `partitions` or `replication` violate a rule of [`Layout::validate`].
     pub fn bootstrap(
         &self,
         others: &[Candidate],
@@ -123,7 +125,7 @@ mod tests {
         Candidate::new(MemberRecord::staged(name.into(), 0, incarnation, start))
     }
 
-    /// A node of the list: the contents of its disk, and whether the node runs.
+    /// A node in the `join` list.
     #[derive(Clone, Debug)]
     struct Node {
         candidate: Candidate,
@@ -133,7 +135,7 @@ mod tests {
 
     #[derive(Clone, Copy, Debug)]
     enum Event {
-        /// The node asks all others. One of them may be unreachable.
+        /// The node polls all others, one of which may be unreachable.
         Polls {
             node: usize,
             unreached: Option<usize>,
@@ -148,7 +150,7 @@ mod tests {
         Node { candidate: candidate(&format!("n{at}"), incarnation), cluster: None, runs: true }
     }
 
-    /// Applies an event. Returns whether a cluster was founded.
+    /// Applies an event, and returns whether it bootstrapped a cluster.
     fn apply(nodes: &mut [Node], event: Event, now: u64) -> bool {
         match event {
             Event::Stops(at) => nodes[at].runs = false,

@@ -1,11 +1,11 @@
-//! Compares the wall clocks of members as NTP does, with the times in gossip packets. A probe and its answer give one
-//! offset, without the time that both were on the network.
+//! Measures the clock skew between members as NTP does (RFC 5905, §8), from the timestamps in gossip packets. A probe
+//! and its ack yield one offset, from which the network delay cancels out.
 //!
-//! The time of the cluster is the median of its members' clocks. So a single wrong clock changes nothing: its node goes
-//! by the median too.
+//! The cluster time is the median of the members' clocks. A single wrong clock therefore has no effect, not even on its
+//! own node.
 //!
-//! Here a clock is known by its *zero*: what it showed when this node's monotonic clock showed 0, in milliseconds since
-//! 1970. So the time of the cluster goes on as before when somebody sets the clock of this node.
+//! Each clock is represented by its *base*: its reading, in milliseconds since 1970, at the moment when this node's
+//! monotonic clock was 0. The cluster time is thus unaffected when this node's wall clock is stepped.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,28 +15,28 @@ use sloop_wire::types::{Instant, NodeId, Now, WallTime};
 use super::Timestamps;
 use crate::ring::{ClusterClock, Liveness};
 
-/// Longest round trip of a probe that is used. The error of an offset is up to half the round trip.
+/// Maximum round-trip time of a usable sample. The error of an offset is up to half of its round-trip time.
 const WAY_MAX: Duration = Duration::from_secs(1);
 
-/// Offsets below this count as none, in milliseconds. NTP holds clocks within some milliseconds, and a busy network
-/// adds an error of up to [`WAY_MAX`] / 2.
+/// Offsets below this many milliseconds are ignored. NTP keeps clocks within a few milliseconds, and a busy network
+/// adds an error of up to [`MAX_RTT`] / 2.
 const OFFSET_MIN_MS: u64 = 1_000;
 
-/// A smaller correction of this node's clock is no news for its cores, in milliseconds.
+/// Smaller corrections of this node's clock, in milliseconds, are not published to the shards.
 const CORRECTION_MIN_MS: u64 = 100;
 
-/// What this node knows of the clocks of all members.
+/// The measured clocks of all members.
 #[derive(Debug)]
 pub struct Clocks {
-    /// The times in the last packet of each node.
+    /// The timing of the last packet from each node.
     received: BTreeMap<NodeId, Received>,
-    /// The zeros of the other members' clocks, without those of members that are down.
+    /// The bases of the clocks of the other members that are up.
     zeros: BTreeMap<NodeId, i64>,
-    /// The last zeros of members that are down.
+    /// The last known bases of members that are down.
     down: BTreeMap<NodeId, i64>,
-    /// The zero of this node's clock.
+    /// The base of this node's clock.
     own: i64,
-    /// The zero of the cluster.
+    /// The base of the cluster time.
     cluster: i64,
 }
 
@@ -54,18 +54,19 @@ impl Clocks {
         Clocks { received: BTreeMap::new(), zeros: BTreeMap::new(), down: BTreeMap::new(), own, cluster }
     }
 
-    /// Returns the times for a packet that is sent now.
+    /// Returns the timestamps for a packet that is sent now.
     pub(super) fn times(&self, now: Now, to: NodeId) -> Timestamps {
         let sent_at = now.wall;
         let Some(Received { sent_at: echo, received_at }) = self.received.get(&to).copied() else {
             return Timestamps { sent_at, echo: WallTime(0), echo_received_at: WallTime(0) };
         };
-        // Both times are by the same clock, even if somebody has set it since.
+        // Derive the arrival time from the monotonic clock, so that both timestamps agree even if the wall clock was
+        // stepped in between.
         let ago = i64::try_from(now.instant.since(received_at).as_millis()).unwrap_or(i64::MAX);
         Timestamps { sent_at, echo, echo_received_at: now.wall.offset_by(-ago) }
     }
 
-    /// Learns from the times of a packet that arrived now.
+    /// Records the timestamps of a packet that has just arrived.
     pub(super) fn receive(&mut self, now: Now, from: NodeId, times: Timestamps) {
         self.received.insert(from, Received { sent_at: times.sent_at, received_at: now.instant });
         if let Some(offset) = measure(now.wall, times) {
@@ -74,14 +75,13 @@ impl Clocks {
         }
     }
 
-    /// Computes the time of the cluster anew. Somebody may have set this node's clock.
+    /// Recomputes the cluster time, taking into account that this node's wall clock may have been stepped.
     pub(super) fn notice(&mut self, now: Now) {
         self.own = zero(now);
         self.settle();
     }
 
-    /// Learns which members are up, and forgets the clocks of all other nodes. `liveness` is `None` for a node that is
-    /// no member.
+    /// Records which members are up, and forgets nodes that are not members, for which `liveness` returns `None`.
     pub(super) fn follow(&mut self, liveness: impl Fn(NodeId) -> Option<Liveness>) {
         let is_up = |node: &NodeId| liveness(*node).is_some_and(|liveness| liveness != Liveness::Down);
         self.received.retain(|node, _| is_up(node));
@@ -89,28 +89,28 @@ impl Clocks {
         self.down.retain(|node, _| liveness(*node).is_some());
     }
 
-    /// How many milliseconds a member's clock is ahead of this node's; `None` if that is not known.
+    /// Returns how many milliseconds a member's clock is ahead of this node's, if that has been measured.
     pub fn offset(&self, of: NodeId) -> Option<i64> {
         self.zeros.get(&of).map(|zero| zero.saturating_sub(self.own))
     }
 
-    /// The time of a cluster with so many members.
+    /// Returns the cluster time. It is reliable if the clocks of a majority of the `members` are known.
     pub fn cluster_clock(&self, members: usize) -> ClusterClock {
         ClusterClock { offset_ms: Some(self.cluster), is_reliable: members < 2 * (self.zeros.len() + 1) }
     }
 
-    /// Takes the median of all clocks, this node's among them. Of the two in the middle, the earlier one counts, so
-    /// that values rather live too long than too short.
+    /// Takes the median of all clocks, including this node's. For an even number it takes the earlier one, so that
+    /// values expire late rather than early.
     ///
-    /// Members that are down count with their last clock. Otherwise, if one of three nodes has a slow clock, its time
-    /// would become that of the cluster as soon as another node is down. But if more of the others are down than up,
-    /// only those that are up count: somebody may have corrected their clocks.
+    /// Members that are down count with their last known clock. Otherwise, if one of three nodes has a slow clock, it
+    /// would determine the cluster time as soon as another node is down. But if more of the others are down than up,
+    /// only those that are up count, because their clocks may have been corrected since.
     fn settle(&mut self) {
         let down = self.down.values().filter(|_| self.down.len() <= self.zeros.len());
         let mut all: Vec<i64> = self.zeros.values().chain(down).copied().chain([self.own]).collect();
         all.sort_unstable();
         let median = all[(all.len() - 1) / 2];
-        // Measurements differ a little each time, and every change is news for all cores.
+        // Measurements jitter, and every change publishes a new view, so small changes are ignored.
         let (zero, change_min) = match median.abs_diff(self.own) < OFFSET_MIN_MS {
             true => (self.own, CORRECTION_MIN_MS),
             false => (median, OFFSET_MIN_MS),
@@ -126,14 +126,14 @@ fn zero(now: Now) -> i64 {
     wall - running
 }
 
-/// How many milliseconds the sender's clock is ahead, if its packet answers one of this node's. A negative number means
-/// that it is behind.
+/// Returns how many milliseconds the sender's clock is ahead (negative if behind), provided that its packet promptly
+/// echoes one of this node's.
 fn measure(now: WallTime, times: Timestamps) -> Option<i64> {
     let away = now.0.checked_sub(times.echo.0)?;
     if u128::from(away) > WAY_MAX.as_millis() {
         return None;
     }
-    // The times come from the network, so they can have any value.
+    // The timestamps come from the network, so they can have any value.
     let between = |late: WallTime, early: WallTime| i128::from(late.0) - i128::from(early.0);
     let offset = (between(times.echo_received_at, times.echo) + between(times.sent_at, now)) / 2;
     i64::try_from(offset).ok()
@@ -148,12 +148,12 @@ mod tests {
     const ME: NodeId = NodeId(1);
     const OTHER: NodeId = NodeId(2);
 
-    /// The clocks of a node that has run for so many milliseconds, and whose wall clock is ahead.
+    /// Returns the time on a node that has run for `ms`, and whose wall clock is `ahead` by that many milliseconds.
     fn at(ms: u64, ahead: i64) -> Now {
         Now { instant: Instant(ms * 1_000), wall: WallTime(ms).offset_by(2 * YEAR + ahead) }
     }
 
-    /// What a node measures of another one, whose clock is `ahead`. The probe takes `there`, and its answer `back`.
+    /// Measures a clock that is `ahead`, with a probe that takes `there` and an ack that takes `back` milliseconds.
     fn measured(ahead: i64, there: u64, back: u64) -> Option<i64> {
         let (mut near, mut far) = (Clocks::new(at(0, 0)), Clocks::new(at(0, ahead)));
         far.receive(at(there, ahead), ME, near.times(at(0, 0), OTHER));
@@ -183,7 +183,7 @@ mod tests {
         }
     }
 
-    /// How far the time of the cluster is ahead of a node's clock, which has these offsets to the others.
+    /// Returns how far the cluster time is ahead of the local clock, given the offsets of the other members.
     fn cluster_offset(clocks: &mut Clocks, offsets: &[i64]) -> i64 {
         clocks.zeros = offsets.iter().zip(1..).map(|(offset, node)| (NodeId(node), clocks.own + offset)).collect();
         clocks.settle();

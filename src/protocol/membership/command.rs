@@ -1,34 +1,34 @@
-//! Orders that operators give a membership: stage changes, show their results, commit them, or withdraw them.
+//! The admin commands with which operators stage, preview, commit and discard topology changes.
 
 use std::sync::Arc;
 
 use sloop_wire::ring::LayoutId;
 use sloop_wire::types::NodeId;
 
-/// One order, until its response.
+/// Matches a response to its [`AdminCommand`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct CommandId(pub u64);
 
-/// An order of an operator.
+/// A command from an operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the fields are named for what they hold")]
 pub enum AdminCommand {
-    /// Show the staged changes, and their results.
+    /// Preview the staged changes.
     Plan,
-    /// Stage that a node hands over its data, and leaves.
+    /// Stage the decommissioning of a node, which hands off its data before it leaves.
     Leave(NodeId),
-    /// Stage that a node that is down leaves without handing over its data. Its copies count as lost.
+    /// Stage the removal of a node that is down. Its data counts as lost, and is copied from the other replicas.
     Remove(NodeId),
-    /// Stage that a node that is down is replaced. Its place goes to the joined node `by`. Without `by`, it goes to a
-    /// node that will start with the same name on an empty data directory.
+    /// Stage the replacement of a node that is down, either by the newly joined node `by`, or else by a node that will
+    /// start with the same name and an empty data directory.
     Replace { node: NodeId, by: Option<NodeId> },
-    /// Stage another weight for a node.
+    /// Stage a new weight for a node.
     Weight(NodeId, u32),
-    /// Stage another zone for a node.
+    /// Stage a new zone for a node.
     Zone(NodeId, Arc<str>),
-    /// Begin a change with everything that is staged. During a change, this only removes nodes that are down.
+    /// Start a layout change with everything that is staged. During a change, this only removes nodes that are down.
     Commit,
-    /// Withdraw everything that operators have staged. Nodes that have joined stay staged.
+    /// Discard everything that operators have staged. Nodes that have joined remain staged.
     Clear,
 }
 
@@ -41,37 +41,37 @@ pub struct StagedChange {
     pub kind: ChangeKind,
 }
 
-/// A change of one node, which the next commit makes.
+/// What the next commit does to a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the fields are named for what they hold")]
 pub enum ChangeKind {
     /// The node joined, and gets its share of the partitions.
     Join,
-    /// The node hands over its data, and leaves.
+    /// The node hands off its data, and leaves.
     Leave,
-    /// The node leaves without handing over its data.
+    /// The node is removed without a handoff.
     Remove,
-    /// An empty data directory takes the place of the node. `is_there` says whether a node with that
-    /// directory has joined.
+    /// A node with the same name and an empty data directory replaces the node. `has_joined` says whether that
+    /// replacement has joined yet.
     Replace { has_joined: bool },
-    /// The node gets another weight.
+    /// The node's weight changes.
     Weight { from: u32, to: u32 },
-    /// The node gets another zone.
+    /// The node's zone changes.
     Zone { from: Arc<str>, to: Arc<str> },
 }
 
-/// The staged changes, and their results.
+/// The staged changes, and what committing them would do.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the fields are named for what they hold")]
 pub struct Plan {
     pub stored: LayoutId,
     pub pending: Option<LayoutId>,
     pub staged: Vec<StagedChange>,
-    /// The load of every node in the present or the next layout.
+    /// The load of every node in the newest or the next layout.
     pub loads: Vec<PlannedLoad>,
-    /// Number of copies of each partition in the next layout.
+    /// Number of replicas of each partition in the next layout.
     pub replication_factor: usize,
-    /// Why a commit would be refused; `None` if it would succeed.
+    /// Why a commit would fail, if it would.
     pub error: Option<CommandError>,
 }
 
@@ -82,15 +82,15 @@ pub struct PlannedLoad {
     pub node: NodeId,
     /// The node's name.
     pub name: Arc<str>,
-    /// Partitions that the node owns now.
+    /// Number of partitions that the node stores now.
     pub before: u32,
-    /// Partitions that the node will own.
+    /// Number of partitions that the node will store.
     pub after: u32,
-    /// Partitions that the node has to copy.
+    /// Number of partitions that the node has to copy.
     pub gains: u32,
 }
 
-/// Why an order was refused. Nothing was changed.
+/// Why an admin command was rejected. Nothing was changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages say it")]
 pub enum CommandError {

@@ -1,4 +1,4 @@
-//! Inputs and effects of a membership, and the messages between members.
+//! The inputs and effects of a [`Membership`](super::Membership), and the messages between members.
 
 use core::net::SocketAddr;
 use std::cmp::Ordering;
@@ -15,15 +15,15 @@ use super::rejection::NodeRejection;
 use crate::causality::ContextKey;
 use crate::ring::{ChangeStep, Layout, Liveness, View};
 
-/// One request to another member, until its response arrives.
+/// Identifies a push-pull exchange that this node has started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ExchangeId(pub u64);
 
-/// One request from another member, until this node responds.
+/// Identifies a push-pull request from another member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct MemberRequestId(pub u64);
 
-/// A packet of gossip. The frame around it has the cluster's id.
+/// A gossip packet. The cluster id is in the header that the codec adds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Packet {
     /// The node that sent the packet.
@@ -34,33 +34,33 @@ pub struct Packet {
     pub table_digest: u64,
     /// The current value of the sender's [`Watermark`](super::Watermark).
     pub watermark: u32,
-    /// The payload of SWIM, at most [`MAX_PAYLOAD_BYTES`](super::PAYLOAD_BYTES_MAX) bytes.
+    /// The SWIM message, of at most [`MAX_SWIM_PAYLOAD_BYTES`](super::MAX_SWIM_PAYLOAD_BYTES) bytes.
     pub payload: Bytes,
-    /// Timestamps to compare the wall clocks of nodes.
+    /// Timestamps for measuring clock skew.
     pub timestamps: Timestamps,
 }
 
-/// Wall clock times on a packet. A packet and its reply show how far the clocks of two nodes differ.
+/// The wall clock times in a packet. Those of a packet and its reply yield the offset between two clocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct Timestamps {
     /// When the packet was sent, by its sender's clock.
     pub sent_at: WallTime,
-    /// [`Times::sent_at`] of the last packet that the sender got from the receiver; 0 for none.
+    /// [`Timestamps::sent_at`] of the last packet that the sender got from the receiver, or 0 if there was none.
     pub echo: WallTime,
     /// When that last packet arrived, by the clock of this packet's sender.
     pub echo_received_at: WallTime,
 }
 
-/// How a packet travels.
+/// How a gossip packet is sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Transport {
-    /// A datagram, the usual way.
+    /// As a datagram, which is the default.
     Udp,
-    /// A TCP connection, for members that datagrams do not reach.
+    /// Over a TCP connection, for members that UDP does not reach.
     Tcp,
 }
 
-/// Everything that a member knows.
+/// A member's complete view of the cluster's metadata, as sent in a push-pull exchange.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct ClusterState {
     /// The member's cluster; `None` for a node that is joining.
@@ -71,18 +71,17 @@ pub struct ClusterState {
     pub partitions: u16,
     /// The member table.
     pub members: MemberTable,
-    /// The nodes that respond, as far as the member knows, with the member itself.
+    /// The nodes that the member considers up, including itself.
     pub up: Vec<NodeId>,
-    /// The stored layout.
+    /// The current layout.
     pub layout: Option<Arc<Layout>>,
     /// The pending layout, during a layout change.
     pub pending: Option<Arc<Layout>>,
 }
 
 impl ClusterState {
-    /// Merges what another member of the same cluster knows. The result has the newest state of each row, all nodes
-    /// that respond to one of the members, and the newest layouts. What a member of another cluster knows changes
-    /// nothing.
+    /// Merges the state of another member of the same cluster. The result has the merged member table, all nodes that
+    /// either considers up, and the newest layouts. The state of another cluster is ignored.
     pub fn merge(&mut self, other: ClusterState) {
         if (self.cluster, self.partitions) != (other.cluster, other.partitions) {
             return;
@@ -103,18 +102,18 @@ impl ClusterState {
 /// A request from one member to another.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MemberRequest {
-    /// What the sender knows. The response is [`Answer::State`].
+    /// The sender's state. The response is [`MemberResponse::State`].
     PushPull(Box<ClusterState>),
 }
 
 /// A response to another member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MemberResponse {
-    /// What the responder knew before it read the request.
+    /// The responder's state from before it merged the request.
     State(Box<ClusterState>),
 }
 
-/// Why an exchange got no response.
+/// Why a push-pull exchange failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the fields are named for what they hold")]
 pub enum ExchangeError {
@@ -124,63 +123,64 @@ pub enum ExchangeError {
     WrongCluster { theirs: ClusterId },
 }
 
-/// An input of a membership.
+/// An input to a [`Membership`](super::Membership).
 #[derive(Clone, Debug)]
 #[expect(missing_docs, reason = "the fields are named for what they hold")]
 pub enum Input {
-    /// A packet has arrived from a node that proved the cluster secret.
+    /// A gossip packet has arrived, and was authenticated with the cluster secret.
     Packet { from: SocketAddr, transport: Transport, packet: Packet },
-    /// A request from a node that proved the cluster secret. The response is one [`Effect::Respond`].
+    /// An authenticated node has started a push-pull exchange. The response is one [`Effect::Respond`].
     Request { id: MemberRequestId, from: NodeId, request: MemberRequest },
-    /// Ends [`Effect::Exchange`].
+    /// Completes an [`Effect::Exchange`].
     Response { exchange: ExchangeId, result: Result<MemberResponse, ExchangeError> },
-    /// Ends [`Effect::Persist`]. True if the data is durable now.
+    /// Completes an [`Effect::Persist`], with `true` if the state was fsynced.
     Persisted(bool),
-    /// Whether the node holds any keys, or hints for other nodes. Needed about once a second while
-    /// [`Membership::needs_data_report`](super::Membership::needs_holdings) is true.
+    /// Whether the node stores any keys or hints. Required about once per second while
+    /// [`Membership::needs_data_report`](super::Membership::needs_data_report) is true.
     HasData(bool),
-    /// A core has written to its log since the last input of this kind. Needed at least once per second during writes.
+    /// A shard has appended to its log since the last such input. Required at least once per second during writes.
     Appended,
-    /// A core has heard from a peer that uses this layout.
+    /// A shard has heard from a peer that uses this layout.
     PeerLayout(LayoutId),
-    /// An operator gives an order. The response is one [`Effect::CommandDone`].
+    /// An operator has issued a command. The response is one [`Effect::CommandDone`].
     Command { id: CommandId, command: AdminCommand },
-    /// A core has completed a step of the change to this pending layout. The core may report that more than once.
+    /// A shard has completed a step of the change to this pending layout. It may report that more than once.
     StepCompleted { core: CoreId, layout_id: LayoutId, step: ChangeStep },
-    /// Addresses at which members may be found, in addition to those in the member table.
+    /// Replaces the seed addresses.
     Seeds(Vec<SocketAddr>),
     /// This node has a new address.
     AddressChanged(SocketAddr),
-    /// The node stops, and tells a few members, who tell the others. No other input may follow.
+    /// The node is shutting down, and gossips that to a few members. No other input may follow.
     Leave,
-    /// Time has passed; see [`Membership::next_deadline`](super::Membership::wakes_at).
+    /// Time has passed; see [`Membership::next_deadline`](super::Membership::next_deadline).
     Tick,
 }
 
-/// What a membership wants done.
+/// An action that a [`Membership`](super::Membership) asks its caller to perform.
 #[derive(Clone, Debug)]
 #[expect(missing_docs, reason = "the fields are named for what they hold")]
 pub enum Effect {
-    /// Send a packet, which may get lost.
+    /// Send a gossip packet. It may get lost.
     Send { to: SocketAddr, transport: Transport, packet: Packet },
-    /// Send a request to a member; if `to` is `None`, to any node at this address. Ended by [`Input::Response`].
+    /// Start a push-pull exchange with the member `to`, or with any node at `address` if that is `None`. Completed by
+    /// [`Input::Response`].
     Exchange { id: ExchangeId, to: Option<NodeId>, address: SocketAddr, request: MemberRequest },
-    /// Respond to the request of a member.
+    /// Respond to an [`Input::Request`].
     Respond { id: MemberRequestId, response: MemberResponse },
-    /// Respond to an operator, with the staged changes and their results, or with the reason for a refusal. What was
-    /// staged or committed is durable at this point.
+    /// Respond to an admin command with the resulting plan, or with an error. Whatever the command staged or committed
+    /// is durable at this point.
     CommandDone { id: CommandId, result: Result<Box<Plan>, CommandError> },
-    /// Make this durable. Ended by [`Input::Persisted`]. There is only one such write at a time.
+    /// Write this state to disk and fsync it. Completed by [`Input::Persisted`]. At most one write is in flight.
     Persist(Box<PersistedState>),
-    /// Show this view to the cores.
+    /// Publish this view to the shards.
     View(Arc<View>),
-    /// Stop the node, which may not serve.
+    /// Stop the node, because its cluster has rejected it.
     Stop(NodeRejection),
-    /// Report this in the log.
+    /// Log this event.
     Event(MembershipEvent),
 }
 
-/// What a member stores on disk.
+/// The membership state that a node stores on disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the other fields are those of `ClusterState`")]
 pub struct PersistedState {
@@ -189,30 +189,30 @@ pub struct PersistedState {
     pub partitions: u16,
     pub me: NodeId,
     pub members: MemberTable,
-    /// The stored layout; `None` if the node has joined, but has not started since.
+    /// The current layout, or `None` if the node is about to bootstrap a cluster.
     pub layout: Option<Arc<Layout>>,
     pub pending: Option<Arc<Layout>>,
 }
 
-/// An event for operators.
+/// An event that operators should see in the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the fields are named for what they hold")]
 pub enum MembershipEvent {
     /// A member's liveness has changed.
     Liveness { name: Arc<str>, liveness: Liveness },
-    /// A node has joined, and waits for a place in a layout.
+    /// A node has joined, and is waiting to be added to a layout.
     Staged { name: Arc<str> },
-    /// A layout change has begun.
+    /// A layout change has started.
     ChangeStarted { layout_id: LayoutId, nodes: usize },
-    /// This node has made a mark in a layout change.
+    /// This node has durably completed a step of a layout change.
     StepCompleted { layout_id: LayoutId, completed: CompletedStep },
-    /// A pending layout has lost against another one of the same number. Its changes are staged again.
+    /// A pending layout has lost against a concurrently committed one. Its changes are staged again.
     ChangeSuperseded { layout_id: LayoutId },
-    /// A layout change has ended, so the layout is the stored one now.
+    /// A layout change has finished, and this layout is now the current one.
     ChangeCompleted { layout_id: LayoutId, nodes: usize },
-    /// Another member sent a layout that breaks a rule. This node does not use it.
+    /// Another member sent a layout that violates a rule. This node ignores it.
     InvalidLayout { layout_id: LayoutId, rule: InvalidLayout },
-    /// A joined node waits for an operator, since members hold data.
+    /// A new node is waiting for an operator's commit, because members already store data.
     JoinNeedsCommit,
     /// A node was started from an old image of its data directory. It does not serve.
     Rollback { name: Arc<str> },
@@ -222,8 +222,8 @@ pub enum MembershipEvent {
     UdpFails { name: Arc<str>, address: SocketAddr },
     /// The member replies over UDP after all.
     UdpWorks { name: Arc<str> },
-    /// This node's own loop was late. The node waits for a moment before it declares a member down.
+    /// This node's event loop stalled, so it waits briefly before it declares any member down.
     EventLoopStalled { delay: Duration },
-    /// The state could not be written to disk. The node tries again.
+    /// The state could not be written to disk. The write will be retried.
     PersistFailed,
 }

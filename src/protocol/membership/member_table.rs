@@ -1,5 +1,5 @@
-//! The member table: what all members know of each node. Two versions of a row merge field by field. The order of
-//! merges does not matter.
+//! The member table, a state-based CRDT with one record per node. Records merge field by field, and merging is
+//! commutative, associative and idempotent.
 
 use core::net::{IpAddr, SocketAddr};
 use std::collections::BTreeMap;
@@ -13,11 +13,11 @@ use sloop_wire::types::NodeId;
 /// The state of a node in the cluster. A node only moves forward through these states.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum MemberState {
-    /// The node has joined, and waits for a place in a layout.
+    /// The node has joined, and is waiting to be added to a layout.
     Staged,
-    /// The node has a place in a layout.
+    /// The node is in the current layout.
     Member,
-    /// The node has lost its place, and hands over the data that it still holds.
+    /// The node has been dropped from the layout, and is handing off the data that it still stores.
     Leaving,
     /// The node has left or was removed. It never comes back with this data directory.
     Removed,
@@ -28,41 +28,41 @@ pub enum MemberState {
 pub enum Intent {
     /// The node stays.
     Stay,
-    /// The node hands over its data, and leaves.
+    /// The node hands off its data, and leaves.
     Leave,
-    /// The node leaves without handing over its data.
+    /// The node is removed without a handoff.
     Remove,
     /// An empty data directory takes over the name of the node.
     Replace,
 }
 
-/// How far a member has come in a layout change. A mark is durable before others see it.
+/// The last step of a layout change that a member has completed. It is durable before other members see it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub enum CompletedStep {
-    /// The member knows the pending layout.
+    /// The member has not completed any step yet.
     #[default]
     None,
-    /// The member writes by the pending layout.
+    /// The member writes to the replicas of the pending layout.
     Write,
-    /// The member holds all data that it owns in the pending layout.
+    /// The member has all data of its partitions in the pending layout.
     Transfer,
-    /// The member reads by the pending layout.
+    /// The member reads from the replicas of the pending layout.
     Read,
     /// The change is complete: the member uses only this layout.
     All,
 }
 
-/// The newest layout for which a member has made a mark.
+/// A member's progress in the change to the newest layout that it has persisted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct Progress {
-    /// Stamp of the layout; all zeros if there is none.
+    /// The id of the layout, or all zeros if there is none.
     pub layout_id: LayoutId,
-    /// The highest mark that the member has made for this layout.
+    /// The last step that the member has completed for this layout.
     pub completed: CompletedStep,
 }
 
 impl Progress {
-    /// How far the member has come in the change to this layout.
+    /// Returns the last step that the member has completed in the change to layout `id`.
     pub fn completed_for(self, stamp: LayoutId) -> CompletedStep {
         match self.layout_id.number.cmp(&stamp.number) {
             std::cmp::Ordering::Greater => CompletedStep::All,
@@ -81,19 +81,19 @@ impl Progress {
     }
 }
 
-/// A setting that any node may change. The change with the highest counter wins.
+/// A last-writer-wins register with a logical clock, for a setting that any node may change.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LwwRegister<T> {
-    /// Counts the changes, from 1. The first value of a node has counter 0.
+    /// The number of changes so far.
     pub counter: u64,
-    /// The node that made the last change. If two changes have the same counter, the one with the higher setter wins.
+    /// The node that made the last change. It breaks ties between equal counters.
     pub writer: NodeId,
     /// The value of the setting.
     pub value: T,
 }
 
 impl<T: Ord> LwwRegister<T> {
-    /// The first value of a node's setting.
+    /// Creates a register with its initial value.
     pub fn new(setter: NodeId, value: T) -> LwwRegister<T> {
         LwwRegister { counter: 0, writer: setter, value }
     }
@@ -112,14 +112,14 @@ impl<T: Ord> LwwRegister<T> {
     }
 }
 
-/// The newest start of a node, with its addresses.
+/// The latest boot of a node, with the addresses that it advertises.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BootInfo {
-    /// How often the data directory was started.
+    /// Number of times that the node has booted from its data directory.
     pub count: u64,
-    /// Random bits of the start.
+    /// Random id of the boot, which tells apart two copies of a directory.
     pub id: u64,
-    /// How often the node's address has changed since the start.
+    /// Number of times that the node's address has changed since the boot.
     pub address_version: u32,
     /// The address for clients, peers and gossip.
     pub address: SocketAddr,
@@ -135,33 +135,33 @@ impl BootInfo {
     }
 }
 
-/// How far the data directory of a node has advanced, which tells an old image from the directory itself.
+/// Measures how far a node's data directory has advanced, so that a rollback to an old image can be detected.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Watermark {
     /// A counter that increases while the node writes, across all of its starts. Others only see durable values.
     pub current: u32,
-    /// The value that the newest start found on disk.
+    /// The value that the latest boot found on disk.
     pub recovered: u32,
-    /// The [`BootInfo::id`] of the start that had written that value.
+    /// The [`BootInfo::id`] of the boot that had written that value.
     pub recovered_from: u64,
 }
 
-/// What all members know of one node.
+/// The replicated metadata of one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the types of the other fields have comments")]
 pub struct MemberRecord {
     pub node: NodeId,
     pub name: Arc<str>,
-    /// Counts the data directories that have had this name, from 0.
+    /// Number of data directories that had this name before the current one.
     pub generation: u32,
     /// Random id of the node's data directory.
     pub data_dir_id: u128,
     pub state: MemberState,
     pub intent: LwwRegister<Intent>,
     pub progress: Progress,
-    /// Whether the node was ever seen to hold data. This never becomes false again.
+    /// Whether the node has ever stored data. This never becomes false again.
     pub has_data: bool,
-    /// The node's zone: nodes in one zone may fail together.
+    /// The node's failure domain, such as a rack or an availability zone.
     pub zone: LwwRegister<Arc<str>>,
     /// The node's share of the partitions, relative to the weights of other nodes; at least 1.
     pub weight: LwwRegister<u32>,
@@ -172,7 +172,7 @@ pub struct MemberRecord {
 }
 
 impl MemberRecord {
-    /// The row of a node that has just joined, with default settings.
+    /// Creates the record of a node that has just joined, with default settings.
     pub fn staged(name: Arc<str>, generation: u32, incarnation: u128, start: BootInfo) -> MemberRecord {
         let node = NodeId::from_name(&name);
         MemberRecord {
@@ -192,7 +192,7 @@ impl MemberRecord {
         }
     }
 
-    /// Identifies the data directory of the node. The highest value wins.
+    /// Identifies the node's data directory. In a merge, the record with the higher identity replaces the other.
     pub fn identity(&self) -> (u32, u128) {
         (self.generation, self.data_dir_id)
     }
@@ -202,12 +202,12 @@ impl MemberRecord {
         self.state == MemberState::Removed
     }
 
-    /// Whether the node is known to have started. Only a node of the first layout has a row before its first start.
+    /// Whether the node is known to have booted. Only the nodes of the first layout have a record before that.
     pub fn has_booted(&self) -> bool {
         self.boot.count > 0
     }
 
-    /// Merges another row of the same node.
+    /// Merges another record of the same node.
     pub fn merge(&mut self, other: MemberRecord) {
         if (self.identity(), &self.name) < (other.identity(), &other.name) {
             *self = other;
@@ -228,8 +228,8 @@ impl MemberRecord {
         }
     }
 
-    /// Encodes the row for the digest of the member table. The watermark is left out: it changes every second, and
-    /// gossip packets spread it without an exchange of tables.
+    /// Encodes the record for the digest of the member table. The watermark is left out: it changes every second, and
+    /// gossip packets spread it without a push-pull exchange.
     fn encode(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.node.0.to_le_bytes());
         text(out, &self.name);
@@ -270,17 +270,17 @@ fn address(out: &mut Vec<u8>, address: SocketAddr) {
     out.extend_from_slice(&address.port().to_le_bytes());
 }
 
-/// All rows by node.
+/// The records of all nodes that have ever joined, up to [`MAX_NODES`].
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct MemberTable(BTreeMap<NodeId, MemberRecord>);
 
 impl MemberTable {
-    /// The row of a node; `None` if the node never joined.
+    /// Returns the record of a node, or `None` if it never joined.
     pub fn get(&self, node: NodeId) -> Option<&MemberRecord> {
         self.0.get(&node)
     }
 
-    /// The row of a node, to be changed. Changes must only move forward, as merges do.
+    /// Returns a record for modification. Only changes that win a merge against the old record will spread.
     pub(super) fn get_mut(&mut self, node: NodeId) -> Option<&mut MemberRecord> {
         self.0.get_mut(&node)
     }
@@ -289,22 +289,22 @@ impl MemberTable {
         self.0.retain(|other, row| *other != node || !row.is_removed());
     }
 
-    /// All rows by node.
+    /// Iterates over the records in the order of node ids.
     pub fn iter(&self) -> impl ExactSizeIterator<Item = &MemberRecord> {
         self.0.values()
     }
 
-    /// Number of rows.
+    /// Returns the number of records.
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether the table has no row.
+    /// Whether the table has no records.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Merges the row of one node. A full table accepts no new node.
+    /// Merges the record of one node. A full table ignores new nodes.
     pub fn merge_record(&mut self, row: MemberRecord) {
         let is_full = MAX_NODES <= self.0.len();
         match self.0.entry(row.node) {
@@ -323,7 +323,7 @@ impl MemberTable {
         self.digest() != before
     }
 
-    /// Digest of all rows; 0 if there are none.
+    /// Returns a hash of all records, or 0 if there are none.
     pub fn digest(&self) -> u64 {
         if self.0.is_empty() {
             return 0;
@@ -356,7 +356,7 @@ mod tests {
         })
     }
 
-    /// Few different values, so that equal, older and conflicting rows all occur.
+    /// Generates records from few distinct values, so that equal, older and conflicting ones all occur.
     fn row() -> impl Strategy<Value = MemberRecord> {
         let state = prop_oneof![
             Just(MemberState::Staged),

@@ -1,4 +1,4 @@
-//! Why a cluster refuses a node.
+//! The reasons for which a cluster rejects a node.
 
 use core::net::SocketAddr;
 
@@ -29,7 +29,7 @@ pub enum NodeRejection {
          the rollback: run `sloop cluster replace {name}` and start on an empty --data-dir"
     )]
     RolledBack { name: String },
-    /// Another copy of this data directory has the same number of starts.
+    /// A copy of this data directory was booted too, with the same boot count.
     #[error(
         "this data directory is a copy: another one of node \"{name}\" was started too, from the same image. Only \
          one of them may serve: stop this one, and start a new node on an empty --data-dir with --name and --join"

@@ -1,7 +1,8 @@
-//! The failure detector: SWIM with suspicion, by the library foca. No other file uses foca.
+//! SWIM with suspicion (Das, Gupta and Motivala, "SWIM: Scalable Weakly-consistent Infection-style Process Group
+//! Membership Protocol", 2002), as implemented by the foca crate. No other file uses foca.
 //!
-//! The identity of a node in foca is its *session*. A higher session replaces a lower one. Each start of a node has a
-//! new session. foca also renews the session when other nodes have declared this node down by mistake.
+//! A node's identity in foca includes its *session*, and a higher session replaces a lower one. Each boot starts a new
+//! session. foca also renews the session when other nodes have wrongly declared this node down.
 //!
 //! ```text
 //! payload   header, and what foca puts behind it
@@ -25,39 +26,39 @@ use sloop_wire::types::{Instant, NodeId};
 use super::{MAX_SWIM_PAYLOAD_BYTES, Packet};
 use crate::ring::Liveness;
 
-/// The time between two probes that a node sends. Each node probes the others in turn. With three nodes, a silent node
-/// is down after at most 1.5 s: two periods until its probe, one until the probe has failed, and [`SUSPICION`]. With
-/// more nodes it takes less time.
+/// SWIM's protocol period: the interval between two probes, which go to the members in round-robin order. With three
+/// nodes, an unresponsive node is declared down within 1.5 s: two periods until it is probed, one until the probe
+/// fails, and [`SUSPICION_TIMEOUT`]. With more nodes it takes less time.
 pub(super) const PROBE_PERIOD: Duration = Duration::from_millis(250);
 
-/// After this time without a reply, other nodes help with indirect probes. A round trip on one site takes a hundredth
-/// of it.
+/// The timeout of a direct probe, after which other members are asked to probe indirectly. A round trip within a data
+/// center takes about a hundredth of this.
 pub(super) const PROBE_RTT: Duration = Duration::from_millis(100);
 
-/// How long a suspect has to prove that it is up. The time grows while this node's own loop is late.
+/// How long a suspect has to refute the suspicion. The failure detector extends this while its own node is unhealthy.
 pub(super) const SUSPICION: Duration = Duration::from_millis(750);
 
-/// SWIM forgets a node that was down for longer. The member table still has the node's address, so the node can come
-/// back.
+/// SWIM forgets a node that has been down for this long. It can still come back, because its address remains in the
+/// member table.
 const REMEMBER_DOWN: Duration = Duration::from_secs(24 * 3_600);
 
-/// The time between two rounds of gossip, each with three nodes.
+/// The interval between two rounds of gossip, each with three members.
 const GOSSIP_PERIOD: Duration = Duration::from_millis(100);
 
-/// The time between two requests to a random node for everything that it knows. They make up for lost packets.
+/// The interval at which a random member is asked for its full SWIM member list, which makes up for lost packets.
 const FEED_PERIOD: Duration = Duration::from_secs(10);
 
-/// How often a node repeats one piece of news: twice the binary logarithm of a thousand nodes.
+/// How often an update is piggybacked on messages: twice the binary logarithm of a thousand nodes.
 const TRANSMISSIONS_MAX: u8 = 20;
 
 /// One session of a node. The highest session replaces all others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Session {
-    /// The generation and the number of the start.
+    /// The node's generation and boot count.
     pub epoch: u64,
-    /// How often the node came back after others had declared it down.
+    /// Number of times that the node has come back after being declared down.
     pub renewals: u32,
-    /// Random bits of the start.
+    /// Random id of the boot.
     pub stamp: u64,
 }
 
@@ -88,19 +89,19 @@ impl foca::Identity for Identity {
 
 pub(super) type Timer = foca::Timer<Identity>;
 
-/// Whether the timer may declare another node suspect or down. Such a timer waits if this node's own loop was late.
+/// Whether the timer can cause another node to be suspected or declared down.
 pub(super) fn is_verdict(timer: &Timer) -> bool {
     matches!(timer, Timer::ProbeRandomMember(_) | Timer::ChangeSuspectToDown { .. })
 }
 
-/// What foca wants done.
+/// The output that foca has queued.
 #[derive(Debug, Default)]
 pub(super) struct SwimActions {
     pub(super) sends: Vec<(Identity, Bytes)>,
     pub(super) timers: Vec<(Timer, Duration)>,
-    /// Whether others had declared this node down, so that it has a new session now.
+    /// Whether this node has started a new session.
     pub(super) has_renewed: bool,
-    /// Whether foca probes other nodes from now on; `None` if that has not changed.
+    /// Whether foca is probing other nodes from now on, or `None` if that has not changed.
     pub(super) is_probing: Option<bool>,
 }
 
@@ -124,7 +125,7 @@ impl Runtime<Identity> for SwimActions {
     }
 }
 
-/// The failure detector of one node.
+/// One node's instance of the protocol.
 pub(super) struct Swim {
     foca: Foca<Identity, WireCodec, Xoshiro256PlusPlus, NoCustomBroadcast>,
     /// What foca wants done. [`Membership::carry`](super::Membership::carry) does it, and empties this.
@@ -152,26 +153,25 @@ impl Swim {
     }
 
     pub(super) fn on_payload(&mut self, payload: &[u8]) {
-        // A payload that foca does not understand changes nothing.
+        // A malformed payload is ignored.
         let _ = self.foca.handle_data(payload, &mut self.actions);
         self.update();
     }
 
     pub(super) fn on_timer(&mut self, timer: Timer) {
-        // foca refuses timers of a session that has ended. Such an error loses nothing else, since the probe cycle
-        // restarts by itself.
+        // foca rejects timers from an earlier session. That is harmless, because it restarts the probe cycle itself.
         let _ = self.foca.handle_timer(timer, &mut self.actions);
         self.update();
     }
 
-    /// Announces this node to another one, whatever session the other one has.
+    /// Announces this node to another one, whose session is unknown.
     pub(super) fn announce(&mut self, node: NodeId, address: SocketAddr) {
         let session = Session { epoch: 0, renewals: 0, stamp: 0 };
         // Encoding one identity never fails.
         let _ = self.foca.announce(Identity { node, session, address }, &mut self.actions);
     }
 
-    /// Continues at another address, with a new session.
+    /// Starts a new session at another address.
     pub(super) fn move_to(&mut self, address: SocketAddr) {
         let renewed = foca::Identity::renew(self.foca.identity()).unwrap_or(*self.foca.identity());
         // Encoding one identity never fails, and this identity is new.
@@ -180,25 +180,25 @@ impl Swim {
         self.update();
     }
 
-    /// Tells other nodes that this session ends.
+    /// Gossips that this node is shutting down.
     pub(super) fn leave(&mut self) {
         // Encoding one identity never fails.
         let _ = self.foca.leave_cluster(&mut self.actions);
     }
 
-    /// The liveness of a node. A node that was never heard of is down.
+    /// Returns the liveness of a node. Unknown nodes are down.
     pub(super) fn liveness(&self, node: NodeId) -> Liveness {
         self.liveness.get(&node).copied().unwrap_or(Liveness::Down)
     }
 
-    /// Whether this node probes others. It does not until it has heard from one.
+    /// Whether this node is probing others, which it starts once it has heard from one.
     pub(super) fn is_probing(&self) -> bool {
         self.is_probing
     }
 
-    /// Learns what foca has changed.
+    /// Updates the cached state after a call to foca.
     fn update(&mut self) {
-        // foca drops all timers with the old session, and with them those of its suspects. This keeps the suspects.
+        // foca drops all timers of the old session, including those of its suspects.
         if self.actions.has_renewed {
             self.inherited = self.suspects().collect();
             self.inherited_until = None;
@@ -206,8 +206,8 @@ impl Swim {
         self.update_liveness();
     }
 
-    /// Declares suspects of an ended session down, unless they have responded within [`SUSPICION`]. A suspect that is
-    /// up learns of this, and comes back. Otherwise it would stay a suspect for ever.
+    /// Declares orphaned suspects down unless they have refuted the suspicion within [`SUSPICION_TIMEOUT`]. Otherwise
+    /// they would stay suspect forever. One that is in fact up learns of this, and renews its session.
     pub(super) fn expire_inherited(&mut self, now: Instant) {
         if self.inherited.is_empty() || now < *self.inherited_until.get_or_insert(now + SUSPICION) {
             return;
@@ -388,18 +388,18 @@ fn get_identity(from: &mut impl Buf) -> Result<Identity, Malformed> {
 }
 
 impl Packet {
-    /// Whether the packet replies to another packet.
+    /// Whether the packet is a reply to one from its receiver.
     pub(super) fn is_reply(&self) -> bool {
         let header = WireCodec.decode_header(&self.payload[..]);
         header.is_ok_and(|header| matches!(header.message, Message::Ack(_) | Message::Feed))
     }
 
-    /// The random bits of the sender's start; `None` if the payload is malformed.
+    /// Returns the sender's boot id, or `None` if the payload is malformed.
     pub(super) fn sender_stamp(&self) -> Option<u64> {
         Some(WireCodec.decode_header(&self.payload[..]).ok()?.src.session.stamp)
     }
 
-    /// The sender's own address, according to the packet; `None` if the packet is for another node.
+    /// Returns the address that the sender advertises, or `None` if the packet is malformed or not addressed to `to`.
     pub fn sender_address(&self, to: NodeId) -> Option<SocketAddr> {
         let header = WireCodec.decode_header(&self.payload[..]).ok()?;
         (header.dst.node == to).then_some(header.src.address)

@@ -207,7 +207,7 @@ impl From<Bytes> for WriteMode {
 
 /// Write a value.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[expect(missing_docs, reason = "the other fields are named for what they hold")]
+#[expect(missing_docs, reason = "the other fields are self-explanatory")]
 pub struct Put {
     pub key: Key,
     pub value: Value,
@@ -219,7 +219,7 @@ pub struct Put {
 
 /// Delete a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[expect(missing_docs, reason = "the other fields are named for what they hold")]
+#[expect(missing_docs, reason = "the other fields are self-explanatory")]
 pub struct Delete {
     pub key: Key,
     pub mode: WriteMode,
@@ -432,7 +432,7 @@ pub struct RingMap {
 
 /// One node of the layout, as clients see it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[expect(missing_docs, reason = "the other fields are named for what they hold")]
+#[expect(missing_docs, reason = "the other fields are self-explanatory")]
 pub struct RingNode {
     pub id: NodeId,
     pub name: String,

@@ -108,7 +108,7 @@ impl LayoutId {
 
 /// The rule that a layout violates. A member that receives such a layout ignores it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say it")]
+#[expect(missing_docs, reason = "the error messages describe the variants")]
 pub enum InvalidLayout {
     #[error("a layout has 1 to {MAX_NODES} nodes, not {nodes}")]
     NodeCount { nodes: usize },

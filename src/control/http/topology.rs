@@ -176,7 +176,7 @@ fn estimate(plan: &Plan, mean: MeanPartitionSize, rate: u64) -> ChangePlan {
     let mut staged: Vec<StagedChange> = plan.staged.iter().map(Into::into).collect();
     staged.sort_by(|a, b| a.node.cmp(&b.node));
     ChangePlan {
-        stored: plan.stored.into(),
+        stored: plan.current.into(),
         pending: plan.pending.map(Into::into),
         staged,
         copies: plan.replication_factor,

@@ -179,7 +179,7 @@ impl JoiningNode<'_> {
             };
             if candidate.as_ref().is_ok_and(is_namesake) {
                 let name = self.config.name.clone();
-                return Err(NodeRejection::NameTaken { name, address, is_up: true, has_place: false }.into());
+                return Err(NodeRejection::NameTaken { name, address, is_up: true, is_in_layout: false }.into());
             }
             candidates.insert(address, candidate);
         }
@@ -250,7 +250,7 @@ impl JoiningNode<'_> {
                         .await
                         .unwrap_or(known);
                 }
-                Err(NodeRejection::NameTaken { address: last, is_up: false, has_place: true, .. })
+                Err(NodeRejection::NameTaken { address: last, is_up: false, is_in_layout: true, .. })
                     if last == *address =>
                 {
                     let cluster = known.cluster.expect("a member knows its cluster");

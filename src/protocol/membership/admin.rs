@@ -1,216 +1,213 @@
-//! Orders of operators, and commits. An operator commits staged changes. While no member holds data, the member with
-//! the lowest id also commits joins by itself.
+//! Executes admin commands, which stage and commit topology changes. While no member stores data, or with `auto_join`,
+//! the member with the lowest id also commits joins automatically.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use sloop_wire::limits::{MAX_WEIGHT, MAX_ZONE_BYTES};
+use sloop_wire::ring::LayoutId;
 use sloop_wire::types::NodeId;
 
-use super::command::{AdminCommand, CommandError, CommandId, StagedChange};
+use super::command::{AdminCommand, CommandError, CommandId};
 use super::io::{Effect, MembershipEvent};
-use super::layout_change::Layouts;
-use super::member_table::{CompletedStep, Intent, MemberRecord, MemberState};
-use super::plan::removals;
-use super::timers::Alarm;
-use super::{LayoutNode, Membership};
+use super::member_table::{Intent, MemberRecord, MemberState};
+use super::plan::{Planner, removals};
+use super::state::MembershipState;
+use super::timers::{Env, Timer};
 
-/// How long the member with the lowest id waits for more joins, for each node of the layout. One layout for several
-/// joins saves work, since each change asks every node three times.
-const GATHER: Duration = Duration::from_millis(300);
+/// How long joins are batched before an automatic commit, per node in the layout. One layout for several joins saves
+/// work, because each change has three barriers across all nodes.
+const BATCH_DELAY_PER_NODE: Duration = Duration::from_millis(300);
 
-/// The longest wait for more joins.
-const GATHER_MAX: Duration = Duration::from_secs(3);
+/// Maximum time for which joins are batched.
+const MAX_BATCH_DELAY: Duration = Duration::from_secs(3);
 
-impl Membership {
-    /// An operator gives an order. A plan or a refusal is the response at once. A change gets its response once it is
-    /// durable.
-    pub(super) fn on_order(&mut self, id: CommandId, order: AdminCommand) {
-        let done = match order {
-            AdminCommand::Plan => return self.answer_order(id),
-            AdminCommand::Leave(node) => self.order_leave(node),
-            AdminCommand::Remove(node) => self.order_remove(node),
-            AdminCommand::Replace { node, by } => self.order_replace(node, by),
-            AdminCommand::Weight(node, weight) => self.order_weight(node, weight),
-            AdminCommand::Zone(node, zone) => self.order_zone(node, zone),
-            AdminCommand::Commit => self.order_commit(),
-            AdminCommand::Clear => self.order_clear(),
-        };
-        match done {
-            Ok(()) => {
-                (self.is_dirty, self.has_news) = (true, true);
-                self.orders.push(id);
-            }
-            Err(refused) => self.effects.push(Effect::CommandDone { id, result: Err(refused) }),
+/// Executes a command. Plans and errors are returned immediately, and changes are acknowledged once they are durable.
+pub(super) fn on_command(state: &mut MembershipState, id: CommandId, command: AdminCommand, env: &mut Env) {
+    let result = match command {
+        AdminCommand::Plan => return respond(state, id, env),
+        AdminCommand::Leave(node) => stage_leave(state, node),
+        AdminCommand::Remove(node) => stage_remove(state, node),
+        AdminCommand::Replace { node, by } => stage_replace(state, node, by),
+        AdminCommand::Weight(node, weight) => stage_weight(state, node, weight),
+        AdminCommand::Zone(node, zone) => stage_zone(state, node, zone),
+        AdminCommand::Commit => commit(state),
+        AdminCommand::Clear => clear(state),
+    };
+    match result {
+        Ok(()) => {
+            state.persister.respond_when_durable(id);
+            state.persister.request_broadcast();
+        }
+        Err(error) => env.effects.push(Effect::CommandDone { id, result: Err(error) }),
+    }
+}
+
+/// Responds to a successful command with the current plan.
+pub(super) fn respond(state: &MembershipState, id: CommandId, env: &mut Env) {
+    env.effects.push(Effect::CommandDone { id, result: Ok(Box::new(Planner::new(state).plan())) });
+}
+
+fn stage_leave(state: &mut MembershipState, node: NodeId) -> Result<(), CommandError> {
+    check_in_layout(state, node)?;
+    stage(state, node, |record, me| record.intent.set(me, Intent::Leave))
+}
+
+fn stage_remove(state: &mut MembershipState, node: NodeId) -> Result<(), CommandError> {
+    check_down(state, node)?;
+    if state.layouts.accepted().contains(node) {
+        return stage(state, node, |record, me| record.intent.set(me, Intent::Remove));
+    }
+    // The node has no partitions, so no layout change is needed.
+    state.table.set_state(&[node], MemberState::Removed);
+    Ok(())
+}
+
+fn stage_replace(state: &mut MembershipState, node: NodeId, by: Option<NodeId>) -> Result<(), CommandError> {
+    check_in_layout(state, node)?;
+    check_down(state, node)?;
+    let Some(by) = by else { return stage(state, node, |record, me| record.intent.set(me, Intent::Replace)) };
+    let replacement = find(state, by)?;
+    if !Planner::new(state).is_joining(replacement) {
+        return Err(CommandError::NotJoined { name: Arc::clone(&replacement.name) });
+    }
+    stage(state, node, |record, me| record.intent.set(me, Intent::Remove))
+}
+
+fn stage_weight(state: &mut MembershipState, node: NodeId, weight: u32) -> Result<(), CommandError> {
+    if !(1..=MAX_WEIGHT).contains(&weight) {
+        return Err(CommandError::Invalid { reason: format!("a weight is 1 to {MAX_WEIGHT}, not {weight}") });
+    }
+    stage(state, node, |record, me| record.weight.set(me, weight))
+}
+
+fn stage_zone(state: &mut MembershipState, node: NodeId, zone: Arc<str>) -> Result<(), CommandError> {
+    if zone.len() > MAX_ZONE_BYTES {
+        let reason = format!("the name of a zone has at most {MAX_ZONE_BYTES} bytes, not {}", zone.len());
+        return Err(CommandError::Invalid { reason });
+    }
+    stage(state, node, |record, me| record.zone.set(me, zone))
+}
+
+/// Starts a layout change with everything that is staged. During a change, it only removes nodes that block it.
+fn commit(state: &mut MembershipState) -> Result<(), CommandError> {
+    let planner = Planner::new(state);
+    let staged = planner.staged();
+    if let Some(pending) = state.layouts.accepted().pending_id() {
+        let blocking = planner.blocking_removals(&staged);
+        if blocking.is_empty() {
+            return Err(CommandError::ChangeInProgress { pending });
+        }
+        planner.check_data_survives(&blocking)?;
+        planner.check_change_can_finish(&blocking)?;
+        state.table.set_state(&Vec::from_iter(blocking), MemberState::Removed);
+        return Ok(());
+    }
+    let nodes = planner.next_nodes();
+    planner.check_commit(&staged, &nodes)?;
+    state.table.set_state(&Vec::from_iter(removals(&staged)), MemberState::Removed);
+    state.layouts.start_change(nodes);
+    Ok(())
+}
+
+/// Discards the changes that operators have staged for the nodes of the newest layout.
+fn clear(state: &mut MembershipState) -> Result<(), CommandError> {
+    let layout = Arc::clone(state.layouts.accepted().newest());
+    for node in layout.nodes() {
+        if state.table.get(node.id).is_some() {
+            stage(state, node.id, |record, me| {
+                record.intent.set(me, Intent::Stay);
+                record.weight.set(me, node.weight);
+                record.zone.set(me, Arc::clone(&node.zone));
+            })?;
         }
     }
+    Ok(())
+}
 
-    pub(super) fn answer_order(&mut self, id: CommandId) {
-        self.effects.push(Effect::CommandDone { id, result: Ok(Box::new(self.plan())) });
+/// Modifies the record of `node`. `modify` also receives this node's id, as the writer of the registers that it sets.
+fn stage(
+    state: &mut MembershipState,
+    node: NodeId,
+    modify: impl FnOnce(&mut MemberRecord, NodeId),
+) -> Result<(), CommandError> {
+    find(state, node)?;
+    let me = state.table.me();
+    state.table.update(node, |record| modify(record, me));
+    Ok(())
+}
+
+/// Returns the record of a node that a command may refer to. A removed node counts only while it is still in a layout.
+fn find(state: &MembershipState, node: NodeId) -> Result<&MemberRecord, CommandError> {
+    match state.table.get(node) {
+        Some(record) if !record.is_removed() || state.layouts.accepted().contains(node) => Ok(record),
+        _ => Err(CommandError::NoSuchNode),
+    }
+}
+
+fn check_in_layout(state: &MembershipState, node: NodeId) -> Result<(), CommandError> {
+    let name = Arc::clone(&find(state, node)?.name);
+    if state.layouts.accepted().newest().contains(node) { Ok(()) } else { Err(CommandError::NotInLayout { name }) }
+}
+
+fn check_down(state: &MembershipState, node: NodeId) -> Result<(), CommandError> {
+    let name = Arc::clone(&find(state, node)?.name);
+    if state.detector.is_up(node) { Err(CommandError::StillUp { name }) } else { Ok(()) }
+}
+
+/// Commits joins without an operator.
+#[derive(Debug)]
+pub(super) struct AutoCommit {
+    /// Whether to do so even if members store data.
+    auto_join: bool,
+    is_scheduled: bool,
+    /// The layout under which this node has last reported that joins wait for an operator.
+    reported_for: Option<LayoutId>,
+}
+
+impl AutoCommit {
+    pub(super) fn new(auto_join: bool) -> AutoCommit {
+        AutoCommit { auto_join, is_scheduled: false, reported_for: None }
     }
 
-    fn order_leave(&mut self, node: NodeId) -> Result<(), CommandError> {
-        self.placed_row(node)?;
-        self.set_intent(node, Intent::Leave)
-    }
-
-    fn order_remove(&mut self, node: NodeId) -> Result<(), CommandError> {
-        let row = self.down_row(node)?;
-        if self.newest.has_place(row.node) {
-            return self.set_intent(node, Intent::Remove);
-        }
-        // The node has no data that a change would have to move.
-        self.advance_rows(&[node], MemberState::Removed);
-        Ok(())
-    }
-
-    fn order_replace(&mut self, node: NodeId, by: Option<NodeId>) -> Result<(), CommandError> {
-        self.placed_row(node)?;
-        self.down_row(node)?;
-        let Some(by) = by else { return self.set_intent(node, Intent::Replace) };
-        let other = self.known_row(by)?;
-        if !self.joins(other) {
-            return Err(CommandError::NotJoined { name: Arc::clone(&other.name) });
-        }
-        self.set_intent(node, Intent::Remove)
-    }
-
-    fn order_weight(&mut self, node: NodeId, weight: u32) -> Result<(), CommandError> {
-        if !(1..=MAX_WEIGHT).contains(&weight) {
-            return Err(CommandError::Invalid { reason: format!("a weight is 1 to {MAX_WEIGHT}, not {weight}") });
-        }
-        self.set_row(node, |row, me| row.weight.set(me, weight))
-    }
-
-    fn order_zone(&mut self, node: NodeId, zone: Arc<str>) -> Result<(), CommandError> {
-        if MAX_ZONE_BYTES < zone.len() {
-            let reason = format!("the name of a zone has at most {MAX_ZONE_BYTES} bytes, not {}", zone.len());
-            return Err(CommandError::Invalid { reason });
-        }
-        self.set_row(node, |row, me| row.zone.set(me, zone))
-    }
-
-    fn order_commit(&mut self) -> Result<(), CommandError> {
-        let (staged, rows) = (self.staged(), self.next_rows(false));
-        match self.check_commit(&staged, &rows) {
-            Ok(()) => {
-                let removed: Vec<NodeId> = removals(&staged).collect();
-                self.advance_rows(&removed, MemberState::Removed);
-                self.begin_change(rows);
-                Ok(())
-            }
-            Err(CommandError::ChangeInProgress { pending }) => {
-                let down_removals = self.down_removals(&staged);
-                if down_removals.is_empty() {
-                    return Err(CommandError::ChangeInProgress { pending });
-                }
-                self.check_lost(&down_removals)?;
-                self.check_owners_left(&down_removals)?;
-                self.advance_rows(&down_removals.into_iter().collect::<Vec<_>>(), MemberState::Removed);
-                Ok(())
-            }
-            Err(refused) => Err(refused),
-        }
-    }
-
-    /// Nodes that are down and are to be removed, while the change in flight still waits for them.
-    fn down_removals(&self, staged: &[StagedChange]) -> BTreeSet<NodeId> {
-        // The change also waits for nodes that the pending layout leaves out.
-        let to_remove = self.rows.iter().filter(|row| row.intent.value == Intent::Remove).map(|row| row.node);
-        let nodes = removals(staged).chain(to_remove);
-        nodes.filter(|node| !self.is_up(*node) && !self.is_removed(*node)).collect()
-    }
-
-    /// Withdraws what operators have staged for nodes of the newest layout.
-    fn order_clear(&mut self) -> Result<(), CommandError> {
-        let newest = Arc::clone(self.newest.newest());
-        for placed in newest.nodes() {
-            if self.rows.get(placed.id).is_some() {
-                self.set_row(placed.id, |row, me| {
-                    row.intent.set(me, Intent::Stay);
-                    row.weight.set(me, placed.weight);
-                    row.zone.set(me, Arc::clone(&placed.zone));
-                })?;
-            }
-        }
-        Ok(())
-    }
-
-    fn known_row(&self, node: NodeId) -> Result<&MemberRecord, CommandError> {
-        let known = self.rows.get(node).filter(|row| row.state != MemberState::Removed || self.newest.has_place(node));
-        known.ok_or(CommandError::NoSuchNode)
-    }
-
-    fn placed_row(&self, node: NodeId) -> Result<&MemberRecord, CommandError> {
-        let row = self.known_row(node)?;
-        if self.newest.newest().contains(node) {
-            Ok(row)
-        } else {
-            Err(CommandError::NotInLayout { name: Arc::clone(&row.name) })
-        }
-    }
-
-    fn down_row(&self, node: NodeId) -> Result<&MemberRecord, CommandError> {
-        let row = self.known_row(node)?;
-        if self.is_up(node) { Err(CommandError::StillUp { name: Arc::clone(&row.name) }) } else { Ok(row) }
-    }
-
-    fn set_intent(&mut self, node: NodeId, intent: Intent) -> Result<(), CommandError> {
-        self.set_row(node, |row, me| row.intent.set(me, intent))
-    }
-
-    /// Changes a row. `set` also gets the id of this node, which makes the change.
-    fn set_row(&mut self, node: NodeId, set: impl FnOnce(&mut MemberRecord, NodeId)) -> Result<(), CommandError> {
-        self.known_row(node)?;
-        set(self.rows.get_mut(node).ok_or(CommandError::NoSuchNode)?, self.me);
-        self.on_table_changed();
-        Ok(())
-    }
-
-    /// Begins the change to a layout with these rows.
-    fn begin_change(&mut self, rows: Vec<LayoutNode>) {
-        let stored = Arc::clone(&self.newest.stored);
-        let pending = Some(Arc::new(stored.next(rows, stored.replication())));
-        self.adopt(Layouts { stored, pending }, CompletedStep::None);
-        self.has_news = true;
-    }
-
-    /// Starts the wait for more joins, if this node has to commit joins.
-    pub(super) fn schedule_auto_commit(&mut self) {
-        if self.is_gathering || !self.has_joins_to_commit() {
+    /// Starts batching joins if this node is responsible for committing them.
+    pub(super) fn schedule(&mut self, state: &MembershipState, env: &mut Env) {
+        if self.is_scheduled || !has_joins_to_commit(state) {
             return;
         }
-        if self.waits_for_operator() {
-            if !std::mem::replace(&mut self.noted_data, true) {
-                self.effects.push(Effect::Event(MembershipEvent::JoinNeedsCommit));
-            }
-            return;
-        }
-        self.is_gathering = true;
-        let members = u32::try_from(self.layouts.stored.nodes().len()).unwrap_or(u32::MAX);
-        self.set(self.now.instant + GATHER.saturating_mul(members).min(GATHER_MAX), Alarm::Gathered);
-    }
-
-    pub(super) fn on_gathered(&mut self) {
-        self.is_gathering = false;
-        if self.has_joins_to_commit() && !self.waits_for_operator() {
-            self.begin_change(self.next_rows(true));
+        let layout = &state.layouts.active().current;
+        if !self.needs_operator(state) {
+            self.is_scheduled = true;
+            let nodes = u32::try_from(layout.nodes().len()).unwrap_or(u32::MAX);
+            env.set_timer(BATCH_DELAY_PER_NODE.saturating_mul(nodes).min(MAX_BATCH_DELAY), Timer::AutoCommit);
+        } else if self.reported_for != Some(layout.id()) {
+            self.reported_for = Some(layout.id());
+            env.report(MembershipEvent::JoinNeedsCommit);
         }
     }
 
-    /// Whether this node has to commit joins. A joined node responds, no change is in flight, and all members of the
-    /// layout respond. This node has the lowest id of them.
-    fn has_joins_to_commit(&self) -> bool {
-        let may_begin = self.newest.pending.is_none();
-        let is_at_rest = self.has_begun && may_begin && self.layouts.stamps() == self.newest.stamps();
-        is_at_rest
-            && self.awaited().next() == Some(self.me)
-            && self.awaited().all(|node| self.is_up(node))
-            && self.rows.iter().any(|row| self.joins(row))
+    pub(super) fn on_timer(&mut self, state: &mut MembershipState) {
+        self.is_scheduled = false;
+        if has_joins_to_commit(state) && !self.needs_operator(state) {
+            let nodes = Planner::new(state).nodes_with_joins_only();
+            state.layouts.start_change(nodes);
+            state.persister.request_broadcast();
+        }
     }
 
-    fn waits_for_operator(&self) -> bool {
-        !self.auto_join && self.rows.iter().any(|row| row.has_data && row.state != MemberState::Removed)
+    fn needs_operator(&self, state: &MembershipState) -> bool {
+        !self.auto_join && state.table.iter().any(|record| record.has_data && !record.is_removed())
     }
+}
+
+/// Whether a node is waiting to join, no change is in progress, all nodes of the layout are up, and this node has the
+/// lowest id among them.
+fn has_joins_to_commit(state: &MembershipState) -> bool {
+    let planner = Planner::new(state);
+    let is_idle = state.layouts.accepted().pending.is_none() && state.layouts.is_up_to_date();
+    if !state.persister.has_persisted() || !is_idle || !state.table.iter().any(|record| planner.is_joining(record)) {
+        return false;
+    }
+    let participants = state.layouts.participants(&state.table);
+    participants.first() == Some(&state.table.me()) && participants.iter().all(|&node| state.detector.is_up(node))
 }

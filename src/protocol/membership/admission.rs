@@ -32,14 +32,14 @@ impl LastBoot {
     ///
     /// # Errors
     /// [`NodeRejection`] if the node was removed or replaced, is already running, or the directory is an old image.
-    pub fn check_restart(&self, known: &ClusterState) -> Result<(), NodeRejection> {
-        let Some(row) = known.members.get(self.node) else { return Ok(()) };
-        check_start(row, self.data_dir_id, (self.boot_count, self.boot_id))?;
-        if runs_elsewhere(known, row, self.address) {
-            return Err(NodeRejection::AlreadyRunning { name: row.name.to_string(), address: row.boot.address });
+    pub fn check_restart(&self, state: &ClusterState) -> Result<(), NodeRejection> {
+        let Some(record) = state.members.get(self.node) else { return Ok(()) };
+        check_boot(record, self.data_dir_id, (self.boot_count, self.boot_id))?;
+        if runs_elsewhere(state, record, self.address) {
+            return Err(NodeRejection::AlreadyRunning { name: record.name.to_string(), address: record.boot.address });
         }
-        if self.watermark < row.watermark.current {
-            return Err(NodeRejection::OldImage { name: row.name.to_string() });
+        if self.watermark < record.watermark.current {
+            return Err(NodeRejection::OldImage { name: record.name.to_string() });
         }
         Ok(())
     }
@@ -47,30 +47,42 @@ impl LastBoot {
 
 /// Whether a member sees the node as up, at an address other than `taken`. A node whose address has been taken over
 /// cannot be running there, even if some members have not noticed yet.
-fn runs_elsewhere(known: &ClusterState, row: &MemberRecord, taken: SocketAddr) -> bool {
-    known.up.contains(&row.node) && row.boot.address != taken
+fn runs_elsewhere(state: &ClusterState, record: &MemberRecord, taken: SocketAddr) -> bool {
+    state.up.contains(&record.node) && record.boot.address != taken
+}
+
+/// Checks whether this node may keep running, given its `own` record and the one that another member has of it.
+pub(super) fn check_running(own: &MemberRecord, remote: &MemberRecord) -> Result<(), NodeRejection> {
+    let boot = (own.boot.count, own.boot.id);
+    // If two processes claim to be the same node, the one whose record wins the merge continues.
+    let is_superseded = (remote.identity(), (remote.boot.count, remote.boot.id)) > (own.identity(), boot);
+    // A node that has left knows it first, and stops only once another member has confirmed it.
+    let was_removed = !own.is_removed() && own.identity() == remote.identity() && remote.is_removed();
+    if is_superseded || was_removed { check_boot(remote, own.data_dir_id, boot) } else { Ok(()) }
 }
 
 /// Checks whether a data directory with this last boot may serve, given the record that other members have of it.
-pub(super) fn check_start(
-    row: &MemberRecord,
-    incarnation: u128,
-    (starts, stamp): (u64, u64),
+fn check_boot(
+    record: &MemberRecord,
+    data_dir_id: u128,
+    (boot_count, boot_id): (u64, u64),
 ) -> Result<(), NodeRejection> {
-    let name = row.name.to_string();
-    if row.data_dir_id != incarnation {
-        return Err(NodeRejection::Replaced { name, address: row.boot.address });
+    let name = record.name.to_string();
+    if record.data_dir_id != data_dir_id {
+        return Err(NodeRejection::Replaced { name, address: record.boot.address });
     }
-    if row.state == MemberState::Removed {
-        let has_left = row.intent.value == Intent::Leave;
+    if record.state == MemberState::Removed {
+        let has_left = record.intent.value == Intent::Leave;
         return Err(if has_left { NodeRejection::Left { name } } else { NodeRejection::Removed { name } });
     }
-    if row.is_rolled_back {
+    if record.is_rolled_back {
         return Err(NodeRejection::RolledBack { name });
     }
-    match row.boot.count.cmp(&starts) {
-        std::cmp::Ordering::Greater => Err(NodeRejection::OldBoot { name, starts, seen: row.boot.count }),
-        std::cmp::Ordering::Equal if row.boot.id != stamp => Err(NodeRejection::Cloned { name }),
+    match record.boot.count.cmp(&boot_count) {
+        std::cmp::Ordering::Greater => {
+            Err(NodeRejection::OldBoot { name, starts: boot_count, seen: record.boot.count })
+        }
+        std::cmp::Ordering::Equal if record.boot.id != boot_id => Err(NodeRejection::Cloned { name }),
         _ => Ok(()),
     }
 }
@@ -84,46 +96,46 @@ pub(super) fn check_start(
 /// has [`MAX_NODES`] records.
 pub fn admit(
     name: &str,
-    incarnation: u128,
-    start: BootInfo,
-    known: ClusterState,
+    data_dir_id: u128,
+    boot: BootInfo,
+    state: ClusterState,
 ) -> Result<PersistedState, NodeRejection> {
     let me = NodeId::from_name(name);
-    let layouts = [&known.layout, &known.pending].into_iter().flatten();
-    let has_place = layouts.flat_map(|layout| layout.nodes()).any(|row| row.id == me);
-    let is_up = known.members.get(me).is_some_and(|row| runs_elsewhere(&known, row, start.address));
-    let (generation, incarnation, zone, weight) = match known.members.get(me) {
-        None if MAX_NODES <= known.members.len() => {
-            let free = known.members.iter().find(|row| row.is_removed()).map(|row| row.name.to_string());
+    let layouts = [&state.layout, &state.pending];
+    let is_in_layout = layouts.into_iter().flatten().any(|layout| layout.contains(me));
+    let is_up = state.members.get(me).is_some_and(|record| runs_elsewhere(&state, record, boot.address));
+    let (generation, data_dir_id, zone, weight) = match state.members.get(me) {
+        None if state.members.len() >= MAX_NODES => {
+            let free = state.members.iter().find(|record| record.is_removed()).map(|record| record.name.to_string());
             return Err(NodeRejection::TableFull { free });
         }
-        None => (0, incarnation, LwwRegister::new(me, Arc::from("")), LwwRegister::new(me, 1)),
+        None => (0, data_dir_id, LwwRegister::new(me, Arc::from("")), LwwRegister::new(me, 1)),
         // An earlier join was interrupted, or the first layout includes this node. If the node was restarted before its
         // first boot, it has generated a new directory id since. It has never stored data, so it adopts the old id.
-        Some(row) if row.data_dir_id == incarnation || (!row.has_booted() && !is_up) => {
-            (row.generation, row.data_dir_id, row.zone.clone(), row.weight.clone())
+        Some(record) if record.data_dir_id == data_dir_id || (!record.has_booted() && !is_up) => {
+            (record.generation, record.data_dir_id, record.zone.clone(), record.weight.clone())
         }
-        Some(row) if !is_up && may_take_over(row, has_place) => {
-            (row.generation + 1, incarnation, row.zone.clone(), row.weight.clone())
+        Some(record) if !is_up && may_take_over(record, is_in_layout) => {
+            (record.generation + 1, data_dir_id, record.zone.clone(), record.weight.clone())
         }
-        Some(row) => {
-            let (name, address) = (name.to_owned(), row.boot.address);
-            return Err(NodeRejection::NameTaken { name, address, is_up, has_place });
+        Some(record) => {
+            let name = name.to_owned();
+            return Err(NodeRejection::NameTaken { name, address: record.boot.address, is_up, is_in_layout });
         }
     };
-    let mut rows = known.members;
-    rows.merge_record(MemberRecord {
+    let mut members = state.members;
+    members.merge_record(MemberRecord {
         zone,
         weight,
-        ..MemberRecord::staged(name.into(), generation, incarnation, start)
+        ..MemberRecord::staged(name.into(), generation, data_dir_id, boot)
     });
-    let (cluster, context_key) = known.cluster.zip(known.context_key).expect("a member knows its cluster");
-    let (layout, pending) = (known.layout, known.pending);
-    Ok(PersistedState { cluster, context_key, partitions: known.partitions, me, members: rows, layout, pending })
+    let (cluster, context_key) = state.cluster.zip(state.context_key).expect("a member knows its cluster");
+    let ClusterState { partitions, layout, pending, .. } = state;
+    Ok(PersistedState { cluster, context_key, partitions, me, members, layout, pending })
 }
 
 /// Whether an empty data directory may take over the name of a node that is down.
-fn may_take_over(row: &MemberRecord, has_place: bool) -> bool {
-    let has_none = !has_place && matches!(row.state, MemberState::Staged | MemberState::Removed);
-    has_none || row.intent.value == Intent::Replace
+fn may_take_over(record: &MemberRecord, is_in_layout: bool) -> bool {
+    let is_unused = !is_in_layout && matches!(record.state, MemberState::Staged | MemberState::Removed);
+    is_unused || record.intent.value == Intent::Replace
 }

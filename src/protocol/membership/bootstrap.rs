@@ -14,7 +14,6 @@ use std::sync::Arc;
 use sloop_wire::types::{ClusterId, NodeId};
 
 use super::io::ClusterState;
-use super::layout_row;
 use super::member_table::{MemberRecord, MemberTable};
 use crate::causality::ContextKey;
 use crate::ring::{Layout, ReplicationConfig};
@@ -45,8 +44,8 @@ pub enum Decision {
 
 impl Candidate {
     /// Creates a candidate that has not heard from any other node.
-    pub fn new(row: MemberRecord) -> Candidate {
-        Candidate { record: row, peers: BTreeSet::new() }
+    pub fn new(record: MemberRecord) -> Candidate {
+        Candidate { record, peers: BTreeSet::new() }
     }
 
     /// Returns the state that the candidate sends to other nodes.
@@ -59,29 +58,32 @@ impl Candidate {
     }
 
     /// Returns the candidate that sent this state, or `None` if the sender has a cluster or is bootstrapping one alone.
-    pub fn from_state(known: &ClusterState) -> Option<Candidate> {
-        let row = known.members.iter().next().filter(|_| known.cluster.is_none())?;
-        Some(Candidate { record: row.clone(), peers: known.up.iter().copied().collect() })
+    pub fn from_state(state: &ClusterState) -> Option<Candidate> {
+        if state.cluster.is_some() {
+            return None;
+        }
+        let record = state.members.iter().next()?;
+        Some(Candidate { record: record.clone(), peers: state.up.iter().copied().collect() })
     }
 
     /// Decides from the responses of the other nodes in the list, with `None` for each node that did not respond. The
     /// caller has checked that none of them belongs to a cluster.
-    pub fn decide(&mut self, answers: &[Option<Candidate>]) -> Decision {
-        let others: Vec<&Candidate> = answers.iter().flatten().collect();
-        if others.len() < answers.len() {
+    pub fn decide(&mut self, responses: &[Option<Candidate>]) -> Decision {
+        let others: Vec<&Candidate> = responses.iter().flatten().collect();
+        if others.len() < responses.len() {
             self.peers.clear();
             return Decision::Retry;
         }
         self.peers = others.iter().map(|other| other.record.node).chain([self.record.node]).collect();
-        if answers.is_empty() {
+        if responses.is_empty() {
             return Decision::Alone;
         }
         if let Some(other) = others.iter().find(|other| !other.peers.is_empty() && other.peers != self.peers) {
             return Decision::ListsDiffer(Arc::clone(&other.record.name));
         }
         let first = others.iter().map(|other| &other.record.name).min().filter(|name| **name < self.record.name);
-        let late = others.iter().find(|other| other.peers.is_empty()).map(|other| &other.record.name);
-        first.or(late).map_or(Decision::Bootstrap, |name| Decision::WaitFor(Arc::clone(name)))
+        let unready = others.iter().find(|other| other.peers.is_empty()).map(|other| &other.record.name);
+        first.or(unready).map_or(Decision::Bootstrap, |name| Decision::WaitFor(Arc::clone(name)))
     }
 
     /// Creates a cluster of this candidate and `others`, after [`Decision::Bootstrap`]. Every node, including this one,
@@ -95,16 +97,17 @@ impl Candidate {
         cluster: ClusterId,
         context_key: ContextKey,
         partitions: u16,
-        wanted: ReplicationConfig,
+        replication: ReplicationConfig,
     ) -> ClusterState {
-        let rows: MemberTable = std::iter::once(self).chain(others).map(|candidate| candidate.record.clone()).collect();
-        let alone = Layout::bootstrap(partitions, wanted, layout_row(&self.record));
-        let layout = Arc::new(alone.next(rows.iter().map(layout_row).collect(), wanted));
+        let members: MemberTable =
+            std::iter::once(self).chain(others).map(|candidate| candidate.record.clone()).collect();
+        let alone = Layout::bootstrap(partitions, replication, self.record.to_layout_node());
+        let layout = Arc::new(alone.next(members.iter().map(MemberRecord::to_layout_node).collect(), replication));
         ClusterState {
             cluster: Some(cluster),
             context_key: Some(context_key),
             partitions,
-            members: rows,
+            members,
             layout: Some(layout),
             ..ClusterState::default()
         }
@@ -119,18 +122,18 @@ mod tests {
     use super::super::BootInfo;
     use super::*;
 
-    fn candidate(name: &str, incarnation: u128) -> Candidate {
-        let (address, cores) = (([127, 0, 0, 1], 7_600).into(), ShardMap { count: 1, salt: 0 });
-        let start = BootInfo { count: 0, id: 0, address_version: 0, address, http: address, shard_map: cores };
-        Candidate::new(MemberRecord::staged(name.into(), 0, incarnation, start))
+    fn candidate(name: &str, data_dir_id: u128) -> Candidate {
+        let (address, shard_map) = (([127, 0, 0, 1], 7_600).into(), ShardMap { count: 1, salt: 0 });
+        let boot = BootInfo { count: 0, id: 0, address_version: 0, address, http: address, shard_map };
+        Candidate::new(MemberRecord::staged(name.into(), 0, data_dir_id, boot))
     }
 
     /// A node in the `join` list.
     #[derive(Clone, Debug)]
-    struct Node {
+    struct TestNode {
         candidate: Candidate,
         cluster: Option<u64>,
-        runs: bool,
+        is_running: bool,
     }
 
     #[derive(Clone, Copy, Debug)]
@@ -138,7 +141,7 @@ mod tests {
         /// The node polls all others, one of which may be unreachable.
         Polls {
             node: usize,
-            unreached: Option<usize>,
+            unreachable: Option<usize>,
         },
         Stops(usize),
         Starts(usize),
@@ -146,31 +149,31 @@ mod tests {
         LosesDisk(usize),
     }
 
-    fn node(at: usize, incarnation: u128) -> Node {
-        Node { candidate: candidate(&format!("n{at}"), incarnation), cluster: None, runs: true }
+    fn node(index: usize, data_dir_id: u128) -> TestNode {
+        TestNode { candidate: candidate(&format!("n{index}"), data_dir_id), cluster: None, is_running: true }
     }
 
     /// Applies an event, and returns whether it bootstrapped a cluster.
-    fn apply(nodes: &mut [Node], event: Event, now: u64) -> bool {
+    fn apply(nodes: &mut [TestNode], event: Event, now: u64) -> bool {
         match event {
-            Event::Stops(at) => nodes[at].runs = false,
-            Event::Starts(at) => {
-                nodes[at].runs = true;
-                nodes[at].candidate.peers.clear();
+            Event::Stops(index) => nodes[index].is_running = false,
+            Event::Starts(index) => {
+                nodes[index].is_running = true;
+                nodes[index].candidate.peers.clear();
             }
-            Event::LosesDisk(at) => nodes[at] = node(at, 100 + u128::from(now)),
-            Event::Polls { node, unreached } if nodes[node].runs && nodes[node].cluster.is_none() => {
-                let answers = |other: &usize| nodes[*other].runs && Some(*other) != unreached;
+            Event::LosesDisk(index) => nodes[index] = node(index, 100 + u128::from(now)),
+            Event::Polls { node, unreachable } if nodes[node].is_running && nodes[node].cluster.is_none() => {
+                let responds = |other: &usize| nodes[*other].is_running && Some(*other) != unreachable;
                 let others: Vec<usize> = (0..nodes.len()).filter(|other| *other != node).collect();
-                if let Some(member) = others.iter().find(|other| answers(other) && nodes[**other].cluster.is_some()) {
+                if let Some(member) = others.iter().find(|other| responds(other) && nodes[**other].cluster.is_some()) {
                     nodes[node].cluster = nodes[*member].cluster;
                     return false;
                 }
-                let answer = |other: &usize| answers(other).then(|| nodes[*other].candidate.clone());
-                let answers: Vec<Option<Candidate>> = others.iter().map(answer).collect();
-                let founds = nodes[node].candidate.decide(&answers) == Decision::Bootstrap;
-                nodes[node].cluster = founds.then_some(now);
-                return founds;
+                let response = |other: &usize| responds(other).then(|| nodes[*other].candidate.clone());
+                let responses: Vec<Option<Candidate>> = others.iter().map(response).collect();
+                let bootstraps = nodes[node].candidate.decide(&responses) == Decision::Bootstrap;
+                nodes[node].cluster = bootstraps.then_some(now);
+                return bootstraps;
             }
             Event::Polls { .. } => {}
         }
@@ -180,7 +183,7 @@ mod tests {
     fn event(nodes: usize) -> impl Strategy<Value = Event> {
         prop_oneof![
             6 => (0..nodes, prop::option::weighted(0.2, 0..nodes))
-                .prop_map(|(node, unreached)| Event::Polls { node, unreached }),
+                .prop_map(|(node, unreachable)| Event::Polls { node, unreachable }),
             1 => (0..nodes).prop_map(Event::Stops),
             2 => (0..nodes).prop_map(Event::Starts),
             1 => (0..nodes).prop_map(Event::LosesDisk),
@@ -189,19 +192,21 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_second_cluster_is_founded_despite_crashes_unreachable_nodes_and_lost_disks(
+        fn faults_never_cause_a_second_bootstrap(
             events in prop::collection::vec(event(4), 0..200)
         ) {
-            let mut nodes: Vec<Node> = (0..4).map(|at| node(at, at as u128)).collect();
+            let mut nodes: Vec<TestNode> = (0..4).map(|index| node(index, index as u128)).collect();
             for (now, event) in (1..).zip(events) {
-                let had_one = nodes.iter().any(|node| node.cluster.is_some());
-                let founds = apply(&mut nodes, event, now);
-                prop_assert!(!(founds && had_one), "{nodes:?}");
+                let had_cluster = nodes.iter().any(|node| node.cluster.is_some());
+                let bootstraps = apply(&mut nodes, event, now);
+                prop_assert!(!(bootstraps && had_cluster), "{nodes:?}");
             }
             // Once all nodes run and reach each other, they form one cluster.
-            (0..4).for_each(|at| nodes[at].runs = true);
+            for node in &mut nodes {
+            node.is_running = true;
+            }
             for node in (0..3).flat_map(|_round| 0..4) {
-                apply(&mut nodes, Event::Polls { node, unreached: None }, 1_000);
+                apply(&mut nodes, Event::Polls { node, unreachable: None }, 1_000);
             }
             prop_assert!(nodes[0].cluster.is_some());
             prop_assert!(nodes.iter().all(|node| node.cluster == nodes[0].cluster), "{nodes:?}");
@@ -209,11 +214,11 @@ mod tests {
     }
 
     #[test]
-    fn candidates_with_different_lists_do_not_found_a_cluster() {
+    fn candidates_with_different_lists_do_not_bootstrap() {
         let [mut one, mut two, three] = ["n1", "n2", "n3"].map(|name| candidate(name, 1));
-        let decide = |of: &mut Candidate, others: &[&Candidate]| {
-            let answers: Vec<Option<Candidate>> = others.iter().map(|other| Some((*other).clone())).collect();
-            of.decide(&answers)
+        let decide = |candidate: &mut Candidate, others: &[&Candidate]| {
+            let responses: Vec<Option<Candidate>> = others.iter().map(|other| Some((*other).clone())).collect();
+            candidate.decide(&responses)
         };
         assert_eq!(decide(&mut two, &[&one, &three]), Decision::WaitFor("n1".into()));
         assert_eq!(decide(&mut one, &[&two]), Decision::ListsDiffer("n2".into()));

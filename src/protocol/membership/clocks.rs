@@ -16,14 +16,14 @@ use super::Timestamps;
 use crate::ring::{ClusterClock, Liveness};
 
 /// Maximum round-trip time of a usable sample. The error of an offset is up to half of its round-trip time.
-const WAY_MAX: Duration = Duration::from_secs(1);
+const MAX_RTT: Duration = Duration::from_secs(1);
 
 /// Offsets below this many milliseconds are ignored. NTP keeps clocks within a few milliseconds, and a busy network
 /// adds an error of up to [`MAX_RTT`] / 2.
-const OFFSET_MIN_MS: u64 = 1_000;
+const MIN_OFFSET_MS: u64 = 1_000;
 
 /// Smaller corrections of this node's clock, in milliseconds, are not published to the shards.
-const CORRECTION_MIN_MS: u64 = 100;
+const MIN_CORRECTION_MS: u64 = 100;
 
 /// The measured clocks of all members.
 #[derive(Debug)]
@@ -31,7 +31,7 @@ pub struct Clocks {
     /// The timing of the last packet from each node.
     received: BTreeMap<NodeId, Received>,
     /// The bases of the clocks of the other members that are up.
-    zeros: BTreeMap<NodeId, i64>,
+    up: BTreeMap<NodeId, i64>,
     /// The last known bases of members that are down.
     down: BTreeMap<NodeId, i64>,
     /// The base of this node's clock.
@@ -48,14 +48,13 @@ struct Received {
 }
 
 impl Clocks {
-    /// Only this node's clock is known.
     pub(super) fn new(now: Now) -> Clocks {
-        let (own, cluster) = (zero(now), zero(now));
-        Clocks { received: BTreeMap::new(), zeros: BTreeMap::new(), down: BTreeMap::new(), own, cluster }
+        let own = base(now);
+        Clocks { received: BTreeMap::new(), up: BTreeMap::new(), down: BTreeMap::new(), own, cluster: own }
     }
 
     /// Returns the timestamps for a packet that is sent now.
-    pub(super) fn times(&self, now: Now, to: NodeId) -> Timestamps {
+    pub(super) fn timestamps(&self, now: Now, to: NodeId) -> Timestamps {
         let sent_at = now.wall;
         let Some(Received { sent_at: echo, received_at }) = self.received.get(&to).copied() else {
             return Timestamps { sent_at, echo: WallTime(0), echo_received_at: WallTime(0) };
@@ -67,36 +66,36 @@ impl Clocks {
     }
 
     /// Records the timestamps of a packet that has just arrived.
-    pub(super) fn receive(&mut self, now: Now, from: NodeId, times: Timestamps) {
-        self.received.insert(from, Received { sent_at: times.sent_at, received_at: now.instant });
-        if let Some(offset) = measure(now.wall, times) {
-            self.zeros.insert(from, zero(now).saturating_add(offset));
+    pub(super) fn receive(&mut self, now: Now, from: NodeId, timestamps: Timestamps) {
+        self.received.insert(from, Received { sent_at: timestamps.sent_at, received_at: now.instant });
+        if let Some(offset) = measure(now.wall, timestamps) {
+            self.up.insert(from, base(now).saturating_add(offset));
             self.down.remove(&from);
         }
     }
 
     /// Recomputes the cluster time, taking into account that this node's wall clock may have been stepped.
-    pub(super) fn notice(&mut self, now: Now) {
-        self.own = zero(now);
-        self.settle();
+    pub(super) fn update(&mut self, now: Now) {
+        self.own = base(now);
+        self.update_median();
     }
 
     /// Records which members are up, and forgets nodes that are not members, for which `liveness` returns `None`.
-    pub(super) fn follow(&mut self, liveness: impl Fn(NodeId) -> Option<Liveness>) {
+    pub(super) fn update_members(&mut self, liveness: impl Fn(NodeId) -> Option<Liveness>) {
         let is_up = |node: &NodeId| liveness(*node).is_some_and(|liveness| liveness != Liveness::Down);
         self.received.retain(|node, _| is_up(node));
-        self.down.extend(self.zeros.extract_if(.., |node, _| !is_up(node)));
+        self.down.extend(self.up.extract_if(.., |node, _| !is_up(node)));
         self.down.retain(|node, _| liveness(*node).is_some());
     }
 
     /// Returns how many milliseconds a member's clock is ahead of this node's, if that has been measured.
-    pub fn offset(&self, of: NodeId) -> Option<i64> {
-        self.zeros.get(&of).map(|zero| zero.saturating_sub(self.own))
+    pub fn offset(&self, node: NodeId) -> Option<i64> {
+        self.up.get(&node).map(|base| base.saturating_sub(self.own))
     }
 
     /// Returns the cluster time. It is reliable if the clocks of a majority of the `members` are known.
     pub fn cluster_clock(&self, members: usize) -> ClusterClock {
-        ClusterClock { offset_ms: Some(self.cluster), is_reliable: members < 2 * (self.zeros.len() + 1) }
+        ClusterClock { offset_ms: Some(self.cluster), is_reliable: members < 2 * (self.up.len() + 1) }
     }
 
     /// Takes the median of all clocks, including this node's. For an even number it takes the earlier one, so that
@@ -105,37 +104,40 @@ impl Clocks {
     /// Members that are down count with their last known clock. Otherwise, if one of three nodes has a slow clock, it
     /// would determine the cluster time as soon as another node is down. But if more of the others are down than up,
     /// only those that are up count, because their clocks may have been corrected since.
-    fn settle(&mut self) {
-        let down = self.down.values().filter(|_| self.down.len() <= self.zeros.len());
-        let mut all: Vec<i64> = self.zeros.values().chain(down).copied().chain([self.own]).collect();
+    fn update_median(&mut self) {
+        let mut all: Vec<i64> = self.up.values().copied().chain([self.own]).collect();
+        if self.down.len() <= self.up.len() {
+            all.extend(self.down.values());
+        }
         all.sort_unstable();
         let median = all[(all.len() - 1) / 2];
         // Measurements jitter, and every change publishes a new view, so small changes are ignored.
-        let (zero, change_min) = match median.abs_diff(self.own) < OFFSET_MIN_MS {
-            true => (self.own, CORRECTION_MIN_MS),
-            false => (median, OFFSET_MIN_MS),
+        let (base, min_change) = if median.abs_diff(self.own) < MIN_OFFSET_MS {
+            (self.own, MIN_CORRECTION_MS)
+        } else {
+            (median, MIN_OFFSET_MS)
         };
-        if change_min <= self.cluster.abs_diff(zero) {
-            self.cluster = zero;
+        if self.cluster.abs_diff(base) >= min_change {
+            self.cluster = base;
         }
     }
 }
 
-fn zero(now: Now) -> i64 {
+fn base(now: Now) -> i64 {
     let [wall, running] = [now.wall.0, now.instant.0 / 1_000].map(|ms| i64::try_from(ms).unwrap_or(i64::MAX));
     wall - running
 }
 
 /// Returns how many milliseconds the sender's clock is ahead (negative if behind), provided that its packet promptly
 /// echoes one of this node's.
-fn measure(now: WallTime, times: Timestamps) -> Option<i64> {
-    let away = now.0.checked_sub(times.echo.0)?;
-    if u128::from(away) > WAY_MAX.as_millis() {
+fn measure(now: WallTime, timestamps: Timestamps) -> Option<i64> {
+    let rtt = now.0.checked_sub(timestamps.echo.0)?;
+    if u128::from(rtt) > MAX_RTT.as_millis() {
         return None;
     }
     // The timestamps come from the network, so they can have any value.
     let between = |late: WallTime, early: WallTime| i128::from(late.0) - i128::from(early.0);
-    let offset = (between(times.echo_received_at, times.echo) + between(times.sent_at, now)) / 2;
+    let offset = (between(timestamps.echo_received_at, timestamps.echo) + between(timestamps.sent_at, now)) / 2;
     i64::try_from(offset).ok()
 }
 
@@ -155,23 +157,24 @@ mod tests {
 
     /// Measures a clock that is `ahead`, with a probe that takes `there` and an ack that takes `back` milliseconds.
     fn measured(ahead: i64, there: u64, back: u64) -> Option<i64> {
-        let (mut near, mut far) = (Clocks::new(at(0, 0)), Clocks::new(at(0, ahead)));
-        far.receive(at(there, ahead), ME, near.times(at(0, 0), OTHER));
-        assert_eq!(far.offset(ME), None, "a probe answers nothing");
-        near.receive(at(there + 5 + back, 0), OTHER, far.times(at(there + 5, ahead), ME));
-        near.offset(OTHER)
+        let mut local = Clocks::new(at(0, 0));
+        let mut remote = Clocks::new(at(0, ahead));
+        remote.receive(at(there, ahead), ME, local.timestamps(at(0, 0), OTHER));
+        assert_eq!(remote.offset(ME), None, "the first probe echoes nothing");
+        local.receive(at(there + 5 + back, 0), OTHER, remote.timestamps(at(there + 5, ahead), ME));
+        local.offset(OTHER)
     }
 
     #[test]
-    fn the_time_on_the_network_does_not_count() {
+    fn network_delay_cancels_out() {
         assert_eq!(measured(0, 20, 20), Some(0));
         assert_eq!(measured(YEAR, 20, 20), Some(YEAR));
-        assert_eq!(measured(5_000, 30, 10), Some(5_010), "the error is half the difference of both ways");
-        assert_eq!(measured(5_000, 800, 800), None, "an answer that took long says little");
+        assert_eq!(measured(5_000, 30, 10), Some(5_010), "the error is half the asymmetry");
+        assert_eq!(measured(5_000, 800, 800), None, "slow round trips are discarded");
     }
 
     #[test]
-    fn impossible_times_give_no_offset_and_no_panic() {
+    fn impossible_timestamps_yield_no_offset() {
         for (now, sent_at, echo, echo_received_at) in
             [(0, u64::MAX, 0, u64::MAX), (u64::MAX, 0, u64::MAX, 0), (5, 5, 6, 5), (u64::MAX, u64::MAX, 0, 0)]
         {
@@ -185,13 +188,13 @@ mod tests {
 
     /// Returns how far the cluster time is ahead of the local clock, given the offsets of the other members.
     fn cluster_offset(clocks: &mut Clocks, offsets: &[i64]) -> i64 {
-        clocks.zeros = offsets.iter().zip(1..).map(|(offset, node)| (NodeId(node), clocks.own + offset)).collect();
-        clocks.settle();
+        clocks.up = offsets.iter().zip(1..).map(|(offset, node)| (NodeId(node), clocks.own + offset)).collect();
+        clocks.update_median();
         clocks.cluster - clocks.own
     }
 
     #[test]
-    fn one_wrong_clock_changes_the_time_of_no_other_node() {
+    fn one_wrong_clock_does_not_affect_cluster_time() {
         let offset = |offsets: &[i64]| cluster_offset(&mut Clocks::new(at(0, 0)), offsets);
         assert_eq!((offset(&[30, HOUR]), offset(&[-20, -HOUR])), (0, 0));
         assert_eq!((offset(&[HOUR, HOUR + 9]), offset(&[-HOUR, -HOUR])), (HOUR, -HOUR));
@@ -200,52 +203,53 @@ mod tests {
     }
 
     #[test]
-    fn one_wrong_clock_changes_nothing_while_another_node_is_down() {
+    fn wrong_clock_is_outvoted_by_down_member() {
         let mut clocks = Clocks::new(at(0, 0));
         cluster_offset(&mut clocks, &[0, -HOUR]);
         let mut offset_with = |liveness: [Option<Liveness>; 2]| {
-            clocks.follow(|node| liveness[node.0 as usize - 1]);
-            clocks.settle();
+            clocks.update_members(|node| liveness[node.0 as usize - 1]);
+            clocks.update_median();
             (clocks.cluster - clocks.own, clocks.cluster_clock(3).is_reliable)
         };
         let (up, down) = (Some(Liveness::Up), Some(Liveness::Down));
         assert_eq!(offset_with([up, up]), (0, true));
         assert_eq!(offset_with([down, up]), (0, true));
         assert_eq!(offset_with([None, up]), (-HOUR, true), "only two members are left");
-        assert_eq!(offset_with([None, down]), (0, false), "a node that is alone goes by its own clock");
+        assert_eq!(offset_with([None, down]), (0, false), "an isolated node uses its own clock");
     }
 
     #[test]
-    fn small_changes_are_no_news() {
+    fn small_changes_are_ignored() {
         let mut clocks = Clocks::new(at(0, 0));
         let offsets = [0, 5_000, 5_900, 4_100, 6_100, 300].map(|offset| cluster_offset(&mut clocks, &[offset; 2]));
         assert_eq!(offsets, [0, 5_000, 5_000, 5_000, 6_100, 0]);
-        clocks.follow(|_| None);
+        clocks.update_members(|_| None);
         assert_eq!((clocks.cluster_clock(1).is_reliable, clocks.offset(ME)), (true, None));
         assert!(!clocks.cluster_clock(2).is_reliable, "half of the clocks are unknown");
     }
 
     #[test]
-    fn a_node_that_is_alone_goes_by_its_clock_after_somebody_has_set_it() {
+    fn single_node_follows_its_stepped_clock() {
         let mut clocks = Clocks::new(at(0, HOUR));
         let before = clocks.cluster_clock(1).offset_ms.unwrap();
-        clocks.notice(at(50, 0));
+        clocks.update(at(50, 0));
         assert_eq!(clocks.cluster_clock(1).offset_ms, Some(before - HOUR));
     }
 
     #[test]
-    fn the_time_of_the_cluster_goes_on_when_a_clock_is_set() {
+    fn cluster_time_ignores_a_stepped_local_clock() {
         let mut clocks = Clocks::new(at(0, 0));
         cluster_offset(&mut clocks, &[0, 0]);
-        let (before, newcomer) = (clocks.cluster_clock(3), NodeId(9));
+        let before = clocks.cluster_clock(3);
+        let new_node = NodeId(9);
         clocks.receive(
             at(50, HOUR),
-            newcomer,
+            new_node,
             Timestamps { sent_at: WallTime(7), echo: WallTime(0), echo_received_at: WallTime(0) },
         );
-        clocks.notice(at(50, HOUR));
+        clocks.update(at(50, HOUR));
         assert_eq!((clocks.cluster_clock(3), clocks.offset(ME)), (before, Some(-HOUR)));
-        let Timestamps { sent_at, echo, echo_received_at } = clocks.times(at(60, -HOUR), newcomer);
-        assert_eq!((sent_at.0 - echo_received_at.0, echo), (10, WallTime(7)), "both times are by the new clock");
+        let Timestamps { sent_at, echo, echo_received_at } = clocks.timestamps(at(60, -HOUR), new_node);
+        assert_eq!((sent_at.0 - echo_received_at.0, echo), (10, WallTime(7)), "both timestamps use the new clock");
     }
 }

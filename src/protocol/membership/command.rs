@@ -11,7 +11,7 @@ pub struct CommandId(pub u64);
 
 /// A command from an operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[expect(missing_docs, reason = "the fields are named for what they hold")]
+#[expect(missing_docs, reason = "the fields are self-explanatory")]
 pub enum AdminCommand {
     /// Preview the staged changes.
     Plan,
@@ -34,7 +34,7 @@ pub enum AdminCommand {
 
 /// One staged change of a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[expect(missing_docs, reason = "the fields are named for what they hold")]
+#[expect(missing_docs, reason = "the fields are self-explanatory")]
 pub struct StagedChange {
     pub node: NodeId,
     pub name: Arc<str>,
@@ -43,7 +43,7 @@ pub struct StagedChange {
 
 /// What the next commit does to a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[expect(missing_docs, reason = "the fields are named for what they hold")]
+#[expect(missing_docs, reason = "the fields are self-explanatory")]
 pub enum ChangeKind {
     /// The node joined, and gets its share of the partitions.
     Join,
@@ -62,9 +62,9 @@ pub enum ChangeKind {
 
 /// The staged changes, and what committing them would do.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[expect(missing_docs, reason = "the fields are named for what they hold")]
+#[expect(missing_docs, reason = "the fields are self-explanatory")]
 pub struct Plan {
-    pub stored: LayoutId,
+    pub current: LayoutId,
     pub pending: Option<LayoutId>,
     pub staged: Vec<StagedChange>,
     /// The load of every node in the newest or the next layout.
@@ -92,7 +92,7 @@ pub struct PlannedLoad {
 
 /// Why an admin command was rejected. Nothing was changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say it")]
+#[expect(missing_docs, reason = "the error messages describe the variants")]
 pub enum CommandError {
     #[error("there is no such node: `sloop cluster status` lists all nodes")]
     NoSuchNode,

@@ -92,7 +92,10 @@ impl ClusterState {
         self.up.dedup();
         let number = |layout: &Option<Arc<Layout>>| layout.as_ref().map(|layout| layout.id().number);
         match number(&other.layout).cmp(&number(&self.layout)) {
-            Ordering::Greater => (self.layout, self.pending) = (other.layout, other.pending),
+            Ordering::Greater => {
+                self.layout = other.layout;
+                self.pending = other.pending;
+            }
             Ordering::Equal => self.pending = self.pending.take().or(other.pending),
             Ordering::Less => {}
         }
@@ -115,7 +118,7 @@ pub enum MemberResponse {
 
 /// Why a push-pull exchange failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[expect(missing_docs, reason = "the fields are named for what they hold")]
+#[expect(missing_docs, reason = "the fields are self-explanatory")]
 pub enum ExchangeError {
     /// No node responded at the address in time.
     Timeout,
@@ -125,7 +128,7 @@ pub enum ExchangeError {
 
 /// An input to a [`Membership`](super::Membership).
 #[derive(Clone, Debug)]
-#[expect(missing_docs, reason = "the fields are named for what they hold")]
+#[expect(missing_docs, reason = "the fields are self-explanatory")]
 pub enum Input {
     /// A gossip packet has arrived, and was authenticated with the cluster secret.
     Packet { from: SocketAddr, transport: Transport, packet: Packet },
@@ -158,7 +161,7 @@ pub enum Input {
 
 /// An action that a [`Membership`](super::Membership) asks its caller to perform.
 #[derive(Clone, Debug)]
-#[expect(missing_docs, reason = "the fields are named for what they hold")]
+#[expect(missing_docs, reason = "the fields are self-explanatory")]
 pub enum Effect {
     /// Send a gossip packet. It may get lost.
     Send { to: SocketAddr, transport: Transport, packet: Packet },
@@ -180,6 +183,14 @@ pub enum Effect {
     Event(MembershipEvent),
 }
 
+/// The properties of a cluster that never change.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Cluster {
+    pub id: ClusterId,
+    pub context_key: ContextKey,
+    pub partitions: u16,
+}
+
 /// The membership state that a node stores on disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the other fields are those of `ClusterState`")]
@@ -196,7 +207,7 @@ pub struct PersistedState {
 
 /// An event that operators should see in the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[expect(missing_docs, reason = "the fields are named for what they hold")]
+#[expect(missing_docs, reason = "the fields are self-explanatory")]
 pub enum MembershipEvent {
     /// A member's liveness has changed.
     Liveness { name: Arc<str>, liveness: Liveness },

@@ -1,312 +1,266 @@
-//! A layout change, as this node takes part in it: which layouts it uses, how far it has come, and when it enters the
-//! next step.
+//! This node's part in a layout change: which layouts it uses, which steps it has completed, and when it may enter the
+//! next one.
 //!
-//! Only durable layouts are in force. Once all cores have completed a step, the node makes a mark. It tells others only
-//! when the mark is durable. It enters the next step when the member table shows this mark for all members.
+//! A layout takes effect only when it is durable. Once all shards have completed a step, the node persists that fact,
+//! and only then publishes it in its record. It enters the next step when the member table shows that all participants
+//! have completed the previous one.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
+use sloop_wire::ring::LayoutId;
 use sloop_wire::types::{CoreId, NodeId};
 
-use super::command::CommandId;
-use super::io::{Effect, MembershipEvent, PersistedState};
-use super::member_table::{CompletedStep, MemberRecord, MemberState, Progress};
-use super::timers::Alarm;
-use super::{ChangeStep, Layout, LayoutId, Membership};
-use crate::ring::LayoutNode;
+use super::io::MembershipEvent;
+use super::local_table::LocalTable;
+use super::member_table::{CompletedStep, MemberState, Progress};
+use super::timers::Env;
+use crate::ring::{ChangeStep, Layout, LayoutNode};
 
-/// The delay before a failed write to disk is tried again.
-const PERSIST_RETRY: Duration = Duration::from_secs(1);
-
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// The current layout and, during a change, the pending one.
+#[derive(Clone, Debug)]
 pub(super) struct Layouts {
-    pub(super) stored: Arc<Layout>,
-    pub(super) pending: Option<Arc<Layout>>,
-}
-
-/// The state that is being written to disk.
-#[derive(Debug)]
-pub(super) struct Writing {
-    layouts: Layouts,
-    progress: Progress,
-    watermark: u32,
-    orders: Vec<CommandId>,
+    pub current: Arc<Layout>,
+    pub pending: Option<Arc<Layout>>,
 }
 
 impl Layouts {
     pub(super) fn newest(&self) -> &Arc<Layout> {
-        self.pending.as_ref().unwrap_or(&self.stored)
+        self.pending.as_ref().unwrap_or(&self.current)
     }
 
-    /// The stamp of the newest layout.
-    pub(super) fn stamp(&self) -> LayoutId {
-        self.newest().id()
+    pub(super) fn pending_id(&self) -> Option<LayoutId> {
+        self.pending.as_ref().map(|pending| pending.id())
     }
 
-    /// Whether the node has a place in one of the layouts.
-    pub(super) fn has_place(&self, node: NodeId) -> bool {
-        std::iter::once(&self.stored).chain(&self.pending).any(|layout| layout.contains(node))
+    /// Whether the node is in either layout.
+    pub(super) fn contains(&self, node: NodeId) -> bool {
+        self.iter().any(|layout| layout.contains(node))
     }
 
-    pub(super) fn stamps(&self) -> (LayoutId, Option<LayoutId>) {
-        (self.stored.id(), self.pending.as_ref().map(|pending| pending.id()))
+    fn iter(&self) -> impl Iterator<Item = &Arc<Layout>> {
+        std::iter::once(&self.current).chain(&self.pending)
     }
-}
 
-/// The step that a node with this mark has at least entered.
-pub(super) fn step_of(mark: CompletedStep) -> ChangeStep {
-    match mark {
-        CompletedStep::None | CompletedStep::Write => ChangeStep::Write,
-        CompletedStep::Transfer => ChangeStep::Transfer,
-        CompletedStep::Read | CompletedStep::All => ChangeStep::Read,
+    fn ids(&self) -> (LayoutId, Option<LayoutId>) {
+        (self.current.id(), self.pending_id())
     }
 }
 
-/// The mark that a node makes at the end of a step.
-fn mark_after(step: ChangeStep) -> CompletedStep {
-    match step {
-        ChangeStep::Write => CompletedStep::Write,
-        ChangeStep::Transfer => CompletedStep::Transfer,
-        ChangeStep::Read => CompletedStep::Read,
-    }
+#[derive(Debug)]
+pub(super) struct LayoutTracker {
+    /// The layouts in effect, which are durable.
+    active: Layouts,
+    /// The newest layouts that this node has accepted. They become active once they are durable.
+    accepted: Layouts,
+    /// This node's progress in the change to the accepted layouts, which may not be durable yet.
+    completed: CompletedStep,
+    /// The step of the active change that this node is in. It never decreases during a change.
+    step: ChangeStep,
+    /// The cores whose shards have completed `step`.
+    cores_done: BTreeSet<CoreId>,
+    /// Whether `accepted` or `completed` has changed since the last [`LayoutTracker::take_snapshot`].
+    is_dirty: bool,
+    partitions: u16,
 }
 
-/// The step that follows once all members have made this mark; `None` if the change is complete.
-fn step_after(mark: CompletedStep) -> Option<ChangeStep> {
-    match mark {
-        CompletedStep::None => Some(ChangeStep::Write),
-        CompletedStep::Write => Some(ChangeStep::Transfer),
-        CompletedStep::Transfer => Some(ChangeStep::Read),
-        CompletedStep::Read | CompletedStep::All => None,
+impl LayoutTracker {
+    /// Resumes from the layouts and the progress that were found on disk.
+    pub(super) fn new(layouts: Layouts, progress: Progress, partitions: u16) -> LayoutTracker {
+        let completed = layouts.pending_id().map_or(CompletedStep::All, |id| progress.completed_for(id));
+        let step = match completed {
+            CompletedStep::None | CompletedStep::Write => ChangeStep::Write,
+            CompletedStep::Transfer => ChangeStep::Transfer,
+            CompletedStep::Read | CompletedStep::All => ChangeStep::Read,
+        };
+        LayoutTracker {
+            active: layouts.clone(),
+            accepted: layouts,
+            completed,
+            step,
+            cores_done: BTreeSet::new(),
+            is_dirty: true,
+            partitions,
+        }
     }
-}
 
-impl Membership {
-    /// A core has completed a step.
-    pub(super) fn on_reached(&mut self, core: CoreId, stamp: LayoutId, step: ChangeStep) {
-        let is_now = self.layouts.pending.as_ref().is_some_and(|pending| pending.id() == stamp);
-        if !is_now || step != self.step || self.newest.stamps() != self.layouts.stamps() {
+    pub(super) fn active(&self) -> &Layouts {
+        &self.active
+    }
+
+    pub(super) fn accepted(&self) -> &Layouts {
+        &self.accepted
+    }
+
+    pub(super) fn step(&self) -> ChangeStep {
+        self.step
+    }
+
+    pub(super) fn is_dirty(&self) -> bool {
+        self.is_dirty
+    }
+
+    /// Whether the accepted layouts have taken effect.
+    pub(super) fn is_up_to_date(&self) -> bool {
+        self.accepted.ids() == self.active.ids()
+    }
+
+    /// Returns the members that a change waits for, sorted by id: the nodes of both active layouts, unless removed.
+    pub(super) fn participants(&self, table: &LocalTable) -> BTreeSet<NodeId> {
+        let nodes = self.active.iter().flat_map(|layout| layout.nodes());
+        nodes.map(|node| node.id).filter(|&node| !table.is_removed(node)).collect()
+    }
+
+    /// Returns the lowest step that all participants have completed for a layout, or `None` if there are none.
+    pub(super) fn completed_by_all(&self, table: &LocalTable, id: LayoutId) -> Option<CompletedStep> {
+        let completed = |node| table.get(node).map_or(CompletedStep::None, |record| record.progress.completed_for(id));
+        self.participants(table).into_iter().map(completed).min()
+    }
+
+    /// Starts the change to a layout with these nodes.
+    pub(super) fn start_change(&mut self, nodes: Vec<LayoutNode>) {
+        assert!(self.accepted.pending.is_none(), "layout changes must not overlap");
+        let current = Arc::clone(&self.accepted.current);
+        let pending = Some(Arc::new(current.next(nodes, current.replication())));
+        self.accept(Layouts { current, pending }, CompletedStep::None);
+    }
+
+    /// Records that the shard on `core` has completed a step. The node completes it once all shards have.
+    pub(super) fn on_step_completed(&mut self, table: &LocalTable, core: CoreId, id: LayoutId, step: ChangeStep) {
+        if self.active.pending_id() != Some(id) || step != self.step || !self.is_up_to_date() {
             return;
         }
-        self.reached.insert(core);
-        let cores = self.own().boot.shard_map.count;
-        let mark = mark_after(step);
-        if (0..cores).all(|core| self.reached.contains(&CoreId(core))) && self.mark < mark {
-            self.mark = mark;
+        self.cores_done.insert(core);
+        let completed = match step {
+            ChangeStep::Write => CompletedStep::Write,
+            ChangeStep::Transfer => CompletedStep::Transfer,
+            ChangeStep::Read => CompletedStep::Read,
+        };
+        let cores = table.own().boot.shard_map.count;
+        if completed > self.completed && (0..cores).all(|core| self.cores_done.contains(&CoreId(core))) {
+            self.completed = completed;
             self.is_dirty = true;
         }
     }
 
-    /// Enters the next step of the change, once all members have made the mark of the step before.
-    pub(super) fn advance_step(&mut self) {
-        let Some(pending) = self.layouts.pending.clone() else { return };
-        if self.newest.stamps() != self.layouts.stamps() {
+    /// Enters the next step, or finishes the change, once all participants have completed the previous step.
+    pub(super) fn advance(&mut self, table: &LocalTable) {
+        let Some(pending) = self.active.pending.clone() else { return };
+        if !self.is_up_to_date() {
             return;
         }
-        let Some(step) = self.least_mark(pending.id()).and_then(step_after) else {
-            return self.adopt(Layouts { stored: pending, pending: None }, CompletedStep::All);
+        let step = match self.completed_by_all(table, pending.id()) {
+            Some(CompletedStep::None) => ChangeStep::Write,
+            Some(CompletedStep::Write) => ChangeStep::Transfer,
+            Some(CompletedStep::Transfer) => ChangeStep::Read,
+            Some(CompletedStep::Read | CompletedStep::All) | None => {
+                return self.accept(Layouts { current: pending, pending: None }, CompletedStep::All);
+            }
         };
-        // A node that was replaced during the change has no marks, so the others stay in their step until it has.
-        if self.step < step {
+        // A node that is replaced during the change starts over. The others stay in their step until it catches up.
+        if step > self.step {
             self.step = step;
-            self.reached.clear();
+            self.cores_done.clear();
         }
     }
 
-    /// The lowest mark of all members that the change waits for; `None` if there are none.
-    fn least_mark(&self, stamp: LayoutId) -> Option<CompletedStep> {
-        let mark_of = |node| self.rows.get(node).map_or(CompletedStep::None, |row| row.progress.completed_for(stamp));
-        self.awaited().map(mark_of).min()
-    }
-
-    /// The members that the change waits for: all nodes of both layouts, except for removed ones.
-    pub(super) fn awaited(&self) -> impl Iterator<Item = NodeId> {
-        let layouts = std::iter::once(&self.layouts.stored).chain(&self.layouts.pending);
-        let nodes: BTreeSet<NodeId> = layouts.flat_map(|layout| layout.nodes()).map(|row| row.id).collect();
-        nodes.into_iter().filter(|node| !self.is_removed(*node))
-    }
-
-    pub(super) fn is_removed(&self, node: NodeId) -> bool {
-        self.rows.get(node).is_some_and(MemberRecord::is_removed)
-    }
-
-    /// Sets the layouts that come into force as soon as they are durable.
-    pub(super) fn adopt(&mut self, layouts: Layouts, mark: CompletedStep) {
-        (self.newest, self.mark, self.is_dirty) = (layouts, mark, true);
-    }
-
-    /// Another member has this stored layout.
-    pub(super) fn learn_stored(&mut self, layout: &Arc<Layout>) {
-        if layout.id().number <= self.newest.stored.id().number {
+    /// Accepts another member's current layout if it is newer and valid.
+    pub(super) fn merge_current(&mut self, layout: &Arc<Layout>, env: &mut Env) {
+        let number = layout.id().number;
+        if number <= self.accepted.current.id().number {
             return;
         }
-        let mut known = std::iter::once(&self.newest.stored).chain(&self.newest.pending);
-        let before = known.find(|before| before.id().number + 1 == layout.id().number).cloned();
-        // The pending layout was checked when this node learned it.
-        let is_known = self.newest.pending.as_ref().is_some_and(|pending| pending.id() == layout.id());
-        if !is_known && !self.is_valid(layout, before.as_deref()) {
-            return;
+        let previous = self.accepted.iter().find(|previous| previous.id().number + 1 == number);
+        // The pending layout was validated when it was accepted.
+        if self.accepted.pending_id() == Some(layout.id()) || self.validate(layout, previous, env) {
+            self.accept(Layouts { current: Arc::clone(layout), pending: None }, CompletedStep::All);
         }
-        self.adopt(Layouts { stored: Arc::clone(layout), pending: None }, CompletedStep::All);
     }
 
-    /// Another member has this pending layout.
-    pub(super) fn learn_pending(&mut self, layout: &Arc<Layout>) {
-        let stored = Arc::clone(&self.newest.stored);
-        if layout.id().number != stored.id().number + 1 {
+    /// Accepts another member's pending layout if it is valid, and wins against this node's own pending layout.
+    pub(super) fn merge_pending(&mut self, layout: &Arc<Layout>, table: &LocalTable, env: &mut Env) {
+        let current = Arc::clone(&self.accepted.current);
+        let id = layout.id();
+        if id.number != current.id().number + 1 {
             return;
         }
-        let known = self.newest.pending.as_ref().map(|known| known.id());
-        let wins = |known| layout.id().is_newer_than(known) && self.may_give_up(layout.id());
-        if !known.is_none_or(wins) || !self.is_valid(layout, Some(&stored)) {
+        let own = self.accepted.pending_id();
+        let wins = own.is_none_or(|own| id.is_newer_than(own) && self.can_switch_to(id, table));
+        if !wins || !self.validate(layout, Some(&current), env) {
             return;
         }
-        self.effects.extend(known.map(|stamp| Effect::Event(MembershipEvent::ChangeSuperseded { layout_id: stamp })));
-        self.adopt(Layouts { stored, pending: Some(Arc::clone(layout)) }, CompletedStep::None);
+        if let Some(layout_id) = own {
+            env.report(MembershipEvent::ChangeSuperseded { layout_id });
+        }
+        self.accept(Layouts { current, pending: Some(Arc::clone(layout)) }, CompletedStep::None);
     }
 
-    /// Whether this node may give up its pending layout for this rival. It may if no member can ever read by the
-    /// pending layout. That holds while this node has not marked that it holds its share, or once another member has
-    /// switched to the rival.
-    fn may_give_up(&self, rival: LayoutId) -> bool {
-        let others = self.awaited().filter(|node| *node != self.me).filter_map(|node| self.rows.get(node));
-        self.mark < CompletedStep::Transfer || others.into_iter().any(|row| row.progress.layout_id == rival)
+    /// Whether this node may abandon its pending layout for a concurrently committed `rival`. That is safe if no member
+    /// can ever read from the abandoned layout: either this node has not completed its transfer, or another participant
+    /// has already switched.
+    fn can_switch_to(&self, rival: LayoutId, table: &LocalTable) -> bool {
+        let has_switched = |node| table.get(node).is_some_and(|record| record.progress.layout_id == rival);
+        self.completed < CompletedStep::Transfer
+            || self.participants(table).into_iter().any(|node| node != table.me() && has_switched(node))
     }
 
-    fn is_valid(&mut self, layout: &Layout, before: Option<&Layout>) -> bool {
-        // If this node has missed layouts, it can only check the rules that need no layout before.
-        let checked = match before {
+    /// Returns whether a layout from another member is valid, and reports it if not.
+    fn validate(&self, layout: &Layout, previous: Option<&Arc<Layout>>, env: &mut Env) -> bool {
+        let result = match previous {
+            Some(previous) => layout.validate(Some(previous)),
+            // This node has missed layouts, so it can only check the rules that do not involve the previous one.
             None if layout.partitions() == self.partitions => layout.validate(None),
-            None => layout.validate(Some(&self.newest.stored)),
-            Some(before) => layout.validate(Some(before)),
+            None => layout.validate(Some(&self.accepted.current)),
         };
-        let Err(rule) = checked else { return true };
-        self.effects.push(Effect::Event(MembershipEvent::InvalidLayout { layout_id: layout.id(), rule }));
+        let Err(rule) = result else { return true };
+        env.report(MembershipEvent::InvalidLayout { layout_id: layout.id(), rule });
         false
     }
 
-    /// Writes state to disk that is not durable yet.
-    pub(super) fn persist(&mut self) {
-        if !self.is_dirty || self.awaits_retry || self.writing.is_some() {
-            return;
-        }
+    fn accept(&mut self, layouts: Layouts, completed: CompletedStep) {
+        self.accepted = layouts;
+        self.completed = completed;
+        self.is_dirty = true;
+    }
+
+    /// Returns the accepted layouts and this node's progress to persist, and marks them as clean.
+    pub(super) fn take_snapshot(&mut self) -> (Layouts, Progress) {
         self.is_dirty = false;
-        let advances = self.take_watermark_increment();
-        let progress = Progress { layout_id: self.newest.stamp(), completed: self.mark };
-        let mut rows = self.rows.clone();
-        let own = rows.get_mut(self.me).expect("a node has a row of its own");
-        own.progress.merge(progress);
-        own.watermark.current = own.watermark.current.saturating_add(advances.into());
-        let watermark = own.watermark.current;
-        let orders = std::mem::take(&mut self.orders);
-        self.writing = Some(Writing { layouts: self.newest.clone(), progress: own.progress, watermark, orders });
-        let (cluster, partitions, me) = (self.cluster, self.partitions, self.me);
-        let Layouts { stored, pending } = self.newest.clone();
-        let durable = PersistedState {
-            cluster,
-            context_key: self.context_key,
-            partitions,
-            me,
-            members: rows,
-            layout: Some(stored),
-            pending,
-        };
-        self.effects.push(Effect::Persist(Box::new(durable)));
+        (self.accepted.clone(), Progress { layout_id: self.accepted.newest().id(), completed: self.completed })
     }
 
-    pub(super) fn on_persisted(&mut self, is_durable: bool) {
-        let Some(Writing { layouts, progress, watermark, orders }) = self.writing.take() else { return };
-        if !is_durable {
-            (self.is_dirty, self.awaits_retry) = (true, true);
-            self.orders.extend(orders);
-            self.effects.push(Effect::Event(MembershipEvent::PersistFailed));
-            return self.set(self.now.instant + PERSIST_RETRY, Alarm::Persist);
+    /// Puts layouts into effect that have become durable. Returns whether they differ from the active ones.
+    pub(super) fn activate(&mut self, layouts: Layouts, table: &mut LocalTable, env: &mut Env) -> bool {
+        if layouts.ids() == self.active.ids() {
+            return false;
         }
-        self.own_mut().watermark.current = watermark;
-        if !self.has_begun {
-            self.has_begun = true;
-            self.set(self.now.instant, Alarm::Reach);
-        }
-        if self.own().progress != progress {
-            let Progress { layout_id: stamp, completed: mark } = progress;
-            if matches!(mark, CompletedStep::Write | CompletedStep::Transfer | CompletedStep::Read) {
-                self.effects.push(Effect::Event(MembershipEvent::StepCompleted { layout_id: stamp, completed: mark }));
-            }
-            self.own_mut().progress = progress;
-            self.digest = self.rows.digest();
-            self.has_news = true;
-        }
-        self.activate(layouts);
-        for id in orders {
-            self.answer_order(id);
-        }
-        if std::mem::take(&mut self.has_news) {
-            self.notify_members();
-        }
-    }
-
-    fn activate(&mut self, layouts: Layouts) {
-        if layouts.stamps() == self.layouts.stamps() {
-            return;
-        }
-        let before = std::mem::replace(&mut self.layouts, layouts);
-        self.has_news = true;
+        let previous = std::mem::replace(&mut self.active, layouts).current;
         self.step = ChangeStep::Write;
-        self.reached.clear();
-        if let Some(pending) = &self.layouts.pending {
-            let (stamp, nodes) = (pending.id(), pending.nodes().len());
-            self.effects.push(Effect::Event(MembershipEvent::ChangeStarted { layout_id: stamp, nodes }));
+        self.cores_done.clear();
+        let Layouts { current, pending } = &self.active;
+        if let Some(pending) = pending {
+            env.report(MembershipEvent::ChangeStarted { layout_id: pending.id(), nodes: pending.nodes().len() });
         }
-        if before.stored.id() != self.layouts.stored.id() {
-            let (stamp, nodes) = (self.layouts.stored.id(), self.layouts.stored.nodes().len());
-            self.effects.push(Effect::Event(MembershipEvent::ChangeCompleted { layout_id: stamp, nodes }));
-            self.noted_data = false;
-            self.retire(&before.stored);
+        if current.id() != previous.id() {
+            env.report(MembershipEvent::ChangeCompleted { layout_id: current.id(), nodes: current.nodes().len() });
+            let mut dropped = nodes_in_state(&previous, table, MemberState::Member);
+            dropped.retain(|&node| !self.active.contains(node));
+            table.set_state(&dropped, MemberState::Leaving);
         }
+        true
     }
 
-    /// Nodes that have a place in the stored layout become members.
-    pub(super) fn mark_members(&mut self) {
-        let staged = self.nodes_in(&self.layouts.stored, MemberState::Staged);
-        self.advance_rows(&staged, MemberState::Member);
+    /// Makes the staged nodes that are in the current layout full members.
+    pub(super) fn promote_staged(&self, table: &mut LocalTable) {
+        let staged = nodes_in_state(&self.active.current, table, MemberState::Staged);
+        table.set_state(&staged, MemberState::Member);
     }
+}
 
-    /// Members that have lost their place hand over the data that they still hold.
-    fn retire(&mut self, before: &Layout) {
-        let mut gone = self.nodes_in(before, MemberState::Member);
-        gone.retain(|node| !self.layouts.has_place(*node));
-        self.advance_rows(&gone, MemberState::Leaving);
-    }
-
-    /// The nodes of a layout that are in this state, and have the data directory that the layout names.
-    fn nodes_in(&self, layout: &Layout, state: MemberState) -> Vec<NodeId> {
-        let is_in = |placed: &&LayoutNode| {
-            self.rows.get(placed.id).is_some_and(|row| row.state == state && row.data_dir_id == placed.data_dir_id)
-        };
-        layout.nodes().iter().filter(is_in).map(|placed| placed.id).collect()
-    }
-
-    /// Moves rows forward to a state.
-    pub(super) fn advance_rows(&mut self, nodes: &[NodeId], state: MemberState) {
-        for node in nodes {
-            self.rows.get_mut(*node).expect("it is one of the rows").state = state;
-        }
-        if !nodes.is_empty() {
-            self.on_table_changed();
-        }
-    }
-
-    /// A node that leaves is removed once it holds nothing, and once no member can write to it any more.
-    pub(super) fn end_leave(&mut self) {
-        let stamp = self.layouts.stored.id();
-        let is_over = self.own().state == MemberState::Leaving && 2 <= self.empty_reports;
-        let knows =
-            |node| self.rows.get(node).is_some_and(|row| row.progress.completed_for(stamp) == CompletedStep::All);
-        if is_over && self.awaited().all(knows) {
-            self.advance_rows(&[self.me], MemberState::Removed);
-            self.has_news = true;
-        }
-    }
+/// Returns the nodes of a layout that are in `state`, and still have the data directory that the layout names.
+fn nodes_in_state(layout: &Layout, table: &LocalTable, state: MemberState) -> Vec<NodeId> {
+    let matches = |node: &&LayoutNode| {
+        table.get(node.id).is_some_and(|record| record.state == state && record.data_dir_id == node.data_dir_id)
+    };
+    layout.nodes().iter().filter(matches).map(|node| node.id).collect()
 }

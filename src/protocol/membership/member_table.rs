@@ -10,6 +10,8 @@ use sloop_wire::limits::MAX_NODES;
 use sloop_wire::ring::{LayoutId, ShardMap};
 use sloop_wire::types::NodeId;
 
+use crate::ring::LayoutNode;
+
 /// The state of a node in the cluster. A node only moves forward through these states.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum MemberState {
@@ -63,10 +65,10 @@ pub struct Progress {
 
 impl Progress {
     /// Returns the last step that the member has completed in the change to layout `id`.
-    pub fn completed_for(self, stamp: LayoutId) -> CompletedStep {
-        match self.layout_id.number.cmp(&stamp.number) {
+    pub fn completed_for(self, id: LayoutId) -> CompletedStep {
+        match self.layout_id.number.cmp(&id.number) {
             std::cmp::Ordering::Greater => CompletedStep::All,
-            std::cmp::Ordering::Equal if self.layout_id == stamp => self.completed,
+            std::cmp::Ordering::Equal if self.layout_id == id => self.completed,
             _ => CompletedStep::None,
         }
     }
@@ -94,19 +96,19 @@ pub struct LwwRegister<T> {
 
 impl<T: Ord> LwwRegister<T> {
     /// Creates a register with its initial value.
-    pub fn new(setter: NodeId, value: T) -> LwwRegister<T> {
-        LwwRegister { counter: 0, writer: setter, value }
+    pub fn new(writer: NodeId, value: T) -> LwwRegister<T> {
+        LwwRegister { counter: 0, writer, value }
     }
 
     /// Changes the value, unless it is the same.
-    pub fn set(&mut self, setter: NodeId, value: T) {
+    pub fn set(&mut self, writer: NodeId, value: T) {
         if self.value != value {
-            *self = LwwRegister { counter: self.counter + 1, writer: setter, value };
+            *self = LwwRegister { counter: self.counter + 1, writer, value };
         }
     }
 
     fn merge(&mut self, other: LwwRegister<T>) {
-        if *self < other {
+        if other > *self {
             *self = other;
         }
     }
@@ -148,7 +150,7 @@ pub struct Watermark {
 
 /// The replicated metadata of one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[expect(missing_docs, reason = "the types of the other fields have comments")]
+#[expect(missing_docs, reason = "the other fields are documented by their types")]
 pub struct MemberRecord {
     pub node: NodeId,
     pub name: Arc<str>,
@@ -173,20 +175,20 @@ pub struct MemberRecord {
 
 impl MemberRecord {
     /// Creates the record of a node that has just joined, with default settings.
-    pub fn staged(name: Arc<str>, generation: u32, incarnation: u128, start: BootInfo) -> MemberRecord {
+    pub fn staged(name: Arc<str>, generation: u32, data_dir_id: u128, boot: BootInfo) -> MemberRecord {
         let node = NodeId::from_name(&name);
         MemberRecord {
             node,
             name,
             generation,
-            data_dir_id: incarnation,
+            data_dir_id,
             state: MemberState::Staged,
             intent: LwwRegister::new(node, Intent::Stay),
             progress: Progress::default(),
             has_data: false,
             zone: LwwRegister::new(node, Arc::from("")),
             weight: LwwRegister::new(node, 1),
-            boot: start,
+            boot,
             watermark: Watermark::default(),
             is_rolled_back: false,
         }
@@ -205,6 +207,12 @@ impl MemberRecord {
     /// Whether the node is known to have booted. Only the nodes of the first layout have a record before that.
     pub fn has_booted(&self) -> bool {
         self.boot.count > 0
+    }
+
+    /// Returns the entry that the node would have in a layout, with its staged weight and zone.
+    pub(super) fn to_layout_node(&self) -> LayoutNode {
+        let zone = Arc::clone(&self.zone.value);
+        LayoutNode { id: self.node, data_dir_id: self.data_dir_id, zone, weight: self.weight.value }
     }
 
     /// Merges another record of the same node.
@@ -285,8 +293,8 @@ impl MemberTable {
         self.0.get_mut(&node)
     }
 
-    pub(super) fn leave_out_removed(&mut self, node: NodeId) {
-        self.0.retain(|other, row| *other != node || !row.is_removed());
+    pub(super) fn omit_if_removed(&mut self, node: NodeId) {
+        self.0.retain(|other, record| *other != node || !record.is_removed());
     }
 
     /// Iterates over the records in the order of node ids.
@@ -305,22 +313,22 @@ impl MemberTable {
     }
 
     /// Merges the record of one node. A full table ignores new nodes.
-    pub fn merge_record(&mut self, row: MemberRecord) {
-        let is_full = MAX_NODES <= self.0.len();
-        match self.0.entry(row.node) {
-            Entry::Occupied(mut known) => known.get_mut().merge(row),
-            Entry::Vacant(place) if !is_full => {
-                place.insert(row);
+    pub fn merge_record(&mut self, record: MemberRecord) {
+        let is_full = self.0.len() >= MAX_NODES;
+        match self.0.entry(record.node) {
+            Entry::Occupied(mut entry) => entry.get_mut().merge(record),
+            Entry::Vacant(entry) if !is_full => {
+                entry.insert(record);
             }
             Entry::Vacant(_) => {}
         }
     }
 
-    /// Merges another table. Returns whether this table has changed.
-    pub fn merge(&mut self, other: &MemberTable) -> bool {
-        let before = self.digest();
-        other.iter().for_each(|row| self.merge_record(row.clone()));
-        self.digest() != before
+    /// Merges another table into this one.
+    pub fn merge(&mut self, other: &MemberTable) {
+        for record in other.iter() {
+            self.merge_record(record.clone());
+        }
     }
 
     /// Returns a hash of all records, or 0 if there are none.
@@ -329,15 +337,17 @@ impl MemberTable {
             return 0;
         }
         let mut bytes = Vec::with_capacity(192 * self.0.len());
-        self.iter().for_each(|row| row.encode(&mut bytes));
+        self.iter().for_each(|record| record.encode(&mut bytes));
         seahash::hash(&bytes)
     }
 }
 
 impl FromIterator<MemberRecord> for MemberTable {
-    fn from_iter<I: IntoIterator<Item = MemberRecord>>(rows: I) -> MemberTable {
+    fn from_iter<I: IntoIterator<Item = MemberRecord>>(records: I) -> MemberTable {
         let mut table = MemberTable::default();
-        rows.into_iter().for_each(|row| table.merge_record(row));
+        for record in records {
+            table.merge_record(record);
+        }
         table
     }
 }
@@ -349,86 +359,86 @@ mod tests {
     use super::*;
 
     fn register<T: Clone + std::fmt::Debug>(values: impl Strategy<Value = T>) -> impl Strategy<Value = LwwRegister<T>> {
-        (0..3_u64, 0..3_u64, values).prop_map(|(counter, setter, value)| LwwRegister {
+        (0..3_u64, 0..3_u64, values).prop_map(|(counter, writer, value)| LwwRegister {
             counter,
-            writer: NodeId(setter),
+            writer: NodeId(writer),
             value,
         })
     }
 
     /// Generates records from few distinct values, so that equal, older and conflicting ones all occur.
-    fn row() -> impl Strategy<Value = MemberRecord> {
+    fn record() -> impl Strategy<Value = MemberRecord> {
         let state = prop_oneof![
             Just(MemberState::Staged),
             Just(MemberState::Member),
             Just(MemberState::Leaving),
             Just(MemberState::Removed)
         ];
-        let start =
-            (0..3_u64, 0..3_u64, 0..2_u32, 1..3_u16, 1..3_u16).prop_map(|(count, stamp, moves, port, cores)| {
+        let boot =
+            (0..3_u64, 0..3_u64, 0..2_u32, 1..3_u16, 1..3_u16).prop_map(|(count, id, address_version, port, cores)| {
                 BootInfo {
                     count,
-                    id: stamp,
-                    address_version: moves,
+                    id,
+                    address_version,
                     address: ([127, 0, 0, 1], port).into(),
                     http: ([127, 0, 0, 1], port + 1).into(),
-                    shard_map: ShardMap { count: cores, salt: stamp },
+                    shard_map: ShardMap { count: cores, salt: id },
                 }
             });
         let intent = prop_oneof![Just(Intent::Stay), Just(Intent::Leave), Just(Intent::Remove), Just(Intent::Replace)];
-        let marks = [
+        let steps = [
             CompletedStep::None,
             CompletedStep::Write,
             CompletedStep::Transfer,
             CompletedStep::Read,
             CompletedStep::All,
         ];
-        let progress = (0..3_u64, 0..2_u64, prop::sample::select(marks.to_vec()))
-            .prop_map(|(number, hash, mark)| Progress { layout_id: LayoutId { number, hash }, completed: mark });
+        let progress = (0..3_u64, 0..2_u64, prop::sample::select(steps.to_vec()))
+            .prop_map(|(number, hash, completed)| Progress { layout_id: LayoutId { number, hash }, completed });
         let zone = register("[ab]".prop_map(Arc::from));
         let staged = (state, register(intent), progress, any::<(bool, bool)>());
-        (0..3_u64, "[ab]", 0..2_u32, 0..2_u128, staged, zone, register(1..4_u32), start).prop_map(
-            |(node, name, generation, incarnation, (state, intent, progress, flags), zone, weight, start)| {
+        (0..3_u64, "[ab]", 0..2_u32, 0..2_u128, staged, zone, register(1..4_u32), boot).prop_map(
+            |(node, name, generation, data_dir_id, (state, intent, progress, flags), zone, weight, boot)| {
                 MemberRecord {
                     node: NodeId(node),
                     name: name.into(),
                     generation,
-                    data_dir_id: incarnation,
+                    data_dir_id,
                     state,
                     intent,
                     progress,
                     has_data: flags.0,
                     is_rolled_back: flags.1,
-                    watermark: Watermark { current: start.address_version, ..Watermark::default() },
+                    watermark: Watermark { current: boot.address_version, ..Watermark::default() },
                     zone,
                     weight,
-                    boot: start,
+                    boot,
                 }
             },
         )
     }
 
-    fn rows() -> impl Strategy<Value = MemberTable> {
-        prop::collection::vec(row(), 0..5).prop_map(MemberTable::from_iter)
+    fn tables() -> impl Strategy<Value = MemberTable> {
+        prop::collection::vec(record(), 0..5).prop_map(MemberTable::from_iter)
     }
 
-    fn joined(mut one: MemberTable, other: &MemberTable) -> MemberTable {
+    fn merged(mut one: MemberTable, other: &MemberTable) -> MemberTable {
         one.merge(other);
         one
     }
 
     proptest! {
         #[test]
-        fn tables_merge_to_the_same_result_in_any_order(a in rows(), b in rows(), c in rows()) {
-            prop_assert_eq!(joined(a.clone(), &b), joined(b.clone(), &a));
-            prop_assert_eq!(joined(joined(a.clone(), &b), &c), joined(a.clone(), &joined(b.clone(), &c)));
-            prop_assert_eq!(joined(a.clone(), &a), a.clone());
-            let both = joined(a.clone(), &b);
-            prop_assert_eq!(joined(both.clone(), &a), both);
+        fn merge_is_commutative_associative_and_idempotent(a in tables(), b in tables(), c in tables()) {
+            prop_assert_eq!(merged(a.clone(), &b), merged(b.clone(), &a));
+            prop_assert_eq!(merged(merged(a.clone(), &b), &c), merged(a.clone(), &merged(b.clone(), &c)));
+            prop_assert_eq!(merged(a.clone(), &a), a.clone());
+            let both = merged(a.clone(), &b);
+            prop_assert_eq!(merged(both.clone(), &a), both);
         }
 
         #[test]
-        fn different_tables_have_different_digests(a in rows(), b in rows()) {
+        fn different_tables_have_different_digests(a in tables(), b in tables()) {
             prop_assert_eq!(a == b, a.digest() == b.digest());
         }
     }

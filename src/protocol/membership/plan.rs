@@ -1,5 +1,5 @@
-//! Staged changes: the differences between the member table and the newest layout. Also computes what their commit
-//! would do.
+//! Derives the staged changes from the differences between the member table and the newest layout, computes what
+//! committing them would do, and checks that it is safe.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -9,190 +9,231 @@ use sloop_wire::ring::Partition;
 use sloop_wire::types::NodeId;
 
 use super::command::{ChangeKind, CommandError, Plan, PlannedLoad, StagedChange};
+use super::failure_detector::FailureDetector;
 use super::layout_change::Layouts;
+use super::local_table::LocalTable;
 use super::member_table::{Intent, MemberRecord, MemberState};
-use super::{Layout, LayoutNode, Membership, layout_row};
+use super::state::MembershipState;
+use crate::ring::{Layout, LayoutNode};
 
-impl Membership {
-    /// All staged changes, by node.
+/// A read-only view of the state that plans depend on.
+pub(super) struct Planner<'a> {
+    table: &'a LocalTable,
+    layouts: &'a Layouts,
+    detector: &'a FailureDetector,
+}
+
+impl<'a> Planner<'a> {
+    pub(super) fn new(state: &'a MembershipState) -> Planner<'a> {
+        Planner { table: &state.table, layouts: state.layouts.accepted(), detector: &state.detector }
+    }
+
+    /// Returns all staged changes, sorted by node id.
     pub(super) fn staged(&self) -> Vec<StagedChange> {
-        let base = self.newest.newest();
-        let mut all = Vec::new();
-        for row in self.rows.iter() {
-            let whats = match base.node(row.node) {
-                Some(placed) => staged_of_placed(row, placed),
-                None if self.joins(row) => vec![ChangeKind::Join],
+        let mut staged = Vec::new();
+        for record in self.table.iter() {
+            let kinds = match self.layouts.newest().node(record.node) {
+                Some(node) => differences(record, node),
+                None if self.is_joining(record) => vec![ChangeKind::Join],
                 None => Vec::new(),
             };
-            all.extend(whats.into_iter().map(|what| StagedChange {
-                node: row.node,
-                name: Arc::clone(&row.name),
-                kind: what,
-            }));
+            for kind in kinds {
+                staged.push(StagedChange { node: record.node, name: Arc::clone(&record.name), kind });
+            }
         }
-        all
+        staged
     }
 
-    /// Whether the node responds, and waits for a place in a layout.
-    pub(super) fn joins(&self, row: &MemberRecord) -> bool {
-        row.state == MemberState::Staged && !self.newest.has_place(row.node) && self.is_up(row.node)
+    /// Whether the node is up, and is waiting to be added to a layout.
+    pub(super) fn is_joining(&self, record: &MemberRecord) -> bool {
+        record.state == MemberState::Staged && !self.layouts.contains(record.node) && self.detector.is_up(record.node)
     }
 
-    /// The rows of the next layout, with all staged changes, or with the joins only.
-    pub(super) fn next_rows(&self, joins_only: bool) -> Vec<LayoutNode> {
-        let base = self.newest.newest();
-        let of = |placed: &LayoutNode| match self.rows.get(placed.id) {
-            Some(row) if !joins_only => (!loses_place(row, placed)).then(|| layout_row(row)),
-            _ => Some(placed.clone()),
-        };
-        let mut rows: Vec<LayoutNode> = base.nodes().iter().filter_map(of).collect();
-        let room = MAX_NODES.saturating_sub(rows.len());
-        rows.extend(self.rows.iter().filter(|row| self.joins(row)).map(layout_row).take(room));
-        rows
+    /// Returns the nodes of the next layout, with all staged changes applied.
+    pub(super) fn next_nodes(&self) -> Vec<LayoutNode> {
+        let mut nodes = Vec::new();
+        for node in self.layouts.newest().nodes() {
+            match self.table.get(node.id) {
+                Some(record) if departure(record, node).is_some() => {}
+                Some(record) => nodes.push(record.to_layout_node()),
+                None => nodes.push(node.clone()),
+            }
+        }
+        self.with_joins(nodes)
     }
 
-    /// The staged changes, and their results.
+    /// Returns the nodes of the next layout, ignoring the changes that operators have staged.
+    pub(super) fn nodes_with_joins_only(&self) -> Vec<LayoutNode> {
+        self.with_joins(self.layouts.newest().nodes().to_vec())
+    }
+
+    fn with_joins(&self, mut nodes: Vec<LayoutNode>) -> Vec<LayoutNode> {
+        let capacity = MAX_NODES.saturating_sub(nodes.len());
+        let joining = self.table.iter().filter(|record| self.is_joining(record));
+        nodes.extend(joining.take(capacity).map(MemberRecord::to_layout_node));
+        nodes
+    }
+
+    /// Computes the staged changes and their effect on the distribution of partitions.
     pub(super) fn plan(&self) -> Plan {
-        let (base, staged, rows) = (self.newest.newest(), self.staged(), self.next_rows(false));
-        let next = (!rows.is_empty() && !staged.is_empty()).then(|| base.next(rows.clone(), base.replication()));
-        let next = next.as_ref().unwrap_or(base);
+        let base = self.layouts.newest();
+        let staged = self.staged();
+        let nodes = self.next_nodes();
+        let error = self.check_commit(&staged, &nodes).err();
+        let next: &Layout =
+            if nodes.is_empty() || staged.is_empty() { base } else { &base.next(nodes, base.replication()) };
         Plan {
-            stored: self.newest.stored.id(),
-            pending: self.newest.pending.as_ref().map(|pending| pending.id()),
+            current: self.layouts.current.id(),
+            pending: self.layouts.pending_id(),
+            staged,
             loads: self.loads(base, next),
             replication_factor: next.replica_count(),
-            error: self.check_commit(&staged, &rows).err(),
-            staged,
+            error,
         }
     }
 
     fn loads(&self, base: &Layout, next: &Layout) -> Vec<PlannedLoad> {
-        let nodes: BTreeSet<NodeId> = base.nodes().iter().chain(next.nodes()).map(|row| row.id).collect();
-        let load = |node: NodeId| {
-            let (before, after) = (owned(base, node), owned(next, node));
-            let is_same = base.node(node).map(|row| row.data_dir_id) == next.node(node).map(|row| row.data_dir_id);
-            let gains = after.iter().filter(|partition| !is_same || !before.contains(partition)).count();
-            let name = self.rows.get(node).map_or_else(|| "".into(), |row| Arc::clone(&row.name));
-            PlannedLoad { node, name, before: count(before.len()), after: count(after.len()), gains: count(gains) }
-        };
-        nodes.into_iter().map(load).collect()
+        let nodes: BTreeSet<NodeId> = base.nodes().iter().chain(next.nodes()).map(|node| node.id).collect();
+        let mut loads = Vec::new();
+        for node in nodes {
+            let is_replaced =
+                base.node(node).map(|node| node.data_dir_id) != next.node(node).map(|node| node.data_dir_id);
+            loads.push(PlannedLoad {
+                node,
+                name: self.table.get(node).map_or_else(|| "".into(), |record| Arc::clone(&record.name)),
+                before: count_partitions(base, |partition| base.is_replica(node, partition)),
+                after: count_partitions(next, |partition| next.is_replica(node, partition)),
+                gains: count_partitions(next, |partition| {
+                    next.is_replica(node, partition) && (is_replaced || !base.is_replica(node, partition))
+                }),
+            });
+        }
+        loads
     }
 
-    /// Checks whether the staged changes can be committed.
-    pub(super) fn check_commit(&self, staged: &[StagedChange], rows: &[LayoutNode]) -> Result<(), CommandError> {
-        if let Some(pending) = &self.newest.pending {
-            return Err(CommandError::ChangeInProgress { pending: pending.id() });
+    /// Checks whether the staged changes, which result in `nodes`, can be committed.
+    pub(super) fn check_commit(&self, staged: &[StagedChange], nodes: &[LayoutNode]) -> Result<(), CommandError> {
+        if let Some(pending) = self.layouts.pending_id() {
+            return Err(CommandError::ChangeInProgress { pending });
         }
         if staged.is_empty() {
             return Err(CommandError::NothingStaged);
         }
-        for StagedChange { node, name, kind: what } in staged {
-            let (is_up, name) = (self.is_up(*node), Arc::clone(name));
-            match what {
-                ChangeKind::Remove if is_up && !self.is_removed(*node) => return Err(CommandError::StillUp { name }),
+        for StagedChange { node, name, kind } in staged {
+            let is_up = self.detector.is_up(*node);
+            let name = Arc::clone(name);
+            match kind {
+                ChangeKind::Remove if is_up && !self.table.is_removed(*node) => {
+                    return Err(CommandError::StillUp { name });
+                }
                 ChangeKind::Replace { has_joined: false } if is_up => return Err(CommandError::StillUp { name }),
                 ChangeKind::Replace { has_joined: false } => return Err(CommandError::ReplacementMissing { name }),
                 _ => {}
             }
         }
-        let base = self.newest.newest();
-        let (left, n) = (rows.len(), base.replication().n);
-        if left == 0 || left < base.replica_count().min(usize::from(n)) {
-            return Err(CommandError::TooFewNodes { left, n });
+        let base = self.layouts.newest();
+        if nodes.len() < base.replica_count() {
+            return Err(CommandError::TooFewNodes { left: nodes.len(), n: base.replication().n });
         }
-        let leaves: BTreeSet<NodeId> = removals(staged).collect();
-        let nodes: BTreeSet<NodeId> = base.nodes().iter().chain(rows).map(|row| row.id).collect();
-        let awaited = nodes.into_iter().filter(|node| !leaves.contains(node) && !self.is_removed(*node));
-        let silent: Vec<String> = awaited.filter(|node| !self.is_up(*node)).map(|node| self.name_of(node)).collect();
-        if !silent.is_empty() {
-            return Err(CommandError::Unresponsive { names: silent });
+        let removed = removals(staged);
+        let participants: BTreeSet<NodeId> = base.nodes().iter().chain(nodes).map(|node| node.id).collect();
+        let names: Vec<String> = participants
+            .into_iter()
+            .filter(|&node| self.remains(node, &removed) && !self.detector.is_up(node))
+            .map(|node| self.table.get(node).map_or_else(|| node.to_string(), |record| record.name.to_string()))
+            .collect();
+        if !names.is_empty() {
+            return Err(CommandError::Unresponsive { names });
         }
-        self.check_lost(&leaves)
+        self.check_data_survives(&removed)
     }
 
-    /// Checks whether every partition keeps a copy for the next owners, if these nodes leave without handing over their
-    /// data.
-    pub(super) fn check_lost(&self, leaves: &BTreeSet<NodeId>) -> Result<(), CommandError> {
-        let base = &self.newest.stored;
-        let is_source = |row: &LayoutNode| {
-            let has_its_data = self.rows.get(row.id).is_some_and(|own| own.data_dir_id == row.data_dir_id);
-            has_its_data && !leaves.contains(&row.id) && !self.is_removed(row.id)
+    /// Returns the nodes that are down and staged for removal, but that the change in progress still waits for.
+    pub(super) fn blocking_removals(&self, staged: &[StagedChange]) -> BTreeSet<NodeId> {
+        let mut nodes = removals(staged);
+        // The change also waits for nodes that are not in the pending layout, and therefore have no staged changes.
+        nodes
+            .extend(self.table.iter().filter(|record| record.intent.value == Intent::Remove).map(|record| record.node));
+        nodes.retain(|&node| !self.detector.is_up(node) && !self.table.is_removed(node));
+        nodes
+    }
+
+    /// Checks that every partition keeps a replica to copy from if the `removed` nodes leave without a handoff.
+    pub(super) fn check_data_survives(&self, removed: &BTreeSet<NodeId>) -> Result<(), CommandError> {
+        let current = &self.layouts.current;
+        let is_source = |node: &LayoutNode| {
+            let has_data = self.table.get(node.id).is_some_and(|record| record.data_dir_id == node.data_dir_id);
+            has_data && self.remains(node.id, removed)
         };
-        let sources: Vec<bool> = base.nodes().iter().map(is_source).collect();
-        let has_source = |partition| base.replica_indices(partition).iter().any(|row| sources[usize::from(*row)]);
-        let lost = (0..base.partitions()).filter(|partition| !has_source(Partition(*partition))).count();
-        if lost == 0 { Ok(()) } else { Err(CommandError::LosesData { partitions: count(lost) }) }
+        let sources: Vec<bool> = current.nodes().iter().map(is_source).collect();
+        let partitions = count_partitions(current, |partition| {
+            !current.replica_indices(partition).iter().any(|&index| sources[usize::from(index)])
+        });
+        if partitions == 0 { Ok(()) } else { Err(CommandError::LosesData { partitions }) }
     }
 
-    /// Checks whether the change in flight can end without these nodes. Each partition needs an owner that gets all of
-    /// its data. New owners copy from all previous ones. Without a new owner, enough previous owners must stay that one
-    /// of them has each acknowledged write.
-    pub(super) fn check_owners_left(&self, leaves: &BTreeSet<NodeId>) -> Result<(), CommandError> {
-        let Layouts { stored, pending: Some(pending) } = &self.newest else { return Ok(()) };
-        let stays = |node: &NodeId| !leaves.contains(node) && !self.is_removed(*node);
-        let is_safe = |partition| {
-            let owners: Vec<NodeId> = pending.replicas(partition).filter(stays).collect();
-            let gives_up = |owner: NodeId| !pending.is_replica(owner, partition);
-            let has_new = owners.iter().any(|owner| !stored.is_replica(*owner, partition));
-            let (copies, w) = (stored.replica_count(), usize::from(stored.replication().w));
-            let is_enough = copies < owners.len() + w.min(copies);
-            has_new || is_enough || !stored.replicas(partition).filter(stays).any(gives_up)
-        };
-        let unsafe_count = (0..pending.partitions()).filter(|partition| !is_safe(Partition(*partition))).count();
-        match unsafe_count {
-            0 => Ok(()),
-            partitions => Err(CommandError::LosesReplicas { partitions: count(partitions) }),
-        }
+    /// Checks that the change in progress can finish without the `removed` nodes, and still leave every acknowledged
+    /// write on a replica.
+    pub(super) fn check_change_can_finish(&self, removed: &BTreeSet<NodeId>) -> Result<(), CommandError> {
+        let Some(pending) = &self.layouts.pending else { return Ok(()) };
+        let partitions = count_partitions(pending, |partition| !self.keeps_all_writes(pending, partition, removed));
+        if partitions == 0 { Ok(()) } else { Err(CommandError::LosesReplicas { partitions }) }
     }
 
-    pub(super) fn name_of(&self, node: NodeId) -> String {
-        self.rows.get(node).map_or_else(|| node.to_string(), |row| row.name.to_string())
+    /// Whether the replicas of a partition in `pending` end up with all writes that remaining nodes have. A new replica
+    /// copies from all previous ones. Without one, the replicas that stay must intersect every write quorum, unless no
+    /// remaining node gives up the partition.
+    fn keeps_all_writes(&self, pending: &Layout, partition: Partition, removed: &BTreeSet<NodeId>) -> bool {
+        let current = &self.layouts.current;
+        let replicas: Vec<NodeId> = pending.replicas(partition).filter(|&node| self.remains(node, removed)).collect();
+        let has_new_replica = replicas.iter().any(|&node| !current.is_replica(node, partition));
+        let n = current.replica_count();
+        let w = usize::from(current.replication().w).min(n);
+        let is_given_up =
+            current.replicas(partition).any(|node| self.remains(node, removed) && !pending.is_replica(node, partition));
+        has_new_replica || replicas.len() + w > n || !is_given_up
+    }
+
+    fn remains(&self, node: NodeId, removed: &BTreeSet<NodeId>) -> bool {
+        !removed.contains(&node) && !self.table.is_removed(node)
     }
 }
 
-/// Nodes that are to leave without handing over their data.
-pub(super) fn removals(staged: &[StagedChange]) -> impl Iterator<Item = NodeId> {
-    staged.iter().filter(|staged| staged.kind == ChangeKind::Remove).map(|staged| staged.node)
+/// Returns the nodes that are staged to leave without handing off their data.
+pub(super) fn removals(staged: &[StagedChange]) -> BTreeSet<NodeId> {
+    staged.iter().filter(|change| change.kind == ChangeKind::Remove).map(|change| change.node).collect()
 }
 
-/// Whether the node loses its place.
-fn loses_place(row: &MemberRecord, placed: &LayoutNode) -> bool {
-    let is_same = row.data_dir_id == placed.data_dir_id;
-    let loses = match row.intent.value {
-        Intent::Leave => is_same,
-        Intent::Remove => true,
-        Intent::Stay | Intent::Replace => false,
-    };
-    loses || row.state == MemberState::Removed
+/// Returns how a node of the newest layout is staged to leave it, if at all.
+fn departure(record: &MemberRecord, node: &LayoutNode) -> Option<ChangeKind> {
+    match record.intent.value {
+        _ if record.is_removed() => Some(ChangeKind::Remove),
+        Intent::Leave if record.data_dir_id == node.data_dir_id => Some(ChangeKind::Leave),
+        // This includes an empty replacement that has died too.
+        Intent::Remove => Some(ChangeKind::Remove),
+        _ => None,
+    }
 }
 
-/// The staged changes of a node that has a place in the newest layout.
-fn staged_of_placed(row: &MemberRecord, placed: &LayoutNode) -> Vec<ChangeKind> {
-    let is_same = row.data_dir_id == placed.data_dir_id;
-    match row.intent.value {
-        _ if row.state == MemberState::Removed => return vec![ChangeKind::Remove],
-        Intent::Leave if is_same => return vec![ChangeKind::Leave],
-        // Also if an empty directory was to replace the node, and has died too.
-        Intent::Remove => return vec![ChangeKind::Remove],
-        _ => {}
+/// Returns the staged changes of a node that is in the newest layout.
+fn differences(record: &MemberRecord, node: &LayoutNode) -> Vec<ChangeKind> {
+    if let Some(kind) = departure(record, node) {
+        return vec![kind];
     }
-    let mut all = Vec::new();
-    if !is_same || row.intent.value == Intent::Replace {
-        all.push(ChangeKind::Replace { has_joined: !is_same });
+    let mut kinds = Vec::new();
+    let has_joined = record.data_dir_id != node.data_dir_id;
+    if has_joined || record.intent.value == Intent::Replace {
+        kinds.push(ChangeKind::Replace { has_joined });
     }
-    if row.weight.value != placed.weight {
-        all.push(ChangeKind::Weight { from: placed.weight, to: row.weight.value });
+    if record.weight.value != node.weight {
+        kinds.push(ChangeKind::Weight { from: node.weight, to: record.weight.value });
     }
-    if row.zone.value != placed.zone {
-        all.push(ChangeKind::Zone { from: Arc::clone(&placed.zone), to: Arc::clone(&row.zone.value) });
+    if record.zone.value != node.zone {
+        kinds.push(ChangeKind::Zone { from: Arc::clone(&node.zone), to: Arc::clone(&record.zone.value) });
     }
-    all
+    kinds
 }
 
-fn owned(layout: &Layout, node: NodeId) -> BTreeSet<u16> {
-    (0..layout.partitions()).filter(|partition| layout.is_replica(node, Partition(*partition))).collect()
-}
-
-fn count(of: usize) -> u32 {
-    u32::try_from(of).expect("there are at most 32,768 partitions")
+fn count_partitions(layout: &Layout, predicate: impl Fn(Partition) -> bool) -> u32 {
+    (0..layout.partitions()).map(|partition| u32::from(predicate(Partition(partition)))).sum()
 }

@@ -1,150 +1,166 @@
-//! Exchanges with other members: when they start, with whom, and what this node learns from them.
+//! Push-pull anti-entropy for the cluster state: two members send each other their member table and layouts over TCP,
+//! and both merge what they receive.
 
 use core::net::SocketAddr;
-use std::sync::Arc;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use sloop_wire::types::NodeId;
+use sloop_wire::ring::LayoutId;
+use sloop_wire::types::{Instant, NodeId};
 
-use super::io::{ClusterState, Effect, ExchangeError, ExchangeId, MemberRequest, MemberResponse, MembershipEvent};
+use super::io::{
+    ClusterState, Effect, ExchangeError, ExchangeId, MemberRequest, MemberRequestId, MemberResponse, MembershipEvent,
+    Packet,
+};
 use super::member_table::MemberRecord;
 use super::rejection::NodeRejection;
-use super::{LayoutId, Membership, admission};
+use super::rollback;
+use super::state::MembershipState;
+use super::timers::Env;
 
-/// Packets start at most one exchange with the same node in this time.
-const COMPARE_PERIOD: Duration = Duration::from_millis(200);
+/// Minimum interval between two rate-limited exchanges with the same node.
+const MIN_INTERVAL: Duration = Duration::from_millis(200);
 
-/// How many members this node asks when a core has seen another layout. Also how many it tells at a time that it has
-/// left.
-const ASKED_MAX: usize = 3;
+/// Number of members to contact when a shard has seen another layout, or when this node has left.
+const FANOUT: usize = 3;
 
-/// How many members this node tells news directly. The others learn the news by gossip.
-const NOTIFIED_MAX: usize = 16;
+/// Maximum number of members that a change is pushed to directly. The others notice it through gossip.
+const BROADCAST_FANOUT: usize = 16;
+
+/// The exchanges that this node initiates.
+#[derive(Debug, Default)]
+pub(super) struct PushPull {
+    in_flight: BTreeMap<ExchangeId, Exchange>,
+    last_id: u64,
+    /// When the last rate-limited exchange with each node started.
+    last_started: BTreeMap<NodeId, Instant>,
+}
 
 #[derive(Debug)]
-pub(super) struct OpenExchange {
+struct Exchange {
     to: Option<NodeId>,
     address: SocketAddr,
     /// Whether the exchange tells a remaining member that this node has left. The response shows whether that member
-    /// has stored this durably.
-    is_last: bool,
+    /// has persisted the departure.
+    announces_departure: bool,
 }
 
-impl Membership {
-    /// A core has heard from a peer with another layout. The core does not say which peer, so this node asks a few
-    /// members. During a layout change, the same layout counts too: some members may be a step ahead.
-    pub(super) fn on_differs(&mut self, stamp: LayoutId) {
-        if stamp == self.layouts.stamp() && self.layouts.pending.is_none() {
-            return;
-        }
-        let others: Vec<_> = self.others().take(ASKED_MAX).collect();
-        for (node, address) in others {
-            self.compare_soon(node, address);
+impl PushPull {
+    /// Starts an exchange if a gossip packet shows that its sender has a different layout or member table.
+    pub(super) fn on_packet(&mut self, state: &MembershipState, from: SocketAddr, packet: &Packet, env: &mut Env) {
+        if packet.layout != state.layouts.active().newest().id() || packet.table_digest != state.table.digest() {
+            let address = state.table.get(packet.sender).map_or(from, |record| record.boot.address);
+            self.start_rate_limited(state, packet.sender, address, env);
         }
     }
 
-    pub(super) fn on_answered(&mut self, exchange: ExchangeId, answer: Result<MemberResponse, ExchangeError>) {
-        let Some(OpenExchange { address, is_last, .. }) = self.exchanges.remove(&exchange) else { return };
-        match answer {
-            Ok(MemberResponse::State(theirs))
-                if is_last && theirs.members.get(self.me).is_some_and(MemberRecord::is_removed) =>
-            {
-                let name = self.own().name.to_string();
-                self.refuse(NodeRejection::Left { name });
+    /// Contacts a few members after a shard has seen a peer use layout `id`; the shard does not say which peer. During
+    /// a change this is done even for the same layout, because some members may be a step ahead.
+    pub(super) fn on_peer_layout(&mut self, state: &MembershipState, id: LayoutId, env: &mut Env) {
+        let active = state.layouts.active();
+        if id == active.current.id() && active.pending.is_none() {
+            return;
+        }
+        for peer in live_peers(state).take(FANOUT) {
+            self.start_rate_limited(state, peer.node, peer.boot.address, env);
+        }
+    }
+
+    /// Merges the response to an exchange. Fails if this node must stop, which includes a confirmed departure.
+    pub(super) fn on_response(
+        &mut self,
+        state: &mut MembershipState,
+        id: ExchangeId,
+        result: Result<MemberResponse, ExchangeError>,
+        env: &mut Env,
+    ) -> Result<(), NodeRejection> {
+        let Some(exchange) = self.in_flight.remove(&id) else { return Ok(()) };
+        match result {
+            Ok(MemberResponse::State(theirs)) => {
+                let is_removed = theirs.members.get(state.table.me()).is_some_and(MemberRecord::is_removed);
+                if exchange.announces_departure && is_removed {
+                    return Err(NodeRejection::Left { name: state.table.own().name.to_string() });
+                }
+                state.merge(&theirs, env)?;
             }
-            Ok(MemberResponse::State(theirs)) => self.learn(&theirs),
             Err(ExchangeError::WrongCluster { theirs }) => {
-                self.effects.push(Effect::Event(MembershipEvent::WrongCluster { address, theirs }))
+                env.report(MembershipEvent::WrongCluster { address: exchange.address, theirs });
             }
             Err(ExchangeError::Timeout) => {}
         }
+        Ok(())
     }
 
-    /// Merges what another member knows into what this node knows.
-    pub(super) fn learn(&mut self, theirs: &ClusterState) {
-        if theirs.cluster != Some(self.cluster) || theirs.partitions != self.partitions {
+    /// Pushes a change to other members. Those in the layouts come first, because a layout change waits for them.
+    pub(super) fn broadcast(&mut self, state: &MembershipState, env: &mut Env) {
+        let mut peers: Vec<&MemberRecord> = live_peers(state).collect();
+        peers.sort_by_key(|peer| !state.layouts.active().contains(peer.node));
+        for peer in peers.into_iter().take(BROADCAST_FANOUT) {
+            self.start(state, Some(peer.node), peer.boot.address, env);
+        }
+    }
+
+    /// Tells remaining members that this node has left, if it has. This is repeated until one of them confirms it.
+    pub(super) fn announce_departure(&mut self, state: &MembershipState, env: &mut Env) {
+        if !state.table.own().is_removed() {
             return;
         }
-        if let Some(refusal) = self.refusal(theirs) {
-            return self.refuse(refusal);
-        }
-        self.detect_rollbacks(theirs);
-        if self.own().is_rolled_back {
-            return self.refuse(NodeRejection::RolledBack { name: self.own().name.to_string() });
-        }
-        let joined = theirs.members.iter().filter(|row| self.rows.get(row.node).is_none());
-        for name in joined.map(|row| Arc::clone(&row.name)) {
-            self.effects.push(Effect::Event(MembershipEvent::Staged { name }));
-        }
-        if self.rows.merge(&theirs.members) {
-            self.on_table_changed();
-        }
-        theirs.layout.iter().for_each(|layout| self.learn_stored(layout));
-        theirs.pending.iter().for_each(|layout| self.learn_pending(layout));
-    }
-
-    /// Why this node must stop, by what another member knows of it; `None` if it may go on.
-    fn refusal(&self, theirs: &ClusterState) -> Option<NodeRejection> {
-        let (mine, row) = (self.own(), theirs.members.get(self.me)?);
-        let start = (mine.boot.count, mine.boot.id);
-        // If two nodes claim the same identity, one of them goes on: the one whose row wins the merge.
-        let is_behind = (mine.identity(), start) < (row.identity(), (row.boot.count, row.boot.id));
-        // A node that has left knows it first. It stops once another member has confirmed it.
-        let is_removed = !mine.is_removed() && mine.identity() == row.identity() && row.is_removed();
-        if !is_behind && !is_removed {
-            return None;
-        }
-        admission::check_start(row, mine.data_dir_id, start).err()
-    }
-
-    fn refuse(&mut self, refusal: NodeRejection) {
-        self.is_refused = true;
-        self.effects.push(Effect::Stop(refusal));
-    }
-
-    /// The other members that respond.
-    fn others(&self) -> impl Iterator<Item = (NodeId, SocketAddr)> {
-        let others = self.rows.iter().filter(|row| row.node != self.me && !row.is_removed());
-        others.filter(|row| self.is_up(row.node)).map(|row| (row.node, row.boot.address))
-    }
-
-    /// Tells members the news. Members of the layouts come first, since a change waits for their marks.
-    pub(super) fn notify_members(&mut self) {
-        let (first, last): (Vec<_>, Vec<_>) = self.others().partition(|(node, _)| self.layouts.has_place(*node));
-        for (node, address) in first.into_iter().chain(last).take(NOTIFIED_MAX) {
-            self.compare(Some(node), address);
+        for peer in live_peers(state).filter(|peer| state.layouts.active().contains(peer.node)).take(FANOUT) {
+            self.start_rate_limited(state, peer.node, peer.boot.address, env);
         }
     }
 
-    /// A node that has left tells members that stay, until one of them has confirmed it.
-    pub(super) fn announce_departure(&mut self) {
-        if self.own().is_removed() {
-            let staying = self.others().filter(|(node, _)| self.layouts.has_place(*node));
-            let members: Vec<_> = staying.take(ASKED_MAX).collect();
-            for (node, address) in members {
-                self.compare_soon(node, address);
-            }
+    /// Starts an exchange, unless one with the same node is in flight or has started recently.
+    pub(super) fn start_rate_limited(
+        &mut self,
+        state: &MembershipState,
+        to: NodeId,
+        address: SocketAddr,
+        env: &mut Env,
+    ) {
+        let now = env.now.instant;
+        let is_recent = self.last_started.get(&to).is_some_and(|&last| now < last + MIN_INTERVAL);
+        let is_in_flight = self.in_flight.values().any(|exchange| exchange.to == Some(to));
+        if !is_recent && !is_in_flight {
+            self.last_started.insert(to, now);
+            self.start(state, Some(to), address, env);
         }
     }
 
-    pub(super) fn compare_soon(&mut self, to: NodeId, address: SocketAddr) {
-        let now = self.now.instant;
-        let is_recent = self.compared.get(&to).is_some_and(|last| now < *last + COMPARE_PERIOD);
-        let is_under_way = self.exchanges.values().any(|sent| sent.to == Some(to));
-        if !is_recent && !is_under_way {
-            self.compared.insert(to, now);
-            self.compare(Some(to), address);
-        }
+    /// Starts an exchange with the node `to`, or with whichever node listens at `address`.
+    pub(super) fn start(&mut self, state: &MembershipState, to: Option<NodeId>, address: SocketAddr, env: &mut Env) {
+        self.last_id += 1;
+        let id = ExchangeId(self.last_id);
+        let request = MemberRequest::PushPull(Box::new(state.snapshot()));
+        env.effects.push(Effect::Exchange { id, to, address, request });
+        // A member that is leaving too may stop before it has passed on the departure.
+        let is_remaining = to.is_some_and(|node| state.layouts.active().contains(node));
+        let announces_departure = is_remaining && state.table.own().is_removed() && state.is_durable();
+        self.in_flight.insert(id, Exchange { to, address, announces_departure });
     }
+}
 
-    pub(super) fn compare(&mut self, to: Option<NodeId>, address: SocketAddr) {
-        self.exchanges_begun += 1;
-        let id = ExchangeId(self.exchanges_begun);
-        let request = MemberRequest::PushPull(Box::new(self.cluster_state()));
-        self.effects.push(Effect::Exchange { id, to, address, request });
-        // Another member that leaves may stop before it has passed on the news.
-        let stays = to.is_some_and(|node| self.layouts.has_place(node));
-        let is_last = stays && self.own().is_removed() && !self.is_dirty && self.writing.is_none();
-        self.exchanges.insert(id, OpenExchange { to, address, is_last });
+/// Responds to an exchange with this node's state, and then merges the initiator's. Fails if this node must stop.
+pub(super) fn on_request(
+    state: &mut MembershipState,
+    id: MemberRequestId,
+    from: NodeId,
+    theirs: &ClusterState,
+    env: &mut Env,
+) -> Result<(), NodeRejection> {
+    let mut ours = state.snapshot();
+    let has_left = theirs.members.get(from).is_some_and(MemberRecord::is_removed);
+    if has_left && !state.is_durable() {
+        // The sender stops as soon as its departure is confirmed, so the confirmation must survive a crash.
+        ours.members.omit_if_removed(from);
     }
+    env.effects.push(Effect::Respond { id, response: MemberResponse::State(Box::new(ours)) });
+    rollback::report_rejected_image(&state.table, from, theirs, env);
+    state.merge(theirs, env)
+}
+
+/// Returns the other members that are up, sorted by id.
+fn live_peers(state: &MembershipState) -> impl Iterator<Item = &MemberRecord> {
+    let peers = state.table.iter().filter(|record| record.node != state.table.me() && !record.is_removed());
+    peers.filter(|record| state.detector.is_up(record.node))
 }

@@ -7,7 +7,7 @@ use sloop_wire::types::ClusterId;
 
 /// Why a node may not serve. Its data directory is unchanged.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say it")]
+#[expect(missing_docs, reason = "the error messages describe the variants")]
 pub enum NodeRejection {
     #[error(
         "this data directory is an old image of node \"{name}\": it was started {starts} times, but its cluster has \
@@ -47,7 +47,7 @@ pub enum NodeRejection {
     Removed { name: String },
     #[error(
         "the name \"{name}\" belongs to another node of the cluster, at {address}: choose another --name{}",
-        match (*.is_up, *.has_place) {
+        match (*.is_up, *.is_in_layout) {
             (true, _) => String::new(),
             (false, true) => format!(
                 "; or, as that node is down and if its data directory is lost, stage `sloop cluster replace {name}` \
@@ -59,7 +59,7 @@ pub enum NodeRejection {
             ),
         }
     )]
-    NameTaken { name: String, address: SocketAddr, is_up: bool, has_place: bool },
+    NameTaken { name: String, address: SocketAddr, is_up: bool, is_in_layout: bool },
     #[error(
         "the cluster has had {MAX_NODES} nodes with different names, and remembers no more: {}",
         match free {

@@ -1,5 +1,5 @@
-//! Looks for members that do not respond, at the addresses in the member table. So a restarted node finds its cluster,
-//! and the two sides of a network partition find each other again.
+//! Periodically contacts members that are down, at their addresses in the member table and at the seed addresses. This
+//! is how a restarted node finds its cluster, and how the two sides of a healed network partition reconnect.
 
 use core::net::SocketAddr;
 use std::collections::BTreeSet;
@@ -7,86 +7,96 @@ use std::time::Duration;
 
 use sloop_wire::types::{Instant, NodeId};
 
-use super::timers::Alarm;
-use super::{MemberState, Membership};
+use super::push_pull::PushPull;
+use super::state::MembershipState;
+use super::timers::{Env, Timer};
 
-/// The pause between two searches, if some member responds.
-const REACH_PERIOD: Duration = Duration::from_secs(1);
+/// The interval between two rounds. A node that bootstraps a cluster alone first listens for longer than this.
+const INTERVAL: Duration = Duration::from_secs(1);
 
-/// The first pause if no member responds. It doubles each time, up to [`REACH_PERIOD_MAX`].
-const REACH_PERIOD_MIN: Duration = Duration::from_millis(100);
+/// The start of the exponential backoff that a node uses while it reaches no member. It is capped at [`INTERVAL`].
+const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
 
-/// The longest pause if no member responds. A node that founds a cluster by itself first listens for longer than this.
-const REACH_PERIOD_MAX: Duration = REACH_PERIOD;
+/// Maximum number of members to contact in one round.
+const MAX_TARGETS: usize = 5;
 
-/// Members that one search looks for.
-const REACH_MAX: usize = 5;
-
-/// The state of the search for members.
 #[derive(Debug)]
-pub(super) struct Reach {
-    period: Duration,
-    /// The last member that the node looked for.
-    last: NodeId,
-    /// Index of the next address to ask.
-    seed: usize,
-    /// When the next search is due. Alarms for other times no longer count.
-    due: Instant,
+pub(super) struct Rejoin {
+    seeds: Vec<SocketAddr>,
+    interval: Duration,
+    /// The position of the round-robin over members.
+    last_target: NodeId,
+    /// The position of the round-robin over seeds.
+    next_seed: usize,
+    /// When the next periodic round is due.
+    next_round: Instant,
 }
 
-impl Default for Reach {
-    fn default() -> Reach {
-        Reach { period: REACH_PERIOD_MIN, last: NodeId(0), seed: 0, due: Instant(0) }
+impl Rejoin {
+    pub(super) fn new(seeds: Vec<SocketAddr>) -> Rejoin {
+        Rejoin { seeds, interval: INITIAL_BACKOFF, last_target: NodeId(0), next_seed: 0, next_round: Instant(0) }
     }
-}
 
-impl Membership {
-    /// Announces this node to a few members that do not respond, and asks one of the configured addresses. If no member
-    /// responds, also asks one of the members for everything that it knows.
-    pub(super) fn on_reach(&mut self) {
-        let now = self.now.instant;
-        self.announce_departure();
-        // A renewed session searches at once. An alarm from before then comes too early, and sets no new alarm.
-        let is_next = self.reach.due <= now;
-        // With a renewed session, SWIM probes no member before one has heard of this node.
-        let silent = |node: &NodeId| *node != self.me && (!self.is_up(*node) || !self.swim.is_probing());
-        let rows = self.rows.iter().filter(|row| row.state != MemberState::Removed).map(|row| row.node);
-        let mut missing: Vec<NodeId> = rows.filter(silent).collect();
-        let is_alone = !self.rows.iter().any(|row| row.node != self.me && self.is_up(row.node));
-        let next = missing.partition_point(|node| *node <= self.reach.last);
-        missing.rotate_left(next);
-        missing.truncate(REACH_MAX);
-        if let Some(last) = missing.last() {
-            self.reach.last = *last;
+    pub(super) fn set_seeds(&mut self, seeds: Vec<SocketAddr>) {
+        self.seeds = seeds;
+    }
+
+    /// Announces this node to a few members that are down, and starts an exchange with one seed. A node that reaches no
+    /// member also starts an exchange with the first of them.
+    pub(super) fn on_timer(&mut self, state: &mut MembershipState, push_pull: &mut PushPull, env: &mut Env) {
+        let now = env.now.instant;
+        let me = state.table.me();
+        let is_isolated = !state.table.iter().any(|record| record.node != me && state.detector.is_up(record.node));
+        let targets = self.next_targets(state);
+        state.detector.swim.expire_orphaned_suspects(now);
+        for &(node, address) in &targets {
+            state.detector.swim.announce(node, address);
         }
-        self.swim.expire_inherited(now);
-        for (at, node) in missing.iter().enumerate() {
-            let address = self.rows.get(*node).expect("it is one of the rows").boot.address;
-            self.swim.announce(*node, address);
-            if is_alone && at == 0 {
-                self.compare_soon(*node, address);
-            }
+        if is_isolated && let Some(&(node, address)) = targets.first() {
+            push_pull.start_rate_limited(state, node, address, env);
         }
-        self.carry(None);
-        if !missing.is_empty() {
-            self.ask_seed();
+        state.run_swim_actions(None, env);
+        if !targets.is_empty()
+            && let Some(seed) = self.next_seed(state)
+        {
+            push_pull.start(state, None, seed, env);
         }
-        if is_next {
-            self.reach.period = if is_alone { self.reach.period.min(REACH_PERIOD_MAX / 2) * 2 } else { REACH_PERIOD };
-            self.reach.due = now + self.reach.period;
-            self.set(self.reach.due, Alarm::Reach);
+        // A renewed SWIM session triggers an extra round, which must not start a second chain of timers.
+        if now >= self.next_round {
+            self.interval = if is_isolated { INTERVAL.min(self.interval * 2) } else { INTERVAL };
+            self.next_round = now + self.interval;
+            env.set_timer(self.interval, Timer::Rejoin);
         }
     }
 
-    /// Asks the node at one of the configured addresses for everything that it knows, since a missing member may have a
-    /// new address. Skips the addresses of members that respond.
-    fn ask_seed(&mut self) {
-        let met = self.rows.iter().filter(|row| self.is_up(row.node)).map(|row| row.boot.address);
-        let met: BTreeSet<SocketAddr> = met.collect();
-        let unmet: Vec<SocketAddr> = self.seeds.iter().copied().filter(|seed| !met.contains(seed)).collect();
-        if !unmet.is_empty() {
-            self.compare(None, unmet[self.reach.seed % unmet.len()]);
-            self.reach.seed += 1;
+    fn next_targets(&mut self, state: &MembershipState) -> Vec<(NodeId, SocketAddr)> {
+        // After renewing its session, SWIM probes nobody until it has heard from a member, so all of them are targets.
+        let is_target = |node| !state.detector.is_up(node) || !state.detector.swim.is_probing();
+        let mut targets: Vec<(NodeId, SocketAddr)> = state
+            .table
+            .iter()
+            .filter(|record| record.node != state.table.me() && !record.is_removed() && is_target(record.node))
+            .map(|record| (record.node, record.boot.address))
+            .collect();
+        let start = targets.partition_point(|&(node, _)| node <= self.last_target);
+        targets.rotate_left(start);
+        targets.truncate(MAX_TARGETS);
+        if let Some(&(node, _)) = targets.last() {
+            self.last_target = node;
         }
+        targets
+    }
+
+    /// Picks a seed at which no live member listens: a member that seems to be down may have moved there.
+    fn next_seed(&mut self, state: &MembershipState) -> Option<SocketAddr> {
+        let live = state.table.iter().filter(|record| state.detector.is_up(record.node));
+        let live: BTreeSet<SocketAddr> = live.map(|record| record.boot.address).collect();
+        let seeds: Vec<SocketAddr> = self.seeds.iter().copied().filter(|seed| !live.contains(seed)).collect();
+        if seeds.is_empty() {
+            return None;
+        }
+        let seed = seeds[self.next_seed % seeds.len()];
+        self.next_seed += 1;
+        Some(seed)
     }
 }

@@ -1,103 +1,99 @@
 //! Detects nodes that start from an old image of their data directory, such as a restored snapshot.
 //!
-//! Such a node lacks writes that it has acknowledged, and may hold values whose tombstones were garbage-collected
-//! since. The start count only reveals images from an earlier run. For images from the last run, each node increments a
-//! durable counter, its [`Watermark`], and sends it with every gossip packet. A node whose disk has a lower watermark
-//! than its peers have seen may not start ([`LastBoot::check_restart`](super::Past::may_start)). If it started while no peer
-//! responded, the first exchange reveals the rollback, and the node stops.
+//! Such a node lacks writes that it has acknowledged, and may hold values whose tombstones have since been
+//! garbage-collected. The boot count only reveals images from an earlier run. For images from the last run, each node
+//! increments a durable counter, its [`Watermark`](super::Watermark), and sends it with every gossip packet. A node
+//! whose disk has a lower watermark than its peers have seen may not start
+//! ([`LastBoot::check_restart`](super::LastBoot::check_restart)). If it started while no peer was reachable, the first
+//! push-pull exchange reveals the rollback, and the node stops.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use sloop_wire::types::NodeId;
+use sloop_wire::types::{Instant, NodeId};
 
-use super::Membership;
-use super::io::{ClusterState, Effect, MembershipEvent, Packet};
-use super::member_table::{MemberRecord, Watermark};
+use super::io::{ClusterState, MembershipEvent};
+use super::local_table::LocalTable;
+use super::member_table::{MemberRecord, MemberTable};
+use super::timers::Env;
 
-/// Interval between two increments while the node writes to its log. Each increment costs an fsync.
-const INTERVAL_BUSY: Duration = Duration::from_secs(1);
+/// Interval between two increments while the node appends to its log. Each increment costs an fsync.
+const BUSY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Interval between two increments on an idle node.
-const INTERVAL_IDLE: Duration = Duration::from_secs(60);
+const IDLE_INTERVAL: Duration = Duration::from_secs(60);
 
-impl MemberRecord {
-    /// Returns the watermark of a start that finds this row on its disk.
-    pub(super) fn recovered_watermark(&self) -> Watermark {
-        let current = self.watermark.current;
-        Watermark { current, recovered: current, recovered_from: self.boot.id }
+/// Decides when this node increments its watermark.
+#[derive(Debug)]
+pub(super) struct WatermarkSchedule {
+    incremented_at: Instant,
+    /// Whether a shard has appended to its log since then.
+    has_appended: bool,
+}
+
+impl WatermarkSchedule {
+    pub(super) fn new(now: Instant) -> WatermarkSchedule {
+        WatermarkSchedule { incremented_at: now, has_appended: false }
     }
 
-    /// Whether this start replaces the run `other` in a merge, although it recovered less than that run had written.
-    fn rolls_back(&self, other: &MemberRecord) -> bool {
-        (self.boot.count, self.boot.id) > (other.boot.count, other.boot.id)
-            && self.watermark.recovered < other.watermark.current
+    pub(super) fn on_append(&mut self) {
+        self.has_appended = true;
+    }
+
+    /// Whether the state should be persisted just to increment the watermark.
+    pub(super) fn is_due(&self, now: Instant) -> bool {
+        let interval = if self.has_appended { BUSY_INTERVAL } else { IDLE_INTERVAL };
+        now.since(self.incremented_at) >= interval
+    }
+
+    /// Returns whether the state that is about to be persisted increments the watermark. A boot alone does not, so a
+    /// copy of the data directory that is rejected before it stores anything leaves the original running.
+    pub(super) fn take_increment(&mut self, now: Instant) -> bool {
+        let increments = self.has_appended || self.is_due(now);
+        if increments {
+            *self = WatermarkSchedule::new(now);
+        }
+        increments
     }
 }
 
-impl Membership {
-    /// Schedules a write of the membership's state if the watermark is due.
-    pub(super) fn advance_watermark(&mut self) {
-        let interval = if self.has_appended { INTERVAL_BUSY } else { INTERVAL_IDLE };
-        if self.rows.len() > 1 && self.now.instant.since(self.watermark_at) >= interval {
-            self.is_dirty = true;
+/// Flags the nodes that turn out to run on an old image. This must precede the merge of the two tables, which keeps
+/// only the newest boot of each node.
+pub(super) fn detect(table: &mut LocalTable, theirs: &MemberTable, env: &mut Env) {
+    for remote in theirs.iter() {
+        let Some(local) = table.get(remote.node) else { continue };
+        if local.is_rolled_back || local.identity() != remote.identity() {
+            continue;
+        }
+        // `remote` may come from an image that has run in isolation, whose watermark says nothing about the real
+        // directory. It counts only if `local` continues that run, or if a peer reports it about this node.
+        let is_evidence = local.watermark.recovered_from == remote.boot.id || local.node == table.me();
+        let is_rolled_back =
+            remote.is_rolled_back || rolls_back(remote, local) || (is_evidence && rolls_back(local, remote));
+        // Of two boots with the same count, the one that loses the merge stops without being flagged.
+        let is_fork = local.boot.count == remote.boot.count && local.boot.id != remote.boot.id;
+        if is_rolled_back || is_fork {
+            env.report(MembershipEvent::Rollback { name: Arc::clone(&remote.name) });
+        }
+        if is_rolled_back {
+            table.update(remote.node, |record| record.is_rolled_back = true);
         }
     }
+}
 
-    /// Whether the state that is about to be written increments the watermark. A start alone does not, so a copy of the
-    /// data directory that is rejected before it stores anything leaves the original running.
-    pub(super) fn take_watermark_increment(&mut self) -> bool {
-        let is_due = self.has_appended || self.now.instant.since(self.watermark_at) >= INTERVAL_IDLE;
-        if is_due {
-            self.has_appended = false;
-            self.watermark_at = self.now.instant;
-        }
-        is_due
-    }
+/// Whether the boot in `record` wins a merge against the one in `other`, although it recovered less than that wrote.
+fn rolls_back(record: &MemberRecord, other: &MemberRecord) -> bool {
+    (record.boot.count, record.boot.id) > (other.boot.count, other.boot.id)
+        && record.watermark.recovered < other.watermark.current
+}
 
-    /// Records the watermark in a gossip packet, unless the packet is from another start than the sender's row.
-    pub(super) fn learn_watermark(&mut self, packet: &Packet) {
-        if let Some(row) = self.rows.get_mut(packet.sender)
-            && packet.watermark > row.watermark.current
-            && packet.sender_stamp() == Some(row.boot.id)
-        {
-            row.watermark.current = packet.watermark;
-        }
-    }
-
-    /// Marks the nodes that turn out to run on an old image. This must precede the merge of the two tables, which keeps
-    /// only the newest start of each node.
-    pub(super) fn detect_rollbacks(&mut self, theirs: &ClusterState) {
-        for other in theirs.members.iter() {
-            let Some(row) = self.rows.get_mut(other.node) else { continue };
-            if row.is_rolled_back || row.identity() != other.identity() {
-                continue;
-            }
-            // `other` may come from an image that has run in isolation, whose watermark says nothing about the real
-            // directory. It counts only if `row` continues that run, or if a peer reports it about this node.
-            let is_evidence = row.watermark.recovered_from == other.boot.id || row.node == self.me;
-            let is_rolled_back =
-                other.is_rolled_back || other.rolls_back(row) || (is_evidence && row.rolls_back(other));
-            // Of two starts with the same count, the one that loses the merge stops without a mark.
-            let is_fork = row.boot.count == other.boot.count && row.boot.id != other.boot.id;
-            if is_rolled_back || is_fork {
-                self.effects.push(Effect::Event(MembershipEvent::Rollback { name: Arc::clone(&other.name) }));
-            }
-            if is_rolled_back {
-                row.is_rolled_back = true;
-                self.on_table_changed();
-            }
-        }
-    }
-
-    /// Reports a node that has refused to start from an old image. It sends its row from that image, and no cluster.
-    pub(super) fn note_refused_image(&mut self, from: NodeId, theirs: &ClusterState) {
-        if theirs.cluster.is_none()
-            && let (Some(image), Some(row)) = (theirs.members.get(from), self.rows.get(from))
-            && image.identity() == row.identity()
-            && image.watermark.current < row.watermark.current
-        {
-            self.effects.push(Effect::Event(MembershipEvent::Rollback { name: Arc::clone(&row.name) }));
-        }
+/// Reports a node that has declined to start from an old image. It sends its record from that image, and no cluster id.
+pub(super) fn report_rejected_image(table: &LocalTable, from: NodeId, theirs: &ClusterState, env: &mut Env) {
+    if theirs.cluster.is_none()
+        && let (Some(image), Some(record)) = (theirs.members.get(from), table.get(from))
+        && image.identity() == record.identity()
+        && image.watermark.current < record.watermark.current
+    {
+        env.report(MembershipEvent::Rollback { name: Arc::clone(&record.name) });
     }
 }

@@ -23,24 +23,28 @@ use rand_xoshiro::Xoshiro256PlusPlus;
 use rand_xoshiro::rand_core::SeedableRng;
 use sloop_wire::types::{Instant, NodeId};
 
-use super::{MAX_SWIM_PAYLOAD_BYTES, Packet};
+use super::Packet;
 use crate::ring::Liveness;
+
+/// Maximum size of the SWIM message in a gossip packet. With all headers, such a packet has at most 1,280 bytes, which
+/// is the minimum MTU of IPv6.
+pub const MAX_SWIM_PAYLOAD_BYTES: usize = 1_110;
 
 /// SWIM's protocol period: the interval between two probes, which go to the members in round-robin order. With three
 /// nodes, an unresponsive node is declared down within 1.5 s: two periods until it is probed, one until the probe
 /// fails, and [`SUSPICION_TIMEOUT`]. With more nodes it takes less time.
-pub(super) const PROBE_PERIOD: Duration = Duration::from_millis(250);
+const PROBE_PERIOD: Duration = Duration::from_millis(250);
 
 /// The timeout of a direct probe, after which other members are asked to probe indirectly. A round trip within a data
 /// center takes about a hundredth of this.
 pub(super) const PROBE_RTT: Duration = Duration::from_millis(100);
 
 /// How long a suspect has to refute the suspicion. The failure detector extends this while its own node is unhealthy.
-pub(super) const SUSPICION: Duration = Duration::from_millis(750);
+const SUSPICION_TIMEOUT: Duration = Duration::from_millis(750);
 
 /// SWIM forgets a node that has been down for this long. It can still come back, because its address remains in the
 /// member table.
-const REMEMBER_DOWN: Duration = Duration::from_secs(24 * 3_600);
+const FORGET_DOWN_AFTER: Duration = Duration::from_secs(24 * 3_600);
 
 /// The interval between two rounds of gossip, each with three members.
 const GOSSIP_PERIOD: Duration = Duration::from_millis(100);
@@ -49,7 +53,7 @@ const GOSSIP_PERIOD: Duration = Duration::from_millis(100);
 const FEED_PERIOD: Duration = Duration::from_secs(10);
 
 /// How often an update is piggybacked on messages: twice the binary logarithm of a thousand nodes.
-const TRANSMISSIONS_MAX: u8 = 20;
+const MAX_TRANSMISSIONS: u8 = 20;
 
 /// One session of a node. The highest session replaces all others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -59,7 +63,7 @@ pub(super) struct Session {
     /// Number of times that the node has come back after being declared down.
     pub renewals: u32,
     /// Random id of the boot.
-    pub stamp: u64,
+    pub boot_id: u64,
 }
 
 /// The sender or the receiver of a packet.
@@ -83,14 +87,14 @@ impl foca::Identity for Identity {
     }
 
     fn win_addr_conflict(&self, adversary: &Identity) -> bool {
-        adversary.session < self.session
+        self.session > adversary.session
     }
 }
 
 pub(super) type Timer = foca::Timer<Identity>;
 
 /// Whether the timer can cause another node to be suspected or declared down.
-pub(super) fn is_verdict(timer: &Timer) -> bool {
+pub(super) fn is_failure_timeout(timer: &Timer) -> bool {
     matches!(timer, Timer::ProbeRandomMember(_) | Timer::ChangeSuspectToDown { .. })
 }
 
@@ -105,13 +109,20 @@ pub(super) struct SwimActions {
     pub(super) is_probing: Option<bool>,
 }
 
+impl SwimActions {
+    fn on_renewed(&mut self) {
+        self.has_renewed = true;
+        // foca probes no node until it has heard from one again.
+        self.is_probing = Some(false);
+    }
+}
+
 impl Runtime<Identity> for SwimActions {
     fn notify(&mut self, notification: Notification<'_, Identity>) {
         match notification {
             Notification::Active => self.is_probing = Some(true),
             Notification::Idle | Notification::Defunct => self.is_probing = Some(false),
-            // foca probes no node before it has heard from one again.
-            Notification::Rejoin(_) => (self.has_renewed, self.is_probing) = (true, Some(false)),
+            Notification::Rejoin(_) => self.on_renewed(),
             Notification::MemberUp(_) | Notification::MemberDown(_) | Notification::Rename(..) => {}
         }
     }
@@ -128,18 +139,16 @@ impl Runtime<Identity> for SwimActions {
 /// One node's instance of the protocol.
 pub(super) struct Swim {
     foca: Foca<Identity, WireCodec, Xoshiro256PlusPlus, NoCustomBroadcast>,
-    /// What foca wants done. [`Membership::carry`](super::Membership::carry) does it, and empties this.
-    pub(super) actions: SwimActions,
+    actions: SwimActions,
     liveness: BTreeMap<NodeId, Liveness>,
     is_probing: bool,
-    /// Suspects of sessions that have ended.
-    inherited: Vec<Identity>,
-    /// Until when these suspects may respond. Set when they are first looked at.
-    inherited_until: Option<Instant>,
+    /// Nodes that were suspect when this node's session ended, and whose suspicion timers were lost with it.
+    orphaned_suspects: Vec<Identity>,
+    /// When their suspicion times out. It is set by the first call of [`Swim::expire_orphaned_suspects`].
+    orphan_deadline: Option<Instant>,
 }
 
 impl Swim {
-    /// A failure detector that knows no other node.
     pub(super) fn new(identity: Identity, seed: u64) -> Swim {
         let rng = Xoshiro256PlusPlus::seed_from_u64(seed);
         Swim {
@@ -147,9 +156,13 @@ impl Swim {
             actions: SwimActions::default(),
             liveness: BTreeMap::new(),
             is_probing: false,
-            inherited: Vec::new(),
-            inherited_until: None,
+            orphaned_suspects: Vec::new(),
+            orphan_deadline: None,
         }
+    }
+
+    pub(super) fn take_actions(&mut self) -> SwimActions {
+        std::mem::take(&mut self.actions)
     }
 
     pub(super) fn on_payload(&mut self, payload: &[u8]) {
@@ -166,17 +179,17 @@ impl Swim {
 
     /// Announces this node to another one, whose session is unknown.
     pub(super) fn announce(&mut self, node: NodeId, address: SocketAddr) {
-        let session = Session { epoch: 0, renewals: 0, stamp: 0 };
+        let session = Session { epoch: 0, renewals: 0, boot_id: 0 };
         // Encoding one identity never fails.
         let _ = self.foca.announce(Identity { node, session, address }, &mut self.actions);
     }
 
     /// Starts a new session at another address.
-    pub(super) fn move_to(&mut self, address: SocketAddr) {
+    pub(super) fn change_address(&mut self, address: SocketAddr) {
         let renewed = foca::Identity::renew(self.foca.identity()).unwrap_or(*self.foca.identity());
         // Encoding one identity never fails, and this identity is new.
         let _ = self.foca.change_identity(Identity { address, ..renewed }, &mut self.actions);
-        (self.actions.has_renewed, self.actions.is_probing) = (true, Some(false));
+        self.actions.on_renewed();
         self.update();
     }
 
@@ -200,20 +213,21 @@ impl Swim {
     fn update(&mut self) {
         // foca drops all timers of the old session, including those of its suspects.
         if self.actions.has_renewed {
-            self.inherited = self.suspects().collect();
-            self.inherited_until = None;
+            self.orphaned_suspects = self.suspects().collect();
+            self.orphan_deadline = None;
         }
         self.update_liveness();
     }
 
     /// Declares orphaned suspects down unless they have refuted the suspicion within [`SUSPICION_TIMEOUT`]. Otherwise
     /// they would stay suspect forever. One that is in fact up learns of this, and renews its session.
-    pub(super) fn expire_inherited(&mut self, now: Instant) {
-        if self.inherited.is_empty() || now < *self.inherited_until.get_or_insert(now + SUSPICION) {
+    pub(super) fn expire_orphaned_suspects(&mut self, now: Instant) {
+        if self.orphaned_suspects.is_empty() || now < *self.orphan_deadline.get_or_insert(now + SUSPICION_TIMEOUT) {
             return;
         }
-        let inherited = std::mem::take(&mut self.inherited);
-        let down: Vec<_> = self.suspects().filter(|suspect| inherited.contains(suspect)).map(Member::down).collect();
+        let orphaned_suspects = std::mem::take(&mut self.orphaned_suspects);
+        let down: Vec<_> =
+            self.suspects().filter(|suspect| orphaned_suspects.contains(suspect)).map(Member::down).collect();
         // Encoding one identity never fails.
         let _ = self.foca.apply_many(down.into_iter(), true, &mut self.actions);
         self.update_liveness();
@@ -239,20 +253,20 @@ impl Swim {
 }
 
 fn config() -> foca::Config {
-    let some = |number| NonZeroUsize::new(number).expect("it is not zero");
+    let non_zero = |number| NonZeroUsize::new(number).expect("it is not zero");
     foca::Config {
         probe_period: PROBE_PERIOD,
         probe_rtt: PROBE_RTT,
-        num_indirect_probes: some(3),
-        max_transmissions: NonZeroU8::new(TRANSMISSIONS_MAX).expect("it is not zero"),
-        suspect_to_down_after: SUSPICION,
-        remove_down_after: Some(REMEMBER_DOWN),
-        max_packet_size: some(MAX_SWIM_PAYLOAD_BYTES),
+        num_indirect_probes: non_zero(3),
+        max_transmissions: NonZeroU8::new(MAX_TRANSMISSIONS).expect("it is not zero"),
+        suspect_to_down_after: SUSPICION_TIMEOUT,
+        remove_down_after: Some(FORGET_DOWN_AFTER),
+        max_packet_size: non_zero(MAX_SWIM_PAYLOAD_BYTES),
         notify_down_members: true,
-        periodic_announce: Some(PeriodicParams { frequency: FEED_PERIOD, num_members: some(1) }),
+        periodic_announce: Some(PeriodicParams { frequency: FEED_PERIOD, num_members: non_zero(1) }),
         // The membership itself looks for members that are not up, at the addresses in the member table.
         periodic_announce_to_down_members: None,
-        periodic_gossip: Some(PeriodicParams { frequency: GOSSIP_PERIOD, num_members: some(3) }),
+        periodic_gossip: Some(PeriodicParams { frequency: GOSSIP_PERIOD, num_members: non_zero(3) }),
     }
 }
 
@@ -361,7 +375,7 @@ fn put_identity(out: &mut impl BufMut, identity: &Identity) {
     out.put_u64_le(identity.node.0);
     out.put_u64_le(identity.session.epoch);
     out.put_u32_le(identity.session.renewals);
-    out.put_u64_le(identity.session.stamp);
+    out.put_u64_le(identity.session.boot_id);
     match identity.address.ip() {
         IpAddr::V4(ip) => {
             out.put_u8(4);
@@ -378,7 +392,7 @@ fn put_identity(out: &mut impl BufMut, identity: &Identity) {
 fn get_identity(from: &mut impl Buf) -> Result<Identity, Malformed> {
     let node = NodeId(from.try_get_u64_le()?);
     let epoch = from.try_get_u64_le()?;
-    let session = Session { epoch, renewals: from.try_get_u32_le()?, stamp: from.try_get_u64_le()? };
+    let session = Session { epoch, renewals: from.try_get_u32_le()?, boot_id: from.try_get_u64_le()? };
     let ip = match from.try_get_u8()? {
         4 => IpAddr::from(octets::<4>(from)?),
         6 => IpAddr::from(octets::<16>(from)?),
@@ -395,8 +409,8 @@ impl Packet {
     }
 
     /// Returns the sender's boot id, or `None` if the payload is malformed.
-    pub(super) fn sender_stamp(&self) -> Option<u64> {
-        Some(WireCodec.decode_header(&self.payload[..]).ok()?.src.session.stamp)
+    pub(super) fn sender_boot_id(&self) -> Option<u64> {
+        Some(WireCodec.decode_header(&self.payload[..]).ok()?.src.session.boot_id)
     }
 
     /// Returns the address that the sender advertises, or `None` if the packet is malformed or not addressed to `to`.
@@ -419,27 +433,28 @@ mod tests {
     use super::*;
 
     fn identity(node: u64, address: &str) -> Identity {
-        let session = Session { epoch: 1, renewals: 2, stamp: 3 };
+        let session = Session { epoch: 1, renewals: 2, boot_id: 3 };
         Identity { node: NodeId(node), session, address: address.parse().unwrap() }
     }
 
     #[test]
-    fn a_new_session_suspects_nobody_for_ever() {
-        let (me, other) = (identity(1, "127.0.0.1:7600"), identity(2, "127.0.0.1:7700"));
+    fn suspects_expire_after_session_renewal() {
+        let me = identity(1, "127.0.0.1:7600");
+        let other = identity(2, "127.0.0.1:7700");
         let mut swim = Swim::new(me, 1);
         swim.foca.apply_many([Member::new(other, 0, State::Suspect)].into_iter(), false, &mut swim.actions).unwrap();
         swim.update();
         let later = |millis: u64| Instant::default() + Duration::from_millis(millis);
-        swim.expire_inherited(later(60_000));
-        assert_eq!(swim.suspects().count(), 1, "its timer runs");
+        swim.expire_orphaned_suspects(later(60_000));
+        assert_eq!(swim.suspects().count(), 1, "foca's own timer is still responsible");
 
         swim.foca.apply_many([Member::down(me)].into_iter(), false, &mut swim.actions).unwrap();
         assert!(swim.actions.has_renewed);
         swim.update();
-        swim.expire_inherited(later(61_000));
-        swim.expire_inherited(later(61_001));
+        swim.expire_orphaned_suspects(later(61_000));
+        swim.expire_orphaned_suspects(later(61_001));
         assert_eq!(swim.suspects().count(), 1);
-        swim.expire_inherited(later(61_000) + SUSPICION);
+        swim.expire_orphaned_suspects(later(61_000) + SUSPICION_TIMEOUT);
         assert_eq!(swim.liveness(other.node), Liveness::Down);
     }
 
@@ -503,7 +518,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_payload_is_handled_without_a_panic(noise in prop::collection::vec(any::<u8>(), 0..300)) {
+        fn arbitrary_payloads_do_not_panic(noise in prop::collection::vec(any::<u8>(), 0..300)) {
             let mut swim = Swim::new(identity(2, "127.0.0.1:7601"), 1);
             let mut header = vec![];
             WireCodec.encode_header(&headers()[8], &mut header).unwrap();

@@ -1,64 +1,66 @@
 //! Gossip over TCP, for members that UDP does not reach.
 //!
-//! A reply uses the transport of the packet that it replies to. So a reply over UDP proves that UDP works in both
-//! directions. Until such a reply arrives, packets to a member that did not seem to be up use both transports.
+//! A reply uses the same transport as the packet that it answers, so a reply over UDP proves that UDP works in both
+//! directions. Once a member has been suspect or down, packets to it use both transports until such a reply arrives.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use sloop_wire::types::{Instant, NodeId};
 
-use super::io::{Effect, MembershipEvent, Packet, Transport};
-use super::{Liveness, Membership};
+use super::io::{MembershipEvent, Packet, Transport};
+use super::local_table::LocalTable;
+use super::timers::Env;
+use crate::ring::Liveness;
 
-/// Replies must arrive over TCP alone for this long before the node reports it.
-const TCP_ALONE_MIN: Duration = Duration::from_secs(3);
+/// How long replies must arrive over TCP only before the node reports that UDP is blocked.
+const REPORT_AFTER: Duration = Duration::from_secs(3);
 
-/// A member to which packets also go over TCP.
+/// The members that packets are sent to over both transports.
 #[derive(Debug, Default)]
-pub(super) struct Detour {
-    /// When the member first replied over TCP.
-    replied: Option<Instant>,
-    /// Whether the node has reported that UDP fails.
-    is_noted: bool,
+pub(super) struct TcpFallback {
+    peers: BTreeMap<NodeId, FallbackPeer>,
 }
 
-impl Membership {
-    /// The transports for a packet to a member. `replies_to` is the sender of the packet that this one replies to, and
-    /// the transport of that packet.
-    pub(super) fn transports(&mut self, to: NodeId, replies_to: Option<(NodeId, Transport)>) -> &'static [Transport] {
-        match replies_to {
-            Some((sender, Transport::Udp)) if sender == to => return &[Transport::Udp],
-            Some((sender, Transport::Tcp)) if sender == to => return &[Transport::Tcp],
-            _ => {}
+#[derive(Debug, Default)]
+struct FallbackPeer {
+    first_tcp_reply: Option<Instant>,
+    is_reported: bool,
+}
+
+impl TcpFallback {
+    /// Returns the transports for a packet that is not a reply.
+    pub(super) fn transports(&mut self, to: NodeId, liveness: Liveness) -> &'static [Transport] {
+        if liveness != Liveness::Up {
+            self.peers.entry(to).or_default();
         }
-        if self.liveness(to) != Liveness::Up {
-            self.detours.entry(to).or_default();
-        }
-        if self.detours.contains_key(&to) { &[Transport::Udp, Transport::Tcp] } else { &[Transport::Udp] }
+        if self.peers.contains_key(&to) { &[Transport::Udp, Transport::Tcp] } else { &[Transport::Udp] }
     }
 
     /// Learns from a packet whether UDP reaches its sender.
-    pub(super) fn learn_udp(&mut self, packet: &Packet, transport: Transport) {
+    pub(super) fn on_packet(&mut self, packet: &Packet, transport: Transport, table: &LocalTable, env: &mut Env) {
         if transport == Transport::Tcp {
-            // The sender uses TCP because it has no reply over UDP either.
-            self.detours.entry(packet.sender).or_default();
+            // The sender uses TCP because it has had no reply over UDP either.
+            self.peers.entry(packet.sender).or_default();
         }
-        let Some(detour) = self.detours.get_mut(&packet.sender).filter(|_| packet.is_reply()) else { return };
-        let Some(row) = self.rows.get(packet.sender) else { return };
-        let (name, address) = (Arc::clone(&row.name), row.boot.address);
+        let (Some(peer), Some(record)) = (self.peers.get_mut(&packet.sender), table.get(packet.sender)) else { return };
+        if !packet.is_reply() {
+            return;
+        }
+        let name = Arc::clone(&record.name);
         match transport {
             Transport::Udp => {
-                if detour.is_noted {
-                    self.effects.push(Effect::Event(MembershipEvent::UdpWorks { name }));
+                if peer.is_reported {
+                    env.report(MembershipEvent::UdpWorks { name });
                 }
-                self.detours.remove(&packet.sender);
+                self.peers.remove(&packet.sender);
             }
             Transport::Tcp => {
-                let replied = *detour.replied.get_or_insert(self.now.instant);
-                if !detour.is_noted && replied + TCP_ALONE_MIN <= self.now.instant {
-                    detour.is_noted = true;
-                    self.effects.push(Effect::Event(MembershipEvent::UdpFails { name, address }));
+                let first_reply = *peer.first_tcp_reply.get_or_insert(env.now.instant);
+                if !peer.is_reported && env.now.instant.since(first_reply) >= REPORT_AFTER {
+                    peer.is_reported = true;
+                    env.report(MembershipEvent::UdpFails { name, address: record.boot.address });
                 }
             }
         }

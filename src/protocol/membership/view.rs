@@ -1,86 +1,97 @@
-//! Builds the view of the cluster that the cores of this node get.
+//! Publishes the [`View`] of the cluster by which this node's shards route requests.
 
 use std::sync::Arc;
 
-use sloop_wire::types::NodeId;
-
 use super::io::{Effect, MembershipEvent};
+use super::layout_change::LayoutTracker;
 use super::member_table::MemberRecord;
-use super::{ChangeStep, Layout, Liveness, Membership, View};
-use crate::ring::{LayoutChange, Member};
+use super::state::MembershipState;
+use super::timers::Env;
+use crate::ring::{ChangeStep, LayoutChange, Liveness, Member, View};
 
-impl Membership {
-    /// Sends the cores a new view, if something has changed.
-    pub(super) fn show(&mut self) {
-        if !self.has_begun {
+#[derive(Debug, Default)]
+pub(super) struct ViewPublisher {
+    published: Option<Arc<View>>,
+}
+
+impl ViewPublisher {
+    /// Publishes a new view if it differs from the last one, and reports members whose liveness has changed.
+    pub(super) fn publish(&mut self, state: &mut MembershipState, env: &mut Env) {
+        if !state.persister.has_persisted() {
             return;
         }
-        // A removed node stays in the view until it has no place in any layout.
-        let is_seen = |row: &&MemberRecord| !row.is_removed() || self.layouts.has_place(row.node);
-        let members: Vec<Member> = self.rows.iter().filter(is_seen).map(|row| self.member(row)).collect();
-        if self.view.as_ref().is_none_or(|view| view.members != members) {
-            let found = |node: NodeId| members.binary_search_by_key(&node, |member| member.node).ok();
-            let present = |node: NodeId| found(node).map(|at| &members[at]).filter(|member| !member.is_removed);
-            self.clocks.follow(|node| present(node).map(|member| member.liveness));
+        let previous = self.published.as_deref();
+        // A removed node stays in the view for as long as it is in a layout.
+        let members: Vec<Member> = state
+            .table
+            .iter()
+            .filter(|record| !record.is_removed() || state.layouts.active().contains(record.node))
+            .map(|record| to_member(state, record))
+            .collect();
+        let has_same_members = previous.is_some_and(|view| view.members == members);
+        if !has_same_members {
+            state.clocks.update_members(|node| {
+                let member = &members[members.binary_search_by_key(&node, |member| member.node).ok()?];
+                if member.is_removed { None } else { Some(member.liveness) }
+            });
         }
-        self.clocks.notice(self.now);
-        let clock = self.clocks.cluster_clock(members.iter().filter(|member| !member.is_removed).count());
-        if let Some(view) = &self.view {
-            if self.is_shown(view) && view.members == members && view.clock == clock {
+        state.clocks.update(env.now);
+        let clock = state.clocks.cluster_clock(members.iter().filter(|member| !member.is_removed).count());
+
+        let active = state.layouts.active();
+        let read_layout = match &active.pending {
+            Some(pending) if state.layouts.step() == ChangeStep::Read => pending,
+            _ => &active.current,
+        };
+        let is_same_step = previous.is_some_and(|view| shows_step(view, &state.layouts));
+        if let Some(view) = previous {
+            if has_same_members && is_same_step && view.layout.id() == read_layout.id() && view.clock == clock {
                 return;
             }
-            for member in &members {
-                let before = view.member(member.node).map(|before| before.liveness);
-                // A member that appears for the first time, and is down, has not gone down.
-                if before.unwrap_or(Liveness::Down) != member.liveness {
-                    let (name, liveness) = (Arc::clone(&member.name), member.liveness);
-                    self.effects.push(Effect::Event(MembershipEvent::Liveness { name, liveness }));
-                }
-            }
+            report_liveness_changes(view, &members, env);
         }
-        let epoch = 1 + self.view.as_ref().map_or(0, |view| view.epoch);
-        let layout = Arc::clone(self.read_layout());
-        let view = Arc::new(View { me: self.me, epoch, layout, change: self.change(), members, clock });
-        self.view = Some(Arc::clone(&view));
-        self.effects.push(Effect::View(view));
+        let change = match previous {
+            Some(view) if is_same_step => view.change.clone(),
+            _ => active.pending.clone().map(|pending| {
+                Arc::new(LayoutChange { current: Arc::clone(&active.current), pending, step: state.layouts.step() })
+            }),
+        };
+        let epoch = previous.map_or(1, |view| view.epoch + 1);
+        let layout = Arc::clone(read_layout);
+        let view = Arc::new(View { me: state.table.me(), epoch, layout, change, members, clock });
+        self.published = Some(Arc::clone(&view));
+        env.effects.push(Effect::View(view));
     }
+}
 
-    fn is_shown(&self, view: &View) -> bool {
-        let shown = view.change.as_ref().map(|change| (change.pending.id(), change.step));
-        let now = self.layouts.pending.as_ref().map(|pending| (pending.id(), self.step));
-        view.layout.id() == self.read_layout().id() && shown == now
-    }
+/// Whether the view has the pending layout and the step that are in effect.
+fn shows_step(view: &View, layouts: &LayoutTracker) -> bool {
+    let published = view.change.as_ref().map(|change| (change.pending.id(), change.step));
+    published == layouts.active().pending_id().map(|id| (id, layouts.step()))
+}
 
-    /// The layout that reads use.
-    fn read_layout(&self) -> &Arc<Layout> {
-        match &self.layouts.pending {
-            Some(pending) if self.step == ChangeStep::Read => pending,
-            _ => &self.layouts.stored,
+fn report_liveness_changes(previous: &View, members: &[Member], env: &mut Env) {
+    for member in members {
+        // A new member that is down has not gone down.
+        let before = previous.member(member.node).map_or(Liveness::Down, |before| before.liveness);
+        if member.liveness != before {
+            env.report(MembershipEvent::Liveness { name: Arc::clone(&member.name), liveness: member.liveness });
         }
     }
+}
 
-    fn change(&self) -> Option<Arc<LayoutChange>> {
-        let pending = Arc::clone(self.layouts.pending.as_ref()?);
-        let same = |change: &&Arc<LayoutChange>| change.pending.id() == pending.id() && change.step == self.step;
-        let shown = self.view.as_ref().and_then(|view| view.change.as_ref()).filter(same);
-        let anew = || Arc::new(LayoutChange { current: Arc::clone(&self.layouts.stored), pending, step: self.step });
-        Some(shown.cloned().unwrap_or_else(anew))
-    }
-
-    fn member(&self, row: &MemberRecord) -> Member {
-        // A removed node that was only paused may still respond. It may lack data that it never copied, so it counts as
-        // down.
-        let is_removed = row.is_removed();
-        let liveness = if is_removed { Liveness::Down } else { self.liveness(row.node) };
-        Member {
-            node: row.node,
-            name: Arc::clone(&row.name),
-            data_dir_id: row.data_dir_id,
-            is_removed,
-            address: row.boot.address,
-            http: row.boot.http,
-            cores: row.boot.shard_map,
-            liveness,
-        }
+fn to_member(state: &MembershipState, record: &MemberRecord) -> Member {
+    // A removed node that was only paused may still respond. It may lack data that it never copied, so it counts as
+    // down.
+    let is_removed = record.is_removed();
+    Member {
+        node: record.node,
+        name: Arc::clone(&record.name),
+        data_dir_id: record.data_dir_id,
+        is_removed,
+        address: record.boot.address,
+        http: record.boot.http,
+        cores: record.boot.shard_map,
+        liveness: if is_removed { Liveness::Down } else { state.detector.liveness(record.node) },
     }
 }

@@ -19,7 +19,7 @@ pub(super) fn plan() -> Plan {
         PlannedLoad { node, name: name.into(), before, after, gains }
     };
     Plan {
-        stored: LayoutId { number: 3, hash: 0xabc },
+        current: LayoutId { number: 3, hash: 0xabc },
         pending: None,
         staged: vec![
             staged("node-b", ChangeKind::Join),

@@ -1,4 +1,4 @@
-//! Tests of whole memberships, each on virtual time and with several seeds.
+//! Tests that run a cluster of memberships in virtual time, most of them with several seeds.
 
 mod changes;
 mod world;
@@ -10,7 +10,7 @@ use sloop_wire::limits::MAX_NODES;
 use sloop_wire::ring::ShardMap;
 use sloop_wire::types::{ClusterId, NodeId};
 
-use self::world::{CLUSTER, World};
+use self::world::{CLUSTER, TestNode, World};
 use super::{
     AdminCommand, BootInfo, ClusterState, Input, LastBoot, MemberRecord, MemberRequest, MemberState, MembershipEvent,
     NodeRejection, PersistedState, admit,
@@ -24,20 +24,20 @@ fn seconds(seconds: u64) -> Duration {
 }
 
 #[test]
-fn the_knowledge_of_a_founder_is_durable_before_its_first_view() {
+fn bootstrap_state_is_durable_before_first_view() {
     let mut world = World::new(1);
-    let at = world.found("n0");
-    assert!(world.nodes[at].view.is_none() && world.nodes[at].disk.is_none());
+    let index = world.start_standalone("n0");
+    assert!(world.nodes[index].view.is_none() && world.nodes[index].disk.is_none());
 
-    world.until("it is seen", 1, |world| world.agree(1));
+    world.until("the node has a view", 1, |world| world.agree(1));
 
-    let view = world.nodes[at].view.as_ref().unwrap();
+    let view = world.nodes[index].view.as_ref().unwrap();
     assert_eq!((view.epoch, view.layout.id().number), (1, 1));
-    assert!(world.nodes[at].disk.is_some());
+    assert!(world.nodes[index].disk.is_some());
 }
 
 #[test]
-fn a_node_joins_an_empty_cluster_without_an_operator() {
+fn joins_to_empty_cluster_commit_automatically() {
     for seed in SEEDS {
         let mut world = World::cluster(seed, 1);
         world.join("n1", 0).unwrap();
@@ -47,7 +47,7 @@ fn a_node_joins_an_empty_cluster_without_an_operator() {
 }
 
 #[test]
-fn three_nodes_that_join_at_once_share_one_layout_change() {
+fn concurrent_joins_share_one_layout_change() {
     for seed in SEEDS {
         let mut world = World::cluster(seed, 1);
         for name in ["n1", "n2", "n3"] {
@@ -55,17 +55,17 @@ fn three_nodes_that_join_at_once_share_one_layout_change() {
         }
         world.until("all agree", 10, |world| world.agree(4));
         assert_eq!(world.nodes[0].view.as_ref().unwrap().layout.id().number, 2, "one layout for all of them");
-        let members = world.knowledge(2).members;
-        assert!(members.iter().all(|row| row.state == MemberState::Member));
+        let members = world.cluster_state(2).members;
+        assert!(members.iter().all(|record| record.state == MemberState::Member));
     }
 }
 
 #[test]
-fn nodes_join_through_a_network_that_loses_delays_and_duplicates() {
+fn nodes_join_over_a_lossy_network() {
     for seed in SEEDS {
         let mut world = World::new(seed);
         world.loss = 20;
-        world.found("n0");
+        world.start_standalone("n0");
         for name in ["n1", "n2", "n3", "n4"] {
             world.join(name, 0).unwrap();
         }
@@ -74,26 +74,29 @@ fn nodes_join_through_a_network_that_loses_delays_and_duplicates() {
 }
 
 #[test]
-fn a_silent_node_is_down_within_two_seconds_and_up_again_once_it_responds() {
+fn unresponsive_node_is_detected_within_two_seconds() {
     for nodes in [2, 3, 5, 20] {
         // Twenty nodes take as long as all the others.
         for seed in SEEDS.take(if nodes < 20 { SEEDS.count() } else { 3 }) {
             let mut world = World::cluster(seed, nodes);
             world.run(Duration::from_millis(seed * 37));
-            let silent = 1 + (seed as usize) % (nodes - 1);
-            world.silent.insert(silent);
-            let known = |world: &World| {
-                (0..nodes).filter(|at| *at != silent).all(|at| world.sees(at, silent) == Some(Liveness::Down))
+            let isolated = 1 + (seed as usize) % (nodes - 1);
+            world.isolated.insert(isolated);
+            let is_detected = |world: &World| {
+                (0..nodes)
+                    .filter(|index| *index != isolated)
+                    .all(|index| world.sees(index, isolated) == Some(Liveness::Down))
             };
-            let took = world.until("all know", 10, known);
-            // In a large cluster, the news needs a few more packets to reach every node.
+            let took = world.until("all see it as down", 10, is_detected);
+            // In a large cluster, gossip needs a few more rounds to reach every node.
             let limit = if nodes < 20 { seconds(2) } else { Duration::from_millis(2_500) };
             assert!(took < limit, "{nodes} nodes, seed {seed}: {took:?}");
-            let others_up = (0..nodes).filter(|at| *at != silent).all(|at| world.sees(0, at) != Some(Liveness::Down));
-            assert!(others_up, "nobody else is taken for down");
+            let others_up =
+                (0..nodes).filter(|index| *index != isolated).all(|index| world.sees(0, index) != Some(Liveness::Down));
+            assert!(others_up, "no other node is declared down");
 
             world.run(seconds(10));
-            world.silent.clear();
+            world.isolated.clear();
             let took = world.until("all agree again", 30, |world| world.agree(nodes));
             assert!(took < seconds(10), "{nodes} nodes, seed {seed}: {took:?}");
         }
@@ -101,29 +104,29 @@ fn a_silent_node_is_down_within_two_seconds_and_up_again_once_it_responds() {
 }
 
 #[test]
-fn both_sides_of_a_network_partition_find_each_other_again() {
+fn members_reconnect_after_a_network_partition() {
     // Each side declares the other one down. No session is renewed before its node learns that.
     for seed in SEEDS {
         let mut world = World::cluster(seed, 3);
-        world.silent.extend([0, 1, 2]);
+        world.isolated.extend([0, 1, 2]);
         world.until("all are alone", 10, |world| {
-            (0..3).all(|at| (0..3).all(|other| at == other || world.sees(at, other) == Some(Liveness::Down)))
+            (0..3).all(|index| (0..3).all(|other| index == other || world.sees(index, other) == Some(Liveness::Down)))
         });
         world.run(seconds(20));
-        world.silent.clear();
+        world.isolated.clear();
         world.until("all agree again", 20, |world| world.agree(3));
     }
 }
 
 #[test]
-fn a_node_whose_loop_is_late_declares_no_node_down() {
+fn slow_node_declares_no_other_node_down() {
     for seed in SEEDS {
         let mut world = World::cluster(seed, 5);
         world.nodes[2].lag = Duration::from_millis(400);
         world.run(seconds(20));
-        for at in 0..5 {
+        for index in 0..5 {
             for other in (0..5).filter(|other| *other != 2) {
-                assert!(!world.has_condemned(at, other), "seed {seed}: n{at} of n{other}");
+                assert!(!world.has_declared_down(index, other), "seed {seed}: n{index} of n{other}");
             }
         }
         world.nodes[2].lag = Duration::ZERO;
@@ -132,58 +135,59 @@ fn a_node_whose_loop_is_late_declares_no_node_down() {
 }
 
 #[test]
-fn a_node_that_was_paused_declares_no_node_down_when_it_resumes() {
+fn resumed_node_declares_no_other_node_down() {
     for seed in SEEDS {
         let mut world = World::cluster(seed, 3);
         world.nodes[1].paused_until = world.now + seconds(10);
         world.run(seconds(10));
         assert_eq!(world.sees(0, 1), Some(Liveness::Down));
         world.run(seconds(5));
-        assert!(!world.has_condemned(1, 0) && !world.has_condemned(1, 2), "seed {seed}");
+        assert!(!world.has_declared_down(1, 0) && !world.has_declared_down(1, 2), "seed {seed}");
         assert!(world.agree(3), "seed {seed}");
     }
 }
 
 #[test]
-fn a_suspect_may_repeat_a_response_that_was_lost_during_our_pause() {
+fn suspect_survives_acks_lost_during_local_pause() {
     for seed in SEEDS {
         let mut world = World::cluster(seed, 3);
-        world.silent.insert(0);
+        world.isolated.insert(0);
         world.until("n0 is suspected", 5, |world| world.sees(1, 0) == Some(Liveness::Suspect));
-        world.silent.clear();
+        world.isolated.clear();
         world.nodes[1].paused_until = world.now + seconds(2);
-        world.nodes[1].is_full = true;
+        world.nodes[1].drops_packets = true;
         world.run(seconds(2));
         world.run(seconds(3));
-        assert!(!world.has_condemned(1, 0), "seed {seed}");
+        assert!(!world.has_declared_down(1, 0), "seed {seed}");
         world.until("all agree", 5, |world| world.agree(3));
     }
 }
 
 #[test]
-fn restarted_nodes_find_their_cluster_by_their_member_tables() {
+fn restarted_nodes_find_cluster_by_member_table() {
     for seed in SEEDS {
         let mut world = World::cluster(seed, 3);
-        let stamp = world.nodes[0].view.as_ref().unwrap().layout.id();
-        (0..3).for_each(|at| world.kill(at));
+        let layout_id = world.nodes[0].view.as_ref().unwrap().layout.id();
+        world.kill_all();
         world.run(seconds(5));
-        for at in 0..3 {
-            world.start(at);
+        for index in 0..3 {
+            world.start(index);
             world.run(Duration::from_millis(700));
         }
         world.until("all agree", 10, |world| world.agree(3));
-        assert_eq!(world.nodes[2].view.as_ref().unwrap().layout.id(), stamp, "the layout is the same");
+        assert_eq!(world.nodes[2].view.as_ref().unwrap().layout.id(), layout_id, "the layout is the same");
     }
 }
 
 #[test]
-fn a_node_that_stops_tells_the_others_and_comes_back_at_once() {
+fn graceful_shutdown_and_restart_are_noticed_immediately() {
     for seed in SEEDS {
         let mut world = World::cluster(seed, 3);
         world.handle(1, Input::Leave);
         world.kill(1);
-        let took = world
-            .until("the others know", 5, |world| [0, 2].iter().all(|at| world.sees(*at, 1) == Some(Liveness::Down)));
+        let took = world.until("the others know", 5, |world| {
+            [0, 2].iter().all(|index| world.sees(*index, 1) == Some(Liveness::Down))
+        });
         assert!(took < Duration::from_millis(500), "{took:?}");
         world.start(1);
         let took = world.until("all agree", 5, |world| world.agree(3));
@@ -192,21 +196,23 @@ fn a_node_that_stops_tells_the_others_and_comes_back_at_once() {
 }
 
 #[test]
-fn members_learn_of_a_restart_that_was_too_short_to_be_noticed() {
+fn undetected_restart_still_reaches_all_members() {
     let mut world = World::cluster(3, 3);
     world.kill(1);
     world.start(1);
     world.until("all agree", 5, |world| world.agree(3));
     world.until("all know the start", 5, |world| {
-        let count = |at| world.knowledge(at).members.get(NodeId::from_name("n1")).map(|row| row.boot.count);
-        (0..3).all(|at| count(at) == Some(2))
+        let count =
+            |index| world.cluster_state(index).members.get(NodeId::from_name("n1")).map(|record| record.boot.count);
+        (0..3).all(|index| count(index) == Some(2))
     });
 }
 
 #[test]
-fn an_old_image_of_a_data_directory_is_refused() {
+fn image_from_an_earlier_boot_is_rejected() {
     let mut world = World::cluster(4, 3);
-    let image = (world.nodes[2].starts, world.nodes[2].stamp, world.nodes[2].disk.clone());
+    let original = &world.nodes[2];
+    let (boot_count, boot_id, disk) = (original.boot_count, original.boot_id, original.disk.clone());
     world.kill(2);
     world.start(2);
     world.until("all agree", 5, |world| world.agree(3));
@@ -214,54 +220,54 @@ fn an_old_image_of_a_data_directory_is_refused() {
     world.kill(2);
 
     // Before the node starts, it asks a member.
-    let past = LastBoot {
+    let last_boot = LastBoot {
         node: NodeId::from_name("n2"),
-        data_dir_id: world.nodes[2].incarnation,
-        boot_count: image.0,
-        boot_id: image.1,
+        data_dir_id: world.nodes[2].data_dir_id,
+        boot_count,
+        boot_id,
         watermark: 0,
         address: world.nodes[2].address,
     };
-    let refused = past.check_restart(&world.knowledge(0)).unwrap_err();
-    assert!(matches!(refused, NodeRejection::OldBoot { starts: 1, seen: 2, .. }), "{refused}");
-    assert!(refused.to_string().contains("old image") && refused.to_string().contains("--data-dir"), "{refused}");
+    let rejection = last_boot.check_restart(&world.cluster_state(0)).unwrap_err();
+    assert!(matches!(rejection, NodeRejection::OldBoot { starts: 1, seen: 2, .. }), "{rejection}");
+    assert!(rejection.to_string().contains("old image") && rejection.to_string().contains("--data-dir"), "{rejection}");
 
-    // If it can ask no member, it learns this from the first member that it meets. Another start had the same number.
-    (world.nodes[2].starts, world.nodes[2].stamp, world.nodes[2].disk) = (0, image.1, image.2);
+    // If no member is reachable at boot, the node finds out from the first one that it meets.
+    world.nodes[2].restore(0, boot_id, disk);
     world.start(2);
-    world.until("it ends", 5, |world| world.nodes[2].refused.is_some());
-    assert!(matches!(world.nodes[2].refused, Some(NodeRejection::OldBoot { starts: 1, seen: 2, .. })));
+    world.until("it stops", 5, |world| world.nodes[2].rejection.is_some());
+    assert!(matches!(world.nodes[2].rejection, Some(NodeRejection::OldBoot { starts: 1, seen: 2, .. })));
 }
 
-/// What the data directory of a node says about itself.
-fn past_of(world: &World, at: usize) -> LastBoot {
-    let (node, id) = (&world.nodes[at], world.id(at));
-    let watermark = node.disk.as_ref().unwrap().members.get(id).unwrap().watermark.current;
-    let (incarnation, starts, stamp, address) = (node.incarnation, node.starts, node.stamp, node.address);
-    LastBoot { node: id, data_dir_id: incarnation, boot_count: starts, boot_id: stamp, watermark, address }
+/// Returns what a node's data directory has recorded about its last boot.
+fn last_boot_of(world: &World, index: usize) -> LastBoot {
+    let TestNode { data_dir_id, boot_count, boot_id, address, ref disk, .. } = world.nodes[index];
+    let node = world.id(index);
+    let watermark = disk.as_ref().unwrap().members.get(node).unwrap().watermark.current;
+    LastBoot { node, data_dir_id, boot_count, boot_id, watermark, address }
 }
 
 #[test]
-fn an_image_of_the_last_run_is_rejected_after_two_seconds_of_writes_or_an_idle_minute() {
+fn image_from_last_run_is_rejected_by_watermark() {
     for (has_appended, age) in [(true, seconds(2)), (false, seconds(62))] {
         let mut world = World::cluster(4, 3);
         world.run(seconds(2));
-        let image = past_of(&world, 2);
+        let image = last_boot_of(&world, 2);
         if has_appended {
             world.handle(2, Input::Appended);
         }
         world.run(age);
         world.kill(2);
-        for at in [0, 1] {
-            let refused = image.check_restart(&world.knowledge(at)).unwrap_err();
-            assert!(matches!(refused, NodeRejection::OldImage { .. }), "{refused}");
-            assert_eq!(past_of(&world, 2).check_restart(&world.knowledge(at)), Ok(()));
+        for index in [0, 1] {
+            let rejection = image.check_restart(&world.cluster_state(index)).unwrap_err();
+            assert!(matches!(rejection, NodeRejection::OldImage { .. }), "{rejection}");
+            assert_eq!(last_boot_of(&world, 2).check_restart(&world.cluster_state(index)), Ok(()));
         }
     }
 }
 
 #[test]
-fn a_node_that_started_from_an_image_while_cut_off_stops_and_stays_out() {
+fn rollback_during_isolation_is_detected_after_reconnect() {
     for seed in SEEDS {
         let mut world = World::cluster(seed, 3);
         let image = world.nodes[2].disk.clone();
@@ -269,175 +275,179 @@ fn a_node_that_started_from_an_image_while_cut_off_stops_and_stays_out() {
         world.run(seconds(3));
         world.kill(2);
         world.nodes[2].disk = image;
-        world.silent.insert(2);
+        world.isolated.insert(2);
         world.start(2);
         // Its watermark overtakes the one that the others know.
         for _ in 0..10 {
             world.handle(2, Input::Appended);
             world.run(seconds(1));
         }
-        world.silent.clear();
+        world.isolated.clear();
 
-        world.until("it ends", 10, |world| world.nodes[2].refused.is_some());
-        assert!(matches!(world.nodes[2].refused, Some(NodeRejection::RolledBack { .. })), "seed {seed}");
-        let note = MembershipEvent::Rollback { name: "n2".into() };
-        world.until("both peers report it", 5, |world| world.nodes[..2].iter().all(|node| node.notes.contains(&note)));
-        let refused = past_of(&world, 2).check_restart(&world.knowledge(0)).unwrap_err();
-        assert!(matches!(refused, NodeRejection::RolledBack { .. }), "seed {seed}: {refused}");
+        world.until("it stops", 10, |world| world.nodes[2].rejection.is_some());
+        assert!(matches!(world.nodes[2].rejection, Some(NodeRejection::RolledBack { .. })), "seed {seed}");
+        let event = MembershipEvent::Rollback { name: "n2".into() };
+        world
+            .until("both peers report it", 5, |world| world.nodes[..2].iter().all(|node| node.events.contains(&event)));
+        let rejection = last_boot_of(&world, 2).check_restart(&world.cluster_state(0)).unwrap_err();
+        assert!(matches!(rejection, NodeRejection::RolledBack { .. }), "seed {seed}: {rejection}");
     }
 }
 
 #[test]
-fn an_image_of_the_previous_run_stops_although_its_start_count_catches_up() {
+fn rollback_is_detected_despite_equal_boot_count() {
     for seed in SEEDS {
         let mut world = World::cluster(seed, 3);
         world.kill(2);
-        let image = (world.nodes[2].disk.clone(), world.nodes[2].starts, world.nodes[2].stamp);
+        let original = &world.nodes[2];
+        let (boot_count, boot_id, disk) = (original.boot_count, original.boot_id, original.disk.clone());
         world.start(2);
         world.handle(2, Input::Appended);
         world.run(seconds(5));
         world.kill(2);
-        let node = &mut world.nodes[2];
-        (node.disk, node.starts, node.stamp) = image;
-        world.silent.insert(2);
+        world.nodes[2].restore(boot_count, boot_id, disk);
+        world.isolated.insert(2);
         world.start(2);
         world.run(seconds(3));
-        world.silent.clear();
+        world.isolated.clear();
 
-        world.until("it ends", 10, |world| world.nodes[2].refused.is_some());
-        let refused = &world.nodes[2].refused;
+        world.until("it stops", 10, |world| world.nodes[2].rejection.is_some());
+        let rejection = &world.nodes[2].rejection;
         assert!(
-            matches!(refused, Some(NodeRejection::RolledBack { .. } | NodeRejection::Cloned { .. })),
-            "seed {seed}: {refused:?}"
+            matches!(rejection, Some(NodeRejection::RolledBack { .. } | NodeRejection::Cloned { .. })),
+            "seed {seed}: {rejection:?}"
         );
-        let note = MembershipEvent::Rollback { name: "n2".into() };
-        world.until("a peer reports it", 5, |world| world.nodes[..2].iter().any(|node| node.notes.contains(&note)));
+        let event = MembershipEvent::Rollback { name: "n2".into() };
+        world.until("a peer reports it", 5, |world| world.nodes[..2].iter().any(|node| node.events.contains(&event)));
     }
 }
 
 #[test]
-fn of_a_data_directory_and_its_copy_only_one_may_serve() {
+fn only_one_of_two_cloned_directories_serves() {
     for seed in SEEDS {
         let mut world = World::cluster(seed, 3);
         world.kill(2);
-        let copy = world.found("copy");
+        let copy = world.start_standalone("copy");
         world.kill(copy);
-        let original = &world.nodes[2];
-        let (name, incarnation, starts) = (original.name.clone(), original.incarnation, original.starts);
-        let (stamp, disk) = (original.stamp, original.disk.clone());
-        let twin = &mut world.nodes[copy];
-        (twin.name, twin.incarnation, twin.starts, twin.stamp, twin.disk) = (name, incarnation, starts, stamp, disk);
+        let [original, clone] = world.nodes.get_disjoint_mut([2, copy]).unwrap();
+        clone.name = original.name.clone();
+        clone.data_dir_id = original.data_dir_id;
+        clone.restore(original.boot_count, original.boot_id, original.disk.clone());
 
         world.start(2);
         world.start(copy);
-        world.until("one ends", 10, |world| world.nodes[2].refused.is_some() || world.nodes[copy].refused.is_some());
+        world.until("one stops", 10, |world| {
+            world.nodes[2].rejection.is_some() || world.nodes[copy].rejection.is_some()
+        });
 
         world.run(seconds(5));
-        let refused: Vec<&NodeRejection> =
-            [2, copy].into_iter().filter_map(|at| world.nodes[at].refused.as_ref()).collect();
-        assert!(matches!(refused[..], [NodeRejection::Cloned { .. }]), "seed {seed}: {refused:?}");
+        let rejection: Vec<&NodeRejection> =
+            [2, copy].into_iter().filter_map(|index| world.nodes[index].rejection.as_ref()).collect();
+        assert!(matches!(rejection[..], [NodeRejection::Cloned { .. }]), "seed {seed}: {rejection:?}");
     }
 }
 
 #[test]
-fn a_copy_of_the_data_directory_of_a_running_node_does_not_start() {
+fn clone_of_running_node_does_not_start() {
     let world = World::cluster(5, 2);
     let node = &world.nodes[1];
-    let past = |port: u16| LastBoot {
+    let last_boot = |port: u16| LastBoot {
         node: NodeId::from_name("n1"),
-        data_dir_id: node.incarnation,
-        boot_count: node.starts,
-        boot_id: node.stamp,
-        watermark: past_of(&world, 1).watermark,
+        data_dir_id: node.data_dir_id,
+        boot_count: node.boot_count,
+        boot_id: node.boot_id,
+        watermark: last_boot_of(&world, 1).watermark,
         address: ([127, 0, 0, 1], port).into(),
     };
-    let refused = past(9_999).check_restart(&world.knowledge(0)).unwrap_err();
-    assert!(matches!(refused, NodeRejection::AlreadyRunning { .. }), "{refused}");
-    let restarted = past(node.address.port());
-    assert_eq!(restarted.check_restart(&world.knowledge(0)), Ok(()), "at its own address it was restarted quickly");
+    let rejection = last_boot(9_999).check_restart(&world.cluster_state(0)).unwrap_err();
+    assert!(matches!(rejection, NodeRejection::AlreadyRunning { .. }), "{rejection}");
+    let restarted = last_boot(node.address.port());
+    assert_eq!(restarted.check_restart(&world.cluster_state(0)), Ok(()), "at the same address it is a quick restart");
 }
 
 #[test]
 fn a_name_belongs_to_one_node() {
     let mut world = World::cluster(6, 2);
-    let refused = world.join("n1", 0).unwrap_err();
-    assert!(matches!(refused, NodeRejection::NameTaken { is_up: true, .. }), "{refused}");
+    let rejection = world.join("n1", 0).unwrap_err();
+    assert!(matches!(rejection, NodeRejection::NameTaken { is_up: true, .. }), "{rejection}");
 
     world.kill(1);
     world.run(seconds(3));
-    let refused = world.join("n1", 0).unwrap_err();
-    assert!(matches!(refused, NodeRejection::NameTaken { is_up: false, has_place: true, .. }), "{refused}");
-    assert!(refused.to_string().contains("sloop cluster replace n1"), "{refused}");
+    let rejection = world.join("n1", 0).unwrap_err();
+    assert!(matches!(rejection, NodeRejection::NameTaken { is_up: false, is_in_layout: true, .. }), "{rejection}");
+    assert!(rejection.to_string().contains("sloop cluster replace n1"), "{rejection}");
 }
 
-/// The result of a join with a new data directory at this address, by what the members know.
-fn joins(name: &str, at: SocketAddr, known: ClusterState) -> Result<PersistedState, NodeRejection> {
-    let cores = ShardMap { count: 1, salt: 1 };
-    admit(name, 99, BootInfo { count: 0, id: 0, address_version: 0, address: at, http: at, shard_map: cores }, known)
+/// Tries to admit a node with a new data directory at this address.
+fn try_join(name: &str, index: SocketAddr, state: ClusterState) -> Result<PersistedState, NodeRejection> {
+    let shard_map = ShardMap { count: 1, salt: 1 };
+    admit(name, 99, BootInfo { count: 0, id: 0, address_version: 0, address: index, http: index, shard_map }, state)
 }
 
 #[test]
-fn a_cluster_that_remembers_no_more_names_offers_those_of_nodes_that_left() {
-    let mut known = World::cluster(6, 1).knowledge(0);
-    let at = ([127, 0, 0, 1], 9_999).into();
-    let start = BootInfo {
+fn full_member_table_suggests_a_reusable_name() {
+    let mut state = World::cluster(6, 1).cluster_state(0);
+    let index = ([127, 0, 0, 1], 9_999).into();
+    let boot = BootInfo {
         count: 1,
         id: 1,
         address_version: 0,
-        address: at,
-        http: at,
+        address: index,
+        http: index,
         shard_map: ShardMap { count: 1, salt: 1 },
     };
-    for old in known.members.len()..MAX_NODES {
-        let row = MemberRecord::staged(format!("old{old}").into(), 0, 1, start.clone());
-        known.members.merge_record(MemberRecord { state: MemberState::Removed, ..row });
+    for old in state.members.len()..MAX_NODES {
+        let record = MemberRecord::staged(format!("old{old}").into(), 0, 1, boot.clone());
+        state.members.merge_record(MemberRecord { state: MemberState::Removed, ..record });
     }
-    let refused = joins("new", at, known.clone()).unwrap_err();
-    assert!(refused.to_string().contains("--name old"), "{refused}");
-    joins("old7", at, known).unwrap();
+    let rejection = try_join("new", index, state.clone()).unwrap_err();
+    assert!(rejection.to_string().contains("--name old"), "{rejection}");
+    try_join("old7", index, state).unwrap();
 }
 
 #[test]
-fn a_node_whose_address_was_taken_does_not_block_its_name() {
+fn taken_over_address_releases_the_name() {
     let mut world = World::cluster(6, 3);
     let lost = NodeId::from_name("n2");
     world.kill(2);
     world.run(seconds(3));
-    world.order(0, AdminCommand::Replace { node: lost, by: None }).unwrap();
+    world.command(0, AdminCommand::Replace { node: lost, by: None }).unwrap();
     // A member that was paused until now does not know yet that the node is down.
-    let late = ClusterState { up: vec![NodeId::from_name("n0"), lost], ..world.knowledge(0) };
-    let elsewhere = joins("n2", ([127, 0, 0, 1], 9_999).into(), late.clone()).unwrap_err();
+    let outdated = ClusterState { up: vec![NodeId::from_name("n0"), lost], ..world.cluster_state(0) };
+    let elsewhere = try_join("n2", ([127, 0, 0, 1], 9_999).into(), outdated.clone()).unwrap_err();
     assert!(matches!(elsewhere, NodeRejection::NameTaken { is_up: true, .. }), "{elsewhere}");
-    joins("n2", world.nodes[2].address, late).unwrap();
+    try_join("n2", world.nodes[2].address, outdated).unwrap();
 }
 
 #[test]
-fn merged_knowledge_has_the_newest_state_of_each_row() {
+fn merged_cluster_state_has_the_newest_records() {
     let mut world = World::cluster(6, 3);
-    let (old, lost) = (world.knowledge(1), NodeId::from_name("n2"));
+    let old = world.cluster_state(1);
+    let lost = NodeId::from_name("n2");
     world.kill(2);
     world.run(seconds(3));
-    world.order(0, AdminCommand::Replace { node: lost, by: None }).unwrap();
-    let new = world.knowledge(0);
-    assert!(joins("n2", world.nodes[2].address, old.clone()).is_err(), "it has not heard of the order");
+    world.command(0, AdminCommand::Replace { node: lost, by: None }).unwrap();
+    let new = world.cluster_state(0);
+    assert!(try_join("n2", world.nodes[2].address, old.clone()).is_err(), "it has not heard of the command");
 
-    let (mut one, mut other) = (old.clone(), new.clone());
+    let mut one = old.clone();
+    let mut other = new.clone();
     one.merge(new.clone());
     other.merge(old.clone());
-    assert_eq!(one, other, "whoever answered first");
+    assert_eq!(one, other, "the order of responses does not matter");
     assert_eq!((&one.members, &one.layout), (&new.members, &new.layout));
     assert!(one.up.contains(&lost) && !new.up.contains(&lost), "one still sees it up");
-    joins("n2", world.nodes[2].address, one).unwrap();
+    try_join("n2", world.nodes[2].address, one).unwrap();
 
     let mut same = old.clone();
     same.merge(ClusterState { cluster: Some(ClusterId(CLUSTER.0 + 1)), ..new });
-    assert_eq!(same, old, "another cluster's");
+    assert_eq!(same, old, "the state of another cluster is ignored");
 }
 
 #[test]
-fn a_node_that_never_had_a_place_may_join_again() {
+fn node_outside_the_layout_can_join_again() {
     let mut world = World::cluster(7, 1);
-    world.nodes[0].holds_data = true;
+    world.nodes[0].has_data = true;
     world.run(seconds(1));
     let first = world.join("n1", 0).unwrap();
     world.run(seconds(3));
@@ -447,46 +457,45 @@ fn a_node_that_never_had_a_place_may_join_again() {
     let second = world.join("n1", 0).unwrap();
     world.run(seconds(3));
 
-    assert!(world.nodes[second].refused.is_none());
-    let row = world.knowledge(0).members.get(NodeId::from_name("n1")).unwrap().clone();
-    assert_eq!((row.generation, row.data_dir_id), (1, world.nodes[second].incarnation));
+    assert!(world.nodes[second].rejection.is_none());
+    let record = world.cluster_state(0).members.get(NodeId::from_name("n1")).unwrap().clone();
+    assert_eq!((record.generation, record.data_dir_id), (1, world.nodes[second].data_dir_id));
 }
 
 #[test]
 fn a_removed_node_stops() {
     let mut world = World::cluster(8, 3);
-    let mut known = world.knowledge(0);
-    known.members.get_mut(NodeId::from_name("n1")).unwrap().state = MemberState::Removed;
-    let request = MemberRequest::PushPull(Box::new(known));
+    let mut state = world.cluster_state(0);
+    state.members.get_mut(NodeId::from_name("n1")).unwrap().state = MemberState::Removed;
+    let request = MemberRequest::PushPull(Box::new(state));
     world.send_request(0, request);
-    world.until("it ends", 5, |world| world.nodes[1].refused.is_some());
-    assert!(matches!(world.nodes[1].refused, Some(NodeRejection::Removed { .. })));
+    world.until("it stops", 5, |world| world.nodes[1].rejection.is_some());
+    assert!(matches!(world.nodes[1].rejection, Some(NodeRejection::Removed { .. })));
 }
 
 #[test]
-fn knowledge_of_another_cluster_is_ignored() {
+fn state_of_another_cluster_is_ignored() {
     let mut world = World::cluster(9, 2);
-    let known = ClusterState { cluster: Some(ClusterId(CLUSTER.0 + 1)), ..World::cluster(10, 4).knowledge(3) };
-    world.send_request(0, MemberRequest::PushPull(Box::new(known)));
+    let state = ClusterState { cluster: Some(ClusterId(CLUSTER.0 + 1)), ..World::cluster(10, 4).cluster_state(3) };
+    world.send_request(0, MemberRequest::PushPull(Box::new(state)));
     world.run(seconds(1));
     assert!(world.agree(2));
 }
 
 /// Gives a node another address. No packet reaches it at the old one.
-fn move_elsewhere(world: &mut World, at: usize) -> SocketAddr {
-    let address = &mut world.nodes[at].address;
+fn move_elsewhere(world: &mut World, index: usize) -> SocketAddr {
+    let address = &mut world.nodes[index].address;
     address.set_port(address.port() + 100);
     *address
 }
 
 #[test]
-fn nodes_that_all_have_new_addresses_meet_once_one_of_them_knows_the_addresses() {
+fn seeds_reconnect_nodes_after_all_addresses_change() {
     for seed in SEEDS {
         let mut world = World::cluster(seed, 3);
-        let all = [0, 1, 2];
-        all.iter().for_each(|at| world.kill(*at));
-        let addresses = all.map(|at| move_elsewhere(&mut world, at));
-        all.iter().for_each(|at| world.start(*at));
+        world.kill_all();
+        let addresses = [0, 1, 2].map(|index| move_elsewhere(&mut world, index));
+        world.start_all();
         world.run(seconds(10));
         assert!(!world.agree(3), "they look for each other at their old addresses");
         world.handle(2, Input::Seeds(addresses.to_vec()));
@@ -495,7 +504,7 @@ fn nodes_that_all_have_new_addresses_meet_once_one_of_them_knows_the_addresses()
 }
 
 #[test]
-fn a_node_that_changes_its_address_while_it_runs_is_found_there() {
+fn address_change_at_runtime_reaches_all_members() {
     for seed in SEEDS {
         let mut world = World::cluster(seed, 3);
         let address = move_elsewhere(&mut world, 1);
@@ -504,55 +513,59 @@ fn a_node_that_changes_its_address_while_it_runs_is_found_there() {
         world.handle(1, Input::AddressChanged(address));
         world.until("all agree again", 10, |world| world.agree(3));
         world.until("its address is known", 1, |world| {
-            (0..3).all(|at| world.knowledge(at).members.get(NodeId::from_name("n1")).unwrap().boot.address == address)
+            (0..3).all(|index| {
+                world.cluster_state(index).members.get(NodeId::from_name("n1")).unwrap().boot.address == address
+            })
         });
     }
 }
 
 #[test]
-fn nodes_stay_up_if_only_tcp_works_and_report_that_udp_fails() {
+fn gossip_falls_back_to_tcp_without_udp() {
     for seed in SEEDS {
         let mut world = World::cluster(seed, 3);
-        let count = |node: &world::Sim, is_it: fn(&MembershipEvent) -> bool| {
-            node.notes.iter().filter(|note| is_it(note)).count()
+        let count = |node: &TestNode, predicate: fn(&MembershipEvent) -> bool| {
+            node.events.iter().filter(|event| predicate(event)).count()
         };
-        let fails = |note: &MembershipEvent| matches!(note, MembershipEvent::UdpFails { .. });
-        let works = |note: &MembershipEvent| matches!(note, MembershipEvent::UdpWorks { .. });
+        let fails = |event: &MembershipEvent| matches!(event, MembershipEvent::UdpFails { .. });
+        let works = |event: &MembershipEvent| matches!(event, MembershipEvent::UdpWorks { .. });
         assert!(world.nodes.iter().all(|node| count(node, fails) == 0));
         world.loss = 100;
         world.run(seconds(10));
-        assert!(world.nodes.iter().all(|node| 0 < count(node, fails)));
-        world.nodes.iter_mut().for_each(|node| node.notes.retain(fails));
+        assert!(world.nodes.iter().all(|node| count(node, fails) > 0));
+        for node in &mut world.nodes {
+            node.events.retain(fails);
+        }
         world.run(seconds(60));
         assert!(world.agree(3));
-        assert!(world.nodes.iter().all(|node| node.notes.iter().all(fails)), "nobody seemed to be down");
+        assert!(world.nodes.iter().all(|node| node.events.iter().all(fails)), "nobody seemed to be down");
 
         world.loss = 0;
         world.run(seconds(10));
         assert!(world.nodes.iter().all(|node| count(node, fails) == count(node, works)));
         world.kill(2);
-        let took = world.until("its end is seen", 5, |world| world.sees(0, 2) == Some(Liveness::Down));
+        let took = world.until("the crash is detected", 5, |world| world.sees(0, 2) == Some(Liveness::Down));
         assert!(took < seconds(3), "{took:?}");
     }
 }
 
 #[test]
-fn every_node_of_the_join_list_is_in_the_first_layout_despite_data_and_restarts() {
+fn first_layout_contains_the_whole_join_list() {
     for (seed, nodes) in SEEDS.zip((2..=5).cycle()) {
         let mut world = World::new(seed);
         world.bootstrap(nodes);
-        world.nodes[0].holds_data = true;
+        world.nodes[0].has_data = true;
         world.run(seconds(2));
         let first = world.nodes[0].view.as_ref().unwrap().layout.clone();
         assert_eq!(first.nodes().len(), nodes);
 
         world.kill(0);
         world.start(0);
-        // A candidate that restarts draws another id for its data directory.
-        world.nodes[1].incarnation += 1;
-        for at in 1..nodes {
+        // A candidate that restarts generates a new id for its data directory.
+        world.nodes[1].data_dir_id += 1;
+        for index in 1..nodes {
             world.run(seconds(2));
-            world.enter(at, world.knowledge(at - 1)).unwrap();
+            world.enter(index, world.cluster_state(index - 1)).unwrap();
         }
         world.until("all agree", 10, |world| world.agree(nodes));
         for node in world.live() {
@@ -563,33 +576,34 @@ fn every_node_of_the_join_list_is_in_the_first_layout_despite_data_and_restarts(
 }
 
 #[test]
-fn while_a_member_holds_data_a_joined_node_waits_for_an_operator() {
+fn join_needs_a_commit_once_members_store_data() {
     for seed in SEEDS {
         let mut world = World::cluster(seed, 2);
-        world.nodes[1].holds_data = true;
+        world.nodes[1].has_data = true;
         let joined = world.join("n2", 1).unwrap();
         world.run(seconds(10));
 
         let view = world.nodes[joined].view.as_ref().unwrap();
-        assert_eq!((view.layout.nodes().len(), view.members.len()), (2, 3), "it is known, and owns nothing");
-        let noted = world.live().filter(|node| node.notes.contains(&MembershipEvent::JoinNeedsCommit)).count();
-        assert_eq!(noted, 1, "whoever would commit says why it does not");
-        let row = world.knowledge(0).members.get(NodeId::from_name("n2")).unwrap().clone();
-        assert_eq!(row.state, MemberState::Staged);
+        assert_eq!((view.layout.nodes().len(), view.members.len()), (2, 3), "it is a member without partitions");
+        let reported = world.live().filter(|node| node.events.contains(&MembershipEvent::JoinNeedsCommit)).count();
+        assert_eq!(reported, 1, "only the node that would commit reports it");
+        let record = world.cluster_state(0).members.get(NodeId::from_name("n2")).unwrap().clone();
+        assert_eq!(record.state, MemberState::Staged);
     }
 }
 
 impl World {
-    /// Whether the node `at` has ever declared the node `other` down.
-    fn has_condemned(&self, at: usize, other: usize) -> bool {
-        let (name, liveness) = (self.nodes[other].name.as_str().into(), Liveness::Down);
-        self.nodes[at].notes.contains(&MembershipEvent::Liveness { name, liveness })
+    /// Whether the node `index` has ever declared the node `other` down.
+    fn has_declared_down(&self, index: usize, other: usize) -> bool {
+        let event =
+            MembershipEvent::Liveness { name: self.nodes[other].name.as_str().into(), liveness: Liveness::Down };
+        self.nodes[index].events.contains(&event)
     }
 
     /// Sends a node a request, as if from another node.
-    fn send_request(&mut self, at: usize, request: MemberRequest) {
-        let from = NodeId::from_name(&self.nodes[(at + 1) % self.nodes.len()].name);
-        let id = self.stray_request(at);
-        self.handle(at, Input::Request { id, from, request });
+    fn send_request(&mut self, index: usize, request: MemberRequest) {
+        let from = NodeId::from_name(&self.nodes[(index + 1) % self.nodes.len()].name);
+        let id = self.stray_request(index);
+        self.handle(index, Input::Request { id, from, request });
     }
 }

@@ -1,0 +1,129 @@
+//! This node's replica of the member table. All changes go through [`LocalTable`], which keeps the digest current and
+//! tracks whether the table needs to be persisted.
+
+use std::sync::Arc;
+
+use sloop_wire::types::NodeId;
+
+use super::io::{MembershipEvent, Packet};
+use super::member_table::{CompletedStep, MemberRecord, MemberState, MemberTable, Progress};
+use super::timers::Env;
+
+/// Invariants: the table has a record for this node, and the progress and watermark in that record are durable.
+#[derive(Debug)]
+pub(super) struct LocalTable {
+    me: NodeId,
+    members: MemberTable,
+    digest: u64,
+    is_dirty: bool,
+}
+
+impl LocalTable {
+    pub(super) fn new(me: NodeId, members: MemberTable) -> LocalTable {
+        LocalTable { me, digest: members.digest(), members, is_dirty: true }
+    }
+
+    pub(super) fn me(&self) -> NodeId {
+        self.me
+    }
+
+    pub(super) fn members(&self) -> &MemberTable {
+        &self.members
+    }
+
+    pub(super) fn digest(&self) -> u64 {
+        self.digest
+    }
+
+    /// Whether the table has changed since the last [`LocalTable::take_snapshot`].
+    pub(super) fn is_dirty(&self) -> bool {
+        self.is_dirty
+    }
+
+    pub(super) fn get(&self, node: NodeId) -> Option<&MemberRecord> {
+        self.members.get(node)
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = &MemberRecord> {
+        self.members.iter()
+    }
+
+    /// Returns this node's own record.
+    pub(super) fn own(&self) -> &MemberRecord {
+        self.members.get(self.me).expect("a node is in its own member table")
+    }
+
+    pub(super) fn is_removed(&self, node: NodeId) -> bool {
+        self.get(node).is_some_and(MemberRecord::is_removed)
+    }
+
+    /// Modifies the record of a node that is in the table.
+    pub(super) fn update(&mut self, node: NodeId, modify: impl FnOnce(&mut MemberRecord)) {
+        modify(self.members.get_mut(node).expect("the node is in the member table"));
+        self.on_changed();
+    }
+
+    /// Moves nodes that are in the table forward to `state`.
+    pub(super) fn set_state(&mut self, nodes: &[NodeId], state: MemberState) {
+        for &node in nodes {
+            let record = self.members.get_mut(node).expect("the node is in the member table");
+            assert!(state >= record.state, "a merge would undo the change from {:?} to {state:?}", record.state);
+            record.state = state;
+        }
+        if !nodes.is_empty() {
+            self.on_changed();
+        }
+    }
+
+    /// Merges another member's table, and reports the nodes that are new.
+    pub(super) fn merge(&mut self, theirs: &MemberTable, env: &mut Env) {
+        for record in theirs.iter() {
+            if self.get(record.node).is_none() {
+                env.report(MembershipEvent::Staged { name: Arc::clone(&record.name) });
+            }
+        }
+        self.members.merge(theirs);
+        let digest = self.members.digest();
+        self.is_dirty |= digest != self.digest;
+        self.digest = digest;
+    }
+
+    /// Records the watermark in a gossip packet, unless the packet is from a different boot than the sender's record.
+    /// Watermarks are not part of the digest, and are persisted along with the next change.
+    pub(super) fn observe_watermark(&mut self, packet: &Packet) {
+        if let Some(record) = self.members.get_mut(packet.sender)
+            && packet.watermark > record.watermark.current
+            && packet.sender_boot_id() == Some(record.boot.id)
+        {
+            record.watermark.current = packet.watermark;
+        }
+    }
+
+    /// Returns a copy of the table to persist, and marks the table as clean.
+    pub(super) fn take_snapshot(&mut self) -> MemberTable {
+        assert_eq!(self.digest, self.members.digest(), "the gossiped digest is out of date");
+        self.is_dirty = false;
+        self.members.clone()
+    }
+
+    /// Publishes this node's progress and watermark, which have become durable. Returns whether the progress is new.
+    pub(super) fn on_persisted(&mut self, progress: Progress, watermark: u32, env: &mut Env) -> bool {
+        let own = self.members.get_mut(self.me).expect("a node is in its own member table");
+        own.watermark.current = watermark;
+        if own.progress == progress {
+            return false;
+        }
+        own.progress = progress;
+        self.digest = self.members.digest();
+        let Progress { layout_id, completed } = progress;
+        if matches!(completed, CompletedStep::Write | CompletedStep::Transfer | CompletedStep::Read) {
+            env.report(MembershipEvent::StepCompleted { layout_id, completed });
+        }
+        true
+    }
+
+    fn on_changed(&mut self) {
+        self.digest = self.members.digest();
+        self.is_dirty = true;
+    }
+}

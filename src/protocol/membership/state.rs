@@ -1,0 +1,107 @@
+//! The state that the parts of a membership share, and the operations that span several of its components.
+
+use core::net::SocketAddr;
+use std::sync::Arc;
+
+use sloop_wire::types::NodeId;
+
+use super::clocks::Clocks;
+use super::failure_detector::FailureDetector;
+use super::io::{Cluster, ClusterState, Packet, Transport};
+use super::layout_change::LayoutTracker;
+use super::local_table::LocalTable;
+use super::persister::Persister;
+use super::rejection::NodeRejection;
+use super::timers::Env;
+use super::{admission, rollback};
+
+pub(super) struct MembershipState {
+    pub cluster: Cluster,
+    pub table: LocalTable,
+    pub layouts: LayoutTracker,
+    pub detector: FailureDetector,
+    pub clocks: Clocks,
+    pub persister: Persister,
+}
+
+impl MembershipState {
+    /// Whether the member table and the layouts would survive a crash.
+    pub(super) fn is_durable(&self) -> bool {
+        !self.table.is_dirty() && !self.layouts.is_dirty() && self.persister.is_idle()
+    }
+
+    /// Returns the state to send to other members. Its layouts, and this node's progress in it, are durable.
+    pub(super) fn snapshot(&self) -> ClusterState {
+        ClusterState {
+            cluster: Some(self.cluster.id),
+            context_key: Some(self.cluster.context_key),
+            partitions: self.cluster.partitions,
+            members: self.table.members().clone(),
+            up: self.table.iter().map(|record| record.node).filter(|&node| self.detector.is_up(node)).collect(),
+            layout: Some(Arc::clone(&self.layouts.active().current)),
+            pending: self.layouts.active().pending.clone(),
+        }
+    }
+
+    /// Merges the state of another member, and ignores that of other clusters. Fails if it shows that this node must
+    /// stop.
+    pub(super) fn merge(&mut self, theirs: &ClusterState, env: &mut Env) -> Result<(), NodeRejection> {
+        if theirs.cluster != Some(self.cluster.id) || theirs.partitions != self.cluster.partitions {
+            return Ok(());
+        }
+        if let Some(remote) = theirs.members.get(self.table.me()) {
+            admission::check_running(self.table.own(), remote)?;
+        }
+        rollback::detect(&mut self.table, &theirs.members, env);
+        if self.table.own().is_rolled_back {
+            return Err(NodeRejection::RolledBack { name: self.table.own().name.to_string() });
+        }
+        self.table.merge(&theirs.members, env);
+        if let Some(layout) = &theirs.layout {
+            self.layouts.merge_current(layout, env);
+        }
+        if let Some(layout) = &theirs.pending {
+            self.layouts.merge_pending(layout, &self.table, env);
+        }
+        Ok(())
+    }
+
+    /// Passes a gossip packet to the clocks, the member table and the failure detector.
+    pub(super) fn on_packet(&mut self, packet: &Packet, transport: Transport, env: &mut Env) {
+        if self.table.get(packet.sender).is_some_and(|record| !record.is_removed()) {
+            self.clocks.receive(env.now, packet.sender, packet.timestamps);
+        }
+        self.table.observe_watermark(packet);
+        self.detector.on_packet(packet, transport, &self.table, env);
+        self.run_swim_actions(Some((packet.sender, transport)), env);
+    }
+
+    /// Advertises a new address for this node. The HTTP address follows if it had the same host.
+    pub(super) fn change_address(&mut self, address: SocketAddr, env: &mut Env) {
+        self.table.update(self.table.me(), |record| {
+            let boot = &mut record.boot;
+            if boot.http.ip() == boot.address.ip() {
+                boot.http.set_ip(address.ip());
+            }
+            boot.address = address;
+            boot.address_version += 1;
+        });
+        self.detector.swim.change_address(address);
+        self.run_swim_actions(None, env);
+    }
+
+    /// Sends the messages that SWIM has queued, with this node's digests and timestamps piggybacked on each. `reply_to`
+    /// is the sender and transport of the packet that SWIM has just handled, if any.
+    pub(super) fn run_swim_actions(&mut self, reply_to: Option<(NodeId, Transport)>, env: &mut Env) {
+        let now = env.now;
+        let wrap = |to, payload| Packet {
+            sender: self.table.me(),
+            layout: self.layouts.active().newest().id(),
+            table_digest: self.table.digest(),
+            watermark: self.table.own().watermark.current,
+            payload,
+            timestamps: self.clocks.timestamps(now, to),
+        };
+        self.detector.flush(wrap, reply_to, env);
+    }
+}

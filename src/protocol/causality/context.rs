@@ -1,11 +1,11 @@
-//! The context: what a client has seen of one key. Clients carry it as an opaque token from a response to their next
-//! write.
+//! The causal context (Dynamo, §4.4): what a client has read of one key. Clients pass it as an opaque token from a
+//! response to their next write.
 //!
 //! ```text
-//! format u8 (3), cluster u32, key u32, rank u64,
-//! count u32, and for each: actor u64, after u64, through u64   the dots that were seen
-//! count u32, and for each: operation u64, rank u64             operations that were replaced
-//! count u32, and for each: operation u64, is_retry u8          operations whose versions were shown
+//! format u8 (3), cluster u32, key u32, logical_time u64,
+//! count u32, and for each: actor u64, after u64, through u64   dots that the client has seen
+//! count u32, and for each: operation u64, logical_time u64     replaced operations
+//! count u32, and for each: operation u64, is_retry u8          operations of the visible versions
 //! mac u64
 //! ```
 //! Numbers are little-endian. A write merges its context into the stored history, so a client must not be able to
@@ -31,11 +31,11 @@ const RANGE_BYTES: usize = 24;
 const REPLACED_BYTES: usize = 16;
 const VISIBLE_BYTES: usize = 9;
 const MAC_BYTES: usize = 8;
-/// Bytes of a token without entries.
+/// Size of a token without entries, in bytes.
 const FIXED_BYTES: usize = 1 + 2 * 4 + 8 + 3 * 4 + MAC_BYTES;
 
-/// Maximum number of ranges and of shown operations in a token. Merges can take a stored set beyond any limit, but its
-/// token has to fit in a response.
+/// Maximum number of ranges and of visible operations in a token. Merges can grow a key's versions beyond any limit,
+/// but their token must still fit in a response.
 const MAX_RANGES: usize = 4 * MAX_CLOCK_ENTRIES;
 const MAX_VISIBLE: usize = 64 * MAX_SIBLINGS;
 
@@ -83,62 +83,68 @@ impl fmt::Debug for ContextKey {
     }
 }
 
-/// Everything that a client has seen of one key.
+/// Everything that a client has read of one key. A write with this context replaces exactly those versions.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct Context {
-    /// The dots and replaced operations that were seen.
+    /// The dots and replaced operations that the client has seen.
     pub(super) history: CausalHistory,
-    /// The highest rank of the versions that the client was shown.
+    /// The highest logical time of the versions that the client has read.
     pub(super) logical_time: u64,
-    /// The operations whose versions the client was shown.
+    /// The operations that created those versions.
     pub(super) visible: SmallVec<[VisibleOperation; 1]>,
 }
 
-/// An operation whose version a client was shown.
+/// The operation of a version that a client has read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct VisibleOperation {
     pub(super) operation: OperationHash,
-    /// Whether a retry created the version, so that copies of it may exist.
+    /// Whether a retry created the version, in which case duplicates may exist.
     pub(super) is_retry: bool,
 }
 
 impl Context {
-    /// The context of a client that has seen these dots, but was shown no version of an operation.
+    /// Creates a context that covers `history` and has no visible operations.
     pub fn from_history(history: CausalHistory) -> Context {
         Context { history, ..Context::default() }
     }
 
-    /// The dots and replaced operations that were seen.
+    /// Returns the dots and replaced operations that the client has seen.
     pub fn history(&self) -> &CausalHistory {
         &self.history
     }
 
-    /// Bytes of all entries.
+    /// Returns the encoded size of all entries, in bytes.
     pub fn bytes(&self) -> usize {
         entries_bytes(&self.history, &self.visible)
     }
 
-    /// The history of a write with this rank that replaces everything the client was shown.
-    pub(super) fn into_history(self, rank: u64) -> CausalHistory {
-        let retried = self.visible.iter().filter(|shown| shown.is_retry);
+    /// Returns the history of a write at `logical_time` that replaces everything the client has read.
+    pub(super) fn into_history(self, logical_time: u64) -> CausalHistory {
+        let retried = self.visible.iter().filter(|visible| visible.is_retry);
         let mut history = self.history;
-        history.mark_replaced(retried.map(|shown| ReplacedRetry { operation: shown.operation, logical_time: rank }));
+        history.mark_replaced(retried.map(|visible| ReplacedRetry { operation: visible.operation, logical_time }));
         history
     }
 
-    /// The context of a retry, after the retry has found out that an earlier try did the write. `copies` are the dots
-    /// of all copies, and `rank` is their highest rank. There are no copies if another write has replaced them.
-    pub fn after_retry(self, operation: OperationHash, rank: u64, copies: impl IntoIterator<Item = Dot>) -> Context {
-        let copies: Vec<Dot> = copies.into_iter().collect();
-        let mut history = self.into_history(rank);
-        for copy in &copies {
-            history.insert(DotRange::single(*copy));
+    /// Returns the context for the response to a retry that was deduplicated. `duplicates` are the dots of the versions
+    /// that earlier attempts created, and `logical_time` is the highest of theirs. There are none if another write has
+    /// replaced them.
+    pub fn after_retry(
+        self,
+        operation: OperationHash,
+        logical_time: u64,
+        duplicates: impl IntoIterator<Item = Dot>,
+    ) -> Context {
+        let duplicates: Vec<Dot> = duplicates.into_iter().collect();
+        let mut history = self.into_history(logical_time);
+        for duplicate in &duplicates {
+            history.insert(DotRange::single(*duplicate));
         }
-        let history = fit_in_token(&history, copies).into_owned();
-        Context { history, logical_time: rank, visible: smallvec![VisibleOperation { operation, is_retry: true }] }
+        let history = fit_in_token(&history, duplicates).into_owned();
+        Context { history, logical_time, visible: smallvec![VisibleOperation { operation, is_retry: true }] }
     }
 
-    /// Encodes and authenticates the context, as the token that a client carries.
+    /// Encodes the context as an authenticated token for a client.
     pub fn encode(&self, context_key: ContextKey, key: &Key) -> Bytes {
         encode_token(context_key, key, &self.history, self.logical_time, &self.visible)
     }
@@ -212,30 +218,30 @@ pub(super) fn fit_in_token(history: &CausalHistory, versions: impl IntoIterator<
     Cow::Owned(history.truncated(MAX_RANGES, versions.into_iter().collect()))
 }
 
-/// Encodes a token from borrowed parts, so that a set need not copy its history.
+/// Encodes a token from borrowed parts, which saves cloning a history.
 pub(super) fn encode_token(
     context_key: ContextKey,
     key: &Key,
     history: &CausalHistory,
-    rank: u64,
-    shown: &[VisibleOperation],
+    logical_time: u64,
+    visible: &[VisibleOperation],
 ) -> Bytes {
-    let shown = &shown[..shown.len().min(MAX_VISIBLE)];
-    let mut out = Vec::with_capacity(FIXED_BYTES + entries_bytes(history, shown));
+    let visible = &visible[..visible.len().min(MAX_VISIBLE)];
+    let mut out = Vec::with_capacity(FIXED_BYTES + entries_bytes(history, visible));
     out.put_u8(FORMAT);
     let fingerprints = u64::from(context_key.fingerprint) | u64::from(key_fingerprint(key)) << 32;
-    out.put_slice([fingerprints, rank].map(u64::to_le_bytes).as_flattened());
+    out.put_slice([fingerprints, logical_time].map(u64::to_le_bytes).as_flattened());
     let count = |count: usize| u32::try_from(count).expect("2^32 entries do not fit in memory");
     out.put_u32_le(count(history.ranges().len()));
     for range in history.ranges() {
         out.put_slice([range.actor.0, range.after, range.through].map(u64::to_le_bytes).as_flattened());
     }
     out.put_u32_le(count(history.replaced().len()));
-    for ReplacedRetry { operation, logical_time: rank } in history.replaced() {
-        out.put_slice([operation.0, *rank].map(u64::to_le_bytes).as_flattened());
+    for ReplacedRetry { operation, logical_time } in history.replaced() {
+        out.put_slice([operation.0, *logical_time].map(u64::to_le_bytes).as_flattened());
     }
-    out.put_u32_le(count(shown.len()));
-    for VisibleOperation { operation, is_retry } in shown {
+    out.put_u32_le(count(visible.len()));
+    for VisibleOperation { operation, is_retry } in visible {
         out.put_u64_le(operation.0);
         out.put_u8(u8::from(*is_retry));
     }
@@ -243,38 +249,45 @@ pub(super) fn encode_token(
     out.into()
 }
 
-fn entries_bytes(history: &CausalHistory, shown: &[VisibleOperation]) -> usize {
-    RANGE_BYTES * history.ranges().len() + REPLACED_BYTES * history.replaced().len() + VISIBLE_BYTES * shown.len()
+fn entries_bytes(history: &CausalHistory, visible: &[VisibleOperation]) -> usize {
+    RANGE_BYTES * history.ranges().len() + REPLACED_BYTES * history.replaced().len() + VISIBLE_BYTES * visible.len()
 }
 
 fn key_fingerprint(key: &Key) -> u32 {
     key.ring_hash() as u32
 }
 
-fn get_entries(from: &mut &[u8]) -> Option<Context> {
-    let rank = from.try_get_u64_le().ok()?;
-    let range = |from: &mut &[u8]| DotRange {
-        actor: ActorId(from.get_u64_le()),
-        after: from.get_u64_le(),
-        through: from.get_u64_le(),
+fn get_entries(input: &mut &[u8]) -> Option<Context> {
+    let logical_time = input.try_get_u64_le().ok()?;
+    let range = |input: &mut &[u8]| DotRange {
+        actor: ActorId(input.get_u64_le()),
+        after: input.get_u64_le(),
+        through: input.get_u64_le(),
     };
-    let ranges = get_list(from, MAX_RANGES, RANGE_BYTES, range)?;
+    let ranges = get_list(input, MAX_RANGES, RANGE_BYTES, range)?;
     let is_sorted = ranges.is_sorted_by(|one, next| (one.actor, one.through) < (next.actor, next.after));
-    let mut history: CausalHistory = Some(ranges).filter(|_| is_sorted)?.into_iter().collect();
-    let replaced = |from: &mut &[u8]| ReplacedRetry {
-        operation: OperationHash(from.get_u64_le()),
-        logical_time: from.get_u64_le(),
+    if !is_sorted {
+        return None;
+    }
+    let mut history: CausalHistory = ranges.into_iter().collect();
+    let replaced = |input: &mut &[u8]| ReplacedRetry {
+        operation: OperationHash(input.get_u64_le()),
+        logical_time: input.get_u64_le(),
     };
-    history.mark_replaced(get_list(from, MAX_REPLACED_OPERATIONS, REPLACED_BYTES, replaced)?);
-    let shown = |from: &mut &[u8]| VisibleOperation {
-        operation: OperationHash(from.get_u64_le()),
-        is_retry: from.get_u8() != 0,
+    history.mark_replaced(get_list(input, MAX_REPLACED_OPERATIONS, REPLACED_BYTES, replaced)?);
+    let visible = |input: &mut &[u8]| VisibleOperation {
+        operation: OperationHash(input.get_u64_le()),
+        is_retry: input.get_u8() != 0,
     };
-    Some(Context { history, logical_time: rank, visible: get_list(from, MAX_VISIBLE, VISIBLE_BYTES, shown)?.into() })
+    Some(Context { history, logical_time, visible: get_list(input, MAX_VISIBLE, VISIBLE_BYTES, visible)?.into() })
 }
 
-/// Reads a count, and that many entries of `bytes` bytes each; `None` if the count exceeds `max` or the input.
-fn get_list<T>(from: &mut &[u8], max: usize, bytes: usize, get: impl Fn(&mut &[u8]) -> T) -> Option<Vec<T>> {
-    let count = usize::try_from(from.try_get_u32_le().ok()?).ok()?;
-    (count <= max && count * bytes <= from.len()).then(|| (0..count).map(|_| get(from)).collect())
+/// Reads a count followed by that many entries of `bytes` bytes each. Returns `None` if the count exceeds `max` or the
+/// input.
+fn get_list<T>(input: &mut &[u8], max: usize, bytes: usize, get: impl Fn(&mut &[u8]) -> T) -> Option<Vec<T>> {
+    let count = usize::try_from(input.try_get_u32_le().ok()?).ok()?;
+    if count > max || count * bytes > input.len() {
+        return None;
+    }
+    Some((0..count).map(|_| get(input)).collect())
 }

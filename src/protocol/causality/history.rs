@@ -1,15 +1,16 @@
-//! A causal history: which dots of one key were seen, as ranges of counters.
+//! The causal history of a key: the dots that have been seen, stored as ranges of counters.
 //!
-//! An actor counts the writes to all of its keys, so the counters of one key have gaps. Assume that an actor wrote a
-//! key with the dots 3, 7 and 9. With each dot, the actor says which was its last dot on this key. So dot 7 alone is
-//! the range `(3, 7]`: no dot of the key is in between. Together with dot 3, the range becomes `(0, 7]`. A set of dots
-//! therefore has one form, in whatever order the dots arrived. A missing dot is never claimed as seen.
+//! An actor has one counter for all of its keys, so the counters of a single key have gaps. To close them, each write
+//! also covers the counters since the actor's previous write to that key. If an actor writes a key with the dots 3, 7
+//! and 9, then dot 7 alone is the range `(3, 7]`, and together with dot 3 it becomes `(0, 7]`. The representation is
+//! therefore independent of the order in which dots arrive, and never covers a dot that is missing.
 //!
-//! A history without gaps is a version vector. With gaps, it equals a version vector with exceptions (Malkhi, Terry,
-//! "Concise Version Vectors in WinFS", 2005).
+//! A history without gaps is a version vector (Dynamo's vector clock). With gaps, it is a version vector with
+//! exceptions (Malkhi and Terry, "Concise Version Vectors in WinFS", 2005).
 //!
-//! A client may retry a write through another node. The first try may then arrive later than the retry, with another
-//! dot. So a history also names the operations that were retried and then replaced. No copy of them comes back.
+//! If a client retries a write through another node, the first attempt may arrive after the retry, with a different
+//! dot. A history therefore also lists retried operations that have been replaced, so that no duplicate resurrects
+//! them.
 
 use std::cmp::Reverse;
 use std::fmt;
@@ -20,28 +21,28 @@ use smallvec::SmallVec;
 use super::{OperationHash, Version, VersionExtras};
 use crate::limits::MAX_REPLACED_OPERATIONS;
 
-/// All dots of one key that were seen, and the retried operations that were replaced. Ranges are sorted, and no two of
-/// them touch. Operations are sorted by hash.
+/// The dots of one key that have been seen, and its retried operations that have been replaced. Ranges are sorted and
+/// neither overlap nor touch. Operations are sorted by hash.
 #[derive(PartialEq, Eq, Default, Hash)]
 pub struct CausalHistory {
-    /// A key with three owners usually has three ranges.
+    /// A key with three replicas usually has three ranges.
     ranges: SmallVec<[DotRange; 3]>,
     replaced: Box<[ReplacedRetry]>,
 }
 
-/// A write has replaced every copy of this operation.
+/// Records that a write has replaced all duplicates of a retried operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct ReplacedRetry {
     /// The operation that was replaced.
     pub operation: OperationHash,
-    /// The rank of the write. Copies with this rank or a higher one stay.
+    /// The logical time of the replacing write. Duplicates at this time or later survive.
     pub logical_time: u64,
 }
 
-/// Dots of one actor: counters above `after`, up to and including `through`. A range is never empty.
+/// A non-empty range of one actor's dots, with counters in `(after, through]`.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct DotRange {
-    /// The actor.
+    /// The actor that created the dots.
     pub actor: ActorId,
     /// The counter before the first one in the range.
     pub after: u64,
@@ -58,53 +59,53 @@ impl Clone for CausalHistory {
 }
 
 impl DotRange {
-    /// A dot and all lower dots of its actor, as an entry of a version vector.
+    /// Returns the range of a dot and all lower dots of its actor, like an entry of a version vector.
     pub fn up_to(dot: Dot) -> DotRange {
         DotRange { actor: dot.actor, after: 0, through: dot.counter }
     }
 
-    /// A single dot.
+    /// Returns the range that contains only `dot`.
     pub fn single(dot: Dot) -> DotRange {
         DotRange { actor: dot.actor, after: dot.counter.saturating_sub(1), through: dot.counter }
     }
 }
 
 impl CausalHistory {
-    /// Whether the history has seen `dot`.
+    /// Returns whether the history contains `dot`.
     pub fn covers(&self, dot: Dot) -> bool {
-        let behind = self.ranges.partition_point(|range| (range.actor, range.after) < (dot.actor, dot.counter));
-        let range = behind.checked_sub(1).map(|at| self.ranges[at]);
+        let end = self.ranges.partition_point(|range| (range.actor, range.after) < (dot.actor, dot.counter));
+        let range = end.checked_sub(1).map(|index| self.ranges[index]);
         range.is_some_and(|range| range.actor == dot.actor && dot.counter <= range.through)
     }
 
-    /// The highest counter of `actor` that the history has seen; 0 for none.
+    /// Returns the highest counter of `actor` in the history, or 0 if there is none.
     pub fn max_counter(&self, actor: ActorId) -> u64 {
-        let behind = self.ranges.partition_point(|range| range.actor <= actor);
-        let last = behind.checked_sub(1).map(|at| self.ranges[at]);
+        let end = self.ranges.partition_point(|range| range.actor <= actor);
+        let last = end.checked_sub(1).map(|index| self.ranges[index]);
         last.filter(|range| range.actor == actor).map_or(0, |range| range.through)
     }
 
-    /// Whether this history has seen everything that `other` has seen.
+    /// Returns whether this history contains all dots and replaced operations of `other`.
     pub fn descends(&self, other: &CausalHistory) -> bool {
         let mut both = self.clone();
         both.join(other);
         both == *self
     }
 
-    /// Whether this history has seen every dot that `other` has seen. Replaced operations do not count.
+    /// Returns whether this history contains all dots of `other`, ignoring replaced operations.
     pub fn covers_all(&self, other: &CausalHistory) -> bool {
         other.ranges.iter().all(|range| {
-            let at = self.ranges.partition_point(|own| (own.actor, own.through) < (range.actor, range.through));
-            self.ranges.get(at).is_some_and(|own| own.actor == range.actor && own.after <= range.after)
+            let index = self.ranges.partition_point(|own| (own.actor, own.through) < (range.actor, range.through));
+            self.ranges.get(index).is_some_and(|own| own.actor == range.actor && own.after <= range.after)
         })
     }
 
-    /// Marks a range of dots as seen.
+    /// Adds a range of dots, merging it with those that it overlaps or touches.
     pub fn insert(&mut self, new: DotRange) {
         if new.through <= new.after {
             return;
         }
-        // Decoders add ranges in their order.
+        // Fast path: decoders insert ranges in order.
         if self.ranges.last().is_none_or(|last| (last.actor, last.through) < (new.actor, new.after)) {
             return self.ranges.push(new);
         }
@@ -122,25 +123,27 @@ impl CausalHistory {
         }
     }
 
-    /// Marks everything that `other` has seen as seen.
+    /// Adds all dots and replaced operations of `other`.
     pub fn join(&mut self, other: &CausalHistory) {
-        other.ranges.iter().for_each(|range| self.insert(*range));
+        for range in &other.ranges {
+            self.insert(*range);
+        }
         if self.replaced != other.replaced {
             self.mark_replaced(other.replaced.iter().copied());
         }
     }
 
-    /// Marks a version as replaced by a write of this rank. If a retry created the version, the history also names its
-    /// operation. So other replicas need not remember the operation.
-    pub(super) fn mark_version_replaced(&mut self, version: &Version, rank: u64) {
+    /// Marks a version as replaced by a write at `logical_time`. If a retry created the version, its operation is
+    /// recorded too, so that other replicas need no entry in their deduplication table.
+    pub(super) fn mark_version_replaced(&mut self, version: &Version, logical_time: u64) {
         self.insert(DotRange::single(version.dot));
         if let Some(VersionExtras { operation: Some(operation), is_retry: true, .. }) = version.extras.as_deref() {
-            self.mark_replaced([ReplacedRetry { operation: operation.hash(), logical_time: rank }]);
+            self.mark_replaced([ReplacedRetry { operation: operation.hash(), logical_time }]);
         }
     }
 
-    /// Marks operations as replaced. The highest rank of each counts. Beyond [`MAX_REPLACED_OPERATIONS`], the history
-    /// forgets those that were replaced first.
+    /// Marks operations as replaced, keeping the highest logical time of each. When the list is full, the entries with
+    /// the lowest logical times are evicted.
     pub fn mark_replaced(&mut self, operations: impl IntoIterator<Item = ReplacedRetry>) {
         let mut operations = operations.into_iter().peekable();
         if operations.peek().is_none() {
@@ -149,11 +152,11 @@ impl CausalHistory {
         self.set_replaced(self.replaced.iter().copied().chain(operations).collect());
     }
 
-    /// Kept apart from [`CausalHistory::mark_replaced`], so that the sorts are not compiled for each type of iterator.
+    /// Separate from [`CausalHistory::mark_replaced`] so that the sorts are not monomorphized for each iterator type.
     fn set_replaced(&mut self, mut all: Vec<ReplacedRetry>) {
         all.sort_unstable_by_key(|replaced| (replaced.operation, Reverse(replaced.logical_time)));
         all.dedup_by_key(|replaced| replaced.operation);
-        if MAX_REPLACED_OPERATIONS < all.len() {
+        if all.len() > MAX_REPLACED_OPERATIONS {
             all.sort_unstable_by_key(|replaced| Reverse((replaced.logical_time, replaced.operation)));
             all.truncate(MAX_REPLACED_OPERATIONS);
             all.sort_unstable_by_key(|replaced| replaced.operation);
@@ -161,13 +164,13 @@ impl CausalHistory {
         self.replaced = all.into();
     }
 
-    /// The rank of the write that replaced this operation; 0 if no such write is known.
+    /// Returns the logical time of the write that replaced an operation, or 0 if none is known.
     pub fn replaced_at(&self, operation: OperationHash) -> u64 {
-        let at = self.replaced.binary_search_by_key(&operation, |replaced| replaced.operation);
-        at.map_or(0, |at| self.replaced[at].logical_time)
+        let index = self.replaced.binary_search_by_key(&operation, |replaced| replaced.operation);
+        index.map_or(0, |index| self.replaced[index].logical_time)
     }
 
-    /// The retried operations that were replaced, by hash.
+    /// Returns the retried operations that were replaced, sorted by hash.
     pub fn replaced(&self) -> &[ReplacedRetry] {
         &self.replaced
     }
@@ -186,19 +189,19 @@ impl CausalHistory {
         CausalHistory { ranges: ranges.into(), replaced: self.replaced.clone() }
     }
 
-    /// The last dot of each range.
+    /// Returns the last dot of each range.
     pub fn dots(&self) -> impl ExactSizeIterator<Item = Dot> {
         self.ranges.iter().map(|range| Dot { actor: range.actor, counter: range.through })
     }
 
-    /// All ranges, sorted by actor and counter.
+    /// Returns all ranges, sorted by actor and counter.
     #[inline]
     pub fn ranges(&self) -> &[DotRange] {
         &self.ranges
     }
 }
 
-/// A version vector: these dots, and all lower dots of their actors.
+/// Builds a version vector, which covers each dot and all lower dots of its actor.
 impl FromIterator<Dot> for CausalHistory {
     fn from_iter<I: IntoIterator<Item = Dot>>(dots: I) -> Self {
         dots.into_iter().map(DotRange::up_to).collect()
@@ -208,7 +211,9 @@ impl FromIterator<Dot> for CausalHistory {
 impl FromIterator<DotRange> for CausalHistory {
     fn from_iter<I: IntoIterator<Item = DotRange>>(ranges: I) -> Self {
         let mut history = CausalHistory::default();
-        ranges.into_iter().for_each(|range| history.insert(range));
+        for range in ranges {
+            history.insert(range);
+        }
         history
     }
 }

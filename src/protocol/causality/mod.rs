@@ -1,19 +1,21 @@
-//! Causality: dotted version vectors over sets of siblings. They tell which versions a write has seen, and replaces.
+//! Causality tracking with dotted version vectors, which decide whether a write replaces a version or becomes its
+//! sibling. They take the place of Dynamo's vector clocks (§4.4).
 //!
-//! The state of a key is a [`VersionSet`]. It has the versions that no write has replaced, each with the
-//! [`Dot`](sloop_wire::types::Dot) of its creation. It also has the [`CausalHistory`] of every dot that the set has
-//! ever seen. If the history has a dot without a version, that version was replaced. Any other dot is new to the set.
+//! The state of a key is a [`VersionSet`]: the versions that no write has replaced, each identified by a
+//! [`Dot`](sloop_wire::types::Dot), and the [`CausalHistory`] of all dots seen so far. A dot that is in the history but
+//! has no version has been replaced. A dot that is not in the history is new.
 //!
-//! A write is a small set too, its *delta*: the new version, and everything that the write has seen. Sets change only
-//! by [`join`](VersionSet::join). So messages may arrive late, twice, in any order, or never.
+//! A write is replicated as a *delta*, a small version set with the new version and everything that the writer had
+//! seen. Version sets change only by [`join`](VersionSet::join), so replicas converge even if messages are delayed,
+//! duplicated, reordered or lost.
 //!
-//! A client may retry a write through another node, so one operation may have several versions, its *copies*. All
-//! copies stay until a write replaces one of them. That write has a higher rank, and replaces the other copies by the
-//! name of the operation.
+//! A client may retry a write through another node, so one operation can create several versions, called *duplicates*.
+//! They all remain until a write replaces one of them. That write has a higher logical (Lamport) time, and replaces the
+//! others by their operation id.
 //!
-//! Sources: Preguiça, Baquero, Almeida, Fonte, Gonçalves, "Dotted Version Vectors" (2012); Almeida, Shoker, Baquero,
-//! "Delta State Replicated Data Types" (2018), for the add-wins join; and the losses of Riak (kv679), which show how
-//! actors can go wrong.
+//! Sources: Preguiça, Baquero, Almeida, Fonte and Gonçalves, "Dotted Version Vectors" (2012); Almeida, Shoker and
+//! Baquero, "Delta State Replicated Data Types" (2018), for the add-wins join; and Riak's kv679 bug, which shows how
+//! reusing an actor loses data.
 
 mod version;
 mod history;

@@ -1,9 +1,9 @@
-//! A naive second implementation of causality by full histories. It is slow, but obviously right.
+//! A reference model of causality that stores full histories. It is slow, but obviously correct.
 //!
-//! A [`History`] has every write that a replica knows of, and each write lists every dot in its past. A merge is the
-//! union of two histories. A version is gone if a known write has the version, or a copy of it, in its past. There are
-//! no ranges, no order and no ranks. [`VersionSet`] must give the same results with a few comparisons. The property
-//! tests and the fuzz target `clock` run both implementations in one [`World`] of coordinators, replicas and clients.
+//! A [`History`] contains every write that a replica knows of, and each write lists every dot in its causal past.
+//! Merging is set union, and a version is replaced if it or a duplicate of it is in the past of a known write. The
+//! model has no ranges, sorting or logical times. The property tests and the fuzz target `clock` run it next to
+//! [`VersionSet`] in a [`World`] of replicas and clients, and check that both agree.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,7 +21,7 @@ pub struct History {
     writes: BTreeMap<Dot, KnownWrite>,
 }
 
-/// One write with its whole past.
+/// A write with its full causal past.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct KnownWrite {
     value: Option<Value>,
@@ -30,28 +30,28 @@ struct KnownWrite {
 }
 
 impl History {
-    /// Every dot that the replica has heard of, replaced or not.
+    /// Returns every dot that the replica has seen, whether replaced or not.
     fn seen(&self) -> Seen {
         let writes = self.writes.iter().map(|(dot, known)| (dot, &known.operation));
         let all = writes.chain(self.writes.values().flat_map(|known| &known.past));
         all.map(|(dot, operation)| (*dot, operation.clone())).collect()
     }
 
-    /// The versions that no known write has replaced.
+    /// Returns the versions that no known write has replaced.
     pub fn versions(&self) -> BTreeSet<Dot> {
         let superseded: BTreeMap<&Dot, _> = self.writes.values().flat_map(|known| &known.past).collect();
         let operations: BTreeSet<&Operation> = superseded.values().filter_map(|operation| operation.as_ref()).collect();
-        let is_gone = |dot: &Dot| {
+        let is_replaced = |dot: &Dot| {
             superseded.contains_key(dot) || self.operation(dot).is_some_and(|operation| operations.contains(operation))
         };
-        self.writes.keys().filter(|dot| !is_gone(dot)).copied().collect()
+        self.writes.keys().filter(|dot| !is_replaced(dot)).copied().collect()
     }
 
     fn operation(&self, dot: &Dot) -> Option<&Operation> {
         self.writes.get(dot)?.operation.as_ref()
     }
 
-    /// The versions of the replica that are copies of operations in `seen`.
+    /// Returns the replica's versions that were created by an operation in `seen`.
     fn duplicates_of(&self, seen: &Seen) -> Seen {
         let operations: BTreeSet<&Operation> = seen.values().filter_map(|operation| operation.as_ref()).collect();
         let versions = self.versions().into_iter().map(|dot| (dot, self.operation(&dot).cloned()));
@@ -63,47 +63,27 @@ impl History {
     }
 }
 
-/// One step of a simulation. Numbers are taken modulo the number of clients, replicas or writes.
+/// One step of a simulation. Indices are taken modulo the number of clients, replicas or writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[expect(missing_docs, reason = "the undocumented fields are indices")]
 pub enum Step {
-    /// A client reads the whole set of a replica.
-    Read {
-        /// The client.
-        client: u8,
-        /// The replica.
-        replica: u8,
-    },
+    /// A client reads all versions from a replica.
+    Read { client: u8, replica: u8 },
     /// A client writes through a replica.
     Write {
-        /// The client.
         client: u8,
-        /// The replica.
         replica: u8,
-        /// The kind of write. 0: with the client's context. 1: a delete with the client's context. 2: without a
-        /// context. 3: a delete without a context. 4: a request for a sibling. 5 and 6 are like 0 and 4, but with one
-        /// of two operation ids, if the world has operations. They are retries, for which no other replica was asked
-        /// about the first try.
+        /// 0: a put with the client's context. 1: a delete with it. 2: a blind put. 3: a blind delete. 4: a put that adds a
+        /// sibling. 5 and 6 are like 0 and 4 with one of two operation ids, if enabled; they model retries that did not ask
+        /// other replicas about the first attempt.
         kind: u8,
     },
-    /// One replica merges the whole set of another.
-    Join {
-        /// The replica whose set is merged.
-        from: u8,
-        /// The replica that merges it.
-        to: u8,
-    },
-    /// The delta of a write arrives at a replica: early, late or again.
-    Arrive {
-        /// Index of the write.
-        delta: u8,
-        /// The replica.
-        to: u8,
-    },
-    /// A replica gets a new actor.
-    Restart {
-        /// The replica.
-        replica: u8,
-    },
+    /// One replica merges all versions of another.
+    Join { from: u8, to: u8 },
+    /// The delta of a write arrives at a replica, possibly out of order or repeatedly.
+    Arrive { delta: u8, to: u8 },
+    /// A replica restarts with a new actor.
+    Restart { replica: u8 },
 }
 
 impl Step {
@@ -129,7 +109,7 @@ struct Replica {
 #[derive(Clone, Default)]
 struct Client {
     context: Context,
-    /// The same as full history: the dots of the responses, and everything that their writers had seen.
+    /// The context in the reference model: the dots that the client has read, and their causal past.
     seen: Seen,
 }
 
@@ -139,23 +119,21 @@ struct Delta {
     history: History,
 }
 
-/// Some replicas and clients of one key. [`VersionSet`] and [`History`] each keep their own state. Every step checks
-/// that both agree.
+/// The replicas and clients of one key, in both implementations. Every step checks that they agree.
 pub struct World {
     replicas: Vec<Replica>,
     clients: Vec<Client>,
     deltas: Vec<Delta>,
     created: BTreeSet<Dot>,
     actors: u64,
-    /// Counts the writes to all keys, so that the counters of this key have gaps.
+    /// A counter shared with imaginary other keys, so that the counters of this key have gaps.
     counter: u64,
     has_operation_ids: bool,
 }
 
 impl World {
-    /// Empty replicas, and clients that have seen nothing. With `operations`, some writes are tries of the same
-    /// operation.
-    pub fn new(replicas: u8, clients: u8, operations: bool) -> World {
+    /// Creates empty replicas and clients. With `has_operation_ids`, some writes are attempts of the same operation.
+    pub fn new(replicas: u8, clients: u8, has_operation_ids: bool) -> World {
         let replica = |n: u8| Replica {
             versions: VersionSet::default(),
             history: History::default(),
@@ -168,19 +146,19 @@ impl World {
             created: BTreeSet::new(),
             actors: u64::from(replicas),
             counter: 0,
-            has_operation_ids: operations,
+            has_operation_ids,
         }
     }
 
-    /// The sets of all replicas.
+    /// Returns the versions of each replica.
     pub fn version_sets(&self) -> Vec<VersionSet> {
         self.replicas.iter().map(|replica| replica.versions.clone()).collect()
     }
 
-    /// Takes one step, and compares both implementations.
+    /// Executes one step and compares both implementations.
     ///
     /// # Panics
-    /// If the two implementations differ. The message says in which claim.
+    /// If the implementations disagree.
     pub fn step(&mut self, step: Step) {
         let (replicas, clients) = (self.replicas.len(), self.clients.len());
         let replica = |n: u8| usize::from(n) % replicas;
@@ -206,11 +184,11 @@ impl World {
 
     fn write(&mut self, client: usize, replica: usize, kind: u8) {
         self.counter += 1 + self.counter % 3;
-        let (at, client) = (&mut self.replicas[replica], &mut self.clients[client]);
-        let dot = Dot { actor: at.actor, counter: self.counter };
+        let (target, client) = (&mut self.replicas[replica], &mut self.clients[client]);
+        let dot = Dot { actor: target.actor, counter: self.counter };
         let operation =
             (self.has_operation_ids && kind >= 5).then(|| operation(self.counter % 2, kind, &client.context));
-        if operation.as_ref().is_some_and(|operation| is_known(&at.versions, operation)) {
+        if operation.as_ref().is_some_and(|operation| is_known(&target.versions, operation)) {
             return;
         }
         let value = match kind {
@@ -224,25 +202,25 @@ impl World {
             _ => Supersedes::Nothing,
         };
 
-        // In full histories, the past of a write is what the writer has seen, or what the coordinator has.
+        // The past of a write is what the writer has read, or everything at the coordinator for a blind write.
         let mut past: Seen = match &supersedes {
             Supersedes::Seen(_) => client.seen.clone(),
-            Supersedes::All => at.history.seen(),
+            Supersedes::All => target.history.seen(),
             Supersedes::Nothing => Seen::new(),
         };
-        past.extend(at.history.duplicates_of(&past));
-        let before = at.history.versions();
+        past.extend(target.history.duplicates_of(&past));
+        let before = target.history.versions();
         let known = KnownWrite { value: value.clone(), operation: operation.clone(), past };
-        let alone = History { writes: [(dot, known)].into() };
-        at.history.join(&alone);
-        let replaced: Vec<Dot> = before.difference(&at.history.versions()).copied().collect();
-        let history = if at.history.versions().len() == 1 { at.history.clone() } else { alone };
+        let delta = History { writes: [(dot, known)].into() };
+        target.history.join(&delta);
+        let replaced: Vec<Dot> = before.difference(&target.history.versions()).copied().collect();
+        let history = if target.history.versions().len() == 1 { target.history.clone() } else { delta };
         client.seen = history.seen();
 
-        // The same write, in ranges.
+        // The same write in the real implementation.
         let write = Write { value, supersedes, operation, is_retry: true, written_at: WallTime(0), expires_at: None };
-        let created = at.versions.create(dot, write).expect("a simulation stays below every limit");
-        assert_eq!(created.superseded[..], replaced[..], "the reply names what the write replaced");
+        let created = target.versions.create(dot, write).expect("a simulation stays below every limit");
+        assert_eq!(created.superseded[..], replaced[..], "superseded versions");
         client.context = created.delta().context();
         self.created.insert(dot);
         for dot in &self.created {
@@ -250,35 +228,35 @@ impl World {
             assert_eq!(covers, client.seen.contains_key(dot), "the writer's context and {dot}");
         }
         self.deltas.push(Delta { delta: created.delta().clone(), history });
-        at.versions = created.versions;
+        target.versions = created.versions;
         self.compare(replica);
     }
 
     fn join(&mut self, from: usize, to: usize) {
-        let (set, history) = (self.replicas[from].versions.clone(), self.replicas[from].history.clone());
-        let at = &mut self.replicas[to];
-        at.versions = at.versions.join(&set);
-        at.history.join(&history);
+        let (versions, history) = (self.replicas[from].versions.clone(), self.replicas[from].history.clone());
+        let target = &mut self.replicas[to];
+        target.versions = target.versions.join(&versions);
+        target.history.join(&history);
         self.compare(to);
     }
 
     fn arrive(&mut self, delta: usize, to: usize) {
-        let (sent, at) = (&self.deltas[delta], &mut self.replicas[to]);
-        at.versions = at.versions.join(&sent.delta);
-        at.history.join(&sent.history);
+        let (delta, target) = (&self.deltas[delta], &mut self.replicas[to]);
+        target.versions = target.versions.join(&delta.delta);
+        target.history.join(&delta.history);
         self.compare(to);
     }
 
     fn compare(&self, replica: usize) {
-        let Replica { versions: set, history, .. } = &self.replicas[replica];
-        let versions: BTreeSet<Dot> = set.as_slice().iter().map(|version| version.dot).collect();
-        assert_eq!(versions, history.versions(), "the versions that are left");
-        for version in set.as_slice() {
+        let Replica { versions, history, .. } = &self.replicas[replica];
+        let dots: BTreeSet<Dot> = versions.as_slice().iter().map(|version| version.dot).collect();
+        assert_eq!(dots, history.versions(), "remaining versions");
+        for version in versions.as_slice() {
             assert_eq!(version.value, history.writes[&version.dot].value, "the value of {}", version.dot);
         }
         let seen = history.seen();
         for dot in &self.created {
-            assert_eq!(set.history().covers(*dot), seen.contains_key(dot), "whether {dot} was seen");
+            assert_eq!(versions.history().covers(*dot), seen.contains_key(dot), "whether {dot} was seen");
         }
     }
 }
@@ -287,7 +265,7 @@ fn value(n: u64) -> Value {
     Value::new(Bytes::copy_from_slice(&n.to_le_bytes())).expect("eight bytes are a value")
 }
 
-/// The operation's digest covers what the client requests, including the context.
+/// Creates an operation whose digest, like a real one, covers the context.
 fn operation(n: u64, kind: u8, context: &Context) -> Operation {
     let text = if kind == 5 {
         context.encode(ContextKey::new(0), &Key::new("k").expect("one byte is a key"))
@@ -297,8 +275,8 @@ fn operation(n: u64, kind: u8, context: &Context) -> Operation {
     Operation::new(OperationId::new(n.to_string()).expect("a digit is an id"), seahash::hash(&text))
 }
 
-/// Whether the replica knows that the operation was done. Then the replica does not repeat it.
-fn is_known(set: &VersionSet, operation: &Operation) -> bool {
-    set.as_slice().iter().any(|version| version.operation() == Some(operation))
-        || set.history().replaced_at(operation.hash()) != 0
+/// Returns whether the replica would deduplicate the operation.
+fn is_known(versions: &VersionSet, operation: &Operation) -> bool {
+    versions.as_slice().iter().any(|version| version.operation() == Some(operation))
+        || versions.history().replaced_at(operation.hash()) != 0
 }

@@ -29,23 +29,12 @@ fn value(text: &str) -> Value {
     Value::new(text.to_owned()).unwrap()
 }
 
-fn write(value: Option<Value>, supersedes: Supersedes) -> Write {
-    Write {
-        value,
-        supersedes,
-        operation: None,
-        is_retry: false,
-        written_at: WallTime(1_728_000_000_000),
-        expires_at: None,
-    }
-}
-
 fn put(text: &str, supersedes: Supersedes) -> Write {
-    write(Some(value(text)), supersedes)
+    Write::for_test(Some(value(text)), supersedes)
 }
 
 fn delete(supersedes: Supersedes) -> Write {
-    write(None, supersedes)
+    Write::for_test(None, supersedes)
 }
 
 fn put_with_id(id: &str, text: &str) -> Write {
@@ -53,89 +42,95 @@ fn put_with_id(id: &str, text: &str) -> Write {
     Write { operation: Some(operation), ..put(text, Supersedes::Nothing) }
 }
 
-fn dots(set: &VersionSet) -> Vec<Dot> {
-    set.as_slice().iter().map(|version| version.dot).collect()
+fn dots(versions: &VersionSet) -> Vec<Dot> {
+    versions.as_slice().iter().map(|version| version.dot).collect()
 }
 
-fn values(set: &VersionSet) -> Vec<&[u8]> {
-    set.with_values().map(|(_, value)| value.as_bytes()).collect()
+fn values(versions: &VersionSet) -> Vec<&[u8]> {
+    versions.with_values().map(|(_, value)| value.as_bytes()).collect()
 }
 
-fn steps(most: usize) -> impl Strategy<Value = Vec<Step>> {
-    proptest::collection::vec(any::<[u8; 4]>().prop_map(Step::from_bytes), 0..most)
+fn steps(max: usize) -> impl Strategy<Value = Vec<Step>> {
+    proptest::collection::vec(any::<[u8; 4]>().prop_map(Step::from_bytes), 0..max)
 }
 
-fn simulate(operations: bool, steps: &[Step]) -> Vec<VersionSet> {
-    let mut world = World::new(3, 4, operations);
-    steps.iter().for_each(|step| world.step(*step));
+fn simulate(has_operation_ids: bool, steps: &[Step]) -> Vec<VersionSet> {
+    let mut world = World::new(3, 4, has_operation_ids);
+    for step in steps {
+        world.step(*step);
+    }
     world.version_sets()
 }
 
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::with_cases(2_000) })]
 
-    /// `World` checks after each step: the versions that are left, the dots that were seen, the versions that a reply
-    /// lists as replaced, and the writer's context.
+    /// After each step, `World` compares the remaining versions, the dots seen, the superseded versions and the
+    /// writer's context.
     #[test]
-    fn ranges_say_what_full_histories_say(steps in steps(60)) {
+    fn matches_reference_model(steps in steps(60)) {
         simulate(false, &steps);
     }
 
     #[test]
-    fn ranges_say_what_full_histories_say_with_retried_operations(steps in steps(60)) {
+    fn matches_reference_model_with_retries(steps in steps(60)) {
         simulate(true, &steps);
     }
 
     #[test]
     fn join_is_commutative_associative_and_idempotent(steps in steps(60)) {
-        let sets = simulate(true, &steps);
-        let [a, b, c] = &sets[..] else { unreachable!("three replicas") };
+        let replicas = simulate(true, &steps);
+        let [a, b, c] = &replicas[..] else { unreachable!("three replicas") };
         prop_assert_eq!(a.join(b), b.join(a));
         prop_assert_eq!(a.join(&b.join(c)), a.join(b).join(c));
         prop_assert_eq!(&a.join(a), a);
-        prop_assert_eq!(a.join(b).join(b), a.join(b), "what was joined once adds nothing");
+        prop_assert_eq!(a.join(b).join(b), a.join(b), "joining twice changes nothing");
     }
 
-    /// Compares each set with every earlier set of any replica.
+    /// Compares each state with every earlier state of any replica.
     #[test]
-    fn supersedes_and_is_in_sync_match_join_and_digest(operations in any::<bool>(), steps in steps(30)) {
+    fn fast_paths_match_join_and_digest(operations in any::<bool>(), steps in steps(30)) {
         let (mut world, mut earlier) = (World::new(3, 4, operations), vec![]);
         for step in steps {
             world.step(step);
-            for set in world.version_sets() {
+            for versions in world.version_sets() {
                 for older in &earlier {
-                    prop_assert!(!set.supersedes(older) || set.join(older) == set);
-                    prop_assert_eq!(set.is_in_sync(older), set.digest() == older.digest());
+                    prop_assert!(!versions.supersedes(older) || versions.join(older) == versions);
+                    prop_assert_eq!(versions.is_in_sync(older), versions.digest() == older.digest());
                 }
-                if !earlier.contains(&set) {
-                    earlier.push(set);
+                if !earlier.contains(&versions) {
+                    earlier.push(versions);
                 }
             }
         }
     }
 
     #[test]
-    fn a_context_with_any_bit_flipped_is_refused(
+    fn rejects_context_with_flipped_bit(
         entries in proptest::collection::vec((any::<u64>(), 1..u64::MAX), 0..4),
         ranges in proptest::collection::vec((any::<u64>(), 1..u64::MAX), 0..3),
         operations in proptest::collection::vec((any::<u64>(), any::<u64>()), 0..3),
-        at in any::<prop::sample::Index>(),
+        index in any::<prop::sample::Index>(),
         bit in 0..8_u8,
     ) {
         let mut history = vector(&entries);
-        ranges.iter().for_each(|&(actor, counter)| history.insert(DotRange::single(dot(actor, counter))));
-        history.mark_replaced(operations.iter().map(|&(hash, logical_time)| ReplacedRetry { operation: OperationHash(hash), logical_time }));
+        for &(actor, counter) in &ranges {
+            history.insert(DotRange::single(dot(actor, counter)));
+        }
+        for &(hash, logical_time) in &operations {
+            history.mark_replaced([ReplacedRetry { operation: OperationHash(hash), logical_time }]);
+        }
         let context = Context::from_history(history).after_retry(OperationHash(7), 9, None);
         let token = context.encode(context_key(), &key("k"));
         prop_assert_eq!(Context::decode(&token, context_key(), &key("k")), Ok(context));
 
         let mut flipped = token.to_vec();
-        flipped[at.index(token.len())] ^= 1 << bit;
+        flipped[index.index(token.len())] ^= 1 << bit;
         prop_assert!(Context::decode(&flipped, context_key(), &key("k")).is_err());
     }
 
     #[test]
-    fn bytes_that_are_no_context_are_refused(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+    fn rejects_random_bytes_as_context(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
         prop_assert!(Context::decode(&bytes, context_key(), &key("k")).is_err());
     }
 }
@@ -153,60 +148,60 @@ fn context_supersedes_exactly_the_versions_read() {
     assert_eq!(values(&after.versions), [&b"unseen"[..], b"new"]);
 }
 
-/// Plain version vectors lose writes here. If all writers use one coordinator, its own counter claims every write but
-/// the last.
+/// Plain version vectors lose writes here: if all writers use one coordinator, its counter covers all earlier writes.
 #[test]
 fn no_interleaved_write_is_lost() {
     let base = VersionSet::default().create(dot(1, 1), put("base", Supersedes::All)).unwrap().versions;
     let context = base.context();
 
-    let mut set = base;
+    let mut versions = base;
     for n in 0..100 {
         let write = put(&n.to_string(), Supersedes::Seen(context.clone()));
-        set = set.create(dot(1 + n % 3, 2 + n), write).unwrap().versions;
+        versions = versions.create(dot(1 + n % 3, 2 + n), write).unwrap().versions;
     }
 
-    assert_eq!(set.with_values().count(), 100);
-    assert!(!values(&set).contains(&&b"base"[..]), "which all of them had seen");
+    assert_eq!(versions.with_values().count(), 100);
+    assert!(!values(&versions).contains(&&b"base"[..]), "every writer had read the base value");
 }
 
 #[test]
 fn only_concurrent_writes_become_siblings() {
-    let mut set = VersionSet::default();
+    let mut versions = VersionSet::default();
     let mut contexts = vec![Context::default(); 10];
     for n in 0..100_usize {
         let writer = n % 10;
-        let created =
-            set.create(dot(1, n as u64 + 1), put(&n.to_string(), Supersedes::Seen(contexts[writer].clone()))).unwrap();
+        let created = versions
+            .create(dot(1, n as u64 + 1), put(&n.to_string(), Supersedes::Seen(contexts[writer].clone())))
+            .unwrap();
         contexts[writer] = created.delta().context();
-        set = created.versions;
+        versions = created.versions;
     }
 
     let last: Vec<String> = (90..100).map(|n| n.to_string()).collect();
-    let left: Vec<&[u8]> = values(&set);
+    let left: Vec<&[u8]> = values(&versions);
     assert_eq!(left, last.iter().map(|n| n.as_bytes()).collect::<Vec<_>>(), "each writer's last write");
 }
 
 #[test]
 fn delete_leaves_only_a_tombstone() {
-    let set = VersionSet::default().create(dot(1, 1), put("1", Supersedes::All)).unwrap().versions;
+    let versions = VersionSet::default().create(dot(1, 1), put("1", Supersedes::All)).unwrap().versions;
 
-    let deleted = set.create(dot(1, 2), delete(Supersedes::All)).unwrap();
+    let deleted = versions.create(dot(1, 2), delete(Supersedes::All)).unwrap();
 
     assert_eq!(deleted.superseded[..], [dot(1, 1)]);
     assert_eq!(deleted.versions.with_values().count(), 0);
     assert!(deleted.versions.as_slice()[0].is_tombstone());
 }
 
-/// A delete that two of three replicas acknowledged once came back from the third replica.
+/// A delete that two of three replicas acknowledged must not be undone by the third.
 #[test]
 fn stale_replica_cannot_resurrect_deleted_key() {
     let put = VersionSet::default().create(dot(1, 1), put("1", Supersedes::All)).unwrap();
-    let asleep = put.versions.clone();
+    let stale = put.versions.clone();
     let deleted = put.versions.create(dot(1, 2), delete(Supersedes::All)).unwrap().versions;
 
-    assert_eq!(deleted.join(&asleep), deleted);
-    assert_eq!(asleep.join(&deleted), deleted);
+    assert_eq!(deleted.join(&stale), deleted);
+    assert_eq!(stale.join(&deleted), deleted);
     assert_eq!(deleted.join(put.delta()), deleted, "the old write, late");
 }
 
@@ -218,14 +213,14 @@ fn deltas_converge_in_any_order() {
     let deltas = [first.delta(), second.delta(), third.delta()];
 
     for order in [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]] {
-        let set = order.into_iter().fold(VersionSet::default(), |set, at| set.join(deltas[at]));
-        assert_eq!(set, third.versions, "{order:?}");
+        let versions = order.into_iter().fold(VersionSet::default(), |versions, i| versions.join(deltas[i]));
+        assert_eq!(versions, third.versions, "{order:?}");
     }
     let last = VersionSet::default().join(third.delta());
-    assert!(!last.history().covers(dot(1, 7)), "what is missing is not claimed");
+    assert!(!last.history().covers(dot(1, 7)), "a missing dot must not be covered");
 }
 
-/// Once, a write did nothing if its coordinator had not seen the writer's last write.
+/// The coordinator need not have seen the writer's previous write.
 #[test]
 fn writer_replaces_own_write_through_any_coordinator() {
     let other = VersionSet::default().create(dot(1, 1), put("other", Supersedes::Nothing)).unwrap();
@@ -234,12 +229,12 @@ fn writer_replaces_own_write_through_any_coordinator() {
 
     let elsewhere = VersionSet::default().create(dot(2, 1), delete(Supersedes::Seen(mine.delta().context()))).unwrap();
 
-    for met in [mine.versions.join(elsewhere.delta()), elsewhere.versions.join(&mine.versions)] {
-        assert_eq!(values(&met), [b"other"]);
+    for joined in [mine.versions.join(elsewhere.delta()), elsewhere.versions.join(&mine.versions)] {
+        assert_eq!(values(&joined), [b"other"]);
     }
 }
 
-/// The first try arrives late, after a write has replaced the version of the retry.
+/// The first attempt arrives after a write has replaced the version of the retry.
 #[test]
 fn replacing_a_retry_replaces_the_first_attempt() {
     let late = VersionSet::default().create(dot(1, 1), put_with_id("op", "v")).unwrap().versions;
@@ -251,7 +246,7 @@ fn replacing_a_retry_replaces_the_first_attempt() {
     assert_eq!(dots(&joined), [dot(2, 2)]);
     assert_eq!(joined, deleted.join(&late));
     let again = joined.create(dot(2, 3), put("w", Supersedes::All)).unwrap();
-    assert_eq!(dots(&late.join(again.delta())), [dot(2, 3)], "later writes say so too");
+    assert_eq!(dots(&late.join(again.delta())), [dot(2, 3)], "later deltas carry the replacement too");
 }
 
 #[test]
@@ -261,8 +256,8 @@ fn forged_context_cannot_break_invariants() {
     let mut history = CausalHistory::default();
     history.mark_replaced([ReplacedRetry { operation, logical_time: u64::MAX }]);
     write.supersedes = Supersedes::Seen(Context::from_history(history));
-    let set = VersionSet::default().create(dot(1, 1), write).unwrap().versions;
-    assert_eq!(VersionSet::new(set.history().clone(), set.as_slice()), Ok(set));
+    let versions = VersionSet::default().create(dot(1, 1), write).unwrap().versions;
+    assert_eq!(VersionSet::new(versions.history().clone(), versions.as_slice()), Ok(versions));
 }
 
 #[test]
@@ -271,12 +266,12 @@ fn merge_reports_replaced_operations() {
     let second = first.create(dot(1, 2), put("w", Supersedes::All)).unwrap().versions;
     let hash = first.as_slice()[0].operation().unwrap().hash();
     let expected = Replacement { operation: hash, logical_time: 4, by: dot(1, 2) };
-    assert_eq!(second.replacements(&second, None)[..], [expected], "also where the first was never there");
+    assert_eq!(second.replacements(&second, None)[..], [expected], "even if the replica never had the first");
     assert_eq!(second.replacements(&second, Some(&first))[..], [expected]);
-    assert_eq!(second.replacements(&second, Some(&second))[..], [], "it was told before");
+    assert_eq!(second.replacements(&second, Some(&second))[..], [], "it was already reported");
 
     let expected = Replacement { logical_time: 3, ..expected };
-    assert_eq!(second.replacements(&first, Some(&second))[..], [expected], "it came late");
+    assert_eq!(second.replacements(&first, Some(&second))[..], [expected], "the first arrives late");
 }
 
 #[test]
@@ -285,9 +280,9 @@ fn without_replaced_removes_all_duplicates() {
     let retry = Write { is_retry: true, ..put_with_id("op", "v") };
     let second = VersionSet::default().create(dot(2, 1), retry).unwrap().versions;
     let both = first.join(&second);
-    let copy = both.version(dot(2, 1)).unwrap();
+    let duplicate = both.version(dot(2, 1)).unwrap();
 
-    let rest = both.without_replaced(&[(copy, 7)]);
+    let rest = both.without_replaced(&[(duplicate, 7)]);
     assert_eq!(dots(&rest), []);
     assert_eq!(VersionSet::new(rest.history().clone(), rest.as_slice()), Ok(rest));
 }
@@ -295,51 +290,51 @@ fn without_replaced_removes_all_duplicates() {
 #[test]
 fn without_replaced_records_the_retried_operation() {
     let retried = Write { is_retry: true, ..put_with_id("o1", "again") };
-    let set = VersionSet::default().create(dot(1, 1), put_with_id("o2", "other")).unwrap().versions;
-    let set = set.create(dot(1, 2), retried).unwrap().versions;
-    let copy = set.as_slice().iter().find(|version| version.dot == dot(1, 2)).unwrap();
-    let operation = copy.operation().unwrap().hash();
+    let versions = VersionSet::default().create(dot(1, 1), put_with_id("o2", "other")).unwrap().versions;
+    let versions = versions.create(dot(1, 2), retried).unwrap().versions;
+    let duplicate = versions.as_slice().iter().find(|version| version.dot == dot(1, 2)).unwrap();
+    let operation = duplicate.operation().unwrap().hash();
 
-    let rest = set.without_replaced(&[(copy, 7)]);
+    let rest = versions.without_replaced(&[(duplicate, 7)]);
     assert_eq!((dots(&rest), rest.history().replaced_at(operation)), (vec![dot(1, 1)], 7));
 }
 
 #[test]
 fn history_retains_most_recently_replaced_operations() {
-    let some = |from: u64, to: u64| {
+    let history_of = |from: u64, to: u64| {
         let mut history = CausalHistory::default();
         history.mark_replaced((from..to).map(|n| ReplacedRetry { operation: OperationHash(n), logical_time: n }));
         history
     };
-    let mut both = some(0, 40);
-    both.join(&some(30, 100));
+    let mut both = history_of(0, 40);
+    both.join(&history_of(30, 100));
     assert_eq!(both.replaced().len(), MAX_REPLACED_OPERATIONS);
     assert_eq!([35, 36, 99, 100].map(|n| both.replaced_at(OperationHash(n))), [0, 36, 99, 0]);
-    assert!(both.descends(&some(0, 100)) && !both.descends(&some(0, 101)));
+    assert!(both.descends(&history_of(0, 100)) && !both.descends(&history_of(0, 101)));
 }
 
 #[test]
 fn readers_see_one_version_per_operation() {
     let first = VersionSet::default().create(dot(1, 1), put_with_id("op", "v")).unwrap().versions;
     let second = VersionSet::default().create(dot(2, 1), put_with_id("op", "v")).unwrap().versions;
-    let stranger = VersionSet::default().create(dot(3, 1), put_with_id("another", "v")).unwrap().versions;
+    let unrelated = VersionSet::default().create(dot(3, 1), put_with_id("another", "v")).unwrap().versions;
 
-    let joined = second.join(&first).join(&stranger);
+    let joined = second.join(&first).join(&unrelated);
 
-    let shown: Vec<Dot> = joined.visible(WallTime(0)).map(|(version, _)| version.dot).collect();
-    assert_eq!(shown, [dot(1, 1), dot(3, 1)]);
+    let visible: Vec<Dot> = joined.visible(WallTime(0)).map(|(version, _)| version.dot).collect();
+    assert_eq!(visible, [dot(1, 1), dot(3, 1)]);
     let replaced = joined.create(dot(4, 1), put("w", Supersedes::Seen(joined.context()))).unwrap().versions;
-    assert_eq!(dots(&replaced), [dot(4, 1)], "whoever has read it replaces all of them");
+    assert_eq!(dots(&replaced), [dot(4, 1)], "a write with the context replaces all duplicates");
 }
 
-/// Each of three copies was once replaced on a replica that had another copy.
+/// Each of three duplicates is superseded on a replica that has another one.
 #[test]
 fn duplicates_never_all_replace_each_other() {
     let first = VersionSet::default().create(dot(1, 1), put_with_id("op", "v")).unwrap().versions;
     let later = first.create(dot(1, 2), put("w", Supersedes::All)).unwrap().versions;
     let second = VersionSet::default().create(dot(2, 1), put_with_id("op", "v")).unwrap().versions;
-    let upon = Write { supersedes: Supersedes::All, ..put_with_id("op", "v") };
-    let third = later.create(dot(3, 1), upon).unwrap().versions;
+    let blind = Write { supersedes: Supersedes::All, ..put_with_id("op", "v") };
+    let third = later.create(dot(3, 1), blind).unwrap().versions;
 
     let one = second.join(&first).join(&third);
     let other = third.join(&second);
@@ -352,34 +347,32 @@ fn duplicates_never_all_replace_each_other() {
 #[test]
 fn sibling_limit_applies_to_writes_not_joins() {
     let full = |actor: u64| {
-        (1..=MAX_SIBLINGS as u64).fold(VersionSet::default(), |set, n| {
-            set.create(dot(actor, n), put("v", Supersedes::Nothing)).unwrap().versions
+        (1..=MAX_SIBLINGS as u64).fold(VersionSet::default(), |versions, n| {
+            versions.create(dot(actor, n), put("v", Supersedes::Nothing)).unwrap().versions
         })
     };
     let (one, other) = (full(1), full(2));
-    let refused = one.create(dot(1, 101), put("v", Supersedes::Nothing)).unwrap_err();
+    let error = one.create(dot(1, 101), put("v", Supersedes::Nothing)).unwrap_err();
     let (siblings, max) = (101, 100);
-    assert_eq!(refused, VersionLimit::Siblings { siblings, max });
+    assert_eq!(error, VersionLimit::Siblings { siblings, max });
 
     let joined = one.join(&other);
     assert_eq!(joined.with_values().count(), 200);
 
-    // Merges may leave too many siblings. Then a write has to replace enough of them.
+    // Merges can exceed the limit. A write must then replace enough siblings to get below it.
     let seen_half = Supersedes::Seen(one.context());
-    assert_eq!(joined.create(dot(1, 101), put("v", seen_half)).unwrap_err(), refused);
+    assert_eq!(joined.create(dot(1, 101), put("v", seen_half)).unwrap_err(), error);
     assert_eq!(joined.create(dot(1, 101), put("v", Supersedes::All)).unwrap().versions.with_values().count(), 1);
 }
 
 #[test]
 fn size_limit_applies_to_writes_not_joins() {
-    let large = || write(Some(Value::new(vec![0; MAX_VALUE_BYTES]).unwrap()), Supersedes::Nothing);
+    let large = || Write::for_test(Some(Value::new(vec![0; MAX_VALUE_BYTES]).unwrap()), Supersedes::Nothing);
     let one = VersionSet::default().create(dot(1, 1), large()).unwrap().versions;
     let other = VersionSet::default().create(dot(2, 1), large()).unwrap().versions;
 
-    let refused = one.create(dot(1, 2), large()).unwrap_err();
-    assert!(
-        matches!(refused, VersionLimit::Bytes { bytes, max: MAX_VERSION_SET_BYTES } if bytes > 2 * MAX_VALUE_BYTES)
-    );
+    let error = one.create(dot(1, 2), large()).unwrap_err();
+    assert!(matches!(error, VersionLimit::Bytes { bytes, max: MAX_VERSION_SET_BYTES } if bytes > 2 * MAX_VALUE_BYTES));
     assert_eq!(one.join(&other).with_values().count(), 2);
 }
 
@@ -390,9 +383,9 @@ fn clock_limit_applies_to_writes_not_joins() {
     let other = VersionSet::new(actors(1 << 32).collect(), vec![]).unwrap();
 
     let unknown = || Supersedes::Seen(Context::from_history(vector(&[(1 << 40, 1)])));
-    let refused = one.create(dot(0, 1), put("v", unknown())).unwrap_err();
+    let error = one.create(dot(0, 1), put("v", unknown())).unwrap_err();
     let (entries, max) = (4_098, 4_096);
-    assert_eq!(refused, VersionLimit::Clock { entries, max });
+    assert_eq!(error, VersionLimit::Clock { entries, max });
     assert_eq!(one.join(&other).history().ranges().len(), 2 * MAX_CLOCK_ENTRIES);
 
     // A node that has restarted writes as a new actor.
@@ -404,31 +397,31 @@ fn clock_limit_applies_to_writes_not_joins() {
 #[test]
 fn context_cannot_add_ranges_to_full_history() {
     let alternating = |actor, phase: u64| (0..5_000_u64).map(move |i| DotRange::single(dot(actor, 2 * i + phase)));
-    let set = VersionSet::new(alternating(1, 1).collect(), vec![]).unwrap();
+    let versions = VersionSet::new(alternating(1, 1).collect(), vec![]).unwrap();
     let context = Context::from_history(alternating(1, 2).chain(alternating(2, 1).take(4_990)).collect());
-    let result = set.create(dot(3, 1), put("v", Supersedes::Seen(context)));
+    let result = versions.create(dot(3, 1), put("v", Supersedes::Seen(context)));
     assert!(matches!(result, Err(VersionLimit::Clock { .. })));
 }
 
 #[test]
 fn stale_deletes_succeed_without_accumulating_tombstones() {
-    let mut set = VersionSet::default();
+    let mut versions = VersionSet::default();
     for n in 1..=MAX_SIBLINGS as u64 {
-        set = set.create(dot(1, n), put("v", Supersedes::Nothing)).unwrap().versions;
+        versions = versions.create(dot(1, n), put("v", Supersedes::Nothing)).unwrap().versions;
     }
     for n in 1..=10 {
-        set = set.create(dot(2, n), delete(Supersedes::Seen(Context::default()))).unwrap().versions;
+        versions = versions.create(dot(2, n), delete(Supersedes::Seen(Context::default()))).unwrap().versions;
     }
-    assert_eq!((set.with_values().count(), set.as_slice().len()), (MAX_SIBLINGS, MAX_SIBLINGS + 2));
+    assert_eq!((versions.with_values().count(), versions.as_slice().len()), (MAX_SIBLINGS, MAX_SIBLINGS + 2));
 }
 
 #[test]
 fn conditional_delete_detects_any_number_of_tombstones() {
-    let mut set = VersionSet::default();
+    let mut versions = VersionSet::default();
     for n in 1..=2 * MAX_SIBLINGS as u64 {
-        let created = set.create(dot(1, n), delete(Supersedes::Seen(Context::default()))).unwrap();
-        assert_eq!(precondition_holds(Precondition::Unchanged, WallTime(0), Some(&set), false, &created), n == 1);
-        set = created.versions;
+        let created = versions.create(dot(1, n), delete(Supersedes::Seen(Context::default()))).unwrap();
+        assert_eq!(precondition_holds(Precondition::Unchanged, WallTime(0), Some(&versions), false, &created), n == 1);
+        versions = created.versions;
     }
 }
 
@@ -436,9 +429,9 @@ fn conditional_delete_detects_any_number_of_tombstones() {
 fn truncated_context_still_covers_the_versions() {
     let history: CausalHistory = (0..30_000).map(|actor| dot(actor, 1)).collect();
     let last = dot(u64::MAX, 1);
-    let set = VersionSet::new(history, vec![]).unwrap().create(last, put("v", Supersedes::All)).unwrap().versions;
-    let retried = set.context().after_retry(OperationHash(1), 1, [last]).encode(context_key(), &key("k"));
-    for token in [set.context_token(context_key(), &key("k")), retried] {
+    let versions = VersionSet::new(history, vec![]).unwrap().create(last, put("v", Supersedes::All)).unwrap().versions;
+    let retried = versions.context().after_retry(OperationHash(1), 1, [last]).encode(context_key(), &key("k"));
+    for token in [versions.context_token(context_key(), &key("k")), retried] {
         assert!(token.len() <= MAX_CONTEXT_BYTES, "{} bytes", token.len());
         assert!(Context::decode(&token, context_key(), &key("k")).unwrap().history().covers(last));
     }
@@ -455,7 +448,7 @@ fn fingerprint_collision_does_not_bypass_mac() {
 #[test]
 fn new_rejects_invariant_violations() {
     let version =
-        |at: Dot| VersionSet::default().create(at, put("v", Supersedes::All)).unwrap().versions.as_slice()[0].clone();
+        |id: Dot| VersionSet::default().create(id, put("v", Supersedes::All)).unwrap().versions.as_slice()[0].clone();
     let covered = || vector(&[(1, 2)]);
     assert!(VersionSet::new(covered(), vec![version(dot(1, 1)), version(dot(1, 2))]).is_ok());
     let twice = VersionSet::new(covered(), vec![version(dot(1, 1)), version(dot(1, 1))]);
@@ -468,8 +461,8 @@ fn new_rejects_invariant_violations() {
 #[test]
 #[should_panic(expected = "used a second time")]
 fn reusing_a_dot_panics() {
-    let set = VersionSet::default().create(dot(1, 1), put("1", Supersedes::All)).unwrap().versions;
-    let _ = set.create(dot(1, 1), put("2", Supersedes::All));
+    let versions = VersionSet::default().create(dot(1, 1), put("1", Supersedes::All)).unwrap().versions;
+    let _ = versions.create(dot(1, 1), put("2", Supersedes::All));
 }
 
 #[test]
@@ -498,7 +491,7 @@ fn rejects_unknown_context_format() {
     assert_eq!(Context::decode(&token, context_key(), &key("k")), Err(ContextError::Format { format: 2 }));
 }
 
-/// The decoder must not trust a count before the bytes are there.
+/// The decoder must check a count against the remaining input before allocating.
 #[test]
 fn oversized_count_allocates_nothing() {
     let mut token = Context::default().encode(context_key(), &key("k")).to_vec();
@@ -506,7 +499,7 @@ fn oversized_count_allocates_nothing() {
     assert_eq!(Context::decode_unverified(&token), Err(ContextError::Corrupt { bytes: 37 }));
 }
 
-/// Clients may keep tokens for any time, so these bytes must stay readable.
+/// Clients may keep tokens indefinitely, so this encoding must stay readable.
 #[test]
 fn context_encoding_is_stable() {
     let mut history = vector(&[(1, 2), (0xfedc_ba98_7654_3210, 300)]);

@@ -4,88 +4,87 @@ use sloop_wire::message::{Expiry, WriteMode, write_digest};
 use sloop_wire::types::{Dot, OperationId, Value, WallTime};
 use smallvec::SmallVec;
 
-/// What one write has created. A dot always names the same version.
+/// A value or tombstone created by one write. A dot always identifies the same version.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Version {
-    /// The unique name of the version.
+    /// The globally unique id of the version.
     pub dot: Dot,
     /// The value; `None` is a tombstone.
     pub value: Option<Value>,
-    /// When the coordinator created the version, by the time of the cluster.
+    /// When the coordinator created the version, in cluster time.
     pub written_at: WallTime,
-    /// Higher than the ranks of all versions that the writer had seen.
+    /// A Lamport time, higher than that of every version that the writer had seen.
     pub logical_time: u64,
-    /// Fields that few versions have; `None` if all of them are empty.
+    /// Rarely used fields, boxed to keep the version small. `None` if all are empty.
     pub extras: Option<Box<VersionExtras>>,
 }
 
-/// Fields that few versions have.
+/// The rarely used fields of a [`Version`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct VersionExtras {
-    /// When the value expires. The coordinator sets this time once; nothing happens when it comes.
+    /// When the value expires, in cluster time. The coordinator sets it once, and reads check it lazily.
     pub expires_at: Option<WallTime>,
-    /// The client's name for the write.
+    /// The idempotency key of the write.
     pub operation: Option<Operation>,
-    /// Whether a retry created the version. The first try may have created a copy, or may do so later.
+    /// Whether a retry created the version. The first attempt may have created a duplicate, or may still do so.
     pub is_retry: bool,
-    /// The operations that this version replaced: those that the writer was shown, and those that its coordinator
-    /// replaced.
+    /// The operations that this version replaced, either through the writer's context or at its coordinator.
     pub replaced: SmallVec<[OperationHash; 1]>,
 }
 
-/// The name that a client gave a write, with a digest of the write. The digest tells a retry from another operation
-/// with the same name.
+/// The idempotency key of a write: the client's operation id, and a digest that distinguishes a retry from a different
+/// write with the same id.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Operation {
-    /// The client's name for the write.
+    /// The operation id that the client chose.
     pub id: OperationId,
-    /// Digest of the write: put or delete, the value, and what it should replace.
+    /// A digest of the write's value, write mode and expiry.
     pub digest: u64,
-    /// Hash of both, which a write needs many times.
+    /// A cached hash of `id` and `digest`.
     hash: OperationHash,
 }
 
-/// Hash of an [`Operation`]. Versions and histories refer to other operations by it.
+/// The hash of an [`Operation`], by which versions and histories refer to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct OperationHash(pub u64);
 
 impl Version {
-    /// Whether the version is a tombstone, which a delete leaves behind.
+    /// Returns whether the version is a tombstone, the marker that a delete leaves behind.
     pub fn is_tombstone(&self) -> bool {
         self.value.is_none()
     }
 
-    /// When the value expires; `None` if it never does.
+    /// Returns when the value expires, or `None` if it has no TTL.
     pub fn expires_at(&self) -> Option<WallTime> {
         self.extras.as_ref()?.expires_at
     }
 
-    /// Whether readers see the value at this time: it is no tombstone, and has not expired.
-    pub fn is_live(&self, at: WallTime) -> bool {
-        self.value.is_some() && self.expires_at().is_none_or(|expires_at| at < expires_at)
+    /// Returns whether the version has a value that has not expired by `now`.
+    pub fn is_live(&self, now: WallTime) -> bool {
+        self.value.is_some() && self.expires_at().is_none_or(|expires_at| now < expires_at)
     }
 
-    /// The client's name for the write, if the client gave one.
+    /// Returns the operation of the write, if the client gave it an id.
     pub fn operation(&self) -> Option<&Operation> {
         self.extras.as_ref()?.operation.as_ref()
     }
 
-    /// Whether a retry created the version.
+    /// Returns whether a retry created the version.
     pub fn is_retry(&self) -> bool {
         self.extras.as_ref().is_some_and(|extras| extras.is_retry)
     }
 
-    /// The operations that this version replaced; see [`VersionExtras::replaced`].
+    /// Returns the operations that this version replaced; see [`VersionExtras::replaced`].
     pub fn replaced(&self) -> &[OperationHash] {
         self.extras.as_ref().map_or(&[], |extras| &extras.replaced)
     }
 
-    /// Whether both versions are copies: the same operation created them, through different nodes.
+    /// Returns whether both versions were created by attempts of the same operation.
     pub fn is_duplicate_of(&self, other: &Version) -> bool {
         self.operation().is_some() && self.operation() == other.operation()
     }
 
-    /// Bytes that the version counts against the limits of a set: its content and a fixed part.
+    /// Returns the size in bytes that counts toward the limit of a key: the content plus a fixed overhead.
     pub fn bytes(&self) -> usize {
         const FIXED: usize = 48;
         let value = self.value.as_ref().map_or(0, Value::len);
@@ -95,7 +94,7 @@ impl Version {
 }
 
 impl VersionExtras {
-    /// The fields as a version stores them; `None` if all are empty.
+    /// Boxes the fields, or returns `None` if all are empty.
     pub fn boxed(self) -> Option<Box<VersionExtras>> {
         (self != VersionExtras::default()).then(|| Box::new(self))
     }
@@ -112,20 +111,20 @@ impl Operation {
     pub fn from_request(
         id: Option<OperationId>,
         value: Option<&Value>,
-        causality: &WriteMode,
+        mode: &WriteMode,
         expiry: Option<Expiry>,
     ) -> Option<Operation> {
-        id.map(|id| Operation::new(id, write_digest(value, causality, expiry)))
+        id.map(|id| Operation::new(id, write_digest(value, mode, expiry)))
     }
 
-    /// Returns the operation that stands for a version without one. A rewrite of the version carries it.
+    /// Derives an operation for a version that has none, for use by a [rewrite](super::VersionSet::rewrite).
     pub fn implicit(dot: Dot) -> Operation {
-        // The prefix keeps it apart from the ids that nodes give to forwarded writes.
+        // The prefix distinguishes it from the ids that nodes assign to forwarded writes.
         let id = [&b"v"[..], &dot.actor.0.to_le_bytes(), &dot.counter.to_le_bytes()].concat();
         Operation::new(OperationId::new(id).expect("17 bytes are an id"), 0)
     }
 
-    /// Hash of the id and the digest.
+    /// Returns the hash of the id and the digest.
     pub fn hash(&self) -> OperationHash {
         self.hash
     }

@@ -1,4 +1,4 @@
-//! The state of a key, and how two states merge.
+//! The versions of a key, and how those of two replicas merge.
 
 use std::cmp::Ordering;
 
@@ -11,34 +11,34 @@ use super::context::{VisibleOperation, encode_token, fit_in_token};
 use super::{CausalHistory, Context, ContextKey, Operation, OperationHash, Version};
 use crate::digest::Digest;
 
-/// The versions of a key that no write has replaced, and the history of all dots that were ever seen. The delta of a
-/// write is such a set too.
+/// The versions of a key that no write has replaced, and the history of all dots seen so far. The delta of a write has
+/// the same type.
 ///
-/// Invariants: versions ascend by dot, and no dot occurs twice. The history covers the dot of every version, and lists
-/// the operation of no version as replaced.
+/// Versions are sorted by dot, without duplicates. The history covers every version's dot, and does not list its
+/// operation as replaced. [`VersionSet::new`] checks these invariants.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct VersionSet {
     pub(super) history: CausalHistory,
     pub(super) versions: SmallVec<[Version; 1]>,
 }
 
-/// A write has replaced an operation. A replica remembers this, so that it accepts no later copy of the operation.
+/// Records that a write has replaced an operation, so that a replica can reject late duplicates of it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Replacement {
     /// The operation that was replaced.
     pub operation: OperationHash,
-    /// The rank of the write that replaced the operation, or a lower rank.
+    /// A lower bound on the logical time of the replacing write.
     pub logical_time: u64,
-    /// The dot of that write, or of a later one. A set that has not seen this dot is younger: the key was deleted and
-    /// garbage-collected since.
+    /// The dot of that write or a later one. If a key's history lacks this dot, the key has since been deleted and
+    /// garbage-collected, and the record no longer applies.
     pub by: Dot,
 }
 
 impl VersionSet {
-    /// Builds a set from its decoded parts.
+    /// Builds a version set from decoded parts.
     ///
     /// # Errors
-    /// [`InvalidVersionSet`] if the parts break the invariants of a set.
+    /// [`InvalidVersionSet`] if the parts violate an invariant.
     pub fn new(
         history: CausalHistory,
         versions: impl Into<SmallVec<[Version; 1]>>,
@@ -56,131 +56,137 @@ impl VersionSet {
         }
     }
 
-    /// A set that may break its own invariants, for tests of what notices that.
+    /// Builds a version set without checking its invariants, to test the code that detects violations.
     #[cfg(feature = "test-util")]
     pub fn unchecked(history: CausalHistory, versions: impl IntoIterator<Item = Version>) -> VersionSet {
         VersionSet { history, versions: versions.into_iter().collect() }
     }
 
-    /// All dots that the set has seen.
+    /// Returns the causal history.
     pub fn history(&self) -> &CausalHistory {
         &self.history
     }
 
-    /// All versions by dot, tombstones included.
+    /// Returns all versions, including tombstones, sorted by dot.
     #[inline]
     pub fn as_slice(&self) -> &[Version] {
         &self.versions
     }
 
-    /// The versions that hold a value, expired ones too, by dot.
+    /// Returns the versions that have a value, even an expired one, sorted by dot.
     pub fn with_values(&self) -> impl Iterator<Item = (&Version, &Value)> {
         self.versions.iter().filter_map(|version| Some((version, version.value.as_ref()?)))
     }
 
-    /// The values that readers see at this time. If one operation created copies through several coordinators, readers
-    /// see only the copy with the lowest dot. The set keeps all copies until a write replaces them. If it kept only
-    /// one, another replica might replace exactly that one, and the value would be lost (docs/ARCHITECTURE.md,
-    /// "How versions replace each other").
+    /// Returns the siblings that readers see at `now`. Of several duplicates, only the one with the lowest dot is
+    /// visible. All are stored until a write replaces them: if a replica kept only one, another might replace exactly
+    /// that one and lose the value (docs/ARCHITECTURE.md, "How versions replace each other").
     pub fn visible(&self, now: WallTime) -> impl Iterator<Item = (&Version, &Value)> {
-        let is_first = move |at: usize| {
-            let is_copy = |earlier: &Version| earlier.is_live(now) && earlier.is_duplicate_of(&self.versions[at]);
-            !self.versions[..at].iter().any(is_copy)
+        let is_first = move |i: usize| {
+            let is_duplicate = |earlier: &Version| earlier.is_live(now) && earlier.is_duplicate_of(&self.versions[i]);
+            !self.versions[..i].iter().any(is_duplicate)
         };
         let live = self.versions.iter().enumerate().filter(move |(_, version)| version.is_live(now));
-        live.filter(move |(at, _)| is_first(*at)).filter_map(|(_, version)| Some((version, version.value.as_ref()?)))
+        live.filter(move |(i, _)| is_first(*i)).filter_map(|(_, version)| Some((version, version.value.as_ref()?)))
     }
 
-    /// When the last value expires. `None` if some value never does; time 0 if there is no value.
+    /// Returns when the last value expires: `None` if a value has no TTL, and time 0 if there are no values.
     pub fn expires_at(&self) -> Option<WallTime> {
-        let mut ends = self.with_values().map(|(version, _)| version.expires_at());
-        ends.try_fold(WallTime(0), |latest, end| Some(latest.max(end?)))
+        let mut expiries = self.with_values().map(|(version, _)| version.expires_at());
+        expiries.try_fold(WallTime(0), |latest, expiry| Some(latest.max(expiry?)))
     }
 
-    /// The context of a reader who has read this whole set.
+    /// Returns the context of a client that has read all versions.
     pub fn context(&self) -> Context {
         Context { history: self.history.clone(), logical_time: self.logical_time(), visible: self.operations() }
     }
 
-    /// The same context, as the token that a client carries. A history that is too long for a token is truncated.
+    /// Encodes [`VersionSet::context`] as a token, truncating a history that is too long.
     pub fn context_token(&self, context_key: ContextKey, key: &Key) -> Bytes {
         let history = fit_in_token(&self.history, self.versions.iter().map(|version| version.dot));
         encode_token(context_key, key, &history, self.logical_time(), &self.operations())
     }
 
-    /// The highest rank of a version; 0 without versions.
+    /// Returns the highest logical time of any version, or 0 if there is none.
     fn logical_time(&self) -> u64 {
         self.versions.iter().map(|version| version.logical_time).max().unwrap_or(0)
     }
 
-    /// The operations of the versions that have one. A value with siblings may be about to be rewritten, so it counts
-    /// with its implicit operation if it has no other.
+    /// Returns the operations of the versions. A value with siblings may be about to be rewritten, so it contributes
+    /// its implicit operation if it has no other.
     #[inline(always)]
     fn operations(&self) -> SmallVec<[VisibleOperation; 1]> {
-        let mut shown = SmallVec::new();
+        let mut visible = SmallVec::new();
         for version in &self.versions {
             let operation = match version.operation() {
                 Some(operation) => operation.hash(),
                 None if self.versions.len() > 1 && !version.is_tombstone() => Operation::implicit(version.dot).hash(),
                 None => continue,
             };
-            shown.push(VisibleOperation { operation, is_retry: version.is_retry() });
+            visible.push(VisibleOperation { operation, is_retry: version.is_retry() });
         }
-        shown
+        visible
     }
 
-    /// The version that this operation created. Otherwise a version of another operation with the same id.
+    /// Returns the version that `operation` created, or else a version of a different write with the same operation id.
     pub fn version_of(&self, operation: &Operation) -> Option<&Version> {
-        let is_under_id = |version: &&Version| version.operation().is_some_and(|other| other.id == operation.id);
-        let mut versions = self.versions.iter().filter(is_under_id).peekable();
+        let has_same_id = |version: &&Version| version.operation().is_some_and(|other| other.id == operation.id);
+        let mut versions = self.versions.iter().filter(has_same_id).peekable();
         let first = versions.peek().copied();
         versions.find(|version| version.operation() == Some(operation)).or(first)
     }
 
-    /// Bytes that the set counts against its limit: versions and history.
+    /// Returns the size in bytes that counts toward the limit of a key: versions plus history.
     pub fn bytes(&self) -> usize {
         self.versions.iter().map(Version::bytes).sum::<usize>()
             + 16 * (self.history.ranges().len() + self.history.replaced().len())
     }
 
-    /// Digest of versions and history. Equal sets have equal digests, since a dot always names the same version.
+    /// Hashes the dots and the history. Values need not be hashed, because a dot always identifies the same version.
     pub fn digest(&self) -> u64 {
-        let (ranges, replaced) = (self.history.ranges(), self.history.replaced());
-        let digest = self.versions.iter().fold(Digest::new(), |all, one| all.add([one.dot.actor.0, one.dot.counter]));
-        let digest = ranges.iter().fold(digest, |all, one| all.add([one.actor.0, one.after, one.through]));
-        let digest = replaced.iter().fold(digest, |all, one| all.add([one.operation.0, one.logical_time]));
+        let replaced = self.history.replaced();
+        let mut digest = Digest::new();
+        for version in &self.versions {
+            digest = digest.add([version.dot.actor.0, version.dot.counter]);
+        }
+        for range in self.history.ranges() {
+            digest = digest.add([range.actor.0, range.after, range.through]);
+        }
+        for retry in replaced {
+            digest = digest.add([retry.operation.0, retry.logical_time]);
+        }
         digest.add([self.versions.len() as u64 | (replaced.len() as u64) << 32]).finish()
     }
 
-    /// Whether both sets have the same versions and the same history, and so the same digest. Values are not compared:
+    /// Returns whether both have the same dots and history, and thus the same digest. Values are not compared, because
     /// one replica may have dropped an expired value.
     pub fn is_in_sync(&self, other: &VersionSet) -> bool {
         let has_same_dots = || self.versions.iter().map(|ours| ours.dot).eq(other.versions.iter().map(|one| one.dot));
-        // Equal pointers are common: a read keeps one set for all owners that are in sync.
+        // Equal pointers are common: a read shares one allocation among all replicas that are in sync.
         std::ptr::eq(self, other) || (self.history == other.history && has_same_dots())
     }
 
-    /// Whether this set replaces every version of `older`, as most writes do. If true, the join equals this set. If
-    /// false, the join may still equal this set.
+    /// Returns whether `self` replaces every version of `older`, as most writes do. If so, the join equals `self`; the
+    /// converse does not hold.
     pub fn supersedes(&self, older: &VersionSet) -> bool {
         self.history.covers_all(&older.history)
             && older.history.replaced().is_empty()
             && !self.versions.iter().any(|version| older.history.covers(version.dot))
     }
 
-    /// Whether the set still has the version of this dot.
+    /// Returns whether there is a version with this dot.
     pub fn contains(&self, dot: Dot) -> bool {
         self.version(dot).is_some()
     }
 
-    /// The version of this dot; `None` if the set does not have it.
+    /// Looks up a version by its dot.
     pub fn version(&self, dot: Dot) -> Option<&Version> {
-        let at = self.versions.binary_search_by_key(&dot, |version| version.dot).ok()?;
-        Some(&self.versions[at])
+        let i = self.versions.binary_search_by_key(&dot, |version| version.dot).ok()?;
+        Some(&self.versions[i])
     }
 
-    /// Merges two sets: the result has seen all that either has seen, and keeps no version that either side has seen
-    /// and replaced. The merge is commutative, associative and idempotent. It never fails, and creates no version.
+    /// Merges two version sets. The result has the union of both histories, and every version that neither side has
+    /// replaced. The merge is commutative, associative and idempotent; it never fails or creates a version.
     #[must_use]
     pub fn join(&self, other: &VersionSet) -> VersionSet {
         let mut history = self.history.clone();
@@ -192,88 +198,96 @@ impl VersionSet {
         VersionSet { history, versions }
     }
 
-    /// The same set without its values. Each version keeps its dot, and the time at which the value expired.
+    /// Returns a copy without values. Each version keeps its dot and expiry time.
     #[must_use]
     pub fn without_values(&self) -> VersionSet {
-        let mut set = self.clone();
-        set.versions.iter_mut().for_each(|version| version.value = None);
-        set
+        let mut result = self.clone();
+        for version in &mut result.versions {
+            version.value = None;
+        }
+        result
     }
 
-    /// The same set with an empty value in place of each value. It has the same digest, merges in the same way, and
-    /// expires at the same time.
+    /// Returns a copy in which every value is empty. It has the same digest, merges in the same way, and expires at the
+    /// same time.
     #[must_use]
     pub fn with_empty_values(&self) -> VersionSet {
-        let mut set = self.clone();
-        set.versions
-            .iter_mut()
-            .filter_map(|version| version.value.as_mut())
-            .for_each(|value| *value = Value::default());
-        set
+        let mut result = self.clone();
+        for value in result.versions.iter_mut().filter_map(|version| version.value.as_mut()) {
+            *value = Value::default();
+        }
+        result
     }
 
-    /// The same set after writes of these ranks have replaced these versions, here or in a set that this one is merged
-    /// with.
+    /// Returns a copy in which each listed version is replaced at the given logical time. The versions may also belong
+    /// to a version set that this one is merged with later.
     #[must_use]
     pub fn without_replaced(&self, replaced: &[(&Version, u64)]) -> VersionSet {
         let VersionSet { mut history, mut versions } = self.clone();
-        replaced.iter().for_each(|(version, rank)| history.mark_version_replaced(version, *rank));
-        let is_given = |version: &Version| replaced.iter().any(|(other, _)| other.dot == version.dot);
-        // The set may have further copies of the same operations.
-        versions.retain(|version| !is_given(version) && !is_replaced(&history, version));
+        for (version, logical_time) in replaced {
+            history.mark_version_replaced(version, *logical_time);
+        }
+        let is_listed = |version: &Version| replaced.iter().any(|(other, _)| other.dot == version.dot);
+        // Also remove duplicates of the listed versions.
+        versions.retain(|version| !is_listed(version) && !is_replaced(&history, version));
         VersionSet { history, versions }
     }
 
-    /// The operations that were replaced when a replica merged the set `came` into the set `before`, with this set as
-    /// the result. `before` is `None` if it is not known.
-    pub fn replacements(&self, came: &VersionSet, before: Option<&VersionSet>) -> SmallVec<[Replacement; 1]> {
-        let has_extras = |set: &VersionSet| set.versions.iter().any(|version| version.extras.is_some());
-        if !has_extras(came) && !before.is_some_and(has_extras) {
+    /// Returns the operations that were replaced by merging `incoming` into `before`, which resulted in `self`.
+    /// `before` is `None` if it is unknown.
+    pub fn replacements(&self, incoming: &VersionSet, before: Option<&VersionSet>) -> SmallVec<[Replacement; 1]> {
+        let has_extras = |versions: &VersionSet| versions.versions.iter().any(|version| version.extras.is_some());
+        if !has_extras(incoming) && !before.is_some_and(has_extras) {
             return SmallVec::new();
         }
         let mut all = SmallVec::<[Replacement; 1]>::new();
-        for version in came.versions.iter().filter(|version| before.is_none_or(|before| !before.contains(version.dot)))
+        for version in
+            incoming.versions.iter().filter(|version| before.is_none_or(|before| !before.contains(version.dot)))
         {
             for &operation in version.replaced() {
                 all.push(Replacement { operation, logical_time: version.logical_time, by: version.dot });
             }
         }
-        let Some(top) = self.versions.iter().max_by_key(|version| version.logical_time) else { return all };
+        let Some(latest) = self.versions.iter().max_by_key(|version| version.logical_time) else { return all };
         let before = before.map_or(&[][..], |before| &before.versions);
-        for gone in before.iter().chain(&came.versions).filter(|version| !self.contains(version.dot)) {
-            let operation = gone.operation().map(Operation::hash);
+        for removed in before.iter().chain(&incoming.versions).filter(|version| !self.contains(version.dot)) {
+            let operation = removed.operation().map(Operation::hash);
             if let Some(operation) = operation.filter(|operation| !all.iter().any(|one| one.operation == *operation)) {
-                all.push(Replacement { operation, logical_time: gone.logical_time.saturating_add(1), by: top.dot });
+                all.push(Replacement {
+                    operation,
+                    logical_time: removed.logical_time.saturating_add(1),
+                    by: latest.dot,
+                });
             }
         }
         all
     }
 
-    /// The versions of both sides by dot, except for those that the other side has seen and no longer has.
+    /// Returns the versions of both sides, sorted by dot, except those that the other side has replaced.
     fn surviving(&self, other: &VersionSet) -> SmallVec<[Version; 1]> {
         let (mut ours, mut theirs) = (self.versions.iter().peekable(), other.versions.iter().peekable());
-        let mut kept = SmallVec::new();
+        let mut survivors = SmallVec::new();
         loop {
             let order = match (ours.peek(), theirs.peek()) {
-                (None, None) => return kept,
+                (None, None) => return survivors,
                 (Some(_), None) => Ordering::Less,
                 (None, Some(_)) => Ordering::Greater,
                 (Some(our), Some(their)) => our.dot.cmp(&their.dot),
             };
             match order {
-                Ordering::Less => kept.extend(ours.next().filter(|our| !other.history.covers(our.dot)).cloned()),
+                Ordering::Less => survivors.extend(ours.next().filter(|our| !other.history.covers(our.dot)).cloned()),
                 Ordering::Greater => {
-                    kept.extend(theirs.next().filter(|their| !self.history.covers(their.dot)).cloned())
+                    survivors.extend(theirs.next().filter(|their| !self.history.covers(their.dot)).cloned())
                 }
-                // Both sides have the same version for a dot, except that one may have dropped the value after it had
-                // expired. Then the result lacks the value too: `min` takes the version without one.
-                Ordering::Equal => kept.extend(ours.next().min(theirs.next()).cloned()),
+                // A dot identifies one version, but one side may have dropped its expired value. `min` then picks the
+                // version without the value.
+                Ordering::Equal => survivors.extend(ours.next().min(theirs.next()).cloned()),
             }
         }
     }
 }
 
-/// Whether a write has replaced the operation of this version, in any of its copies.
+/// Returns whether a later write has replaced the version's operation, through any of its duplicates.
 pub(super) fn is_replaced(history: &CausalHistory, version: &Version) -> bool {
     version.operation().is_some_and(|operation| version.logical_time < history.replaced_at(operation.hash()))
 }

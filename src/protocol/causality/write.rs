@@ -1,5 +1,4 @@
-//! Creates the version of a write. The coordinator creates it from the state that it holds, and other replicas merge
-//! it.
+//! Creates the version of a write. The coordinator builds it on its local versions, and the other replicas merge it.
 
 use sloop_wire::limits::{MAX_CLOCK_ENTRIES, MAX_SIBLINGS, MAX_VERSION_SET_BYTES};
 use sloop_wire::message::VersionLimit;
@@ -12,71 +11,77 @@ use super::{CausalHistory, Context, DotRange, Operation, OperationHash, Version,
 /// Which versions a write replaces.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Supersedes {
-    /// Everything that the coordinator holds when it creates the version: a write without a context.
+    /// All versions that the coordinator has: a blind write, without a context.
     All,
-    /// Nothing: the writer wants a sibling in any case.
+    /// No version: the write adds a sibling.
     Nothing,
-    /// Exactly the versions that the writer has seen.
+    /// Exactly the versions that the writer has read.
     Seen(Context),
 }
 
-/// A write as a client requests it.
+/// The parameters of a new version.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Write {
     /// The new value; `None` deletes the key.
     pub value: Option<Value>,
     /// The versions that the write replaces.
     pub supersedes: Supersedes,
-    /// The client's name for the write.
+    /// The idempotency key, if the client gave the write an id.
     pub operation: Option<Operation>,
-    /// Whether the client says that this is a retry.
+    /// Whether the client marked the request as a retry.
     pub is_retry: bool,
-    /// When the coordinator creates the version, by the time of the cluster.
+    /// When the coordinator creates the version, in cluster time.
     pub written_at: WallTime,
-    /// When the value expires; `None` for never.
+    /// When the value expires, in cluster time; `None` if it has no TTL.
     pub expires_at: Option<WallTime>,
+}
+
+#[cfg(any(test, feature = "test-util"))]
+impl Write {
+    /// Creates a write at time 0, without an operation id or a TTL.
+    pub fn for_test(value: Option<Value>, supersedes: Supersedes) -> Write {
+        Write { value, supersedes, operation: None, is_retry: false, written_at: WallTime(0), expires_at: None }
+    }
 }
 
 /// The result of creating a version.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CreatedVersion {
-    /// The coordinator's set with the new version.
+    /// The coordinator's versions of the key, including the new one.
     pub versions: VersionSet,
-    /// The write as a set of its own, which other replicas merge. `None` if `set` itself is the delta, since it has no
-    /// other version.
+    /// The delta that other replicas merge. `None` if the new version has no siblings, so that `versions` is the delta.
     pub delta: Option<VersionSet>,
-    /// The versions that the write replaced here, by dot.
+    /// The dots of the versions that the write replaced at the coordinator, sorted.
     pub superseded: SmallVec<[Dot; 1]>,
 }
 
 impl VersionSet {
-    /// Creates one version on top of this set. The set must have all versions that the actor of `dot` ever wrote to
-    /// this key.
+    /// Creates a new version. `self` must reflect all earlier writes to this key by the actor of `dot`.
     ///
     /// # Errors
-    /// [`VersionLimit`] if a put would take the set beyond a limit. Nothing is changed. A delete never fails.
+    /// [`VersionLimit`] if a put would exceed the limit on siblings, bytes or history entries. A delete never fails.
     ///
     /// # Panics
-    /// If the set has seen `dot` before, since a dot is used only once.
+    /// If the history already covers `dot`.
     pub fn create(&self, dot: Dot, write: Write) -> Result<CreatedVersion, VersionLimit> {
-        // Copies of a write without a context may replace different versions. So a copy ranks just above what it
-        // replaces, and below every write that has seen it.
+        // Duplicates of a blind write may replace different versions. The smaller step places each just after what it
+        // replaces, and before every write that has seen it.
         let step = if write.supersedes == Supersedes::All && write.operation.is_some() { 1 } else { 2 };
         self.create_version(dot, write, step)
     }
 
-    /// Creates a second version of the put that created `first`. It replaces `first`, the other copies of the put, and
-    /// the `missed` versions of this set.
+    /// Creates a second version of the put that created `first`. It replaces `first`, its duplicates, and the versions
+    /// in `missed`.
     ///
     /// # Errors
     /// [`VersionLimit`], as for [`VersionSet::create`].
     ///
     /// # Panics
-    /// If the set has seen `dot` before.
+    /// If the history already covers `dot`.
     pub fn rewrite(&self, dot: Dot, first: &Version, missed: &[&Version]) -> Result<CreatedVersion, VersionLimit> {
-        let copies = self.versions.iter().filter(|other| other.dot != first.dot && other.is_duplicate_of(first));
+        let duplicates = self.versions.iter().filter(|other| other.dot != first.dot && other.is_duplicate_of(first));
         let mut versions: SmallVec<[Version; 1]> =
-            copies.chain(missed.iter().copied()).chain([first]).cloned().collect();
+            duplicates.chain(missed.iter().copied()).chain([first]).cloned().collect();
         versions.sort_unstable_by_key(|version| version.dot);
         let history = versions.iter().map(|version| DotRange::single(version.dot)).collect();
         let write = Write {
@@ -90,7 +95,7 @@ impl VersionSet {
         self.create_version(dot, write, 1)
     }
 
-    /// Creates a version that ranks `step` above everything that it has seen.
+    /// Creates a version whose logical time is `step` above that of everything it has seen.
     fn create_version(&self, dot: Dot, write: Write, step: u64) -> Result<CreatedVersion, VersionLimit> {
         assert!(!self.history.covers(dot), "dot {dot} is used a second time");
         let Write { value, supersedes, operation, is_retry, written_at, expires_at } = write;
@@ -99,81 +104,83 @@ impl VersionSet {
             Supersedes::Nothing => Context::default(),
             Supersedes::Seen(context) => context,
         };
-        let rank = seen.logical_time.saturating_add(step);
-        let shown: SmallVec<[OperationHash; 1]> = seen.visible.iter().map(|shown| shown.operation).collect();
-        let mut history = seen.into_history(rank);
-        let replaced = self.replaced_operations(&history, shown);
-        let is_copy = |held: &&Version| held.operation().is_some_and(|one| replaced.contains(&one.hash()));
-        for copy in self.versions.iter().filter(is_copy).filter(|held| held.logical_time < rank) {
-            history.mark_version_replaced(copy, rank);
+        let logical_time = seen.logical_time.saturating_add(step);
+        let visible: SmallVec<[OperationHash; 1]> = seen.visible.iter().map(|visible| visible.operation).collect();
+        let mut history = seen.into_history(logical_time);
+        let replaced = self.replaced_operations(&history, visible);
+        let is_duplicate = |stored: &&Version| stored.operation().is_some_and(|one| replaced.contains(&one.hash()));
+        for duplicate in self.versions.iter().filter(is_duplicate).filter(|stored| stored.logical_time < logical_time) {
+            history.mark_version_replaced(duplicate, logical_time);
         }
         history.insert(DotRange { actor: dot.actor, after: self.history.max_counter(dot.actor), through: dot.counter });
         let is_retry = is_retry && operation.is_some();
         let extras = VersionExtras { expires_at, operation, is_retry, replaced }.boxed();
         let is_put = value.is_some();
         let mut delta =
-            VersionSet { history, versions: smallvec![Version { dot, value, written_at, logical_time: rank, extras }] };
-        // Most writes have seen everything that is stored. Then their delta is the whole state.
-        let is_whole =
+            VersionSet { history, versions: smallvec![Version { dot, value, written_at, logical_time, extras }] };
+        // Fast path: most writes have seen all stored versions, so their delta is the new state.
+        let replaces_all =
             delta.supersedes(self) && !delta.versions.iter().any(|version| is_replaced(&delta.history, version));
-        if is_whole {
+        if replaces_all {
             if is_put {
                 self.check_limits(&delta, dot)?;
             }
             let superseded = self.versions.iter().map(|old| old.dot).collect();
             return Ok(CreatedVersion { versions: delta, delta: None, superseded });
         }
-        let mut set = self.join(&delta);
+        let mut merged = self.join(&delta);
         if is_put {
-            self.check_limits(&set, dot)?;
-        } else if set.versions.len() > MAX_SIBLINGS {
-            // Deletes with an outdated context would pile up tombstones, so this one replaces them. It leaves one, by
-            // which a conditional delete still sees that the key has changed.
-            for tombstone in set.versions.iter().filter(|held| held.is_tombstone() && held.dot != dot).skip(1) {
+            self.check_limits(&merged, dot)?;
+        } else if merged.versions.len() > MAX_SIBLINGS {
+            // Deletes with a stale context would accumulate tombstones, so this one replaces them. One remains, so that
+            // a conditional delete still detects that the key has changed.
+            for tombstone in merged.versions.iter().filter(|stored| stored.is_tombstone() && stored.dot != dot).skip(1)
+            {
                 delta.history.insert(DotRange::single(tombstone.dot));
             }
-            set = self.join(&delta);
+            merged = self.join(&delta);
         }
-        let superseded = self.versions.iter().map(|old| old.dot).filter(|old| !set.contains(*old)).collect();
-        let is_alone = set.versions.len() == 1 && set.contains(dot);
-        Ok(CreatedVersion { versions: set, delta: (!is_alone).then_some(delta), superseded })
+        let superseded = self.versions.iter().map(|old| old.dot).filter(|old| !merged.contains(*old)).collect();
+        let has_no_siblings = merged.versions.len() == 1 && merged.contains(dot);
+        Ok(CreatedVersion { versions: merged, delta: (!has_no_siblings).then_some(delta), superseded })
     }
 
-    /// The operations that a write replaces here: those whose versions the writer was shown, and those whose versions
-    /// `history` has seen or replaced.
+    /// Returns the operations that a write replaces: those that the writer has read, and those of stored versions that
+    /// `history` covers or lists as replaced.
     fn replaced_operations(
         &self,
         history: &CausalHistory,
-        mut shown: SmallVec<[OperationHash; 1]>,
+        mut visible: SmallVec<[OperationHash; 1]>,
     ) -> SmallVec<[OperationHash; 1]> {
-        for held in &self.versions {
-            if let Some(operation) = held.operation()
-                && shown.last() != Some(&operation.hash())
-                && (history.covers(held.dot) || is_replaced(history, held))
+        for stored in &self.versions {
+            if let Some(operation) = stored.operation()
+                && visible.last() != Some(&operation.hash())
+                && (history.covers(stored.dot) || is_replaced(history, stored))
             {
-                shown.push(operation.hash());
+                visible.push(operation.hash());
             }
         }
-        shown.sort_unstable();
-        shown.dedup();
-        // The format counts the operations in one byte. A copy of an operation beyond that may come back for a while.
-        shown.truncate(usize::from(u8::MAX));
-        shown
+        visible.sort_unstable();
+        visible.dedup();
+        // The encoding has a one-byte count. A duplicate of a truncated operation may reappear for a while.
+        visible.truncate(usize::from(u8::MAX));
+        visible
     }
 
-    /// Whether the set `after` a write is within the limits. Merges may take a set beyond a limit. Then only a write
-    /// that replaces enough versions is allowed. If smaller steps were allowed, writes on several owners at once could
-    /// make the set larger and larger.
+    /// Checks the limits of a key after a put. Merges can exceed a limit, and a put must then get back below it. If
+    /// merely shrinking were enough, concurrent puts on several replicas could grow the key without bound.
     #[inline(always)]
     fn check_limits(&self, after: &VersionSet, dot: Dot) -> Result<(), VersionLimit> {
-        let (siblings, bytes, entries) = (after.versions.len(), after.bytes(), after.history.ranges().len());
-        if MAX_SIBLINGS < siblings {
+        let siblings = after.versions.len();
+        if siblings > MAX_SIBLINGS {
             return Err(VersionLimit::Siblings { siblings, max: MAX_SIBLINGS });
         }
-        if MAX_VERSION_SET_BYTES < bytes {
+        let bytes = after.bytes();
+        if bytes > MAX_VERSION_SET_BYTES {
             return Err(VersionLimit::Bytes { bytes, max: MAX_VERSION_SET_BYTES });
         }
-        // No write makes the history shorter, so a put may always add its own dot. Only its context is limited.
+        // No write shortens the history, so a put may always add its own dot. Only its context is limited.
+        let entries = after.history.ranges().len();
         if entries > MAX_CLOCK_ENTRIES {
             let mut known = self.history.clone();
             known.insert(DotRange { actor: dot.actor, after: known.max_counter(dot.actor), through: dot.counter });
@@ -186,8 +193,7 @@ impl VersionSet {
 }
 
 impl CreatedVersion {
-    /// The write as a set of its own, which other replicas merge. Its context is what the writer has seen after the
-    /// write.
+    /// Returns the delta that other replicas merge. Its context is what the writer has seen after the write.
     pub fn delta(&self) -> &VersionSet {
         self.delta.as_ref().unwrap_or(&self.versions)
     }

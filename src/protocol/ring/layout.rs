@@ -1,5 +1,6 @@
-//! A layout says which nodes own each partition. It has a number, a hash, a row for each node, and a list of owners. A
-//! change leads from one layout to the next.
+//! Layouts, which map each partition to its replicas, and the change from one layout to the next.
+//!
+//! The ring is divided into a fixed number of equal partitions that are placed explicitly (strategy 3 of Dynamo, §6.2).
 
 use std::sync::Arc;
 
@@ -11,24 +12,24 @@ use crate::limits::DEFAULT_REPLICATION_FACTOR;
 /// One node in a layout.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LayoutNode {
-    /// The node.
+    /// The id of the node.
     pub id: NodeId,
-    /// Id of the node's data directory.
+    /// The id of the node's data directory. It changes when the node loses its disk.
     pub data_dir_id: u128,
-    /// The zone: nodes in one zone may fail together. Owners of a partition are in distinct zones, if there are enough.
+    /// The failure domain, such as a rack. The replicas of a partition are in distinct zones if there are enough.
     pub zone: Arc<str>,
     /// Share of the partitions, relative to the weights of the other nodes; at least 1.
     pub weight: u32,
 }
 
-/// Copies of a key, and the quorums of requests that specify none. Nodes exchange them with the layout.
+/// The replication factor and the default quorums. They are part of the layout, so all nodes agree on them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReplicationConfig {
-    /// N: owners of a partition, if there are that many nodes.
+    /// The replication factor, N. A cluster with fewer nodes stores each partition on all of them.
     pub n: u8,
-    /// R: owners that a read waits for.
+    /// The read quorum, R, for requests that specify none.
     pub r: u8,
-    /// W: copies that a write waits for.
+    /// The write quorum, W, for requests that specify none.
     pub w: u8,
 }
 
@@ -42,163 +43,173 @@ impl Default for ReplicationConfig {
     }
 }
 
-/// Which nodes own each partition.
+/// The assignment of partitions to replicas.
 ///
-/// Invariants: rows ascend by node. Each partition has N distinct owners, or all nodes if there are fewer.
+/// Nodes are sorted by id. Each partition has N distinct replicas, or all nodes if there are fewer than N.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Layout {
     id: LayoutId,
     replication: ReplicationConfig,
     nodes: Vec<LayoutNode>,
-    /// The owners of all partitions, one partition after the other, as indices of `rows`.
+    /// The replicas of all partitions, concatenated in partition order, as indices into `nodes`.
     replicas: Vec<u16>,
 }
 
 impl Layout {
-    /// The first layout of a new cluster: one node owns everything.
+    /// Creates the first layout of a new cluster, in which one node stores all partitions.
     ///
     /// # Panics
-    /// If `partitions` is no power of two, or if `row` or `wanted` break a rule of [`Layout::validate`]. The node has
-    /// checked its own configuration before.
-    pub fn bootstrap(partitions: u16, wanted: ReplicationConfig, row: LayoutNode) -> Layout {
-        let layout = Layout::new(1, wanted, vec![row], vec![0; usize::from(partitions)]);
-        assert_eq!(layout.validate(None), Ok(()), "a cluster is founded within the rules");
+    /// If `partitions` is not a power of two, or if `node` or `replication` violate a rule of [`Layout::validate`]. The
+    /// caller must have validated its configuration.
+    pub fn bootstrap(partitions: u16, replication: ReplicationConfig, node: LayoutNode) -> Layout {
+        let layout = Layout::new(1, replication, vec![node], vec![0; usize::from(partitions)]);
+        assert_eq!(layout.validate(None), Ok(()), "the bootstrap layout must be valid");
         layout
     }
 
-    /// A layout from parts that were received or stored. Checks the structure and the hash, but not all rules: see
-    /// [`Layout::validate`].
+    /// Builds a layout from decoded parts. Checks only the structure and the hash; [`Layout::validate`] checks the
+    /// rest.
     ///
     /// # Errors
     /// [`InvalidLayout`] if the structure or the hash is wrong.
     pub fn from_parts(
-        stamp: LayoutId,
-        wanted: ReplicationConfig,
-        rows: Vec<LayoutNode>,
-        owners: Vec<u16>,
+        id: LayoutId,
+        replication: ReplicationConfig,
+        nodes: Vec<LayoutNode>,
+        replicas: Vec<u16>,
     ) -> Result<Layout, InvalidLayout> {
-        let layout = Layout::new(stamp.number, wanted, rows, owners);
+        let layout = Layout::new(id.number, replication, nodes, replicas);
         layout.validate_structure()?;
-        if layout.id != stamp {
-            return Err(InvalidLayout::Hash { claimed: stamp.hash, found: layout.id.hash });
+        if layout.id != id {
+            return Err(InvalidLayout::Hash { claimed: id.hash, found: layout.id.hash });
         }
         Ok(layout)
     }
 
-    pub(crate) fn new(number: u64, wanted: ReplicationConfig, rows: Vec<LayoutNode>, owners: Vec<u16>) -> Layout {
-        let hash = hash(number, wanted, &rows, &owners);
-        Layout { id: LayoutId { number, hash }, replication: wanted, nodes: rows, replicas: owners }
+    pub(crate) fn new(
+        number: u64,
+        replication: ReplicationConfig,
+        nodes: Vec<LayoutNode>,
+        replicas: Vec<u16>,
+    ) -> Layout {
+        let hash = hash(number, replication, &nodes, &replicas);
+        Layout { id: LayoutId { number, hash }, replication, nodes, replicas }
     }
 
-    /// Number and hash of the layout.
+    /// Returns the number and hash that identify the layout.
     pub fn id(&self) -> LayoutId {
         self.id
     }
 
-    /// The copies and quorums that this layout specifies.
+    /// Returns the replication factor and the default quorums.
     pub fn replication(&self) -> ReplicationConfig {
         self.replication
     }
 
-    /// The nodes of the layout, by id.
+    /// Returns the nodes, sorted by id.
     pub fn nodes(&self) -> &[LayoutNode] {
         &self.nodes
     }
 
-    /// Number of owners of each partition.
+    /// Returns the number of replicas per partition: the replication factor, or the number of nodes if that is lower.
     pub fn replica_count(&self) -> usize {
         self.nodes.len().min(usize::from(self.replication.n))
     }
 
-    /// Number of partitions of the ring.
+    /// Returns the number of partitions.
     pub fn partitions(&self) -> u16 {
-        u16::try_from(self.replicas.len() / self.replica_count()).expect("a layout is of at most 32,768 partitions")
+        u16::try_from(self.replicas.len() / self.replica_count()).expect("a layout has at most 32,768 partitions")
     }
 
-    /// The owners of a partition. The first one usually coordinates requests.
+    /// Returns the replicas of a partition. The first is the primary replica, which usually coordinates requests.
     pub fn replicas(&self, partition: Partition) -> impl ExactSizeIterator<Item = NodeId> + Clone {
-        self.replica_indices(partition).iter().map(|row| self.nodes[usize::from(*row)].id)
+        self.replica_indices(partition).iter().map(|index| self.nodes[usize::from(*index)].id)
     }
 
-    /// The owners of a partition, as indices of [`Layout::nodes`].
+    /// Returns the replicas of a partition as indices into [`Layout::nodes`].
     pub fn replica_indices(&self, partition: Partition) -> &[u16] {
-        let copies = self.replica_count();
-        &self.replicas[usize::from(partition.0) * copies..][..copies]
+        let count = self.replica_count();
+        &self.replicas[usize::from(partition.0) * count..][..count]
     }
 
-    /// The owners of all partitions, one partition after the other, as indices of [`Layout::nodes`].
+    /// Returns the replicas of all partitions, concatenated in partition order, as indices into [`Layout::nodes`].
     pub fn all_replica_indices(&self) -> &[u16] {
         &self.replicas
     }
 
-    /// Number of partitions that each row owns.
+    /// Returns how many partitions each node stores, in the order of [`Layout::nodes`].
     pub fn partition_counts(&self) -> Vec<u32> {
-        let mut loads = vec![0; self.nodes.len()];
-        self.replicas.iter().for_each(|row| loads[usize::from(*row)] += 1);
-        loads
+        let mut counts = vec![0; self.nodes.len()];
+        for &index in &self.replicas {
+            counts[usize::from(index)] += 1;
+        }
+        counts
     }
 
-    /// The row of a node; `None` if the node has no place in the layout.
-    pub fn node(&self, node: NodeId) -> Option<&LayoutNode> {
-        let at = self.nodes.binary_search_by_key(&node, |row| row.id).ok()?;
-        Some(&self.nodes[at])
+    /// Looks up a node by id.
+    pub fn node(&self, id: NodeId) -> Option<&LayoutNode> {
+        let index = self.nodes.binary_search_by_key(&id, |node| node.id).ok()?;
+        Some(&self.nodes[index])
     }
 
-    /// Whether the layout has the node.
+    /// Returns whether the node is part of the layout.
     pub fn contains(&self, node: NodeId) -> bool {
         self.node(node).is_some()
     }
 
-    /// Whether the node owns the partition.
+    /// Returns whether the node is a replica of the partition.
     pub fn is_replica(&self, node: NodeId, partition: Partition) -> bool {
-        self.replicas(partition).any(|owner| owner == node)
+        self.replicas(partition).any(|replica| replica == node)
     }
 }
 
-/// A layout change in flight, as one node takes part in it: all members move from the stored layout to the pending one,
-/// in three steps.
+/// A layout change in progress, as seen by one node. All members move from the current layout to the pending one in
+/// three steps:
 ///
 /// ```text
-///            pending known    all write by it      all hold it         all read by it
-///   stored ──────────────▶ Write ─────────▶ Hold ──────────▶ Read ──────────▶ the pending layout is the stored one
-///   reads     stored         stored           stored             pending
-///   writes    stored         both             both               both
+///   step      (none) ──▶ Write ──▶ Transfer ──▶ Read ──▶ (none)
+///   reads     current    current   current      pending  pending
+///   writes    current    both      both         both     pending
 /// ```
-/// A member enters a step only when it knows that all members have completed the step before. These are the nodes of
-/// both layouts, except for those that the change removes.
+/// A member enters a step only once it knows that all participants have completed the previous one. The participants
+/// are the nodes of both layouts, except those that the change removes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[expect(missing_docs, reason = "the fields are named for what they hold")]
 pub struct LayoutChange {
+    /// The layout that was in force before the change.
     pub current: Arc<Layout>,
+    /// The layout that the cluster is moving to.
     pub pending: Arc<Layout>,
+    /// The step that this node is in.
     pub step: ChangeStep,
 }
 
-/// What a member does about a pending layout.
+/// A step of a [`LayoutChange`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum ChangeStep {
-    /// Writes need W owners in both layouts. Complete once every request has ended that began before the step.
+    /// Writes need a quorum in both layouts. Completes when all requests that started before the step have finished.
     Write,
-    /// The node copies the partitions that it gains, from every owner in the stored layout that the change does not
-    /// remove. If a partition gets fewer owners, those that stay copy from all previous owners too. Complete once all
-    /// of that is done.
+    /// The node streams each partition that it gains from every current replica that the change does not remove. If the
+    /// replication factor drops, the remaining replicas stream from all current ones too. Completes when all transfers
+    /// have finished.
     Transfer,
-    /// Reads use the pending layout. Complete once every read has ended that began before the step.
+    /// Reads use the pending layout. Completes when all reads that started before the step have finished.
     Read,
 }
 
-fn hash(number: u64, wanted: ReplicationConfig, rows: &[LayoutNode], owners: &[u16]) -> u64 {
-    let mut bytes = Vec::with_capacity(27 + 64 * rows.len() + 2 * owners.len());
+fn hash(number: u64, replication: ReplicationConfig, nodes: &[LayoutNode], replicas: &[u16]) -> u64 {
+    let mut bytes = Vec::with_capacity(27 + 64 * nodes.len() + 2 * replicas.len());
     bytes.extend_from_slice(&number.to_le_bytes());
-    bytes.extend_from_slice(&[wanted.n, wanted.r, wanted.w]);
-    bytes.extend_from_slice(&(rows.len() as u64).to_le_bytes());
-    for row in rows {
-        bytes.extend_from_slice(&row.id.0.to_le_bytes());
-        bytes.extend_from_slice(&row.data_dir_id.to_le_bytes());
-        bytes.extend_from_slice(&row.weight.to_le_bytes());
-        bytes.extend_from_slice(&(row.zone.len() as u64).to_le_bytes());
-        bytes.extend_from_slice(row.zone.as_bytes());
+    bytes.extend_from_slice(&[replication.n, replication.r, replication.w]);
+    bytes.extend_from_slice(&(nodes.len() as u64).to_le_bytes());
+    for node in nodes {
+        bytes.extend_from_slice(&node.id.0.to_le_bytes());
+        bytes.extend_from_slice(&node.data_dir_id.to_le_bytes());
+        bytes.extend_from_slice(&node.weight.to_le_bytes());
+        bytes.extend_from_slice(&(node.zone.len() as u64).to_le_bytes());
+        bytes.extend_from_slice(node.zone.as_bytes());
     }
-    owners.iter().for_each(|owner| bytes.extend_from_slice(&owner.to_le_bytes()));
+    for index in replicas {
+        bytes.extend_from_slice(&index.to_le_bytes());
+    }
     seahash::hash(&bytes)
 }

@@ -1,108 +1,109 @@
-//! The rules of layouts. Every member checks a layout that another member computed.
+//! Layout validation. Every member checks a layout that another member computed against these rules:
 //!
-//! 1. Rows ascend by node, and there are 1 to [`MAX_NODES`]. A weight is 1 to [`MAX_WEIGHT`]. The name of a zone has at
-//!    most [`MAX_ZONE_BYTES`] bytes.
+//! 1. There are 1 to [`MAX_NODES`] nodes, sorted by id. A weight is 1 to [`MAX_WEIGHT`], and a zone name has at most
+//!    [`MAX_ZONE_BYTES`] bytes.
 //! 2. N is 1 to [`MAX_REPLICATION_FACTOR`]; R and W are 1 to N. The number of partitions is a power of two up to
 //!    [`MAX_PARTITIONS`].
-//! 3. Each partition has K distinct owners. K is N, or the number of rows if there are fewer.
-//! 4. The owners of a partition are in min(Z, K) zones, if the rows have Z zones.
-//! 5. A node owns its share of the partitions, rounded down or up. `placement::share` computes the share. Unless zones
-//!    or the number of partitions limit it, the share is partitions * K * weight / sum of weights.
-//! 6. The hash matches the contents. The number follows that of the layout before, and the number of partitions is the
-//!    same.
+//! 3. Each partition has K distinct replicas, where K is N or the number of nodes, whichever is lower.
+//! 4. If the nodes are in Z zones, the replicas of a partition span min(Z, K) of them.
+//! 5. Each node stores its share of the partitions (`placement::share`), rounded down or up. Unless zones or the number
+//!    of partitions limit it, the share is partitions * K * weight / total weight.
+//! 6. The hash matches the contents, the number is that of the previous layout plus one, and the number of partitions
+//!    is unchanged.
 
 use sloop_wire::limits::{MAX_NODES, MAX_PARTITIONS, MAX_REPLICATION_FACTOR, MAX_WEIGHT, MAX_ZONE_BYTES};
 use sloop_wire::ring::{InvalidLayout, Partition};
 
-use super::Layout;
 use super::placement::share::{Zones, shares};
+use super::{Layout, ReplicationConfig};
 
 impl Layout {
-    /// Whether the layout keeps all rules. Without the layout `before`, its number is not checked.
+    /// Checks all rules. The layout number and the number of partitions are checked only if `previous` is given.
     ///
     /// # Errors
-    /// [`InvalidLayout`] for the first rule that the layout breaks.
-    pub fn validate(&self, before: Option<&Layout>) -> Result<(), InvalidLayout> {
+    /// [`InvalidLayout`] for the first rule that the layout violates.
+    pub fn validate(&self, previous: Option<&Layout>) -> Result<(), InvalidLayout> {
         self.validate_structure()?;
-        if let Some(before) = before {
-            self.validate_succession(before)?;
+        if let Some(previous) = previous {
+            self.validate_succession(previous)?;
         }
         let zones = Zones::new(self.nodes());
         self.validate_zones(&zones)?;
         self.validate_balance(&zones)
     }
 
-    /// Checks rules 1 to 3. The constructor has computed the hash, so the hash is right.
+    /// Checks rules 1 to 3. The hash needs no check, because the constructor computes it.
     pub(super) fn validate_structure(&self) -> Result<(), InvalidLayout> {
-        let (rows, wanted) = (self.nodes(), self.replication());
-        if !(1..=MAX_NODES).contains(&rows.len()) {
-            return Err(InvalidLayout::NodeCount { nodes: rows.len() });
+        let nodes = self.nodes();
+        let ReplicationConfig { n, r, w } = self.replication();
+        if !(1..=MAX_NODES).contains(&nodes.len()) {
+            return Err(InvalidLayout::NodeCount { nodes: nodes.len() });
         }
-        if let Some(pair) = rows.windows(2).find(|pair| pair[1].id <= pair[0].id) {
+        if let Some(pair) = nodes.windows(2).find(|pair| pair[1].id <= pair[0].id) {
             return Err(InvalidLayout::NodeOrder { node: pair[1].id });
         }
-        for row in rows {
-            if !(1..=MAX_WEIGHT).contains(&row.weight) {
-                return Err(InvalidLayout::Weight { node: row.id, weight: row.weight });
+        for node in nodes {
+            if !(1..=MAX_WEIGHT).contains(&node.weight) {
+                return Err(InvalidLayout::Weight { node: node.id, weight: node.weight });
             }
-            if MAX_ZONE_BYTES < row.zone.len() {
-                return Err(InvalidLayout::ZoneName { node: row.id, bytes: row.zone.len() });
+            if node.zone.len() > MAX_ZONE_BYTES {
+                return Err(InvalidLayout::ZoneName { node: node.id, bytes: node.zone.len() });
             }
         }
-        let quorums = 1..=wanted.n;
-        if !(1..=MAX_REPLICATION_FACTOR).contains(&wanted.n)
-            || !quorums.contains(&wanted.r)
-            || !quorums.contains(&wanted.w)
-        {
-            return Err(InvalidLayout::Quorums { n: wanted.n, r: wanted.r, w: wanted.w });
+        if !(1..=MAX_REPLICATION_FACTOR).contains(&n) || !(1..=n).contains(&r) || !(1..=n).contains(&w) {
+            return Err(InvalidLayout::Quorums { n, r, w });
         }
         self.validate_replicas()
     }
 
     fn validate_replicas(&self) -> Result<(), InvalidLayout> {
-        let (owners, copies, rows) = (self.all_replica_indices(), self.replica_count(), self.nodes().len());
-        let partitions = owners.len() / copies;
-        let is_whole = partitions * copies == owners.len();
-        if !is_whole || !partitions.is_power_of_two() || usize::from(MAX_PARTITIONS) < partitions {
-            return Err(InvalidLayout::ReplicaCount { replicas: owners.len(), replication_factor: copies });
+        let replicas = self.all_replica_indices();
+        let replica_count = self.replica_count();
+        let nodes = self.nodes().len();
+        let partitions = replicas.len() / replica_count;
+        let has_remainder = partitions * replica_count != replicas.len();
+        if has_remainder || !partitions.is_power_of_two() || partitions > usize::from(MAX_PARTITIONS) {
+            return Err(InvalidLayout::ReplicaCount { replicas: replicas.len(), replication_factor: replica_count });
         }
-        // The last partition in which each row was an owner.
-        let mut last = vec![None; rows];
-        for (partition, owners) in (0..).map(Partition).zip(owners.chunks(copies)) {
-            for &row in owners {
-                let Some(last) = last.get_mut(usize::from(row)) else {
-                    return Err(InvalidLayout::NodeIndex { partition, index: row, nodes: rows });
+        // The last partition in which each node appeared, to detect duplicates.
+        let mut last = vec![None; nodes];
+        for (partition, indices) in (0..).map(Partition).zip(replicas.chunks(replica_count)) {
+            for &index in indices {
+                let Some(last) = last.get_mut(usize::from(index)) else {
+                    return Err(InvalidLayout::NodeIndex { partition, index, nodes });
                 };
                 if last.replace(partition) == Some(partition) {
-                    return Err(InvalidLayout::DuplicateReplica { partition, node: self.nodes()[usize::from(row)].id });
+                    return Err(InvalidLayout::DuplicateReplica {
+                        partition,
+                        node: self.nodes()[usize::from(index)].id,
+                    });
                 }
             }
         }
         Ok(())
     }
 
-    fn validate_succession(&self, before: &Layout) -> Result<(), InvalidLayout> {
-        let (found, number) = (self.id().number, before.id().number);
-        if number.checked_add(1) != Some(found) {
-            return Err(InvalidLayout::Number { found, previous: number });
+    fn validate_succession(&self, previous: &Layout) -> Result<(), InvalidLayout> {
+        if previous.id().number.checked_add(1) != Some(self.id().number) {
+            return Err(InvalidLayout::Number { found: self.id().number, previous: previous.id().number });
         }
-        let (found, partitions) = (self.partitions(), before.partitions());
-        if found != partitions {
-            return Err(InvalidLayout::Partitions { found, expected: partitions });
+        if self.partitions() != previous.partitions() {
+            return Err(InvalidLayout::Partitions { found: self.partitions(), expected: previous.partitions() });
         }
         Ok(())
     }
 
     fn validate_zones(&self, zones: &Zones) -> Result<(), InvalidLayout> {
         let needed = zones.count.min(self.replica_count());
-        let mut stood: Vec<u16> = Vec::with_capacity(self.replica_count());
+        let mut replica_zones: Vec<u16> = Vec::with_capacity(self.replica_count());
         for partition in (0..self.partitions()).map(Partition) {
-            stood.clear();
-            stood.extend(self.replica_indices(partition).iter().map(|row| zones.zone_of[usize::from(*row)]));
-            stood.sort_unstable();
-            stood.dedup();
-            if stood.len() < needed {
-                return Err(InvalidLayout::Zones { partition, found: stood.len(), needed });
+            replica_zones.clear();
+            replica_zones
+                .extend(self.replica_indices(partition).iter().map(|index| zones.zone_of[usize::from(*index)]));
+            replica_zones.sort_unstable();
+            replica_zones.dedup();
+            if replica_zones.len() < needed {
+                return Err(InvalidLayout::Zones { partition, found: replica_zones.len(), needed });
             }
         }
         Ok(())
@@ -110,9 +111,9 @@ impl Layout {
 
     fn validate_balance(&self, zones: &Zones) -> Result<(), InvalidLayout> {
         let shares = shares(self.partitions(), self.replica_count(), self.nodes(), zones);
-        for ((row, share), found) in self.nodes().iter().zip(shares).zip(self.partition_counts()) {
+        for ((node, share), found) in self.nodes().iter().zip(shares).zip(self.partition_counts()) {
             if !(share.floor..=share.ceil).contains(&found) {
-                return Err(InvalidLayout::Load { node: row.id, found, min: share.floor, max: share.ceil });
+                return Err(InvalidLayout::Load { node: node.id, found, min: share.floor, max: share.ceil });
             }
         }
         Ok(())

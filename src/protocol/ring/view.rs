@@ -1,4 +1,4 @@
-//! The view: what a core knows of its cluster. It shows who owns what, and who responds. Liveness routes requests, and
+//! A node's view of the cluster: the layout, the members and their liveness. Liveness only affects request routing; it
 //! never moves data.
 
 use core::net::{Ipv4Addr, SocketAddr};
@@ -10,27 +10,26 @@ use sloop_wire::types::{ActorId, NodeId};
 
 use super::{Layout, LayoutChange, LayoutNode, ReplicationConfig};
 
-/// Whether a member responds, as far as this node knows.
+/// The state of a member according to the local failure detector.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Liveness {
     /// The member responds.
     Up,
-    /// The member did not respond to a probe. It has some time left to prove that it is up.
+    /// The member missed a probe, and still has time to refute the suspicion.
     Suspect,
-    /// The member was silent for too long, has left, or was removed.
+    /// The member was unresponsive for too long, has left, or was removed.
     Down,
 }
 
 /// One member of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[expect(missing_docs, reason = "the other fields are named for what they hold")]
+#[expect(missing_docs, reason = "the undocumented fields are self-explanatory")]
 pub struct Member {
     pub node: NodeId,
     pub name: Arc<str>,
-    /// Id of the node's data directory. If a layout names another data directory, the node has lost the data that it
-    /// held for that layout.
+    /// The id of the node's data directory. If a layout has a different id, the node has lost its data for that layout.
     pub data_dir_id: u128,
-    /// Whether the cluster has removed the node, or is about to. Nobody copies data from it, or waits for it.
+    /// Whether the node has been or is being removed. It is no longer a source of transfers, and is not waited for.
     pub is_removed: bool,
     /// The address for clients, peers and gossip.
     pub address: SocketAddr,
@@ -39,110 +38,110 @@ pub struct Member {
     pub liveness: Liveness,
 }
 
-/// The cluster as one node sees it at one time.
+/// An immutable snapshot of the cluster, as seen by one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[expect(missing_docs, reason = "the types of the other fields have comments")]
+#[expect(missing_docs, reason = "the undocumented fields are documented by their types")]
 pub struct View {
     pub me: NodeId,
-    /// Counts the views of this node, from 1. At 0, the node does not know its cluster yet.
+    /// Increases with each new view, starting at 1. It is 0 until the node knows its cluster.
     pub epoch: u64,
-    /// The layout that reads use. Its owners coordinate requests.
+    /// The layout that reads use. Its replicas coordinate requests.
     pub layout: Arc<Layout>,
     pub change: Option<Arc<LayoutChange>>,
-    /// All members by id, this node included. Some may not be in the layout yet.
+    /// All members including this node, sorted by id. Some may not be in the layout yet.
     pub members: Vec<Member>,
     pub clock: ClusterClock,
 }
 
-/// The time of the cluster: the median of its members' clocks.
+/// Cluster time, which is the median of the members' wall clocks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ClusterClock {
-    /// The time of the cluster when this node's monotonic clock showed 0, in milliseconds since 1970. `None` if the
-    /// node does not know the time of the cluster yet: then it goes by its own wall clock.
+    /// Cluster time minus the local monotonic clock, in milliseconds. While it is unknown, the node uses its own wall
+    /// clock.
     pub offset_ms: Option<i64>,
-    /// Whether the clocks of most members are known. Otherwise this node may go by its own clock, which can be wrong.
+    /// Whether the clocks of a majority of members are known. If not, cluster time may follow a wrong local clock.
     pub is_reliable: bool,
 }
 
 impl View {
-    /// A node alone, which owns everything, and which no other node reaches. A node uses this view until it knows its
-    /// cluster.
+    /// Creates the view of an unreachable single-node cluster. A node uses it until it knows its real cluster.
     pub fn standalone(name: &str, cores: ShardMap, partitions: u16) -> View {
         let node = NodeId::from_name(name);
-        let row = LayoutNode { id: node, data_dir_id: 0, zone: "".into(), weight: 1 };
-        let layout = Arc::new(Layout::bootstrap(partitions, ReplicationConfig::default(), row));
-        let nowhere = SocketAddr::from(([127, 0, 0, 1], 0));
+        let layout_node = LayoutNode { id: node, data_dir_id: 0, zone: "".into(), weight: 1 };
+        let layout = Arc::new(Layout::bootstrap(partitions, ReplicationConfig::default(), layout_node));
+        let unknown_address = SocketAddr::from(([127, 0, 0, 1], 0));
         let me = Member {
             node,
             name: name.into(),
             data_dir_id: 0,
             is_removed: false,
-            address: nowhere,
-            http: nowhere,
+            address: unknown_address,
+            http: unknown_address,
             cores,
             liveness: Liveness::Up,
         };
         View { me: node, epoch: 0, layout, change: None, members: vec![me], clock: ClusterClock::default() }
     }
 
-    /// The stamp of the newest layout that this node uses. Requests to peers carry it.
+    /// Returns the id of the pending layout, or of the current one if there is no change. Peer requests carry it.
     pub fn newest_layout_id(&self) -> LayoutId {
         self.change.as_ref().map_or(self.layout.id(), |change| change.pending.id())
     }
 
-    /// The layouts in which a write needs W owners: the layout of the reads first, and the other one during a layout
-    /// change.
+    /// Returns the layouts in which a write needs a quorum: the one that reads use, followed by the other one during a
+    /// layout change.
     pub fn write_layouts(&self) -> impl Iterator<Item = &Arc<Layout>> {
-        // Every write calls this several times, and a chain of iterators takes many more instructions.
-        let (mut layouts, mut count) = ([&self.layout; 3], 1);
+        // Every write calls this several times, and chained iterators take many more instructions.
+        let mut layouts = [&self.layout; 3];
+        let mut count = 1;
         if let Some(change) = &self.change {
             for layout in [&change.current, &change.pending] {
                 layouts[count] = layout;
                 count += usize::from(layout.id() != self.layout.id());
             }
         }
-        (0..count).map(move |at| layouts[at])
+        (0..count).map(move |index| layouts[index])
     }
 
-    /// Whether the node owns the partition in a layout that writes use.
+    /// Returns whether the node is a replica of the partition in any layout that writes use.
     pub fn is_write_replica(&self, node: NodeId, partition: Partition) -> bool {
         self.write_layouts().any(|layout| layout.is_replica(node, partition))
     }
 
-    /// Whether reads already use the newest layout.
+    /// Returns whether reads already use the newest layout.
     pub fn reads_use_newest(&self) -> bool {
         self.layout.id() == self.newest_layout_id()
     }
 
-    /// Whether a node with this layout is behind this one. Its layout has a lower number, or has lost against another
-    /// of the same number. Once reads use a layout, no other layout of the same number can win, whatever its hash.
-    pub fn is_outdated(&self, stamp: LayoutId) -> bool {
-        let mine = self.newest_layout_id();
-        mine.is_newer_than(stamp) || (self.reads_use_newest() && mine.number == stamp.number && mine != stamp)
+    /// Returns whether a peer with this layout is behind: its layout has a lower number, or lost against a concurrent
+    /// one with the same number. Once reads use a layout, it wins regardless of its hash.
+    pub fn is_outdated(&self, id: LayoutId) -> bool {
+        let newest = self.newest_layout_id();
+        newest.is_newer_than(id) || (self.reads_use_newest() && newest.number == id.number && newest != id)
     }
 
-    /// Whether peers may read this node's copies of a partition. The first layout in which this node owns the partition
-    /// decides: the node must still have its data for that layout. The reader may be a step ahead in a layout change.
+    /// Returns whether peers may read a partition from this node. The node must still have its data for the first write
+    /// layout in which it is a replica. That may be the pending layout, since the reader may be a step ahead.
     pub fn serves_reads(&self, partition: Partition) -> bool {
-        let mut owning = self.write_layouts().filter(|layout| layout.is_replica(self.me, partition));
-        owning.next().is_some_and(|layout| self.has_data(layout, self.me))
+        let layout = self.write_layouts().find(|layout| layout.is_replica(self.me, partition));
+        layout.is_some_and(|layout| self.has_data(layout, self.me))
     }
 
-    /// Whether an owner in a layout still has its data: the layout names the same data directory.
+    /// Returns whether a node still has the data that `layout` assigns to it, that is, the same data directory.
     pub fn has_data(&self, layout: &Layout, node: NodeId) -> bool {
-        let Some(row) = layout.node(node) else { return false };
-        // The layout that a node uses before it knows its cluster names no data directory.
-        self.epoch == 0 || self.member(node).is_some_and(|member| member.data_dir_id == row.data_dir_id)
+        let Some(entry) = layout.node(node) else { return false };
+        // The standalone layout has no real data directory id.
+        self.epoch == 0 || self.member(node).is_some_and(|member| member.data_dir_id == entry.data_dir_id)
     }
 
-    /// A member by its id.
+    /// Looks up a member by id.
     pub fn member(&self, node: NodeId) -> Option<&Member> {
-        let at = self.members.binary_search_by_key(&node, |member| member.node).ok()?;
-        Some(&self.members[at])
+        let index = self.members.binary_search_by_key(&node, |member| member.node).ok()?;
+        Some(&self.members[index])
     }
 
-    /// The name of the node that an actor belongs to. If the node has left, or if two members match, this is the actor
-    /// in hexadecimal digits. Every node gives the same name.
+    /// Returns the name of the node that an actor belongs to, or the actor id in hexadecimal if the node has left or
+    /// two members match. The result is the same on every node.
     pub fn actor_name(&self, actor: ActorId) -> String {
         let mut nodes = self.members.iter().filter(|member| actor.belongs_to(member.node));
         match (nodes.next(), nodes.next()) {
@@ -151,47 +150,47 @@ impl View {
         }
     }
 
-    /// The name of a node, or its id if it is no member.
+    /// Returns the name of a node, or its id if it is not a member.
     pub fn node_name(&self, node: NodeId) -> String {
         self.member(node).map_or_else(|| node.to_string(), |member| member.name.to_string())
     }
 
-    /// The map of the ring for a client. It leaves out the owners if the client already knows them: `known` is the
-    /// stamp of the client's layout.
+    /// Builds the routing table for a client. The replica lists are omitted if the client's layout, `known`, is
+    /// current.
     pub fn ring_map(&self, known: LayoutId) -> RingMap {
-        let nowhere = SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), 0);
-        let node = |row: &LayoutNode| {
-            let member = self.member(row.id);
+        let unknown_address = SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), 0);
+        let ring_node = |node: &LayoutNode| {
+            let member = self.member(node.id);
             RingNode {
-                id: row.id,
+                id: node.id,
                 name: member.map_or_else(String::new, |member| member.name.to_string()),
-                address: member.map_or(nowhere, |member| member.address),
+                address: member.map_or(unknown_address, |member| member.address),
                 shard_map: member.map_or(ShardMap { count: 1, salt: 0 }, |member| member.cores),
-                is_up: self.is_up(row.id) && member.is_some(),
+                is_up: self.is_up(node.id) && member.is_some(),
             }
         };
-        let stamp = self.layout.id();
+        let id = self.layout.id();
         RingMap {
-            layout_id: stamp,
+            layout_id: id,
             partitions: self.layout.partitions(),
-            replication_factor: u8::try_from(self.layout.replica_count()).expect("no more than N"),
-            nodes: self.layout.nodes().iter().map(node).collect(),
-            replicas: (known != stamp).then(|| self.layout.all_replica_indices().to_vec()),
+            replication_factor: u8::try_from(self.layout.replica_count()).expect("the replica count is at most N"),
+            nodes: self.layout.nodes().iter().map(ring_node).collect(),
+            replicas: (known != id).then(|| self.layout.all_replica_indices().to_vec()),
         }
     }
 
-    /// Whether requests to the node make sense: it is this node, or is not known to be down.
+    /// Returns whether the node is this one, or a member that is not known to be down.
     pub fn is_up(&self, node: NodeId) -> bool {
         node == self.me || self.member(node).is_some_and(|member| member.liveness != Liveness::Down)
     }
 
-    /// The fallbacks of a partition, best first: all nodes that own it in no layout. The order differs between
-    /// partitions, and is the same on every node.
+    /// Returns the tail of a partition's preference list (Dynamo, §4.3): all nodes that are not replicas in any write
+    /// layout, best first. Rendezvous hashing makes the order differ between partitions, but not between nodes.
     pub fn fallbacks(&self, partition: Partition) -> Vec<NodeId> {
-        let rows = self.write_layouts().flat_map(|layout| layout.nodes()).map(|row| row.id);
+        let nodes = self.write_layouts().flat_map(|layout| layout.nodes()).map(|node| node.id);
         let is_removed = |node| self.member(node).is_some_and(|member| member.is_removed);
         let is_fallback = |node: &NodeId| !self.is_write_replica(*node, partition) && !is_removed(*node);
-        let mut others: Vec<NodeId> = rows.filter(is_fallback).collect();
+        let mut others: Vec<NodeId> = nodes.filter(is_fallback).collect();
         others.sort_unstable_by_key(|node| {
             let mut bytes = [0; 10];
             bytes[..8].copy_from_slice(&node.0.to_le_bytes());
@@ -210,21 +209,24 @@ mod tests {
 
     const ME: NodeId = NodeId(1);
 
-    /// A layout of this node and another one, in which only one of the two is an owner. `mine` is this node's data
-    /// directory.
-    fn layout(number: u64, mine: u128, is_mine: bool) -> Arc<Layout> {
-        let row =
-            |node, incarnation| LayoutNode { id: NodeId(node), data_dir_id: incarnation, zone: "".into(), weight: 1 };
-        let wanted = ReplicationConfig { n: 1, r: 1, w: 1 };
-        Arc::new(Layout::new(number, wanted, vec![row(1, mine), row(2, 1)], vec![u16::from(!is_mine)]))
+    /// Creates a layout of two nodes, only one of which is a replica.
+    fn layout(number: u64, local_data_dir: u128, is_local_replica: bool) -> Arc<Layout> {
+        let node = |node, data_dir_id| LayoutNode { id: NodeId(node), data_dir_id, zone: "".into(), weight: 1 };
+        let replication = ReplicationConfig { n: 1, r: 1, w: 1 };
+        Arc::new(Layout::new(
+            number,
+            replication,
+            vec![node(1, local_data_dir), node(2, 1)],
+            vec![u16::from(!is_local_replica)],
+        ))
     }
 
-    fn serves_reads(stored: (u128, bool), pending: (u128, bool), step: ChangeStep, mine: u128) -> bool {
-        let (stored, pending) = (layout(1, stored.0, stored.1), layout(2, pending.0, pending.1));
-        let reads = Arc::clone(if step == ChangeStep::Read { &pending } else { &stored });
+    fn serves_reads(current: (u128, bool), pending: (u128, bool), step: ChangeStep, local_data_dir: u128) -> bool {
+        let (current, pending) = (layout(1, current.0, current.1), layout(2, pending.0, pending.1));
+        let reads = Arc::clone(if step == ChangeStep::Read { &pending } else { &current });
         let View { members, .. } = View::standalone("", ShardMap { count: 1, salt: 0 }, 1);
-        let members = vec![Member { node: ME, data_dir_id: mine, ..members[0].clone() }];
-        let change = Some(Arc::new(LayoutChange { current: stored, pending, step }));
+        let members = vec![Member { node: ME, data_dir_id: local_data_dir, ..members[0].clone() }];
+        let change = Some(Arc::new(LayoutChange { current, pending, step }));
         View { me: ME, epoch: 1, layout: reads, change, members, clock: ClusterClock::default() }
             .serves_reads(Partition(0))
     }
@@ -245,37 +247,38 @@ mod tests {
 
     #[test]
     fn competing_layout_is_outdated_once_reads_switch() {
-        let [stored, pending] = [layout(1, 1, true), layout(2, 1, true)];
+        let [current, pending] = [layout(1, 1, true), layout(2, 1, true)];
         let LayoutId { number, hash } = pending.id();
         let [lower, higher] = [hash - 1, hash + 1].map(|hash| LayoutId { number, hash });
-        let past = |change: Option<ChangeStep>| {
-            let reads = Arc::clone(if change.is_none_or(|step| step == ChangeStep::Read) { &pending } else { &stored });
-            let both = (Arc::clone(&stored), Arc::clone(&pending));
+        let outdated = |change: Option<ChangeStep>| {
+            let reads =
+                Arc::clone(if change.is_none_or(|step| step == ChangeStep::Read) { &pending } else { &current });
+            let both = (Arc::clone(&current), Arc::clone(&pending));
             let change = change.map(|step| Arc::new(LayoutChange { current: both.0, pending: both.1, step }));
             let View { members, .. } = View::standalone("", ShardMap { count: 1, salt: 0 }, 1);
             let view = View { me: ME, epoch: 1, layout: reads, change, members, clock: ClusterClock::default() };
-            [stored.id(), lower, pending.id(), higher].map(|stamp| view.is_outdated(stamp))
+            [current.id(), lower, pending.id(), higher].map(|id| view.is_outdated(id))
         };
-        assert_eq!(past(Some(ChangeStep::Write)), [true, false, false, true], "the lower hash may win yet");
-        assert_eq!(past(Some(ChangeStep::Transfer)), [true, false, false, true]);
-        assert_eq!(past(Some(ChangeStep::Read)), [true, true, false, true]);
-        assert_eq!(past(None), [true, true, false, true]);
+        assert_eq!(outdated(Some(ChangeStep::Write)), [true, false, false, true], "the lower hash may win yet");
+        assert_eq!(outdated(Some(ChangeStep::Transfer)), [true, false, false, true]);
+        assert_eq!(outdated(Some(ChangeStep::Read)), [true, true, false, true]);
+        assert_eq!(outdated(None), [true, true, false, true]);
     }
 
     #[test]
     fn node_with_lost_data_serves_no_reads() {
         for step in [ChangeStep::Write, ChangeStep::Transfer, ChangeStep::Read] {
-            let (gained, kept, given) = ((1, false), (1, true), (1, true));
+            let (gained, kept, lost) = ((1, false), (1, true), (1, true));
             assert!(serves_reads(gained, (1, true), step, 1) && !serves_reads(gained, (1, true), step, 2));
             assert!(serves_reads(kept, (1, true), step, 1) && !serves_reads(kept, (1, true), step, 2));
-            assert!(serves_reads(given, (1, false), step, 1) && !serves_reads(given, (1, false), step, 2));
-            assert!(!serves_reads((1, false), (1, false), step, 1), "it owns nothing");
+            assert!(serves_reads(lost, (1, false), step, 1) && !serves_reads(lost, (1, false), step, 2));
+            assert!(!serves_reads((1, false), (1, false), step, 1), "it is not a replica");
         }
     }
 
     #[test]
     fn restored_node_serves_reads_in_read_step() {
-        let made_whole = |step| serves_reads((1, true), (2, true), step, 2);
-        assert_eq!([ChangeStep::Write, ChangeStep::Transfer, ChangeStep::Read].map(made_whole), [false, false, true]);
+        let restored = |step| serves_reads((1, true), (2, true), step, 2);
+        assert_eq!([ChangeStep::Write, ChangeStep::Transfer, ChangeStep::Read].map(restored), [false, false, true]);
     }
 }

@@ -1,55 +1,55 @@
-//! Assigns nodes to each partition, so that as many copies as possible stay in place. This is a minimum-cost flow.
+//! Assigns replicas to partitions with as few moves as possible, by solving a minimum-cost flow problem.
 //!
-//! Each copy flows from its partition through a zone to a node, and out. A node that held the partition before costs
-//! nothing, and any other node costs one move. The bounds are those of `share`:
+//! Each replica is one unit of flow from its partition through a zone and a node to the sink. A node that already
+//! stores the partition costs nothing, and any other node costs one move. The capacities come from `share`:
 //!
 //! ```text
-//!              1 each          1 each; 0 held before, 1 moved     floor
-//!  partition ─────────▶ zone ───────────────────────────▶ node ───────────▶ out
-//!      │  K - min(Z, K)   ▲                                 │ ceil - floor
-//!      └─────▶ spare ─────┘                                 └────▶ bonus ───▶ out, as often as floors leave copies
+//!              1 each          1 each, cost 0 or 1                floor
+//!  partition ─────────▶ zone ───────────────────────────▶ node ───────────▶ sink
+//!      │  K - min(Z, K)   ▲                                 │ ceil - floor    ▲ total - sum of floors
+//!      └─────▶ spare ─────┘                                 └────▶ bonus ─────┘
 //! ```
 //!
-//! Copies that can stay within the bounds are assigned first, at no cost. The others then flow along the cheapest
-//! augmenting paths, which may move copies that were assigned before. This is the method of successive shortest paths.
-//! It assigns all copies, and no other assignment costs less. Each round uses all shortest paths of the same cost and
-//! length, as Dinic's algorithm does. The edges are not stored, since they follow from the holders.
+//! Replicas that can stay in place are assigned first, at no cost. The rest are routed along the cheapest augmenting
+//! paths, which may move replicas that were assigned earlier (the successive shortest path algorithm). The result is
+//! complete and has minimum cost. As in Dinic's algorithm, each phase saturates all shortest paths of the same cost and
+//! length. Edges are not stored, because they follow from the current assignment.
 
 use std::collections::VecDeque;
 
 use super::share::Share;
 
-/// The input of an assignment. Nodes are numbered zone by zone.
+/// The input of [`assign`]. Nodes are numbered so that those of one zone are consecutive.
 pub(super) struct Constraints<'a> {
-    /// Copies of each partition.
+    /// Number of replicas per partition.
     pub(super) replica_count: usize,
     /// The share of each node.
     pub(super) shares: &'a [Share],
     /// The zone of each node, ascending.
     pub(super) zones: &'a [u16],
-    /// The nodes that held each partition before, and still exist.
+    /// For each partition, its previous replicas that are still in the cluster.
     pub(super) previous: &'a [Vec<u16>],
 }
 
-/// The holders of each partition. Nodes that held it before come first, in their order.
-pub(super) fn assign(terms: &Constraints<'_>) -> Vec<Vec<u16>> {
-    let mut assignment = Assignment::new(terms);
-    assignment.keep_in_place(terms.previous);
-    while assignment.replicas.iter().any(|holders| holders.len() < terms.replica_count) {
+/// Returns the replicas of each partition. Previous replicas come first, in their previous order.
+pub(super) fn assign(constraints: &Constraints<'_>) -> Vec<Vec<u16>> {
+    let mut assignment = Assignment::new(constraints);
+    assignment.keep_in_place(constraints.previous);
+    while assignment.replicas.iter().any(|replicas| replicas.len() < constraints.replica_count) {
         Phase::new(&assignment).augment_all(&mut assignment);
     }
-    let mut holders = assignment.replicas;
-    for (holders, before) in holders.iter_mut().zip(terms.previous) {
-        holders.sort_by_key(|node| before.iter().position(|held| held == node).unwrap_or(before.len()));
+    let mut replicas = assignment.replicas;
+    for (replicas, previous) in replicas.iter_mut().zip(constraints.previous) {
+        replicas.sort_by_key(|node| previous.iter().position(|held| held == node).unwrap_or(previous.len()));
     }
-    holders
+    replicas
 }
 
 /// A vertex of the flow network.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Vertex {
     Partition(usize),
-    /// For copies of a partition beyond the first in each zone.
+    /// Carries the replicas of a partition beyond the first in each zone.
     Spare(usize),
     Zone(usize, usize),
     Node(usize),
@@ -57,31 +57,31 @@ enum Vertex {
     Sink,
 }
 
-/// The cost of a path: moves first, then edges.
+/// The cost of a path, ordered by number of moves and then by number of edges.
 type Distance = i64;
 
 const EDGE: Distance = 1;
-/// More than the edges of any path without a cycle.
+/// Exceeds the number of edges in any acyclic path.
 const MOVE: Distance = 1 << 32;
 const UNREACHABLE: Distance = Distance::MAX;
 
 struct Assignment<'a> {
     replica_count: usize,
-    /// Copies of a partition beyond one in each of its zones.
+    /// Number of replicas per partition that must share a zone with another.
     spare: usize,
     shares: &'a [Share],
     zone_of: &'a [u16],
     /// The nodes of each zone.
     zones: Vec<std::ops::Range<usize>>,
-    /// How many nodes may have their ceil instead of their floor.
+    /// Number of nodes that may round their share up.
     bonus: usize,
 
     replicas: Vec<Vec<u16>>,
-    /// For each partition, and in it for each node: [`ASSIGNED`] and [`PREVIOUSLY_ASSIGNED`].
+    /// [`ASSIGNED`] and [`PREVIOUSLY_ASSIGNED`], indexed by partition and node.
     flags: Vec<u8>,
-    /// For each partition, and in it for each zone: the number of copies.
+    /// Number of replicas, indexed by partition and zone.
     in_zone: Vec<u8>,
-    /// For each partition, copies beyond the first in each zone.
+    /// For each partition, the number of replicas beyond the first in each zone.
     spares_used: Vec<usize>,
     loads: Vec<u32>,
     /// Number of nodes above their floor.
@@ -92,27 +92,30 @@ const ASSIGNED: u8 = 1;
 const PREVIOUSLY_ASSIGNED: u8 = 2;
 
 impl<'a> Assignment<'a> {
-    fn new(terms: &Constraints<'a>) -> Assignment<'a> {
-        let (partitions, nodes) = (terms.previous.len(), terms.shares.len());
-        let zones: Vec<_> = terms.zones.chunk_by(|one, next| one == next).map(<[u16]>::len).collect();
+    fn new(constraints: &Constraints<'a>) -> Assignment<'a> {
+        let partitions = constraints.previous.len();
+        let nodes = constraints.shares.len();
+        let zones: Vec<_> = constraints.zones.chunk_by(|one, next| one == next).map(<[u16]>::len).collect();
         let ends = zones.iter().scan(0, |end, nodes| {
             *end += nodes;
             Some(*end - nodes..*end)
         });
-        let floors: usize = terms.shares.iter().map(|share| share.floor as usize).sum();
-        let mut marks = vec![0; partitions * nodes];
-        for (partition, before) in terms.previous.iter().enumerate() {
-            before.iter().for_each(|node| marks[partition * nodes + usize::from(*node)] = PREVIOUSLY_ASSIGNED);
+        let floors: usize = constraints.shares.iter().map(|share| share.floor as usize).sum();
+        let mut flags = vec![0; partitions * nodes];
+        for (partition, previous) in constraints.previous.iter().enumerate() {
+            for &node in previous {
+                flags[partition * nodes + usize::from(node)] = PREVIOUSLY_ASSIGNED;
+            }
         }
         Assignment {
-            replica_count: terms.replica_count,
-            spare: terms.replica_count - terms.replica_count.min(zones.len()),
-            shares: terms.shares,
-            zone_of: terms.zones,
+            replica_count: constraints.replica_count,
+            spare: constraints.replica_count - constraints.replica_count.min(zones.len()),
+            shares: constraints.shares,
+            zone_of: constraints.zones,
             zones: ends.collect(),
-            bonus: partitions * terms.replica_count - floors,
-            replicas: vec![Vec::with_capacity(terms.replica_count); partitions],
-            flags: marks,
+            bonus: partitions * constraints.replica_count - floors,
+            replicas: vec![Vec::with_capacity(constraints.replica_count); partitions],
+            flags,
             in_zone: vec![0; partitions * zones.len()],
             spares_used: vec![0; partitions],
             loads: vec![0; nodes],
@@ -120,16 +123,14 @@ impl<'a> Assignment<'a> {
         }
     }
 
-    /// Leaves copies in place, as far as the bounds allow.
-    fn keep_in_place(&mut self, before: &[Vec<u16>]) {
-        for (partition, nodes) in before.iter().enumerate() {
+    /// Keeps replicas on their previous nodes as far as the capacities allow.
+    fn keep_in_place(&mut self, previous: &[Vec<u16>]) {
+        for (partition, nodes) in previous.iter().enumerate() {
             for node in nodes.iter().map(|node| usize::from(*node)) {
                 let zone = self.zone(node);
-                let has_place = self.replicas[partition].len() < self.replica_count
+                let fits = self.replicas[partition].len() < self.replica_count
                     && (self.in_zone(partition, zone) == 0 || self.spares_used[partition] < self.spare);
-                if has_place
-                    && (self.is_below_floor(node) || (self.may_get_bonus(node) && self.above_floor < self.bonus))
-                {
+                if fits && (self.is_below_floor(node) || (self.may_get_bonus(node) && self.above_floor < self.bonus)) {
                     self.assign(partition, node);
                 }
             }
@@ -148,7 +149,7 @@ impl<'a> Assignment<'a> {
         &self.flags[partition * self.loads.len()..][..self.loads.len()]
     }
 
-    /// The cost of giving the partition to the node.
+    /// Returns the cost of assigning the partition to the node.
     fn cost(&self, partition: usize, node: usize) -> Distance {
         if self.flags(partition)[node] & PREVIOUSLY_ASSIGNED == 0 { MOVE } else { 0 }
     }
@@ -161,38 +162,38 @@ impl<'a> Assignment<'a> {
         self.loads[node] < self.shares[node].floor
     }
 
-    /// Whether the node is at its floor, and may have one copy more.
+    /// Returns whether the node is exactly at its floor and may round up.
     fn may_get_bonus(&self, node: usize) -> bool {
         self.loads[node] == self.shares[node].floor && self.shares[node].floor < self.shares[node].ceil
     }
 
     fn is_above_floor(&self, node: usize) -> bool {
-        self.shares[node].floor < self.loads[node]
+        self.loads[node] > self.shares[node].floor
     }
 
     fn assign(&mut self, partition: usize, node: usize) {
-        let (zone, nodes) = (self.zone(node), self.loads.len());
+        let zone = self.zone(node);
         let in_zone = &mut self.in_zone[partition * self.zones.len() + zone];
-        self.spares_used[partition] += usize::from(0 < *in_zone);
+        self.spares_used[partition] += usize::from(*in_zone > 0);
         *in_zone += 1;
-        self.flags[partition * nodes + node] |= ASSIGNED;
-        self.replicas[partition].push(u16::try_from(node).expect("a layout has fewer nodes"));
+        self.flags[partition * self.loads.len() + node] |= ASSIGNED;
+        self.replicas[partition].push(u16::try_from(node).expect("node indices fit in 16 bits"));
         self.above_floor += usize::from(self.loads[node] == self.shares[node].floor);
         self.loads[node] += 1;
     }
 
     fn unassign(&mut self, partition: usize, node: usize) {
-        let (zone, nodes) = (self.zone(node), self.loads.len());
+        let zone = self.zone(node);
         let in_zone = &mut self.in_zone[partition * self.zones.len() + zone];
         *in_zone -= 1;
-        self.spares_used[partition] -= usize::from(0 < *in_zone);
-        self.flags[partition * nodes + node] &= !ASSIGNED;
-        self.replicas[partition].retain(|holder| usize::from(*holder) != node);
+        self.spares_used[partition] -= usize::from(*in_zone > 0);
+        self.flags[partition * self.loads.len() + node] &= !ASSIGNED;
+        self.replicas[partition].retain(|replica| usize::from(*replica) != node);
         self.loads[node] -= 1;
         self.above_floor -= usize::from(self.loads[node] == self.shares[node].floor);
     }
 
-    /// Moves one copy along a path.
+    /// Pushes one unit of flow along an augmenting path.
     fn augment(&mut self, path: &[Vertex]) {
         for steps in path.windows(2) {
             match *steps {
@@ -204,7 +205,7 @@ impl<'a> Assignment<'a> {
     }
 }
 
-/// One round: the distance of every vertex from the copies that have no node yet, and which edges were tried.
+/// One phase of the search: the distance of each vertex from the incomplete partitions, and the next edge to try.
 struct Phase {
     nodes: usize,
     zones: usize,
@@ -212,22 +213,26 @@ struct Phase {
     distance: Vec<Distance>,
     sink_distance: Distance,
     next_edge: Vec<u32>,
-    /// The partitions that each node holds at the start of the round.
+    /// The partitions that are assigned to each node at the start of the phase.
     held: Vec<Vec<u16>>,
     queue: VecDeque<Vertex>,
     is_queued: Vec<bool>,
 }
 
 impl Phase {
-    fn new(from: &Assignment<'_>) -> Phase {
-        let (nodes, zones, partitions) = (from.loads.len(), from.zones.len(), from.replicas.len());
+    fn new(assignment: &Assignment<'_>) -> Phase {
+        let nodes = assignment.loads.len();
+        let zones = assignment.zones.len();
+        let partitions = assignment.replicas.len();
         let mut held = vec![Vec::new(); nodes];
-        for (partition, holders) in from.replicas.iter().enumerate() {
-            let partition = u16::try_from(partition).expect("a ring has fewer partitions");
-            holders.iter().for_each(|node| held[usize::from(*node)].push(partition));
+        for (partition, replicas) in assignment.replicas.iter().enumerate() {
+            let partition = u16::try_from(partition).expect("partition numbers fit in 16 bits");
+            for &node in replicas {
+                held[usize::from(node)].push(partition);
+            }
         }
         let vertices = nodes + 1 + partitions * (2 + zones);
-        let mut round = Phase {
+        let mut phase = Phase {
             nodes,
             zones,
             partitions,
@@ -238,20 +243,20 @@ impl Phase {
             queue: VecDeque::new(),
             is_queued: vec![false; vertices],
         };
-        for partition in round.incomplete(from) {
-            round.relax(Vertex::Partition(partition), 0);
+        for partition in phase.incomplete(assignment) {
+            phase.relax(Vertex::Partition(partition), 0);
         }
-        while let Some(vertex) = round.queue.pop_front() {
-            let at = round.index(vertex);
-            round.is_queued[at] = false;
-            round.relax_neighbours(from, vertex, round.distance[at]);
+        while let Some(vertex) = phase.queue.pop_front() {
+            let index = phase.index(vertex);
+            phase.is_queued[index] = false;
+            phase.relax_neighbours(assignment, vertex, phase.distance[index]);
         }
-        round
+        phase
     }
 
-    /// Assigns copies along shortest paths until none is left.
+    /// Augments along shortest paths until none is left.
     fn augment_all(mut self, assignment: &mut Assignment<'_>) {
-        assert!(self.sink_distance < UNREACHABLE, "the shares leave room for every copy");
+        assert!(self.sink_distance < UNREACHABLE, "the shares must admit a complete assignment");
         for partition in self.incomplete(assignment) {
             while assignment.replicas[partition].len() < assignment.replica_count
                 && let Some(path) = self.path(assignment, Vertex::Partition(partition))
@@ -284,100 +289,102 @@ impl Phase {
             self.sink_distance = self.sink_distance.min(distance);
             return;
         }
-        let at = self.index(vertex);
-        if distance < self.distance[at] {
-            self.distance[at] = distance;
-            if !std::mem::replace(&mut self.is_queued[at], true) {
+        let index = self.index(vertex);
+        if distance < self.distance[index] {
+            self.distance[index] = distance;
+            if !std::mem::replace(&mut self.is_queued[index], true) {
                 self.queue.push_back(vertex);
             }
         }
     }
 
-    /// Updates the distances of all neighbours.
-    fn relax_neighbours(&mut self, from: &Assignment<'_>, vertex: Vertex, distance: Distance) {
+    /// Relaxes all edges that leave a vertex in the residual network.
+    fn relax_neighbours(&mut self, assignment: &Assignment<'_>, vertex: Vertex, distance: Distance) {
         let next = distance + EDGE;
         match vertex {
             Vertex::Partition(partition) => {
-                for zone in (0..self.zones).filter(|&zone| from.in_zone(partition, zone) == 0) {
-                    self.relax_zone(from, partition, zone, next);
+                for zone in (0..self.zones).filter(|&zone| assignment.in_zone(partition, zone) == 0) {
+                    self.relax_zone(assignment, partition, zone, next);
                 }
-                if from.spares_used[partition] < from.spare {
+                if assignment.spares_used[partition] < assignment.spare {
                     self.relax(Vertex::Spare(partition), next);
                 }
             }
             Vertex::Spare(partition) => {
-                (0..self.zones).for_each(|zone| self.relax_zone(from, partition, zone, next));
-                if 0 < from.spares_used[partition] {
+                for zone in 0..self.zones {
+                    self.relax_zone(assignment, partition, zone, next);
+                }
+                if assignment.spares_used[partition] > 0 {
                     self.relax(Vertex::Partition(partition), next);
                 }
             }
             Vertex::Zone(partition, zone) => {
-                self.relax_nodes(from, partition, zone, next);
-                if 0 < from.in_zone(partition, zone) {
+                self.relax_nodes(assignment, partition, zone, next);
+                if assignment.in_zone(partition, zone) > 0 {
                     self.relax(Vertex::Partition(partition), next);
                 }
-                if 1 < from.in_zone(partition, zone) {
+                if assignment.in_zone(partition, zone) > 1 {
                     self.relax(Vertex::Spare(partition), next);
                 }
             }
             Vertex::Node(node) => {
-                if from.is_below_floor(node) {
+                if assignment.is_below_floor(node) {
                     self.relax(Vertex::Sink, next);
-                } else if from.may_get_bonus(node) {
+                } else if assignment.may_get_bonus(node) {
                     self.relax(Vertex::Bonus, next);
                 }
-                for held in 0..self.held[node].len() {
-                    let partition = usize::from(self.held[node][held]);
-                    self.relax(Vertex::Zone(partition, from.zone(node)), next - from.cost(partition, node));
+                for i in 0..self.held[node].len() {
+                    let partition = usize::from(self.held[node][i]);
+                    self.relax(Vertex::Zone(partition, assignment.zone(node)), next - assignment.cost(partition, node));
                 }
             }
             Vertex::Bonus => {
-                if from.above_floor < from.bonus {
+                if assignment.above_floor < assignment.bonus {
                     self.relax(Vertex::Sink, next);
                 }
-                (0..self.nodes)
-                    .filter(|&node| from.is_above_floor(node))
-                    .for_each(|node| self.relax(Vertex::Node(node), next));
+                for node in (0..self.nodes).filter(|&node| assignment.is_above_floor(node)) {
+                    self.relax(Vertex::Node(node), next);
+                }
             }
             Vertex::Sink => {}
         }
     }
 
-    /// A zone without a copy of the partition leads only to its nodes. So its nodes are reached at once, without the
+    /// Relaxes a zone vertex. A zone without a replica of the partition leads only to its nodes, so it bypasses the
     /// queue.
-    fn relax_zone(&mut self, from: &Assignment<'_>, partition: usize, zone: usize, distance: Distance) {
-        if 0 < from.in_zone(partition, zone) {
+    fn relax_zone(&mut self, assignment: &Assignment<'_>, partition: usize, zone: usize, distance: Distance) {
+        if assignment.in_zone(partition, zone) > 0 {
             return self.relax(Vertex::Zone(partition, zone), distance);
         }
-        let at = self.index(Vertex::Zone(partition, zone));
-        if distance < self.distance[at] {
-            self.distance[at] = distance;
-            self.relax_nodes(from, partition, zone, distance + EDGE);
+        let index = self.index(Vertex::Zone(partition, zone));
+        if distance < self.distance[index] {
+            self.distance[index] = distance;
+            self.relax_nodes(assignment, partition, zone, distance + EDGE);
         }
     }
 
-    fn relax_nodes(&mut self, from: &Assignment<'_>, partition: usize, zone: usize, distance: Distance) {
-        let marks = from.flags(partition);
-        for node in from.zones[zone].clone().filter(|&node| marks[node] & ASSIGNED == 0) {
-            self.relax(Vertex::Node(node), distance + if marks[node] & PREVIOUSLY_ASSIGNED == 0 { MOVE } else { 0 });
+    fn relax_nodes(&mut self, assignment: &Assignment<'_>, partition: usize, zone: usize, distance: Distance) {
+        let flags = assignment.flags(partition);
+        for node in assignment.zones[zone].clone().filter(|&node| flags[node] & ASSIGNED == 0) {
+            self.relax(Vertex::Node(node), distance + if flags[node] & PREVIOUSLY_ASSIGNED == 0 { MOVE } else { 0 });
         }
     }
 
-    /// A shortest path out that is still open.
-    fn path(&mut self, now: &Assignment<'_>, start: Vertex) -> Option<Vec<Vertex>> {
+    /// Finds a shortest path to the sink that still has capacity, by depth-first search.
+    fn path(&mut self, assignment: &Assignment<'_>, start: Vertex) -> Option<Vec<Vertex>> {
         let mut path = vec![start];
         while let Some(&vertex) = path.last() {
-            let at = self.index(vertex);
-            match self.edge(now, vertex, self.next_edge[at]) {
+            let index = self.index(vertex);
+            match self.edge(assignment, vertex, self.next_edge[index]) {
                 Edge::To(Vertex::Sink) => return Some(path),
                 Edge::To(next) => path.push(next),
-                Edge::Closed => self.next_edge[at] += 1,
-                // The edge that led here is closed as well.
+                Edge::Closed => self.next_edge[index] += 1,
+                // A dead end: skip the edge that led here, too.
                 Edge::Exhausted => {
                     path.pop();
-                    if let Some(&before) = path.last() {
-                        let before = self.index(before);
-                        self.next_edge[before] += 1;
+                    if let Some(&parent) = path.last() {
+                        let parent = self.index(parent);
+                        self.next_edge[parent] += 1;
                     }
                 }
             }
@@ -385,49 +392,51 @@ impl Phase {
         None
     }
 
-    /// The edge of this number out of a vertex.
-    fn edge(&self, now: &Assignment<'_>, vertex: Vertex, number: u32) -> Edge {
+    /// Returns the outgoing edge of a vertex with this number.
+    fn edge(&self, assignment: &Assignment<'_>, vertex: Vertex, number: u32) -> Edge {
         let number = number as usize;
         let here = self.distance[self.index(vertex)];
         let (next, is_open, cost) = match vertex {
             Vertex::Partition(partition) if number < self.zones => {
                 let zone = scattered(partition, number, self.zones);
-                (Vertex::Zone(partition, zone), now.in_zone(partition, zone) == 0, 0)
+                (Vertex::Zone(partition, zone), assignment.in_zone(partition, zone) == 0, 0)
             }
             Vertex::Partition(partition) if number == self.zones => {
-                (Vertex::Spare(partition), now.spares_used[partition] < now.spare, 0)
+                (Vertex::Spare(partition), assignment.spares_used[partition] < assignment.spare, 0)
             }
             Vertex::Spare(partition) if number < self.zones => {
                 (Vertex::Zone(partition, scattered(partition, number, self.zones)), true, 0)
             }
             Vertex::Spare(partition) if number == self.zones => {
-                (Vertex::Partition(partition), 0 < now.spares_used[partition], 0)
+                (Vertex::Partition(partition), assignment.spares_used[partition] > 0, 0)
             }
             Vertex::Zone(partition, zone) => {
-                let nodes = now.zones[zone].clone();
-                let copies = now.in_zone(partition, zone);
+                let nodes = assignment.zones[zone].clone();
+                let replicas = assignment.in_zone(partition, zone);
                 match number.checked_sub(nodes.len()) {
                     None => {
                         let node = nodes.start + scattered(partition, number, nodes.len());
-                        (Vertex::Node(node), !now.holds(partition, node), now.cost(partition, node))
+                        (Vertex::Node(node), !assignment.holds(partition, node), assignment.cost(partition, node))
                     }
-                    Some(0) => (Vertex::Partition(partition), 0 < copies, 0),
-                    Some(1) => (Vertex::Spare(partition), 1 < copies, 0),
+                    Some(0) => (Vertex::Partition(partition), replicas > 0, 0),
+                    Some(1) => (Vertex::Spare(partition), replicas > 1, 0),
                     Some(_) => return Edge::Exhausted,
                 }
             }
             Vertex::Node(node) => match number.checked_sub(2) {
-                None if number == 0 => (Vertex::Sink, now.is_below_floor(node), 0),
-                None => (Vertex::Bonus, now.may_get_bonus(node), 0),
-                Some(held) => {
-                    let Some(&partition) = self.held[node].get(held) else { return Edge::Exhausted };
+                None if number == 0 => (Vertex::Sink, assignment.is_below_floor(node), 0),
+                None => (Vertex::Bonus, assignment.may_get_bonus(node), 0),
+                Some(i) => {
+                    let Some(&partition) = self.held[node].get(i) else { return Edge::Exhausted };
                     let partition = usize::from(partition);
-                    let zone = Vertex::Zone(partition, now.zone(node));
-                    (zone, now.holds(partition, node), -now.cost(partition, node))
+                    let zone = Vertex::Zone(partition, assignment.zone(node));
+                    (zone, assignment.holds(partition, node), -assignment.cost(partition, node))
                 }
             },
-            Vertex::Bonus if number == 0 => (Vertex::Sink, now.above_floor < now.bonus, 0),
-            Vertex::Bonus if number <= self.nodes => (Vertex::Node(number - 1), now.is_above_floor(number - 1), 0),
+            Vertex::Bonus if number == 0 => (Vertex::Sink, assignment.above_floor < assignment.bonus, 0),
+            Vertex::Bonus if number <= self.nodes => {
+                (Vertex::Node(number - 1), assignment.is_above_floor(number - 1), 0)
+            }
             Vertex::Partition(_) | Vertex::Spare(_) | Vertex::Bonus | Vertex::Sink => return Edge::Exhausted,
         };
         let there = if next == Vertex::Sink { self.sink_distance } else { self.distance[self.index(next)] };
@@ -441,14 +450,15 @@ enum Edge {
     Exhausted,
 }
 
-/// The `number`th of `count` items, in an order that depends on the partition. So the partitions of one node have their
-/// other copies on many nodes. If the node fails, its load spreads over all of them.
+/// Returns element `number` of a permutation of `0..count` that depends on the partition. This gives a node many
+/// different co-replicas, so that its load spreads widely when it fails.
 fn scattered(partition: usize, number: usize, count: usize) -> usize {
     if count == 1 {
         return 0;
     }
-    let chance = (partition as u64 + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-    let (first, stride) = ((chance >> 48) as usize % count, (chance >> 16) as usize % count);
+    let hash = (partition as u64 + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    let first = (hash >> 48) as usize % count;
+    let stride = (hash >> 16) as usize % count;
     let stride = (stride.max(1)..count).find(|&stride| gcd(stride, count) == 1).unwrap_or(1);
     (first + number * stride) % count
 }

@@ -1,7 +1,5 @@
-//! Computes the next layout from the present one, with the fewest moves. It uses integers only, so every node that
-//! computes it gets the same result.
-//!
-//! No layout that keeps the rules of [`Layout::validate`] leaves more copies in place.
+//! Rebalancing: computes the next layout from the current one. No other valid layout moves fewer replicas. Only integer
+//! arithmetic is used, so every node gets the same result.
 
 mod assignment;
 mod primary;
@@ -15,48 +13,45 @@ use self::share::{Zones, shares};
 use super::{Layout, LayoutNode, ReplicationConfig};
 
 impl Layout {
-    /// The next layout of a cluster that consists of `rows`. A node keeps its copies only if its data directory is the
-    /// same, since another data directory holds nothing yet.
+    /// Computes the next layout for a cluster of `nodes`. A node whose data directory has changed counts as empty.
     ///
     /// # Panics
-    /// If `rows` or `wanted` break a rule of [`Layout::validate`].
+    /// If `nodes` or `replication` violate a rule of [`Layout::validate`].
     #[must_use]
-    pub fn next(&self, mut rows: Vec<LayoutNode>, wanted: ReplicationConfig) -> Layout {
-        rows.sort_by_key(|row| row.id);
-        let copies = rows.len().min(usize::from(wanted.n));
-        let zones = Zones::new(&rows);
-        // Indices of the rows, zone by zone.
-        let mut order: Vec<usize> = (0..rows.len()).collect();
-        order.sort_by_key(|row| zones.zone_of[*row]);
-        let before: Vec<Vec<u16>> = self.retained_replicas(&rows, &order);
+    pub fn next(&self, mut nodes: Vec<LayoutNode>, replication: ReplicationConfig) -> Layout {
+        nodes.sort_by_key(|node| node.id);
+        let replica_count = nodes.len().min(usize::from(replication.n));
+        let zones = Zones::new(&nodes);
+        // The flow network numbers nodes zone by zone. This maps its numbers to indices into `nodes`.
+        let mut order: Vec<usize> = (0..nodes.len()).collect();
+        order.sort_by_key(|&i| zones.zone_of[i]);
 
-        let shares = shares(self.partitions(), copies, &rows, &zones);
-        let terms = Constraints {
-            replica_count: copies,
-            shares: &order.iter().map(|row| shares[*row]).collect::<Vec<_>>(),
-            zones: &order.iter().map(|row| zones.zone_of[*row]).collect::<Vec<_>>(),
-            previous: &before,
-        };
-        let mut owners = assign(&terms);
-        balance_primaries(&mut owners, rows.len());
+        let shares = shares(self.partitions(), replica_count, &nodes, &zones);
+        let mut replicas = assign(&Constraints {
+            replica_count,
+            shares: &order.iter().map(|&i| shares[i]).collect::<Vec<_>>(),
+            zones: &order.iter().map(|&i| zones.zone_of[i]).collect::<Vec<_>>(),
+            previous: &self.retained_replicas(&nodes, &order),
+        });
+        balance_primaries(&mut replicas, nodes.len());
 
-        let row = |node: &u16| u16::try_from(order[usize::from(*node)]).expect("it was counted in 16 bits");
-        let owners = owners.iter().flatten().map(row).collect();
-        let next = Layout::new(self.id().number + 1, wanted, rows, owners);
-        assert_eq!(next.validate(Some(self)), Ok(()), "what is computed keeps the rules");
+        let to_index = |node: &u16| u16::try_from(order[usize::from(*node)]).expect("node indices fit in 16 bits");
+        let replicas = replicas.iter().flatten().map(to_index).collect();
+        let next = Layout::new(self.id().number + 1, replication, nodes, replicas);
+        assert_eq!(next.validate(Some(self)), Ok(()), "a computed layout must be valid");
         next
     }
 
-    /// The rows, in their new order, that hold each partition of this layout.
-    fn retained_replicas(&self, rows: &[LayoutNode], order: &[usize]) -> Vec<Vec<u16>> {
-        let now = |before: &LayoutNode| {
-            let is_same = |row: &LayoutNode| (row.id, row.data_dir_id) == (before.id, before.data_dir_id);
-            let at = order.iter().position(|row| is_same(&rows[*row]))?;
-            u16::try_from(at).ok()
+    /// Returns the replicas of each partition that are still among `nodes`, as positions in `order`.
+    fn retained_replicas(&self, nodes: &[LayoutNode], order: &[usize]) -> Vec<Vec<u16>> {
+        let position = |old: &LayoutNode| {
+            let position =
+                order.iter().position(|&i| nodes[i].id == old.id && nodes[i].data_dir_id == old.data_dir_id)?;
+            u16::try_from(position).ok()
         };
-        let now: Vec<Option<u16>> = self.nodes().iter().map(now).collect();
-        let held =
-            |partition| self.replica_indices(Partition(partition)).iter().filter_map(|row| now[usize::from(*row)]);
-        (0..self.partitions()).map(|partition| held(partition).collect()).collect()
+        let positions: Vec<Option<u16>> = self.nodes().iter().map(position).collect();
+        let retained =
+            |partition| self.replica_indices(Partition(partition)).iter().filter_map(|&i| positions[usize::from(i)]);
+        (0..self.partitions()).map(|partition| retained(partition).collect()).collect()
     }
 }

@@ -1,31 +1,30 @@
-//! The first owner of each partition. It usually coordinates the requests of the partition, so every node should be
-//! first for its fair part. Changing the first owner moves no data.
+//! Chooses the primary (first) replica of each partition. It usually coordinates the partition's requests, so each node
+//! should be primary for a fair number of partitions. Changing the primary moves no data.
 
 use std::collections::{BTreeSet, VecDeque};
 
-/// Changes first owners until no node is first for too many or too few partitions. The fair number is what the node
-/// owns, divided by the copies, rounded down or up. Such an order always exists, for the reason that `share` gives. The
-/// other owners keep their order.
-pub(super) fn balance_primaries(owners: &mut [Vec<u16>], nodes: usize) {
-    let mut firsts = Primaries::new(owners, nodes);
-    firsts.balance();
-    for (owners, first) in owners.iter_mut().zip(firsts.primary) {
-        let at = owners.iter().position(|owner| usize::from(*owner) == first).expect("the first is an owner");
-        owners[..=at].rotate_right(1);
+/// Reorders replicas so that each node is primary for 1/K of its partitions, rounded down or up. Such an order always
+/// exists, by the same argument as in `share`. The other replicas keep their relative order.
+pub(super) fn balance_primaries(replicas: &mut [Vec<u16>], nodes: usize) {
+    let mut primaries = Primaries::new(replicas, nodes);
+    primaries.balance();
+    for (replicas, primary) in replicas.iter_mut().zip(primaries.primary) {
+        let index = replicas.iter().position(|node| usize::from(*node) == primary).expect("the primary is a replica");
+        replicas[..=index].rotate_right(1);
     }
 }
 
 struct Primaries {
     replicas: Vec<Vec<usize>>,
-    /// The first owner of each partition.
+    /// The primary replica of each partition.
     primary: Vec<usize>,
-    /// The partitions that each node owns.
+    /// The partitions that each node stores.
     replica_of: Vec<Vec<usize>>,
-    /// The partitions for which each node is the first owner.
+    /// The partitions for which each node is primary.
     primary_of: Vec<BTreeSet<usize>>,
 }
 
-/// One partition gets another first owner.
+/// Moves the primary role of a partition from one replica to another.
 #[derive(Clone, Copy)]
 struct PrimaryMove {
     partition: usize,
@@ -34,21 +33,24 @@ struct PrimaryMove {
 }
 
 impl Primaries {
-    fn new(owners: &[Vec<u16>], nodes: usize) -> Primaries {
-        let owners: Vec<Vec<usize>> =
-            owners.iter().map(|owners| owners.iter().map(|owner| usize::from(*owner)).collect()).collect();
-        let first: Vec<usize> = owners.iter().map(|owners| owners[0]).collect();
-        let (mut owned, mut first_of) = (vec![Vec::new(); nodes], vec![BTreeSet::new(); nodes]);
-        for (partition, owners) in owners.iter().enumerate() {
-            owners.iter().for_each(|owner| owned[*owner].push(partition));
-            first_of[owners[0]].insert(partition);
+    fn new(replicas: &[Vec<u16>], nodes: usize) -> Primaries {
+        let replicas: Vec<Vec<usize>> =
+            replicas.iter().map(|replicas| replicas.iter().map(|replica| usize::from(*replica)).collect()).collect();
+        let primary: Vec<usize> = replicas.iter().map(|replicas| replicas[0]).collect();
+        let mut replica_of = vec![Vec::new(); nodes];
+        let mut primary_of = vec![BTreeSet::new(); nodes];
+        for (partition, replicas) in replicas.iter().enumerate() {
+            for &replica in replicas {
+                replica_of[replica].push(partition);
+            }
+            primary_of[replicas[0]].insert(partition);
         }
-        Primaries { replicas: owners, primary: first, replica_of: owned, primary_of: first_of }
+        Primaries { replicas, primary, replica_of, primary_of }
     }
 
     fn balance(&mut self) {
         for node in 0..self.replica_of.len() {
-            while self.max_count(node) < self.count(node) {
+            while self.count(node) > self.max_count(node) {
                 self.shed_one(node);
             }
         }
@@ -75,57 +77,56 @@ impl Primaries {
         self.replica_of[node].len().div_ceil(self.replica_count())
     }
 
-    /// Makes the node first for one partition less, and a node with room first for one more, by the fewest changes.
+    /// Moves one primary role from `node` to a node below its maximum, along a shortest chain of moves.
     fn shed_one(&mut self, node: usize) {
         let mut reached: Vec<Option<PrimaryMove>> = vec![None; self.replica_of.len()];
         let mut queue = VecDeque::from([node]);
-        while let Some(giver) = queue.pop_front() {
-            for &partition in &self.primary_of[giver] {
-                for &taker in self.replicas[partition].iter().filter(|taker| **taker != giver) {
-                    if taker == node || reached[taker].is_some() {
+        while let Some(from) = queue.pop_front() {
+            for &partition in &self.primary_of[from] {
+                for &to in self.replicas[partition].iter().filter(|to| **to != from) {
+                    if to == node || reached[to].is_some() {
                         continue;
                     }
-                    reached[taker] = Some(PrimaryMove { partition, from: giver, to: taker });
-                    if self.count(taker) < self.max_count(taker) {
-                        return self.apply_path(&reached, node, taker, |change| change.from);
+                    reached[to] = Some(PrimaryMove { partition, from, to });
+                    if self.count(to) < self.max_count(to) {
+                        return self.apply_path(&reached, node, to, |step| step.from);
                     }
-                    queue.push_back(taker);
+                    queue.push_back(to);
                 }
             }
         }
-        unreachable!("a fair order of owners always exists");
+        unreachable!("a balanced order always exists");
     }
 
-    /// Makes the node first for one partition more, and a node that can spare one first for one less, by the fewest
-    /// changes.
+    /// Moves one primary role to `node` from a node above its minimum, along a shortest chain of moves.
     fn acquire_one(&mut self, node: usize) {
         let mut reached: Vec<Option<PrimaryMove>> = vec![None; self.replica_of.len()];
         let mut queue = VecDeque::from([node]);
-        while let Some(taker) = queue.pop_front() {
-            for &partition in &self.replica_of[taker] {
-                let giver = self.primary[partition];
-                if giver == node || giver == taker || reached[giver].is_some() {
+        while let Some(to) = queue.pop_front() {
+            for &partition in &self.replica_of[to] {
+                let from = self.primary[partition];
+                if from == node || from == to || reached[from].is_some() {
                     continue;
                 }
-                reached[giver] = Some(PrimaryMove { partition, from: giver, to: taker });
-                if self.min_count(giver) < self.count(giver) {
-                    return self.apply_path(&reached, node, giver, |change| change.to);
+                reached[from] = Some(PrimaryMove { partition, from, to });
+                if self.count(from) > self.min_count(from) {
+                    return self.apply_path(&reached, node, from, |step| step.to);
                 }
-                queue.push_back(giver);
+                queue.push_back(from);
             }
         }
-        unreachable!("a fair order of owners always exists");
+        unreachable!("a balanced order always exists");
     }
 
-    /// Makes all changes on the path from its end back to the node.
+    /// Applies the moves that the breadth-first search found, from `end` back to `node`.
     fn apply_path(&mut self, reached: &[Option<PrimaryMove>], node: usize, end: usize, back: fn(PrimaryMove) -> usize) {
-        let mut at = end;
-        while at != node {
-            let change = reached[at].expect("the way led here");
-            self.primary_of[change.from].remove(&change.partition);
-            self.primary_of[change.to].insert(change.partition);
-            self.primary[change.partition] = change.to;
-            at = back(change);
+        let mut current = end;
+        while current != node {
+            let step = reached[current].expect("the search has reached this node");
+            self.primary_of[step.from].remove(&step.partition);
+            self.primary_of[step.to].insert(step.partition);
+            self.primary[step.partition] = step.to;
+            current = back(step);
         }
     }
 }

@@ -1,17 +1,18 @@
-//! The share of each node: its part of all copies by weight, as far as distinct nodes and zones allow.
+//! Computes each node's share of the replicas: proportional to its weight, as far as the zone and distinctness
+//! constraints allow.
 //!
-//! Assume K copies of P partitions, on nodes in Z zones. Each partition is in min(Z, K) zones. So a zone has
-//! at most K - min(Z, K) + 1 copies of one partition. If there are no more zones than copies, a zone also has at least
-//! one. Within these bounds, the K * P copies are divided among the zones by weight. What a bound takes or leaves is
-//! divided among the other zones. The part of a zone is divided among its nodes in the same way, and each node holds a
-//! partition at most once. A node owns its share, rounded down or up.
+//! Consider P partitions with K replicas each, on nodes in Z zones. A partition spans min(Z, K) zones, so a zone has at
+//! most K - min(Z, K) + 1 of its replicas, and at least one if Z ≤ K. Within these bounds, the K * P replicas are
+//! divided among the zones by weight, and any surplus or deficit is redistributed among the other zones. A zone's share
+//! is divided among its nodes in the same way, with at most one replica of a partition per node. Each node then stores
+//! its share, rounded down or up.
 //!
-//! Such a placement always exists. Give every node share / P of each partition: this keeps every bound. If a flow of
-//! fractions keeps bounds in whole numbers, a flow of whole numbers keeps them too.
+//! Such a placement always exists: giving each node share / P of every partition is a fractional flow within all
+//! bounds, and a flow problem with integer bounds that has a fractional solution also has an integral one.
 
 use crate::ring::LayoutNode;
 
-/// How many copies one node should own.
+/// The number of replicas that a node should store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Share {
     /// The share, rounded down.
@@ -20,85 +21,88 @@ pub(crate) struct Share {
     pub(crate) ceil: u32,
 }
 
-/// A number of copies, as a fraction.
+/// A fractional number of replicas.
 #[derive(Clone, Copy)]
 struct Fraction {
     numerator: u128,
     denominator: u128,
 }
 
-/// A zone or a node that gets its part by weight, within bounds.
+/// The weight and bounds of a zone or a node.
 struct Demand {
     weight: u128,
     min: u128,
     max: u128,
 }
 
-/// The zones of a layout, by name.
+/// The zones of a layout, numbered in the order of their names.
 pub(crate) struct Zones {
-    /// The zone of each row, as an index.
+    /// The zone number of each node.
     pub(crate) zone_of: Vec<u16>,
     pub(crate) count: usize,
 }
 
 impl Zones {
-    pub(crate) fn new(rows: &[LayoutNode]) -> Zones {
-        let mut names: Vec<&str> = rows.iter().map(|row| &*row.zone).collect();
+    pub(crate) fn new(nodes: &[LayoutNode]) -> Zones {
+        let mut names: Vec<&str> = nodes.iter().map(|node| &*node.zone).collect();
         names.sort_unstable();
         names.dedup();
-        let place = |row: &LayoutNode| names.binary_search(&&*row.zone).expect("all names are there");
-        let of = rows.iter().map(|row| u16::try_from(place(row)).expect("no more zones than rows"));
-        Zones { zone_of: of.collect(), count: names.len() }
+        let number = |node: &LayoutNode| names.binary_search(&&*node.zone).expect("every zone is listed");
+        let zone_of = nodes.iter().map(|node| u16::try_from(number(node)).expect("there are no more zones than nodes"));
+        Zones { zone_of: zone_of.collect(), count: names.len() }
     }
 }
 
-/// The share of each row.
-pub(crate) fn shares(partitions: u16, copies: usize, rows: &[LayoutNode], zones: &Zones) -> Vec<Share> {
-    let (once, spread) = (u128::from(partitions), copies.min(zones.count));
-    let in_zone = |zone| (0..rows.len()).filter(move |row| usize::from(zones.zone_of[*row]) == zone);
-    let zone_claims = (0..zones.count).map(|zone| Demand {
-        weight: in_zone(zone).map(|row| u128::from(rows[row].weight)).sum(),
-        min: if zones.count <= copies { once } else { 0 },
-        max: once * in_zone(zone).count().min(copies - spread + 1) as u128,
+/// Returns the share of each node, for `replicas` replicas per partition.
+pub(crate) fn shares(partitions: u16, replicas: usize, nodes: &[LayoutNode], zones: &Zones) -> Vec<Share> {
+    let partitions = u128::from(partitions);
+    let spread = replicas.min(zones.count);
+    let in_zone = |zone| (0..nodes.len()).filter(move |i| usize::from(zones.zone_of[*i]) == zone);
+    let zone_demands = (0..zones.count).map(|zone| Demand {
+        weight: in_zone(zone).map(|i| u128::from(nodes[i].weight)).sum(),
+        min: if zones.count <= replicas { partitions } else { 0 },
+        max: partitions * in_zone(zone).count().min(replicas - spread + 1) as u128,
     });
-    let total = Fraction { numerator: once * copies as u128, denominator: 1 };
-    let mut shares = vec![Share { floor: 0, ceil: 0 }; rows.len()];
-    for (zone, part) in spread_by_weight(total, &zone_claims.collect::<Vec<_>>()).into_iter().enumerate() {
-        let claims = in_zone(zone).map(|row| Demand { weight: rows[row].weight.into(), min: 0, max: once });
-        let parts = spread_by_weight(part, &claims.collect::<Vec<_>>());
-        in_zone(zone).zip(parts).for_each(|(row, part)| shares[row] = part.rounded());
+    let total = Fraction { numerator: partitions * replicas as u128, denominator: 1 };
+    let mut shares = vec![Share { floor: 0, ceil: 0 }; nodes.len()];
+    for (zone, part) in spread_by_weight(total, &zone_demands.collect::<Vec<_>>()).into_iter().enumerate() {
+        let demands = in_zone(zone).map(|i| Demand { weight: nodes[i].weight.into(), min: 0, max: partitions });
+        let parts = spread_by_weight(part, &demands.collect::<Vec<_>>());
+        for (i, part) in in_zone(zone).zip(parts) {
+            shares[i] = part.rounded();
+        }
     }
     shares
 }
 
-/// Divides `total` by weight, within the bounds of each claim. A claim whose part would break a bound gets exactly that
-/// bound, and the others divide the rest. If both kinds of bounds are broken, the kind with the larger excess comes
-/// first. This repeats until no bound is broken.
-fn spread_by_weight(total: Fraction, claims: &[Demand]) -> Vec<Fraction> {
-    let mut held: Vec<Option<u128>> = vec![None; claims.len()];
+/// Divides `total` by weight, within the bounds of each demand. A demand that would violate a bound is fixed at that
+/// bound, and the rest is divided again until no bound is violated. If both lower and upper bounds are violated, those
+/// with the larger total violation are fixed first.
+fn spread_by_weight(total: Fraction, demands: &[Demand]) -> Vec<Fraction> {
+    let mut fixed: Vec<Option<u128>> = vec![None; demands.len()];
     loop {
-        let free = || claims.iter().zip(&held).filter(|(_, held)| held.is_none()).map(|(claim, _)| claim);
-        let weight: u128 = free().map(|claim| claim.weight).sum();
-        let taken: u128 = held.iter().flatten().sum();
-        let left = total.numerator - taken * total.denominator;
-        // A part is left * weight / scale. The bounds are compared without a division.
+        let free = || demands.iter().zip(&fixed).filter(|(_, fixed)| fixed.is_none()).map(|(demand, _)| demand);
+        let weight: u128 = free().map(|demand| demand.weight).sum();
+        let taken: u128 = fixed.iter().flatten().sum();
+        let remaining = total.numerator - taken * total.denominator;
+        // A free demand gets remaining * weight / scale. Cross-multiplying avoids the division.
         let scale = total.denominator * weight;
-        let lacking: u128 = free().map(|claim| (claim.min * scale).saturating_sub(left * claim.weight)).sum();
-        let beyond: u128 = free().map(|claim| (left * claim.weight).saturating_sub(claim.max * scale)).sum();
-        if lacking == 0 && beyond == 0 {
-            let part = |(claim, held): (&Demand, &Option<u128>)| match held {
-                Some(copies) => Fraction { numerator: *copies, denominator: 1 },
-                None => Fraction { numerator: left * claim.weight, denominator: scale },
+        let deficit: u128 = free().map(|demand| (demand.min * scale).saturating_sub(remaining * demand.weight)).sum();
+        let excess: u128 = free().map(|demand| (remaining * demand.weight).saturating_sub(demand.max * scale)).sum();
+        if deficit == 0 && excess == 0 {
+            let part = |(demand, fixed): (&Demand, &Option<u128>)| match fixed {
+                Some(replicas) => Fraction { numerator: *replicas, denominator: 1 },
+                None => Fraction { numerator: remaining * demand.weight, denominator: scale },
             };
-            return claims.iter().zip(&held).map(part).collect();
+            return demands.iter().zip(&fixed).map(part).collect();
         }
-        for (claim, held) in claims.iter().zip(&mut held).filter(|(_, held)| held.is_none()) {
-            let part = left * claim.weight;
-            if beyond <= lacking && part < claim.min * scale {
-                *held = Some(claim.min);
+        for (demand, fixed) in demands.iter().zip(&mut fixed).filter(|(_, fixed)| fixed.is_none()) {
+            let part = remaining * demand.weight;
+            if excess <= deficit && part < demand.min * scale {
+                *fixed = Some(demand.min);
             }
-            if lacking <= beyond && claim.max * scale < part {
-                *held = Some(claim.max);
+            if excess >= deficit && part > demand.max * scale {
+                *fixed = Some(demand.max);
             }
         }
     }
@@ -106,8 +110,8 @@ fn spread_by_weight(total: Fraction, claims: &[Demand]) -> Vec<Fraction> {
 
 impl Fraction {
     fn rounded(self) -> Share {
-        let whole = |copies: u128| u32::try_from(copies).expect("no node holds a partition twice");
-        let floor = whole(self.numerator / self.denominator);
-        Share { floor, ceil: whole(self.numerator.div_ceil(self.denominator)).max(floor) }
+        let to_u32 = |replicas: u128| u32::try_from(replicas).expect("no node holds a partition twice");
+        let floor = to_u32(self.numerator / self.denominator);
+        Share { floor, ceil: to_u32(self.numerator.div_ceil(self.denominator)).max(floor) }
     }
 }

@@ -171,7 +171,7 @@ impl FakeWorker {
                     Effect::ReadQueue(range) => {
                         inputs.push(Input::QueueRead { partition: range.partition, page: Ok(QueuePage::default()) });
                     }
-                    Effect::SaveClock { .. } => {}
+                    Effect::SaveClock { .. } | Effect::Event(_) => {}
                     Effect::Scan { id: scan, scan: of } => {
                         let page = Scanner::read(Ring::new(PARTITIONS), &of, &self.store);
                         inputs.push(Input::Scanned { scan, page: Ok(page) });

@@ -12,6 +12,7 @@ use sloop_wire::types::{ActorId, Instant, Key, NodeId, WallTime};
 use smallvec::SmallVec;
 
 use super::causality::{Replacement, VersionSet};
+use super::event::Event;
 use super::gc_queue::{QueuePage, QueueRange};
 use super::merkle::{LeafDelta, LeafSet};
 use super::peer::{PeerRequest, PeerResponse, RpcError, Traffic};
@@ -132,6 +133,8 @@ pub enum Effect {
     SyncLayout(LayoutId),
     /// Reply to a client. No input follows.
     Reply { id: RequestId, outcome: Outcome },
+    /// Log an event. No input follows.
+    Event(Event),
 }
 
 /// One record for the log, with the state that the record leads to.

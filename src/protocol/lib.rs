@@ -23,6 +23,7 @@ pub mod ring;
 pub mod merkle;
 pub mod quorum;
 pub mod peer;
+pub mod event;
 pub mod io;
 pub mod store;
 pub mod scan;

@@ -217,7 +217,7 @@ impl Backend {
                         inputs
                             .push_back(Input::QueueRead { partition: range.partition, page: Ok(QueuePage::default()) });
                     }
-                    Effect::SaveClock { .. } => {}
+                    Effect::SaveClock { .. } | Effect::Event(_) => {}
                     Effect::Scan { id: scan, scan: of } => {
                         let page = Scanner::read(self.ring, &of, &self.data);
                         inputs.push_back(Input::Scanned { scan, page: Ok(page) });

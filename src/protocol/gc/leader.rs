@@ -7,6 +7,8 @@ use sloop_wire::ring::Partition;
 use sloop_wire::types::{Instant, Key, NodeId};
 
 use super::GarbageCollector;
+use crate::event::{Event, FailureReason};
+use crate::io::Effect;
 use crate::limits::{MAX_DRAIN_RETRY_DELAY, MAX_ROUND_KEYS, ROUND_KEYS_STEP, ROUND_TIMEOUT};
 use crate::peer::{GcRequest, GcStep, PeerRequest, PeerResponse, PeerResult, Rejection};
 use crate::state::ShardState;
@@ -47,7 +49,8 @@ impl GarbageCollector {
         for partition in led {
             let Some(round) = self.rounds.get_mut(&partition) else { continue };
             if state.now.instant.since(round.started_at) >= ROUND_TIMEOUT {
-                self.fail_round(state, partition);
+                let reason = FailureReason::Timeout(round.unconfirmed.first().copied().unwrap_or(state.view.me));
+                self.fail_round(state, partition, reason);
             } else if !round.retry.is_empty() && round.retry_at <= state.now.instant {
                 let retry = std::mem::take(&mut round.retry);
                 self.request_step(state, partition, retry);
@@ -142,7 +145,9 @@ impl GarbageCollector {
             Ok(PeerResponse::Gc(confirmed)) if round.stage == Stage::Agree => {
                 match confirmed.len() == round.keys.len() {
                     true => round.agreed.iter_mut().zip(confirmed).for_each(|(agreed, confirmed)| *agreed &= confirmed),
-                    false if is_owner => return self.fail_round(state, partition),
+                    false if is_owner => {
+                        return self.fail_round(state, partition, FailureReason::InvalidResponse(from));
+                    }
                     false => {}
                 }
             }
@@ -159,7 +164,7 @@ impl GarbageCollector {
                     let backlog = self.backlogs.entry(partition).or_default();
                     backlog.highest_round = backlog.highest_round.max(known);
                 }
-                return self.fail_round(state, partition);
+                return self.fail_round(state, partition, FailureReason::unexpected(from, &response));
             }
         }
         round.unconfirmed.remove(&from);
@@ -191,9 +196,10 @@ impl GarbageCollector {
     }
 
     /// Ends a failed round, and with it the sweeps of its partition.
-    pub(super) fn fail_round(&mut self, state: &mut ShardState, partition: Partition) {
+    pub(super) fn fail_round(&mut self, state: &mut ShardState, partition: Partition, reason: FailureReason) {
         let Some(round) = self.rounds.remove(&partition) else { return };
         state.stats.rounds_failed += 1;
+        state.effects.push(Effect::Event(Event::GcRoundFailed { partition, round: round.number, reason }));
         if round.stage == Stage::Agree || round.stage == Stage::Forget {
             self.round_size = (self.round_size / 2).max(ROUND_KEYS_STEP);
         }

@@ -8,6 +8,7 @@ use sloop_wire::types::{Instant, Key};
 use super::GarbageCollector;
 use super::clock::millis;
 use crate::causality::{Version, VersionSet};
+use crate::event::FailureReason;
 use crate::ids::Lsn;
 use crate::io::{Cached, Mutation, Unreadable};
 use crate::limits::{HIDE_TIMEOUT, MAX_CLOCK_SKEW, MAX_ROUND_LOADS, MIN_ROUND_LOADS, PURGED_HIDE_TIME};
@@ -158,7 +159,7 @@ impl GarbageCollector {
     /// Ends all rounds, since the layout has changed.
     pub(crate) fn end_rounds(&mut self, state: &mut ShardState) {
         let led: Vec<Partition> = self.rounds.keys().copied().collect();
-        led.into_iter().for_each(|partition| self.fail_round(state, partition));
+        led.into_iter().for_each(|partition| self.fail_round(state, partition, FailureReason::LayoutChanged));
         let known: Vec<Partition> = self.known_rounds.keys().copied().collect();
         known.into_iter().for_each(|partition| self.end_promises(state, partition));
     }

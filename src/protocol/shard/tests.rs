@@ -117,7 +117,7 @@ impl Harness {
                 Effect::ReadQueue(range) => {
                     self.feed(Input::QueueRead { partition: range.partition, page: Ok(QueuePage::default()) });
                 }
-                Effect::SaveClock { .. } => {}
+                Effect::SaveClock { .. } | Effect::Event(_) => {}
                 Effect::Scan { id: scan, scan: of } => {
                     let page = Scanner::read(self.shard.state.ring, &of, &self.durable);
                     self.feed(Input::Scanned { scan, page: Ok(page) });

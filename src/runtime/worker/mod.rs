@@ -25,6 +25,7 @@ use slotmap::{DefaultKey, SlotMap};
 use tokio::sync::oneshot;
 
 use self::admission::Admission;
+use self::event_log::EventLog;
 use self::in_flight::{InFlightRequests, Origin};
 use self::mailbox::{ControlRequest, Mailbox, Notice, WorkerMessage};
 use crate::clock::Clock;
@@ -104,6 +105,7 @@ pub struct Worker {
     /// Bytes of responses that have not been sent yet.
     response_memory: FairShare,
     hot_keys: HotKeys,
+    event_log: EventLog,
     /// This turn has appended to the log.
     has_appended: bool,
     phase: Phase,
@@ -136,6 +138,7 @@ impl Worker {
             checkpoints: Vec::new(),
             dirty: Vec::new(),
             hot_keys: HotKeys::new(entropy::random_u64()),
+            event_log: EventLog::default(),
             has_appended: false,
             phase: Phase::Serving,
             idle_at: Instant::default(),
@@ -367,6 +370,7 @@ impl Worker {
             Effect::CheckTree { partition } => {
                 let _ = self.parts.maintenance.send(MaintenanceCommand::CheckTree(partition));
             }
+            Effect::Event(event) => self.event_log.log(self.now.instant, self.parts.id, &event),
             Effect::Reply { id, outcome } => self.on_outcome(id, outcome),
         }
     }
@@ -402,6 +406,7 @@ pub mod mailbox;
 pub mod in_flight;
 pub mod handle;
 mod admission;
+mod event_log;
 mod requests;
 mod disk;
 mod peers;

@@ -399,6 +399,7 @@ impl Core {
             Effect::CheckTree { partition } => {
                 env.after(SCRUB_AGAIN, Event::Core(self.place, CoreEvent::Scrubbed(partition)))
             }
+            Effect::Event(event) => env.note(|_| format!("{} logs: {event}", self.place)),
             Effect::Reply { id, outcome } => self.reply(id, outcome, env),
         }
     }

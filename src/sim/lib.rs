@@ -36,7 +36,7 @@ mod faults;
 mod world;
 pub mod run;
 #[cfg(test)]
-mod scenes;
+mod scripts;
 #[cfg(test)]
 mod tests;
 

@@ -3,7 +3,7 @@
 use sloop_protocol::background_work::BackgroundWork;
 
 use super::holds;
-use crate::scenes::script::Script;
+use crate::scripts::interpreter::Script;
 
 #[test]
 fn expiry_is_consistent_despite_clock_skew() {

@@ -19,7 +19,7 @@ use sloop_wire::types::{Key, Value};
 use super::holds;
 use crate::event::NodeIndex;
 use crate::run::has_one_layout;
-use crate::scenes::script::{CALLERS, Script};
+use crate::scripts::interpreter::{CALLERS, Script};
 
 const SECOND: Duration = Duration::from_secs(1);
 

@@ -18,7 +18,7 @@ use super::play;
 const BLESS: &str = "SLOOP_BLESS";
 
 fn scenes() -> Vec<PathBuf> {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("scenes");
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("scripts");
     let entries = fs::read_dir(folder).expect("the folder of this file");
     let paths = entries.map(|entry| entry.expect("a readable folder").path());
     let mut scenes: Vec<PathBuf> = paths.filter(|path| path.extension().is_some_and(|end| end == "txt")).collect();

@@ -32,12 +32,12 @@
 //! comparisons and timestamps are omitted, and all messages have the same latency, so a small change to the protocol
 //! changes few lines.
 
-mod script;
+mod interpreter;
 mod transcript;
 #[cfg(test)]
 mod tests;
 
-use script::{Output, Script};
+use interpreter::{Output, Script};
 
 /// Runs a script, and returns its text with the messages that it causes now.
 ///

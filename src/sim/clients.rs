@@ -344,7 +344,7 @@ impl Lister {
 /// Sends a client request to the shard of its partition, where it arrives after `delay`.
 fn send_to_node(env: &mut Env, caller: CallId, node: NodeIndex, request: &Request, delay: Duration) {
     let CallId { client, number } = caller;
-    env.note(|_| format!("c{client} asks n{node}: {}", trace_format::request(request)));
+    env.note(|_| format!("c{client} request n{node}: {}", trace_format::request(request)));
     env.checker.invoked(env.now, caller, node, request);
     let mut frame = BytesMut::new();
     encode_request(&mut frame, CorrelationId(number), &ClientRequest::Single(request.clone()))
@@ -376,7 +376,7 @@ fn on_reply(env: &mut Env, caller: CallId, outcome: &Result<Outcome, CoveragePoi
     }
     env.note(|_| {
         let description = outcome.as_ref().map_or_else(|point| point.name().to_owned(), trace_format::outcome);
-        format!("c{} hears: {description}", caller.client)
+        format!("c{} reply: {description}", caller.client)
     });
     env.checker.received(env.now, caller, outcome.as_ref().ok());
 }

@@ -385,7 +385,7 @@ impl Faults<'_> {
     }
 
     fn restart(&mut self, index: NodeIndex) {
-        // An operator restarts a node that reports a failed log or damage.
+        // An operator restarts a node that reports a failed log or corruption.
         let node = &self.cluster.nodes[index];
         if node.has_failed() || !node.store.damaged.is_empty() {
             self.cluster.end(index, false);

@@ -151,7 +151,7 @@ impl Operator {
             Some(outcome) => {
                 self.pending = None;
                 if let Err(why) = &outcome {
-                    cluster.env.note(|_| format!("-- operator is refused: {why}"));
+                    cluster.env.note(|_| format!("-- operator command rejected: {why}"));
                 }
                 self.on_outcome(goal, outcome, cluster);
             }
@@ -276,7 +276,7 @@ impl Operator {
         self.commands += 1;
         let id = CommandId(self.commands);
         let pid = cluster.env.endpoints[member].pid.expect("the member runs");
-        cluster.env.note(|_| format!("-- operator tells n{member}: {command:?}"));
+        cluster.env.note(|_| format!("-- operator command at n{member}: {command:?}"));
         cluster.env.after(Duration::from_millis(1), Event::Members(member, pid, MembersEvent::Order(id, command)));
         self.pending = Some(PendingCommand { id, goal, checks: 0 });
     }

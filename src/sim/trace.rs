@@ -103,23 +103,23 @@ impl Filter<'_> {
         let (sender, verb) = (words.next().unwrap_or(""), words.next().unwrap_or(""));
         let (receiver, number) = (words.next().unwrap_or(""), words.next().unwrap_or(""));
         self.is_on = match verb {
-            "asks" if number.starts_with('#') => {
+            "request" if number.starts_with('#') => {
                 insert_if(&mut self.requests, (sender.into(), number.into()), is_named)
             }
-            "asks" => insert_if(&mut self.clients, sender.into(), is_named),
-            "tells" => is_named || self.requests.remove(&(receiver.into(), number.into())),
-            "hears" => is_named || self.clients.remove(sender),
+            "request" => insert_if(&mut self.clients, sender.into(), is_named),
+            "response" => is_named || self.requests.remove(&(receiver.into(), number.into())),
+            "reply" => is_named || self.clients.remove(sender),
             _ => is_named || (sender == ".." && self.is_on),
         };
         if self.is_on {
             return Some(Relevance::Key);
         }
-        let is_about_partition = ["asks", "tells"].contains(&verb)
+        let is_about_partition = ["request", "response"].contains(&verb)
             && self.partition.is_some_and(|partition| text.contains(partition))
-            && ["collect ", "pull "].iter().any(|verb| text.contains(verb));
+            && ["gc ", "pull "].iter().any(|verb| text.contains(verb));
         let is_event = sender == "--"
             || ["starts", "does", "must"].contains(&verb)
-            || (verb == "notes" && text.to_ascii_lowercase().contains("layout"));
+            || (verb == "membership" && text.to_ascii_lowercase().contains("layout"));
         (is_about_partition || is_event).then_some(Relevance::Context)
     }
 }
@@ -140,19 +140,19 @@ mod tests {
 
     const LINES: [&str; 14] = [
         "-- n0: process killed",
-        r#"c0 asks n1: get "k1""#,
-        r#"c1 asks n1: get "k10""#,
-        r#"n1/0 asks n2 #7: fetch "k1""#,
-        r#"n1/0 asks n2 #8: fetch "k10""#,
-        "n2/0 tells n1/0 #8: nothing",
+        r#"c0 request n1: get "k1""#,
+        r#"c1 request n1: get "k10""#,
+        r#"n1/0 request n2 #7: fetch "k1""#,
+        r#"n1/0 request n2 #8: fetch "k10""#,
+        "n2/0 response n1/0 #8: nothing",
         "-- n2: process killed",
-        "n2/0 tells n1/0 #7: nothing",
+        "n2/0 response n1/0 #7: nothing",
         ".. lost",
-        "n1/1 tells n1/0 #7: nothing of that",
-        "c1 hears: found nothing",
-        "n3/0 asks n2 #9: collect Partition(3) round 1: agree",
-        "c0 hears: found nothing",
-        "n1 notes: n2 is down",
+        "n1/1 response n1/0 #7: unrelated",
+        "c1 reply: found nothing",
+        "n3/0 request n2 #9: gc Partition(3) round 1: agree",
+        "c0 reply: found nothing",
+        "n1 membership: n2 is down",
     ];
 
     fn about(names: &[&str], max: usize) -> Vec<usize> {

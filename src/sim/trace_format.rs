@@ -18,11 +18,17 @@ pub(super) fn request(request: &Request) -> String {
         }
         Request::Put(put) => {
             let mode = mode(&put.mode);
-            format!("put {} {}{mode}{}{}", put.key, value(Some(&put.value)), name(request), options(put.options))
+            format!(
+                "put {} {}{mode}{}{}",
+                put.key,
+                value(Some(&put.value)),
+                operation_id(request),
+                options(put.options)
+            )
         }
         Request::Delete(delete) => {
             let mode = mode(&delete.mode);
-            format!("delete {}{mode}{}{}", delete.key, name(request), options(delete.options))
+            format!("delete {}{mode}{}{}", delete.key, operation_id(request), options(delete.options))
         }
         Request::Siblings(key) => format!("siblings {key}"),
         Request::ListKeys(keys) => {
@@ -39,22 +45,21 @@ pub(super) fn outcome(outcome: &Outcome) -> String {
             format!("found {siblings} (R {} of {})", found.quorum.required, found.quorum.n)
         }
         Ok(Reply::Write(written)) => {
-            let level = written.quorum;
-            let replaced = joined(written.superseded.iter().map(|dot| short(*dot)));
-            let what = match written.deduplicated {
-                true if written.dot == Dot::NONE => "written before and replaced since".to_owned(),
-                true => format!("written before as {}", short(written.dot)),
-                false if written.incomplete => {
-                    format!("written as {} in place of {replaced}, incomplete", short(written.dot))
-                }
-                false => format!("written as {} in place of {replaced}", short(written.dot)),
+            let quorum = written.quorum;
+            let dot = short(written.dot);
+            let superseded = joined(written.superseded.iter().map(|dot| short(*dot)));
+            let result = match written.deduplicated {
+                true if written.dot == Dot::NONE => "deduplicated and since superseded".to_owned(),
+                true => format!("deduplicated as {dot}"),
+                false if written.incomplete => format!("written as {dot} superseding {superseded}, incomplete"),
+                false => format!("written as {dot} superseding {superseded}"),
             };
-            format!("{what} (W {}: {} owners, {} fallbacks)", level.required, level.replicas, level.fallbacks)
+            format!("{result} (W {}: {} replicas, {} fallbacks)", quorum.required, quorum.replicas, quorum.fallbacks)
         }
         Ok(Reply::Keys(page)) => {
             let keys = joined(page.keys.iter().map(ToString::to_string));
             let more = if page.next.is_some() { ", and more" } else { "" };
-            format!("lists {keys}{more} (R {} of {})", page.quorum.required, page.quorum.n)
+            format!("listed {keys}{more} (R {} of {})", page.quorum.required, page.quorum.n)
         }
         Ok(other) => format!("{other:?}"),
         Err(failure) => failure.to_string(),
@@ -64,27 +69,27 @@ pub(super) fn outcome(outcome: &Outcome) -> String {
 pub(super) fn peer_request(request: &PeerRequest) -> String {
     match request {
         PeerRequest::Merge(merge) => {
-            let stands = merge.hint_for.map_or(String::new(), |node| format!(" for {node}"));
-            format!("merge {} {}{stands}", merge.key, versions(&merge.versions))
+            let hint = merge.hint_for.map_or(String::new(), |node| format!(" with a hint for {node}"));
+            format!("merge {} {}{hint}", merge.key, versions(&merge.versions))
         }
         PeerRequest::Fetch { key, .. } => format!("fetch {key}"),
-        PeerRequest::FindOperation { key, operation } => format!("recall {key} {:x}", operation.0),
-        PeerRequest::Forward(of) => format!("do {}", self::request(of)),
+        PeerRequest::FindOperation { key, operation } => format!("find operation {:x} on {key}", operation.0),
+        PeerRequest::Forward(forwarded) => format!("forward {}", self::request(forwarded)),
         PeerRequest::Compare(compare) => match compare.level {
             TreeLevel::Root => format!("compare {} partitions", compare.partitions.len()),
             TreeLevel::Leaves => format!("compare the leaves of {} partitions", compare.partitions.len()),
         },
         PeerRequest::Pull(pull) => format!("pull {:?}, {} known", pull.partition, pull.known.len()),
         PeerRequest::List(list) => format!("list {:?}", list.partition),
-        PeerRequest::Gc(collect) => {
-            let step = match collect.step {
+        PeerRequest::Gc(gc) => {
+            let step = match gc.step {
                 GcStep::Agree(_) => "agree",
                 GcStep::Drain => "drain",
                 GcStep::Fence => "fence",
-                GcStep::Hide(_) => "retire",
-                GcStep::Purge(_) => "forget",
+                GcStep::Hide(_) => "hide",
+                GcStep::Purge(_) => "purge",
             };
-            format!("collect {:?} round {}: {step}", collect.partition, collect.round)
+            format!("gc {:?} round {}: {step}", gc.partition, gc.round)
         }
     }
 }
@@ -92,22 +97,22 @@ pub(super) fn peer_request(request: &PeerRequest) -> String {
 pub(super) fn peer_response(response: &PeerResponse) -> String {
     match response {
         PeerResponse::Stored | PeerResponse::Report(None) => "stored".to_owned(),
-        PeerResponse::Report(Some(set)) => format!("stored, and has {}", versions(set)),
+        PeerResponse::Report(Some(stored)) => format!("stored, and has {}", versions(stored)),
         PeerResponse::Replaced { versions: set, .. } => {
             format!("has {}, and knows that the operation was replaced", versions(set))
         }
-        PeerResponse::DigestMatch => "same".to_owned(),
+        PeerResponse::DigestMatch => "digest matches".to_owned(),
         PeerResponse::Versions(None) => "nothing".to_owned(),
-        PeerResponse::Versions(Some(set)) => format!("has {}", versions(set)),
-        PeerResponse::Outcome(of) => outcome(of),
-        PeerResponse::Rejected(Rejection::LayoutMismatch(stamp)) => {
-            format!("refuses: it knows layout {}", stamp.number)
+        PeerResponse::Versions(Some(stored)) => format!("has {}", versions(stored)),
+        PeerResponse::Outcome(forwarded) => outcome(forwarded),
+        PeerResponse::Rejected(Rejection::LayoutMismatch(layout)) => {
+            format!("rejected: the current layout is {}", layout.number)
         }
-        PeerResponse::Rejected(refused) => format!("refuses: {refused:?}"),
+        PeerResponse::Rejected(reason) => format!("rejected: {reason:?}"),
         PeerResponse::Digests(digests) => format!("{} digests", digests.len()),
-        PeerResponse::Page(page) => format!("{} sets", page.entries.len()),
-        PeerResponse::Gc(are_so) => {
-            format!("yes to {} of {}", are_so.iter().filter(|is_so| **is_so).count(), are_so.len())
+        PeerResponse::Page(page) => format!("{} keys", page.entries.len()),
+        PeerResponse::Gc(votes) => {
+            format!("yes to {} of {}", votes.iter().filter(|&&vote| vote).count(), votes.len())
         }
     }
 }
@@ -115,49 +120,49 @@ pub(super) fn peer_response(response: &PeerResponse) -> String {
 pub(super) fn append(append: &Append) -> String {
     let key = &append.key;
     match &append.mutation {
-        Mutation::Merge { merged: state, .. } => format!("keeps {key} {}", versions(state)),
-        Mutation::Remove { .. } => format!("drops {key}"),
-        Mutation::Replaced(replaced) => format!("learns that {} operations on {key} were replaced", replaced.len()),
-        Mutation::Hint(hint) => format!("owes {key} to {}", hint.target),
-        Mutation::HintDelivered { target } => format!("owes {key} to {target} no more"),
+        Mutation::Merge { merged, .. } => format!("stores {key} {}", versions(merged)),
+        Mutation::Remove { .. } => format!("removes {key}"),
+        Mutation::Replaced(replaced) => format!("records that {} operations on {key} were replaced", replaced.len()),
+        Mutation::Hint(hint) => format!("hint stored: {key} for {}", hint.target),
+        Mutation::HintDelivered { target } => format!("hint delivered: {key} for {target}"),
     }
 }
 
-pub(super) fn no_response(no_response: RpcError) -> &'static str {
-    match no_response {
+pub(super) fn rpc_error(error: RpcError) -> &'static str {
+    match error {
         RpcError::NotConnected => "not sent",
-        RpcError::NotAccepted => "not taken",
+        RpcError::NotAccepted => "not accepted",
         RpcError::Lost => "lost",
     }
 }
 
-pub(super) fn note(note: &MembershipEvent) -> String {
-    match note {
+pub(super) fn membership_event(event: &MembershipEvent) -> String {
+    match event {
         MembershipEvent::Liveness { name, liveness } => {
-            let seen = match liveness {
+            let state = match liveness {
                 Liveness::Up => "up",
-                Liveness::Suspect => "silent",
+                Liveness::Suspect => "suspect",
                 Liveness::Down => "down",
             };
-            format!("{name} is {seen}")
+            format!("{name} is {state}")
         }
         MembershipEvent::Rollback { name } => format!("{name} was started from an old image"),
         MembershipEvent::Staged { name } => format!("{name} has joined and waits for a layout"),
-        MembershipEvent::ChangeStarted { layout_id: stamp, nodes } => {
-            format!("layout {} of {nodes} nodes is pending", stamp.number)
+        MembershipEvent::ChangeStarted { layout_id, nodes } => {
+            format!("layout {} of {nodes} nodes is pending", layout_id.number)
         }
-        MembershipEvent::StepCompleted { layout_id: stamp, completed: mark } => {
-            let how = match mark {
+        MembershipEvent::StepCompleted { layout_id, completed } => {
+            let progress = match completed {
                 CompletedStep::None => "knows",
-                CompletedStep::Write => "writes by",
-                CompletedStep::Transfer => "holds all of",
-                CompletedStep::Read => "reads by",
+                CompletedStep::Write => "writes to",
+                CompletedStep::Transfer => "has transferred the data of",
+                CompletedStep::Read => "reads from",
                 CompletedStep::All => "uses only",
             };
-            format!("{how} layout {}", stamp.number)
+            format!("{progress} layout {}", layout_id.number)
         }
-        MembershipEvent::ChangeCompleted { layout_id: stamp, nodes } => {
-            format!("layout {} of {nodes} nodes is stored", stamp.number)
+        MembershipEvent::ChangeCompleted { layout_id, nodes } => {
+            format!("layout {} of {nodes} nodes is active", layout_id.number)
         }
         MembershipEvent::JoinNeedsCommit => "joined nodes wait for an operator, because members hold data".to_owned(),
         MembershipEvent::ChangeSuperseded { .. }
@@ -166,7 +171,7 @@ pub(super) fn note(note: &MembershipEvent) -> String {
         | MembershipEvent::UdpFails { .. }
         | MembershipEvent::UdpWorks { .. }
         | MembershipEvent::EventLoopStalled { .. }
-        | MembershipEvent::PersistFailed => format!("{note:?}"),
+        | MembershipEvent::PersistFailed => format!("{event:?}"),
     }
 }
 
@@ -190,7 +195,7 @@ pub(super) fn value(value: Option<&Value>) -> String {
 fn mode(mode: &WriteMode) -> &'static str {
     match mode {
         WriteMode::Blind => "",
-        WriteMode::Sibling => " beside",
+        WriteMode::Sibling => " as-sibling",
         WriteMode::Context(_) => " in context",
         WriteMode::Unchanged(_) => " if unchanged",
         WriteMode::Absent => " if absent",
@@ -198,11 +203,11 @@ fn mode(mode: &WriteMode) -> &'static str {
 }
 
 /// Formats the operation id. Ids that a forwarding node generated are random, so they are not printed.
-fn name(request: &Request) -> String {
+fn operation_id(request: &Request) -> String {
     match request.operation().map(OperationId::as_bytes) {
         None => String::new(),
-        Some(id) if id.iter().all(u8::is_ascii_graphic) => format!(" named {}", String::from_utf8_lossy(id)),
-        Some(_) => " named by its node".to_owned(),
+        Some(id) if id.iter().all(u8::is_ascii_graphic) => format!(" op {}", String::from_utf8_lossy(id)),
+        Some(_) => " op (generated)".to_owned(),
     }
 }
 
@@ -210,18 +215,18 @@ fn options(options: RequestOptions) -> String {
     let quorum = if options.quorum == 0 { String::new() } else { format!(" q={}", options.quorum) };
     let strict = if options.strict { " strict" } else { "" };
     let retry = if options.retry { " retry" } else { "" };
-    let deadline = if options.timeout_ms == 0 { String::new() } else { format!(" ms={}", options.timeout_ms) };
+    let timeout = if options.timeout_ms == 0 { String::new() } else { format!(" ms={}", options.timeout_ms) };
     let expiry = match options.expiry {
         None => String::new(),
         Some(Expiry::After(ms)) => format!(" ttl={ms}"),
         Some(Expiry::At(time)) => format!(" until={}", time.0),
     };
-    format!("{quorum}{strict}{retry}{deadline}{expiry}")
+    format!("{quorum}{strict}{retry}{timeout}{expiry}")
 }
 
 /// Formats versions as their dots.
-fn versions(set: &VersionSet) -> String {
-    joined(set.as_slice().iter().map(|version| short(version.dot)))
+fn versions(versions: &VersionSet) -> String {
+    joined(versions.as_slice().iter().map(|version| short(version.dot)))
 }
 
 pub(super) fn joined(parts: impl Iterator<Item = String>) -> String {

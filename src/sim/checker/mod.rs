@@ -131,7 +131,7 @@ impl Checker {
         let node_model = &mut self.model.nodes[node];
         node_model.is_alive = false;
         node_model.is_paused = false;
-        node_model.damaged.clear();
+        node_model.corrupt.clear();
     }
 
     pub(super) fn on_quiescent(&mut self, now: Instant, quiescent: &QuiescentState) {

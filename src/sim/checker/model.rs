@@ -121,7 +121,7 @@ pub(crate) struct NodeModel {
     /// Partitions that it lost to corruption and is copying from other replicas.
     pub missing: BTreeSet<Partition>,
     /// Partitions that it knows to be corrupt, and will discard at its next start.
-    pub damaged: BTreeSet<Partition>,
+    pub corrupt: BTreeSet<Partition>,
     pub is_removed: bool,
     /// Whether its disk was overwritten with an old image since its last start.
     pub is_restored: bool,
@@ -297,7 +297,7 @@ impl Model {
 
     pub(crate) fn access_of(&self, node: NodeIndex, request: &PeerRequest) -> PartitionAccess {
         let partition = request.partition(self.ring);
-        let is_corrupt = self.nodes[node].damaged.contains(&partition);
+        let is_corrupt = self.nodes[node].corrupt.contains(&partition);
         PartitionAccess { partition, is_read: request.is_read(), is_corrupt }
     }
 
@@ -346,7 +346,7 @@ impl NodeModel {
             has_hung_store: false,
             corrupt_tree: None,
             missing: BTreeSet::new(),
-            damaged: BTreeSet::new(),
+            corrupt: BTreeSet::new(),
             is_removed: false,
             is_restored: false,
             last_fault_at: Instant(0),

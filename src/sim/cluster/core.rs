@@ -336,7 +336,7 @@ impl Core {
     /// Sets of a partition cannot be read. Blocks are damaged only on nodes that share their data with others.
     fn on_damage(&mut self, partition: Partition, env: &mut Env) {
         self.driver.engine.mark_corrupt(partition);
-        env.checker.model.nodes[self.place.node].damaged.insert(partition);
+        env.checker.model.nodes[self.place.node].corrupt.insert(partition);
     }
 
     /// Gives an input to the shard, and carries out the effects, until nothing more follows.
@@ -420,14 +420,16 @@ impl Core {
             (Ok(()), None) => Some(RpcError::NotConnected),
             (Ok(()), Some(node)) => {
                 let core = env.endpoints[node].cores.core_of(partition);
-                env.note(|_| format!("{} asks n{node} #{}: {}", self.place, id.0, trace_format::peer_request(request)));
+                env.note(|_| {
+                    format!("{} request n{node} #{}: {}", self.place, id.0, trace_format::peer_request(request))
+                });
                 // A write that was refused could succeed if it arrived twice. Real connections never deliver twice.
                 let repeatable = !matches!(request, PeerRequest::Forward(request) if request.is_write());
                 env.send_request(self.place, (node, core), id, frame.freeze(), repeatable)
             }
         };
         if let Some(no_response) = no_response {
-            env.note(|_| format!(".. {}", trace_format::no_response(no_response)));
+            env.note(|_| format!(".. {}", trace_format::rpc_error(no_response)));
             env.coverage.response(&Err(no_response));
             self.driver.queue(Input::PeerResponse { request: id, response: Err(no_response) });
         }
@@ -437,7 +439,7 @@ impl Core {
         let (reply_to, about) = self.tickets.remove(&ticket).expect("a request gets one response");
         env.checker.observe(env.now, &Observation::PeerResponse { node: self.place.node, access: about, response });
         let (place, number) = (reply_to.addr, reply_to.request.0);
-        env.note(|_| format!("{} tells {place} #{number}: {}", self.place, trace_format::peer_response(response)));
+        env.note(|_| format!("{} response {place} #{number}: {}", self.place, trace_format::peer_response(response)));
         let mut frame = BytesMut::new();
         peer::encode_peer_response(&mut frame, CorrelationId(number + 1), response, self.driver.is_saturated());
         env.send_response(self.place.node, reply_to, frame.freeze());

@@ -186,7 +186,7 @@ impl Members {
                 }
                 Effect::View(view) => self.show(view, env),
                 Effect::Stop(refusal) => {
-                    env.note(|_| format!("n{} must end: {refusal}", self.at));
+                    env.note(|_| format!("n{} must exit: {refusal}", self.at));
                     if matches!(refusal, NodeRejection::Left { .. }) {
                         env.coverage.hit(CoveragePoint::NodeLeft);
                     }
@@ -194,7 +194,7 @@ impl Members {
                 }
                 Effect::Event(note) => {
                     env.coverage.noted(&note);
-                    env.note(|_| format!("n{} notes: {}", self.at, trace_format::note(&note)));
+                    env.note(|_| format!("n{} membership: {}", self.at, trace_format::membership_event(&note)));
                 }
             }
         }

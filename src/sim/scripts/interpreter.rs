@@ -19,28 +19,28 @@ use crate::world::World;
 use crate::{Scenario, SimRng, trace_format};
 
 /// Time for all effects of a request or an admin command to play out.
-const TURN: Duration = Duration::from_millis(500);
+const SETTLE_TIME: Duration = Duration::from_millis(500);
 
 /// Polling interval for conditions. Every state that a script waits for lasts longer than this.
 const POLL_INTERVAL: Duration = Duration::from_micros(100);
 
 /// Time limit for a wait.
-const LIMIT: Duration = Duration::from_secs(240);
+const MAX_WAIT: Duration = Duration::from_secs(240);
 
-const CLIENTS: [&str; 3] = ["client", "ann", "bob"];
+const CLIENT_NAMES: [&str; 3] = ["client", "ann", "bob"];
 
 /// Number of clients. Scripts can refer to the first few by name.
-pub(super) const CALLERS: usize = 32;
+pub(super) const CLIENTS: usize = 32;
 
 /// The key whose messages appear in the transcript.
-const TOPIC: &str = "k";
+const TRACED_KEY: &str = "k";
 
 /// The outcome of a command.
 pub(super) struct Output {
     /// The messages, line by line.
     pub(super) messages: Vec<String>,
-    /// The reply to a client, or the state that the command shows.
-    pub(super) shown: String,
+    /// The reply to a client, or the state that the command prints.
+    pub(super) result: String,
 }
 
 pub(super) struct Script {
@@ -48,25 +48,25 @@ pub(super) struct Script {
     transcript: Transcript,
     /// The name of each node in the script.
     names: Vec<String>,
-    orders: u64,
+    admin_commands: u64,
 }
 
 impl Script {
     /// Forms a cluster.
-    pub(super) fn begin(settings: &[&str]) -> Script {
+    pub(super) fn start(settings: &[&str]) -> Script {
         let rng = SimRng::with_min_delays(1);
         let config = config(settings);
-        let partition = Ring::new(config.partitions).partition(&key(TOPIC));
+        let partition = Ring::new(config.partitions).partition(&key(TRACED_KEY));
         let mut world = World::new(rng, config, Trace::on());
-        form_cluster(&mut world).unwrap_or_else(|(_, what)| panic!("{what}"));
-        world.run(TURN);
+        form_cluster(&mut world).unwrap_or_else(|(_, reason)| panic!("{reason}"));
+        world.run(SETTLE_TIME);
         let transcript = Transcript::new(world.cluster.env.trace.lines().len(), partition);
-        let mut script = Script { world, transcript, names: Vec::new(), orders: 0 };
+        let mut script = Script { world, transcript, names: Vec::new(), admin_commands: 0 };
         let replicas = script.replicas();
         let mut spares = 0;
         for index in 0..script.world.cluster.nodes.len() {
             let name = match replicas.iter().position(|replica| *replica == index) {
-                Some(place) => format!("owner{}", place + 1),
+                Some(position) => format!("replica{}", position + 1),
                 None => {
                     spares += 1;
                     format!("spare{spares}")
@@ -74,64 +74,65 @@ impl Script {
             };
             script.name_node(index, name);
         }
-        for (client, name) in CLIENTS.iter().enumerate() {
-            script.transcript.call(format!("c{client}"), name);
+        for (client, name) in CLIENT_NAMES.iter().enumerate() {
+            script.transcript.add_alias(format!("c{client}"), name);
         }
         script
     }
 
     fn name_node(&mut self, index: NodeIndex, name: String) {
-        self.transcript.call(self.world.cluster.nodes[index].name.clone(), &name);
+        self.transcript.add_alias(self.world.cluster.nodes[index].name.clone(), &name);
         self.names.push(name);
     }
 
     fn replicas(&self) -> Vec<NodeIndex> {
         let world = &self.world;
-        let view = world.cluster.nodes.iter().find_map(|node| node.view()).expect("a cluster was founded");
-        let replicas = view.layout.replicas(world.cluster.env.ring().partition(&key(TOPIC)));
+        let view = world.cluster.nodes.iter().find_map(|node| node.view()).expect("the cluster has been bootstrapped");
+        let replicas = view.layout.replicas(world.cluster.env.ring().partition(&key(TRACED_KEY)));
         replicas.filter_map(|replica| world.cluster.env.at(replica)).collect()
     }
 
     pub(super) fn perform(&mut self, command: &[&str]) -> Output {
-        let (command, turn) = match command {
+        let (command, settle_time) = match command {
             [command @ .., "at", "once"] => (command, Duration::ZERO),
             [.., "async"] => (command, Duration::ZERO),
-            ["put" | "get" | "delete" | "order", ..] => (command, TURN),
+            ["put" | "get" | "delete" | "admin", ..] => (command, SETTLE_TIME),
             command => (command, Duration::ZERO),
         };
-        let (mut more, mut shown) = (Vec::new(), String::new());
+        let mut listing = Vec::new();
+        let mut result = String::new();
         match command {
-            [call @ .., "async"] => {
-                self.call(call);
+            [request @ .., "async"] => {
+                self.send(request);
             }
             ["put" | "get" | "delete", ..] => {
-                let client = self.call(command);
-                shown = self.reply(client);
+                let client = self.send(command);
+                result = self.await_reply(client);
             }
-            ["answer", "to", client] => shown = self.reply(self::client(client)),
-            ["copies"] => more = self.copies(),
-            ["copy", key, "at", node] => shown = self.copy(key, node),
-            ["step", "at", node] => shown = self.step(node),
-            ["order", order @ .., "at", member] => self.order(order, member),
+            ["await", client] => result = self.await_reply(self::client(client)),
+            ["replicas"] => listing = self.describe_replicas(),
+            ["stored", key, "at", node] => result = self.stored_values(key, node),
+            ["step", "at", node] => result = self.step(node),
+            ["admin", command @ .., "at", member] => self.run_admin_command(command, member),
             ["join", node, "by", member] => self.join(node, member),
-            ["wait", "until", "rest"] => self.wait(|world| has_one_layout(world) && pending_work(world).is_none()),
+            ["wait", "until", "quiescent"] => self.wait(|world| has_one_layout(world) && pending_work(world).is_none()),
             ["wait", "until", node, "is", "at", step] => self.wait_until(|script| script.step(node), step),
-            ["wait", "until", node, "has", "forgotten", key] => {
-                self.wait_until(|script| script.copy(key, node), "nothing");
+            ["wait", "until", node, "has", "purged", key] => {
+                self.wait_until(|script| script.stored_values(key, node), "nothing");
             }
             ["wait", time] => drop(self.world.run(duration(time))),
-            _ => self.change_world(command),
+            _ => self.inject_fault(command),
         }
-        self.world.run(turn);
+        self.world.run(settle_time);
         let violation = &self.world.cluster.env.checker.violation;
         assert!(violation.is_none(), "after {}: {violation:?}", command.join(" "));
         let mut messages = self.transcript.translate(self.world.cluster.env.trace.lines());
-        messages.extend(more);
-        Output { messages, shown }
+        messages.extend(listing);
+        Output { messages, result }
     }
 
     /// Starts or ends a fault.
-    fn change_world(&mut self, command: &[&str]) {
+    fn inject_fault(&mut self, command: &[&str]) {
         match command {
             ["kill", nodes @ ..] => self.each(nodes, |world, index| world.cluster.end(index, false)),
             ["stop", nodes @ ..] => self.each(nodes, |world, index| world.cluster.stop(index)),
@@ -145,7 +146,7 @@ impl Script {
             ["fill", "the", "disk", "of", nodes @ ..] => {
                 self.each(nodes, |world, index| world.cluster.nodes[index].store.is_full = true)
             }
-            ["damage", key, "at", node] => self.damage(key, node),
+            ["corrupt", key, "at", node] => self.corrupt(key, node),
             ["clock", "of", node, "is", time, "ahead"] => {
                 let ahead = i64::try_from(duration(time).as_millis()).expect("a short time");
                 self.each(&[node], |world, index| world.cluster.env.endpoints[index].clock.jump(ahead));
@@ -153,7 +154,7 @@ impl Script {
             }
             ["cut", node, "from", others @ ..] => {
                 let links = self.links(node, others);
-                let back = links.iter().map(|(one, other)| (*other, *one));
+                let back = links.iter().map(|&(from, to)| (to, from));
                 self.world.cluster.env.network.cut.extend(links.iter().copied().chain(back));
             }
             ["clog", node, "to", others @ ..] => {
@@ -180,12 +181,13 @@ impl Script {
         self.names.iter().position(|known| known == name).unwrap_or_else(|| panic!("no node is called {name}"))
     }
 
-    fn call(&mut self, words: &[&str]) -> usize {
+    fn send(&mut self, words: &[&str]) -> usize {
         let after = |word: &str| words.iter().position(|other| *other == word).map(|index| words[index + 1]);
         let node = self.node(after("at").expect("a request names its node"));
         let client = after("by").map_or(0, client);
-        let (key, options) = (key(words[1]), options(words));
-        let operation = after("named").map(|id| OperationId::new(id).expect("a short id"));
+        let key = key(words[1]);
+        let options = options(words);
+        let operation = after("op").map(|id| OperationId::new(id).expect("a short id"));
         let context = || self.world.clients.context(client, &key).expect("the client has a context of the key").clone();
         let mode = if words.contains(&"context") {
             WriteMode::Context(context())
@@ -193,7 +195,7 @@ impl Script {
             WriteMode::Unchanged(context())
         } else if words.contains(&"if-absent") {
             WriteMode::Absent
-        } else if words.contains(&"beside") {
+        } else if words.contains(&"as-sibling") {
             WriteMode::Sibling
         } else {
             WriteMode::Blind
@@ -212,18 +214,18 @@ impl Script {
     }
 
     /// Waits for a client's reply and returns its description.
-    fn reply(&mut self, client: usize) -> String {
+    fn await_reply(&mut self, client: usize) -> String {
         self.wait(|world| !world.clients.is_waiting(client));
-        let start = format!(" c{client} hears: ");
+        let start = format!(" c{client} reply: ");
         let reply = self.world.cluster.env.trace.lines().iter().rev().find_map(|line| line.split_once(&start));
         reply.expect("the client has a reply").1.to_owned()
     }
 
     pub(super) fn wait(&mut self, is_met: impl Fn(&World) -> bool) {
-        let waited = self.world.wait(LIMIT, is_met);
+        let waited = self.world.wait(MAX_WAIT, is_met);
         assert!(
             waited.is_some(),
-            "the scene waits for too long: {:?}, {:?}",
+            "the script timed out: {:?}, {:?}",
             pending_work(&self.world),
             self.world.cluster.env.checker.violation
         );
@@ -231,28 +233,28 @@ impl Script {
 
     /// Advances time until `describe` returns `expected`.
     fn wait_until(&mut self, describe: impl Fn(&Script) -> String, expected: &str) {
-        let until = self.world.cluster.env.now + LIMIT;
+        let until = self.world.cluster.env.now + MAX_WAIT;
         while describe(self) != expected {
-            assert!(self.world.cluster.env.now < until, "the node shows {}, and not {expected}", describe(self));
+            assert!(self.world.cluster.env.now < until, "expected {expected}, but found {}", describe(self));
             self.world.run(POLL_INTERVAL);
         }
     }
 
     fn links(&self, node: &str, others: &[&str]) -> Vec<(NodeIndex, NodeIndex)> {
-        let one = self.node(node);
-        others.iter().map(|other| (one, self.node(other))).collect()
+        let from = self.node(node);
+        others.iter().map(|other| (from, self.node(other))).collect()
     }
 
     fn heal(&mut self) {
         let Network { cut, .. } = std::mem::take(&mut self.world.cluster.env.network);
-        for (one, other) in cut.into_iter().filter(|(one, other)| one < other) {
-            self.world.cluster.env.link(one, other);
+        for (a, b) in cut.into_iter().filter(|(a, b)| a < b) {
+            self.world.cluster.env.link(a, b);
         }
     }
 
     /// Corrupts a key on a node's disk. The node is restarted first so that it has nothing cached, and because a later
     /// start would discard the corrupt data.
-    fn damage(&mut self, name: &str, node: &str) {
+    fn corrupt(&mut self, name: &str, node: &str) {
         let index = self.node(node);
         self.world.cluster.end(index, false);
         self.world.start(index);
@@ -270,36 +272,37 @@ impl Script {
         self.world.start(index);
     }
 
-    fn order(&mut self, order: &[&str], member: &str) {
+    fn run_admin_command(&mut self, words: &[&str], member: &str) {
         let id = |node: &str| self.world.cluster.nodes[self.node(node)].id();
-        let order = match order {
+        let command = match words {
             ["leave", node] => AdminCommand::Leave(id(node)),
             ["remove", node] => AdminCommand::Remove(id(node)),
             ["replace", node] => AdminCommand::Replace { node: id(node), by: None },
             ["weight", node, weight] => AdminCommand::Weight(id(node), weight.parse().expect("a weight")),
             ["commit"] => AdminCommand::Commit,
-            _ => panic!("no such order: {}", order.join(" ")),
+            _ => panic!("unknown admin command: {}", words.join(" ")),
         };
-        if let AdminCommand::Remove(removed) = &order {
+        if let AdminCommand::Remove(removed) = &command {
             let index = self.world.cluster.env.at(*removed).expect("it was named");
             self.world.cluster.env.checker.model.nodes[index].is_removed = true;
         }
-        self.orders += 1;
-        let (id, index) = (CommandId(self.orders), self.node(member));
+        self.admin_commands += 1;
+        let id = CommandId(self.admin_commands);
+        let index = self.node(member);
         let pid = self.world.cluster.env.endpoints[index].pid.expect("the member runs");
-        self.world.cluster.env.after(Duration::ZERO, Event::Members(index, pid, MembersEvent::Order(id, order)));
+        self.world.cluster.env.after(Duration::ZERO, Event::Members(index, pid, MembersEvent::Order(id, command)));
         while !self.world.cluster.env.ordered.contains_key(&id) {
             assert!(self.world.run(POLL_INTERVAL), "a guarantee is violated");
         }
-        if let Some(Err(why)) = self.world.cluster.env.ordered.remove(&id) {
-            panic!("the order is refused: {why}");
+        if let Some(Err(reason)) = self.world.cluster.env.ordered.remove(&id) {
+            panic!("the admin command was rejected: {reason}");
         }
     }
 
     /// Describes the values that a node stores for a key, with `!` for a tombstone.
-    fn copy(&self, name: &str, node: &str) -> String {
-        let set = self.world.cluster.env.checker.model.nodes[self.node(node)].data.get(&key(name));
-        let versions = set.map_or(&[][..], |set| set.as_slice()).iter();
+    fn stored_values(&self, name: &str, node: &str) -> String {
+        let versions = self.world.cluster.env.checker.model.nodes[self.node(node)].data.get(&key(name));
+        let versions = versions.map_or(&[][..], |versions| versions.as_slice()).iter();
         let mut values: Vec<String> = versions.map(|version| trace_format::value(version.value.as_ref())).collect();
         values.sort_unstable();
         trace_format::joined(values.into_iter())
@@ -312,21 +315,22 @@ impl Script {
     }
 
     /// Describes which nodes store the key and which hold hints for it.
-    fn copies(&mut self) -> Vec<String> {
-        let key = key(TOPIC);
-        let (mut held, mut hints) = (Vec::new(), Vec::new());
+    fn describe_replicas(&mut self) -> Vec<String> {
+        let key = key(TRACED_KEY);
+        let mut statements = Vec::new();
+        let mut hints = Vec::new();
         for (index, node) in self.world.cluster.env.checker.model.nodes.iter().enumerate() {
-            if let Some(set) = node.data.get(&key) {
-                let versions = set.as_slice().iter().map(trace_format::version).collect::<Vec<_>>();
-                held.push((index, format!("holds {}", versions.join(" | "))));
+            if let Some(versions) = node.data.get(&key) {
+                let versions: Vec<_> = versions.as_slice().iter().map(trace_format::version).collect();
+                statements.push((index, format!("stores {}", versions.join(" | "))));
             }
-            hints.extend(node.hints.keys().map(|(_, target)| (index, format!("owes k to {target}"))));
+            hints.extend(node.hints.keys().map(|(_, target)| (index, format!("has a hint for {target}"))));
         }
-        if held.is_empty() && hints.is_empty() {
-            return vec!["nobody holds k".to_owned()];
+        statements.extend(hints);
+        if statements.is_empty() {
+            return vec!["no node stores k".to_owned()];
         }
-        held.extend(hints);
-        self.transcript.say(&held)
+        self.transcript.format_per_node(&statements)
     }
 }
 
@@ -347,13 +351,13 @@ fn config(settings: &[&str]) -> RunConfig {
         network_latency: ms(1),
         fsync_latency: ms(1),
         read_latency: ms(1),
-        anti_entropy_interval: time("compare", Duration::from_secs(3_600)),
+        anti_entropy_interval: time("anti-entropy", Duration::from_secs(3_600)),
         keeps_hints: setting("hints") != Some("off"),
         hints_bytes_max: setting("hint-bytes").map_or(calm.hints_bytes_max, |bytes| bytes.parse().expect("a number")),
-        tombstone_grace: time("age", TOMBSTONE_GRACE),
+        tombstone_grace: time("grace", TOMBSTONE_GRACE),
         background_rate: setting("rate").map_or(1024 * 1024, |number| number.parse().expect("a number")),
         store: StoreSizes { queue_bytes_max: 2 << 20, memtable_bytes_max: 4 << 20, ..calm.store },
-        clients: CALLERS,
+        clients: CLIENTS,
         ..calm
     }
 }
@@ -363,7 +367,7 @@ fn key(name: &str) -> Key {
 }
 
 fn client(name: &str) -> usize {
-    CLIENTS.iter().position(|known| *known == name).unwrap_or_else(|| panic!("no client is called {name}"))
+    CLIENT_NAMES.iter().position(|known| *known == name).unwrap_or_else(|| panic!("no client is called {name}"))
 }
 
 fn options(words: &[&str]) -> RequestOptions {

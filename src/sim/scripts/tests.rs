@@ -12,69 +12,66 @@ mod tombstones;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use super::play;
+use super::run;
 
 /// If this environment variable is set, the test rewrites the scripts with the current messages.
 const BLESS: &str = "SLOOP_BLESS";
 
-fn scenes() -> Vec<PathBuf> {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("scripts");
-    let entries = fs::read_dir(folder).expect("the folder of this file");
-    let paths = entries.map(|entry| entry.expect("a readable folder").path());
-    let mut scenes: Vec<PathBuf> = paths.filter(|path| path.extension().is_some_and(|end| end == "txt")).collect();
-    scenes.sort();
-    scenes
+fn script_files() -> Vec<PathBuf> {
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("scripts");
+    let mut paths: Vec<PathBuf> = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path()).collect();
+    paths.retain(|path| path.extension().is_some_and(|extension| extension == "txt"));
+    paths.sort();
+    paths
 }
 
 /// Runs a script and checks the results that it expects.
-fn holds(scene: &str) {
-    let lines: Vec<&str> = scene.lines().map(str::trim).collect();
-    play(&lines.join("\n"));
+fn check(script: &str) {
+    let lines: Vec<&str> = script.lines().map(str::trim).collect();
+    run(&lines.join("\n"));
 }
 
 /// Returns a diff that spans from the first to the last differing line.
-fn difference(expected: &str, actual: &str) -> String {
-    let (expected, actual): (Vec<&str>, Vec<&str>) = (expected.lines().collect(), actual.lines().collect());
-    let shorter = expected.len().min(actual.len());
-    let same = (0..shorter).take_while(|i| expected[*i] == actual[*i]).count();
-    let tail = (0..shorter - same).take_while(|back| {
-        let of = |lines: &[&str]| lines[lines.len() - 1 - back].to_owned();
-        of(&expected) == of(&actual)
-    });
-    let tail = tail.count();
-    let lines = |mark: char, lines: &[&str]| {
-        let marked = lines[same..lines.len() - tail].iter().map(|line| format!("{mark} {line}\n"));
-        marked.collect::<String>()
-    };
-    format!("from line {}:\n{}{}", same + 1, lines('-', &expected), lines('+', &actual))
-}
-
-#[test]
-fn scenes_match_their_files() {
-    let blesses = std::env::var_os(BLESS).is_some();
-    let mut failed = Vec::new();
-    for path in scenes() {
-        let expected = fs::read_to_string(&path).expect("a scene is text");
-        // Shown if the test fails.
-        println!("{}", path.display());
-        let actual = play(&expected);
-        if blesses {
-            fs::write(&path, &actual).expect("the folder is writable");
-        } else if expected != actual {
-            let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-            failed.push(format!("{name} has other messages, {}", difference(&expected, &actual)));
+fn diff(expected: &str, actual: &str) -> String {
+    let expected: Vec<&str> = expected.lines().collect();
+    let actual: Vec<&str> = actual.lines().collect();
+    let prefix = expected.iter().zip(&actual).take_while(|(a, b)| a == b).count();
+    let (expected, actual) = (&expected[prefix..], &actual[prefix..]);
+    let suffix = expected.iter().rev().zip(actual.iter().rev()).take_while(|(a, b)| a == b).count();
+    let mut diff = format!("from line {}:\n", prefix + 1);
+    for (sign, lines) in [('-', expected), ('+', actual)] {
+        for line in &lines[..lines.len() - suffix] {
+            diff += &format!("{sign} {line}\n");
         }
     }
-    assert!(failed.is_empty(), "\n{}\n{BLESS}=1 rewrites the scenes", failed.join("\n"));
+    diff
 }
 
 #[test]
-fn a_scene_is_reproducible() {
-    let scene = "cluster nodes=4\n> put k 1 at spare1\n> kill owner2\n> get k at owner1\n";
-    assert_eq!(play(scene), play(scene));
+fn scripts_match_their_files() {
+    let bless = std::env::var_os(BLESS).is_some();
+    let mut failures = Vec::new();
+    for path in script_files() {
+        let expected = fs::read_to_string(&path).unwrap();
+        // The test harness shows this if the test fails.
+        println!("{}", path.display());
+        let actual = run(&expected);
+        if bless {
+            fs::write(&path, &actual).unwrap();
+        } else if expected != actual {
+            failures.push(format!("the messages of {} differ {}", path.display(), diff(&expected, &actual)));
+        }
+    }
+    assert!(failures.is_empty(), "\n{}\n{BLESS}=1 rewrites the scripts", failures.join("\n"));
+}
+
+#[test]
+fn scripts_are_deterministic() {
+    let script = "cluster nodes=4\n> put k 1 at spare1\n> kill replica2\n> get k at replica1\n";
+    assert_eq!(run(script), run(script));
 }
 
 #[test]
 fn changed_messages_are_reported() {
-    assert_eq!(difference("a\nb\nc\n", "a\nx\ny\nc\n"), "from line 2:\n- b\n+ x\n+ y\n");
+    assert_eq!(diff("a\nb\nc\n", "a\nx\ny\nc\n"), "from line 2:\n- b\n+ x\n+ y\n");
 }

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::NodeId;
 
+#[derive(Default)]
 pub(super) struct Transcript {
     /// Maps the names of nodes and clients in the trace to those in the script.
     names: BTreeMap<String, String>,
@@ -15,10 +16,10 @@ pub(super) struct Transcript {
     dots: Vec<String>,
     /// The selected peer requests that await a response, by sender and request number.
     requests: BTreeSet<(String, String)>,
-    /// The node that each client asked last.
-    called: BTreeMap<String, String>,
+    /// The node to which each client sent its last request.
+    coordinators: BTreeMap<String, String>,
     /// Number of trace lines consumed so far.
-    read: usize,
+    consumed: usize,
 }
 
 /// The kind of a line.
@@ -29,10 +30,10 @@ enum Kind {
     /// A node marks other nodes as up or down.
     Liveness,
     /// A local event on a node.
-    Note,
+    Local,
 }
 
-/// One line of the scene.
+/// One line of the transcript.
 struct Message {
     kind: Kind,
     from: BTreeSet<String>,
@@ -45,18 +46,18 @@ impl Message {
         Message { kind, from: [from].into(), to: to.into_iter().collect(), text }
     }
 
-    fn is_like(&self, other: &Message) -> bool {
+    fn has_same_content(&self, other: &Message) -> bool {
         self.kind == other.kind && self.text == other.text
     }
 
-    /// Combines two lines into one, if that is possible.
-    fn join(&mut self, other: &Message) -> bool {
-        let is_one = self.is_like(other) && (self.from == other.from || self.to == other.to);
-        if is_one {
+    /// Merges `other` into this line if they differ only in their senders or only in their receivers.
+    fn try_merge(&mut self, other: &Message) -> bool {
+        let can_merge = self.has_same_content(other) && (self.from == other.from || self.to == other.to);
+        if can_merge {
             self.from.extend(other.from.iter().cloned());
             self.to.extend(other.to.iter().cloned());
         }
-        is_one
+        can_merge
     }
 
     fn line(&self) -> String {
@@ -65,52 +66,52 @@ impl Message {
         match self.kind {
             Kind::Sent => format!("{from} -> {to}: {text}"),
             Kind::Liveness => format!("{from}: {to} {} {text}", if self.to.len() == 1 { "is" } else { "are" }),
-            Kind::Note => format!("{from}: {text}"),
+            Kind::Local => format!("{from}: {text}"),
         }
     }
 }
 
 impl Transcript {
-    /// Creates a transcript that skips the first `read` lines of the trace. The key `k` is in `partition`.
-    pub(super) fn new(read: usize, partition: Partition) -> Transcript {
+    /// Creates a transcript that skips the first `consumed` lines of the trace. The key `k` is in `partition`.
+    pub(super) fn new(consumed: usize, partition: Partition) -> Transcript {
         let topics = vec![("\"k\"".to_owned(), "k"), (format!("{partition:?}"), "its partition")];
-        let (names, dots, requests, called) = Default::default();
-        Transcript { names, topics, dots, requests, called, read }
+        Transcript { topics, consumed, ..Transcript::default() }
     }
 
-    /// Gives a node or a client its name in the scene.
-    pub(super) fn call(&mut self, traced: String, name: &str) {
+    /// Gives a node or a client its name in the script.
+    pub(super) fn add_alias(&mut self, traced: String, name: &str) {
         self.names.insert(NodeId::from_name(&traced).to_string(), name.to_owned());
         self.names.insert(traced, name.to_owned());
     }
 
     /// Translates the lines that were added since the last call.
     pub(super) fn translate(&mut self, lines: &[String]) -> Vec<String> {
-        let mut response: Vec<Message> = Vec::new();
+        let mut messages: Vec<Message> = Vec::new();
         let mut is_shown = false;
-        for line in &lines[self.read..] {
-            let (_, line) = line.trim_start().split_once(' ').expect("a line begins with its time");
-            if let (Some(end), Some(last)) = (line.strip_prefix(".. "), response.last_mut()) {
+        for line in &lines[self.consumed..] {
+            let (_, line) = line.trim_start().split_once(' ').expect("a line starts with its time");
+            if let (Some(error), Some(last)) = (line.strip_prefix(".. "), messages.last_mut()) {
                 if is_shown {
-                    last.text += &format!(" ({end})");
+                    last.text += &format!(" ({error})");
                 }
                 continue;
             }
             let message = self.translate_line(line);
             is_shown = message.is_some();
-            response.extend(message);
+            messages.extend(message);
         }
-        self.read = lines.len();
-        gather(response).iter().map(Message::line).collect()
+        self.consumed = lines.len();
+        coalesce(messages).iter().map(Message::line).collect()
     }
 
-    /// Formats notes about nodes, which are given by index.
-    pub(super) fn say(&mut self, notes: &[(usize, String)]) -> Vec<String> {
-        let message = |(index, text): &(usize, String)| {
+    /// Formats statements about nodes, which are given by index.
+    pub(super) fn format_per_node(&mut self, statements: &[(usize, String)]) -> Vec<String> {
+        let mut messages = Vec::new();
+        for (index, text) in statements {
             let name = self.names[&format!("n{index}")].clone();
-            Message::new(Kind::Note, name, None, self.rename(text))
-        };
-        gather(notes.iter().map(message).collect()).iter().map(Message::line).collect()
+            messages.push(Message::new(Kind::Local, name, None, self.rename(text)));
+        }
+        coalesce(messages).iter().map(Message::line).collect()
     }
 
     /// Translates a line, if it is about the key.
@@ -122,32 +123,32 @@ impl Transcript {
         let (receiver, number) = head.split_once(' ').unwrap_or((head, ""));
         let request = |sender: &str| (sender.to_owned(), number.to_owned());
         match verb {
-            "asks" if number.is_empty() => {
-                self.called.insert(name.clone(), self.name(receiver)?);
+            "request" if number.is_empty() => {
+                self.coordinators.insert(name.clone(), self.name(receiver)?);
             }
-            "asks" => {
+            "request" => {
                 self.requests.remove(&request(sender));
                 if !self.is_about(text) {
                     return None;
                 }
                 self.requests.insert(request(sender));
             }
-            "tells" if self.requests.remove(&request(receiver)) => {}
-            "hears" | "hears:" => {
-                let from = self.called.get(&name)?.clone();
+            "response" if self.requests.remove(&request(receiver)) => {}
+            "reply:" => {
+                let from = self.coordinators.get(&name)?.clone();
                 let text = self.rename(rest);
                 return Some(Message::new(Kind::Sent, from, Some(name), text));
             }
-            "owes" | "drops" if self.is_about(rest) => {
+            "hint" | "removes" if self.is_about(rest) => {
                 let text = self.rename(&format!("{verb} {rest}"));
-                return Some(Message::new(Kind::Note, name, None, text));
+                return Some(Message::new(Kind::Local, name, None, text));
             }
-            "notes:" => return self.note(name, rest),
+            "membership:" => return self.translate_membership_event(name, rest),
             "must" | "does" => {
                 // The text after the second colon is advice for operators.
                 let text = self.rename(line.split_once(' ')?.1);
                 let short = text.match_indices(": ").nth(1).map_or(text.len(), |(index, _)| index);
-                return Some(Message::new(Kind::Note, name, None, text[..short].to_owned()));
+                return Some(Message::new(Kind::Local, name, None, text[..short].to_owned()));
             }
             _ => return None,
         }
@@ -156,14 +157,14 @@ impl Transcript {
     }
 
     /// Translates a membership event. Suspicions are omitted.
-    fn note(&mut self, name: String, text: &str) -> Option<Message> {
-        let seen = text.split_once(" is ").and_then(|(receiver, how)| Some((self.name(receiver)?, how)));
-        match seen {
-            Some((_, "silent")) => None,
-            Some((receiver, how @ ("up" | "down"))) => {
-                Some(Message::new(Kind::Liveness, name, Some(receiver), how.to_owned()))
+    fn translate_membership_event(&mut self, name: String, text: &str) -> Option<Message> {
+        let liveness = text.split_once(" is ").and_then(|(node, state)| Some((self.name(node)?, state)));
+        match liveness {
+            Some((_, "suspect")) => None,
+            Some((node, state @ ("up" | "down"))) => {
+                Some(Message::new(Kind::Liveness, name, Some(node), state.to_owned()))
             }
-            _ => Some(Message::new(Kind::Note, name, None, self.rename(text))),
+            _ => Some(Message::new(Kind::Local, name, None, self.rename(text))),
         }
     }
 
@@ -177,7 +178,7 @@ impl Transcript {
         self.names.get(node).cloned()
     }
 
-    /// Replaces the names of the trace by those of the scene.
+    /// Replaces the names of the trace with those of the script.
     fn rename(&mut self, text: &str) -> String {
         let mut text = without_round(text);
         for (topic, word) in &self.topics {
@@ -226,42 +227,43 @@ fn is_dot(word: &str) -> bool {
     word.split_once(':').is_some_and(|(actor, counter)| is_actor(actor) && is_counter(counter))
 }
 
-/// Merges adjacent identical messages. Identical notes are merged wherever they are, at the position of the last one.
-fn gather(response: Vec<Message>) -> Vec<Message> {
-    let mut settled: Vec<Message> = Vec::new();
-    for mut message in response {
-        drop_older_liveness(&mut settled, &message);
-        let is_same = |earlier: &Message| earlier.is_like(&message) && earlier.to == message.to;
+/// Merges adjacent identical messages. Identical local events are merged wherever they are, at the position of the last
+/// one.
+fn coalesce(messages: Vec<Message>) -> Vec<Message> {
+    let mut by_sender: Vec<Message> = Vec::new();
+    for mut message in messages {
+        drop_older_liveness(&mut by_sender, &message);
+        let is_same = |earlier: &Message| earlier.has_same_content(&message) && earlier.to == message.to;
         if message.kind != Kind::Sent
-            && let Some(index) = settled.iter().position(is_same)
+            && let Some(index) = by_sender.iter().position(is_same)
         {
-            message.join(&settled.remove(index));
+            message.try_merge(&by_sender.remove(index));
         }
-        settled.push(message);
+        by_sender.push(message);
     }
-    let mut gathered: Vec<Message> = Vec::new();
-    for mut message in settled {
+    let mut lines: Vec<Message> = Vec::new();
+    for mut message in by_sender {
         if message.kind == Kind::Liveness
             && let Some(index) =
-                gathered.iter().position(|earlier| earlier.is_like(&message) && earlier.from == message.from)
+                lines.iter().position(|earlier| earlier.has_same_content(&message) && earlier.from == message.from)
         {
-            message.join(&gathered.remove(index));
+            message.try_merge(&lines.remove(index));
         }
-        if !gathered.last_mut().is_some_and(|last| last.join(&message)) {
-            gathered.push(message);
+        if !lines.last_mut().is_some_and(|last| last.try_merge(&message)) {
+            lines.push(message);
         }
     }
-    gathered
+    lines
 }
 
 /// Retains only the last liveness that a node reports for another, because a restarting node first sees all others as
 /// down.
-fn drop_older_liveness(response: &mut Vec<Message>, newest: &Message) {
+fn drop_older_liveness(messages: &mut Vec<Message>, newest: &Message) {
     if newest.kind != Kind::Liveness {
         return;
     }
-    for earlier in response.iter_mut().filter(|earlier| earlier.kind == Kind::Liveness && earlier.to == newest.to) {
+    for earlier in messages.iter_mut().filter(|earlier| earlier.kind == Kind::Liveness && earlier.to == newest.to) {
         earlier.from.retain(|sender| !newest.from.contains(sender));
     }
-    response.retain(|message| !message.from.is_empty());
+    messages.retain(|message| !message.from.is_empty());
 }

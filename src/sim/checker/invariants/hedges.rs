@@ -162,8 +162,8 @@ mod tests {
 
     #[test]
     fn hedges_are_limited_to_five_percent() {
-        let of = |reads_by_owners, hedges_of_slow| Stats {
-            reads_by_replicas: reads_by_owners,
+        let of = |reads_by_replicas, hedges_of_slow| Stats {
+            reads_by_replicas,
             hedges_for_slow: hedges_of_slow,
             ..Stats::default()
         };

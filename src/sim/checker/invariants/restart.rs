@@ -259,7 +259,7 @@ mod tests {
         assert!(is_allowed(&fixture.model, &PeerResponse::Rejected(Rejection::NoData)));
 
         fixture.model.nodes[0].missing.clear();
-        fixture.model.nodes[0].damaged.insert(partition);
+        fixture.model.nodes[0].corrupt.insert(partition);
         assert!(is_allowed(&fixture.model, &set) && !is_allowed(&fixture.model, &stored));
     }
 }

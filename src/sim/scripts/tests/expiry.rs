@@ -2,78 +2,78 @@
 
 use sloop_protocol::background_work::BackgroundWork;
 
-use super::holds;
+use super::check;
 use crate::scripts::interpreter::Script;
 
 #[test]
 fn expiry_is_consistent_despite_clock_skew() {
     for ahead in ["3600s", "0s"] {
-        holds(&format!(
-            "cluster nodes=3 age=2s
-             > clock of owner2 is {ahead} ahead
+        check(&format!(
+            "cluster nodes=3 grace=2s
+             > clock of replica2 is {ahead} ahead
              > wait 12s
-             > put k 1 ttl=8s at owner1 -> written
+             > put k 1 ttl=8s at replica1 -> written
              > wait 6s
-             > get k at owner1 -> found 1
-             > get k at owner2 -> found 1
+             > get k at replica1 -> found 1
+             > get k at replica2 -> found 1
              > wait 3s
-             > get k at owner1 -> found nothing
-             > get k at owner2 -> found nothing
-             > put k 2 if-absent at owner2 -> written
-             > get k at owner1 -> found 2"
+             > get k at replica1 -> found nothing
+             > get k at replica2 -> found nothing
+             > put k 2 if-absent at replica2 -> written
+             > get k at replica1 -> found 2"
         ));
     }
 }
 
 #[test]
 fn collecting_an_expired_value_resurrects_nothing() {
-    holds(
-        "cluster nodes=3 age=2s
-         > put k 1 at owner1
-         > get k at owner1 -> found 1
-         > put k 2 ttl=1s in context at owner1
+    check(
+        "cluster nodes=3 grace=2s
+         > put k 1 at replica1
+         > get k at replica1 -> found 1
+         > put k 2 ttl=1s in context at replica1
          > wait 30s
-         > copy k at owner1 -> nothing
-         > copy k at owner2 -> nothing
-         > copy k at owner3 -> nothing
-         > get k at owner3 -> found nothing",
+         > stored k at replica1 -> nothing
+         > stored k at replica2 -> nothing
+         > stored k at replica3 -> nothing
+         > get k at replica3 -> found nothing",
     );
 }
 
 /// Garbage collection needs all members, but nodes free the space of expired values without it.
 #[test]
 fn down_member_does_not_pin_expired_values() {
-    holds(
-        "cluster nodes=3 age=2s
-         > put k 1 ttl=1s at owner1
-         > kill owner3
+    check(
+        "cluster nodes=3 grace=2s
+         > put k 1 ttl=1s at replica1
+         > kill replica3
          > wait 30s
-         > copy k at owner1 -> !
-         > copy k at owner2 -> !
-         > start owner3
-         > wait until rest
-         > copy k at owner3 -> nothing",
+         > stored k at replica1 -> !
+         > stored k at replica2 -> !
+         > start replica3
+         > wait until quiescent
+         > stored k at replica3 -> nothing",
     );
 }
 
 #[test]
 fn expired_values_are_dropped_after_grace_period() {
-    holds(
-        "cluster nodes=3 age=20s
-         > put k 1 ttl=1s at owner1
-         > kill owner3
+    check(
+        "cluster nodes=3 grace=20s
+         > put k 1 ttl=1s at replica1
+         > kill replica3
          > wait 19s
-         > copy k at owner2 -> 1
+         > stored k at replica2 -> 1
          > wait 10s
-         > copy k at owner1 -> !
-         > copy k at owner2 -> !",
+         > stored k at replica1 -> !
+         > stored k at replica2 -> !",
     );
 }
 
 #[test]
 fn expired_values_are_dropped_while_rounds_fail() {
-    let mut script = Script::begin(&["nodes=3", "age=20s"]);
-    script.perform(&["put", "k", "1", "ttl=1s", "at", "owner1"]);
+    let mut script = Script::start(&["nodes=3", "grace=20s"]);
+    script.perform(&["put", "k", "1", "ttl=1s", "at", "replica1"]);
     script.perform(&["wait", "1s"]);
     // The third node stays up, but cannot read its garbage collection queue or confirm a round.
     script.world.cluster.end(2, false);
@@ -87,8 +87,8 @@ fn expired_values_are_dropped_while_rounds_fail() {
 
 #[test]
 fn lag_grows_while_a_member_is_down() {
-    let mut script = Script::begin(&["nodes=3", "age=20s"]);
-    for command in ["kill owner3", "delete k at owner1", "kill owner1", "start owner1", "wait 60s"] {
+    let mut script = Script::start(&["nodes=3", "grace=20s"]);
+    for command in ["kill replica3", "delete k at replica1", "kill replica1", "start replica1", "wait 60s"] {
         script.perform(&command.split(' ').collect::<Vec<_>>());
     }
     let stats = script.world.cluster.nodes.iter().flat_map(|node| node.stats());
@@ -98,30 +98,30 @@ fn lag_grows_while_a_member_is_down() {
 
 #[test]
 fn values_survive_a_restart_with_fast_clock() {
-    holds(
-        "cluster nodes=1 n=1 r=1 w=1 age=20s
-         > put k 1 ttl=600s at owner1
+    check(
+        "cluster nodes=1 n=1 r=1 w=1 grace=20s
+         > put k 1 ttl=600s at replica1
          > wait 15s
-         > kill owner1
-         > clock of owner1 is 3600s ahead
-         > start owner1
+         > kill replica1
+         > clock of replica1 is 3600s ahead
+         > start replica1
          > wait 18s
-         > get k at owner1 -> found nothing
-         > clock of owner1 is 0s ahead
+         > get k at replica1 -> found nothing
+         > clock of replica1 is 0s ahead
          > wait 30s
-         > get k at owner1 -> found 1",
+         > get k at replica1 -> found 1",
     );
 }
 
 #[test]
 fn values_survive_repeated_restarts_with_fast_clock() {
-    let restart = "> kill owner1\n> start owner1\n> wait 5s\n";
-    holds(&format!(
-        "cluster nodes=1 n=1 r=1 w=1 age=60s
-         > put k 1 ttl=150s at owner1
+    let restart = "> kill replica1\n> start replica1\n> wait 5s\n";
+    check(&format!(
+        "cluster nodes=1 n=1 r=1 w=1 grace=60s
+         > put k 1 ttl=150s at replica1
          > wait 70s
-         > clock of owner1 is 3600s ahead
-         {}> copy k at owner1 -> 1",
+         > clock of replica1 is 3600s ahead
+         {}> stored k at replica1 -> 1",
         restart.repeat(8)
     ));
 }
@@ -129,15 +129,16 @@ fn values_survive_repeated_restarts_with_fast_clock() {
 /// The background throttle alone would allow only one key per second.
 #[test]
 fn collection_keeps_up_despite_the_throttle() {
-    let puts: String = (0..120).map(|i| format!("> put key{i} {i} ttl=1s at owner1 at once\n> wait 100ms\n")).collect();
-    let checks: String = (0..120).map(|i| format!("> copy key{i} at owner1 -> nothing\n")).collect();
-    holds(&format!("cluster nodes=3 age=4s rate=1024\n{puts}> wait 9s\n{checks}"));
+    let puts: String =
+        (0..120).map(|i| format!("> put key{i} {i} ttl=1s at replica1 at once\n> wait 100ms\n")).collect();
+    let checks: String = (0..120).map(|i| format!("> stored key{i} at replica1 -> nothing\n")).collect();
+    check(&format!("cluster nodes=3 grace=4s rate=1024\n{puts}> wait 9s\n{checks}"));
 }
 
 #[test]
 fn idle_nodes_do_not_read_unexpired_values() {
-    let mut script = Script::begin(&["nodes=3", "age=2s"]);
-    script.perform(&["put", "k", "1", "ttl=3600s", "at", "owner1"]);
+    let mut script = Script::start(&["nodes=3", "grace=2s"]);
+    script.perform(&["put", "k", "1", "ttl=3600s", "at", "replica1"]);
     let mut cost_after = |wait: &str| -> u64 {
         script.perform(&["wait", wait]);
         let stats = script.world.cluster.nodes.iter().flat_map(|node| node.stats());
@@ -150,12 +151,12 @@ fn idle_nodes_do_not_read_unexpired_values() {
 /// copy.
 #[test]
 fn write_during_collection_resurrects_nothing() {
-    holds(
-        "cluster nodes=3 age=2s
-         > put k 1 ttl=1s at owner1
-         > wait until owner2 has forgotten k
-         > delete k at owner1
+    check(
+        "cluster nodes=3 grace=2s
+         > put k 1 ttl=1s at replica1
+         > wait until replica2 has purged k
+         > delete k at replica1
          > wait 30s
-         > copy k at owner1 -> nothing",
+         > stored k at replica1 -> nothing",
     );
 }

@@ -16,15 +16,15 @@ use sloop_wire::message::{Put, Request, RequestOptions, WriteMode};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Key, Value};
 
-use super::holds;
+use super::check;
 use crate::event::NodeIndex;
 use crate::run::has_one_layout;
-use crate::scripts::interpreter::{CALLERS, Script};
+use crate::scripts::interpreter::{CLIENTS, Script};
 
 const SECOND: Duration = Duration::from_secs(1);
 
 fn cluster(settings: &str) -> Script {
-    Script::begin(&settings.split(' ').collect::<Vec<_>>())
+    Script::start(&settings.split(' ').collect::<Vec<_>>())
 }
 
 fn perform(script: &mut Script, commands: &str) {
@@ -40,7 +40,7 @@ fn key(n: usize) -> Key {
 /// Writes keys with W = 1 through a node.
 fn write(script: &mut Script, node: NodeIndex, keys: impl Iterator<Item = usize>, bytes: usize) {
     let keys: Vec<usize> = keys.collect();
-    for some in keys.chunks(CALLERS) {
+    for some in keys.chunks(CLIENTS) {
         for (client, n) in some.iter().enumerate() {
             // Clients write each value once.
             let mut value = format!("{n} at {}", script.world.cluster.env.now.0).into_bytes();
@@ -71,13 +71,13 @@ fn owns(script: &Script, node: NodeIndex, n: usize) -> bool {
 
 #[test]
 fn frequent_comparisons_do_not_delay_a_repair() {
-    holds(
-        "cluster nodes=3 hints=off compare=300ms
-         > kill owner3
-         > put k 1 at owner1
-         > start owner3
+    check(
+        "cluster nodes=3 hints=off anti-entropy=300ms
+         > kill replica3
+         > put k 1 at replica1
+         > start replica3
          > wait 4s
-         > copy k at owner3 -> 1",
+         > stored k at replica3 -> 1",
     );
 }
 
@@ -100,8 +100,8 @@ fn dropped_hint_triggers_an_immediate_repair() {
 fn hung_store_does_not_delay_other_repairs() {
     let keys = 120;
     for hung in 0..3 {
-        let mut script = cluster("nodes=3 r=1 w=1 hints=off compare=1s partitions=64");
-        perform(&mut script, "cut owner1 from owner2 owner3 / cut owner2 from owner3");
+        let mut script = cluster("nodes=3 r=1 w=1 hints=off anti-entropy=1s partitions=64");
+        perform(&mut script, "cut replica1 from replica2 replica3 / cut replica2 from replica3");
         for node in 0..3 {
             write(&mut script, node, (node..keys).step_by(3), 10);
         }
@@ -119,7 +119,7 @@ fn hung_store_does_not_delay_other_repairs() {
         assert_eq!(lack.count(), 0, "n{hung} delays the others");
 
         script.world.cluster.nodes[hung].store.hangs = false;
-        perform(&mut script, "wait until rest");
+        perform(&mut script, "wait until quiescent");
         assert!((0..keys).all(|n| (0..3).all(|node| holds_key(&script, node, n))));
     }
 }
@@ -129,9 +129,9 @@ fn hung_store_does_not_delay_other_transfers() {
     let keys = 600;
     let mut script = cluster("nodes=2 n=2 partitions=256");
     write(&mut script, 0, 0..keys, 10);
-    perform(&mut script, "join new1 by owner1 / wait 1s");
+    perform(&mut script, "join new1 by replica1 / wait 1s");
     script.world.cluster.nodes[0].store.hangs = true;
-    perform(&mut script, "order commit at owner1 / wait 10s");
+    perform(&mut script, "admin commit at replica1 / wait 10s");
     let gained: Vec<usize> = (0..keys).filter(|n| owns(&script, 2, *n)).collect();
     assert!(keys / 2 < gained.len() && gained.iter().all(|n| holds_key(&script, 2, *n)));
 }
@@ -160,7 +160,7 @@ fn transfer_respects_its_rate_limit() {
     let rate = 256 * 1_024;
     let mut script = cluster("nodes=2 n=2 rate=262144");
     write(&mut script, 0, 0..700, 8_000);
-    perform(&mut script, "join new1 by owner1 / wait 1s / order commit at owner1 at once");
+    perform(&mut script, "join new1 by replica1 / wait 1s / admin commit at replica1 at once");
     for second in 1..4 {
         script.world.run(SECOND);
         // One page for each partition in flight may exceed the rate.
@@ -177,7 +177,7 @@ fn interrupted_transfer_resumes() {
     for dies in [0, 2] {
         let mut script = cluster("nodes=2 n=2 rate=65536");
         write(&mut script, 0, 0..keys, 1_000);
-        perform(&mut script, "join new1 by owner1 / wait 1s / order commit at owner1 / wait 3s");
+        perform(&mut script, "join new1 by replica1 / wait 1s / admin commit at replica1 / wait 3s");
         let received = stats(&script, 2).transferred_keys;
         script.world.cluster.end(dies, false);
         script.world.run(SECOND);
@@ -193,8 +193,8 @@ fn interrupted_transfer_resumes() {
 
 #[test]
 fn divergence_keeps_its_age_until_repaired() {
-    let mut script = cluster("nodes=2 n=2 r=1 w=1 hints=off compare=1s");
-    perform(&mut script, "cut owner1 from owner2");
+    let mut script = cluster("nodes=2 n=2 r=1 w=1 hints=off anti-entropy=1s");
+    perform(&mut script, "cut replica1 from replica2");
     write(&mut script, 0, 7..8, 10);
     script.world.cluster.nodes[1].store.hangs = true;
     perform(&mut script, "heal / wait 10s");
@@ -206,7 +206,7 @@ fn divergence_keeps_its_age_until_repaired() {
         assert_eq!((stats.partitions_differing, stats.differing_since), (1, since));
     }
     script.world.cluster.nodes[1].store.hangs = false;
-    perform(&mut script, "wait until rest / wait 3s");
+    perform(&mut script, "wait until quiescent / wait 3s");
     let stats = stats(&script, 0);
     assert_eq!((stats.partitions_differing, stats.differing_since), (0, None));
     assert!(since < stats.in_sync_at);
@@ -215,14 +215,14 @@ fn divergence_keeps_its_age_until_repaired() {
 #[test]
 fn hot_key_raises_no_divergence_alert() {
     let (alarm, pause) = (60 * SECOND, Duration::from_millis(700));
-    let mut script = cluster("nodes=2 n=2 r=1 w=1 compare=300ms");
+    let mut script = cluster("nodes=2 n=2 r=1 w=1 anti-entropy=300ms");
     // Each write arrives after the next one has begun.
-    perform(&mut script, "slow owner1 to owner2 by 1500ms");
+    perform(&mut script, "slow replica1 to replica2 by 1500ms");
     let mut differed = 0;
     for _ in 0..160 {
         write(&mut script, 0, 7..8, 10);
         script.world.run(pause);
-        // Requests of owner1 are as late as its writes, so owner2 sees the difference.
+        // Requests of replica1 are as late as its writes, so replica2 sees the difference.
         let (stats, now) = (stats(&script, 1), script.world.cluster.env.clocks(1).instant);
         differed += stats.partitions_differing;
         assert!(stats.differing_since.is_none_or(|since| now.since(since) < alarm), "{:?}", stats.differing_since);
@@ -233,8 +233,8 @@ fn hot_key_raises_no_divergence_alert() {
 
 /// A cluster of two nodes in which a write takes 300 ms to reach the other one.
 fn slow_pair() -> Script {
-    let mut script = cluster("nodes=2 n=2 r=1 w=1 hints=off compare=1s");
-    perform(&mut script, "slow owner1 to owner2 by 300ms / slow owner2 to owner1 by 300ms");
+    let mut script = cluster("nodes=2 n=2 r=1 w=1 hints=off anti-entropy=1s");
+    perform(&mut script, "slow replica1 to replica2 by 300ms / slow replica2 to replica1 by 300ms");
     script
 }
 
@@ -292,28 +292,28 @@ fn moved(script: &Script) -> [u64; 2] {
 #[test]
 fn a_repair_copies_only_the_keys_that_differ() {
     let keys = DIGESTS_PER_PAGE + 400;
-    let mut script = cluster("nodes=2 n=2 r=1 w=1 hints=off compare=5s partitions=1");
-    perform(&mut script, "cut owner1 from owner2");
+    let mut script = cluster("nodes=2 n=2 r=1 w=1 hints=off anti-entropy=5s partitions=1");
+    perform(&mut script, "cut replica1 from replica2");
     for node in 0..2 {
         write(&mut script, node, (node..keys).step_by(2), 10);
     }
-    perform(&mut script, "heal / wait until rest");
+    perform(&mut script, "heal / wait until quiescent");
     assert!((0..keys).all(|n| (0..2).all(|node| holds_key(&script, node, n))));
     let all = moved(&script);
     assert!(all.iter().all(|all| *all < keys as u64 * 11 / 10), "{all:?} sets for {keys}");
 
-    perform(&mut script, "cut owner1 from owner2");
+    perform(&mut script, "cut replica1 from replica2");
     write(&mut script, 0, 0..20, 10);
-    perform(&mut script, "heal / wait until rest");
+    perform(&mut script, "heal / wait until quiescent");
     let few = [0, 1].map(|node| moved(&script)[node] - all[node]);
     assert!(few.iter().all(|few| *few <= 30), "{few:?} sets for 20");
 }
 
 #[test]
 fn comparing_equal_replicas_takes_one_small_request() {
-    let mut script = cluster("nodes=2 n=2 compare=1s partitions=1024");
+    let mut script = cluster("nodes=2 n=2 anti-entropy=1s partitions=1024");
     write(&mut script, 0, 0..500, 10);
-    perform(&mut script, "wait until rest / wait 2s");
+    perform(&mut script, "wait until quiescent / wait 2s");
     let (lines, before) = (script.world.cluster.env.trace.lines().len(), stats(&script, 0).comparisons_equal);
     script.world.run(5 * SECOND);
     assert!(before + 4 <= stats(&script, 0).comparisons_equal);

@@ -2,35 +2,35 @@
 
 use sloop_protocol::limits::MAX_REPLACED_OPERATIONS;
 
-use super::holds;
+use super::check;
 
 #[test]
 fn reads_stay_fast_with_one_replica_down() {
-    holds(
+    check(
         "cluster nodes=3
-         > put k 1 at owner1
-         > kill owner2
-         > get k ms=50 at owner1 -> found 1
-         > get k ms=50 at owner3 -> found 1
-         > start owner2
-         > wait until rest
-         > pause owner2
-         # Each node waits once for owner2, and not again.
-         > get k ms=200 at owner1 at once -> found 1
-         > get k ms=200 at owner3 at once -> found 1
-         > get k ms=15 at owner1 at once -> found 1
-         > get k ms=15 at owner3 at once -> found 1
-         > get k ms=15 at owner1 at once -> found 1
-         > get k ms=15 at owner3 at once -> found 1",
+         > put k 1 at replica1
+         > kill replica2
+         > get k ms=50 at replica1 -> found 1
+         > get k ms=50 at replica3 -> found 1
+         > start replica2
+         > wait until quiescent
+         > pause replica2
+         # Each node waits once for replica2, and not again.
+         > get k ms=200 at replica1 at once -> found 1
+         > get k ms=200 at replica3 at once -> found 1
+         > get k ms=15 at replica1 at once -> found 1
+         > get k ms=15 at replica3 at once -> found 1
+         > get k ms=15 at replica1 at once -> found 1
+         > get k ms=15 at replica3 at once -> found 1",
     );
 }
 
 #[test]
 fn forwarder_waits_only_once_for_unresponsive_replica() {
-    holds(
+    check(
         "cluster nodes=4
-         > put k 1 at owner1
-         > pause owner1
+         > put k 1 at replica1
+         > pause replica1
          > get k ms=100 at spare1 at once -> found 1
          > get k ms=60 at spare1 at once -> found 1
          > get k ms=20 at spare1 at once -> found 1
@@ -40,113 +40,113 @@ fn forwarder_waits_only_once_for_unresponsive_replica() {
 
 #[test]
 fn requests_do_not_wait_for_down_nodes() {
-    holds(
+    check(
         "cluster nodes=3
-         > put k 1 at owner1
-         > pause owner2 owner3
+         > put k 1 at replica1
+         > pause replica2 replica3
          > wait 3s
-         > get k ms=10 at owner1 -> 1 of 2 required
-         > get k q=1 ms=10 at owner1 -> found 1
-         > put k 2 ms=10 at owner1 -> 0 of 2 required",
+         > get k ms=10 at replica1 -> 1 of 2 required
+         > get k q=1 ms=10 at replica1 -> found 1
+         > put k 2 ms=10 at replica1 -> 0 of 2 required",
     );
 }
 
 #[test]
 fn missed_quorum_is_reported_by_the_deadline() {
-    holds(
+    check(
         "cluster nodes=3
-         > kill owner2 owner3
-         > put k 1 at owner1 -> 0 of 2 required
-         > get k at owner1 -> 1 of 2 required
-         > get k q=1 at owner1 -> found 1
-         > start owner2 owner3
-         > wait until rest
-         > pause owner2 owner3
-         > put k 2 ms=300 at owner1 -> 1 of 2 required
-         > get k ms=300 at owner1 -> 1 of 2 required",
+         > kill replica2 replica3
+         > put k 1 at replica1 -> 0 of 2 required
+         > get k at replica1 -> 1 of 2 required
+         > get k q=1 at replica1 -> found 1
+         > start replica2 replica3
+         > wait until quiescent
+         > pause replica2 replica3
+         > put k 2 ms=300 at replica1 -> 1 of 2 required
+         > get k ms=300 at replica1 -> 1 of 2 required",
     );
 }
 
 #[test]
 fn twelve_replicas_serve_all_quorum_sizes() {
-    holds(
+    check(
         "cluster nodes=12 n=12 r=6 w=6
-         > put k 1 at owner1 -> W 6
-         > kill owner2
-         > put k 2 q=9 at owner3 -> W 9
-         > get k q=9 at owner4 -> found 2
-         > get k q=12 at owner5 -> 1 of 12 required
-         > put k 3 q=12 at owner5 -> 0 of 12 required",
+         > put k 1 at replica1 -> W 6
+         > kill replica2
+         > put k 2 q=9 at replica3 -> W 9
+         > get k q=9 at replica4 -> found 2
+         > get k q=12 at replica5 -> 1 of 12 required
+         > put k 3 q=12 at replica5 -> 0 of 12 required",
     );
 }
 
 #[test]
 fn strict_write_counts_only_replicas() {
-    holds(
+    check(
         "cluster nodes=5
-         > kill owner2 owner3
-         > put k 1 strict at owner1 -> 0 of 2 required
-         > put k 2 at owner1 -> 1 owners 1 fallbacks",
+         > kill replica2 replica3
+         > put k 1 strict at replica1 -> 0 of 2 required
+         > put k 2 at replica1 -> 1 replicas 1 fallbacks",
     );
 }
 
 #[test]
 fn writes_to_fallbacks_alone_are_not_lost() {
-    holds(
+    check(
         "cluster nodes=5
-         > put k 0 at owner1
-         > kill owner1 owner2 owner3
+         > put k 0 at replica1
+         > kill replica1 replica2 replica3
          > put k 1 at spare1 -> 2 fallbacks
          > put k 2 at spare2 -> 2 fallbacks
          > get k at spare1 -> 0 of 2 required
          > put k 3 strict at spare1 -> 0 of 2 required
-         > start owner1 owner2 owner3
-         > wait until rest
+         > start replica1 replica2 replica3
+         > wait until quiescent
          > get k at spare2 -> found 0|2",
     );
 }
 
 #[test]
 fn fallback_waits_for_slow_replicas_before_coordinating() {
-    holds(
+    check(
         "cluster nodes=4
-         > put k 0 at owner1
-         > pause owner1 owner2 owner3
+         > put k 0 at replica1
+         > pause replica1 replica2 replica3
          > put k 1 at spare1 async
          > wait 300ms
-         > resume owner1 owner2 owner3
-         > answer to client -> written
+         > resume replica1 replica2 replica3
+         > await client -> written
          > wait 3s
-         > copy k at owner1 -> 1
-         > copy k at owner2 -> 1
-         > copy k at owner3 -> 1",
+         > stored k at replica1 -> 1
+         > stored k at replica2 -> 1
+         > stored k at replica3 -> 1",
     );
 }
 
 #[test]
 fn isolated_node_forwards_through_a_fallback() {
-    holds(
+    check(
         "cluster nodes=5
-         > clog spare1 to owner1 owner2 owner3
-         > put k 1 at spare1 -> 2 owners 1 fallbacks
+         > clog spare1 to replica1 replica2 replica3
+         > put k 1 at spare1 -> 2 replicas 1 fallbacks
          > wait 1s
-         > copy k at owner1 -> 1
-         > copy k at owner2 -> 1
-         > copy k at owner3 -> 1",
+         > stored k at replica1 -> 1
+         > stored k at replica2 -> 1
+         > stored k at replica3 -> 1",
     );
 }
 
 #[test]
 fn full_node_forwards_writes_and_rejects_hints() {
     // The log accepts a few more writes before it is full.
-    holds(
+    check(
         "cluster nodes=5
-         > fill the disk of owner1
-         > put k 0 at owner1
+         > fill the disk of replica1
+         > put k 0 at replica1
          > wait 3s
-         > put k 1 at owner1 -> written
-         > get k at owner1 -> found 1
-         > kill owner2 owner3
+         > put k 1 at replica1 -> written
+         > get k at replica1 -> found 1
+         > kill replica2 replica3
          > fill the disk of spare1
          > put k 2 at spare1
          > wait 3s
@@ -162,84 +162,84 @@ fn full_node_forwards_writes_and_rejects_hints() {
 #[test]
 fn blind_delete_supersedes_a_read_quorum() {
     for how in ["", "named x retry"] {
-        holds(&format!(
+        check(&format!(
             "cluster nodes=3 hints=off
-             > cut owner3 from owner1 owner2
-             > put k 1 at owner1
+             > cut replica3 from replica1 replica2
+             > put k 1 at replica1
              > heal
              > wait 100ms
-             > copy k at owner3 -> nothing
-             > delete k {how} at owner3 -> written
-             > get k at owner1 -> found nothing
-             > get k at owner2 -> found nothing"
+             > stored k at replica3 -> nothing
+             > delete k {how} at replica3 -> written
+             > get k at replica1 -> found nothing
+             > get k at replica2 -> found nothing"
         ));
     }
 }
 
 #[test]
 fn blind_delete_needs_replicas() {
-    holds(
+    check(
         "cluster nodes=5
-         > put k 1 at owner1 -> written
-         > kill owner1 owner2 owner3
+         > put k 1 at replica1 -> written
+         > kill replica1 replica2 replica3
          > wait 3s
          > delete k at spare1 -> quorum not met
-         > start owner1 owner2 owner3
+         > start replica1 replica2 replica3
          > wait 10s
-         > get k at owner1 -> found 1
+         > get k at replica1 -> found 1
          > delete k at spare1 -> written
-         > get k at owner1 -> found nothing",
+         > get k at replica1 -> found nothing",
     );
 }
 
 #[test]
 fn write_fails_over_from_a_corrupt_coordinator() {
-    holds(
+    check(
         "cluster nodes=3
-         > put k 1 at owner1
-         > damage k at owner1
+         > put k 1 at replica1
+         > corrupt k at replica1
          > wait 1s
-         > put k 2 named x at owner1 -> written
-         > put k 2 named x retry at owner1 -> written before
-         > put k 2 named x retry at owner2 -> written before
-         > get k at owner1 -> found 2
-         > delete k at owner1 -> written
-         > get k at owner2 -> found nothing
-         # No owner can read the key.
-         > damage k at owner2
-         > damage k at owner3
-         > damage k at owner1
+         > put k 2 op x at replica1 -> written
+         > put k 2 op x retry at replica1 -> deduplicated
+         > put k 2 op x retry at replica2 -> deduplicated
+         > get k at replica1 -> found 2
+         > delete k at replica1 -> written
+         > get k at replica2 -> found nothing
+         # No replica can read the key.
+         > corrupt k at replica2
+         > corrupt k at replica3
+         > corrupt k at replica1
          > wait 1s
-         > put k 3 at owner1 -> a block is damaged",
+         > put k 3 at replica1 -> a block is damaged",
     );
 }
 
 #[test]
 fn generated_operation_ids_are_unique_across_restarts() {
-    holds(
+    check(
         "cluster nodes=4
-         > put k 1 at owner1 -> written
+         > put k 1 at replica1 -> written
          > delete k at spare1 -> written
-         > put k 2 at owner1 -> written
+         > put k 2 at replica1 -> written
          > stop spare1
          > start spare1
          > wait 1s
          > delete k at spare1 -> written
-         > get k at owner1 -> found nothing",
+         > get k at replica1 -> found nothing",
     );
 }
 
 #[test]
 fn retry_is_deduplicated_despite_a_full_history() {
-    let retries = (2..=MAX_REPLACED_OPERATIONS + 2).map(|n| format!("> put k {n} named op{n} retry at owner1\n"));
-    holds(&format!(
+    let retries = (2..=MAX_REPLACED_OPERATIONS + 2).map(|n| format!("> put k {n} op op{n} retry at replica1\n"));
+    check(&format!(
         "cluster nodes=3 hints=off
-         > kill owner3
-         > put k 0 beside named x at owner1 by ann -> written
-         > put k 1 at owner1
+         > kill replica3
+         > put k 0 as-sibling op x at replica1 by ann -> written
+         > put k 1 at replica1
          {}
-         > start owner3
-         > put k 0 beside named x strict retry at owner3 by ann -> written before",
+         > start replica3
+         > put k 0 as-sibling op x strict retry at replica3 by ann -> deduplicated",
         retries.collect::<String>().trim_end()
     ));
 }

@@ -109,12 +109,12 @@ impl File {
         self.path.ends_with("/tests.rs") || self.path.contains("/tests/")
     }
 
-    fn is_under(&self, places: &[&str]) -> bool {
-        places.iter().any(|layer_of| self.path.starts_with(layer_of))
+    fn is_under(&self, prefixes: &[&str]) -> bool {
+        prefixes.iter().any(|prefix| self.path.starts_with(prefix))
     }
 
     fn lines(&self) -> impl Iterator<Item = (usize, &str)> {
-        self.text.lines().enumerate().map(|(line_number, line)| (line_number + 1, line))
+        self.text.lines().enumerate().map(|(i, line)| (i + 1, line))
     }
 
     /// Returns the lines without their comments, which the rules do not apply to.
@@ -128,8 +128,8 @@ impl File {
         lines.join("\n")
     }
 
-    fn violation(&self, line_number: usize, what: impl std::fmt::Display) -> String {
-        format!("{}:{line_number}: {what}", self.path)
+    fn violation(&self, line_number: usize, message: impl std::fmt::Display) -> String {
+        format!("{}:{line_number}: {message}", self.path)
     }
 }
 
@@ -138,9 +138,9 @@ fn is_in_path(c: char) -> bool {
 }
 
 /// Whether `line` contains a path that starts with `word`.
-fn names(line: &str, word: &str) -> bool {
-    line.match_indices(word).any(|(line_number, _)| {
-        let (before, after) = (&line[..line_number], &line[line_number + word.len()..]);
+fn uses_path(line: &str, word: &str) -> bool {
+    line.match_indices(word).any(|(start, _)| {
+        let (before, after) = (&line[..start], &line[start + word.len()..]);
         !before.ends_with(is_in_path) && (after.starts_with("::") || (after == ";" && before.trim() == "use"))
     })
 }
@@ -154,7 +154,7 @@ fn runtime_layering(file: &File) -> Vec<String> {
     let layers = |line: &str| line.split("crate::").skip(1).filter_map(|path| layer_of(path, "::")).max();
     file.code()
         .take_while(|(_, line)| !file.is_test() && *line != "mod tests {")
-        .filter_map(|(line_number, line)| Some((line_number, layers(line).filter(|layer| own < *layer)?)))
+        .filter_map(|(line_number, line)| Some((line_number, layers(line).filter(|layer| *layer > own)?)))
         .map(|(line_number, layer)| {
             file.violation(
                 line_number,
@@ -182,31 +182,33 @@ fn shard_layering(file: &File) -> Vec<String> {
         _ => None,
     };
     let others: BTreeSet<&str> = named.iter().filter_map(other_part).collect();
-    others.into_iter().map(|part| format!("{}: {own} names {part}", file.path)).collect()
+    others.into_iter().map(|part| format!("{}: {own} uses {part}", file.path)).collect()
 }
 
 /// Returns the module path of a file, such as `protocol::state::key_queues`.
 fn module(file: &File) -> Option<Vec<String>> {
-    let path = file.path.strip_prefix("src/")?.strip_suffix(".rs").filter(|_| !file.is_test())?;
-    Some(
-        path.strip_suffix("/mod").or(path.strip_suffix("/lib")).unwrap_or(path).split('/').map(str::to_owned).collect(),
-    )
+    if file.is_test() {
+        return None;
+    }
+    let path = file.path.strip_prefix("src/")?.strip_suffix(".rs")?;
+    let path = path.strip_suffix("/mod").or(path.strip_suffix("/lib")).unwrap_or(path);
+    Some(path.split('/').map(str::to_owned).collect())
 }
 
 /// Expands the braces of a `use` tree into full paths.
 fn paths(before: &str, tree: &str, found: &mut Vec<String>) {
     let (mut depth, mut start) = (0, 0);
-    for (line_number, c) in tree.char_indices().chain([(tree.len(), ',')]) {
+    for (i, c) in tree.char_indices().chain([(tree.len(), ',')]) {
         match c {
             '{' => depth += 1,
             '}' => depth -= 1,
             ',' if depth == 0 => {
-                let part = tree[start..line_number].trim();
+                let part = tree[start..i].trim();
                 match part.strip_suffix('}').and_then(|part| part.split_once('{')) {
                     Some((head, rest)) => paths(&format!("{before}{head}"), rest, found),
                     None => found.push(format!("{before}{part}")),
                 }
-                start = line_number + 1;
+                start = i + 1;
             }
             _ => {}
         }
@@ -272,7 +274,7 @@ fn dependency_confinement(file: &File) -> Vec<String> {
         return vec![];
     }
     let misplaced = |line: &str| {
-        let (name, allowed) = ALLOWED_PATHS.iter().find(|(name, _)| names(line, name))?;
+        let (name, allowed) = ALLOWED_PATHS.iter().find(|(name, _)| uses_path(line, name))?;
         (!file.is_under(allowed)).then(|| format!("{name} may only be used in {allowed:?}"))
     };
     file.code().filter_map(|(line_number, line)| Some(file.violation(line_number, misplaced(line)?))).collect()
@@ -291,11 +293,16 @@ fn purity(file: &File) -> Vec<String> {
 }
 
 fn leftovers(file: &File) -> Vec<String> {
-    let left = |line: &str| LEFTOVERS.iter().find(|left| line.contains(*left));
-    file.lines()
-        .filter(|_| file.is_rust())
-        .filter_map(|(line_number, line)| Some(file.violation(line_number, format!("{} is left behind", left(line)?))))
-        .collect()
+    if !file.is_rust() {
+        return vec![];
+    }
+    let mut violations = vec![];
+    for (line_number, line) in file.lines() {
+        if let Some(marker) = LEFTOVERS.iter().find(|marker| line.contains(*marker)) {
+            violations.push(file.violation(line_number, format!("{marker} is not allowed")));
+        }
+    }
+    violations
 }
 
 /// `.ci/run` selects ignored tests by their reason, so a test with any other reason would never run.
@@ -312,12 +319,14 @@ fn tiers(file: &File) -> Vec<String> {
 
 fn sleeps(file: &File) -> Vec<String> {
     let lines: Vec<&str> = file.text.lines().collect();
-    let has_reason =
-        |line_number: usize| line_number.checked_sub(1).is_some_and(|above| lines[above].contains("reason = \""));
-    (0..lines.len())
-        .filter(|&line_number| file.is_rust() && lines[line_number].contains(SLEEP) && !has_reason(line_number))
-        .map(|line_number| file.violation(line_number + 1, "a sleep without a reason"))
-        .collect()
+    let mut violations = vec![];
+    for (i, line) in lines.iter().enumerate() {
+        let has_reason = i > 0 && lines[i - 1].contains("reason = \"");
+        if file.is_rust() && line.contains(SLEEP) && !has_reason {
+            violations.push(file.violation(i + 1, "a sleep without a reason"));
+        }
+    }
+    violations
 }
 
 fn line_format(file: &File) -> Vec<String> {

@@ -44,7 +44,7 @@ pub enum ServerError {
     #[error("{}", precondition_message(*precondition, *is_retry))]
     PreconditionFailed { precondition: Precondition, is_retry: bool, context: Bytes },
     /// Too few replicas responded to check the precondition of a conditional write. Nothing was written.
-    #[error("nothing was written: the guard needs the answers of {needed} owners, and {got} responded")]
+    #[error("nothing was written: the precondition must be checked on {needed} replicas, and {got} responded")]
     PreconditionUnchecked { needed: u8, got: u8 },
     /// Too few replicas responded before the deadline. A write may still become visible later.
     #[error("quorum not met: {got} of {needed} required replicas responded before the deadline")]

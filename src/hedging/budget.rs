@@ -1,35 +1,36 @@
-//! The budget of hedges: extra requests to replicas, in place of those that are only slow.
+//! The hedge budget, a token bucket that limits hedged requests.
 //!
-//! A hedge in place of a silent replica adds no load, and is free. A hedge in place of a slow replica adds load, which
-//! a cluster at its limit cannot bear. So requests that ended well pay for these hedges, as in gRPC's retry throttling.
+//! A hedge in place of an unresponsive replica adds no load, and is exempt. A hedge in place of a slow replica does add
+//! load, which could push a busy cluster into overload. Successful requests therefore earn the tokens for such hedges,
+//! as in gRPC's retry throttling.
 
-/// The largest budget, in hedges: enough for the first moments of a fault.
+/// Capacity of the bucket in hedges, enough for the first moments of a failure.
 const MAX_BURST: u32 = 128;
 
-/// What one hedge costs.
+/// Tokens per hedge.
 const COST: u32 = 100;
 
-/// How many more hedges may be sent. It starts empty.
+/// A token bucket for hedged requests. It starts empty.
 #[derive(Clone, Copy, Debug)]
 pub struct HedgeBudget {
-    /// Hundredths of a hedge that each request which ends well adds.
+    /// Tokens that each successful request adds.
     percent: u32,
     credit: u32,
 }
 
 impl HedgeBudget {
-    /// A budget of at most `percent` hedges for 100 requests; 0 turns hedging off.
+    /// Creates a budget that allows hedging up to `percent` percent of requests; 0 disables hedging.
     pub fn new(percent: u8) -> HedgeBudget {
         HedgeBudget { percent: percent.into(), credit: 0 }
     }
 
-    /// A request has ended well.
+    /// Adds the tokens for a successful request.
     #[inline]
     pub fn on_success(&mut self) {
         self.credit = (self.credit + self.percent).min(MAX_BURST * COST);
     }
 
-    /// Takes one hedge out of the budget. False if the budget is empty.
+    /// Takes the tokens for one hedge. Returns false if there are too few.
     pub fn try_acquire(&mut self) -> bool {
         let left = self.credit.checked_sub(COST);
         self.credit = left.unwrap_or(self.credit);

@@ -1,25 +1,25 @@
-//! How fast one core of a peer answers: a histogram of its last answers, and the delay after which an answer is late.
+//! A decaying latency histogram for one peer core, from which the hedge delay is derived.
 //!
-//! A hedge that waits for a percentile of whole requests, hedged ones included, waits longer with each hedge (Scylla
-//! issue 3746). So only single responses of single replicas count here.
+//! It records the responses of single replicas. A percentile of whole requests, including hedged ones, would grow with
+//! each hedge (Scylla issue 3746).
 
 use std::time::Duration;
 
 use crate::DEFAULT_HEDGE_DELAY;
 
-/// Buckets: four an octave, from 32 us to 2 s.
+/// Number of buckets: four per power of two, from 32 µs to 2 s.
 const BUCKETS: usize = 64;
 
-/// The lower bound of the first bucket is 2 to the power of this, in microseconds.
+/// Base-2 logarithm of the first bucket's lower bound in microseconds.
 const FIRST_OCTAVE: u32 = 5;
 
-/// All counts are halved when they add up to this, so that old answers lose their weight.
+/// All counts are halved when their sum reaches this, so that old samples lose weight.
 const MAX_SAMPLES: u32 = 1_024;
 
-/// With fewer answers nothing is known of the slowest hundredth.
+/// Minimum number of samples for an estimate of the p99.
 const MIN_SAMPLES: u32 = 64;
 
-/// The delay is computed again after so many answers.
+/// Number of samples between recomputations of the p99.
 const RECOMPUTE_INTERVAL: u32 = 32;
 
 /// The latency of one core of a peer.
@@ -37,7 +37,7 @@ impl Default for LatencyTracker {
 }
 
 impl LatencyTracker {
-    /// Counts one response.
+    /// Records the latency of one response.
     pub(crate) fn on_response(&mut self, took: Duration) {
         self.counts[bucket(took)] += 1;
         self.samples += 1;
@@ -50,7 +50,7 @@ impl LatencyTracker {
         }
     }
 
-    /// 99 of 100 responses take no longer. [`DEFAULT_HEDGE_DELAY`] until 64 responses were counted.
+    /// Returns the 99th percentile, or [`DEFAULT_HEDGE_DELAY`] with fewer than [`MIN_SAMPLES`] samples.
     pub(crate) fn p99(&self) -> Duration {
         self.p99
     }
@@ -74,7 +74,7 @@ fn bucket(took: Duration) -> usize {
     (4 * octave as usize + quarter as usize).min(BUCKETS - 1)
 }
 
-/// The shortest latency of a bucket, in microseconds.
+/// Returns the lower bound of a bucket in microseconds.
 fn lower_bound(bucket: usize) -> u64 {
     (4 + bucket as u64 % 4) << (bucket as u32 / 4 + FIRST_OCTAVE - 2)
 }

@@ -11,16 +11,15 @@ pub mod budget;
 
 use std::time::Duration;
 
-/// How long a request without a quorum waits before the coordinator asks a further node (a hedge), as long as nothing
-/// is known of the latencies of the owners. This is several times the round trip and disk write of a healthy node.
+/// Hedge delay while the replicas' latencies are unknown. It is several times the round trip and fsync of a healthy
+/// node.
 pub const DEFAULT_HEDGE_DELAY: Duration = Duration::from_millis(25);
 
-/// The coordinator never hedges a read earlier than this.
+/// Minimum hedge delay of a read.
 pub const MIN_HEDGE_DELAY: Duration = Duration::from_millis(1);
 
-/// The coordinator never hedges a read later than this. What is known of an owner's latency includes past faults, and a
-/// core with few reads remembers them for long.
+/// Maximum hedge delay of a read. Latency estimates include past failures, which take long to decay at a low read rate.
 pub const MAX_HEDGE_DELAY: Duration = Duration::from_millis(250);
 
-/// A core that has said that it is saturated gets no hedges for this long.
+/// How long a core gets no hedged requests after it has reported that it is saturated.
 pub const SATURATION_COOLDOWN: Duration = Duration::from_millis(100);

@@ -1,9 +1,9 @@
-//! How the cores of other nodes respond, as one shard has seen: which replicas to ask first, and after which time to
-//! ask one more.
+//! Latency-aware replica selection, similar to Cassandra's dynamic snitch: which replicas to ask first, and when to
+//! hedge.
 //!
-//! Peers are known by core: a slow core must not hide in the average of its node. A replica is healthy, slow or silent.
-//! Between healthy replicas, a difference of some microseconds does not count. Otherwise all coordinators would ask the
-//! same replica at the same time, and make it slow.
+//! Peers are tracked per core, so that a slow core cannot hide in its node's average. A replica is healthy, slow or
+//! unresponsive. Latency differences between healthy replicas are ignored, or else all coordinators would herd to the
+//! same replica and make it slow.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,16 +14,16 @@ use sloop_wire::types::{CoreId, Instant, NodeId};
 use super::latency::LatencyTracker;
 use crate::{DEFAULT_HEDGE_DELAY, MAX_HEDGE_DELAY, MIN_HEDGE_DELAY, SATURATION_COOLDOWN};
 
-/// A late response adds this to the slowness of a core. A response in time takes 1 away.
+/// A late response adds this to a core's slowness score, and each response to a read subtracts 1.
 const LATE_PENALTY: u8 = 4;
-/// A core with this slowness counts as slow, until its slowness is 0 again.
+/// A core that reaches this score counts as slow until its score is back to 0.
 const SLOW_THRESHOLD: u8 = 12;
 const MAX_SLOWNESS: u8 = 16;
 
 /// A core of another node.
 pub type PeerCore = (NodeId, CoreId);
 
-/// What one shard knows about all its peers.
+/// The latency and health of all peer cores, as seen by one shard or client.
 #[derive(Debug, Default)]
 pub struct PeerTracker {
     cores: BTreeMap<PeerCore, Peer>,
@@ -33,52 +33,52 @@ pub struct PeerTracker {
 struct Peer {
     /// The latency of reads.
     latency: LatencyTracker,
-    /// The connection was lost, and there is no new one yet.
+    /// Whether the connection was lost and has not been reestablished.
     is_disconnected: bool,
-    /// When the first request was sent since the core's last response to any request.
+    /// When the first request since the core's last response was sent.
     waiting_since: Option<Instant>,
     slowness: u8,
     is_slow: bool,
-    /// When the core last said that it is saturated.
+    /// When the core last reported that it is saturated.
     saturated_at: Option<Instant>,
 }
 
-/// How well a core responds. The order is the order in which replicas are asked.
+/// How well a peer core responds, in order of preference.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Health {
-    /// It responds as fast as the other owners.
+    /// It responds as fast as the other replicas.
     Healthy,
-    /// Most of its responses are later than those of the other owners.
+    /// It frequently responds later than the other replicas.
     Slow,
-    /// It has a request, and has not responded to any request for some time.
+    /// It has requests outstanding, and has not responded to any for some time.
     Unresponsive,
 }
 
-/// The place of a node among those that may serve a partition; the least is the best.
+/// The sort key for replica selection; lower is better.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Rank {
-    /// There is no connection to the node, or the node is down.
+    /// Whether the node is down or disconnected.
     pub is_unreachable: bool,
     /// How well the node responds.
     pub health: Health,
     tie_breaker: u64,
-    /// 99 of 100 responses take no longer.
+    /// The 99th percentile of its read latency.
     pub p99: Duration,
 }
 
 impl Rank {
-    /// The place of a node that is no member any more.
+    /// The rank of a node that is no longer a member.
     pub const LAST: Rank =
         Rank { is_unreachable: true, health: Health::Unresponsive, tie_breaker: 0, p99: DEFAULT_HEDGE_DELAY };
 }
 
 impl PeerTracker {
-    /// The peer core gets a request.
+    /// Records that a request was sent to a peer core.
     pub fn on_request(&mut self, peer: PeerCore, now: Instant) {
         self.cores.entry(peer).or_default().waiting_since.get_or_insert(now);
     }
 
-    /// The peer core has responded. `took` is the latency, if the request was a read.
+    /// Records a response. `latency` is given for reads only.
     pub fn on_response(&mut self, peer: PeerCore, took: Option<Duration>) {
         let peer = self.cores.entry(peer).or_default();
         (peer.waiting_since, peer.is_disconnected) = (None, false);
@@ -89,32 +89,32 @@ impl PeerTracker {
         }
     }
 
-    /// The peer core has not responded to a read when the other owners would have responded.
+    /// Records that a peer core has not responded to a read within the hedge delay.
     pub fn on_late(&mut self, peer: PeerCore) {
         let peer = self.cores.entry(peer).or_default();
         peer.slowness = (peer.slowness + LATE_PENALTY).min(MAX_SLOWNESS);
         peer.is_slow |= SLOW_THRESHOLD <= peer.slowness;
     }
 
-    /// The connection to the peer core is lost.
+    /// Records that the connection to a peer core was lost.
     pub fn on_disconnected(&mut self, peer: PeerCore) {
         let peer = self.cores.entry(peer).or_default();
         (peer.waiting_since, peer.is_disconnected) = (None, true);
     }
 
-    /// There is a new connection to a node.
+    /// Records a new connection to a node.
     pub fn on_connected(&mut self, node: NodeId) {
         for (_, peer) in self.cores.iter_mut().filter(|((other, _), _)| *other == node) {
             (peer.waiting_since, peer.is_disconnected) = (None, false);
         }
     }
 
-    /// The peer core says that it gets more work than it can do.
+    /// Records that a peer core has reported being saturated.
     pub fn on_saturated(&mut self, peer: PeerCore, now: Instant) {
         self.cores.entry(peer).or_default().saturated_at = Some(now);
     }
 
-    /// Whether the peer core has lately said that it gets more work than it can do.
+    /// Returns whether a peer core has reported being saturated within [`SATURATION_COOLDOWN`].
     pub fn is_saturated(&self, peer: PeerCore, now: Instant) -> bool {
         let saturated_at = self.cores.get(&peer).and_then(|peer| peer.saturated_at);
         saturated_at.is_some_and(|saturated_at| now.since(saturated_at) < SATURATION_COOLDOWN)
@@ -125,29 +125,29 @@ impl PeerTracker {
         self.cores.retain(|(other, _), _| *other != node);
     }
 
-    /// Whether there is a connection to the peer core, as far as this shard knows.
+    /// Returns whether a peer core is not known to be disconnected.
     pub fn is_connected(&self, peer: PeerCore) -> bool {
         self.cores.get(&peer).is_none_or(|peer| !peer.is_disconnected)
     }
 
-    /// Whether there is a connection to any core of the node, as far as this shard knows.
+    /// Returns whether any core of a node is not known to be disconnected.
     pub fn is_node_connected(&self, node: NodeId) -> bool {
         let mut cores = self.cores.range((node, CoreId(0))..=(node, CoreId(u16::MAX))).map(|(_, peer)| peer).peekable();
         cores.peek().is_none() || cores.any(|peer| !peer.is_disconnected)
     }
 
-    /// How long the peer core has had a request without a response to any request.
+    /// Returns how long a peer core has had requests outstanding without responding to any.
     pub fn unresponsive_for(&self, peer: PeerCore, now: Instant) -> Duration {
         let since = self.cores.get(&peer).and_then(|peer| peer.waiting_since);
         since.map_or(Duration::ZERO, |since| now.since(since))
     }
 
-    /// Whether the responses of the peer core are later than those of others.
+    /// Returns whether a peer core frequently responds later than the others.
     pub fn is_slow(&self, peer: PeerCore) -> bool {
         self.cores.get(&peer).is_some_and(|peer| peer.is_slow)
     }
 
-    /// How the worst core of a node responds, and the time after which its responses are late.
+    /// Returns the health and p99 read latency of a node's worst core.
     pub fn worst(&self, node: NodeId, now: Instant) -> (Health, Duration) {
         let cores = self.cores.iter().filter(|((other, _), _)| *other == node);
         cores
@@ -156,13 +156,13 @@ impl PeerTracker {
             .unwrap_or((Health::Healthy, DEFAULT_HEDGE_DELAY))
     }
 
-    /// How well the peer core responds.
+    /// Returns the health of a peer core.
     pub fn health(&self, peer: PeerCore, now: Instant) -> Health {
         self.cores.get(&peer).map_or(Health::Healthy, |peer| peer.health(now))
     }
 
-    /// The place of a peer core among the owners of a partition. Healthy owners come in an order of their own for each
-    /// partition, so that reads are spread over all owners, and the caches of each owner stay useful.
+    /// Ranks a peer core among the replicas of a partition. Healthy replicas have a different but stable order for each
+    /// partition, which spreads the reads and keeps each replica's cache effective.
     pub fn rank(&self, peer: PeerCore, partition: Partition, now: Instant) -> Rank {
         let place = shuffle_key(peer.0, partition);
         let Some(known) = self.cores.get(&peer) else {
@@ -178,7 +178,7 @@ impl PeerTracker {
         Rank { is_unreachable: known.is_disconnected, health, tie_breaker: place, p99: late }
     }
 
-    /// The time after which a read of these peer cores is late ([`hedge_delay`]).
+    /// Returns the [`hedge_delay`] for a read from these peer cores.
     pub fn hedge_delay(&self, peers: impl Iterator<Item = PeerCore>) -> Duration {
         hedge_delay(peers.map(|peer| self.cores.get(&peer).map_or(DEFAULT_HEDGE_DELAY, |peer| peer.latency.p99())))
     }
@@ -195,14 +195,13 @@ impl Peer {
     }
 }
 
-/// The time after which a read is late: what the fastest owner needs for 99 of 100 reads. A slow replica cannot raise
-/// that time; a slow network does, up to [`MAX_HEDGE_DELAY`].
+/// Returns the hedge delay for a read, given the p99 latencies of its replicas: the lowest of them, within
+/// [`MIN_HEDGE_DELAY`] and [`MAX_HEDGE_DELAY`]. A slow network raises the delay, but one slow replica does not.
 pub fn hedge_delay(late: impl Iterator<Item = Duration>) -> Duration {
     late.min().unwrap_or(DEFAULT_HEDGE_DELAY).clamp(MIN_HEDGE_DELAY, MAX_HEDGE_DELAY)
 }
 
-/// The place of a healthy node among the owners of a partition: the same on all nodes, and different for each
-/// partition.
+/// Returns a pseudorandom sort key for a healthy replica, which is the same on all nodes and differs by partition.
 fn shuffle_key(node: NodeId, partition: Partition) -> u64 {
     let mixed = (node.0 ^ u64::from(partition.0)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     (mixed ^ mixed >> 32).wrapping_mul(0x9e37_79b9_7f4a_7c15)

@@ -1,12 +1,13 @@
-//! Remembers replaced operations, so that late copies of them are not written again.
+//! The deduplication table, which makes retries idempotent even after their write has been overwritten.
 //!
-//! A client may retry a write through another node while the first attempt still waits somewhere. An operation whose
-//! version still exists is recognised by that version. Once another write has replaced it, a replica remembers it here:
-//! for [`DEDUP_WINDOW`], or until newer operations need its space. The same id on another key is another operation.
+//! A client may retry a write through another node while the first attempt is still queued somewhere. As long as the
+//! operation's version exists, a retry is recognized by that version. Once another write has replaced it, a replica
+//! records the operation here, for [`DEDUP_WINDOW`] or until newer operations evict it. Operation ids are scoped to a
+//! key.
 //!
-//! Entries are numbered and kept in a FIFO queue. They are indexed by hash chains that run from newer to older entries,
-//! as in the sliding window of DEFLATE (RFC 1951, §4). A chain ends at the first entry that has left the queue, so
-//! forgetting an operation needs no work on the index.
+//! Entries are numbered and stored in a FIFO queue. They are indexed by hash chains that run from newer to older
+//! entries, as in the sliding window of DEFLATE (RFC 1951, §4). A chain ends at the first entry that has left the
+//! queue, so eviction does not have to update the index.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -21,10 +22,10 @@ use crate::ids::Lsn;
 use crate::limits::DEDUP_WINDOW;
 use crate::table::SeededHasher;
 
-/// Bytes of memory per remembered operation, including its share of the index.
+/// Memory per entry of the deduplication table in bytes, including its share of the index.
 pub const OPERATION_BYTES: u64 = 40;
 
-/// Entries per allocation, which then has 32 KiB.
+/// Number of entries in each 32 KiB allocation.
 const CHUNK_ENTRIES: usize = 32 * 1024 / size_of::<Entry>();
 
 /// The index has seven buckets for every eight entries.
@@ -36,15 +37,15 @@ const MAX_UNINDEXED: usize = 32;
 /// Entries that are added within this interval expire together.
 const AGE_RESOLUTION: Duration = Duration::from_secs(1);
 
-/// A hash of a key that is the same in every run. Unlike with the key's ring hash, a client cannot construct a second
-/// key with the same hash, and thereby suppress somebody else's write.
+/// A hash of a key that is stable across restarts. Unlike with the ring hash, a client cannot construct a colliding key
+/// and thereby suppress another client's write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct KeyHash(pub u64);
 
-/// A replaced operation as the store keeps it.
+/// The stored form of an entry of the deduplication table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReplacedOperation {
-    /// The partition of the key, which determines the core that remembers the operation after a restart.
+    /// The key's partition, which determines the shard that loads the entry after a restart.
     pub partition: Partition,
     /// The key of the operation.
     pub key: KeyHash,
@@ -60,34 +61,34 @@ impl KeyHash {
 }
 
 impl ReplacedOperation {
-    /// Describes a replaced operation on `key`.
+    /// Creates the entry for a replaced operation on `key`.
     pub fn new(ring: Ring, key: &Key, replacement: Replacement) -> ReplacedOperation {
         ReplacedOperation { partition: ring.partition(key), key: KeyHash::of(key), replacement }
     }
 }
 
-/// The replaced operations that one core remembers.
+/// The recently replaced operations of one shard.
 pub(crate) struct DedupTable {
-    /// Independent hash functions for fingerprints and buckets. A false match would drop a write, so it needs both to
-    /// collide: about once in a million years for a core that takes 100,000 writes per second.
+    /// Independent hash functions for fingerprints and buckets. A false match would drop a write, so it requires both
+    /// to collide, which happens about once in a million years at 100,000 writes per second.
     hashes: [SeededHasher; 2],
     capacity: u64,
     /// The entries, oldest first. All chunks but the last are full.
     chunks: VecDeque<Vec<Entry>>,
     /// The number of the first entry in the first chunk.
     base: u64,
-    /// The entries from `oldest` up to but not including `next` are remembered. Numbers start at 1.
+    /// The entries in `oldest..next` are live. Numbers start at 1.
     oldest: u64,
     next: u64,
     /// For each bucket, the low 32 bits of the number of its newest entry.
     buckets: Vec<u32>,
-    /// The fingerprints and buckets of the newest entries, which are in no chain yet.
+    /// The fingerprints and buckets of the newest entries, which are not in a chain yet.
     unindexed: Vec<(u64, usize)>,
     /// The ages of the entries, oldest first.
     batches: VecDeque<Batch>,
-    /// Appends that are not durable yet, each with the number of an entry that it has added.
+    /// The LSNs of unsynced WAL records, each with the number of an entry that it added.
     unsynced: VecDeque<(Lsn, u64)>,
-    /// When the newest operation that had to be forgotten early was replaced.
+    /// The insertion time of the newest entry that was evicted before it expired.
     evicted_at: Option<Instant>,
 }
 
@@ -98,7 +99,7 @@ struct Entry {
     fingerprint: u64,
     logical_time: u64,
     by: Dot,
-    /// What the bucket held before this entry was added.
+    /// The link to the previous entry of the same bucket.
     previous: u32,
 }
 
@@ -107,13 +108,13 @@ struct Entry {
 struct Batch {
     first_at: Instant,
     last_at: Instant,
-    /// The number after that of the last entry.
+    /// One past the number of the last entry.
     end: u64,
 }
 
 impl DedupTable {
-    /// Creates a table for up to `capacity` operations, and fills it from the store, oldest first. Their age starts at
-    /// `now`. Clients must not know `seed`.
+    /// Creates a table for up to `capacity` operations from the `stored` entries, oldest first. Their age starts at
+    /// `now`. `seed` must be secret.
     pub(crate) fn new(now: Instant, capacity: u32, seed: u64, stored: &[ReplacedOperation]) -> DedupTable {
         let mut operations = DedupTable {
             hashes: [seed, !seed].map(SeededHasher::new),
@@ -134,8 +135,8 @@ impl DedupTable {
         operations
     }
 
-    /// Returns what replaced an operation on `key`, if this replica remembers it and `set` has seen that write. Of
-    /// several such writes, it returns the one with the highest rank.
+    /// Returns the write that replaced an operation on `key`, if the table has it and `versions` has seen it. If there
+    /// are several, returns the one with the highest logical time.
     pub(crate) fn replacement(&self, key: &Key, operation: OperationHash, set: &VersionSet) -> Option<Replacement> {
         if self.len() == 0 {
             return None;
@@ -163,45 +164,44 @@ impl DedupTable {
         found
     }
 
-    /// Returns the rank of that write, or 0 if there is none.
+    /// Returns the logical time of that write, or 0 if there is none.
     pub(crate) fn replaced_at(&self, key: &Key, operation: OperationHash, set: &VersionSet) -> u64 {
         self.replacement(key, operation, set).map_or(0, |replacement| replacement.logical_time)
     }
 
-    /// Remembers that an operation was replaced. `append` is the record that makes this durable.
+    /// Records that an operation was replaced, in the WAL record `lsn`.
     pub(crate) fn insert(&mut self, now: Instant, key: &Key, replacement: Replacement, append: Lsn) {
         self.unsynced.push_back((append, self.next));
         self.push(now, KeyHash::of(key), replacement);
     }
 
-    /// Forgets the operations that were replaced more than [`DEDUP_WINDOW`] ago.
+    /// Evicts the operations that were replaced more than [`DEDUP_WINDOW`] ago.
     pub(crate) fn expire(&mut self, now: Instant) {
         while let Some(batch) = self.batches.pop_front_if(|batch| now.since(batch.last_at) >= DEDUP_WINDOW) {
             self.evict_before(batch.end);
         }
     }
 
-    /// Notes that all appends up to `through` are durable.
+    /// Marks all WAL records up to `through` as durable.
     pub(crate) fn on_durable(&mut self, through: Lsn) {
         while self.unsynced.pop_front_if(|(append, _)| *append <= through).is_some() {}
     }
 
-    /// Forgets the operations whose replacement is not durable, because the log has failed.
+    /// Invalidates the entries whose WAL record is not durable, after a WAL failure.
     pub(crate) fn on_wal_failed(&mut self) {
         let Some(&(_, first)) = self.unsynced.front() else { return };
         self.unsynced.clear();
-        // No write has rank 0, so these entries no longer match anything.
+        // No write has logical time 0, so these entries no longer match anything.
         for number in first.max(self.oldest)..self.next {
             self.entry_mut(number).logical_time = 0;
         }
     }
 
-    /// The number of operations.
     pub(crate) fn len(&self) -> u64 {
         self.next - self.oldest
     }
 
-    /// How far back this core remembers every replaced operation: at most [`DEDUP_WINDOW`].
+    /// Returns how far back the table is complete: at most [`DEDUP_WINDOW`].
     pub(crate) fn window(&self, now: Instant) -> Duration {
         self.evicted_at.map_or(DEDUP_WINDOW, |at| now.since(at).min(DEDUP_WINDOW))
     }
@@ -256,8 +256,8 @@ impl DedupTable {
         }
     }
 
-    /// Resolves a link to an entry that is older than entry `from`; `None` if that entry is forgotten. A link that has
-    /// not changed for 2^32 entries may lead into another chain, which costs a few comparisons and nothing else.
+    /// Resolves a link to an entry older than entry `from`, or returns `None` if that entry has been evicted. A link
+    /// that has not changed for 2^32 entries may lead into another chain, which only costs a few comparisons.
     fn follow(&self, link: u32, from: u64) -> Option<u64> {
         let distance = u64::from((from as u32).wrapping_sub(link));
         (distance > 0 && distance <= from - self.oldest).then(|| from - distance)
@@ -310,7 +310,7 @@ mod tests {
         Replacement { operation: OperationHash(operation), logical_time: rank, by: BY }
     }
 
-    /// A set that has seen dots up to this one.
+    /// Returns a version set whose history covers the dots up to `through`.
     fn seen(through: u64) -> VersionSet {
         let history = [DotRange::up_to(Dot { counter: through, ..BY })].into_iter().collect();
         VersionSet::new(history, vec![]).unwrap()

@@ -4,12 +4,12 @@ use std::fmt;
 
 use sloop_wire::types::CoreId;
 
-/// The id of a log: which core wrote the log, after which start. Every start writes new logs (docs/STORAGE.md).
+/// The id of a WAL. Each core starts a new WAL at every startup (docs/STORAGE.md).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LogId {
-    /// The number of the start, counted from 1 in each data directory.
+    /// The startup number, counted from 1 in each data directory.
     pub start: u64,
-    /// The core that wrote the log.
+    /// The core that wrote the WAL.
     pub core: CoreId,
 }
 
@@ -19,33 +19,32 @@ impl fmt::Display for LogId {
     }
 }
 
-/// A request in flight on one core. The runtime knows which client waits for the reply.
+/// The id of a client request on one shard. The runtime maps it to the client's connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RequestId(pub u64);
 
-/// A scan in flight: the store reads one page of a partition's keys.
+/// The id of a range scan in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ScanId(pub u64);
 
-/// A request that this core has sent to a peer, until the response arrives.
+/// The id of an outgoing RPC.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PeerRequestId(pub u64);
 
-/// A peer's request in flight on one core. The runtime knows which connection waits for the response.
+/// The id of an incoming RPC on one shard. The runtime maps it to the peer's connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TicketId(pub u64);
 
-/// A load in flight: the store reads the state of one key.
+/// The id of a disk read of one key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LoadId(pub u64);
 
-/// The number of a record in the log: the order in which the core appends, from 1, without gaps. The log stores this
-/// number as the record's sequence number.
+/// A log sequence number: the position of a record in a shard's WAL, counted from 1 without gaps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Lsn(pub u64);
 
 impl Lsn {
-    /// The number of the next append.
+    /// Returns the LSN of the following record.
     #[must_use]
     pub fn next(self) -> Lsn {
         Lsn(self.0 + 1)

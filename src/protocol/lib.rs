@@ -1,9 +1,11 @@
-//! The protocol: everything that sloop decides, as state machines with `handle(now, input) -> effects`.
+//! sloop's replication protocol, as deterministic sans-I/O state machines: `handle(now, input) -> effects`.
 //!
-//! This crate uses no clock, socket, disk, thread or random numbers. A state machine takes an [`io::Input`] and
-//! returns [`io::Effect`]s; the same inputs give the same effects on every machine. `runtime` carries out the effects,
-//! and returns their results as inputs; `sim` does the same on virtual time. [`shard`] decides for one core,
-//! [`membership`] for the whole node.
+//! This crate uses no clock, socket, disk, thread or random number generator. A state machine takes an [`io::Input`]
+//! and returns [`io::Effect`]s, and the same inputs produce the same effects on every machine. The `runtime` crate
+//! performs the effects and feeds their results back as inputs; `sim` does the same in virtual time. There is one
+//! [`shard`] per CPU core, and one [`membership`] state machine per node.
+//!
+//! The design follows DeCandia et al., "Dynamo: Amazon's Highly Available Key-value Store" (SOSP 2007).
 
 pub mod ids;
 pub mod limits;

@@ -1,7 +1,7 @@
-//! Requests and responses between two nodes, each between the cores that hold the same partition.
+//! The RPCs between nodes. Each goes from a shard to the peer's shard for the same partition.
 //!
-//! Every request ends with a [`PeerResponse`], or with [`RpcError`]. Data travels as a set: the delta of a write, or
-//! all that a node holds of a key. The receiver merges the set into its own state.
+//! Every request completes with a [`PeerResponse`] or an [`RpcError`]. Data is sent as a [`VersionSet`], which is
+//! either the delta of a write or all versions of a key, and the receiver merges it into its own.
 
 use std::sync::Arc;
 
@@ -18,51 +18,50 @@ use super::merkle::{LEAVES_PER_TREE, LeafSet};
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the fields are named for what they hold")]
 pub enum PeerRequest {
-    /// Merge this set into yours, durably. Answered by [`PeerResponse::Stored`] or [`PeerResponse::Report`].
+    /// Merge versions and fsync them. Answered by [`PeerResponse::Stored`] or [`PeerResponse::Report`].
     Merge(Merge),
-    /// Read the durable state of a key. `known` is the [`VersionSet::digest`] of the sender's set: an equal set need
-    /// not travel. Answered by [`PeerResponse::Versions`] or [`PeerResponse::DigestMatch`].
+    /// Read the durable versions of a key. `known` is the [`VersionSet::digest`] of the sender's versions, which saves
+    /// sending equal ones back. Answered by [`PeerResponse::Versions`] or [`PeerResponse::DigestMatch`].
     Fetch { key: Key, known: Option<u64> },
-    /// Read the newest appended state of a key, and whether the operation was replaced. Answered by
-    /// [`PeerResponse::Versions`]. If the operation was replaced, the history of that set names it.
+    /// Read the newest appended versions of a key, and look up a retried operation. Answered by
+    /// [`PeerResponse::Versions`] or [`PeerResponse::Replaced`].
     FindOperation { key: Key, operation: OperationHash },
     /// Coordinate this request, and do not forward it again. Answered by [`PeerResponse::Outcome`].
     Forward(Box<Request>),
-    /// Compare these partitions, which one core of the receiver holds. Answered by [`PeerResponse::DigestMatch`], or by
-    /// [`PeerResponse::Digests`] with the root or all leaves of each partition's tree.
+    /// Compare the Merkle trees of partitions that belong to one shard of the receiver. Answered by
+    /// [`PeerResponse::DigestMatch`], or by [`PeerResponse::Digests`] with the root or all leaves of each tree.
     Compare(Compare),
-    /// Send the sets under these leaves that I do not have. Answered by [`PeerResponse::Page`].
+    /// Return the keys under some leaves whose versions the sender lacks. Answered by [`PeerResponse::Page`].
     Pull(Box<Pull>),
-    /// Send your sets in this range of keys, with an empty value in place of each value. Answered by
-    /// [`PeerResponse::Page`].
+    /// Return the versions of a key range, with empty values. Answered by [`PeerResponse::Page`].
     List(Box<List>),
-    /// Take part in a step of garbage collection. Answered by [`PeerResponse::Gc`].
+    /// Run a step of garbage collection. Answered by [`PeerResponse::Gc`].
     Gc(Box<GcRequest>),
 }
 
-/// What a node sends a request to a peer for.
+/// The traffic class of an RPC.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Traffic {
-    /// A client's request: a copy of a write, a read, or the whole request.
+    /// Work for a client: a replicated write, a read, or a forwarded request.
     Request,
-    /// The delivery of a hint.
+    /// Hinted handoff.
     Hint,
-    /// The repair of owners that are out of sync.
+    /// Read repair and anti-entropy repair.
     Repair,
-    /// The transfer of a partition that this node gains.
+    /// Streaming of a partition that this node gains in a layout change.
     Transfer,
-    /// A comparison, or a step of garbage collection. No data travels.
+    /// Merkle tree comparisons and garbage collection, which carry no values.
     Check,
 }
 
-/// A comparison of many partitions at once.
+/// A comparison of the Merkle trees of many partitions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Compare {
     /// The partitions in ascending order; at least one.
     pub partitions: Arc<[Partition]>,
     /// Which digests of each tree are compared.
     pub level: TreeLevel,
-    /// The [`combine_digests`](super::merkle::digest_of_all) of the sender's digests.
+    /// The [`combine_digests`](super::merkle::combine_digests) of the sender's digests.
     pub digest: u64,
 }
 
@@ -71,11 +70,11 @@ pub struct Compare {
 pub enum TreeLevel {
     /// The root.
     Root,
-    /// All [`LEAVES`] leaves.
+    /// All [`LEAVES_PER_TREE`] leaves.
     Leaves,
 }
 
-/// A request for one page of the sets that the sender lacks.
+/// A request for one page of the versions that the sender lacks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Pull {
     /// The partition.
@@ -86,36 +85,36 @@ pub struct Pull {
     pub after: Option<Key>,
     /// Only keys up to this one, inclusive.
     pub through: Option<Key>,
-    /// Digests of the sets that the sender holds in this range: these sets need not travel.
+    /// Digests of the sender's keys in this range. Keys with one of these digests are not returned.
     pub known: Arc<[u64]>,
-    /// What the sender pulls for. Both nodes charge the page to their budgets of background work.
+    /// The purpose of the pull. Both nodes charge the page to their throttles.
     pub work: BackgroundWork,
 }
 
-/// A request for one page of the sets of a partition, without their values.
+/// A request for one page of a partition's keys and versions, without values.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct List {
     /// The partition.
     pub partition: Partition,
-    /// Only keys that begin with this prefix.
+    /// Only keys that start with this prefix.
     pub prefix: Bytes,
     /// Only keys after this one.
     pub after: Option<Key>,
-    /// Most sets on the page that have a value, 1 to `MAX_PAGE_KEYS`.
+    /// Maximum number of keys with a value on the page, from 1 to `MAX_PAGE_KEYS`.
     pub limit: u16,
 }
 
 /// The response to [`PeerRequest::Pull`] and [`PeerRequest::List`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Page {
-    /// By key: sets that the sender of a pull did not have, or all sets for a listing.
+    /// In key order: the versions that the sender of a pull lacks, or all versions for a listing.
     pub entries: Vec<(Key, Arc<VersionSet>)>,
-    /// For each `known` digest, whether the receiver has that set within this page. If not, the receiver lacks the set.
+    /// For each `known` digest, whether the responder has it within this page.
     pub matched: Vec<bool>,
-    /// The last key of the page; `None` if the page is the last one.
+    /// The last key of the page, or `None` if this is the last page.
     pub next: Option<Key>,
-    /// Milliseconds for which the receiver of the page should ask for no further one: the clients of its sender come
-    /// first.
+    /// Backpressure: milliseconds to wait before requesting the next page, so that the responder's clients get
+    /// priority.
     pub pause_ms: u16,
 }
 
@@ -124,46 +123,47 @@ pub struct Page {
 pub struct GcRequest {
     /// The partition whose tombstones are collected.
     pub partition: Partition,
-    /// The number of the round. Rounds of a partition have ascending numbers.
+    /// The round number, which increases within a partition.
     pub round: u32,
-    /// The step to take part in.
+    /// The step to run.
     pub step: GcStep,
 }
 
 /// A step in a round of garbage collection (`gc/mod.rs`).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum GcStep {
-    /// To owners: which of these keys do you hold with exactly this digest?
+    /// Asks the replicas which of these keys they hold with exactly this digest.
     Agree(Vec<(Key, u64)>),
-    /// To all members: has everything ended that was in flight for this partition when I first asked?
+    /// Asks all members whether the operations that were in flight for the partition at the first request have
+    /// finished.
     Drain,
-    /// To all members, once all have drained: refuse copies from before this round. A member that is no owner also says
-    /// whether anything of the partition has arrived since it drained.
+    /// Tells all members, once all have drained, to reject writes from before this round. A member that is not a
+    /// replica also reports whether it has received a write for the partition since it drained.
     Fence,
-    /// To owners: neither show nor repair these keys any more. The flags refer to the keys of [`GcStep::Agree`].
+    /// Tells the replicas to hide keys from reads and repair. The flags refer to the keys of [`GcStep::Agree`].
     Hide(Vec<bool>),
-    /// To owners: delete these keys durably. The flags refer to the keys of [`GcStep::Agree`].
+    /// Tells the replicas to remove keys durably. The flags refer to the keys of [`GcStep::Agree`].
     Purge(Vec<bool>),
 }
 
-/// A set for the receiver to merge.
+/// Versions for the receiver to merge.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Merge {
-    /// The key of the set.
+    /// The key.
     pub key: Key,
-    /// The set: the delta of a write, or all that the sender holds of the key.
+    /// The delta of a write, or all of the sender's versions of the key.
     pub versions: Arc<VersionSet>,
-    /// The owner for which the receiver stands in as a fallback. The receiver also stores a hint for that owner.
+    /// The replica for which the receiver acts as a fallback, and stores a hint.
     pub hint_for: Option<NodeId>,
-    /// With a hint or a retry: operations on the key that may have been replaced while the receiver lacked it, up to
-    /// `MAX_HINT_OPERATIONS`.
+    /// For a hint or a retry: up to `MAX_HINT_OPERATIONS` operations that may have been replaced while the receiver
+    /// lacked the key.
     pub replaced: Box<[Replacement]>,
-    /// Whether the set is meant to replace everything, so that the receiver may answer [`PeerResponse::Report`].
+    /// Whether this is a blind put, to which the receiver may respond with [`PeerResponse::Report`].
     pub wants_report: bool,
 }
 
 impl Merge {
-    /// Asks to merge a set, and nothing more.
+    /// Creates a merge without replaced operations that asks for no report.
     pub fn new(key: &Key, set: &Arc<VersionSet>, stands_for: Option<NodeId>) -> Merge {
         Merge {
             key: key.clone(),
@@ -178,38 +178,38 @@ impl Merge {
 /// The response to a peer's request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PeerResponse {
-    /// The set is merged, and durable.
+    /// The versions have been merged and fsynced.
     Stored,
-    /// The set is merged and durable, but may not have replaced everything. This has the merged state of the key if
-    /// the receiver held more than the set covers, and `None` if the receiver may lack acknowledged writes.
+    /// A blind put has been merged and fsynced, but may not have replaced everything. Holds the merged versions if the
+    /// receiver had more than the put covers, and `None` if the receiver may lack acknowledged writes.
     Report(Option<Arc<VersionSet>>),
-    /// Takes the place of [`PeerResponse::Versions`] or [`PeerResponse::Report`] if the receiver remembers that an operation
+    /// Sent instead of [`PeerResponse::Versions`] or [`PeerResponse::Report`] if the receiver knows that an operation
     /// of the request was replaced.
     Replaced {
-        /// The receiver's state of the key.
+        /// The receiver's versions of the key.
         versions: Arc<VersionSet>,
-        /// What replaced the operations.
+        /// The operations, and the writes that replaced them.
         replaced: Box<[Replacement]>,
     },
     /// The receiver holds the same data as the sender.
     DigestMatch,
-    /// The state of the key; `None` if the receiver holds nothing of it.
+    /// The key's versions, or `None` if the receiver does not have the key.
     Versions(Option<Arc<VersionSet>>),
     /// The result of a forwarded request.
     Outcome(Box<Outcome>),
     /// Digests of Merkle trees, in the order of the request.
     Digests(Vec<u64>),
-    /// One page of sets.
+    /// One page of keys and versions.
     Page(Box<Page>),
-    /// For [`GcStep::Agree`]: whether the receiver holds each key with that digest. For every other step: one flag
-    /// that says whether the step is done.
+    /// For [`GcStep::Agree`], whether the receiver holds each key with the given digest. For every other step, one flag
+    /// that says whether the step is complete.
     Gc(Vec<bool>),
-    /// The receiver refused the request. Nothing was stored.
+    /// The receiver rejected the request.
     Rejected(Rejection),
 }
 
 impl TreeLevel {
-    /// Number of digests for each partition.
+    /// Returns the number of digests per partition.
     pub fn digests(self) -> usize {
         match self {
             TreeLevel::Root => 1,
@@ -219,29 +219,29 @@ impl TreeLevel {
 }
 
 impl Pull {
-    /// Whether the sender wants the sets. If not, the response only says which of the `known` sets the receiver has.
+    /// Returns whether the sender wants versions. If not, the response only says which `known` digests match.
     pub fn wants_data(&self) -> bool {
         self.work != BackgroundWork::Cleanup
     }
 }
 
 impl PeerRequest {
-    /// A request to merge this set.
+    /// Creates a request for [`Merge::new`].
     pub fn merge(key: &Key, set: &Arc<VersionSet>, stands_for: Option<NodeId>) -> PeerRequest {
         PeerRequest::Merge(Merge::new(key, set, stands_for))
     }
 
-    /// Whether a healthy node responds at once. Scans, anti-entropy and garbage collection may wait for the store.
+    /// Returns whether a healthy node responds promptly. Scans, anti-entropy and garbage collection may wait for disk.
     pub(super) fn expects_prompt_response(&self) -> bool {
         !matches!(self, PeerRequest::Compare(_) | PeerRequest::Pull(_) | PeerRequest::List(_) | PeerRequest::Gc(_))
     }
 
-    /// Whether a client's read depends on the response, so that the receiver must have its data.
+    /// Returns whether a client's read depends on the response, so that the receiver must have its data.
     pub fn is_read(&self) -> bool {
         matches!(self, PeerRequest::Fetch { .. } | PeerRequest::FindOperation { .. } | PeerRequest::List(_))
     }
 
-    /// Whether the request writes data.
+    /// Returns whether the request writes data.
     pub fn is_write(&self) -> bool {
         match self {
             PeerRequest::Merge(_) => true,
@@ -251,7 +251,7 @@ impl PeerRequest {
         }
     }
 
-    /// Whether the request is a write without any value, which a node accepts even if its disk is full.
+    /// Returns whether the request is a write without a value, which a node accepts even if its disk is full.
     pub fn is_delete(&self) -> bool {
         match self {
             PeerRequest::Merge(merge) => merge.versions.with_values().next().is_none(),
@@ -260,7 +260,7 @@ impl PeerRequest {
         }
     }
 
-    /// The key of the request; `None` if the request is about no single key.
+    /// Returns the key of a single-key request.
     pub fn key(&self) -> Option<&Key> {
         match self {
             PeerRequest::Merge(merge) => Some(&merge.key),
@@ -270,7 +270,7 @@ impl PeerRequest {
         }
     }
 
-    /// The partition of the request, or the first of several. A request can name one that the ring does not have.
+    /// Returns the request's partition, or the first of several. It is untrusted, and may be outside the ring.
     pub fn partition(&self, ring: Ring) -> Partition {
         match self {
             PeerRequest::Merge(Merge { key, .. })
@@ -285,46 +285,45 @@ impl PeerRequest {
     }
 }
 
-/// Why a peer refused a request.
+/// Why a peer rejected a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rejection {
-    /// The peer knows a newer layout than the sender: exchange layouts, then send the request again.
+    /// The peer knows a newer layout. The sender should synchronize layouts and retry.
     LayoutMismatch(LayoutId),
-    /// The peer knows a later garbage collection round than the sender: the sender may send a copy from before that
-    /// round.
+    /// The peer has fenced this garbage collection round, and the request may carry versions from before it.
     StaleRound(u32),
-    /// The peer has lost its data, or never had it, or its copy of the partition is damaged: nobody may read from it.
+    /// The peer cannot serve reads of the partition, because it has not received the data, or has lost it.
     NoData,
-    /// The peer has no room for another request.
+    /// The peer has too many requests in progress.
     Overloaded,
     /// The peer's disk is full.
     DiskFull,
-    /// The peer's log has failed, and its core refuses writes until the node restarts.
+    /// The peer's WAL has failed, and its shard rejects writes until the node restarts.
     WalFailed,
-    /// The peer has no room for another hint.
+    /// The peer's memory limit for hints is reached.
     HintsFull,
     /// The peer's store could not read the data.
     Unreadable,
-    /// The peer's copy of the key cannot be decoded. The next merge replaces it.
+    /// The peer's stored versions of the key cannot be decoded. The next merge replaces them.
     Undecodable,
-    /// The peer is stopping.
+    /// The peer is shutting down.
     ShuttingDown,
-    /// The request's deadline passed before the peer was done. The peer may still do what the request asked for.
+    /// The request timed out on the peer, which may still apply it.
     Timeout,
 }
 
-/// What became of a request to a peer.
+/// The result of an RPC.
 pub type PeerResult = Result<PeerResponse, RpcError>;
 
-/// Why a request has no response.
+/// Why an RPC has no response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RpcError {
-    /// There is no connection, so the request was not sent. [`Input::Connected`] says when there is one.
+    /// There is no connection, so the request was not sent. [`Input::Connected`] follows when there is one.
     ///
-    /// [`Input::Connected`]: super::io::Input::Linked
+    /// [`Input::Connected`]: super::io::Input::Connected
     NotConnected,
-    /// The connection had no room, or the peer did not understand the request. Nothing was done.
+    /// The send buffer was full, or the peer did not understand the request. The request had no effect.
     NotAccepted,
-    /// The connection was lost: the peer may have done what the request asked for.
+    /// The connection was lost or the RPC timed out. The peer may have applied the request.
     Lost,
 }

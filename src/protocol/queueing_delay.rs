@@ -1,39 +1,37 @@
-//! How long a request was on its way before a core read it.
+//! Estimates how long a request was queued before a worker read it, for load shedding.
 //!
-//! A core runs each request to its end, so its queue is in the sockets, and nobody can see there how old a request is.
-//! So requests say when they were sent. The clocks of both sides need not agree: the delay of a request is compared
-//! with the least delay of earlier requests on the same connection, as LEDBAT does (RFC 6817). What the fastest request
-//! needed is not counted.
+//! A worker runs each request to completion, so requests queue in the socket buffers, where their age is invisible.
+//! Requests therefore carry their send time. The two clocks need not agree, because each one-way delay is measured
+//! relative to the minimum on the same connection, like the base delay of LEDBAT (RFC 6817).
 
 use std::time::Duration;
 
 use sloop_wire::types::Instant;
 
-/// The least delay is that of the present window and of the one before. So a core notices within two windows when the
-/// sender's clock has lost time.
+/// The base delay is the minimum over the current window and the previous one, so it recovers within two windows after
+/// the sender's clock has fallen behind.
 const WINDOW: Duration = Duration::from_secs(10);
 
-/// A pause between two requests counts at most this much of a window. Otherwise a core that was paused would forget the
-/// least delay, and would take the requests that it then finds for new ones.
+/// A gap between two requests advances the window by at most this much. Otherwise a worker that was paused would forget
+/// the base delay, and mistake the queued requests for fresh ones.
 const MAX_GAP: Duration = Duration::from_millis(100);
 
-/// Between two requests, the clocks of both sides may drift apart by one part in so many. If this did not count, the
-/// first request after a night would seem to be late.
+/// The assumed maximum clock drift between two requests, as one part in this many. Without it, the first request after
+/// a long idle period would seem late.
 const DRIFT_ONE_IN: u128 = 50;
 
-/// The delays of requests on one connection.
+/// The queueing delay estimator of one connection.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct QueueingDelay {
-    /// The least difference between the two clocks, in milliseconds: in the present window, and in the one before.
+    /// The minimum offsets between the two clocks in milliseconds, in the current window and in the previous one.
     min_offsets: Option<(u32, u32)>,
-    /// How much of the present window is over.
     window_elapsed: Duration,
     last_read_at: Instant,
 }
 
 impl QueueingDelay {
-    /// How much longer than the fastest request this one was on its way. It was sent at `sent_ms` by the sender's
-    /// clock, and is read now.
+    /// Returns how much longer than the fastest request this one took to arrive. `sent_ms` is its send time on the
+    /// sender's clock.
     pub fn measure(&mut self, now: Instant, sent_ms: u32) -> Duration {
         let offset = ((now.0 / 1_000) as u32).wrapping_sub(sent_ms);
         let pause = now.since(self.last_read_at);
@@ -51,7 +49,7 @@ impl QueueingDelay {
     }
 }
 
-/// The smaller of two differences, which may have wrapped around.
+/// Returns the smaller of two offsets that may have wrapped around.
 fn wrapping_min(one: u32, other: u32) -> u32 {
     if one.wrapping_sub(other).cast_signed() < 0 { one } else { other }
 }
@@ -60,8 +58,8 @@ fn wrapping_min(one: u32, other: u32) -> u32 {
 mod tests {
     use super::*;
 
-    /// The delay of a request that is sent and read at these times, in milliseconds. The clock of the sender is about
-    /// to wrap around.
+    /// Measures a request that is sent and read at these times, in milliseconds. The sender's clock is about to wrap
+    /// around.
     fn delay(delays: &mut QueueingDelay, sent: u32, read: u64) -> u128 {
         delays.measure(Instant(read * 1_000), (u32::MAX - 1_000).wrapping_add(sent)).as_millis()
     }

@@ -1,4 +1,4 @@
-//! Counts responses against a quorum. The result is enough, impossible or wait (after Riak's `put_core`).
+//! Quorum sizes (Dynamo, §4.5), and counting responses against them, modeled on Riak's `riak_kv_put_core`.
 
 use sloop_wire::message::{QuorumReport, ServerError};
 
@@ -7,16 +7,16 @@ use crate::ring::{Layout, ReplicationConfig};
 /// N, and the default R and W.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Quorums {
-    /// N: how many owners a key has.
+    /// N, the replication factor.
     pub n: u8,
-    /// R: how many owners a read waits for.
+    /// R, the number of replicas that a read waits for.
     pub r: u8,
-    /// W: how many nodes a write waits for.
+    /// W, the number of nodes that a write waits for.
     pub w: u8,
 }
 
 impl Quorums {
-    /// The N, R and W of a layout. If there are fewer nodes than N, every node keeps a copy, and R and W are
+    /// Returns the N, R and W of a layout. With fewer than N nodes, every node is a replica, and R and W are
     /// majorities.
     pub fn of(layout: &Layout) -> Quorums {
         let ReplicationConfig { n, r, w } = layout.replication();
@@ -26,33 +26,33 @@ impl Quorums {
         }
     }
 
-    /// The quorum of a read that needs `quorum` owners, 0 for the default R.
+    /// Returns the quorum for a read of `quorum` replicas, or of R if `quorum` is 0.
     ///
     /// # Errors
-    /// [`Failure::QuorumImpossible`] if `quorum` is larger than N.
+    /// [`ServerError::QuorumImpossible`] if `quorum` is larger than N.
     pub fn read(self, quorum: u8) -> Result<Quorum, ServerError> {
         self.validated(quorum, self.r)
     }
 
-    /// The quorum of a write that needs `quorum` copies, 0 for the default W.
+    /// Returns the quorum for a write to `quorum` nodes, or to W if `quorum` is 0.
     ///
     /// # Errors
-    /// [`Failure::QuorumImpossible`] if `quorum` is larger than N.
+    /// [`ServerError::QuorumImpossible`] if `quorum` is larger than N.
     pub fn write(self, quorum: u8) -> Result<Quorum, ServerError> {
         self.validated(quorum, self.w)
     }
 
-    /// The quorum of a write that needs `quorum` copies, but at most N; 0 for the default W.
+    /// Like [`Quorums::write`], but caps `quorum` at N.
     pub fn write_at_most(self, quorum: u8) -> Quorum {
         Quorum::new(self.n, if quorum == 0 { self.w } else { quorum.min(self.n) })
     }
 
-    /// The quorum of a read that needs `quorum` owners, but at most N; 0 for the default R.
+    /// Like [`Quorums::read`], but caps `quorum` at N.
     pub fn read_at_most(self, quorum: u8) -> Quorum {
         Quorum::new(self.n, if quorum == 0 { self.r } else { quorum.min(self.n) })
     }
 
-    /// The quorum of the read that checks a guard: R, or more if R owners may miss an acknowledged write.
+    /// Returns the quorum for the read of a conditional write: R, or more if R replicas may miss an acknowledged write.
     pub fn precondition_read(self) -> Quorum {
         Quorum::new(self.n, self.r.max(self.write_at_most(0).min_intersecting()))
     }
@@ -72,7 +72,7 @@ impl Quorums {
     }
 }
 
-/// How many nodes have responded to one request, and how many have to. Each node counts once.
+/// The responses to one request so far, and the number required. The caller must count each node only once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct Quorum {
     n: u8,
@@ -82,15 +82,14 @@ pub struct Quorum {
     failed: u8,
 }
 
-/// What a [`Quorum`] means for its request. The variants ascend from best to worst: with several quorums, the worst
-/// verdict counts.
+/// The state of a [`Quorum`]. The variants are ordered from best to worst, so the maximum applies to a joint quorum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum QuorumStatus {
-    /// Enough nodes have responded: reply now.
+    /// Enough nodes have responded.
     Reached,
-    /// Neither: wait for further responses.
+    /// More responses are needed, and may still arrive.
     Pending,
-    /// Too few nodes can still respond: fail now.
+    /// Too many replicas have failed.
     Impossible,
 }
 
@@ -99,7 +98,7 @@ impl Quorum {
         Quorum { n, needed, replicas: 0, fallbacks: 0, failed: 0 }
     }
 
-    /// How many nodes have to respond.
+    /// Returns how many nodes have to respond.
     pub fn needed(self) -> u8 {
         self.needed
     }
@@ -109,27 +108,27 @@ impl Quorum {
         self.n + 1 - self.needed
     }
 
-    /// N: how many copies there are.
+    /// Returns N.
     pub fn replication_factor(self) -> u8 {
         self.n
     }
 
-    /// One more owner has responded.
+    /// Counts a replica's response.
     pub fn on_replica(&mut self) {
         self.replicas += 1;
     }
 
-    /// One more fallback has stored a copy in place of an owner.
+    /// Counts a fallback that has stored a write in place of a replica.
     pub fn on_fallback(&mut self) {
         self.fallbacks += 1;
     }
 
-    /// One owner has failed, and no fallback can replace it.
+    /// Counts a replica that has failed and that no fallback can replace.
     pub fn on_failed(&mut self) {
         self.failed += 1;
     }
 
-    /// Whether the request has to reply, to fail or to wait.
+    /// Returns whether the quorum is reached, pending or impossible.
     pub fn status(self) -> QuorumStatus {
         match () {
             () if self.got() >= self.needed => QuorumStatus::Reached,
@@ -138,13 +137,13 @@ impl Quorum {
         }
     }
 
-    /// The counts that the reply shows.
+    /// Returns the counts for the reply.
     pub fn report(self) -> QuorumReport {
         let Quorum { n, needed: quorum, replicas: owners, fallbacks, .. } = self;
         QuorumReport { n, required: quorum, replicas: owners, fallbacks, ..QuorumReport::default() }
     }
 
-    /// The failure of a request that has timed out.
+    /// Returns the error for a request that did not reach this quorum.
     pub fn not_met(self) -> ServerError {
         ServerError::QuorumNotMet { needed: self.needed, got: self.got() }
     }

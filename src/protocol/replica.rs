@@ -1,4 +1,5 @@
-//! A peer's requests about the keys of this replica: merge a set, read a key, look up an operation, or list keys.
+//! The replica side of reads and writes. Serves a coordinator's requests to merge versions, read a key, look up an
+//! operation or list keys.
 
 use std::sync::Arc;
 
@@ -14,7 +15,7 @@ use super::state::key_queues::KeyVersions;
 use super::state::pending_responses::{PendingResponse, ReplicaRequest};
 use crate::ids::Lsn;
 
-/// A peer reads the durable state of a key.
+/// Serves a read of a key's durable versions.
 pub(super) fn on_fetch(state: &mut ShardState, reply_to: ReplyTo, key: Key, known: Option<u64>, held: Cached) {
     match held {
         Cached::Hit(set) => state.respond(reply_to.requester, fetch_response(state.visible(&key, set), known)),
@@ -27,7 +28,7 @@ pub(super) fn on_fetch(state: &mut ShardState, reply_to: ReplyTo, key: Key, know
     }
 }
 
-/// The store has read the durable state that a peer asked for.
+/// Completes a read after the store has loaded its key.
 pub(super) fn on_fetch_loaded(state: &mut ShardState, requester: Requester, found: Result<KeyVersions, Unreadable>) {
     let Some((_, PendingResponse::Load(request))) = state.pending_responses.remove(requester) else { return };
     let ReplicaRequest::Fetch(key, known) = *request else { unreachable!("only a fetch waits for a durable copy") };
@@ -39,14 +40,14 @@ pub(super) fn on_fetch_loaded(state: &mut ShardState, requester: Requester, foun
     state.respond(requester, response);
 }
 
-/// A peer coordinates a listing, and asks for this core's sets.
+/// Starts scanning a page for a peer's listing.
 pub(super) fn on_list(state: &mut ShardState, reply_to: ReplyTo, list: List) {
     if state.admit_scan(reply_to, PendingResponse::Listing(list.partition)) {
         state.scan(ScanPurpose::ServeList(reply_to.requester), list.scan());
     }
 }
 
-/// The store has read the sets for a peer's listing.
+/// Responds with the page that the store has scanned.
 pub(super) fn on_list_scanned(state: &mut ShardState, requester: Requester, page: ScanResult) {
     let response = match page.map(|page| state.visible_page(page)) {
         Ok(ScanPage { entries: sets, next, .. }) => {
@@ -57,7 +58,7 @@ pub(super) fn on_list_scanned(state: &mut ShardState, requester: Requester, page
     state.respond_if_pending(requester, response);
 }
 
-/// A peer sends a set to merge.
+/// Serves a replicated write, a hint or a repair.
 pub(super) fn on_merge(state: &mut ShardState, reply_to: ReplyTo, merge: Merge, held: Cached) {
     if state.wal_failed {
         return state.respond(reply_to.requester, PeerResponse::Rejected(Rejection::WalFailed));
@@ -68,7 +69,7 @@ pub(super) fn on_merge(state: &mut ShardState, reply_to: ReplyTo, merge: Merge, 
     serve_when_loaded(state, reply_to, ReplicaRequest::Merge(merge), held);
 }
 
-/// Serves a request once the newest state of its key is known.
+/// Serves a request as soon as the newest versions of its key are in memory.
 pub(super) fn serve_when_loaded(state: &mut ShardState, reply_to: ReplyTo, request: ReplicaRequest, held: Cached) {
     match state.newest(request.key(), held) {
         Cached::Hit(newest) => _ = serve(state, reply_to, request, newest),
@@ -80,7 +81,7 @@ pub(super) fn serve_when_loaded(state: &mut ShardState, reply_to: ReplyTo, reque
     }
 }
 
-/// The newest state of a key is known, and a peer's request waits for it. Returns the state after that request.
+/// Serves a request whose key the store has loaded, and returns the key's versions afterwards.
 pub(super) fn on_key_loaded(state: &mut ShardState, requester: Requester, newest: KeyVersions) -> KeyVersions {
     match state.pending_responses.remove(requester) {
         Some((reply_to, PendingResponse::Load(request))) => serve(state, reply_to, *request, newest),
@@ -96,7 +97,7 @@ fn serve(state: &mut ShardState, reply_to: ReplyTo, request: ReplicaRequest, new
             let (newest, append) = state.merge(&key, &set, newest);
             let response =
                 if wants_report { report_response(state, &key, &set, &newest) } else { PeerResponse::Stored };
-            // An earlier request may have brought the same replacements, in a record that is not durable yet.
+            // An earlier request may have carried the same replacements, in a record that is not durable yet.
             let append = if replaced.is_empty() { append } else { state.keys.last_lsn() };
             on_merged(state, reply_to, key, stands_for, append, response);
             newest
@@ -111,11 +112,11 @@ fn serve(state: &mut ShardState, reply_to: ReplyTo, request: ReplicaRequest, new
     }
 }
 
-/// Acknowledges a set that is meant to replace everything (see [`Merge::wants_report`]).
+/// Builds the acknowledgement of a blind put (see [`Merge::wants_report`]).
 fn report_response(state: &ShardState, key: &Key, sent: &Arc<VersionSet>, merged: &KeyVersions) -> PeerResponse {
     match merged {
         Some(merged) if !Arc::ptr_eq(sent, merged) && !sent.history().covers_all(merged.history()) => {
-            // The sender may be a late attempt of a put that has been replaced, and must then leave newer values alone.
+            // The sender may be a late attempt of a put that has been replaced, which must leave newer values alone.
             let operations = sent.as_slice().iter().filter_map(|version| version.operation().map(Operation::hash));
             replaced_response(state, key, merged, operations)
                 .unwrap_or_else(|| PeerResponse::Report(Some(Arc::clone(merged))))
@@ -125,7 +126,7 @@ fn report_response(state: &ShardState, key: &Key, sent: &Arc<VersionSet>, merged
     }
 }
 
-/// Builds the response that says which of these operations were replaced; `None` if this replica remembers none.
+/// Builds a response that says which of these operations were replaced, or returns `None` if none is known to be.
 fn replaced_response(
     state: &ShardState,
     key: &Key,
@@ -137,7 +138,7 @@ fn replaced_response(
     (!replaced.is_empty()).then(|| PeerResponse::Replaced { versions: Arc::clone(set), replaced })
 }
 
-/// The set is appended. Responds to the peer once the set and its hint, if there is one, are durable.
+/// Responds to a merge once its WAL record and its hint, if any, have been fsynced.
 fn on_merged(
     state: &mut ShardState,
     reply_to: ReplyTo,
@@ -153,7 +154,7 @@ fn on_merged(
     state.respond_once_durable(reply_to, response, hint.unwrap_or(append));
 }
 
-/// The response to a read of the durable state: the set, unless the peer has an equal one.
+/// Builds the response to a read. The versions are omitted if the peer's digest matches, as in a digest read.
 fn fetch_response(set: Option<Arc<VersionSet>>, known: Option<u64>) -> PeerResponse {
     match (&set, known) {
         (Some(held), Some(known)) if held.digest() == known => PeerResponse::DigestMatch,

@@ -1,18 +1,20 @@
-//! The state machine of one core: `handle(now, input, effects)`. It passes each input to the part that handles it.
+//! The shard: the state machine that one CPU core runs. `Shard::handle` dispatches each input to a component.
 //!
 //! ```text
-//!   coordinator   requests of clients, and requests that peers forward
-//!   replica       requests of peers about the keys of this core
-//!   hints         delivers the writes that owners missed while they were down
+//!   coordinator   client requests, including those that peers forward
+//!   replica       peer requests for the keys of this shard
+//!   hints         hinted handoff of the writes that replicas missed while they were down
 //!   repair        anti-entropy, cleanup, and the transfers of a layout change
 //!   gc            garbage collection of tombstones
-//!       └── all of them use core: the newest state of each key, the log, the store, and requests to peers
+//!       └── all of them share `state`: the keys in use, the WAL, disk reads and RPCs
 //! ```
-//! Invariants:
-//! - Each client gets exactly one reply, and each peer exactly one response, at the latest one tick after the deadline.
-//! - An actor creates its dots in order, and uses each of them once.
-//! - A key has one newest appended state, on which every write and every merge builds.
-//! - Nothing is acknowledged before it is durable.
+//! Invariants, and where they are asserted:
+//! - Each request gets exactly one reply, no later than one tick after its deadline (`RequestTable::insert`,
+//!   `Replication::mark_replied`, `Shard::time_out_requests`).
+//! - An actor creates its dots in order, and uses each of them once (`Actor::use_dot`).
+//! - A key has one newest set of versions, on which every write and merge builds (`ShardState::enqueue`,
+//!   `ShardState::append_versions`).
+//! - Nothing is acknowledged before it has been fsynced (`KeyQueues::on_durable`, and `on_durable` of the writes).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -46,7 +48,7 @@ use super::store::{AdmissionError, LocalStore};
 use super::view_change::LayoutChangeProgress;
 use crate::ids::{LoadId, Lsn, ScanId};
 
-/// The state machine of one core.
+/// The replication protocol for the partitions that map to one CPU core.
 #[derive(Debug)]
 pub struct Shard {
     state: ShardState,
@@ -57,7 +59,7 @@ pub struct Shard {
 }
 
 impl Shard {
-    /// A shard without any request in flight.
+    /// Creates a shard from its settings and recovered state.
     pub fn new(now: Instant, config: ShardConfig) -> Shard {
         let mut shard = Shard {
             coordinator: Coordinator::new(config.seed, config.spare_actor),
@@ -70,7 +72,7 @@ impl Shard {
         shard
     }
 
-    /// Handles one input, and puts the resulting effects into `effects`, in order.
+    /// Handles one input, and appends the resulting effects to `effects` in order.
     #[inline]
     pub fn handle(&mut self, now: Now, input: Input, store: &mut impl LocalStore, effects: &mut Effects) {
         self.state.now = now;
@@ -119,28 +121,28 @@ impl Shard {
         }
     }
 
-    /// The actor to continue as after a clean stop, and its last counter. This is a fresh actor if the core may have
-    /// forgotten dots of the current one.
+    /// Returns the actor and counter to persist at a clean shutdown. The actor is a fresh one if the shard may have
+    /// lost dots of the current one.
     pub fn actor(&self) -> (ActorId, u64) {
         self.state.actor.after_shutdown()
     }
 
-    /// The newest view of the cluster that this core knows.
+    /// Returns the shard's current view of the cluster.
     pub fn view(&self) -> &View {
         &self.state.view
     }
 
-    /// The time of the cluster, as this core knows it.
+    /// Returns the cluster time as of the last input.
     pub fn cluster_time(&self) -> WallTime {
         self.state.cluster_time()
     }
 
-    /// When the shard needs [`Input::Timers`]: the owners that a request waits for are late then.
+    /// Returns when the shard next needs [`Input::Timers`], for example to hedge a request.
     pub fn next_timer(&mut self) -> Option<Instant> {
         self.coordinator.next_timer()
     }
 
-    /// The counters since the start, and the present gauges.
+    /// Returns the counters since startup and the current gauges.
     pub fn stats(&self) -> Stats {
         let hints = &self.state.hints;
         let stats = Stats {
@@ -158,12 +160,12 @@ impl Shard {
         Stats { differing_since: stats.differing_since.into_iter().chain(hints.oldest()).min(), ..stats }
     }
 
-    /// How the worst core of a peer responds, and the time after which its responses are late.
+    /// Returns the health and p99 read latency of a peer's worst core.
     pub fn health_of(&self, peer: NodeId) -> (Health, Duration) {
         self.state.peers.worst(peer, self.state.now.instant)
     }
 
-    /// All partitions that are out of sync with another owner, the oldest difference first.
+    /// Returns the partitions that are out of sync with another replica, oldest difference first.
     pub fn out_of_sync(&self) -> Vec<OutOfSync> {
         self.repair.out_of_sync(&self.state)
     }
@@ -186,7 +188,7 @@ impl Shard {
         coordinator.on_request(state, reply_to, request, held);
     }
 
-    /// A peer's request. If the peer uses an older layout, the response is a refusal that names the newer one.
+    /// Serves a peer's request. A peer that uses an older layout is rejected with the id of the newer one.
     fn on_peer_request(
         &mut self,
         reply_to: ReplyTo,
@@ -214,7 +216,7 @@ impl Shard {
             PeerRequest::Compare(compare) => repair.on_compare_request(state, reply_to, &compare, store.merkle_trees()),
             PeerRequest::Pull(pull) => repair.on_pull_request(state, reply_to, pull),
             PeerRequest::List(list) => replica::on_list(state, reply_to, *list),
-            // Both nodes must use the same layout, without a layout change.
+            // Garbage collection requires that both nodes use the same layout and that no layout change is in progress.
             PeerRequest::Gc(_) if sender.layout != state.view.newest_layout_id() || state.view.change.is_some() => {
                 state.respond(
                     reply_to.requester,
@@ -225,21 +227,21 @@ impl Shard {
         }
     }
 
-    /// Takes part in the garbage collection rounds that this core itself leads.
+    /// Runs this shard's own part of the garbage collection rounds that it leads.
     fn run_local_gc_steps(&mut self, trees: &MerkleTrees) {
         while let Some(collect) = self.gc.own_steps.pop_front() {
             self.run_gc_step(None, collect, trees);
         }
     }
 
-    /// Takes a step of garbage collection. Only the drain step has to wait for what is in flight.
+    /// Runs a step of garbage collection. Only the drain step waits for operations in flight.
     fn run_gc_step(&mut self, reply_to: Option<ReplyTo>, collect: GcRequest, trees: &MerkleTrees) {
         let is_drain = collect.step == GcStep::Drain;
         let in_flight = if is_drain { self.in_flight(collect.partition) } else { BTreeSet::new() };
         self.gc.take_part(&mut self.state, reply_to, collect, in_flight, trees);
     }
 
-    /// A peer has responded, or will not respond.
+    /// Routes the response or failure of an RPC to its continuation.
     fn on_response(&mut self, request: PendingRpc, response: PeerResult) {
         let Shard { state, coordinator, repair, gc, .. } = self;
         let PendingRpc { to, partition, purpose: about, .. } = request;
@@ -266,7 +268,7 @@ impl Shard {
         }
     }
 
-    /// The store has read the durable state of a key.
+    /// Routes the result of a disk read to its continuation.
     fn on_loaded(&mut self, load: LoadId, found: Result<KeyVersions, Unreadable>) {
         let Shard { state, coordinator, repair, gc, .. } = self;
         match state.store_reads.on_loaded(load) {
@@ -281,13 +283,12 @@ impl Shard {
         }
     }
 
-    /// The durable state of a key is known: runs all tasks that wait for it. Each task builds on the state that the
-    /// task before it left.
+    /// Runs the queued tasks of a key that has been loaded. Each task builds on the result of the previous one.
     fn on_key_loaded(&mut self, key: &Key, found: Result<KeyVersions, Unreadable>) {
         let tasks = self.state.keys.take_tasks(key);
         let mut newest = match found {
             Ok(newest) => newest,
-            // The copy is lost, so writes and merges start over. It may have held dots of the current actor.
+            // The stored versions are lost, so the key starts out empty. They may have had dots of the current actor.
             Err(unreadable) if unreadable.is_undecodable => {
                 self.state.actor.note_dropped(self.state.ring.partition(key));
                 None
@@ -326,7 +327,7 @@ impl Shard {
         }
     }
 
-    /// The store has read a page of a partition's keys.
+    /// Routes a scanned page to its continuation.
     fn on_scanned(&mut self, scan: ScanId, page: ScanResult) {
         let Shard { state, coordinator, repair, .. } = self;
         match state.store_reads.on_scanned(scan) {
@@ -337,7 +338,7 @@ impl Shard {
         }
     }
 
-    /// All appends up to `through` are durable: counts the copies of writes, and responds to peers.
+    /// Continues the writes and peer requests that were waiting for the fsync of the records up to `through`.
     fn on_synced(&mut self, through: Lsn) {
         let Shard { state, coordinator, repair, .. } = self;
         state.keys.on_durable(through);
@@ -351,8 +352,8 @@ impl Shard {
         repair.settle_jobs(state);
     }
 
-    /// The log has failed. Appends in flight may be on disk or not, so this core continues as another actor, and
-    /// refuses writes.
+    /// Stops accepting writes after a WAL failure, and fails those in flight. Their records may or may not be on disk,
+    /// so the shard switches to another actor.
     fn on_wal_failed(&mut self, actor: ActorId) {
         let Shard { state, coordinator, .. } = self;
         state.wal_failed = true;
@@ -366,7 +367,7 @@ impl Shard {
         }
     }
 
-    /// A new view of the cluster. Requests in flight use the new view from now on.
+    /// Applies a new cluster view, also to the requests in flight.
     fn on_view(&mut self, view: Arc<View>) {
         let Shard { state, coordinator, repair, gc, progress } = self;
         if view.newest_layout_id() != state.view.newest_layout_id() || view.change.is_some() {
@@ -399,7 +400,7 @@ impl Shard {
         self.time_out_requests();
     }
 
-    /// Ends the requests whose deadline has passed, and forgets what was kept for them.
+    /// Times out the requests whose deadline has passed, and frees their resources.
     fn time_out_requests(&mut self) {
         let Shard { state, coordinator, .. } = self;
         let now = state.now.instant;
@@ -424,7 +425,7 @@ impl Shard {
         peer_requests.retain_requests(is_waiting);
     }
 
-    /// Everything in flight that holds sets of a partition. If a table were missing here, deleted values could return.
+    /// Returns every operation that holds versions of a partition. Omitting one could resurrect deleted values.
     fn in_flight(&self, partition: Partition) -> BTreeSet<InFlight> {
         let Shard { state, coordinator, repair, gc: _, progress: _ } = self;
         let requests = coordinator.requests_of(partition).into_iter();
@@ -438,20 +439,20 @@ impl Shard {
     }
 }
 
-/// What the simulator looks at.
+/// Introspection for the simulator's invariant checks.
 impl Shard {
-    /// Repairs that this core has started with the core of another owner that holds a partition.
+    /// Returns the number of repairs that this shard has started with the shard of `replica` that serves a partition.
     pub fn repairs_with(&self, partition: Partition, owner: NodeId) -> u64 {
         let group = self.state.peer_core((partition, owner)).and_then(|peer| self.repair.comparisons.groups.get(&peer));
         group.map_or(0, |group| group.repairs)
     }
 
-    /// How many repairs in a row have passed over an older difference with the same peer core, at most.
+    /// Returns the longest run of repairs that skipped an older difference with the same peer core.
     pub fn max_repairs_skipped(&self) -> u64 {
         self.repair.comparisons.groups.values().map(|group| group.passed_over).max().unwrap_or(0)
     }
 
-    /// Whether the next read of a key below the quorum has to hear one replica more, and can.
+    /// Returns whether the next read of a key with R + W ≤ N must wait for an extra replica, and one is available.
     pub fn needs_extra_replica(&self, key: &Key) -> bool {
         let state = &self.state;
         let partition = state.ring.partition(key);
@@ -466,28 +467,28 @@ impl Shard {
             && state.view.layout.replicas(partition).any(is_good)
     }
 
-    /// Whether a write that has its reply has waited for silent owners for longer than this.
+    /// Returns whether a write is still waiting for replicas more than `age` after its reply.
     pub fn has_stragglers_older_than(&self, longer: Duration) -> bool {
         self.coordinator.has_stragglers_older_than(self.state.now.instant, longer)
     }
 
-    /// The time after which a read of a partition is late, and the time in which the fastest other owner answers 99 of
-    /// 100 reads. `None` without other owners.
+    /// Returns the hedge delay for reads of a partition and the p99 latency of its fastest remote replica, or `None` if
+    /// no remote replica is available.
     pub fn read_hedge_delay(&self, partition: Partition) -> Option<(Duration, Duration)> {
         fanout::read_hedge_delay(&self.state, partition)
     }
 
-    /// How stale a read of this core's copy alone would be. `None` if nothing is proven.
+    /// Returns the staleness bound for a read of the local replica alone, or `None` if none is proven.
     pub fn local_staleness(&self, partition: Partition) -> Option<Duration> {
         local_bound(&self.state, partition)
     }
 
-    /// The mark of a key that a read has found up to date lately.
+    /// Returns the id of a key's verification, if a read has recently found the key up to date.
     pub fn verification_of(&self, key: &Key) -> Option<u32> {
         self.state.verification_of(key)
     }
 
-    /// The partition and the peers of each sync in flight; `None` if no further repair may start now.
+    /// Returns the partition and peers of each repair session, or `None` if no further repair may start now.
     pub fn sessions(&self) -> Option<Vec<(Partition, &[NodeId])>> {
         let Shard { state, repair, .. } = self;
         let repairs = repair.sessions.values().filter(|job| job.purpose == Purpose::Repair).count();
@@ -496,21 +497,21 @@ impl Shard {
         may_start.then(|| repair.sessions.values().map(|job| (job.partition, &job.peers[..])).collect())
     }
 
-    /// Whether this core has compared the partitions that it shares with the core of another owner since its start.
+    /// Returns whether this shard has compared Merkle trees with the shard of `replica` that serves a partition.
     pub fn has_compared(&self, partition: Partition, owner: NodeId) -> bool {
         let group = self.state.peer_core((partition, owner)).and_then(|peer| self.repair.comparisons.groups.get(&peer));
         group.is_some_and(|group| group.compared_at.is_some())
     }
 
-    /// The number of entries in all tables: 0 once a shard has been idle for a while. Comparisons do not count, since
-    /// anti-entropy never ends.
+    /// Returns the number of entries in all tables, which drops to 0 on an idle shard. Comparisons are excluded,
+    /// because anti-entropy never stops.
     pub fn table_entries(&self) -> usize {
         let Shard { state, coordinator, repair, gc, progress: _ } = self;
         state.in_flight() + coordinator.in_flight() + repair.sessions.len() + gc.in_flight()
     }
 }
 
-/// Why this core refuses a peer's request at once; `None` if it does not.
+/// Returns the reason to reject a peer's request up front, if there is one.
 fn check_peer_request(state: &mut ShardState, sender: SenderState, request: &PeerRequest) -> Option<Rejection> {
     let (mine, stamp) = (state.view.newest_layout_id(), sender.layout);
     let is_outdated = state.view.is_outdated(stamp) || reads_from_old_layout(state, sender, request);
@@ -532,9 +533,9 @@ fn check_peer_request(state: &mut ShardState, sender: SenderState, request: &Pee
     state.fencing_round(sender, request).map(Rejection::StaleRound)
 }
 
-/// Whether the sender still reads from the old owners, while this node reads from the new ones. A node that was paused,
-/// and removed meanwhile, may lag so far behind that writes use the new owners alone. The reads of such a node would
-/// miss those writes.
+/// Returns whether the sender still reads from the old replicas while this node reads from the new ones. A node that
+/// was removed while it was paused may lag so far behind that writes go only to the new replicas, and its reads would
+/// miss them.
 fn reads_from_old_layout(state: &ShardState, sender: SenderState, request: &PeerRequest) -> bool {
     let is_behind =
         sender.layout == state.view.newest_layout_id() && !sender.reads_use_layout && state.view.reads_use_newest();

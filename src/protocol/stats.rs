@@ -1,4 +1,4 @@
-//! What one shard counts for the metrics (docs/METRICS.md).
+//! A shard's counters and gauges, from which the metrics are derived (docs/METRICS.md).
 
 use std::time::Duration;
 
@@ -6,127 +6,125 @@ use sloop_wire::types::Instant;
 
 use super::background_work::BackgroundWork;
 
-/// Repairs that a core started in one order, and the leaves that differed in the partitions among which it chose.
+/// Statistics of the repairs that a shard has started under one repair order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct RepairCounts {
-    /// Repairs, of one partition with one owner each.
+    /// Number of repair sessions, each for one partition and one peer.
     pub sessions: u64,
-    /// Leaves that differed in all partitions that could have been repaired, added up over all repairs.
+    /// Differing leaves in all candidate partitions, summed over all sessions.
     pub considered: u64,
-    /// Leaves that differed in the partitions that were repaired.
+    /// Differing leaves in the partitions that were chosen.
     pub selected: u64,
 }
 
-/// Reads to which all owners have responded, some of them after the reply.
+/// Statistics of the reads to which all replicas responded, before or after the reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct ReadSamples {
-    /// All of these reads.
+    /// Number of such reads.
     pub reads: u64,
-    /// Reads whose reply lacked something that another owner held.
+    /// How many of them returned less than another replica held.
     pub stale: u64,
 }
 
-/// Counters since the start, and gauges of the present.
+/// Counters since startup, and current gauges.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 #[expect(missing_docs, reason = "the comment of the first of several fields covers them all")]
 pub struct Stats {
-    /// Requests that ended without their quorum.
+    /// Requests that failed to reach their quorum.
     pub quorum_failures: u64,
-    /// Reads and writes that reached their quorum with owners alone.
+    /// Reads and writes that reached their quorum without fallbacks.
     pub reads_by_replicas: u64,
     pub writes_by_replicas: u64,
-    /// Writes that needed fallbacks for their quorum.
+    /// Writes that needed a sloppy quorum.
     pub writes_with_fallbacks: u64,
-    /// Reads in which one owner lacked something that another had.
+    /// Reads whose replicas returned different versions.
     pub stale_reads: u64,
     /// Reads that found more than one value.
     pub sibling_reads: u64,
-    /// Reads that asked all owners, because the copies of the key's partition differ.
+    /// Reads that asked all replicas because the key's partition has diverged.
     pub divergent_partition_reads: u64,
-    /// Sets that read repair sent to owners.
+    /// Keys that read repair sent to replicas.
     pub read_repairs: u64,
-    /// Retries that were answered as their first try was, and wrote nothing.
+    /// Retries that were recognized as duplicates and created no version.
     pub deduplicated_writes: u64,
-    /// Replaced operations that this core remembers now.
+    /// Current number of entries in the deduplication table.
     pub dedup_operations: u64,
-    /// How long ago an operation may have been replaced and still be remembered for certain.
+    /// How far back the deduplication table is complete.
     pub dedup_window: Duration,
-    /// Puts without a context that needed a second version, because their coordinator had missed a value.
+    /// Blind puts that needed a second version because their coordinator had missed a value.
     pub rewrites: u64,
-    /// Requests that this node passed on to another coordinator.
+    /// Requests that this node forwarded to another coordinator.
     pub forwarded: u64,
-    /// Hedges: further nodes that reads, listings and forwarded requests asked, because others were late.
+    /// Hedged requests sent for reads, listings and forwarded requests.
     pub hedges: u64,
-    /// Hedges that were paid from the budget, because the late node was only slow.
+    /// Hedges that were charged to the budget, because the first node was slow rather than unresponsive.
     pub hedges_for_slow: u64,
-    /// Reads in which the owner that was asked for a late one responded before the reply.
+    /// Reads whose hedged request was answered before the reply.
     pub hedges_won: u64,
-    /// Reads with R + W > N, and reads below that, to which all owners have responded.
+    /// Samples of reads with R + W > N, and of reads with R + W ≤ N.
     pub samples_at_quorum: ReadSamples,
     pub samples_below_quorum: ReadSamples,
-    /// Hedges that were not sent, because the budget was empty.
+    /// Hedges that were not sent because the budget was exhausted.
     pub hedges_denied_empty: u64,
-    /// Hedges that were not sent, because this core or the next node was saturated.
+    /// Hedges that were not sent because this core or the receiving one was saturated.
     pub hedges_denied_saturated: u64,
-    /// Reads that fewer than R owners answered, because the client accepts staleness.
+    /// Reads that replied with fewer than R responses because the client accepts staleness.
     pub degraded_reads: u64,
-    /// Rollbacks of the disk, revealed by a version that this core has created and forgotten.
+    /// Disk rollbacks, each detected from a version that this shard once created but no longer has.
     pub rollbacks: u64,
-    /// Hints that were stored, delivered, and dropped for lack of room.
+    /// Hints that were stored, delivered, and dropped.
     pub hints_stored: u64,
     pub hints_delivered: u64,
     pub hints_dropped: u64,
-    /// Hints that this core holds now, and their memory in bytes.
+    /// Current number of hints, and their memory in bytes.
     pub hints_pending: u64,
     pub hints_bytes: u64,
-    /// Partitions that lost a hint: an owner lacks data that no hint names.
+    /// Partitions for which a hint was dropped, so that only anti-entropy can repair them.
     pub partitions_with_lost_hints: u64,
-    /// Comparisons with cores of other owners, and those that found all partitions in sync.
+    /// Merkle tree comparisons with peer cores, and those that found all partitions in sync.
     pub comparisons: u64,
     pub comparisons_equal: u64,
     /// Partitions that were still out of sync in a second comparison.
     pub partitions_differed: u64,
-    /// Repairs in the order of [`RepairOrder::Urgency`](super::repair::RepairOrder::Urgency), and in that of
+    /// Repairs under [`RepairOrder::Urgency`](super::repair::RepairOrder::Urgency), and under
     /// [`RepairOrder::Fifo`](super::repair::RepairOrder::Fifo).
     pub repairs_by_urgency: RepairCounts,
     pub repairs_by_age: RepairCounts,
-    /// Sets that anti-entropy copied to this core, and to others.
+    /// Keys that anti-entropy pulled to this shard, and pushed to peers.
     pub repair_keys_pulled: u64,
     pub repair_keys_pushed: u64,
-    /// Sets that layout changes brought to this core, and their bytes.
+    /// Keys that were streamed to this shard in layout changes, and their size in bytes.
     pub transferred_keys: u64,
     pub transferred_bytes: u64,
-    /// Transfers of the current layout change, and those that are not complete. One transfer copies one partition from
-    /// one owner.
+    /// Total and remaining transfers of the current layout change. A transfer streams one partition from one replica.
     pub transfers: u64,
     pub transfers_left: u64,
-    /// Keys that this core deleted because its node does not own them, and all their owners have them.
+    /// Keys that cleanup removed because this node is not their replica.
     pub unowned_keys_removed: u64,
-    /// Partitions that this node does not own, and of which this core still holds keys.
+    /// Partitions that this node does not replicate but still has keys of.
     pub unowned_partitions: u64,
-    /// Garbage collection rounds that this core led, and those of them that failed.
+    /// Garbage collection rounds that this shard led, and those that failed.
     pub rounds: u64,
     pub rounds_failed: u64,
-    /// Keys that garbage collection removed here.
+    /// Keys that garbage collection removed from this shard.
     pub tombstones_purged: u64,
-    /// Seconds for which the oldest dead key has been due, in the partitions whose rounds this core leads.
+    /// Seconds for which the oldest tombstone has been collectable, in the partitions whose rounds this shard leads.
     pub collection_lag_seconds: u64,
-    /// Partitions that are out of sync with another owner, as far as this core knows.
+    /// Partitions that are known to be out of sync with another replica.
     pub partitions_differing: u64,
-    /// Leaves of their Merkle trees that differ, counted for each owner.
+    /// Differing leaves in their Merkle trees, counted once per peer.
     pub leaves_differing: u64,
-    /// Leaves that differed, and were found equal since.
+    /// Leaves that differed and have since been found equal.
     pub leaves_synced: u64,
-    /// Partitions whose data was lost to damage, and is not copied from the other owners yet.
+    /// Partitions that were lost to corruption and have not been restored yet.
     pub partitions_missing: u64,
-    /// Bytes a second that background work may cost now.
+    /// Current rate limit for background work, in bytes per second.
     pub background_rate: u64,
-    /// What each kind of background work has cost, in bytes, by its number.
+    /// Bytes charged for each kind of background work, indexed by [`BackgroundWork`].
     pub background_bytes: [u64; BackgroundWork::ALL.len()],
-    /// Since when some owner has lacked data: the last time at which the partition was in sync, or the age of the
-    /// oldest hint. `None` if no owner is known to lack anything.
+    /// Since when some replica has lacked data: the last time that its partition was in sync, or the time of the oldest
+    /// hint. `None` if no replica is known to lack anything.
     pub differing_since: Option<Instant>,
-    /// The time of the last proof that all owners are in sync: what they held then is on all of them. `None` if there
-    /// is no proof yet.
+    /// The last time at which all replicas were proven in sync, or `None` if there is no proof yet.
     pub in_sync_at: Option<Instant>,
 }

@@ -1,8 +1,7 @@
-//! A hash map whose order never shows: callers look up single keys, and lists of keys are sorted.
+//! A deterministic hash map: its iteration order is never observable, because lists of keys are returned sorted.
 //!
-//! A shard looks up a key several times for each request, and hashing is faster than comparing strings in a tree. The
-//! hashes depend on a random seed ([`ShardConfig`](super::shard::ShardConfig)), so nobody can choose keys that collide.
-//! Equal inputs still give equal outputs.
+//! A shard looks up a key several times per request, and hashing is faster than comparing strings in a tree. The hash
+//! function depends on a random seed ([`ShardConfig`](super::shard::ShardConfig)), which prevents hash flooding.
 
 use std::fmt;
 use std::hash::{Hash, Hasher};
@@ -11,14 +10,14 @@ use foldhash::SharedSeed;
 use foldhash::fast::FoldHasher;
 use hashbrown::HashTable;
 
-/// A map from keys to values.
+/// A hash map with a seeded hash function and no observable order.
 pub(super) struct Table<K, V> {
     entries: HashTable<(K, V)>,
     hasher: SeededHasher,
 }
 
-/// The hash function. The random seed replaces the hasher's own constants too: with public constants, anybody could
-/// choose keys that collide for every start value.
+/// A seeded hash function. The seed also replaces the hasher's built-in constants, with which an attacker could choose
+/// keys that collide for every seed.
 pub struct SeededHasher {
     per_hasher_seed: u64,
     shared_seed: SharedSeed,
@@ -39,7 +38,6 @@ impl SeededHasher {
 }
 
 impl<K: Hash + Eq, V> Table<K, V> {
-    /// An empty table that hashes by `seed`.
     pub(super) fn new(seed: u64) -> Table<K, V> {
         Table { entries: HashTable::new(), hasher: SeededHasher::new(seed) }
     }
@@ -77,20 +75,19 @@ impl<K: Hash + Eq, V> Table<K, V> {
         self.remove_if(key, |_| true)
     }
 
-    /// Removes a key if its value passes the test, and returns the value.
+    /// Removes a key if its value satisfies the predicate, and returns the value.
     pub(super) fn remove_if(&mut self, key: &K, passes: impl FnOnce(&V) -> bool) -> Option<V> {
         let hash = self.hasher.hash(key);
         let entry = self.entries.find_entry(hash, |(known, _)| known == key).ok()?;
         passes(&entry.get().1).then(|| entry.remove().0.1)
     }
 
-    /// Keeps the entries for which `keeps` returns true. `keeps` may change the values, and sees them in no particular
-    /// order.
+    /// Keeps the entries for which `keep` returns true. It may modify the values, and sees them in arbitrary order.
     pub(super) fn retain(&mut self, mut keeps: impl FnMut(&mut V) -> bool) {
         self.entries.retain(|(_, value)| keeps(value));
     }
 
-    /// The keys whose values pass the test, sorted.
+    /// Returns the keys whose values satisfy the predicate, sorted.
     pub(super) fn keys_where(&self, passes: impl Fn(&V) -> bool) -> Vec<K>
     where
         K: Clone + Ord,
@@ -101,7 +98,7 @@ impl<K: Hash + Eq, V> Table<K, V> {
         keys
     }
 
-    /// The least result of `part` over all values.
+    /// Returns the minimum of `f` over all values.
     pub(super) fn min_of<T: Ord>(&self, part: impl Fn(&V) -> T) -> Option<T> {
         self.entries.iter().map(|(_, value)| part(value)).min()
     }

@@ -1,8 +1,8 @@
-//! One timer for each waiting request, to the millisecond.
+//! Per-request timers with millisecond resolution, similar to a hierarchical timing wheel.
 //!
-//! Most requests end within a millisecond, so setting a timer must cost next to nothing, and a timer that is of no use
-//! any more must cost nothing at all. A timer waits in one of a few queues, each for one delay, in which times ascend
-//! by themselves; a long time is waited for in several steps. No heap is sorted, and no table is searched.
+//! Most requests finish within a millisecond, so setting a timer must be cheap and abandoning one must be free. Each of
+//! a few FIFO queues has a fixed delay, which keeps it sorted without a heap. A timer with any other delay passes
+//! through several queues.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use sloop_wire::types::Instant;
 const RESOLUTION: Duration = Duration::from_millis(1);
 const QUEUES: usize = 10;
 
-/// Timers of `T`, which ring once each, in no order within a millisecond.
+/// One-shot timers with a payload of type `T`. Timers that expire within a millisecond fire in any order.
 #[derive(Debug)]
 pub(crate) struct Timers<T> {
     queues: [VecDeque<Timer<T>>; QUEUES],
@@ -21,9 +21,8 @@ pub(crate) struct Timers<T> {
 
 #[derive(Debug)]
 struct Timer<T> {
-    /// When the timer leaves its queue. It then rings, or waits in a queue again.
+    /// When the timer leaves its queue, to fire or to move to another queue.
     dequeue_at: Instant,
-    /// When it rings.
     expires_at: Instant,
     payload: T,
 }
@@ -35,7 +34,7 @@ impl<T> Default for Timers<T> {
 }
 
 impl<T> Timers<T> {
-    /// Sets a timer. It rings at `rings` at the earliest, and at most [`RESOLUTION`] later.
+    /// Sets a timer that fires at `expires_at`, or up to [`RESOLUTION`] later.
     pub(crate) fn set(&mut self, now: Instant, rings: Instant, of: T) {
         let left = rings.since(now);
         let fits = (0..QUEUES).rev().find(|queue| delay(*queue) <= left);
@@ -43,7 +42,7 @@ impl<T> Timers<T> {
         self.queues[queue].push_back(Timer { dequeue_at: now + delay(queue), expires_at: rings, payload: of });
     }
 
-    /// The next one that rings by now.
+    /// Removes and returns the next timer that has expired.
     pub(crate) fn pop_expired(&mut self, now: Instant) -> Option<T> {
         for queue in 0..QUEUES {
             while let Some(timer) = self.queues[queue].pop_front_if(|timer| timer.dequeue_at <= now) {
@@ -56,7 +55,7 @@ impl<T> Timers<T> {
         None
     }
 
-    /// When to call [`Timers::pop_expired`] again. Timers that are of no use any more are dropped from the front.
+    /// Returns when to call [`Timers::pop_expired`] again. Drops abandoned timers from the front of the queues.
     pub(crate) fn next_wakeup(&mut self, is_needed: impl Fn(&T) -> bool) -> Option<Instant> {
         for queue in &mut self.queues {
             while queue.pop_front_if(|timer| !is_needed(&timer.payload)).is_some() {}
@@ -64,7 +63,7 @@ impl<T> Timers<T> {
         self.queues.iter().filter_map(|queue| queue.front()).map(|timer| timer.dequeue_at).min()
     }
 
-    /// Drops timers that are of no use any more.
+    /// Drops all abandoned timers.
     pub(crate) fn retain(&mut self, is_needed: impl Fn(&T) -> bool) {
         self.queues.iter_mut().for_each(|queue| queue.retain(|timer| is_needed(&timer.payload)));
     }

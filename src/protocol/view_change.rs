@@ -1,4 +1,4 @@
-//! How far this core is in the current layout change (docs/ARCHITECTURE.md, "Layout changes").
+//! A shard's progress through the steps of a layout change (docs/ARCHITECTURE.md, "Layout changes").
 
 use sloop_wire::ring::LayoutId;
 use sloop_wire::types::Instant;
@@ -9,7 +9,7 @@ use super::ring::ChangeStep;
 use super::state::ShardState;
 use crate::ids::Lsn;
 
-/// The step of the layout change that this core is in; `None` if there is no change.
+/// The current step of the layout change, or `None` if no change is in progress.
 #[derive(Debug, Default)]
 pub(super) struct LayoutChangeProgress(Option<CurrentStep>);
 
@@ -17,14 +17,13 @@ pub(super) struct LayoutChangeProgress(Option<CurrentStep>);
 struct CurrentStep {
     layout: LayoutId,
     step: ChangeStep,
-    /// The last append before the step began.
+    /// The last WAL record before the step started.
     last_lsn_before: Lsn,
-    /// When the core may report the step again.
     next_report_at: Instant,
 }
 
 impl LayoutChangeProgress {
-    /// Enters the step of a new view, if that differs from the current one.
+    /// Starts tracking the step of a new view, unless it is the current one.
     pub(super) fn enter_step(&mut self, state: &ShardState) {
         let entered = state.view.change.as_ref().map(|change| (change.pending.id(), change.step));
         if self.0.as_ref().map(|current| (current.layout, current.step)) != entered {
@@ -38,14 +37,14 @@ impl LayoutChangeProgress {
         }
     }
 
-    /// Reports the step once this core has completed it: everything from before the step has ended, or all gained
-    /// partitions are copied. The report is repeated, since it may get lost.
+    /// Reports the step once it is complete: all earlier writes are durable or, for the transfer step, all gained
+    /// partitions have been streamed. The report is repeated, since it may get lost.
     pub(super) fn report(&mut self, state: &mut ShardState, has_fetched_all: bool) {
         let Some(current) = self.0.as_mut().filter(|current| current.next_report_at <= state.now.instant) else {
             return;
         };
         let is_reached = match current.step {
-            // If the log has failed, no append is in flight.
+            // After a WAL failure, no write is in flight.
             ChangeStep::Write | ChangeStep::Read => {
                 state.wal_failed || current.last_lsn_before <= state.keys.durable_lsn()
             }

@@ -1,9 +1,9 @@
-//! Makes a put without a context replace every acknowledged value, even if its coordinator has missed some.
+//! Blind puts: a put without a context replaces every acknowledged value, even if its coordinator has missed some.
 //!
-//! The coordinator creates the version from its own copy of the key. Each replica that holds more than the version
-//! covers returns its set with the acknowledgement. If W replicas return nothing, then no value that W replicas had
-//! acknowledged is left (as 2W > N), and the put is finished after one round trip. Otherwise the coordinator merges the
-//! returned sets and *rewrites* the value: it creates a second version that replaces the first and what it missed.
+//! The coordinator creates the version from its local versions of the key. A replica that holds more than the new
+//! version covers *reports* its versions with the acknowledgement. If W replicas report nothing, no value that W
+//! replicas had acknowledged is left (as 2W > N), and the put finishes in one round trip. Otherwise the coordinator
+//! merges the reports and *rewrites* the value: it creates a second version that replaces the first and what it missed.
 //!
 //! ```text
 //!   coordinator {}     ── new ──▶  replica {old}
@@ -14,7 +14,7 @@
 //! Removing the missed values without a second version would be unsafe, because two concurrent puts would then remove
 //! each other. A second version only replaces versions that existed before it, so one of the puts always survives.
 //!
-//! The second version is a copy of the same operation, like one that a retry creates. A client that has read and
+//! The second version is a duplicate of the same operation, like one that a retry creates. A client that has read and
 //! replaced the first version has therefore replaced the second, unless it missed one of the values that the second
 //! replaces.
 
@@ -32,18 +32,18 @@ use crate::peer::{PeerResponse, PeerResult};
 use crate::state::ShardState;
 use crate::state::key_queues::KeyVersions;
 
-/// What the replicas have reported about a put without a context.
+/// What the replicas have reported about a blind put.
 #[derive(Debug)]
 pub(super) struct Overwrite {
-    /// The coordinator's set, which holds the put's first version.
+    /// The coordinator's versions of the key, including the put's first version.
     first: Arc<VersionSet>,
     pub(super) dot: Dot,
     /// Whether an earlier attempt created that version.
     is_remembered: bool,
     reports: SmallVec<[(NodeId, Report); 3]>,
-    /// The union of the sets that hold more than the put covers.
+    /// The merged versions of the replicas that hold more than the put covers.
     pub(super) reported: KeyVersions,
-    /// The highest rank at which a replica remembers the put's operation as replaced; 0 if none does.
+    /// The highest logical time at which a replica knows the put's operation to be replaced, or 0 if none does.
     replaced_rank: u64,
     phase: Phase,
     started: Instant,
@@ -51,12 +51,12 @@ pub(super) struct Overwrite {
     report_deadline: Instant,
 }
 
-/// What a round of replication does for the put.
+/// The role of the current round of replication.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
-    /// It is the last one, unless replicas report missed values.
+    /// It is the last round, unless replicas report missed values.
     Tentative,
-    /// Missed values are known already, so another round follows whatever the replicas report.
+    /// Missed values are already known, so another round follows regardless of the reports.
     Preliminary,
     /// It only gives a later put time to replace the reported values, and asks for no reports.
     Deferred,
@@ -74,13 +74,13 @@ enum Report {
     Unknown,
 }
 
-/// What a put does next, once W copies of it are durable.
+/// What a put does once it is durable on W nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Decision {
     Acknowledge,
     /// Wait for the report of another replica.
     Wait,
-    /// Merge the reported sets, and rewrite the value if necessary.
+    /// Merge the reported versions, and rewrite the value if necessary.
     Reconcile,
 }
 
@@ -112,12 +112,12 @@ impl Overwrite {
         Some(overwrite)
     }
 
-    /// Keeps what the replicas have said about the put's own operation in an earlier round.
+    /// Carries over what the replicas reported about the put's own operation in an earlier round.
     pub(super) fn after(self, earlier: &Overwrite) -> Overwrite {
         Overwrite { replaced_rank: earlier.replaced_rank, ..self }
     }
 
-    /// Whether the put needs another round, whatever the replicas report.
+    /// Returns whether the put needs another round regardless of the reports.
     pub(super) fn needs_another_round(&self) -> bool {
         self.phase != Phase::Tentative
     }
@@ -127,7 +127,7 @@ impl Overwrite {
         Overwrite { phase: Phase::Deferred, ..self }
     }
 
-    /// Whether replicas should report what the put does not cover.
+    /// Returns whether replicas should report what the put does not cover.
     pub(super) fn wants_reports(&self) -> bool {
         self.phase != Phase::Deferred
     }
@@ -189,7 +189,7 @@ impl Overwrite {
         if self.reported.is_some() { Decision::Reconcile } else { Decision::Acknowledge }
     }
 
-    /// The reports of the replicas that serve reads, without those of fallbacks.
+    /// Returns the reports of the replicas that serve reads, excluding fallbacks.
     fn replicas(&self, state: &ShardState, partition: Partition) -> impl Iterator<Item = (NodeId, Report)> {
         self.reports.iter().copied().filter(move |(node, _)| state.view.layout.is_replica(*node, partition))
     }
@@ -203,11 +203,11 @@ impl Overwrite {
         self.first.version(self.dot).expect("an overwrite starts with a version")
     }
 
-    /// The versions in `newest` that a replica has reported and that the put still has to replace.
+    /// Returns the versions in `newest` that a replica has reported and that the put still has to replace.
     pub(super) fn missed<'a>(&self, reported: &VersionSet, newest: &'a VersionSet) -> Vec<&'a Version> {
         let first = self.first_version();
         // If a replica knew on arrival that this or another attempt was replaced, it holds values newer than the put.
-        // A rewrite replaces its own operation. That does not count, but may hide a replacement of lower rank.
+        // A rewrite replaces its own operation. That does not count, but may mask a replacement at an earlier time.
         let is_replaced = first.operation().map(Operation::hash).is_some_and(|operation| {
             let own_rank = if first.replaced().contains(&operation) { first.logical_time } else { 0 };
             let mut others = reported.as_slice().iter().filter(|version| !version.is_duplicate_of(first));

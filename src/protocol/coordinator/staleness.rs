@@ -1,9 +1,9 @@
-//! How stale a read can be, if the owners that have answered may lack acknowledged writes. The bound is proven or
+//! Bounded staleness for reads whose responses may lack acknowledged writes (R + W ≤ N). The bound is either proven or
 //! unknown, never estimated.
 //!
-//! A write is acknowledged by W of N owners. So N - W + 1 owners have every acknowledged write among them. An owner
-//! that did not respond counts too, as of the time when its copy was last proven equal to this core's copy
-//! ([`SyncProofs`](crate::repair::sync_proofs::SyncProofs)), if this core's own copy was read.
+//! A write is acknowledged by W of N replicas, so any N - W + 1 replicas together have every acknowledged write. If the
+//! local replica was read, a replica that did not respond counts too, as of the time when it was last proven in sync
+//! with the local one ([`SyncProofs`](crate::repair::sync_proofs::SyncProofs)).
 
 use std::time::Duration;
 
@@ -13,19 +13,17 @@ use smallvec::SmallVec;
 use crate::repair::sync_proofs::age;
 use crate::state::ShardState;
 
-/// How fresh the copy of one owner is, as far as a read knows.
+/// What a read knows about the freshness of one replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ReplicaFreshness {
-    /// The owner has responded.
     pub(super) has_responded: bool,
-    /// The owner is this core itself.
     pub(super) is_local: bool,
-    /// How long ago this core held everything that the owner held then, and the other way round.
+    /// Time since this replica and the local one were last proven to hold the same data.
     pub(super) proof_age: Option<Duration>,
 }
 
-/// A read from these owners shows every write that `w` owners had acknowledged longer ago than this. `None` if nothing
-/// is proven.
+/// Returns the staleness bound: the read includes every write that `w` replicas acknowledged longer ago than this.
+/// Returns `None` if no bound is proven.
 pub(super) fn bound(owners: &[ReplicaFreshness], w: u8) -> Option<Duration> {
     let needed = (owners.len() + 1).saturating_sub(usize::from(w));
     let read = owners.iter().filter(|owner| owner.has_responded).count();
@@ -39,13 +37,14 @@ pub(super) fn bound(owners: &[ReplicaFreshness], w: u8) -> Option<Duration> {
         others.sort_unstable();
         return others.get(missing - 1).copied();
     }
-    // An owner that was equal to this core's copy has what this core held then. It does not have what further owners
-    // held that this core was equal to later.
+    // A remote replica has what the local one held at the time of its proof. It does not have what the local replica
+    // received from others later, so it can stand in for the local replica only.
     let through_own = owners.iter().filter(|owner| owner.has_responded).filter_map(|owner| owner.proof_age).min();
     through_own.filter(|_| missing == 1 && owners.iter().any(|owner| owner.is_local))
 }
 
-/// How stale a read of this core's copy alone would be. `None` if nothing is proven, or if the copy is not read.
+/// Returns the staleness bound for a read of the local replica alone, or `None` if there is no proof or the local
+/// replica is not readable.
 pub(crate) fn local_bound(state: &ShardState, partition: Partition) -> Option<Duration> {
     let me = state.view.me;
     let owner = |owner| ReplicaFreshness {

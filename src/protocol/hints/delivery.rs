@@ -1,5 +1,5 @@
-//! Delivers hints: sends the whole set of a key to each target that can be reached. The budget of background work and a
-//! limit on the hints in flight keep clients' requests fast.
+//! Hint replay: sends all versions of each hinted key to its target once that is reachable. The background throttle and
+//! a window of hints in flight protect the latency of clients.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use crate::state::ShardState;
 use crate::state::continuations::{LoadPurpose, RpcPurpose};
 use crate::throttle::copy_cost;
 
-/// Sends hints to every target that can be reached.
+/// Sends hints to all reachable targets.
 pub(crate) fn deliver(state: &mut ShardState) {
     state.hints.tick(state.now.instant);
     for target in state.hints.targets() {
@@ -24,8 +24,7 @@ pub(crate) fn deliver(state: &mut ShardState) {
 
 fn deliver_to(state: &mut ShardState, target: NodeId) {
     let is_member = state.view.write_layouts().any(|layout| layout.contains(target));
-    // Before the first view of the cluster the owners are unknown, and a hint for a former owner must go to the present
-    // ones.
+    // A hint for a former replica must be redirected to the current ones, which are unknown before the first view.
     let is_known = 0 < state.view.epoch;
     let is_allowed = state.throttle.allows(state.now.instant, BackgroundWork::Hints);
     if state.wal_failed || !is_known || !is_allowed || (is_member && !state.is_reachable(target)) {
@@ -37,7 +36,7 @@ fn deliver_to(state: &mut ShardState, target: NodeId) {
     }
 }
 
-/// The store has read the key of a hint.
+/// Sends a hint whose key the store has loaded.
 pub(crate) fn on_loaded(state: &mut ShardState, due: HintDelivery, found: Result<Option<Arc<VersionSet>>, Unreadable>) {
     let partition = state.ring.partition(&due.key);
     match found {
@@ -55,7 +54,7 @@ pub(crate) fn on_loaded(state: &mut ShardState, due: HintDelivery, found: Result
     }
 }
 
-/// The target has responded to a hint, or will not respond.
+/// Handles the target's response to a hint, or the failure of the RPC.
 pub(crate) fn on_response(state: &mut ShardState, due: &HintDelivery, response: &Result<PeerResponse, RpcError>) {
     if *response == Ok(PeerResponse::Stored) {
         on_delivered(state, due);
@@ -65,7 +64,7 @@ pub(crate) fn on_response(state: &mut ShardState, due: &HintDelivery, response: 
     }
 }
 
-/// The target no longer owns the key: hints for all present owners replace this one.
+/// Replaces a hint whose target is no longer a replica with hints for all current replicas.
 fn redirect(state: &mut ShardState, due: &HintDelivery) {
     let view = Arc::clone(&state.view);
     let counted = state.hints.is_counted(due.target, &due.key);
@@ -76,7 +75,7 @@ fn redirect(state: &mut ShardState, due: &HintDelivery) {
     on_delivered(state, due);
 }
 
-/// Removes a hint. A core whose log has failed cannot do so durably: it delivers the hint again after its next start.
+/// Removes a hint. After a WAL failure that cannot be made durable, so the hint is delivered again after a restart.
 fn on_delivered(state: &mut ShardState, due: &HintDelivery) {
     if !state.wal_failed && state.hints.on_delivered(due) {
         state.stats.hints_delivered += 1;

@@ -1,8 +1,8 @@
-//! Hinted handoff: which nodes lack which keys of this core (Dynamo 4.6).
+//! The in-memory index of a shard's hints.
 //!
-//! A hint is a durable record of a key and a target. The data itself is the key's set, which is stored like any other.
-//! A hint stays until its target has the data, so a restart resumes by itself. A hint that counted towards W is never
-//! dropped. Any other hint is dropped if there is no room; anti-entropy then repairs the partition.
+//! A hint names only a key and a target; the data is the key's versions, which are stored like any others. A hint is
+//! durable until its target has the data, so delivery resumes after a restart. A hint that counted towards W is never
+//! dropped. Any other hint is dropped at the memory limit, and anti-entropy then repairs the partition.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -17,30 +17,29 @@ use crate::ids::Lsn;
 use crate::io::Hint;
 use crate::limits::{HINT_RETRY_DELAY, MAX_HINT_OPERATIONS, MAX_HINTS_IN_FLIGHT, MIN_HINTS_IN_FLIGHT};
 
-/// Memory of a hint beside its key, in bytes.
+/// Memory per hint in bytes, excluding its key.
 const HINT_BYTES: usize = 96;
 
 /// Memory of a replaced operation, in bytes.
 const REPLACEMENT_BYTES: usize = size_of::<Replacement>();
 
-/// The hints of one core.
+/// The hints of one shard.
 #[derive(Debug, Default)]
 pub(crate) struct HintTable {
-    /// Whether this core keeps hints for all writes that an owner misses. If not, it keeps only hints that count
-    /// towards W.
+    /// Whether hints are stored for all writes that a replica misses, rather than only those that count towards W.
     pub(crate) stores_all: bool,
-    /// Partitions that lost a hint: an owner lacks data that no hint names.
+    /// Partitions in which a replica lacks data that no hint covers.
     pub(crate) incomplete_partitions: BTreeSet<Partition>,
     targets: BTreeMap<NodeId, TargetHints>,
-    /// By key: the operations that were replaced while a target lacked the key, the last ones at the end. The set that
-    /// the target gets no longer names them all.
+    /// For each key, the operations that were replaced while a target lacked it, oldest first. The versions that the
+    /// target eventually receives no longer name them all.
     replaced: BTreeMap<Key, VecDeque<Replacement>>,
     bytes: usize,
     max_bytes: usize,
     count: usize,
-    /// The time of the last tick. New hints get this time.
+    /// The time of the last tick, which is the timestamp of new hints.
     now: Instant,
-    /// The number of hints by the tick in which they were stored.
+    /// Number of hints per timestamp.
     ages: BTreeMap<Instant, usize>,
 }
 
@@ -49,9 +48,9 @@ pub(crate) struct HintTable {
 struct TargetHints {
     keys: BTreeMap<Key, StoredHint>,
     in_flight: usize,
-    /// Most hints in flight: grows by one with each success, and halves with each failure.
+    /// Maximum number of hints in flight. It grows by one with each success, and halves with each failure (AIMD).
     window: usize,
-    /// This core sends the target no hints before this time.
+    /// The end of the backoff after a failure.
     pause_until: Instant,
     /// The last key that was sent; the next delivery continues after this key.
     cursor: Option<Key>,
@@ -60,13 +59,13 @@ struct TargetHints {
 #[derive(Clone, Copy, Debug)]
 struct StoredHint {
     counted: bool,
-    /// The record of the hint in the log. The hint is sent only once this record is durable.
+    /// The hint's WAL record, which must be durable before the hint is sent.
     lsn: Lsn,
     in_flight: bool,
     since: Instant,
 }
 
-/// A hint to deliver now. If the key's hint is renewed meanwhile, another delivery follows.
+/// A hint that is being delivered. If the hint is renewed in the meantime, it is delivered again.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct HintDelivery {
     pub(crate) target: NodeId,
@@ -75,8 +74,8 @@ pub(crate) struct HintDelivery {
 }
 
 impl HintTable {
-    /// `stored` and `replaced` are the hints and the replaced operations in the store. This node has `lost` the data of
-    /// some partitions. Anti-entropy must repair these, like partitions that lost a hint.
+    /// Creates the table from the `stored` hints and `replaced` operations. `lost` holds the partitions whose data this
+    /// node has lost, possibly including hints.
     pub(crate) fn new(
         keeps_all: bool,
         bytes_max: usize,
@@ -103,7 +102,7 @@ impl HintTable {
         hints
     }
 
-    /// Whether there is room for one more hint.
+    /// Returns whether the hints are below their memory limit.
     pub(crate) fn has_capacity(&self) -> bool {
         self.bytes < self.max_bytes
     }
@@ -132,18 +131,18 @@ impl HintTable {
         }
     }
 
-    /// Whether the key has a hint for this target that counted towards a W.
+    /// Returns whether the key has a hint for this target that counted towards W.
     pub(crate) fn is_counted(&self, target: NodeId, key: &Key) -> bool {
         self.targets.get(&target).and_then(|target_hints| target_hints.keys.get(key)).is_some_and(|hint| hint.counted)
     }
 
-    /// Whether the key has a hint for any target.
+    /// Returns whether the key has a hint for any target.
     pub(crate) fn has_hint(&self, key: &Key) -> bool {
         self.targets.values().any(|target_hints| target_hints.keys.contains_key(key))
     }
 
-    /// Notes that operations on a key were replaced, for the targets that lack the key. Once hints and notes use
-    /// half of their memory, no more notes are kept.
+    /// Records replaced operations for the targets that lack the key, as long as less than half of the memory limit is
+    /// in use.
     pub(crate) fn record_replaced(&mut self, key: &Key, replaced: &[Replacement]) {
         if replaced.is_empty() || self.count == 0 || self.max_bytes / 2 <= self.bytes || !self.has_hint(key) {
             return;
@@ -155,12 +154,12 @@ impl HintTable {
         self.bytes = self.bytes + noted.len() * REPLACEMENT_BYTES - before * REPLACEMENT_BYTES;
     }
 
-    /// The operations on a key that were replaced while a target lacked the key.
+    /// Returns the operations on a key that were replaced while a target lacked it.
     pub(crate) fn replaced(&self, key: &Key) -> Box<[Replacement]> {
         self.replaced.get(key).into_iter().flatten().copied().collect()
     }
 
-    /// All nodes for which this core has hints.
+    /// Returns all nodes that have hints.
     pub(crate) fn targets(&self) -> Vec<NodeId> {
         self.targets.keys().copied().collect()
     }
@@ -186,13 +185,13 @@ impl HintTable {
                 due.push(HintDelivery { target, key: key.clone(), lsn: hint.lsn });
             }
         }
-        // After the last key, the next call begins again with the first.
+        // After the last key, the next call wraps around to the first.
         target_hints.cursor = if due.len() == room { due.last().map(|due| due.key.clone()) } else { None };
         target_hints.in_flight += due.len();
         due
     }
 
-    /// The target has stored the data. Returns true if the hint is deleted, false if the hint was renewed meanwhile.
+    /// Records a successful delivery. Returns true if the hint is deleted, and false if it has been renewed.
     pub(crate) fn on_delivered(&mut self, due: &HintDelivery) -> bool {
         let Some(target_hints) = self.targets.get_mut(&due.target) else {
             return false;
@@ -210,7 +209,7 @@ impl HintTable {
         true
     }
 
-    /// The target has not stored the data: pauses the deliveries to this target, and then sends fewer hints at a time.
+    /// Records a failed delivery, which backs off from the target and halves its window.
     pub(crate) fn on_failed(&mut self, due: &HintDelivery, now: Instant) {
         let Some(target_hints) = self.targets.get_mut(&due.target) else {
             return;
@@ -223,23 +222,21 @@ impl HintTable {
         }
     }
 
-    /// The number of hints.
     pub(crate) fn len(&self) -> usize {
         self.count
     }
 
-    /// The memory of all hints, in bytes.
+    /// Returns the memory used by all hints, in bytes.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Sets the time that new hints get.
+    /// Sets the timestamp for new hints.
     pub(crate) fn tick(&mut self, now: Instant) {
         self.now = now;
     }
 
-    /// Since when the oldest hint has waited, and its target has missed a write. After a restart, hints count from the
-    /// start.
+    /// Returns the timestamp of the oldest hint. Hints that were recovered from disk count from startup.
     pub(crate) fn oldest(&self) -> Option<Instant> {
         self.ages.first_key_value().map(|(since, _)| *since)
     }
@@ -312,7 +309,7 @@ mod tests {
         let (mut hints, mut now) = (hints(3 * MIN_HINTS_IN_FLIGHT), Instant(0));
         for _ in 0..6 {
             let mut due = hints.next_batch(TARGET, now, Lsn(1));
-            // The core looks for hints again while some are in flight.
+            // The shard polls again while some hints are in flight.
             due.extend(hints.next_batch(TARGET, now, Lsn(1)));
             for due in due {
                 // The first keys always fail.

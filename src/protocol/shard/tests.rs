@@ -1,4 +1,4 @@
-//! The shard on virtual time: a store that is a map, a log that is a queue which syncs when the test says so.
+//! Tests of one shard in virtual time, with a map as its store and a WAL that syncs on demand.
 
 mod cache;
 mod hung;
@@ -47,7 +47,7 @@ impl LocalStore for Memory<'_> {
     }
 }
 
-/// One shard in a world of its own.
+/// A shard with a fake store, WAL and clock.
 struct Harness {
     shard: Shard,
     now: Instant,
@@ -57,11 +57,11 @@ struct Harness {
     replies: BTreeMap<RequestId, Outcome>,
     requests: u64,
     syncs: usize,
-    /// The operations that the log has named as replaced.
+    /// The replaced operations in the synced WAL records.
     replaced: Vec<Replacement>,
-    /// Whether a request comes with what is held of its key.
+    /// Whether every key is a cache hit.
     is_cached: bool,
-    /// Every effect but loads, as text.
+    /// All effects except loads, formatted.
     effects: Vec<String>,
 }
 
@@ -177,7 +177,7 @@ impl Harness {
         self.get(name).siblings.iter().map(|sibling| shown(&sibling.value)).collect()
     }
 
-    /// A restart after a crash: what was durable is there, and what the store says was replaced; the actor is another.
+    /// Simulates a crash and a restart under another actor. Only durable versions and `replaced` survive.
     fn crash(&mut self, replaced: Vec<(Key, Replacement)>) {
         self.wal.clear();
         self.replies.clear();
@@ -278,7 +278,7 @@ fn concurrent_writers_with_contexts_lose_no_update() {
     assert_eq!(world.values("cart"), ["milk,bread,eggs"]);
 }
 
-/// The failure of a conditional write, or `None` if it was done.
+/// Runs a write, and returns its error if it fails.
 fn write_error(world: &mut Harness, request: Request) -> Option<ServerError> {
     let id = world.request(request);
     world.sync();
@@ -383,7 +383,7 @@ fn retry_context_covers_all_duplicates() {
     let mut world = Harness::new();
     let request = put_as("a", "1", WriteMode::Blind, Some("op-1"));
     world.write(request.clone());
-    // Another node has created a second copy, upon versions with higher ranks.
+    // Another node has created a duplicate with a higher logical time.
     let set = Arc::clone(&world.durable[&key("a")]);
     let copy = Version { dot: Dot { actor: ActorId(9), counter: 1 }, logical_time: 7, ..set.as_slice()[0].clone() };
     let mut history = set.history().clone();

@@ -1,7 +1,7 @@
-//! The actor as which this core creates versions.
+//! The actor id under which this shard creates versions (dotted version vectors; Preguiça et al.).
 //!
-//! An actor must never reuse a dot, and must never claim a dot that it has forgotten. So a core that may have forgotten
-//! dots continues as a fresh actor.
+//! An actor must never reuse a dot, and must never claim a dot that it has lost. A shard that may have lost dots
+//! therefore switches to a fresh actor.
 
 use std::collections::BTreeSet;
 
@@ -10,20 +10,20 @@ use sloop_wire::types::{ActorId, Dot, NodeId};
 
 use crate::causality::{CausalHistory, VersionSet};
 
-/// The actor of one core.
+/// A shard's actor id and counter.
 #[derive(Debug)]
 pub(crate) struct Actor {
     node: NodeId,
     id: ActorId,
     /// The counter of the last dot that this actor created.
     counter: u64,
-    /// Whether this start of the node has read the actor from its disk.
+    /// Whether the actor was loaded from disk at startup.
     is_from_disk: bool,
-    /// The actor to continue as when the current one ends.
+    /// The id to switch to when the current actor is retired.
     spare: ActorId,
-    /// Partitions from which this core has deleted sets, which may have held dots of this actor.
+    /// Partitions from which this shard has removed keys, which may have held dots of this actor.
     dropped: BTreeSet<Partition>,
-    /// Rollbacks of the disk that this core has detected since its start.
+    /// Number of disk rollbacks detected since startup.
     pub(crate) rollbacks: u64,
 }
 
@@ -37,10 +37,10 @@ impl Actor {
         self.id
     }
 
-    /// The dot of the next version in this set. The dot stays free until [`Actor::use_dot`] is called.
+    /// Returns the dot for the next version of a key. The dot stays free until [`Actor::use_dot`] is called.
     ///
-    /// If a set has seen dots that this actor has not created yet, the disk was rolled back. The new version then gets
-    /// another actor, for this key only.
+    /// If the key's history contains dots that this actor has not created yet, the disk was rolled back. The new
+    /// version then gets a derived actor id, for this key only.
     pub(crate) fn next_dot(&self, set: Option<&VersionSet>) -> Dot {
         let mut actor = self.id;
         while set.is_some_and(|set| self.counter < set.history().max_counter(actor)) {
@@ -49,19 +49,19 @@ impl Actor {
         Dot { actor, counter: self.counter + 1 }
     }
 
-    /// Notes that a version was created. No dot has this counter again, whatever its actor.
+    /// Records that a version was created. The counter is never reused, even under a derived actor id.
     pub(crate) fn use_dot(&mut self, dot: Dot) {
         self.counter = dot.counter;
     }
 
-    /// Whether a context has seen dots of this actor that this core never created. Such a context is older than a
-    /// rollback of the disk, and does no harm once the core has continued as a fresh actor.
+    /// Returns whether a history contains dots of this actor that this shard never created. Such a history predates a
+    /// disk rollback, and is harmless once the shard has switched to a fresh actor.
     pub(crate) fn has_unknown_dots(&self, context: &CausalHistory) -> bool {
         self.is_from_disk && self.counter < context.max_counter(self.id)
     }
 
-    /// Checks a set that came from outside. If the set has seen a dot of this actor that this core never created, the
-    /// node's disk was rolled back. The core then continues as a new actor. No disk has an older state of that actor.
+    /// Checks versions from another node for evidence of a disk rollback, such as a restored snapshot, and switches to
+    /// a fresh actor if there is any. No disk holds an older state of the fresh actor.
     pub(crate) fn detect_rollback(&mut self, set: &VersionSet) {
         if self.has_unknown_dots(set.history()) {
             self.rollbacks += 1;
@@ -69,13 +69,13 @@ impl Actor {
         }
     }
 
-    /// This core has deleted sets of the partition.
+    /// Records that this shard has removed keys of the partition.
     pub(crate) fn note_dropped(&mut self, partition: Partition) {
         self.dropped.insert(partition);
     }
 
-    /// Called before a dot is created in the partition. If this core has deleted sets of the partition, it continues as
-    /// a fresh actor.
+    /// Switches to a fresh actor if this shard has removed keys of the partition. Must be called before a dot is
+    /// created there.
     pub(crate) fn renew_if_dropped(&mut self, partition: Partition) {
         if self.dropped.contains(&partition) {
             self.renew();
@@ -83,12 +83,12 @@ impl Actor {
         }
     }
 
-    /// The log has failed. Dots in flight may be on disk or not, so their actor ends.
+    /// Retires the actor after a WAL failure, because its unsynced dots may or may not be on disk.
     pub(crate) fn replace(&mut self, id: ActorId) {
         (self.id, self.counter, self.is_from_disk) = (id, 0, false);
     }
 
-    /// The actor to continue as after a clean stop, and its last counter.
+    /// Returns the actor and counter to persist at a clean shutdown.
     pub(crate) fn after_shutdown(&self) -> (ActorId, u64) {
         if self.dropped.is_empty() { (self.id, self.counter) } else { (self.spare, 0) }
     }
@@ -106,7 +106,7 @@ mod tests {
     use super::*;
     use crate::causality::{DotRange, Supersedes, Write};
 
-    /// A set that has seen dots of an actor, but not the first ones.
+    /// Returns a version set whose history contains high dots of the actors, but not the first ones.
     fn forged(actors: &[ActorId]) -> VersionSet {
         let history = actors.iter().map(|actor| DotRange { actor: *actor, after: 1_000, through: 2_000 }).collect();
         VersionSet::new(history, vec![]).unwrap()

@@ -1,4 +1,4 @@
-//! The configuration and the stored data with which a shard starts.
+//! The settings and the recovered state with which a shard starts.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,65 +13,64 @@ use crate::io::Hint;
 use crate::limits;
 use crate::ring::View;
 
-/// The order in which a core repairs partitions that are out of sync.
+/// The order in which a shard repairs partitions that are out of sync.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum RepairOrder {
-    /// Few copies first, then old and large differences.
+    /// Partitions with few up-to-date replicas first, then old and large differences.
     #[default]
     Urgency,
-    /// The oldest difference first. This order exists to be compared with the other one.
+    /// The oldest difference first. A baseline for comparison.
     Fifo,
 }
 
-/// The configuration and the stored data with which a shard starts.
+/// The settings and the recovered state with which a shard starts.
 #[derive(Clone, Debug)]
 pub struct ShardConfig {
-    /// The key with which the cluster authenticates contexts.
+    /// The cluster's key for authenticating contexts.
     pub context_key: ContextKey,
     /// The core that this shard runs on.
     pub core: CoreId,
-    /// The actor as which the shard creates versions.
+    /// The actor id under which the shard creates versions.
     pub actor: ActorId,
     /// The counter of that actor's last dot; 0 for a fresh actor.
     pub counter: u64,
-    /// A fresh actor. The shard continues as this actor if it may have forgotten dots of `actor`. The operation ids
-    /// that the shard gives to forwarded writes begin with it.
+    /// An unused actor id, to which the shard switches if it may have lost dots of `actor`. It is also the prefix of
+    /// the operation ids that the shard assigns to forwarded writes.
     pub spare_actor: ActorId,
-    /// The cluster as the node knows it at the start.
+    /// The node's view of the cluster at startup.
     pub view: Arc<View>,
-    /// The replaced operations that the store remembers, oldest first.
+    /// The stored entries of the deduplication table, oldest first.
     pub replaced: Vec<ReplacedOperation>,
-    /// Maximum number of replaced operations that the shard remembers, at [`OPERATION_BYTES`](crate::OPERATION_BYTES)
-    /// each.
+    /// Maximum number of entries in the deduplication table, at [`OPERATION_BYTES`](crate::OPERATION_BYTES) each.
     pub dedup_capacity: u32,
-    /// The hints that the store holds.
+    /// The stored hints.
     pub hints: Vec<(Key, Hint)>,
-    /// Partitions whose data was lost to damage, and is not copied from the other owners yet.
+    /// Partitions that were lost to corruption and have not been restored from the other replicas yet.
     pub missing: BTreeSet<Partition>,
-    /// A random seed for the hash tables: otherwise clients could choose keys whose hashes collide.
+    /// A random seed for the hash tables, which prevents hash flooding.
     pub seed: u64,
-    /// Most bytes per second that background work on this core may cost.
+    /// Maximum rate of background work on this shard, in bytes per second.
     pub background_rate: u64,
-    /// The interval of anti-entropy: how often this core compares its data with other owners.
+    /// How often this shard compares its data with the other replicas.
     pub anti_entropy_interval: Duration,
     /// The order in which partitions that are out of sync are repaired.
     pub repair_order: RepairOrder,
-    /// Whether the shard stores hints for all writes that an owner misses. If not, it stores only hints that count
+    /// Whether the shard stores hints for all writes that a replica misses. If false, it stores only hints that count
     /// towards W, and anti-entropy repairs the rest.
     pub hinted_handoff: bool,
-    /// Maximum memory of the hints, in bytes.
+    /// Memory limit for hints, in bytes.
     pub max_hint_bytes: usize,
-    /// Hedges for 100 requests that end well; 0 turns hedging of slow replicas off.
+    /// Maximum percentage of successful requests that may be hedged because a replica is slow; 0 disables such hedges.
     pub hedge_percent: u8,
-    /// The age at which tombstones may be garbage-collected. It must exceed the time for which operations are
-    /// remembered.
+    /// The age at which tombstones may be garbage-collected, like `gc_grace_seconds` in Cassandra. It must exceed the
+    /// deduplication window.
     pub tombstone_grace: Duration,
-    /// The last time of [`Effect::SaveClock`](crate::io::Effect::SaveClock) that the store has.
+    /// The time from the last [`Effect::SaveClock`](crate::io::Effect::SaveClock) that reached the disk.
     pub saved_clock: Option<WallTime>,
 }
 
 impl ShardConfig {
-    /// A core with the default settings, and nothing stored.
+    /// Creates a configuration with default settings and an empty store.
     pub fn new(context_key: ContextKey, core: CoreId, actor: ActorId, view: View) -> ShardConfig {
         ShardConfig {
             context_key,

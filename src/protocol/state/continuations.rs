@@ -1,5 +1,5 @@
-//! What waits for what: for a peer's response, for the store, or for the newest state of a key. These lists hold ids
-//! only. [`Shard`](crate::shard::Shard) passes each result to the part that waits for it.
+//! Continuations: what to do when an RPC or a disk read completes, or when a key's versions are loaded. They mostly
+//! hold ids, by which [`Shard`](crate::shard::Shard) routes each result to the component that is waiting for it.
 
 use std::sync::Arc;
 
@@ -12,94 +12,94 @@ use crate::hints::table::HintDelivery;
 use crate::ids::{LoadId, PeerRequestId, RequestId, TicketId};
 use crate::peer::{Pull, Traffic};
 
-/// Who gets the reply or response to a request.
+/// The sender of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum Requester {
-    /// A client of this node, which gets a reply.
+    /// A client of this node.
     Client(RequestId),
-    /// A peer, which gets a response.
+    /// Another node.
     Peer(TicketId),
 }
 
-/// Who gets the reply, and the deadline for it.
+/// The recipient and the deadline of a reply.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ReplyTo {
     pub(crate) requester: Requester,
     pub(crate) deadline: Instant,
 }
 
-/// The id of one sync of a partition.
+/// The id of a repair session, which synchronizes one partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct SessionId(pub(crate) u64);
 
-/// The id of one comparison with a core of another node.
+/// The id of a Merkle tree comparison with a shard of another node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct ComparisonId(pub(crate) PeerCore, pub(crate) u64);
 
-/// What a request to a peer is for.
+/// The continuation of an RPC.
 #[derive(Clone, Debug)]
 pub(crate) enum RpcPurpose {
-    /// A read, or the read before a write. The number counts how often the read was restarted.
+    /// A read, or the read before a write, with its attempt number.
     Read(Requester, u32),
-    /// A page of a listing. The number counts how often the listing was restarted.
+    /// A page of a listing, with its attempt number.
     List(Requester, u32),
-    /// A copy of a write, for this owner: sent to the owner itself, or to a fallback. The number is the round of
-    /// replication that it belongs to.
+    /// A write, with its round of replication and the replica that it is for. The RPC goes to that replica or to a
+    /// fallback.
     Replicate(Requester, u8, NodeId),
-    /// A forwarded request. The number is that of the attempt to forward the request.
+    /// A forwarded request, with the id of the forwarding.
     Forward(Requester, u64),
     /// The delivery of a hint.
     Hint(HintDelivery),
-    /// A set for a replica that was behind. Nothing waits for the response.
+    /// A read repair. The response is ignored.
     ReadRepair,
-    /// A comparison: does the peer's core hold the same data?
+    /// An anti-entropy comparison.
     Compare(ComparisonId),
-    /// A comparison before a transfer: which of the partitions that this core gains are in sync already?
+    /// A comparison before a transfer, which finds the gained partitions that are already in sync.
     TransferCheck(ComparisonId),
-    /// A page of sets, or a part of a Merkle tree, for the sync of a partition: a transfer or a repair.
+    /// A repair session's request for a page of keys or a part of a Merkle tree.
     Session(SessionId, Traffic),
-    /// A set that the peer lacks, sent by the sync of a partition.
+    /// A repair session's push of a key that the peer lacks.
     Push(SessionId),
-    /// A step in the garbage collection round of this number.
+    /// A step of the garbage collection round with this number.
     Gc(u32),
 }
 
-/// What a state that the store loads is for.
+/// The continuation of a disk read of one key.
 #[derive(Debug)]
 pub(crate) enum LoadPurpose {
-    /// The durable copy for a read, or for a peer. The number counts how often the read was restarted.
+    /// A client's or peer's read of the durable versions, with its attempt number.
     Read(Requester, u32),
-    /// The tasks that wait for the newest state of a key.
+    /// The tasks in the key's queue.
     KeyTasks(Key),
     /// The delivery of a hint.
     Hint(HintDelivery),
-    /// The sync of a partition, whose peer lacks this key.
+    /// A repair session whose peer lacks this key.
     Push(SessionId, Key),
     /// A garbage collection round, which checks the key at this index.
     Agree(Partition, u32, usize),
 }
 
-/// What to do with the newest state of a key, once that state is known.
+/// A task that runs once the newest versions of its key are in memory.
 #[derive(Debug)]
 pub(crate) enum KeyTask {
     /// Create the version of a client's write.
     Write(Requester),
     /// Serve a peer's request.
     Serve(Requester),
-    /// Merge a set that read repair has put together.
+    /// Merge the result of a read repair.
     Merge(Arc<VersionSet>),
-    /// Merge a set that anti-entropy or a transfer has copied here.
+    /// Merge versions that a repair session has pulled.
     Pulled(SessionId, Arc<VersionSet>),
-    /// Delete the set if it still has this digest, since all owners have it.
+    /// Remove the key if it still has this digest, because all of its replicas have it.
     Cleanup(SessionId, u64),
-    /// Delete the set if it still has this digest, in the garbage collection round of this number.
+    /// Remove the key if it still has this digest, as part of the garbage collection round with this number.
     Purge(u32, u64),
     /// Drop the values, if they expired long ago.
     DropValues,
 }
 
 impl KeyTask {
-    /// The client or peer that waits for the task; `None` for background work.
+    /// Returns the client or peer that is waiting for the task, or `None` for background work.
     pub(crate) fn requester(&self) -> Option<Requester> {
         match self {
             KeyTask::Write(requester) | KeyTask::Serve(requester) => Some(*requester),
@@ -112,20 +112,20 @@ impl KeyTask {
     }
 }
 
-/// What a scan of a partition's keys is for.
+/// The continuation of a range scan.
 #[derive(Debug)]
 pub(crate) enum ScanPurpose {
-    /// This core's own page of a listing. The number counts how often the listing was restarted.
+    /// The local page of a listing, with its attempt number.
     List(Requester, u32),
     /// A page for a peer's listing.
     ServeList(Requester),
-    /// A peer pulls a page of sets.
+    /// A page for a peer's repair session.
     Pull(Requester, Box<Pull>),
-    /// A sync that this core has started.
+    /// A page for a repair session that this shard has started.
     Session(SessionId),
 }
 
-/// Something that holds sets of a partition in memory, or will soon hold some.
+/// An operation that holds versions of a partition in memory, or is about to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum InFlight {
     Request(Requester),

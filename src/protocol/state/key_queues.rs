@@ -1,8 +1,8 @@
-//! The newest state of each key, and the tasks that wait for it.
+//! Per-key serialization of writes: the newest versions of each key in use, and the tasks that are waiting for them.
 //!
-//! One shard reads, merges and writes a key, so each of these steps is atomic. A write builds on the newest *appended*
-//! state, and joins the next write to disk at once. Readers see the newest *durable* state. So a hot key can take many
-//! writes in one disk write.
+//! A key belongs to one shard, so a read-modify-write of it is atomic. A write builds on the newest *appended* versions
+//! without waiting for their fsync, while readers see only *durable* versions. Many writes to a hot key can therefore
+//! share one fsync (group commit).
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -21,10 +21,10 @@ use crate::io::{Append, Cached, Effect, Mutation};
 use crate::merkle::LeafDelta;
 use crate::table::Table;
 
-/// The state of a key; `None` if this core holds no set of the key.
+/// A key's versions on one replica, or `None` if the replica does not have the key.
 pub(crate) type KeyVersions = Option<Arc<VersionSet>>;
 
-/// Whether two states of a key are in sync. Two absent states are in sync.
+/// Returns whether two replicas hold the same versions of a key, or both lack it.
 pub(crate) fn are_in_sync(one: &KeyVersions, other: &KeyVersions) -> bool {
     match (one, other) {
         (Some(one), Some(other)) => one.is_in_sync(other),
@@ -32,33 +32,31 @@ pub(crate) fn are_in_sync(one: &KeyVersions, other: &KeyVersions) -> bool {
     }
 }
 
-/// The keys that are in use, and the appends of this core.
+/// The keys in use, and the shard's WAL records that are not yet durable.
 #[derive(Debug)]
 pub(crate) struct KeyQueues {
-    /// Keys whose state is being loaded, or whose newest state is not durable yet.
+    /// Keys that are being loaded, or whose newest versions are not durable yet.
     busy: Table<Key, BusyKey>,
-    /// Appended keys by their append, in order. When the append is durable, the key may leave `busy`.
+    /// The keys of unsynced records, by LSN. A key may leave `busy` once its record is durable.
     unsynced: VecDeque<(Lsn, Key)>,
-    /// Requests by the append that they wait for, in order.
+    /// Requests that are waiting for an fsync, by LSN.
     awaiting: VecDeque<(Lsn, Requester)>,
-    /// Entries that appends add to the garbage collection queues, in order.
+    /// Entries that unsynced records add to the garbage collection queues, by LSN.
     deletions: VecDeque<(Lsn, Partition, Deletion)>,
     last_lsn: Lsn,
     durable_lsn: Lsn,
-    /// Operations that were replaced on this core.
     pub(crate) dedup: DedupTable,
 }
 
 #[derive(Debug)]
 enum BusyKey {
-    /// The store loads the key's state. These tasks wait for the state, and then run one after the other.
+    /// The store is loading the key. These tasks then run in order.
     Loading(VecDeque<KeyTask>),
-    /// The newest appended state, and the append that makes this state durable.
+    /// The newest versions, and the WAL record that makes them durable.
     Appended(KeyVersions, Lsn),
 }
 
 impl KeyQueues {
-    /// No keys in use. The tables hash by `seed`.
     pub(crate) fn new(seed: u64, operations: DedupTable) -> KeyQueues {
         let (settling, awaiting) = (VecDeque::new(), VecDeque::new());
         let (appended, durable) = (Lsn::default(), Lsn::default());
@@ -73,12 +71,12 @@ impl KeyQueues {
         }
     }
 
-    /// The last append.
+    /// Returns the LSN of the last appended record.
     pub(crate) fn last_lsn(&self) -> Lsn {
         self.last_lsn
     }
 
-    /// The last durable append.
+    /// Returns the LSN up to which the WAL has been fsynced.
     pub(crate) fn durable_lsn(&self) -> Lsn {
         self.durable_lsn
     }
@@ -87,7 +85,7 @@ impl KeyQueues {
         self.busy.contains(key)
     }
 
-    /// Removes and returns the tasks that wait for the state of a key, which the store has just loaded.
+    /// Removes and returns the tasks of a key that the store has just loaded.
     pub(crate) fn take_tasks(&mut self, key: &Key) -> VecDeque<KeyTask> {
         match self.busy.remove(key) {
             Some(BusyKey::Loading(tasks)) => tasks,
@@ -95,8 +93,8 @@ impl KeyQueues {
         }
     }
 
-    /// Lets a request wait for an append. The list is sorted by append. Only a retry may wait for an earlier append
-    /// than the last request in the list.
+    /// Makes a request wait for the fsync of a record. The queue is sorted by LSN, and only a retry is ever inserted
+    /// before its end.
     pub(crate) fn await_durable(&mut self, append: Lsn, requester: Requester) {
         let at = match self.awaiting.back() {
             Some((last, _)) if append < *last => self.awaiting.partition_point(|(other, _)| *other <= append),
@@ -105,12 +103,12 @@ impl KeyQueues {
         self.awaiting.insert(at, (append, requester));
     }
 
-    /// Stops a request from waiting for an append.
+    /// Cancels a request's wait for an fsync.
     pub(crate) fn stop_awaiting(&mut self, requester: Requester) {
         self.awaiting.retain(|(_, other)| *other != requester);
     }
 
-    /// All appends up to `through` are durable: keys without a later append leave the table.
+    /// Marks all records up to `through` as durable, and releases the keys that have no later record.
     pub(crate) fn on_durable(&mut self, through: Lsn) {
         self.durable_lsn = through;
         self.dedup.on_durable(through);
@@ -119,20 +117,19 @@ impl KeyQueues {
         }
     }
 
-    /// Removes and returns the next request whose append is durable.
+    /// Removes and returns the next request whose record is durable.
     pub(crate) fn pop_durable_waiter(&mut self) -> Option<Requester> {
         let durable = self.durable_lsn;
         self.awaiting.pop_front_if(|(append, _)| *append <= durable).map(|(_, requester)| requester)
     }
 
-    /// Removes and returns the next entry that a durable append has added to a garbage collection queue.
+    /// Removes and returns the next entry that a durable record has added to a garbage collection queue.
     pub(crate) fn next_durable_deletion(&mut self) -> Option<(Partition, Deletion)> {
         let (_, partition, deletion) = self.deletions.pop_front_if(|(append, ..)| *append <= self.durable_lsn)?;
         Some((partition, deletion))
     }
 
-    /// The log has failed: drops all appended states that are not durable. Returns the requests that wait for an
-    /// append.
+    /// Discards all unsynced versions after a WAL failure. Returns the requests that were waiting for an fsync.
     pub(crate) fn on_wal_failed(&mut self) -> Vec<Requester> {
         self.dedup.on_wal_failed();
         self.unsynced.clear();
@@ -140,7 +137,7 @@ impl KeyQueues {
         std::mem::take(&mut self.awaiting).into_iter().map(|(_, requester)| requester).collect()
     }
 
-    /// Forgets requests that have their reply already. The store or the log may never finish the work for them.
+    /// Drops the requests that have timed out, since a hung disk may never complete their I/O.
     pub(crate) fn retain_requests(&mut self, is_waiting: impl Fn(&Requester) -> bool) {
         self.awaiting.retain(|(_, requester)| is_waiting(requester));
         self.busy.retain(|busy| {
@@ -151,7 +148,7 @@ impl KeyQueues {
         });
     }
 
-    /// The number of tasks that wait for a key to be loaded.
+    /// Returns the number of tasks that are waiting for a key to be loaded.
     #[cfg(test)]
     pub(crate) fn tasks(&self, key: &Key) -> usize {
         match self.busy.get(key) {
@@ -160,20 +157,20 @@ impl KeyQueues {
         }
     }
 
-    /// The number of requests that wait for an append.
+    /// Returns the number of requests that are waiting for an fsync.
     #[cfg(test)]
     pub(crate) fn awaiting(&self) -> usize {
         self.awaiting.len()
     }
 
-    /// The number of entries in all tables.
+    /// Returns the number of entries in all tables.
     pub(crate) fn len(&self) -> usize {
         self.busy.len() + self.unsynced.len() + self.awaiting.len()
     }
 }
 
 impl ShardState {
-    /// The newest state of a key, if memory has it. `held` is the durable state that came with the request.
+    /// Returns the newest versions of a key if they are in memory. `cached` is the store's result for the durable ones.
     pub(crate) fn newest(&self, key: &Key, held: Cached) -> Cached {
         match (self.keys.busy.get(key), held) {
             (Some(BusyKey::Appended(newest, _)), _) => Cached::Hit(newest.clone()),
@@ -182,7 +179,7 @@ impl ShardState {
         }
     }
 
-    /// Runs a task as soon as the newest state of its key is known.
+    /// Queues a task until its key is loaded, and starts the load if necessary.
     pub(crate) fn enqueue(&mut self, key: &Key, task: KeyTask) {
         if let Some(BusyKey::Loading(queue)) = self.keys.busy.get_mut(key) {
             return queue.push_back(task);
@@ -191,7 +188,7 @@ impl ShardState {
         self.load(LoadPurpose::KeyTasks(key.clone()), key.clone());
     }
 
-    /// Merges a set for which no request waits. If the disk is full, values are left to anti-entropy.
+    /// Merges versions for which no request is waiting. If the disk is full, values are left to anti-entropy.
     pub(crate) fn merge_in_background(&mut self, key: Key, set: Arc<VersionSet>) {
         if self.throttle.is_out_of_space && set.with_values().next().is_some() {
             return;
@@ -204,8 +201,8 @@ impl ShardState {
         }
     }
 
-    /// Merges a set into the key's newest state, and appends the result if it is new. Copies of replaced operations are
-    /// left out. Returns the newest state, and the append that makes all of it durable.
+    /// Merges `incoming` into the key's newest versions, and appends the result to the WAL if anything changed.
+    /// Duplicates of replaced operations are left out. Returns the newest versions and the LSN that makes them durable.
     pub(crate) fn merge(&mut self, key: &Key, came: &Arc<VersionSet>, newest: KeyVersions) -> (KeyVersions, Lsn) {
         self.actor.detect_rollback(came);
         let mut came = Arc::clone(came);
@@ -227,20 +224,20 @@ impl ShardState {
         }
         self.record_replaced(key, &replaced);
         let shift = LeafDelta::between(key, newest.as_deref(), Some(&merged));
-        // If the log stores the whole state, recovery needs no earlier record. But the record must then name every
-        // replaced operation, and have no expired value that this core has dropped.
+        // If the record holds all versions, recovery needs no earlier record. For that, it must also name every
+        // replaced operation, and must not contain an expired value that this shard has dropped.
         let log_has_all = merged.is_in_sync(&came)
             && merged.with_values().count() == came.with_values().count()
             && replaced.iter().all(|one| came.as_slice().iter().any(|by| by.replaced().contains(&one.operation)));
-        // `Append::needs_earlier_records` compares the pointers, so any other state needs an `Arc` of its own.
+        // `Append::needs_earlier_records` compares the pointers, so any other result needs its own `Arc`.
         let merged = if log_has_all { Arc::clone(&came) } else { Arc::new(Arc::unwrap_or_clone(merged)) };
         let change = Mutation::Merge { merged: Arc::clone(&merged), incoming: came, replaced, leaf_delta: shift };
         let append = self.append_versions(key.clone(), Some(Arc::clone(&merged)), change);
         (Some(merged), append)
     }
 
-    /// Removes the operations that this core already remembers as replaced, at the same rank or a higher one. `before`
-    /// and `after` are the states of the key around the change.
+    /// Removes from `replaced` the operations that the deduplication table already has at the same or a later logical
+    /// time. `before` and `after` are the key's versions around the change.
     pub(crate) fn retain_new(
         &self,
         key: &Key,
@@ -250,7 +247,7 @@ impl ShardState {
     ) {
         let held = before.map_or(&[][..], VersionSet::as_slice);
         replaced.retain(|one| {
-            // A version that was still held had not been replaced, which saves most writes the lookup.
+            // A version that was still stored cannot have been replaced earlier, which saves most writes the lookup.
             let is_replaced_now = |version: &Version| {
                 version.logical_time < one.logical_time
                     && version.operation().map(Operation::hash) == Some(one.operation)
@@ -260,7 +257,7 @@ impl ShardState {
         });
     }
 
-    /// Remembers the operations that the next append replaces.
+    /// Records the operations that the next WAL record replaces.
     pub(crate) fn record_replaced(&mut self, key: &Key, replaced: &[Replacement]) {
         let append = self.keys.last_lsn.next();
         for replacement in replaced {
@@ -269,8 +266,8 @@ impl ShardState {
         self.hints.record_replaced(key, replaced);
     }
 
-    /// Remembers operations that were replaced while this core lacked the key, as a peer reports. `set` came with the
-    /// report.
+    /// Records operations that, according to a peer, were replaced while this shard lacked the key. `versions` came
+    /// with that report.
     pub(crate) fn learn_replaced(&mut self, key: &Key, set: &VersionSet, replaced: &[Replacement]) {
         let rank = |one: &Replacement| self.keys.dedup.replaced_at(key, one.operation, set);
         let new: Vec<Replacement> = replaced.iter().filter(|one| rank(one) < one.logical_time).copied().collect();
@@ -280,9 +277,9 @@ impl ShardState {
         }
     }
 
-    /// The versions in a set that are outdated copies: a write of a higher rank has replaced another copy of the same
-    /// operation. Each comes with the rank of that write, which this replica remembers, or `replaced` names. Empty if
-    /// no other version would remain.
+    /// Returns the versions whose operation has another duplicate that a later write has replaced, each with the
+    /// logical time of that write, as known from the deduplication table or from `replaced`. Returns nothing if no
+    /// other version would remain.
     fn outdated_duplicates<'a>(
         &self,
         key: &Key,
@@ -302,7 +299,7 @@ impl ShardState {
         if outdated.len() == set.as_slice().len() { SmallVec::new() } else { outdated }
     }
 
-    /// Merges an incoming state into the newest one.
+    /// Joins incoming versions with the newest ones. Allocates only if both contribute.
     fn join(newest: Option<&VersionSet>, came: &Arc<VersionSet>) -> Arc<VersionSet> {
         match newest {
             Some(newest) if !came.supersedes(newest) => Arc::new(newest.join(came)),
@@ -310,7 +307,7 @@ impl ShardState {
         }
     }
 
-    /// The append that makes the key's newest state durable.
+    /// Returns the LSN that makes the key's newest versions durable.
     pub(crate) fn lsn_of(&self, key: &Key) -> Lsn {
         match self.keys.busy.get(key) {
             Some(BusyKey::Appended(_, append)) => *append,
@@ -318,7 +315,7 @@ impl ShardState {
         }
     }
 
-    /// Appends a change that gives the key a new state; `None` if the change deletes the key's set.
+    /// Appends a mutation that changes the key's versions to `versions`, which is `None` for a removal.
     pub(crate) fn append_versions(&mut self, key: Key, state: KeyVersions, change: Mutation) -> Lsn {
         let id = self.next_lsn(&key);
         if let Mutation::Merge { merged: state, leaf_delta: shift, .. } = &change
@@ -326,7 +323,7 @@ impl ShardState {
             && let Some(deletion) = Deletion::of(state)
         {
             self.keys.deletions.push_back((id, self.ring.partition(&key), deletion));
-            // Dropping expired values leaves the digest unchanged, and must not pay for itself.
+            // Dropping expired values leaves the digest unchanged, and must not earn credit for itself.
             if shift.digest != 0 {
                 self.throttle.credit_gc();
             }
@@ -337,22 +334,22 @@ impl ShardState {
         id
     }
 
-    /// Appends that the key's set is deleted. The set may have held dots of the current actor, so that actor creates no
-    /// further dots in the partition.
+    /// Appends the removal of a key. The key may have held dots of the current actor, so that actor creates no further
+    /// dots in the partition.
     pub(crate) fn append_removal(&mut self, key: Key, newest: &VersionSet) -> Lsn {
         self.actor.note_dropped(self.ring.partition(&key));
         let change = Mutation::Remove { leaf_delta: LeafDelta::between(&key, Some(newest), None) };
         self.append_versions(key, None, change)
     }
 
-    /// Appends a change that leaves the key's state as it is, such as a hint.
+    /// Appends a mutation that leaves the key's versions unchanged, such as a hint.
     pub(crate) fn append_metadata(&mut self, key: Key, change: Mutation) -> Lsn {
         let id = self.next_lsn(&key);
         self.effects.push(Effect::Append(Append { lsn: id, key, mutation: change }));
         id
     }
 
-    /// Whether a copy counts as stored: its append must be durable.
+    /// Returns whether a WAL record has been fsynced.
     pub(crate) fn is_durable(&self, append: Lsn) -> bool {
         append <= self.keys.durable_lsn
     }

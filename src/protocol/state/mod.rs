@@ -1,8 +1,8 @@
-//! What all parts of a shard share: the time, the view of the cluster, the newest state of each key, the log, the
-//! store, and requests to peers.
+//! The state that all components of a shard share: the time, the cluster view, the keys in use, and the WAL appends,
+//! disk reads and RPCs in flight.
 //!
-//! This module uses none of the parts above it: coordinator, replica, hints, repair and garbage collection. The ids in
-//! [`continuations`] say which part waits for a result; that part keeps the data.
+//! This module does not depend on the logic of those components (coordinator, replica, hints, repair and garbage
+//! collection). It refers to them only through [`continuations`].
 
 pub(crate) mod actor;
 pub(crate) mod rpc;
@@ -46,7 +46,7 @@ use super::ring::{Liveness, View};
 use super::stats::Stats;
 use super::throttle::Throttle;
 
-/// The state that all parts of a shard share.
+/// The state that all components of a shard share.
 #[derive(Debug)]
 pub(crate) struct ShardState {
     /// The time of the current input.
@@ -62,27 +62,26 @@ pub(crate) struct ShardState {
     pub(crate) ring: Ring,
     /// N, and the default R and W.
     pub(crate) quorums: Quorums,
-    /// Whether the log has failed: this core then refuses writes.
+    /// Whether a WAL write has failed, after which this shard rejects writes.
     pub(crate) wal_failed: bool,
-    /// Whether this core gets more work than it can do: it then sends no hedges, and says so in its replies.
+    /// Whether this core's CPU is saturated. The shard then stops hedging slow replicas, and reports it in its replies.
     pub(crate) is_saturated: bool,
     pub(crate) keys: KeyQueues,
     pub(crate) hints: HintTable,
     pub(crate) peers: PeerTracker,
     pub(crate) sync_proofs: SyncProofs,
     pub(crate) missing: MissingPartitions,
-    /// Partitions in which reads repair what differs.
+    /// Partitions whose replicas have diverged, so that reads ask all replicas and repair them.
     pub(crate) divergence: DivergentKeys,
     pub(crate) hedge_budget: HedgeBudget,
-    /// What background work may cost.
+    /// The rate limit for background work.
     pub(crate) throttle: Throttle,
     pub(crate) rpcs: Rpcs,
     pub(crate) store_reads: StoreReads,
-    /// Requests of peers that this core has not responded to yet.
     pub(crate) pending_responses: RequestTable<PendingResponse>,
-    /// The number of client requests that the coordinator has not finished.
+    /// Number of requests in the coordinator's table.
     pub(crate) coordinated_requests: usize,
-    /// Writes that another coordinator may have done.
+    /// Forwarded writes that another coordinator may have applied.
     maybe_written: BTreeMap<Requester, MaybeWritten>,
     pub(crate) fences: Fences,
     pub(crate) stats: Stats,
@@ -98,7 +97,6 @@ pub(crate) struct MaybeWritten {
 }
 
 impl ShardState {
-    /// The state with which a shard starts.
     pub(crate) fn new(now: Now, config: ShardConfig) -> ShardState {
         let ShardConfig {
             context_key,
@@ -149,7 +147,7 @@ impl ShardState {
         }
     }
 
-    /// The number of entries in all tables.
+    /// Returns the number of entries in all tables.
     pub(crate) fn in_flight(&self) -> usize {
         let ShardState {
             keys,
@@ -164,13 +162,13 @@ impl ShardState {
         keys.len() + requests + reads.loads_in_flight() + reads.scans_in_flight() + fences.hidden_count()
     }
 
-    /// The time of the cluster, which all nodes share up to a second or so. Versions have their times by it.
+    /// Returns the cluster time, on which all nodes agree to within about a second. Timestamps and TTLs use it.
     pub(crate) fn cluster_time(&self) -> WallTime {
         let zero_ms = self.view.clock.offset_ms;
         zero_ms.map_or(self.now.wall, |zero_ms| WallTime(self.now.instant.0 / 1_000).offset_by(zero_ms))
     }
 
-    /// Replaces the view of the cluster, and returns the old one.
+    /// Replaces the cluster view, and returns the previous one.
     pub(crate) fn set_view(&mut self, view: Arc<View>) -> Arc<View> {
         self.ring = Ring::new(view.layout.partitions());
         self.quorums = Quorums::of(&view.layout);
@@ -181,52 +179,52 @@ impl ShardState {
         std::mem::replace(&mut self.view, view)
     }
 
-    /// Whether this node owns the partition in the layout that reads use.
+    /// Returns whether this node is a replica of the partition in the layout that reads use.
     pub(crate) fn is_replica(&self, partition: Partition) -> bool {
         self.view.layout.is_replica(self.view.me, partition)
     }
 
-    /// Whether this node owns the partition and has its data, so that it may serve reads and coordinate.
+    /// Returns whether this node is a replica of the partition and has its data, so that it may serve reads.
     pub(crate) fn has_readable_copy(&self, partition: Partition) -> bool {
         self.is_replica(partition) && self.has_data && !self.is_missing(partition)
     }
 
-    /// Whether reads skip this node's copy of a partition, because damage has destroyed it.
+    /// Returns whether the local replica of a partition was lost to corruption, so that reads skip it.
     pub(crate) fn is_missing(&self, partition: Partition) -> bool {
         self.missing.contains(partition)
     }
 
-    /// The doubt about this core's copy of a key, unless the key was found up to date lately.
+    /// Returns the divergence that may affect a key, unless a read has recently verified the key.
     pub(crate) fn divergence_of(&self, key: &Key) -> Option<DivergentLeaves> {
         self.divergence.get(self.ring, key, self.now.instant)
     }
 
-    /// All owners were asked for a key, and this core holds everything that they hold.
+    /// Records that a read of all replicas has found the local one up to date for a key.
     pub(crate) fn mark_verified(&mut self, key: &Key) {
         self.divergence.mark_verified(key, self.now.instant);
     }
 
-    /// The mark of a key that was found up to date lately.
+    /// Returns the id of a key's verification, if a read has verified it recently.
     pub(crate) fn verification_of(&self, key: &Key) -> Option<u32> {
         self.divergence.verification_of(key, self.now.instant)
     }
 
-    /// Whether this node is an owner that has lost its data.
+    /// Returns whether this node is in the layout but has lost its data.
     pub(crate) fn has_lost_data(&self) -> bool {
         self.view.layout.contains(self.view.me) && !self.has_data
     }
 
-    /// Whether the node is up and connected, as far as this core knows.
+    /// Returns whether a node is up and connected, as far as this shard knows.
     pub(crate) fn is_reachable(&self, node: NodeId) -> bool {
         self.view.is_up(node) && self.peers.is_node_connected(node)
     }
 
-    /// Whether the node is up, and the core that serves the partition there is connected, as far as this core knows.
+    /// Returns whether a node is up and its shard for the partition is connected, as far as this shard knows.
     pub(crate) fn can_reach(&self, partition: Partition, node: NodeId) -> bool {
         self.view.is_up(node) && self.peer_core((partition, node)).is_none_or(|peer| self.peers.is_connected(peer))
     }
 
-    /// The place of a node among those that may serve a partition; lower is better.
+    /// Returns a node's rank for replica selection; lower is better.
     pub(crate) fn rank(&self, partition: Partition, node: NodeId) -> Rank {
         let Some(member) = self.view.member(node) else { return Rank::LAST };
         let mut rank = self.peers.rank((node, member.cores.core_of(partition)), partition, self.now.instant);
@@ -234,14 +232,14 @@ impl ShardState {
         rank
     }
 
-    /// Whether the core that serves the partition on this node has been silent for longer than a healthy core would be.
+    /// Returns whether a node's shard for the partition has not responded for longer than a healthy one would take.
     pub(crate) fn is_unresponsive(&self, partition: Partition, node: NodeId) -> bool {
         let health = |peer| self.peers.health(peer, self.now.instant);
         self.peer_core((partition, node)).map(health) == Some(Health::Unresponsive)
     }
 
-    /// Whether a hedge may be sent to a node although the other owners are only slow: neither this core nor the core
-    /// that gets the hedge is saturated, and the budget allows it.
+    /// Decides whether to send a hedged request to `to` because another replica is slow, and charges the hedge budget
+    /// if so. Neither this core nor the receiving one may be saturated.
     pub(crate) fn may_hedge(&mut self, partition: Partition, to: NodeId) -> bool {
         let is_saturated = |peer| self.peers.is_saturated(peer, self.now.instant);
         let is_busy = self.is_saturated || self.peer_core((partition, to)).is_some_and(is_saturated);
@@ -251,26 +249,26 @@ impl ShardState {
         is_allowed
     }
 
-    /// All partitions that this core holds.
+    /// Returns the partitions that map to this shard.
     pub(crate) fn partitions(&self) -> impl Iterator<Item = Partition> {
         let cores = self.view.member(self.view.me).map(|member| member.cores);
         let all = (0..self.ring.partitions()).map(Partition);
         all.filter(move |partition| cores.is_some_and(|cores| cores.core_of(*partition) == self.core))
     }
 
-    /// The core of another node that holds a partition; `None` if the node is unknown.
+    /// Returns the core that serves a partition on another node, or `None` if the node is not a member.
     pub(crate) fn peer_core(&self, (partition, node): (Partition, NodeId)) -> Option<PeerCore> {
         self.view.member(node).map(|member| (node, member.cores.core_of(partition)))
     }
 
-    /// Whether one more request may wait. If not, the core refuses requests that would have to wait as overloaded.
+    /// Admission control: returns whether another request may wait. If not, the shard rejects it as overloaded.
     pub(crate) fn has_capacity(&self) -> bool {
         (self.coordinated_requests + self.pending_responses.len()).max(self.store_reads.loads_in_flight())
             < MAX_PENDING_REQUESTS
     }
 
-    /// Stores a hint durably, and returns its append. A hint that counts towards W is always stored: the caller has
-    /// checked that there is room. Any other hint is dropped if there is no room.
+    /// Appends a hint to the WAL, and returns its LSN. A hint that counts towards W is stored regardless of the memory
+    /// limit, which the caller has checked. Any other hint is dropped at the limit.
     pub(crate) fn store_hint(&mut self, target: NodeId, key: Key, counted: bool) -> Option<Lsn> {
         if !counted && !self.hints.stores_all {
             return None;
@@ -287,17 +285,17 @@ impl ShardState {
         Some(append)
     }
 
-    /// Notes that another coordinator may have done this write, so that the reply takes it into account.
+    /// Records that another coordinator may have applied this write, so that the reply can account for it.
     pub(crate) fn note_maybe_written(&mut self, requester: Requester, write: MaybeWritten) {
         self.maybe_written.insert(requester, write);
     }
 
-    /// Replies to a client, or to the peer that forwarded the client's request. The request must have left all tables.
+    /// Replies to a client, or to the peer that forwarded the client's request.
     pub(crate) fn reply(&mut self, requester: Requester, mut outcome: Outcome) {
         if let Some(MaybeWritten { needed, is_retry }) = self.maybe_written.remove(&requester) {
             match &mut outcome {
                 Ok(Reply::Write(written)) => {
-                    // The earlier attempt that a coordinator has found may be one that this node has made.
+                    // The earlier attempt may be this node's own forwarding rather than the client's.
                     written.deduplicated &= is_retry;
                     written.incomplete = !written.deduplicated;
                 }
@@ -316,7 +314,7 @@ impl ShardState {
         }
     }
 
-    /// Responds to a peer whose request has left all tables.
+    /// Responds to a peer's request, which must have left all tables.
     pub(crate) fn respond(&mut self, requester: Requester, response: PeerResponse) {
         let Requester::Peer(ticket) = requester else {
             unreachable!("only peers get responses, and {requester:?} is a client")

@@ -1,4 +1,4 @@
-//! Requests of peers that this core has not responded to yet.
+//! Peer requests to which this shard has not responded yet.
 
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::Key;
@@ -10,18 +10,18 @@ use crate::ids::Lsn;
 use crate::limits::MAX_SCANS_IN_FLIGHT;
 use crate::peer::{Merge, PeerResponse, Rejection};
 
-/// What the response to a peer's request waits for.
+/// What the response to a peer's request is waiting for.
 #[derive(Debug)]
 pub(crate) enum PendingResponse {
-    /// The store has to load the state of the request's key.
+    /// The store has to load the request's key.
     Load(Box<ReplicaRequest>),
-    /// An append has to become durable; this is the response.
+    /// A WAL record has to be fsynced before this response is sent.
     Durable(PeerResponse),
-    /// The store has to read keys for a repair.
+    /// The store has to scan keys for a repair.
     Comparison,
-    /// The store has to read this partition for a listing.
+    /// The store has to scan this partition for a listing.
     Listing(Partition),
-    /// Garbage collection has to check or delete keys.
+    /// Garbage collection has to check or remove keys.
     Gc,
 }
 
@@ -30,7 +30,7 @@ pub(crate) enum PendingResponse {
 pub(crate) enum ReplicaRequest {
     Merge(Merge),
     FindOperation(Key, OperationHash),
-    /// Read the durable state, unless its digest is this one.
+    /// Read the durable versions, and send them unless they have this digest.
     Fetch(Key, Option<u64>),
 }
 
@@ -44,8 +44,8 @@ impl ReplicaRequest {
 }
 
 impl PendingResponse {
-    /// The partition whose sets the request reads or brings. A request that only waits for an append has none: its set
-    /// is in this core's log.
+    /// Returns the partition whose versions the request reads or carries. A request that only waits for an fsync has
+    /// none, because its versions are already in the WAL.
     pub(crate) fn partition(&self, ring: Ring) -> Option<Partition> {
         match self {
             PendingResponse::Load(request) => Some(ring.partition(request.key())),
@@ -56,14 +56,14 @@ impl PendingResponse {
 }
 
 impl ShardState {
-    /// Responds to a peer that waits, unless the request has timed out.
+    /// Responds to a pending request, unless it has timed out.
     pub(crate) fn respond_if_pending(&mut self, requester: Requester, response: PeerResponse) {
         if self.pending_responses.remove(requester).is_some() {
             self.respond(requester, response);
         }
     }
 
-    /// Lets a peer wait for a scan. If too many are in flight, refuses the request as overloaded.
+    /// Admits a request that needs a scan, or rejects it as overloaded and returns false.
     pub(crate) fn admit_scan(&mut self, reply_to: ReplyTo, served: PendingResponse) -> bool {
         let has_room = self.store_reads.scans_in_flight() < MAX_SCANS_IN_FLIGHT;
         if has_room {
@@ -74,7 +74,7 @@ impl ShardState {
         has_room
     }
 
-    /// Responds to a peer once an append is durable.
+    /// Responds to a peer once a WAL record has been fsynced.
     pub(crate) fn respond_once_durable(&mut self, reply_to: ReplyTo, response: PeerResponse, append: Lsn) {
         if self.is_durable(append) {
             return self.respond(reply_to.requester, response);
@@ -83,8 +83,8 @@ impl ShardState {
         self.keys.await_durable(append, reply_to.requester);
     }
 
-    /// The layout has changed: refuses requests of peers that still wait for the store, since their senders may use an
-    /// older layout.
+    /// Rejects the requests that are still waiting for the store after a layout change, because their senders may use
+    /// the older layout.
     pub(crate) fn reject_outdated(&mut self) {
         let newest = self.view.newest_layout_id();
         for requester in self

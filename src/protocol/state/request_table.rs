@@ -1,20 +1,19 @@
-//! Requests that have no reply yet, each with its deadline.
+//! A table of requests in progress, with their deadlines.
 
 use sloop_wire::types::Instant;
 
 use super::continuations::{ReplyTo, Requester};
 use crate::table::Table;
 
-/// Requests by the client or peer that waits for the reply.
+/// Requests in progress, by requester.
 #[derive(Debug)]
 pub(crate) struct RequestTable<T> {
     requests: Table<Requester, (Instant, T)>,
-    /// No deadline is earlier than this.
+    /// A lower bound on all deadlines.
     earliest_deadline: Option<Instant>,
 }
 
 impl<T> RequestTable<T> {
-    /// An empty table that hashes by `seed`.
     pub(crate) fn new(seed: u64) -> RequestTable<T> {
         RequestTable { requests: Table::new(seed), earliest_deadline: None }
     }
@@ -33,7 +32,7 @@ impl<T> RequestTable<T> {
             .map(|(deadline, request)| (ReplyTo { requester, deadline: *deadline }, request))
     }
 
-    /// Adds a request. A requester can wait only once.
+    /// Adds a request, which must not be in the table already.
     pub(crate) fn insert(&mut self, reply_to: ReplyTo, request: T) {
         let ReplyTo { requester, deadline } = reply_to;
         let before = self.requests.insert(requester, (deadline, request));
@@ -41,27 +40,27 @@ impl<T> RequestTable<T> {
         self.earliest_deadline = Some(self.earliest_deadline.map_or(deadline, |soonest| soonest.min(deadline)));
     }
 
-    /// Removes a request. The caller replies, or adds the request again.
+    /// Removes a request. The caller must either reply or insert it again.
     pub(crate) fn remove(&mut self, requester: Requester) -> Option<(ReplyTo, T)> {
         self.requests.remove(&requester).map(|(deadline, request)| (ReplyTo { requester, deadline }, request))
     }
 
-    /// The requesters whose request passes the test, sorted.
+    /// Returns the requesters whose request satisfies the predicate, sorted.
     pub(crate) fn matching(&self, passes: impl Fn(&T) -> bool) -> Vec<Requester> {
         self.requests.keys_where(|(_, request)| passes(request))
     }
 
-    /// Whether a deadline may have passed. The request in question may have its reply already.
+    /// Returns whether a deadline may have passed. That request may have finished already.
     pub(crate) fn is_due(&self, now: Instant) -> bool {
         self.earliest_deadline.is_some_and(|soonest| soonest <= now)
     }
 
-    /// The requesters whose deadline has passed, sorted.
+    /// Returns the requesters whose deadline has passed, sorted.
     pub(crate) fn expired(&self, now: Instant) -> Vec<Requester> {
         self.requests.keys_where(|(deadline, _)| *deadline <= now)
     }
 
-    /// Computes the earliest deadline anew, after expired requests were removed.
+    /// Recomputes the earliest deadline after expired requests have been removed.
     pub(crate) fn update_earliest_deadline(&mut self) {
         self.earliest_deadline = self.requests.min_of(|(deadline, _)| *deadline);
     }

@@ -1,4 +1,4 @@
-//! Requests to peers that have no response yet, and their timeouts.
+//! Outgoing RPCs to peers, and their timeouts.
 
 use std::collections::VecDeque;
 
@@ -14,16 +14,16 @@ use crate::limits::PEER_REQUEST_TIMEOUT;
 use crate::peer::{PeerRequest, PeerResponse, Rejection, RpcError, Traffic};
 use crate::table::Table;
 
-/// All requests to peers that have no response yet.
+/// The RPCs in flight.
 #[derive(Debug)]
 pub(crate) struct Rpcs {
     pending: Table<PeerRequestId, PendingRpc>,
     last_id: u64,
-    /// Requests by their timeout, in order.
+    /// Deadlines in ascending order.
     timeouts: VecDeque<(Instant, PeerRequestId)>,
 }
 
-/// A request that has no response yet.
+/// An RPC that has no response yet.
 #[derive(Debug)]
 pub(crate) struct PendingRpc {
     pub(crate) to: NodeId,
@@ -34,7 +34,7 @@ pub(crate) struct PendingRpc {
 }
 
 impl PendingRpc {
-    /// Whether the request brings or fetches sets of this partition.
+    /// Returns whether the RPC sends or fetches versions of this partition.
     fn carries(&self, partition: Partition) -> bool {
         self.partition == partition
             && !matches!(
@@ -45,17 +45,16 @@ impl PendingRpc {
 }
 
 impl Rpcs {
-    /// No requests in flight. The table hashes by `seed`.
     pub(crate) fn new(seed: u64) -> Rpcs {
         Rpcs { pending: Table::new(seed), last_id: 0, timeouts: VecDeque::new() }
     }
 
-    /// The requests that bring or fetch sets of the partition.
+    /// Returns the RPCs that send or fetch versions of the partition.
     pub(crate) fn carrying(&self, partition: Partition) -> Vec<PeerRequestId> {
         self.pending.keys_where(|request| request.carries(partition))
     }
 
-    /// Forgets forwarded requests whose client has a reply already.
+    /// Drops forwarded requests that have already been answered.
     pub(crate) fn retain_requests(&mut self, is_waiting: impl Fn(&Requester) -> bool) {
         self.pending.retain(|request| match &request.purpose {
             RpcPurpose::Forward(requester, _) => is_waiting(requester),
@@ -63,7 +62,7 @@ impl Rpcs {
         });
     }
 
-    /// The number of requests in flight, without comparisons, since anti-entropy never ends.
+    /// Returns the number of RPCs in flight. Comparisons are excluded, because anti-entropy never stops.
     pub(crate) fn in_flight(&self) -> usize {
         self.pending.keys_where(|request| !matches!(request.purpose, RpcPurpose::Compare(_))).len()
     }
@@ -84,8 +83,8 @@ impl RpcPurpose {
 }
 
 impl ShardState {
-    /// Sends a request to a peer. The request times out after [`PEER_REQUEST_TIMEOUT`]; a forwarded request has the
-    /// timeout of its client.
+    /// Sends an RPC to a peer. It times out after [`PEER_REQUEST_TIMEOUT`], except for a forwarded request, which has
+    /// its client's timeout.
     pub(crate) fn send(&mut self, to: NodeId, partition: Partition, request: PeerRequest, about: RpcPurpose) {
         self.rpcs.last_id += 1;
         let id = PeerRequestId(self.rpcs.last_id);
@@ -97,7 +96,7 @@ impl ShardState {
                 deadline
             }
         };
-        // A node that is not a member has left: its responses are of no use.
+        // A node that is not a member has left the cluster, so it does not matter which core is tracked.
         let peer = self.peer_core((partition, to)).unwrap_or((to, self.core));
         if request.expects_prompt_response() {
             self.peers.on_request(peer, self.now.instant);
@@ -109,14 +108,14 @@ impl ShardState {
         self.effects.push(Effect::PeerRequest { to, partition, id, sender, request, traffic, deadline });
     }
 
-    /// The core that responds to a request is saturated.
+    /// Records that the peer core that is serving an RPC is saturated.
     pub(crate) fn on_peer_saturated(&mut self, id: PeerRequestId) {
         if let Some(request) = self.rpcs.pending.get(&id) {
             self.peers.on_saturated(request.peer, self.now.instant);
         }
     }
 
-    /// A peer has responded, or will not respond. Returns the request, unless it has timed out.
+    /// Completes an RPC, and updates the peer's health and latency. Returns `None` if the RPC has already timed out.
     pub(crate) fn complete_rpc(
         &mut self,
         id: PeerRequestId,
@@ -145,7 +144,7 @@ impl ShardState {
         Some(request)
     }
 
-    /// Removes and returns the next request that has timed out.
+    /// Removes and returns the next RPC that has timed out.
     pub(crate) fn pop_timed_out_rpc(&mut self) -> Option<PendingRpc> {
         while let Some((_, id)) = self.rpcs.timeouts.pop_front_if(|(until, _)| *until <= self.now.instant) {
             if let Some(request) = self.rpcs.pending.remove(&id) {

@@ -1,4 +1,4 @@
-//! What this core reads from its store: states of keys, and pages of keys.
+//! Asynchronous reads from the local store: loads of single keys, and range scans.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use crate::ids::{LoadId, ScanId};
 use crate::io::{Effect, Scan};
 use crate::table::Table;
 
-/// Reads of the store that are in flight.
+/// The loads and scans in flight.
 #[derive(Debug)]
 pub(crate) struct StoreReads {
     loads: Table<LoadId, (Partition, LoadPurpose)>,
@@ -20,17 +20,14 @@ pub(crate) struct StoreReads {
 }
 
 impl StoreReads {
-    /// No reads in flight. The table hashes by `seed`.
     pub(crate) fn new(seed: u64) -> StoreReads {
         StoreReads { loads: Table::new(seed), scans: BTreeMap::new(), last_id: 0 }
     }
 
-    /// The number of loads in flight.
     pub(crate) fn loads_in_flight(&self) -> usize {
         self.loads.len()
     }
 
-    /// The number of scans in flight.
     pub(crate) fn scans_in_flight(&self) -> usize {
         self.scans.len()
     }
@@ -55,14 +52,14 @@ impl StoreReads {
 }
 
 impl ShardState {
-    /// Loads the newest durable state of a key.
+    /// Starts loading the newest durable versions of a key.
     pub(crate) fn load(&mut self, load: LoadPurpose, key: Key) {
         let id = LoadId(self.store_reads.next_id());
         self.store_reads.loads.insert(id, (self.ring.partition(&key), load));
         self.effects.push(Effect::Load { load: id, key });
     }
 
-    /// Reads a page of a partition's keys.
+    /// Starts scanning one page of a partition.
     pub(crate) fn scan(&mut self, why: ScanPurpose, of: Scan) {
         let scan = ScanId(self.store_reads.next_id());
         self.store_reads.scans.insert(scan, why);

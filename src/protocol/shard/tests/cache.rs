@@ -1,4 +1,4 @@
-//! Requests that come with what is held of their key are answered as those are that have it loaded.
+//! A cache hit must have the same outcome as a load from disk.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// One step of a history, by numbers: what is done, to which key, and how.
+/// One step of a random history: the action, the key and a variant.
 type Step = (u8, u8, u8);
 
 impl Harness {

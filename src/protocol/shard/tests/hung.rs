@@ -1,8 +1,8 @@
-//! If the store hangs, the number and the bytes of the requests that wait for it stay limited.
+//! Backpressure: a hung store must not let the number or size of waiting requests grow without bound.
 
 use super::*;
 
-/// A store that hangs: loads end when the test says so.
+/// Returns a harness whose loads complete only on demand.
 fn hung() -> Harness {
     let mut world = Harness::new();
     world.stalled_loads = Some(vec![]);

@@ -1,4 +1,4 @@
-//! Listings of a node that owns every key.
+//! Listings on a single node.
 
 use sloop_wire::message::{ListKeys, Page};
 use sloop_wire::ring::Partition;

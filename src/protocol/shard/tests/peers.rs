@@ -1,4 +1,4 @@
-//! Requests of peers.
+//! Tests that involve other replicas.
 
 use sloop_wire::message::Expiry;
 
@@ -11,7 +11,7 @@ use crate::ring;
 use crate::ring::{ChangeStep, Layout, LayoutNode, ReplicationConfig};
 
 impl Harness {
-    /// A peer with the same layout sends a request.
+    /// Delivers a request from a peer with the same layout.
     fn receive_request(&mut self, request: PeerRequest) {
         let sender = SenderState { layout: self.shard.state.view.newest_layout_id(), ..SenderState::default() };
         let deadline = self.now + DEFAULT_TIMEOUT;
@@ -87,7 +87,7 @@ fn local_write_waits_for_a_joining_replica() {
 }
 
 impl Harness {
-    /// Fails the loads that wait, and those that follow from them, because the stored set cannot be decoded.
+    /// Fails all stalled loads, and any that they trigger, as undecodable.
     fn fail_loads_as_undecodable(&mut self) {
         while let Some((load, _)) = self.stalled_loads.as_mut().and_then(Vec::pop) {
             let unreadable = Unreadable { reason: "not a set".to_owned(), is_corrupt: false, is_undecodable: true };

@@ -18,7 +18,7 @@ async fn python(script: &str, arguments: &[&str]) {
 async fn test_node_passes_python_protocol_checks() {
     for token in ["", "secret"] {
         let node = TestNode::start_with_token(token).await.unwrap();
-        python("check.py", &[node.addr(), token]).await;
+        python("test_protocol.py", &[node.addr(), token]).await;
     }
 }
 

@@ -6,7 +6,7 @@ import os
 import random
 
 import sloop
-from judge import BLIND, CONTEXT, DONE, REFUSED, SIBLING, KeyHistory, Read, Try, Violation, Write
+from checker import BLIND, CONTEXT, DONE, REFUSED, SIBLING, KeyHistory, Read, Try, Violation, Write
 from nodes import PORT, starved
 
 HOT_KEYS, COLD_KEYS = 50, 500

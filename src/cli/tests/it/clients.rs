@@ -10,7 +10,7 @@ use crate::harness::{NodeBuilder, TestNode};
 fn the_python_client_and_the_node_follow_the_protocol() {
     let builder = NodeBuilder::new();
     let node = builder.start();
-    run_script("python3", "check.py", &node.addr.to_string());
+    run_script("python3", "test_protocol.py", &node.addr.to_string());
 }
 
 /// Runs a script of `src/python/tests` with this interpreter. It must succeed.
@@ -41,7 +41,7 @@ fn openapi_tools_work_against_a_node() {
 #[ignore = "needs python3"]
 fn the_checker_of_the_examination_finds_known_violations() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../python/tests");
-    let run = Command::new("python3").args(["-B", "-m", "unittest"]).current_dir(folder).output();
+    let run = Command::new("python3").args(["-B", "-m", "unittest", "test_checker"]).current_dir(folder).output();
     let run = run.expect("python3 is installed (Debian: python3)");
     assert!(run.status.success(), "{}", text(&run.stderr));
 }

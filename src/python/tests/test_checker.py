@@ -2,7 +2,7 @@
 
 import unittest
 
-from judge import BLIND, CONTEXT, DONE, REFUSED, SIBLING, UNKNOWN, KeyHistory, Read, Try, Write
+from checker import BLIND, CONTEXT, DONE, REFUSED, SIBLING, UNKNOWN, KeyHistory, Read, Try, Write
 
 COPIES = 3
 

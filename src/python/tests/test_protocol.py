@@ -1,6 +1,6 @@
 """Checks a running node against docs/PROTOCOL.md, with valid and invalid requests.
 
-    python3 src/python/tests/check.py 127.0.0.1:7600 [TOKEN]
+    python3 src/python/tests/test_protocol.py 127.0.0.1:7600 [TOKEN]
 
 Every check uses new keys, so the script can run twice on one node. It prints a line for each check, and exits with 0 if
 all succeed.

@@ -1,6 +1,6 @@
 """Examines sloop from outside: real processes, cut links, pauses and kills, and a judge that shares no code with sloop.
 
-    sudo python3 src/python/tests/examine.py --duration 10m --seed 7 --sloop target/release/sloop
+    sudo python3 src/python/tests/blackbox.py --duration 10m --seed 7 --sloop target/release/sloop
 
 Exit codes: 0 the cluster kept every promise; 1 it broke one; 2 the examination cannot run on this machine.
 docs/SIMULATION.md says what is judged.
@@ -25,7 +25,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 import sloop
 from clients import LATE_MAX, Client, Record, numbers
-from judge import Violation
+from checker import Violation
 from nodes import NODES, PORT, Cluster, missing, run_in_private_namespaces
 
 CLIENTS = 16
@@ -270,7 +270,7 @@ def main():
     if why is None and not os.access(options.sloop, os.X_OK):
         why = f"{options.sloop} is no program: build it with `cargo build --release`, or name another one by --sloop"
     if why is not None:
-        print(f"examine.py cannot run: {why}", file=sys.stderr)
+        print(f"blackbox.py cannot run: {why}", file=sys.stderr)
         return 2
     folder = tempfile.mkdtemp(prefix="sloop-examination-")
     code = run_in_private_namespaces({FOLDER: folder})

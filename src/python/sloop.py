@@ -1,13 +1,13 @@
-"""A client for sloop in Python. It needs no other package.
+"""A Python client for sloop, without dependencies.
 
     client = Client("127.0.0.1:7600")
     client.put("greeting", "hello", ttl=60)
     assert client.get("greeting").value == b"hello"
 
-Keys and values are bytes, and text is encoded as UTF-8. All times are in seconds.
+Keys and values are bytes, and strings are encoded as UTF-8. All times are in seconds.
 
-A `Client` tries again on other nodes, and any number of threads can share it. A `Connection` is one connection to one
-node. It speaks the protocol of docs/PROTOCOL.md, from which this file was written, and nothing more.
+A `Client` is thread-safe, and retries failed requests on other nodes. A `Connection` is a single connection to one
+node, without retries. This module was written from docs/PROTOCOL.md alone.
 """
 
 from __future__ import annotations
@@ -31,79 +31,83 @@ from typing import Any, Callable, Iterable, Iterator, NamedTuple
 
 MAGIC = b"SLOP"
 VERSION = 1
-GET, PUT, DELETE, SIBLINGS, KEYS, MANY, PING, INFO, RING = range(0x01, 0x0A)
-FOUND, WRITTEN, COPIES, PAGE, MANY_OUTCOMES, PONG = 0x81, 0x82, 0x84, 0x85, 0x86, 0x87
-INFO_ANSWER, RING_ANSWER, FAILURE = 0x88, 0x89, 0xFF
-STRICT, RETRY, STALENESS, TTL, EXPIRY, AFTER, SENT, ASKS_NAMES = 1, 2, 4, 8, 16, 32, 64, 128
-HEDGED, REDUCED, UNSEEN, SATURATED, HAS_NAMES = 1, 2, 4, 8, 16
-ANY_STALENESS = UNPROVEN = 0xFFFFFFFF
+GET, PUT, DELETE, SIBLINGS, KEYS, BATCH, PING, INFO, RING = range(0x01, 0x0A)
+READ_RESULT, WRITE_RESULT, VERSION_LIST, PAGE, BATCH_RESULT, PONG = 0x81, 0x82, 0x84, 0x85, 0x86, 0x87
+NODE_INFO, RING_MAP, ERROR = 0x88, 0x89, 0xFF
+STRICT, RETRY, STALENESS, TTL, EXPIRY, AFTER, SEND_TIME, WANTS_NAMES = 1, 2, 4, 8, 16, 32, 64, 128
+HEDGED, DEGRADED, BEHIND_CONTEXT, SATURATED, HAS_NAMES = 1, 2, 4, 8, 16
+ANY_STALENESS = UNKNOWN_STALENESS = 0xFFFFFFFF
 
-# An empty partition costs a listing a round trip, so it asks for some at the same time.
-PARTITIONS_AT_ONCE = 64
+# A listing pipelines the requests for this many partitions, because even an empty one costs a round trip.
+PARTITIONS_IN_FLIGHT = 64
 
-# Causality of a write: a context, or one of these two.
+# The write modes that need no context.
 BLIND, SIBLING = object(), object()
 
-# Codes of a conditional write that was refused, and of a refused retry.
-GUARD_REFUSED, GUARD_REFUSED_RETRY = 32, 204
+# Error codes.
+PRECONDITION_FAILED, PRECONDITION_FAILED_ON_RETRY = 32, 204
 ALREADY_EXPIRED = 6
 TOO_LATE = 105
-# Another node can do what failed with one of these codes, or the same node a little later.
-PASSING = {100, 102, 103, 104, TOO_LATE, 106, 107, 200}
+# Errors that a retry may fix, on another node or a little later.
+RETRYABLE_CODES = {100, 102, 103, 104, TOO_LATE, 106, 107, 200}
 
-# Pauses between two tries of a client. Each is twice as long as the one before.
-PAUSE_MIN, PAUSE_MAX = 0.01, 0.5
+# Bounds of the exponential backoff between attempts.
+MIN_BACKOFF, MAX_BACKOFF = 0.01, 0.5
 
-# Bytes of calls that a client sends before it reads the answers.
-AHEAD_BYTES = 64 * 1024
+# Maximum size of the pipelined requests that are sent before a response is read.
+MAX_PIPELINED_BYTES = 64 * 1024
 
-# A client waits this long for an address before it also tries the next one, and for an answer before it sends a ping.
-QUIET = 0.25
-# A ping needs no disk. If nothing arrives within this time plus the time that connecting took, the node is paused or
+# How long a client waits for a connection before it also tries the next address, and for a response before it pings.
+PROBE_DELAY = 0.25
+# A ping does no disk I/O. If nothing arrives within this time plus the time that connecting took, the node is paused or
 # the connection was dropped.
-PING_MAX = 0.5
+PING_TIMEOUT = 0.5
 # TCP keepalive probes start after this much idle time, and repeat at this interval.
 KEEPALIVE = 15
 
 
 class Error(Exception):
-    """Any error of this module."""
+    """The base class of all errors in this module."""
 
-    # Whether a write that failed with this error was certainly not done.
+    # Whether a write that failed with this error definitely had no effect.
     nothing_written = False
-    # Whether another try may succeed.
-    is_passing = False
+    # Whether a retry may succeed.
+    retryable = False
 
 
 class ProtocolError(Error):
-    """The node sent bytes that the document does not allow, or closed the connection."""
+    """The node violated the protocol, or closed the connection."""
 
 
-class NoAnswer(Error):
-    """No node answered before the deadline."""
+class Unavailable(Error):
+    """No node responded before the deadline."""
 
-    is_passing = True
+    retryable = True
 
-    def __init__(self, text, nothing_written):
-        super().__init__(text)
+    def __init__(self, message, nothing_written):
+        super().__init__(message)
         self.nothing_written = nothing_written
 
 
-class Failure(Error):
-    """The node refused, or could not. docs/PROTOCOL.md lists the codes."""
+class ServerError(Error):
+    """An error response from a node. docs/PROTOCOL.md lists the codes."""
 
-    def __init__(self, code, first, second, text):
-        super().__init__(f"{text} (code {code})")
-        self.code, self.first, self.second, self.text = code, first, second, text
-        self.nothing_written, self.is_passing = code < 200, code in PASSING
+    def __init__(self, code, first, second, message):
+        super().__init__(f"{message} (code {code})")
+        self.code = code
+        self.first = first
+        self.second = second
+        self.message = message
+        self.nothing_written = code < 200
+        self.retryable = code in RETRYABLE_CODES
 
 
-class GuardRefused(Failure):
-    """A conditional write was refused: the key has changed, or has a value."""
+class PreconditionFailed(ServerError):
+    """A conditional write was rejected, because the key has changed or already has a value."""
 
-    def __init__(self, code, first, second, text, context):
-        super().__init__(code, first, second, text)
-        # The context of the key as it is now.
+    def __init__(self, code, first, second, message, context):
+        super().__init__(code, first, second, message)
+        # The key's current context.
         self.context = context
 
 
@@ -114,65 +118,65 @@ class Dot:
 
 
 @dataclass(frozen=True)
-class Level:
+class QuorumReport:
     n: int
-    quorum: int
-    owners: int
+    required: int
+    replicas: int
     fallbacks: int
     hedged: bool
-    # Fewer than R owners answered, as the client accepts.
-    reduced: bool
-    # The read has every write that W owners had acknowledged this long ago; None if nothing is proven.
+    # Fewer than R replicas responded, which the read's staleness bound allows.
+    degraded: bool
+    # The read reflects every write that W replicas had acknowledged this long ago. None if no bound is known.
     staleness: float | None
-    # The reply lacks something that the context of the read has seen.
-    unseen: bool
-    # The node gets more work than it can do.
+    # The result lacks data that the read's `after` context has seen.
+    behind_context: bool
+    # The node receives more requests than it can handle.
     saturated: bool
 
 
 @dataclass(frozen=True)
 class Sibling:
     dot: Dot
-    # Seconds since 1970, as of time.time().
+    # Seconds since 1970, like time.time().
     written_at: float | None
-    # None for never.
+    # None if the value never expires.
     expires_at: float | None
     value: bytes
 
 
 @dataclass(frozen=True)
-class Found:
-    """What a read has found. It is false if the key has no value."""
+class Entry:
+    """The result of a read. It is falsy if the key has no value."""
 
-    level: Level
+    quorum_report: QuorumReport
     context: bytes
     siblings: list
-    # The names of the owners that responded, if the read asked for `names`.
-    owners: list = field(default_factory=list)
+    # The replicas that responded, if the read asked for `replica_names`.
+    replica_names: list = field(default_factory=list)
 
     def __bool__(self):
         return bool(self.siblings)
 
     @property
     def value(self) -> bytes | None:
-        """The latest value; None if the key has none."""
-        latest = max(self.siblings, key=lambda one: (one.written_at, one.dot.actor, one.dot.counter), default=None)
+        """The most recently written value (last write wins), or None if the key has none."""
+        latest = max(self.siblings, key=lambda s: (s.written_at, s.dot.actor, s.dot.counter), default=None)
         return latest and latest.value
 
     @property
     def expires_at(self) -> float | None:
-        """When the last value expires; None if one of them never does, or if the key has none."""
+        """When the last sibling expires. None if one of them never does, or if the key has no value."""
         times = [sibling.expires_at for sibling in self.siblings]
         return None if None in times else max(times, default=None)
 
     def values(self) -> list[bytes]:
-        """All values. There are several if clients have written the key at the same time."""
+        """Returns the values of all siblings. There are several after concurrent writes."""
         return [sibling.value for sibling in self.siblings]
 
-    def merged(self, kind) -> Any:
-        """All values, merged into one of this type; None if the key has no value. See `Client.modify`."""
+    def merged(self, cls) -> Any:
+        """Merges all siblings into one value of type `cls`, or returns None if there are none. See `Client.modify`."""
         merged = None
-        for value in map(kind.from_bytes, self.values()):
+        for value in map(cls.from_bytes, self.values()):
             if merged is None:
                 merged = value
             else:
@@ -181,20 +185,20 @@ class Found:
 
 
 @dataclass(frozen=True)
-class Written:
-    level: Level
-    remembered: bool
+class WriteResult:
+    quorum_report: QuorumReport
+    deduplicated: bool
     dot: Dot
     written_at: float | None
     expires_at: float | None
     context: bytes
     superseded: list
-    # Whether the cluster may have created more than one version for this write, so that `superseded` may lack some.
+    # Whether the cluster may have created several versions for this write, in which case `superseded` is partial.
     incomplete: bool = False
 
 
 @dataclass(frozen=True)
-class Copy:
+class VersionInfo:
     dot: Dot
     node: str
     written_at: float | None
@@ -204,15 +208,15 @@ class Copy:
 
 
 @dataclass(frozen=True)
-class Copies:
+class VersionList:
     context: bytes
-    copies: list
+    versions: list
 
 
 @dataclass(frozen=True)
 class Page:
-    level: Level
-    # The next page of the partition begins behind this key; empty for the last page.
+    quorum_report: QuorumReport
+    # The key after which the next page starts, or empty on the partition's last page.
     next: bytes
     keys: list
 
@@ -227,13 +231,13 @@ class Welcome:
     salt: int
     partitions: int
     request_bytes: int
-    answer_bytes: int
+    response_bytes: int
     in_flight: int
     node: str
 
 
 @dataclass(frozen=True)
-class Info:
+class NodeInfo:
     name: str
     version: str
     cluster: int
@@ -245,7 +249,7 @@ class Info:
 
 
 @dataclass(frozen=True)
-class Node:
+class RingNode:
     id: int
     name: str
     address: tuple
@@ -259,97 +263,100 @@ class Ring:
     number: int
     hash: int
     partitions: int
-    copies: int
+    replication_factor: int
     nodes: list
-    owners: list | None
+    replicas: list | None
 
-    def owners_of(self, key):
-        """Names of the nodes that own a key, in the order in which to ask them."""
-        at = partition_of(key, self.partitions) * self.copies
-        return [self.nodes[owner].name for owner in self.owners[at : at + self.copies]]
+    def replicas_of(self, key):
+        """Returns the names of a key's replicas, in the order of its preference list."""
+        start = partition_of(key, self.partitions) * self.replication_factor
+        return [self.nodes[index].name for index in self.replicas[start : start + self.replication_factor]]
 
 
 class Change(enum.Enum):
-    """What `Client.update` can do with a key instead of writing a value."""
+    """What the callback of `Client.update` can return instead of a new value."""
 
     DELETE = "delete"
     KEEP = "keep"
 
 
-class Calls:
-    """What both a client and a connection can be asked. The functions `get`, `put` and `delete` of this module explain
-    the options."""
+class Commands:
+    """The commands of both `Client` and `Connection`. See the functions `put` and `request_options` for options."""
 
-    def pipeline(self, calls: Iterable[Call]) -> list:
-        """Sends many calls at once, such as `[sloop.put("a", "1"), sloop.get("b")]`. Returns their answers in order, or
-        raises the first error when all have ended."""
-        answers = self.exchange(calls)
-        for answer in answers:
-            if isinstance(answer, Error):
-                raise answer
-        return answers
+    def pipeline(self, requests: Iterable[Request]) -> list:
+        """Pipelines requests, such as `[sloop.put("a", "1"), sloop.get("b")]`, and returns their responses in order.
+        If any of them fails, raises the first error once all have finished."""
+        responses = self.execute_all(requests)
+        for response in responses:
+            if isinstance(response, Error):
+                raise response
+        return responses
 
-    def ask(self, call: Call):
-        [answer] = self.pipeline([call])
-        return answer
+    def execute(self, request: Request):
+        [response] = self.pipeline([request])
+        return response
 
-    def get(self, key, **options) -> Found:
+    def get(self, key, **options) -> Entry:
         """Reads a key."""
-        return self.ask(get(key, **options))
+        return self.execute(get(key, **options))
 
-    def put(self, key, value, **options) -> Written:
+    def put(self, key, value, **options) -> WriteResult:
         """Writes a value."""
-        return self.ask(put(key, value, **options))
+        return self.execute(put(key, value, **options))
 
-    def delete(self, key, **options) -> Written:
-        """Deletes a key. It need not have a value."""
-        return self.ask(delete(key, **options))
+    def delete(self, key, **options) -> WriteResult:
+        """Deletes a key, whether or not it has a value."""
+        return self.execute(delete(key, **options))
 
     def list(self, prefix=b"", limit=1000, **options) -> Iterator[bytes]:
-        """All keys of the cluster with this prefix, by partition, then by key. `limit` is for each page."""
-        prefix, partitions = to_bytes(prefix), range(self.info().partitions)
-        if tag_of(prefix):
+        """Yields all keys with this prefix, ordered by partition and then by key. `limit` is the page size."""
+        prefix = to_bytes(prefix)
+        partitions = range(self.info().partitions)
+        if hash_tag(prefix):
             partitions = [partition_of(prefix, len(partitions))]
-        for at in range(0, len(partitions), PARTITIONS_AT_ONCE):
-            some = partitions[at : at + PARTITIONS_AT_ONCE]
-            pages = self.pipeline(keys(partition, prefix, limit=limit, **options) for partition in some)
-            for partition, page in zip(some, pages):
+        for start in range(0, len(partitions), PARTITIONS_IN_FLIGHT):
+            chunk = partitions[start : start + PARTITIONS_IN_FLIGHT]
+            pages = self.pipeline(keys(partition, prefix, limit=limit, **options) for partition in chunk)
+            for partition, page in zip(chunk, pages):
                 yield from page.keys
                 while page.next:
-                    page = self.ask(keys(partition, prefix, page.next, limit, **options))
+                    page = self.execute(keys(partition, prefix, page.next, limit, **options))
                     yield from page.keys
 
-    def siblings(self, key) -> Copies:
-        """All versions of a key on one node, also deleted ones."""
-        return self.ask(siblings(key))
+    def siblings(self, key) -> VersionList:
+        """Returns all versions of a key that one node stores, including tombstones."""
+        return self.execute(siblings(key))
 
     def ping(self):
-        return self.ask(ping())
+        return self.execute(ping())
 
-    def info(self) -> Info:
-        return self.ask(info())
+    def info(self) -> NodeInfo:
+        return self.execute(info())
 
     def ring(self, number=0, hash=0) -> Ring:
-        return self.ask(ring(number, hash))
+        return self.execute(ring(number, hash))
 
 
-class Client(Calls):
-    """Reads and writes the keys of a cluster. Any number of threads can share a client.
+class Client(Commands):
+    """A thread-safe client for a cluster.
 
-    `nodes` are addresses, "host:port", in a list or in one text with commas. The client uses the first one to respond,
-    giving each a head start of 250 ms, until that node fails. It tries again until `deadline` seconds are over.
-    `tls_ca` is the file with the CA of the nodes' certificates; without it, connections are not encrypted.
+    `nodes` is a list or a comma-separated string of "host:port" addresses. The client connects to the first node that
+    responds, giving each a head start of 250 ms, and uses it until it fails. Requests are retried for up to `deadline`
+    seconds. `tls_ca` is the path of the CA that signed the nodes' certificates; without it, connections are plaintext.
     """
 
     def __init__(self, nodes, token="", deadline=5.0, tls_ca=None):
         self.nodes = [node.strip() for node in (nodes.split(",") if isinstance(nodes, str) else nodes)]
-        # Otherwise all clients would use the first node.
+        # Spread the clients over the nodes.
         random.shuffle(self.nodes)
-        self.token, self.deadline = token, deadline
+        self.token = token
+        self.deadline = deadline
         self.tls = ssl.create_default_context(cafile=tls_ca) if tls_ca else None
-        # The node in use, and connections that no thread uses now: each with its node and its process.
-        self._at, self._idle = 0, []
-        # The cluster of the first connection. Later, a node at the same address may belong to another one.
+        # The index of the node in use.
+        self._current = 0
+        # The pool of idle connections, each with its node index and the id of the process that opened it.
+        self._idle = []
+        # The cluster id from the first connection. A node at the same address may later belong to another cluster.
         self._cluster = None
 
     def __enter__(self):
@@ -359,150 +366,155 @@ class Client(Calls):
         self.close()
 
     def close(self):
-        """Closes the connections. The client opens new ones if it is used again."""
+        """Closes the idle connections. The client reconnects if it is used again."""
         idle, self._idle = self._idle, []
         for _, connection in idle:
             connection.close()
 
-    def update(self, key, change: Callable[[Found], Any], ttl=None, until=None) -> Written | None:
-        """Reads a key, and calls `change` with what it found. Writes the value that `change` returns, in place of all
-        values that it was shown. `Change.DELETE` deletes them, and `Change.KEEP` writes nothing.
+    def update(self, key, change: Callable[[Entry], Any], ttl=None, expires_at=None) -> WriteResult | None:
+        """Reads a key, passes the entry to `change`, and replaces all of the entry's siblings with the returned value.
+        `Change.DELETE` deletes them instead, and `Change.KEEP` writes nothing.
 
-        This is no transaction: if another client writes the key meanwhile, both values stay, and the next read finds
-        both.
+        This is not a transaction: if another client writes the key in between, both values remain as siblings.
 
-        The key keeps its expiry (`Found.expires_at`), unless `ttl` or `until` sets one; `ttl=math.inf` removes it. If
-        the kept expiry passes between the read and the write, nothing is written, and the result is None.
+        The key keeps its expiry (`Entry.expires_at`) unless `ttl` or `expires_at` is given; `ttl=math.inf` removes it.
+        If the key expires between the read and the write, nothing is written and the result is None.
         """
-        found = self.get(key)
-        value = change(found)
+        entry = self.get(key)
+        value = change(entry)
         if value is Change.KEEP:
             return None
         if value is Change.DELETE:
-            return self.delete(key, context=found)
-        return self._replace(key, value, found, ttl, until)
+            return self.delete(key, context=entry)
+        return self._replace(key, value, entry, ttl, expires_at)
 
-    def modify(self, key, kind, change: Callable[[Any], Any], ttl=None, until=None) -> Any:
-        """Reads a key as a value of type `kind`, lets `change` alter the value in place, writes it, and returns it.
+    def modify(self, key, cls, change: Callable[[Any], Any], ttl=None, expires_at=None) -> Any:
+        """Reads a key as a value of type `cls`, lets `change` mutate the value, writes it back, and returns it.
 
-        The type says how values are stored and merged: `kind.from_bytes(data)`, `value.to_bytes()`, and
-        `value.merge(other)`, which takes over what `other` has. An absent key begins with `kind()`. The expiry is
-        handled as in `update`.
+        The type defines serialization with `cls.from_bytes(data)` and `value.to_bytes()`, and conflict resolution with
+        `value.merge(other)`. An absent key starts as `cls()`. Expiry is handled as in `update`.
         """
-        found = self.get(key)
-        value = found.merged(kind) if found else kind()
+        entry = self.get(key)
+        value = entry.merged(cls) if entry else cls()
         change(value)
         data = to_bytes(value.to_bytes())
-        if found.values() != [data] or ttl is not None or until is not None:
-            self._replace(key, data, found, ttl, until)
+        if entry.values() != [data] or ttl is not None or expires_at is not None:
+            self._replace(key, data, entry, ttl, expires_at)
         return value
 
-    def _replace(self, key, value, found, ttl, until):
-        """Replaces the values that were found. Returns None if their expiry was to be kept, and has passed."""
-        if ttl is not None or until is not None:
-            return self.put(key, value, context=found, ttl=ttl, until=until)
+    def _replace(self, key, value, entry, ttl, expires_at):
+        """Replaces the entry's siblings. Returns None if their expiry was to be kept, but has passed."""
+        if ttl is not None or expires_at is not None:
+            return self.put(key, value, context=entry, ttl=ttl, expires_at=expires_at)
         try:
-            return self.put(key, value, context=found, until=found.expires_at)
-        except Failure as failure:
-            if failure.code == ALREADY_EXPIRED and failure.nothing_written:
+            return self.put(key, value, context=entry, expires_at=entry.expires_at)
+        except ServerError as error:
+            if error.code == ALREADY_EXPIRED and error.nothing_written:
                 return None
             raise
 
-    def exchange(self, calls: Iterable[Call]) -> list:
-        """Sends calls until all have ended, or the time is over. Returns an answer or an `Error` for each."""
-        calls = list(calls)
-        answers, left = [None] * len(calls), list(range(len(calls)))
-        deadlines = [call.terms["deadline"] for call in calls if call.terms and call.terms.get("deadline")]
-        deadline = max(deadlines, default=self.deadline)
-        ends, pause = time.monotonic() + deadline, PAUSE_MIN
-        while left:
-            # Half of the time is for another node.
-            wait = max(ends - time.monotonic(), PAUSE_MIN) / min(len(self.nodes), 2)
-            tries = ((at, calls[at].again(answers[at], wait)) for at in left)
-            node, heard, error = self._try(self._at, tries, wait)
-            for at in left:
-                answer = heard.get(at, error)
-                if isinstance(answer, Error) and isinstance(answers[at], Error):
-                    answer.nothing_written &= answers[at].nothing_written
-                answers[at] = answer
-            tried, left = len(left), [at for at in left if getattr(answers[at], "is_passing", False)]
-            if left:
-                self._at = (node + 1) % len(self.nodes)
-                if len(left) < tried:
-                    ends = time.monotonic() + deadline
-                if ends <= time.monotonic() + pause:
+    def execute_all(self, requests: Iterable[Request]) -> list:
+        """Executes requests, with retries until the deadline. Returns a response or an `Error` for each of them."""
+        requests = list(requests)
+        responses = [None] * len(requests)
+        pending = list(range(len(requests)))
+        timeouts = [request.options.get("deadline") for request in requests if request.options]
+        timeout = max(filter(None, timeouts), default=self.deadline)
+        deadline = time.monotonic() + timeout
+        backoff = MIN_BACKOFF
+        while pending:
+            # Leave half of the remaining time for another node.
+            attempt_timeout = max(deadline - time.monotonic(), MIN_BACKOFF) / min(len(self.nodes), 2)
+            attempts = ((i, requests[i].for_attempt(responses[i], attempt_timeout)) for i in pending)
+            node, received, error = self._attempt(self._current, attempts, attempt_timeout)
+            for i in pending:
+                response = received.get(i, error)
+                if isinstance(response, Error) and isinstance(responses[i], Error):
+                    response.nothing_written &= responses[i].nothing_written
+                responses[i] = response
+            attempted = len(pending)
+            pending = [i for i in pending if getattr(responses[i], "retryable", False)]
+            if pending:
+                self._current = (node + 1) % len(self.nodes)
+                if len(pending) < attempted:
+                    deadline = time.monotonic() + timeout
+                if time.monotonic() + backoff >= deadline:
                     break
-                time.sleep(pause)
-                pause = min(2 * pause, PAUSE_MAX)
-        return answers
+                time.sleep(backoff)
+                backoff = min(2 * backoff, MAX_BACKOFF)
+        return responses
 
-    def _try(self, node, calls, wait):
-        """Sends calls, each with its place, to the node of this index, or to the next one that responds. Returns the
-        index of that node, the answers by place, and the error of the other calls."""
-        answers, connection = {}, None
+    def _attempt(self, node, requests, timeout):
+        """Sends (index, request) pairs to the node with this index, or to the next one that responds. Returns the index
+        of that node, the responses by request index, and the error that applies to the remaining requests."""
+        responses = {}
+        connection = None
         try:
-            node, connection = self._connect(node, wait)
-            # A new connection has just shown that it works, so a retry may take as long as a slow link needs.
-            for place, answer in connection.stream(calls, watch=connection.last > 0):
-                answers[place] = answer
+            node, connection = self._connect(node, timeout)
+            # A new connection is known to work, so it is not pinged, and a retry may take as long as a slow link needs.
+            for index, response in connection.stream(requests, heartbeat=connection.last_id > 0):
+                responses[index] = response
             self._idle.append(((node, os.getpid()), connection))
-            return node, answers, None
-        except (OSError, Error) as reason:
-            # A node that ends a connection may still do what was sent before.
-            error = reason if connection is None else NoAnswer(f"{self.nodes[node]}: {reason}", nothing_written=False)
+            return node, responses, None
+        except (OSError, Error) as cause:
+            error = cause
         if connection is not None:
+            # The node may still execute the requests that it has received.
+            error = Unavailable(f"{self.nodes[node]}: {error}", nothing_written=False)
             connection.close()
-        # The idle ones are probably broken, too.
+        # The idle connections are probably broken too.
         self.close()
-        return node, answers, error
+        return node, responses, error
 
-    def _connect(self, node, wait):
-        """Returns an idle connection of this process to the node of this index, or else a new one to the first node
-        from there on that responds. The index of the connected node comes first."""
+    def _connect(self, node, timeout):
+        """Returns (node index, connection): an idle connection of this process to the node with this index, or else a
+        new one to the first node from that index on that responds."""
         try:
             while True:
-                user, connection = self._idle.pop()
-                if user == (node, os.getpid()):
-                    connection.socket.settimeout(wait)
+                pool_key, connection = self._idle.pop()
+                if pool_key == (node, os.getpid()):
+                    connection.socket.settimeout(timeout)
                     return node, connection
                 connection.close()
         except IndexError:
             pass
         order = [(node + offset) % len(self.nodes) for offset in range(len(self.nodes))]
-        winner, connection = race([partial(self._open, self.nodes[index], wait) for index in order], wait)
-        self._at, self._cluster = order[winner], connection.welcome.cluster
+        winner, connection = race([partial(self._open, self.nodes[index], timeout) for index in order], timeout)
+        self._current = order[winner]
+        self._cluster = connection.welcome.cluster
         return order[winner], connection
 
-    def _open(self, node, wait):
+    def _open(self, node, timeout):
         """Connects to the first address of `node` that responds."""
         try:
             addresses = [info[4][0] for info in socket.getaddrinfo(*host_and_port(node), type=socket.SOCK_STREAM)]
-        except OSError as reason:
-            raise NoAnswer(f"{node}: {reason}", nothing_written=True) from reason
+        except OSError as cause:
+            raise Unavailable(f"{node}: {cause}", nothing_written=True) from cause
         random.shuffle(addresses)
-        return race([partial(self._open_at, node, address, wait) for address in addresses], wait)[1]
+        return race([partial(self._open_at, node, address, timeout) for address in addresses], timeout)[1]
 
-    def _open_at(self, node, address, wait):
+    def _open_at(self, node, address, timeout):
         try:
-            connection = Connection(node, self.token, timeout=wait, tls=self.tls, address=address)
+            connection = Connection(node, self.token, timeout=timeout, tls=self.tls, address=address)
             if self._cluster not in (None, connection.welcome.cluster):
                 connection.close()
                 raise ProtocolError("the node belongs to another cluster now: restart this program to use it")
             return connection
-        except (OSError, ProtocolError) as reason:
-            raise NoAnswer(f"{node}: {reason}", nothing_written=True) from reason
+        except (OSError, ProtocolError) as cause:
+            raise Unavailable(f"{node}: {cause}", nothing_written=True) from cause
 
 
 def race(attempts, timeout):
     """Returns the index and the connection of the first attempt that succeeds, and closes the other connections.
 
-    Attempts start in order, each 250 ms after the previous one, or as soon as one fails (RFC 8305, section 5). An error
-    that another try cannot fix, such as a wrong token, ends the race. No attempt starts after `timeout` seconds.
+    Attempts start in order, each 250 ms after the previous one or as soon as that fails (RFC 8305, §5). An error that
+    is not retryable, such as a wrong token, ends the race. No attempt starts after `timeout` seconds.
     """
     if len(attempts) == 1:
         return 0, attempts[0]()
-    # Whoever takes the lock has won. It is never released.
-    results, finish_line = queue.SimpleQueue(), threading.Lock()
+    results = queue.SimpleQueue()
+    # The attempt that acquires this lock wins. It is never released.
+    finish_line = threading.Lock()
 
     def run(index):
         try:
@@ -514,17 +526,19 @@ def race(attempts, timeout):
         else:
             connection.close()
 
-    ends, started, errors = time.monotonic() + timeout, 0, []
+    deadline = time.monotonic() + timeout
+    started = 0
+    errors = []
     while True:
-        may_start = started < len(attempts) and (started == 0 or time.monotonic() < ends)
+        may_start = started < len(attempts) and (started == 0 or time.monotonic() < deadline)
         if may_start:
             threading.Thread(target=run, args=[started], daemon=True).start()
             started += 1
         elif len(errors) == started:
-            # A name often has an IPv6 address on which nothing listens. Any other error says more.
+            # A host name often has an IPv6 address on which nothing listens, so any other error is more informative.
             raise min(errors, key=lambda error: isinstance(error.__cause__, ConnectionRefusedError))
         try:
-            index, result = results.get(timeout=QUIET if may_start else None)
+            index, result = results.get(timeout=PROBE_DELAY if may_start else None)
         except queue.Empty:
             continue
         if not isinstance(result, Exception):
@@ -540,18 +554,18 @@ def host_and_port(node):
     return host.strip("[]"), int(port)
 
 
-class Connection(Calls):
-    """A connection to one node. It tries nothing again, and one thread uses it at a time.
+class Connection(Commands):
+    """A connection to one node. It does not retry, and is not thread-safe.
 
-    `node` is "host:port". `address` chooses one of the host's IP addresses.
+    `node` is "host:port". `address` selects one of the host's IP addresses.
     """
 
     def __init__(self, node, token="", core=0xFFFF, timeout=10, tls=None, address=None):
         host, port = host_and_port(node)
-        began = time.monotonic()
+        started_at = time.monotonic()
         self.socket = socket.create_connection((address or host, port), timeout)
-        self.last = 0
-        # The first byte of the next answer, if `_has_input` has read it.
+        self.last_id = 0
+        # The first byte of the next response, if `_has_input` has read it.
         self._peeked = b""
         try:
             self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -562,11 +576,11 @@ class Connection(Calls):
                     self.socket.setsockopt(socket.IPPROTO_TCP, getattr(socket, option), KEEPALIVE)
             if tls is not None:
                 self.socket = tls.wrap_socket(self.socket, server_hostname=host)
-            self.socket.sendall(hello(to_bytes(token), core))
+            self.socket.sendall(handshake(to_bytes(token), core))
             if (magic := self._receive(4)) != MAGIC:
-                raise ProtocolError(f"this is no sloop node: {magic!r}")
-            self.welcome = Reader(self._receive(int.from_bytes(self._receive(2), "little"))).greeting()
-            self._ping_max = PING_MAX + time.monotonic() - began
+                raise ProtocolError(f"not a sloop node: {magic!r}")
+            self.welcome = Reader(self._receive(int.from_bytes(self._receive(2), "little"))).handshake_reply()
+            self._ping_timeout = PING_TIMEOUT + time.monotonic() - started_at
         except BaseException:
             self.close()
             raise
@@ -581,7 +595,8 @@ class Connection(Calls):
         self.socket.close()
 
     def _receive(self, length):
-        data, self._peeked = bytearray(self._peeked), b""
+        data = bytearray(self._peeked)
+        self._peeked = b""
         while len(data) < length:
             more = self.socket.recv(min(length - len(data), 1 << 20))
             if not more:
@@ -590,7 +605,7 @@ class Connection(Calls):
         return bytes(data)
 
     def _has_input(self, seconds):
-        """Waits until the next answer starts to arrive, for this long at most."""
+        """Waits at most this long for the next response to start arriving, and returns whether it has."""
         timeout = self.socket.gettimeout()
         self.socket.settimeout(min(seconds, timeout))
         try:
@@ -604,170 +619,175 @@ class Connection(Calls):
     def _check_alive(self):
         """Sends a ping, and raises `TimeoutError` unless something arrives soon."""
         self.send(ping())
-        if not self._has_input(self._ping_max):
+        if not self._has_input(self._ping_timeout):
             raise TimeoutError("the node stopped responding")
 
-    def send(self, call):
-        """Sends one call and returns its id; `receive` gets the answer."""
-        self.last += 1
-        self.socket.sendall(frame(self.last, call))
-        return self.last
+    def send(self, request):
+        """Sends a request, and returns its correlation id. `receive` returns the response."""
+        self.last_id += 1
+        self.socket.sendall(frame(self.last_id, request))
+        return self.last_id
 
     def receive(self):
-        """The next answer, whichever call it belongs to: (id, answer)."""
+        """Returns the next (correlation id, response). Responses may arrive in any order."""
         length = int.from_bytes(self._receive(4), "little")
-        if not 9 <= length <= self.welcome.answer_bytes:
-            raise ProtocolError(f"a frame of {length} bytes")
+        if not 9 <= length <= self.welcome.response_bytes:
+            raise ProtocolError(f"invalid frame length {length}")
         reader = Reader(self._receive(length))
-        call, kind = reader.u64(), reader.u8()
-        answer = reader.outcome(kind)
+        id = reader.u64()
+        response = reader.response()
         reader.end()
-        if call == 0:
-            raise answer
-        return call, answer
+        if id == 0:
+            raise response
+        return id, response
 
-    def stream(self, calls, watch=False):
-        """Sends calls, each with its place, as many at once as the node takes. Yields (place, answer).
+    def stream(self, requests, heartbeat=False):
+        """Pipelines (index, request) pairs, up to the node's limit, and yields (index, response) pairs.
 
-        With `watch`, pings tell a slow node from a dead connection, which then fails in less than a second on a fast link.
+        With `heartbeat`, pings distinguish a slow node from a dead connection, which is then detected in less than a
+        second on a fast link.
         """
-        places, ahead, is_large = {}, 0, False
-        for place, call in calls:
-            # A node reads no further calls while too many of its answers are unread.
-            while places and (len(places) == self.welcome.in_flight or ahead > AHEAD_BYTES):
-                yield self._next(places, watch and not is_large)
-            # A ping behind a large call would wait for its upload, so it goes first.
-            size = len(call.head) + len(call.rest)
-            is_large = size > AHEAD_BYTES
-            if watch and is_large:
+        in_flight = {}
+        in_flight_bytes = 0
+        is_large = False
+        for index, request in requests:
+            # A node stops reading requests while too many of its responses are unread.
+            while in_flight and (len(in_flight) == self.welcome.in_flight or in_flight_bytes > MAX_PIPELINED_BYTES):
+                yield self._next(in_flight, heartbeat and not is_large)
+            # A ping behind a large request would have to wait for the upload, so it is sent first.
+            size = len(request.head) + len(request.tail)
+            is_large = size > MAX_PIPELINED_BYTES
+            if heartbeat and is_large:
                 self._check_alive()
-            ahead = ahead + size if places else size
-            places[self.send(call)] = place
-        while places:
-            yield self._next(places, watch and not is_large)
+            in_flight_bytes = in_flight_bytes + size if in_flight else size
+            in_flight[self.send(request)] = index
+        while in_flight:
+            yield self._next(in_flight, heartbeat and not is_large)
 
-    def _next(self, places, watch):
-        """Waits for the answer to one of the calls in `places`, and skips those to pings. Returns (place, answer)."""
-        began = time.monotonic()
+    def _next(self, in_flight, heartbeat):
+        """Returns the next (index, response) for a request in `in_flight`, and skips the responses to pings."""
+        started_at = time.monotonic()
         while True:
-            # The node would not read a ping beyond its limit of calls.
-            if watch and len(places) < self.welcome.in_flight and not self._has_input(QUIET):
-                if time.monotonic() - began >= self.socket.gettimeout():
+            # The node would not read a ping that exceeds its limit of requests in flight.
+            if heartbeat and len(in_flight) < self.welcome.in_flight and not self._has_input(PROBE_DELAY):
+                if time.monotonic() - started_at >= self.socket.gettimeout():
                     raise TimeoutError("timed out")
                 self._check_alive()
-            id, answer = self.receive()
-            if id in places:
-                return places.pop(id), answer
+            id, response = self.receive()
+            if id in in_flight:
+                return in_flight.pop(id), response
 
-    def exchange(self, calls: Iterable[Call]) -> list:
-        """The answers to calls, in their order. A failure is an answer, too."""
-        answers = dict(self.stream(enumerate(calls)))
-        return [answers[place] for place in range(len(answers))]
+    def execute_all(self, requests: Iterable[Request]) -> list:
+        """Returns a response or a `ServerError` for each request, in order."""
+        responses = dict(self.stream(enumerate(requests)))
+        return [responses[index] for index in range(len(responses))]
 
-    def many(self, calls: Iterable[Call]) -> list:
-        """Sends gets and puts as a batch. A failure of one of them is in its place, but an invalid one fails all."""
-        return self.ask(many(list(calls)))
+    def batch(self, requests: Iterable[Request]) -> list:
+        """Sends gets and puts as one batch. Each of them can fail separately, but a malformed one fails the batch."""
+        return self.execute(batch(list(requests)))
 
 
-class Call(NamedTuple):
-    """A request: its kind, and a body with terms in the middle, if it has any."""
+class Request(NamedTuple):
+    """A request: its kind, and a body that consists of `head`, the encoded `options` if any, and `tail`."""
 
     kind: int
     head: bytes = b""
-    terms: dict | None = None
-    rest: bytes = b""
+    options: dict | None = None
+    tail: bytes = b""
 
     def body(self):
-        return self.head + (b"" if self.terms is None else terms(**self.terms)) + self.rest
+        return self.head + (b"" if self.options is None else request_options(**self.options)) + self.tail
 
-    def again(self, earlier, wait):
-        """The call for one try, which a client waits for so long. `earlier` is what became of the last try."""
-        if self.terms is None:
+    def for_attempt(self, previous, timeout):
+        """Returns the request for one attempt with this timeout. `previous` is the result of the last attempt."""
+        if self.options is None:
             return self
-        changed = {"deadline": 0.9 * min(self.terms.get("deadline") or wait, wait)}
-        if isinstance(earlier, Error) and not earlier.nothing_written:
-            changed["retry"] = True
-        # The clock of a machine stands still while the machine is suspended. Then nodes find all calls too late.
-        if getattr(earlier, "code", None) != TOO_LATE:
-            changed["sent"] = time.monotonic()
-        return self._replace(terms=self.terms | changed)
+        overrides = {"deadline": 0.9 * min(self.options.get("deadline") or timeout, timeout)}
+        if isinstance(previous, Error) and not previous.nothing_written:
+            overrides["retry"] = True
+        # The monotonic clock stops while a machine is suspended. Afterwards, every send time seems too old to a node.
+        if getattr(previous, "code", None) != TOO_LATE:
+            overrides["sent_at"] = time.monotonic()
+        return self._replace(options=self.options | overrides)
 
 
 def get(key, **options):
-    """A call that reads a key. Its options, as those of `put`, are the arguments of `terms`."""
-    return Call(GET, bytes16(to_bytes(key)), options)
+    """Builds a request that reads a key. See `request_options` for the options."""
+    return Request(GET, bytes16(to_bytes(key)), options)
 
 
 def put(key, value, context=BLIND, if_unchanged=None, if_absent=False, operation=None, **options):
-    """A call that writes a value.
+    """Builds a request that writes a value. See `request_options` for the options.
 
-    It replaces what the node has; with `context`, only what an earlier answer (`Found`, `Written`) has seen; with
-    `SIBLING`, nothing. `if_absent` and `if_unchanged=found` are conditions: if they do not hold, the call fails with
-    `GuardRefused`. `operation` names the write, so that it is done once however often it is sent; b"" is no name.
+    By default, the value replaces all versions that the coordinator has. With an `Entry` or `WriteResult` as `context`,
+    it replaces only what that has seen, and with `SIBLING` it replaces nothing. `if_absent` and `if_unchanged=entry`
+    make the write conditional; it then raises `PreconditionFailed` unless they hold. `operation` is the idempotency key
+    that deduplicates retries. It is random by default, and b"" disables deduplication.
     """
     operation = os.urandom(8) if operation is None else operation
-    rest = causality(context, if_unchanged, if_absent) + bytes16(operation) + bytes32(to_bytes(value))
-    return Call(PUT, bytes16(to_bytes(key)), options, rest)
+    tail = write_mode(context, if_unchanged, if_absent) + bytes16(operation) + bytes32(to_bytes(value))
+    return Request(PUT, bytes16(to_bytes(key)), options, tail)
 
 
 def delete(key, context=BLIND, if_unchanged=None, operation=None, **options):
-    """A call that deletes a key. See `put`."""
+    """Builds a request that deletes a key. The arguments are those of `put`."""
     operation = os.urandom(8) if operation is None else operation
-    return Call(DELETE, bytes16(to_bytes(key)), options, causality(context, if_unchanged) + bytes16(operation))
+    return Request(DELETE, bytes16(to_bytes(key)), options, write_mode(context, if_unchanged) + bytes16(operation))
 
 
 def siblings(key):
-    return Call(SIBLINGS, bytes16(to_bytes(key)))
+    return Request(SIBLINGS, bytes16(to_bytes(key)))
 
 
 def keys(partition, prefix=b"", after=b"", limit=1000, **options):
     head = struct.pack("<H", partition) + bytes16(prefix) + bytes16(after) + struct.pack("<H", limit)
-    return Call(KEYS, head, options)
+    return Request(KEYS, head, options)
 
 
-def many(calls):
-    return Call(MANY, struct.pack("<I", len(calls)) + b"".join(bytes([call.kind]) + call.body() for call in calls))
+def batch(requests):
+    body = b"".join(bytes([request.kind]) + request.body() for request in requests)
+    return Request(BATCH, struct.pack("<I", len(requests)) + body)
 
 
 def ping():
-    return Call(PING)
+    return Request(PING)
 
 
 def info():
-    return Call(INFO)
+    return Request(INFO)
 
 
 def ring(number=0, hash=0):
-    return Call(RING, struct.pack("<QQ", number, hash))
+    return Request(RING, struct.pack("<QQ", number, hash))
 
 
-def terms(
+def request_options(
     quorum=0,
     strict=False,
     retry=False,
     deadline=0,
     staleness=None,
     ttl=None,
-    until=None,
-    sent=None,
-    begin=0,
+    expires_at=None,
+    sent_at=None,
+    max_delay=0,
     after=None,
-    names=False,
+    replica_names=False,
 ):
-    """The terms of a call. All times are in seconds.
+    """Encodes the options of a request. All times are in seconds.
 
-    - `quorum`: how many replicas to wait for; 0 for R and W of the cluster.
-    - `strict`: only owners of the key count, no fallbacks.
-    - `deadline`: when the node has to answer; 0 for 5 seconds.
-    - `staleness`: a read accepts data that is this old, if too few owners respond; `math.inf` for any age.
-    - `after`: a read shows no older state than this answer (`Found`, `Written`).
-    - `names`: the answer to a read names the owners that responded.
-    - `ttl`: the value expires after this time, a number or a `timedelta`; `math.inf` for never.
-    - `until`: the value expires at this time, as of `time.time()`, or a `datetime`. It must be in the future.
-    - `retry`, `sent`, `begin`: whether the call was sent before, when it is sent now, as of `time.monotonic()`, and how
-      long it can be on its way. A `Client` sets them by itself.
+    - `quorum`: the number of replicas to wait for, or 0 for the cluster's R or W.
+    - `strict`: disables the sloppy quorum, so that fallback nodes do not count.
+    - `deadline`: the time within which the node must respond, or 0 for 5 seconds.
+    - `staleness`: how old the data of a read may be if too few replicas respond; `math.inf` for any age.
+    - `after`: an `Entry` or `WriteResult` that the read must not be older than (monotonic reads, read your writes).
+    - `replica_names`: asks for the names of the replicas that responded to a read.
+    - `ttl`: the value's time to live, as a number or a `timedelta`; `math.inf` for no expiry.
+    - `expires_at`: the value's expiry time, like `time.time()` or as a `datetime`. It must be in the future.
+    - `retry`, `sent_at`, `max_delay`: whether the request was sent before, the current `time.monotonic()`, and how long
+      the request may be in transit. A `Client` sets the first two itself.
     """
-    flags = (STRICT if strict else 0) | (RETRY if retry else 0) | (ASKS_NAMES if names else 0)
+    flags = (STRICT if strict else 0) | (RETRY if retry else 0) | (WANTS_NAMES if replica_names else 0)
     rest = b""
     if staleness is not None:
         flags |= STALENESS
@@ -775,19 +795,20 @@ def terms(
     if ttl not in (None, math.inf):
         flags |= TTL
         rest += struct.pack("<Q", round(1000 * (ttl.total_seconds() if isinstance(ttl, datetime.timedelta) else ttl)))
-    if until is not None:
+    if expires_at is not None:
         flags |= EXPIRY
-        rest += struct.pack("<Q", round(1000 * (until.timestamp() if isinstance(until, datetime.datetime) else until)))
-    if sent is not None:
-        flags |= SENT
-        rest += struct.pack("<IH", int(1000 * sent) % 2**32, int(1000 * begin))
+        seconds = expires_at.timestamp() if isinstance(expires_at, datetime.datetime) else expires_at
+        rest += struct.pack("<Q", round(1000 * seconds))
+    if sent_at is not None:
+        flags |= SEND_TIME
+        rest += struct.pack("<IH", int(1000 * sent_at) % 2**32, int(1000 * max_delay))
     if after is not None:
         flags |= AFTER
         rest += bytes32(context_of(after))
     return struct.pack("<BBI", quorum, flags, round(1000 * deadline)) + rest
 
 
-def causality(context, if_unchanged=None, if_absent=False):
+def write_mode(context, if_unchanged=None, if_absent=False):
     if (context is not BLIND) + (if_unchanged is not None) + if_absent > 1:
         raise ValueError("give only one of context, if_unchanged and if_absent")
     if if_absent:
@@ -801,9 +822,9 @@ def causality(context, if_unchanged=None, if_absent=False):
     return b"\2" + bytes32(context_of(context))
 
 
-def context_of(seen):
-    """The context of an answer, or a context that was saved as bytes."""
-    return seen if isinstance(seen, bytes) else seen.context
+def context_of(source):
+    """Returns the context of a result, or a context that was saved as bytes."""
+    return source if isinstance(source, bytes) else source.context
 
 
 def to_bytes(data):
@@ -811,7 +832,7 @@ def to_bytes(data):
         return data.encode()
     if isinstance(data, (bytes, bytearray, memoryview)):
         return bytes(data)
-    raise TypeError(f"keys and values are bytes or text, not {type(data).__name__}")
+    raise TypeError(f"keys and values must be bytes or str, not {type(data).__name__}")
 
 
 def bytes16(data):
@@ -822,26 +843,27 @@ def bytes32(data):
     return struct.pack("<I", len(data)) + data
 
 
-def hello(token=b"", core=0xFFFF):
+def handshake(token=b"", core=0xFFFF):
     return MAGIC + bytes16(struct.pack("<HHQBH", VERSION, VERSION, 0, 0, core) + bytes16(token))
 
 
-def frame(id, call):
-    body = call.body()
-    return struct.pack("<IQB", 9 + len(body), id, call.kind) + body
+def frame(id, request):
+    body = request.body()
+    return struct.pack("<IQB", 9 + len(body), id, request.kind) + body
 
 
 class Reader:
-    """Takes fields from the front of a message."""
+    """A cursor that decodes the fields of a message."""
 
     def __init__(self, data):
-        self.data, self.at = data, 0
+        self.data = data
+        self.offset = 0
 
     def take(self, length):
-        if len(self.data) - self.at < length:
-            raise ProtocolError(f"{length} bytes are needed, {len(self.data) - self.at} are left")
-        self.at += length
-        return self.data[self.at - length : self.at]
+        if len(self.data) - self.offset < length:
+            raise ProtocolError(f"truncated message: needs {length} bytes, has {len(self.data) - self.offset}")
+        self.offset += length
+        return self.data[self.offset - length : self.offset]
 
     def u8(self):
         return self.take(1)[0]
@@ -859,7 +881,7 @@ class Reader:
         return int.from_bytes(self.take(16), "little")
 
     def time(self):
-        """Seconds since 1970; None for no time."""
+        """Reads a time as seconds since 1970, or None if it is absent."""
         return self.u64() / 1000 or None
 
     def bytes16(self):
@@ -881,83 +903,83 @@ class Reader:
         return [read() for _ in range(self.u32())]
 
     def end(self):
-        if self.at != len(self.data):
-            raise ProtocolError(f"{len(self.data) - self.at} bytes are left over")
+        if self.offset != len(self.data):
+            raise ProtocolError(f"{len(self.data) - self.offset} trailing bytes")
 
     def dot(self):
         return Dot(self.u64(), self.u64())
 
-    def level(self):
+    def quorum_report(self):
         counts = [self.u8() for _ in range(4)]
-        flags, stale_ms = self.u8(), self.u32()
-        hedged, reduced, unseen, saturated = (bool(flags & flag) for flag in (HEDGED, REDUCED, UNSEEN, SATURATED))
-        return Level(*counts, hedged, reduced, None if stale_ms == UNPROVEN else stale_ms / 1000, unseen, saturated)
+        flags = self.u8()
+        staleness_ms = self.u32()
+        staleness = None if staleness_ms == UNKNOWN_STALENESS else staleness_ms / 1000
+        hedged, degraded, behind, saturated = (bool(flags & f) for f in (HEDGED, DEGRADED, BEHIND_CONTEXT, SATURATED))
+        return QuorumReport(*counts, hedged, degraded, staleness, behind, saturated)
 
     def sibling(self):
         return Sibling(self.dot(), self.time(), self.time(), self.bytes32())
 
-    def copy(self):
-        dot, node, times, operation = self.dot(), self.text16(), (self.time(), self.time()), self.bytes16()
-        return Copy(dot, node, *times, operation, self.bytes32() if self.flag() else None)
+    def version(self):
+        fields = self.dot(), self.text16(), self.time(), self.time(), self.bytes16()
+        return VersionInfo(*fields, self.bytes32() if self.flag() else None)
 
     def address(self):
         family = self.u8()
         if family not in (4, 6):
-            raise ProtocolError(f"unknown family of an address {family}")
+            raise ProtocolError(f"unknown address family {family}")
         return ipaddress.ip_address(self.take(4 if family == 4 else 16)), self.u16()
 
     def node(self):
-        return Node(self.u64(), self.text16(), self.address(), self.u16(), self.u64(), self.flag())
+        return RingNode(self.u64(), self.text16(), self.address(), self.u16(), self.u64(), self.flag())
 
     def ring(self):
-        number, hash, partitions, copies = self.u64(), self.u64(), self.u16(), self.u8()
-        nodes = self.list(self.node)
-        return Ring(number, hash, partitions, copies, nodes, self.list(self.u16) if self.flag() else None)
+        fields = self.u64(), self.u64(), self.u16(), self.u8(), self.list(self.node)
+        return Ring(*fields, self.list(self.u16) if self.flag() else None)
 
-    def greeting(self):
-        """What the node says behind `SLOP` and the length: its welcome, or the failure that is raised."""
+    def handshake_reply(self):
+        """Reads what follows `SLOP` and the length. Returns the node's welcome, or raises its error."""
         if self.u8() != 0:
-            raise self.failure()
+            raise self.error()
         numbers = self.u16, self.u64, self.u128, self.u16, self.u16, self.u64, self.u16
         limits = self.u32, self.u32, self.u32
         return Welcome(*(read() for read in numbers + limits), self.text16())
 
-    def failure(self):
+    def error(self):
         code, *fields = self.u16(), self.u64(), self.u64(), self.text16()
-        if code not in (GUARD_REFUSED, GUARD_REFUSED_RETRY):
-            return Failure(code, *fields)
-        return GuardRefused(code, *fields, self.bytes32())
+        if code not in (PRECONDITION_FAILED, PRECONDITION_FAILED_ON_RETRY):
+            return ServerError(code, *fields)
+        return PreconditionFailed(code, *fields, self.bytes32())
 
-    def outcome(self, kind=None):
-        """One answer of any kind. A failure is returned, not raised."""
-        kind = self.u8() if kind is None else kind
-        if kind == FOUND:
-            # The flags of a level are behind its four counts.
-            has_names = self.data[self.at + 4] & HAS_NAMES
-            found = Found(self.level(), self.bytes32(), self.list(self.sibling))
-            return replace(found, owners=self.list(self.text16)) if has_names else found
-        if kind == WRITTEN:
-            level, remembered = self.level(), self.flag()
-            dot, times = self.dot(), (self.time(), self.time())
-            context, superseded = self.bytes32(), self.list(self.dot)
-            named = [dot for dot in superseded if dot.counter != 0]
-            return Written(level, remembered, dot, *times, context, named, len(named) < len(superseded))
-        if kind == COPIES:
-            return Copies(self.bytes32(), self.list(self.copy))
+    def response(self):
+        """Reads a response of any kind. An error is returned, not raised."""
+        kind = self.u8()
+        if kind == READ_RESULT:
+            # The flags of a quorum report follow its four counts.
+            has_names = self.data[self.offset + 4] & HAS_NAMES
+            entry = Entry(self.quorum_report(), self.bytes32(), self.list(self.sibling))
+            return replace(entry, replica_names=self.list(self.text16)) if has_names else entry
+        if kind == WRITE_RESULT:
+            fields = self.quorum_report(), self.flag(), self.dot(), self.time(), self.time(), self.bytes32()
+            superseded = self.list(self.dot)
+            known = [dot for dot in superseded if dot.counter != 0]
+            return WriteResult(*fields, known, len(known) < len(superseded))
+        if kind == VERSION_LIST:
+            return VersionList(self.bytes32(), self.list(self.version))
         if kind == PAGE:
-            return Page(self.level(), self.bytes16(), self.list(self.bytes16))
-        if kind == MANY_OUTCOMES:
-            return self.list(self.outcome)
+            return Page(self.quorum_report(), self.bytes16(), self.list(self.bytes16))
+        if kind == BATCH_RESULT:
+            return self.list(self.response)
         if kind == PONG:
             return None
-        if kind == INFO_ANSWER:
+        if kind == NODE_INFO:
             numbers = self.u128, self.u16, self.u16, self.u64, self.u16, self.u64
-            return Info(self.text16(), self.text16(), *(read() for read in numbers))
-        if kind == RING_ANSWER:
+            return NodeInfo(self.text16(), self.text16(), *(read() for read in numbers))
+        if kind == RING_MAP:
             return self.ring()
-        if kind == FAILURE:
-            return self.failure()
-        raise ProtocolError(f"unknown kind of answer {kind:#x}")
+        if kind == ERROR:
+            return self.error()
+        raise ProtocolError(f"unknown response kind {kind:#x}")
 
 
 def seahash(data):
@@ -966,21 +988,22 @@ def seahash(data):
         return (x ^ x >> 32 >> (x >> 60)) * 0x6EED0E9DA4D94A4F % 2**64
 
     lanes = [0x16F11FE89B0D677C, 0xB480A793D8E6C86C, 0x6FE2E5AAF078EBC9, 0x14F994A4C5259381]
-    for at in range(0, len(data), 8):
-        lanes = lanes[1:] + [diffuse(lanes[0] ^ int.from_bytes(data[at : at + 8], "little"))]
+    for offset in range(0, len(data), 8):
+        lanes = lanes[1:] + [diffuse(lanes[0] ^ int.from_bytes(data[offset : offset + 8], "little"))]
     return diffuse(lanes[0] ^ lanes[1] ^ lanes[2] ^ lanes[3] ^ len(data))
 
 
-def tag_of(key):
-    """What stands between the first `{` and the next `}`. It decides the partition of the key."""
+def hash_tag(key):
+    """Returns the bytes between the first `{` and the next `}`, which determine the key's partition."""
     tag = re.search(rb"{(.*?)}", key, re.DOTALL)
     return tag[1] if tag else b""
 
 
 def hash_of(key):
-    """The place of a key on the ring."""
-    whole, tag = seahash(key), tag_of(key)
-    return seahash(tag) >> 48 << 48 | whole % 2**48 if tag else whole
+    """Returns the key's position on the ring."""
+    key_hash = seahash(key)
+    tag = hash_tag(key)
+    return seahash(tag) >> 48 << 48 | key_hash % 2**48 if tag else key_hash
 
 
 def partition_of(key, partitions):

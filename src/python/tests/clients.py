@@ -1,4 +1,4 @@
-"""Clients that read, write, retry on other nodes and replace what others wrote, and the record of what they were told."""
+"""The workload: clients that read, write, overwrite and retry on other nodes, and the recorder of their history."""
 
 import asyncio
 import collections
@@ -6,86 +6,90 @@ import os
 import random
 
 import sloop
-from checker import BLIND, CONTEXT, DONE, REFUSED, SIBLING, KeyHistory, Read, Try, Violation, Write
-from nodes import PORT, starved
+from checker import BLIND, CONTEXT, DONE, REJECTED, SIBLING, Attempt, KeyHistory, Read, Violation, Write
+from nodes import PORT, run_queue_delay
 
 HOT_KEYS, COLD_KEYS = 50, 500
-TRIES_MAX = 4
-# Between two steps of a client. 16 clients at this pace leave a machine of two cores half idle.
-STEP_PAUSE_SECONDS = 0, 0.02
-# docs/PROTOCOL.md promises an answer within this time after the deadline.
-LATE_MAX = 0.5
-# The judge's process is late by itself when its timer of 10 ms takes longer than this.
-STALL_MIN = 0.03
-# Failures that nodes may answer to well-formed requests under these faults.
-EXPECTED_FAILURES = {20, 21, 22, 100, 102, 103, 200}
+MAX_ATTEMPTS = 4
+# The think time between two steps of a client. With it, 16 clients leave a two-core machine half idle.
+THINK_SECONDS = 0, 0.02
+# docs/PROTOCOL.md guarantees a response within this many seconds after the deadline.
+MAX_OVERRUN = 0.5
+# This process counts as stalled when a 10 ms timer takes longer than this.
+STALL_THRESHOLD = 0.03
+# The error codes that nodes may return for well-formed requests under these faults.
+EXPECTED_ERRORS = {20, 21, 22, 100, 102, 103, 200}
 
 
-class Unanswered(Exception):
-    """No answer came while the client waited, or the connection broke. The request may have been done."""
+class NoResponse(Exception):
+    """The client timed out, or the connection broke. The request may have been executed."""
 
 
 class NotSent(Exception):
-    """There was no connection, so the node has never seen the request."""
+    """There was no connection, so the node never received the request."""
 
 
 class Connection:
-    """Calls to one node, any number at once."""
+    """A multiplexed connection to one node."""
 
-    def __init__(self, node, record):
-        self.node, self.record = node, record
-        self.last, self.calls, self.writer = 0, {}, None
+    def __init__(self, node, recorder):
+        self.node = node
+        self.recorder = recorder
+        self.last_id = 0
+        self.requests = {}
+        self.writer = None
 
     async def open(self):
         reader, self.writer = await asyncio.open_connection(self.node.address, PORT)
-        self.writer.write(sloop.hello())
+        self.writer.write(sloop.handshake())
         head = await reader.readexactly(6)
-        sloop.Reader(await reader.readexactly(int.from_bytes(head[4:], "little"))).greeting()
-        self.schedule = self.node.open_schedule()
+        sloop.Reader(await reader.readexactly(int.from_bytes(head[4:], "little"))).handshake_reply()
+        self.schedstat = self.node.open_schedstat()
         self.reading = asyncio.create_task(self._read(reader))
 
     async def _read(self, reader):
         try:
             while True:
                 frame = await reader.readexactly(int.from_bytes(await reader.readexactly(4), "little"))
-                self._take(sloop.Reader(frame))
+                self._on_frame(sloop.Reader(frame))
         except (OSError, asyncio.IncompleteReadError) as error:
-            self._break(f"the connection broke: {error}")
+            self._fail(f"the connection broke: {error}")
         except sloop.ProtocolError as error:
-            self.record.violations.append(Violation("an answer breaks the protocol", detail=f"{self.node.name}: {error}"))
-            self._break(f"an answer broke the protocol: {error}")
+            self.recorder.violations.append(Violation("protocol violation", detail=f"{self.node.name}: {error}"))
+            self._fail(f"protocol violation: {error}")
 
-    def _take(self, fields):
-        id, kind = fields.u64(), fields.u8()
-        answer = fields.outcome(kind)
+    def _on_frame(self, fields):
+        id = fields.u64()
+        response = fields.response()
         fields.end()
         if id == 0:
-            raise ConnectionError(f"the node closes it: {answer}")
-        if id not in self.calls:
-            raise sloop.ProtocolError(f"call {id} is answered twice, or was never sent")
-        sent, deadline_ms, starved_before, future = self.calls.pop(id)
-        self._judge_delay(sent, deadline_ms, starved_before)
-        future.set_result(answer)
+            raise ConnectionError(f"closed by the node: {response}")
+        if id not in self.requests:
+            raise sloop.ProtocolError(f"duplicate or unsolicited response to request {id}")
+        sent, deadline_ms, delay_before, future = self.requests.pop(id)
+        self._check_deadline(sent, deadline_ms, delay_before)
+        future.set_result(response)
 
-    def _judge_delay(self, sent, deadline_ms, starved_before):
-        """Judges how late an answer is that comes now. Time in which the node or this process could not run is no
-        fault of the node."""
-        now, starved_after = self.record.now(), starved(self.schedule)
-        late = now - sent - deadline_ms / 1000
-        if late <= 0 or starved_before is None or starved_after is None:
+    def _check_deadline(self, sent, deadline_ms, delay_before):
+        """Checks that a response that arrives now has met its deadline. Time during which the node or this process
+        could not run is not held against the node."""
+        now = self.recorder.now()
+        delay_after = run_queue_delay(self.schedstat)
+        overrun = now - sent - deadline_ms / 1000
+        if overrun <= 0 or delay_before is None or delay_after is None:
             return
-        late -= self.node.paused_between(sent, now) + self.record.stalled_between(sent, now)
-        late -= starved_after - starved_before
-        answered = f"{self.node.name} answered at {now:.3f} s a call of {sent:.3f} s with a deadline of {deadline_ms} ms"
-        self.record.latest = max(self.record.latest, (late, answered))
-        if late > LATE_MAX:
-            detail = f"{answered}: {late:.2f} s late, though it had a processor"
-            self.record.violations.append(Violation("an answer is late", detail=detail))
+        overrun -= self.node.paused_between(sent, now) + self.recorder.stalled_between(sent, now)
+        overrun -= delay_after - delay_before
+        text = f"{self.node.name} responded at {now:.3f} s to a request of {sent:.3f} s, deadline {deadline_ms} ms"
+        self.recorder.worst_overrun = max(self.recorder.worst_overrun, (overrun, text))
+        if overrun > MAX_OVERRUN:
+            detail = f"{text}: {overrun:.2f} s late, although it had CPU time"
+            self.recorder.violations.append(Violation("missed deadline", detail=detail))
 
-    def _break(self, why):
-        for *_, future in self.calls.values():
-            future.set_exception(Unanswered(why))
-        self.calls.clear()
+    def _fail(self, reason):
+        for *_, future in self.requests.values():
+            future.set_exception(NoResponse(reason))
+        self.requests.clear()
         self.close()
 
     def close(self):
@@ -93,156 +97,164 @@ class Connection:
             self.writer.close()
             self.writer = None
 
-    def call(self, call, deadline_ms):
-        """Sends a call that has this deadline. The future gets the answer, however late it comes."""
-        self.last += 1
+    def send(self, request, deadline_ms):
+        """Sends a request with this deadline. The returned future receives the response, however late it is."""
+        self.last_id += 1
         future = asyncio.get_running_loop().create_future()
-        # Nobody may be waiting any more when the connection breaks.
+        # Mark an exception as retrieved, because the client may have stopped waiting when the connection breaks.
         future.add_done_callback(lambda done: done.cancelled() or done.exception())
-        self.calls[self.last] = self.record.now(), deadline_ms, starved(self.schedule), future
-        self.writer.write(sloop.frame(self.last, call))
+        self.requests[self.last_id] = self.recorder.now(), deadline_ms, run_queue_delay(self.schedstat), future
+        self.writer.write(sloop.frame(self.last_id, request))
         return future
 
 
 class Connections:
-    """One connection to each node, opened when it is needed."""
+    """One connection to each node, opened on demand."""
 
-    def __init__(self, record):
-        self.record, self.open, self.opening = record, {}, collections.defaultdict(asyncio.Lock)
+    def __init__(self, recorder):
+        self.recorder = recorder
+        self.open = {}
+        self.opening = collections.defaultdict(asyncio.Lock)
 
-    async def call(self, node, call, deadline_ms):
-        """Sends a call; see `Connection.call`."""
+    async def send(self, node, request, deadline_ms):
+        """Sends a request; see `Connection.send`."""
         async with self.opening[node]:
             connection = self.open.get(node)
             if connection is None or connection.writer is None:
-                connection = Connection(node, self.record)
+                connection = Connection(node, self.recorder)
                 try:
                     await asyncio.wait_for(connection.open(), 1)
-                except (OSError, asyncio.IncompleteReadError, asyncio.TimeoutError, sloop.Failure) as error:
+                except (OSError, asyncio.IncompleteReadError, asyncio.TimeoutError, sloop.ServerError) as error:
                     connection.close()
                     raise NotSent(f"no connection: {error!r}") from error
                 self.open[node] = connection
-        return connection.call(call, deadline_ms)
+        return connection.send(request, deadline_ms)
 
-    def close(self):
-        for connection in self.open.values():
-            connection.reading.cancel()
-
-    def unanswered(self):
-        """Calls without an answer on connections that stand: (node, when it was sent, its deadline)."""
+    def in_flight(self):
+        """Yields (node, send time, deadline) for each request on an open connection that has no response yet."""
         for node, connection in self.open.items():
-            for sent, deadline_ms, *_ in connection.calls.values():
+            for sent, deadline_ms, *_ in connection.requests.values():
                 yield node, sent, deadline_ms
 
 
-class Record:
-    """What all clients did and were told in one round, and the violations that showed while it ran."""
+class Recorder:
+    """Records the history of all clients in one round, and the violations that are found while it runs."""
 
     def __init__(self, cluster, ring, number):
-        self.now, self.copies = cluster.now, ring.copies
-        self.keys = [b"%d:hot:%d" % (number, at) for at in range(HOT_KEYS)]
-        self.keys += [b"%d:cold:%d" % (number, at) for at in range(COLD_KEYS)]
+        self.now = cluster.now
+        self.replication_factor = ring.replication_factor
+        self.keys = [b"%d:hot:%d" % (number, i) for i in range(HOT_KEYS)]
+        self.keys += [b"%d:cold:%d" % (number, i) for i in range(COLD_KEYS)]
         self.histories = {key: KeyHistory(key) for key in self.keys}
-        self.owners = {key: ring.owners_of(key) for key in self.keys}
-        # Nobody writes blindly to half of the keys: there the judge knows exactly what replaced what. On another quarter
-        # blind writes go to owners only, so that the judge knows when each of them ended.
-        self.blind_keys, self.owner_only_keys = set(self.keys[1::2]), set(self.keys[1::4])
-        self.writes, self.violations, self.counts = [], [], collections.Counter()
-        # The latest answer after its deadline: (seconds, text).
-        self.latest, self.stalls = (0.0, "every answer came before its deadline"), []
-        # Keys whose last write was retried: the next client reads and replaces it.
+        self.replicas = {key: ring.replicas_of(key) for key in self.keys}
+        # Half of the keys get no blind writes, so the checker knows exactly which write superseded which. On another
+        # quarter, blind writes are sent only to replicas, so the checker knows when each of them finished.
+        self.blind_keys = set(self.keys[1::2])
+        self.replica_only_keys = set(self.keys[1::4])
+        self.writes = []
+        self.violations = []
+        self.counts = collections.Counter()
+        # The response that missed its deadline by the most: (seconds, description).
+        self.worst_overrun = 0.0, "every response met its deadline"
+        self.stalls = []
+        # Keys whose last write was retried. The next client reads and overwrites them.
         self.retried = collections.deque()
 
-    async def watch_own_process(self):
-        """Notes when this process did not get to run, so that no node is blamed for it."""
+    async def detect_stalls(self):
+        """Records when this process stalls, so that no node is blamed for the delay."""
         while True:
             before = self.now()
             await asyncio.sleep(0.01)
-            if self.now() - before > STALL_MIN:
+            if self.now() - before > STALL_THRESHOLD:
                 self.stalls.append((before + 0.01, self.now()))
 
     def stalled_between(self, start, end):
         return sum(max(0.0, min(end, to) - max(start, since)) for since, to in self.stalls[-100:])
 
-    def begin_write(self, key, is_delete, basis, seen, source):
-        write = Write(len(self.writes), key, is_delete, basis, seen, source)
+    def begin_write(self, key, is_delete, mode, seen, source):
+        write = Write(len(self.writes), key, is_delete, mode, seen, source)
         self.writes.append(write)
         self.histories[key].writes.append(write)
         return write
 
-    def begin_try(self, write, node):
-        one = Try(node.name, self.now(), is_forwarded=node.name not in self.owners[write.key])
-        write.tries.append(one)
-        return one
+    def begin_attempt(self, write, node):
+        attempt = Attempt(node.name, self.now(), is_forwarded=node.name not in self.replicas[write.key])
+        write.attempts.append(attempt)
+        return attempt
 
-    def end_try(self, write, one, done):
-        """Notes how one try of a write ended, also when no client waits for it any more."""
-        one.ended = self.now()
+    def end_attempt(self, write, attempt, done):
+        """Records the outcome of an attempt, even if its client has stopped waiting for it."""
+        attempt.ended = self.now()
         if done.exception() is not None:
-            one.told = str(done.exception())
+            attempt.description = str(done.exception())
             return
-        answer = done.result()
-        if isinstance(answer, sloop.Failure):
-            one.told = str(answer)
-            if answer.nothing_written:
-                one.outcome = REFUSED
-            self.note_failure(write.key, answer, (write,))
+        response = done.result()
+        if isinstance(response, sloop.ServerError):
+            attempt.description = str(response)
+            if response.nothing_written:
+                attempt.outcome = REJECTED
+            self.record_error(write.key, response, (write,))
             return
-        one.outcome, level = DONE, answer.level
-        if answer.remembered:
-            one.told = "was done before"
+        attempt.outcome = DONE
+        if response.deduplicated:
+            attempt.description = "deduplicated"
         else:
-            one.told = f"done, stored by {level.owners} owners and {level.fallbacks} fallbacks"
-            one.owners, one.superseded = level.owners, None if answer.incomplete else answer.superseded
-            self.histories[write.key].by_dot[answer.dot] = write
-        self.histories[write.key].acknowledge(write, one)
+            report = response.quorum_report
+            attempt.description = f"stored by {report.replicas} replicas and {report.fallbacks} fallbacks"
+            attempt.replicas = report.replicas
+            attempt.superseded = None if response.incomplete else response.superseded
+            self.histories[write.key].by_dot[response.dot] = write
+        self.histories[write.key].acknowledge(write, attempt)
 
-    def note_failure(self, key, failure, writes=()):
-        self.counts[f"code {failure.code}"] += 1
-        if failure.code not in EXPECTED_FAILURES:
-            self.violations.append(Violation("a well-formed request is refused", key, writes, str(failure)))
+    def record_error(self, key, error, writes=()):
+        self.counts[f"code {error.code}"] += 1
+        if error.code not in EXPECTED_ERRORS:
+            self.violations.append(Violation("unexpected error for a valid request", key, writes, str(error)))
 
-    def end_read(self, key, node, sent, found):
-        """The writes whose values a read has shown."""
-        history, shown = self.histories[key], []
-        for sibling in found.siblings:
+    def end_read(self, key, node, sent, entry):
+        """Records and checks a read. Returns the writes whose values it observed."""
+        history = self.histories[key]
+        observed = []
+        for sibling in entry.siblings:
             number, _, _ = sibling.value.partition(b":")
             write = self.writes[int(number)] if number.isdigit() and int(number) < len(self.writes) else None
             if write is None or write.key != key or write.value() != sibling.value:
-                detail = f"{node.name} showed {sibling.value!r}"
-                self.violations.append(Violation("a read shows a value that nobody wrote", key, detail=detail))
+                detail = f"{node.name} returned {sibling.value!r}"
+                self.violations.append(Violation("read of a value that was never written", key, detail=detail))
                 continue
             history.by_dot[sibling.dot] = write
-            shown.append(write)
-        read = Read(node.name, sent, found.level.owners, tuple(shown))
+            observed.append(write)
+        read = Read(node.name, sent, entry.quorum_report.replicas, tuple(observed))
         history.reads.append(read)
-        self.violations.extend(history.judge_read(read, self.copies))
-        return read.shown
+        self.violations.extend(history.check_read(read, self.replication_factor))
+        return read.observed
 
 
 class Client:
-    def __init__(self, number, cluster, record, seed):
-        self.nodes, self.record = cluster.nodes, record
-        self.random = random.Random(f"{seed} {record.keys[0]} {number}")
-        self.connections, self.late_tries = Connections(record), []
+    def __init__(self, number, cluster, recorder, seed):
+        self.nodes = cluster.nodes
+        self.recorder = recorder
+        self.random = random.Random(f"{seed} {recorder.keys[0]} {number}")
+        self.connections = Connections(recorder)
+        self.late_retries = []
 
     async def run(self, is_over):
         while not is_over():
             await self._step()
-            await asyncio.sleep(self.random.uniform(*STEP_PAUSE_SECONDS))
-        await asyncio.gather(*self.late_tries)
+            await asyncio.sleep(self.random.uniform(*THINK_SECONDS))
+        await asyncio.gather(*self.late_retries)
 
     async def _step(self):
-        retried = self.record.retried
+        retried = self.recorder.retried
         if retried and self.random.random() < 0.5:
-            return await self._replace(retried.popleft(), is_delete=self.random.random() < 0.5)
+            return await self._overwrite(retried.popleft(), is_delete=self.random.random() < 0.5)
         is_hot = self.random.random() < 0.75
-        key = self.random.choice(self.record.keys[:HOT_KEYS] if is_hot else self.record.keys[HOT_KEYS:])
-        is_blind = key in self.record.blind_keys
+        key = self.random.choice(self.recorder.keys[:HOT_KEYS] if is_hot else self.recorder.keys[HOT_KEYS:])
+        is_blind = key in self.recorder.blind_keys
         steps = [
             (25, lambda: self._read(key)),
-            (30, lambda: self._replace(key, is_delete=False)),
-            (12, lambda: self._replace(key, is_delete=True)),
+            (30, lambda: self._overwrite(key, is_delete=False)),
+            (12, lambda: self._overwrite(key, is_delete=True)),
             (12, lambda: self._write_twice(key, self.random.choice([CONTEXT, SIBLING] + [BLIND] * is_blind))),
             (8, lambda: self._write(key, SIBLING)),
             (20 * is_blind, lambda: self._write(key, BLIND)),
@@ -252,96 +264,101 @@ class Client:
         await self.random.choices(actions, weights)[0]()
 
     async def _read(self, key):
-        """The context of a read, the writes that it showed, and a text that says where; None if no read succeeded."""
-        for _ in range(TRIES_MAX):
-            node, sent, deadline_ms = self.random.choice(self.nodes), self.record.now(), self._draw_deadline()
+        """Reads a key, with retries. Returns (context, observed writes, description), or None if all attempts fail."""
+        for _ in range(MAX_ATTEMPTS):
+            node = self.random.choice(self.nodes)
+            sent = self.recorder.now()
+            deadline_ms = self._draw_deadline()
             try:
-                future = await self.connections.call(node, sloop.get(key, deadline=deadline_ms / 1000), deadline_ms)
-                answer = await self._wait(future, deadline_ms)
-            except (Unanswered, NotSent):
+                future = await self.connections.send(node, sloop.get(key, deadline=deadline_ms / 1000), deadline_ms)
+                response = await self._wait(future, deadline_ms)
+            except (NoResponse, NotSent):
                 continue
-            self.record.counts["reads"] += 1
-            if isinstance(answer, sloop.Failure):
-                self.record.note_failure(key, answer)
+            self.recorder.counts["reads"] += 1
+            if isinstance(response, sloop.ServerError):
+                self.recorder.record_error(key, response)
                 continue
-            shown = self.record.end_read(key, node, sent, answer)
-            return answer.context, shown, f"the read of {sent:.3f} s on {node.name}, which showed {numbers(shown)}"
+            observed = self.recorder.end_read(key, node, sent, response)
+            return response.context, observed, f"the read of {sent:.3f} s on {node.name} ({format_writes(observed)})"
         return None
 
-    async def _replace(self, key, is_delete):
+    async def _overwrite(self, key, is_delete):
         if (read := await self._read(key)) is not None:
             context, seen, source = read
             await self._write(key, CONTEXT, context, seen, source, is_delete)
 
-    async def _write_twice(self, key, basis):
-        """Writes, and replaces or deletes that with the context of the answer."""
-        read = await self._read(key) if basis is CONTEXT else (None, (), "")
+    async def _write_twice(self, key, mode):
+        """Writes a value, and then overwrites or deletes it with the context from the response."""
+        read = await self._read(key) if mode is CONTEXT else (None, (), "")
         if read is None:
             return
-        first, answer = await self._write(key, basis, *read)
-        if answer is not None:
-            source, is_delete = f"the answer to #{first.number}", self.random.random() < 0.5
-            await self._write(key, CONTEXT, answer.context, (first,), source, is_delete)
+        first, response = await self._write(key, mode, *read)
+        if response is not None:
+            source = f"the response to #{first.number}"
+            is_delete = self.random.random() < 0.5
+            await self._write(key, CONTEXT, response.context, (first,), source, is_delete)
 
-    async def _write(self, key, basis, context=None, seen=(), source="", is_delete=False):
-        """One operation, tried until it is done or must not be tried again: (write, its answer or None)."""
-        write = self.record.begin_write(key, is_delete, basis, seen, source)
-        causality = {BLIND: sloop.BLIND, SIBLING: sloop.SIBLING, CONTEXT: context}[basis]
+    async def _write(self, key, mode, context=None, seen=(), source="", is_delete=False):
+        """Performs one operation, and retries it while that is safe. Returns (write, its response or None)."""
+        write = self.recorder.begin_write(key, is_delete, mode, seen, source)
+        context = {BLIND: sloop.BLIND, SIBLING: sloop.SIBLING, CONTEXT: context}[mode]
         operation = os.urandom(8) if self.random.random() < 0.8 else b""
-        self.record.counts["writes"] += 1
+        self.recorder.counts["writes"] += 1
         nodes = self.nodes
-        if basis is BLIND and key in self.record.owner_only_keys:
-            nodes = [node for node in nodes if node.name in self.record.owners[key]]
+        if mode is BLIND and key in self.recorder.replica_only_keys:
+            nodes = [node for node in nodes if node.name in self.recorder.replicas[key]]
         node = self.random.choice(nodes)
-        for attempt in range(TRIES_MAX):
-            answer = await self._try(write, node, causality, operation, attempt > 0)
+        for retries in range(MAX_ATTEMPTS):
+            response = await self._attempt(write, node, context, operation, retries > 0)
             node = self.random.choice([other for other in nodes if other is not node])
-            if isinstance(answer, sloop.Written):
-                if attempt > 0:
-                    self.record.retried.append(key)
+            if isinstance(response, sloop.WriteResult):
+                if retries > 0:
+                    self.recorder.retried.append(key)
                 if operation and self.random.random() < 0.05:
-                    self.late_tries.append(asyncio.create_task(self._try_late(write, node, causality, operation)))
-                return write, answer
-            if not operation and write.tries[-1].outcome is not REFUSED:
+                    self.late_retries.append(asyncio.create_task(self._retry_late(write, node, context, operation)))
+                return write, response
+            if not operation and write.attempts[-1].outcome is not REJECTED:
                 break
         return write, None
 
-    async def _try_late(self, write, node, causality, operation):
-        """Retries a write that is done already, as a client does that has missed the answer."""
+    async def _retry_late(self, write, node, context, operation):
+        """Retries a write that has already succeeded, like a client that has missed the response."""
         await asyncio.sleep(self.random.uniform(0.1, 3))
-        await self._try(write, node, causality, operation, True)
+        await self._attempt(write, node, context, operation, True)
 
-    async def _try(self, write, node, causality, operation, is_retry):
-        """The answer of the node; None if there is none in time."""
-        one, deadline_ms = self.record.begin_try(write, node), self._draw_deadline()
-        terms = {"operation": operation, "retry": is_retry, "deadline": deadline_ms / 1000}
+    async def _attempt(self, write, node, context, operation, is_retry):
+        """Sends one attempt of a write. Returns the response, or None if there is none in time."""
+        attempt = self.recorder.begin_attempt(write, node)
+        deadline_ms = self._draw_deadline()
+        options = {"operation": operation, "retry": is_retry, "deadline": deadline_ms / 1000}
         if write.is_delete:
-            call = sloop.delete(write.key, causality, **terms)
+            request = sloop.delete(write.key, context, **options)
         else:
-            call = sloop.put(write.key, write.value(), causality, **terms)
+            request = sloop.put(write.key, write.value(), context, **options)
         try:
-            future = await self.connections.call(node, call, deadline_ms)
+            future = await self.connections.send(node, request, deadline_ms)
         except NotSent as error:
-            one.outcome, one.told = REFUSED, str(error)
+            attempt.outcome = REJECTED
+            attempt.description = str(error)
             return None
-        future.add_done_callback(lambda done: done.cancelled() or self.record.end_try(write, one, done))
+        future.add_done_callback(lambda done: done.cancelled() or self.recorder.end_attempt(write, attempt, done))
         try:
             return await self._wait(future, deadline_ms)
-        except Unanswered as error:
-            one.told = str(error)
+        except NoResponse as error:
+            attempt.description = str(error)
             return None
 
     def _draw_deadline(self):
         return self.random.choice([500, 1000, 2000])
 
     async def _wait(self, future, deadline_ms):
-        """The answer, if it comes while this client is patient. One in three goes elsewhere long before the deadline."""
-        patience = self.random.uniform(0.1, 0.4) if self.random.random() < 0.3 else deadline_ms / 1000 + LATE_MAX
-        done, _ = await asyncio.wait([future], timeout=patience)
+        """Waits for a response. In 30% of the cases, the client times out long before the deadline."""
+        timeout = self.random.uniform(0.1, 0.4) if self.random.random() < 0.3 else deadline_ms / 1000 + MAX_OVERRUN
+        done, _ = await asyncio.wait([future], timeout=timeout)
         if not done:
-            raise Unanswered(f"no answer within {patience:.2f} s")
+            raise NoResponse(f"no response within {timeout:.2f} s")
         return future.result()
 
 
-def numbers(writes):
+def format_writes(writes):
     return " ".join(f"#{write.number}" for write in writes) or "nothing"

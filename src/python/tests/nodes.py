@@ -1,7 +1,6 @@
-"""Runs a cluster of real processes, each in a network namespace of its own, and injects faults.
+"""Runs a cluster of real processes, each in its own network namespace, and injects faults.
 
-Everything lives in private namespaces of this process. The kernel removes all of it when the process ends, in whatever
-way it ends.
+Everything lives in private namespaces of this process, so the kernel cleans up however the process exits.
 """
 
 import asyncio
@@ -18,62 +17,65 @@ import time
 
 NODES = 4
 PORT, HTTP_PORT = 7600, 7601
-# Programs that the examination needs, and their Debian packages.
+# The required programs, and their Debian packages.
 TOOLS = {"ip": "iproute2", "unshare": "util-linux", "setpriv": "util-linux", "mount": "mount"}
 UNSHARE = ["unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]
 
-# So many faults are active at the same time. Each lasts for some seconds, and a pause follows it.
-FAULTS_AT_ONCE = 2
+# The number of concurrent faults, followed by the ranges of their durations and of the pause after each.
+CONCURRENT_FAULTS = 2
 CUT_SECONDS = 0.5, 6
 PAUSE_SECONDS = 0.5, 3
 DOWN_SECONDS = 0, 3
 BETWEEN_FAULTS_SECONDS = 0.2, 2
 
 
-def missing():
-    """What this machine lacks for the examination, as a sentence; None if nothing is missing."""
+def missing_prerequisite():
+    """Describes what this machine lacks to run the test, or returns None if nothing is missing."""
     if os.geteuid() != 0:
         return "only root can create network namespaces and cut links: run it with sudo"
     for tool, package in TOOLS.items():
         if shutil.which(tool) is None:
             return f"the program {tool} is missing: install the Debian package {package}"
     if not os.path.exists("/proc/self/schedstat"):
-        return "the kernel has no /proc/PID/schedstat (CONFIG_SCHED_INFO), without which no late answer can be judged"
+        return "the kernel has no /proc/PID/schedstat (CONFIG_SCHED_INFO), which the deadline check needs"
     probe = "ip link add probe type veth && ip rule add from 10.22.1.1 blackhole && mount -t tmpfs probe /run"
-    tried = subprocess.run([*UNSHARE, "sh", "-c", probe], capture_output=True, text=True)
-    if tried.returncode != 0:
-        why = tried.stderr.strip() or f"exit code {tried.returncode}"
-        return f"the kernel allows no network namespaces, veth links or routing rules here ({why}): in a container, run it with --privileged"
+    result = subprocess.run([*UNSHARE, "sh", "-c", probe], capture_output=True, text=True)
+    if result.returncode != 0:
+        reason = result.stderr.strip() or f"exit code {result.returncode}"
+        return f"cannot create network namespaces, veth links or routes ({reason}): in a container, use --privileged"
     return None
 
 
 def run_in_private_namespaces(environment):
-    """Runs this script once more in namespaces of its own, and returns the exit code."""
+    """Runs this script again in new namespaces, and returns its exit code."""
     command = ["setpriv", "--pdeathsig", "KILL", *UNSHARE, sys.executable, "-B", *sys.argv]
     with subprocess.Popen(command, env={**os.environ, **environment}) as inner:
-        # The terminal sends Ctrl-C to the inner process as well, which ends by itself.
+        # The terminal also sends Ctrl-C to the inner process, which then exits.
         signal.signal(signal.SIGINT, signal.SIG_IGN)
         signal.signal(signal.SIGTERM, lambda *_: inner.kill())
         return inner.wait()
 
 
 def ip(*lines, namespace=None):
-    """Runs commands of ip(8) in one process."""
+    """Runs ip(8) commands as one batch."""
     where = ["-n", namespace] if namespace else []
     subprocess.run(["ip", *where, "-batch", "-"], input="\n".join(lines), text=True, check=True)
 
 
 class Node:
-    def __init__(self, number, binary, folder):
-        self.name, self.binary, self.folder = f"ex{number}", binary, folder
+    def __init__(self, number, binary, directory):
+        self.name = f"ex{number}"
+        self.binary = binary
+        self.directory = directory
         self.subnet = f"10.22.{number}"
         self.address = f"{self.subnet}.1"
         self.process = None
-        # A killed or paused node is faulty: no second fault of that kind hits it.
-        self.is_faulty, self.pauses = False, []
+        # Whether the node is killed or paused, which exempts it from another such fault.
+        self.is_faulty = False
+        self.pauses = []
 
     def build_network(self):
-        """Connects the namespace of the node to the one of the clients, which routes between all nodes."""
+        """Connects the node's namespace to that of the clients, which routes between all nodes."""
         router = f"{self.subnet}.254"
         ip(
             f"netns add {self.name}",
@@ -92,11 +94,11 @@ class Node:
     def start(self, join):
         command = ["ip", "netns", "exec", self.name, self.binary, "serve", "--name", self.name, "--insecure"]
         command += ["--cores", "1", "--no-pin", "--memory", "128MiB", "--anti-entropy-interval", "1s"]
-        command += ["--data-dir", f"{self.folder}/{self.name}"]
+        command += ["--data-dir", f"{self.directory}/{self.name}"]
         command += ["--listen", f"{self.address}:{PORT}", "--http", f"{self.address}:{HTTP_PORT}"]
         if join:
             command += ["--join", ",".join(f"{node.address}:{PORT}" for node in join)]
-        with open(f"{self.folder}/{self.name}.log", "ab") as log:
+        with open(f"{self.directory}/{self.name}.log", "ab") as log:
             self.process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
 
     def kill(self):
@@ -104,44 +106,46 @@ class Node:
         self.process.wait()
 
     def unacknowledged(self):
-        """Connections on which this node has sent bytes that have not arrived, as far as its kernel knows."""
+        """Returns the node's TCP connections that have unacknowledged data in their send queue."""
         with open(f"/proc/{self.process.pid}/net/tcp") as table:
             rows = [line.split() for line in table][1:]
         return {(local, remote) for _, local, remote, _, queues, *_ in rows if not queues.startswith("00000000:")}
 
     def paused_between(self, start, end):
-        """Seconds of that time for which the node was paused."""
+        """Returns for how many seconds of this interval the node was paused."""
         return sum(max(0.0, min(end, to) - max(start, since)) for since, to in self.pauses)
 
-    def open_schedule(self):
-        """Opens what the kernel counts about the thread that serves clients: the first one that is called core-*."""
+    def open_schedstat(self):
+        """Opens the scheduler statistics of the worker thread, which is the first one named core-*."""
         tasks = f"/proc/{self.process.pid}/task"
         for task in sorted(os.listdir(tasks), key=int):
             with open(f"{tasks}/{task}/comm") as name:
                 if name.read().startswith("core-"):
                     return open(f"{tasks}/{task}/schedstat", "rb", buffering=0)
-        raise ProcessLookupError(f"{self.name} has no thread that is called core-*")
+        raise ProcessLookupError(f"{self.name} has no thread named core-*")
 
 
-def starved(schedule):
-    """Seconds since its start for which a thread was ready to run and got no processor; None if it has ended."""
+def run_queue_delay(schedstat):
+    """Returns the total seconds that a thread has been runnable without getting a CPU, or None if it has exited."""
     try:
-        return int(os.pread(schedule.fileno(), 100, 0).split()[1]) / 1e9
+        return int(os.pread(schedstat.fileno(), 100, 0).split()[1]) / 1e9
     except ProcessLookupError:
         return None
 
 
 class Cluster:
-    def __init__(self, binary, folder, seed):
-        self.nodes = [Node(number, binary, folder) for number in range(1, NODES + 1)]
+    def __init__(self, binary, directory, seed):
+        self.nodes = [Node(number, binary, directory) for number in range(1, NODES + 1)]
         self.random = random.Random(f"{seed} faults")
-        self.cuts, self.began = collections.Counter(), time.monotonic()
-        # Faults for people: [from, to, text].
-        self.faults, self.counts = [], collections.Counter()
+        self.cuts = collections.Counter()
+        self.started_at = time.monotonic()
+        # [start, end, description] of each fault, for reports.
+        self.faults = []
+        self.counts = collections.Counter()
 
     def now(self):
-        """Seconds since the start of the examination."""
-        return time.monotonic() - self.began
+        """Returns the seconds since the start of the test."""
+        return time.monotonic() - self.started_at
 
     def start(self):
         settings = {"ip_forward": 1, "conf/all/rp_filter": 0, "conf/default/rp_filter": 0}
@@ -161,16 +165,16 @@ class Cluster:
     def _others(self, node):
         return [other for other in self.nodes if other is not node]
 
-    def find_ended(self):
-        """Names a node that has ended by itself; None if there is none."""
+    def find_exited(self):
+        """Describes a node that has exited unexpectedly, or returns None if there is none."""
         for node in self.nodes:
             if not node.is_faulty and node.process.poll() is not None:
-                return f"{node.name} ended by itself with code {node.process.returncode}: see {node.name}.log"
+                return f"{node.name} exited with code {node.process.returncode}: see {node.name}.log"
         return None
 
     async def inject_faults(self, until):
-        """Injects faults until then. All of them are over when it returns."""
-        await asyncio.gather(*(self._inject_one_by_one(until) for _ in range(FAULTS_AT_ONCE)))
+        """Injects faults until the given time. All of them are healed when this returns."""
+        await asyncio.gather(*(self._inject_one_by_one(until) for _ in range(CONCURRENT_FAULTS)))
 
     async def _inject_one_by_one(self, until):
         faults = [self._cut_one_way, self._cut_both_ways, self._isolate, self._mute, self._kill, self._pause]
@@ -182,7 +186,7 @@ class Cluster:
         await asyncio.sleep(self.random.uniform(*bounds))
 
     @contextlib.contextmanager
-    def _noted(self, kind, text):
+    def _recorded(self, kind, text):
         fault = [self.now(), float("inf"), text]
         self.faults.append(fault)
         self.counts[kind] += 1
@@ -190,36 +194,36 @@ class Cluster:
         fault[1] = self.now()
 
     async def _cut_one_way(self):
-        one, other = self.random.sample(self.nodes, 2)
-        await self._cut("link cut one way", f"{other.name} receives nothing from {one.name}", [(one, other)])
+        first, other = self.random.sample(self.nodes, 2)
+        await self._cut("link cut one way", f"{other.name} receives nothing from {first.name}", [(first, other)])
 
     async def _cut_both_ways(self):
-        one, other = self.random.sample(self.nodes, 2)
-        ways = [(one, other), (other, one)]
-        await self._cut("link cut both ways", f"{one.name} and {other.name} receive nothing from each other", ways)
+        first, other = self.random.sample(self.nodes, 2)
+        links = [(first, other), (other, first)]
+        await self._cut("link cut both ways", f"{first.name} and {other.name} receive nothing from each other", links)
 
     async def _isolate(self):
-        one = self.random.choice(self.nodes)
-        ways = [way for way in itertools.permutations(self.nodes, 2) if one in way]
-        await self._cut("node isolated", f"{one.name} is isolated from the other nodes", ways)
+        first = self.random.choice(self.nodes)
+        links = [link for link in itertools.permutations(self.nodes, 2) if first in link]
+        await self._cut("node isolated", f"{first.name} is isolated from the other nodes", links)
 
     async def _mute(self):
-        one = self.random.choice(self.nodes)
-        text = f"the other nodes receive nothing from {one.name}"
-        await self._cut("node muted", text, [(one, other) for other in self._others(one)])
+        first = self.random.choice(self.nodes)
+        text = f"the other nodes receive nothing from {first.name}"
+        await self._cut("node muted", text, [(first, other) for other in self._others(first)])
 
-    async def _cut(self, kind, text, ways):
-        """Drops all packets on these ways for a while, each from one node to another. Clients reach all nodes."""
-        with self._noted(kind, text):
-            self._change_rules("add", [way for way in ways if not self.cuts[way]])
-            self.cuts.update(ways)
+    async def _cut(self, kind, text, links):
+        """Drops all packets on these directed links for a while. Clients can still reach all nodes."""
+        with self._recorded(kind, text):
+            self._change_rules("add", [link for link in links if not self.cuts[link]])
+            self.cuts.update(links)
             await self._sleep(CUT_SECONDS)
-            self.cuts.subtract(ways)
-            self._change_rules("del", [way for way in ways if not self.cuts[way]])
+            self.cuts.subtract(links)
+            self._change_rules("del", [link for link in links if not self.cuts[link]])
 
-    def _change_rules(self, verb, ways):
-        if ways:
-            ip(*(f"rule {verb} from {one.address} to {other.address} blackhole" for one, other in ways))
+    def _change_rules(self, verb, links):
+        if links:
+            ip(*(f"rule {verb} from {first.address} to {other.address} blackhole" for first, other in links))
 
     @contextlib.contextmanager
     def _faulty_node(self):
@@ -229,13 +233,13 @@ class Cluster:
         node.is_faulty = False
 
     async def _kill(self):
-        with self._faulty_node() as node, self._noted("kill -9", f"{node.name} is killed and started again"):
+        with self._faulty_node() as node, self._recorded("kill -9", f"{node.name} is killed and started again"):
             node.kill()
             await self._sleep(DOWN_SECONDS)
             node.start(join=self._others(node))
 
     async def _pause(self):
-        with self._faulty_node() as node, self._noted("pause", f"{node.name} is paused (SIGSTOP)"):
+        with self._faulty_node() as node, self._recorded("pause", f"{node.name} is paused (SIGSTOP)"):
             since = self.now()
             node.pauses.append((since, float("inf")))
             node.process.send_signal(signal.SIGSTOP)

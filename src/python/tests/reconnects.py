@@ -1,4 +1,4 @@
-"""Checks that the client gets past paused nodes and silently dropped connections.
+"""Tests that the client recovers from paused nodes and silently dropped connections.
 
     python3 src/python/tests/reconnects.py 127.0.0.1:7600
 
@@ -23,20 +23,21 @@ DEADLINE, LIMIT = 60, 20
 
 
 class Firewall:
-    """A proxy to the node that can silently drop the connections that are open, or limit their bandwidth."""
+    """A proxy for the node that can silently drop its open connections, or limit their bandwidth."""
 
     def __init__(self, host="127.0.0.1", port=0, bytes_per_second=float("inf")):
         self.bytes_per_second = bytes_per_second
         self.listener = socket.create_server((host, port))
         self.address = "%s:%d" % self.listener.getsockname()
-        self.sockets, self.dropped = [], set()
+        self.sockets = []
+        self.dropped = set()
         threading.Thread(target=self.accept, daemon=True).start()
 
     def accept(self):
         while True:
-            near, far = self.listener.accept()[0], socket.create_connection(sloop.host_and_port(NODE))
-            self.sockets += [near, far]
-            for ends in [(near, far), (far, near)]:
+            downstream, upstream = self.listener.accept()[0], socket.create_connection(sloop.host_and_port(NODE))
+            self.sockets += [downstream, upstream]
+            for ends in [(downstream, upstream), (upstream, downstream)]:
                 threading.Thread(target=self.forward, args=ends, daemon=True).start()
 
     def forward(self, source, target):
@@ -56,7 +57,7 @@ class Reconnects(unittest.TestCase):
         patch = mock.patch("random.shuffle")
         patch.start()
         self.addCleanup(patch.stop)
-        # The kernel accepts connections to a listener that nobody serves, as it does for a paused node.
+        # The kernel completes connections to a listener that never accepts them, as it does for a paused node.
         self.paused = socket.create_server(("127.0.0.1", 0))
         self.addCleanup(self.paused.close)
         self.port = self.paused.getsockname()[1]
@@ -89,7 +90,7 @@ class Reconnects(unittest.TestCase):
                 client.put(key, value, context=sloop.SIBLING)
                 self.assertTrue(client.get(key).values() == [value], key)
 
-    def test_upload_that_takes_longer_than_a_ping_may(self):
+    def test_upload_slower_than_the_ping_timeout(self):
         with sloop.Client(Firewall(bytes_per_second=64_000).address, deadline=DEADLINE) as client:
             client.ping()
             client.put("slow", bytes(60_000))

@@ -1,4 +1,4 @@
-"""Writes keys through nodes that fail now and then. Each write has to be done once.
+"""Writes keys through nodes that fail intermittently, and checks that each write is applied exactly once.
 
     python3 src/python/tests/retries.py 127.0.0.1:7600,127.0.0.1:7610
 """
@@ -15,5 +15,5 @@ NAMES = [f"retry {n}" for n in range(10)]
 with sloop.Client(sys.argv[1], deadline=4) as client:
     for name in NAMES:
         client.put(name, name, context=sloop.SIBLING)
-    for name, found in zip(NAMES, client.pipeline(map(sloop.get, NAMES))):
-        assert found.values() == [name.encode()], f"{name}: {found.values()}"
+    for name, entry in zip(NAMES, client.pipeline(map(sloop.get, NAMES))):
+        assert entry.values() == [name.encode()], f"{name}: {entry.values()}"

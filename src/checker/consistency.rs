@@ -327,7 +327,7 @@ impl<'a> KeyChecker<'a> {
         }
         if read.end < write.start {
             let message = format!("{id} returns {value:?} before it was written");
-            self.report(ViolationKind::PhantomVersion, id, dot, vec![write.id], message);
+            return self.report(ViolationKind::PhantomVersion, id, dot, vec![write.id], message);
         }
         self.assign_dot(dot, index, read);
     }

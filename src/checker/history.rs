@@ -77,7 +77,6 @@ pub struct AchievedLevel {
     /// The R or W that was used.
     pub quorum: u8,
     /// The number of replicas that stored the write or answered the read.
-    #[serde(rename = "owners")]
     pub replicas: u8,
     /// The number of fallback nodes that stood in for replicas (sloppy quorum).
     #[serde(default)]
@@ -342,7 +341,7 @@ pub enum InvalidEvent {
     #[error("{0} ends a second time")]
     DuplicateEnd(OpId),
     /// A read ends as a write, or a write ends as a read.
-    #[error("{0} has the wrong kind of end: a write ends with `written`, a read with `shown`")]
+    #[error("{0} has the wrong kind of end: a write ends with `written`, a read with `read`")]
     MismatchedEnd(OpId),
 }
 

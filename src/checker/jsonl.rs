@@ -14,7 +14,7 @@ use super::history::{
 };
 
 /// The version of the file format. No other version can be read.
-pub const FORMAT: u32 = 1;
+pub const FORMAT: u32 = 2;
 
 /// Maximum length of a line in bytes, which leaves room for a read that returns many siblings.
 const MAX_LINE_BYTES: usize = 16 * 1024 * 1024;
@@ -79,7 +79,7 @@ enum HistoryJson {
 struct EventJson {
     at: Option<u64>,
     #[serde(skip_serializing_if = "is_default")]
-    rest: bool,
+    quiescent: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     op: Option<(u32, u32)>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -126,17 +126,17 @@ enum BeginJson {
 #[serde(rename_all = "lowercase")]
 enum EndJson {
     Written,
-    Shown,
-    Refused,
+    Read,
+    Rejected,
     Unknown,
 }
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 enum ReplacesJson {
-    Held,
+    Current,
     Nothing,
-    Shown(u32, u32),
+    Context(u32, u32),
 }
 
 #[derive(Serialize, Deserialize, Default)]
@@ -165,7 +165,7 @@ pub fn encode_event(time: Timestamp, event: &Event) -> String {
     let mut json = match event {
         Event::Begin { id, key, action, requested } => begin_json(*id, key, action, *requested),
         Event::End { id, outcome } => EventJson { op: Some((id.client, id.number)), ..end_json(outcome) },
-        Event::Quiescent => EventJson { rest: true, ..EventJson::default() },
+        Event::Quiescent => EventJson { quiescent: true, ..EventJson::default() },
     };
     json.at = Some(time.0);
     encode(&json)
@@ -180,9 +180,9 @@ fn begin_json(id: OpId, key: &Key, action: &Action, requested: RequestedLevel) -
         Action::Read => EventJson { begin: Some(BeginJson::Read), ..json },
         Action::Write { value, replaces } => {
             let replaces = Some(match replaces {
-                Replaces::Current => ReplacesJson::Held,
+                Replaces::Current => ReplacesJson::Current,
                 Replaces::Nothing => ReplacesJson::Nothing,
-                Replaces::Context(id) => ReplacesJson::Shown(id.client, id.number),
+                Replaces::Context(id) => ReplacesJson::Context(id.client, id.number),
             });
             let begin = Some(if value.is_some() { BeginJson::Put } else { BeginJson::Delete });
             let (value, value_hex) = value.as_ref().map_or((None, None), |value| text_or_hex(value.as_bytes()));
@@ -203,13 +203,13 @@ fn end_json(outcome: &Outcome) -> EventJson {
             ..json
         },
         Outcome::Read { versions, tombstones, level } => EventJson {
-            end: Some(EndJson::Shown),
+            end: Some(EndJson::Read),
             versions: Some(versions.iter().map(version_json).collect()),
             tombstones: *tombstones,
             level: Some(*level).filter(|level| !is_default(level)),
             ..json
         },
-        Outcome::Rejected => EventJson { end: Some(EndJson::Refused), ..json },
+        Outcome::Rejected => EventJson { end: Some(EndJson::Rejected), ..json },
         Outcome::Unknown => EventJson { end: Some(EndJson::Unknown), ..json },
     }
 }
@@ -279,11 +279,11 @@ pub fn decode_event(line: &[u8]) -> Result<(Timestamp, Event), ParseError> {
     let json: EventJson = serde_json::from_slice(line)?;
     let time = Timestamp(json.at.ok_or(ParseError::Expected("`at`, the time in microseconds"))?);
     let id = json.op.map(|(client, number)| OpId { client, number });
-    let event = match (json.begin, json.end, json.rest, id) {
+    let event = match (json.begin, json.end, json.quiescent, id) {
         (Some(begin), None, false, Some(id)) => decode_begin(id, begin, json)?,
         (None, Some(end), false, Some(id)) => Event::End { id, outcome: decode_outcome(end, json)? },
         (None, None, true, None) => Event::Quiescent,
-        _ => return Err(ParseError::Expected("`op` with either `begin` or `end`, or `rest`")),
+        _ => return Err(ParseError::Expected("`op` with either `begin` or `end`, or `quiescent`")),
     };
     Ok((time, event))
 }
@@ -297,16 +297,16 @@ fn decode_begin(id: OpId, begin: BeginJson, json: EventJson) -> Result<Event, Pa
         return Err(ParseError::Expected("no response fields in a `begin` event"));
     }
     let replaces = json.replaces.map(|replaces| match replaces {
-        ReplacesJson::Held => Replaces::Current,
+        ReplacesJson::Current => Replaces::Current,
         ReplacesJson::Nothing => Replaces::Nothing,
-        ReplacesJson::Shown(client, number) => Replaces::Context(OpId { client, number }),
+        ReplacesJson::Context(client, number) => Replaces::Context(OpId { client, number }),
     });
     let has_value = json.value.is_some() || json.value_hex.is_some();
     let action = match (begin, replaces) {
         (BeginJson::Read, None) if !has_value => Action::Read,
         (BeginJson::Read, _) => return Err(ParseError::Expected("a read without a value and `replaces`")),
         (_, None) => {
-            return Err(ParseError::Expected("`replaces`: \"held\", \"nothing\" or {\"shown\":[client,number]}"));
+            return Err(ParseError::Expected("`replaces`: \"current\", \"nothing\" or {\"context\":[client,number]}"));
         }
         (BeginJson::Put, Some(replaces)) => {
             let value = decode_bytes(json.value, json.value_hex, "one of `value` and `valueHex`")?;
@@ -333,15 +333,15 @@ fn decode_outcome(end: EndJson, json: EventJson) -> Result<Outcome, ParseError> 
             Ok(Outcome::Written { dot: parse_dot(&text)?, superseded, level, retried })
         }
         (EndJson::Written, ..) => Err(ParseError::Expected("`dot`, and neither `versions` nor `tombstones`")),
-        (EndJson::Shown, None, None, Some(versions)) if !retried => {
+        (EndJson::Read, None, None, Some(versions)) if !retried => {
             let versions = versions.into_iter().map(decode_version).collect::<Result<_, _>>()?;
             Ok(Outcome::Read { versions, tombstones: json.tombstones, level })
         }
-        (EndJson::Shown, ..) => Err(ParseError::Expected("`versions`, and no `dot`, `superseded` or `retried`")),
-        (EndJson::Refused | EndJson::Unknown, None, None, None) if !retried && level == AchievedLevel::default() => {
-            Ok(if end == EndJson::Refused { Outcome::Rejected } else { Outcome::Unknown })
+        (EndJson::Read, ..) => Err(ParseError::Expected("`versions`, and no `dot`, `superseded` or `retried`")),
+        (EndJson::Rejected | EndJson::Unknown, None, None, None) if !retried && level == AchievedLevel::default() => {
+            Ok(if end == EndJson::Rejected { Outcome::Rejected } else { Outcome::Unknown })
         }
-        (EndJson::Refused | EndJson::Unknown, ..) => Err(ParseError::Expected("no response fields")),
+        (EndJson::Rejected | EndJson::Unknown, ..) => Err(ParseError::Expected("no response fields")),
     }
 }
 

@@ -81,16 +81,14 @@ impl Check {
 }
 
 fn totals(history: &History) -> String {
-    let OutcomeCounts { written, read: shown, rejected: refused, unknown } = history.outcomes();
+    let OutcomeCounts { written, read, rejected, unknown } = history.outcomes();
     let operations = pluralize(history.totals().0, "operation");
     let keys = pluralize(history.keys().count(), "key");
-    let rests = match history.quiescent_times().len() {
+    let quiescent = match history.quiescent_times().len() {
         0 => String::new(),
-        count => format!(", at rest {}", pluralize(count, "time")),
+        count => format!(", quiescent {}", pluralize(count, "time")),
     };
-    format!(
-        "{operations} on {keys}: {written} written, {shown} shown, {refused} refused, {unknown} without a reply{rests}"
-    )
+    format!("{operations} on {keys}: {written} written, {read} read, {rejected} rejected, {unknown} unknown{quiescent}")
 }
 
 fn pluralize(count: usize, what: &str) -> String {
@@ -103,21 +101,21 @@ fn describe(output: &mut CommandOutput, history: &History, violation: &Violation
 }
 
 fn as_json(history: &History, violations: &[Violation]) -> Json {
-    let OutcomeCounts { written, read: shown, rejected: refused, unknown } = history.outcomes();
+    let OutcomeCounts { written, read, rejected, unknown } = history.outcomes();
     let violation = |violation: &Violation| {
         let operations = violation.operations(history);
         json!({
-            "promise": violation.kind.name(),
+            "kind": violation.kind.name(),
             "key": violation.key.to_string(),
-            "what": violation.message,
+            "message": violation.message,
             "operations": operations.into_iter().map(ToString::to_string).collect::<Vec<_>>(),
         })
     };
     json!({
         "operations": history.totals().0,
         "keys": history.keys().count(),
-        "outcomes": {"written": written, "shown": shown, "refused": refused, "unknown": unknown},
-        "rests": history.quiescent_times().len(),
+        "outcomes": {"written": written, "read": read, "rejected": rejected, "unknown": unknown},
+        "quiescent": history.quiescent_times().len(),
         "violations": violations.iter().map(violation).collect::<Vec<_>>(),
     })
 }

@@ -47,7 +47,7 @@ fn encoding_matches_golden_lines() {
         ),
         (
             begin(put, RequestedLevel::default()),
-            r#"{"at":9,"op":[3,17],"begin":"put","key":"cart","value":"v1","replaces":"held"}"#,
+            r#"{"at":9,"op":[3,17],"begin":"put","key":"cart","value":"v1","replaces":"current"}"#,
         ),
         (
             begin(delete(Replaces::Nothing), RequestedLevel::default()),
@@ -55,28 +55,28 @@ fn encoding_matches_golden_lines() {
         ),
         (
             begin(delete(context), RequestedLevel::default()),
-            r#"{"at":9,"op":[3,17],"begin":"delete","key":"cart","replaces":{"shown":[3,16]}}"#,
+            r#"{"at":9,"op":[3,17],"begin":"delete","key":"cart","replaces":{"context":[3,16]}}"#,
         ),
-        (binary, r#"{"at":9,"op":[3,17],"begin":"put","keyHex":"ff","valueHex":"fe","replaces":"held"}"#),
+        (binary, r#"{"at":9,"op":[3,17],"begin":"put","keyHex":"ff","valueHex":"fe","replaces":"current"}"#),
         (
             end(written),
             concat!(
                 r#"{"at":9,"op":[3,17],"end":"written","dot":"00000000000000a1:5","superseded":["#,
-                r#""00000000000000a1:5"],"retried":true,"level":{"n":3,"quorum":2,"owners":1,"fallbacks":1}}"#
+                r#""00000000000000a1:5"],"retried":true,"level":{"n":3,"quorum":2,"replicas":1,"fallbacks":1}}"#
             ),
         ),
         (
             end(Outcome::Read { versions, tombstones: true, level: AchievedLevel::default() }),
             concat!(
-                r#"{"at":9,"op":[3,17],"end":"shown","versions":[{"dot":"00000000000000a1:5","value":"v1"},"#,
+                r#"{"at":9,"op":[3,17],"end":"read","versions":[{"dot":"00000000000000a1:5","value":"v1"},"#,
                 r#"{"dot":"00000000000000a1:5","deleted":true}],"tombstones":true}"#
             ),
         ),
-        (end(Outcome::Rejected), r#"{"at":9,"op":[3,17],"end":"refused"}"#),
+        (end(Outcome::Rejected), r#"{"at":9,"op":[3,17],"end":"rejected"}"#),
         (end(Outcome::Unknown), r#"{"at":9,"op":[3,17],"end":"unknown"}"#),
-        (Event::Quiescent, r#"{"at":9,"rest":true}"#),
+        (Event::Quiescent, r#"{"at":9,"quiescent":true}"#),
     ];
-    assert_eq!(header(), r#"{"sloop":"history","format":1}"#);
+    assert_eq!(header(), r#"{"sloop":"history","format":2}"#);
     for (event, bytes) in golden {
         assert_eq!(encode_event(Timestamp(9), &event), bytes);
         assert_eq!(decode_event(bytes.as_bytes()).unwrap(), (Timestamp(9), event));
@@ -113,11 +113,11 @@ fn actions() -> impl Strategy<Value = Action> {
 }
 
 fn outcomes() -> impl Strategy<Value = Outcome> {
-    let shown = (dots(), values()).prop_map(|(dot, value)| ObservedVersion { dot, value });
+    let versions = (dots(), values()).prop_map(|(dot, value)| ObservedVersion { dot, value });
     let superseded = proptest::collection::vec(dots(), 0..4);
     let written = (dots(), superseded, levels(), any::<bool>())
         .prop_map(|(dot, superseded, level, retried)| Outcome::Written { dot, superseded, level, retried });
-    let read = (proptest::collection::vec(shown, 0..4), any::<bool>(), levels())
+    let read = (proptest::collection::vec(versions, 0..4), any::<bool>(), levels())
         .prop_map(|(versions, tombstones, level)| Outcome::Read { versions, tombstones, level });
     prop_oneof![Just(Outcome::Rejected), Just(Outcome::Unknown), written, read]
 }
@@ -161,22 +161,25 @@ fn read_lines(lines: &[&str]) -> Result<History, String> {
 #[test]
 fn errors_name_the_line_and_the_reason() {
     let begin_read = r#"{"at":1,"op":[1,1],"begin":"read","key":"k"}"#;
-    let put = |op: &str| format!(r#"{{"at":1,"op":{op},"begin":"put","key":"k","value":"v","replaces":"held"}}"#);
+    let put = |op: &str| format!(r#"{{"at":1,"op":{op},"begin":"put","key":"k","value":"v","replaces":"current"}}"#);
     let (put, same) = (put("[1,2]"), put("[1,3]"));
-    let shown = r#"{"at":2,"op":[1,1],"end":"shown","versions":[]}"#;
+    let end_read = r#"{"at":2,"op":[1,1],"end":"read","versions":[]}"#;
     let cases: [(&[&str], &str); 14] = [
         (&["{}"], "a.jsonl:2: expected `at`, the time in microseconds"),
-        (&[r#"{"at":1}"#], "a.jsonl:2: expected `op` with either `begin` or `end`, or `rest`"),
+        (&[r#"{"at":1}"#], "a.jsonl:2: expected `op` with either `begin` or `end`, or `quiescent`"),
         (&["nonsense"], "a.jsonl:2: not an event: expected ident at line 1 column 2"),
         (&[r#"{"at":1,"of":2}"#], "a.jsonl:2: not an event: unknown field `of`"),
         (&[r#"{"at":1,"op":[1,1],"begin":"read"}"#], "a.jsonl:2: expected one of `key` and `keyHex`"),
-        (&[r#"{"at":1,"op":[1,1],"begin":"put","key":"k","value":"v"}"#], "a.jsonl:2: expected `replaces`: \"held\""),
+        (
+            &[r#"{"at":1,"op":[1,1],"begin":"put","key":"k","value":"v"}"#],
+            "a.jsonl:2: expected `replaces`: \"current\"",
+        ),
         (&[r#"{"at":1,"op":[1,1],"begin":"read","keyHex":"f"}"#], "a.jsonl:2: expected an even number"),
         (&[r#"{"at":1,"op":[1,1],"end":"written","dot":"x:1"}"#], "a.jsonl:2: expected a version id"),
-        (&[r#"{"at":1,"op":[1,1],"end":"refused","dot":"1:1"}"#], "a.jsonl:2: expected no response fields"),
+        (&[r#"{"at":1,"op":[1,1],"end":"rejected","dot":"1:1"}"#], "a.jsonl:2: expected no response fields"),
         (&[begin_read, begin_read], "a.jsonl:3: 1#1 begins a second time"),
-        (&[shown], "a.jsonl:2: 1#1 ends before it begins"),
-        (&[begin_read, shown, shown], "a.jsonl:4: 1#1 ends a second time"),
+        (&[end_read], "a.jsonl:2: 1#1 ends before it begins"),
+        (&[begin_read, end_read, end_read], "a.jsonl:4: 1#1 ends a second time"),
         (
             &[begin_read, r#"{"at":2,"op":[1,1],"end":"written","dot":"1:1"}"#],
             "a.jsonl:3: 1#1 has the wrong kind of end",
@@ -187,17 +190,17 @@ fn errors_name_the_line_and_the_reason() {
         let error = read_lines(lines).unwrap_err();
         assert!(error.starts_with(expected), "{error}");
     }
-    assert!(read_lines(&[begin_read, &put, shown]).is_ok());
+    assert!(read_lines(&[begin_read, &put, end_read]).is_ok());
 }
 
 #[test]
 fn the_first_line_must_name_the_format() {
     let error = |text: &str| read("-", text.as_bytes()).unwrap_err().to_string();
-    assert_eq!(error(""), r#"-:1: the first line must be {"sloop":"history","format":1}"#);
-    assert_eq!(error("{\"sloop\":\"dump\",\"format\":1}\n"), error(""));
+    assert_eq!(error(""), r#"-:1: the first line must be {"sloop":"history","format":2}"#);
+    assert_eq!(error("{\"sloop\":\"dump\",\"format\":2}\n"), error(""));
     assert_eq!(
-        error("{\"sloop\":\"history\",\"format\":2}\n"),
-        "-:1: the file has format 2, but this sloop reads format 1"
+        error("{\"sloop\":\"history\",\"format\":3}\n"),
+        "-:1: the file has format 3, but this sloop reads format 2"
     );
 }
 

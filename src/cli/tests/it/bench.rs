@@ -100,7 +100,7 @@ fn check_accepts_a_recorded_run_and_finds_a_lost_write() {
     assert_eq!((&checked["keys"], &checked["outcomes"]["unknown"]), (&1_000.into(), &0.into()), "{checked}");
     let changes = number(&report["latencies"]["read-modify-write"]["count"]);
     assert_eq!(number(&checked["outcomes"]["written"]), 1_000.0 + changes, "{checked}");
-    assert_eq!(number(&checked["outcomes"]["shown"]), 2_000.0, "{checked}");
+    assert_eq!(number(&checked["outcomes"]["read"]), 2_000.0, "{checked}");
 
     // Change the last read so that it misses the key's value.
     let recorded = std::fs::read_to_string(&path).unwrap();
@@ -109,7 +109,7 @@ fn check_accepts_a_recorded_run_and_finds_a_lost_write() {
     event["versions"] = Value::Array(vec![]);
     std::fs::write(&path, recorded.replace(last, &event.to_string())).unwrap();
     let (code, checked, stderr) = check(&path);
-    assert_eq!((code, &checked["violations"][0]["promise"]), (Some(1), &"missed-write".into()), "{stderr}");
+    assert_eq!((code, &checked["violations"][0]["kind"]), (Some(1), &"missed-write".into()), "{stderr}");
     assert!(stderr.contains("broken"), "{stderr}");
 }
 
@@ -147,7 +147,7 @@ fn invalid_histories_and_options_are_refused() {
 
     let (code, _, stderr) = check(&folder.path().join("none"));
     assert!(code == Some(2) && stderr.contains("none: "), "{stderr}");
-    std::fs::write(&path, "{\"sloop\":\"history\",\"format\":1}\n{}\n").unwrap();
+    std::fs::write(&path, "{\"sloop\":\"history\",\"format\":2}\n{}\n").unwrap();
     let (code, _, stderr) = check(&path);
     assert!(code == Some(2) && stderr.contains("a.jsonl:2: expected `at`"), "{stderr}");
 }

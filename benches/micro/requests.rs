@@ -42,8 +42,8 @@ impl SingleShard {
     fn new() -> SingleShard {
         let view = View::standalone("node-a", ShardMap { count: 1, salt: 0 }, DEFAULT_PARTITIONS);
         let config = ShardConfig::new(ContextKey::new(7), CoreId(0), ActorId(1), view);
-        let (shard, responses) = (Shard::new(NOW.instant, config), BytesMut::new());
-        let mut node = SingleShard { shard, engine: engine(), effects: Effects::new(), responses };
+        let shard = Shard::new(NOW.instant, config);
+        let mut node = SingleShard { shard, engine: engine(), effects: Effects::new(), responses: BytesMut::new() };
         for first in (0..KEYS).step_by(BATCH) {
             node.serve_batch(&batch(put, first));
         }
@@ -85,10 +85,12 @@ impl SingleShard {
                 Effect::Reply { id, outcome } => {
                     encode_response(&mut self.responses, CorrelationId(id.0), &ClientResponse::Single(outcome))
                 }
-                other => unreachable!("a node alone needs no {other:?}"),
+                other => unreachable!("a single node emits no {other:?}"),
             }
         }
-        loaded.into_iter().for_each(|input| self.feed(input));
+        for input in loaded {
+            self.feed(input);
+        }
     }
 }
 
@@ -118,7 +120,8 @@ fn batch(request: fn(usize) -> Request, first: usize) -> Vec<Bytes> {
 
 /// Every request is distinct, because the shard would treat a repeated operation id as a retry.
 fn serve(bencher: Bencher<'_, '_>, request: fn(usize) -> Request) {
-    let (mut node, next) = (SingleShard::new(), Cell::new(KEYS + BATCH));
+    let mut node = SingleShard::new();
+    let next = Cell::new(KEYS + BATCH);
     bencher
         .counter(ItemsCount::new(BATCH))
         .with_inputs(|| batch(request, next.replace(next.get() + BATCH)))

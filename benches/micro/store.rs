@@ -103,7 +103,8 @@ fn group_commit(bencher: Bencher<'_, '_>) {
 /// Looks up a key that has not been flushed yet.
 #[divan::bench]
 fn lookup_in_memtable(bencher: Bencher<'_, '_>) {
-    let (mut engine, key) = (engine(), key(17));
+    let mut engine = engine();
+    let key = key(17);
     commit(&mut engine, batch());
     assert!(matches!(engine.lookup(&key), Lookup::Found(_)));
     bencher.bench_local(|| engine.lookup(black_box(&key)));
@@ -112,7 +113,8 @@ fn lookup_in_memtable(bencher: Bencher<'_, '_>) {
 /// Looks up a key that is cached.
 #[divan::bench]
 fn lookup_in_cache(bencher: Bencher<'_, '_>) {
-    let (mut engine, key) = (engine(), key(17));
+    let mut engine = engine();
+    let key = key(17);
     assert_eq!(engine.lookup(&key), Lookup::Fetch);
     engine.on_fetched(key.clone(), Some(Arc::new(siblings(0..1, 256))));
     assert!(matches!(engine.lookup(&key), Lookup::Found(_)));
@@ -122,12 +124,14 @@ fn lookup_in_cache(bencher: Bencher<'_, '_>) {
 /// Updates the Merkle tree for a write that replaces this many siblings.
 #[divan::bench(args = [0, 1, 8])]
 fn update_merkle_leaf(bencher: Bencher<'_, '_>, count: usize) {
-    let (ring, key, before) = (Ring::new(DEFAULT_PARTITIONS), key(17), siblings(0..count, 256));
+    let ring = Ring::new(DEFAULT_PARTITIONS);
+    let key = key(17);
+    let before = siblings(0..count, 256);
     let after = before.create(dot(1_000, 1), write(256, Supersedes::All)).unwrap().versions;
-    let held = (count > 0).then_some(&before);
+    let stored = if count > 0 { Some(&before) } else { None };
     let mut merkle_trees = MerkleTrees::default();
     bencher.bench_local(|| {
-        let shift = LeafDelta::between(black_box(&key), black_box(held), Some(black_box(&after)));
-        merkle_trees.apply_delta(ring, &key, shift);
+        let delta = LeafDelta::between(black_box(&key), black_box(stored), Some(black_box(&after)));
+        merkle_trees.apply_delta(ring, &key, delta);
     });
 }

@@ -13,7 +13,8 @@ const OTHER: usize = 1_000;
 /// Joins two version sets with this many siblings each. Half of the siblings are in both.
 #[divan::bench(args = [1, 2, 8, 64])]
 fn join(bencher: Bencher<'_, '_>, count: usize) {
-    let (local, other) = (siblings(0..count, 16), siblings(count / 2..count + count / 2, 16));
+    let local = siblings(0..count, 16);
+    let other = siblings(count / 2..count + count / 2, 16);
     bencher.bench_local(|| black_box(&local).join(black_box(&other)));
 }
 

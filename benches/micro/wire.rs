@@ -14,7 +14,8 @@ use crate::fixtures::{self, VALUE_BYTES, dot, key, value};
 const FRAMES: usize = 128;
 
 const WRITTEN_AT: WallTime = WallTime(1_728_000_000_000);
-const LEVEL: QuorumReport = QuorumReport {
+const CONTEXT: Bytes = Bytes::from_static(&[7; 37]);
+const QUORUM: QuorumReport = QuorumReport {
     n: 1,
     required: 1,
     replicas: 1,
@@ -35,21 +36,20 @@ fn put(bytes: usize) -> ClientRequest {
 }
 
 fn found(bytes: usize) -> ClientResponse {
-    let mut sibling = Sibling::default();
-    (sibling.dot, sibling.value, sibling.written_at) = (dot(0, 7), value(bytes), WRITTEN_AT);
-    let context = Bytes::from_static(&[7; 37]);
-    ClientResponse::Single(Ok(Reply::Read(ReadResult {
-        siblings: vec![sibling],
-        context,
-        quorum: LEVEL,
-        replica_names: vec![],
-    })))
+    let sibling = Sibling { dot: dot(0, 7), value: value(bytes), written_at: WRITTEN_AT, expires_at: None };
+    let result = ReadResult { siblings: vec![sibling], context: CONTEXT, quorum: QUORUM, replica_names: vec![] };
+    ClientResponse::Single(Ok(Reply::Read(result)))
 }
 
 fn written() -> ClientResponse {
-    let mut written = WriteResult::default();
-    (written.dot, written.context, written.superseded) = (dot(0, 7), Bytes::from_static(&[7; 37]), [dot(0, 6)].into());
-    (written.written_at, written.quorum) = (WRITTEN_AT, LEVEL);
+    let written = WriteResult {
+        dot: dot(0, 7),
+        context: CONTEXT,
+        superseded: [dot(0, 6)].into(),
+        written_at: WRITTEN_AT,
+        quorum: QUORUM,
+        ..WriteResult::default()
+    };
     ClientResponse::Single(Ok(Reply::Write(written)))
 }
 

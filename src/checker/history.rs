@@ -87,13 +87,13 @@ pub struct AchievedLevel {
 }
 
 impl From<message::QuorumReport> for AchievedLevel {
-    fn from(level: message::QuorumReport) -> AchievedLevel {
+    fn from(report: message::QuorumReport) -> AchievedLevel {
         AchievedLevel {
-            n: level.n,
-            quorum: level.required,
-            replicas: level.replicas,
-            fallbacks: level.fallbacks,
-            stale_ms: level.staleness_ms,
+            n: report.n,
+            quorum: report.required,
+            replicas: report.replicas,
+            fallbacks: report.fallbacks,
+            stale_ms: report.staleness_ms,
         }
     }
 }

@@ -347,21 +347,14 @@ fn decode_outcome(end: EndJson, json: EventJson) -> Result<Outcome, ParseError> 
 
 fn decode_version(version: VersionJson) -> Result<ObservedVersion, ParseError> {
     let dot = parse_dot(&version.dot)?;
-    if version.deleted {
-        let is_value = version.value.is_some() || version.value_hex.is_some();
-        return if is_value {
-            Err(ParseError::Expected(EXPECTED_VERSION))
-        } else {
-            Ok(ObservedVersion { dot, value: None })
-        };
-    }
-    Ok(ObservedVersion {
-        dot,
-        value: Some(Value::new(decode_bytes(version.value, version.value_hex, EXPECTED_VERSION)?)?),
-    })
+    let expected = "a version with one of `value`, `valueHex` and `deleted`";
+    let value = match (version.deleted, version.value, version.value_hex) {
+        (true, None, None) => None,
+        (true, ..) => return Err(ParseError::Expected(expected)),
+        (false, text, digits) => Some(Value::new(decode_bytes(text, digits, expected)?)?),
+    };
+    Ok(ObservedVersion { dot, value })
 }
-
-const EXPECTED_VERSION: &str = "a version with one of `value`, `valueHex` and `deleted`";
 
 /// Parses a dot: the actor as up to 16 hexadecimal digits, a colon, and the counter.
 fn parse_dot(text: &str) -> Result<Dot, ParseError> {

@@ -105,8 +105,10 @@ impl Lab {
 }
 
 fn list() -> Result<CommandOutput, CliError> {
-    let row = |builtin: &Builtin| Ok([builtin.name.to_owned(), builtin.parse()?.experiment.title]);
-    let rows = BUILTIN.iter().map(row).collect::<Result<Vec<_>, CliError>>()?;
+    let mut rows = vec![];
+    for builtin in BUILTIN {
+        rows.push([builtin.name.to_owned(), builtin.parse()?.experiment.title]);
+    }
     let mut output = CommandOutput::default();
     table(&mut output, &["NAME", "DESCRIPTION"], rows);
     output.line("Run one with `sloop lab run NAME`, or all of them with `sloop lab run all --quick` (10 minutes).");
@@ -116,9 +118,8 @@ fn list() -> Result<CommandOutput, CliError> {
 fn builtin(name: &str) -> Result<Builtin, CliError> {
     Builtin::named(name).ok_or_else(|| {
         let suggestion = nearest(name, BUILTIN.iter().map(|builtin| builtin.name)).unwrap_or_default();
-        CliError::usage(format!(
-            "there is no experiment {name:?}: did you mean {suggestion:?}? `sloop lab list` lists all"
-        ))
+        let hint = format!("did you mean {suggestion:?}? `sloop lab list` lists all");
+        CliError::usage(format!("there is no experiment {name:?}: {hint}"))
     })
 }
 
@@ -141,9 +142,10 @@ impl Run {
                 }
             }
         }
-        let failed =
-            (!failed.is_empty()).then(|| CliError::failure(format!("assertions failed: {}", failed.join("; "))));
-        CommandOutput::default().or_fail(failed)
+        if !failed.is_empty() {
+            return Err(CliError::failure(format!("assertions failed: {}", failed.join("; "))));
+        }
+        Ok(CommandOutput::default())
     }
 
     /// Parses all selected experiments, so that errors surface before the first one starts.
@@ -163,7 +165,7 @@ impl Run {
         Ok(vec![self.plan(&self.name, builtin(&self.name)?.parse()?)])
     }
 
-    fn plan(&self, name: &str, Parsed { experiment: mut experiment, notes, mut text }: Parsed) -> PlannedExperiment {
+    fn plan(&self, name: &str, Parsed { mut experiment, notes, mut text }: Parsed) -> PlannedExperiment {
         for line in notes {
             print_stderr(&format!("{name}: {line}"));
         }
@@ -186,7 +188,7 @@ impl Run {
         if self.addr.is_none() {
             return Ok(vec![]);
         }
-        let all = self.node().addresses()?;
+        let all = self.client_args().addresses()?;
         let address = |node: &str| {
             let found = node.trim().to_socket_addrs().ok().and_then(|mut found| found.next());
             found.ok_or_else(|| CliError::failure(format!("--addr {node}: the name has no address")))
@@ -194,7 +196,7 @@ impl Run {
         all.split(',').map(address).collect()
     }
 
-    fn node(&self) -> ClientArgs {
+    fn client_args(&self) -> ClientArgs {
         ClientArgs { addr: self.addr.clone(), token: self.token.clone(), tls_ca: None, deadline: None }
     }
 
@@ -206,7 +208,7 @@ impl Run {
     ) -> Result<Vec<AssertionResult>, CliError> {
         let (tls, token) = match addresses {
             [] => (None, String::new()),
-            _ => (self.node().client_tls()?, token(self.token.clone())?.unwrap_or_default()),
+            _ => (self.client_args().client_tls()?, token(self.token.clone())?.unwrap_or_default()),
         };
         let token = Token::new(token).map_err(CliError::usage)?;
         let directory = self.create_results_directory(name)?;
@@ -233,7 +235,7 @@ impl Run {
         results::write(&result, &assertions, text, env!("BUILD_COMMIT"), &directory)?;
         let report = directory.join(REPORT);
         let output = if self.json {
-            let assertions: Vec<Json> = assertions.iter().map(|AssertionResult { description, passed, detail }| json!({ "description": description, "passed": passed, "detail": detail })).collect();
+            let assertions: Vec<Json> = assertions.iter().map(assertion_json).collect();
             CommandOutput::json(&json!({ "experiment": name, "assertions": assertions, "report": report }))
         } else {
             let mut output = CommandOutput::default();
@@ -255,4 +257,8 @@ impl Run {
         fs::create_dir_all(&directory).map_err(CliError::for_path(&directory))?;
         Ok(directory.canonicalize()?)
     }
+}
+
+fn assertion_json(AssertionResult { description, passed, detail }: &AssertionResult) -> Json {
+    json!({ "description": description, "passed": passed, "detail": detail })
 }

@@ -120,7 +120,7 @@ mod tests {
 
     /// Returns a run of 4 s with gets of 1 to 1,000 us and one put of 2 s.
     fn sample_stats() -> RunStats {
-        let mut stats = RunStats::new();
+        let mut stats = RunStats::default();
         for micros in 1..=1_000 {
             stats.record_success(OpKind::Get, Duration::from_micros(micros));
         }
@@ -147,7 +147,7 @@ mod tests {
 
     #[test]
     fn latencies_saturate_at_the_maximum() {
-        let mut stats = RunStats::new();
+        let mut stats = RunStats::default();
         stats.record_success(OpKind::Put, Duration::from_secs(86_400));
         stats.record_success(OpKind::Put, Duration::ZERO);
         let latency = LatencySummary::of(stats.latencies(OpKind::Put));
@@ -191,7 +191,7 @@ mod tests {
 
     #[test]
     fn a_run_without_operations_has_no_throughput() {
-        let stats = RunStats::new();
+        let stats = RunStats::default();
         assert_eq!((stats.throughput(), stats.summaries().count()), (0.0, 0));
     }
 

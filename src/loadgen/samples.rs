@@ -53,8 +53,15 @@ pub struct Sample {
     pub weight: u32,
 }
 
+impl Sample {
+    /// Creates a sample of a single operation that is neither stale nor delayed.
+    pub fn new(start_us: i64, latency_us: u32, operation: &'static str, result: OpResult) -> Sample {
+        Sample { start_us, latency_us, operation, result, is_stale: false, delay_ms: None, weight: 1 }
+    }
+}
+
 /// The samples of a run. Failures and misses are rare, so they are downsampled separately.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 pub struct Samples {
     common: Downsampler,
     rare: Downsampler,
@@ -73,7 +80,8 @@ struct Downsampler {
 impl Samples {
     /// Creates a collection that retains at most `capacity` common and `capacity` rare samples.
     pub fn with_capacity(capacity: usize) -> Samples {
-        Samples { common: Downsampler::with_capacity(capacity), rare: Downsampler::with_capacity(capacity) }
+        let empty = Downsampler { capacity, stride: 1, seen: 0, samples: vec![] };
+        Samples { common: empty.clone(), rare: empty }
     }
 
     /// Adds one operation.
@@ -98,17 +106,7 @@ impl Samples {
     }
 }
 
-impl Default for Downsampler {
-    fn default() -> Downsampler {
-        Downsampler::with_capacity(0)
-    }
-}
-
 impl Downsampler {
-    fn with_capacity(capacity: usize) -> Downsampler {
-        Downsampler { capacity, stride: 1, seen: 0, samples: vec![] }
-    }
-
     fn add(&mut self, sample: Sample) {
         if self.capacity == 0 {
             return;
@@ -154,7 +152,7 @@ mod tests {
     use super::*;
 
     fn sample(start_us: i64, result: OpResult) -> Sample {
-        Sample { start_us, latency_us: 1, operation: "get", result, is_stale: false, delay_ms: None, weight: 1 }
+        Sample::new(start_us, 1, "get", result)
     }
 
     #[test]
@@ -192,7 +190,7 @@ mod tests {
 
     #[test]
     fn zero_capacity_stores_nothing() {
-        let mut samples = Samples::default();
+        let mut samples = Samples::with_capacity(0);
         samples.add(sample(1, OpResult::Failed));
         assert!(samples.into_vec().is_empty());
     }

@@ -2,7 +2,7 @@
 //!
 //! Requests are those that the bundled clients send by default: each has a deadline and the time at which it was sent,
 //! and each write has an operation id. The generator neither retries nor hedges, so like the Python client it sets no
-//! [`Sent::max_delay_ms`].
+//! [`SendTime::max_delay_ms`].
 //!
 //! To save CPU time, each kind of request is encoded once as a template. Sending a request copies the template and
 //! fills in the variable fields.
@@ -35,7 +35,7 @@ use crate::workload::OpGenerator;
 pub struct SloopCodec {
     token: Token,
     is_ready: bool,
-    /// The zero of the clock for [`Sent::sent_at_ms`].
+    /// The zero of the clock for [`SendTime::sent_at_ms`].
     epoch: Instant,
     operation_ids: Option<Arc<OperationIds>>,
     get: Template,
@@ -71,14 +71,9 @@ impl SloopCodec {
     /// # Errors
     /// Fails if the operating system cannot provide random numbers for the operation ids.
     pub fn new(token: Token, options: RequestConfig) -> io::Result<SloopCodec> {
-        let deadline_ms = (options.deadline.min(MAX_TIMEOUT).as_millis() as u32 * 9 / 10).max(1);
-        let sent = Some(SendTime { sent_at_ms: 0, max_delay_ms: 0 });
-        let read = RequestOptions {
-            quorum: options.read_quorum,
-            timeout_ms: deadline_ms,
-            send_time: sent,
-            ..RequestOptions::default()
-        };
+        let timeout_ms = (options.deadline.min(MAX_TIMEOUT).as_millis() as u32 * 9 / 10).max(1);
+        let send_time = Some(SendTime { sent_at_ms: 0, max_delay_ms: 0 });
+        let read = RequestOptions { quorum: options.read_quorum, timeout_ms, send_time, ..RequestOptions::default() };
         let write = RequestOptions { quorum: options.write_quorum, ..read };
         let expiry = options.ttl.map(|ttl| Expiry::After(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX)));
         let put = RequestOptions { expiry, ..write };
@@ -153,7 +148,7 @@ impl Codec for SloopCodec {
                     self.is_ready = true;
                     Ok(Some(Decoded { bytes, message: Message::Ready }))
                 }
-                Some((Err(failure), _)) => Err(request_error(&failure)),
+                Some((Err(error), _)) => Err(request_error(&error)),
             };
         }
         let Some((id, peek, bytes)) = peek(from).map_err(RequestError::malformed)? else { return Ok(None) };
@@ -161,8 +156,8 @@ impl Codec for SloopCodec {
             Peek::Read { siblings: 0, .. } => Outcome::Absent,
             Peek::Read { context, .. } => Outcome::Found { context },
             Peek::Write => Outcome::Written,
-            Peek::Error(failure) if id == CorrelationId::NONE => return Err(request_error(&failure)),
-            Peek::Error(failure) => Outcome::Failed(request_error(&failure)),
+            Peek::Error(error) if id == CorrelationId::NONE => return Err(request_error(&error)),
+            Peek::Error(error) => Outcome::Failed(request_error(&error)),
             Peek::Other { kind } => {
                 return Err(RequestError::malformed(format!("unexpected response of kind {kind:#04x}")));
             }
@@ -179,8 +174,7 @@ impl Codec for SloopCodec {
                 let versions = found.siblings.into_iter().map(observe).collect();
                 sloop_checker::Outcome::Read { versions, tombstones: false, level: found.quorum.into() }
             }
-            // The version has already been replaced and has no dot, so the checker must identify the write by its
-            // value.
+            // The version was already replaced and has no dot, so the checker must identify the write by its value.
             Ok(ClientResponse::Single(Ok(Reply::Write(written)))) if written.dot == Dot::NONE => {
                 sloop_checker::Outcome::Unknown
             }
@@ -190,7 +184,7 @@ impl Codec for SloopCodec {
                 level: written.quorum.into(),
                 retried: written.deduplicated || written.incomplete,
             },
-            Ok(ClientResponse::Single(Err(failure))) if !failure.may_have_written() => sloop_checker::Outcome::Rejected,
+            Ok(ClientResponse::Single(Err(error))) if !error.may_have_written() => sloop_checker::Outcome::Rejected,
             Ok(_) | Err(_) => sloop_checker::Outcome::Unknown,
         }
     }
@@ -311,7 +305,7 @@ impl Template {
             offset += 8;
         }
         offset = fill(offset, &sent_ms.to_le_bytes());
-        offset += 2 + 1; // start timeout, and tag of the write mode
+        offset += 2 + 1; // maximum delay, and tag of the write mode
         if let Some(context) = context {
             offset = fill(offset + 4, context);
         }
@@ -321,8 +315,8 @@ impl Template {
     }
 }
 
-fn request_error(failure: &ServerError) -> RequestError {
-    let kind = match failure {
+fn request_error(error: &ServerError) -> RequestError {
+    let kind = match error {
         ServerError::Malformed { .. } => "malformed request",
         ServerError::Length(_) => "length",
         ServerError::ReservedKey => "reserved key",
@@ -336,10 +330,10 @@ fn request_error(failure: &ServerError) -> RequestError {
         ServerError::QuorumNotMet { .. } => "quorum not met",
         ServerError::Overloaded { .. } => "overloaded",
         ServerError::DiskFull => "disk full",
-        ServerError::WalFailed { .. } => "writes stopped",
+        ServerError::WalFailed { .. } => "WAL failed",
         ServerError::Unreadable { .. } => "unreadable",
         ServerError::ReplyTooLarge { .. } => "reply too large",
-        ServerError::ShuttingDown => "stopping",
+        ServerError::ShuttingDown => "shutting down",
         ServerError::Unauthorized => "unauthorized",
         ServerError::Forbidden { .. } => "forbidden",
         ServerError::UnsupportedVersion { .. } => "version",
@@ -351,8 +345,8 @@ fn request_error(failure: &ServerError) -> RequestError {
     };
     RequestError {
         kind,
-        message: failure.to_string(),
-        is_retryable: matches!(failure, ServerError::Overloaded { .. } | ServerError::TooLate { .. }),
+        message: error.to_string(),
+        is_retryable: matches!(error, ServerError::Overloaded { .. } | ServerError::TooLate { .. }),
     }
 }
 

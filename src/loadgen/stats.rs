@@ -18,7 +18,7 @@ const LATENCY_RESOLUTION: Duration = Duration::from_nanos(64);
 /// The statistics of one thread, or of a whole run.
 #[derive(Clone, Debug)]
 pub struct RunStats {
-    /// Latencies of successful operations in nanoseconds, with three significant digits, in the order of [`Kind::ALL`].
+    /// Latencies of successful operations in nanoseconds, with three significant digits, indexed by [`OpKind`].
     latencies: [Histogram<u64>; OpKind::ALL.len()],
     /// Reads that found a value.
     pub hits: u64,
@@ -71,9 +71,8 @@ impl Spread {
     }
 }
 
-impl RunStats {
-    /// Creates empty statistics.
-    pub fn new() -> RunStats {
+impl Default for RunStats {
+    fn default() -> RunStats {
         let nanos = |time: Duration| time.as_nanos() as u64;
         let histogram = || Histogram::new_with_bounds(nanos(LATENCY_RESOLUTION), nanos(MAX_LATENCY), 3);
         let latencies = std::array::from_fn(|_| histogram().expect("the bounds are valid"));
@@ -84,10 +83,12 @@ impl RunStats {
             errors: ErrorCounts::default(),
             unstarted: 0,
             elapsed: Duration::ZERO,
-            samples: Samples::default(),
+            samples: Samples::with_capacity(0),
         }
     }
+}
 
+impl RunStats {
     /// Counts a successful operation.
     pub fn record_success(&mut self, kind: OpKind, latency: Duration) {
         self.latencies[kind as usize].saturating_record(latency.as_nanos() as u64);
@@ -112,6 +113,20 @@ impl RunStats {
         self.latencies.iter().map(Histogram::len).sum()
     }
 
+    /// Checks that a preload wrote all of its `keys`.
+    ///
+    /// # Errors
+    /// Returns a message with the number of keys that were written and the first error.
+    pub fn check_preload(&self, keys: u64) -> Result<(), String> {
+        let written = self.operations();
+        if written == keys {
+            return Ok(());
+        }
+        let reason =
+            self.errors.kinds().next().map_or("the server does not respond", |(_, errors)| &errors.first_message);
+        Err(format!("only {written} of {keys} keys were written: {reason}"))
+    }
+
     /// Merges the statistics of another thread of the same run.
     pub fn merge(&mut self, other: &RunStats) {
         for (latencies, more) in self.latencies.iter_mut().zip(&other.latencies) {
@@ -123,12 +138,6 @@ impl RunStats {
         self.elapsed = self.elapsed.max(other.elapsed);
         self.errors.merge(&other.errors);
         self.samples.merge(&other.samples);
-    }
-}
-
-impl Default for RunStats {
-    fn default() -> RunStats {
-        RunStats::new()
     }
 }
 

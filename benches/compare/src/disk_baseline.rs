@@ -19,7 +19,7 @@ pub(crate) fn measure_group_commit(
     duration: Duration,
 ) -> io::Result<RunStats> {
     let record_bytes = KEY_BYTES + generator.value().len();
-    let mut stats = RunStats::new();
+    let mut stats = RunStats::default();
     let start = now();
     while stats.elapsed < duration {
         let commit_start = now();

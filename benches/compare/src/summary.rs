@@ -199,7 +199,7 @@ mod tests {
     use super::*;
 
     fn measurement(operations: u64) -> Measurement {
-        let mut stats = RunStats::new();
+        let mut stats = RunStats::default();
         for _ in 0..operations {
             stats.record_success(OpKind::Put, Duration::from_micros(100));
         }

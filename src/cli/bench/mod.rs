@@ -37,8 +37,8 @@ impl Bench {
         if !config.ignored.is_empty() {
             print_stderr(&format!("sloop: note: {}: ignored properties: {}", self.workload, config.ignored.join(", ")));
         }
-        let begin = |path: &String| HistoryWriter::create(path, config.workload.value_bytes);
-        let history = self.history.as_ref().map(begin).transpose()?;
+        let create = |path: &String| HistoryWriter::create(path, config.workload.value_bytes);
+        let history = self.history.as_ref().map(create).transpose()?;
         let done = self.run_phases(&config, &codec, history.as_ref());
         history.map_or(Ok(()), HistoryWriter::finish)?;
         let (preload, measured) = done?;
@@ -60,10 +60,8 @@ impl Bench {
         let handle = start(&config.load, generators, codec, history.map(|history| (history, Phase::Measured)))?;
         let FinishedRun { stats, .. } = wait_with_progress(handle, "measuring")?;
         if stats.misses > 0 && !self.preload {
-            print_stderr(&format!(
-                "sloop: note: {} reads found no value: --preload writes all keys first",
-                stats.misses
-            ));
+            let misses = stats.misses;
+            print_stderr(&format!("sloop: note: {misses} reads found no value: --preload writes all keys first"));
         }
         Ok((preload, Some(stats)))
     }
@@ -81,19 +79,17 @@ impl Bench {
         let generators = workload.preload(self.seed, self.threads as u64);
         let handle = start(&load, generators, codec, history.map(|history| (history, Phase::Preload)))?;
         let FinishedRun { stats, interrupted } = wait_with_progress(handle, "preloading")?;
-        if stats.operations() == workload.keys {
-            return Ok(stats);
+        match stats.check_preload(workload.keys) {
+            Ok(()) => Ok(stats),
+            Err(_) if interrupted => {
+                let written = stats.operations();
+                Err(CliError::failure(format!(
+                    "preload: only {written} of {} keys were written: stopped",
+                    workload.keys
+                )))
+            }
+            Err(reason) => Err(CliError::failure(format!("preload: {reason}"))),
         }
-        let reason = match stats.errors.kinds().next() {
-            _ if interrupted => "stopped",
-            Some((_, errors)) => &errors.first_message,
-            None => "the node does not respond",
-        };
-        Err(CliError::failure(format!(
-            "preload: only {} of {} keys were written: {reason}",
-            stats.operations(),
-            workload.keys
-        )))
     }
 
     fn summary(
@@ -104,7 +100,7 @@ impl Bench {
     ) -> Result<CommandOutput, CliError> {
         let mut output = CommandOutput::default();
         if self.json {
-            let report = measured.as_ref().unwrap_or(&RunStats::new()).json();
+            let report = measured.as_ref().unwrap_or(&RunStats::default()).json();
             let load =
                 preload.map(|load| json!({ "seconds": load.elapsed.as_secs_f64(), "throughput": load.throughput() }));
             let fields = merge_json(self.config_json(config), json!({ "preload": load }));
@@ -118,7 +114,7 @@ impl Bench {
             }
         }
         let errors = measured.map_or(0, |stats| stats.errors.count());
-        output.or_fail((errors != 0).then(|| CliError::failure(format!("{errors} errors"))))
+        output.or_fail(if errors > 0 { Some(CliError::failure(format!("{errors} errors"))) } else { None })
     }
 }
 
@@ -142,11 +138,13 @@ fn probe_nodes(list: &str, tls: Option<&ClientTls>, codec: &SloopCodec) -> Resul
     let probe = |node: &str| {
         let mut addresses = node.to_socket_addrs().map_err(|error| connect_error(node, error))?;
         let address = addresses.next().ok_or_else(|| connect_error(node, "the name has no address"))?;
-        driver::probe(address, tls, codec).map_err(|reason| match reason == ServerError::Unauthorized.to_string() {
-            true => CliError::failure(format!("{reason}; {TOKEN_HINT}")),
-            false => connect_error(node, reason),
-        })?;
-        Ok(address)
+        match driver::probe(address, tls, codec) {
+            Ok(()) => Ok(address),
+            Err(reason) if reason == ServerError::Unauthorized.to_string() => {
+                Err(CliError::failure(format!("{reason}; {TOKEN_HINT}")))
+            }
+            Err(reason) => Err(connect_error(node, reason)),
+        }
     };
     list.split(',').map(|node| probe(node.trim())).collect()
 }

@@ -273,10 +273,7 @@ mod tests {
     #[test]
     fn invalid_options_are_usage_errors() {
         let cases: [(&[&str], &str); 12] = [
-            (
-                &["--workload", "e"],
-                "--workload e: choose put, get, a, b, c, d, f, sessions, or a file with YCSB's properties",
-            ),
+            (&["--workload", "e"], "--workload e: choose put, get, a, b, c, d, f, sessions, or a file with YCSB's"),
             (&["--distribution", "even"], "--distribution even: choose uniform, zipfian, latest"),
             (&["--ttl", "10ms"], "--ttl 10ms: choose 1 second to 100 years"),
             (&["--ttl", "1m", "--history", "h"], "--ttl and --history: choose one"),

@@ -144,7 +144,7 @@ impl Translation {
             self.add_fault(start_ms, stop_ms, &fields);
             self.notes.push(format!(
                 "msg_loss of {node}: TCP retransmits lost packets, so {share} % of its messages are \
-                 {RETRANSMISSION_MS} ms late"
+                 delayed by {RETRANSMISSION_MS} ms"
             ));
         }
         if let Some(Delays { start_ms, stop_ms, delay_range_ms: (min, max) }) = chaos.msg_delay {
@@ -156,11 +156,11 @@ impl Translation {
         }
     }
 
-    /// Adds a fault. `until` is its end time in milliseconds, or its duration if it is not after `at`.
-    fn add_fault(&mut self, at: u64, until: Option<u64>, fields: &str) {
-        let _ = writeln!(self.faults, "[[faults]]\nat = \"{at}ms\"\n{fields}");
+    /// Adds a fault. `until` is its end time in milliseconds, or its duration if it is not after `start_ms`.
+    fn add_fault(&mut self, start_ms: u64, until: Option<u64>, fields: &str) {
+        let _ = writeln!(self.faults, "[[faults]]\nat = \"{start_ms}ms\"\n{fields}");
         if let Some(until) = until {
-            let _ = writeln!(self.faults, "for = \"{}ms\"", if at < until { until - at } else { until });
+            let _ = writeln!(self.faults, "for = \"{}ms\"", if start_ms < until { until - start_ms } else { until });
         }
         self.faults.push('\n');
     }

@@ -13,11 +13,8 @@ fn error(text: &str) -> String {
 fn builtin_experiments_parse_in_both_variants() {
     for builtin in BUILTIN {
         let experiment = builtin.parse().unwrap_or_else(|error| panic!("{error}")).experiment;
-        assert!(
-            !experiment.assertions.is_empty() && !experiment.plots.is_empty() && !experiment.about.is_empty(),
-            "{}",
-            builtin.name
-        );
+        let Experiment { title, about, assertions, plots, .. } = &experiment;
+        assert!(!assertions.is_empty() && !plots.is_empty() && !about.is_empty(), "{title}");
         assert!(!experiment.quick().cases().is_empty());
     }
 }
@@ -27,10 +24,8 @@ fn existing_cluster_skips_faults_and_dependent_assertions() {
     let kept = |name: &str| {
         let (experiment, skipped) = Builtin::named(name).unwrap().parse().unwrap().experiment.for_existing_cluster();
         assert!(experiment.faults.is_empty());
-        (
-            experiment.assertions.into_iter().map(|assertion| assertion.into_inner().description).collect::<Vec<_>>(),
-            skipped.len(),
-        )
+        let descriptions = experiment.assertions.into_iter().map(|assertion| assertion.into_inner().description);
+        (descriptions.collect::<Vec<_>>(), skipped.len())
     };
     let consistent = "No consistency violations".to_owned();
     assert_eq!(kept("chaos"), (vec![consistent.clone(), "96 % of the requests succeed".to_owned()], 1));
@@ -44,8 +39,8 @@ fn quick_soak_overrides_times_and_assertions() {
     let experiment = Builtin::named("soak").unwrap().parse().unwrap().experiment;
     let summary = |experiment: &Experiment| {
         let grace = &experiment.cluster.settings["tombstone_grace"].0[0].0;
-        let (ttl, last_fault) =
-            (experiment.clients[0].get_ref().ttl.unwrap(), experiment.faults.last().unwrap().get_ref().at);
+        let ttl = experiment.clients[0].get_ref().ttl.unwrap();
+        let last_fault = experiment.faults.last().unwrap().get_ref().at;
         format!("{ttl}, {grace}, {last_fault}, {} assertions", experiment.assertions.len())
     };
     assert_eq!(summary(&experiment), "1m, 12m, 22m, 6 assertions");
@@ -152,7 +147,8 @@ fn reactor_jobs_are_translated_with_notes() {
     let Parsed { experiment, notes, text } = Experiment::parse("seed.toml", &text.concat()).unwrap();
     let cases = experiment.cases();
     assert_eq!((cases[0].cluster.nodes, cases[0].cluster.quorum), (3, Quorum { n: 3, r: 1, w: 2 }));
-    let (clients, faults) = (experiment.clients[0].get_ref(), &experiment.faults);
+    let clients = experiment.clients[0].get_ref();
+    let faults = &experiment.faults;
     assert_eq!((clients.script.len(), &clients.script[0].value.0), (2, &"Alice".to_owned()));
     assert_eq!(faults[0].get_ref().duration.map(|time| time.0.as_secs()), Some(3));
     assert!(faults[1].get_ref().share.is_some_and(|share| (69.9..70.1).contains(&share)));

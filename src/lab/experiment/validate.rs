@@ -45,14 +45,11 @@ fn validate_variant(experiment: &Experiment) -> Result<(), ValidationError> {
         return Err(unlocated(message));
     }
     for cluster in cases.iter().map(|case| &case.cluster) {
-        if !cluster.quorum.is_valid() {
-            return Err(unlocated(format!(
-                "{}: R and W are from 1 to N, and N up to {MAX_REPLICATION_FACTOR}",
-                cluster.quorum
-            )));
+        let ClusterCase { nodes, quorum, .. } = *cluster;
+        if !quorum.is_valid() {
+            return Err(unlocated(format!("{quorum}: R and W are from 1 to N, and N up to {MAX_REPLICATION_FACTOR}")));
         }
-        if cluster.nodes < cluster.quorum.n || usize::from(cluster.nodes) > MAX_NODES {
-            let ClusterCase { nodes, quorum, .. } = cluster;
+        if nodes < quorum.n || usize::from(nodes) > MAX_NODES {
             return Err(unlocated(format!("nodes = {nodes}: for {quorum}, choose {} to {MAX_NODES}", quorum.n)));
         }
     }
@@ -158,10 +155,7 @@ fn check_plot(plot: &Plot, clients: &[&str]) -> Result<(), String> {
         (needs_x != plot.x.is_some(), "x is for kind = \"line\", and only for that"),
         (needs_x && plot.measure.is_none(), "a line needs a measure"),
         (plot.metric.is_some() && !has_time, "a metric is drawn over time: kind = \"timeline\""),
-        (
-            plot.kind == PlotKind::Box && plot.by.is_none(),
-            "a box plot needs by, the dimension that has one box per value",
-        ),
+        (plot.kind == PlotKind::Box && plot.by.is_none(), "a box plot needs by, which gets one box per value"),
     ])
     .map_err(|message| format!("{:?}: {message}", plot.title))?;
     check_filter(&plot.filter, clients)

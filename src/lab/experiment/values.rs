@@ -1,14 +1,13 @@
 //! The value types of experiment files, and their syntax.
 
 use std::fmt;
-use std::marker::PhantomData;
 use std::time::Duration;
 
-use serde::de::value::SeqAccessDeserializer;
-use serde::de::{Error as _, IntoDeserializer, SeqAccess, Visitor};
+use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer};
 use sloop_wire::duration::parse_duration;
 use sloop_wire::limits::MAX_REPLICATION_FACTOR;
+use toml::Value;
 
 /// A parameter sweep: one value or a list of values. The experiment runs with each of them.
 #[derive(Clone, Debug, PartialEq)]
@@ -20,40 +19,15 @@ impl<T> From<T> for Sweep<T> {
     }
 }
 
-impl<'de, T: Deserialize<'de>> Deserialize<'de> for Sweep<T> {
+impl<'de, T: DeserializeOwned> Deserialize<'de> for Sweep<T> {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Sweep<T>, D::Error> {
-        from.deserialize_any(OneOrMany(PhantomData))
-    }
-}
-
-struct OneOrMany<T>(PhantomData<T>);
-
-impl<'de, T: Deserialize<'de>> Visitor<'de> for OneOrMany<T> {
-    type Value = Sweep<T>;
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("a value, or a list of values to try")
-    }
-
-    fn visit_seq<A: SeqAccess<'de>>(self, list: A) -> Result<Sweep<T>, A::Error> {
-        let values = Vec::deserialize(SeqAccessDeserializer::new(list))?;
-        if values.is_empty() { Err(A::Error::custom("the list is empty")) } else { Ok(Sweep(values)) }
-    }
-
-    fn visit_str<E: serde::de::Error>(self, value: &str) -> Result<Sweep<T>, E> {
-        T::deserialize(value.into_deserializer()).map(Sweep::from)
-    }
-
-    fn visit_i64<E: serde::de::Error>(self, value: i64) -> Result<Sweep<T>, E> {
-        T::deserialize(value.into_deserializer()).map(Sweep::from)
-    }
-
-    fn visit_f64<E: serde::de::Error>(self, value: f64) -> Result<Sweep<T>, E> {
-        T::deserialize(value.into_deserializer()).map(Sweep::from)
-    }
-
-    fn visit_bool<E: serde::de::Error>(self, value: bool) -> Result<Sweep<T>, E> {
-        T::deserialize(value.into_deserializer()).map(Sweep::from)
+        let values = match Value::deserialize(from)? {
+            Value::Array(values) if values.is_empty() => return Err(D::Error::custom("the list is empty")),
+            Value::Array(values) => values,
+            value => vec![value],
+        };
+        let parsed: Result<Vec<T>, _> = values.into_iter().map(Value::try_into).collect();
+        parsed.map(Sweep).map_err(|error| D::Error::custom(error.message()))
     }
 }
 
@@ -97,31 +71,13 @@ pub struct Text(pub String);
 
 impl<'de> Deserialize<'de> for Text {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Text, D::Error> {
-        struct Any;
-        impl Visitor<'_> for Any {
-            type Value = Text;
-
-            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("a string, a number or a boolean")
-            }
-
-            fn visit_str<E>(self, value: &str) -> Result<Text, E> {
-                Ok(Text(value.to_owned()))
-            }
-
-            fn visit_i64<E>(self, value: i64) -> Result<Text, E> {
-                Ok(Text(value.to_string()))
-            }
-
-            fn visit_f64<E>(self, value: f64) -> Result<Text, E> {
-                Ok(Text(value.to_string()))
-            }
-
-            fn visit_bool<E>(self, value: bool) -> Result<Text, E> {
-                Ok(Text(value.to_string()))
-            }
+        match Value::deserialize(from)? {
+            Value::String(text) => Ok(Text(text)),
+            Value::Integer(number) => Ok(Text(number.to_string())),
+            Value::Float(number) => Ok(Text(number.to_string())),
+            Value::Boolean(flag) => Ok(Text(flag.to_string())),
+            other => Err(D::Error::custom(format!("{other} is not a string, a number or a boolean"))),
         }
-        from.deserialize_any(Any)
     }
 }
 
@@ -157,12 +113,9 @@ impl TryFrom<String> for Quorum {
     type Error = String;
 
     fn try_from(text: String) -> Result<Quorum, String> {
-        let invalid = || {
-            format!(
-                "{text:?} is not of the form \"N3 R2 W2\", with R and W from 1 to N and N up to {MAX_REPLICATION_FACTOR}"
-            )
-        };
-        let (mut n, mut r, mut w) = (None, None, None);
+        let limits = format!("R and W from 1 to N and N up to {MAX_REPLICATION_FACTOR}");
+        let invalid = || format!("{text:?} is not of the form \"N3 R2 W2\", with {limits}");
+        let [mut n, mut r, mut w] = [None; 3];
         for word in text.split([' ', ',']).filter(|word| !word.is_empty()) {
             let (name, number) = word.split_at_checked(1).ok_or_else(invalid)?;
             let field = match name {
@@ -202,7 +155,7 @@ impl TryFrom<String> for Delay {
             Some((min, max)) => (time(min)?, time(max)?),
             None => (time(&text)?, time(&text)?),
         };
-        if min <= max { Ok(Delay { min, max }) } else { Err(format!("{text:?}: the longer time comes last")) }
+        if min <= max { Ok(Delay { min, max }) } else { Err(format!("{text:?}: the minimum exceeds the maximum")) }
     }
 }
 
@@ -311,14 +264,9 @@ mod tests {
         assert_eq!((delay.max.0, delay.to_string().as_str()), (Duration::from_millis(20), "5ms..20ms"));
         assert!(read::<Delay>("\"2s..1s\"").is_err());
         assert_eq!((read("100"), read("\"4KiB\"")), (Ok(Size(100)), Ok(Size(4_096))));
-        assert_eq!(
-            (read("2"), read("\"n2\"")),
-            (Ok(NodeSelector::Any(2)), Ok(NodeSelector::Named(vec!["n2".to_owned()])))
-        );
-        assert_eq!(
-            read("[\"n1\", \"n3\"]").map(|nodes| matches!(nodes, NodeSelector::Named(names) if names.len() == 2)),
-            Ok(true)
-        );
+        assert_eq!(read("2"), Ok(NodeSelector::Any(2)));
+        assert_eq!(read("\"n2\""), Ok(NodeSelector::Named(vec!["n2".to_owned()])));
+        assert_eq!(read("[\"n1\", \"n3\"]"), Ok(NodeSelector::Named(vec!["n1".to_owned(), "n3".to_owned()])));
         assert!(read::<NodeSelector>("0").unwrap_err().contains("0 nodes"));
     }
 }

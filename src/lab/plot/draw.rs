@@ -1,7 +1,7 @@
 //! Renders figures as SVG and PNG.
 
 use std::error::Error;
-use std::sync::OnceLock;
+use std::sync::Once;
 
 use plotters::prelude::{BitMapBackend, ChartBuilder, Color, DrawingBackend, IntoDrawingArea, SVGBackend};
 use plotters::style::text_anchor::Pos;
@@ -32,7 +32,7 @@ pub struct DrawError(String, String);
 impl Figure {
     pub(crate) fn svg(&self) -> Result<String, DrawError> {
         let mut text = String::new();
-        let (width, height) = (WIDTH * SUPERSAMPLING, HEIGHT * SUPERSAMPLING);
+        let [width, height] = [WIDTH, HEIGHT].map(|units| units * SUPERSAMPLING);
         let area = SVGBackend::with_string(&mut text, (width, height)).into_drawing_area();
         self.draw(Canvas { area, is_raster: false }).map_err(|error| self.draw_error(&error))?;
         // Scales the image back to layout units, and rounds the line joins.
@@ -43,7 +43,7 @@ impl Figure {
     }
 
     pub(crate) fn png(&self) -> Result<Vec<u8>, DrawError> {
-        let (width, height) = (WIDTH * SUPERSAMPLING, HEIGHT * SUPERSAMPLING);
+        let [width, height] = [WIDTH, HEIGHT].map(|units| units * SUPERSAMPLING);
         let mut supersampled = vec![0xff; (width * height * 3) as usize];
         let area = BitMapBackend::with_buffer(&mut supersampled, (width, height)).into_drawing_area();
         self.draw(Canvas { area, is_raster: true }).map_err(|error| self.draw_error(&error))?;
@@ -119,8 +119,8 @@ impl Panel {
 }
 
 fn register_fonts() {
-    static REGISTERED: OnceLock<()> = OnceLock::new();
-    REGISTERED.get_or_init(|| {
+    static REGISTER: Once = Once::new();
+    REGISTER.call_once(|| {
         for (style, font) in [(FontStyle::Normal, REGULAR), (FontStyle::Bold, SEMI_BOLD)] {
             let registered = register_font(FONTS, style, font);
             assert!(registered.is_ok(), "the embedded font is valid");

@@ -232,15 +232,7 @@ mod tests {
     use super::*;
 
     fn sample(latency_us: u32, weight: u32) -> Sample {
-        Sample {
-            start_us: 0,
-            latency_us,
-            operation: "get",
-            result: OpResult::Found,
-            is_stale: false,
-            delay_ms: None,
-            weight,
-        }
+        Sample { weight, ..Sample::new(0, latency_us, "get", OpResult::Found) }
     }
 
     #[test]

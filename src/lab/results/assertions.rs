@@ -36,27 +36,19 @@ fn check(result: &ExperimentResult, assertion: &Assertion) -> AssertionResult {
         (None, Some(metric)) => (format!("growth of {metric}, %"), metric_growths(result, &assertion.filter, metric)),
         (None, None) => unreachable!("the experiment was validated"),
     };
-    let worst = values
-        .into_iter()
-        .reduce(|worst, next| if excess(assertion, next.1) > excess(assertion, worst.1) { next } else { worst });
+    let description = assertion.description.clone();
+    let worst =
+        values.into_iter().min_by(|left, right| excess(assertion, right.1).total_cmp(&excess(assertion, left.1)));
     let Some((label, value)) = worst else {
-        return AssertionResult {
-            description: assertion.description.clone(),
-            passed: false,
-            detail: "nothing was measured".to_owned(),
-        };
+        return AssertionResult { description, passed: false, detail: "nothing was measured".to_owned() };
     };
     let passed = assertion.at_most.is_none_or(|max| value <= max) && assertion.at_least.is_none_or(|min| value >= min);
     let bounds = [(assertion.at_most, "at most"), (assertion.at_least, "at least")];
-    let bounds = bounds.into_iter().filter_map(|(bound, word)| Some(format!("{word} {}", bound?)));
+    let bounds: Vec<_> = bounds.into_iter().filter_map(|(bound, word)| Some(format!("{word} {}", bound?))).collect();
     let times = if assertion.relative_to.is_some() { " times" } else { "" };
     let case = if label.is_empty() { String::new() } else { format!(" ({label})") };
-    let detail = format!(
-        "{quantity}: {}{times}{case}, allowed: {}",
-        format_number(value),
-        bounds.collect::<Vec<_>>().join(", ")
-    );
-    AssertionResult { description: assertion.description.clone(), passed, detail }
+    let detail = format!("{quantity}: {}{times}{case}, allowed: {}", format_number(value), bounds.join(", "));
+    AssertionResult { description, passed, detail }
 }
 
 /// Returns how far a value lies outside the bounds of an assertion. It is negative for a value within them.

@@ -67,7 +67,8 @@ fn draw(result: &ExperimentResult, directory: &Path) -> Result<Vec<RenderedFigur
     let plots = if configured.is_empty() { default_plots() } else { configured };
     let mut figures = vec![];
     for figure in plots.iter().filter_map(|plot| charts::figure(result, plot)) {
-        let (name, svg) = (file_name(&figure.title), figure.svg()?);
+        let name = file_name(&figure.title);
+        let svg = figure.svg()?;
         fs::write(directory.join(format!("{name}.svg")), &svg)?;
         fs::write(directory.join(format!("{name}.png")), figure.png()?)?;
         figures.push(RenderedFigure { name, svg });

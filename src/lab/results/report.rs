@@ -38,12 +38,8 @@ pub(super) fn html(
     writeln!(page, "<h2>{}</h2>\n<ul class=\"assertions\">", headline(assertions))?;
     for AssertionResult { description, passed, detail } in assertions {
         let (class, icon) = if *passed { ("passed", "\u{2713}") } else { ("failed", "\u{2717}") };
-        writeln!(
-            page,
-            "<li class=\"{class}\"><b>{icon} {}</b><br>{}</li>",
-            escape_html(description),
-            escape_html(detail)
-        )?;
+        let [description, detail] = [description, detail].map(|text| escape_html(text));
+        writeln!(page, "<li class=\"{class}\"><b>{icon} {description}</b><br>{detail}</li>")?;
     }
     writeln!(page, "</ul>")?;
     let violations: Vec<&String> = result.runs.iter().flat_map(|run| &run.violations).collect();

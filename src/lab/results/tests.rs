@@ -42,15 +42,9 @@ fn synthetic_result(extra_toml: &str) -> ExperimentResult {
                 (_, true) => OpResult::Found,
                 (_, false) => OpResult::Written,
             };
-            Sample {
-                start_us: number * 10_000,
-                latency_us: latency as u32,
-                operation: if is_read { "get" } else { "put" },
-                result: op_result,
-                is_stale: is_read && rng.below(10) == 0,
-                delay_ms: None,
-                weight: 1,
-            }
+            let operation = if is_read { "get" } else { "put" };
+            let is_stale = is_read && rng.below(10) == 0;
+            Sample { is_stale, ..Sample::new(number * 10_000, latency as u32, operation, op_result) }
         });
         let group = GroupResult { samples: samples.collect(), seconds: 20.0, capacity: Some(9_000.0 / speed) };
         let fault = |from, until, label: &str| FaultSpan { from, until, label: label.to_owned() };
@@ -82,12 +76,8 @@ fn assertion_must_hold_for_every_case() {
     assert!(most.passed && most.detail.contains("connections 256") && most.detail.contains("workload a"), "{most:?}");
     assert!(!check("measure = \"p99\"\nat_most = 20").passed, "only some cases are below");
     assert!(check("measure = \"p99\"\nat_most = 20\nwhere = { connections = 4, operation = \"get\" }").passed);
-    assert!(
-        check(
-            "measure = \"capacity\"\nwhere = { workload = \"b\" }\nrelative_to = { workload = \"a\" }\nat_least = 1.9"
-        )
-        .passed
-    );
+    let relative = "where = { workload = \"b\" }\nrelative_to = { workload = \"a\" }";
+    assert!(check(&format!("measure = \"capacity\"\n{relative}\nat_least = 1.9")).passed);
     let nothing = check("measure = \"recovery\"\nat_most = 1");
     assert!(!nothing.passed && nothing.detail == "nothing was measured");
 }
@@ -147,13 +137,8 @@ fn extreme(experiment: &Experiment, assertion: &Assertion, is_high: bool) -> Exp
                 let operation = if number % 2 == 0 { "get" } else { "put" };
                 let (seconds, latency_us) = step(number);
                 Sample {
-                    start_us: (seconds * 1e6) as i64,
-                    latency_us,
-                    operation,
-                    result: op_result,
                     is_stale: is_selected,
-                    delay_ms: None,
-                    weight: 1,
+                    ..Sample::new((seconds * 1e6) as i64, latency_us, operation, op_result)
                 }
             });
             GroupResult { samples: samples.collect(), seconds: 1.0, capacity: None }
@@ -270,20 +255,15 @@ fn results_are_written_and_can_be_compared() {
 
     let report = fs::read_to_string(directory.join(REPORT)).unwrap();
     assert_eq!(report.matches("<svg ").count(), 2);
-    assert!(
-        report.contains("All assertions passed") && !report.contains("src=\"http"),
-        "the report must be self-contained"
-    );
+    assert!(report.contains("All assertions passed"));
+    assert!(!report.contains("src=\"http"), "the report must be self-contained");
     for name in ["latency-over-time.png", "latency-by-percentile.svg", "machine.txt", "experiment.toml"] {
         assert!(directory.join(name).is_file(), "{name}");
     }
     let samples = fs::read_to_string(directory.join("samples.csv")).unwrap();
     assert_eq!(samples.lines().count(), 1 + 18 * 2_000);
-    assert!(
-        samples.starts_with("workload,connections,repeat,seconds,operation,latency_ms,result"),
-        "{}",
-        &samples[..80]
-    );
+    let header = samples.lines().next().unwrap();
+    assert!(header.starts_with("workload,connections,repeat,seconds,operation,latency_ms,result"), "{header}");
 
     let rows = compare(directory, directory).unwrap();
     assert_eq!(rows[0][4], "1.00", "{rows:?}");

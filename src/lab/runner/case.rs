@@ -102,13 +102,14 @@ impl CaseRun<'_, '_> {
         // Nothing else uses the recorder until the clients start.
         let mut recorder = self.cluster.test_run.recorder.replace(HistoryRecorder::new(0));
         let filled = recorder.write_keys(&addresses, count, &Preload::Keys(Arc::clone(&keys), bytes)).await;
-        let (writes, failure) = (recorder.counts().writes, recorder.counts().first_error.clone());
+        let writes = recorder.counts().writes;
+        let failure = recorder.counts().first_error.clone();
         recorder.take_samples();
         self.cluster.test_run.recorder.replace(recorder);
         filled?;
         if writes < count {
             let reason = failure.unwrap_or_default();
-            return Err(Error::Failed(format!("only {writes} of {count} keys were preloaded: {reason}")));
+            return Err(Error::Failed(format!("preload: only {writes} of {count} keys were written: {reason}")));
         }
         Ok(keys)
     }
@@ -128,8 +129,11 @@ impl CaseRun<'_, '_> {
         }
         try_join_all(futures).await?;
         // Waits for the outstanding responses.
-        let (test_run, start) = (&self.cluster.test_run, now());
-        test_run.client_groups.borrow().iter().for_each(|clients| clients.set_phase(Phase::Finish));
+        let test_run = &self.cluster.test_run;
+        for clients in test_run.client_groups.borrow().iter() {
+            clients.set_phase(Phase::Finish);
+        }
+        let start = now();
         while !test_run.client_groups.borrow().iter().all(|clients| clients.is_done())
             && start.elapsed() < DRAIN_TIMEOUT
         {

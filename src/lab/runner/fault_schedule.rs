@@ -103,11 +103,11 @@ impl CaseRun<'_, '_> {
                 names
             }
         };
-        let number = |name: &String| {
+        let index = |name: &String| {
             let unknown = || format!("a fault names {name}: there is no such node (nodes are named n1, n2 and so on)");
             self.cluster.test_run.node_index(name).ok_or_else(|| Error::Failed(unknown()))
         };
-        names.iter().map(number).collect()
+        names.iter().map(index).collect()
     }
 
     /// Returns the duration of a fault, which defaults to the rest of the run.
@@ -116,8 +116,10 @@ impl CaseRun<'_, '_> {
     }
 
     async fn apply(&self, node: usize, action: Action, label: &str, fault: &FaultSpec) -> Result<()> {
-        let (test_run, start, time) = (&self.cluster.test_run, now(), self.fault_duration(fault));
-        let (name, delay) = (test_run.name(node), fault.delay.unwrap_or_default());
+        let test_run = &self.cluster.test_run;
+        let start = now();
+        let time = self.fault_duration(fault);
+        let delay = fault.delay.unwrap_or_default();
         match action {
             Action::Fault(Kind::Slow) => {
                 test_run.slow_link(node, delays(delay, fault.share.unwrap_or(100.0)), time).await?
@@ -126,20 +128,21 @@ impl CaseRun<'_, '_> {
             Action::Fault(kind) => test_run.disrupt(node, kind, time).await?,
             Action::Change(change) => test_run.change(change, node, 1).await?,
         }
-        self.record_span(start, format!("{name} {label}"));
+        self.record_span(start, format!("{} {label}", test_run.name(node)));
         Ok(())
     }
 
     /// Partitions a node from `others`.
     async fn cut(&self, name: String, others: Vec<String>, fault: &FaultSpec) -> Result<()> {
-        let (test_run, start, time) = (&self.cluster.test_run, now(), self.fault_duration(fault));
+        let test_run = &self.cluster.test_run;
+        let start = now();
         let is_alone = others.len() + 1 == test_run.names().len();
         let (kind, label) = match (fault.one_way, is_alone) {
             (true, _) => (Kind::CutOneWay, format!("{name} cannot send to {}", others.join(", "))),
             (false, true) => (Kind::Isolate, format!("{name} isolated")),
             (false, false) => (Kind::CutBothWays, format!("{name} cut from {}", others.join(", "))),
         };
-        test_run.cut(&name, &others, kind, Cut::Stall, time).await?;
+        test_run.cut(&name, &others, kind, Cut::Stall, self.fault_duration(fault)).await?;
         self.record_span(start, label);
         Ok(())
     }
@@ -153,9 +156,10 @@ impl CaseRun<'_, '_> {
 
     /// Injects random faults and layout changes, as `sloop torture` does.
     async fn inject_random(&self, mut rng: Rng) -> Result<()> {
-        let (test_run, start) = (&self.cluster.test_run, now());
-        let (nodes, faults, changes) = (test_run.names().len(), rng.split(), rng.split());
-        tokio::try_join!(test_run.inject_faults(faults), test_run.inject_changes(nodes, changes))?;
+        let test_run = &self.cluster.test_run;
+        let start = now();
+        let nodes = test_run.names().len();
+        tokio::try_join!(test_run.inject_faults(rng.split()), test_run.inject_changes(nodes, rng.split()))?;
         self.record_span(start, "random faults".to_owned());
         Ok(())
     }

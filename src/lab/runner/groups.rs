@@ -29,7 +29,9 @@ impl CaseRun<'_, '_> {
                 let addresses = self.cluster.addresses(&clients.via)?;
                 let started = test_run.recorder.borrow_mut().start(&addresses, &group)?;
                 test_run.client_groups.borrow_mut().push(started);
-                ends.push(clients.until.filter(|_| group.schedule.is_none()).map(|until| self.measure_start + until.0));
+                // A group with a rate schedule stops by itself.
+                let until = if group.schedule.is_none() { clients.until } else { None };
+                ends.push(until.map(|until| self.measure_start + until.0));
             }
             for (clients, until) in test_run.client_groups.borrow().iter().zip(&ends) {
                 if until.is_some_and(|until| until <= now()) {
@@ -64,14 +66,14 @@ impl CaseRun<'_, '_> {
         let case = &self.case.clients[i];
         let is_checked = clients.quorum.unwrap_or(self.case.cluster.quorum).overlaps();
         let until: Duration = clients.until.map_or(self.experiment.run.duration.0, |until| until.0);
-        let pace = |rate| RateSchedule { rate, start: self.start_time(clients), end: self.measure_start + until };
+        let schedule = |rate| RateSchedule { rate, start: self.start_time(clients), end: self.measure_start + until };
         GroupConfig {
             id: u16::try_from(i).expect("an experiment has few groups"),
             clients: case.connections.into(),
             workload: clients.client_workload(case, keys, &self.prefix(), is_checked),
             options: clients.request_options(self.case, i, self.cluster.uses_default_quorums(self.experiment)),
             schedule: match case.rate {
-                Some(Rate::Number(rate)) => Some(pace(rate)),
+                Some(Rate::Number(rate)) => Some(schedule(rate)),
                 Some(Rate::Percent(_)) | None => None,
             },
         }

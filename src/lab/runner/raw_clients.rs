@@ -52,9 +52,8 @@ impl CaseRun<'_, '_> {
                 let quorum = self.case.cluster.quorum;
                 let key = (workload.name.clone(), clients.connections, clients.value_bytes, quorum.r, quorum.w);
                 if !capacities.contains_key(&key) {
-                    let stats =
-                        wait_for_load(self.start_load(i, &config, workload.generators(self.experiment.run.seed, 1))?)
-                            .await?;
+                    let load = self.start_load(i, &config, workload.generators(self.experiment.run.seed, 1))?;
+                    let stats = wait_for_load(load).await?;
                     capacities.insert(key.clone(), stats.throughput());
                 }
                 groups[i].capacity = capacities.get(&key).copied();
@@ -115,16 +114,9 @@ impl CaseRun<'_, '_> {
             pipeline: PRELOAD_PIPELINE,
             ..LoadConfig::new(config.addresses.clone(), PRELOAD_CONNECTIONS, Limit::Exhaustion)
         };
-        let stats =
-            wait_for_load(self.start_load(group, &config, workload.preload(self.experiment.run.seed, 1))?).await?;
-        let written = stats.operations();
-        let keys = workload.keys;
-        if written == keys {
-            return Ok(());
-        }
-        let reason =
-            stats.errors.kinds().next().map_or("the nodes do not respond", |(_, errors)| &errors.first_message);
-        Err(Error::Failed(format!("only {written} of {keys} keys were preloaded: {reason}")))
+        let load = self.start_load(group, &config, workload.preload(self.experiment.run.seed, 1))?;
+        let stats = wait_for_load(load).await?;
+        stats.check_preload(workload.keys).map_err(|reason| Error::Failed(format!("preload: {reason}")))
     }
 }
 

@@ -107,11 +107,8 @@ impl<C: Codec> Connection<C> {
         }
         let is_waiting = !self.is_ready || self.free.len() < self.slots.len();
         if is_waiting && now.saturating_duration_since(self.received_at) >= RESPONSE_TIMEOUT {
-            self.disconnect(
-                &connection_lost(format!("{} did not respond for {RESPONSE_TIMEOUT:?}", self.address)),
-                now,
-                scheduler,
-            );
+            let error = connection_lost(format!("{} did not respond for {RESPONSE_TIMEOUT:?}", self.address));
+            self.disconnect(&error, now, scheduler);
         } else if !scheduler.is_open_loop() {
             self.start_due(now, scheduler);
             self.flush(now, scheduler);

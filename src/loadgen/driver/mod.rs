@@ -159,7 +159,7 @@ pub fn start<C: Codec>(
         let mut worker = Worker::new(connections, Scheduler::new(generator, now()), shared.clone(), thread)?;
         let config = config.clone();
         let barrier = barrier.clone();
-        handles.push(Builder::new().name(format!("lab-{thread}")).spawn(move || {
+        handles.push(Builder::new().name(format!("loadgen-{thread}")).spawn(move || {
             let connected = worker.connect();
             barrier.wait();
             connected?;
@@ -200,7 +200,7 @@ impl LoadHandle {
     /// # Errors
     /// Fails if a thread could not poll its sockets.
     pub fn join(self) -> io::Result<RunStats> {
-        let mut total = RunStats::new();
+        let mut total = RunStats::default();
         for thread in self.threads {
             total.merge(&thread.join().expect("load generator threads do not panic")?);
         }

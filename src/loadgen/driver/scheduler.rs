@@ -22,7 +22,7 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 static TIMED_OUT: LazyLock<RequestError> =
-    LazyLock::new(|| RequestError::permanent("late", "no response before the deadline"));
+    LazyLock::new(|| RequestError::permanent("timeout", "no response before the deadline"));
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum LoopMode {
@@ -73,7 +73,7 @@ pub(super) struct Scheduler {
     /// Number of completed operations, including failures and the warm-up.
     pub(super) completed: u64,
     mode: LoopMode,
-    /// See [`Plan::deadline`].
+    /// See [`LoadConfig::deadline`].
     deadline: Option<Duration>,
     /// The end of the warm-up. Only operations that start from then on are counted.
     measured_from: Instant,
@@ -95,7 +95,7 @@ impl Scheduler {
     pub(super) fn new(generator: OpGenerator, now: Instant) -> Scheduler {
         Scheduler {
             generator,
-            stats: RunStats::new(),
+            stats: RunStats::default(),
             completed: 0,
             mode: LoopMode::Closed,
             deadline: None,
@@ -208,17 +208,10 @@ impl Scheduler {
     }
 
     fn record_sample(&mut self, operation: Operation, start: Instant, now: Instant, result: OpResult) {
-        let latency = now.saturating_duration_since(start).as_micros();
-        self.stats.samples.add(Sample {
-            start_us: i64::try_from(start.saturating_duration_since(self.measured_from).as_micros())
-                .unwrap_or(i64::MAX),
-            latency_us: u32::try_from(latency).unwrap_or(u32::MAX),
-            operation: operation.kind.name(),
-            result,
-            is_stale: false,
-            delay_ms: None,
-            weight: 1,
-        });
+        let start_us =
+            i64::try_from(start.saturating_duration_since(self.measured_from).as_micros()).unwrap_or(i64::MAX);
+        let latency_us = u32::try_from(now.saturating_duration_since(start).as_micros()).unwrap_or(u32::MAX);
+        self.stats.samples.add(Sample::new(start_us, latency_us, operation.kind.name(), result));
     }
 
     /// Counts a failed operation, unless it belongs to a preload that will retry it.

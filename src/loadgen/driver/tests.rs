@@ -56,7 +56,8 @@ fn server(chunk_bytes: usize, serve: impl Fn(&mut Vec<[u8; 3]>) -> Vec<u8> + Sen
     let address = listener.local_addr().unwrap();
     let accept = move || {
         for socket in listener.incoming() {
-            let (mut socket, serve) = (socket.unwrap(), serve.clone());
+            let mut socket = socket.unwrap();
+            let serve = serve.clone();
             socket.set_nodelay(true).unwrap();
             let handle_connection = move || {
                 let mut buffer = [0; 4_096];
@@ -91,8 +92,24 @@ fn config(address: SocketAddr, limit: Limit) -> LoadConfig {
 }
 
 fn run(address: SocketAddr, limit: Limit, generators: Vec<OpGenerator>) -> RunStats {
-    let config = LoadConfig { connections: 5, pipeline: 7, ..config(address, limit) };
-    start(&config, generators, &TestCodec, None).unwrap().join().unwrap()
+    run_with(&LoadConfig { connections: 5, pipeline: 7, ..config(address, limit) }, generators)
+}
+
+fn run_with(config: &LoadConfig, generators: Vec<OpGenerator>) -> RunStats {
+    start(config, generators, &TestCodec, None).unwrap().join().unwrap()
+}
+
+fn error_counts(stats: &RunStats) -> Vec<(&str, u64)> {
+    stats.errors.kinds().map(|(kind, errors)| (kind, errors.count)).collect()
+}
+
+/// Starts a server that takes `delay` for each batch of requests.
+fn slow_server(delay: Duration) -> SocketAddr {
+    server(1_000, move |requests| {
+        #[expect(clippy::disallowed_methods, reason = "a slow server")]
+        std::thread::sleep(delay);
+        requests.iter().flat_map(respond).collect()
+    })
 }
 
 fn workload(name: &str) -> Workload {
@@ -127,15 +144,14 @@ fn preload_retries_until_every_key_is_written() {
 
     let address = server(1_000, |requests| requests.iter().flat_map(|&[low, high, _]| [low, high, BUSY]).collect());
     let stats = run(address, Limit::Operations(100), workload("put").generators(1, 1));
-    let kinds: Vec<_> = stats.errors.kinds().map(|(kind, errors)| (kind, errors.count)).collect();
-    assert_eq!((stats.operations(), kinds), (0, vec![("busy", 100)]), "a measurement does not retry");
+    assert_eq!((stats.operations(), error_counts(&stats)), (0, vec![("busy", 100)]), "a measurement does not retry");
 }
 
 #[test]
 fn unexpected_response_closes_the_connection() {
     let address = server(1_000, |_| vec![200, 200, DONE]);
     let stats = run(address, Limit::Operations(50), workload("put").generators(1, 1));
-    let kinds: Vec<_> = stats.errors.kinds().map(|(kind, errors)| (kind, errors.count)).collect();
+    let kinds = error_counts(&stats);
     let [("connection lost", lost), ("no response", unanswered)] = kinds[..] else { panic!("{kinds:?}") };
     assert_eq!((stats.operations(), unanswered), (0, 50));
     assert!((8..=50).contains(&lost), "each connection has at most seven requests in flight: {lost}");
@@ -144,11 +160,11 @@ fn unexpected_response_closes_the_connection() {
 }
 
 #[test]
-fn an_open_loop_keeps_its_rate() {
-    let address = server(1_000, |requests| requests.iter().flat_map(respond).collect());
+fn open_loop_sustains_its_rate() {
+    let address = slow_server(Duration::ZERO);
     let limit = Limit::Time(Duration::from_millis(500));
     let config = LoadConfig { connections: 4, rate: Some(1_000.0), samples: 300, ..config(address, limit) };
-    let stats = start(&config, workload("put").generators(1, 2), &TestCodec, None).unwrap().join().unwrap();
+    let stats = run_with(&config, workload("put").generators(1, 2));
     assert_eq!((stats.operations(), stats.unstarted, stats.errors.count()), (500, 0, 0));
     assert!(stats.elapsed >= Duration::from_millis(500), "{:?}", stats.elapsed);
     let samples = stats.samples.into_vec();
@@ -159,17 +175,12 @@ fn an_open_loop_keeps_its_rate() {
 
 #[test]
 fn response_after_the_deadline_is_an_error() {
-    let address = server(1_000, |requests| {
-        #[expect(clippy::disallowed_methods, reason = "a slow server")]
-        std::thread::sleep(Duration::from_millis(30));
-        requests.iter().flat_map(respond).collect()
-    });
+    let address = slow_server(Duration::from_millis(30));
     let limit = Limit::Time(Duration::from_millis(300));
     let deadline = Some(Duration::from_millis(15));
     let config = LoadConfig { rate: Some(100.0), deadline, samples: 100, ..config(address, limit) };
-    let stats = start(&config, workload("put").generators(1, 1), &TestCodec, None).unwrap().join().unwrap();
-    let kinds: Vec<_> = stats.errors.kinds().map(|(kind, errors)| (kind, errors.count)).collect();
-    assert_eq!((stats.operations(), kinds), (0, vec![("late", 30)]));
+    let stats = run_with(&config, workload("put").generators(1, 1));
+    assert_eq!((stats.operations(), error_counts(&stats)), (0, vec![("timeout", 30)]));
     assert_eq!(stats.samples.into_vec().len(), 30);
 }
 
@@ -192,16 +203,12 @@ fn scheduler_sheds_requests_that_would_miss_their_deadline() {
 
 #[test]
 #[ignore = "timing"]
-fn an_overloaded_server_still_completes_requests_in_time() {
-    let address = server(1_000, |requests| {
-        #[expect(clippy::disallowed_methods, reason = "a slow server")]
-        std::thread::sleep(Duration::from_millis(20));
-        requests.iter().flat_map(respond).collect()
-    });
+fn overloaded_server_still_meets_some_deadlines() {
+    let address = slow_server(Duration::from_millis(20));
     let limit = Limit::Time(Duration::from_millis(600));
     let deadline = Some(Duration::from_millis(100));
     let config = LoadConfig { rate: Some(200.0), deadline, ..config(address, limit) };
-    let stats = start(&config, workload("put").generators(1, 1), &TestCodec, None).unwrap().join().unwrap();
+    let stats = run_with(&config, workload("put").generators(1, 1));
     assert!(stats.operations() >= 12, "only {} of about 30", stats.operations());
 }
 

@@ -9,7 +9,6 @@ use sloop_wire::handshake::{Limits, Welcome, encode_handshake_reply};
 use sloop_wire::message::{QuorumReport, ReadResult, WriteResult};
 use sloop_wire::types::{ActorId, ClusterId, CoreId, Dot, WallTime};
 use sloop_wire::{Frame, decode_request, encode_response, next_frame};
-use smallvec::SmallVec;
 
 use super::*;
 
@@ -41,28 +40,27 @@ fn connected() -> SloopCodec {
     let encoded = welcome();
     assert_eq!(codec.open(&mut vec![]), HandshakeState::Pending);
     assert_eq!(codec.decode(&encoded[..encoded.len() - 1], &mut vec![]), Ok(None));
-    assert_eq!(
-        codec.decode(&encoded, &mut vec![]),
-        Ok(Some(Decoded { bytes: encoded.len(), message: Message::Ready }))
-    );
+    let ready = Decoded { bytes: encoded.len(), message: Message::Ready };
+    assert_eq!(codec.decode(&encoded, &mut vec![]), Ok(Some(ready)));
     codec
 }
 
-fn encode_frame(id: u64, answer: ClientResponse) -> BytesMut {
+fn encode_frame(id: u64, response: ClientResponse) -> BytesMut {
     let mut encoded = BytesMut::new();
-    encode_response(&mut encoded, CorrelationId(id), &answer);
+    encode_response(&mut encoded, CorrelationId(id), &response);
     encoded
 }
 
 fn found(siblings: usize) -> ClientResponse {
     let sibling = Sibling { dot: DOT, value: Value::default(), written_at: WallTime(1), expires_at: None };
     let context = Bytes::from_static(b"seen");
-    ClientResponse::Single(Ok(Reply::Read(ReadResult {
+    let result = ReadResult {
         siblings: vec![sibling; siblings],
         context,
         quorum: QuorumReport::default(),
         replica_names: vec![],
-    })))
+    };
+    ClientResponse::Single(Ok(Reply::Read(result)))
 }
 
 /// Decodes the requests in `out` as a node does.
@@ -70,8 +68,8 @@ fn decode_requests(out: &[u8]) -> Vec<(CorrelationId, ClientRequest)> {
     let mut bytes = BytesMut::from(out);
     let mut requests = vec![];
     let read = |frame: Frame<'_>| (frame.id, decode_request(frame).unwrap());
-    while let Some(call) = next_frame(&mut bytes, usize::MAX, read).unwrap() {
-        requests.push(call);
+    while let Some(request) = next_frame(&mut bytes, usize::MAX, read).unwrap() {
+        requests.push(request);
     }
     assert!(bytes.is_empty());
     requests
@@ -86,7 +84,9 @@ proptest! {
         operation_ids: bool,
     ) {
         let options = RequestConfig { operation_ids, ..RequestConfig::default() };
-        let (mut codec, mut out, mut expected) = (SloopCodec::new(Token::default(), options).unwrap(), vec![], vec![]);
+        let mut codec = SloopCodec::new(Token::default(), options).unwrap();
+        let mut out = vec![];
+        let mut expected = vec![];
         let prefix = codec.operation_ids.as_ref().map(|ids| ids.prefix.escape_ascii().to_string());
         let mut counts = 0u64..;
         for (slot, key, value, context, at_ms) in &requests {
@@ -184,19 +184,22 @@ async fn assert_matches_client<T: 'static>(
 
 #[tokio::test(start_paused = true)]
 async fn default_requests_match_the_rust_client() {
-    let (key, value, context) = (b"user000000000007", &b"value"[..], &b"seen"[..]);
+    let key = b"user000000000007";
+    let [value, context]: [&[u8]; 2] = [b"value", b"seen"];
     assert_matches_client(with_defaults(), KeyRequest::Get { key }, |client| client.get(key)).await;
     assert_matches_client(with_defaults(), KeyRequest::Delete { key }, |client| client.delete(key)).await;
     let put = KeyRequest::Put { key, value, context: None };
     assert_matches_client(with_defaults(), put, |client| client.put(key, value)).await;
     let put = KeyRequest::Put { key, value, context: Some(context) };
-    let causality = WriteMode::Context(context.into());
-    assert_matches_client(with_defaults(), put, |client| client.put(key, value).context(causality.clone())).await;
+    let mode = WriteMode::Context(context.into());
+    assert_matches_client(with_defaults(), put, |client| client.put(key, value).context(mode.clone())).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_ttl_applies_only_to_puts() {
-    let (key, value, ttl) = (b"user000000000007", &b"value"[..], Duration::from_secs(60));
+    let key = b"user000000000007";
+    let value = &b"value"[..];
+    let ttl = Duration::from_secs(60);
     let codec =
         SloopCodec::new(Token::default(), RequestConfig { ttl: Some(ttl), ..RequestConfig::default() }).unwrap();
     let put = KeyRequest::Put { key, value, context: None };
@@ -209,7 +212,8 @@ async fn a_ttl_applies_only_to_puts() {
 fn operation_ids_differ_between_connections_and_runs() {
     let first = with_defaults();
     let ids = [first.clone(), first, with_defaults()].map(|mut codec| {
-        let (put, mut out) = (KeyRequest::Put { key: &[b'k'; KEY_BYTES], value: b"", context: None }, vec![]);
+        let put = KeyRequest::Put { key: &[b'k'; KEY_BYTES], value: b"", context: None };
+        let mut out = vec![];
         codec.encode(Slot(0), put, codec.epoch, &mut out);
         out
     });
@@ -219,16 +223,7 @@ fn operation_ids_differ_between_connections_and_runs() {
 #[test]
 fn responses_are_decoded_in_any_order() {
     let mut codec = connected();
-    let written = WriteResult {
-        dot: DOT,
-        context: Bytes::new(),
-        superseded: SmallVec::new(),
-        written_at: WallTime(1),
-        expires_at: None,
-        deduplicated: false,
-        incomplete: false,
-        quorum: QuorumReport::default(),
-    };
+    let written = WriteResult::default();
     let busy = ServerError::Overloaded { retry_after_ms: 5 };
     let error = RequestError::retryable("overloaded", busy.to_string());
     let responses = [
@@ -253,7 +248,7 @@ fn connection_errors_have_a_reason() {
     assert!(not_sloop.message.contains("not a sloop handshake"), "{not_sloop:?}");
     let closing = encode_frame(0, ClientResponse::Single(Err(ServerError::ShuttingDown)));
     let closing = decode_error(|out| out.extend_from_slice(&closing), connected());
-    assert_eq!(closing.kind, "stopping");
+    assert_eq!(closing.kind, "shutting down");
     for unexpected in
         [encode_frame(1, ClientResponse::Pong), encode_frame(0, found(1)), encode_frame(1 << 20, found(1))]
     {

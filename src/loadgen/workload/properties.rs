@@ -222,7 +222,7 @@ mod tests {
             ("nonsense", "line 1: \"nonsense\" is not of the form name=value"),
         ];
         for (text, message) in cases {
-            assert_eq!(Properties::parse(text).map_err(|error| error.to_string()), Err(message.to_owned()));
+            assert_eq!(Properties::parse(text), Err(message.to_owned()));
         }
         assert!(Properties::parse("readproportion=-1").is_err());
         assert!(Properties::parse("readproportion=NaN").is_err());

@@ -68,12 +68,12 @@ fn zipfian_frequencies_match_theory() {
     for rank in 0..2 {
         let frequency = counts[&rank] as f64 / DRAWS as f64;
         let theory = 1.0 / ((rank + 1) as f64).powf(0.99) / zeta(1_000);
-        assert!((frequency / theory - 1.0).abs() < 0.03, "rank {rank}: {frequency}, by theory {theory}");
+        assert!((frequency / theory - 1.0).abs() < 0.03, "rank {rank}: {frequency}, expected {theory}");
     }
     let head: u64 = (0..100).map(|rank| counts.get(&rank).unwrap_or(&0)).sum();
     let frequency = head as f64 / DRAWS as f64;
     let theory = zeta(100) / zeta(1_000);
-    assert!((frequency / theory - 1.0).abs() < 0.03, "the first tenth: {frequency}, by theory {theory}");
+    assert!((frequency / theory - 1.0).abs() < 0.03, "the first tenth: {frequency}, expected {theory}");
 }
 
 #[test]
@@ -83,12 +83,8 @@ fn scrambled_zipfian_matches_ycsb() {
     // Ten billion items, with YCSB's zeta.
     let theory = |rank: usize| 1.0 / ((rank + 1) as f64).powf(0.99) / 26.469_028;
     for rank in [0, 1, 9] {
-        assert!(
-            (frequencies[rank] / theory(rank) - 1.0).abs() < 0.15,
-            "{rank}: {} {}",
-            frequencies[rank],
-            theory(rank)
-        );
+        let frequency = frequencies[rank];
+        assert!((frequency / theory(rank) - 1.0).abs() < 0.15, "rank {rank}: {frequency}, expected {}", theory(rank));
     }
     let mut hot: Vec<(u64, u64)> = counts.into_iter().collect();
     hot.sort_by_key(|&(_, count)| std::cmp::Reverse(count));

@@ -1,67 +1,58 @@
-//! Addresses for nodes on this machine.
+//! Loopback addresses for local nodes.
 
 use std::io::{Error, ErrorKind, Result};
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use rustix::net::{Shutdown, shutdown};
 
-const NODE_PORT: u16 = 7600;
+const CLIENT_PORT: u16 = 7600;
 const HTTP_PORT: u16 = 7601;
 const PROXY_PORT: u16 = 7700;
 
-/// Number of IP addresses for each process: the last byte is from 1 to 254.
-const ADDRESSES: u32 = 254;
+/// Number of IP addresses that each process can allocate: the last byte ranges from 1 to 254.
+const ADDRESSES_PER_PROCESS: u32 = 254;
 
-/// An IP address of the loopback network for one node, its HTTP API and its proxy. No other place of this process has
-/// the same address, and no other running process uses its ports.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct NodeAddrs(Ipv4Addr);
+/// The addresses that a node listens on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct NodeAddrs {
+    /// The address for clients, peers and gossip (`--listen`).
+    pub listen: SocketAddr,
+    /// The address of the HTTP API (`--http`).
+    pub http: SocketAddr,
+}
 
 impl NodeAddrs {
-    /// Finds a free IP address.
+    /// Returns the default ports on `ip`.
+    pub fn on(ip: IpAddr) -> NodeAddrs {
+        NodeAddrs { listen: SocketAddr::new(ip, CLIENT_PORT), http: SocketAddr::new(ip, HTTP_PORT) }
+    }
+
+    /// Allocates a loopback IP address for one node and its proxy.
+    ///
+    /// The address is derived from the process id and a counter, so its ports stay available while the node is down.
     ///
     /// # Errors
-    /// No address is free. This is the error of the last one.
-    pub fn find() -> Result<NodeAddrs> {
-        static LAST: AtomicU32 = AtomicU32::new(0);
-        let process = std::process::id();
-        let byte = |number: u32, first: u32| u8::try_from(first + number).expect("below 256");
-        let mut last = Error::from(ErrorKind::AddrInUse);
-        for _ in 0..ADDRESSES {
-            let own = LAST.fetch_add(1, Ordering::Relaxed) % ADDRESSES;
-            let (high, low) = (byte(process / 200 % 200, 16), byte(process % 200, 0));
-            let place = NodeAddrs(Ipv4Addr::new(127, high, low, byte(own, 1)));
-            match place.try_all() {
-                Ok(()) => return Ok(place),
-                Err(error) => last = error,
+    /// Returns the error of the last candidate if no address has all of its ports free.
+    pub fn allocate() -> Result<NodeAddrs> {
+        static NEXT: AtomicU32 = AtomicU32::new(0);
+        let pid = std::process::id();
+        let mut last_error = Error::from(ErrorKind::AddrInUse);
+        for _ in 0..ADDRESSES_PER_PROCESS {
+            let host = 1 + NEXT.fetch_add(1, Ordering::Relaxed) % ADDRESSES_PER_PROCESS;
+            let ip = Ipv4Addr::new(127, (16 + pid / 200 % 200) as u8, (pid % 200) as u8, host as u8);
+            let addrs = NodeAddrs::on(ip.into());
+            match [addrs.listen, addrs.http, addrs.proxy()].into_iter().try_for_each(probe) {
+                Ok(()) => return Ok(addrs),
+                Err(error) => last_error = error,
             }
         }
-        Err(last)
+        Err(last_error)
     }
 
-    fn try_all(self) -> Result<()> {
-        [self.node(), self.http(), self.proxy()].into_iter().try_for_each(probe)
-    }
-
-    /// Address of the node for clients. Gossip is sent from there.
-    pub fn node(self) -> SocketAddr {
-        SocketAddr::from((self.0, NODE_PORT))
-    }
-
-    /// Address of the node's HTTP API.
-    pub fn http(self) -> SocketAddr {
-        SocketAddr::from((self.0, HTTP_PORT))
-    }
-
-    /// Address of the proxy, to which other nodes connect.
+    /// Returns the address of the node's proxy, if it has one.
     pub fn proxy(self) -> SocketAddr {
-        SocketAddr::from((self.0, PROXY_PORT))
-    }
-
-    /// The IP address with any free port, for sending.
-    pub(super) fn any(self) -> SocketAddr {
-        SocketAddr::from((self.0, 0))
+        SocketAddr::new(self.listen.ip(), PROXY_PORT)
     }
 }
 
@@ -71,7 +62,7 @@ impl NodeAddrs {
 /// socket may not release the port. Shutting it down does. UDP has no equivalent, which is why it is not probed.
 ///
 /// # Errors
-/// The port is in use, or the address does not belong to this machine.
+/// Fails if the port is in use, or the address does not belong to this machine.
 pub fn probe(address: SocketAddr) -> Result<()> {
     let listener = TcpListener::bind(address)?;
     Ok(shutdown(&listener, Shutdown::Both)?)

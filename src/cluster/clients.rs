@@ -1,7 +1,6 @@
-//! Groups of clients, and a record of all their requests and responses, which is then checked.
+//! Runs groups of clients, and records the history of their operations for the checker.
 //!
-//! Each client has one request in flight. In the record, a write without a response never ends, because it may still be
-//! done later.
+//! A write without a response stays open in the history, because it may take effect at any later time.
 
 use std::fs::File;
 use std::io::{self, BufWriter, Write};
@@ -12,77 +11,71 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use sloop_checker::consistency::{Mode, Violation, check};
-use sloop_checker::{Event, History, Replaces, Timestamp, jsonl};
-use sloop_client::{Key, Value, WriteMode};
+use sloop_checker::{Event, History, Outcome, Timestamp, jsonl};
+use sloop_client::{Key, Value};
 use sloop_loadgen::now;
 use sloop_loadgen::samples::{OpResult, Sample};
 use sloop_loadgen::workload::Rng;
-use tokio::runtime::{Builder, Runtime};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-pub use super::worker::{Credentials, Phase, RequestOptions};
-use super::worker::{GroupState, Report, Worker};
-pub use super::workloads::preloaded_key;
-use super::workloads::{ClientWorkload, KeySpace, Task, cart, hot_keys, read_after_write, script, ycsb};
+pub use crate::worker::{Credentials, Phase, RequestOptions};
+use crate::worker::{GroupState, Report, Worker, WriteContext};
+use crate::workloads::{Builtin, ClientWorkload, KeySpace, cart, hot_keys, read_after_write, run_client, script, ycsb};
+pub use crate::workloads::{Workload, preloaded_key};
 
-/// Number of clients that write keys before a run.
-const FILLERS: u64 = 32;
+/// Number of concurrent clients that preload keys.
+const PRELOAD_CLIENTS: usize = 32;
 
-/// Number of clients for each node that read all keys of an idle cluster.
-const CHECKERS: usize = 4;
+/// Number of concurrent clients per node that read all keys of an idle cluster.
+const READERS_PER_NODE: usize = 4;
 
-/// Everything that the clients of one cluster have sent and received.
+/// Creates the clients of one cluster, and records their operations.
 #[derive(Debug)]
 pub struct HistoryRecorder {
-    seed: u64,
+    rng: Rng,
     history: History,
-    tally: OpCounts,
-    /// Each request, with the number of the group; `None` if samples are not collected.
+    counts: OpCounts,
+    /// If set, collects a latency sample of each request, with the [label](Worker::label) of its client.
     pub samples: Option<Vec<(u16, Sample)>>,
-    /// Number of still keys: those that are written once, before the run.
-    still: u64,
-    /// The newest generation of hot keys.
-    generation: u64,
-    /// Number of groups so far.
-    groups: u32,
-    /// Number of clients so far.
+    /// Number of keys that [`HistoryRecorder::preload`] has written.
+    preloaded_keys: u64,
+    /// Number of clients that have been created.
     clients: u32,
-    has_script: bool,
+    has_script_client: bool,
     pub credentials: Credentials,
     sender: UnboundedSender<Report>,
     reports: UnboundedReceiver<Report>,
-    begun: Instant,
+    /// Time zero of the history.
+    epoch: Instant,
     file: Option<BufWriter<File>>,
 }
 
-/// How requests ended.
+/// The numbers of completed requests, by result.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct OpCounts {
     /// Successful reads.
     pub reads: u64,
-    /// Writes that were acknowledged.
+    /// Acknowledged writes.
     pub writes: u64,
-    /// Reads that failed, and writes that were refused.
+    /// Failed reads and rejected writes.
     pub failed: u64,
-    /// Writes that failed, but may have been done.
+    /// Failed writes that may have taken effect.
     pub unknown: u64,
-    /// Latency of the slowest request.
+    /// The maximum latency.
     pub slowest: Duration,
-    /// The first error.
     pub first_error: Option<String>,
     /// Descriptions of responses that cannot be correct.
     pub invalid_responses: Vec<String>,
 }
 
 impl OpCounts {
-    /// All requests that have ended.
     pub fn total(&self) -> u64 {
         self.reads + self.writes + self.failed + self.unknown
     }
 
-    fn count(&mut self, sample: &Sample, why: Option<String>, is_wrong: bool) {
+    fn add(&mut self, sample: &Sample, error: Option<String>) {
         match sample.result {
             OpResult::Found | OpResult::Absent => self.reads += 1,
             OpResult::Written => self.writes += 1,
@@ -90,324 +83,350 @@ impl OpCounts {
             OpResult::Unknown => self.unknown += 1,
         }
         self.slowest = self.slowest.max(Duration::from_micros(sample.latency_us.into()));
-        self.invalid_responses.extend(why.clone().filter(|_| is_wrong));
-        self.first_error = self.first_error.take().or(why);
+        if self.first_error.is_none() {
+            self.first_error = error;
+        }
     }
 }
 
+/// A group of identical clients with a built-in workload.
 #[derive(Clone, Debug)]
 pub struct GroupConfig {
-    /// Number of the group in the samples.
+    /// The label of the group's samples.
     pub id: u16,
     pub clients: u32,
     pub workload: ClientWorkload,
     pub options: RequestOptions,
-    /// The schedule of an open loop; `None` for a closed loop.
+    /// `None` for a closed loop.
     pub schedule: Option<RateSchedule>,
 }
 
-/// The schedule of an open loop. Latency counts from the scheduled time, also if no client is free then.
+/// The schedule of an open loop. Latency is measured from the scheduled time, even if all clients are busy then.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct RateSchedule {
-    /// Steps a second, for all clients of the group together.
+    /// Steps per second, for the whole group.
     pub rate: f64,
     pub start: Instant,
     pub end: Instant,
 }
 
 impl RateSchedule {
-    /// Starts a thread that sends the scheduled time of each step when it is due. Timers of tokio can be a millisecond
-    /// late, which would count as latency.
-    fn start(self) -> io::Result<flume::Receiver<Instant>> {
-        let (sender, steps) = flume::unbounded();
-        let work = move || {
-            let mut dues = (0u32..).map(|step| self.start + Duration::from_secs_f64(f64::from(step) / self.rate));
-            while let Some(due) = dues.next().filter(|due| *due < self.end) {
-                #[expect(clippy::disallowed_methods, reason = "this thread is a clock")]
+    /// Spawns a thread that sends the scheduled time of each step when it is due.
+    ///
+    /// Tokio's timers can be a millisecond late, which would count as latency.
+    fn spawn(self) -> io::Result<flume::Receiver<Instant>> {
+        let (sender, ticks) = flume::unbounded();
+        thread::Builder::new().name("schedule".to_owned()).spawn(move || {
+            for step in 0u32.. {
+                let due = self.start + Duration::from_secs_f64(f64::from(step) / self.rate);
+                if due >= self.end {
+                    return;
+                }
+                #[expect(clippy::disallowed_methods, reason = "this thread is a timer")]
                 thread::sleep(due.saturating_duration_since(now()));
                 if sender.send(due).is_err() {
                     return;
                 }
             }
-        };
-        thread::Builder::new().name("pace".to_owned()).spawn(work)?;
-        Ok(steps)
+        })?;
+        Ok(ticks)
     }
 }
 
 /// Keys that are written before a run, and the size of their values in bytes.
 #[derive(Clone)]
 pub enum Preload {
-    /// Still keys from this number on.
+    /// Keys that are only read afterwards, starting with this [`preloaded_key`].
     Static(u64, usize),
-    /// The keys of workloads.
+    /// The keys of YCSB workloads.
     Keys(Arc<KeySpace>, usize),
 }
 
 impl Preload {
-    async fn write(&self, worker: &mut Worker, key: u64) {
+    async fn write(&self, worker: &mut Worker, index: u64) {
         match self {
             Preload::Static(first, bytes) => {
-                let (key, value) = (preloaded_key(first + key), still_value(first + key, *bytes));
-                worker.write(key, Some(value), (Replaces::Current, WriteMode::Blind)).await;
+                let value = preloaded_value(first + index, *bytes);
+                let _ = worker.write(&preloaded_key(first + index), Some(value), WriteContext::BLIND).await;
             }
-            Preload::Keys(keys, bytes) => keys.put(worker, key, *bytes).await,
+            Preload::Keys(keys, bytes) => keys.write(worker, index, *bytes, WriteContext::BLIND).await,
         }
     }
 }
 
-/// A running group of clients. It has its own thread.
+/// Clients that run on a thread of their own.
 #[derive(Debug)]
 pub struct ClientGroup {
     state: watch::Sender<GroupState>,
-    /// Number of clients that are paused, or have ended.
-    paused: watch::Receiver<usize>,
-    count: usize,
+    /// Number of clients that are paused or have stopped.
+    idle: watch::Receiver<usize>,
+    size: usize,
     thread: JoinHandle<()>,
 }
 
 impl HistoryRecorder {
-    /// An empty record. Clients derive their random choices from the seed.
+    /// Creates a recorder with an empty history. `seed` determines the random choices of the clients.
     pub fn new(seed: u64) -> HistoryRecorder {
         let (sender, reports) = unbounded_channel();
         HistoryRecorder {
-            seed,
+            rng: Rng::new(seed),
             history: History::default(),
-            tally: OpCounts::default(),
+            counts: OpCounts::default(),
             samples: None,
-            still: 0,
-            generation: 0,
-            groups: 0,
+            preloaded_keys: 0,
             clients: 0,
-            has_script: false,
+            has_script_client: false,
             credentials: Credentials::default(),
             sender,
             reports,
-            begun: now(),
+            epoch: now(),
             file: None,
         }
     }
 
-    /// An empty record that is also written to a file (docs/HISTORY.md).
+    /// Creates a recorder that also writes the history to a file (docs/HISTORY.md).
     pub fn with_file(seed: u64, path: &Path) -> io::Result<HistoryRecorder> {
         let mut file = BufWriter::new(File::create(path)?);
         writeln!(file, "{}", jsonl::header())?;
         Ok(HistoryRecorder { file: Some(file), ..HistoryRecorder::new(seed) })
     }
 
-    /// Writes more still keys through these nodes, with values of `bytes` bytes. The tally counts failed writes.
-    ///
-    /// # Errors
-    /// Those of [`Record::collect`].
-    pub async fn preload(&mut self, nodes: &[SocketAddr], keys: u64, bytes: usize) -> io::Result<()> {
-        let first = self.still;
-        self.still = first + keys;
-        self.write_keys(nodes, keys, &Preload::Static(first, bytes)).await
+    /// Creates a client of these nodes. Consecutive clients prefer consecutive nodes.
+    pub fn worker(&mut self, nodes: &[SocketAddr]) -> Worker {
+        self.clients += 1;
+        Worker::new(self.clients, nodes, &self.credentials, self.rng.split(), self.sender.clone())
     }
 
-    /// Writes each key once. The tally counts failed writes.
-    pub async fn write_keys(&mut self, nodes: &[SocketAddr], keys: u64, fill: &Preload) -> io::Result<()> {
-        let mut fillers = JoinSet::new();
-        for first in 0..FILLERS {
-            let (mut worker, fill) = (self.worker(nodes.into(), Rng::new(self.seed)), fill.clone());
-            fillers.spawn(async move {
-                for key in (first..keys).step_by(FILLERS as usize) {
-                    fill.write(&mut worker, key).await;
+    /// Writes the next `count` [preloaded keys](preloaded_key), with values of `bytes` bytes.
+    ///
+    /// # Errors
+    /// See [`HistoryRecorder::collect`]. Failed writes only show up in [`HistoryRecorder::counts`].
+    pub async fn preload(&mut self, nodes: &[SocketAddr], count: u64, bytes: usize) -> io::Result<()> {
+        let first = self.preloaded_keys;
+        self.preloaded_keys += count;
+        self.write_keys(nodes, count, &Preload::Static(first, bytes)).await
+    }
+
+    /// Writes the first `count` keys of `preload` once each.
+    pub async fn write_keys(&mut self, nodes: &[SocketAddr], count: u64, preload: &Preload) -> io::Result<()> {
+        let mut writers = JoinSet::new();
+        for first in 0..PRELOAD_CLIENTS {
+            let (mut worker, preload) = (self.worker(nodes), preload.clone());
+            writers.spawn(async move {
+                for index in (0..count).skip(first).step_by(PRELOAD_CLIENTS) {
+                    preload.write(&mut worker, index).await;
                 }
             });
         }
-        fillers.join_all().await;
+        writers.join_all().await;
         self.collect()
     }
 
-    fn worker(&mut self, nodes: Arc<[SocketAddr]>, random: Rng) -> Worker {
-        self.clients += 1;
-        Worker::new(self.clients, nodes, self.credentials.clone(), random, self.sender.clone())
+    /// Starts clients that read, write and delete a few hot keys in a closed loop.
+    pub fn start_hot_keys(&mut self, nodes: &[SocketAddr], clients: u32) -> io::Result<ClientGroup> {
+        let options = RequestOptions::default();
+        self.start(nodes, &GroupConfig { id: 0, clients, workload: ClientWorkload::HotKeys, options, schedule: None })
     }
 
-    /// Starts clients that read, write and delete a few hot keys. They skip nodes that do not respond.
-    ///
-    /// # Errors
-    /// The kernel has no free threads.
-    pub fn start_clients(&mut self, nodes: &[SocketAddr], clients: u32) -> io::Result<ClientGroup> {
-        let requests = RequestOptions::default();
-        self.start(
-            nodes,
-            &GroupConfig { id: 0, clients, workload: ClientWorkload::HotKeys, options: requests, schedule: None },
-        )
-    }
-
-    /// Starts a group of clients. They skip nodes that do not respond.
+    /// Starts a group of clients with a built-in workload.
     pub fn start(&mut self, nodes: &[SocketAddr], group: &GroupConfig) -> io::Result<ClientGroup> {
-        self.groups += 1;
-        let mut random = Rng::new(self.seed ^ u64::from(self.groups));
-        let workers: Vec<(Worker, Task)> =
-            (0..group.clients).map(|_| self.client(nodes, group, random.split())).collect();
-        let (state, receiver) = watch::channel(GroupState {
-            phase: Phase::Run,
-            nodes: nodes.into(),
-            generation: self.generation,
-            connections_break: false,
-        });
-        let (counter, paused) = watch::channel(0);
-        let (runtime, counter) = (runtime()?, Arc::new(counter));
-        let pace = group.schedule.map(RateSchedule::start).transpose()?;
-        let work = async move {
-            let mut tasks = JoinSet::new();
-            for (worker, task) in workers {
-                tasks.spawn(worker.work(task, receiver.clone(), Arc::clone(&counter), pace.clone()));
-            }
-            tasks.join_all().await;
-        };
-        let thread = thread::Builder::new().name("clients".to_owned()).spawn(move || runtime.block_on(work))?;
-        Ok(ClientGroup { state, paused, count: group.clients as usize, thread })
+        let mut clients = vec![];
+        for _ in 0..group.clients {
+            let worker = self.group_worker(nodes, group);
+            let workload = match &group.workload {
+                ClientWorkload::HotKeys => Builtin::HotKeys(hot_keys::Client { preloaded_keys: self.preloaded_keys }),
+                ClientWorkload::Ycsb(config) => Builtin::Ycsb(ycsb::Client::new(config)),
+                ClientWorkload::Carts(config) => Builtin::Carts(cart::Client::new(config)),
+                ClientWorkload::Script(script) => {
+                    let is_first = !self.has_script_client;
+                    self.has_script_client = true;
+                    Builtin::Script(script::Client::new(script, is_first))
+                }
+                ClientWorkload::ReadAfterWrite(config) => {
+                    let reader = self.group_worker(nodes, group);
+                    Builtin::ReadAfterWrite(Box::new(read_after_write::Client::new(config, reader)))
+                }
+            };
+            clients.push((worker, workload));
+        }
+        ClientGroup::spawn(nodes, clients, group.schedule)
     }
 
-    fn client(&mut self, nodes: &[SocketAddr], group: &GroupConfig, mut random: Rng) -> (Worker, Task) {
-        let other = random.split();
-        let worker = self.worker(nodes.into(), random).in_group(group.id, group.options);
-        let task = match &group.workload {
-            ClientWorkload::HotKeys => Task::Mix(hot_keys::Client { still: self.still }),
-            ClientWorkload::Ycsb(load) => Task::Load(ycsb::Client::new(load)),
-            ClientWorkload::Carts(carts) => Task::Carts(cart::Client::new(carts)),
-            ClientWorkload::Script(script) => {
-                let is_first = !std::mem::replace(&mut self.has_script, true);
-                Task::Script(script::Client::new(script, is_first))
-            }
-            ClientWorkload::ReadAfterWrite(trials) => {
-                // It has the next number, so it prefers the next node.
-                let reader = self.worker(nodes.into(), other).in_group(group.id, group.options);
-                Task::ReadAfter(Box::new(read_after_write::Client::new(trials, reader)))
-            }
-        };
-        (worker, task)
+    fn group_worker(&mut self, nodes: &[SocketAddr], group: &GroupConfig) -> Worker {
+        let mut worker = self.worker(nodes);
+        worker.label = group.id;
+        worker.options = group.options;
+        if let Some(routing) = group.options.routing {
+            worker.config.routing = routing;
+        }
+        worker
     }
 
-    /// Makes the clients write a new generation of hot keys. They only read the earlier ones.
-    pub(super) fn begin_generation(&mut self, clients: &ClientGroup) {
-        self.generation += 1;
-        clients.state.send_modify(|state| state.generation = self.generation);
-    }
-
-    /// Ends a group, and adds its requests to the record. Blocks until the last request has ended.
+    /// Stops a group, and collects its operations. Blocks until the requests in flight have completed.
     ///
-    /// # Errors
-    /// Those of [`Record::collect`].
-    pub fn stop(&mut self, clients: ClientGroup) -> io::Result<()> {
-        clients.set_phase(Phase::End);
-        // A panic is already on standard error. The requests before it are checked all the same.
-        let _ = clients.thread.join();
+    /// # Panics
+    /// Propagates the panic of a workload.
+    pub fn stop(&mut self, group: ClientGroup) -> io::Result<()> {
+        self.join(group, Phase::Stop)
+    }
+
+    /// Stops the clients of a single node that has exited. The outcome of all open operations becomes unknown, since
+    /// they can no longer take effect.
+    pub fn abort(&mut self, group: ClientGroup) -> io::Result<()> {
+        self.join(group, Phase::Abort)?;
+        let operations = self.history.keys().flat_map(|(_, operations)| operations);
+        let open: Vec<_> = operations.filter(|op| op.end == Timestamp::NEVER).map(|op| op.id).collect();
+        for id in open {
+            self.record(now(), Event::End { id, outcome: Outcome::Unknown })?;
+        }
+        Ok(())
+    }
+
+    fn join(&mut self, group: ClientGroup, phase: Phase) -> io::Result<()> {
+        group.set_phase(phase);
+        if let Err(panic) = group.thread.join() {
+            std::panic::resume_unwind(panic);
+        }
         self.collect()
     }
 
-    /// Adds the requests that clients have reported so far.
+    /// Adds what the clients have reported so far to the history and the counts.
     ///
     /// # Errors
-    /// The file of the record cannot be written.
+    /// Fails if the history file cannot be written, or a client has reported an impossible event.
     pub fn collect(&mut self) -> io::Result<()> {
         while let Ok(report) = self.reports.try_recv() {
             match report {
-                Report::Event(at, event) => self.record(at, event)?,
-                Report::Ended { group, due, sample, why, is_wrong } => {
-                    self.tally.count(&sample, why, is_wrong);
-                    let sample = Sample { start_us: self.micros_at(due), ..sample };
-                    self.samples.iter_mut().for_each(|samples| samples.push((group, sample)));
+                Report::Event(time, event) => self.record(time, event)?,
+                Report::Completed { label, due, sample, error } => {
+                    self.counts.add(&sample, error);
+                    let start_us = self.micros_at(due);
+                    if let Some(samples) = &mut self.samples {
+                        samples.push((label, Sample { start_us, ..sample }));
+                    }
                 }
+                Report::InvalidResponse(description) => self.counts.invalid_responses.push(description),
             }
         }
         self.file.as_mut().map_or(Ok(()), Write::flush)
     }
 
-    fn record(&mut self, at: Instant, event: Event) -> io::Result<()> {
-        let at = Timestamp(at.duration_since(self.begun).as_micros() as u64);
+    fn record(&mut self, time: Instant, event: Event) -> io::Result<()> {
+        let timestamp = Timestamp(time.duration_since(self.epoch).as_micros() as u64);
         if let Some(file) = &mut self.file {
-            writeln!(file, "{}", jsonl::encode_event(at, &event))?;
+            writeln!(file, "{}", jsonl::encode_event(timestamp, &event))?;
         }
-        self.history.record_at(at, event).map_err(io::Error::other)
+        self.history.record_at(timestamp, event).map_err(io::Error::other)
     }
 
-    /// Reads all keys of the record through each of these nodes. The cluster must be idle, with all copies in sync:
-    /// from now on, the checker requires every acknowledged write, also those that only fallbacks had stored. Call
-    /// [`Record::collect`] afterwards.
+    /// Reads all keys of the history through each of these nodes. Call [`HistoryRecorder::collect`] afterwards.
+    ///
+    /// The cluster must be idle and have converged: from here on, the checker expects every acknowledged write to be
+    /// visible, even if only fallbacks acknowledged it.
     ///
     /// # Errors
-    /// A key that could not be read, and why.
+    /// Describes a read that failed.
     pub fn read_all(&mut self, nodes: &[SocketAddr]) -> impl Future<Output = Result<(), String>> + use<> {
-        // The event comes after all earlier requests.
+        // The channel orders this event after all earlier operations.
         let _ = self.sender.send(Report::Event(now(), Event::Quiescent));
         let keys: Arc<[Key]> = self.history.keys().map(|(key, _)| key.clone()).collect();
         let mut readers = vec![];
         for &node in nodes {
-            readers.extend((0..CHECKERS).map(|at| (node, at, self.worker([node].into(), Rng::new(self.seed)))));
-        }
-        async move {
-            let mut reads = JoinSet::new();
-            for (node, at, mut worker) in readers {
-                let keys = Arc::clone(&keys);
-                reads.spawn(async move {
-                    for key in keys.iter().skip(at).step_by(CHECKERS) {
-                        if worker.read(key.clone()).await.is_none() {
-                            return Err(format!("cannot read {key} from {node}: {}", worker.failure));
-                        }
+            for first in 0..READERS_PER_NODE {
+                let (mut worker, keys) = (self.worker(&[node]), Arc::clone(&keys));
+                readers.push(async move {
+                    for key in keys.iter().skip(first).step_by(READERS_PER_NODE) {
+                        worker.read(key).await.map_err(|error| format!("cannot read {key} from {node}: {error}"))?;
                     }
                     Ok(())
                 });
             }
-            reads.join_all().await.into_iter().collect()
         }
+        async move { JoinSet::from_iter(readers).join_all().await.into_iter().collect() }
     }
 
-    /// Checks the record. Returns all violations.
+    /// Checks the history against the guarantees of a cluster.
     pub fn check(&self) -> Vec<Violation> {
         check(&self.history, Mode::Cluster)
     }
 
-    /// The recorded requests and responses.
     pub fn history(&self) -> &History {
         &self.history
     }
 
-    /// Counts of the requests so far.
     pub fn counts(&self) -> &OpCounts {
-        &self.tally
+        &self.counts
     }
 
-    /// Microseconds from the beginning of the record to `at`.
-    pub fn micros_at(&self, at: Instant) -> i64 {
-        i64::try_from(at.saturating_duration_since(self.begun).as_micros()).unwrap_or(i64::MAX)
+    /// Converts `time` to microseconds since the start of the history, the unit of the samples.
+    pub fn micros_at(&self, time: Instant) -> i64 {
+        i64::try_from(time.saturating_duration_since(self.epoch).as_micros()).unwrap_or(i64::MAX)
     }
 
-    /// Removes and returns the samples so far, each with the number of its group. Their times count from the beginning
-    /// of the record.
+    /// Removes and returns the labelled samples that have been collected so far.
     pub fn take_samples(&mut self) -> Vec<(u16, Sample)> {
         self.samples.as_mut().map(std::mem::take).unwrap_or_default()
     }
 }
 
 impl ClientGroup {
-    /// Makes the clients use these nodes from their next request on.
-    pub(super) fn set_nodes(&self, nodes: &[SocketAddr]) {
-        self.state.send_if_modified(|state| {
-            let is_new = *state.nodes != *nodes;
-            if is_new {
-                state.nodes = nodes.into();
+    /// Starts a thread on which each worker runs its workload. `nodes` are those that the workers were created with.
+    ///
+    /// # Errors
+    /// Fails if the thread or its runtime cannot be created.
+    pub fn spawn(
+        nodes: &[SocketAddr],
+        clients: Vec<(Worker, impl Workload)>,
+        schedule: Option<RateSchedule>,
+    ) -> io::Result<ClientGroup> {
+        let initial = GroupState { phase: Phase::Run, nodes: nodes.to_vec(), generation: 0, are_links_unstable: false };
+        let (state, mut receiver) = watch::channel(initial);
+        let (idle_sender, idle) = watch::channel(0);
+        let ticks = schedule.map(RateSchedule::spawn).transpose()?;
+        let size = clients.len();
+        let nodes = nodes.to_vec();
+        let run = async move {
+            let mut tasks = JoinSet::new();
+            for (worker, workload) in clients {
+                let client =
+                    run_client(worker, workload, nodes.clone(), receiver.clone(), idle_sender.clone(), ticks.clone());
+                tasks.spawn(client);
             }
-            is_new
-        });
+            // This also ends the clients if their group is dropped.
+            tokio::select! {
+                _ = tasks.join_all() => {}
+                _ = receiver.wait_for(|state| state.phase == Phase::Abort) => {}
+            }
+        };
+        let runtime = crate::runtime()?;
+        let thread = thread::Builder::new().name("clients".to_owned()).spawn(move || runtime.block_on(run))?;
+        Ok(ClientGroup { state, idle, size, thread })
     }
 
-    /// Tells the clients whether connections between nodes may break now; see [`GroupState`].
-    pub(super) fn set_connections_break(&self, value: bool) {
-        self.state.send_if_modified(|state| std::mem::replace(&mut state.connections_break, value) != value);
+    /// Makes the clients use these nodes from their next step on.
+    pub(crate) fn set_nodes(&self, nodes: &[SocketAddr]) {
+        self.state.send_modify(|state| state.nodes = nodes.to_vec());
     }
 
-    /// Pauses all clients. The returned future ends when no request is in flight.
-    pub(super) fn pause(&self) -> impl Future<Output = ()> + use<> {
+    /// Tells the clients whether connections between nodes may be breaking.
+    pub(crate) fn set_links_unstable(&self, are_unstable: bool) {
+        if self.state.borrow().are_links_unstable != are_unstable {
+            self.state.send_modify(|state| state.are_links_unstable = are_unstable);
+        }
+    }
+
+    /// Makes the clients write a new generation of hot keys.
+    pub(crate) fn next_generation(&self) {
+        self.state.send_modify(|state| state.generation += 1);
+    }
+
+    /// Pauses all clients. The returned future completes when no request is in flight.
+    pub(crate) fn pause(&self) -> impl Future<Output = ()> + use<> {
         self.set_phase(Phase::Pause);
-        let (mut paused, all) = (self.paused.clone(), self.count);
+        let (mut idle, size) = (self.idle.clone(), self.size);
         async move {
-            // An error means that all clients have ended.
-            let _ = paused.wait_for(|paused| *paused == all).await;
+            // An error means that all clients have stopped.
+            let _ = idle.wait_for(|idle| *idle == size).await;
         }
     }
 
@@ -415,23 +434,16 @@ impl ClientGroup {
         self.state.send_modify(|state| state.phase = phase);
     }
 
+    /// Returns whether all clients have stopped.
     pub fn is_done(&self) -> bool {
         self.thread.is_finished()
     }
 }
 
-/// Creates a runtime for one thread.
-///
-/// # Errors
-/// An error of the kernel.
-pub fn runtime() -> io::Result<Runtime> {
-    Builder::new_current_thread().enable_all().build()
-}
-
-fn still_value(number: u64, bytes: usize) -> Value {
-    let text = format!("still {number} ");
+fn preloaded_value(index: u64, bytes: usize) -> Value {
+    let text = format!("preloaded {index} ");
     let value = text.repeat(1 + bytes / text.len())[..bytes.max(text.len())].to_owned();
-    Value::new(value).expect("within the bound of values")
+    Value::new(value).expect("the value size has been validated")
 }
 
 #[cfg(test)]
@@ -439,11 +451,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn steps_are_sent_when_they_are_due_and_end() {
-        let begin = now();
-        let pace = RateSchedule { rate: 200.0, start: begin, end: begin + Duration::from_millis(50) };
-        let steps: Vec<Instant> = pace.start().unwrap().into_iter().inspect(|due| assert!(*due <= now())).collect();
-        let apart = Duration::from_millis(5);
-        assert_eq!(steps, (0..10).map(|step| begin + apart * step).collect::<Vec<_>>());
+    fn schedule_ticks_on_time_and_ends() {
+        let start = now();
+        let schedule = RateSchedule { rate: 200.0, start, end: start + Duration::from_millis(50) };
+        let ticks: Vec<Instant> = schedule.spawn().unwrap().into_iter().inspect(|due| assert!(*due <= now())).collect();
+        let interval = Duration::from_millis(5);
+        assert_eq!(ticks, (0..10).map(|step| start + interval * step).collect::<Vec<_>>());
     }
 }

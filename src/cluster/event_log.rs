@@ -1,4 +1,4 @@
-//! The log of a run (`faults.log`): each fault and layout change, with its time.
+//! The event log of a test run (`faults.log`), which has every fault and topology change with its time.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -8,71 +8,50 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use sloop_loadgen::now;
-use sloop_loadgen::workload::Rng;
 
+/// Writes `faults.log`, counts faults, and serves as the clock of a test run.
 pub struct EventLog<'a> {
-    begun: Instant,
-    file: RefCell<File>,
-    /// Number of faults of each kind.
-    faults: RefCell<BTreeMap<&'static str, u64>>,
-    /// Shows the progress to people.
+    started: Instant,
+    file: File,
+    fault_counts: RefCell<BTreeMap<&'static str, u64>>,
+    /// Shows a progress message to the user.
     progress: &'a dyn Fn(&str),
 }
 
 impl<'a> EventLog<'a> {
-    /// Creates the log. `faults` returns all these kinds, also those that never happened.
+    /// Creates the log in `dir`. The fault counts always include `kinds`, even if they are zero.
     pub fn create(
-        folder: &Path,
+        dir: &Path,
         kinds: impl Iterator<Item = &'static str>,
         progress: &'a dyn Fn(&str),
     ) -> io::Result<EventLog<'a>> {
-        let (file, faults) = (File::create(folder.join("faults.log"))?, kinds.map(|kind| (kind, 0)).collect());
-        Ok(EventLog { begun: now(), file: RefCell::new(file), faults: RefCell::new(faults), progress })
+        let file = File::create(dir.join("faults.log"))?;
+        let fault_counts = RefCell::new(kinds.map(|kind| (kind, 0)).collect());
+        Ok(EventLog { started: now(), file, fault_counts, progress })
     }
 
-    /// Time since the beginning.
-    pub(super) fn time(&self) -> Duration {
-        self.begun.elapsed()
+    pub(crate) fn elapsed(&self) -> Duration {
+        self.started.elapsed()
     }
 
-    pub(super) fn line(&self, text: &str) -> io::Result<()> {
-        writeln!(self.file.borrow_mut(), "{:8.3} {text}", self.time().as_secs_f64())
+    pub(crate) fn event(&self, text: &str) -> io::Result<()> {
+        writeln!(&self.file, "{:8.3} {text}", self.elapsed().as_secs_f64())
     }
 
-    /// Logs and counts a fault of a node.
-    pub(super) fn fault(&self, kind: &'static str, node: &str) -> io::Result<()> {
-        *self.faults.borrow_mut().entry(kind).or_default() += 1;
-        self.line(&format!("{kind}: {node}"))
+    /// Logs and counts a fault.
+    pub(crate) fn fault(&self, kind: &'static str, details: &str) -> io::Result<()> {
+        *self.fault_counts.borrow_mut().entry(kind).or_default() += 1;
+        self.event(&format!("{kind}: {details}"))
     }
 
-    /// Logs a line, and shows it as progress.
-    pub(super) fn say(&self, text: &str) -> io::Result<()> {
-        (self.progress)(&format!("{:5.0} s  {text}", self.time().as_secs_f64()));
-        self.line(text)
+    /// Logs an event, and also shows it to the user.
+    pub(crate) fn progress(&self, text: &str) -> io::Result<()> {
+        (self.progress)(&format!("{:5.0} s  {text}", self.elapsed().as_secs_f64()));
+        self.event(text)
     }
 
-    /// Number of faults of each kind.
-    pub(super) fn faults(&self) -> BTreeMap<&'static str, u64> {
-        self.faults.borrow().clone()
-    }
-}
-
-/// Draws all elements once in a random order, and then again.
-pub(super) struct ShuffleBag<T> {
-    all: Vec<T>,
-    left: Vec<T>,
-}
-
-impl<T: Copy> ShuffleBag<T> {
-    pub(super) fn new(all: impl Into<Vec<T>>) -> ShuffleBag<T> {
-        ShuffleBag { all: all.into(), left: vec![] }
-    }
-
-    pub(super) fn draw(&mut self, random: &mut Rng) -> T {
-        if self.left.is_empty() {
-            self.left.clone_from(&self.all);
-        }
-        let at = random.index(self.left.len());
-        self.left.swap_remove(at)
+    /// Returns the number of faults of each kind.
+    pub(crate) fn fault_counts(&self) -> BTreeMap<&'static str, u64> {
+        self.fault_counts.borrow().clone()
     }
 }

@@ -1,26 +1,39 @@
-//! The kinds of transient faults and of layout changes.
+//! The kinds of transient faults and topology changes, and how they are chosen.
 
-use super::MIN_NODES;
+use std::time::Duration;
 
-/// Maximum number of additional nodes.
-const MORE_MAX: usize = 2;
+use sloop_loadgen::workload::Rng;
+
+use crate::MIN_NODES;
+
+/// Maximum number of nodes by which random joins may grow a cluster.
+const MAX_EXTRA_NODES: usize = 2;
 
 /// A transient fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
+    /// SIGKILL, followed by a restart.
     Kill,
+    /// SIGTERM, followed by a restart.
     Restart,
+    /// A short SIGSTOP, which the failure detector should tolerate.
     Stall,
+    /// A long SIGSTOP, which the failure detector should notice.
     Pause,
+    /// An asymmetric partition between two nodes.
     CutOneWay,
+    /// A symmetric partition between two nodes.
     CutBothWays,
+    /// A partition between one node and all others.
     Isolate,
+    /// Delayed and reordered messages.
     Slow,
+    /// Delayed WAL writes.
     SlowDisk,
 }
 
 /// All transient faults, with their names in logs and reports.
-pub(super) const FAULTS: [(Fault, &str); 9] = [
+pub(crate) const FAULTS: [(Fault, &str); 9] = [
     (Fault::Kill, "kill"),
     (Fault::Restart, "restart"),
     (Fault::Stall, "stall"),
@@ -32,20 +45,25 @@ pub(super) const FAULTS: [(Fault, &str); 9] = [
     (Fault::SlowDisk, "slow-disk"),
 ];
 
-/// A change of the layout.
+/// A change to the cluster's members or their weights.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TopologyChange {
     Join,
+    /// Decommissions a running node.
     Leave,
+    /// A join and a leave in one layout change.
     Swap,
     Weight,
+    /// A node loses its disk, and rejoins under the same name.
     Wipe,
+    /// A node loses its disk, and is removed.
     Remove,
+    /// A node loses its disk, and a new node takes over its partitions.
     Replace,
 }
 
-/// All layout changes, with their names in logs and reports.
-pub(super) const CHANGES: [(TopologyChange, &str); 7] = [
+/// All topology changes, with their names in logs and reports.
+pub(crate) const TOPOLOGY_CHANGES: [(TopologyChange, &str); 7] = [
     (TopologyChange::Join, "join"),
     (TopologyChange::Leave, "leave"),
     (TopologyChange::Swap, "join-and-leave"),
@@ -56,27 +74,50 @@ pub(super) const CHANGES: [(TopologyChange, &str); 7] = [
 ];
 
 impl Fault {
-    pub(super) fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         FAULTS.into_iter().find(|(fault, _)| *fault == self).expect("every fault has a name").1
     }
 }
 
 impl TopologyChange {
-    pub(super) fn name(self) -> &'static str {
-        CHANGES.into_iter().find(|(change, _)| *change == self).expect("every change has a name").1
+    pub(crate) fn name(self) -> &'static str {
+        TOPOLOGY_CHANGES.into_iter().find(|(change, _)| *change == self).expect("every change has a name").1
     }
 
-    /// Whether a node loses its disk.
-    pub(super) fn loses_disk(self) -> bool {
-        matches!(self, TopologyChange::Wipe | TopologyChange::Remove | TopologyChange::Replace)
+    pub(crate) fn loses_disk(self) -> bool {
+        matches!(self, Self::Wipe | Self::Remove | Self::Replace)
     }
 
-    /// Whether a cluster with this many nodes can have the change.
-    pub(super) fn is_possible(self, nodes: usize, nodes_at_first: usize) -> bool {
+    /// Returns whether the change keeps the size of the cluster within bounds.
+    pub(crate) fn is_possible(self, nodes: usize, initial_nodes: usize) -> bool {
         match self {
-            TopologyChange::Join => nodes < nodes_at_first + MORE_MAX,
-            TopologyChange::Leave | TopologyChange::Remove => MIN_NODES < nodes,
+            Self::Join => nodes < initial_nodes + MAX_EXTRA_NODES,
+            Self::Leave | Self::Remove => nodes > MIN_NODES,
             _ => true,
         }
     }
+}
+
+/// Samples without replacement and refills when it is empty, so that even a short run covers every kind of fault.
+pub(crate) struct ShuffleBag<T> {
+    all: Vec<T>,
+    remaining: Vec<T>,
+}
+
+impl<T: Copy> ShuffleBag<T> {
+    pub(crate) fn new(all: impl Into<Vec<T>>) -> ShuffleBag<T> {
+        ShuffleBag { all: all.into(), remaining: vec![] }
+    }
+
+    pub(crate) fn draw(&mut self, rng: &mut Rng) -> T {
+        if self.remaining.is_empty() {
+            self.remaining.clone_from(&self.all);
+        }
+        self.remaining.swap_remove(rng.index(self.remaining.len()))
+    }
+}
+
+/// Returns a uniformly distributed duration of `min..max` milliseconds.
+pub(crate) fn random_millis(rng: &mut Rng, min: u64, max: u64) -> Duration {
+    Duration::from_millis(min + rng.below(max - min))
 }

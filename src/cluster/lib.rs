@@ -1,20 +1,21 @@
-//! Fault injection on a cluster of real processes, for `sloop torture` and `sloop lab`.
+//! Local clusters of real sloop processes, with recorded clients and fault injection in the style of Jepsen.
 //!
-//! Nodes reach each other through [proxies](proxy), which cut and delay links. [Clients](clients) record all requests
-//! and responses, and a checker then looks for violations. Faults are random, or follow the timetable of a job.
+//! A [`LocalCluster`](local::LocalCluster) supervises the processes, which can reach each other through
+//! [proxies](proxy) that cut and delay links. [Clients](clients) record a history of their operations, which is checked
+//! at the end. A [`TestRun`] combines the two with faults, which are either random or scheduled by an experiment.
 
-#![expect(missing_docs, reason = "only the binary uses this crate, and most of its fields are self-explanatory")]
+#![expect(missing_docs, reason = "this crate is internal, and most of its fields are self-explanatory")]
 
-pub mod faults;
-pub mod event_log;
 pub mod addrs;
 pub mod network;
 pub mod proxy;
 pub mod process;
-mod worker;
+pub mod local;
+pub mod worker;
 mod workloads;
 pub mod clients;
-pub mod local;
+pub mod faults;
+pub mod event_log;
 mod nemesis;
 mod quiesce;
 mod topology;
@@ -28,37 +29,42 @@ use std::pin::Pin;
 use std::task::Poll;
 use std::time::Duration;
 
-use sloop_loadgen::workload::Rng;
+use rustix::process::Signal;
+use tokio::runtime::{Builder, Runtime};
+use tokio::time::timeout;
 
 pub use self::clients::OpCounts;
 use self::clients::{ClientGroup, HistoryRecorder};
 use self::event_log::EventLog;
-use self::local::{ClusterConfig, LocalCluster, LocalNode, Membership, command_result};
-use self::process::is_clean;
+use self::local::{ClusterConfig, LocalCluster, LocalNode, Membership};
+use self::process::is_clean_exit;
 pub use self::torture::{TortureConfig, TortureReport};
 pub use self::workloads::{Carts, ClientWorkload, KeySpace, ReadAfterWrite, Script, Step, Verb, Ycsb};
 
-/// Minimum number of nodes of `sloop torture`, for three copies of each key.
+/// Minimum number of nodes for `sloop torture`, which uses a replication factor of 3.
 pub const MIN_NODES: usize = 3;
 /// Maximum number of nodes. A higher number is probably a mistake.
 pub const MAX_NODES: usize = 30;
 
-/// How often processes and clients are checked.
+/// How often processes and clients are polled.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How long nodes may still retry requests after a fault has broken their connections.
-const LINK_FAULT_EFFECT: Duration = Duration::from_secs(1);
+const LINK_FAULT_GRACE: Duration = Duration::from_secs(1);
 
-/// Longest time of a clean stop.
-const STOP_MAX: Duration = Duration::from_secs(60);
+/// Maximum duration of a clean shutdown.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Why a run ends early.
+/// How much of its log is shown when a node exits unexpectedly.
+const LOG_TAIL_BYTES: u64 = 1_500;
+
+/// Why a test run, or one of its steps, failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// A promise is broken, or the cluster does not work.
+    /// The cluster violated a guarantee or stopped working.
     #[error("{0}")]
     Failed(String),
-    /// A node refuses a command, or has not reached the expected state yet. A retry can succeed.
+    /// A node rejected a command, or has not reached the expected state yet.
     #[error("{0}")]
     Retryable(String),
     #[error("I/O error: {0}")]
@@ -67,227 +73,263 @@ pub enum Error {
 
 pub type Result<T> = std::result::Result<T, Error>;
 
-/// A future that borrows the trial.
+/// A future that borrows the test run.
 pub type BoxFuture<'a> = Pin<Box<dyn Future<Output = Result<()>> + 'a>>;
 
-/// A cluster of real processes with its clients. All parts of a run share it, on one thread. So no part may hold a
-/// borrow while it waits.
+/// A local cluster with its clients and faults.
+///
+/// Concurrent futures share it on one thread, so none of them may hold a `RefCell` borrow across an `await`. All times
+/// are relative to the start of the event log.
 pub struct TestRun<'a> {
-    fleet: RefCell<LocalCluster>,
+    cluster: RefCell<LocalCluster>,
     pub recorder: RefCell<HistoryRecorder>,
     pub client_groups: RefCell<Vec<ClientGroup>>,
     log: EventLog<'a>,
-    /// Whether no new transient faults begin.
+    /// While set, no new transient fault starts.
     are_faults_paused: Cell<bool>,
     /// Number of transient faults in progress.
-    faults_in_progress: Cell<usize>,
-    /// The end of the run, as a time of the log. No faults begin after it.
-    ends_at: Cell<Duration>,
-    /// How often the cluster was idle, and all keys were read.
-    rests: Cell<u64>,
+    active_faults: Cell<usize>,
+    /// The time after which no fault starts.
+    deadline: Cell<Duration>,
+    /// Number of times that the cluster was quiesced and all keys were read.
+    quiescent_checks: Cell<u64>,
     /// Number of faults in progress that break connections between nodes.
-    link_faults: Cell<usize>,
-    /// When the last fault of this kind ended, as a time of the log.
-    link_fault_ended: Cell<Duration>,
+    active_link_faults: Cell<usize>,
+    last_link_fault_end: Cell<Duration>,
 }
 
 impl<'a> TestRun<'a> {
-    /// A trial without nodes and clients.
-    pub fn new(setup: ClusterConfig, record: HistoryRecorder, log: EventLog<'a>, random: Rng) -> TestRun<'a> {
+    /// Creates a test run without nodes or clients.
+    pub fn new(config: ClusterConfig, recorder: HistoryRecorder, log: EventLog<'a>) -> TestRun<'a> {
         TestRun {
-            fleet: RefCell::new(LocalCluster::new(setup, random)),
-            recorder: RefCell::new(record),
+            cluster: RefCell::new(LocalCluster::new(config)),
+            recorder: RefCell::new(recorder),
             client_groups: RefCell::default(),
             log,
             are_faults_paused: Cell::default(),
-            faults_in_progress: Cell::default(),
-            ends_at: Cell::default(),
-            rests: Cell::default(),
-            link_faults: Cell::default(),
-            link_fault_ended: Cell::default(),
+            active_faults: Cell::default(),
+            deadline: Cell::default(),
+            quiescent_checks: Cell::default(),
+            active_link_faults: Cell::default(),
+            last_link_fault_end: Cell::default(),
         }
     }
 
-    /// Starts nodes, and waits until they are one cluster.
-    pub async fn add_nodes(&self, nodes: usize) -> Result<()> {
-        for _ in 0..nodes {
-            self.fleet.borrow_mut().add()?;
+    /// Starts `count` nodes, and waits until they have formed a cluster.
+    pub async fn add_nodes(&self, count: usize) -> Result<()> {
+        for _ in 0..count {
+            self.cluster.borrow_mut().add_and_start()?;
         }
         self.wait_until_ready().await
     }
 
-    /// Begins a run that lasts for `time`.
-    pub fn start_timer(&self, time: Duration) {
-        self.ends_at.set(self.log.time() + time);
+    /// Makes the run end after `duration`.
+    pub fn start_timer(&self, duration: Duration) {
+        self.deadline.set(self.log.elapsed() + duration);
     }
 
-    /// Time until the end of the run.
+    /// Returns the time until the end of the run.
     pub fn remaining(&self) -> Duration {
-        self.ends_at.get().saturating_sub(self.log.time())
+        self.deadline.get().saturating_sub(self.log.elapsed())
     }
 
     pub fn is_over(&self) -> bool {
         self.remaining().is_zero()
     }
 
-    /// Returns why a run has failed, if it has. Logs the states of all nodes first.
-    pub async fn failure_reason(&self, ended: Result<()>) -> Result<Option<String>> {
-        let why = match ended {
+    /// Returns why the cluster failed the run, if it did, after logging the state of every node.
+    ///
+    /// # Errors
+    /// Passes on [`Error::Io`], which is a problem of this machine rather than of the cluster.
+    pub async fn failure_reason(&self, result: Result<()>) -> Result<Option<String>> {
+        let reason = match result {
             Ok(()) => return Ok(None),
             Err(error @ Error::Io(_)) => return Err(error),
             Err(error) => error.to_string(),
         };
-        // The first error is more important than an error here.
-        let _ = self.log_node_states(&why).await;
-        Ok(Some(why))
+        // An error here must not hide the original one.
+        let _ = self.log_diagnostics(&reason).await;
+        Ok(Some(reason))
     }
 
-    /// Logs an error, and then the state and the threads of each running node.
-    async fn log_node_states(&self, what: &str) -> Result<()> {
-        self.log.line(what)?;
-        for at in self.nodes_where(LocalNode::is_running) {
-            let state = match self.run_command(at, &["wait", "--for", "ready", "--timeout", "1ms"]).await {
+    /// Logs a failure, followed by the readiness and the threads of each running node.
+    async fn log_diagnostics(&self, failure: &str) -> Result<()> {
+        self.log.event(failure)?;
+        for index in self.nodes_where(LocalNode::is_running) {
+            let readiness = match self.run_cli(index, &["wait", "--for", "ready", "--timeout", "1ms"]).await {
                 Ok(_) => "ready".to_owned(),
-                Err(Error::Retryable(why)) => why,
+                Err(Error::Retryable(reason)) => reason,
                 Err(error) => return Err(error),
             };
-            let lines = [vec![state], self.fleet.borrow().threads(at)].concat();
-            lines.iter().try_for_each(|line| self.log.line(&format!("{}: {line}", self.name(at))))?;
+            let node = &self.cluster.borrow().nodes[index];
+            for line in [readiness].into_iter().chain(node.describe_threads()) {
+                self.log.event(&format!("{}: {line}", node.name))?;
+            }
         }
         Ok(())
     }
 
-    /// Call this before a fault that breaks connections between nodes.
-    fn begin_link_fault(&self) {
-        self.link_faults.set(self.link_faults.get() + 1);
-        self.client_groups.borrow().iter().for_each(|clients| clients.set_connections_break(true));
+    /// Tells the clients that connections between nodes are about to break.
+    fn start_link_fault(&self) {
+        self.active_link_faults.update(|count| count + 1);
+        self.set_links_unstable(true);
     }
 
-    /// Call this after such a fault.
-    fn end_link_fault(&self) {
-        self.link_faults.set(self.link_faults.get() - 1);
-        self.link_fault_ended.set(self.log.time());
+    fn finish_link_fault(&self) {
+        self.active_link_faults.update(|count| count - 1);
+        self.last_link_fault_end.set(self.log.elapsed());
     }
 
-    /// Collects the reports of clients. Fails after a wrong response, or if a node has exited by itself.
+    fn set_links_unstable(&self, are_unstable: bool) {
+        for group in self.client_groups.borrow().iter() {
+            group.set_links_unstable(are_unstable);
+        }
+    }
+
+    /// Collects the reports of the clients, and checks on the nodes.
+    ///
+    /// # Errors
+    /// Returns [`Error::Failed`] if a client got an invalid response, or a node exited unexpectedly.
     pub fn check(&self) -> Result<()> {
-        if self.link_faults.get() == 0 && self.link_fault_ended.get() + LINK_FAULT_EFFECT < self.log.time() {
-            self.client_groups.borrow().iter().for_each(|clients| clients.set_connections_break(false));
+        let since_link_fault = self.log.elapsed() - self.last_link_fault_end.get();
+        if self.active_link_faults.get() == 0 && since_link_fault > LINK_FAULT_GRACE {
+            self.set_links_unstable(false);
         }
-        let mut record = self.recorder.borrow_mut();
-        record.collect()?;
-        if let Some(wrong) = record.counts().invalid_responses.first() {
-            return Err(Error::Failed(wrong.clone()));
+        let mut recorder = self.recorder.borrow_mut();
+        recorder.collect()?;
+        if let Some(response) = recorder.counts().invalid_responses.first() {
+            return Err(Error::Failed(response.clone()));
         }
-        self.fleet.borrow_mut().find_exited()?.map_or(Ok(()), |ended| Err(Error::Failed(ended)))
+        let mut cluster = self.cluster.borrow_mut();
+        while let Some((index, status, process)) = cluster.reap()? {
+            let LocalNode { name, membership, .. } = &cluster.nodes[index];
+            if *membership == Membership::Active {
+                let log = process.log_tail(LOG_TAIL_BYTES)?;
+                return Err(Error::Failed(format!("{name} exited unexpectedly ({status}). Its log ends with:\n{log}")));
+            }
+        }
+        Ok(())
     }
 
-    /// Client addresses of all members, including those that are down.
+    /// Returns the client addresses of all members, including those that are down.
     pub fn addresses(&self) -> Vec<SocketAddr> {
-        self.nodes_where(|slot| slot.membership == Membership::Present).into_iter().map(|at| self.address(at)).collect()
+        self.active_nodes().into_iter().map(|index| self.address(index)).collect()
     }
 
-    /// The client address of a node.
-    pub fn address(&self, at: usize) -> SocketAddr {
-        self.fleet.borrow().slots[at].place.node()
+    /// Returns the client address of a node.
+    pub fn address(&self, index: usize) -> SocketAddr {
+        self.cluster.borrow().nodes[index].addrs.listen
     }
 
-    pub fn name(&self, at: usize) -> String {
-        self.fleet.borrow().slots[at].name.clone()
+    pub fn name(&self, index: usize) -> String {
+        self.cluster.borrow().nodes[index].name.clone()
     }
 
-    /// Names of all nodes that have not left.
+    /// Returns the names of all nodes that have not left.
     pub fn names(&self) -> Vec<String> {
-        self.nodes_where(|slot| slot.membership != Membership::Gone).into_iter().map(|at| self.name(at)).collect()
+        self.nodes_where(|node| node.membership != Membership::Gone).into_iter().map(|index| self.name(index)).collect()
     }
 
-    /// The index of the node with this name.
     pub fn node_index(&self, name: &str) -> Option<usize> {
-        self.nodes_where(|slot| slot.name == name).first().copied()
+        self.cluster.borrow().nodes.iter().position(|node| node.name == name)
     }
 
-    /// Names, HTTP addresses and data directories of the running nodes.
+    /// Returns the name, HTTP address and data directory of each running node.
     pub fn running(&self) -> Vec<(String, SocketAddr, PathBuf)> {
-        let fleet = self.fleet.borrow();
-        let running = fleet.slots.iter().enumerate().filter(|(_, slot)| slot.is_running());
-        running.map(|(at, slot)| (slot.name.clone(), slot.place.http(), fleet.data_directory(at))).collect()
+        let cluster = self.cluster.borrow();
+        let running = cluster.nodes.iter().filter(|node| node.is_running());
+        running.map(|node| (node.name.clone(), node.addrs.http, node.data_dir.clone())).collect()
     }
 
-    /// Indexes of the nodes that meet a condition.
-    fn nodes_where(&self, is_it: impl Fn(&LocalNode) -> bool) -> Vec<usize> {
-        let fleet = self.fleet.borrow();
-        (0..fleet.slots.len()).filter(|at| is_it(&fleet.slots[*at])).collect()
+    /// Returns the indexes of the nodes that satisfy `predicate`.
+    fn nodes_where(&self, predicate: impl Fn(&LocalNode) -> bool) -> Vec<usize> {
+        let nodes = &self.cluster.borrow().nodes;
+        (0..nodes.len()).filter(|&index| predicate(&nodes[index])).collect()
     }
 
-    /// Makes clients use the current members.
+    fn active_nodes(&self) -> Vec<usize> {
+        self.nodes_where(|node| node.membership == Membership::Active)
+    }
+
+    /// Points the clients at the current members.
     fn update_clients(&self) {
-        self.client_groups.borrow().iter().for_each(|clients| clients.set_nodes(&self.addresses()));
-    }
-
-    /// Runs a `sloop` command against a node. Returns its output.
-    async fn run_command(&self, at: usize, arguments: &[&str]) -> Result<String> {
-        let mut command = self.fleet.borrow().command(at, arguments);
-        let output = command.output().await?;
-        command_result(&output).map_err(|reason| match output.status.code() {
-            // Exit code 2 is wrong use: a retry cannot help.
-            Some(2) => Error::Failed(format!("sloop {}: {reason}", arguments.join(" "))),
-            _ => Error::Retryable(reason),
-        })
-    }
-
-    /// Kills a node with SIGKILL.
-    async fn kill(&self, at: usize) -> io::Result<()> {
-        let process = self.fleet.borrow_mut().slots[at].process.take();
-        match process {
-            Some(mut process) => process.kill().await.map(drop),
-            None => Ok(()),
+        for group in self.client_groups.borrow().iter() {
+            group.set_nodes(&self.addresses());
         }
     }
 
-    /// Stops a node with SIGTERM. Fails if the stop is not clean.
-    async fn stop(&self, at: usize) -> Result<()> {
-        let (name, process) = (self.name(at), self.fleet.borrow_mut().slots[at].process.take());
-        let has_left = self.fleet.borrow().slots[at].membership != Membership::Present;
-        let Some(process) = process else { return Ok(()) };
-        Err(Error::Failed(match process.stop(STOP_MAX).await? {
+    /// Runs a `sloop` command against a node, and returns its standard output.
+    async fn run_cli(&self, index: usize, args: &[&str]) -> Result<String> {
+        let mut command = tokio::process::Command::from(self.cluster.borrow().cli(index, args));
+        let output = command.kill_on_drop(true).output().await?;
+        let stderr = String::from_utf8_lossy(&output.stderr).trim().to_owned();
+        match output.status.code() {
+            Some(0) => Ok(String::from_utf8_lossy(&output.stdout).into_owned()),
+            // A usage error, which a retry cannot fix.
+            Some(2) => Err(Error::Failed(format!("sloop {}: {stderr}", args.join(" ")))),
+            _ => Err(Error::Retryable(stderr)),
+        }
+    }
+
+    /// Kills a node with SIGKILL, unless it is down.
+    async fn kill(&self, index: usize) -> io::Result<()> {
+        let Some(mut process) = self.cluster.borrow_mut().nodes[index].process.take() else { return Ok(()) };
+        process.signal(Signal::KILL);
+        process.wait().await.map(drop)
+    }
+
+    /// Stops a node with SIGTERM, unless it is down. Fails if the shutdown is not clean.
+    async fn stop(&self, index: usize) -> Result<()> {
+        let Some(mut process) = self.cluster.borrow_mut().nodes[index].process.take() else { return Ok(()) };
+        let name = self.name(index);
+        let has_left = self.cluster.borrow().nodes[index].membership != Membership::Active;
+        process.signal(Signal::TERM);
+        let Ok(status) = timeout(SHUTDOWN_TIMEOUT, process.wait()).await else {
+            return Err(Error::Failed(format!("{name} did not stop within {SHUTDOWN_TIMEOUT:?} after SIGTERM")));
+        };
+        match status? {
             // A node that has left its cluster exits with code 3.
-            Some(status) if is_clean(status) || has_left && status.code() == Some(3) => return Ok(()),
-            Some(status) => format!("{name} stopped with {status} after SIGTERM"),
-            None => format!("{name} did not stop within {STOP_MAX:?} after SIGTERM"),
-        }))
+            status if is_clean_exit(status) || has_left && status.code() == Some(3) => Ok(()),
+            status => Err(Error::Failed(format!("{name} stopped with {status} after SIGTERM"))),
+        }
     }
 
     pub async fn kill_nodes(&self) -> io::Result<()> {
-        for at in self.nodes_where(LocalNode::is_running) {
-            self.kill(at).await?;
+        for index in self.nodes_where(LocalNode::is_running) {
+            self.kill(index).await?;
         }
         Ok(())
     }
 
-    /// Ends all clients, and adds their requests to the record. Blocks until the last request has ended.
+    /// Stops all clients, and adds their operations to the history. Blocks until the last one has completed.
     pub fn stop_clients(&self) -> io::Result<()> {
-        let clients = self.client_groups.take();
-        clients.into_iter().try_for_each(|clients| self.recorder.borrow_mut().stop(clients))
+        for group in self.client_groups.take() {
+            self.recorder.borrow_mut().stop(group)?;
+        }
+        Ok(())
     }
 }
 
-/// Runs futures concurrently, until all have ended or one has failed.
+/// Creates a single-threaded Tokio runtime.
+///
+/// # Errors
+/// Fails if the process has run out of file descriptors.
+pub fn runtime() -> io::Result<Runtime> {
+    Builder::new_current_thread().enable_all().build()
+}
+
+/// Runs futures concurrently until all have completed or one has failed.
 pub async fn try_join_all(mut futures: Vec<BoxFuture<'_>>) -> Result<()> {
     std::future::poll_fn(|context| {
-        let mut at = 0;
-        while at < futures.len() {
-            match futures[at].as_mut().poll(context) {
-                Poll::Ready(Ok(())) => drop(futures.swap_remove(at)),
+        let mut i = 0;
+        while i < futures.len() {
+            match futures[i].as_mut().poll(context) {
+                Poll::Ready(Ok(())) => drop(futures.swap_remove(i)),
                 Poll::Ready(Err(error)) => return Poll::Ready(Err(error)),
-                Poll::Pending => at += 1,
+                Poll::Pending => i += 1,
             }
         }
         if futures.is_empty() { Poll::Ready(Ok(())) } else { Poll::Pending }
     })
     .await
-}
-
-/// A random duration from `from` up to, but not including, `to` milliseconds.
-fn millis(random: &mut Rng, from: u64, to: u64) -> Duration {
-    Duration::from_millis(from + random.below(to - from))
 }

@@ -1,225 +1,266 @@
-//! The nodes of a cluster. Each has its own process, proxy, IP address and data directory.
+//! [`LocalCluster`] supervises the node processes of `sloop dev`, `sloop torture`, `sloop lab`, tests and benchmarks.
 
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, Read, Seek, SeekFrom};
-use std::path::{Path, PathBuf};
-use std::process::{Output, Stdio};
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::process::{Command, ExitStatus};
 use std::time::Duration;
+use std::{fs, io};
 
 use rustix::process::Signal;
-use sloop_loadgen::workload::Rng;
-use tokio::process::Command;
 
-use super::addrs::NodeAddrs;
-use super::network::Network;
-use super::process::NodeProcess;
-use super::proxy::{Delays, Proxy};
+use crate::addrs::NodeAddrs;
+use crate::network::Network;
+use crate::process::{self, EnvFilter, NodeCommand, NodeProcess, is_host_variable};
+use crate::proxy::{Delays, Proxy};
 
-/// If a node exits by itself, this many bytes from the end of its log are shown.
-const LOG_END_BYTES: u64 = 1_500;
-
-/// The state that a node should have in its cluster.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Membership {
-    /// The node is a member, or is joining.
-    Present,
-    /// The node is handing over its data. It may exit then.
-    Leaving,
-    /// The node has left, or was removed.
-    Gone,
-}
-
-/// A node, whether it is running or not.
-#[derive(Debug)]
-pub(super) struct LocalNode {
-    pub(super) name: String,
-    pub(super) membership: Membership,
-    /// Whether a fault or a layout change controls the process. No other one may touch it then.
-    pub(super) is_locked: bool,
-    pub(super) place: NodeAddrs,
-    proxy: Proxy,
-    /// `None` while the node is down.
-    pub(super) process: Option<NodeProcess>,
-}
-
-/// The settings of all nodes.
+/// The settings that all nodes share. A change applies to the nodes that start afterwards.
 #[derive(Clone, Debug)]
 pub struct ClusterConfig {
-    /// The binary that the nodes run.
+    /// The sloop binary.
     pub program: PathBuf,
-    /// A folder for data and logs.
+    /// The parent of the data directories and log files.
     pub dir: PathBuf,
     /// Options of `sloop serve`.
     pub flags: Vec<String>,
-    /// Nodes are distributed over these zones; empty for no zones.
+    /// The seed nodes (`--join`). `None` stands for all nodes of the cluster.
+    pub seeds: Option<Vec<String>>,
+    /// Zones, which are assigned to the nodes round-robin.
     pub zones: Vec<String>,
-    /// Delays of messages between nodes.
-    pub link_delays: Delays,
-    /// Whether slow disks can be simulated. It costs the nodes a system call for each write.
+    /// If set, each node runs behind a [`Proxy`], which starts with these delays and can cut links.
+    pub link_delays: Option<Delays>,
+    /// The random seed of those delays.
+    pub seed: u64,
+    /// Enables [`LocalNode::set_disk_delay`], at the cost of one system call per WAL write.
     pub has_slow_disks: bool,
+    pub env_filter: EnvFilter,
 }
 
-/// All nodes, including those that have left.
+impl ClusterConfig {
+    /// Creates the configuration of a cluster without proxies, zones or slow disks.
+    pub fn new(program: PathBuf, dir: PathBuf, flags: Vec<String>) -> ClusterConfig {
+        ClusterConfig {
+            program,
+            dir,
+            flags,
+            seeds: None,
+            zones: vec![],
+            link_delays: None,
+            seed: 0,
+            has_slow_disks: false,
+            env_filter: is_host_variable,
+        }
+    }
+}
+
+/// The role that a node is meant to have in its cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Membership {
+    /// The node is a member, or is joining.
+    Active,
+    /// The node is being decommissioned, and may exit once it has transferred its data.
+    Leaving,
+    /// The node has left or was removed.
+    Gone,
+}
+
+/// A node of a [`LocalCluster`], whether it is running or not.
 #[derive(Debug)]
-pub(super) struct LocalCluster {
-    setup: ClusterConfig,
-    pub(super) network: Network,
-    pub(super) slots: Vec<LocalNode>,
-    random: Rng,
+pub struct LocalNode {
+    pub name: String,
+    pub addrs: NodeAddrs,
+    pub data_dir: PathBuf,
+    /// The file that standard error is appended to; `None` for a pipe.
+    pub log_path: Option<PathBuf>,
+    /// See [`NodeCommand::wrapper`].
+    pub wrapper: Vec<String>,
+    /// Options of `sloop serve` for this node only.
+    pub flags: Vec<String>,
+    pub proxy: Option<Proxy>,
+    /// `None` while the node is down.
+    pub process: Option<NodeProcess>,
+    pub(crate) membership: Membership,
+    /// Whether a fault or a topology change has exclusive control of the process.
+    pub(crate) is_locked: bool,
+}
+
+/// A cluster of processes on this machine. Dropping it kills them.
+#[derive(Debug)]
+pub struct LocalCluster {
+    pub config: ClusterConfig,
+    pub network: Network,
+    /// All nodes in the order in which they were added, including those that have left.
+    pub nodes: Vec<LocalNode>,
 }
 
 impl LocalCluster {
-    pub(super) fn new(setup: ClusterConfig, random: Rng) -> LocalCluster {
-        LocalCluster { setup, network: Network::default(), slots: vec![], random }
+    /// Creates a cluster without nodes.
+    pub fn new(config: ClusterConfig) -> LocalCluster {
+        LocalCluster { config, network: Network::default(), nodes: vec![] }
     }
 
-    /// Starts a new node, which joins the others. Returns its index.
-    pub(super) fn add(&mut self) -> io::Result<usize> {
-        let (at, place) = (self.slots.len(), NodeAddrs::find()?);
-        let name = format!("n{}", at + 1);
-        let proxy = Proxy::begin(place, &name, &self.network, self.setup.link_delays, self.random.split())?;
-        let membership = Membership::Present;
-        self.slots.push(LocalNode { name, membership, is_locked: false, place, proxy, process: None });
-        self.start(at)?;
-        Ok(at)
-    }
-
-    /// Starts a node that is down. It keeps its data.
-    pub(super) fn start(&mut self, at: usize) -> io::Result<()> {
-        let log_file = OpenOptions::new().create(true).append(true).open(self.path(at, ".log"))?;
-        // The I/O backend is a property of the host, so the nodes inherit it.
-        let dropped = |name: &str| name.starts_with("SLOOP_") && name != "SLOOP_IO_BACKEND";
-        self.slots[at].process =
-            Some(NodeProcess::start(&self.setup.program, self.flags(at), dropped, Some(log_file))?);
-        Ok(())
-    }
-
-    fn flags(&self, at: usize) -> Vec<String> {
-        let LocalNode { name, place, proxy, .. } = &self.slots[at];
-        // The first node has no others to join, so it founds the cluster.
-        let others = self.slots.iter().filter(|other| other.name != *name && other.membership != Membership::Gone);
-        let join: Vec<String> = others.map(|other| other.proxy.address.to_string()).collect();
-        let mut flags = self.setup.flags.clone();
-        let mut flag = |flag: &str, value: String| flags.extend([flag.to_owned(), value]);
-        flag("--name", name.clone());
-        flag("--data-dir", self.data_directory(at).display().to_string());
-        flag("--listen", place.node().to_string());
-        flag("--http", place.http().to_string());
-        flag("--advertise", proxy.address.to_string());
-        if self.setup.has_slow_disks {
-            flag("--disk-delay", self.path(at, ".delay").display().to_string());
+    /// Adds a node without starting it, and returns its index.
+    ///
+    /// # Errors
+    /// Fails if the node's proxy cannot be started.
+    pub fn add(&mut self, name: String, addrs: NodeAddrs) -> io::Result<usize> {
+        let index = self.nodes.len();
+        let mut proxy = None;
+        if let Some(delays) = self.config.link_delays {
+            let seed = self.config.seed.wrapping_add(index as u64);
+            proxy = Some(Proxy::start(addrs, &name, &self.network, delays, seed)?);
         }
-        if !join.is_empty() {
-            flag("--join", join.join(","));
+        let data_dir = self.config.dir.join(&name);
+        self.nodes.push(LocalNode {
+            name,
+            addrs,
+            log_path: Some(data_dir.with_extension("log")),
+            data_dir,
+            wrapper: vec![],
+            flags: vec![],
+            proxy,
+            process: None,
+            membership: Membership::Active,
+            is_locked: false,
+        });
+        Ok(index)
+    }
+
+    /// Adds the next of the nodes `n1`, `n2`, ... on an IP address of its own, starts it, and returns its index.
+    ///
+    /// The first node has no seeds, so it bootstraps the cluster.
+    pub fn add_and_start(&mut self) -> io::Result<usize> {
+        let index = self.add(format!("n{}", self.nodes.len() + 1), NodeAddrs::allocate()?)?;
+        self.start(index)?;
+        Ok(index)
+    }
+
+    /// Starts a node that is down, on its existing data. Does not wait until it is ready.
+    pub fn start(&mut self, index: usize) -> io::Result<&mut NodeProcess> {
+        let command = self.node_command(index);
+        let node = &mut self.nodes[index];
+        Ok(node.process.insert(NodeProcess::spawn(&command, node.log_path.as_deref())?))
+    }
+
+    /// Returns the command line that starts a node.
+    pub fn node_command(&self, index: usize) -> NodeCommand {
+        let (config, node) = (&self.config, &self.nodes[index]);
+        let mut options = vec![
+            ("--name", node.name.clone()),
+            ("--data-dir", node.data_dir.display().to_string()),
+            ("--listen", node.addrs.listen.to_string()),
+            ("--http", node.addrs.http.to_string()),
+        ];
+        if node.proxy.is_some() {
+            options.push(("--advertise", node.advertised_address().to_string()));
         }
-        if let Some(zone) = self.setup.zones.get(at % self.setup.zones.len().max(1)) {
-            flag("--zone", zone.clone());
+        let seeds = self.seeds();
+        if !seeds.is_empty() {
+            options.push(("--join", seeds.join(",")));
         }
-        flags
+        if !config.zones.is_empty() {
+            options.push(("--zone", config.zones[index % config.zones.len()].clone()));
+        }
+        if config.has_slow_disks {
+            options.push(("--disk-delay", node.disk_delay_path().display().to_string()));
+        }
+        let mut args: Vec<String> = options.into_iter().flat_map(|(flag, value)| [flag.to_owned(), value]).collect();
+        args.extend_from_slice(&node.flags);
+        args.extend_from_slice(&config.flags);
+        let wrapper = node.wrapper.clone();
+        NodeCommand { wrapper, program: config.program.clone(), args, env_filter: config.env_filter }
     }
 
-    /// Path of a file of the node: its log ends with `.log`, and the delay of its disk with `.delay`. The data
-    /// directory has no ending.
-    fn path(&self, at: usize, ending: &str) -> PathBuf {
-        self.setup.dir.join(format!("{}{ending}", self.slots[at].name))
-    }
-
-    pub(super) fn data_directory(&self, at: usize) -> PathBuf {
-        self.path(at, "")
-    }
-
-    /// Deletes the data of a node that is down.
-    pub(super) fn wipe(&self, at: usize) -> io::Result<()> {
-        match fs::remove_dir_all(self.data_directory(at)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            end => end,
+    fn seeds(&self) -> Vec<String> {
+        match &self.config.seeds {
+            Some(seeds) => seeds.clone(),
+            None if self.nodes.len() == 1 => vec![],
+            None => {
+                let nodes = self.nodes.iter().filter(|node| node.membership != Membership::Gone);
+                nodes.map(|node| node.advertised_address().to_string()).collect()
+            }
         }
     }
 
-    /// Sends a signal to a node. This does nothing if the node is down.
-    pub(super) fn signal(&self, at: usize, signal: Signal) {
-        self.slots[at].process.iter().for_each(|process| process.signal(signal));
-    }
-
-    /// Changes the delays of messages to these nodes; `None` restores those of the setup.
-    pub(super) fn delay(&self, is_slow: impl Fn(usize) -> bool, delays: Option<Delays>) {
-        let slow = self.slots.iter().enumerate().filter(|(at, _)| is_slow(*at));
-        slow.for_each(|(_, slot)| slot.proxy.delay(delays.unwrap_or(self.setup.link_delays)));
-    }
-
-    /// Makes each write to the log of a node slower.
-    pub(super) fn slow_disk(&self, at: usize, delay: Duration) -> io::Result<()> {
-        fs::write(self.path(at, ".delay"), delay.as_millis().to_string())
-    }
-
-    /// Number of delayed messages between nodes.
-    pub(super) fn delayed(&self) -> u64 {
-        self.slots.iter().map(|slot| slot.proxy.delayed()).sum()
-    }
-
-    /// Finds a member that has exited by itself. Returns a description with the end of its log.
-    pub(super) fn find_exited(&mut self) -> io::Result<Option<String>> {
-        for at in 0..self.slots.len() {
-            let Some(status) = self.slots[at].process.as_mut().map(NodeProcess::ended).transpose()?.flatten() else {
-                continue;
-            };
-            self.slots[at].process = None;
-            if self.slots[at].membership == Membership::Present {
-                let (name, words) = (&self.slots[at].name, end_of_log(&self.path(at, ".log"))?);
-                return Ok(Some(format!("{name} exited by itself ({status}). The end of its log:\n{words}")));
+    /// Finds a node whose process has exited, and marks it as down. Returns its index, exit status and process.
+    pub fn reap(&mut self) -> io::Result<Option<(usize, ExitStatus, NodeProcess)>> {
+        for (index, node) in self.nodes.iter_mut().enumerate() {
+            if let Some(process) = &mut node.process
+                && let Some(status) = process.try_wait()?
+            {
+                return Ok(node.process.take().map(|process| (index, status, process)));
             }
         }
         Ok(None)
     }
 
-    /// Describes the threads of a node: name, state, CPU time in ticks (user and system), and kernel function.
-    pub(super) fn threads(&self, at: usize) -> Vec<String> {
-        let Some(id) = self.slots[at].process.as_ref().and_then(NodeProcess::id) else { return vec![] };
-        let tasks = fs::read_dir(format!("/proc/{id}/task")).into_iter().flatten().flatten();
-        // Files of a thread that has just ended cannot be read.
-        let part = |task: &Path, file: &str| fs::read_to_string(task.join(file)).unwrap_or_default();
-        let words = |task: PathBuf| {
-            let (stat, name) = (part(&task, "stat"), part(&task, "comm"));
-            let behind_name: Vec<&str> = stat.rsplit_once(") ").map_or("", |(_, rest)| rest).split(' ').collect();
-            let field = |at: usize| behind_name.get(at).copied().unwrap_or("?");
-            let (state, user, system) = (field(0), field(11), field(12));
-            format!("{} {state} {user}+{system} {}", name.trim(), part(&task, "wchan"))
-        };
-        tasks.map(|task| words(task.path())).collect()
+    /// Creates a `sloop` command, such as `sloop cluster status`, that talks to the node with this index.
+    pub fn cli(&self, index: usize, args: &[&str]) -> Command {
+        let NodeAddrs { listen, http } = self.nodes[index].addrs;
+        let mut command = process::command(&[], &self.config.program, self.config.env_filter);
+        command.args(args).env("SLOOP_ADDR", listen.to_string()).env("SLOOP_HTTP_ADDR", http.to_string());
+        command
     }
 
-    /// Prepares a `sloop` command that uses the HTTP API of a node.
-    pub(super) fn command(&self, at: usize, arguments: &[&str]) -> Command {
-        let mut command = Command::new(&self.setup.program);
-        command.args(arguments).env("SLOOP_HTTP_ADDR", self.slots[at].place.http().to_string());
-        command.env_remove("SLOOP_TOKEN").env_remove("SLOOP_TOKEN_FILE").env_remove("SLOOP_TLS_CA");
-        command.stdin(Stdio::null()).kill_on_drop(true);
-        command
+    /// Returns the proxies of all nodes.
+    pub fn proxies(&self) -> impl Iterator<Item = &Proxy> {
+        self.nodes.iter().filter_map(|node| node.proxy.as_ref())
+    }
+
+    /// Returns the number of messages that the proxies have delayed so far.
+    pub fn delayed_messages(&self) -> u64 {
+        self.proxies().map(Proxy::delayed_frames).sum()
     }
 }
 
 impl LocalNode {
-    pub(super) fn is_running(&self) -> bool {
+    pub fn is_running(&self) -> bool {
         self.process.is_some()
     }
 
-    /// Whether the node can serve a command, and a new fault may affect it.
-    pub(super) fn is_available(&self) -> bool {
+    /// Returns whether the node can serve an admin command, or be the target of a new fault.
+    pub(crate) fn is_available(&self) -> bool {
         self.is_running() && !self.is_locked && self.membership != Membership::Gone
     }
-}
 
-/// Returns the standard output of a successful command, or the standard error of a failed one.
-pub(super) fn command_result(output: &Output) -> Result<String, String> {
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
-    if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
-}
+    /// Returns the address that other nodes connect to.
+    pub fn advertised_address(&self) -> SocketAddr {
+        if self.proxy.is_some() { self.addrs.proxy() } else { self.addrs.listen }
+    }
 
-fn end_of_log(log: &Path) -> io::Result<String> {
-    let mut file = File::open(log)?;
-    let end = file.metadata()?.len();
-    file.seek(SeekFrom::Start(end.saturating_sub(LOG_END_BYTES)))?;
-    let mut words = vec![];
-    file.read_to_end(&mut words)?;
-    Ok(String::from_utf8_lossy(&words).into_owned())
+    /// Sends a signal to the node, unless it is down.
+    pub fn signal(&self, signal: Signal) {
+        if let Some(process) = &self.process {
+            process.signal(signal);
+        }
+    }
+
+    /// Deletes the data directory of a node that is down.
+    pub fn wipe(&self) -> io::Result<()> {
+        assert!(!self.is_running(), "only the data of a stopped node may be deleted");
+        match fs::remove_dir_all(&self.data_dir) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            result => result,
+        }
+    }
+
+    /// Adds `delay` to each WAL write of the node. Requires [`ClusterConfig::has_slow_disks`].
+    pub fn set_disk_delay(&self, delay: Duration) -> io::Result<()> {
+        fs::write(self.disk_delay_path(), delay.as_millis().to_string())
+    }
+
+    fn disk_delay_path(&self) -> PathBuf {
+        self.data_dir.with_extension("delay")
+    }
+
+    /// Describes each thread of the node: its name, state, user and system CPU ticks, and wait channel.
+    pub(crate) fn describe_threads(&self) -> Vec<String> {
+        let Some(Ok(process)) = self.process.as_ref().map(NodeProcess::procfs) else { return vec![] };
+        let mut lines = vec![];
+        // Threads that exit in the meantime are skipped.
+        for stat in process.tasks().into_iter().flatten().flatten().flat_map(|task| task.stat()) {
+            let wchan = procfs::process::Process::new(stat.pid).and_then(|thread| thread.wchan()).unwrap_or_default();
+            lines.push(format!("{} {} {}+{} {wchan}", stat.comm, stat.state, stat.utime, stat.stime));
+        }
+        lines
+    }
 }

@@ -1,4 +1,4 @@
-//! Injects transient faults: restarted or paused processes, cut or slow links, and slow disks.
+//! Injects transient faults, like Jepsen's nemesis: process restarts and pauses, partitions, slow links and slow disks.
 
 use std::time::Duration;
 
@@ -6,140 +6,170 @@ use rustix::process::Signal;
 use sloop_loadgen::workload::Rng;
 use tokio::time::sleep;
 
-use super::event_log::ShuffleBag;
-use super::faults::{FAULTS, Fault};
-use super::local::{LocalNode, Membership};
-use super::network::Cut;
-use super::proxy::Delays;
-use super::{POLL_INTERVAL, Result, TestRun, millis};
+use crate::faults::{FAULTS, Fault, ShuffleBag, random_millis};
+use crate::local::{LocalNode, Membership};
+use crate::network::Cut;
+use crate::proxy::Delays;
+use crate::{POLL_INTERVAL, Result, TestRun};
 
 impl TestRun<'_> {
-    /// Injects random faults, one after the other, until the run is over.
-    pub async fn inject_faults(&self, mut random: Rng) -> Result<()> {
+    /// Injects random faults, one at a time, until the run is over.
+    pub async fn inject_faults(&self, mut rng: Rng) -> Result<()> {
         let mut bag = ShuffleBag::new(FAULTS.map(|(fault, _)| fault));
         while !self.is_over() {
-            sleep(millis(&mut random, 100, 2_000)).await;
+            sleep(random_millis(&mut rng, 100, 2_000)).await;
             if self.are_faults_paused.get() {
                 sleep(POLL_INTERVAL).await;
                 continue;
             }
-            self.faults_in_progress.set(self.faults_in_progress.get() + 1);
-            let ended = self.inject(bag.draw(&mut random), &mut random).await;
-            self.faults_in_progress.set(self.faults_in_progress.get() - 1);
-            ended?;
+            self.active_faults.update(|count| count + 1);
+            let result = self.inject(bag.draw(&mut rng), &mut rng).await;
+            self.active_faults.update(|count| count - 1);
+            result?;
         }
         Ok(())
     }
 
-    /// Injects a fault with random nodes and durations.
-    async fn inject(&self, fault: Fault, random: &mut Rng) -> Result<()> {
+    /// Injects a fault with a random target and duration.
+    async fn inject(&self, fault: Fault, rng: &mut Rng) -> Result<()> {
         match fault {
             Fault::Kill | Fault::Restart | Fault::Stall | Fault::Pause | Fault::SlowDisk => {
                 let available = self.nodes_where(LocalNode::is_available);
                 if available.is_empty() {
                     return Ok(());
                 }
-                let at = available[random.index(available.len())];
-                let time = match fault {
+                let index = available[rng.index(available.len())];
+                let duration = match fault {
                     Fault::SlowDisk => {
-                        let (delay, time) = (millis(random, 5, 300), millis(random, 1_000, 5_000));
-                        return self.slow_disk(at, delay, time).await;
+                        let delay = random_millis(rng, 5, 300);
+                        return self.slow_disk(index, delay, random_millis(rng, 1_000, 5_000)).await;
                     }
-                    // The failure detector must tolerate a stall, and notice a pause.
-                    Fault::Stall => millis(random, 200, 1_000),
-                    Fault::Pause => millis(random, 1_500, 6_000),
-                    _ => millis(random, 0, 3_000),
+                    Fault::Stall => random_millis(rng, 200, 1_000),
+                    Fault::Pause => random_millis(rng, 1_500, 6_000),
+                    _ => random_millis(rng, 0, 3_000),
                 };
-                self.disrupt(at, fault, time).await
+                self.disrupt(index, fault, duration).await
             }
             Fault::CutOneWay | Fault::CutBothWays | Fault::Isolate => {
-                let mut nodes = self.names();
-                let one = nodes.swap_remove(random.index(nodes.len()));
+                let mut others = self.names();
+                let target = others.swap_remove(rng.index(others.len()));
                 if fault != Fault::Isolate {
-                    nodes = vec![nodes.swap_remove(random.index(nodes.len()))];
+                    others = vec![others.swap_remove(rng.index(others.len()))];
                 }
-                let cut = if random.below(2) == 0 { Cut::Stall } else { Cut::Reset };
-                self.cut(&one, &nodes, fault, cut, millis(random, 500, 6_000)).await
+                let cut = if rng.below(2) == 0 { Cut::Stall } else { Cut::Reset };
+                self.cut(&target, &others, fault, cut, random_millis(rng, 500, 6_000)).await
             }
             Fault::Slow => {
-                self.log.fault(fault.name(), "every twentieth message is delayed")?;
-                self.delay(|_| true, Delays::SOME, millis(random, 1_000, 4_000)).await;
+                self.log.fault(fault.name(), "5% of all messages are delayed")?;
+                let nodes = self.nodes_where(|_| true);
+                self.delay_links(&nodes, Delays::OCCASIONAL, random_millis(rng, 1_000, 4_000)).await;
                 Ok(())
             }
         }
     }
 
-    /// Kills, stops or pauses a node for `time`. The node is locked meanwhile.
-    pub async fn disrupt(&self, at: usize, fault: Fault, time: Duration) -> Result<()> {
-        self.lock(at).await;
-        let ended = self.disrupt_locked(at, fault, time).await;
-        self.fleet.borrow_mut().slots[at].is_locked = false;
-        ended
+    /// Kills, stops or pauses a node, and brings it back after `duration`.
+    pub async fn disrupt(&self, index: usize, fault: Fault, duration: Duration) -> Result<()> {
+        self.lock(index).await;
+        let result = self.disrupt_locked(index, fault, duration).await;
+        self.unlock(index);
+        result
     }
 
-    async fn disrupt_locked(&self, at: usize, fault: Fault, time: Duration) -> Result<()> {
-        let name = self.name(at);
-        self.log.fault(fault.name(), &format!("{name}, {time:?}"))?;
+    async fn disrupt_locked(&self, index: usize, fault: Fault, duration: Duration) -> Result<()> {
+        let name = self.name(index);
+        self.log.fault(fault.name(), &format!("{name}, {duration:?}"))?;
         if matches!(fault, Fault::Stall | Fault::Pause) {
-            self.fleet.borrow().signal(at, Signal::STOP);
-            sleep(time).await;
-            self.fleet.borrow().signal(at, Signal::CONT);
+            self.cluster.borrow().nodes[index].signal(Signal::STOP);
+            sleep(duration).await;
+            self.cluster.borrow().nodes[index].signal(Signal::CONT);
             return Ok(());
         }
-        self.begin_link_fault();
+        self.start_link_fault();
         if fault == Fault::Kill {
-            self.kill(at).await?
+            self.kill(index).await?;
         } else {
-            self.stop(at).await?
+            self.stop(index).await?;
         }
-        self.end_link_fault();
-        sleep(time).await;
-        // A node that has left its cluster meanwhile does not start again.
-        if self.fleet.borrow().slots[at].membership != Membership::Gone {
-            self.fleet.borrow_mut().start(at)?;
-            self.log.line(&format!("{name} starts again"))?;
+        self.finish_link_fault();
+        sleep(duration).await;
+        // The node may have left the cluster in the meantime.
+        if self.cluster.borrow().nodes[index].membership != Membership::Gone {
+            self.cluster.borrow_mut().start(index)?;
+            self.log.event(&format!("{name} restarts"))?;
         }
         Ok(())
     }
 
-    /// Cuts the links between one node and others for `time`.
-    pub async fn cut(&self, one: &str, others: &[String], fault: Fault, cut: Cut, time: Duration) -> Result<()> {
-        self.log.fault(fault.name(), &format!("{one} from {}, {cut:?}, {time:?}", others.join(" ")))?;
-        self.begin_link_fault();
-        let directions = if fault == Fault::CutOneWay { 1 } else { 2 };
-        let links = others.iter().flat_map(|other| [(one, &other[..]), (&other[..], one)].into_iter().take(directions));
-        links.clone().for_each(|(from, to)| self.fleet.borrow().network.cut(from, to, cut));
-        sleep(time).await;
-        links.for_each(|(from, to)| self.fleet.borrow().network.heal(from, to, cut));
-        self.end_link_fault();
-        Ok(self.log.line(&format!("{one} from {}: healed", others.join(" ")))?)
+    /// Waits for exclusive control of a node's process, which faults and topology changes compete for.
+    pub(crate) async fn lock(&self, index: usize) {
+        while self.cluster.borrow().nodes[index].is_locked {
+            sleep(POLL_INTERVAL).await;
+        }
+        self.cluster.borrow_mut().nodes[index].is_locked = true;
     }
 
-    /// Delays messages of other nodes to this one for `time`.
-    pub async fn slow_link(&self, at: usize, delays: Delays, time: Duration) -> Result<()> {
-        self.log.fault(Fault::Slow.name(), &format!("{}, {:?} late, {time:?}", self.name(at), delays.min))?;
-        self.delay(|node| node == at, delays, time).await;
+    pub(crate) fn unlock(&self, index: usize) {
+        self.cluster.borrow_mut().nodes[index].is_locked = false;
+    }
+
+    /// Cuts the links between the node `target` and `others` for `duration`.
+    pub async fn cut(&self, target: &str, others: &[String], fault: Fault, cut: Cut, duration: Duration) -> Result<()> {
+        self.log.fault(fault.name(), &format!("{target} from {}, {cut:?}, {duration:?}", others.join(" ")))?;
+        let mut links = vec![];
+        for other in others {
+            links.push((target, other.as_str()));
+            if fault != Fault::CutOneWay {
+                links.push((other.as_str(), target));
+            }
+        }
+        self.start_link_fault();
+        for (from, to) in &links {
+            self.cluster.borrow().network.cut(from, to, cut);
+        }
+        sleep(duration).await;
+        for (from, to) in &links {
+            self.cluster.borrow().network.heal(from, to, cut);
+        }
+        self.finish_link_fault();
+        Ok(self.log.event(&format!("{target} from {}: healed", others.join(" ")))?)
+    }
+
+    /// Delays messages on the connections that other nodes open to this one, for `duration`.
+    pub async fn slow_link(&self, index: usize, delays: Delays, duration: Duration) -> Result<()> {
+        self.log
+            .fault(Fault::Slow.name(), &format!("{}, delayed by {:?}, {duration:?}", self.name(index), delays.min))?;
+        self.delay_links(&[index], delays, duration).await;
         Ok(())
     }
 
-    async fn delay(&self, is_slow: impl Fn(usize) -> bool, delays: Delays, time: Duration) {
-        self.fleet.borrow().delay(&is_slow, Some(delays));
-        sleep(time).await;
-        self.fleet.borrow().delay(&is_slow, None);
+    async fn delay_links(&self, nodes: &[usize], delays: Delays, duration: Duration) {
+        let normal = self.cluster.borrow().config.link_delays.unwrap_or(Delays::NONE);
+        self.set_delays(nodes, delays);
+        sleep(duration).await;
+        self.set_delays(nodes, normal);
     }
 
-    /// Makes each write to the log of a node slower for `time`.
-    pub async fn slow_disk(&self, at: usize, delay: Duration, time: Duration) -> Result<()> {
-        self.log.fault(Fault::SlowDisk.name(), &format!("{}, {delay:?} a write, {time:?}", self.name(at)))?;
-        self.fleet.borrow().slow_disk(at, delay)?;
-        sleep(time).await;
-        Ok(self.fleet.borrow().slow_disk(at, Duration::ZERO)?)
+    fn set_delays(&self, nodes: &[usize], delays: Delays) {
+        for &index in nodes {
+            if let Some(proxy) = &self.cluster.borrow().nodes[index].proxy {
+                proxy.set_delays(delays);
+            }
+        }
+    }
+
+    /// Adds `delay` to each WAL write of a node, for `duration`.
+    pub async fn slow_disk(&self, index: usize, delay: Duration, duration: Duration) -> Result<()> {
+        self.log.fault(Fault::SlowDisk.name(), &format!("{}, {delay:?} per write, {duration:?}", self.name(index)))?;
+        self.cluster.borrow().nodes[index].set_disk_delay(delay)?;
+        sleep(duration).await;
+        Ok(self.cluster.borrow().nodes[index].set_disk_delay(Duration::ZERO)?)
     }
 
     /// Prevents new transient faults, and waits until those in progress have ended.
-    pub(super) async fn pause_faults(&self) {
+    pub(crate) async fn pause_faults(&self) {
         self.are_faults_paused.set(true);
-        while 0 < self.faults_in_progress.get() {
+        while self.active_faults.get() > 0 {
             sleep(Duration::from_millis(20)).await;
         }
     }

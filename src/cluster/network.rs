@@ -1,4 +1,4 @@
-//! Cuts links between nodes. Each direction is a link of its own.
+//! Network partitions between local nodes. Each direction of a link can be cut separately.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -6,86 +6,88 @@ use std::net::SocketAddr;
 use sloop_wire::types::NodeId;
 use tokio::sync::watch;
 
-use super::addrs::NodeAddrs;
+use crate::addrs::NodeAddrs;
 
-/// How a link is cut. Gossip is lost in both cases.
+/// How a link is cut. UDP packets are dropped in every case.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cut {
-    /// Connections stall, as after a cable is unplugged. Messages arrive when the link has healed.
+    /// TCP connections stall, as if a cable were unplugged. Their data arrives once the link has healed.
     Stall,
-    /// Connections break and new ones are refused, as by a firewall. The other direction of a connection breaks too.
+    /// TCP connections are closed in both directions, and so are new ones, as by a firewall.
     Reset,
+    /// TCP keeps working, as for a container that does not publish its UDP port.
+    UdpOnly,
 }
 
-/// The links between all nodes of a cluster.
+/// The links between all nodes of a cluster. Proxies enforce its cuts.
 #[derive(Debug, Default)]
 pub struct Network(watch::Sender<NetworkState>);
 
 #[derive(Clone, Debug, Default)]
 struct NetworkState {
-    /// Nodes by the address from which they send gossip.
+    /// Nodes by the source address of their gossip.
     nodes: BTreeMap<SocketAddr, NodeId>,
-    /// The cuts of each link, from the first node to the second one. Several faults can cut the same link.
-    cuts: BTreeMap<(NodeId, NodeId), Vec<Cut>>,
+    /// The active cuts as (sender, receiver, kind). Overlapping faults can add the same entry more than once.
+    cuts: Vec<(NodeId, NodeId, Cut)>,
 }
 
-/// The view of a proxy: the links to and from its node.
+impl NetworkState {
+    fn cuts(&self, from: NodeId, to: NodeId) -> impl Iterator<Item = Cut> {
+        self.cuts.iter().filter(move |cut| (cut.0, cut.1) == (from, to)).map(|cut| cut.2)
+    }
+}
+
+/// One proxy's view of the network.
 #[derive(Clone, Debug)]
-pub(super) struct Links {
+pub(crate) struct Links {
     state: watch::Receiver<NetworkState>,
     /// The node behind the proxy.
-    pub(super) to: NodeId,
+    pub(crate) node: NodeId,
 }
 
 impl Network {
-    /// Adds a node, which sends gossip from this place.
-    pub(super) fn links(&self, name: &str, place: NodeAddrs) -> Links {
-        let to = NodeId::from_name(name);
+    /// Adds a node, and returns the view for its proxy.
+    pub(crate) fn register(&self, name: &str, addrs: NodeAddrs) -> Links {
+        let node = NodeId::from_name(name);
         self.0.send_modify(|state| {
-            state.nodes.insert(place.node(), to);
+            state.nodes.insert(addrs.listen, node);
         });
-        Links { state: self.0.subscribe(), to }
+        Links { state: self.0.subscribe(), node }
     }
 
-    /// Cuts the link from one node to another. Several cuts of a link add up.
+    /// Cuts the link from one node to another. The link stays cut until each of its cuts is healed.
     pub fn cut(&self, from: &str, to: &str, cut: Cut) {
-        let link = (NodeId::from_name(from), NodeId::from_name(to));
-        self.0.send_modify(|state| state.cuts.entry(link).or_default().push(cut));
+        self.0.send_modify(|state| state.cuts.push((NodeId::from_name(from), NodeId::from_name(to), cut)));
     }
 
-    /// Removes one such cut.
+    /// Undoes one call of [`Network::cut`] with the same arguments.
     pub fn heal(&self, from: &str, to: &str, cut: Cut) {
-        let link = (NodeId::from_name(from), NodeId::from_name(to));
+        let healed = (NodeId::from_name(from), NodeId::from_name(to), cut);
         self.0.send_modify(|state| {
-            let Some(cuts) = state.cuts.get_mut(&link) else { return };
-            if let Some(at) = cuts.iter().position(|one| *one == cut) {
-                cuts.remove(at);
-            }
-            if cuts.is_empty() {
-                state.cuts.remove(&link);
+            if let Some(index) = state.cuts.iter().position(|cut| *cut == healed) {
+                state.cuts.swap_remove(index);
             }
         });
     }
 }
 
 impl Links {
-    /// Whether gossip from this address arrives.
-    pub(super) fn accepts_from(&self, from: SocketAddr) -> bool {
+    /// Returns whether UDP packets from `source` reach this node.
+    pub(crate) fn accepts_udp_from(&self, source: SocketAddr) -> bool {
         let state = self.state.borrow();
-        state.nodes.get(&from).is_none_or(|from| !state.cuts.contains_key(&(*from, self.to)))
+        state.nodes.get(&source).is_none_or(|&from| state.cuts(from, self.node).next().is_none())
     }
 
-    /// Waits until the link between two nodes is not cut.
-    pub(super) async fn wait_until_open(&self, from: NodeId, to: NodeId) {
-        // An error means that the network was dropped: then no link is cut.
-        let _ = self.state.clone().wait_for(|state| !state.cuts.contains_key(&(from, to))).await;
+    /// Waits until TCP data can flow from one node to the other.
+    pub(crate) async fn wait_until_open(&self, from: NodeId, to: NodeId) {
+        // This fails only if the network has been dropped, and its cuts with it.
+        let _ = self.state.clone().wait_for(|state| state.cuts(from, to).all(|cut| cut == Cut::UdpOnly)).await;
     }
 
-    /// Waits until a [`Cut::Reset`] breaks connections with another node.
-    pub(super) async fn wait_for_reset(&self, other: NodeId) {
-        let links = [(other, self.to), (self.to, other)];
+    /// Waits until there is a [`Cut::Reset`] in either direction between this node and `peer`.
+    pub(crate) async fn wait_for_reset(&self, peer: NodeId) {
         let is_reset = |state: &NetworkState| {
-            links.iter().filter_map(|link| state.cuts.get(link)).flatten().any(|cut| *cut == Cut::Reset)
+            state.cuts(peer, self.node).chain(state.cuts(self.node, peer)).any(|cut| cut == Cut::Reset)
         };
         if self.state.clone().wait_for(is_reset).await.is_err() {
             std::future::pending::<()>().await;

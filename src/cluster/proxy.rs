@@ -1,13 +1,14 @@
-//! A proxy in front of a node. It delays single messages of other nodes, so that later messages overtake them, and cuts
-//! links.
+//! A fault-injecting proxy in front of a node, which cuts links and delays and reorders messages.
 //!
-//! The node advertises the address of its proxy. The proxy forwards gossip, clients and exchanges of members unchanged.
-//! On connections between peers, it forwards frame by frame, and counts frames and bytes by kind. It recognises the
-//! sending node by the source address of its gossip, and by its claim in the handshake.
+//! The node advertises the proxy's address, so all traffic from other nodes passes through it. Connections between
+//! replicas are forwarded frame by frame, and their frames are counted by kind. The proxy identifies the sending node by
+//! the source address of its UDP packets, and by the node id in its TCP handshake. Clients are forwarded unchanged.
+
+#[cfg(test)]
+mod tests;
 
 use std::collections::BTreeMap;
 use std::io::{Error, Result};
-use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,322 +19,308 @@ use sloop_loadgen::now;
 use sloop_loadgen::workload::Rng;
 use sloop_protocol::codec::peer_handshake::AuthRequest;
 use sloop_wire::types::NodeId;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, copy_bidirectional};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, copy_bidirectional};
+use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
-use tokio::runtime::Builder;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::sleep_until;
 
-use super::addrs::NodeAddrs;
-use super::network::{Links, Network};
+use crate::addrs::NodeAddrs;
+use crate::network::{Links, Network};
 
-/// Kinds of connections in the first message of the handshake: between peers, and for an exchange of members.
+/// Size of the header of a handshake message: "SLOP" and the length (docs/PROTOCOL.md).
+const MESSAGE_HEADER_BYTES: usize = 6;
+/// Offset of the connection kind in the first handshake message, after the version range and the features.
+const CONNECTION_KIND_OFFSET: usize = MESSAGE_HEADER_BYTES + 2 + 2 + 8;
+/// Connection kinds that nodes use for requests, for membership exchanges, and for gossip over TCP.
 const PEER: u8 = 1;
 const MEMBERS: u8 = 2;
-/// Offset of this kind in the message: after the versions and the features.
-const KIND_AT: usize = 2 + 2 + 8;
-/// Kinds of messages that accept the handshake. All others refuse it.
+const GOSSIP: u8 = 3;
+/// Kinds of handshake replies. All others are rejections.
 const CHALLENGE: u8 = 2;
 const ACCEPTED: u8 = 3;
-/// "SLOP" and the length.
-const MESSAGE_HEAD_BYTES: usize = 6;
 
-/// Length, id and kind of a frame.
-const FRAME_HEAD_BYTES: usize = 4 + 8 + 1;
-/// Maximum number of frames of a connection that wait to be forwarded.
-const FRAMES_WAITING_MAX: usize = 16;
+/// Size of a frame header: length, id and kind.
+const FRAME_HEADER_BYTES: usize = 4 + 8 + 1;
+/// Maximum number of frames that a stalled connection buffers before it applies backpressure.
+const MAX_QUEUED_FRAMES: usize = 16;
 
-/// How frames between peers are delayed.
+/// The distribution of message delays. Later messages overtake delayed ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Delays {
-    /// Number of delayed frames of each thousand.
+    /// The share of frames that are delayed.
     pub per_thousand: u64,
-    /// Shortest delay.
+    /// The minimum delay.
     pub min: Duration,
-    /// Maximum of the random time that is added to the shortest delay.
+    /// The maximum of a uniformly distributed additional delay.
     pub jitter: Duration,
 }
 
 impl Delays {
     /// No delays.
     pub const NONE: Delays = Delays { per_thousand: 0, min: Duration::ZERO, jitter: Duration::ZERO };
-    /// Delays one frame in twenty, at random, by half a second.
-    pub const SOME: Delays = Delays { per_thousand: 50, min: Duration::from_millis(500), jitter: Duration::ZERO };
+    /// Delays 5% of the frames by half a second.
+    pub const OCCASIONAL: Delays = Delays { per_thousand: 50, min: Duration::from_millis(500), jitter: Duration::ZERO };
 
-    /// The delay of the next frame, if it is delayed.
-    fn draw(self, random: &mut Rng) -> Option<Duration> {
-        let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
-        let is_late = random.below(1_000) < self.per_thousand;
-        is_late.then(|| Duration::from_micros(micros(self.min) + random.below(micros(self.jitter) + 1)))
+    /// Returns the delay of the next frame, or `None` if it is not delayed.
+    fn sample(self, rng: &mut Rng) -> Option<Duration> {
+        if rng.below(1_000) >= self.per_thousand {
+            return None;
+        }
+        Some(self.min + Duration::from_micros(rng.below(self.jitter.as_micros() as u64 + 1)))
     }
 }
 
-/// A running proxy. It stops when this value is dropped.
+/// A proxy that runs on its own thread until it is dropped.
 #[derive(Debug)]
 pub struct Proxy {
-    /// The address that the node advertises.
-    pub address: SocketAddr,
-    /// The delays that [`Proxy::delay_frames`] turns on.
-    delays: Delays,
-    counts: Arc<Counts>,
-    end: Option<oneshot::Sender<()>>,
+    shared: Arc<Shared>,
+    shutdown: Option<oneshot::Sender<()>>,
     thread: Option<JoinHandle<Result<()>>>,
 }
 
+/// The state that a [`Proxy`] shares with its connections.
 #[derive(Debug)]
-struct Counts {
-    /// Bytes and number of frames between peers, by kind.
-    bytes: [AtomicU64; 256],
-    frames: [AtomicU64; 256],
-    delayed: AtomicU64,
-    /// The current delays.
+struct Shared {
+    addrs: NodeAddrs,
+    links: Links,
     delays: watch::Sender<Delays>,
+    delayed_frames: AtomicU64,
+    /// Forwarded frames and their bytes, indexed by frame kind.
+    frames: [AtomicU64; 256],
+    bytes: [AtomicU64; 256],
 }
 
 impl Proxy {
-    /// Starts the proxy of a node. The delays are on.
+    /// Starts the proxy of the node `name` on [`NodeAddrs::proxy`].
     ///
     /// # Errors
-    /// The addresses are in use, or there are no free threads.
-    pub fn begin(place: NodeAddrs, name: &str, network: &Network, delays: Delays, random: Rng) -> Result<Proxy> {
-        let zeros = || std::array::from_fn(|_| AtomicU64::new(0));
-        let counts = Arc::new(Counts {
-            bytes: zeros(),
-            frames: zeros(),
-            delayed: AtomicU64::new(0),
+    /// Fails if the address is in use, or the thread cannot be spawned.
+    pub fn start(addrs: NodeAddrs, name: &str, network: &Network, delays: Delays, seed: u64) -> Result<Proxy> {
+        let shared = Arc::new(Shared {
+            addrs,
+            links: network.register(name, addrs),
             delays: watch::Sender::new(delays),
+            delayed_frames: AtomicU64::new(0),
+            frames: [const { AtomicU64::new(0) }; 256],
+            bytes: [const { AtomicU64::new(0) }; 256],
         });
-        let links = network.links(name, place);
-        let route = Route { place, links, counts: Arc::clone(&counts) };
-        let (end, ended) = oneshot::channel();
-        let listener = std::net::TcpListener::bind(place.proxy())?;
-        let gossip = std::net::UdpSocket::bind(place.proxy())?;
-        listener.set_nonblocking(true)?;
-        gossip.set_nonblocking(true)?;
-        let runtime = Builder::new_current_thread().enable_all().build()?;
-        let work = async move {
-            let (listener, gossip) = (TcpListener::from_std(listener)?, UdpSocket::from_std(gossip)?);
+        let tcp = std::net::TcpListener::bind(addrs.proxy())?;
+        let udp = std::net::UdpSocket::bind(addrs.proxy())?;
+        tcp.set_nonblocking(true)?;
+        udp.set_nonblocking(true)?;
+        let (shutdown, is_dropped) = oneshot::channel();
+        let proxy = Arc::clone(&shared);
+        let serve = async move {
             tokio::select! {
-                _ = ended => Ok(()),
-                ended = forward_gossip(&gossip, &route) => ended,
-                () = accept_all(&listener, &route, random) => Ok(()),
+                _ = is_dropped => Ok(()),
+                result = proxy.forward_udp(UdpSocket::from_std(udp)?) => result,
+                () = proxy.accept_loop(TcpListener::from_std(tcp)?, Rng::new(seed)) => Ok(()),
             }
         };
-        let thread = std::thread::Builder::new().name(format!("proxy-{name}")).spawn(move || runtime.block_on(work))?;
-        Ok(Proxy { address: place.proxy(), delays, counts, end: Some(end), thread: Some(thread) })
+        let runtime = crate::runtime()?;
+        let thread =
+            std::thread::Builder::new().name(format!("proxy-{name}")).spawn(move || runtime.block_on(serve))?;
+        Ok(Proxy { shared, shutdown: Some(shutdown), thread: Some(thread) })
     }
 
-    /// Turns the delays on or off.
-    pub fn delay_frames(&self, is_on: bool) {
-        self.delay(if is_on { self.delays } else { Delays::NONE });
+    pub fn set_delays(&self, delays: Delays) {
+        self.shared.delays.send_replace(delays);
     }
 
-    /// Changes the delays.
-    pub fn delay(&self, delays: Delays) {
-        self.counts.delays.send_replace(delays);
+    /// Returns the number of frames that have been delayed so far.
+    pub fn delayed_frames(&self) -> u64 {
+        self.shared.delayed_frames.load(Ordering::Relaxed)
     }
 
-    /// Number of delayed frames so far.
-    pub fn delayed(&self) -> u64 {
-        self.counts.delayed.load(Ordering::Relaxed)
-    }
-
-    /// Frames of these kinds so far, in both directions.
+    /// Returns the traffic of these frame kinds so far, in both directions.
     pub fn traffic(&self, kinds: &[RangeInclusive<u8>]) -> Traffic {
-        let of = |counts: &[AtomicU64; 256]| {
-            let kinds = kinds.iter().cloned().flatten();
-            kinds.map(|kind| counts[usize::from(kind)].load(Ordering::Relaxed)).sum()
-        };
-        Traffic { frames: of(&self.counts.frames), bytes: of(&self.counts.bytes) }
+        let mut traffic = Traffic::default();
+        for kind in kinds.iter().cloned().flatten() {
+            traffic.frames += self.shared.frames[usize::from(kind)].load(Ordering::Relaxed);
+            traffic.bytes += self.shared.bytes[usize::from(kind)].load(Ordering::Relaxed);
+        }
+        traffic
     }
 }
 
 impl Drop for Proxy {
     fn drop(&mut self) {
-        // Errors mean that the proxy has already failed. Then the cluster has failed, too.
-        let _ = self.end.take().map(|end| end.send(()));
-        let _ = self.thread.take().map(JoinHandle::join);
+        self.shutdown = None;
+        if let Some(thread) = self.thread.take() {
+            // If the proxy failed, its cluster has already reported the consequences.
+            let _ = thread.join();
+        }
     }
 }
 
-/// A number of frames, and their size.
+/// A number of frames and their total size, including headers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct Traffic {
-    /// Number of frames.
     pub frames: u64,
-    /// Size of all frames in bytes, including their heads.
     pub bytes: u64,
 }
 
-impl Traffic {
-    /// The sum of both.
-    #[must_use]
-    pub fn plus(self, other: Traffic) -> Traffic {
-        Traffic { frames: self.frames + other.frames, bytes: self.bytes + other.bytes }
-    }
-
-    /// The traffic since an earlier measurement.
-    #[must_use]
-    pub fn minus(self, before: Traffic) -> Traffic {
-        Traffic { frames: self.frames - before.frames, bytes: self.bytes - before.bytes }
-    }
+/// One direction of a connection between two nodes.
+struct Stream<'a> {
+    from: NodeId,
+    to: NodeId,
+    reader: ReadHalf<'a>,
+    writer: WriteHalf<'a>,
 }
 
-/// The node behind the proxy, its links, and the counts.
-#[derive(Clone)]
-struct Route {
-    place: NodeAddrs,
-    links: Links,
-    counts: Arc<Counts>,
-}
-
-/// Forwards gossip until the socket fails.
-async fn forward_gossip(from: &UdpSocket, route: &Route) -> Result<()> {
-    let out = UdpSocket::bind(route.place.any()).await?;
-    let mut packet = [0; 65_536];
-    loop {
-        let (bytes, sender) = from.recv_from(&mut packet).await?;
-        if route.links.accepts_from(sender) {
-            // If the node is down, this returns the error of an earlier packet.
-            let _ = out.send_to(&packet[..bytes], route.place.node()).await;
-        }
-    }
-}
-
-async fn accept_all(listener: &TcpListener, route: &Route, mut random: Rng) {
-    let mut connections = JoinSet::new();
-    loop {
-        if let Ok((stream, _)) = listener.accept().await {
-            let (route, random) = (route.clone(), random.split());
-            connections.spawn(async move {
-                // An error ends both halves of the connection, so the nodes notice it.
-                let _ = forward_connection(stream, &route, random).await;
-            });
-        }
-        while connections.try_join_next().is_some() {}
-    }
-}
-
-/// Forwards a connection until one side closes it.
-async fn forward_connection(mut near: TcpStream, route: &Route, random: Rng) -> Result<()> {
-    let mut far = TcpStream::connect(route.place.node()).await?;
-    near.set_nodelay(true)?;
-    far.set_nodelay(true)?;
-    let handshake = read_message(&mut near).await?;
-    far.write_all(&handshake).await?;
-    match handshake.get(MESSAGE_HEAD_BYTES + KIND_AT).copied() {
-        Some(kind @ (PEER | MEMBERS)) => forward_node(near, far, kind, route, random).await,
-        _ => copy_bidirectional(&mut near, &mut far).await.map(drop),
-    }
-}
-
-/// Forwards the connection of a node after the first message of the handshake.
-async fn forward_node(mut near: TcpStream, mut far: TcpStream, kind: u8, route: &Route, random: Rng) -> Result<()> {
-    let challenge = read_message(&mut far).await?;
-    near.write_all(&challenge).await?;
-    if challenge.get(MESSAGE_HEAD_BYTES) != Some(&CHALLENGE) {
-        return copy_bidirectional(&mut near, &mut far).await.map(drop);
-    }
-    let claim = read_message(&mut near).await?;
-    let Ok(Some((AuthRequest { node, .. }, _))) = AuthRequest::decode(&claim) else {
-        return Err(Error::other("no claim of a node"));
-    };
-    tokio::select! {
-        ended = forward_claimed((near, far), (claim, node), kind, route, random) => ended,
-        () = route.links.wait_for_reset(node) => Err(Error::other("the link is cut")),
-    }
-}
-
-/// Forwards the connection of a node that has sent its claim, which names the node.
-async fn forward_claimed(
-    (mut near, mut far): (TcpStream, TcpStream),
-    (claim, node): (Vec<u8>, NodeId),
-    kind: u8,
-    route: &Route,
-    mut random: Rng,
-) -> Result<()> {
-    let (there, back) = ((node, route.links.to), (route.links.to, node));
-    route.links.wait_until_open(there.0, there.1).await;
-    far.write_all(&claim).await?;
-    let accepted = read_message(&mut far).await?;
-    route.links.wait_until_open(back.0, back.1).await;
-    near.write_all(&accepted).await?;
-    if kind != PEER || accepted.get(MESSAGE_HEAD_BYTES) != Some(&ACCEPTED) {
-        return copy_bidirectional(&mut near, &mut far).await.map(drop);
-    }
-    let ((near_in, near_out), (far_in, far_out)) = (near.split(), far.split());
-    tokio::select! {
-        ended = forward_frames((near_in, far_out), there, route, random.split()) => ended,
-        ended = forward_frames((far_in, near_out), back, route, random.split()) => ended,
-    }
-}
-
-/// Reads a message of the handshake, including its head.
-async fn read_message(from: &mut (impl AsyncRead + Unpin)) -> Result<Vec<u8>> {
-    read(from, MESSAGE_HEAD_BYTES, |head| MESSAGE_HEAD_BYTES + usize::from(u16::from_le_bytes([head[4], head[5]])))
-        .await
-}
-
-/// Reads a head of `head` bytes, and the rest of its message. `all` computes the total size from the head.
-async fn read(from: &mut (impl AsyncRead + Unpin), head: usize, all: impl Fn(&[u8]) -> usize) -> Result<Vec<u8>> {
-    let mut bytes = vec![0; head];
-    from.read_exact(&mut bytes).await?;
-    let all = all(&bytes);
-    if all < head {
-        return Err(Error::other("the frame is too short"));
-    }
-    bytes.resize(all, 0);
-    from.read_exact(&mut bytes[head..]).await?;
-    Ok(bytes)
-}
-
-/// Forwards the frames of one direction until the connection ends. Frames that are still delayed are then lost.
-async fn forward_frames(
-    (mut from, mut to): (impl AsyncRead + Unpin, impl AsyncWrite + Unpin),
-    ends: (NodeId, NodeId),
-    route: &Route,
-    mut random: Rng,
-) -> Result<()> {
-    let (sender, mut frames) = mpsc::channel(FRAMES_WAITING_MAX);
-    let read = async move {
+impl Shared {
+    /// Forwards gossip packets until the socket fails.
+    async fn forward_udp(&self, socket: UdpSocket) -> Result<()> {
+        let outbound = UdpSocket::bind((self.addrs.listen.ip(), 0)).await?;
+        let mut packet = vec![0; 65_536];
         loop {
-            let length = |head: &[u8]| u32::from_le_bytes([head[0], head[1], head[2], head[3]]);
-            let frame = read(&mut from, FRAME_HEAD_BYTES, |head| 4 + length(head) as usize).await?;
-            let (kind, bytes) = (usize::from(frame[FRAME_HEAD_BYTES - 1]), frame.len() as u64);
-            route.counts.frames[kind].fetch_add(1, Ordering::Relaxed);
-            route.counts.bytes[kind].fetch_add(bytes, Ordering::Relaxed);
-            let delay = route.counts.delays.borrow().draw(&mut random);
-            route.counts.delayed.fetch_add(u64::from(delay.is_some()), Ordering::Relaxed);
-            let due = delay.map(|delay| now() + delay);
-            sender.send((due, frame)).await.map_err(|_gone| Error::other("the connection has ended"))?;
-        }
-    };
-    let write = async move {
-        let mut held: BTreeMap<(Instant, u64), Vec<u8>> = BTreeMap::new();
-        for number in 0.. {
-            let next = held.first_key_value().map(|((due, _), _)| *due);
-            let frame = tokio::select! {
-                biased;
-                () = sleep_until(next.unwrap_or_else(now).into()), if next.is_some() => {
-                    held.pop_first().map(|(_, frame)| frame)
-                }
-                came = frames.recv() => match came {
-                    None => break,
-                    Some((None, frame)) => Some(frame),
-                    Some((Some(due), frame)) => {
-                        held.insert((due, number), frame);
-                        None
-                    }
-                },
-            };
-            if let Some(frame) = frame {
-                route.links.wait_until_open(ends.0, ends.1).await;
-                to.write_all(&frame).await?;
+            let (len, source) = socket.recv_from(&mut packet).await?;
+            if self.links.accepts_udp_from(source) {
+                // While the node is down, this reports the ICMP error of an earlier packet.
+                let _ = outbound.send_to(&packet[..len], self.addrs.listen).await;
             }
         }
-        Ok(())
-    };
-    let (read, written): (Result<()>, Result<()>) = tokio::join!(read, write);
-    read.and(written)
+    }
+
+    async fn accept_loop(self: &Arc<Self>, listener: TcpListener, mut rng: Rng) {
+        let mut connections = JoinSet::new();
+        loop {
+            if let Ok((inbound, _)) = listener.accept().await {
+                let (proxy, rng) = (Arc::clone(self), rng.split());
+                // An error closes both sockets, which is how the nodes find out.
+                connections.spawn(async move { proxy.forward_connection(inbound, rng).await });
+            }
+            while connections.try_join_next().is_some() {}
+        }
+    }
+
+    /// Forwards a connection until one side closes it or its link is reset.
+    async fn forward_connection(&self, mut inbound: TcpStream, rng: Rng) -> Result<()> {
+        let mut outbound = TcpStream::connect(self.addrs.listen).await?;
+        inbound.set_nodelay(true)?;
+        outbound.set_nodelay(true)?;
+        let hello = read_handshake_message(&mut inbound).await?;
+        outbound.write_all(&hello).await?;
+        let Some(&kind @ (PEER | MEMBERS | GOSSIP)) = hello.get(CONNECTION_KIND_OFFSET) else {
+            return copy_bidirectional(&mut inbound, &mut outbound).await.map(drop);
+        };
+        let challenge = read_handshake_message(&mut outbound).await?;
+        inbound.write_all(&challenge).await?;
+        if challenge.get(MESSAGE_HEADER_BYTES) != Some(&CHALLENGE) {
+            return copy_bidirectional(&mut inbound, &mut outbound).await.map(drop);
+        }
+        let auth_request = read_handshake_message(&mut inbound).await?;
+        let Ok(Some((AuthRequest { node: peer, .. }, _))) = AuthRequest::decode(&auth_request) else {
+            return Err(Error::other("the peer did not identify itself"));
+        };
+        let (peer_reader, peer_writer) = inbound.split();
+        let (node_reader, node_writer) = outbound.split();
+        let requests = Stream { from: peer, to: self.links.node, reader: peer_reader, writer: node_writer };
+        let responses = Stream { from: self.links.node, to: peer, reader: node_reader, writer: peer_writer };
+        tokio::select! {
+            result = self.forward_peer(kind, &auth_request, requests, responses, rng) => result,
+            () = self.links.wait_for_reset(peer) => Err(Error::other("the link was reset")),
+        }
+    }
+
+    /// Forwards the rest of a connection from another node, starting with the `auth_request` in which it identifies itself.
+    async fn forward_peer(
+        &self,
+        kind: u8,
+        auth_request: &[u8],
+        mut requests: Stream<'_>,
+        mut responses: Stream<'_>,
+        mut rng: Rng,
+    ) -> Result<()> {
+        self.links.wait_until_open(requests.from, requests.to).await;
+        requests.writer.write_all(auth_request).await?;
+        let reply = read_handshake_message(&mut responses.reader).await?;
+        self.links.wait_until_open(responses.from, responses.to).await;
+        responses.writer.write_all(&reply).await?;
+        if kind != PEER || reply.get(MESSAGE_HEADER_BYTES) != Some(&ACCEPTED) {
+            return tokio::try_join!(self.forward_bytes(requests), self.forward_bytes(responses)).map(drop);
+        }
+        tokio::select! {
+            result = self.forward_frames(requests, rng.split()) => result,
+            result = self.forward_frames(responses, rng.split()) => result,
+        }
+    }
+
+    /// Forwards a stream without delays until its sender closes it.
+    async fn forward_bytes(&self, mut stream: Stream<'_>) -> Result<()> {
+        let mut buffer = vec![0; 8_192];
+        loop {
+            let len = stream.reader.read(&mut buffer).await?;
+            self.links.wait_until_open(stream.from, stream.to).await;
+            if len == 0 {
+                return stream.writer.shutdown().await;
+            }
+            stream.writer.write_all(&buffer[..len]).await?;
+        }
+    }
+
+    /// Forwards a stream frame by frame until it closes. Frames that are still being delayed at that point are lost.
+    async fn forward_frames(&self, stream: Stream<'_>, mut rng: Rng) -> Result<()> {
+        let Stream { from, to, mut reader, mut writer } = stream;
+        let (sender, mut queue) = mpsc::channel(MAX_QUEUED_FRAMES);
+        let read = async move {
+            loop {
+                let frame = read_frame(&mut reader).await?;
+                let kind = usize::from(frame[FRAME_HEADER_BYTES - 1]);
+                self.frames[kind].fetch_add(1, Ordering::Relaxed);
+                self.bytes[kind].fetch_add(frame.len() as u64, Ordering::Relaxed);
+                let delay = self.delays.borrow().sample(&mut rng);
+                self.delayed_frames.fetch_add(u64::from(delay.is_some()), Ordering::Relaxed);
+                let due = delay.map(|delay| now() + delay);
+                sender.send((due, frame)).await.map_err(|_closed| Error::other("the connection is closed"))?;
+            }
+        };
+        let write = async move {
+            let mut delayed: BTreeMap<(Instant, u64), Vec<u8>> = BTreeMap::new();
+            for sequence in 0.. {
+                let next_due = delayed.first_key_value().map(|((due, _), _)| *due);
+                let frame = tokio::select! {
+                    biased;
+                    () = sleep_until(next_due.unwrap_or_else(now).into()), if next_due.is_some() => {
+                        delayed.pop_first().expect("a frame is due").1
+                    }
+                    queued = queue.recv() => match queued {
+                        None => break,
+                        Some((None, frame)) => frame,
+                        Some((Some(due), frame)) => {
+                            delayed.insert((due, sequence), frame);
+                            continue;
+                        }
+                    },
+                };
+                self.links.wait_until_open(from, to).await;
+                writer.write_all(&frame).await?;
+            }
+            Ok(())
+        };
+        let (read, written): (Result<()>, Result<()>) = tokio::join!(read, write);
+        read.and(written)
+    }
+}
+
+async fn read_handshake_message(reader: &mut (impl AsyncRead + Unpin)) -> Result<Vec<u8>> {
+    let mut message = vec![0; MESSAGE_HEADER_BYTES];
+    reader.read_exact(&mut message).await?;
+    let len = u16::from_le_bytes([message[4], message[5]]);
+    message.resize(MESSAGE_HEADER_BYTES + usize::from(len), 0);
+    reader.read_exact(&mut message[MESSAGE_HEADER_BYTES..]).await?;
+    Ok(message)
+}
+
+async fn read_frame(reader: &mut ReadHalf<'_>) -> Result<Vec<u8>> {
+    let len = reader.read_u32_le().await?;
+    let mut frame = len.to_le_bytes().to_vec();
+    frame.resize(4 + len as usize, 0);
+    if frame.len() < FRAME_HEADER_BYTES {
+        return Err(Error::other("the frame is too short"));
+    }
+    reader.read_exact(&mut frame[4..]).await?;
+    Ok(frame)
 }

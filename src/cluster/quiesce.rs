@@ -1,75 +1,76 @@
-//! Waits until the cluster is idle and all copies are in sync, and then reads all keys through every node.
+//! Quiesces a cluster: stops clients and faults, waits for the replicas to converge, and reads every key.
 
-use std::io;
 use std::time::Duration;
 
 use serde_json::Value as Json;
-use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use super::clients::{ClientGroup, Phase};
-use super::local::{LocalNode, command_result};
-use super::{Error, POLL_INTERVAL, Result, TestRun};
+use crate::clients::{ClientGroup, Phase};
+use crate::local::LocalNode;
+use crate::{BoxFuture, Error, POLL_INTERVAL, Result, TestRun, try_join_all};
 
-/// Time after which an idle cluster must be in sync.
-pub(super) const CONVERGE_MAX: Duration = Duration::from_secs(120);
+/// Maximum time that a cluster without load or faults may take to converge.
+pub(crate) const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(120);
 
 impl TestRun<'_> {
-    /// Pauses clients and transient faults, waits until all copies are in sync, and reads all keys through every node.
-    pub(super) async fn wait_until_idle(&self) -> Result<()> {
+    /// Pauses clients and transient faults, waits for convergence, and reads all keys through every node.
+    pub(crate) async fn quiesce(&self) -> Result<()> {
         self.pause_faults().await;
-        let paused: Vec<_> = self.client_groups.borrow().iter().map(ClientGroup::pause).collect();
-        for paused in paused {
-            paused.await;
+        let pauses: Vec<_> = self.client_groups.borrow().iter().map(ClientGroup::pause).collect();
+        for pause in pauses {
+            pause.await;
         }
         self.wait_until_ready().await?;
         self.wait_until_converged().await?;
         self.read_all().await
     }
 
-    /// Reads all keys through every node. The cluster must be idle and in sync.
+    /// Reads all keys through every node. The cluster must be idle and have converged.
     pub async fn read_all(&self) -> Result<()> {
-        let reading = self.recorder.borrow_mut().read_all(&self.addresses());
-        reading.await.map_err(|unread| Error::Failed(format!("the cluster is idle, and {unread}")))?;
-        self.rests.set(self.rests.get() + 1);
-        self.log.line("the cluster was idle, and all keys were read")?;
+        let reads = self.recorder.borrow_mut().read_all(&self.addresses());
+        reads.await.map_err(|error| Error::Failed(format!("the cluster is idle, but {error}")))?;
+        self.quiescent_checks.update(|count| count + 1);
+        self.log.event("read all keys from the idle cluster")?;
         self.check()
     }
 
     /// Resumes clients and transient faults.
-    pub(super) fn resume(&self) {
+    pub(crate) fn resume(&self) {
         self.are_faults_paused.set(false);
-        self.client_groups.borrow().iter().for_each(|clients| clients.set_phase(Phase::Run));
+        for group in self.client_groups.borrow().iter() {
+            group.set_phase(Phase::Run);
+        }
     }
 
-    /// Waits until every node is a member, and sees all others up.
+    /// Waits until every node sees all nodes as live members.
     pub async fn wait_until_ready(&self) -> Result<()> {
-        let begun = self.log.time();
+        let deadline = self.log.elapsed() + CONVERGENCE_TIMEOUT;
         loop {
             let reason = match self.check_ready().await {
                 Err(Error::Retryable(reason)) => reason,
-                end => return end,
+                result => return result,
             };
-            if CONVERGE_MAX < self.log.time() - begun {
-                return Err(Error::Failed(format!("the nodes do not see each other after {CONVERGE_MAX:?}: {reason}")));
+            if self.log.elapsed() > deadline {
+                let message = format!("the nodes do not see each other after {CONVERGENCE_TIMEOUT:?}: {reason}");
+                return Err(Error::Failed(message));
             }
             sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Returns [`Error::Retryable`] if a node does not see all others as members that are up.
+    /// Returns [`Error::Retryable`] unless every node sees all nodes as live members.
     async fn check_ready(&self) -> Result<()> {
         self.check()?;
-        let present = self.nodes_where(LocalNode::is_available);
-        for &at in &present {
-            let name = self.name(at);
-            let cluster = self.cluster(at, "status").await.map_err(|error| match error {
-                Error::Retryable(why) => Error::Retryable(format!("{name}: {why}")),
+        let available = self.nodes_where(LocalNode::is_available);
+        for &index in &available {
+            let name = self.name(index);
+            let status = self.query(index, "status").await.map_err(|error| match error {
+                Error::Retryable(reason) => Error::Retryable(format!("{name}: {reason}")),
                 error => error,
             })?;
-            for other in present.iter().map(|other| self.name(*other)) {
-                let node = node(&cluster, &other);
-                if node.is_none_or(|node| node["state"] != "member" || node["liveness"] != "up") {
+            for other in available.iter().map(|&other| self.name(other)) {
+                let member = find_member(&status, &other);
+                if member.is_none_or(|member| member["state"] != "member" || member["liveness"] != "up") {
                     return Err(Error::Retryable(format!("{name} does not see {other} up")));
                 }
             }
@@ -77,35 +78,35 @@ impl TestRun<'_> {
         Ok(())
     }
 
-    /// Waits until every node reports that all copies are in sync.
+    /// Waits until every node reports that all replicas are in sync.
     pub async fn wait_until_converged(&self) -> Result<()> {
-        let timeout = format!("{}s", CONVERGE_MAX.as_secs());
-        let mut outputs = JoinSet::new();
-        for at in self.nodes_where(LocalNode::is_available) {
-            let mut wait = self.fleet.borrow().command(at, &["wait", "--for", "converged", "--timeout", &timeout]);
-            outputs.spawn(async move { (at, wait.output().await) });
-        }
-        while let Some(output) = outputs.join_next().await {
-            let (at, output) = output.map_err(io::Error::other)?;
-            let broken = |why| format!("the cluster is idle, but {} reports: {why}", self.name(at));
-            command_result(&output?).map_err(|why| Error::Failed(broken(why)))?;
-        }
-        Ok(())
+        let nodes = self.nodes_where(LocalNode::is_available).into_iter();
+        try_join_all(nodes.map(|index| Box::pin(self.wait_for_convergence_on(index)) as BoxFuture<'_>).collect()).await
     }
 
-    /// The output of `sloop cluster status` or `sloop cluster plan` on this node.
-    pub(super) async fn cluster(&self, at: usize, command: &str) -> Result<Json> {
-        let text = self.run_command(at, &["cluster", command, "--json"]).await?;
-        serde_json::from_str(&text).map_err(|error| Error::Retryable(format!("{error}: {text}")))
+    async fn wait_for_convergence_on(&self, index: usize) -> Result<()> {
+        let timeout = format!("{}s", CONVERGENCE_TIMEOUT.as_secs());
+        match self.run_cli(index, &["wait", "--for", "converged", "--timeout", &timeout]).await {
+            Err(Error::Retryable(reason)) => {
+                Err(Error::Failed(format!("the cluster is idle, but {} reports: {reason}", self.name(index))))
+            }
+            result => result.map(drop),
+        }
+    }
+
+    /// Runs `sloop cluster status` or `sloop cluster plan` against a node, and parses the output.
+    pub(crate) async fn query(&self, index: usize, subcommand: &str) -> Result<Json> {
+        let output = self.run_cli(index, &["cluster", subcommand, "--json"]).await?;
+        serde_json::from_str(&output).map_err(|error| Error::Retryable(format!("{error}: {output}")))
     }
 }
 
-/// The entry of a node in the output of `sloop cluster status`.
-pub(super) fn node<'a>(cluster: &'a Json, name: &str) -> Option<&'a Json> {
-    rows(cluster, "nodes").find(|node| node["name"] == name)
+/// Finds a node in the output of `sloop cluster status`.
+pub(crate) fn find_member<'a>(status: &'a Json, name: &str) -> Option<&'a Json> {
+    elements(&status["nodes"]).find(|node| node["name"] == name)
 }
 
-/// The elements of a list in the output of a command.
-pub(super) fn rows<'a>(cluster: &'a Json, list: &str) -> impl Iterator<Item = &'a Json> + use<'a> {
-    cluster[list].as_array().into_iter().flatten()
+/// Iterates over a JSON array. Any other value counts as empty.
+pub(crate) fn elements(array: &Json) -> impl Iterator<Item = &Json> {
+    array.as_array().into_iter().flatten()
 }

@@ -1,5 +1,4 @@
-//! Layout changes: nodes join, leave, lose their disks, are removed and replaced. Transient faults can happen at the
-//! same time.
+//! Changes the topology of a cluster as an operator would, with `sloop cluster`. Transient faults continue meanwhile.
 
 use std::time::Duration;
 
@@ -7,139 +6,123 @@ use serde_json::Value as Json;
 use sloop_loadgen::workload::Rng;
 use tokio::time::sleep;
 
-use super::event_log::ShuffleBag;
-use super::faults::{CHANGES, TopologyChange};
-use super::local::{LocalNode, Membership};
-use super::quiesce::{CONVERGE_MAX, node, rows};
-use super::{Error, POLL_INTERVAL, Result, TestRun, millis};
+use crate::faults::{ShuffleBag, TOPOLOGY_CHANGES, TopologyChange, random_millis};
+use crate::local::{LocalNode, Membership};
+use crate::quiesce::{CONVERGENCE_TIMEOUT, elements, find_member};
+use crate::{Error, POLL_INTERVAL, Result, TestRun};
 
-/// If a layout change takes longer than this, transient faults pause until it is done.
-const FAULTS_DURING_CHANGE_MAX: Duration = Duration::from_secs(8);
+/// If a step of a topology change takes longer than this, transient faults are paused until it completes.
+const MAX_TIME_UNDER_FAULTS: Duration = Duration::from_secs(8);
 
 impl TestRun<'_> {
-    /// Makes random layout changes, one after the other, until the run is over.
-    pub async fn inject_changes(&self, nodes_at_first: usize, mut random: Rng) -> Result<()> {
-        let mut bag = ShuffleBag::new(CHANGES.map(|(change, _)| change));
+    /// Makes random topology changes, one at a time, until the run is over.
+    pub async fn inject_changes(&self, initial_nodes: usize, mut rng: Rng) -> Result<()> {
+        let mut bag = ShuffleBag::new(TOPOLOGY_CHANGES.map(|(change, _)| change));
         while !self.is_over() {
-            sleep(millis(&mut random, 100, 1_500)).await;
-            let change = bag.draw(&mut random);
-            if change.is_possible(self.present().len(), nodes_at_first) {
-                self.draw_change(change, &mut random).await?;
+            sleep(random_millis(&mut rng, 100, 1_500)).await;
+            let change = bag.draw(&mut rng);
+            let active = self.active_nodes();
+            if !change.is_possible(active.len(), initial_nodes) {
+                continue;
             }
+            let index = active[rng.index(active.len())];
+            if change.loses_disk() {
+                self.quiesce().await?;
+                self.resume();
+                sleep(random_millis(&mut rng, 0, 1_500)).await;
+            }
+            self.change(change, index, 1 + rng.below(3) as u32).await?;
         }
         Ok(())
     }
 
-    fn present(&self) -> Vec<usize> {
-        self.nodes_where(|slot| slot.membership == Membership::Present)
-    }
-
-    /// Makes a layout change with a random node.
-    async fn draw_change(&self, change: TopologyChange, random: &mut Rng) -> Result<()> {
-        if change.loses_disk() {
-            self.wait_until_idle().await?;
-            self.resume();
+    /// Adds `count` nodes in one layout change.
+    pub async fn join(&self, count: usize) -> Result<()> {
+        for _ in 0..count {
+            self.start_joining_node()?;
         }
-        let present = self.present();
-        let at = present[random.index(present.len())];
-        if change.loses_disk() {
-            sleep(millis(random, 0, 1_500)).await;
-        }
-        self.change(change, at, u32::try_from(1 + random.below(3)).unwrap_or(1)).await
+        self.finish_change(TopologyChange::Join).await
     }
 
-    /// Adds nodes in one layout change.
-    pub async fn join(&self, nodes: usize) -> Result<()> {
-        (0..nodes).try_for_each(|_| self.add_node())?;
-        self.finish_change(TopologyChange::Join.name()).await
+    fn start_joining_node(&self) -> Result<()> {
+        let index = self.cluster.borrow_mut().add_and_start()?;
+        Ok(self.log.fault(TopologyChange::Join.name(), &self.name(index))?)
     }
 
-    fn add_node(&self) -> Result<()> {
-        let added = self.fleet.borrow_mut().add()?;
-        Ok(self.log.fault(TopologyChange::Join.name(), &self.name(added))?)
-    }
-
-    /// Makes a layout change, and waits until it is done. Only [`Change::Weight`] uses the `weight`.
-    pub async fn change(&self, change: TopologyChange, at: usize, weight: u32) -> Result<()> {
-        let name = self.name(at);
+    /// Applies a change to a node, and waits until it is complete. Only [`TopologyChange::Weight`] uses `weight`.
+    pub async fn change(&self, change: TopologyChange, index: usize, weight: u32) -> Result<()> {
+        let name = self.name(index);
         match change {
-            TopologyChange::Join => self.add_node()?,
+            TopologyChange::Join => self.start_joining_node()?,
             TopologyChange::Leave | TopologyChange::Swap => {
                 self.log.fault(change.name(), &name)?;
                 if change == TopologyChange::Swap {
-                    self.fleet.borrow_mut().add()?;
+                    self.cluster.borrow_mut().add_and_start()?;
                 }
-                self.fleet.borrow_mut().slots[at].membership = Membership::Leaving;
-                self.update_clients();
-                self.operate(&["leave", &name, "--yes"]).await?;
+                self.set_membership(index, Membership::Leaving);
+                self.cluster_command(&["leave", &name, "--yes"]).await?;
             }
             TopologyChange::Weight => {
-                let weight = weight.to_string();
                 self.log.fault(change.name(), &format!("{name} {weight}"))?;
-                self.operate(&["weight", &name, &weight]).await?;
+                self.cluster_command(&["weight", &name, &weight.to_string()]).await?;
             }
             TopologyChange::Wipe | TopologyChange::Remove | TopologyChange::Replace => {
-                self.lose_disk(change, at).await?
+                self.lose_disk(change, index).await?;
             }
         }
-        self.finish_change(change.name()).await?;
+        self.finish_change(change).await?;
         if matches!(change, TopologyChange::Leave | TopologyChange::Swap) {
-            self.finish_leave(at).await?;
+            self.finish_leave(index).await?;
         }
-        Ok(self.log.line(&format!("{} is done", change.name()))?)
+        Ok(self.log.event(&format!("{} is done", change.name()))?)
     }
 
-    /// Kills a node and deletes its data. Then the node is replaced or removed.
-    async fn lose_disk(&self, change: TopologyChange, at: usize) -> Result<()> {
-        self.lock(at).await;
-        let name = self.name(at);
+    fn set_membership(&self, index: usize, membership: Membership) {
+        self.cluster.borrow_mut().nodes[index].membership = membership;
+        self.update_clients();
+    }
+
+    /// Kills a node, deletes its data, and stages its replacement or removal.
+    async fn lose_disk(&self, change: TopologyChange, index: usize) -> Result<()> {
+        self.lock(index).await;
+        let name = self.name(index);
         self.log.fault(change.name(), &name)?;
-        self.begin_link_fault();
-        self.kill(at).await?;
-        self.end_link_fault();
-        self.fleet.borrow().wipe(at)?;
+        self.start_link_fault();
+        self.kill(index).await?;
+        self.finish_link_fault();
+        self.cluster.borrow().nodes[index].wipe()?;
         if change == TopologyChange::Wipe {
-            self.operate(&["replace", &name, "--yes"]).await?;
-            self.wait_for_replacement(at, &name).await?;
-            self.fleet.borrow_mut().start(at)?;
-            self.fleet.borrow_mut().slots[at].is_locked = false;
+            self.cluster_command(&["replace", &name, "--yes"]).await?;
+            self.wait_for_staged_replacement(index, &name).await?;
+            self.cluster.borrow_mut().start(index)?;
+            self.unlock(index);
             return Ok(());
         }
-        self.fleet.borrow_mut().slots[at].membership = Membership::Gone;
-        self.update_clients();
+        self.set_membership(index, Membership::Gone);
         if change == TopologyChange::Replace {
-            let by = self.fleet.borrow_mut().add()?;
-            self.operate(&["replace", &name, "--by", &self.name(by), "--yes"]).await
+            let replacement = self.cluster.borrow_mut().add_and_start()?;
+            self.cluster_command(&["replace", &name, "--by", &self.name(replacement), "--yes"]).await
         } else {
-            self.operate(&["remove", &name, "--yes"]).await
+            self.cluster_command(&["remove", &name, "--yes"]).await
         }
     }
 
-    /// Waits until no fault or change controls the process of a node, and locks it.
-    pub(super) async fn lock(&self, at: usize) {
-        while self.fleet.borrow().slots[at].is_locked {
-            sleep(POLL_INTERVAL).await;
-        }
-        self.fleet.borrow_mut().slots[at].is_locked = true;
+    /// Runs a `sloop cluster` command, and retries it until a node accepts it.
+    async fn cluster_command(&self, args: &[&str]) -> Result<()> {
+        let command = [&["cluster"], args].concat();
+        self.retry(&args.join(" "), async |via| self.run_cli(via, &command).await.map(drop)).await
     }
 
-    /// Runs a `sloop cluster` command. While nodes refuse it, the command is retried.
-    async fn operate(&self, arguments: &[&str]) -> Result<()> {
-        let words = [&["cluster"], arguments].concat();
-        self.retry(&arguments.join(" "), async |via| self.run_command(via, &words).await.map(drop)).await
-    }
-
-    /// Waits until all other nodes know that a node is to be replaced. Before that, they would not let a new node join
-    /// with the same name.
-    async fn wait_for_replacement(&self, at: usize, name: &str) -> Result<()> {
-        let is_it = |staged: &Json| staged["change"] == "replace" && staged["node"] == name;
-        self.retry(&format!("all nodes know that {name} is replaced"), async |_| {
-            for at in self.present().into_iter().filter(|other| *other != at) {
-                if !self.fleet.borrow().slots[at].is_available() {
-                    return Err(Error::Retryable(format!("{} is down", self.name(at))));
+    /// Waits until all other nodes know that a node is being replaced. Until then, they reject a new node with its name.
+    async fn wait_for_staged_replacement(&self, index: usize, name: &str) -> Result<()> {
+        self.retry(&format!("announcing the replacement of {name}"), async |_| {
+            for other in self.active_nodes().into_iter().filter(|&other| other != index) {
+                if !self.cluster.borrow().nodes[other].is_available() {
+                    return Err(Error::Retryable(format!("{} is down", self.name(other))));
                 }
-                if !rows(&self.cluster(at, "plan").await?, "staged").any(is_it) {
-                    return Err(Error::Retryable(format!("{} does not know of the replacement yet", self.name(at))));
+                let plan = self.query(other, "plan").await?;
+                if !elements(&plan["staged"]).any(|staged| staged["change"] == "replace" && staged["node"] == name) {
+                    return Err(Error::Retryable(format!("{} does not know about it yet", self.name(other))));
                 }
             }
             Ok(())
@@ -147,62 +130,65 @@ impl TestRun<'_> {
         .await
     }
 
-    /// Commits staged changes until the layout has exactly the nodes that it should have.
-    async fn finish_change(&self, what: &str) -> Result<()> {
-        self.retry(what, async |via| self.commit(via).await).await?;
+    /// Commits staged changes until the layout has exactly the intended members.
+    async fn finish_change(&self, change: TopologyChange) -> Result<()> {
+        self.retry(change.name(), async |via| self.commit(via).await).await?;
         self.update_clients();
         Ok(())
     }
 
-    /// Commits staged changes. Returns [`Error::Retryable`] until this node sees the expected layout.
+    /// Commits staged changes through the node `via`. Returns [`Error::Retryable`] until it sees the intended layout.
     async fn commit(&self, via: usize) -> Result<()> {
-        let plan = self.cluster(via, "plan").await?;
-        // A change in progress may wait for a dead node. The removal of this node must then be committed, too.
-        if !plan["pending"].is_null() && !rows(&plan, "staged").any(|staged| staged["change"] == "remove") {
+        let plan = self.query(via, "plan").await?;
+        // A change in progress may be waiting for a dead node, whose removal must then be committed right away.
+        if !plan["pending"].is_null() && !elements(&plan["staged"]).any(|staged| staged["change"] == "remove") {
             return Err(Error::Retryable("a layout change is in progress".to_owned()));
         }
-        if rows(&plan, "staged").next().is_some() {
-            self.run_command(via, &["cluster", "commit", "--yes"]).await?;
+        if elements(&plan["staged"]).next().is_some() {
+            self.run_cli(via, &["cluster", "commit", "--yes"]).await?;
             return Err(Error::Retryable(format!("staged: {}", plan["staged"])));
         }
-        let cluster = self.cluster(via, "status").await?;
-        for LocalNode { name, membership, .. } in &self.fleet.borrow().slots {
-            let is_member = node(&cluster, name).is_some_and(|node| node["state"] == "member");
-            if is_member != (*membership == Membership::Present) {
-                let state = |node: &Json| format!("{}: {}", node["name"], node["state"]);
-                let nodes = rows(&cluster, "nodes").map(state).collect::<Vec<_>>().join(", ");
-                return Err(Error::Retryable(format!("{name} should be {membership:?}, but the states are {nodes}")));
+        let status = self.query(via, "status").await?;
+        for LocalNode { name, membership, .. } in &self.cluster.borrow().nodes {
+            let is_member = find_member(&status, name).is_some_and(|node| node["state"] == "member");
+            if is_member != (*membership == Membership::Active) {
+                let states = describe_states(&status);
+                return Err(Error::Retryable(format!("{name} should be {membership:?}, but the states are {states}")));
             }
         }
         Ok(())
     }
 
-    /// Waits until a leaving node has handed over its data, and stops it.
-    async fn finish_leave(&self, at: usize) -> Result<()> {
-        let name = self.name(at);
-        self.retry(&format!("{name} leaves"), async |via| {
-            let cluster = self.cluster(via, "status").await?;
-            let state = node(&cluster, &name).map(|node| &node["state"]).filter(|state| **state != "removed");
-            state.map_or(Ok(()), |state| Err(Error::Retryable(format!("it is {state}"))))
+    /// Waits until a leaving node has transferred its data, and stops it.
+    async fn finish_leave(&self, index: usize) -> Result<()> {
+        let name = self.name(index);
+        self.retry(&format!("decommissioning {name}"), async |via| {
+            match find_member(&self.query(via, "status").await?, &name) {
+                Some(node) if node["state"] != "removed" => Err(Error::Retryable(format!("it is {}", node["state"]))),
+                _ => Ok(()),
+            }
         })
         .await?;
-        self.lock(at).await;
-        self.fleet.borrow_mut().slots[at].membership = Membership::Gone;
-        self.begin_link_fault();
-        let stopped = self.stop(at).await;
-        self.end_link_fault();
-        stopped
+        self.lock(index).await;
+        self.set_membership(index, Membership::Gone);
+        self.start_link_fault();
+        let result = self.stop(index).await;
+        self.finish_link_fault();
+        result
     }
 
-    /// Repeats an attempt, each time through another node, until it succeeds. After a while, transient faults are
-    /// paused. Later, the attempt counts as failed.
-    async fn retry(&self, what: &str, mut attempt: impl AsyncFnMut(usize) -> Result<()>) -> Result<()> {
-        let (begun, mut attempts, mut last) = (self.log.time(), 0, String::new());
+    /// Retries `attempt`, each time through another node, until it succeeds.
+    ///
+    /// After [`MAX_TIME_UNDER_FAULTS`], transient faults are paused. [`CONVERGENCE_TIMEOUT`] later, the run fails.
+    async fn retry(&self, step: &str, mut attempt: impl AsyncFnMut(usize) -> Result<()>) -> Result<()> {
+        let started = self.log.elapsed();
         let were_faults_paused = self.are_faults_paused.get();
+        let mut attempts = 0;
+        let mut last_reason = String::new();
         loop {
             self.check()?;
-            let available = self.nodes_where(|slot| slot.is_available() && slot.membership == Membership::Present);
-            let waited = self.log.time() - begun;
+            let available = self.nodes_where(|node| node.is_available() && node.membership == Membership::Active);
+            let waited = self.log.elapsed() - started;
             if !available.is_empty() {
                 attempts += 1;
                 let reason = match attempt(available[attempts % available.len()]).await {
@@ -210,23 +196,29 @@ impl TestRun<'_> {
                     Err(Error::Retryable(reason)) => reason,
                     Err(error) => return Err(error),
                 };
-                // The text before the reason names the node, which changes with each attempt.
+                // Strip the node's address, which changes with each attempt.
                 let reason = reason.split_once(" refused: ").map_or(&*reason, |(_, reason)| reason);
-                if reason != last {
-                    self.log.line(&format!("{what}: {reason}"))?;
-                    last = reason.to_owned();
+                if reason != last_reason {
+                    self.log.event(&format!("{step}: {reason}"))?;
+                    last_reason = reason.to_owned();
                 }
             }
-            if FAULTS_DURING_CHANGE_MAX < waited && !self.are_faults_paused.get() {
-                self.log.line(&format!("{what} takes long: no more faults until it is done"))?;
+            if waited > MAX_TIME_UNDER_FAULTS && !self.are_faults_paused.get() {
+                self.log.event(&format!("{step} is slow: pausing faults until it completes"))?;
                 self.pause_faults().await;
             }
-            if FAULTS_DURING_CHANGE_MAX + CONVERGE_MAX < waited {
-                return Err(Error::Failed(format!("{what} was not done within {waited:?}: {last}")));
+            if waited > MAX_TIME_UNDER_FAULTS + CONVERGENCE_TIMEOUT {
+                return Err(Error::Failed(format!("{step} did not complete within {waited:?}: {last_reason}")));
             }
             sleep(POLL_INTERVAL).await;
         }
         self.are_faults_paused.set(were_faults_paused);
         Ok(())
     }
+}
+
+fn describe_states(status: &Json) -> String {
+    let states: Vec<_> =
+        elements(&status["nodes"]).map(|node| format!("{}: {}", node["name"], node["state"])).collect();
+    states.join(", ")
 }

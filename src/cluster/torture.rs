@@ -1,53 +1,49 @@
-//! `sloop torture`: injects random faults into a cluster of real processes, and checks all responses to clients.
+//! `sloop torture`: injects random faults into a local cluster, and checks the history of its clients.
 //!
-//! There are up to two transient faults and one layout change at the same time. A seed repeats the faults, but not the
-//! timing of the processes. At the end, the cluster recovers, all keys are read through every node, and the history is
-//! checked.
+//! Up to two transient faults and one topology change overlap. The seed determines the faults, but not the timing of the
+//! processes. At the end, the cluster recovers, all keys are read through every node, and the history is checked.
 //!
-//! A node loses its disk only while all copies are in sync. So with W = 2, at least one copy of each write remains.
+//! A node loses its disk only after all replicas have converged, so with W = 2 every write survives on some replica.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use sloop_checker::consistency::Violation;
 use sloop_loadgen::workload::Rng;
 use tokio::time::sleep;
 
-use super::clients::{HistoryRecorder, OpCounts};
-use super::event_log::EventLog;
-use super::faults::{CHANGES, FAULTS};
-use super::local::ClusterConfig;
-use super::proxy::Delays;
-use super::{Error, POLL_INTERVAL, Result, TestRun};
+use crate::clients::{HistoryRecorder, OpCounts};
+use crate::event_log::EventLog;
+use crate::faults::{FAULTS, TOPOLOGY_CHANGES};
+use crate::local::ClusterConfig;
+use crate::proxy::Delays;
+use crate::{Error, POLL_INTERVAL, Result, TestRun};
 
-/// Settings of all nodes. Many nodes share a machine. Copies are compared often, and tombstones are collected within a
-/// short run, but not before the last retry of a request.
-const SETTINGS: &str = "--cores 1 --no-pin --memory 96MiB --anti-entropy-interval 1s --tombstone-grace 30s \
-                        --log-level info --cluster-secret torture";
+/// The options of all nodes, which share one machine. Anti-entropy runs often, and tombstones are garbage-collected
+/// even within a short run, though not before the last retry of a request.
+const NODE_FLAGS: &str = "--cores 1 --no-pin --memory 96MiB --anti-entropy-interval 1s --tombstone-grace 30s \
+                          --log-level info --cluster-secret torture";
 
-/// Number of clients.
 const CLIENTS: u32 = 12;
 
 /// Number of keys that are written once, before the run, and the size of their values.
-const STILL_KEYS: u64 = 300;
-const STILL_BYTES: usize = 64;
+const PRELOADED_KEYS: u64 = 300;
+const PRELOADED_VALUE_BYTES: usize = 64;
 
-/// How often the progress is shown.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How often clients begin to write other hot keys. This keeps the history of each key short.
+/// How often clients move on to new hot keys, which keeps the history of each key short enough to check.
 const GENERATION_INTERVAL: Duration = Duration::from_secs(15);
 
 #[derive(Clone, Debug)]
 pub struct TortureConfig {
-    /// The binary that the nodes run.
+    /// The sloop binary.
     pub program: PathBuf,
     /// An empty directory for data and logs.
     pub dir: PathBuf,
-    /// Duration of the faults. The recovery and the final check take additional time.
+    /// How long faults are injected. Recovery and the final check take additional time.
     pub duration: Duration,
-    /// Nodes at first: from [`MIN_NODES`](super::NODES_MIN) to [`NODES_MAX`](super::NODES_MAX).
+    /// The initial number of nodes, from [`MIN_NODES`](crate::MIN_NODES) to [`MAX_NODES`](crate::MAX_NODES).
     pub nodes: usize,
     /// The seed of all random choices.
     pub seed: u64,
@@ -55,117 +51,114 @@ pub struct TortureConfig {
 
 #[derive(Debug)]
 pub struct TortureReport {
-    /// Number of faults of each kind, also of those that never happened.
+    /// Number of faults of each kind, including kinds that never occurred.
     pub faults: BTreeMap<&'static str, u64>,
-    /// Number of delayed messages between nodes.
-    pub delayed: u64,
-    /// How often the cluster was idle, and all keys were read.
-    pub rests: u64,
-    /// Counts of the clients' requests.
-    pub tally: OpCounts,
-    /// Why the run ended early, if it did.
-    broken: Option<String>,
-    /// Broken promises to clients.
-    violations: Vec<Violation>,
-    pub took: Duration,
+    /// Number of messages between nodes that were delayed.
+    pub delayed_messages: u64,
+    /// Number of times that the cluster was quiesced and all keys were read.
+    pub quiescent_checks: u64,
+    pub counts: OpCounts,
+    /// The error that ended the run early, if any, followed by the violations in the history.
+    pub failures: Vec<String>,
+    pub elapsed: Duration,
 }
 
 impl TortureConfig {
-    /// The file with all requests of the clients and their responses (docs/HISTORY.md).
-    pub fn history(&self) -> PathBuf {
+    /// Returns the file that the history is written to (docs/HISTORY.md).
+    pub fn history_path(&self) -> PathBuf {
         self.dir.join("history")
     }
 }
 
-impl TortureReport {
-    /// Descriptions of all errors and violations.
-    pub fn failures(&self) -> Vec<String> {
-        self.broken.iter().cloned().chain(self.violations.iter().map(Violation::to_string)).collect()
-    }
-}
-
-/// Injects faults into a cluster, and checks it.
+/// Starts a cluster, injects faults, and checks the history.
 ///
 /// # Errors
-/// An error of the machine, such as a full disk. Violations are in the report.
-pub async fn run(plan: &TortureConfig, progress: &dyn Fn(&str)) -> Result<TortureReport> {
-    let mut random = Rng::new(plan.seed);
-    let kinds = FAULTS.iter().map(|(_, name)| *name).chain(CHANGES.iter().map(|(_, name)| *name));
-    let setup = ClusterConfig {
-        program: plan.program.clone(),
-        dir: plan.dir.clone(),
-        flags: SETTINGS.split(' ').map(str::to_owned).collect(),
-        zones: vec![],
-        link_delays: Delays::NONE,
+/// Returns [`Error::Io`] for a problem of this machine, such as a full disk. Failures of the cluster are in the report.
+pub async fn run(config: &TortureConfig, progress: &dyn Fn(&str)) -> Result<TortureReport> {
+    let mut rng = Rng::new(config.seed);
+    let flags = NODE_FLAGS.split(' ').map(str::to_owned).collect();
+    let cluster_config = ClusterConfig {
+        link_delays: Some(Delays::NONE),
+        seed: config.seed,
         has_slow_disks: true,
+        ..ClusterConfig::new(config.program.clone(), config.dir.clone(), flags)
     };
-    let record = HistoryRecorder::with_file(plan.seed, &plan.history())?;
-    let trial = TestRun::new(setup, record, EventLog::create(&plan.dir, kinds, progress)?, random.split());
-    let ended = work(&trial, plan, random).await;
-    let broken = trial.failure_reason(ended).await?;
-    trial.log.line("checking the history")?;
-    let (faults, took, delayed) = (trial.log.faults(), trial.log.time(), trial.fleet.borrow().delayed());
-    trial.stop_clients()?;
-    let record = trial.recorder.borrow();
-    let (violations, tally) = (record.check(), record.counts().clone());
-    Ok(TortureReport { faults, delayed, rests: trial.rests.get(), tally, broken, violations, took })
+    let recorder = HistoryRecorder::with_file(config.seed, &config.history_path())?;
+    let kinds = FAULTS.map(|(_, name)| name).into_iter().chain(TOPOLOGY_CHANGES.map(|(_, name)| name));
+    let run = TestRun::new(cluster_config, recorder, EventLog::create(&config.dir, kinds, progress)?);
+
+    let result = inject_and_recover(&run, config, &mut rng).await;
+    let mut failures = Vec::from_iter(run.failure_reason(result).await?);
+    run.log.event("checking the history")?;
+    let elapsed = run.log.elapsed();
+    run.stop_clients()?;
+    let recorder = run.recorder.borrow();
+    failures.extend(recorder.check().iter().map(ToString::to_string));
+    Ok(TortureReport {
+        faults: run.log.fault_counts(),
+        delayed_messages: run.cluster.borrow().delayed_messages(),
+        quiescent_checks: run.quiescent_checks.get(),
+        counts: recorder.counts().clone(),
+        failures,
+        elapsed,
+    })
 }
 
-async fn work(trial: &TestRun<'_>, plan: &TortureConfig, mut random: Rng) -> Result<()> {
-    begin(trial, plan).await?;
-    trial.start_timer(plan.duration);
-    let [first, second] = [random.split(), random.split()].map(|random| trial.inject_faults(random));
-    tokio::try_join!(first, second, trial.inject_changes(plan.nodes, random.split()), monitor(trial))?;
-    trial.log.say("no more faults, the cluster recovers")?;
-    trial.wait_until_idle().await
+async fn inject_and_recover(run: &TestRun<'_>, config: &TortureConfig, rng: &mut Rng) -> Result<()> {
+    start_nodes_and_clients(run, config).await?;
+    run.start_timer(config.duration);
+    tokio::try_join!(
+        run.inject_faults(rng.split()),
+        run.inject_faults(rng.split()),
+        run.inject_changes(config.nodes, rng.split()),
+        monitor(run),
+    )?;
+    run.log.progress("faults have ended, waiting for the cluster to recover")?;
+    run.quiesce().await
 }
 
-/// Starts the nodes, writes keys, and starts the clients.
-async fn begin(trial: &TestRun<'_>, plan: &TortureConfig) -> Result<()> {
-    trial.log.say(&format!("{} nodes start, seed {}", plan.nodes, plan.seed))?;
-    trial.add_nodes(plan.nodes).await?;
-    // Nothing else uses the record before there are clients.
-    let mut record = trial.recorder.replace(HistoryRecorder::new(plan.seed));
-    record.preload(&trial.addresses(), STILL_KEYS, STILL_BYTES).await?;
-    if record.counts().writes < STILL_KEYS {
-        let why = record.counts().first_error.clone().unwrap_or_default();
-        return Err(Error::Failed(format!("a write failed before there was any fault: {why}")));
+async fn start_nodes_and_clients(run: &TestRun<'_>, config: &TortureConfig) -> Result<()> {
+    run.log.progress(&format!("starting {} nodes, seed {}", config.nodes, config.seed))?;
+    run.add_nodes(config.nodes).await?;
+    // The recorder is moved out, so that it is not borrowed across an `await`. Nothing else uses it yet.
+    let mut recorder = run.recorder.replace(HistoryRecorder::new(config.seed));
+    recorder.preload(&run.addresses(), PRELOADED_KEYS, PRELOADED_VALUE_BYTES).await?;
+    if recorder.counts().writes < PRELOADED_KEYS {
+        let error = recorder.counts().first_error.clone().unwrap_or_default();
+        return Err(Error::Failed(format!("a write failed before the first fault: {error}")));
     }
-    let clients = record.start_clients(&trial.addresses(), CLIENTS)?;
-    trial.recorder.replace(record);
-    trial.client_groups.replace(vec![clients]);
-    trial.log.say(&format!("{} nodes serve {CLIENTS} clients, faults begin", plan.nodes))?;
-    Ok(())
+    let clients = recorder.start_hot_keys(&run.addresses(), CLIENTS)?;
+    run.recorder.replace(recorder);
+    run.client_groups.replace(vec![clients]);
+    Ok(run.log.progress(&format!("{} nodes are serving {CLIENTS} clients, injecting faults", config.nodes))?)
 }
 
-/// Checks clients and nodes, and shows the progress, until the run is over.
-async fn monitor(trial: &TestRun<'_>) -> Result<()> {
-    let begun = trial.log.time();
-    let (mut progress_at, mut generation_at) = (begun + PROGRESS_INTERVAL, begun + GENERATION_INTERVAL);
-    while !trial.is_over() {
+/// Checks on clients and nodes, and reports progress, until the run is over.
+async fn monitor(run: &TestRun<'_>) -> Result<()> {
+    let mut next_progress = run.log.elapsed() + PROGRESS_INTERVAL;
+    let mut next_generation = run.log.elapsed() + GENERATION_INTERVAL;
+    while !run.is_over() {
         sleep(POLL_INTERVAL).await;
-        trial.check()?;
-        let now = trial.log.time();
-        if progress_at <= now {
-            progress_at = now + PROGRESS_INTERVAL;
-            trial.log.say(&progress(trial))?;
+        run.check()?;
+        let now = run.log.elapsed();
+        if now >= next_progress {
+            next_progress = now + PROGRESS_INTERVAL;
+            run.log.progress(&progress_line(run))?;
         }
-        if generation_at <= now {
-            generation_at = now + GENERATION_INTERVAL;
-            trial
-                .client_groups
-                .borrow()
-                .iter()
-                .for_each(|clients| trial.recorder.borrow_mut().begin_generation(clients));
+        if now >= next_generation {
+            next_generation = now + GENERATION_INTERVAL;
+            for group in run.client_groups.borrow().iter() {
+                group.next_generation();
+            }
         }
     }
     Ok(())
 }
 
-fn progress(trial: &TestRun<'_>) -> String {
-    let record = trial.recorder.borrow();
-    let OpCounts { reads, writes, failed, unknown, .. } = record.counts();
-    let faults = trial.log.faults().into_iter().filter(|(_, count)| 0 < *count);
+fn progress_line(run: &TestRun<'_>) -> String {
+    let recorder = run.recorder.borrow();
+    let OpCounts { reads, writes, failed, unknown, .. } = recorder.counts();
+    let faults = run.log.fault_counts().into_iter().filter(|(_, count)| *count > 0);
     let faults: Vec<String> = faults.map(|(kind, count)| format!("{kind} {count}")).collect();
     format!("{reads} reads, {writes} writes, {failed} failed, {unknown} unknown; {}", faults.join(", "))
 }

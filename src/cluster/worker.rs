@@ -1,324 +1,417 @@
-//! One client of a group. It sends requests through the client library, and reports each of them.
+//! A [`Worker`] is one client of a test. It sends requests with the client library, and reports each of them to the
+//! [`HistoryRecorder`](crate::clients::HistoryRecorder).
 
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use sloop_checker::{Action, Event, ObservedVersion, OpId, Outcome, Replaces};
-use sloop_client::{Client, ClientConfig, Entry, Error, Key, Value, WriteMode, WriteResult};
+use sloop_checker::{AchievedLevel, Action, Event, ObservedVersion, OpId, Outcome, Replaces, RequestedLevel};
+use sloop_client::{Client, ClientConfig, Entry, Error, Key, Result, Value, WriteMode, WriteResult};
 use sloop_hedging::DEFAULT_HEDGE_DELAY;
 use sloop_loadgen::now;
 use sloop_loadgen::samples::{OpResult, Sample};
 use sloop_loadgen::workload::Rng;
 use sloop_tls::ClientTls;
 use sloop_wire::handshake::Token;
-use sloop_wire::message::RequestOptions as WireOptions;
 use sloop_wire::types::Dot;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::watch;
 
-/// The default deadline of a request, retries included.
-const DEADLINE: Duration = Duration::from_secs(10);
+/// The default timeout of a request, including retries.
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// If a write takes longer than this, the client or the node may have retried the write on another node.
-const RETRY_AFTER: Duration = Duration::from_millis(20);
-const _: () = assert!(RETRY_AFTER.as_millis() < DEFAULT_HEDGE_DELAY.as_millis());
+/// A write that takes longer than this may have been hedged or retried on another node.
+const POSSIBLE_RETRY_AFTER: Duration = Duration::from_millis(20);
+const _: () = assert!(POSSIBLE_RETRY_AFTER.as_millis() < DEFAULT_HEDGE_DELAY.as_millis());
 
-/// The group number of clients outside of any group: they write keys before a run, or read all keys of an idle cluster.
-const NO_GROUP: u16 = u16::MAX;
+/// The label of workers that preload keys or read all keys of an idle cluster.
+const NO_LABEL: u16 = u16::MAX;
 
-/// Digits of the number at the start of a numbered value.
-const DIGITS: usize = 16;
+/// Number of hexadecimal digits of the sequence number at the start of a numbered value.
+const SEQUENCE_DIGITS: usize = 16;
 
 /// How clients authenticate.
 #[derive(Clone, Debug, Default)]
 pub struct Credentials {
     /// The authentication token; empty for none.
     pub token: Token,
-    /// The CA of the nodes, if connections use TLS.
-    pub trust: Option<ClientTls>,
+    /// The trusted CAs; `None` for connections without TLS.
+    pub tls: Option<ClientTls>,
 }
 
-/// Options of all requests of a group.
+/// The options of all requests of a client.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct RequestOptions {
-    /// R; 0 for the R of the cluster.
+    /// R; 0 for the cluster's default.
     pub read_quorum: u8,
-    /// W; 0 for the W of the cluster.
+    /// W; 0 for the cluster's default.
     pub write_quorum: u8,
-    /// Deadline of each request, retries included.
+    /// The timeout of each request, including retries.
     pub deadline: Option<Duration>,
-    /// Reads accept a value that is at most this old.
+    /// The maximum staleness that reads accept.
     pub staleness: Option<Duration>,
-    /// Whether clients send requests directly to the owners of a key. If this is not set, every other client does.
+    /// Whether requests go directly to a replica of their key. By default, half of the clients route this way.
     pub routing: Option<bool>,
 }
 
-/// The state of a group, which all its clients watch.
-#[derive(Clone, Debug)]
-pub(super) struct GroupState {
-    pub(super) phase: Phase,
-    pub(super) nodes: Arc<[SocketAddr]>,
-    /// Clients write the hot keys of this generation, and also read those of earlier ones.
-    pub(super) generation: u64,
-    /// Whether connections between nodes may break now, or broke a moment ago. Then a forwarded write may have been
-    /// retried, however fast it was.
-    pub(super) connections_break: bool,
+/// The versions that a write replaces, in the terms of both the checker and the protocol.
+#[derive(Clone, Debug, PartialEq)]
+pub struct WriteContext {
+    replaces: Replaces,
+    pub mode: WriteMode,
 }
 
+impl WriteContext {
+    /// Replaces whatever the coordinator has.
+    pub const BLIND: WriteContext = WriteContext { replaces: Replaces::Current, mode: WriteMode::Blind };
+    /// Replaces nothing.
+    pub const SIBLING: WriteContext = WriteContext { replaces: Replaces::Nothing, mode: WriteMode::Sibling };
+}
+
+/// The state that all clients of a group watch.
+#[derive(Clone, Debug)]
+pub(crate) struct GroupState {
+    pub(crate) phase: Phase,
+    pub(crate) nodes: Vec<SocketAddr>,
+    /// The generation of hot keys that clients write. They also read earlier generations.
+    pub(crate) generation: u64,
+    /// Whether connections between nodes may be breaking, in which case even a fast write may have been retried.
+    pub(crate) are_links_unstable: bool,
+}
+
+/// What the clients of a group should do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
     Run,
-    /// Complete the request in flight, and wait.
+    /// Complete the current step, and wait.
     Pause,
-    /// Complete all steps that are due already, and end.
+    /// Complete all scheduled steps, and stop.
     Finish,
-    /// Complete the request in flight, and end.
-    End,
+    /// Complete the current step, and stop.
+    Stop,
+    /// Stop immediately. Requests in flight get no outcome.
+    Abort,
 }
 
+/// A message from a worker to the recorder.
 #[derive(Debug)]
-pub(super) enum Report {
-    /// An event of the history.
+pub(crate) enum Report {
     Event(Instant, Event),
-    /// The end of a request. `sample` has no time yet. `why` is the error of a failed request. `is_wrong` if the
-    /// response cannot be correct.
-    Ended { group: u16, due: Instant, sample: Sample, why: Option<String>, is_wrong: bool },
+    /// The statistics of a completed request. The recorder converts `due` to the start time of the sample.
+    Completed {
+        label: u16,
+        due: Instant,
+        sample: Sample,
+        error: Option<String>,
+    },
+    /// A response that cannot be correct.
+    InvalidResponse(String),
 }
 
-pub(super) struct Worker {
-    number: u32,
-    calls: u32,
-    group: u16,
-    pub(super) nodes: Arc<[SocketAddr]>,
-    access: Credentials,
-    /// `None` until a node accepts the connection.
-    pub(super) client: Option<Client>,
-    requests: RequestOptions,
-    pub(super) random: Rng,
-    reports: UnboundedSender<Report>,
-    /// The error of the last failed request.
-    pub(super) failure: String,
-    pub(super) next: NextRequest,
+/// A client whose operations are recorded.
+///
+/// Each operation returns the client library's result. A successful one also returns the context with which a later
+/// write can replace the versions that it saw.
+pub struct Worker {
+    /// The client's id in the history.
+    id: u32,
+    operations: u32,
+    /// The configuration of the next connection.
+    pub config: ClientConfig,
+    /// `None` until a node has accepted the connection.
+    client: Option<Client>,
+    pub(crate) options: RequestOptions,
+    /// Labels the client's latency samples, for example with the id of its group.
+    pub label: u16,
+    /// Maps a value to what the history stores of it. Distinct values must stay distinct.
+    pub fingerprint: fn(&Value) -> Value,
+    pub rng: Rng,
+    pub next: NextOp,
     /// `None` outside of a group.
-    pub(super) group_state: Option<watch::Receiver<GroupState>>,
+    pub(crate) group_state: Option<watch::Receiver<GroupState>>,
+    reports: UnboundedSender<Report>,
 }
 
-/// When the next request was due, and which write a read must show.
+/// How the next operation is measured.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct NextRequest {
-    /// When the request was due; `None` for now.
-    pub(super) due: Option<Instant>,
-    /// The number of the newest acknowledged write. A read that only shows older ones is stale.
-    pub(super) newest: Option<u64>,
+pub struct NextOp {
+    /// The scheduled start, from which latency is measured to avoid coordinated omission. `None` means now.
+    pub due: Option<Instant>,
+    /// The sequence number of the key's latest acknowledged write. A read that returns only older values is stale.
+    pub(crate) latest: Option<u64>,
     /// See [`Sample::delay_ms`].
-    pub(super) delay_ms: Option<u16>,
+    pub(crate) delay_ms: Option<u16>,
 }
 
-/// A request in flight.
-struct Call {
-    name: OpId,
-    operation: &'static str,
-    begun: Instant,
-    next: NextRequest,
-    did_connections_break: bool,
+/// An operation in flight.
+struct PendingOp {
+    id: OpId,
+    kind: &'static str,
+    started: Instant,
+    measurement: NextOp,
+    were_links_unstable: bool,
 }
 
 impl Worker {
-    pub(super) fn new(
-        number: u32,
-        nodes: Arc<[SocketAddr]>,
-        access: Credentials,
-        random: Rng,
+    pub(crate) fn new(
+        id: u32,
+        nodes: &[SocketAddr],
+        credentials: &Credentials,
+        rng: Rng,
         reports: UnboundedSender<Report>,
     ) -> Worker {
-        Worker {
-            number,
-            calls: 0,
-            group: NO_GROUP,
-            nodes,
-            access,
+        let mut config = ClientConfig::new(Vec::<String>::new());
+        config.token = credentials.token.clone();
+        if let Some(tls) = &credentials.tls {
+            config.set_tls(tls.clone());
+        }
+        config.deadline = DEFAULT_TIMEOUT;
+        config.routing = id.is_multiple_of(2);
+        let mut worker = Worker {
+            id,
+            operations: 0,
+            config,
             client: None,
-            requests: RequestOptions::default(),
-            random,
-            reports,
-            failure: String::new(),
-            next: NextRequest::default(),
+            options: RequestOptions::default(),
+            label: NO_LABEL,
+            fingerprint: Value::clone,
+            rng,
+            next: NextOp::default(),
             group_state: None,
+            reports,
+        };
+        worker.reconnect(nodes, id as usize);
+        worker
+    }
+
+    pub fn id(&self) -> u32 {
+        self.id
+    }
+
+    /// Makes the next operation connect to `nodes[first % nodes.len()]`, or to the following nodes if that fails.
+    pub fn reconnect(&mut self, nodes: &[SocketAddr], first: usize) {
+        self.config.nodes = (0..nodes.len()).map(|i| nodes[(first + i) % nodes.len()].to_string()).collect();
+        self.client = None;
+    }
+
+    /// Returns a string that is unique in the history, provided that an operation follows each call.
+    pub fn unique_id(&self) -> String {
+        format!("{}/{}", self.id, self.operations)
+    }
+
+    pub(crate) fn timeout(&self) -> Duration {
+        self.options.deadline.unwrap_or(self.config.deadline)
+    }
+
+    /// Returns the current generation of hot keys.
+    pub(crate) fn generation(&self) -> u64 {
+        self.group_state.as_ref().map_or(0, |state| state.borrow().generation)
+    }
+
+    fn are_links_unstable(&self) -> bool {
+        self.group_state.as_ref().is_some_and(|state| state.borrow().are_links_unstable)
+    }
+
+    /// Connects, unless the worker is connected. A failure counts as a failed read.
+    pub async fn connect(&mut self) -> Result<Client> {
+        if let Some(client) = &self.client {
+            return Ok(client.clone());
         }
+        let result = self.config.clone().connect().await;
+        if let Err(error) = &result {
+            self.report_not_started(error.to_string());
+        }
+        Ok(self.client.insert(result?).clone())
     }
 
-    pub(super) fn in_group(self, group: u16, requests: RequestOptions) -> Worker {
-        Worker { group, requests, ..self }
-    }
-
-    /// A text that is unique in the history: the numbers of the client and of its next request.
-    pub(super) fn unique_id(&self) -> String {
-        format!("{}/{}", self.number, self.calls)
-    }
-
-    pub(super) fn deadline(&self) -> Duration {
-        self.requests.deadline.unwrap_or(DEADLINE)
-    }
-
-    /// Reports a step that missed its deadline, because all clients of the group were busy.
-    pub(super) fn report_late(&mut self, due: Option<Instant>) {
-        let call = self.call("get", NextRequest { due, ..NextRequest::default() });
-        self.failed(&call, OpResult::Failed, "no client was free before the deadline".to_owned(), false);
-    }
-
-    /// Puts a value, or deletes the key. Returns the name of the request and the response.
-    pub(super) async fn write(
+    /// Puts a value, or deletes the key if `value` is `None`.
+    pub async fn write(
         &mut self,
-        key: Key,
+        key: &Key,
         value: Option<Value>,
-        (replaces, causality): (Replaces, WriteMode),
-    ) -> Option<(OpId, WriteResult)> {
+        context: WriteContext,
+    ) -> Result<(WriteResult, WriteContext)> {
         let client = self.connect().await?;
-        let write = match value.clone() {
-            Some(value) => client.put(&key, value),
-            None => client.delete(&key),
+        let op = self.begin_write(key, value.as_ref(), context.replaces);
+        let request = match value {
+            Some(value) => client.put(key, value),
+            None => client.delete(key),
         };
-        let write = write.quorum(self.requests.write_quorum).deadline(self.deadline()).context(causality);
-        let operation = if value.is_some() { "put" } else { "delete" };
-        let terms = WireOptions { quorum: self.requests.write_quorum, ..WireOptions::default() };
-        let call = self.begin(key, operation, Action::Write { value, replaces }, terms);
-        let answer = write.await;
-        let took = call.begun.elapsed();
-        let written = self.answered(&call, answer)?;
-        let WriteResult { dot, superseded, quorum: level, deduplicated: remembered, incomplete, .. } = &written;
-        let retried =
-            *remembered || *incomplete || RETRY_AFTER < took || call.did_connections_break || self.connections_break();
-        // If another write has replaced the version already, the response has no dot. The checker then finds the write
-        // by its value.
-        let outcome = match *dot {
+        let result = request.quorum(self.options.write_quorum).deadline(self.timeout()).context(context.mode).await;
+        let written = self.end_write(&op, result)?;
+        let context = op.context(WriteMode::from(&written));
+        Ok((written, context))
+    }
+
+    /// Gets a key.
+    pub async fn read(&mut self, key: &Key) -> Result<(Entry, WriteContext)> {
+        let client = self.connect().await?;
+        let mut request = client.get(key).quorum(self.options.read_quorum).deadline(self.timeout());
+        if let Some(staleness) = self.options.staleness {
+            request = request.staleness(staleness);
+        }
+        let op = self.begin(key, "get", Action::Read, self.options.read_quorum);
+        let result = request.await;
+        let entry = self.end_read(&op, result)?;
+        let context = op.context(WriteMode::from(&entry));
+        Ok((entry, context))
+    }
+
+    /// Reads the versions of a key, including tombstones, that one node stores.
+    pub async fn read_local_versions(&mut self, key: &Key) -> Result<WriteContext> {
+        let client = self.connect().await?;
+        let op = self.begin(key, "get", Action::Read, 0);
+        let list = client.local_versions(key).await.inspect_err(|error| self.fail(&op, error))?;
+        let versions = list.versions.iter().map(|version| self.observed(version.dot, version.value.as_ref())).collect();
+        self.end(&op, Outcome::Read { versions, tombstones: true, level: AchievedLevel::default() });
+        self.report_sample(&op, OpResult::Found, false, None);
+        Ok(op.context(WriteMode::Context(list.context)))
+    }
+
+    /// Puts values without a context in one batch, and returns the errors.
+    pub async fn write_batch(&mut self, entries: &[(Key, Value)]) -> Vec<Error> {
+        let client = match self.connect().await {
+            Ok(client) => client,
+            Err(error) => return vec![error],
+        };
+        let ops: Vec<_> =
+            entries.iter().map(|(key, value)| self.begin_write(key, Some(value), Replaces::Current)).collect();
+        let results = client.put_many(entries.to_vec()).await;
+        ops.iter().zip(results).filter_map(|(op, result)| self.end_write(op, result).err()).collect()
+    }
+
+    /// Gets keys in one batch, and returns the errors.
+    pub async fn read_batch(&mut self, keys: &[Key]) -> Vec<Error> {
+        let client = match self.connect().await {
+            Ok(client) => client,
+            Err(error) => return vec![error],
+        };
+        let ops: Vec<_> = keys.iter().map(|key| self.begin(key, "get", Action::Read, 0)).collect();
+        let results = client.get_many(keys.to_vec()).await;
+        ops.iter().zip(results).filter_map(|(op, result)| self.end_read(op, result).err()).collect()
+    }
+
+    /// Reports a response that cannot be correct, which fails the test.
+    pub fn report_invalid_response(&self, description: String) {
+        self.report(Report::InvalidResponse(description));
+    }
+
+    /// Counts the next operation as failed although it was never sent.
+    pub(crate) fn report_not_started(&mut self, error: String) {
+        let op = self.new_op("get");
+        self.report_sample(&op, OpResult::Failed, false, Some(error));
+    }
+
+    fn new_op(&mut self, kind: &'static str) -> PendingOp {
+        self.operations += 1;
+        PendingOp {
+            id: OpId { client: self.id, number: self.operations },
+            kind,
+            started: now(),
+            measurement: std::mem::take(&mut self.next),
+            were_links_unstable: self.are_links_unstable(),
+        }
+    }
+
+    /// Records the invocation of an operation that is about to be sent.
+    fn begin(&mut self, key: &Key, kind: &'static str, action: Action, quorum: u8) -> PendingOp {
+        let op = self.new_op(kind);
+        let requested = RequestedLevel { quorum, strict: false };
+        self.report(Report::Event(op.started, Event::Begin { id: op.id, key: key.clone(), action, requested }));
+        op
+    }
+
+    fn begin_write(&mut self, key: &Key, value: Option<&Value>, replaces: Replaces) -> PendingOp {
+        let kind = if value.is_some() { "put" } else { "delete" };
+        let action = Action::Write { value: value.map(self.fingerprint), replaces };
+        self.begin(key, kind, action, self.options.write_quorum)
+    }
+
+    fn end_write(&self, op: &PendingOp, result: Result<WriteResult>) -> Result<WriteResult> {
+        let written = result.inspect_err(|error| self.fail(op, error))?;
+        let retried = written.deduplicated
+            || written.incomplete
+            || op.started.elapsed() > POSSIBLE_RETRY_AFTER
+            || op.were_links_unstable
+            || self.are_links_unstable();
+        let outcome = match written.dot {
+            // A retry whose version has already been replaced gets no dot. The checker identifies it by its value.
             Dot::NONE => Outcome::Unknown,
-            dot => Outcome::Written { dot, superseded: superseded.to_vec(), level: (*level).into(), retried },
-        };
-        self.ended(&call, OpResult::Written, false, None, false);
-        self.report(Report::Event(now(), Event::End { id: call.name, outcome }));
-        Some((call.name, written))
-    }
-
-    /// Reads a key. Returns the name of the request and the response.
-    pub(super) async fn read(&mut self, key: Key) -> Option<(OpId, Entry)> {
-        let client = self.connect().await?;
-        let RequestOptions { read_quorum: quorum, staleness, .. } = self.requests;
-        let mut get = client.get(&key).quorum(quorum).deadline(self.deadline());
-        if let Some(most) = staleness {
-            get = get.staleness(most);
-        }
-        let call = self.begin(key, "get", Action::Read, WireOptions { quorum, ..WireOptions::default() });
-        let answer = get.await;
-        let entry = self.answered(&call, answer)?;
-        let shown = entry.siblings().iter().map(|one| ObservedVersion { dot: one.dot, value: Some(one.value.clone()) });
-        let outcome =
-            Outcome::Read { versions: shown.collect(), tombstones: false, level: entry.quorum_report().into() };
-        let newest = entry.siblings().iter().filter_map(|one| number_in(one.value.as_bytes())).max();
-        let is_stale = call.next.newest.is_some_and(|number| newest < Some(number));
-        let ending = if entry.is_absent() { OpResult::Absent } else { OpResult::Found };
-        self.ended(&call, ending, is_stale, None, false);
-        self.report(Report::Event(now(), Event::End { id: call.name, outcome }));
-        Some((call.name, entry))
-    }
-
-    /// Returns the client, and connects it first if necessary.
-    async fn connect(&mut self) -> Option<Client> {
-        if self.client.is_none() {
-            let first = self.number as usize % self.nodes.len();
-            let order = self.nodes.iter().cycle().skip(first).take(self.nodes.len()).map(SocketAddr::to_string);
-            let mut options = ClientConfig::new(order.collect::<Vec<_>>());
-            options.token = self.access.token.clone();
-            if let Some(trust) = &self.access.trust {
-                options.set_tls(trust.clone());
+            dot => {
+                Outcome::Written { dot, superseded: written.superseded.to_vec(), level: written.quorum.into(), retried }
             }
-            options.deadline = DEADLINE;
-            options.routing = self.requests.routing.unwrap_or(self.number.is_multiple_of(2));
-            match options.connect().await {
-                Ok(client) => self.client = Some(client),
-                Err(error) => {
-                    let call = self.call("get", self.next);
-                    self.failed(&call, OpResult::Failed, error.to_string(), false);
-                }
-            }
-        }
-        self.client.clone()
-    }
-
-    /// Records a request that is about to be sent.
-    fn begin(&mut self, key: Key, operation: &'static str, action: Action, terms: WireOptions) -> Call {
-        let next = std::mem::take(&mut self.next);
-        let call = self.call(operation, next);
-        self.report(Report::Event(now(), Event::Begin { id: call.name, key, action, requested: terms.into() }));
-        Call { begun: now(), ..call }
-    }
-
-    fn call(&mut self, operation: &'static str, next: NextRequest) -> Call {
-        self.calls += 1;
-        let name = OpId { client: self.number, number: self.calls };
-        Call { name, operation, begun: now(), next, did_connections_break: self.connections_break() }
-    }
-
-    /// Returns the response, or reports the error.
-    fn answered<T>(&mut self, call: &Call, answer: Result<T, Error>) -> Option<T> {
-        let error = match answer {
-            Ok(answer) => return Some(answer),
-            Err(error) => error,
         };
-        let may_have_written = call.operation != "get" && error.may_have_written();
+        self.report_sample(op, OpResult::Written, false, None);
+        self.end(op, outcome);
+        Ok(written)
+    }
+
+    fn end_read(&self, op: &PendingOp, result: Result<Entry>) -> Result<Entry> {
+        let entry = result.inspect_err(|error| self.fail(op, error))?;
+        let siblings = entry.siblings();
+        let newest = siblings.iter().filter_map(|sibling| sequence_number(sibling.value.as_bytes())).max();
+        let is_stale = newest < op.measurement.latest;
+        self.report_sample(op, if entry.is_absent() { OpResult::Absent } else { OpResult::Found }, is_stale, None);
+        let versions = siblings.iter().map(|sibling| self.observed(sibling.dot, Some(&sibling.value))).collect();
+        self.end(op, Outcome::Read { versions, tombstones: false, level: entry.quorum_report().into() });
+        Ok(entry)
+    }
+
+    fn observed(&self, dot: Dot, value: Option<&Value>) -> ObservedVersion {
+        ObservedVersion { dot, value: value.map(self.fingerprint) }
+    }
+
+    fn end(&self, op: &PendingOp, outcome: Outcome) {
+        self.report(Report::Event(now(), Event::End { id: op.id, outcome }));
+    }
+
+    /// Records an error. An operation that may still take effect stays open in the history.
+    fn fail(&self, op: &PendingOp, error: &Error) {
         if !error.may_have_written() {
-            self.report(Report::Event(now(), Event::End { id: call.name, outcome: Outcome::Rejected }));
+            self.end(op, Outcome::Rejected);
         }
-        let ending = if may_have_written { OpResult::Unknown } else { OpResult::Failed };
-        self.failed(call, ending, error.to_string(), matches!(error, Error::Unexpected { .. }));
-        None
+        if matches!(error, Error::Unexpected { .. }) {
+            self.report_invalid_response(error.to_string());
+        }
+        let result = if op.kind != "get" && error.may_have_written() { OpResult::Unknown } else { OpResult::Failed };
+        self.report_sample(op, result, false, Some(error.to_string()));
     }
 
-    /// Reports a response that cannot be correct. This ends the run.
-    pub(super) fn report_wrong_response(&mut self, why: String) {
-        let call = self.call("get", NextRequest::default());
-        self.failed(&call, OpResult::Failed, why, true);
-    }
-
-    fn failed(&mut self, call: &Call, ending: OpResult, why: String, is_wrong: bool) {
-        self.failure.clone_from(&why);
-        self.ended(call, ending, false, Some(why), is_wrong);
-    }
-
-    fn ended(&self, call: &Call, ending: OpResult, is_stale: bool, why: Option<String>, is_wrong: bool) {
-        let due = call.next.due.unwrap_or(call.begun);
+    fn report_sample(&self, op: &PendingOp, result: OpResult, is_stale: bool, error: Option<String>) {
+        let due = op.measurement.due.unwrap_or(op.started);
         let sample = Sample {
             start_us: 0,
             latency_us: u32::try_from(due.elapsed().as_micros()).unwrap_or(u32::MAX),
-            operation: call.operation,
-            result: ending,
+            operation: op.kind,
+            result,
             is_stale,
-            delay_ms: call.next.delay_ms,
+            delay_ms: op.measurement.delay_ms,
             weight: 1,
         };
-        self.report(Report::Ended { group: self.group, due, sample, why, is_wrong });
-    }
-
-    fn connections_break(&self) -> bool {
-        self.group_state.as_ref().is_some_and(|group_state| group_state.borrow().connections_break)
+        self.report(Report::Completed { label: self.label, due, sample, error });
     }
 
     fn report(&self, report: Report) {
-        // The receiver is gone if the run has failed.
+        // The recorder is gone if the run has failed.
         let _ = self.reports.send(report);
     }
 }
 
-/// A value of at least this size that begins with the number of its write.
-pub(super) fn numbered(number: u64, bytes: usize) -> Value {
-    let mut text = format!("{number:016x}") + &"-0123456789abcdef".repeat(bytes / 17);
-    text.truncate(bytes.max(DIGITS));
-    Value::new(text).expect("sizes are checked before")
+impl PendingOp {
+    fn context(&self, mode: WriteMode) -> WriteContext {
+        WriteContext { replaces: Replaces::Context(self.id), mode }
+    }
 }
 
-/// The number at the start of a numbered value.
-fn number_in(value: &[u8]) -> Option<u64> {
-    u64::from_str_radix(std::str::from_utf8(value.get(..DIGITS)?).ok()?, 16).ok()
+/// Creates a value of about `bytes` bytes that starts with the sequence number of its write.
+pub(crate) fn numbered_value(sequence: u64, bytes: usize) -> Value {
+    let mut text = format!("{sequence:016x}") + &"-0123456789abcdef".repeat(bytes / 17);
+    text.truncate(bytes.max(SEQUENCE_DIGITS));
+    Value::new(text).expect("the value size has been validated")
+}
+
+/// Parses the sequence number of a [`numbered_value`].
+fn sequence_number(value: &[u8]) -> Option<u64> {
+    u64::from_str_radix(std::str::from_utf8(value.get(..SEQUENCE_DIGITS)?).ok()?, 16).ok()
 }
 
 #[cfg(test)]
@@ -326,11 +419,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_numbered_value_has_its_size_and_gives_its_number_back() {
-        for (bytes, length) in [(0, 16), (16, 16), (17, 17), (1_000, 1_000)] {
-            let value = numbered(0xabc, bytes);
-            assert_eq!((value.as_bytes().len(), number_in(value.as_bytes())), (length, Some(0xabc)));
+    fn numbered_value_round_trips() {
+        for (bytes, len) in [(0, 16), (16, 16), (17, 17), (1_000, 1_000)] {
+            let value = numbered_value(0xabc, bytes);
+            assert_eq!((value.as_bytes().len(), sequence_number(value.as_bytes())), (len, Some(0xabc)));
         }
-        assert_eq!((number_in(b"short"), number_in(b"this is no number")), (None, None));
+        assert_eq!((sequence_number(b"short"), sequence_number(b"this is not a number")), (None, None));
     }
 }

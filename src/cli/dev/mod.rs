@@ -1,245 +1,272 @@
-//! `sloop dev`: a cluster of real nodes on this machine, in one command.
+//! `sloop dev`: runs a cluster of real nodes on this machine, with one command.
 //!
-//! Each node is a process of this binary, with its own ports and its own directory below `--data-dir`. The nodes are in
-//! process groups of their own, so Ctrl-C reaches only `sloop dev`, which then stops all nodes. Each node also stops
-//! when its standard input ends, which happens however `sloop dev` ends.
+//! Each node is a child process with its own ports and its own directory under `--data-dir`. Ctrl-C reaches only
+//! `sloop dev`, which then shuts the nodes down. They also shut down if it is killed; see [`sloop_cluster::process`].
 
 mod plan;
-mod nodes;
+mod logs;
 
+use std::process::ExitStatus;
 use std::time::Duration;
 
+use rustix::process::Signal;
 use serde_json::{Value as Json, json};
 use sloop_admin::cluster::{ClusterStatus, MemberState};
+use sloop_cluster::local::{LocalCluster, LocalNode};
+use sloop_cluster::process::{NodeProcess, is_clean_exit};
+use tokio::process::ChildStderr;
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use self::nodes::{Ended, Nodes};
 pub(crate) use self::plan::Dev;
-use self::plan::{Plan, Planned};
+use self::plan::Plan;
 use super::cluster::status::{advice, summary};
 use super::command::{CliError, CommandOutput, block_on, print_stdout};
 use super::format::shell_quote;
 use super::http::{AdminClient, GET_TIMEOUT};
 use super::signals::StopSignals;
+use super::wait::{not_ready, poll_cluster};
 
-/// Time between two checks of nodes that start.
-const PERIOD: Duration = Duration::from_millis(100);
+/// How often the nodes are polled.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How often `sloop dev` prints what it is waiting for.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 impl Dev {
     pub(crate) fn run(self) -> Result<CommandOutput, CliError> {
-        let plan = Plan::of(self)?;
+        let plan = Plan::new(self)?;
         plan.check_ports()?;
-        std::fs::create_dir_all(&plan.data_dir).map_err(CliError::for_path(&plan.data_dir))?;
-        block_on(plan.supervise())
+        let Plan { cluster, lost, token } = plan;
+        std::fs::create_dir_all(&cluster.config.dir).map_err(CliError::for_path(&cluster.config.dir))?;
+        let next_progress = Instant::now() + PROGRESS_INTERVAL;
+        block_on(DevCluster { cluster, token, log_forwarders: JoinSet::new(), next_progress }.run(&lost))
     }
 }
 
-/// Prints what happens. If standard output is full or gone, the nodes go on all the same.
+/// Prints a message. The nodes keep running even if standard output is full or closed.
 fn print(text: &str) {
     let _ = print_stdout(text.as_bytes());
 }
 
-/// Pauses between checks of starting nodes, and prints the progress.
-struct Polling {
-    progress_at: Instant,
+struct DevCluster {
+    cluster: LocalCluster,
+    token: Option<String>,
+    log_forwarders: JoinSet<()>,
+    /// When to print next what the startup is waiting for.
+    next_progress: Instant,
 }
 
-impl Polling {
-    fn begin() -> Polling {
-        Polling { progress_at: Instant::now() + PROGRESS_INTERVAL }
-    }
-
-    async fn next(&mut self, reason: &str) {
-        if self.progress_at <= Instant::now() {
-            print(&format!("waiting: {reason}\n"));
-            self.progress_at += PROGRESS_INTERVAL;
-        }
-        sleep(PERIOD).await;
-    }
-}
-
-impl Plan {
-    /// Runs the nodes until all of them have ended, or a signal stops them.
-    async fn supervise(self) -> Result<CommandOutput, CliError> {
-        let mut stop = StopSignals::listen()?;
-        let mut nodes = Nodes::default();
+impl DevCluster {
+    /// Runs the nodes until all of them have exited or a signal arrives. `lost` is [`Plan::lost`].
+    async fn run(mut self, lost: &[usize]) -> Result<CommandOutput, CliError> {
+        let mut signals = StopSignals::listen()?;
         let started = tokio::select! {
-            started = self.start(&mut nodes) => Some(started?),
-            () = stop.next() => None,
+            started = self.start(lost) => started,
+            () = signals.next() => return self.shut_down(signals).await,
         };
         match started {
-            Some(Ok(cluster)) => print(&self.ready_message(&cluster, &nodes)),
-            None => return self.stop(nodes, stop).await,
-            Some(Err(Ended { at, how, .. })) => {
-                // If other nodes end with an error now, this one is the cause.
-                let _ = self.stop(nodes, stop).await;
-                let name = &self.nodes[at].name;
-                return Err(CliError::failure(format!("{name} did not start ({how}): see its log above")));
+            Ok(status) => print(&self.ready_message(&status)),
+            Err(error) => {
+                // If other nodes fail now, they do so because of this error.
+                let _ = self.shut_down(signals).await;
+                return Err(error);
             }
         }
-        loop {
+        while self.processes().next().is_some() {
             tokio::select! {
-                Ended { at, how, .. } = nodes.next_end() => {
-                    print(&self.exit_message(at, &how));
-                    if nodes.running() == 0 {
-                        return Err(CliError::failure("all nodes have stopped"));
-                    }
+                exit = self.next_exit() => {
+                    let (index, status) = exit?;
+                    print(&self.exit_message(index, status));
                 }
-                () = stop.next() => return self.stop(nodes, stop).await,
+                () = signals.next() => return self.shut_down(signals).await,
             }
         }
+        Err(CliError::failure("all nodes have stopped"))
     }
 
-    /// Starts all nodes, and waits until they are one cluster or one of them has ended. Members whose data directories
-    /// are lost are replaced: the others restore their data.
-    async fn start(&self, nodes: &mut Nodes) -> Result<Result<ClusterStatus, Ended>, CliError> {
-        nodes.start(self, (0..self.nodes.len()).filter(|at| !self.lost.contains(at)))?;
-        if !self.lost.is_empty() {
-            if let Err(ended) = unless_one_ends(nodes, self.stage_replacements()).await? {
-                return Ok(Err(ended));
+    /// Starts all nodes, and waits until they have formed a cluster.
+    ///
+    /// Members that have `lost` their data directories are replaced, so that they copy their data from the others.
+    async fn start(&mut self, lost: &[usize]) -> Result<ClusterStatus, CliError> {
+        let intact: Vec<usize> = (0..self.cluster.nodes.len()).filter(|index| !lost.contains(index)).collect();
+        self.start_nodes(&intact)?;
+        if !lost.is_empty() {
+            let via = *intact.first().expect("a lost node is known from the data of another one");
+            for &index in lost {
+                let name = self.cluster.nodes[index].name.clone();
+                print(&format!("the data directory of {name} is gone: the other nodes restore its data\n"));
+                self.cluster_command(via, "replace", &json!({"node": name})).await?;
             }
-            nodes.start(self, self.lost.iter().copied())?;
-            if let Err(ended) = unless_one_ends(nodes, self.send_order("commit", &json!({}))).await? {
-                return Ok(Err(ended));
-            }
+            self.start_nodes(lost)?;
+            self.cluster_command(via, "commit", &json!({})).await?;
         }
-        unless_one_ends(nodes, self.ready()).await
-    }
-
-    async fn stage_replacements(&self) -> Result<(), CliError> {
-        for name in self.lost.iter().map(|at| &self.nodes[*at].name) {
-            print(&format!("the data directory of {name} is gone: the other nodes restore its data\n"));
-            self.send_order("replace", &json!({"node": name})).await?;
-        }
-        Ok(())
-    }
-
-    /// Sends an order to the first node that has its data, and repeats the order while the node refuses it.
-    async fn send_order(&self, order: &str, body: &Json) -> Result<(), CliError> {
-        let mut others = self.nodes.iter().enumerate().filter(|(at, _)| !self.lost.contains(at));
-        let (_, node) = others.next().expect("a lost node is known from the data of another one");
-        let mut polling = Polling::begin();
-        while let Err(refused) = self.api(node).post::<Json>(&format!("/admin/cluster/{order}"), body).await {
-            polling.next(&refused.message).await;
-        }
-        Ok(())
-    }
-
-    fn api(&self, node: &Planned) -> AdminClient {
-        AdminClient { address: node.http.to_string(), token: self.token.clone(), trust: None }
-    }
-
-    /// Waits until each node serves, and sees all nodes as members. If the cluster had data before, new nodes have
-    /// copied their share by then. Fails if a node refuses to report its state, because waiting would not help.
-    async fn ready(&self) -> Result<ClusterStatus, CliError> {
-        let mut polling = Polling::begin();
         loop {
-            let mut seen = vec![];
-            for node in &self.nodes {
-                seen.push(self.seen_by(node).await?);
-            }
-            match seen.into_iter().collect::<Result<Vec<ClusterStatus>, String>>() {
-                Ok(mut clusters) => return Ok(clusters.swap_remove(0)),
-                Err(reason) => polling.next(&reason).await,
+            match self.check_ready().await? {
+                Ok(status) => return Ok(status),
+                Err(reason) => self.wait_before_retry(&reason).await?,
             }
         }
     }
 
-    /// The cluster as a node sees it, or why the node is not ready.
-    async fn seen_by(&self, node: &Planned) -> Result<Result<ClusterStatus, String>, CliError> {
-        let cluster = match super::wait::poll_cluster(&self.api(node), GET_TIMEOUT).await? {
-            Ok(cluster) => cluster,
-            Err(reason) => return Ok(Err(format!("{}: {reason}", node.name))),
-        };
-        let lacks = |other: &&Planned| cluster.node(&other.name).is_none_or(|seen| seen.state != MemberState::Member);
-        Ok(match self.nodes.iter().find(lacks) {
-            Some(absent) => Err(format!("{} does not see {} as a member yet", node.name, absent.name)),
-            None => super::wait::not_ready(&cluster).map_or(Ok(cluster), Err),
-        })
+    fn start_nodes(&mut self, indexes: &[usize]) -> Result<(), CliError> {
+        let width = self.cluster.nodes.iter().map(|node| node.name.len()).max().unwrap_or(0);
+        for &index in indexes {
+            let log = self.cluster.start(index)?.take_stderr().expect("the node has no log file");
+            let name = format!("{:<width$}", self.cluster.nodes[index].name);
+            self.log_forwarders.spawn(logs::forward(index, name, ChildStderr::from_std(log)?));
+        }
+        Ok(())
     }
 
-    /// Stops all nodes. A second signal ends them at once.
-    async fn stop(&self, mut nodes: Nodes, mut stop: StopSignals) -> Result<CommandOutput, CliError> {
-        nodes.stop();
+    /// Sends an admin command to the node `via`, and retries until the node accepts it.
+    async fn cluster_command(&mut self, via: usize, command: &str, body: &Json) -> Result<(), CliError> {
+        let client = self.admin_client(&self.cluster.nodes[via]);
+        while let Err(error) = client.post::<Json>(&format!("/admin/cluster/{command}"), body).await {
+            self.wait_before_retry(&error.message).await?;
+        }
+        Ok(())
+    }
+
+    fn admin_client(&self, node: &LocalNode) -> AdminClient {
+        AdminClient { address: node.addrs.http.to_string(), token: self.token.clone(), trust: None }
+    }
+
+    /// Sleeps briefly during startup, and prints `reason` from time to time. Fails if a node has exited.
+    async fn wait_before_retry(&mut self, reason: &str) -> Result<(), CliError> {
+        if let Some((index, status, _)) = self.cluster.reap()? {
+            let name = &self.cluster.nodes[index].name;
+            return Err(CliError::failure(format!("{name} did not start ({status}): see its log above")));
+        }
+        if Instant::now() >= self.next_progress {
+            print(&format!("waiting: {reason}\n"));
+            self.next_progress += PROGRESS_INTERVAL;
+        }
+        sleep(POLL_INTERVAL).await;
+        Ok(())
+    }
+
+    /// Returns the cluster's status if every node is serving and sees all nodes as members, or else the reason why not.
+    /// New nodes become members only after they have copied their partitions.
+    ///
+    /// # Errors
+    /// Fails if a node rejects the request for its status, because waiting would not help.
+    async fn check_ready(&self) -> Result<Result<ClusterStatus, String>, CliError> {
+        let mut statuses = vec![];
+        for node in &self.cluster.nodes {
+            let status = match poll_cluster(&self.admin_client(node), GET_TIMEOUT).await? {
+                Ok(status) => status,
+                Err(reason) => return Ok(Err(format!("{}: {reason}", node.name))),
+            };
+            for other in &self.cluster.nodes {
+                if status.node(&other.name).is_none_or(|member| member.state != MemberState::Member) {
+                    return Ok(Err(format!("{} does not see {} as a member yet", node.name, other.name)));
+                }
+            }
+            if let Some(reason) = not_ready(&status) {
+                return Ok(Err(reason));
+            }
+            statuses.push(status);
+        }
+        Ok(Ok(statuses.swap_remove(0)))
+    }
+
+    fn processes(&mut self) -> impl Iterator<Item = &mut NodeProcess> {
+        self.cluster.nodes.iter_mut().filter_map(|node| node.process.as_mut())
+    }
+
+    /// Waits for a node to exit, and returns its index and exit status.
+    async fn next_exit(&mut self) -> Result<(usize, ExitStatus), CliError> {
+        loop {
+            if let Some((index, status, _)) = self.cluster.reap()? {
+                return Ok((index, status));
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Shuts all nodes down. Another signal kills them.
+    async fn shut_down(mut self, mut signals: StopSignals) -> Result<CommandOutput, CliError> {
+        for process in self.processes() {
+            process.close_stdin();
+        }
         let mut unclean = vec![];
-        while 0 < nodes.running() {
+        while self.processes().next().is_some() {
             tokio::select! {
-                Ended { at, how, is_clean } = nodes.next_end() => {
-                    if !is_clean {
-                        unclean.push(format!("{} ({how})", self.nodes[at].name));
+                exit = self.next_exit() => {
+                    let (index, status) = exit?;
+                    if !is_clean_exit(status) {
+                        unclean.push(format!("{} ({status})", self.cluster.nodes[index].name));
                     }
                 }
-                () = stop.next() => nodes.kill(),
+                () = signals.next() => {
+                    for process in self.processes() {
+                        process.signal(Signal::KILL);
+                    }
+                }
             }
         }
-        nodes.finish_output().await;
+        self.log_forwarders.join_all().await;
         if !unclean.is_empty() {
             return Err(CliError::failure(format!("not stopped cleanly: {}", unclean.join(", "))));
         }
         Ok(CommandOutput::from("all nodes have stopped\n".to_owned()))
     }
 
-    /// Describes the running cluster, and what to try next.
-    fn ready_message(&self, cluster: &ClusterStatus, nodes: &Nodes) -> String {
-        let count = self.nodes.len();
-        let are = if count == 1 { "1 node is".to_owned() } else { format!("{count} nodes are") };
-        let mut words = format!("{are} ready: {}, data in {}\n", summary(cluster), self.data_dir.display());
-        for (at, Planned { name, binary, http, .. }) in self.nodes.iter().enumerate() {
-            words += &format!("  {name}  clients {binary}  http://{http}  process {}\n", nodes.pid(at));
+    /// Describes the running cluster, and suggests commands to try.
+    fn ready_message(&self, status: &ClusterStatus) -> String {
+        let nodes = &self.cluster.nodes;
+        let subject = if nodes.len() == 1 { "1 node is".to_owned() } else { format!("{} nodes are", nodes.len()) };
+        let mut text = format!("{subject} ready: {}, data in {}\n", summary(status), self.cluster.config.dir.display());
+        for node @ LocalNode { name, addrs, .. } in nodes {
+            text += &format!("  {name}  clients {}  http://{}  process {}\n", addrs.listen, addrs.http, pid(node));
         }
-        words += &format!("Dashboard: http://{0}\nMetrics:   http://{0}/metrics\n", self.nodes[0].http);
-        for line in advice(cluster) {
-            words += &format!("{line}\n");
+        let (first, last) = (&nodes[0], &nodes[nodes.len() - 1]);
+        text += &format!("Dashboard: http://{0}\nMetrics:   http://{0}/metrics\n", first.addrs.http);
+        for line in advice(status) {
+            text += &format!("{line}\n");
         }
-        let (sloop, first, last) = (program(), &self.nodes[0], &self.nodes[count - 1]);
-        let mut lines = vec![
-            (format!("{sloop} put greeting hello --addr {}", first.binary), format!("on {}", first.name)),
-            (format!("{sloop} get greeting --addr {}", last.binary), format!("on {}", last.name)),
-            (format!("{sloop} cluster status --http {}", first.http), "the nodes and their data".to_owned()),
+        let sloop = program();
+        let mut examples = vec![
+            (format!("{sloop} put greeting hello --addr {}", first.addrs.listen), format!("on {}", first.name)),
+            (format!("{sloop} get greeting --addr {}", last.addrs.listen), format!("on {}", last.name)),
+            (format!("{sloop} cluster status --http {}", first.addrs.http), "the nodes and their data".to_owned()),
         ];
-        if 2 < count {
-            let what = format!("kills {}; put and get still work", self.nodes[1].name);
-            lines.push((format!("kill -9 {}", nodes.pid(1)), what));
+        if let [_, second, _, ..] = &nodes[..] {
+            examples
+                .push((format!("kill -9 {}", pid(second)), format!("kills {}; put and get still work", second.name)));
         }
-        let width = lines.iter().map(|(line, _)| line.chars().count()).max().unwrap_or(0);
-        let lines: String = lines.into_iter().map(|(line, what)| format!("  {line:<width$}  # {what}\n")).collect();
-        let end = "Ctrl-C stops all nodes; the same command starts them again on the same data.";
-        format!("{words}Try in another terminal:\n{lines}{end}\n")
+        let width = examples.iter().map(|(command, _)| command.chars().count()).max().unwrap_or(0);
+        text += "Try in another terminal:\n";
+        for (command, comment) in examples {
+            text += &format!("  {command:<width$}  # {comment}\n");
+        }
+        text + "Ctrl-C stops all nodes; the same command starts them again on the same data.\n"
     }
 
-    /// Reports that a node has exited by itself, and how to start it again.
-    fn exit_message(&self, at: usize, how: &str) -> String {
-        let again: Vec<String> = self.arguments(at).iter().map(|argument| shell_quote(argument)).collect();
+    /// Reports that a node has exited, and how to restart it.
+    fn exit_message(&self, index: usize, status: ExitStatus) -> String {
+        let args: Vec<String> = self.cluster.node_command(index).args.iter().map(|arg| shell_quote(arg)).collect();
         format!(
-            "{} has stopped ({how}). The other nodes go on. To start it again, run in another terminal:\n  {} serve \
-             {}\n",
-            self.nodes[at].name,
+            "{} has stopped ({status}). The other nodes keep running. To restart it, run in another terminal:\n  {} \
+             serve {}\n",
+            self.cluster.nodes[index].name,
             program(),
-            again.join(" ")
+            args.join(" ")
         )
     }
 }
 
-/// Returns a command that runs this program from any directory: its name if it was found in `PATH`, or else its
-/// absolute path.
-fn program() -> String {
-    let called = std::env::args().next().unwrap_or_else(|| "sloop".to_owned());
-    match std::path::absolute(&called) {
-        Ok(path) if called.contains('/') => shell_quote(&path.display().to_string()),
-        _ => shell_quote(&called),
-    }
+fn pid(node: &LocalNode) -> u32 {
+    node.process.as_ref().expect("the startup fails if a node has been reaped").id()
 }
 
-/// The result of a wait, or the node that ended before.
-async fn unless_one_ends<T>(
-    nodes: &mut Nodes,
-    wait: impl Future<Output = Result<T, CliError>>,
-) -> Result<Result<T, Ended>, CliError> {
-    tokio::select! {
-        done = wait => done.map(Ok),
-        ended = nodes.next_end() => Ok(Err(ended)),
+/// Returns how to invoke this program from any directory: by its name if it was found in `PATH`, or else by its
+/// absolute path.
+fn program() -> String {
+    let invoked_as = std::env::args().next().unwrap_or_else(|| "sloop".to_owned());
+    match std::path::absolute(&invoked_as) {
+        Ok(path) if invoked_as.contains('/') => shell_quote(&path.display().to_string()),
+        _ => shell_quote(&invoked_as),
     }
 }

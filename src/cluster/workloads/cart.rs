@@ -1,95 +1,93 @@
-//! Shopping carts, the example of the Dynamo paper: several clients add items to the same carts, and remove them.
+//! Shopping carts, the running example of the Dynamo paper: several clients add and remove items in the same carts.
 //!
-//! A cart is a list of changes: `+item` for an added item, `-item id` for a removed one. `id` is unique, so all written
-//! values are different. Siblings are merged to the union of their changes, so no item is added twice, and no removed
-//! item returns. Each client checks every cart that it reads: the client's own changes must be there.
+//! A cart is a grow-only set of changes, `+item` for an addition and `-item id` for a removal, where the unique `id`
+//! makes all written values distinct. Siblings merge to the union of their changes, so no item is added twice and no
+//! removed item reappears. Each client also checks that it reads its own writes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use sloop_checker::Replaces;
-use sloop_client::{Entry, Key, Value, WriteMode};
+use sloop_client::{Entry, Key, Value};
 
 use crate::worker::Worker;
 
-/// A cart with this many changes is full, and clients begin a new one.
-const CHANGES_MAX: usize = 200;
+/// A cart with this many changes is full, and clients move on to a new key.
+const MAX_CHANGES: usize = 200;
 
-/// The settings of a group.
+/// The configuration of a group of shoppers.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Carts {
     pub count: u64,
     /// The prefix of all keys.
     pub prefix: String,
-    /// Whether a read must show all earlier writes of the same client, because R + W > N.
+    /// Whether to check read-your-writes, which holds if R + W > N.
     pub is_checked: bool,
 }
 
 pub(crate) struct Client {
-    carts: Arc<Carts>,
-    /// By the number of the cart.
-    known: BTreeMap<u64, Known>,
+    config: Arc<Carts>,
+    /// The client's view of each cart, by index.
+    carts: BTreeMap<u64, CartState>,
 }
 
-/// What a client knows about a cart.
 #[derive(Default)]
-struct Known {
-    /// Number of full carts before this one.
-    full: u32,
-    /// Changes that were acknowledged to this client.
-    written: BTreeSet<String>,
+struct CartState {
+    /// Number of times that the cart has filled up. It is part of the key.
+    generation: u32,
+    /// The changes of this client that were acknowledged.
+    acknowledged: BTreeSet<String>,
 }
 
 impl Client {
-    pub(crate) fn new(carts: &Arc<Carts>) -> Client {
-        Client { carts: Arc::clone(carts), known: BTreeMap::new() }
+    pub(crate) fn new(config: &Arc<Carts>) -> Client {
+        Client { config: Arc::clone(config), carts: BTreeMap::new() }
     }
 
-    pub(super) async fn step(&mut self, worker: &mut Worker) -> bool {
-        let cart = worker.random.below(self.carts.count);
-        let known = self.known.entry(cart).or_default();
-        let key = Key::new(format!("{}{cart}.{}", self.carts.prefix, known.full)).expect("it is short");
-        let Some((name, entry)) = worker.read(key.clone()).await else { return true };
-        let mut changes = merged(&entry);
-        if let Some(lost) = known.written.iter().find(|change| !changes.contains(*change))
-            && self.carts.is_checked
+    pub(super) async fn step(&mut self, worker: &mut Worker) {
+        let index = worker.rng.below(self.config.count);
+        let cart = self.carts.entry(index).or_default();
+        let key = Key::new(format!("{}{index}.{}", self.config.prefix, cart.generation)).expect("the key is short");
+        let Ok((entry, context)) = worker.read(&key).await else { return };
+        let mut changes = merge_siblings(&entry);
+        if self.config.is_checked
+            && let Some(lost) = cart.acknowledged.difference(&changes).next()
         {
-            worker.report_wrong_response(format!("{key} has lost {lost}, whose write was acknowledged"));
-            return true;
+            return worker.report_invalid_response(format!("{key} has lost the acknowledged change {lost}"));
         }
-        if CHANGES_MAX <= changes.len() {
-            *known = Known { full: known.full + 1, written: BTreeSet::new() };
-            return true;
+        if changes.len() >= MAX_CHANGES {
+            cart.generation += 1;
+            cart.acknowledged.clear();
+            return;
         }
         let change = next_change(worker, &changes);
         changes.insert(change.clone());
-        let value = Value::new(changes.into_iter().collect::<Vec<_>>().join("\n")).expect("carts are small");
-        let replaces = (Replaces::Context(name), WriteMode::from(&entry));
-        if let Some((_, written)) = worker.write(key, Some(value), replaces).await
-            && written.quorum.required <= written.quorum.replicas
+        let value = Value::new(Vec::from_iter(changes).join("\n")).expect("carts are small");
+        // A read may miss a write that needed fallbacks to reach its quorum.
+        if let Ok((written, _)) = worker.write(&key, Some(value), context).await
+            && written.quorum.replicas >= written.quorum.required
         {
-            // A read need not show a write that only fallbacks have stored.
-            known.written.insert(change);
+            cart.acknowledged.insert(change);
         }
-        true
     }
 }
 
-/// Removes an item, or adds a new one.
+/// Returns a change that removes an item or adds a new one.
 fn next_change(worker: &mut Worker, changes: &BTreeSet<String>) -> String {
-    let gone: BTreeSet<&str> =
-        changes.iter().filter_map(|change| change.strip_prefix('-')?.split_once(' ')).map(|(item, _id)| item).collect();
-    let is_there = |item: &&str| !gone.contains(*item);
-    let there: Vec<&str> = changes.iter().filter_map(|change| change.strip_prefix('+')).filter(is_there).collect();
-    if !there.is_empty() && worker.random.below(3) == 0 {
-        format!("-{} {}", there[worker.random.index(there.len())], worker.unique_id())
+    let removals = changes.iter().filter_map(|change| change.strip_prefix('-')?.split_once(' '));
+    let removed: BTreeSet<&str> = removals.map(|(item, _id)| item).collect();
+    let added = changes.iter().filter_map(|change| change.strip_prefix('+'));
+    let items: Vec<&str> = added.filter(|item| !removed.contains(item)).collect();
+    if !items.is_empty() && worker.rng.below(3) == 0 {
+        format!("-{} {}", items[worker.rng.index(items.len())], worker.unique_id())
     } else {
         format!("+{}", worker.unique_id())
     }
 }
 
-fn merged(entry: &Entry) -> BTreeSet<String> {
-    let lines =
-        |value: &Value| String::from_utf8_lossy(value.as_bytes()).lines().map(str::to_owned).collect::<Vec<_>>();
-    entry.siblings().iter().flat_map(|sibling| lines(&sibling.value)).collect()
+fn merge_siblings(entry: &Entry) -> BTreeSet<String> {
+    let mut changes = BTreeSet::new();
+    for sibling in entry.siblings() {
+        changes.extend(String::from_utf8_lossy(sibling.value.as_bytes()).lines().map(str::to_owned));
+    }
+    changes
 }

@@ -1,74 +1,71 @@
-//! The mix of `sloop torture`: all kinds of reads, writes and deletes of a few hot keys.
+//! The workload of `sloop torture`: every kind of read, write and delete, concentrated on a few hot keys.
 //!
-//! | keys | written |
+//! | Keys | How they are written |
 //! |---|---|
-//! | `still-*` | once each, before the run |
-//! | `seen-*` | with the context of a read, or as an additional sibling |
-//! | `blind-*` | without a context: a write replaces all acknowledged versions |
+//! | `preloaded-*` | once, before the run |
+//! | `causal-*` | with the context of a read, or as an additional sibling |
+//! | `blind-*` | without a context, which replaces all acknowledged versions |
 
 use std::time::Duration;
 
-use sloop_checker::Replaces;
-use sloop_client::{Key, Value, WriteMode};
+use sloop_client::{Key, Value};
 use tokio::time::sleep;
 
-use crate::worker::{GroupState, Worker};
+use crate::worker::{Worker, WriteContext};
 
 /// Number of hot keys in each generation.
 const HOT_KEYS: u64 = 24;
 
-/// Pause between two steps of a client.
-const PAUSE: Duration = Duration::from_millis(10);
+/// The pause between two steps of a client.
+const THINK_TIME: Duration = Duration::from_millis(10);
 
 pub(crate) struct Client {
-    /// Number of still keys.
-    pub(crate) still: u64,
+    pub(crate) preloaded_keys: u64,
 }
 
-/// A key that is written once, before the run, and then only read.
-pub fn preloaded_key(number: u64) -> Key {
-    Key::new(format!("still-{number}")).expect("it is short")
+/// Returns one of the keys that are written once, before the run, and then only read.
+pub fn preloaded_key(index: u64) -> Key {
+    Key::new(format!("preloaded-{index}")).expect("the key is short")
 }
 
-/// Half of the hot keys are written with contexts.
-fn hot_key(number: u64) -> Key {
-    let kind = if is_blind(number) { "blind" } else { "seen" };
-    Key::new(format!("{kind}-{number}")).expect("it is short")
+fn hot_key(index: u64) -> Key {
+    let prefix = if is_blind(index) { "blind" } else { "causal" };
+    Key::new(format!("{prefix}-{index}")).expect("the key is short")
 }
 
-fn is_blind(number: u64) -> bool {
-    number.is_multiple_of(2)
+fn is_blind(index: u64) -> bool {
+    index.is_multiple_of(2)
 }
 
 impl Client {
-    pub(super) async fn step(&self, worker: &mut Worker, state: &GroupState) -> bool {
-        let (generation, choice) = (state.generation, worker.random.below(20));
-        let read_generation =
-            if worker.random.below(4) == 0 { worker.random.below(generation + 1) } else { generation };
-        let number = worker.random.below(HOT_KEYS);
-        if 8 <= choice {
-            write(worker, generation * HOT_KEYS + number, choice == 19).await;
-        } else if choice < 4 && 0 < self.still {
-            let key = preloaded_key(worker.random.below(self.still));
-            worker.read(key).await;
-        } else {
-            worker.read(hot_key(read_generation * HOT_KEYS + number)).await;
+    pub(super) async fn step(&self, worker: &mut Worker) {
+        let generation = worker.generation();
+        let offset = worker.rng.below(HOT_KEYS);
+        match worker.rng.below(20) {
+            0..4 if self.preloaded_keys > 0 => {
+                let key = preloaded_key(worker.rng.below(self.preloaded_keys));
+                let _ = worker.read(&key).await;
+            }
+            0..8 => {
+                let generation = if worker.rng.below(4) == 0 { worker.rng.below(generation + 1) } else { generation };
+                let _ = worker.read(&hot_key(generation * HOT_KEYS + offset)).await;
+            }
+            choice => write(worker, generation * HOT_KEYS + offset, choice == 19).await,
         }
-        sleep(PAUSE).await;
-        true
+        sleep(THINK_TIME).await;
     }
 }
 
-async fn write(worker: &mut Worker, number: u64, deletes: bool) {
-    let key = hot_key(number);
-    let replaces = if is_blind(number) {
-        (Replaces::Current, WriteMode::Blind)
-    } else if worker.random.below(16) == 0 && !deletes {
-        (Replaces::Nothing, WriteMode::Sibling)
+async fn write(worker: &mut Worker, index: u64, is_delete: bool) {
+    let key = hot_key(index);
+    let context = if is_blind(index) {
+        WriteContext::BLIND
+    } else if !is_delete && worker.rng.below(16) == 0 {
+        WriteContext::SIBLING
     } else {
-        let Some((name, entry)) = worker.read(key.clone()).await else { return };
-        (Replaces::Context(name), WriteMode::from(&entry))
+        let Ok((_, context)) = worker.read(&key).await else { return };
+        context
     };
-    let value = (!deletes).then(|| Value::new(worker.unique_id()).expect("it is short"));
-    worker.write(key, value, replaces).await;
+    let value = if is_delete { None } else { Some(Value::new(worker.unique_id()).expect("the value is short")) };
+    let _ = worker.write(&key, value, context).await;
 }

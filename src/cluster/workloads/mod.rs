@@ -1,11 +1,13 @@
-//! The work of clients, step by step.
+//! The workloads that clients run.
 
-pub(super) mod hot_keys;
-pub(super) mod ycsb;
-pub(super) mod script;
-pub(super) mod cart;
-pub(super) mod read_after_write;
+pub(crate) mod hot_keys;
+pub(crate) mod ycsb;
+pub(crate) mod script;
+pub(crate) mod cart;
+pub(crate) mod read_after_write;
 
+use std::net::SocketAddr;
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -16,98 +18,100 @@ pub use self::hot_keys::preloaded_key;
 pub use self::read_after_write::ReadAfterWrite;
 pub use self::script::{Script, Step, Verb};
 pub use self::ycsb::{KeySpace, Ycsb};
-use super::worker::{GroupState, NextRequest, Phase, Worker};
+use crate::worker::{GroupState, NextOp, Phase, Worker};
 
-/// The work of a group of clients.
+/// The behaviour of one client.
+pub trait Workload: Send + 'static {
+    /// Performs one step, such as a read followed by a write. Breaks when the client has finished.
+    ///
+    /// The worker records and counts failed operations, so a workload may ignore their errors.
+    fn step(&mut self, worker: &mut Worker) -> impl Future<Output = ControlFlow<()>> + Send;
+}
+
+/// The configuration of a built-in workload.
 #[derive(Clone, Debug)]
 pub enum ClientWorkload {
-    /// Write, read and delete a few hot keys, with contexts and without.
+    /// Reads, writes and deletes a few hot keys, with and without contexts.
     HotKeys,
-    /// Read and write in the proportions of a YCSB workload.
+    /// Reads and writes in the proportions of a YCSB workload.
     Ycsb(Arc<Ycsb>),
+    /// Runs a fixed list of operations.
     Script(Arc<Script>),
-    /// Add items to shopping carts, and remove them.
+    /// Adds items to shared shopping carts, and removes them.
     Carts(Arc<Carts>),
-    /// Write a key through one node, and read it a moment later through another one.
+    /// Writes a key through one node, and reads it shortly afterwards through another.
     ReadAfterWrite(Arc<ReadAfterWrite>),
 }
 
-/// The work of one client.
-pub(super) enum Task {
-    Mix(hot_keys::Client),
-    Load(ycsb::Client),
+/// The state of one client with a built-in workload.
+pub(crate) enum Builtin {
+    HotKeys(hot_keys::Client),
+    Ycsb(ycsb::Client),
     Script(script::Client),
     Carts(cart::Client),
-    ReadAfter(Box<read_after_write::Client>),
+    ReadAfterWrite(Box<read_after_write::Client>),
 }
 
-impl Task {
-    /// Does one step. Returns whether there is more to do.
-    pub(super) async fn step(&mut self, worker: &mut Worker, state: &GroupState) -> bool {
+impl Workload for Builtin {
+    async fn step(&mut self, worker: &mut Worker) -> ControlFlow<()> {
         match self {
-            Task::Mix(mix) => mix.step(worker, state).await,
-            Task::Load(client) => client.step(worker).await,
-            Task::Script(client) => client.step(worker).await,
-            Task::Carts(client) => client.step(worker).await,
-            Task::ReadAfter(client) => client.step(worker).await,
+            Builtin::HotKeys(client) => client.step(worker).await,
+            Builtin::Ycsb(client) => client.step(worker).await,
+            Builtin::Carts(client) => client.step(worker).await,
+            Builtin::Script(client) => return client.step(worker).await,
+            Builtin::ReadAfterWrite(client) => return client.step(worker).await,
         }
+        ControlFlow::Continue(())
     }
 }
 
-impl Worker {
-    /// Runs the task until it is complete, or until the phase of the group ends it. `pace` sends the scheduled time of
-    /// each step in an open loop.
-    pub(super) async fn work(
-        mut self,
-        mut task: Task,
-        mut group_state: watch::Receiver<GroupState>,
-        paused: Arc<watch::Sender<usize>>,
-        pace: Option<flume::Receiver<Instant>>,
-    ) {
-        self.group_state = Some(group_state.clone());
-        loop {
-            let state = group_state.borrow_and_update().clone();
-            match state.phase {
-                Phase::Run => {}
-                // The end of `pace` ends an open loop.
-                Phase::Finish if pace.is_some() => {}
-                Phase::Finish | Phase::End => break,
-                Phase::Pause => {
-                    paused.send_modify(|count| *count += 1);
-                    let woken = group_state.wait_for(|state| state.phase != Phase::Pause).await.is_ok();
-                    paused.send_modify(|count| *count -= 1);
-                    if !woken {
-                        return;
-                    }
-                    continue;
+/// Runs a workload until it has finished or its group stops.
+///
+/// `idle` counts the clients that are paused or have stopped. In an open loop, `ticks` delivers the scheduled steps.
+pub(crate) async fn run_client(
+    mut worker: Worker,
+    mut workload: impl Workload,
+    mut nodes: Vec<SocketAddr>,
+    mut group_state: watch::Receiver<GroupState>,
+    idle: watch::Sender<usize>,
+    ticks: Option<flume::Receiver<Instant>>,
+) {
+    worker.group_state = Some(group_state.clone());
+    loop {
+        let state = group_state.borrow_and_update().clone();
+        match state.phase {
+            Phase::Run => {}
+            // An open loop ends with its schedule.
+            Phase::Finish if ticks.is_some() => {}
+            Phase::Finish | Phase::Stop | Phase::Abort => break,
+            Phase::Pause => {
+                idle.send_modify(|count| *count += 1);
+                if group_state.wait_for(|state| state.phase != Phase::Pause).await.is_err() {
+                    return;
                 }
-            }
-            if *self.nodes != *state.nodes {
-                (self.nodes, self.client) = (state.nodes.clone(), None);
-            }
-            let due = match &pace {
-                None => None,
-                Some(pace) => tokio::select! {
-                    due = pace.recv_async() => match due {
-                        Ok(due) => Some(due),
-                        Err(flume::RecvError::Disconnected) => break,
-                    },
-                    changed = group_state.changed() => match changed {
-                        Ok(()) => continue,
-                        Err(_gone) => return,
-                    },
-                },
-            };
-            if due.is_some_and(|due| self.deadline() < due.elapsed()) {
-                self.report_late(due);
+                idle.send_modify(|count| *count -= 1);
                 continue;
             }
-            self.next = NextRequest { due, ..NextRequest::default() };
-            if !task.step(&mut self, &state).await {
-                break;
+        }
+        if state.nodes != nodes {
+            nodes = state.nodes;
+            worker.reconnect(&nodes, worker.id() as usize);
+        }
+        if let Some(ticks) = &ticks {
+            let tick = tokio::select! {
+                tick = ticks.recv_async() => tick,
+                Ok(()) = group_state.changed() => continue,
+            };
+            let Ok(due) = tick else { break };
+            worker.next = NextOp { due: Some(due), ..NextOp::default() };
+            if due.elapsed() > worker.timeout() {
+                worker.report_not_started("all clients were busy until the request timed out".to_owned());
+                continue;
             }
         }
-        // A client that has ended counts as paused.
-        paused.send_modify(|count| *count += 1);
+        if workload.step(&mut worker).await.is_break() {
+            break;
+        }
     }
+    idle.send_modify(|count| *count += 1);
 }

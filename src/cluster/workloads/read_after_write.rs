@@ -1,59 +1,60 @@
-//! Writes a key through one node, and reads it through another one shortly after the acknowledgement. With R + W > N,
-//! the read must show the write. With lower quorums, this measures how fast the write reaches the other copies.
+//! Writes a key through one node, and reads it through another one a given time after the acknowledgement.
+//!
+//! With R + W > N, the read must return the write. With smaller quorums, this measures the probability of a stale read
+//! as a function of that time (t-visibility in Bailis et al., "Probabilistically Bounded Staleness").
 
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use sloop_checker::Replaces;
-use sloop_client::{Key, WriteMode};
+use sloop_client::Key;
 use tokio::time::sleep;
 
-use crate::worker::{NextRequest, Worker, numbered};
+use crate::worker::{NextOp, Worker, WriteContext, numbered_value};
 
-/// The settings of a group.
+/// The configuration and the progress of a group of clients.
 #[derive(Debug)]
 pub struct ReadAfterWrite {
-    /// Times between acknowledgement and read.
+    /// The times between acknowledgement and read.
     pub delays: Vec<Duration>,
-    /// Number of writes for each delay.
+    /// Number of trials for each delay.
     pub trials: u32,
     /// The prefix of all keys.
     pub prefix: String,
-    /// Trials that have begun.
+    /// Number of trials that have started.
     pub started: AtomicU64,
 }
 
-/// One client, and a second one that reads.
 pub(crate) struct Client {
-    group: Arc<ReadAfterWrite>,
+    config: Arc<ReadAfterWrite>,
+    /// A second client, which prefers another node than the writer does.
     reader: Worker,
 }
 
 impl Client {
-    pub(crate) fn new(group: &Arc<ReadAfterWrite>, reader: Worker) -> Client {
-        Client { group: Arc::clone(group), reader }
+    pub(crate) fn new(config: &Arc<ReadAfterWrite>, reader: Worker) -> Client {
+        Client { config: Arc::clone(config), reader }
     }
 
-    pub(super) async fn step(&mut self, worker: &mut Worker) -> bool {
-        let trial = self.group.started.fetch_add(1, Ordering::Relaxed);
-        let delays = &self.group.delays;
-        // Delays take turns, so that a disturbance affects all of them equally.
-        let delay = delays[usize::try_from(trial % delays.len() as u64).expect("below their number")];
-        if u64::from(self.group.trials) * delays.len() as u64 <= trial {
-            return false;
+    pub(super) async fn step(&mut self, writer: &mut Worker) -> ControlFlow<()> {
+        let ReadAfterWrite { delays, trials, prefix, started } = &*self.config;
+        let trial = started.fetch_add(1, Ordering::Relaxed);
+        if trial >= u64::from(*trials) * delays.len() as u64 {
+            return ControlFlow::Break(());
         }
-        let key = Key::new(format!("{}{trial}", self.group.prefix)).expect("it is short");
-        let number = trial + 1;
-        let replaces = (Replaces::Current, WriteMode::Blind);
-        if worker.write(key.clone(), Some(numbered(number, 0)), replaces).await.is_some() {
+        // The delays are interleaved, so that a disturbance affects all of them equally.
+        let delay = delays[trial as usize % delays.len()];
+        let key = Key::new(format!("{prefix}{trial}")).expect("the key is short");
+        let sequence = trial + 1;
+        if writer.write(&key, Some(numbered_value(sequence, 0)), WriteContext::BLIND).await.is_ok() {
             if !delay.is_zero() {
                 sleep(delay).await;
             }
-            let delay_ms = u16::try_from(delay.as_millis()).ok();
-            self.reader.next = NextRequest { due: None, newest: Some(number), delay_ms };
-            self.reader.read(key).await;
+            self.reader.next =
+                NextOp { due: None, latest: Some(sequence), delay_ms: delay.as_millis().try_into().ok() };
+            let _ = self.reader.read(&key).await;
         }
-        true
+        ControlFlow::Continue(())
     }
 }

@@ -1,22 +1,21 @@
-//! A script of puts, gets and deletes. Each client runs all steps in order.
+//! Runs a script of puts, gets and deletes. Each client performs all steps in order.
 //!
-//! A client writes with the context of its last request of the same key, so it replaces the versions that it has seen.
+//! A write uses the context of the client's previous operation on the same key, so it replaces what the client has seen.
 
 use std::collections::BTreeMap;
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use serde::Deserialize;
-use sloop_checker::Replaces;
-use sloop_client::{Key, Value, WriteMode};
+use sloop_client::{Key, Value};
 
-use crate::worker::Worker;
+use crate::worker::{Worker, WriteContext};
 
-/// The settings of a group.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Script {
     /// At least one step.
     pub steps: Vec<Step>,
-    /// How often each client runs the script.
+    /// How many times each client runs the script.
     pub times: u32,
 }
 
@@ -24,7 +23,7 @@ pub struct Script {
 pub struct Step {
     pub verb: Verb,
     pub key: Key,
-    /// Only used by a put.
+    /// Ignored unless the step is a put.
     pub value: Value,
 }
 
@@ -38,45 +37,45 @@ pub enum Verb {
 
 pub(crate) struct Client {
     script: Arc<Script>,
-    /// Number of steps so far.
-    done: usize,
+    completed_steps: usize,
     is_first: bool,
-    /// What the next write of each key replaces.
-    seen: BTreeMap<Key, (Replaces, WriteMode)>,
+    /// The context for the next write of each key.
+    contexts: BTreeMap<Key, WriteContext>,
 }
 
 impl Client {
-    /// The first client writes the values of the script. The others add unique ids, because the checker finds writes by
-    /// their values.
+    /// Creates a client. The checker identifies writes by their values, so only the first client writes the script's
+    /// values verbatim, and only once. All other writes get a unique suffix.
     pub(crate) fn new(script: &Arc<Script>, is_first: bool) -> Client {
-        Client { script: Arc::clone(script), done: 0, is_first, seen: BTreeMap::new() }
+        Client { script: Arc::clone(script), completed_steps: 0, is_first, contexts: BTreeMap::new() }
     }
 
-    pub(super) async fn step(&mut self, worker: &mut Worker) -> bool {
+    pub(super) async fn step(&mut self, worker: &mut Worker) -> ControlFlow<()> {
         let steps = &self.script.steps;
-        let (at, round) = (self.done % steps.len(), self.done / steps.len());
-        if self.script.times as usize <= round {
-            return false;
+        let round = self.completed_steps / steps.len();
+        let index = self.completed_steps % steps.len();
+        if round >= self.script.times as usize {
+            return ControlFlow::Break(());
         }
-        let Step { verb, key, value } = steps[at].clone();
-        let is_repeated = |one: &Step| one.verb == Verb::Put && one.key == key && one.value == value;
-        let is_unique = self.is_first && round == 0 && !steps[..at].iter().any(is_repeated);
-        self.done += 1;
-        if verb == Verb::Get {
-            if let Some((name, entry)) = worker.read(key.clone()).await {
-                self.seen.insert(key, (Replaces::Context(name), WriteMode::from(&entry)));
+        self.completed_steps += 1;
+        let step = &steps[index];
+        let context = self.contexts.get(&step.key).cloned().unwrap_or(WriteContext::BLIND);
+        let result = match step.verb {
+            Verb::Get => worker.read(&step.key).await.map(|(_, context)| context),
+            Verb::Put => {
+                let is_unique = self.is_first && round == 0 && !steps[..index].contains(step);
+                let value = if is_unique { step.value.clone() } else { with_suffix(&step.value, &worker.unique_id()) };
+                worker.write(&step.key, Some(value), context).await.map(|(_, context)| context)
             }
-            return true;
+            Verb::Delete => worker.write(&step.key, None, context).await.map(|(_, context)| context),
+        };
+        if let Ok(context) = result {
+            self.contexts.insert(step.key.clone(), context);
         }
-        let replaces = self.seen.get(&key).cloned().unwrap_or((Replaces::Current, WriteMode::Blind));
-        let value = (verb == Verb::Put).then(|| if is_unique { value } else { with_id(&value, &worker.unique_id()) });
-        if let Some((name, written)) = worker.write(key.clone(), value, replaces).await {
-            self.seen.insert(key, (Replaces::Context(name), WriteMode::from(&written)));
-        }
-        true
+        ControlFlow::Continue(())
     }
 }
 
-fn with_id(value: &Value, id: &str) -> Value {
-    Value::new([value.as_bytes(), b" ", id.as_bytes()].concat()).expect("values of scripts are short")
+fn with_suffix(value: &Value, suffix: &str) -> Value {
+    Value::new([value.as_bytes(), b" ", suffix.as_bytes()].concat()).expect("the values of a script are short")
 }

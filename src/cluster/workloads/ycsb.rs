@@ -1,129 +1,124 @@
-//! Reads and writes in the proportions of a YCSB workload. The keys were written before the run.
+//! Reads and writes preloaded keys in the proportions of a YCSB workload, and detects stale reads.
 //!
-//! Every value begins with an increasing number. No two clients write one key at the same time, so the newest
-//! acknowledged number is known, and a read that only shows older ones is stale. A write without a response may be done
-//! much later, so its key is not checked any more.
+//! Every value starts with a sequence number. Each key has only one writer at a time, so its latest acknowledged
+//! sequence number is known, and a read that returns only older ones is stale. A failed write may still take effect
+//! much later, so its key is neither written nor checked again.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use sloop_checker::Replaces;
-use sloop_client::{Key, WriteMode};
+use sloop_client::Key;
 use sloop_loadgen::workload::{KeyGenerator, OpKind, Workload};
 
-use crate::worker::{Worker, numbered};
+use crate::worker::{Worker, WriteContext, numbered_value};
 
-/// Attempts to find a key that no other client is writing.
-const TRIES: usize = 32;
+/// Maximum number of attempts to find a key that no other client is writing.
+const MAX_LOCK_ATTEMPTS: usize = 32;
 
-/// The keys that all workloads of a run share, and the state of each.
+/// The keys that all YCSB workloads of a run share.
 #[derive(Debug)]
 pub struct KeySpace {
     prefix: String,
-    tracked: Vec<Tracked>,
-    /// The number of the next value.
-    next: AtomicU64,
-    /// Number of inserted keys, which are not tracked.
+    /// The state of each preloaded key. Inserted keys are not tracked.
+    states: Vec<KeyState>,
+    next_sequence: AtomicU64,
     inserted: AtomicU64,
 }
 
 #[derive(Debug, Default)]
-struct Tracked {
-    /// The newest acknowledged number; 0 if it is not known.
-    newest: AtomicU64,
-    /// Whether a client is writing the key.
-    is_written: AtomicBool,
+struct KeyState {
+    /// The sequence number of the latest acknowledged write; 0 if it is unknown.
+    latest: AtomicU64,
+    /// Whether a write is in flight, or has an unknown outcome.
+    is_locked: AtomicBool,
 }
 
-/// The settings of a group.
+/// The configuration of a group of YCSB clients.
 #[derive(Debug)]
 pub struct Ycsb {
-    /// The workload uses the first of the `keys`.
     pub workload: Workload,
+    /// At least as many keys as the workload uses.
     pub keys: Arc<KeySpace>,
 }
 
 pub(crate) struct Client {
-    load: Arc<Ycsb>,
-    chooser: KeyGenerator,
+    config: Arc<Ycsb>,
+    key_generator: KeyGenerator,
 }
 
 impl KeySpace {
     pub fn new(prefix: String, count: u64) -> KeySpace {
-        let tracked = (0..count).map(|_| Tracked::default()).collect();
-        KeySpace { prefix, tracked, next: AtomicU64::new(1), inserted: AtomicU64::new(0) }
+        let states = (0..count).map(|_| KeyState::default()).collect();
+        KeySpace { prefix, states, next_sequence: AtomicU64::new(1), inserted: AtomicU64::new(0) }
     }
 
-    pub(crate) fn count(&self) -> u64 {
-        self.tracked.len() as u64
+    fn key(&self, index: u64) -> Key {
+        Key::new(format!("{}{index}", self.prefix)).expect("the key is short")
     }
 
-    fn key(&self, number: u64) -> Key {
-        Key::new(format!("{}{number}", self.prefix)).expect("it is short")
+    fn state(&self, index: u64) -> Option<&KeyState> {
+        self.states.get(usize::try_from(index).ok()?)
     }
 
-    fn tracked(&self, key: u64) -> Option<&Tracked> {
-        self.tracked.get(usize::try_from(key).ok()?)
-    }
-
-    pub(crate) async fn put(&self, worker: &mut Worker, key: u64, bytes: usize) {
-        self.write(worker, key, bytes, (Replaces::Current, WriteMode::Blind)).await;
-    }
-
-    async fn write(&self, worker: &mut Worker, key: u64, bytes: usize, replaces: (Replaces, WriteMode)) {
-        let number = self.next.fetch_add(1, Ordering::Relaxed);
-        let is_acknowledged = worker.write(self.key(key), Some(numbered(number, bytes)), replaces).await.is_some();
-        if let Some(tracked) = self.tracked(key) {
-            tracked.newest.store(if is_acknowledged { number } else { 0 }, Ordering::Relaxed);
-            // After a write without a response, the key is not written any more.
-            tracked.is_written.store(!is_acknowledged, Ordering::Relaxed);
+    /// Writes a value of `bytes` bytes, and unlocks the key if that succeeds.
+    pub(crate) async fn write(&self, worker: &mut Worker, index: u64, bytes: usize, context: WriteContext) {
+        let sequence = self.next_sequence.fetch_add(1, Ordering::Relaxed);
+        let result = worker.write(&self.key(index), Some(numbered_value(sequence, bytes)), context).await;
+        if let Some(state) = self.state(index) {
+            state.latest.store(if result.is_ok() { sequence } else { 0 }, Ordering::Relaxed);
+            state.is_locked.store(result.is_err(), Ordering::Relaxed);
         }
     }
 
-    /// The newest number that a read of the key must show, if it is known.
-    fn newest(&self, key: u64) -> Option<u64> {
-        Some(self.tracked(key)?.newest.load(Ordering::Relaxed)).filter(|number| 0 < *number)
+    /// Returns the sequence number that a read of the key should at least return, if it is known.
+    fn latest(&self, index: u64) -> Option<u64> {
+        match self.state(index)?.latest.load(Ordering::Relaxed) {
+            0 => None,
+            sequence => Some(sequence),
+        }
     }
 }
 
 impl Client {
-    pub(crate) fn new(load: &Arc<Ycsb>) -> Client {
-        let chooser = KeyGenerator::new(load.workload.distribution, load.workload.keys);
-        Client { load: Arc::clone(load), chooser }
+    pub(crate) fn new(config: &Arc<Ycsb>) -> Client {
+        let key_generator = KeyGenerator::new(config.workload.distribution, config.workload.keys);
+        Client { config: Arc::clone(config), key_generator }
     }
 
-    pub(super) async fn step(&mut self, worker: &mut Worker) -> bool {
-        let load = Arc::clone(&self.load);
-        let Ycsb { workload, keys } = &*load;
-        let (kind, bytes) = (workload.mix.choose(&mut worker.random), workload.value_bytes);
-        let claimed = if matches!(kind, OpKind::Put | OpKind::ReadModifyWrite) { self.claim(worker) } else { None };
-        match (kind, claimed) {
+    pub(super) async fn step(&mut self, worker: &mut Worker) {
+        let config = Arc::clone(&self.config);
+        let Ycsb { workload, keys } = &*config;
+        let kind = workload.mix.choose(&mut worker.rng);
+        let locked = if matches!(kind, OpKind::Put | OpKind::ReadModifyWrite) { self.lock_key(worker) } else { None };
+        match (kind, locked) {
             (OpKind::Insert, _) => {
-                let key = keys.count() + keys.inserted.fetch_add(1, Ordering::Relaxed);
-                keys.put(worker, key, bytes).await;
+                let index = keys.states.len() as u64 + keys.inserted.fetch_add(1, Ordering::Relaxed);
+                keys.write(worker, index, workload.value_bytes, WriteContext::BLIND).await;
             }
-            (OpKind::Delete, _) => unreachable!("the lab runs workloads with deletes only on bare connections"),
-            (OpKind::Put, Some(key)) => keys.put(worker, key, bytes).await,
-            (OpKind::ReadModifyWrite, Some(key)) => {
-                let read = worker.read(keys.key(key)).await;
-                let replaces = read.map(|(name, entry)| (Replaces::Context(name), WriteMode::from(&entry)));
-                keys.write(worker, key, bytes, replaces.unwrap_or((Replaces::Current, WriteMode::Blind))).await;
+            (OpKind::Delete, _) => unreachable!("the lab runs workloads with deletes only on raw connections"),
+            (OpKind::Put, Some(index)) => keys.write(worker, index, workload.value_bytes, WriteContext::BLIND).await,
+            (OpKind::ReadModifyWrite, Some(index)) => {
+                let context = worker.read(&keys.key(index)).await.map_or(WriteContext::BLIND, |(_, context)| context);
+                keys.write(worker, index, workload.value_bytes, context).await;
             }
-            // A write becomes a read if all chosen keys are being written.
+            // A write that finds no unlocked key becomes a read.
             (OpKind::Get | OpKind::Put | OpKind::ReadModifyWrite, _) => {
-                let key = self.chooser.next_key(workload.keys, &mut worker.random);
-                worker.next.newest = keys.newest(key);
-                worker.read(keys.key(key)).await;
+                let index = self.key_generator.next_key(workload.keys, &mut worker.rng);
+                worker.next.latest = keys.latest(index);
+                let _ = worker.read(&keys.key(index)).await;
             }
         }
-        true
     }
 
-    /// Chooses a key that no other client is writing, and reserves it.
-    fn claim(&mut self, worker: &mut Worker) -> Option<u64> {
-        let Ycsb { workload, keys } = &*self.load;
-        let mut tries = (0..TRIES).map(|_| self.chooser.next_key(workload.keys, &mut worker.random));
-        let is_free = |key: &u64| keys.tracked(*key).is_some_and(|key| !key.is_written.swap(true, Ordering::Relaxed));
-        tries.find(is_free)
+    /// Chooses a key that no other client is writing, and locks it.
+    fn lock_key(&mut self, worker: &mut Worker) -> Option<u64> {
+        let Ycsb { workload, keys } = &*self.config;
+        for _ in 0..MAX_LOCK_ATTEMPTS {
+            let index = self.key_generator.next_key(workload.keys, &mut worker.rng);
+            if keys.state(index).is_some_and(|state| !state.is_locked.swap(true, Ordering::Relaxed)) {
+                return Some(index);
+            }
+        }
+        None
     }
 }

@@ -47,7 +47,7 @@ pub(super) async fn run(
         recorder = HistoryRecorder::with_file(seed, &options.directory.join(format!("history-{}.jsonl", index + 1)))?;
     }
     recorder.samples = Some(vec![]);
-    recorder.credentials = Credentials { token: options.token.clone(), trust: options.tls.clone() };
+    recorder.credentials = Credentials { token: options.token.clone(), tls: options.tls.clone() };
     cluster.test_run.recorder.replace(recorder);
     let mut run =
         CaseRun { experiment, case, cluster, options, index, measure_start: now(), faults: RefCell::default() };

@@ -9,7 +9,6 @@ use sloop_cluster::event_log::EventLog;
 use sloop_cluster::local::ClusterConfig;
 use sloop_cluster::proxy::Delays;
 use sloop_cluster::{Error, Result, TestRun};
-use sloop_loadgen::workload::Rng;
 
 use super::RunOptions;
 use crate::experiment::{Case, ClusterCase, ClusterSpec, Delay, Experiment, RepairOrder, Setting};
@@ -45,19 +44,17 @@ impl<'a> ExperimentCluster<'a> {
         let path = options.directory.join(format!("nodes-{}", index + 1));
         fs::create_dir_all(&path)?;
         let setup = ClusterConfig {
-            program: options.program.clone(),
-            dir: path.clone(),
-            flags: flags(&experiment.cluster, &case.cluster),
             zones: experiment.cluster.zones.clone(),
-            link_delays: delays(case.cluster.links, 100.0),
+            link_delays: Some(delays(case.cluster.links, 100.0)),
+            seed: experiment.run.seed,
             has_slow_disks: experiment
                 .faults
                 .iter()
                 .any(|fault| fault.get_ref().slow_disk.is_some() || fault.get_ref().random),
+            ..ClusterConfig::new(options.program.clone(), path.clone(), flags(&experiment.cluster, &case.cluster))
         };
         let log = EventLog::create(&path, std::iter::empty(), progress)?;
-        let mut rng = Rng::new(experiment.run.seed);
-        let test_run = TestRun::new(setup, HistoryRecorder::new(experiment.run.seed), log, rng.split());
+        let test_run = TestRun::new(setup, HistoryRecorder::new(experiment.run.seed), log);
         let existing = options.addresses.clone();
         let directory = NodesDirectory { path, keep_logs: false };
         let nodes = ExperimentCluster { test_run, case: case.cluster.clone(), existing, preloaded: vec![], directory };

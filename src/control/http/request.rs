@@ -308,7 +308,12 @@ pub(super) fn put(headers: &HeaderMap, body: Bytes) -> Result<(Value, WriteOptio
         let reason = "the request has no body: send the value as the body (curl -d VALUE, curl -T FILE)";
         return Err(ApiError::malformed(reason));
     }
-    if !is_envelope(headers, &body) {
+    let media_type = media_type(headers);
+    if !is_envelope(media_type, &body) {
+        // This is often an envelope with a typo, which would otherwise be stored in place of the value.
+        if media_type.eq_ignore_ascii_case(JSON.as_bytes()) {
+            validate_json(&body)?;
+        }
         let value = Value::new(body).map_err(ServerError::from)?;
         return Ok((value, write_options(headers, &WriteRequest::default())?));
     }
@@ -396,11 +401,27 @@ fn decode_base64(what: &str, text: &str) -> Result<Vec<u8>> {
     BASE64.decode(text).map_err(|error| ApiError::malformed(format!("{what} is not base64: {error}")))
 }
 
+/// Returns the `Content-Type` without its parameters, or an empty slice if there is none.
+fn media_type(headers: &HeaderMap) -> &[u8] {
+    let content_type = headers.get(CONTENT_TYPE).map_or(&[][..], |header| header.as_bytes());
+    content_type.split(|&byte| byte == b';').next().unwrap_or_default().trim_ascii()
+}
+
+/// Checks that a value that was declared as JSON is one JSON document in UTF-8 (RFC 8259).
+fn validate_json(body: &[u8]) -> Result<()> {
+    let reason = match std::str::from_utf8(body).map(serde_json::from_str::<IgnoredAny>) {
+        Ok(Ok(_)) => return Ok(()),
+        Ok(Err(error)) => error.to_string(),
+        Err(error) => error.to_string(),
+    };
+    Err(ApiError::malformed(format!(
+        "the body is not valid JSON: {reason}. To store it as it is, send Content-Type: application/octet-stream"
+    )))
+}
+
 /// Returns whether the body of a PUT is the envelope: a JSON object with the member `valueBase64`, sent as JSON or
 /// without a content type of the user's choice.
-fn is_envelope(headers: &HeaderMap, body: &[u8]) -> bool {
-    let content_type = headers.get(CONTENT_TYPE).map_or(&[][..], |header| header.as_bytes());
-    let media_type = content_type.split(|&byte| byte == b';').next().unwrap_or_default().trim_ascii();
+fn is_envelope(media_type: &[u8], body: &[u8]) -> bool {
     if !["", JSON, FORM].iter().any(|allowed| media_type.eq_ignore_ascii_case(allowed.as_bytes())) {
         return false;
     }

@@ -295,7 +295,7 @@ fn curl_can_store_a_value_without_a_content_type() {
         assert_eq!(value(&node), body);
     }
     for content_type in [Some(form), None, Some(json_type), Some("Application/JSON; charset=utf-8")] {
-        for document in [r#"{"name":"ada"}"#, "{}", "[1]", "7", r#"{"a":{"valueBase64":"aGk="}}"#, "{not json"] {
+        for document in [r#"{"name":"ada"}"#, "{}", "[1]", "7", r#"{"a":{"valueBase64":"aGk="}}"#] {
             put(content_type, document.as_bytes()).ok();
             assert_eq!(value(&node), document.as_bytes(), "{content_type:?}");
         }
@@ -304,6 +304,11 @@ fn curl_can_store_a_value_without_a_content_type() {
         // An envelope with a misspelled field must not be stored as a value.
         let misspelled = put(content_type, br#"{"valueBase64":"aGk=","contxt":""}"#);
         assert_error(&misspelled, 400, "Content-Type: application/octet-stream");
+    }
+    for malformed in [br#"{valueBase64:"aGk="}"#.as_slice(), b"{} {}", b"\"\xff\"", b"\0", b""] {
+        assert_error(&put(Some(json_type), malformed), 400, "Content-Type: application/octet-stream");
+        put(Some(form), malformed).ok();
+        assert_eq!(value(&node), malformed);
     }
     for content_type in [RAW.1, "text/plain", "application/ld+json"] {
         put(Some(content_type), br#"{"valueBase64":"aGk="}"#).ok();

@@ -17,7 +17,7 @@ use sloop_protocol::causality::{CreatedVersion, Operation, OperationHash, Replac
 use sloop_protocol::ids::{Lsn, LogId};
 use sloop_protocol::io::{Append, Change, Hint};
 use sloop_protocol::merkle::LeafDelta;
-use sloop_store::keyspace::{hint_key, hint_prefix};
+use sloop_store::keyspace::{hint_key, HINT_PREFIX};
 use sloop_store::recovery::{CorruptPartitions, recover};
 use sloop_store::wal::log::{Log, WalConfig};
 use sloop_store::wal::record::{Record, BatchHeader};
@@ -95,7 +95,7 @@ type Hints = BTreeMap<Vec<u8>, Option<bool>>;
 fn hints(flush: &Flush) -> Hints {
     let mut hints = Hints::new();
     let put = |key: &[u8], value: Option<&[u8]>| {
-        if key.starts_with(&hint_prefix()) {
+        if key.starts_with(&HINT_PREFIX) {
             hints.insert(key.to_vec(), value.map(|value| value == [1]));
         }
         Ok::<_, Infallible>(())

@@ -76,7 +76,11 @@ impl LoadedOperations {
                     is_needed = true;
                 }
             }
-            if is_needed { &mut blocks.needed } else { &mut blocks.obsolete }.push(id);
+            if is_needed {
+                blocks.needed.push(id);
+            } else {
+                blocks.obsolete.push(id);
+            }
         }
         for entries in &mut by_core {
             entries.reverse();

@@ -1,17 +1,16 @@
-//! The store of one core, as a pure state machine. The engine decides what is read, written and kept in memory. The
-//! runtime does the disk I/O.
+//! The storage engine of one shard, as a pure state machine. It decides what to read, write and cache, and the runtime
+//! performs the disk I/O.
 //!
 //! ```text
-//!           append          next_write, on_written           next_flush                 on_flushed
-//!  shard ----------> queue ------------------------> memtable ------------> frozen flush ------------> LSM tree
-//!                   of the log
+//!           append             next_write, on_written           next_flush                on_flushed
+//!  shard ----------> WAL queue ----------------------> memtable -----------> frozen flush -----------> LSM tree
 //! ```
 //!
-//! Readers see the newest *durable* state of a key. The memtable has that state, or else the LSM tree. The shard keeps
-//! the newest *appended* state.
+//! Reads return a key's latest *durable* versions, from the memtable or, after a cache miss, from the LSM tree.
+//! Versions that are appended but not yet durable are tracked by the shard.
 //!
-//! The engine never serves a state that a durable one has replaced, even if a fetch began before and ends after. It
-//! never reuses a log segment before the LSM tree has all of its records.
+//! Invariants: the engine never returns versions that a durable write has replaced, even if a fetch races with that
+//! write, and it never recycles a WAL segment before all of its records are in the LSM tree.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -37,122 +36,124 @@ use crate::memtable::flush::{Flush, StoredVersions, UnflushedKey};
 
 mod admission;
 
-/// Age at which the memtable is flushed while the disk is full. Compaction can only act on deletes that are flushed.
+/// Age at which the memtable is flushed while the disk is full. Compaction frees space only for flushed deletes.
 const FLUSH_AGE_WHEN_FULL: Duration = Duration::from_secs(2);
 
-/// Limits of a core's store. `memory` is divided among the first three (docs/STORAGE.md).
+/// The limits of a shard's engine. The `memory` setting is divided among the first three (docs/STORAGE.md).
 #[derive(Clone, Copy, Debug)]
 pub struct EngineConfig {
-    /// Writes are refused while queue, memtable and frozen flush hold this many bytes together.
+    /// Writes are rejected while the WAL queue, the dirty entries and the frozen flush together use this many bytes.
     pub max_memtable_bytes: u64,
-    /// Writes are refused while the queue of the log holds this many bytes, because the disk does not keep up.
+    /// Writes are rejected while the WAL queue uses this many bytes, which means that the disk is not keeping up.
     pub max_queue_bytes: u64,
-    /// Bytes that the memtable may hold, with the clean entries that it caches. Dirty entries alone may take more.
+    /// Memory limit of the memtable in bytes, including cached entries. Dirty entries alone may exceed it.
     pub cache_bytes: u64,
-    /// A flush begins when the unflushed entries take this many bytes.
+    /// A flush starts when the unflushed entries use this many bytes.
     pub flush_bytes: u64,
-    /// A flush begins when the unflushed entries are this old, so that an idle node has little to replay.
+    /// A flush starts when the unflushed entries are this old, so that an idle node has little to replay.
     pub flush_age: Duration,
-    /// A flush begins after this many bytes of log, also if they overwrite only a few keys. A restart replays a few
-    /// times as much at most.
+    /// A flush starts after this many bytes of WAL, even if they overwrite only a few keys. Crash recovery replays at
+    /// most four times as much.
     pub max_log_bytes: u64,
-    /// Maximum number of replaced operations that the shard remembers. The LSM tree keeps at least as many.
+    /// Capacity of the shard's deduplication table. The LSM tree retains at least this many operations.
     pub dedup_capacity: u32,
-    /// Delay before a failed flush is tried again.
+    /// Delay before a failed flush is retried.
     pub retry_delay: Duration,
-    /// Ring of the cluster, which maps keys to partitions.
+    /// The ring, which maps keys to partitions.
     pub ring: Ring,
-    /// Random bits for the hash of the memtable. Clients must not know them.
+    /// Seed of the memtable's hash function. It must be secret, so that clients cannot choose colliding keys.
     pub seed: u64,
-    /// Settings of the write-ahead log.
+    /// The configuration of the write-ahead log.
     pub log: WalConfig,
 }
 
-/// Where a key's newest durable state is.
+/// The result of looking up a key's latest durable versions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Lookup {
-    /// In memory.
+    /// The versions are in memory.
     Found(Arc<VersionSet>),
-    /// Nowhere: the key has no set.
+    /// The key is known not to exist.
     Absent,
-    /// In the LSM tree. A fetch is already in flight, and its result answers this look-up too.
+    /// Cache miss. A fetch from the LSM tree is already in flight, and its result also answers this lookup.
     Fetching,
-    /// In the LSM tree. The caller fetches it, and reports with [`Engine::on_fetched`] or [`Engine::on_fetch_failed`].
+    /// Cache miss. The caller must fetch the key from the LSM tree, and then call [`Engine::on_fetched`] or
+    /// [`Engine::on_fetch_failed`].
     Fetch,
 }
 
-/// Numbers for the metrics of a core.
+/// A snapshot of an engine's gauges and counters, for metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct EngineStats {
-    /// Records in the queue of the log, with those of the log write in flight.
+    /// Records in the WAL queue, including those of the group commit in flight.
     pub queue_records: usize,
-    /// Bytes of memory that these records take.
+    /// Memory usage of those records, in bytes.
     pub queue_bytes: u64,
-    /// Keys, hints and blocks of operations in the memtable that no flush has taken yet.
+    /// Keys, hints and dedup blocks that are waiting for the next flush.
     pub memtable_keys: usize,
-    /// Bytes of memory that these entries take.
+    /// Memory usage of those entries, in bytes.
     pub memtable_bytes: u64,
-    /// Bytes of memory that the frozen flush takes.
+    /// Memory usage of the frozen flush, in bytes.
     pub frozen_bytes: u64,
-    /// Keys whose state is cached: the LSM tree has it too.
+    /// Clean keys in the read cache.
     pub cache_keys: usize,
-    /// Bytes of memory that cached keys take.
+    /// Memory usage of the read cache, in bytes.
     pub cache_bytes: u64,
-    /// Look-ups that memory answered, since the start.
+    /// Lookups served from memory since startup.
     pub cache_hits: u64,
-    /// Look-ups that needed the LSM tree, since the start.
+    /// Lookups that needed the LSM tree since startup.
     pub cache_misses: u64,
-    /// Bytes of log that a restart would replay.
+    /// Bytes of WAL that crash recovery would replay.
     pub log_bytes: u64,
-    /// Segments that hold records.
+    /// WAL segments that contain records.
     pub segments_used: usize,
-    /// Segments that are ready for use.
+    /// WAL segments that are ready for use.
     pub segments_spare: usize,
-    /// Records in the last log write.
+    /// Records in the last group commit.
     pub batch_records: usize,
-    /// Bytes of the last log write.
+    /// Size of the last group commit, in bytes.
     pub batch_bytes: usize,
-    /// Log writes that have succeeded, since the start.
+    /// Successful group commits since startup.
     pub writes: u64,
-    /// Fetches in flight.
+    /// Reads from the LSM tree that are in flight.
     pub fetches: usize,
 }
 
-/// The store of one core.
+/// The storage engine of one shard: its WAL, its memtable and its Merkle trees.
 pub struct Engine {
     config: EngineConfig,
     log: Wal,
     memtable: Memtable,
     dedup_blocks: StoredBlocks,
-    /// Merkle trees of all durable data of the core.
+    /// The Merkle trees of the shard's durable data.
     merkle_trees: MerkleTrees,
-    /// Partitions whose Merkle tree was wrong and is corrected. The value is the XOR of the wrong root and the right
-    /// one.
+    /// Partitions whose Merkle tree has been corrected, each with the XOR of the wrong root and the right one.
     corrected_trees: BTreeMap<Partition, u64>,
-    /// The partitions of `corrected_trees` whose tree is in no flush yet.
+    /// The partitions in `corrected_trees` whose correction has not been flushed yet.
     unflushed_trees: BTreeSet<Partition>,
-    /// The time of the garbage collection clock, which every flush stores, and whether it needs a flush of its own.
+    /// The time of the garbage collection clock, which every flush stores.
     clock: Option<WallTime>,
+    /// Whether the clock must be flushed even if nothing else is.
     is_clock_due: bool,
-    /// Partitions that take no writes, because the next start will leave them out.
+    /// Partitions that reject writes, because the salvage at the next startup will drop them.
     corrupt_partitions: BTreeSet<Partition>,
-    /// This core's share of the disk space that puts may still use, in bytes.
+    /// This shard's share of the disk space that puts may still use, in bytes.
     headroom: u64,
     /// When the engine first saw unflushed entries in the memtable.
     unflushed_since: Option<Instant>,
-    /// Whether the next flush starts as soon as possible, whatever its size.
+    /// Whether the next flush should start as soon as possible, regardless of its size.
     is_flush_urgent: bool,
     frozen: Option<FrozenFlush>,
     cache_hits: u64,
     cache_misses: u64,
-    /// Fetches in flight. True if a newer state of the key became durable since the fetch began.
+    /// Fetches in flight, each with whether a write to the key has made its result stale.
     fetches: BTreeMap<Key, bool>,
-    /// The last record that the LSM tree has.
+    /// The last record that is in the LSM tree.
     flushed_lsn: Lsn,
-    /// A flush begins as soon as possible while `position` is below this record.
+    /// Flushes start as soon as possible while `flushed_lsn` is below this record.
     checkpoint_lsn: Lsn,
-    /// Bytes of log since the last freeze, and bytes of log that the frozen flush covers.
+    /// Bytes of WAL written since the last freeze.
     log_bytes: u64,
+    /// Bytes of WAL that the frozen flush covers.
     log_bytes_frozen: u64,
     batch_records: usize,
     batch_bytes: usize,
@@ -171,8 +172,8 @@ enum FlushState {
 }
 
 impl Engine {
-    /// Creates the store of a core with an empty log. The LSM tree must have everything of earlier logs. `merkle_trees`
-    /// are those of the core's partitions.
+    /// Creates an engine with an empty WAL. All earlier WALs must have been flushed to the LSM tree. `merkle_trees` are
+    /// those of the shard's partitions.
     pub fn new(config: EngineConfig, spares: Vec<SpareSegment>, merkle_trees: MerkleTrees) -> Engine {
         assert!(config.flush_bytes <= config.max_memtable_bytes, "a flush fits into the memtable");
         Engine {
@@ -203,8 +204,8 @@ impl Engine {
         }
     }
 
-    /// Makes this core delete the blocks of replaced operations that earlier starts have written. Obsolete ones are
-    /// deleted at once, so that they do not pile up on a node that keeps restarting.
+    /// Makes this shard responsible for deleting the dedup blocks of earlier boots. Obsolete ones are deleted
+    /// immediately, so that they do not pile up on a node that keeps restarting.
     pub fn inherit_dedup_blocks(&mut self, now: Instant, blocks: InheritedBlocks) {
         for block in self.dedup_blocks.inherit(now, blocks) {
             self.memtable.delete_dedup_block(block);
@@ -212,15 +213,15 @@ impl Engine {
         }
     }
 
-    /// Loads what look-ups of the first [`MAX_PREFETCH`] keys will read into the CPU caches. Changes no state.
+    /// Prefetches the entries of the first [`MAX_PREFETCH`] keys into the CPU caches.
     pub fn prefetch<'a>(&self, keys: impl Iterator<Item = &'a Key>) {
         self.memtable.prefetch(keys);
     }
 
-    /// Returns where the newest durable state of a key is.
+    /// Looks up a key's latest durable versions, and registers a fetch on a cache miss.
     pub fn lookup(&mut self, key: &Key) -> Lookup {
-        if let Cached::Hit(set) = self.get(key) {
-            return lookup_result(set);
+        if let Cached::Hit(versions) = self.get(key) {
+            return lookup_result(versions);
         }
         self.cache_misses += 1;
         if self.fetches.contains_key(key) {
@@ -230,46 +231,46 @@ impl Engine {
         Lookup::Fetch
     }
 
-    /// Ends a fetch: the LSM tree had `found`. Returns the newest durable state, which may be newer than `found`.
-    /// Returns [`Lookup::Fetch`] if only the LSM tree has that state by now: the caller fetches the key again.
+    /// Completes a fetch that read `found` from the LSM tree, and returns the key's latest durable versions. If a write
+    /// made `found` stale and has itself been evicted, returns [`Lookup::Fetch`] and the caller must fetch again.
     ///
     /// # Panics
-    /// If no fetch of the key is in flight.
+    /// Panics if no fetch of the key is in flight.
     pub fn on_fetched(&mut self, key: Key, found: Option<Arc<VersionSet>>) -> Lookup {
-        let overtaken = self.fetches.remove(&key).expect("a fetch that ends was in flight");
-        if !overtaken {
+        let is_stale = self.fetches.remove(&key).expect("the fetch is in flight");
+        if !is_stale {
             self.memtable.cache(&key, found.as_ref());
             return lookup_result(found);
         }
         self.lookup(&key)
     }
 
-    /// Ends a failed fetch. The next look-up of the key asks for another one.
+    /// Cancels a failed fetch, so that the next lookup of the key starts a new one.
     pub fn on_fetch_failed(&mut self, key: &Key) {
         self.fetches.remove(key);
     }
 
-    /// Whether a log write has failed. Records that are appended after that are dropped, and count as failed.
+    /// Returns whether a WAL write has failed. Records appended after that are dropped and count as failed.
     pub fn wal_failed(&self) -> bool {
         self.log.has_failed()
     }
 
-    /// Adds a record to the queue of the log.
+    /// Adds a record to the WAL queue.
     pub fn append(&mut self, append: Append) {
         self.log.append(append);
     }
 
-    /// Returns the next group commit, unless a log write is in flight. `life` draws 64 random bits. The caller writes
-    /// the bytes, and reports with [`Engine::on_written`] or [`Engine::on_write_failed`].
-    pub fn next_write(&mut self, life: impl FnOnce() -> SegmentSalt) -> Option<WalWrite> {
-        let write = self.log.next_write(life)?;
+    /// Returns the next group commit, unless one is in flight. `new_salt` must return random bits. The caller writes
+    /// the bytes durably, and then calls [`Engine::on_written`] or [`Engine::on_write_failed`].
+    pub fn next_write(&mut self, new_salt: impl FnOnce() -> SegmentSalt) -> Option<WalWrite> {
+        let write = self.log.next_write(new_salt)?;
         self.batch_records = write.records;
         self.batch_bytes = write.bytes.len();
         Some(write)
     }
 
-    /// Ends a log write: its records are durable, and readers see them. Returns the last of these records. Takes the
-    /// write back to reuse its buffer.
+    /// Completes a group commit and makes its records visible to readers. Returns the LSN of the last one. Takes
+    /// `write` back to reuse its buffer.
     pub fn on_written(&mut self, write: WalWrite) -> Lsn {
         self.log_bytes += write.bytes.len() as u64;
         self.writes += 1;
@@ -277,29 +278,31 @@ impl Engine {
         self.apply_deltas(&appends);
         for group in appends.chunks(MAX_PREFETCH) {
             self.memtable.prefetch(group.iter().map(|append| &append.key));
-            group.iter().for_each(|append| self.apply(append));
+            for append in group {
+                self.apply(append);
+            }
         }
         through
     }
 
-    /// Ends a failed log write. All queued records fail, and the log is never written again. Durable data stays
-    /// readable, and is still flushed.
+    /// Fails a group commit and all queued records. The WAL is never written again, but durable data remains readable
+    /// and is still flushed.
     pub fn on_write_failed(&mut self) {
         self.log.on_write_failed();
     }
 
-    /// Whether records wait for the log, or are being written.
+    /// Returns whether any records are queued or being written.
     pub fn is_writing(&self) -> bool {
-        0 < self.log.queued()
+        self.log.queued() > 0
     }
 
-    /// Whether [`Engine::next_segment`] returns a segment.
+    /// Returns whether [`Engine::next_segment`] would return a request.
     pub fn needs_segment(&self, now: Instant) -> bool {
         self.log.needs_segment(now)
     }
 
-    /// Returns a log segment to create now. The caller reports with [`Engine::on_segment_ready`] or
-    /// [`Engine::on_segment_failed`].
+    /// Returns a request for a new WAL segment, if one is needed. The caller creates it, and then calls
+    /// [`Engine::on_segment_ready`] or [`Engine::on_segment_failed`].
     pub fn next_segment(&mut self, now: Instant) -> Option<SegmentRequest> {
         self.log.next_segment(now)
     }
@@ -309,13 +312,13 @@ impl Engine {
         self.log.on_segment_ready(spare);
     }
 
-    /// Notes that the segment could not be created. Writes are refused until there is a free segment.
+    /// Records that the segment could not be created. Writes are rejected until a spare segment is available.
     pub fn on_segment_failed(&mut self, now: Instant, error: DiskError) {
         self.log.on_segment_failed(now, error);
     }
 
-    /// Returns the next flush if one is due and none is in flight. The runtime calls this at every turn. It writes the
-    /// flush to the LSM tree, and reports with [`Engine::on_flushed`] or [`Engine::on_flush_failed`].
+    /// Returns the next flush if one is due and none is in flight. The event loop calls this on every iteration, writes
+    /// the flush to the LSM tree, and then calls [`Engine::on_flushed`] or [`Engine::on_flush_failed`].
     pub fn next_flush(&mut self, now: Instant) -> Option<Arc<Flush>> {
         self.memtable.evict(0);
         while let Some(block) = self.dedup_blocks.pop_obsolete(now) {
@@ -325,10 +328,10 @@ impl Engine {
             self.unflushed_since = Some(now);
         }
         let Some(frozen) = &mut self.frozen else {
-            return self.is_flush_due(now).then(|| self.freeze(now));
+            return if self.is_flush_due(now) { Some(self.freeze(now)) } else { None };
         };
         match frozen.state {
-            FlushState::Failed { until, .. } if until <= now => {
+            FlushState::Failed { until, .. } if now >= until => {
                 frozen.state = FlushState::InFlight;
                 Some(frozen.flush.clone())
             }
@@ -336,29 +339,30 @@ impl Engine {
         }
     }
 
-    /// Makes the engine flush everything that is durable now, whatever its size. The LSM tree has it when
-    /// [`Engine::flushed_lsn`] reaches the returned record.
+    /// Requests a flush of everything that is durable now. The checkpoint is complete when [`Engine::flushed_lsn`]
+    /// reaches the returned LSN.
     pub fn checkpoint(&mut self) -> Lsn {
         self.checkpoint_lsn = self.log.durable_lsn();
         self.checkpoint_lsn
     }
 
-    /// The last durable record.
+    /// Returns the LSN of the last durable record.
     pub fn durable_lsn(&self) -> Lsn {
         self.log.durable_lsn()
     }
 
-    /// The last record that the LSM tree has.
+    /// Returns the LSN of the last record that is in the LSM tree.
     pub fn flushed_lsn(&self) -> Lsn {
         self.flushed_lsn
     }
 
-    /// Ends a flush: the LSM tree has it durably. Nobody may read the sets of the flush from now on.
+    /// Completes a flush that the LSM tree has fsynced, and recycles the WAL segments that it covers. The flush must
+    /// not be read afterwards.
     ///
     /// # Panics
-    /// If no flush is in flight.
+    /// Panics if no flush is in flight.
     pub fn on_flushed(&mut self) {
-        let FrozenFlush { flush, .. } = self.frozen.take().expect("a flush that ends was in flight");
+        let FrozenFlush { flush, .. } = self.frozen.take().expect("a flush is in flight");
         let (_, position) = flush.position().expect("a frozen flush has a position");
         self.flushed_lsn = position;
         self.log_bytes_frozen = 0;
@@ -366,28 +370,28 @@ impl Engine {
         self.memtable.on_flushed();
     }
 
-    /// Ends a failed flush. The engine returns the same flush again after [`EngineConfig::retry_delay`].
+    /// Records a failed flush, which is retried after [`EngineConfig::retry_delay`].
     ///
     /// # Panics
-    /// If no flush is in flight.
+    /// Panics if no flush is in flight.
     pub fn on_flush_failed(&mut self, now: Instant, error: DiskError) {
-        let frozen = self.frozen.as_mut().expect("a flush that ends was in flight");
+        let frozen = self.frozen.as_mut().expect("a flush is in flight");
         let until = now + self.config.retry_delay;
         frozen.state = FlushState::Failed { error, until };
     }
 
-    /// Returns the sets that the LSM tree may lack for a page of a scan, by key: all of them, or enough to fill the
-    /// page. A key without a set is to be deleted from the LSM tree.
+    /// Returns the unflushed keys that a scan covers, sorted by key, up to one page. A key without versions is a
+    /// deletion.
     ///
-    /// Call this *before* reading the LSM tree. Then a key that is flushed in between appears in both, and never in
-    /// neither.
+    /// Call this *before* reading the LSM tree, so that a key that is flushed in between is seen twice rather than
+    /// missed.
     pub fn scan_unflushed(&mut self, scan: &Scan) -> Vec<UnflushedKey> {
         let frozen = self.frozen.as_ref().map(|frozen| &*frozen.flush);
         let mut page = Scanner::new(scan.mode.clone());
         let mut newer = Vec::new();
-        for state in self.memtable.scan_dirty(scan, frozen) {
-            let is_full = page.push(state.key.clone(), state.versions.clone()).is_break();
-            newer.push(state);
+        for unflushed in self.memtable.scan_dirty(scan, frozen) {
+            let is_full = page.push(unflushed.key.clone(), unflushed.versions.clone()).is_break();
+            newer.push(unflushed);
             if is_full {
                 break;
             }
@@ -395,7 +399,7 @@ impl Engine {
         newer
     }
 
-    /// Whether a scan is for a listing of a partition without keys, so that its page is empty without any read.
+    /// Returns whether a scan lists an empty partition, and therefore needs no disk read.
     pub fn is_empty_listing(&self, scan: &Scan) -> bool {
         matches!(scan.mode, ScanMode::WithoutValues { .. })
             && self.merkle_trees.tree(scan.partition).is_none_or(MerkleTree::is_empty)
@@ -407,23 +411,26 @@ impl Engine {
         QueueRead::new(range, std::iter::once(&self.unflushed().queues).chain(frozen))
     }
 
-    /// Makes the next flush store the time of the garbage collection clock. With `flush`, that flush is due now.
+    /// Makes the next flush store the time of the garbage collection clock. If `flush` is true, it is due now.
     pub fn save_clock(&mut self, time: WallTime, flush: bool) {
         self.clock = Some(time);
         self.is_clock_due |= flush;
     }
 
-    /// The last time of [`Engine::save_clock`], which the LSM tree may lack.
+    /// Returns the time last passed to [`Engine::save_clock`], which may not have been flushed yet.
     pub fn clock(&self) -> Option<WallTime> {
         self.clock
     }
 
-    /// The LSM tree has `stored` as the Merkle tree of a partition, but the tree of its sets is `found`. Corrects the
-    /// tree in memory, which may have grown since, and in the LSM tree with the next flush. Returns false for a
-    /// second report of the same mistake: it may be from before that flush, and another correction would be wrong.
+    /// Corrects a partition's Merkle tree after a scrub found that the tree computed from the data (`found`) differs
+    /// from the `stored` one. The difference is applied in memory, preserving later writes, and persisted by the next
+    /// flush.
+    ///
+    /// Returns false for a repeated report of the same difference, which may predate that flush and must not be applied
+    /// twice.
     pub fn correct_merkle_tree(&mut self, partition: Partition, stored: &MerkleTree, found: &MerkleTree) -> bool {
-        let mistake = stored.summary().root ^ found.summary().root;
-        let is_new = self.corrected_trees.insert(partition, mistake) != Some(mistake);
+        let difference = stored.summary().root ^ found.summary().root;
+        let is_new = self.corrected_trees.insert(partition, difference) != Some(difference);
         if is_new {
             self.merkle_trees.correct(partition, stored, found);
             self.unflushed_trees.insert(partition);
@@ -431,17 +438,17 @@ impl Engine {
         is_new
     }
 
-    /// Number of keys and tombstones, and bytes, of all durable data of the core.
+    /// Returns the number of keys, tombstones and bytes in the shard's durable data.
     pub fn summary(&self) -> PartitionSummary {
         self.merkle_trees.total()
     }
 
-    /// The same for each partition that holds any data.
+    /// Returns the same totals for each non-empty partition.
     pub fn partition_summaries(&self) -> impl Iterator<Item = (Partition, PartitionSummary)> {
         self.merkle_trees.iter().map(|(partition, tree)| (partition, tree.summary()))
     }
 
-    /// Numbers for the metrics.
+    /// Returns the current values of the engine's metrics.
     pub fn stats(&self) -> EngineStats {
         let clean = self.memtable.clean();
         let (segments_used, segments_spare) = self.log.segments();
@@ -472,44 +479,45 @@ impl Engine {
     /// Applies the leaf deltas of records to the Merkle trees, in one loop, so that their cache misses overlap.
     fn apply_deltas(&mut self, appends: &[Append]) {
         for append in appends {
-            if let Some(shift) = append.mutation.leaf_delta() {
-                self.merkle_trees.apply_delta(self.config.ring, &append.key, shift);
+            if let Some(leaf_delta) = append.mutation.leaf_delta() {
+                self.merkle_trees.apply_delta(self.config.ring, &append.key, leaf_delta);
             }
         }
     }
 
     /// Makes a durable record visible to readers.
-    fn apply(&mut self, Append { lsn: id, key, mutation: change }: &Append) {
-        self.memtable.add_operations(BlockId { log: self.config.log.id, lsn: *id }, key, change.replaced());
-        match change {
-            Mutation::Merge { merged: state, leaf_delta: shift, .. } => self.apply_versions(key, Some(state), *shift),
-            Mutation::Remove { leaf_delta: shift } => self.apply_versions(key, None, *shift),
+    fn apply(&mut self, Append { lsn, key, mutation }: &Append) {
+        self.memtable.add_operations(BlockId { log: self.config.log.id, lsn: *lsn }, key, mutation.replaced());
+        match mutation {
+            Mutation::Merge { merged, leaf_delta, .. } => self.apply_versions(key, Some(merged), *leaf_delta),
+            Mutation::Remove { leaf_delta } => self.apply_versions(key, None, *leaf_delta),
             Mutation::Replaced(_) => {}
             Mutation::Hint(hint) => self.memtable.add_hint(key, *hint),
             Mutation::HintDelivered { target } => self.memtable.delete_hint(key, *target),
         }
     }
 
-    /// Makes a durable state of a key visible to readers.
-    fn apply_versions(&mut self, key: &Key, state: Option<&Arc<VersionSet>>, shift: LeafDelta) {
-        if let Some(overtaken) = self.fetches.get_mut(key) {
-            *overtaken = true;
+    /// Makes a key's new durable versions visible to readers, and invalidates any fetch of it.
+    fn apply_versions(&mut self, key: &Key, versions: Option<&Arc<VersionSet>>, leaf_delta: LeafDelta) {
+        if let Some(is_stale) = self.fetches.get_mut(key) {
+            *is_stale = true;
         }
-        self.memtable.requeue(key, shift, state.map(Arc::as_ref));
-        self.memtable.put(key, state);
+        self.memtable.requeue(key, leaf_delta, versions.map(Arc::as_ref));
+        self.memtable.put(key, versions);
     }
 
     fn is_flush_due(&self, now: Instant) -> bool {
-        let age_max = if self.is_out_of_space() { FLUSH_AGE_WHEN_FULL } else { self.config.flush_age };
-        let old = self.unflushed_since.is_some_and(|since| age_max <= now.since(since));
-        // If no segment can be created, a flush makes room: it frees the segments that it covers.
-        let cramped = self.log.segment_failure() == Some(DiskError::Full) && !self.unflushed().is_empty();
-        old || cramped
+        let max_age = if self.is_out_of_space() { FLUSH_AGE_WHEN_FULL } else { self.config.flush_age };
+        let is_old = self.unflushed_since.is_some_and(|since| now.since(since) >= max_age);
+        // If no segment can be created, a flush helps by recycling the segments that it covers.
+        let needs_segments = self.log.segment_failure() == Some(DiskError::Full) && !self.unflushed().is_empty();
+        is_old
+            || needs_segments
             || self.is_flush_urgent
             || !self.unflushed_trees.is_empty()
             || self.is_clock_due
-            || self.config.flush_bytes <= self.unflushed().bytes()
-            || self.max_log_bytes() <= self.log_bytes
+            || self.unflushed().bytes() >= self.config.flush_bytes
+            || self.log_bytes >= self.max_log_bytes()
             || self.flushed_lsn < self.checkpoint_lsn
     }
 
@@ -518,10 +526,8 @@ impl Engine {
         let changed: BTreeSet<Partition> =
             flush.partitions().chain(std::mem::take(&mut self.unflushed_trees)).collect();
         for partition in changed {
-            flush.put_merkle_tree(
-                partition,
-                self.merkle_trees.tree(partition).expect("a partition with changed sets has a Merkle tree"),
-            );
+            let tree = self.merkle_trees.tree(partition).expect("a modified partition has a Merkle tree");
+            flush.put_merkle_tree(partition, tree);
         }
         for (block, operations) in flush.dedup_blocks() {
             self.dedup_blocks.push(now, block, operations);
@@ -551,9 +557,9 @@ impl Engine {
 impl LocalStore for Engine {
     #[inline]
     fn get(&mut self, key: &Key) -> Cached {
-        let held = self.memtable.get(key);
-        self.cache_hits += u64::from(matches!(held, Cached::Hit(_)));
-        held
+        let cached = self.memtable.get(key);
+        self.cache_hits += u64::from(matches!(cached, Cached::Hit(_)));
+        cached
     }
 
     #[inline]
@@ -561,7 +567,7 @@ impl LocalStore for Engine {
         &self.merkle_trees
     }
 
-    /// Deletes may use the reserve of the disk.
+    /// Deletes are admitted even on a full disk, because they may use the reserve.
     fn admit_to(
         &self,
         partition: impl FnOnce() -> Partition,
@@ -576,8 +582,8 @@ impl LocalStore for Engine {
     }
 }
 
-fn lookup_result(set: StoredVersions) -> Lookup {
-    set.map_or(Lookup::Absent, Lookup::Found)
+fn lookup_result(versions: StoredVersions) -> Lookup {
+    versions.map_or(Lookup::Absent, Lookup::Found)
 }
 
 #[cfg(test)]

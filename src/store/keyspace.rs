@@ -38,6 +38,19 @@ const DEDUP: u8 = b'o';
 const MERKLE: u8 = b't';
 const QUEUE: u8 = b'x';
 
+/// The prefix of all hints.
+pub const HINT_PREFIX: [u8; 1] = [HINT];
+/// The prefix of all user data.
+pub const DATA_PREFIX: [u8; 1] = [DATA];
+/// The prefix of the metadata entries, which [`FlushedPositions::decode_entry`] reads.
+pub const META_PREFIX: [u8; 1] = [META];
+/// The prefix of all dedup blocks.
+pub const DEDUP_PREFIX: [u8; 1] = [DEDUP];
+/// The prefix of all Merkle trees.
+pub const MERKLE_PREFIX: [u8; 1] = [MERKLE];
+/// The prefix of all garbage collection queues.
+pub const QUEUE_PREFIX: [u8; 1] = [QUEUE];
+
 const CLOCK: &[u8] = b"clock";
 const CLOSED_BELOW: &[u8] = b"closed-below";
 const POSITION: &[u8] = b"position";
@@ -119,16 +132,6 @@ pub fn put_data_key(out: &mut Vec<u8>, partition: Partition, name: &[u8]) {
     out.extend_from_slice(name);
 }
 
-/// Returns the prefix of all user data.
-pub const fn data_prefix() -> [u8; 1] {
-    [DATA]
-}
-
-/// Returns the prefix of all hints.
-pub const fn hint_prefix() -> [u8; 1] {
-    [HINT]
-}
-
 /// Returns the LSM key of a hint. Hints sort by target node, so that those for one node are adjacent.
 pub fn hint_key(partition_key: &PartitionKey, target: NodeId) -> Vec<u8> {
     let name = partition_key.key.as_bytes();
@@ -176,16 +179,6 @@ fn parse_hint_key(key: &[u8]) -> Option<(PartitionKey, NodeId)> {
     let partition_key =
         PartitionKey { partition: Partition(u16::from_be_bytes(*partition)), key: Key::new(name).ok()? };
     Some((partition_key, NodeId(u64::from_be_bytes(*target))))
-}
-
-/// Returns the prefix of the metadata entries, which [`FlushedPositions::decode_entry`] reads.
-pub const fn meta_prefix() -> [u8; 1] {
-    [META]
-}
-
-/// Returns the prefix of all dedup blocks.
-pub const fn dedup_prefix() -> [u8; 1] {
-    [DEDUP]
 }
 
 /// Encoded size of one operation in a dedup block, in bytes.
@@ -237,11 +230,6 @@ fn parse_block_id(key: &[u8]) -> Option<BlockId> {
     Some(BlockId { log, lsn: Lsn(u64::from_be_bytes(lsn.try_into().ok()?)) })
 }
 
-/// Returns the prefix of all Merkle trees.
-pub const fn merkle_prefix() -> [u8; 1] {
-    [MERKLE]
-}
-
 /// Encodes a partition's Merkle tree as an LSM key and value.
 pub fn merkle_entry(partition: Partition, tree: &MerkleTree) -> (Vec<u8>, Vec<u8>) {
     let summary = tree.summary();
@@ -276,11 +264,6 @@ fn get_merkle_tree(from: &mut Reader) -> Result<MerkleTree, DecodeError> {
         *leaf = from.u64("leaf")?;
     }
     Ok(MerkleTree::from_parts(PartitionSummary { root: 0, keys, tombstones, expiring, bytes }, leaves))
-}
-
-/// Returns the prefix of all garbage collection queues.
-pub const fn queue_prefix() -> [u8; 1] {
-    [QUEUE]
 }
 
 /// Returns the LSM key of a garbage collection queue entry.
@@ -342,7 +325,7 @@ pub fn position_entry(log: LogId, position: Lsn) -> (Vec<u8>, Vec<u8>) {
 }
 
 impl FlushedPositions {
-    /// Updates the positions from an entry under [`meta_prefix`]. Entries with unknown names are ignored.
+    /// Updates the positions from an entry under [`META_PREFIX`]. Entries with unknown names are ignored.
     ///
     /// # Errors
     /// Returns [`KeyspaceError::Value`] if the value cannot be decoded.

@@ -260,7 +260,7 @@ mod tests {
         let records = log.map(|mutation| shard.append("a", mutation));
 
         let flush = recover_with(&records.each_ref(), |_| panic!("reads versions"), |_| panic!("reads a Merkle tree"));
-        let hints = entries_under(&flush.unwrap(), keyspace::hint_prefix());
+        let hints = entries_under(&flush.unwrap(), keyspace::HINT_PREFIX);
         let key = |target| keyspace::hint_key(&PartitionKey::of(ring(), &key("a")), target);
         assert_eq!(hints, [(key(one), Some(vec![1])), (key(two), None)]);
     }
@@ -281,7 +281,7 @@ mod tests {
             let append = Append { mutation, ..overwrite.clone() };
             assert_eq!(append.needs_earlier_records(), !is_full_state);
             let flush = recover_with(&[&first, &append], |_| Ok(None), |_| Ok(None)).unwrap();
-            let operations = entries_under(&flush, keyspace::dedup_prefix()).into_iter();
+            let operations = entries_under(&flush, keyspace::DEDUP_PREFIX).into_iter();
             let blocks = operations.map(|(key, value)| keyspace::decode_dedup_block(&key, &value.unwrap()).unwrap());
             let found = blocks.flat_map(|block| block.operations).map(|operation| operation.replacement);
             let operation = versions_of(&first).as_slice()[0].operation().unwrap().hash();
@@ -344,7 +344,7 @@ mod tests {
 
         let read_merkle_tree = |partition| Ok(stored.tree(partition).cloned());
         let flush = recover_with(&[&b, &overwrite], |_| Ok(None), read_merkle_tree).unwrap();
-        let trees = entries_under(&flush, keyspace::merkle_prefix()).into_iter();
+        let trees = entries_under(&flush, keyspace::MERKLE_PREFIX).into_iter();
         let trees: Vec<_> =
             trees.map(|(key, value)| keyspace::decode_merkle_tree(&key, &value.unwrap()).unwrap()).collect();
         let expected: Vec<_> = expected.iter().map(|(partition, tree)| (partition, tree.clone())).collect();

@@ -229,7 +229,7 @@ impl Lsm {
     /// Fails on an I/O error or a corrupt entry.
     pub fn flushed_positions(&self) -> Result<FlushedPositions, LsmError> {
         let mut positions = FlushedPositions::default();
-        for entry in self.data.prefix(keyspace::meta_prefix()) {
+        for entry in self.data.prefix(keyspace::META_PREFIX) {
             let (key, value) = self.read_entry(entry)?;
             positions.decode_entry(&key, &value).map_err(|cause| self.entry_error(cause))?;
         }
@@ -254,7 +254,7 @@ impl Lsm {
     /// Fails on an I/O error or a corrupt entry.
     pub fn merkle_trees(&self) -> Result<MerkleTrees, LsmError> {
         let mut merkle_trees = MerkleTrees::default();
-        for (partition, tree) in self.collect_entries(keyspace::merkle_prefix(), keyspace::decode_merkle_tree)? {
+        for (partition, tree) in self.collect_entries(keyspace::MERKLE_PREFIX, keyspace::decode_merkle_tree)? {
             merkle_trees.insert(partition, tree);
         }
         Ok(merkle_trees)
@@ -266,7 +266,7 @@ impl Lsm {
     /// Fails on an I/O error or a corrupt entry.
     pub fn load_dedup_blocks(&self, shards: ShardMap, capacity: u32) -> Result<LoadedOperations, LsmError> {
         let mut ids = Vec::new();
-        for entry in self.data.prefix(keyspace::dedup_prefix()) {
+        for entry in self.data.prefix(keyspace::DEDUP_PREFIX) {
             let key = entry.key().map_err(|cause| self.read_error(cause))?;
             ids.push(keyspace::decode_block_id(&key).map_err(|cause| self.entry_error(cause))?);
         }
@@ -283,7 +283,7 @@ impl Lsm {
     /// # Errors
     /// Fails on an I/O error or a corrupt entry.
     pub fn hints(&self) -> Result<Vec<(PartitionKey, Hint)>, LsmError> {
-        self.collect_entries(keyspace::hint_prefix(), keyspace::decode_hint)
+        self.collect_entries(keyspace::HINT_PREFIX, keyspace::decode_hint)
     }
 
     /// Returns the size of the tree without reading data.
@@ -365,7 +365,7 @@ impl Lsm {
     /// Iterates over a snapshot of all keys and their versions, ordered by partition and key.
     pub fn snapshot(&self) -> impl Iterator<Item = Result<(PartitionKey, VersionSet), LsmError>> + use<> {
         let lsm = self.clone();
-        let entries = self.database.snapshot().prefix(&self.data, keyspace::data_prefix());
+        let entries = self.database.snapshot().prefix(&self.data, keyspace::DATA_PREFIX);
         entries.filter_map(move |entry| lsm.read_versions(entry).transpose())
     }
 

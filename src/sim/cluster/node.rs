@@ -196,7 +196,7 @@ impl Node {
         for (n, spare) in spares.enumerate() {
             of_core[n % usize::from(self.cores.count)].push(spare);
         }
-        let blocks = self.kept(keyspace::dedup_prefix(), keyspace::decode_dedup_block);
+        let blocks = self.kept(keyspace::DEDUP_PREFIX, keyspace::decode_dedup_block);
         let mut blocks: BTreeMap<_, _> = blocks.into_iter().map(|block| (block.id, block.operations)).collect();
         let ids: Vec<_> = blocks.keys().copied().collect();
         let mut operations =
@@ -267,7 +267,7 @@ impl Node {
             let set = tree.get(&place).expect("flushed sets can be read");
             (place.key, set.expect("the tree has listed this key"))
         };
-        let hints = self.kept(keyspace::hint_prefix(), keyspace::decode_hint);
+        let hints = self.kept(keyspace::HINT_PREFIX, keyspace::decode_hint);
         let hints = hints.into_iter().map(|(place, hint)| (place.key, hint)).collect();
         RecoveredState {
             data: tree.keys().into_iter().map(read).collect(),

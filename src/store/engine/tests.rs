@@ -8,7 +8,7 @@ use super::*;
 use crate::fixtures::{
     TestShard, entries, entries_under, key, log_id, merge, ring, unflushed_key, versions_of, with_value,
 };
-use crate::keyspace::{dedup_prefix, hint_prefix};
+use crate::keyspace::{DEDUP_PREFIX, HINT_PREFIX};
 use crate::wal::SegmentId;
 
 mod model;
@@ -333,10 +333,10 @@ fn dedup_block_is_flushed_and_later_expires() {
     let overwrite = shard.put("a", b"2", &versions_of(&first));
     write(&mut engine, first);
     write(&mut engine, overwrite);
-    assert_eq!(flush_and_list(&mut engine, NOW, dedup_prefix()), [true]);
+    assert_eq!(flush_and_list(&mut engine, NOW, DEDUP_PREFIX), [true]);
 
     assert!(engine.next_flush(NOW + DEDUP_WINDOW).is_none(), "no flush is due");
-    assert_eq!(flush_and_list(&mut engine, NOW + DEDUP_WINDOW + 60 * SECOND, dedup_prefix()), [false]);
+    assert_eq!(flush_and_list(&mut engine, NOW + DEDUP_WINDOW + 60 * SECOND, DEDUP_PREFIX), [false]);
 }
 
 #[test]
@@ -349,7 +349,7 @@ fn dedup_block_is_deleted_at_capacity() {
         let append = shard.put_with_id("a", b"1", &current, &format!("op {n}"));
         current = VersionSet::clone(&versions_of(&append));
         write(&mut engine, append);
-        flushes.push(flush_and_list(&mut engine, NOW, dedup_prefix()));
+        flushes.push(flush_and_list(&mut engine, NOW, DEDUP_PREFIX));
     }
     // The deduplication table holds four operations.
     let one = || vec![true];
@@ -379,7 +379,7 @@ fn merged_versions_are_readable_once_durable() {
 
     commit(&mut engine);
     assert_eq!(engine.lookup(&key("a")), Lookup::Found(merged));
-    assert_eq!(flush_and_list(&mut engine, NOW, dedup_prefix()), [true]);
+    assert_eq!(flush_and_list(&mut engine, NOW, DEDUP_PREFIX), [true]);
 }
 
 #[test]
@@ -404,12 +404,12 @@ fn only_latest_hint_or_delivery_is_flushed() {
     }
     assert_eq!(engine.lookup(&key("a")), Lookup::Fetch, "a hint does not create the key");
     assert_eq!(engine.stats().memtable_keys, 2);
-    assert_eq!(flush_and_list(&mut engine, NOW, hint_prefix()), [false, true]);
+    assert_eq!(flush_and_list(&mut engine, NOW, HINT_PREFIX), [false, true]);
 
     for mutation in [delivered(two), hint(two)] {
         write(&mut engine, shard.append("a", mutation));
     }
-    assert_eq!(flush_and_list(&mut engine, NOW, hint_prefix()), [true]);
+    assert_eq!(flush_and_list(&mut engine, NOW, HINT_PREFIX), [true]);
 }
 
 #[test]

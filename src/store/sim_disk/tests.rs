@@ -11,19 +11,15 @@
 mod model;
 mod world;
 
-use sloop_wire::ring::Ring;
 use sloop_wire::types::Key;
 
 use self::model::Contents;
 use self::world::World;
+use crate::fixtures::ring;
 
 /// The numbers of keys and of hint targets are small, so that changes to the same entry are frequent.
 const KEYS: usize = 24;
 const NODES: usize = 3;
-
-fn ring() -> Ring {
-    Ring::new(8)
-}
 
 fn key(n: usize) -> Key {
     Key::new(format!("key {n}")).unwrap()

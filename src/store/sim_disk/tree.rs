@@ -112,7 +112,7 @@ impl SimLsm {
 
     /// Returns whether the garbage collection queues match the data exactly.
     pub fn queues_match_data(&self) -> bool {
-        self.entries(keyspace::queue_prefix()).eq(&self.expected_queues())
+        self.entries(keyspace::QUEUE_PREFIX).eq(&self.expected_queues())
     }
 
     fn expected_queues(&self) -> BTreeMap<Vec<u8>, Bytes> {
@@ -132,7 +132,7 @@ impl SimLsm {
     /// # Panics
     /// Panics if an entry cannot be decoded.
     pub fn drop_partitions(&mut self, ring: Ring, partitions: &BTreeSet<Partition>, corrupt: &BTreeSet<Key>) {
-        let hints: Vec<Vec<u8>> = self.entries(keyspace::hint_prefix()).map(|(key, _)| key.clone()).collect();
+        let hints: Vec<Vec<u8>> = self.entries(keyspace::HINT_PREFIX).map(|(key, _)| key.clone()).collect();
         let mut hinted = BTreeSet::new();
         for hint in hints {
             let (partition_key, _) = keyspace::decode_hint(&hint, &self.entries[&hint]).expect("a flush encoded it");
@@ -155,7 +155,7 @@ impl SimLsm {
         for (partition, tree) in trees.iter() {
             self.put_merkle_tree(partition, tree);
         }
-        self.entries.retain(|key, _| !key.starts_with(&keyspace::queue_prefix()));
+        self.entries.retain(|key, _| !key.starts_with(&keyspace::QUEUE_PREFIX));
         self.entries.append(&mut self.expected_queues());
     }
 
@@ -186,7 +186,7 @@ impl SimLsm {
     /// Panics if an entry cannot be decoded.
     pub fn merkle_trees(&self) -> MerkleTrees {
         let mut merkle_trees = MerkleTrees::default();
-        for (key, value) in self.entries(keyspace::merkle_prefix()) {
+        for (key, value) in self.entries(keyspace::MERKLE_PREFIX) {
             let (partition, tree) = keyspace::decode_merkle_tree(key, value).expect("a flush encoded it");
             merkle_trees.insert(partition, tree);
         }
@@ -200,7 +200,7 @@ impl SimLsm {
 
     /// Returns all user keys with their partitions.
     pub fn keys(&self) -> Vec<PartitionKey> {
-        let entries = self.entries(keyspace::data_prefix());
+        let entries = self.entries(keyspace::DATA_PREFIX);
         entries.map(|(key, _)| PartitionKey::from_data_key(key).expect("a flush encoded it")).collect()
     }
 }

@@ -196,7 +196,7 @@ fn batch_headers_with_any_salt(bytes: &Bytes) -> impl Iterator<Item = BatchHeade
 struct WalScan {
     flushed_lsn: Lsn,
     durable_lsn: Lsn,
-    /// Records in the order in which they were read, until [`Scan::sort`] sorts them.
+    /// Records in the order in which they were read, until [`WalScan::sort`] sorts them.
     found: Vec<LoggedRecord>,
     batch_ends: Vec<BatchEnd>,
 }

@@ -95,7 +95,7 @@ impl SpareSegment {
     /// Creates a spare segment from a file of this size. Returns `None` if the file is too small.
     pub fn new(id: SegmentId, file_bytes: u64) -> Option<SpareSegment> {
         let bytes = file_bytes - file_bytes % BLOCK as u64;
-        (MIN_SEGMENT_BYTES <= bytes).then_some(SpareSegment { id, bytes })
+        (bytes >= MIN_SEGMENT_BYTES).then_some(SpareSegment { id, bytes })
     }
 }
 
@@ -186,12 +186,10 @@ mod tests {
                         0500000000000000 0000010000000000 0600000000000000"
             .replace(' ', "");
         assert_eq!(hex::encode(&block()[..64]), expected);
-        assert_eq!(hex::encode(&block()[64..68]), GOLDEN_CRC);
+        assert_eq!(hex::encode(&block()[64..68]), "c5e1e43e");
         assert_eq!(block()[68..], [0; BLOCK - 68]);
         assert_eq!(SegmentHeader::read(&block()), Ok(header()));
     }
-
-    const GOLDEN_CRC: &str = "c5e1e43e";
 
     #[test]
     fn any_flipped_bit_invalidates_header() {

@@ -78,7 +78,7 @@ impl Lsm {
     /// Returns the uncompressed size of all keys, their versions and the dedup blocks, in bytes.
     fn live_bytes(&self) -> Result<u64, LsmError> {
         let mut bytes = self.merkle_trees()?.total().bytes;
-        for block in self.data.prefix(keyspace::dedup_prefix()) {
+        for block in self.data.prefix(keyspace::DEDUP_PREFIX) {
             bytes += u64::from(block.size().map_err(|cause| self.read_error(cause))?);
         }
         Ok(bytes)

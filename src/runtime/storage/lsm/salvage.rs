@@ -41,11 +41,11 @@ impl Lsm {
             }
         }
         let read = |key: &PartitionKey| self.get(key).ok().flatten();
-        let mut hints = self.readable_entries(keyspace::hint_prefix(), keyspace::decode_hint)?;
+        let mut hints = self.readable_entries(keyspace::HINT_PREFIX, keyspace::decode_hint)?;
         hints.retain(|(key, _)| !lost.contains(&key.partition) || read(key).is_some());
         let hinted: BTreeSet<_> =
             hints.iter().map(|(key, _)| key).filter(|key| lost.contains(&key.partition)).collect();
-        let dedup_blocks = self.readable_entries(keyspace::dedup_prefix(), keyspace::decode_dedup_block)?;
+        let dedup_blocks = self.readable_entries(keyspace::DEDUP_PREFIX, keyspace::decode_dedup_block)?;
         let positions = self.flushed_positions()?;
         let (closed, closed_below) = keyspace::closed_below_entry(positions.closed_below);
         target.write_entries(|put| {
@@ -174,7 +174,7 @@ mod tests {
 
         let deleted = entries.iter().step_by(2).filter(|(key, _)| !lost.contains(&key.partition));
         let expected: Vec<_> = deleted.map(|(key, _)| key.key.clone()).collect();
-        let queued = salvaged.collect_entries(keyspace::queue_prefix(), keyspace::decode_queue_entry).unwrap();
+        let queued = salvaged.collect_entries(keyspace::QUEUE_PREFIX, keyspace::decode_queue_entry).unwrap();
         assert_eq!(queued.into_iter().map(|(position, _)| position.key).collect::<Vec<_>>(), expected);
     }
 

@@ -5,7 +5,7 @@ use proptest::prelude::{Just, Strategy, any, prop_oneof, proptest};
 use sloop_protocol::merkle::LeafDelta;
 
 use super::*;
-use crate::keyspace::{PartitionKey, decode_merkle_tree, hint_key, merkle_prefix};
+use crate::keyspace::{MERKLE_PREFIX, PartitionKey, decode_merkle_tree, hint_key};
 
 /// There are few keys, so that steps often affect the same one. Some keys share a partition.
 const KEYS: u8 = 40;
@@ -212,7 +212,7 @@ impl World {
             frozen,
             "later writes belong to the next flush"
         );
-        let entries = entries_under(&flush, hint_prefix()).into_iter();
+        let entries = entries_under(&flush, HINT_PREFIX).into_iter();
         let hints: Hints = entries.map(|(key, value)| (key, value.map(|value| value == [1]))).collect();
         assert_eq!(hints, std::mem::take(&mut self.frozen_hints), "the newest of each");
         for (key, versions) in frozen {
@@ -221,7 +221,7 @@ impl World {
                 None => self.tree.remove(&key),
             };
         }
-        for (key, value) in entries_under(&flush, merkle_prefix()) {
+        for (key, value) in entries_under(&flush, MERKLE_PREFIX) {
             let partition = Partition(u16::from_be_bytes([key[1], key[2]]));
             let tree = value.map(|value| decode_merkle_tree(&key, &value).unwrap().1);
             self.trees.insert(partition, tree.unwrap_or_default());

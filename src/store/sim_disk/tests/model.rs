@@ -38,10 +38,10 @@ pub(super) struct Model {
 impl Contents {
     pub(super) fn read(tree: &SimLsm) -> Contents {
         let read_versions = |key: keyspace::PartitionKey| Some((key.key.clone(), tree.get(&key).unwrap()?));
-        let operations = tree.entries(keyspace::dedup_prefix());
+        let operations = tree.entries(keyspace::DEDUP_PREFIX);
         let operations =
             operations.flat_map(|(key, value)| keyspace::decode_dedup_block(key, value).unwrap().operations);
-        let hints = tree.entries(keyspace::hint_prefix());
+        let hints = tree.entries(keyspace::HINT_PREFIX);
         let hints = hints.map(|(key, value)| keyspace::decode_hint(key, value).unwrap());
         Contents {
             data: tree.keys().into_iter().filter_map(read_versions).collect(),

@@ -334,13 +334,13 @@ impl World {
     fn write(&mut self, core: CoreId, key: &Key) -> Mutation {
         let current = self.latest.get(key).cloned().unwrap_or_default();
         let created = self.create(ActorId(self.start << 8 | u64::from(core.0)), key, &current);
-        let state = Arc::new(created.versions);
-        let incoming = created.delta.map_or_else(|| Arc::clone(&state), Arc::new);
-        self.change(key, incoming, state)
+        let merged = Arc::new(created.versions);
+        let incoming = created.delta.map_or_else(|| Arc::clone(&merged), Arc::new);
+        self.merge(key, incoming, merged)
     }
 
-    fn change(&self, key: &Key, incoming: Arc<VersionSet>, state: Arc<VersionSet>) -> Mutation {
-        Mutation::merge(key, self.latest.get(key).map(|versions| &**versions), incoming, state)
+    fn merge(&self, key: &Key, incoming: Arc<VersionSet>, merged: Arc<VersionSet>) -> Mutation {
+        Mutation::merge(key, self.latest.get(key).map(|versions| &**versions), incoming, merged)
     }
 
     /// Returns the leaf delta from the key's current versions to `after`.
@@ -360,8 +360,8 @@ impl World {
             incoming = Arc::new(self.create(REMOTE_ACTOR, key, &incoming).versions);
         }
         self.remote.insert(key.clone(), incoming.clone());
-        let state = Arc::new(current.join(&incoming));
-        self.change(key, incoming, state)
+        let merged = Arc::new(current.join(&incoming));
+        self.merge(key, incoming, merged)
     }
 
     fn create(&mut self, actor: ActorId, key: &Key, current: &VersionSet) -> CreatedVersion {

@@ -12,6 +12,7 @@
 //! Startup rewrites `node` before any shard creates a version: it increments the boot count and removes the clean
 //! shutdown marker. An actor that may have created more versions than the marker records is therefore never reused.
 
+mod envelope;
 pub mod cluster_file;
 pub mod corruption;
 mod node_file;
@@ -244,11 +245,7 @@ impl DataDir {
     /// Fails if the `node` file is unreadable, corrupt or in an unsupported format.
     pub fn read_identity(path: &Path) -> Result<Option<NodeIdentity>, DataDirError> {
         let file = path.join("node");
-        match fs::read(&file) {
-            Ok(bytes) => node_file::decode(&file, &bytes).map(Some),
-            Err(cause) if cause.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(cause) => Err(io_error("cannot read", &file, cause)),
-        }
+        envelope::read_optional(&file)?.map(|bytes| node_file::decode(&file, &bytes)).transpose()
     }
 
     /// Returns the absolute path of the directory.

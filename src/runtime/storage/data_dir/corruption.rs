@@ -9,23 +9,23 @@
 //! lsm-repaired  the new tree, while it is being written
 //! lsm-damaged   the old tree, until all of its data has been restored
 //!
-//! damage:  "SLOOPDMG"  format u32  suspected u8  count u32, missing partitions u16   crc32c u32 over all before it
+//! body of `damage`:  needs_salvage u8   count u32   missing partitions u16...
 //! ```
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::BufMut;
 use sloop_wire::codec::put_count;
 use sloop_wire::limits::MAX_PARTITIONS;
 use sloop_wire::ring::Partition;
 use sloop_wire::{DecodeError, Reader};
 
+use super::envelope::{Envelope, read_optional};
 use super::{DataDirError, io_error, write_atomically};
 
-const MAGIC: &[u8; 8] = b"SLOOPDMG";
-const FORMAT: u32 = 1;
+const ENVELOPE: Envelope = Envelope { magic: b"SLOOPDMG", format: 1 };
 const FILE: &str = "damage";
 
 const TREE_DIR: &str = "lsm";
@@ -48,10 +48,9 @@ impl Corruption {
     /// Fails if the file is unreadable or corrupt.
     pub fn read(dir: &Path) -> Result<Corruption, DataDirError> {
         let path = dir.join(FILE);
-        match fs::read(&path) {
-            Ok(bytes) => decode(&bytes).map_err(|reason| DataDirError::Corrupt { path, reason }),
-            Err(cause) if cause.kind() == io::ErrorKind::NotFound => Ok(Corruption::default()),
-            Err(cause) => Err(io_error("cannot read", &path, cause)),
+        match read_optional(&path)? {
+            Some(bytes) => ENVELOPE.decode(&path, &bytes, get_corruption),
+            None => Ok(Corruption::default()),
         }
     }
 
@@ -60,42 +59,21 @@ impl Corruption {
     /// # Errors
     /// Returns [`DataDirError::Io`] if the file cannot be written.
     pub fn write(&self, dir: &Path) -> Result<(), DataDirError> {
-        write_atomically(&dir.join(FILE), &self.encode())
-    }
-
-    fn encode(&self) -> Bytes {
-        let mut out = BytesMut::new();
-        out.put_slice(MAGIC);
-        out.put_u32_le(FORMAT);
-        out.put_u8(self.needs_salvage.into());
-        put_count(&mut out, self.missing.len());
-        for partition in &self.missing {
-            out.put_u16_le(partition.0);
-        }
-        out.put_u32_le(crc32c::crc32c(&out));
-        out.freeze()
+        let bytes = ENVELOPE.encode(|out| {
+            out.put_u8(self.needs_salvage.into());
+            put_count(out, self.missing.len());
+            for partition in &self.missing {
+                out.put_u16_le(partition.0);
+            }
+        });
+        write_atomically(&dir.join(FILE), &bytes)
     }
 }
 
-fn decode(bytes: &[u8]) -> Result<Corruption, String> {
-    let Some((body, crc)) = bytes.split_last_chunk::<4>().filter(|(body, _)| body.starts_with(MAGIC)) else {
-        return Err("it was not written by sloop".to_owned());
-    };
-    if crc32c::crc32c(body) != u32::from_le_bytes(*crc) {
-        return Err("its checksum does not match".to_owned());
-    }
-    get(&mut Reader::new(&body[MAGIC.len()..])).map_err(|error| error.to_string())
-}
-
-fn get(from: &mut Reader) -> Result<Corruption, DecodeError> {
-    let format = from.u32("format")?;
-    if format != FORMAT {
-        return Err(DecodeError::UnknownTag { what: "format", tag: format.into() });
-    }
-    let needs_salvage = from.u8("suspected")? != 0;
+fn get_corruption(from: &mut Reader) -> Result<Corruption, DecodeError> {
+    let needs_salvage = from.u8("needs salvage")? != 0;
     let count = from.count("partitions", MAX_PARTITIONS.into(), 2)?;
     let missing = (0..count).map(|_| from.u16("partition").map(Partition)).collect::<Result<_, _>>()?;
-    from.finish()?;
     Ok(Corruption { needs_salvage, missing })
 }
 
@@ -173,7 +151,7 @@ mod tests {
 
         let path = dir.path().join(FILE);
         let bytes = fs::read(&path).unwrap();
-        assert_eq!(hex::encode(&bytes[..21]), "534c4f4f50444d47010000000102000000030005 02".replace(' ', ""));
+        assert_eq!(hex::encode(&bytes[..21]), "534c4f4f50444d4701000000010200000003000502");
         for offset in 0..bytes.len() {
             let mut changed = bytes.clone();
             changed[offset] ^= 1;

@@ -1,9 +1,9 @@
-//! The file `node` of a data directory: the identity of the node.
+//! The `node` file of a data directory, which holds the node's identity and the clean shutdown marker.
 //!
 //! ```text
-//! node:  "SLOOPNOD"  format u32  cluster u128  context key u128  incarnation u128  partitions u16  salt u64
-//!        starts u64  stamp u64  place u64  clean u8  [count u32, (actor, counter, last record: u64) by core]
-//!        count u32, actors u64, the oldest first   crc32c u32 over all before it
+//! cluster u128  context_key u128  data_dir_id u128  partitions u16  salt u64  boot_count u64  boot_id u64  inode u64
+//! is_clean u8  [count u32, then per shard: actor u64, counter u64, last_lsn u64]
+//! count u32, actors u64..., oldest first
 //! ```
 
 use std::path::Path;
@@ -15,59 +15,60 @@ use sloop_wire::codec::put_count;
 use sloop_wire::types::{ActorId, ClusterId};
 use sloop_wire::{DecodeError, Reader};
 
+use super::envelope::Envelope;
 use super::{DataDirError, NewIdentity};
 
-const MAGIC: &[u8; 8] = b"SLOOPNOD";
-
-/// Format of the data directory. A later format is refused by older versions of sloop.
+/// The format version of the data directory. A directory with any other version is rejected.
 pub const FORMAT: u32 = 7;
 
-/// Actors that the file `node` remembers. An older actor is shown as a number, and has no other effect.
+const ENVELOPE: Envelope = Envelope { magic: b"SLOOPNOD", format: FORMAT };
+
+/// Maximum number of past actors in the file. An older actor is displayed as a number instead of the node's name.
 pub(super) const MAX_ACTORS: usize = 4_096;
 const MAX_CORES: usize = u16::MAX as usize;
 
-/// Identity of a data directory: the content of its file `node`.
+/// The identity of a data directory, as stored in its `node` file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeIdentity {
-    /// Cluster that the node founded or joined.
+    /// The cluster that the node bootstrapped or joined.
     pub cluster: ClusterId,
-    /// Key with which that cluster authenticates contexts.
+    /// The key that authenticates the cluster's causal contexts.
     pub context_key: ContextKey,
-    /// 128 random bits that identify this directory.
+    /// A random id that distinguishes this directory from any earlier one of the same node.
     pub data_dir_id: u128,
-    /// Number of partitions of the cluster's ring.
+    /// The number of partitions in the ring.
     pub partitions: u16,
-    /// Random number that spreads the partitions over the cores.
+    /// Random salt for the assignment of partitions to shards.
     pub salt: u64,
-    /// Number of starts.
+    /// The number of times that the node has started.
     pub boot_count: u64,
-    /// Random bits of the last start.
+    /// The random id of the latest boot.
     pub boot_id: u64,
-    /// Inode of the directory. A copy of the directory has another inode.
+    /// The directory's inode number, by which a copy of the directory is detected.
     pub(super) inode: u64,
-    /// State of each core at the last stop; `None` if that stop was not clean.
+    /// Each shard's state at the last shutdown, or `None` if that shutdown was unclean.
     pub(super) clean_shutdown: Option<Vec<ShutdownState>>,
-    /// Actors that created versions here, the oldest first. Only the newest 4,096 are remembered.
+    /// The latest 4,096 actors that have created versions on this node, oldest first.
     pub actors: Vec<ActorId>,
 }
 
-/// State of a core after a clean stop.
+/// The state of a shard at a clean shutdown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ShutdownState {
-    /// Actor of the core.
+    /// The shard's actor.
     pub actor: ActorId,
-    /// Counter of the last version that this actor created.
+    /// The counter of the last version that the actor created.
     pub counter: u64,
-    /// Last record of the core's log. All records up to this one are durable.
+    /// The last record in the shard's WAL. All records up to it are durable.
     pub last_lsn: Lsn,
 }
 
-pub(super) fn new_identity(founding: NewIdentity) -> NodeIdentity {
-    let NewIdentity { cluster, context_key, data_dir_id: incarnation, partitions, salt } = founding;
+pub(super) fn new_identity(new: NewIdentity) -> NodeIdentity {
+    let NewIdentity { cluster, context_key, data_dir_id, partitions, salt } = new;
     NodeIdentity {
         cluster,
         context_key,
-        data_dir_id: incarnation,
+        data_dir_id,
         partitions,
         salt,
         boot_count: 0,
@@ -79,9 +80,10 @@ pub(super) fn new_identity(founding: NewIdentity) -> NodeIdentity {
 }
 
 pub(super) fn encode(identity: &NodeIdentity) -> Bytes {
-    let mut out = BytesMut::new();
-    out.put_slice(MAGIC);
-    out.put_u32_le(FORMAT);
+    ENVELOPE.encode(|out| put_identity(out, identity))
+}
+
+fn put_identity(out: &mut BytesMut, identity: &NodeIdentity) {
     out.put_u128_le(identity.cluster.0);
     out.put_u128_le(identity.context_key.secret());
     out.put_u128_le(identity.data_dir_id);
@@ -91,71 +93,63 @@ pub(super) fn encode(identity: &NodeIdentity) -> Bytes {
     out.put_u64_le(identity.boot_id);
     out.put_u64_le(identity.inode);
     out.put_u8(u8::from(identity.clean_shutdown.is_some()));
-    if let Some(clean) = &identity.clean_shutdown {
-        put_count(&mut out, clean.len());
-        for left in clean {
-            out.put_u64_le(left.actor.0);
-            out.put_u64_le(left.counter);
-            out.put_u64_le(left.last_lsn.0);
+    if let Some(shards) = &identity.clean_shutdown {
+        put_count(out, shards.len());
+        for shard in shards {
+            out.put_u64_le(shard.actor.0);
+            out.put_u64_le(shard.counter);
+            out.put_u64_le(shard.last_lsn.0);
         }
     }
-    put_count(&mut out, identity.actors.len());
-    identity.actors.iter().for_each(|actor| out.put_u64_le(actor.0));
-    out.put_u32_le(crc32c::crc32c(&out));
-    out.freeze()
+    put_count(out, identity.actors.len());
+    for actor in &identity.actors {
+        out.put_u64_le(actor.0);
+    }
 }
 
 pub(super) fn decode(path: &Path, bytes: &[u8]) -> Result<NodeIdentity, DataDirError> {
-    let foreign = |reason: &str| DataDirError::Foreign { path: path.to_owned(), reason: reason.to_owned() };
-    let damaged = |reason: String| DataDirError::Corrupt { path: path.to_owned(), reason };
-    if bytes.len() < 16 || !bytes.starts_with(MAGIC) {
-        return Err(foreign("its file \"node\" was not written by sloop"));
+    if ENVELOPE.split_header(bytes).is_none() {
+        let reason = "its file \"node\" was not written by sloop".to_owned();
+        return Err(DataDirError::Foreign { path: path.to_owned(), reason });
     }
-    let found = u32::from_le_bytes([bytes[8], bytes[9], bytes[10], bytes[11]]);
-    if found != FORMAT {
-        return Err(DataDirError::Format { path: path.to_owned(), found, known: FORMAT });
+    let identity = ENVELOPE.decode(path, bytes, get_identity)?;
+    if !identity.partitions.is_power_of_two() {
+        let reason = format!("it has {} partitions, which is not a power of two", identity.partitions);
+        return Err(DataDirError::Corrupt { path: path.to_owned(), reason });
     }
-    let (body, crc) = bytes.split_last_chunk::<4>().expect("it has 16 bytes at least");
-    if crc32c::crc32c(body) != u32::from_le_bytes(*crc) {
-        return Err(damaged("its checksum does not match".to_owned()));
-    }
-    let identity = read(&body[12..]).map_err(|error| damaged(error.to_string()))?;
-    if identity.partitions.is_power_of_two() {
-        Ok(identity)
-    } else {
-        Err(damaged(format!("it has {} partitions, which is no power of two", identity.partitions)))
-    }
+    Ok(identity)
 }
 
-fn read(body: &[u8]) -> Result<NodeIdentity, DecodeError> {
-    let mut from = Reader::new(body);
-    let identity = NodeIdentity {
+fn get_identity(from: &mut Reader) -> Result<NodeIdentity, DecodeError> {
+    Ok(NodeIdentity {
         cluster: ClusterId(from.u128("cluster")?),
         context_key: ContextKey::new(from.u128("context key")?),
-        data_dir_id: from.u128("incarnation")?,
+        data_dir_id: from.u128("data directory id")?,
         partitions: from.u16("partitions")?,
         salt: from.u64("salt")?,
-        boot_count: from.u64("starts")?,
-        boot_id: from.u64("stamp")?,
-        inode: from.u64("place")?,
-        clean_shutdown: match from.u8("clean")? {
+        boot_count: from.u64("boot count")?,
+        boot_id: from.u64("boot id")?,
+        inode: from.u64("inode")?,
+        clean_shutdown: match from.u8("clean shutdown")? {
             0 => None,
             _ => {
-                let count = from.count("cores", MAX_CORES, 24)?;
-                let core = |from: &mut Reader| {
-                    let (actor, counter) = (ActorId(from.u64("actor")?), from.u64("counter")?);
-                    Ok(ShutdownState { actor, counter, last_lsn: Lsn(from.u64("last record")?) })
-                };
-                Some((0..count).map(|_| core(&mut from)).collect::<Result<_, DecodeError>>()?)
+                let count = from.count("shards", MAX_CORES, 24)?;
+                Some((0..count).map(|_| get_shutdown_state(from)).collect::<Result<_, _>>()?)
             }
         },
         actors: {
             let count = from.count("actors", MAX_ACTORS, 8)?;
             (0..count).map(|_| Ok(ActorId(from.u64("actor")?))).collect::<Result<_, DecodeError>>()?
         },
-    };
-    from.finish()?;
-    Ok(identity)
+    })
+}
+
+fn get_shutdown_state(from: &mut Reader) -> Result<ShutdownState, DecodeError> {
+    Ok(ShutdownState {
+        actor: ActorId(from.u64("actor")?),
+        counter: from.u64("counter")?,
+        last_lsn: Lsn(from.u64("last LSN")?),
+    })
 }
 
 #[cfg(test)]
@@ -163,10 +157,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_bytes_of_the_node_file_never_change() {
+    fn encoding_matches_golden_bytes() {
         let context_key = ContextKey::new(6);
-        let founding = NewIdentity { cluster: ClusterId(7), context_key, data_dir_id: 8, partitions: 1_024, salt: 9 };
-        let mut identity = new_identity(founding);
+        let new = NewIdentity { cluster: ClusterId(7), context_key, data_dir_id: 8, partitions: 1_024, salt: 9 };
+        let mut identity = new_identity(new);
         identity.boot_count = 2;
         identity.clean_shutdown = Some(vec![ShutdownState { actor: ActorId(3), counter: 4, last_lsn: Lsn(5) }]);
         identity.actors = vec![ActorId(3)];

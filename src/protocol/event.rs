@@ -11,6 +11,9 @@ use crate::peer::{PeerResponse, PeerResult, Rejection, RpcError};
 /// Something that an operator may need to know about. `Display` gives the log message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
+    /// Another node has a version that this shard once created but no longer has, so the data directory was restored
+    /// from an old image.
+    DiskRollback,
     /// A repair session has failed. The partition is retried after a backoff.
     SessionFailed {
         /// The purpose of the session.
@@ -34,7 +37,8 @@ pub enum Event {
 impl fmt::Display for Event {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Event::SessionFailed { kind, partition, reason } => {
+Event::DiskRollback => f.write_str("detected a rollback: the data directory is an old image. Deleted keys may return, so replace this node"),
+Event::SessionFailed { kind, partition, reason } => {
                 let kind = match kind {
                     SessionKind::Transfer => "transfer",
                     SessionKind::Repair => "repair",

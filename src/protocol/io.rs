@@ -26,8 +26,8 @@ pub enum Input {
     /// A client's request. The shard answers with exactly one [`Effect::Reply`], no later than the first tick after
     /// `deadline`.
     Request { id: RequestId, request: Request, deadline: Instant },
-    /// The result of [`Effect::Load`]: the key's newest *durable* versions, or `None` if the store lacks the key.
-    Loaded { load: LoadId, result: Result<Option<Arc<VersionSet>>, Unreadable> },
+    /// The result of [`Effect::Load`].
+    Loaded { load: LoadId, result: LoadResult },
     /// The result of every [`Effect::Append`] up to this LSN: the records have been fsynced.
     Synced { through: Lsn },
     /// The result of every [`Effect::Append`] in flight: the WAL has failed, and the shard accepts no writes until it
@@ -309,6 +309,9 @@ pub struct Unreadable {
     /// Whether the stored entry is not a valid version set. It stays that way until a write replaces it.
     pub is_undecodable: bool,
 }
+
+/// The result of a load: the key's newest durable versions, or `None` if the store lacks the key.
+pub type LoadResult = Result<Option<Arc<VersionSet>>, Unreadable>;
 
 /// The result of a scan.
 pub type ScanResult = Result<ScanPage, Unreadable>;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use sloop_wire::types::{Key, NodeId};
 
 use super::causality::{Operation, OperationHash, Replacement, VersionSet};
-use super::io::{Cached, ScanPage, ScanResult, Unreadable};
+use super::io::{Cached, LoadResult, ScanPage, ScanResult};
 use super::limits::MAX_HINT_OPERATIONS;
 use super::peer::{List, Merge, Page, PeerResponse, Rejection};
 use super::state::ShardState;
@@ -29,7 +29,7 @@ pub(super) fn on_fetch(state: &mut ShardState, reply_to: ReplyTo, key: Key, know
 }
 
 /// Completes a read after the store has loaded its key.
-pub(super) fn on_fetch_loaded(state: &mut ShardState, requester: Requester, found: Result<KeyVersions, Unreadable>) {
+pub(super) fn on_fetch_loaded(state: &mut ShardState, requester: Requester, found: LoadResult) {
     let Some((_, PendingResponse::Load(request))) = state.pending_responses.remove(requester) else { return };
     let ReplicaRequest::Fetch(key, known) = *request else { unreachable!("only a fetch waits for a durable copy") };
     let response = match found {

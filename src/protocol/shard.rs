@@ -30,7 +30,7 @@ use super::coordinator::staleness::local_bound;
 use super::coordinator::{Coordinator, fanout};
 use super::gc::GarbageCollector;
 use super::hints::delivery;
-use super::io::{Cached, Effect, Effects, Input, ScanResult, SenderState, Unreadable};
+use super::io::{Cached, Effect, Effects, Input, LoadResult, ScanResult, SenderState, Unreadable};
 use super::limits::MAX_CONCURRENT_SESSIONS;
 use super::merkle::MerkleTrees;
 use super::peer::{GcRequest, GcStep, PeerRequest, PeerResponse, PeerResult, Rejection, RpcError};
@@ -152,7 +152,7 @@ impl Shard {
             partitions_missing: self.state.missing.len() as u64,
             dedup_operations: self.state.keys.dedup.len(),
             dedup_window: self.state.keys.dedup.window(self.state.now.instant),
-            rollbacks: self.state.actor.rollbacks,
+
             collection_lag_seconds: self.gc.lag(&self.state).as_secs(),
             ..self.state.stats
         };
@@ -246,18 +246,7 @@ impl Shard {
         let Shard { state, coordinator, repair, gc, .. } = self;
         let PendingRpc { to, partition, purpose: about, .. } = request;
         match about {
-            RpcPurpose::Read(requester, attempt) => {
-                coordinator.on_read_response(state, (requester, attempt), to, response)
-            }
-            RpcPurpose::List(requester, attempt) => {
-                coordinator.on_list_response(state, (requester, attempt), to, response)
-            }
-            RpcPurpose::Replicate(requester, round, owner) => {
-                coordinator.on_write_response(state, (requester, round), owner, to, response);
-            }
-            RpcPurpose::Forward(requester, number) => {
-                coordinator.on_forward_response(state, requester, number, response);
-            }
+            RpcPurpose::Coordinator(requester, rpc) => coordinator.on_response(state, requester, rpc, to, response),
             RpcPurpose::Hint(due) => delivery::on_response(state, &due, &response),
             RpcPurpose::ReadRepair => {}
             RpcPurpose::Compare(look) => repair.on_compared(state, look, response),
@@ -269,13 +258,13 @@ impl Shard {
     }
 
     /// Routes the result of a disk read to its continuation.
-    fn on_loaded(&mut self, load: LoadId, found: Result<KeyVersions, Unreadable>) {
+    fn on_loaded(&mut self, load: LoadId, found: LoadResult) {
         let Shard { state, coordinator, repair, gc, .. } = self;
         match state.store_reads.on_loaded(load) {
             LoadPurpose::Read(requester, _) if state.pending_responses.contains(&requester) => {
                 replica::on_fetch_loaded(state, requester, found)
             }
-            LoadPurpose::Read(requester, attempt) => coordinator.on_local_read(state, (requester, attempt), found),
+            LoadPurpose::Read(requester, attempt) => coordinator.on_local_read(state, requester, attempt, found),
             LoadPurpose::KeyTasks(key) => self.on_key_loaded(&key, found),
             LoadPurpose::Hint(due) => delivery::on_loaded(state, due, found),
             LoadPurpose::Push(job, key) => repair.on_lacking_read(state, job, key, found),
@@ -284,7 +273,7 @@ impl Shard {
     }
 
     /// Runs the queued tasks of a key that has been loaded. Each task builds on the result of the previous one.
-    fn on_key_loaded(&mut self, key: &Key, found: Result<KeyVersions, Unreadable>) {
+    fn on_key_loaded(&mut self, key: &Key, found: LoadResult) {
         let tasks = self.state.keys.take_tasks(key);
         let mut newest = match found {
             Ok(newest) => newest,
@@ -331,7 +320,7 @@ impl Shard {
     fn on_scanned(&mut self, scan: ScanId, page: ScanResult) {
         let Shard { state, coordinator, repair, .. } = self;
         match state.store_reads.on_scanned(scan) {
-            ScanPurpose::List(requester, attempt) => coordinator.on_local_page(state, (requester, attempt), page),
+            ScanPurpose::List(requester, attempt) => coordinator.on_local_page(state, requester, attempt, page),
             ScanPurpose::ServeList(requester) => replica::on_list_scanned(state, requester, page),
             ScanPurpose::Pull(requester, pull) => repair.respond_with_page(state, requester, &pull, page),
             ScanPurpose::Session(job) => repair.on_job_scanned(state, job, page),
@@ -419,6 +408,7 @@ impl Shard {
         }
         coordinator.purge_expired();
         state.pending_responses.update_earliest_deadline();
+        assert!(!coordinator.is_due(now) && !state.pending_responses.is_due(now), "no request outlives its deadline");
         let ShardState { keys, rpcs: peer_requests, pending_responses: served, .. } = state;
         let is_waiting = |requester: &Requester| coordinator.contains(requester) || served.contains(requester);
         keys.retain_requests(is_waiting);

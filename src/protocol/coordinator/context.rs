@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use sloop_wire::message::{Outcome, ServerError};
-use sloop_wire::ring::LayoutId;
-use sloop_wire::types::Instant;
+use sloop_wire::ring::{LayoutId, Partition};
+use sloop_wire::types::{Instant, NodeId};
 
+use crate::peer::PeerRequest;
 use crate::state::ShardState;
-use crate::state::continuations::{ReplyTo, Requester};
+use crate::state::continuations::{ReplyTo, RequestRpc, Requester, RpcPurpose};
 use crate::timers::Timers;
 
 /// What the coordinator does with a request after the request has handled an input.
@@ -64,6 +65,11 @@ impl RequestContext<'_> {
     pub(super) fn set_timer(&mut self, delay: Duration) {
         let now = self.now();
         self.shared.timers.set(now, now + delay, self.reply_to.requester);
+    }
+
+    /// Sends an RPC whose response goes to the request's `on_response`.
+    pub(super) fn send(&mut self, to: NodeId, partition: Partition, request: PeerRequest, rpc: RequestRpc) {
+        self.state.send(to, partition, request, RpcPurpose::Coordinator(self.reply_to.requester, rpc));
     }
 
     /// Sends the request's only reply.

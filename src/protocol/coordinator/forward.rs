@@ -14,7 +14,7 @@ use super::context::{Progress, RequestContext};
 use crate::limits::{FALLBACK_DELAY, FORWARD_RETRY_DELAY, LIST_HEDGE_DELAY};
 use crate::peer::{PeerRequest, PeerResponse, PeerResult, Rejection, RpcError};
 use crate::ring::View;
-use crate::state::continuations::RpcPurpose;
+use crate::state::continuations::RequestRpc;
 use crate::state::{MaybeWritten, ShardState};
 
 /// A request that another node coordinates. Its next phase, if any, is to coordinate the request locally after all.
@@ -105,8 +105,7 @@ impl Forward {
         self.tried.push(to);
         self.in_flight += 1;
         cx.set_timer(self.hedge_delay());
-        let purpose = RpcPurpose::Forward(cx.requester(), self.id);
-        cx.state.send(to, self.partition, PeerRequest::Forward(request), purpose);
+        cx.send(to, self.partition, PeerRequest::Forward(request), RequestRpc::Forward { id: self.id });
     }
 
     /// Relays a coordinator's outcome to the client, or fails over if another coordinator may succeed.

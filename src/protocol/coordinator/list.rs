@@ -19,7 +19,7 @@ use crate::limits::{LIST_HEDGE_DELAY, MAX_SCANS_IN_FLIGHT};
 use crate::peer::{List, PeerRequest, PeerResponse, PeerResult, Rejection};
 use crate::quorum::{Quorum, QuorumStatus, Quorums};
 use crate::state::ShardState;
-use crate::state::continuations::{RpcPurpose, ScanPurpose};
+use crate::state::continuations::{RequestRpc, ScanPurpose};
 
 /// A request for one page of a listing.
 #[derive(Debug)]
@@ -79,8 +79,8 @@ impl Listing {
 
     fn send_to_next(&mut self, cx: &mut RequestContext) {
         if let Some(replica) = self.fanout.next_replica() {
-            let purpose = RpcPurpose::List(cx.requester(), self.fanout.attempt);
-            cx.state.send(replica, self.fanout.partition, PeerRequest::List(Box::new(self.key_range())), purpose);
+            let request = PeerRequest::List(Box::new(self.key_range()));
+            cx.send(replica, self.fanout.partition, request, RequestRpc::List { attempt: self.fanout.attempt });
         }
     }
 

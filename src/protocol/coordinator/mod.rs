@@ -42,12 +42,12 @@ use sloop_wire::ring::{LayoutId, Partition};
 use sloop_wire::types::{ActorId, Instant, NodeId};
 use write::PendingWrite;
 
-use crate::io::{Cached, ScanResult, Unreadable};
+use crate::io::{Cached, LoadResult, ScanResult, Unreadable};
 use crate::limits::MAX_PENDING_READ_REPAIRS;
 use crate::peer::{PeerResponse, PeerResult, Rejection};
 use crate::ring::View;
 use crate::state::ShardState;
-use crate::state::continuations::{KeyTask, ReplyTo, Requester};
+use crate::state::continuations::{KeyTask, ReplyTo, RequestRpc, Requester};
 use crate::state::key_queues::KeyVersions;
 use crate::state::request_table::RequestTable;
 use crate::table::Table;
@@ -99,6 +99,31 @@ impl ActiveRequest {
             ActiveRequest::PendingWrite(write) => Some(write.spec.partition),
             ActiveRequest::LocalWrite(write) => Some(write.spec.partition),
             ActiveRequest::Replicate(put) | ActiveRequest::Reconcile(put) => Some(put.write.spec.partition),
+        }
+    }
+
+    fn on_response(
+        &mut self,
+        cx: &mut RequestContext,
+        rpc: RequestRpc,
+        from: NodeId,
+        response: PeerResult,
+    ) -> Progress {
+        match (self, rpc) {
+            (ActiveRequest::Forward(forward), RequestRpc::Forward { id }) if id == forward.id => {
+                forward.on_response(cx, response)
+            }
+            (ActiveRequest::Read(read), RequestRpc::Read { attempt }) if attempt == read.fanout.attempt => {
+                read.on_response(cx, from, response)
+            }
+            (ActiveRequest::List(listing), RequestRpc::List { attempt }) if attempt == listing.fanout.attempt => {
+                listing.on_response(cx, from, response)
+            }
+            (ActiveRequest::Replicate(write), RequestRpc::Replicate { round, replica }) if round == write.round => {
+                write.on_response(cx, replica, from, response)
+            }
+            // The response belongs to an earlier phase or attempt.
+            _ => Progress::Pending,
         }
     }
 
@@ -368,62 +393,36 @@ impl Coordinator {
         }
     }
 
-    pub(super) fn on_forward_response(
+    /// Passes the response of the node `from`, or the failure of the RPC, to a request.
+    pub(super) fn on_response(
         &mut self,
         state: &mut ShardState,
         requester: Requester,
-        forward_id: u64,
-        response: PeerResult,
-    ) {
-        self.dispatch(state, requester, |request, cx| match request {
-            ActiveRequest::Forward(forward) if forward.id == forward_id => forward.on_response(cx, response),
-            _ => Progress::Pending,
-        });
-    }
-
-    pub(super) fn on_read_response(
-        &mut self,
-        state: &mut ShardState,
-        (requester, attempt): (Requester, u32),
+        rpc: RequestRpc,
         from: NodeId,
         response: PeerResult,
     ) {
-        if let Some(read) = self.read_repairs.get_mut(&requester) {
+        if let RequestRpc::Read { attempt } = rpc
+            && let Some(read) = self.read_repairs.get_mut(&requester)
+        {
             if read.fanout.attempt == attempt && read.on_response_after_reply(state, from, response) == Progress::Done {
                 self.read_repairs.remove(&requester);
             }
             return;
         }
-        self.dispatch(state, requester, |request, cx| match request {
-            ActiveRequest::Read(read) if read.fanout.attempt == attempt => read.on_response(cx, from, response),
-            _ => Progress::Pending,
-        });
+        self.dispatch(state, requester, |request, cx| request.on_response(cx, rpc, from, response));
     }
 
     /// Passes the durable versions that the store has loaded to a read.
     pub(super) fn on_local_read(
         &mut self,
         state: &mut ShardState,
-        (requester, attempt): (Requester, u32),
-        result: Result<KeyVersions, Unreadable>,
+        requester: Requester,
+        attempt: u32,
+        result: LoadResult,
     ) {
         self.dispatch(state, requester, |request, cx| match request {
             ActiveRequest::Read(read) if read.fanout.attempt == attempt => read.on_local_read(cx, result),
-            _ => Progress::Pending,
-        });
-    }
-
-    pub(super) fn on_list_response(
-        &mut self,
-        state: &mut ShardState,
-        (requester, attempt): (Requester, u32),
-        from: NodeId,
-        response: PeerResult,
-    ) {
-        self.dispatch(state, requester, |request, cx| match request {
-            ActiveRequest::List(listing) if listing.fanout.attempt == attempt => {
-                listing.on_response(cx, from, response)
-            }
             _ => Progress::Pending,
         });
     }
@@ -432,26 +431,12 @@ impl Coordinator {
     pub(super) fn on_local_page(
         &mut self,
         state: &mut ShardState,
-        (requester, attempt): (Requester, u32),
+        requester: Requester,
+        attempt: u32,
         page: ScanResult,
     ) {
         self.dispatch(state, requester, |request, cx| match request {
             ActiveRequest::List(listing) if listing.fanout.attempt == attempt => listing.on_local_page(cx, page),
-            _ => Progress::Pending,
-        });
-    }
-
-    /// Passes the response of `from`, which is `replica` itself or its fallback, to a write.
-    pub(super) fn on_write_response(
-        &mut self,
-        state: &mut ShardState,
-        (requester, round): (Requester, u8),
-        replica: NodeId,
-        from: NodeId,
-        response: PeerResult,
-    ) {
-        self.dispatch(state, requester, |request, cx| match request {
-            ActiveRequest::Replicate(write) if write.round == round => write.on_response(cx, replica, from, response),
             _ => Progress::Pending,
         });
     }

@@ -19,13 +19,13 @@ use super::staleness::{self, ReplicaFreshness};
 use super::write::{PendingWrite, PreRead, knows_operation};
 use crate::background_work::BackgroundWork;
 use crate::causality::{CausalHistory, Context, Operation, VersionSet};
-use crate::io::{Cached, Unreadable};
+use crate::io::{Cached, LoadResult, Unreadable};
 use crate::limits::{MAX_EXTRA_REPLICA_WAIT, READ_ALL_ONE_IN};
 use crate::peer::{PeerRequest, PeerResponse, PeerResult, Rejection};
 use crate::quorum::{Quorum, QuorumStatus};
 use crate::repair::sync_proofs::age;
 use crate::state::ShardState;
-use crate::state::continuations::{LoadPurpose, RpcPurpose};
+use crate::state::continuations::{LoadPurpose, RequestRpc};
 use crate::state::key_queues::KeyVersions;
 use crate::throttle::LOOKUP_COST;
 
@@ -202,8 +202,7 @@ impl Read {
                 Some(operation) => PeerRequest::FindOperation { key, operation: operation.hash() },
                 None => PeerRequest::Fetch { key, known: self.local.as_ref().map(|local| local.digest()) },
             };
-            let purpose = RpcPurpose::Read(cx.requester(), self.fanout.attempt);
-            cx.state.send(replica, self.fanout.partition, request, purpose);
+            cx.send(replica, self.fanout.partition, request, RequestRpc::Read { attempt: self.fanout.attempt });
         }
     }
 
@@ -229,11 +228,7 @@ impl Read {
         self.check_quorum(cx)
     }
 
-    pub(super) fn on_local_read(
-        &mut self,
-        cx: &mut RequestContext,
-        result: Result<KeyVersions, Unreadable>,
-    ) -> Progress {
+    pub(super) fn on_local_read(&mut self, cx: &mut RequestContext, result: LoadResult) -> Progress {
         match result {
             Ok(versions) => self.add_local(cx.state, versions),
             Err(error) if error.is_undecodable && self.ignores_undecodable() => {
@@ -400,7 +395,7 @@ impl Read {
     fn complete(&mut self, cx: &mut RequestContext) -> Progress {
         let merged = self.responses.merge();
         if let Some(merged) = &merged {
-            cx.state.actor.detect_rollback(merged);
+            cx.state.detect_rollback(merged);
         }
         let has_found_earlier_attempt = self.has_found_earlier_attempt();
         let empty = VersionSet::default();

@@ -43,7 +43,7 @@ impl Read {
             state.mark_verified(&self.key);
         }
         let Some(merged) = merged else { return };
-        state.actor.detect_rollback(&merged);
+        state.detect_rollback(&merged);
         for (replica, versions) in self.responses.iter() {
             if versions.as_ref().is_some_and(|versions| versions.is_in_sync(&merged)) {
                 continue;

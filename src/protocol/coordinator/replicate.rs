@@ -26,7 +26,7 @@ use crate::peer::{Merge, PeerRequest, PeerResponse, PeerResult, Rejection};
 use crate::quorum::QuorumStatus;
 use crate::ring::View;
 use crate::state::ShardState;
-use crate::state::continuations::RpcPurpose;
+use crate::state::continuations::RequestRpc;
 
 /// One round of replication of a write. Only a blind put may have a next phase: another round (`rewrite.rs`).
 #[derive(Debug)]
@@ -104,8 +104,8 @@ impl Replication {
             replaced: self.write.replaced.clone(),
             wants_report: self.overwrite.as_ref().is_some_and(Overwrite::wants_reports),
         };
-        let purpose = RpcPurpose::Replicate(cx.requester(), self.round, replica);
-        cx.state.send(to, self.write.spec.partition, PeerRequest::Merge(merge), purpose);
+        let rpc = RequestRpc::Replicate { round: self.round, replica };
+        cx.send(to, self.write.spec.partition, PeerRequest::Merge(merge), rpc);
     }
 
     /// Sends the write for `replica` to the next fallback. If there is none, stores a local hint that does not count

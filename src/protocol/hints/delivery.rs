@@ -6,10 +6,10 @@ use std::sync::Arc;
 use sloop_wire::types::NodeId;
 
 use crate::background_work::BackgroundWork;
-use crate::causality::VersionSet;
+
 use crate::hints::table::HintDelivery;
-use crate::io::{Mutation, Unreadable};
-use crate::peer::{Merge, PeerRequest, PeerResponse, RpcError};
+use crate::io::{LoadResult, Mutation};
+use crate::peer::{Merge, PeerRequest, PeerResponse, PeerResult};
 use crate::state::ShardState;
 use crate::state::continuations::{LoadPurpose, RpcPurpose};
 use crate::throttle::copy_cost;
@@ -37,7 +37,7 @@ fn deliver_to(state: &mut ShardState, target: NodeId) {
 }
 
 /// Sends a hint whose key the store has loaded.
-pub(crate) fn on_loaded(state: &mut ShardState, due: HintDelivery, found: Result<Option<Arc<VersionSet>>, Unreadable>) {
+pub(crate) fn on_loaded(state: &mut ShardState, due: HintDelivery, found: LoadResult) {
     let partition = state.ring.partition(&due.key);
     match found {
         Err(_) => state.hints.on_failed(&due, state.now.instant),
@@ -55,7 +55,7 @@ pub(crate) fn on_loaded(state: &mut ShardState, due: HintDelivery, found: Result
 }
 
 /// Handles the target's response to a hint, or the failure of the RPC.
-pub(crate) fn on_response(state: &mut ShardState, due: &HintDelivery, response: &Result<PeerResponse, RpcError>) {
+pub(crate) fn on_response(state: &mut ShardState, due: &HintDelivery, response: &PeerResult) {
     if *response == Ok(PeerResponse::Stored) {
         on_delivered(state, due);
         deliver_to(state, due.target);

@@ -23,13 +23,11 @@ pub(crate) struct Actor {
     spare: ActorId,
     /// Partitions from which this shard has removed keys, which may have held dots of this actor.
     dropped: BTreeSet<Partition>,
-    /// Number of disk rollbacks detected since startup.
-    pub(crate) rollbacks: u64,
 }
 
 impl Actor {
     pub(crate) fn new(node: NodeId, id: ActorId, counter: u64, spare: ActorId) -> Actor {
-        Actor { node, id, counter, is_from_disk: true, spare, dropped: BTreeSet::new(), rollbacks: 0 }
+        Actor { node, id, counter, is_from_disk: true, spare, dropped: BTreeSet::new() }
     }
 
     #[cfg(test)]
@@ -51,6 +49,7 @@ impl Actor {
 
     /// Records that a version was created. The counter is never reused, even under a derived actor id.
     pub(crate) fn use_dot(&mut self, dot: Dot) {
+        assert_eq!(dot.counter, self.counter + 1, "an actor uses its dots in order, and each of them once");
         self.counter = dot.counter;
     }
 
@@ -60,13 +59,14 @@ impl Actor {
         self.is_from_disk && self.counter < context.max_counter(self.id)
     }
 
-    /// Checks versions from another node for evidence of a disk rollback, such as a restored snapshot, and switches to
-    /// a fresh actor if there is any. No disk holds an older state of the fresh actor.
-    pub(crate) fn detect_rollback(&mut self, set: &VersionSet) {
-        if self.has_unknown_dots(set.history()) {
-            self.rollbacks += 1;
+    /// Switches to a fresh actor and returns true if `versions` proves that the disk was rolled back, for example to a
+    /// snapshot. No disk holds an older state of the fresh actor.
+    pub(crate) fn renew_if_rolled_back(&mut self, versions: &VersionSet) -> bool {
+        let is_rolled_back = self.has_unknown_dots(versions.history());
+        if is_rolled_back {
             self.renew();
         }
+        is_rolled_back
     }
 
     /// Records that this shard has removed keys of the partition.
@@ -142,9 +142,9 @@ mod tests {
     #[test]
     fn only_a_persisted_actor_detects_rollback() {
         let mut actor = Actor::new(NodeId(1), ActorId(7), 5, ActorId(8));
-        actor.detect_rollback(&forged(&[ActorId(7)]));
+        assert!(actor.renew_if_rolled_back(&forged(&[ActorId(7)])));
         assert_eq!(actor.id(), ActorId(8));
-        actor.detect_rollback(&forged(&[ActorId(8)]));
-        assert_eq!((actor.id(), actor.rollbacks), (ActorId(8), 1));
+        assert!(!actor.renew_if_rolled_back(&forged(&[ActorId(8)])));
+        assert_eq!(actor.id(), ActorId(8));
     }
 }

@@ -36,18 +36,31 @@ pub(crate) struct SessionId(pub(crate) u64);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct ComparisonId(pub(crate) PeerCore, pub(crate) u64);
 
+/// The phase of a client request that an RPC belongs to. The numbers identify responses that are out of date.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum RequestRpc {
+    /// A read, or the read before a write.
+    Read {
+        attempt: u32,
+    },
+    List {
+        attempt: u32,
+    },
+    /// A write for `replica`, sent to that node or to a fallback.
+    Replicate {
+        round: u8,
+        replica: NodeId,
+    },
+    Forward {
+        id: u64,
+    },
+}
+
 /// The continuation of an RPC.
 #[derive(Clone, Debug)]
 pub(crate) enum RpcPurpose {
-    /// A read, or the read before a write, with its attempt number.
-    Read(Requester, u32),
-    /// A page of a listing, with its attempt number.
-    List(Requester, u32),
-    /// A write, with its round of replication and the replica that it is for. The RPC goes to that replica or to a
-    /// fallback.
-    Replicate(Requester, u8, NodeId),
-    /// A forwarded request, with the id of the forwarding.
-    Forward(Requester, u64),
+    /// A request in the coordinator's table.
+    Coordinator(Requester, RequestRpc),
     /// The delivery of a hint.
     Hint(HintDelivery),
     /// A read repair. The response is ignored.

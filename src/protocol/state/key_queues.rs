@@ -110,6 +110,7 @@ impl KeyQueues {
 
     /// Marks all records up to `through` as durable, and releases the keys that have no later record.
     pub(crate) fn on_durable(&mut self, through: Lsn) {
+        assert!(through <= self.last_lsn, "only appended records can be fsynced");
         self.durable_lsn = through;
         self.dedup.on_durable(through);
         while let Some((append, key)) = self.unsynced.pop_front_if(|(append, _)| *append <= through) {
@@ -184,7 +185,8 @@ impl ShardState {
         if let Some(BusyKey::Loading(queue)) = self.keys.busy.get_mut(key) {
             return queue.push_back(task);
         }
-        self.keys.busy.insert(key.clone(), BusyKey::Loading([task].into()));
+        let previous = self.keys.busy.insert(key.clone(), BusyKey::Loading([task].into()));
+        assert!(previous.is_none(), "a key with unsynced versions must not be loaded from disk");
         self.load(LoadPurpose::KeyTasks(key.clone()), key.clone());
     }
 
@@ -204,7 +206,7 @@ impl ShardState {
     /// Merges `incoming` into the key's newest versions, and appends the result to the WAL if anything changed.
     /// Duplicates of replaced operations are left out. Returns the newest versions and the LSN that makes them durable.
     pub(crate) fn merge(&mut self, key: &Key, came: &Arc<VersionSet>, newest: KeyVersions) -> (KeyVersions, Lsn) {
-        self.actor.detect_rollback(came);
+        self.detect_rollback(came);
         let mut came = Arc::clone(came);
         let mut merged = Self::join(newest.as_deref(), &came);
         let mut replaced = merged.replacements(&came, newest.as_deref());
@@ -328,7 +330,8 @@ impl ShardState {
                 self.throttle.credit_gc();
             }
         }
-        self.keys.busy.insert(key.clone(), BusyKey::Appended(state, id));
+        let previous = self.keys.busy.insert(key.clone(), BusyKey::Appended(state, id));
+        assert!(!matches!(previous, Some(BusyKey::Loading(_))), "a key must not change while it is being loaded");
         self.keys.unsynced.push_back((id, key.clone()));
         self.effects.push(Effect::Append(Append { lsn: id, key, mutation: change }));
         id

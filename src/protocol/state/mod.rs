@@ -36,7 +36,8 @@ use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{CoreId, Key, NodeId, Now, WallTime};
 use store_reads::StoreReads;
 
-use super::causality::ContextKey;
+use super::causality::{ContextKey, VersionSet};
+use super::event::Event;
 use super::ids::Lsn;
 use super::io::{Effect, Effects, Hint, Mutation};
 use super::limits::MAX_PENDING_REQUESTS;
@@ -283,6 +284,14 @@ impl ShardState {
         self.hints.insert(target, key, counted, append);
         self.stats.hints_stored += 1;
         Some(append)
+    }
+
+    /// Checks versions from another node for evidence of a disk rollback, and reports one.
+    pub(crate) fn detect_rollback(&mut self, versions: &VersionSet) {
+        if self.actor.renew_if_rolled_back(versions) {
+            self.stats.rollbacks += 1;
+            self.effects.push(Effect::Event(Event::DiskRollback));
+        }
     }
 
     /// Records that another coordinator may have applied this write, so that the reply can account for it.

@@ -7,7 +7,7 @@ use sloop_wire::ring::Partition;
 use sloop_wire::types::{Instant, NodeId};
 
 use super::ShardState;
-use super::continuations::{Requester, RpcPurpose};
+use super::continuations::{RequestRpc, Requester, RpcPurpose};
 use crate::ids::PeerRequestId;
 use crate::io::{Effect, SenderState};
 use crate::limits::PEER_REQUEST_TIMEOUT;
@@ -39,7 +39,10 @@ impl PendingRpc {
         self.partition == partition
             && !matches!(
                 self.purpose,
-                RpcPurpose::Forward(..) | RpcPurpose::Gc(_) | RpcPurpose::Compare(_) | RpcPurpose::TransferCheck(_)
+                RpcPurpose::Coordinator(_, RequestRpc::Forward { .. })
+                    | RpcPurpose::Gc(_)
+                    | RpcPurpose::Compare(_)
+                    | RpcPurpose::TransferCheck(_)
             )
     }
 }
@@ -57,7 +60,7 @@ impl Rpcs {
     /// Drops forwarded requests that have already been answered.
     pub(crate) fn retain_requests(&mut self, is_waiting: impl Fn(&Requester) -> bool) {
         self.pending.retain(|request| match &request.purpose {
-            RpcPurpose::Forward(requester, _) => is_waiting(requester),
+            RpcPurpose::Coordinator(requester, RequestRpc::Forward { .. }) => is_waiting(requester),
             _ => true,
         });
     }
@@ -71,9 +74,7 @@ impl Rpcs {
 impl RpcPurpose {
     fn traffic(&self) -> Traffic {
         match self {
-            RpcPurpose::Read(..) | RpcPurpose::List(..) | RpcPurpose::Replicate(..) | RpcPurpose::Forward(..) => {
-                Traffic::Request
-            }
+            RpcPurpose::Coordinator(..) => Traffic::Request,
             RpcPurpose::Hint(_) => Traffic::Hint,
             RpcPurpose::Session(_, traffic) => *traffic,
             RpcPurpose::Push(_) | RpcPurpose::ReadRepair => Traffic::Repair,

@@ -26,7 +26,10 @@ impl EventLog {
     /// Logs an event, unless one of the same kind was logged within [`LOG_INTERVAL`].
     pub(super) fn log(&mut self, now: Instant, core: CoreId, event: &Event) {
         if let Some(suppressed) = self.admit(now, event) {
-            tracing::warn!(%core, suppressed, "{event}");
+            match event {
+                Event::DiskRollback => tracing::error!(%core, suppressed, "{event}"),
+                _ => tracing::warn!(%core, suppressed, "{event}"),
+            }
         }
     }
 

@@ -111,8 +111,6 @@ pub struct Worker {
     phase: Phase,
     /// When the core was last idle.
     idle_at: Instant,
-    /// Rollbacks of the disk that were logged.
-    rollbacks: u64,
     /// Receives everything that concerns peers, in place of the shard.
     #[cfg(test)]
     pub(crate) spy: Option<Vec<Input>>,
@@ -142,7 +140,6 @@ impl Worker {
             has_appended: false,
             phase: Phase::Serving,
             idle_at: Instant::default(),
-            rollbacks: 0,
             #[cfg(test)]
             spy: None,
         };
@@ -390,12 +387,6 @@ impl Worker {
         metrics.lsm_reads_in_flight.set(stats.fetches as f64);
         metrics.saturated.set(f64::from(u8::from(self.parts.driver.is_saturated())));
         let shard = self.parts.driver.shard.stats();
-        if std::mem::replace(&mut self.rollbacks, shard.rollbacks) < shard.rollbacks {
-            tracing::error!(
-                core = %self.parts.id,
-                "detected a rollback: the data directory is an old image. Deleted keys may return, so replace this node"
-            );
-        }
         let (now, held) = (self.now.instant, self.parts.driver.engine.summary());
         let holding = self.parts.status.publish(now, self.parts.id, NodeStatus::of(now, held, &shard));
         metrics.shard.publish(now, &held, &shard, holding.repair_left());

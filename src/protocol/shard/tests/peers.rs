@@ -3,6 +3,7 @@
 use sloop_wire::message::Expiry;
 
 use super::*;
+use crate::event::Event;
 use crate::ids::TicketId;
 use crate::io::SenderState;
 use crate::merkle::key_digest;
@@ -84,6 +85,18 @@ fn local_write_waits_for_a_joining_replica() {
         _ => false,
     };
     assert!(effects.iter().any(is_for_other), "the new owner gets the write, or a hint: {effects:?}");
+}
+
+#[test]
+fn rollback_is_reported_and_retires_the_actor() {
+    let mut original = Harness::new();
+    let lost = original.write(put("a", "1")).dot;
+
+    let mut world = Harness::new();
+    world.receive_request(PeerRequest::merge(&key("a"), &original.durable[&key("a")], None));
+    assert!(world.effects.contains(&format!("{:?}", Effect::Event(Event::DiskRollback))), "{:?}", world.effects);
+    assert_eq!(world.shard.stats().rollbacks, 1);
+    assert_ne!(world.write(put("b", "1")).dot.actor, lost.actor);
 }
 
 impl Harness {

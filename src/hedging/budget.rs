@@ -15,26 +15,28 @@ const COST: u32 = 100;
 pub struct HedgeBudget {
     /// Tokens that each successful request adds.
     percent: u32,
-    credit: u32,
+    tokens: u32,
 }
 
 impl HedgeBudget {
     /// Creates a budget that allows hedging up to `percent` percent of requests; 0 disables hedging.
     pub fn new(percent: u8) -> HedgeBudget {
-        HedgeBudget { percent: percent.into(), credit: 0 }
+        HedgeBudget { percent: percent.into(), tokens: 0 }
     }
 
     /// Adds the tokens for a successful request.
     #[inline]
     pub fn on_success(&mut self) {
-        self.credit = (self.credit + self.percent).min(MAX_BURST * COST);
+        self.tokens = (self.tokens + self.percent).min(MAX_BURST * COST);
     }
 
     /// Takes the tokens for one hedge. Returns false if there are too few.
     pub fn try_acquire(&mut self) -> bool {
-        let left = self.credit.checked_sub(COST);
-        self.credit = left.unwrap_or(self.credit);
-        left.is_some()
+        if self.tokens < COST {
+            return false;
+        }
+        self.tokens -= COST;
+        true
     }
 }
 
@@ -42,24 +44,24 @@ impl HedgeBudget {
 mod tests {
     use super::*;
 
-    fn hedges(budget: &mut HedgeBudget) -> usize {
-        std::iter::from_fn(|| budget.try_acquire().then_some(())).count()
+    /// Counts the hedges that the budget allows after `successes` more successful requests.
+    fn hedges_after(budget: &mut HedgeBudget, successes: usize) -> usize {
+        for _ in 0..successes {
+            budget.on_success();
+        }
+        (0..).take_while(|_| budget.try_acquire()).count()
     }
 
     #[test]
     fn budget_limits_hedge_rate_and_burst() {
         let mut budget = HedgeBudget::new(5);
-        assert_eq!(hedges(&mut budget), 0, "a core that has just started sends none");
-        (0..100).for_each(|_| budget.on_success());
-        assert_eq!(hedges(&mut budget), 5);
-        (0..100_000).for_each(|_| budget.on_success());
-        assert_eq!(hedges(&mut budget), 128);
+        assert_eq!(hedges_after(&mut budget, 0), 0, "the budget starts empty");
+        assert_eq!(hedges_after(&mut budget, 100), 5);
+        assert_eq!(hedges_after(&mut budget, 100_000), 128);
     }
 
     #[test]
     fn hedging_can_be_turned_off() {
-        let mut budget = HedgeBudget::new(0);
-        (0..1_000).for_each(|_| budget.on_success());
-        assert!(!budget.try_acquire());
+        assert_eq!(hedges_after(&mut HedgeBudget::new(0), 1_000), 0);
     }
 }

@@ -38,14 +38,14 @@ impl Default for LatencyTracker {
 
 impl LatencyTracker {
     /// Records the latency of one response.
-    pub(crate) fn on_response(&mut self, took: Duration) {
-        self.counts[bucket(took)] += 1;
+    pub(crate) fn on_response(&mut self, latency: Duration) {
+        self.counts[bucket(latency)] += 1;
         self.samples += 1;
         if self.samples == MAX_SAMPLES {
-            self.counts.iter_mut().for_each(|count| *count /= 2);
+            self.counts = self.counts.map(|count| count / 2);
             self.samples = self.counts.iter().map(|count| u32::from(*count)).sum();
         }
-        if MIN_SAMPLES <= self.samples && self.samples.is_multiple_of(RECOMPUTE_INTERVAL) {
+        if self.samples >= MIN_SAMPLES && self.samples.is_multiple_of(RECOMPUTE_INTERVAL) {
             self.p99 = self.percentile_99();
         }
     }
@@ -67,8 +67,8 @@ impl LatencyTracker {
     }
 }
 
-fn bucket(took: Duration) -> usize {
-    let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX).max(1 << FIRST_OCTAVE);
+fn bucket(latency: Duration) -> usize {
+    let micros = u64::try_from(latency.as_micros()).unwrap_or(u64::MAX).max(1 << FIRST_OCTAVE);
     let octave = micros.ilog2() - FIRST_OCTAVE;
     let quarter = (micros >> (octave + FIRST_OCTAVE - 2)) & 3;
     (4 * octave as usize + quarter as usize).min(BUCKETS - 1)
@@ -96,7 +96,7 @@ mod tests {
     fn p99_follows_the_slowest_percent() {
         let mut latency = LatencyTracker::default();
         for n in 0..MIN_SAMPLES {
-            assert_eq!(latency.p99(), DEFAULT_HEDGE_DELAY, "unknown after {n} answers");
+            assert_eq!(latency.p99(), DEFAULT_HEDGE_DELAY, "unknown after {n} samples");
             latency.on_response(Duration::from_micros(300));
         }
         assert_eq!(latency.p99(), Duration::from_micros(320));

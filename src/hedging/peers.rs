@@ -79,13 +79,14 @@ impl PeerTracker {
     }
 
     /// Records a response. `latency` is given for reads only.
-    pub fn on_response(&mut self, peer: PeerCore, took: Option<Duration>) {
+    pub fn on_response(&mut self, peer: PeerCore, latency: Option<Duration>) {
         let peer = self.cores.entry(peer).or_default();
-        (peer.waiting_since, peer.is_disconnected) = (None, false);
-        if let Some(took) = took {
-            peer.latency.on_response(took);
+        peer.waiting_since = None;
+        peer.is_disconnected = false;
+        if let Some(latency) = latency {
+            peer.latency.on_response(latency);
             peer.slowness = peer.slowness.saturating_sub(1);
-            peer.is_slow &= 0 < peer.slowness;
+            peer.is_slow &= peer.slowness > 0;
         }
     }
 
@@ -93,19 +94,21 @@ impl PeerTracker {
     pub fn on_late(&mut self, peer: PeerCore) {
         let peer = self.cores.entry(peer).or_default();
         peer.slowness = (peer.slowness + LATE_PENALTY).min(MAX_SLOWNESS);
-        peer.is_slow |= SLOW_THRESHOLD <= peer.slowness;
+        peer.is_slow |= peer.slowness >= SLOW_THRESHOLD;
     }
 
     /// Records that the connection to a peer core was lost.
     pub fn on_disconnected(&mut self, peer: PeerCore) {
         let peer = self.cores.entry(peer).or_default();
-        (peer.waiting_since, peer.is_disconnected) = (None, true);
+        peer.waiting_since = None;
+        peer.is_disconnected = true;
     }
 
     /// Records a new connection to a node.
     pub fn on_connected(&mut self, node: NodeId) {
         for (_, peer) in self.cores.iter_mut().filter(|((other, _), _)| *other == node) {
-            (peer.waiting_since, peer.is_disconnected) = (None, false);
+            peer.waiting_since = None;
+            peer.is_disconnected = false;
         }
     }
 
@@ -164,18 +167,14 @@ impl PeerTracker {
     /// Ranks a peer core among the replicas of a partition. Healthy replicas have a different but stable order for each
     /// partition, which spreads the reads and keeps each replica's cache effective.
     pub fn rank(&self, peer: PeerCore, partition: Partition, now: Instant) -> Rank {
-        let place = shuffle_key(peer.0, partition);
-        let Some(known) = self.cores.get(&peer) else {
-            return Rank {
-                is_unreachable: false,
-                health: Health::Healthy,
-                tie_breaker: place,
-                p99: DEFAULT_HEDGE_DELAY,
-            };
+        let known = self.cores.get(&peer);
+        let health = known.map_or(Health::Healthy, |known| known.health(now));
+        let p99 = known.map_or(DEFAULT_HEDGE_DELAY, |known| known.latency.p99());
+        let tie_breaker = match health {
+            Health::Slow => u64::try_from(p99.as_micros()).unwrap_or(u64::MAX),
+            Health::Healthy | Health::Unresponsive => shuffle_key(peer.0, partition),
         };
-        let (health, late) = (known.health(now), known.latency.p99());
-        let place = if health == Health::Slow { u64::try_from(late.as_micros()).unwrap_or(u64::MAX) } else { place };
-        Rank { is_unreachable: known.is_disconnected, health, tie_breaker: place, p99: late }
+        Rank { is_unreachable: known.is_some_and(|known| known.is_disconnected), health, tie_breaker, p99 }
     }
 
     /// Returns the [`hedge_delay`] for a read from these peer cores.
@@ -185,10 +184,14 @@ impl PeerTracker {
 }
 
 impl Peer {
+    /// Returns how long the core may go without any response before it counts as unresponsive.
+    fn timeout(&self) -> Duration {
+        (2 * self.latency.p99()).clamp(DEFAULT_HEDGE_DELAY, 2 * MAX_HEDGE_DELAY)
+    }
+
     fn health(&self, now: Instant) -> Health {
-        let patience = || (2 * self.latency.p99()).clamp(DEFAULT_HEDGE_DELAY, 2 * MAX_HEDGE_DELAY);
         match self.waiting_since {
-            Some(since) if patience() < now.since(since) => Health::Unresponsive,
+            Some(since) if now.since(since) > self.timeout() => Health::Unresponsive,
             _ if self.is_slow => Health::Slow,
             _ => Health::Healthy,
         }
@@ -197,8 +200,8 @@ impl Peer {
 
 /// Returns the hedge delay for a read, given the p99 latencies of its replicas: the lowest of them, within
 /// [`MIN_HEDGE_DELAY`] and [`MAX_HEDGE_DELAY`]. A slow network raises the delay, but one slow replica does not.
-pub fn hedge_delay(late: impl Iterator<Item = Duration>) -> Duration {
-    late.min().unwrap_or(DEFAULT_HEDGE_DELAY).clamp(MIN_HEDGE_DELAY, MAX_HEDGE_DELAY)
+pub fn hedge_delay(p99s: impl Iterator<Item = Duration>) -> Duration {
+    p99s.min().unwrap_or(DEFAULT_HEDGE_DELAY).clamp(MIN_HEDGE_DELAY, MAX_HEDGE_DELAY)
 }
 
 /// Returns a pseudorandom sort key for a healthy replica, which is the same on all nodes and differs by partition.
@@ -209,14 +212,18 @@ fn shuffle_key(node: NodeId, partition: Partition) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use sloop_wire::types::CoreId;
-
     use super::*;
 
     const A: PeerCore = (NodeId(1), CoreId(0));
     const B: PeerCore = (NodeId(2), CoreId(0));
     const B_OTHER: PeerCore = (NodeId(2), CoreId(1));
     const FAST: Duration = Duration::from_micros(100);
+
+    fn respond(peers: &mut PeerTracker, peer: PeerCore, count: u8, latency: Duration) {
+        for _ in 0..count {
+            peers.on_response(peer, Some(latency));
+        }
+    }
 
     fn rank(peers: &PeerTracker, peer: PeerCore, now: Instant) -> Rank {
         peers.rank(peer, Partition(0), now)
@@ -225,7 +232,7 @@ mod tests {
     #[test]
     fn unresponsive_peer_ranks_last() {
         let mut peers = PeerTracker::default();
-        (0..100).for_each(|_| peers.on_response(B, Some(FAST)));
+        respond(&mut peers, B, 100, FAST);
         peers.on_request(B, Instant(0));
         let later = Instant(0) + 2 * DEFAULT_HEDGE_DELAY;
         assert!(rank(&peers, A, later) < rank(&peers, B, later));
@@ -240,22 +247,24 @@ mod tests {
         let mut peers = PeerTracker::default();
         for _ in 0..1_000 {
             peers.on_late(A);
-            (0..99).for_each(|_| peers.on_response(A, Some(FAST)));
+            respond(&mut peers, A, 99, FAST);
         }
         assert_eq!(peers.health(A, Instant(0)), Health::Healthy);
-        (0..3).for_each(|_| peers.on_late(A));
+        for _ in 0..3 {
+            peers.on_late(A);
+        }
         assert_eq!(peers.health(A, Instant(0)), Health::Slow);
-        (0..MAX_SLOWNESS).for_each(|_| peers.on_response(A, Some(FAST)));
+        respond(&mut peers, A, MAX_SLOWNESS, FAST);
         assert_eq!(peers.health(A, Instant(0)), Health::Healthy);
     }
 
     #[test]
     fn slow_replica_does_not_raise_the_hedge_delay() {
         let mut peers = PeerTracker::default();
-        (0..100).for_each(|_| peers.on_response(A, Some(Duration::from_millis(3))));
-        (0..100).for_each(|_| peers.on_response(B, Some(Duration::from_millis(500))));
-        let after = peers.hedge_delay([A, B].into_iter());
-        assert!((3..5).contains(&after.as_millis()), "{after:?}");
+        respond(&mut peers, A, 100, Duration::from_millis(3));
+        respond(&mut peers, B, 100, Duration::from_millis(500));
+        let delay = peers.hedge_delay([A, B].into_iter());
+        assert!((3..5).contains(&delay.as_millis()), "{delay:?}");
         assert_eq!(peers.hedge_delay(std::iter::empty()), DEFAULT_HEDGE_DELAY);
     }
 

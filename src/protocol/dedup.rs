@@ -116,7 +116,7 @@ impl DedupTable {
     /// Creates a table for up to `capacity` operations from the `stored` entries, oldest first. Their age starts at
     /// `now`. `seed` must be secret.
     pub(crate) fn new(now: Instant, capacity: u32, seed: u64, stored: &[ReplacedOperation]) -> DedupTable {
-        let mut operations = DedupTable {
+        let mut table = DedupTable {
             hashes: [seed, !seed].map(SeededHasher::new),
             capacity: capacity.max(1).into(),
             chunks: VecDeque::new(),
@@ -130,22 +130,27 @@ impl DedupTable {
             evicted_at: None,
         };
         for operation in stored {
-            operations.push(now, operation.key, operation.replacement);
+            table.push(now, operation.key, operation.replacement);
         }
-        operations
+        table
     }
 
     /// Returns the write that replaced an operation on `key`, if the table has it and `versions` has seen it. If there
     /// are several, returns the one with the highest logical time.
-    pub(crate) fn replacement(&self, key: &Key, operation: OperationHash, set: &VersionSet) -> Option<Replacement> {
+    pub(crate) fn replacement(
+        &self,
+        key: &Key,
+        operation: OperationHash,
+        versions: &VersionSet,
+    ) -> Option<Replacement> {
         if self.len() == 0 {
             return None;
         }
         let (fingerprint, bucket) = self.locate(KeyHash::of(key), operation);
         let mut found: Option<Replacement> = None;
-        let mut consider = |Entry { logical_time: rank, by, .. }| {
-            if set.history().covers(by) && rank > found.map_or(0, |found| found.logical_time) {
-                found = Some(Replacement { operation, logical_time: rank, by });
+        let mut consider = |Entry { logical_time, by, .. }| {
+            if versions.history().covers(by) && logical_time > found.map_or(0, |found| found.logical_time) {
+                found = Some(Replacement { operation, logical_time, by });
             }
         };
         for (number, location) in (self.first_unindexed()..).zip(&self.unindexed) {
@@ -165,13 +170,13 @@ impl DedupTable {
     }
 
     /// Returns the logical time of that write, or 0 if there is none.
-    pub(crate) fn replaced_at(&self, key: &Key, operation: OperationHash, set: &VersionSet) -> u64 {
-        self.replacement(key, operation, set).map_or(0, |replacement| replacement.logical_time)
+    pub(crate) fn replaced_at(&self, key: &Key, operation: OperationHash, versions: &VersionSet) -> u64 {
+        self.replacement(key, operation, versions).map_or(0, |replacement| replacement.logical_time)
     }
 
     /// Records that an operation was replaced, in the WAL record `lsn`.
-    pub(crate) fn insert(&mut self, now: Instant, key: &Key, replacement: Replacement, append: Lsn) {
-        self.unsynced.push_back((append, self.next));
+    pub(crate) fn insert(&mut self, now: Instant, key: &Key, replacement: Replacement, lsn: Lsn) {
+        self.unsynced.push_back((lsn, self.next));
         self.push(now, KeyHash::of(key), replacement);
     }
 
@@ -184,7 +189,7 @@ impl DedupTable {
 
     /// Marks all WAL records up to `through` as durable.
     pub(crate) fn on_durable(&mut self, through: Lsn) {
-        while self.unsynced.pop_front_if(|(append, _)| *append <= through).is_some() {}
+        while self.unsynced.pop_front_if(|(lsn, _)| *lsn <= through).is_some() {}
     }
 
     /// Invalidates the entries whose WAL record is not durable, after a WAL failure.
@@ -203,10 +208,10 @@ impl DedupTable {
 
     /// Returns how far back the table is complete: at most [`DEDUP_WINDOW`].
     pub(crate) fn window(&self, now: Instant) -> Duration {
-        self.evicted_at.map_or(DEDUP_WINDOW, |at| now.since(at).min(DEDUP_WINDOW))
+        self.evicted_at.map_or(DEDUP_WINDOW, |evicted_at| now.since(evicted_at).min(DEDUP_WINDOW))
     }
 
-    fn push(&mut self, now: Instant, key: KeyHash, Replacement { operation, logical_time: rank, by }: Replacement) {
+    fn push(&mut self, now: Instant, key: KeyHash, Replacement { operation, logical_time, by }: Replacement) {
         if self.len() == self.capacity {
             self.evicted_at = self.batches.front().map(|batch| batch.last_at);
             self.evict_before(self.oldest + 1);
@@ -221,7 +226,7 @@ impl DedupTable {
             self.chunks.push_back(Vec::with_capacity(CHUNK_ENTRIES));
         }
         let last = self.chunks.len() - 1;
-        self.chunks[last].push(Entry { fingerprint, logical_time: rank, by, previous: 0 });
+        self.chunks[last].push(Entry { fingerprint, logical_time, by, previous: 0 });
         self.next += 1;
         match self.batches.back_mut() {
             Some(batch) if now.since(batch.first_at) < AGE_RESOLUTION => {
@@ -306,8 +311,8 @@ mod tests {
         Key::new(name).unwrap()
     }
 
-    fn replacement(operation: u64, rank: u64) -> Replacement {
-        Replacement { operation: OperationHash(operation), logical_time: rank, by: BY }
+    fn replacement(operation: u64, logical_time: u64) -> Replacement {
+        Replacement { operation: OperationHash(operation), logical_time, by: BY }
     }
 
     /// Returns a version set whose history covers the dots up to `through`.
@@ -320,66 +325,66 @@ mod tests {
         DedupTable::new(Instant(0), capacity, 7, &[])
     }
 
-    fn replaced_at(operations: &DedupTable, operation: u64) -> u64 {
-        operations.replaced_at(&key("k"), OperationHash(operation), &seen(1))
+    fn replaced_at(table: &DedupTable, operation: u64) -> u64 {
+        table.replaced_at(&key("k"), OperationHash(operation), &seen(1))
     }
 
     #[test]
     fn lookup_requires_same_key_and_replacing_write() {
-        let mut operations = empty(100);
-        for rank in [3, 5, 4] {
-            operations.insert(Instant(0), &key("a"), replacement(7, rank), Lsn(1));
+        let mut table = empty(100);
+        for logical_time in [3, 5, 4] {
+            table.insert(Instant(0), &key("a"), replacement(7, logical_time), Lsn(1));
         }
-        let rank = |name, set: &VersionSet| operations.replaced_at(&key(name), OperationHash(7), set);
-        assert_eq!((rank("a", &seen(1)), rank("b", &seen(1)), rank("a", &seen(0))), (5, 0, 0));
+        let lookup = |name, versions: &VersionSet| table.replaced_at(&key(name), OperationHash(7), versions);
+        assert_eq!((lookup("a", &seen(1)), lookup("b", &seen(1)), lookup("a", &seen(0))), (5, 0, 0));
     }
 
     #[test]
     fn window_shrinks_under_load_and_recovers() {
-        let (mut operations, mut now) = (empty(30), Instant(0));
+        let (mut table, mut now) = (empty(30), Instant(0));
         for n in 0..100 {
             now = now + SECOND;
-            operations.insert(now, &key("k"), replacement(n, 1), Lsn(n));
-            assert_eq!(operations.window(now), if n < 30 { DEDUP_WINDOW } else { 30 * SECOND });
+            table.insert(now, &key("k"), replacement(n, 1), Lsn(n));
+            assert_eq!(table.window(now), if n < 30 { DEDUP_WINDOW } else { 30 * SECOND });
         }
-        assert_eq!((replaced_at(&operations, 69), replaced_at(&operations, 70)), (0, 1));
-        assert_eq!(operations.window(now + DEDUP_WINDOW), DEDUP_WINDOW);
+        assert_eq!((replaced_at(&table, 69), replaced_at(&table, 70)), (0, 1));
+        assert_eq!(table.window(now + DEDUP_WINDOW), DEDUP_WINDOW);
     }
 
     #[test]
     fn expiry_frees_memory() {
-        let mut operations = empty(100_000);
+        let mut table = empty(100_000);
         for n in 0..10_000 {
-            operations.insert(Instant(0), &key("k"), replacement(n, 1), Lsn(n));
+            table.insert(Instant(0), &key("k"), replacement(n, 1), Lsn(n));
         }
-        operations.insert(Instant(0) + SECOND, &key("k"), replacement(10_000, 1), Lsn(10_000));
-        operations.expire(Instant(0) + DEDUP_WINDOW);
-        assert_eq!((replaced_at(&operations, 9_999), replaced_at(&operations, 10_000)), (0, 1));
-        assert_eq!((operations.len(), operations.chunks.len()), (1, 1));
+        table.insert(Instant(0) + SECOND, &key("k"), replacement(10_000, 1), Lsn(10_000));
+        table.expire(Instant(0) + DEDUP_WINDOW);
+        assert_eq!((replaced_at(&table, 9_999), replaced_at(&table, 10_000)), (0, 1));
+        assert_eq!((table.len(), table.chunks.len()), (1, 1));
     }
 
     #[test]
     fn full_table_respects_bytes_per_operation() {
         let capacity = 200_000;
-        let mut operations = empty(capacity);
+        let mut table = empty(capacity);
         for n in 0..3 * u64::from(capacity) {
-            operations.push(Instant(n), KeyHash(1), replacement(n, 1));
+            table.push(Instant(n), KeyHash(1), replacement(n, 1));
         }
-        let entries: usize = operations.chunks.iter().map(|chunk| chunk.capacity() * size_of::<Entry>()).sum();
-        let bytes = entries + size_of_val(&operations.buckets[..]);
-        assert_eq!(operations.len(), u64::from(capacity));
+        let entries: usize = table.chunks.iter().map(|chunk| chunk.capacity() * size_of::<Entry>()).sum();
+        let bytes = entries + size_of_val(&table.buckets[..]);
+        assert_eq!(table.len(), u64::from(capacity));
         assert!(bytes as u64 <= OPERATION_BYTES * u64::from(capacity), "{bytes} bytes");
     }
 
     #[test]
     fn wal_failure_discards_unsynced_replacements() {
-        let mut operations = empty(100);
+        let mut table = empty(100);
         for n in 0..4 {
-            operations.insert(Instant(0), &key("k"), replacement(n, 1), Lsn(n));
+            table.insert(Instant(0), &key("k"), replacement(n, 1), Lsn(n));
         }
-        operations.on_durable(Lsn(1));
-        operations.on_wal_failed();
-        let is_known = |n| operations.replacement(&key("k"), OperationHash(n), &seen(1)).is_some();
+        table.on_durable(Lsn(1));
+        table.on_wal_failed();
+        let is_known = |n| table.replacement(&key("k"), OperationHash(n), &seen(1)).is_some();
         assert_eq!([0, 1, 2, 3].map(is_known), [true, true, false, false]);
     }
 
@@ -390,15 +395,15 @@ mod tests {
             start in prop_oneof![Just(1), Just((1_u64 << 32) - 500)],
             added in prop::collection::vec((0..300_u64, 1..9_u64), 0..2_500),
         ) {
-            let mut operations = DedupTable { base: start, oldest: start, next: start, ..empty(capacity) };
-            for &(operation, rank) in &added {
-                operations.insert(Instant(0), &key("k"), replacement(operation, rank), Lsn(1));
+            let mut table = DedupTable { base: start, oldest: start, next: start, ..empty(capacity) };
+            for &(operation, logical_time) in &added {
+                table.insert(Instant(0), &key("k"), replacement(operation, logical_time), Lsn(1));
             }
             let mut expected = [0; 300];
-            for &(operation, rank) in added.iter().rev().take(capacity as usize) {
-                expected[operation as usize] = rank.max(expected[operation as usize]);
+            for &(operation, logical_time) in added.iter().rev().take(capacity as usize) {
+                expected[operation as usize] = logical_time.max(expected[operation as usize]);
             }
-            prop_assert!((0..300).map(|operation| replaced_at(&operations, operation)).eq(expected));
+            prop_assert!((0..300).map(|operation| replaced_at(&table, operation)).eq(expected));
         }
     }
 }

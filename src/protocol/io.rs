@@ -251,14 +251,14 @@ pub struct Hint {
 impl Mutation {
     /// Describes the change of a key from `before` to `merged` by merging `incoming`.
     #[inline]
-    pub fn merge(key: &Key, before: Option<&VersionSet>, came: Arc<VersionSet>, state: Arc<VersionSet>) -> Mutation {
-        let replaced = state.replacements(&came, before);
-        Mutation::Merge {
-            leaf_delta: LeafDelta::between(key, before, Some(&state)),
-            merged: state,
-            incoming: came,
-            replaced,
-        }
+    pub fn merge(
+        key: &Key,
+        before: Option<&VersionSet>,
+        incoming: Arc<VersionSet>,
+        merged: Arc<VersionSet>,
+    ) -> Mutation {
+        let replaced = merged.replacements(&incoming, before);
+        Mutation::Merge { leaf_delta: LeafDelta::between(key, before, Some(&merged)), merged, incoming, replaced }
     }
 
     /// Returns the operations that this mutation replaced.
@@ -274,7 +274,7 @@ impl Mutation {
     /// Returns the change to the partition's Merkle tree, or `None` if the key's versions stay the same.
     pub fn leaf_delta(&self) -> Option<LeafDelta> {
         match self {
-            Mutation::Merge { leaf_delta: shift, .. } | Mutation::Remove { leaf_delta: shift } => Some(*shift),
+            Mutation::Merge { leaf_delta, .. } | Mutation::Remove { leaf_delta } => Some(*leaf_delta),
             Mutation::Replaced(_) | Mutation::Hint(_) | Mutation::HintDelivered { .. } => None,
         }
     }
@@ -290,10 +290,8 @@ impl Append {
     /// versions unchanged.
     pub fn versions(&self) -> Option<&Arc<VersionSet>> {
         match &self.mutation {
-            Mutation::Merge { merged: state, .. } => Some(state),
-            Mutation::Remove { .. } | Mutation::Replaced(_) | Mutation::Hint(_) | Mutation::HintDelivered { .. } => {
-                None
-            }
+            Mutation::Merge { merged, .. } => Some(merged),
+            _ => None,
         }
     }
 }

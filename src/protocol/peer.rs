@@ -164,11 +164,11 @@ pub struct Merge {
 
 impl Merge {
     /// Creates a merge without replaced operations that asks for no report.
-    pub fn new(key: &Key, set: &Arc<VersionSet>, stands_for: Option<NodeId>) -> Merge {
+    pub fn new(key: &Key, versions: &Arc<VersionSet>, hint_for: Option<NodeId>) -> Merge {
         Merge {
             key: key.clone(),
-            versions: Arc::clone(set),
-            hint_for: stands_for,
+            versions: Arc::clone(versions),
+            hint_for,
             replaced: Box::default(),
             wants_report: false,
         }
@@ -227,8 +227,8 @@ impl Pull {
 
 impl PeerRequest {
     /// Creates a request for [`Merge::new`].
-    pub fn merge(key: &Key, set: &Arc<VersionSet>, stands_for: Option<NodeId>) -> PeerRequest {
-        PeerRequest::Merge(Merge::new(key, set, stands_for))
+    pub fn merge(key: &Key, versions: &Arc<VersionSet>, hint_for: Option<NodeId>) -> PeerRequest {
+        PeerRequest::Merge(Merge::new(key, versions, hint_for))
     }
 
     /// Returns whether a healthy node responds promptly. Scans, anti-entropy and garbage collection may wait for disk.
@@ -280,7 +280,7 @@ impl PeerRequest {
             PeerRequest::Compare(compare) => compare.partitions[0],
             PeerRequest::Pull(pull) => pull.partition,
             PeerRequest::List(list) => list.partition,
-            PeerRequest::Gc(collect) => collect.partition,
+            PeerRequest::Gc(request) => request.partition,
         }
     }
 }

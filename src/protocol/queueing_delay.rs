@@ -34,24 +34,27 @@ impl QueueingDelay {
     /// sender's clock.
     pub fn measure(&mut self, now: Instant, sent_ms: u32) -> Duration {
         let offset = ((now.0 / 1_000) as u32).wrapping_sub(sent_ms);
-        let pause = now.since(self.last_read_at);
-        let drift = (pause.as_millis() / DRIFT_ONE_IN) as u32;
-        let least = self.min_offsets.map(|(present, before)| (present.wrapping_add(drift), before.wrapping_add(drift)));
-        let (mut present, mut before) = least.unwrap_or((offset, offset));
-        self.window_elapsed += pause.min(MAX_GAP);
+        let gap = now.since(self.last_read_at);
+        let drift = (gap.as_millis() / DRIFT_ONE_IN) as u32;
+        let min_offsets =
+            self.min_offsets.map(|(current, previous)| (current.wrapping_add(drift), previous.wrapping_add(drift)));
+        let (mut current, mut previous) = min_offsets.unwrap_or((offset, offset));
+        self.window_elapsed += gap.min(MAX_GAP);
         self.last_read_at = now;
-        if WINDOW <= self.window_elapsed {
-            (present, before, self.window_elapsed) = (offset, present, Duration::ZERO);
+        if self.window_elapsed >= WINDOW {
+            previous = current;
+            current = offset;
+            self.window_elapsed = Duration::ZERO;
         }
-        present = wrapping_min(present, offset);
-        self.min_offsets = Some((present, before));
-        Duration::from_millis(offset.wrapping_sub(wrapping_min(present, before)).into())
+        current = wrapping_min(current, offset);
+        self.min_offsets = Some((current, previous));
+        Duration::from_millis(offset.wrapping_sub(wrapping_min(current, previous)).into())
     }
 }
 
 /// Returns the smaller of two offsets that may have wrapped around.
-fn wrapping_min(one: u32, other: u32) -> u32 {
-    if one.wrapping_sub(other).cast_signed() < 0 { one } else { other }
+fn wrapping_min(a: u32, b: u32) -> u32 {
+    if a.wrapping_sub(b).cast_signed() < 0 { a } else { b }
 }
 
 #[cfg(test)]
@@ -60,44 +63,44 @@ mod tests {
 
     /// Measures a request that is sent and read at these times, in milliseconds. The sender's clock is about to wrap
     /// around.
-    fn delay(delays: &mut QueueingDelay, sent: u32, read: u64) -> u128 {
-        delays.measure(Instant(read * 1_000), (u32::MAX - 1_000).wrapping_add(sent)).as_millis()
+    fn delay(estimator: &mut QueueingDelay, sent: u32, read: u64) -> u128 {
+        estimator.measure(Instant(read * 1_000), (u32::MAX - 1_000).wrapping_add(sent)).as_millis()
     }
 
     #[test]
     fn delay_is_relative_to_the_fastest_request() {
-        let mut delays = QueueingDelay::default();
-        assert_eq!(delay(&mut delays, 0, 5), 0, "nothing is known at first");
-        assert_eq!(delay(&mut delays, 10, 11), 0, "a faster one");
-        assert_eq!(delay(&mut delays, 20, 24), 3);
-        assert_eq!(delay(&mut delays, 1_010, 1_811), 800 - 35, "the clock has wrapped around, and may have drifted");
+        let mut estimator = QueueingDelay::default();
+        assert_eq!(delay(&mut estimator, 0, 5), 0, "the first request sets the baseline");
+        assert_eq!(delay(&mut estimator, 10, 11), 0, "a faster request lowers it");
+        assert_eq!(delay(&mut estimator, 20, 24), 3);
+        assert_eq!(delay(&mut estimator, 1_010, 1_811), 800 - 35, "the clock has wrapped around, and may have drifted");
     }
 
     #[test]
     fn old_requests_are_detected_after_a_pause() {
-        let mut delays = QueueingDelay::default();
-        delay(&mut delays, 0, 0);
+        let mut estimator = QueueingDelay::default();
+        delay(&mut estimator, 0, 0);
         for sent in 100..200 {
             let (minute, drift) = (60_000, 1_200);
-            assert_eq!(delay(&mut delays, sent, minute), u128::from(minute) - u128::from(sent) - drift);
+            assert_eq!(delay(&mut estimator, sent, minute), u128::from(minute) - u128::from(sent) - drift);
         }
     }
 
     #[test]
     fn clock_drift_while_idle_is_not_delay() {
-        let mut delays = QueueingDelay::default();
-        delay(&mut delays, 0, 0);
+        let mut estimator = QueueingDelay::default();
+        delay(&mut estimator, 0, 0);
         let (night, drift) = (8 * 3_600_000, 30_000);
-        assert_eq!(delay(&mut delays, night, u64::from(night) + drift), 0);
+        assert_eq!(delay(&mut estimator, night, u64::from(night) + drift), 0);
     }
 
     #[test]
     fn baseline_recovers_within_two_windows() {
-        let mut delays = QueueingDelay::default();
-        delay(&mut delays, 0, 0);
+        let mut estimator = QueueingDelay::default();
+        delay(&mut estimator, 0, 0);
         let lost = 600_000;
-        let believed = (1..).find(|n| delay(&mut delays, 100 * n, lost + 100 * u64::from(*n)) == 0);
+        let recovered_after = (1..).find(|n| delay(&mut estimator, 100 * n, lost + 100 * u64::from(*n)) == 0);
         let windows = 2 * WINDOW.as_millis() / MAX_GAP.as_millis();
-        assert!(believed.is_some_and(|requests| u128::from(requests) <= windows + 1), "{believed:?}");
+        assert!(recovered_after.is_some_and(|requests| u128::from(requests) <= windows + 1), "{recovered_after:?}");
     }
 }

@@ -21,7 +21,7 @@ impl Quorums {
     pub fn of(layout: &Layout) -> Quorums {
         let ReplicationConfig { n, r, w } = layout.replication();
         match u8::try_from(layout.replica_count()) {
-            Ok(copies) if copies < n => Quorums { n: copies, r: copies / 2 + 1, w: copies / 2 + 1 },
+            Ok(replicas) if replicas < n => Quorums { n: replicas, r: replicas / 2 + 1, w: replicas / 2 + 1 },
             _ => Quorums { n, r, w },
         }
     }
@@ -63,12 +63,11 @@ impl Quorums {
         replicas >= usize::from(self.write_at_most(0).min_intersecting())
     }
 
-    fn validated(self, asked: u8, default: u8) -> Result<Quorum, ServerError> {
-        match asked {
-            _ if asked > self.n => Err(ServerError::QuorumImpossible { requested: asked, replication_factor: self.n }),
-            0 => Ok(Quorum::new(self.n, default)),
-            _ => Ok(Quorum::new(self.n, asked)),
+    fn validated(self, requested: u8, default: u8) -> Result<Quorum, ServerError> {
+        if requested > self.n {
+            return Err(ServerError::QuorumImpossible { requested, replication_factor: self.n });
         }
+        Ok(Quorum::new(self.n, if requested == 0 { default } else { requested }))
     }
 }
 
@@ -130,17 +129,19 @@ impl Quorum {
 
     /// Returns whether the quorum is reached, pending or impossible.
     pub fn status(self) -> QuorumStatus {
-        match () {
-            () if self.got() >= self.needed => QuorumStatus::Reached,
-            () if self.n.saturating_sub(self.failed) < self.needed => QuorumStatus::Impossible,
-            () => QuorumStatus::Pending,
+        if self.got() >= self.needed {
+            QuorumStatus::Reached
+        } else if self.n.saturating_sub(self.failed) < self.needed {
+            QuorumStatus::Impossible
+        } else {
+            QuorumStatus::Pending
         }
     }
 
     /// Returns the counts for the reply.
     pub fn report(self) -> QuorumReport {
-        let Quorum { n, needed: quorum, replicas: owners, fallbacks, .. } = self;
-        QuorumReport { n, required: quorum, replicas: owners, fallbacks, ..QuorumReport::default() }
+        let Quorum { n, needed: required, replicas, fallbacks, .. } = self;
+        QuorumReport { n, required, replicas, fallbacks, ..QuorumReport::default() }
     }
 
     /// Returns the error for a request that did not reach this quorum.
@@ -161,10 +162,10 @@ mod tests {
     use crate::ring::LayoutNode;
 
     fn layout(nodes: u64) -> Layout {
-        let wanted = ReplicationConfig { n: 3, r: 2, w: 2 };
-        let row = |node| LayoutNode { id: NodeId(node), data_dir_id: 1, zone: "".into(), weight: 1 };
-        let copies = usize::try_from(nodes.min(3)).unwrap();
-        Layout::new(1, wanted, (0..nodes).map(row).collect(), (0..copies as u16).collect())
+        let config = ReplicationConfig { n: 3, r: 2, w: 2 };
+        let layout_node = |node| LayoutNode { id: NodeId(node), data_dir_id: 1, zone: "".into(), weight: 1 };
+        let replicas = usize::try_from(nodes.min(3)).unwrap();
+        Layout::new(1, config, (0..nodes).map(layout_node).collect(), (0..replicas as u16).collect())
     }
 
     #[test]
@@ -193,7 +194,7 @@ mod tests {
 
     #[test]
     fn quorum_larger_than_n_is_rejected() {
-        let refused = Quorums::of(&layout(1)).write(2);
-        assert_eq!(refused, Err(ServerError::QuorumImpossible { requested: 2, replication_factor: 1 }));
+        let result = Quorums::of(&layout(1)).write(2);
+        assert_eq!(result, Err(ServerError::QuorumImpossible { requested: 2, replication_factor: 1 }));
     }
 }

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use sloop_wire::types::{Key, NodeId};
+use sloop_wire::types::Key;
 
 use super::causality::{Operation, OperationHash, Replacement, VersionSet};
 use super::io::{Cached, LoadResult, ScanPage, ScanResult};
@@ -13,27 +13,27 @@ use super::state::ShardState;
 use super::state::continuations::{KeyTask, LoadPurpose, ReplyTo, Requester, ScanPurpose};
 use super::state::key_queues::KeyVersions;
 use super::state::pending_responses::{PendingResponse, ReplicaRequest};
-use crate::ids::Lsn;
 
 /// Serves a read of a key's durable versions.
-pub(super) fn on_fetch(state: &mut ShardState, reply_to: ReplyTo, key: Key, known: Option<u64>, held: Cached) {
-    match held {
-        Cached::Hit(set) => state.respond(reply_to.requester, fetch_response(state.visible(&key, set), known)),
+pub(super) fn on_fetch(state: &mut ShardState, reply_to: ReplyTo, key: Key, known: Option<u64>, cached: Cached) {
+    match cached {
+        Cached::Hit(versions) => {
+            state.respond(reply_to.requester, fetch_response(state.visible(&key, versions), known))
+        }
         Cached::Miss => {
-            state
-                .pending_responses
-                .insert(reply_to, PendingResponse::Load(Box::new(ReplicaRequest::Fetch(key.clone(), known))));
+            let request = Box::new(ReplicaRequest::Fetch(key.clone(), known));
+            state.pending_responses.insert(reply_to, PendingResponse::Load(request));
             state.load(LoadPurpose::Read(reply_to.requester, 0), key);
         }
     }
 }
 
 /// Completes a read after the store has loaded its key.
-pub(super) fn on_fetch_loaded(state: &mut ShardState, requester: Requester, found: LoadResult) {
+pub(super) fn on_fetch_loaded(state: &mut ShardState, requester: Requester, result: LoadResult) {
     let Some((_, PendingResponse::Load(request))) = state.pending_responses.remove(requester) else { return };
-    let ReplicaRequest::Fetch(key, known) = *request else { unreachable!("only a fetch waits for a durable copy") };
-    let response = match found {
-        Ok(set) => fetch_response(state.visible(&key, set), known),
+    let ReplicaRequest::Fetch(key, known) = *request else { unreachable!("only a fetch loads the durable versions") };
+    let response = match result {
+        Ok(versions) => fetch_response(state.visible(&key, versions), known),
         Err(unreadable) if unreadable.is_undecodable => PeerResponse::Rejected(Rejection::Undecodable),
         Err(_) => PeerResponse::Rejected(Rejection::Unreadable),
     };
@@ -50,8 +50,8 @@ pub(super) fn on_list(state: &mut ShardState, reply_to: ReplyTo, list: List) {
 /// Responds with the page that the store has scanned.
 pub(super) fn on_list_scanned(state: &mut ShardState, requester: Requester, page: ScanResult) {
     let response = match page.map(|page| state.visible_page(page)) {
-        Ok(ScanPage { entries: sets, next, .. }) => {
-            PeerResponse::Page(Box::new(Page { entries: sets, matched: vec![], next, pause_ms: 0 }))
+        Ok(ScanPage { entries, next, .. }) => {
+            PeerResponse::Page(Box::new(Page { entries, matched: vec![], next, pause_ms: 0 }))
         }
         Err(_) => PeerResponse::Rejected(Rejection::Unreadable),
     };
@@ -59,19 +59,19 @@ pub(super) fn on_list_scanned(state: &mut ShardState, requester: Requester, page
 }
 
 /// Serves a replicated write, a hint or a repair.
-pub(super) fn on_merge(state: &mut ShardState, reply_to: ReplyTo, merge: Merge, held: Cached) {
+pub(super) fn on_merge(state: &mut ShardState, reply_to: ReplyTo, merge: Merge, cached: Cached) {
     if state.wal_failed {
         return state.respond(reply_to.requester, PeerResponse::Rejected(Rejection::WalFailed));
     }
     if merge.hint_for.is_some() && !state.hints.has_capacity() {
         return state.respond(reply_to.requester, PeerResponse::Rejected(Rejection::HintsFull));
     }
-    serve_when_loaded(state, reply_to, ReplicaRequest::Merge(merge), held);
+    serve_when_loaded(state, reply_to, ReplicaRequest::Merge(merge), cached);
 }
 
 /// Serves a request as soon as the newest versions of its key are in memory.
-pub(super) fn serve_when_loaded(state: &mut ShardState, reply_to: ReplyTo, request: ReplicaRequest, held: Cached) {
-    match state.newest(request.key(), held) {
+pub(super) fn serve_when_loaded(state: &mut ShardState, reply_to: ReplyTo, request: ReplicaRequest, cached: Cached) {
+    match state.newest(request.key(), cached) {
         Cached::Hit(newest) => _ = serve(state, reply_to, request, newest),
         Cached::Miss => {
             let key = request.key().clone();
@@ -92,23 +92,29 @@ pub(super) fn on_key_loaded(state: &mut ShardState, requester: Requester, newest
 
 fn serve(state: &mut ShardState, reply_to: ReplyTo, request: ReplicaRequest, newest: KeyVersions) -> KeyVersions {
     match request {
-        ReplicaRequest::Merge(Merge { key, versions: set, hint_for: stands_for, replaced, wants_report }) => {
-            state.learn_replaced(&key, &set, &replaced);
-            let (newest, append) = state.merge(&key, &set, newest);
+        ReplicaRequest::Merge(Merge { key, versions, hint_for, replaced, wants_report }) => {
+            state.learn_replaced(&key, &versions, &replaced);
+            let (newest, lsn) = state.merge(&key, &versions, newest);
             let response =
-                if wants_report { report_response(state, &key, &set, &newest) } else { PeerResponse::Stored };
+                if wants_report { report_response(state, &key, &versions, &newest) } else { PeerResponse::Stored };
             // An earlier request may have carried the same replacements, in a record that is not durable yet.
-            let append = if replaced.is_empty() { append } else { state.keys.last_lsn() };
-            on_merged(state, reply_to, key, stands_for, append, response);
+            let lsn = if replaced.is_empty() { lsn } else { state.keys.last_lsn() };
+            if state.wal_failed {
+                state.respond(reply_to.requester, PeerResponse::Rejected(Rejection::WalFailed));
+            } else {
+                // A fallback acknowledges only after its hint is durable too.
+                let hint_lsn = hint_for.and_then(|replica| state.store_hint(replica, key, true));
+                state.respond_once_durable(reply_to, response, hint_lsn.unwrap_or(lsn));
+            }
             newest
         }
         ReplicaRequest::FindOperation(key, operation) => {
-            let response = newest.as_ref().and_then(|set| replaced_response(state, &key, set, [operation]));
+            let response = newest.as_ref().and_then(|versions| replaced_response(state, &key, versions, [operation]));
             let response = response.unwrap_or_else(|| PeerResponse::Versions(newest.clone()));
             state.respond_once_durable(reply_to, response, state.lsn_of(&key));
             newest
         }
-        ReplicaRequest::Fetch(..) => unreachable!("a fetch reads the durable state, not the newest one"),
+        ReplicaRequest::Fetch(..) => unreachable!("a fetch reads the durable versions, not the newest"),
     }
 }
 
@@ -130,34 +136,21 @@ fn report_response(state: &ShardState, key: &Key, sent: &Arc<VersionSet>, merged
 fn replaced_response(
     state: &ShardState,
     key: &Key,
-    set: &Arc<VersionSet>,
+    versions: &Arc<VersionSet>,
     operations: impl IntoIterator<Item = OperationHash>,
 ) -> Option<PeerResponse> {
-    let known = operations.into_iter().filter_map(|operation| state.keys.dedup.replacement(key, operation, set));
+    let known = operations.into_iter().filter_map(|operation| state.keys.dedup.replacement(key, operation, versions));
     let replaced: Box<[Replacement]> = known.take(MAX_HINT_OPERATIONS).collect();
-    (!replaced.is_empty()).then(|| PeerResponse::Replaced { versions: Arc::clone(set), replaced })
-}
-
-/// Responds to a merge once its WAL record and its hint, if any, have been fsynced.
-fn on_merged(
-    state: &mut ShardState,
-    reply_to: ReplyTo,
-    key: Key,
-    stands_for: Option<NodeId>,
-    append: Lsn,
-    response: PeerResponse,
-) {
-    if state.wal_failed {
-        return state.respond(reply_to.requester, PeerResponse::Rejected(Rejection::WalFailed));
+    if replaced.is_empty() {
+        return None;
     }
-    let hint = stands_for.and_then(|owner| state.store_hint(owner, key, true));
-    state.respond_once_durable(reply_to, response, hint.unwrap_or(append));
+    Some(PeerResponse::Replaced { versions: Arc::clone(versions), replaced })
 }
 
 /// Builds the response to a read. The versions are omitted if the peer's digest matches, as in a digest read.
-fn fetch_response(set: Option<Arc<VersionSet>>, known: Option<u64>) -> PeerResponse {
-    match (&set, known) {
-        (Some(held), Some(known)) if held.digest() == known => PeerResponse::DigestMatch,
-        _ => PeerResponse::Versions(set),
+fn fetch_response(versions: Option<Arc<VersionSet>>, known: Option<u64>) -> PeerResponse {
+    match (&versions, known) {
+        (Some(local), Some(known)) if local.digest() == known => PeerResponse::DigestMatch,
+        _ => PeerResponse::Versions(versions),
     }
 }

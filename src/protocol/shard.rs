@@ -99,7 +99,7 @@ impl Shard {
                     self.on_response(request, response);
                 }
             }
-            Input::Loaded { load, result: found } => self.on_loaded(load, found),
+            Input::Loaded { load, result } => self.on_loaded(load, result),
             Input::Scanned { scan, page } => self.on_scanned(scan, page),
             Input::QueueRead { partition, page } => gc.on_queue_read(state, partition, page),
             Input::Synced { through } => self.on_synced(through),
@@ -116,7 +116,7 @@ impl Shard {
                 coordinator.on_timers(state);
                 self.time_out_requests();
             }
-            Input::LoadSample(served) => state.throttle.on_load_sample(state.now.instant, served),
+            Input::LoadSample(sample) => state.throttle.on_load_sample(state.now.instant, sample),
             Input::Tick => self.on_tick(store.merkle_trees()),
         }
     }
@@ -175,17 +175,17 @@ impl Shard {
     fn on_request(&mut self, reply_to: ReplyTo, request: Request, store: &mut impl LocalStore) {
         let Shard { state, coordinator, .. } = self;
         if request.is_write()
-            && let Err(refusal) = store.admit_to(|| request.partition(state.ring), || request.is_delete())
+            && let Err(rejection) = store.admit_to(|| request.partition(state.ring), || request.is_delete())
         {
-            let failure = refusal.to_server_error(state.core);
-            return match (refusal, request.validate()) {
-                (AdmissionError::Overloaded { .. }, _) => state.reply(reply_to.requester, Err(failure)),
+            let error = rejection.to_server_error(state.core);
+            return match (rejection, request.validate()) {
+                (AdmissionError::Overloaded { .. }, _) => state.reply(reply_to.requester, Err(error)),
                 (_, Err(invalid)) => state.reply(reply_to.requester, Err(invalid)),
-                (_, Ok(())) => coordinator.forward(state, reply_to, request, Some(failure)),
+                (_, Ok(())) => coordinator.forward(state, reply_to, request, Some(error)),
             };
         }
-        let held = request.key().map_or(Cached::Miss, |key| store.get(key));
-        coordinator.on_request(state, reply_to, request, held);
+        let cached = request.key().map_or(Cached::Miss, |key| store.get(key));
+        coordinator.on_request(state, reply_to, request, cached);
     }
 
     /// Serves a peer's request. A peer that uses an older layout is rejected with the id of the newer one.
@@ -198,91 +198,94 @@ impl Shard {
     ) {
         let Shard { state, coordinator, repair, .. } = self;
         if request.is_write()
-            && let Err(refusal) = store.admit_to(|| request.partition(state.ring), || request.is_delete())
+            && let Err(rejection) = store.admit_to(|| request.partition(state.ring), || request.is_delete())
         {
-            return state.respond(reply_to.requester, PeerResponse::Rejected(refusal.into()));
+            return state.respond(reply_to.requester, PeerResponse::Rejected(rejection.into()));
         }
-        if let Some(refused) = check_peer_request(state, sender, &request) {
-            return state.respond(reply_to.requester, PeerResponse::Rejected(refused));
+        if let Some(rejection) = check_peer_request(state, sender, &request) {
+            return state.respond(reply_to.requester, PeerResponse::Rejected(rejection));
         }
-        let held = request.key().map_or(Cached::Miss, |key| store.get(key));
+        let cached = request.key().map_or(Cached::Miss, |key| store.get(key));
         match request {
-            PeerRequest::Forward(request) => coordinator.on_forwarded(state, reply_to, *request, held),
-            PeerRequest::Fetch { key, known } => replica::on_fetch(state, reply_to, key, known, held),
-            PeerRequest::Merge(merge) => replica::on_merge(state, reply_to, merge, held),
+            PeerRequest::Forward(request) => coordinator.on_forwarded(state, reply_to, *request, cached),
+            PeerRequest::Fetch { key, known } => replica::on_fetch(state, reply_to, key, known, cached),
+            PeerRequest::Merge(merge) => replica::on_merge(state, reply_to, merge, cached),
             PeerRequest::FindOperation { key, operation } => {
-                replica::serve_when_loaded(state, reply_to, ReplicaRequest::FindOperation(key, operation), held);
+                replica::serve_when_loaded(state, reply_to, ReplicaRequest::FindOperation(key, operation), cached);
             }
             PeerRequest::Compare(compare) => repair.on_compare_request(state, reply_to, &compare, store.merkle_trees()),
             PeerRequest::Pull(pull) => repair.on_pull_request(state, reply_to, pull),
             PeerRequest::List(list) => replica::on_list(state, reply_to, *list),
             // Garbage collection requires that both nodes use the same layout and that no layout change is in progress.
             PeerRequest::Gc(_) if sender.layout != state.view.newest_layout_id() || state.view.change.is_some() => {
-                state.respond(
-                    reply_to.requester,
-                    PeerResponse::Rejected(Rejection::LayoutMismatch(state.view.newest_layout_id())),
-                );
+                let rejection = Rejection::LayoutMismatch(state.view.newest_layout_id());
+                state.respond(reply_to.requester, PeerResponse::Rejected(rejection));
             }
-            PeerRequest::Gc(collect) => self.run_gc_step(Some(reply_to), *collect, store.merkle_trees()),
+            PeerRequest::Gc(request) => self.run_gc_step(Some(reply_to), *request, store.merkle_trees()),
         }
     }
 
     /// Runs this shard's own part of the garbage collection rounds that it leads.
     fn run_local_gc_steps(&mut self, trees: &MerkleTrees) {
-        while let Some(collect) = self.gc.own_steps.pop_front() {
-            self.run_gc_step(None, collect, trees);
+        while let Some(request) = self.gc.own_steps.pop_front() {
+            self.run_gc_step(None, request, trees);
         }
     }
 
     /// Runs a step of garbage collection. Only the drain step waits for operations in flight.
-    fn run_gc_step(&mut self, reply_to: Option<ReplyTo>, collect: GcRequest, trees: &MerkleTrees) {
-        let is_drain = collect.step == GcStep::Drain;
-        let in_flight = if is_drain { self.in_flight(collect.partition) } else { BTreeSet::new() };
-        self.gc.take_part(&mut self.state, reply_to, collect, in_flight, trees);
+    fn run_gc_step(&mut self, reply_to: Option<ReplyTo>, request: GcRequest, trees: &MerkleTrees) {
+        let is_drain = request.step == GcStep::Drain;
+        let in_flight = if is_drain { self.in_flight(request.partition) } else { BTreeSet::new() };
+        self.gc.take_part(&mut self.state, reply_to, request, in_flight, trees);
     }
 
     /// Routes the response or failure of an RPC to its continuation.
     fn on_response(&mut self, request: PendingRpc, response: PeerResult) {
         let Shard { state, coordinator, repair, gc, .. } = self;
-        let PendingRpc { to, partition, purpose: about, .. } = request;
-        match about {
+        let PendingRpc { to, partition, purpose, .. } = request;
+        match purpose {
             RpcPurpose::Coordinator(requester, rpc) => coordinator.on_response(state, requester, rpc, to, response),
-            RpcPurpose::Hint(due) => delivery::on_response(state, &due, &response),
+            RpcPurpose::Hint(hint) => delivery::on_response(state, &hint, &response),
             RpcPurpose::ReadRepair => {}
-            RpcPurpose::Compare(look) => repair.on_compared(state, look, response),
-            RpcPurpose::TransferCheck(look) => repair.on_gains_compared(state, look, response),
-            RpcPurpose::Session(job, _) => repair.on_synced(state, job, response),
-            RpcPurpose::Push(job) => repair.on_lacking_response(state, job, response),
+            RpcPurpose::Compare(id) => repair.on_compared(state, id, response),
+            RpcPurpose::TransferCheck(id) => repair.on_gains_compared(state, id, response),
+            RpcPurpose::Session(session, _) => repair.on_synced(state, session, response),
+            RpcPurpose::Push(session) => repair.on_lacking_response(state, session, response),
             RpcPurpose::Gc(round) => gc.on_round_response(state, partition, round, to, response),
         }
     }
 
     /// Routes the result of a disk read to its continuation.
-    fn on_loaded(&mut self, load: LoadId, found: LoadResult) {
+    fn on_loaded(&mut self, load: LoadId, result: LoadResult) {
         let Shard { state, coordinator, repair, gc, .. } = self;
         match state.store_reads.on_loaded(load) {
             LoadPurpose::Read(requester, _) if state.pending_responses.contains(&requester) => {
-                replica::on_fetch_loaded(state, requester, found)
+                replica::on_fetch_loaded(state, requester, result)
             }
-            LoadPurpose::Read(requester, attempt) => coordinator.on_local_read(state, requester, attempt, found),
-            LoadPurpose::KeyTasks(key) => self.on_key_loaded(&key, found),
-            LoadPurpose::Hint(due) => delivery::on_loaded(state, due, found),
-            LoadPurpose::Push(job, key) => repair.on_lacking_read(state, job, key, found),
-            LoadPurpose::Agree(partition, round, at) => gc.on_agree_read(state, partition, round, at, found),
+            LoadPurpose::Read(requester, attempt) => coordinator.on_local_read(state, requester, attempt, result),
+            LoadPurpose::KeyTasks(key) => self.on_key_loaded(&key, result),
+            LoadPurpose::Hint(hint) => delivery::on_loaded(state, hint, result),
+            LoadPurpose::Push(session, key) => repair.on_lacking_read(state, session, key, result),
+            LoadPurpose::Agree(partition, round, index) => gc.on_agree_read(state, partition, round, index, result),
         }
     }
 
     /// Runs the queued tasks of a key that has been loaded. Each task builds on the result of the previous one.
-    fn on_key_loaded(&mut self, key: &Key, found: LoadResult) {
+    fn on_key_loaded(&mut self, key: &Key, result: LoadResult) {
         let tasks = self.state.keys.take_tasks(key);
-        let mut newest = match found {
+        let mut newest = match result {
             Ok(newest) => newest,
             // The stored versions are lost, so the key starts out empty. They may have had dots of the current actor.
             Err(unreadable) if unreadable.is_undecodable => {
                 self.state.actor.note_dropped(self.state.ring.partition(key));
                 None
             }
-            Err(unreadable) => return tasks.into_iter().for_each(|task| self.fail_task(key, &task, &unreadable)),
+            Err(unreadable) => {
+                for task in &tasks {
+                    self.fail_task(key, task, &unreadable);
+                }
+                return;
+            }
         };
         for task in tasks {
             newest = self.run_task(key, task, newest);
@@ -294,9 +297,9 @@ impl Shard {
         match task {
             KeyTask::Write(requester) => coordinator.on_key_loaded(state, requester, newest),
             KeyTask::Serve(requester) => replica::on_key_loaded(state, requester, newest),
-            KeyTask::Merge(set) => state.merge(key, &set, newest).0,
-            KeyTask::Pulled(job, set) => repair.merge_pulled(state, job, key, &set, newest),
-            KeyTask::Cleanup(job, digest) => repair.drop_proven(state, job, key, digest, newest),
+            KeyTask::Merge(versions) => state.merge(key, &versions, newest).0,
+            KeyTask::Pulled(session, versions) => repair.merge_pulled(state, session, key, &versions, newest),
+            KeyTask::Cleanup(session, digest) => repair.drop_proven(state, session, key, digest, newest),
             KeyTask::Purge(round, digest) => gc.on_state(state, key, round, digest, newest),
             KeyTask::DropValues => gc.drop_values(state, key, newest),
         }
@@ -311,7 +314,7 @@ impl Shard {
             }
             KeyTask::Merge(_) => {}
             KeyTask::DropValues => gc.on_drop_finished(state, key),
-            KeyTask::Pulled(job, _) | KeyTask::Cleanup(job, _) => repair.fail_job(state, *job),
+            KeyTask::Pulled(session, _) | KeyTask::Cleanup(session, _) => repair.fail_job(state, *session),
             KeyTask::Purge(round, _) => gc.on_key_handled(state, state.ring.partition(key), *round),
         }
     }
@@ -323,7 +326,7 @@ impl Shard {
             ScanPurpose::List(requester, attempt) => coordinator.on_local_page(state, requester, attempt, page),
             ScanPurpose::ServeList(requester) => replica::on_list_scanned(state, requester, page),
             ScanPurpose::Pull(requester, pull) => repair.respond_with_page(state, requester, &pull, page),
-            ScanPurpose::Session(job) => repair.on_job_scanned(state, job, page),
+            ScanPurpose::Session(session) => repair.on_job_scanned(state, session, page),
         }
     }
 
@@ -334,7 +337,7 @@ impl Shard {
         while let Some(requester) = state.keys.pop_durable_waiter() {
             match state.pending_responses.remove(requester) {
                 Some((_, PendingResponse::Durable(response))) => state.respond(requester, response),
-                Some((reply_to, served)) => state.pending_responses.insert(reply_to, served),
+                Some((reply_to, pending)) => state.pending_responses.insert(reply_to, pending),
                 None => coordinator.on_durable(state, requester),
             }
         }
@@ -362,12 +365,12 @@ impl Shard {
         if view.newest_layout_id() != state.view.newest_layout_id() || view.change.is_some() {
             gc.end_rounds(state);
         }
-        let before = state.set_view(view);
+        let previous = state.set_view(view);
         repair.on_view(state);
-        if state.view.newest_layout_id() != before.newest_layout_id() {
+        if state.view.newest_layout_id() != previous.newest_layout_id() {
             state.reject_outdated();
         }
-        coordinator.on_view(state, &before);
+        coordinator.on_view(state, &previous);
         delivery::deliver(state);
         repair.on_view(state);
         progress.enter_step(state);
@@ -409,31 +412,30 @@ impl Shard {
         coordinator.purge_expired();
         state.pending_responses.update_earliest_deadline();
         assert!(!coordinator.is_due(now) && !state.pending_responses.is_due(now), "no request outlives its deadline");
-        let ShardState { keys, rpcs: peer_requests, pending_responses: served, .. } = state;
-        let is_waiting = |requester: &Requester| coordinator.contains(requester) || served.contains(requester);
-        keys.retain_requests(is_waiting);
-        peer_requests.retain_requests(is_waiting);
+        let is_waiting =
+            |requester: &Requester| coordinator.contains(requester) || state.pending_responses.contains(requester);
+        state.keys.retain_requests(is_waiting);
+        state.rpcs.retain_requests(is_waiting);
     }
 
     /// Returns every operation that holds versions of a partition. Omitting one could resurrect deleted values.
     fn in_flight(&self, partition: Partition) -> BTreeSet<InFlight> {
         let Shard { state, coordinator, repair, gc: _, progress: _ } = self;
-        let requests = coordinator.requests_of(partition).into_iter();
-        let served =
-            state.pending_responses.matching(|served| served.partition(state.ring) == Some(partition)).into_iter();
-        let peer_requests = state.rpcs.carrying(partition).into_iter().map(InFlight::PeerRequest);
+        let mut requests = coordinator.requests_of(partition);
+        requests.extend(state.pending_responses.matching(|pending| pending.partition(state.ring) == Some(partition)));
+        let rpcs = state.rpcs.carrying(partition).into_iter().map(InFlight::PeerRequest);
         let loads = state.store_reads.loads_of(partition).into_iter().map(InFlight::Load);
-        let jobs =
-            repair.sessions.iter().filter(|(_, job)| job.partition == partition).map(|(id, _)| InFlight::Session(*id));
-        requests.chain(served).map(InFlight::Request).chain(peer_requests).chain(loads).chain(jobs).collect()
+        let sessions = repair.sessions.iter().filter(|(_, session)| session.partition == partition);
+        let sessions = sessions.map(|(id, _)| InFlight::Session(*id));
+        requests.into_iter().map(InFlight::Request).chain(rpcs).chain(loads).chain(sessions).collect()
     }
 }
 
 /// Introspection for the simulator's invariant checks.
 impl Shard {
-    /// Returns the number of repairs that this shard has started with the shard of `replica` that serves a partition.
-    pub fn repairs_with(&self, partition: Partition, owner: NodeId) -> u64 {
-        let group = self.state.peer_core((partition, owner)).and_then(|peer| self.repair.comparisons.groups.get(&peer));
+    /// Returns the number of repairs that this shard has started with the shard of `node` that serves a partition.
+    pub fn repairs_with(&self, partition: Partition, node: NodeId) -> u64 {
+        let group = self.state.peer_core((partition, node)).and_then(|peer| self.repair.comparisons.groups.get(&peer));
         group.map_or(0, |group| group.repairs)
     }
 
@@ -446,20 +448,18 @@ impl Shard {
     pub fn needs_extra_replica(&self, key: &Key) -> bool {
         let state = &self.state;
         let partition = state.ring.partition(key);
-        let is_good = |owner: NodeId| {
-            owner != state.view.me
-                && state.can_reach(partition, owner)
-                && state.view.has_data(&state.view.layout, owner)
+        let is_available = |node: NodeId| {
+            node != state.view.me && state.can_reach(partition, node) && state.view.has_data(&state.view.layout, node)
         };
-        let doubt = state.divergence_of(key);
-        doubt.is_some_and(|doubt| doubt.may_be_stale)
+        let divergence = state.divergence_of(key);
+        divergence.is_some_and(|divergence| divergence.may_be_stale)
             && state.has_readable_copy(partition)
-            && state.view.layout.replicas(partition).any(is_good)
+            && state.view.layout.replicas(partition).any(is_available)
     }
 
     /// Returns whether a write is still waiting for replicas more than `age` after its reply.
-    pub fn has_stragglers_older_than(&self, longer: Duration) -> bool {
-        self.coordinator.has_stragglers_older_than(self.state.now.instant, longer)
+    pub fn has_stragglers_older_than(&self, age: Duration) -> bool {
+        self.coordinator.has_stragglers_older_than(self.state.now.instant, age)
     }
 
     /// Returns the hedge delay for reads of a partition and the p99 latency of its fastest remote replica, or `None` if
@@ -481,15 +481,18 @@ impl Shard {
     /// Returns the partition and peers of each repair session, or `None` if no further repair may start now.
     pub fn sessions(&self) -> Option<Vec<(Partition, &[NodeId])>> {
         let Shard { state, repair, .. } = self;
-        let repairs = repair.sessions.values().filter(|job| job.purpose == Purpose::Repair).count();
+        let repairs = repair.sessions.values().filter(|session| session.purpose == Purpose::Repair).count();
         let is_allowed = state.throttle.allows(state.now.instant, BackgroundWork::Repair);
         let may_start = repairs < MAX_CONCURRENT_SESSIONS && is_allowed && state.has_capacity() && !state.wal_failed;
-        may_start.then(|| repair.sessions.values().map(|job| (job.partition, &job.peers[..])).collect())
+        if !may_start {
+            return None;
+        }
+        Some(repair.sessions.values().map(|session| (session.partition, &session.peers[..])).collect())
     }
 
-    /// Returns whether this shard has compared Merkle trees with the shard of `replica` that serves a partition.
-    pub fn has_compared(&self, partition: Partition, owner: NodeId) -> bool {
-        let group = self.state.peer_core((partition, owner)).and_then(|peer| self.repair.comparisons.groups.get(&peer));
+    /// Returns whether this shard has compared Merkle trees with the shard of `node` that serves a partition.
+    pub fn has_compared(&self, partition: Partition, node: NodeId) -> bool {
+        let group = self.state.peer_core((partition, node)).and_then(|peer| self.repair.comparisons.groups.get(&peer));
         group.is_some_and(|group| group.compared_at.is_some())
     }
 
@@ -503,13 +506,12 @@ impl Shard {
 
 /// Returns the reason to reject a peer's request up front, if there is one.
 fn check_peer_request(state: &mut ShardState, sender: SenderState, request: &PeerRequest) -> Option<Rejection> {
-    let (mine, stamp) = (state.view.newest_layout_id(), sender.layout);
-    let is_outdated = state.view.is_outdated(stamp) || reads_from_old_layout(state, sender, request);
-    if is_outdated {
-        return Some(Rejection::LayoutMismatch(mine));
+    let local_layout = state.view.newest_layout_id();
+    if state.view.is_outdated(sender.layout) || reads_from_old_layout(state, sender, request) {
+        return Some(Rejection::LayoutMismatch(local_layout));
     }
-    if stamp.is_newer_than(mine) {
-        state.effects.push(Effect::SyncLayout(stamp));
+    if sender.layout.is_newer_than(local_layout) {
+        state.effects.push(Effect::SyncLayout(sender.layout));
     }
     if !state.has_capacity() {
         return Some(Rejection::Overloaded);

@@ -84,8 +84,8 @@ impl AdmissionError {
 
 /// Converts the rejection into the error for a peer.
 impl From<AdmissionError> for Rejection {
-    fn from(refusal: AdmissionError) -> Rejection {
-        match refusal {
+    fn from(error: AdmissionError) -> Rejection {
+        match error {
             AdmissionError::Overloaded { .. } => Rejection::Overloaded,
             AdmissionError::DiskFull => Rejection::DiskFull,
             AdmissionError::WalFailed => Rejection::WalFailed,

@@ -51,21 +51,21 @@ impl<K: Hash + Eq, V> Table<K, V> {
     }
 
     pub(super) fn get(&self, key: &K) -> Option<&V> {
-        self.entries.find(self.hasher.hash(key), |(known, _)| known == key).map(|(_, value)| value)
+        self.entries.find(self.hasher.hash(key), |(other, _)| other == key).map(|(_, value)| value)
     }
 
     pub(super) fn get_mut(&mut self, key: &K) -> Option<&mut V> {
-        self.entries.find_mut(self.hasher.hash(key), |(known, _)| known == key).map(|(_, value)| value)
+        self.entries.find_mut(self.hasher.hash(key), |(other, _)| other == key).map(|(_, value)| value)
     }
 
     /// Inserts a value, and returns the value that it replaced.
     pub(super) fn insert(&mut self, key: K, value: V) -> Option<V> {
         let hash = self.hasher.hash(&key);
-        match self.entries.find_mut(hash, |(known, _)| *known == key) {
-            Some((_, before)) => Some(std::mem::replace(before, value)),
+        match self.entries.find_mut(hash, |(other, _)| *other == key) {
+            Some((_, previous)) => Some(std::mem::replace(previous, value)),
             None => {
-                let hashes = &self.hasher;
-                self.entries.insert_unique(hash, (key, value), |(known, _)| hashes.hash(known));
+                let hasher = &self.hasher;
+                self.entries.insert_unique(hash, (key, value), |(other, _)| hasher.hash(other));
                 None
             }
         }
@@ -76,31 +76,35 @@ impl<K: Hash + Eq, V> Table<K, V> {
     }
 
     /// Removes a key if its value satisfies the predicate, and returns the value.
-    pub(super) fn remove_if(&mut self, key: &K, passes: impl FnOnce(&V) -> bool) -> Option<V> {
+    pub(super) fn remove_if(&mut self, key: &K, predicate: impl FnOnce(&V) -> bool) -> Option<V> {
         let hash = self.hasher.hash(key);
-        let entry = self.entries.find_entry(hash, |(known, _)| known == key).ok()?;
-        passes(&entry.get().1).then(|| entry.remove().0.1)
+        let entry = self.entries.find_entry(hash, |(other, _)| other == key).ok()?;
+        if !predicate(&entry.get().1) {
+            return None;
+        }
+        let ((_, value), _) = entry.remove();
+        Some(value)
     }
 
     /// Keeps the entries for which `keep` returns true. It may modify the values, and sees them in arbitrary order.
-    pub(super) fn retain(&mut self, mut keeps: impl FnMut(&mut V) -> bool) {
-        self.entries.retain(|(_, value)| keeps(value));
+    pub(super) fn retain(&mut self, mut keep: impl FnMut(&mut V) -> bool) {
+        self.entries.retain(|(_, value)| keep(value));
     }
 
     /// Returns the keys whose values satisfy the predicate, sorted.
-    pub(super) fn keys_where(&self, passes: impl Fn(&V) -> bool) -> Vec<K>
+    pub(super) fn keys_where(&self, predicate: impl Fn(&V) -> bool) -> Vec<K>
     where
         K: Clone + Ord,
     {
         let mut keys: Vec<K> =
-            self.entries.iter().filter(|(_, value)| passes(value)).map(|(key, _)| key.clone()).collect();
+            self.entries.iter().filter(|(_, value)| predicate(value)).map(|(key, _)| key.clone()).collect();
         keys.sort_unstable();
         keys
     }
 
     /// Returns the minimum of `f` over all values.
-    pub(super) fn min_of<T: Ord>(&self, part: impl Fn(&V) -> T) -> Option<T> {
-        self.entries.iter().map(|(_, value)| part(value)).min()
+    pub(super) fn min_of<T: Ord>(&self, f: impl Fn(&V) -> T) -> Option<T> {
+        self.entries.iter().map(|(_, value)| f(value)).min()
     }
 }
 
@@ -120,7 +124,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_table_does_what_a_sorted_map_does(
+        fn table_matches_a_btree_map(
             seed in any::<u64>(),
             steps in prop::collection::vec((0..5_u8, 0..20_u8), 0..200),
         ) {

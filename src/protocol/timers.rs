@@ -35,11 +35,10 @@ impl<T> Default for Timers<T> {
 
 impl<T> Timers<T> {
     /// Sets a timer that fires at `expires_at`, or up to [`RESOLUTION`] later.
-    pub(crate) fn set(&mut self, now: Instant, rings: Instant, of: T) {
-        let left = rings.since(now);
-        let fits = (0..QUEUES).rev().find(|queue| delay(*queue) <= left);
-        let queue = fits.unwrap_or(0);
-        self.queues[queue].push_back(Timer { dequeue_at: now + delay(queue), expires_at: rings, payload: of });
+    pub(crate) fn set(&mut self, now: Instant, expires_at: Instant, payload: T) {
+        let time_left = expires_at.since(now);
+        let queue = (0..QUEUES).rev().find(|queue| delay(*queue) <= time_left).unwrap_or(0);
+        self.queues[queue].push_back(Timer { dequeue_at: now + delay(queue), expires_at, payload });
     }
 
     /// Removes and returns the next timer that has expired.
@@ -65,7 +64,9 @@ impl<T> Timers<T> {
 
     /// Drops all abandoned timers.
     pub(crate) fn retain(&mut self, is_needed: impl Fn(&T) -> bool) {
-        self.queues.iter_mut().for_each(|queue| queue.retain(|timer| is_needed(&timer.payload)));
+        for queue in &mut self.queues {
+            queue.retain(|timer| is_needed(&timer.payload));
+        }
     }
 }
 
@@ -84,15 +85,15 @@ mod tests {
         for millis in [3, 0, 5_000, 1, 700, 25, 25, 1_999] {
             timers.set(now, now + Duration::from_millis(millis), now + Duration::from_millis(millis));
         }
-        let mut rung = 0;
-        while let Some(wakes_at) = timers.next_wakeup(|_| true) {
-            assert!(now < wakes_at, "a wake-up in vain");
-            now = wakes_at;
-            while let Some(rings) = timers.pop_expired(now) {
-                assert!(rings <= now && now.since(rings) <= RESOLUTION, "{rings:?} rings at {now:?}");
-                rung += 1;
+        let mut fired = 0;
+        while let Some(wakeup) = timers.next_wakeup(|_| true) {
+            assert!(wakeup > now, "spurious wakeup");
+            now = wakeup;
+            while let Some(expires_at) = timers.pop_expired(now) {
+                assert!(expires_at <= now && now.since(expires_at) <= RESOLUTION, "{expires_at:?} fired at {now:?}");
+                fired += 1;
             }
         }
-        assert_eq!(rung, 8);
+        assert_eq!(fired, 8);
     }
 }

@@ -27,30 +27,29 @@ impl LayoutChangeProgress {
     pub(super) fn enter_step(&mut self, state: &ShardState) {
         let entered = state.view.change.as_ref().map(|change| (change.pending.id(), change.step));
         if self.0.as_ref().map(|current| (current.layout, current.step)) != entered {
-            let (before, repeat_at) = (state.keys.last_lsn(), Instant::default());
-            self.0 = entered.map(|(stamp, step)| CurrentStep {
-                layout: stamp,
+            let last_lsn_before = state.keys.last_lsn();
+            self.0 = entered.map(|(layout, step)| CurrentStep {
+                layout,
                 step,
-                last_lsn_before: before,
-                next_report_at: repeat_at,
+                last_lsn_before,
+                next_report_at: Instant::default(),
             });
         }
     }
 
     /// Reports the step once it is complete: all earlier writes are durable or, for the transfer step, all gained
     /// partitions have been streamed. The report is repeated, since it may get lost.
-    pub(super) fn report(&mut self, state: &mut ShardState, has_fetched_all: bool) {
-        let Some(current) = self.0.as_mut().filter(|current| current.next_report_at <= state.now.instant) else {
+    pub(super) fn report(&mut self, state: &mut ShardState, has_transferred_all: bool) {
+        let Some(current) = &mut self.0 else { return };
+        if state.now.instant < current.next_report_at {
             return;
-        };
-        let is_reached = match current.step {
+        }
+        let is_complete = match current.step {
             // After a WAL failure, no write is in flight.
-            ChangeStep::Write | ChangeStep::Read => {
-                state.wal_failed || current.last_lsn_before <= state.keys.durable_lsn()
-            }
-            ChangeStep::Transfer => has_fetched_all,
+            ChangeStep::Write | ChangeStep::Read => state.wal_failed || state.is_durable(current.last_lsn_before),
+            ChangeStep::Transfer => has_transferred_all,
         };
-        if is_reached {
+        if is_complete {
             state.effects.push(Effect::StepCompleted { layout: current.layout, step: current.step });
             current.next_report_at = state.now.instant + STEP_REPORT_INTERVAL;
         }

@@ -229,25 +229,30 @@ mod tests {
     use super::*;
     use crate::ring::{ChangeStep, Layout, LayoutChange, LayoutNode, ReplicationConfig};
 
-    const ONE: Partition = Partition(0);
+    const PARTITION: Partition = Partition(0);
 
     fn layout(number: u64, nodes: &[u64]) -> Arc<Layout> {
-        let row = |node: &u64| LayoutNode { id: NodeId(*node), data_dir_id: 1, zone: "".into(), weight: 1 };
+        let layout_node = |node: &u64| LayoutNode { id: NodeId(*node), data_dir_id: 1, zone: "".into(), weight: 1 };
         let replicas = (0..3).collect();
-        Arc::new(Layout::new(number, ReplicationConfig { n: 3, r: 2, w: 2 }, nodes.iter().map(row).collect(), replicas))
+        Arc::new(Layout::new(
+            number,
+            ReplicationConfig { n: 3, r: 2, w: 2 },
+            nodes.iter().map(layout_node).collect(),
+            replicas,
+        ))
     }
 
-    fn view(stored: &[u64], pending: Option<&[u64]>) -> View {
-        let stored = layout(1, stored);
+    fn view(current: &[u64], pending: Option<&[u64]>) -> View {
+        let current = layout(1, current);
         let change =
-            |pending| Arc::new(LayoutChange { current: Arc::clone(&stored), pending, step: ChangeStep::Write });
+            |pending| Arc::new(LayoutChange { current: Arc::clone(&current), pending, step: ChangeStep::Write });
         let change = pending.map(|nodes| change(layout(2, nodes)));
         let alone = View::standalone("", ShardMap { count: 1, salt: 0 }, 1);
-        View { me: NodeId(1), epoch: 1, layout: Arc::clone(&stored), change, ..alone }
+        View { me: NodeId(1), epoch: 1, layout: Arc::clone(&current), change, ..alone }
     }
 
     fn quorum(view: &View) -> JointQuorum {
-        JointQuorum::new(view, ONE, 0)
+        JointQuorum::new(view, PARTITION, 0)
     }
 
     fn store(quorum: &mut JointQuorum, replica: u64, on: u64) {
@@ -277,7 +282,7 @@ mod tests {
         let report = quorum.report();
         assert_eq!((quorum.status(), report.replicas, report.fallbacks), (QuorumStatus::Reached, 1, 1));
 
-        quorum.rebase(&view(&[1, 2, 3], Some(&[3, 4, 5])), ONE, 0);
+        quorum.rebase(&view(&[1, 2, 3], Some(&[3, 4, 5])), PARTITION, 0);
         assert_eq!(quorum.unsent().as_slice(), [3, 5].map(NodeId));
         assert_eq!(
             (quorum.status(), quorum.not_met()),
@@ -287,7 +292,7 @@ mod tests {
         assert_eq!(quorum.status(), QuorumStatus::Reached);
 
         // The write is not sent to former replicas, and does not wait for them.
-        quorum.rebase(&view(&[3, 4, 5], None), ONE, 0);
+        quorum.rebase(&view(&[3, 4, 5], None), PARTITION, 0);
         assert_eq!((quorum.unsent().as_slice(), quorum.report().replicas), ([NodeId(5)].as_slice(), 2));
         store(&mut quorum, 5, 5);
         assert!(quorum.is_complete());

@@ -182,7 +182,7 @@ impl Coordinator {
     }
 
     /// Validates a client's request, and coordinates or forwards it.
-    pub(super) fn on_request(&mut self, state: &mut ShardState, reply_to: ReplyTo, request: Request, held: Cached) {
+    pub(super) fn on_request(&mut self, state: &mut ShardState, reply_to: ReplyTo, request: Request, cached: Cached) {
         if let Err(error) = request.validate() {
             return state.reply(reply_to.requester, Err(error));
         }
@@ -192,24 +192,24 @@ impl Coordinator {
             let reason = format!("there is no partition {partition}: the ring has {count} partitions, numbered from 0");
             state.reply(reply_to.requester, Err(ServerError::Malformed { reason }));
         } else if let Request::Siblings(key) = request {
-            self.start_read(state, reply_to, Read::new(key, partition, ReadPurpose::Siblings), held);
+            self.start_read(state, reply_to, Read::new(key, partition, ReadPurpose::Siblings), cached);
         } else if !state.has_readable_copy(partition) {
             self.forward(state, reply_to, request, None);
         } else if state.wal_failed && request.is_write() {
             let error = ServerError::WalFailed { core: state.core };
             self.forward(state, reply_to, request, Some(error));
         } else {
-            self.coordinate(state, reply_to, request, partition, held);
+            self.coordinate(state, reply_to, request, partition, cached);
         }
     }
 
     /// Coordinates a request that a peer has forwarded. It is never forwarded again.
-    pub(super) fn on_forwarded(&mut self, state: &mut ShardState, reply_to: ReplyTo, request: Request, held: Cached) {
+    pub(super) fn on_forwarded(&mut self, state: &mut ShardState, reply_to: ReplyTo, request: Request, cached: Cached) {
         let partition = request.partition(state.ring);
         if matches!(request, Request::Siblings(_)) {
             state.respond(reply_to.requester, PeerResponse::Rejected(Rejection::Timeout));
         } else if forward::can_coordinate(&state.view, &request, partition) {
-            self.coordinate(state, reply_to, request, partition, held);
+            self.coordinate(state, reply_to, request, partition, cached);
         } else {
             state.respond(reply_to.requester, PeerResponse::Rejected(Rejection::NoData));
         }
@@ -240,13 +240,13 @@ impl Coordinator {
         reply_to: ReplyTo,
         request: Request,
         partition: Partition,
-        held: Cached,
+        cached: Cached,
     ) {
         let cx = &mut self.context(state, reply_to);
         let write = match request {
             Request::Get(get) => {
                 return match Read::for_get(cx, get, partition) {
-                    Ok(read) => self.start_read(state, reply_to, read, held),
+                    Ok(read) => self.start_read(state, reply_to, read, cached),
                     Err(error) => cx.reply(Err(error)),
                 };
             }
@@ -265,9 +265,9 @@ impl Coordinator {
             Request::Siblings(_) => unreachable!("a request for the local versions is never forwarded"),
         };
         match write {
-            Ok(write) => match write.pre_read(state, &held) {
-                Some(pre_read) => self.start_read(state, reply_to, Read::before_write(write, pre_read), held),
-                None => self.start_write(state, reply_to, write, held),
+            Ok(write) => match write.pre_read(state, &cached) {
+                Some(pre_read) => self.start_read(state, reply_to, Read::before_write(write, pre_read), cached),
+                None => self.start_write(state, reply_to, write, cached),
             },
             Err(error) => state.reply(reply_to.requester, Err(error)),
         }
@@ -276,8 +276,8 @@ impl Coordinator {
 
 /// Transitions between phases.
 impl Coordinator {
-    fn start_read(&mut self, state: &mut ShardState, reply_to: ReplyTo, mut read: Read, held: Cached) {
-        let progress = read.start(&mut self.context(state, reply_to), held);
+    fn start_read(&mut self, state: &mut ShardState, reply_to: ReplyTo, mut read: Read, cached: Cached) {
+        let progress = read.start(&mut self.context(state, reply_to), cached);
         // A read that is served from memory is never boxed.
         if progress != Progress::Done {
             self.advance(state, reply_to, ActiveRequest::Read(Box::new(read)), progress);
@@ -290,8 +290,8 @@ impl Coordinator {
     }
 
     /// Creates a write's version as soon as the newest versions of its key are in memory.
-    fn start_write(&mut self, state: &mut ShardState, reply_to: ReplyTo, write: PendingWrite, held: Cached) {
-        match state.newest(&write.spec.key, held) {
+    fn start_write(&mut self, state: &mut ShardState, reply_to: ReplyTo, write: PendingWrite, cached: Cached) {
+        match state.newest(&write.spec.key, cached) {
             Cached::Hit(mut newest) => self.create_version(state, reply_to, write, &mut newest),
             Cached::Miss => {
                 state.enqueue(&write.spec.key, KeyTask::Write(reply_to.requester));

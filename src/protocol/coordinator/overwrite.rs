@@ -39,12 +39,12 @@ pub(super) struct Overwrite {
     first: Arc<VersionSet>,
     pub(super) dot: Dot,
     /// Whether an earlier attempt created that version.
-    is_remembered: bool,
+    is_deduplicated: bool,
     reports: SmallVec<[(NodeId, Report); 3]>,
     /// The merged versions of the replicas that hold more than the put covers.
     pub(super) reported: KeyVersions,
     /// The highest logical time at which a replica knows the put's operation to be replaced, or 0 if none does.
-    replaced_rank: u64,
+    replaced_at: u64,
     phase: Phase,
     started: Instant,
     /// When the put stops waiting for reports: halfway to its deadline.
@@ -87,22 +87,24 @@ pub(super) enum Decision {
 impl Overwrite {
     /// Starts tracking a put whose version is in `write`. Returns `None` for a retry whose value has been replaced.
     pub(super) fn new(state: &ShardState, write: &LocalWrite, deadline: Instant) -> Option<Overwrite> {
-        let WriteResult { dot, deduplicated: remembered, .. } = write.result;
-        write.versions.version(dot)?.value.as_ref()?;
+        let WriteResult { dot, deduplicated, .. } = write.result;
+        if write.versions.version(dot).is_none_or(|version| version.value.is_none()) {
+            return None;
+        }
         let now = state.now.instant;
         let mut overwrite = Overwrite {
             first: Arc::clone(&write.versions),
             dot,
-            is_remembered: remembered,
+            is_deduplicated: deduplicated,
             reports: SmallVec::new(),
             reported: None,
-            replaced_rank: 0,
+            replaced_at: 0,
             phase: Phase::Tentative,
             started: now,
             report_deadline: now + deadline.since(now) / 2,
         };
         // The first attempt may have failed before it could rewrite its value.
-        if remembered && !overwrite.missed(&write.versions, &write.versions).is_empty() {
+        if deduplicated && !overwrite.missed(&write.versions, &write.versions).is_empty() {
             overwrite.reported = Some(Arc::clone(&write.versions));
             overwrite.phase = Phase::Preliminary;
         }
@@ -114,7 +116,7 @@ impl Overwrite {
 
     /// Carries over what the replicas reported about the put's own operation in an earlier round.
     pub(super) fn after(self, earlier: &Overwrite) -> Overwrite {
-        Overwrite { replaced_rank: earlier.replaced_rank, ..self }
+        Overwrite { replaced_at: earlier.replaced_at, ..self }
     }
 
     /// Returns whether the put needs another round regardless of the reports.
@@ -141,22 +143,24 @@ impl Overwrite {
     pub(super) fn on_response(&mut self, from: NodeId, response: &PeerResult) {
         let report = match response {
             Ok(PeerResponse::Stored) => Report::Covered,
-            Ok(PeerResponse::Report(Some(set))) => self.add_reported(set),
-            Ok(PeerResponse::Replaced { versions: set, replaced }) => {
+            Ok(PeerResponse::Report(Some(versions))) => self.add_reported(versions),
+            Ok(PeerResponse::Replaced { versions, replaced }) => {
                 let operation = self.first_version().operation().map(Operation::hash);
                 if let Some(own) = replaced.iter().find(|replacement| Some(replacement.operation) == operation) {
-                    self.replaced_rank = self.replaced_rank.max(own.logical_time);
+                    self.replaced_at = self.replaced_at.max(own.logical_time);
                 }
-                self.add_reported(set)
+                self.add_reported(versions)
             }
             _ => Report::Unknown,
         };
         self.set_report(from, report);
     }
 
-    fn add_reported(&mut self, set: &Arc<VersionSet>) -> Report {
-        let joined = self.reported.as_ref().map(|reported| Arc::new(reported.join(set)));
-        self.reported = Some(joined.unwrap_or_else(|| Arc::clone(set)));
+    fn add_reported(&mut self, versions: &Arc<VersionSet>) -> Report {
+        self.reported = Some(match &self.reported {
+            Some(reported) => Arc::new(reported.join(versions)),
+            None => Arc::clone(versions),
+        });
         Report::Uncovered
     }
 
@@ -209,9 +213,9 @@ impl Overwrite {
         // If a replica knew on arrival that this or another attempt was replaced, it holds values newer than the put.
         // A rewrite replaces its own operation. That does not count, but may mask a replacement at an earlier time.
         let is_replaced = first.operation().map(Operation::hash).is_some_and(|operation| {
-            let own_rank = if first.replaced().contains(&operation) { first.logical_time } else { 0 };
+            let self_replaced_at = if first.replaced().contains(&operation) { first.logical_time } else { 0 };
             let mut others = reported.as_slice().iter().filter(|version| !version.is_duplicate_of(first));
-            self.replaced_rank.max(reported.history().replaced_at(operation)) > own_rank
+            self.replaced_at.max(reported.history().replaced_at(operation)) > self_replaced_at
                 || others.any(|version| version.replaced().contains(&operation))
         });
         if is_replaced || !reported.contains(self.dot) {
@@ -220,9 +224,11 @@ impl Overwrite {
         // Another attempt may have been acknowledged long ago, and values that were written since must stay.
         let other_attempts =
             newest.as_slice().iter().filter(|other| other.dot != self.dot && other.is_duplicate_of(first));
-        let other_attempt = other_attempts.map(|copy| copy.written_at).min();
-        let cutoff =
-            other_attempt.or(self.is_remembered.then_some(first.written_at)).map(|at| at.min(first.written_at));
+        let cutoff = match other_attempts.map(|duplicate| duplicate.written_at).min() {
+            Some(written_at) => Some(written_at.min(first.written_at)),
+            None if self.is_deduplicated => Some(first.written_at),
+            None => None,
+        };
         let is_missed = |version: &&Version| {
             version.dot != self.dot
                 && !version.is_duplicate_of(first)

@@ -131,7 +131,7 @@ impl Read {
     }
 
     /// Reads the local replica, which counts as a response and may be all that is needed, and asks the others.
-    pub(super) fn start(&mut self, cx: &mut RequestContext, held: Cached) -> Progress {
+    pub(super) fn start(&mut self, cx: &mut RequestContext, cached: Cached) -> Progress {
         if !cx.state.has_capacity() {
             cx.reply(Err(ServerError::overloaded()));
             return Progress::Done;
@@ -147,7 +147,7 @@ impl Read {
         let remote_needed = self.fanout.remote_needed(reads_locally);
         let asks_all = !is_only_replica && self.decide_to_ask_all(cx, reads_locally);
         if reads_locally {
-            match held {
+            match cached {
                 Cached::Hit(versions) => {
                     self.add_local(cx.state, versions);
                     if remote_needed == 0 && !asks_all && self.freshness_error(cx.state).is_none() {

@@ -24,75 +24,79 @@ pub(super) struct ReplicaFreshness {
 
 /// Returns the staleness bound: the read includes every write that `w` replicas acknowledged longer ago than this.
 /// Returns `None` if no bound is proven.
-pub(super) fn bound(owners: &[ReplicaFreshness], w: u8) -> Option<Duration> {
-    let needed = (owners.len() + 1).saturating_sub(usize::from(w));
-    let read = owners.iter().filter(|owner| owner.has_responded).count();
-    let missing = needed.saturating_sub(read);
+pub(super) fn bound(replicas: &[ReplicaFreshness], w: u8) -> Option<Duration> {
+    let needed = (replicas.len() + 1).saturating_sub(usize::from(w));
+    let responded = replicas.iter().filter(|replica| replica.has_responded).count();
+    let missing = needed.saturating_sub(responded);
     if missing == 0 {
         return Some(Duration::ZERO);
     }
-    if owners.iter().any(|owner| owner.is_local && owner.has_responded) {
+    if replicas.iter().any(|replica| replica.is_local && replica.has_responded) {
         let mut others: Vec<Duration> =
-            owners.iter().filter(|owner| !owner.has_responded).filter_map(|owner| owner.proof_age).collect();
+            replicas.iter().filter(|replica| !replica.has_responded).filter_map(|replica| replica.proof_age).collect();
         others.sort_unstable();
         return others.get(missing - 1).copied();
     }
     // A remote replica has what the local one held at the time of its proof. It does not have what the local replica
     // received from others later, so it can stand in for the local replica only.
-    let through_own = owners.iter().filter(|owner| owner.has_responded).filter_map(|owner| owner.proof_age).min();
-    through_own.filter(|_| missing == 1 && owners.iter().any(|owner| owner.is_local))
+    if missing > 1 || !replicas.iter().any(|replica| replica.is_local) {
+        return None;
+    }
+    replicas.iter().filter(|replica| replica.has_responded).filter_map(|replica| replica.proof_age).min()
 }
 
 /// Returns the staleness bound for a read of the local replica alone, or `None` if there is no proof or the local
 /// replica is not readable.
 pub(crate) fn local_bound(state: &ShardState, partition: Partition) -> Option<Duration> {
-    let me = state.view.me;
-    let owner = |owner| ReplicaFreshness {
-        has_responded: owner == me,
-        is_local: owner == me,
-        proof_age: state.sync_proofs.get(partition, owner).map(|proof| age(proof, state.now)),
-    };
-    let owners: SmallVec<[ReplicaFreshness; 3]> = state.view.layout.replicas(partition).map(owner).collect();
-    bound(&owners, state.quorums.w).filter(|_| state.has_readable_copy(partition))
+    if !state.has_readable_copy(partition) {
+        return None;
+    }
+    let mut replicas = SmallVec::<[ReplicaFreshness; 3]>::new();
+    for replica in state.view.layout.replicas(partition) {
+        let is_local = replica == state.view.me;
+        let proof_age = state.sync_proofs.get(partition, replica).map(|proof| age(proof, state.now));
+        replicas.push(ReplicaFreshness { has_responded: is_local, is_local, proof_age });
+    }
+    bound(&replicas, state.quorums.w)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn owners(text: &str) -> Vec<ReplicaFreshness> {
-        let owner = |word: &str| ReplicaFreshness {
+    /// Parses replicas such as `-b@3`, which has not responded and was proven in sync 3 seconds ago.
+    fn replicas(text: &str) -> Vec<ReplicaFreshness> {
+        let replica = |word: &str| ReplicaFreshness {
             has_responded: word.starts_with('+'),
             is_local: word.contains("me"),
             proof_age: word.split('@').nth(1).map(|age| Duration::from_secs(age.parse().unwrap())),
         };
-        text.split(' ').map(owner).collect()
+        text.split(' ').map(replica).collect()
     }
 
     fn seconds(text: &str, w: u8) -> Option<u64> {
-        bound(&owners(text), w).map(|bound| bound.as_secs())
+        bound(&replicas(text), w).map(|bound| bound.as_secs())
     }
 
     #[test]
     fn quorum_reads_are_not_stale() {
-        assert_eq!(
-            (seconds("+me +a -b", 2), seconds("-me +a +b", 2), seconds("+me -a -b", 3)),
-            (Some(0), Some(0), Some(0))
-        );
+        assert_eq!(seconds("+me +a -b", 2), Some(0));
+        assert_eq!(seconds("-me +a +b", 2), Some(0));
+        assert_eq!(seconds("+me -a -b", 3), Some(0));
     }
 
     #[test]
     fn local_read_is_bounded_by_newest_proofs() {
-        assert_eq!(seconds("+me -a@3 -b@1", 2), Some(1), "one other owner is enough");
-        assert_eq!(seconds("+me -a@3 -b@1", 1), Some(3), "with W 1 any owner alone may have a write");
+        assert_eq!(seconds("+me -a@3 -b@1", 2), Some(1), "one other replica is enough");
+        assert_eq!(seconds("+me -a@3 -b@1", 1), Some(3), "with W = 1, any single replica may have a write");
         assert_eq!(seconds("+me -a@3 -b -c@1 -d", 3), Some(3));
         assert_eq!(seconds("+me -a -b", 2), None);
     }
 
     #[test]
     fn remote_read_is_bounded_through_local_replica() {
-        assert_eq!(seconds("-me +a@3 -b@1", 2), Some(3), "what this core held 3 s ago");
-        assert_eq!(seconds("-me +a@3 -b@1 -c@1 -d@1", 3), None, "that this core met b later says nothing about a");
-        assert_eq!(seconds("+a@3 -b@1 -c", 2), None, "this core owns nothing");
+        assert_eq!(seconds("-me +a@3 -b@1", 2), Some(3), "a has what the local replica held 3 s ago");
+        assert_eq!(seconds("-me +a@3 -b@1 -c@1 -d@1", 3), None, "the later proof for b says nothing about a");
+        assert_eq!(seconds("+a@3 -b@1 -c", 2), None, "this node is not a replica");
     }
 }

@@ -108,14 +108,14 @@ impl PendingWrite {
     }
 
     /// Returns the read that has to precede this write, if any.
-    pub(super) fn pre_read(&self, state: &ShardState, held: &Cached) -> Option<PreRead> {
+    pub(super) fn pre_read(&self, state: &ShardState, cached: &Cached) -> Option<PreRead> {
         let has_local_copy = state.has_readable_copy(self.spec.partition);
         if (has_local_copy && state.quorums.n == 1) || !self.is_on_replica(state) {
             return None;
         }
         if self.is_retry
             && let Some(operation) = &self.operation
-            && !is_known_locally(state, &self.spec.key, operation, held)
+            && !is_known_locally(state, &self.spec.key, operation, cached)
         {
             return Some(PreRead::EarlierAttempt);
         }
@@ -318,8 +318,8 @@ fn decode_context(
 }
 
 /// Returns whether this node can tell from memory that an earlier attempt of an operation succeeded.
-fn is_known_locally(state: &ShardState, key: &Key, operation: &Operation, held: &Cached) -> bool {
-    let Cached::Hit(Some(versions)) = state.newest(key, held.clone()) else { return false };
+fn is_known_locally(state: &ShardState, key: &Key, operation: &Operation, cached: &Cached) -> bool {
+    let Cached::Hit(Some(versions)) = state.newest(key, cached.clone()) else { return false };
     knows_operation(&versions, operation) || state.keys.dedup.replaced_at(key, operation.hash(), &versions) > 0
 }
 

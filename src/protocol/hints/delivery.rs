@@ -25,60 +25,62 @@ pub(crate) fn deliver(state: &mut ShardState) {
 fn deliver_to(state: &mut ShardState, target: NodeId) {
     let is_member = state.view.write_layouts().any(|layout| layout.contains(target));
     // A hint for a former replica must be redirected to the current ones, which are unknown before the first view.
-    let is_known = 0 < state.view.epoch;
+    let has_view = state.view.epoch > 0;
     let is_allowed = state.throttle.allows(state.now.instant, BackgroundWork::Hints);
-    if state.wal_failed || !is_known || !is_allowed || (is_member && !state.is_reachable(target)) {
+    if state.wal_failed || !has_view || !is_allowed || (is_member && !state.is_reachable(target)) {
         return;
     }
-    for due in state.hints.next_batch(target, state.now.instant, state.keys.durable_lsn()) {
-        let key = due.key.clone();
-        state.load(LoadPurpose::Hint(due), key);
+    for hint in state.hints.next_batch(target, state.now.instant, state.keys.durable_lsn()) {
+        let key = hint.key.clone();
+        state.load(LoadPurpose::Hint(hint), key);
     }
 }
 
 /// Sends a hint whose key the store has loaded.
-pub(crate) fn on_loaded(state: &mut ShardState, due: HintDelivery, found: LoadResult) {
-    let partition = state.ring.partition(&due.key);
-    match found {
-        Err(_) => state.hints.on_failed(&due, state.now.instant),
-        Ok(None) => on_delivered(state, &due),
-        Ok(Some(set)) if state.view.is_write_replica(due.target, partition) => {
-            let cost = copy_cost(due.key.as_bytes().len(), set.bytes());
+pub(crate) fn on_loaded(state: &mut ShardState, hint: HintDelivery, result: LoadResult) {
+    let partition = state.ring.partition(&hint.key);
+    match result {
+        Err(_) => state.hints.on_failed(&hint, state.now.instant),
+        Ok(None) => on_delivered(state, &hint),
+        Ok(Some(versions)) if state.view.is_write_replica(hint.target, partition) => {
+            let cost = copy_cost(hint.key.as_bytes().len(), versions.bytes());
             state.throttle.charge(state.now.instant, BackgroundWork::Hints, cost);
-            let replaced = state.hints.replaced(&due.key);
-            let request = PeerRequest::Merge(Merge { replaced, ..Merge::new(&due.key, &set, None) });
-            state.send(due.target, partition, request, RpcPurpose::Hint(due));
+            let replaced = state.hints.replaced(&hint.key);
+            let request = PeerRequest::Merge(Merge { replaced, ..Merge::new(&hint.key, &versions, None) });
+            state.send(hint.target, partition, request, RpcPurpose::Hint(hint));
         }
         Ok(Some(_)) if state.wal_failed => {}
-        Ok(Some(_)) => redirect(state, &due),
+        Ok(Some(_)) => redirect(state, &hint),
     }
 }
 
 /// Handles the target's response to a hint, or the failure of the RPC.
-pub(crate) fn on_response(state: &mut ShardState, due: &HintDelivery, response: &PeerResult) {
+pub(crate) fn on_response(state: &mut ShardState, hint: &HintDelivery, response: &PeerResult) {
     if *response == Ok(PeerResponse::Stored) {
-        on_delivered(state, due);
-        deliver_to(state, due.target);
+        on_delivered(state, hint);
+        deliver_to(state, hint.target);
     } else {
-        state.hints.on_failed(due, state.now.instant);
+        state.hints.on_failed(hint, state.now.instant);
     }
 }
 
 /// Replaces a hint whose target is no longer a replica with hints for all current replicas.
-fn redirect(state: &mut ShardState, due: &HintDelivery) {
+fn redirect(state: &mut ShardState, hint: &HintDelivery) {
     let view = Arc::clone(&state.view);
-    let counted = state.hints.is_counted(due.target, &due.key);
-    let partition = state.ring.partition(&due.key);
-    for owner in view.write_layouts().flat_map(|layout| layout.replicas(partition)).filter(|owner| *owner != view.me) {
-        state.store_hint(owner, due.key.clone(), counted);
+    let counted = state.hints.is_counted(hint.target, &hint.key);
+    let partition = state.ring.partition(&hint.key);
+    for replica in
+        view.write_layouts().flat_map(|layout| layout.replicas(partition)).filter(|replica| *replica != view.me)
+    {
+        state.store_hint(replica, hint.key.clone(), counted);
     }
-    on_delivered(state, due);
+    on_delivered(state, hint);
 }
 
 /// Removes a hint. After a WAL failure that cannot be made durable, so the hint is delivered again after a restart.
-fn on_delivered(state: &mut ShardState, due: &HintDelivery) {
-    if !state.wal_failed && state.hints.on_delivered(due) {
+fn on_delivered(state: &mut ShardState, hint: &HintDelivery) {
+    if !state.wal_failed && state.hints.on_delivered(hint) {
         state.stats.hints_delivered += 1;
-        state.append_metadata(due.key.clone(), Mutation::HintDelivered { target: due.target });
+        state.append_metadata(hint.key.clone(), Mutation::HintDelivered { target: hint.target });
     }
 }

@@ -77,18 +77,13 @@ impl HintTable {
     /// Creates the table from the `stored` hints and `replaced` operations. `lost` holds the partitions whose data this
     /// node has lost, possibly including hints.
     pub(crate) fn new(
-        keeps_all: bool,
-        bytes_max: usize,
+        stores_all: bool,
+        max_bytes: usize,
         stored: Vec<(Key, Hint)>,
         replaced: &[ReplacedOperation],
         lost: BTreeSet<Partition>,
     ) -> HintTable {
-        let mut hints = HintTable {
-            stores_all: keeps_all,
-            max_bytes: bytes_max,
-            incomplete_partitions: lost,
-            ..HintTable::default()
-        };
+        let mut hints = HintTable { stores_all, max_bytes, incomplete_partitions: lost, ..HintTable::default() };
         let mut keys = BTreeMap::new();
         for (key, Hint { target, counted }) in stored {
             keys.insert(KeyHash::of(&key), key.clone());
@@ -108,7 +103,7 @@ impl HintTable {
     }
 
     /// Adds a hint, or renews the hint that the key already has for this target.
-    pub(crate) fn insert(&mut self, target: NodeId, key: Key, counted: bool, append: Lsn) {
+    pub(crate) fn insert(&mut self, target: NodeId, key: Key, counted: bool, lsn: Lsn) {
         let target_hints = self.targets.entry(target).or_insert_with(|| TargetHints {
             keys: BTreeMap::new(),
             in_flight: 0,
@@ -120,10 +115,10 @@ impl HintTable {
         match target_hints.keys.get_mut(&key) {
             Some(hint) => {
                 hint.counted |= counted;
-                hint.lsn = append;
+                hint.lsn = lsn;
             }
             None => {
-                target_hints.keys.insert(key, StoredHint { counted, lsn: append, in_flight: false, since: self.now });
+                target_hints.keys.insert(key, StoredHint { counted, lsn, in_flight: false, since: self.now });
                 *self.ages.entry(self.now).or_default() += 1;
                 self.bytes += bytes;
                 self.count += 1;
@@ -144,14 +139,14 @@ impl HintTable {
     /// Records replaced operations for the targets that lack the key, as long as less than half of the memory limit is
     /// in use.
     pub(crate) fn record_replaced(&mut self, key: &Key, replaced: &[Replacement]) {
-        if replaced.is_empty() || self.count == 0 || self.max_bytes / 2 <= self.bytes || !self.has_hint(key) {
+        if replaced.is_empty() || self.count == 0 || self.bytes >= self.max_bytes / 2 || !self.has_hint(key) {
             return;
         }
-        let noted = self.replaced.entry(key.clone()).or_default();
-        let before = noted.len();
-        noted.extend(replaced);
-        noted.drain(..noted.len().saturating_sub(MAX_HINT_OPERATIONS));
-        self.bytes = self.bytes + noted.len() * REPLACEMENT_BYTES - before * REPLACEMENT_BYTES;
+        let operations = self.replaced.entry(key.clone()).or_default();
+        let before = operations.len();
+        operations.extend(replaced);
+        operations.drain(..operations.len().saturating_sub(MAX_HINT_OPERATIONS));
+        self.bytes = self.bytes + operations.len() * REPLACEMENT_BYTES - before * REPLACEMENT_BYTES;
     }
 
     /// Returns the operations on a key that were replaced while a target lacked it.
@@ -166,18 +161,16 @@ impl HintTable {
 
     /// Returns the durable hints to send to the target now, and marks them as in flight.
     pub(crate) fn next_batch(&mut self, target: NodeId, now: Instant, durable: Lsn) -> Vec<HintDelivery> {
-        let Some(target_hints) = self.targets.get_mut(&target).filter(|target_hints| target_hints.pause_until <= now)
-        else {
-            return Vec::new();
-        };
-        let room = target_hints.window.saturating_sub(target_hints.in_flight);
-        if room == 0 {
+        let Some(target_hints) = self.targets.get_mut(&target) else { return Vec::new() };
+
+        let free_slots = target_hints.window.saturating_sub(target_hints.in_flight);
+        if free_slots == 0 || now < target_hints.pause_until {
             return Vec::new();
         }
         let from = target_hints.cursor.take().map_or(Bound::Unbounded, Bound::Excluded);
         let mut due = Vec::new();
         for (key, hint) in target_hints.keys.range_mut::<Key, _>((from, Bound::Unbounded)) {
-            if due.len() == room {
+            if due.len() == free_slots {
                 break;
             }
             if !hint.in_flight && hint.lsn <= durable {
@@ -186,40 +179,35 @@ impl HintTable {
             }
         }
         // After the last key, the next call wraps around to the first.
-        target_hints.cursor = if due.len() == room { due.last().map(|due| due.key.clone()) } else { None };
+        target_hints.cursor = if due.len() == free_slots { due.last().map(|due| due.key.clone()) } else { None };
         target_hints.in_flight += due.len();
         due
     }
 
     /// Records a successful delivery. Returns true if the hint is deleted, and false if it has been renewed.
-    pub(crate) fn on_delivered(&mut self, due: &HintDelivery) -> bool {
-        let Some(target_hints) = self.targets.get_mut(&due.target) else {
-            return false;
-        };
-        target_hints.in_flight -= 1;
+    pub(crate) fn on_delivered(&mut self, delivery: &HintDelivery) -> bool {
+        let target_hints = self.finish(delivery);
         target_hints.window = (target_hints.window + 1).min(MAX_HINTS_IN_FLIGHT);
-        let Some(hint) = target_hints.keys.get_mut(&due.key) else {
-            return false;
-        };
-        hint.in_flight = false;
-        if hint.lsn != due.lsn {
-            return false;
+        let is_current = target_hints.keys[&delivery.key].lsn == delivery.lsn;
+        if is_current {
+            self.remove(delivery.target, &delivery.key);
         }
-        self.remove(due.target, &due.key);
-        true
+        is_current
     }
 
     /// Records a failed delivery, which backs off from the target and halves its window.
-    pub(crate) fn on_failed(&mut self, due: &HintDelivery, now: Instant) {
-        let Some(target_hints) = self.targets.get_mut(&due.target) else {
-            return;
-        };
-        target_hints.in_flight -= 1;
+    pub(crate) fn on_failed(&mut self, delivery: &HintDelivery, now: Instant) {
+        let target_hints = self.finish(delivery);
         target_hints.window = (target_hints.window / 2).max(MIN_HINTS_IN_FLIGHT);
         target_hints.pause_until = now + HINT_RETRY_DELAY;
-        if let Some(hint) = target_hints.keys.get_mut(&due.key) {
-            hint.in_flight = false;
-        }
+    }
+
+    /// Marks a hint as no longer in flight, and returns the hints of its target.
+    fn finish(&mut self, delivery: &HintDelivery) -> &mut TargetHints {
+        let target_hints = self.targets.get_mut(&delivery.target).expect("a target stays while it has hints");
+        target_hints.keys.get_mut(&delivery.key).expect("a hint stays until it is delivered").in_flight = false;
+        target_hints.in_flight -= 1;
+        target_hints
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -257,7 +245,7 @@ impl HintTable {
             self.targets.remove(&target);
         }
         if !self.has_hint(key) {
-            self.bytes -= self.replaced.remove(key).map_or(0, |noted| noted.len() * REPLACEMENT_BYTES);
+            self.bytes -= self.replaced.remove(key).map_or(0, |operations| operations.len() * REPLACEMENT_BYTES);
         }
     }
 }
@@ -274,7 +262,9 @@ mod tests {
 
     fn hints(count: usize) -> HintTable {
         let mut hints = HintTable::default();
-        (0..count).for_each(|n| hints.insert(TARGET, key(n), false, Lsn(1)));
+        for n in 0..count {
+            hints.insert(TARGET, key(n), false, Lsn(1));
+        }
         hints
     }
 
@@ -311,12 +301,12 @@ mod tests {
             let mut due = hints.next_batch(TARGET, now, Lsn(1));
             // The shard polls again while some hints are in flight.
             due.extend(hints.next_batch(TARGET, now, Lsn(1)));
-            for due in due {
+            for delivery in due {
                 // The first keys always fail.
-                if due.key < key(MIN_HINTS_IN_FLIGHT) {
-                    hints.on_failed(&due, now);
+                if delivery.key < key(MIN_HINTS_IN_FLIGHT) {
+                    hints.on_failed(&delivery, now);
                 } else {
-                    assert!(hints.on_delivered(&due));
+                    assert!(hints.on_delivered(&delivery));
                 }
             }
             now = now + HINT_RETRY_DELAY;
@@ -332,7 +322,7 @@ mod tests {
             hints.tick(Instant(second));
             hints.insert(TARGET, key(name), true, Lsn(second));
         }
-        assert_eq!(hints.oldest(), Some(Instant(5)), "a hint that is renewed has waited for as long");
+        assert_eq!(hints.oldest(), Some(Instant(5)), "renewing a hint keeps its age");
         let due = hints.next_batch(TARGET, Instant(9), Lsn(8));
         let left = due.iter().map(|due| (hints.on_delivered(due), hints.oldest()));
         assert_eq!(left.collect::<Vec<_>>(), [(true, Some(Instant(6))), (true, Some(Instant(7))), (true, None)]);
@@ -347,8 +337,10 @@ mod tests {
             }
         }
         let due = hints.next_batch(TARGET, Instant(0), Lsn(1));
-        assert!(due.len() > MIN_HINTS_IN_FLIGHT, "it had grown");
-        due.iter().for_each(|due| hints.on_failed(due, Instant(0)));
+        assert!(due.len() > MIN_HINTS_IN_FLIGHT, "the window has grown");
+        for delivery in &due {
+            hints.on_failed(delivery, Instant(0));
+        }
 
         assert!(hints.next_batch(TARGET, Instant(0), Lsn(1)).is_empty());
         let later = Instant(0) + HINT_RETRY_DELAY;

@@ -103,23 +103,23 @@ impl Harness {
                 | Effect::Restored { .. }
                 | Effect::CheckTree { .. }
                 | Effect::StepCompleted { .. } => {
-                    unreachable!("a node alone asks nobody")
+                    unreachable!("a single node has no peers")
                 }
                 Effect::Load { load, key } => match &mut self.stalled_loads {
-                    Some(slow) => slow.push((load, key)),
+                    Some(stalled) => stalled.push((load, key)),
                     None => self.feed(Input::Loaded { load, result: Ok(self.durable.get(&key).cloned()) }),
                 },
                 Effect::Append(append) => self.wal.push(append),
                 Effect::Reply { id, outcome } => {
-                    assert!(self.replies.insert(id, outcome).is_none(), "{id:?} is answered once");
+                    assert!(self.replies.insert(id, outcome).is_none(), "{id:?} got two replies");
                 }
                 // Without garbage collection queues, no key is ever due.
                 Effect::ReadQueue(range) => {
                     self.feed(Input::QueueRead { partition: range.partition, page: Ok(QueuePage::default()) });
                 }
                 Effect::SaveClock { .. } | Effect::Event(_) => {}
-                Effect::Scan { id: scan, scan: of } => {
-                    let page = Scanner::read(self.shard.state.ring, &of, &self.durable);
+                Effect::Scan { id: scan, scan: other_id } => {
+                    let page = Scanner::read(self.shard.state.ring, &other_id, &self.durable);
                     self.feed(Input::Scanned { scan, page: Ok(page) });
                 }
                 Effect::PeerResponse { .. } => {}
@@ -134,6 +134,12 @@ impl Harness {
         id
     }
 
+    /// Advances the clock, and delivers a tick.
+    fn advance(&mut self, elapsed: Duration) {
+        self.now = self.now + elapsed;
+        self.feed(Input::Tick);
+    }
+
     fn finish_loads(&mut self) {
         for (load, key) in self.stalled_loads.take().unwrap_or_default() {
             self.feed(Input::Loaded { load, result: Ok(self.durable.get(&key).cloned()) });
@@ -145,36 +151,40 @@ impl Harness {
         let batch = std::mem::take(&mut self.wal);
         let Some(last) = batch.last() else { return };
         let through = last.lsn;
-        let state = |append: &Append| Some((append.key.clone(), append.versions()?.clone()));
-        self.durable.extend(batch.iter().filter_map(state));
+        let entry = |append: &Append| Some((append.key.clone(), append.versions()?.clone()));
+        self.durable.extend(batch.iter().filter_map(entry));
         self.replaced.extend(batch.iter().flat_map(|append| append.mutation.replaced()));
         self.feed(Input::Synced { through });
     }
 
     fn outcome(&mut self, id: RequestId) -> Outcome {
-        self.replies.remove(&id).expect("the request has an answer")
+        self.replies.remove(&id).expect("the request has a reply")
     }
 
     fn write(&mut self, request: Request) -> WriteResult {
         let id = self.request(request);
         self.sync();
         match self.outcome(id) {
-            Ok(Reply::Write(written)) => written,
+            Ok(Reply::Write(result)) => result,
             other => panic!("not written: {other:?}"),
         }
     }
 
     fn get(&mut self, name: &str) -> ReadResult {
-        let id = self.request(Request::Get(Get::new(key(name))));
+        self.read(Get::new(key(name)))
+    }
+
+    fn read(&mut self, get: Get) -> ReadResult {
+        let id = self.request(Request::Get(get));
         match self.outcome(id) {
-            Ok(Reply::Read(found)) => found,
+            Ok(Reply::Read(result)) => result,
             other => panic!("not found: {other:?}"),
         }
     }
 
     fn values(&mut self, name: &str) -> Vec<String> {
-        let shown = |value: &Value| String::from_utf8(value.as_bytes().to_vec()).unwrap();
-        self.get(name).siblings.iter().map(|sibling| shown(&sibling.value)).collect()
+        let to_string = |value: &Value| String::from_utf8(value.as_bytes().to_vec()).unwrap();
+        self.get(name).siblings.iter().map(|sibling| to_string(&sibling.value)).collect()
     }
 
     /// Simulates a crash and a restart under another actor. Only durable versions and `replaced` survive.
@@ -189,11 +199,11 @@ fn key(name: &str) -> Key {
     Key::new(name).unwrap()
 }
 
-fn put_as(name: &str, value: &str, causality: WriteMode, operation: Option<&str>) -> Request {
+fn put_as(name: &str, value: &str, mode: WriteMode, operation: Option<&str>) -> Request {
     Request::Put(Put {
         key: key(name),
         value: Value::new(value.to_owned()).unwrap(),
-        mode: causality,
+        mode,
         operation: operation.map(|id| OperationId::new(id).unwrap()),
         options: RequestOptions::default(),
     })
@@ -203,215 +213,203 @@ fn put(name: &str, value: &str) -> Request {
     put_as(name, value, WriteMode::Blind, None)
 }
 
+fn delete_as(name: &str, mode: WriteMode) -> Request {
+    Request::Delete(Delete { key: key(name), mode, operation: None, options: RequestOptions::default() })
+}
+
 fn delete(name: &str) -> Request {
-    Request::Delete(Delete {
-        key: key(name),
-        mode: WriteMode::Blind,
-        operation: None,
-        options: RequestOptions::default(),
-    })
+    delete_as(name, WriteMode::Blind)
 }
 
 #[test]
 fn hints_are_kept_until_the_first_view() {
     let hint = Hint { target: NodeId::from_name("node-b"), counted: true };
     let config = ShardConfig { hints: vec![(key("k"), hint)], ..config(1, vec![]) };
-    let mut world = Harness { shard: Shard::new(Instant(0), config), ..Harness::new() };
-    world.write(put("k", "1"));
-    world.feed(Input::Tick);
-    world.feed(Input::Connected(hint.target));
-    assert!(world.wal.is_empty() && world.shard.stats().hints_pending == 1, "{:?}", world.wal);
+    let mut harness = Harness { shard: Shard::new(Instant(0), config), ..Harness::new() };
+    harness.write(put("k", "1"));
+    harness.feed(Input::Tick);
+    harness.feed(Input::Connected(hint.target));
+    assert!(harness.wal.is_empty() && harness.shard.stats().hints_pending == 1, "{:?}", harness.wal);
 }
 
 #[test]
 fn read_reports_being_behind_its_context() {
-    let mut world = Harness::new();
-    let written = world.write(put("a", "1"));
-    let is_unseen = |world: &mut Harness, context: Bytes| {
-        let id = world.request(Request::Get(Get { after: Some(context), ..Get::new(key("a")) }));
-        match world.outcome(id) {
-            Ok(Reply::Read(found)) => found.quorum.behind_context,
-            other => panic!("not found: {other:?}"),
-        }
-    };
-    assert!(!is_unseen(&mut world, written.context));
+    let mut harness = Harness::new();
+    let result = harness.write(put("a", "1"));
+    assert!(!harness.read(Get { after: Some(result.context), ..Get::new(key("a")) }).quorum.behind_context);
     let others: CausalHistory = [Dot { actor: ActorId(9), counter: 1 }].into_iter().collect();
     let foreign = Context::from_history(others).encode(ContextKey::new(7), &key("a"));
-    assert!(is_unseen(&mut world, foreign), "the only owner has not seen the write of another actor");
+    let result = harness.read(Get { after: Some(foreign), ..Get::new(key("a")) });
+    assert!(result.quorum.behind_context, "the only replica has not seen the write of another actor");
 }
 
 #[test]
 fn write_is_acknowledged_only_after_fsync() {
-    let mut world = Harness::new();
-    let id = world.request(put("a", "1"));
-    assert!(world.replies.is_empty(), "the log has not synced yet");
-    assert_eq!(world.values("a"), [""; 0], "readers see the newest durable state");
+    let mut harness = Harness::new();
+    let id = harness.request(put("a", "1"));
+    assert!(harness.replies.is_empty(), "the WAL has not been fsynced yet");
+    assert_eq!(harness.values("a"), [""; 0], "readers see only durable versions");
 
-    world.sync();
-    assert!(matches!(world.outcome(id), Ok(Reply::Write(_))));
-    assert_eq!(world.values("a"), ["1"]);
+    harness.sync();
+    assert!(matches!(harness.outcome(id), Ok(Reply::Write(_))));
+    assert_eq!(harness.values("a"), ["1"]);
 }
 
 #[test]
 fn delete_hides_the_key_and_reports_superseded_versions() {
-    let mut world = Harness::new();
-    let first = world.write(put("a", "1"));
-    let deleted = world.write(delete("a"));
+    let mut harness = Harness::new();
+    let first = harness.write(put("a", "1"));
+    let deleted = harness.write(delete("a"));
     assert_eq!(deleted.superseded[..], [first.dot]);
-    assert_eq!(world.values("a"), [""; 0]);
+    assert_eq!(harness.values("a"), [""; 0]);
 
-    let absent = world.write(delete("never written"));
+    let absent = harness.write(delete("never written"));
     assert!(absent.superseded.is_empty(), "an absent key can be deleted as well");
 }
 
 #[test]
 fn concurrent_writers_with_contexts_lose_no_update() {
-    let mut world = Harness::new();
-    world.write(put("cart", "milk"));
-    let (one, two) = (world.get("cart").context, world.get("cart").context);
-    world.write(put_as("cart", "milk,bread", WriteMode::Context(one), None));
-    world.write(put_as("cart", "milk,eggs", WriteMode::Context(two), None));
-    assert_eq!(world.values("cart"), ["milk,bread", "milk,eggs"]);
+    let mut harness = Harness::new();
+    harness.write(put("cart", "milk"));
+    let (one, two) = (harness.get("cart").context, harness.get("cart").context);
+    harness.write(put_as("cart", "milk,bread", WriteMode::Context(one), None));
+    harness.write(put_as("cart", "milk,eggs", WriteMode::Context(two), None));
+    assert_eq!(harness.values("cart"), ["milk,bread", "milk,eggs"]);
 
-    let both = world.get("cart").context;
-    world.write(put_as("cart", "milk,bread,eggs", WriteMode::Context(both), None));
-    assert_eq!(world.values("cart"), ["milk,bread,eggs"]);
+    let both = harness.get("cart").context;
+    harness.write(put_as("cart", "milk,bread,eggs", WriteMode::Context(both), None));
+    assert_eq!(harness.values("cart"), ["milk,bread,eggs"]);
 }
 
 /// Runs a write, and returns its error if it fails.
-fn write_error(world: &mut Harness, request: Request) -> Option<ServerError> {
-    let id = world.request(request);
-    world.sync();
-    world.outcome(id).err()
+fn write_error(harness: &mut Harness, request: Request) -> Option<ServerError> {
+    let id = harness.request(request);
+    harness.sync();
+    harness.outcome(id).err()
 }
 
 #[test]
 fn put_if_absent_succeeds_once_and_is_idempotent() {
-    let mut world = Harness::new();
+    let mut harness = Harness::new();
     let if_absent = |value, id| put_as("name", value, WriteMode::Absent, id);
     let first = if_absent("ann", Some("op-1"));
-    assert_eq!(write_error(&mut world, first.clone()), None);
+    assert_eq!(write_error(&mut harness, first.clone()), None);
 
-    let context = world.get("name").context;
+    let context = harness.get("name").context;
     let expected = ServerError::PreconditionFailed { precondition: Precondition::Absent, is_retry: false, context };
-    assert_eq!(write_error(&mut world, if_absent("bob", None)), Some(expected));
-    assert!(world.write(first).deduplicated, "its own first try is no stranger");
-    assert_eq!(world.values("name"), ["ann"]);
+    assert_eq!(write_error(&mut harness, if_absent("bob", None)), Some(expected));
+    assert!(harness.write(first).deduplicated, "a retry recognizes its first attempt");
+    assert_eq!(harness.values("name"), ["ann"]);
 
-    world.write(delete("name"));
-    assert_eq!(write_error(&mut world, if_absent("bob", None)), None);
-    assert_eq!(world.values("name"), ["bob"]);
+    harness.write(delete("name"));
+    assert_eq!(write_error(&mut harness, if_absent("bob", None)), None);
+    assert_eq!(harness.values("name"), ["bob"]);
 }
 
 #[test]
 fn put_if_unchanged_rejects_a_stale_context() {
-    let mut world = Harness::new();
-    world.write(put("page", "1"));
-    let read = world.get("page").context;
+    let mut harness = Harness::new();
+    harness.write(put("page", "1"));
+    let read = harness.get("page").context;
     let if_unchanged = |value, context: &Bytes| put_as("page", value, WriteMode::Unchanged(context.clone()), None);
-    assert_eq!(write_error(&mut world, if_unchanged("2", &read)), None);
+    assert_eq!(write_error(&mut harness, if_unchanged("2", &read)), None);
 
     let expected = ServerError::PreconditionFailed {
         precondition: Precondition::Unchanged,
         is_retry: false,
-        context: world.get("page").context,
+        context: harness.get("page").context,
     };
-    assert_eq!(write_error(&mut world, if_unchanged("3", &read)), Some(expected));
-    assert_eq!(world.values("page"), ["2"]);
+    assert_eq!(write_error(&mut harness, if_unchanged("3", &read)), Some(expected));
+    assert_eq!(harness.values("page"), ["2"]);
 }
 
 #[test]
 fn writes_are_atomic_with_a_slow_store() {
-    let mut world = Harness::new();
-    world.stalled_loads = Some(vec![]);
-    let ids: Vec<RequestId> = (0..10).map(|n| world.request(put("a", &n.to_string()))).collect();
-    assert_eq!(world.stalled_loads.as_ref().unwrap().len(), 1, "one load serves every write that waits for it");
+    let mut harness = Harness::new();
+    harness.stalled_loads = Some(vec![]);
+    let ids: Vec<RequestId> = (0..10).map(|n| harness.request(put("a", &n.to_string()))).collect();
+    assert_eq!(harness.stalled_loads.as_ref().unwrap().len(), 1, "one load serves every write that waits for it");
 
-    world.finish_loads();
-    world.sync();
+    harness.finish_loads();
+    harness.sync();
     let dots: BTreeSet<_> = ids
         .into_iter()
-        .map(|id| match world.outcome(id) {
-            Ok(Reply::Write(written)) => written.dot,
+        .map(|id| match harness.outcome(id) {
+            Ok(Reply::Write(result)) => result.dot,
             other => panic!("not written: {other:?}"),
         })
         .collect();
     assert_eq!(dots.len(), 10, "no two writes share a dot");
-    assert_eq!(world.values("a"), ["9"], "each write superseded the one before it");
+    assert_eq!(harness.values("a"), ["9"], "each write superseded the one before it");
 }
 
 #[test]
 fn hot_key_writes_share_one_fsync() {
-    let mut world = Harness::new();
-    let ids: Vec<RequestId> = (0..50).map(|n| world.request(put("hot", &n.to_string()))).collect();
-    world.sync();
-    assert_eq!(world.syncs, 1);
-    assert!(ids.into_iter().all(|id| world.outcome(id).is_ok()));
-    assert_eq!(world.values("hot"), ["49"]);
+    let mut harness = Harness::new();
+    let ids: Vec<RequestId> = (0..50).map(|n| harness.request(put("hot", &n.to_string()))).collect();
+    harness.sync();
+    assert_eq!(harness.syncs, 1);
+    assert!(ids.into_iter().all(|id| harness.outcome(id).is_ok()));
+    assert_eq!(harness.values("hot"), ["49"]);
 }
 
 #[test]
 fn retry_with_the_same_id_is_deduplicated() {
-    let mut world = Harness::new();
+    let mut harness = Harness::new();
     let request = put_as("a", "1", WriteMode::Blind, Some("op-1"));
-    let first = world.write(request.clone());
-    world.write(put("a", "2"));
+    let first = harness.write(request.clone());
+    harness.write(put("a", "2"));
 
-    let retry = world.write(request);
+    let retry = harness.write(request);
     assert_eq!((retry.dot, retry.deduplicated), (Dot::NONE, true), "another write has replaced {}", first.dot);
-    assert_eq!(world.values("a"), ["2"], "the retry wrote nothing");
+    assert_eq!(harness.values("a"), ["2"], "the retry wrote nothing");
 }
 
 #[test]
 fn operation_ids_are_scoped_to_a_key() {
-    let mut world = Harness::new();
-    world.write(put_as("a", "1", WriteMode::Blind, Some("op-1")));
-    world.write(put_as("b", "2", WriteMode::Blind, Some("op-1")));
-    assert_eq!(world.values("b"), ["2"]);
+    let mut harness = Harness::new();
+    harness.write(put_as("a", "1", WriteMode::Blind, Some("op-1")));
+    harness.write(put_as("b", "2", WriteMode::Blind, Some("op-1")));
+    assert_eq!(harness.values("b"), ["2"]);
 }
 
 #[test]
 fn reused_operation_id_is_rejected() {
-    let mut world = Harness::new();
-    world.write(put_as("a", "1", WriteMode::Blind, Some("op-1")));
-    let id = world.request(put_as("a", "2", WriteMode::Blind, Some("op-1")));
-    assert_eq!(world.outcome(id), Err(ServerError::OperationReused));
+    let mut harness = Harness::new();
+    harness.write(put_as("a", "1", WriteMode::Blind, Some("op-1")));
+    let id = harness.request(put_as("a", "2", WriteMode::Blind, Some("op-1")));
+    assert_eq!(harness.outcome(id), Err(ServerError::OperationReused));
 }
 
 #[test]
 fn retry_context_covers_all_duplicates() {
-    let mut world = Harness::new();
+    let mut harness = Harness::new();
     let request = put_as("a", "1", WriteMode::Blind, Some("op-1"));
-    world.write(request.clone());
+    harness.write(request.clone());
     // Another node has created a duplicate with a higher logical time.
-    let set = Arc::clone(&world.durable[&key("a")]);
-    let copy = Version { dot: Dot { actor: ActorId(9), counter: 1 }, logical_time: 7, ..set.as_slice()[0].clone() };
-    let mut history = set.history().clone();
-    history.insert(DotRange::single(copy.dot));
-    let both = VersionSet::new(history, vec![set.as_slice()[0].clone(), copy]).unwrap();
-    world.durable.insert(key("a"), Arc::new(both));
+    let versions = Arc::clone(&harness.durable[&key("a")]);
+    let version =
+        Version { dot: Dot { actor: ActorId(9), counter: 1 }, logical_time: 7, ..versions.as_slice()[0].clone() };
+    let mut history = versions.history().clone();
+    history.insert(DotRange::single(version.dot));
+    let both = VersionSet::new(history, vec![versions.as_slice()[0].clone(), version]).unwrap();
+    harness.durable.insert(key("a"), Arc::new(both));
 
-    let retry = world.write(request);
+    let retry = harness.write(request);
     assert!(retry.deduplicated);
-    let causality = WriteMode::Context(retry.context);
-    world.write(Request::Delete(Delete {
-        key: key("a"),
-        mode: causality,
-        operation: None,
-        options: RequestOptions::default(),
-    }));
-    assert!(world.values("a").is_empty());
+    harness.write(delete_as("a", WriteMode::Context(retry.context)));
+    assert!(harness.values("a").is_empty());
 }
 
 #[test]
 fn concurrent_retry_waits_for_the_same_fsync() {
-    let mut world = Harness::new();
+    let mut harness = Harness::new();
     let request = put_as("a", "1", WriteMode::Blind, Some("op-1"));
-    let (first, retry) = (world.request(request.clone()), world.request(request));
-    assert!(world.replies.is_empty());
+    let (first, retry) = (harness.request(request.clone()), harness.request(request));
+    assert!(harness.replies.is_empty());
 
-    world.sync();
-    let (first, retry) = (world.outcome(first).unwrap(), world.outcome(retry).unwrap());
+    harness.sync();
+    let (first, retry) = (harness.outcome(first).unwrap(), harness.outcome(retry).unwrap());
     let (Reply::Write(first), Reply::Write(retry)) = (first, retry) else { panic!("both are written") };
     assert_eq!(first.dot, retry.dot);
     assert!(retry.deduplicated && !first.deduplicated);
@@ -419,185 +417,180 @@ fn concurrent_retry_waits_for_the_same_fsync() {
 
 #[test]
 fn retry_does_not_wait_for_unrelated_writes() {
-    let mut world = Harness::new();
+    let mut harness = Harness::new();
     let request = put_as("a", "1", WriteMode::Blind, Some("op-1"));
-    let first = world.request(request.clone());
-    let between = world.request(put("b", "1"));
-    let retry = world.request(request);
+    let first = harness.request(request.clone());
+    let between = harness.request(put("b", "1"));
+    let retry = harness.request(request);
 
-    let through = world.wal[0].lsn;
-    world.feed(Input::Synced { through });
-    assert!(world.outcome(first).is_ok() && world.outcome(retry).is_ok());
-    assert!(!world.replies.contains_key(&between));
+    let through = harness.wal[0].lsn;
+    harness.feed(Input::Synced { through });
+    assert!(harness.outcome(first).is_ok() && harness.outcome(retry).is_ok());
+    assert!(!harness.replies.contains_key(&between));
 }
 
 #[test]
 fn operation_ids_survive_a_restart() {
-    let mut world = Harness::new();
+    let mut harness = Harness::new();
     let request = put_as("a", "1", WriteMode::Blind, Some("op-1"));
-    let first = world.write(request.clone());
-    world.crash(vec![]);
-    assert_eq!(world.write(request.clone()).dot, first.dot);
+    let first = harness.write(request.clone());
+    harness.crash(vec![]);
+    assert_eq!(harness.write(request.clone()).dot, first.dot);
 
-    world.request(put("a", "2"));
-    let Mutation::Merge { replaced, .. } = &world.wal[0].mutation else { panic!("{:?} is a set", world.wal) };
+    harness.request(put("a", "2"));
+    let Mutation::Merge { replaced, .. } = &harness.wal[0].mutation else { panic!("not a merge: {:?}", harness.wal) };
     let replaced = vec![(key("a"), replaced[0])];
-    world.sync();
-    world.crash(replaced);
-    assert!(world.write(request).deduplicated);
-    assert_eq!(world.values("a"), ["2"]);
+    harness.sync();
+    harness.crash(replaced);
+    assert!(harness.write(request).deduplicated);
+    assert_eq!(harness.values("a"), ["2"]);
 }
 
 #[test]
 fn wal_failure_stops_writes_but_not_reads() {
-    let mut world = Harness::new();
-    world.write(put("a", "1"));
-    let id = world.request(put("a", "2"));
-    world.wal.clear();
-    world.feed(Input::WalFailed { actor: ActorId(9) });
+    let mut harness = Harness::new();
+    harness.write(put("a", "1"));
+    let id = harness.request(put("a", "2"));
+    harness.wal.clear();
+    harness.feed(Input::WalFailed { actor: ActorId(9) });
 
     let stopped = Err(ServerError::WalFailed { core: CoreId(0) });
-    assert_eq!(world.outcome(id), stopped);
-    let id = world.request(put("a", "3"));
-    assert_eq!(world.outcome(id), stopped);
-    assert_eq!(world.values("a"), ["1"]);
-    assert_eq!(world.shard.actor(), (ActorId(9), 0), "the old actor creates no more versions");
+    assert_eq!(harness.outcome(id), stopped);
+    let id = harness.request(put("a", "3"));
+    assert_eq!(harness.outcome(id), stopped);
+    assert_eq!(harness.values("a"), ["1"]);
+    assert_eq!(harness.shard.actor(), (ActorId(9), 0), "the old actor creates no more versions");
 }
 
 #[test]
 fn wal_failure_rejects_writes_awaiting_a_load() {
-    let mut world = Harness::new();
-    world.stalled_loads = Some(vec![]);
-    let id = world.request(put("a", "1"));
-    world.feed(Input::WalFailed { actor: ActorId(9) });
-    world.finish_loads();
-    assert_eq!(world.outcome(id), Err(ServerError::WalFailed { core: CoreId(0) }));
-    assert!(world.wal.is_empty());
+    let mut harness = Harness::new();
+    harness.stalled_loads = Some(vec![]);
+    let id = harness.request(put("a", "1"));
+    harness.feed(Input::WalFailed { actor: ActorId(9) });
+    harness.finish_loads();
+    assert_eq!(harness.outcome(id), Err(ServerError::WalFailed { core: CoreId(0) }));
+    assert!(harness.wal.is_empty());
 }
 
 #[test]
 fn requests_time_out_with_quorum_counts() {
-    let mut world = Harness::new();
-    let append = world.request(put("a", "1"));
-    world.stalled_loads = Some(vec![]);
-    let (create, read) = (world.request(put("b", "1")), world.request(Request::Siblings(key("c"))));
+    let mut harness = Harness::new();
+    let append = harness.request(put("a", "1"));
+    harness.stalled_loads = Some(vec![]);
+    let (create, read) = (harness.request(put("b", "1")), harness.request(Request::Siblings(key("c"))));
 
-    world.now = world.now + DEFAULT_TIMEOUT;
-    world.feed(Input::Tick);
+    harness.advance(DEFAULT_TIMEOUT);
     for id in [append, create, read] {
-        assert_eq!(world.outcome(id), Err(ServerError::QuorumNotMet { needed: 1, got: 0 }));
+        assert_eq!(harness.outcome(id), Err(ServerError::QuorumNotMet { needed: 1, got: 0 }));
     }
 
-    world.finish_loads();
-    world.sync();
-    assert!(world.replies.is_empty(), "a late end answers nobody twice");
-    assert_eq!(world.shard.state.coordinated_requests, 0);
-    assert_eq!(world.values("a"), ["1"], "a failed write may still surface");
-    assert_eq!(world.values("b"), [""; 0], "a version that was not created in time never is");
+    harness.finish_loads();
+    harness.sync();
+    assert!(harness.replies.is_empty(), "late completions cause no second reply");
+    assert_eq!(harness.shard.state.coordinated_requests, 0);
+    assert_eq!(harness.values("a"), ["1"], "a failed write may still surface");
+    assert_eq!(harness.values("b"), [""; 0], "a write that timed out before its load creates no version");
 }
 
 #[test]
 fn dropping_keys_retires_the_actor() {
-    let mut world = Harness::new();
-    let first = world.write(put("a", "1")).dot;
-    let partition = world.shard.state.ring.partition(&key("a"));
-    world.shard.state.actor.note_dropped(partition);
-    assert_eq!(world.shard.actor(), (ActorId(u64::MAX), 0), "a clean stop leaves a fresh one behind");
+    let mut harness = Harness::new();
+    let first = harness.write(put("a", "1")).dot;
+    let partition = harness.shard.state.ring.partition(&key("a"));
+    harness.shard.state.actor.note_dropped(partition);
+    assert_eq!(harness.shard.actor(), (ActorId(u64::MAX), 0), "a clean shutdown persists a fresh actor");
 
-    let second = world.write(put("a", "2")).dot;
+    let second = harness.write(put("a", "2")).dot;
     assert_eq!((second.actor, second.counter), (ActorId(u64::MAX), 1));
     assert_ne!(first.actor, second.actor);
-    assert_eq!(world.shard.actor(), (ActorId(u64::MAX), 1), "what is forgotten is another actor's");
-    assert_eq!(world.write(put("a", "3")).dot.counter, 2);
-    assert_eq!(world.values("a"), ["3"]);
+    assert_eq!(harness.shard.actor(), (ActorId(u64::MAX), 1), "the dropped dots belong to the old actor");
+    assert_eq!(harness.write(put("a", "3")).dot.counter, 2);
+    assert_eq!(harness.values("a"), ["3"]);
 }
 
 #[test]
 fn sibling_limit_error_reports_the_counts() {
-    let mut world = Harness::new();
+    let mut harness = Harness::new();
     for n in 0..MAX_SIBLINGS {
-        world.write(put_as("a", &n.to_string(), WriteMode::Sibling, None));
+        harness.write(put_as("a", &n.to_string(), WriteMode::Sibling, None));
     }
-    let id = world.request(put_as("a", "one more", WriteMode::Sibling, None));
-    let refused = world.outcome(id).unwrap_err();
-    assert!(refused.to_string().contains("101 siblings, allowed are 100"), "{refused}");
-    world.write(put("a", "all replaced"));
-    assert_eq!(world.values("a"), ["all replaced"]);
+    let id = harness.request(put_as("a", "one more", WriteMode::Sibling, None));
+    let error = harness.outcome(id).unwrap_err();
+    assert!(error.to_string().contains("101 siblings, allowed are 100"), "{error}");
+    harness.write(put("a", "all replaced"));
+    assert_eq!(harness.values("a"), ["all replaced"]);
 }
 
 #[test]
 fn context_of_another_key_is_rejected() {
-    let mut world = Harness::new();
-    world.write(put("x", "1"));
-    world.write(put("y", "1"));
-    let context = world.get("y").context;
-    let id = world.request(put_as("x", "2", WriteMode::Context(context), None));
-    assert!(matches!(world.outcome(id), Err(ServerError::Context(_))));
-    assert_eq!(world.values("x"), ["1"]);
+    let mut harness = Harness::new();
+    harness.write(put("x", "1"));
+    harness.write(put("y", "1"));
+    let context = harness.get("y").context;
+    let id = harness.request(put_as("x", "2", WriteMode::Context(context), None));
+    assert!(matches!(harness.outcome(id), Err(ServerError::Context(_))));
+    assert_eq!(harness.values("x"), ["1"]);
 }
 
 #[test]
 fn context_with_future_dots_is_rejected() {
-    let mut world = Harness::new();
+    let mut harness = Harness::new();
     let dot = |counter| Dot { actor: ActorId(1), counter };
     for seen in [DotRange::up_to(dot(100)), DotRange::single(dot(100))] {
         let token = Context::from_history([seen].into_iter().collect()).encode(ContextKey::new(7), &key("a"));
-        let id = world.request(put_as("a", "1", WriteMode::Context(token), None));
-        assert!(matches!(world.outcome(id), Err(ServerError::Context(ContextError::Corrupt { .. }))));
-        world.write(put("a", "2"));
+        let id = harness.request(put_as("a", "1", WriteMode::Context(token), None));
+        assert!(matches!(harness.outcome(id), Err(ServerError::Context(ContextError::Corrupt { .. }))));
+        harness.write(put("a", "2"));
     }
     let newest = Context::from_history([dot(2)].into_iter().collect()).encode(ContextKey::new(7), &key("a"));
-    world.write(put_as("a", "3", WriteMode::Context(newest), None));
-    assert_eq!(world.values("a"), ["3"]);
+    harness.write(put_as("a", "3", WriteMode::Context(newest), None));
+    assert_eq!(harness.values("a"), ["3"]);
 }
 
 #[test]
 fn retry_after_the_dedup_window_writes_again() {
-    let mut world = Harness::new();
+    let mut harness = Harness::new();
     let request = put_as("a", "1", WriteMode::Blind, Some("op-1"));
-    world.write(request.clone());
-    world.write(put("a", "2"));
-    for (elapsed, is_remembered) in [(DEDUP_WINDOW / 2, true), (DEDUP_WINDOW / 2, false)] {
-        world.now = world.now + elapsed;
-        world.feed(Input::Tick);
-        assert_eq!(world.write(request.clone()).deduplicated, is_remembered);
+    harness.write(request.clone());
+    harness.write(put("a", "2"));
+    for (elapsed, is_deduplicated) in [(DEDUP_WINDOW / 2, true), (DEDUP_WINDOW / 2, false)] {
+        harness.advance(elapsed);
+        assert_eq!(harness.write(request.clone()).deduplicated, is_deduplicated);
     }
 }
 
 #[test]
 fn reserved_keys_are_read_only() {
-    let mut world = Harness::new();
+    let mut harness = Harness::new();
     for write in [put("=a", "1"), delete("=a")] {
-        let id = world.request(write);
-        assert_eq!(world.outcome(id), Err(ServerError::ReservedKey));
+        let id = harness.request(write);
+        assert_eq!(harness.outcome(id), Err(ServerError::ReservedKey));
     }
-    assert!(world.values("=a").is_empty());
+    assert!(harness.values("=a").is_empty());
 }
 
 #[test]
 fn quorum_above_replication_factor_is_rejected() {
-    let mut world = Harness::new();
-    let terms = RequestOptions { quorum: 2, ..RequestOptions::default() };
-    let id = world.request(Request::Get(Get { key: key("a"), options: terms, after: None }));
-    assert_eq!(world.outcome(id), Err(ServerError::QuorumImpossible { requested: 2, replication_factor: 1 }));
+    let mut harness = Harness::new();
+    let options = RequestOptions { quorum: 2, ..RequestOptions::default() };
+    let id = harness.request(Request::Get(Get { key: key("a"), options, after: None }));
+    assert_eq!(harness.outcome(id), Err(ServerError::QuorumImpossible { requested: 2, replication_factor: 1 }));
 }
 
 #[test]
 fn siblings_report_their_node_and_operation() {
-    let mut world = Harness::new();
+    let mut harness = Harness::new();
     let actor = ActorId::new(NodeId::from_name("node-a"), 1);
-    world.shard = Shard::new(Instant(0), ShardConfig { actor, ..config(1, vec![]) });
-    world.write(put_as("a", "1", WriteMode::Sibling, Some("op-1")));
-    world.write(put_as("a", "2", WriteMode::Sibling, None));
-    world.write(Request::Delete(Delete {
-        key: key("a"),
-        mode: WriteMode::Context(Context::default().encode(ContextKey::new(7), &key("a"))),
-        operation: None,
-        options: RequestOptions::default(),
-    }));
-    let id = world.request(Request::Siblings(key("a")));
-    let Ok(Reply::Siblings(copies)) = world.outcome(id) else { panic!("the copies are shown") };
-    let response: Vec<_> = copies.versions.iter().map(|copy| (copy.node.as_str(), copy.value.is_none())).collect();
+    harness.shard = Shard::new(Instant(0), ShardConfig { actor, ..config(1, vec![]) });
+    harness.write(put_as("a", "1", WriteMode::Sibling, Some("op-1")));
+    harness.write(put_as("a", "2", WriteMode::Sibling, None));
+    let empty_context = Context::default().encode(ContextKey::new(7), &key("a"));
+    harness.write(delete_as("a", WriteMode::Context(empty_context)));
+    let id = harness.request(Request::Siblings(key("a")));
+    let Ok(Reply::Siblings(list)) = harness.outcome(id) else { panic!("not a list of versions") };
+    let response: Vec<_> =
+        list.versions.iter().map(|version| (version.node.as_str(), version.value.is_none())).collect();
     assert_eq!(response, [("node-a", false), ("node-a", false), ("node-a", true)]);
-    assert!(copies.versions[0].operation.is_some());
+    assert!(list.versions[0].operation.is_some());
 }

@@ -39,9 +39,9 @@ impl Actor {
     ///
     /// If the key's history contains dots that this actor has not created yet, the disk was rolled back. The new
     /// version then gets a derived actor id, for this key only.
-    pub(crate) fn next_dot(&self, set: Option<&VersionSet>) -> Dot {
+    pub(crate) fn next_dot(&self, versions: Option<&VersionSet>) -> Dot {
         let mut actor = self.id;
-        while set.is_some_and(|set| self.counter < set.history().max_counter(actor)) {
+        while versions.is_some_and(|versions| versions.history().max_counter(actor) > self.counter) {
             actor = ActorId::new(self.node, seahash::hash(&(!actor.0).to_le_bytes()));
         }
         Dot { actor, counter: self.counter + 1 }
@@ -55,8 +55,8 @@ impl Actor {
 
     /// Returns whether a history contains dots of this actor that this shard never created. Such a history predates a
     /// disk rollback, and is harmless once the shard has switched to a fresh actor.
-    pub(crate) fn has_unknown_dots(&self, context: &CausalHistory) -> bool {
-        self.is_from_disk && self.counter < context.max_counter(self.id)
+    pub(crate) fn has_unknown_dots(&self, history: &CausalHistory) -> bool {
+        self.is_from_disk && history.max_counter(self.id) > self.counter
     }
 
     /// Switches to a fresh actor and returns true if `versions` proves that the disk was rolled back, for example to a
@@ -85,7 +85,9 @@ impl Actor {
 
     /// Retires the actor after a WAL failure, because its unsynced dots may or may not be on disk.
     pub(crate) fn replace(&mut self, id: ActorId) {
-        (self.id, self.counter, self.is_from_disk) = (id, 0, false);
+        self.id = id;
+        self.counter = 0;
+        self.is_from_disk = false;
     }
 
     /// Returns the actor and counter to persist at a clean shutdown.
@@ -94,7 +96,7 @@ impl Actor {
     }
 
     fn renew(&mut self) {
-        (self.id, self.counter, self.is_from_disk) = (self.spare, 0, false);
+        self.replace(self.spare);
         self.spare = ActorId::new(self.node, seahash::hash(&self.spare.0.to_le_bytes()));
     }
 }
@@ -127,15 +129,15 @@ mod tests {
     fn forged_context_does_not_corrupt_any_key() {
         let mut actor = Actor::new(NodeId(1), ActorId(7), 5, ActorId(8));
         let first = actor.next_dot(Some(&forged(&[actor.id()])));
-        let mut set = forged(&[actor.id(), first.actor]);
+        let mut versions = forged(&[actor.id(), first.actor]);
         for _ in 0..3 {
-            let dot = actor.next_dot(Some(&set));
-            set = set.create(dot, write()).unwrap().versions;
+            let dot = actor.next_dot(Some(&versions));
+            versions = versions.create(dot, write()).unwrap().versions;
             actor.use_dot(dot);
-            assert!(set.as_slice().iter().all(|version| set.history().covers(version.dot)));
+            assert!(versions.as_slice().iter().all(|version| versions.history().covers(version.dot)));
         }
-        assert_eq!(set.as_slice().len(), 3);
-        assert!(set.history().ranges().len() <= 3, "{:?}", set.history());
+        assert_eq!(versions.as_slice().len(), 3);
+        assert!(versions.history().ranges().len() <= 3, "{:?}", versions.history());
         assert_eq!(actor.next_dot(None), Dot { actor: ActorId(7), counter: 9 }, "other keys keep the actor");
     }
 

@@ -25,10 +25,10 @@ use crate::table::Table;
 pub(crate) type KeyVersions = Option<Arc<VersionSet>>;
 
 /// Returns whether two replicas hold the same versions of a key, or both lack it.
-pub(crate) fn are_in_sync(one: &KeyVersions, other: &KeyVersions) -> bool {
-    match (one, other) {
-        (Some(one), Some(other)) => one.is_in_sync(other),
-        _ => one.is_none() && other.is_none(),
+pub(crate) fn are_in_sync(a: &KeyVersions, b: &KeyVersions) -> bool {
+    match (a, b) {
+        (Some(a), Some(b)) => a.is_in_sync(b),
+        _ => a.is_none() && b.is_none(),
     }
 }
 
@@ -57,17 +57,15 @@ enum BusyKey {
 }
 
 impl KeyQueues {
-    pub(crate) fn new(seed: u64, operations: DedupTable) -> KeyQueues {
-        let (settling, awaiting) = (VecDeque::new(), VecDeque::new());
-        let (appended, durable) = (Lsn::default(), Lsn::default());
+    pub(crate) fn new(seed: u64, dedup: DedupTable) -> KeyQueues {
         KeyQueues {
             busy: Table::new(seed),
-            unsynced: settling,
-            awaiting,
+            unsynced: VecDeque::new(),
+            awaiting: VecDeque::new(),
             deletions: VecDeque::new(),
-            last_lsn: appended,
-            durable_lsn: durable,
-            dedup: operations,
+            last_lsn: Lsn::default(),
+            durable_lsn: Lsn::default(),
+            dedup,
         }
     }
 
@@ -89,18 +87,18 @@ impl KeyQueues {
     pub(crate) fn take_tasks(&mut self, key: &Key) -> VecDeque<KeyTask> {
         match self.busy.remove(key) {
             Some(BusyKey::Loading(tasks)) => tasks,
-            _ => unreachable!("a key stays in the table until its load ends"),
+            _ => unreachable!("a key stays in the table until its load completes"),
         }
     }
 
     /// Makes a request wait for the fsync of a record. The queue is sorted by LSN, and only a retry is ever inserted
     /// before its end.
-    pub(crate) fn await_durable(&mut self, append: Lsn, requester: Requester) {
-        let at = match self.awaiting.back() {
-            Some((last, _)) if append < *last => self.awaiting.partition_point(|(other, _)| *other <= append),
+    pub(crate) fn await_durable(&mut self, lsn: Lsn, requester: Requester) {
+        let index = match self.awaiting.back() {
+            Some((last, _)) if lsn < *last => self.awaiting.partition_point(|(other, _)| *other <= lsn),
             _ => self.awaiting.len(),
         };
-        self.awaiting.insert(at, (append, requester));
+        self.awaiting.insert(index, (lsn, requester));
     }
 
     /// Cancels a request's wait for an fsync.
@@ -113,20 +111,20 @@ impl KeyQueues {
         assert!(through <= self.last_lsn, "only appended records can be fsynced");
         self.durable_lsn = through;
         self.dedup.on_durable(through);
-        while let Some((append, key)) = self.unsynced.pop_front_if(|(append, _)| *append <= through) {
-            self.busy.remove_if(&key, |busy| matches!(busy, BusyKey::Appended(_, newest) if *newest == append));
+        while let Some((lsn, key)) = self.unsynced.pop_front_if(|(lsn, _)| *lsn <= through) {
+            self.busy.remove_if(&key, |busy| matches!(busy, BusyKey::Appended(_, newest) if *newest == lsn));
         }
     }
 
     /// Removes and returns the next request whose record is durable.
     pub(crate) fn pop_durable_waiter(&mut self) -> Option<Requester> {
         let durable = self.durable_lsn;
-        self.awaiting.pop_front_if(|(append, _)| *append <= durable).map(|(_, requester)| requester)
+        self.awaiting.pop_front_if(|(lsn, _)| *lsn <= durable).map(|(_, requester)| requester)
     }
 
     /// Removes and returns the next entry that a durable record has added to a garbage collection queue.
     pub(crate) fn next_durable_deletion(&mut self) -> Option<(Partition, Deletion)> {
-        let (_, partition, deletion) = self.deletions.pop_front_if(|(append, ..)| *append <= self.durable_lsn)?;
+        let (_, partition, deletion) = self.deletions.pop_front_if(|(lsn, ..)| *lsn <= self.durable_lsn)?;
         Some((partition, deletion))
     }
 
@@ -154,7 +152,7 @@ impl KeyQueues {
     pub(crate) fn tasks(&self, key: &Key) -> usize {
         match self.busy.get(key) {
             Some(BusyKey::Loading(tasks)) => tasks.len(),
-            state => panic!("{key:?} is not being loaded: {state:?}"),
+            other => panic!("{key:?} is not being loaded: {other:?}"),
         }
     }
 
@@ -172,11 +170,11 @@ impl KeyQueues {
 
 impl ShardState {
     /// Returns the newest versions of a key if they are in memory. `cached` is the store's result for the durable ones.
-    pub(crate) fn newest(&self, key: &Key, held: Cached) -> Cached {
-        match (self.keys.busy.get(key), held) {
+    pub(crate) fn newest(&self, key: &Key, cached: Cached) -> Cached {
+        match (self.keys.busy.get(key), cached) {
             (Some(BusyKey::Appended(newest, _)), _) => Cached::Hit(newest.clone()),
             (Some(BusyKey::Loading(_)), _) => Cached::Miss,
-            (None, held) => held,
+            (None, cached) => cached,
         }
     }
 
@@ -191,51 +189,49 @@ impl ShardState {
     }
 
     /// Merges versions for which no request is waiting. If the disk is full, values are left to anti-entropy.
-    pub(crate) fn merge_in_background(&mut self, key: Key, set: Arc<VersionSet>) {
-        if self.throttle.is_out_of_space && set.with_values().next().is_some() {
+    pub(crate) fn merge_in_background(&mut self, key: Key, versions: Arc<VersionSet>) {
+        if self.throttle.is_out_of_space && versions.with_values().next().is_some() {
             return;
         }
         match self.newest(&key, Cached::Miss) {
             Cached::Hit(newest) => {
-                self.merge(&key, &set, newest);
+                self.merge(&key, &versions, newest);
             }
-            Cached::Miss => self.enqueue(&key, KeyTask::Merge(set)),
+            Cached::Miss => self.enqueue(&key, KeyTask::Merge(versions)),
         }
     }
 
     /// Merges `incoming` into the key's newest versions, and appends the result to the WAL if anything changed.
     /// Duplicates of replaced operations are left out. Returns the newest versions and the LSN that makes them durable.
-    pub(crate) fn merge(&mut self, key: &Key, came: &Arc<VersionSet>, newest: KeyVersions) -> (KeyVersions, Lsn) {
-        self.detect_rollback(came);
-        let mut came = Arc::clone(came);
-        let mut merged = Self::join(newest.as_deref(), &came);
-        let mut replaced = merged.replacements(&came, newest.as_deref());
+    pub(crate) fn merge(&mut self, key: &Key, incoming: &Arc<VersionSet>, newest: KeyVersions) -> (KeyVersions, Lsn) {
+        self.detect_rollback(incoming);
+        let mut incoming = Arc::clone(incoming);
+        let mut merged = Self::join(newest.as_deref(), &incoming);
+        let mut replaced = merged.replacements(&incoming, newest.as_deref());
         self.retain_new(key, &mut replaced, newest.as_deref(), &merged);
-        let rest = {
-            let outdated = self.outdated_duplicates(key, &merged, &replaced);
-            (!outdated.is_empty()).then(|| Arc::new(came.without_replaced(&outdated)))
-        };
-        if let Some(rest) = rest {
-            merged = Self::join(newest.as_deref(), &rest);
-            came = rest;
+        let outdated = self.outdated_duplicates(key, &merged, &replaced);
+        let remaining = if outdated.is_empty() { None } else { Some(incoming.without_replaced(&outdated)) };
+        drop(outdated);
+        if let Some(remaining) = remaining {
+            incoming = Arc::new(remaining);
+            merged = Self::join(newest.as_deref(), &incoming);
         }
         let is_known = newest.as_ref().is_some_and(|newest| newest.is_in_sync(&merged));
         if self.wal_failed || (is_known && replaced.is_empty()) {
-            let append = self.lsn_of(key);
-            return (newest, append);
+            return (newest, self.lsn_of(key));
         }
         self.record_replaced(key, &replaced);
-        let shift = LeafDelta::between(key, newest.as_deref(), Some(&merged));
+        let leaf_delta = LeafDelta::between(key, newest.as_deref(), Some(&merged));
         // If the record holds all versions, recovery needs no earlier record. For that, it must also name every
         // replaced operation, and must not contain an expired value that this shard has dropped.
-        let log_has_all = merged.is_in_sync(&came)
-            && merged.with_values().count() == came.with_values().count()
-            && replaced.iter().all(|one| came.as_slice().iter().any(|by| by.replaced().contains(&one.operation)));
+        let is_self_contained = merged.is_in_sync(&incoming)
+            && merged.with_values().count() == incoming.with_values().count()
+            && replaced.iter().all(|r| incoming.as_slice().iter().any(|by| by.replaced().contains(&r.operation)));
         // `Append::needs_earlier_records` compares the pointers, so any other result needs its own `Arc`.
-        let merged = if log_has_all { Arc::clone(&came) } else { Arc::new(Arc::unwrap_or_clone(merged)) };
-        let change = Mutation::Merge { merged: Arc::clone(&merged), incoming: came, replaced, leaf_delta: shift };
-        let append = self.append_versions(key.clone(), Some(Arc::clone(&merged)), change);
-        (Some(merged), append)
+        let merged = if is_self_contained { Arc::clone(&incoming) } else { Arc::new(Arc::unwrap_or_clone(merged)) };
+        let mutation = Mutation::Merge { merged: Arc::clone(&merged), incoming, replaced, leaf_delta };
+        let lsn = self.append_versions(key.clone(), Some(Arc::clone(&merged)), mutation);
+        (Some(merged), lsn)
     }
 
     /// Removes from `replaced` the operations that the deduplication table already has at the same or a later logical
@@ -247,32 +243,34 @@ impl ShardState {
         before: Option<&VersionSet>,
         after: &VersionSet,
     ) {
-        let held = before.map_or(&[][..], VersionSet::as_slice);
-        replaced.retain(|one| {
+        let stored = before.map_or(&[][..], VersionSet::as_slice);
+        replaced.retain(|replacement| {
             // A version that was still stored cannot have been replaced earlier, which saves most writes the lookup.
             let is_replaced_now = |version: &Version| {
-                version.logical_time < one.logical_time
-                    && version.operation().map(Operation::hash) == Some(one.operation)
+                version.logical_time < replacement.logical_time
+                    && version.operation().map(Operation::hash) == Some(replacement.operation)
             };
-            matches!(held, [version] if is_replaced_now(version))
-                || self.keys.dedup.replaced_at(key, one.operation, after) < one.logical_time
+            matches!(stored, [version] if is_replaced_now(version))
+                || self.keys.dedup.replaced_at(key, replacement.operation, after) < replacement.logical_time
         });
     }
 
     /// Records the operations that the next WAL record replaces.
     pub(crate) fn record_replaced(&mut self, key: &Key, replaced: &[Replacement]) {
-        let append = self.keys.last_lsn.next();
+        let lsn = self.keys.last_lsn.next();
         for replacement in replaced {
-            self.keys.dedup.insert(self.now.instant, key, *replacement, append);
+            self.keys.dedup.insert(self.now.instant, key, *replacement, lsn);
         }
         self.hints.record_replaced(key, replaced);
     }
 
     /// Records operations that, according to a peer, were replaced while this shard lacked the key. `versions` came
     /// with that report.
-    pub(crate) fn learn_replaced(&mut self, key: &Key, set: &VersionSet, replaced: &[Replacement]) {
-        let rank = |one: &Replacement| self.keys.dedup.replaced_at(key, one.operation, set);
-        let new: Vec<Replacement> = replaced.iter().filter(|one| rank(one) < one.logical_time).copied().collect();
+    pub(crate) fn learn_replaced(&mut self, key: &Key, versions: &VersionSet, replaced: &[Replacement]) {
+        let mut new = replaced.to_vec();
+        new.retain(|replacement| {
+            replacement.logical_time > self.keys.dedup.replaced_at(key, replacement.operation, versions)
+        });
         if !new.is_empty() && !self.wal_failed {
             self.record_replaced(key, &new);
             self.append_metadata(key.clone(), Mutation::Replaced(new));
@@ -285,76 +283,78 @@ impl ShardState {
     fn outdated_duplicates<'a>(
         &self,
         key: &Key,
-        set: &'a VersionSet,
+        versions: &'a VersionSet,
         replaced: &[Replacement],
     ) -> SmallVec<[(&'a Version, u64); 1]> {
-        if set.as_slice().len() == 1 {
+        if versions.as_slice().len() == 1 {
             return SmallVec::new();
         }
-        let replaced_by = |version: &'a Version| {
-            let operation = version.operation().map(Operation::hash)?;
-            let given = replaced.iter().filter(|one| one.operation == operation).map(|one| one.logical_time).max();
-            let rank = given.unwrap_or(0).max(self.keys.dedup.replaced_at(key, operation, set));
-            (version.logical_time < rank).then_some((version, rank))
-        };
-        let outdated: SmallVec<[(&Version, u64); 1]> = set.as_slice().iter().filter_map(replaced_by).collect();
-        if outdated.len() == set.as_slice().len() { SmallVec::new() } else { outdated }
+        let mut outdated = SmallVec::<[_; 1]>::new();
+        for version in versions.as_slice() {
+            let Some(operation) = version.operation().map(Operation::hash) else { continue };
+            let given = replaced.iter().filter(|r| r.operation == operation).map(|r| r.logical_time).max();
+            let replaced_at = given.unwrap_or(0).max(self.keys.dedup.replaced_at(key, operation, versions));
+            if replaced_at > version.logical_time {
+                outdated.push((version, replaced_at));
+            }
+        }
+        if outdated.len() == versions.as_slice().len() { SmallVec::new() } else { outdated }
     }
 
     /// Joins incoming versions with the newest ones. Allocates only if both contribute.
-    fn join(newest: Option<&VersionSet>, came: &Arc<VersionSet>) -> Arc<VersionSet> {
+    fn join(newest: Option<&VersionSet>, incoming: &Arc<VersionSet>) -> Arc<VersionSet> {
         match newest {
-            Some(newest) if !came.supersedes(newest) => Arc::new(newest.join(came)),
-            _ => Arc::clone(came),
+            Some(newest) if !incoming.supersedes(newest) => Arc::new(newest.join(incoming)),
+            _ => Arc::clone(incoming),
         }
     }
 
     /// Returns the LSN that makes the key's newest versions durable.
     pub(crate) fn lsn_of(&self, key: &Key) -> Lsn {
         match self.keys.busy.get(key) {
-            Some(BusyKey::Appended(_, append)) => *append,
+            Some(BusyKey::Appended(_, lsn)) => *lsn,
             _ => Lsn::default(),
         }
     }
 
     /// Appends a mutation that changes the key's versions to `versions`, which is `None` for a removal.
-    pub(crate) fn append_versions(&mut self, key: Key, state: KeyVersions, change: Mutation) -> Lsn {
-        let id = self.next_lsn(&key);
-        if let Mutation::Merge { merged: state, leaf_delta: shift, .. } = &change
-            && shift.after.queue().is_some()
-            && let Some(deletion) = Deletion::of(state)
+    pub(crate) fn append_versions(&mut self, key: Key, versions: KeyVersions, mutation: Mutation) -> Lsn {
+        let lsn = self.next_lsn(&key);
+        if let Mutation::Merge { merged, leaf_delta, .. } = &mutation
+            && leaf_delta.after.queue().is_some()
+            && let Some(deletion) = Deletion::of(merged)
         {
-            self.keys.deletions.push_back((id, self.ring.partition(&key), deletion));
+            self.keys.deletions.push_back((lsn, self.ring.partition(&key), deletion));
             // Dropping expired values leaves the digest unchanged, and must not earn credit for itself.
-            if shift.digest != 0 {
+            if leaf_delta.digest != 0 {
                 self.throttle.credit_gc();
             }
         }
-        let previous = self.keys.busy.insert(key.clone(), BusyKey::Appended(state, id));
+        let previous = self.keys.busy.insert(key.clone(), BusyKey::Appended(versions, lsn));
         assert!(!matches!(previous, Some(BusyKey::Loading(_))), "a key must not change while it is being loaded");
-        self.keys.unsynced.push_back((id, key.clone()));
-        self.effects.push(Effect::Append(Append { lsn: id, key, mutation: change }));
-        id
+        self.keys.unsynced.push_back((lsn, key.clone()));
+        self.effects.push(Effect::Append(Append { lsn, key, mutation }));
+        lsn
     }
 
     /// Appends the removal of a key. The key may have held dots of the current actor, so that actor creates no further
     /// dots in the partition.
     pub(crate) fn append_removal(&mut self, key: Key, newest: &VersionSet) -> Lsn {
         self.actor.note_dropped(self.ring.partition(&key));
-        let change = Mutation::Remove { leaf_delta: LeafDelta::between(&key, Some(newest), None) };
-        self.append_versions(key, None, change)
+        let mutation = Mutation::Remove { leaf_delta: LeafDelta::between(&key, Some(newest), None) };
+        self.append_versions(key, None, mutation)
     }
 
     /// Appends a mutation that leaves the key's versions unchanged, such as a hint.
-    pub(crate) fn append_metadata(&mut self, key: Key, change: Mutation) -> Lsn {
-        let id = self.next_lsn(&key);
-        self.effects.push(Effect::Append(Append { lsn: id, key, mutation: change }));
-        id
+    pub(crate) fn append_metadata(&mut self, key: Key, mutation: Mutation) -> Lsn {
+        let lsn = self.next_lsn(&key);
+        self.effects.push(Effect::Append(Append { lsn, key, mutation }));
+        lsn
     }
 
     /// Returns whether a WAL record has been fsynced.
-    pub(crate) fn is_durable(&self, append: Lsn) -> bool {
-        append <= self.keys.durable_lsn
+    pub(crate) fn is_durable(&self, lsn: Lsn) -> bool {
+        lsn <= self.keys.durable_lsn
     }
 
     fn next_lsn(&mut self, key: &Key) -> Lsn {

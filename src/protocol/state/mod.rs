@@ -99,45 +99,29 @@ pub(crate) struct MaybeWritten {
 
 impl ShardState {
     pub(crate) fn new(now: Now, config: ShardConfig) -> ShardState {
-        let ShardConfig {
-            context_key,
-            core,
-            actor,
-            counter,
-            spare_actor: spare,
-            view,
-            replaced,
-            dedup_capacity: operations_max,
-            hints,
-            missing,
-            hinted_handoff: keeps_hints,
-            max_hint_bytes: hints_bytes_max,
-            hedge_percent,
-            background_rate,
-            seed,
-            ..
-        } = config;
-        let hints = HintTable::new(keeps_hints, hints_bytes_max, hints, &replaced, missing.clone());
+        let ShardConfig { view, replaced, missing, seed, .. } = config;
+        let hints =
+            HintTable::new(config.hinted_handoff, config.max_hint_bytes, config.hints, &replaced, missing.clone());
         ShardState {
             now,
             effects: Effects::new(),
-            context_key,
-            core,
-            actor: Actor::new(view.me, actor, counter, spare),
+            context_key: config.context_key,
+            core: config.core,
+            actor: Actor::new(view.me, config.actor, config.counter, config.spare_actor),
             ring: Ring::new(view.layout.partitions()),
             quorums: Quorums::of(&view.layout),
             has_data: view.has_data(&view.layout, view.me),
             view,
             wal_failed: false,
             is_saturated: false,
-            keys: KeyQueues::new(seed, DedupTable::new(now.instant, operations_max, seed, &replaced)),
+            keys: KeyQueues::new(seed, DedupTable::new(now.instant, config.dedup_capacity, seed, &replaced)),
             hints,
             peers: PeerTracker::default(),
             sync_proofs: SyncProofs::default(),
             missing: MissingPartitions::new(missing),
             divergence: DivergentKeys::default(),
-            hedge_budget: HedgeBudget::new(hedge_percent),
-            throttle: Throttle::new(now.instant, background_rate),
+            hedge_budget: HedgeBudget::new(config.hedge_percent),
+            throttle: Throttle::new(now.instant, config.background_rate),
             rpcs: Rpcs::new(seed),
             store_reads: StoreReads::new(seed),
             pending_responses: RequestTable::new(seed),
@@ -150,23 +134,17 @@ impl ShardState {
 
     /// Returns the number of entries in all tables.
     pub(crate) fn in_flight(&self) -> usize {
-        let ShardState {
-            keys,
-            rpcs: peer_requests,
-            store_reads: reads,
-            pending_responses: served,
-            maybe_written,
-            fences,
-            ..
-        } = self;
-        let requests = peer_requests.in_flight() + served.len() + maybe_written.len();
-        keys.len() + requests + reads.loads_in_flight() + reads.scans_in_flight() + fences.hidden_count()
+        let requests = self.rpcs.in_flight() + self.pending_responses.len() + self.maybe_written.len();
+        let reads = self.store_reads.loads_in_flight() + self.store_reads.scans_in_flight();
+        self.keys.len() + requests + reads + self.fences.hidden_count()
     }
 
     /// Returns the cluster time, on which all nodes agree to within about a second. Timestamps and TTLs use it.
     pub(crate) fn cluster_time(&self) -> WallTime {
-        let zero_ms = self.view.clock.offset_ms;
-        zero_ms.map_or(self.now.wall, |zero_ms| WallTime(self.now.instant.0 / 1_000).offset_by(zero_ms))
+        match self.view.clock.offset_ms {
+            Some(offset_ms) => WallTime(self.now.instant.0 / 1_000).offset_by(offset_ms),
+            None => self.now.wall,
+        }
     }
 
     /// Replaces the cluster view, and returns the previous one.
@@ -235,15 +213,15 @@ impl ShardState {
 
     /// Returns whether a node's shard for the partition has not responded for longer than a healthy one would take.
     pub(crate) fn is_unresponsive(&self, partition: Partition, node: NodeId) -> bool {
-        let health = |peer| self.peers.health(peer, self.now.instant);
-        self.peer_core((partition, node)).map(health) == Some(Health::Unresponsive)
+        self.peer_core((partition, node))
+            .is_some_and(|peer| self.peers.health(peer, self.now.instant) == Health::Unresponsive)
     }
 
     /// Decides whether to send a hedged request to `to` because another replica is slow, and charges the hedge budget
     /// if so. Neither this core nor the receiving one may be saturated.
     pub(crate) fn may_hedge(&mut self, partition: Partition, to: NodeId) -> bool {
-        let is_saturated = |peer| self.peers.is_saturated(peer, self.now.instant);
-        let is_busy = self.is_saturated || self.peer_core((partition, to)).is_some_and(is_saturated);
+        let peer = self.peer_core((partition, to));
+        let is_busy = self.is_saturated || peer.is_some_and(|peer| self.peers.is_saturated(peer, self.now.instant));
         let is_allowed = !is_busy && self.hedge_budget.try_acquire();
         self.stats.hedges_denied_saturated += u64::from(is_busy);
         self.stats.hedges_denied_empty += u64::from(!is_busy && !is_allowed);
@@ -280,10 +258,10 @@ impl ShardState {
             return None;
         }
         let counted = counted || self.hints.is_counted(target, &key);
-        let append = self.append_metadata(key.clone(), Mutation::Hint(Hint { target, counted }));
-        self.hints.insert(target, key, counted, append);
+        let lsn = self.append_metadata(key.clone(), Mutation::Hint(Hint { target, counted }));
+        self.hints.insert(target, key, counted, lsn);
         self.stats.hints_stored += 1;
-        Some(append)
+        Some(lsn)
     }
 
     /// Checks versions from another node for evidence of a disk rollback, and reports one.
@@ -303,17 +281,17 @@ impl ShardState {
     pub(crate) fn reply(&mut self, requester: Requester, mut outcome: Outcome) {
         if let Some(MaybeWritten { needed, is_retry }) = self.maybe_written.remove(&requester) {
             match &mut outcome {
-                Ok(Reply::Write(written)) => {
+                Ok(Reply::Write(result)) => {
                     // The earlier attempt may be this node's own forwarding rather than the client's.
-                    written.deduplicated &= is_retry;
-                    written.incomplete = !written.deduplicated;
+                    result.deduplicated &= is_retry;
+                    result.incomplete = !result.deduplicated;
                 }
-                Err(failure) if failure.is_node_local() => *failure = ServerError::QuorumNotMet { needed, got: 0 },
+                Err(error) if error.is_node_local() => *error = ServerError::QuorumNotMet { needed, got: 0 },
                 _ => {}
             }
         }
-        if let Some(level) = outcome.as_mut().ok().and_then(Reply::quorum_mut) {
-            level.saturated = self.is_saturated;
+        if let Some(report) = outcome.as_mut().ok().and_then(Reply::quorum_mut) {
+            report.saturated = self.is_saturated;
         }
         match requester {
             Requester::Client(id) => self.effects.push(Effect::Reply { id, outcome }),

@@ -64,35 +64,34 @@ impl ShardState {
     }
 
     /// Admits a request that needs a scan, or rejects it as overloaded and returns false.
-    pub(crate) fn admit_scan(&mut self, reply_to: ReplyTo, served: PendingResponse) -> bool {
-        let has_room = self.store_reads.scans_in_flight() < MAX_SCANS_IN_FLIGHT;
-        if has_room {
-            self.pending_responses.insert(reply_to, served);
+    pub(crate) fn admit_scan(&mut self, reply_to: ReplyTo, pending: PendingResponse) -> bool {
+        let is_admitted = self.store_reads.scans_in_flight() < MAX_SCANS_IN_FLIGHT;
+        if is_admitted {
+            self.pending_responses.insert(reply_to, pending);
         } else {
             self.respond(reply_to.requester, PeerResponse::Rejected(Rejection::Overloaded));
         }
-        has_room
+        is_admitted
     }
 
     /// Responds to a peer once a WAL record has been fsynced.
-    pub(crate) fn respond_once_durable(&mut self, reply_to: ReplyTo, response: PeerResponse, append: Lsn) {
-        if self.is_durable(append) {
+    pub(crate) fn respond_once_durable(&mut self, reply_to: ReplyTo, response: PeerResponse, lsn: Lsn) {
+        if self.is_durable(lsn) {
             return self.respond(reply_to.requester, response);
         }
         self.pending_responses.insert(reply_to, PendingResponse::Durable(response));
-        self.keys.await_durable(append, reply_to.requester);
+        self.keys.await_durable(lsn, reply_to.requester);
     }
 
     /// Rejects the requests that are still waiting for the store after a layout change, because their senders may use
     /// the older layout.
     pub(crate) fn reject_outdated(&mut self) {
         let newest = self.view.newest_layout_id();
-        for requester in self
+        let outdated = self
             .pending_responses
-            .matching(|served| matches!(served, PendingResponse::Load(_) | PendingResponse::Listing(_)))
-        {
-            self.pending_responses.remove(requester);
-            self.respond(requester, PeerResponse::Rejected(Rejection::LayoutMismatch(newest)));
+            .matching(|pending| matches!(pending, PendingResponse::Load(_) | PendingResponse::Listing(_)));
+        for requester in outdated {
+            self.respond_if_pending(requester, PeerResponse::Rejected(Rejection::LayoutMismatch(newest)));
         }
     }
 }

@@ -35,9 +35,9 @@ impl<T> RequestTable<T> {
     /// Adds a request, which must not be in the table already.
     pub(crate) fn insert(&mut self, reply_to: ReplyTo, request: T) {
         let ReplyTo { requester, deadline } = reply_to;
-        let before = self.requests.insert(requester, (deadline, request));
-        assert!(before.is_none(), "request {requester:?} was added twice");
-        self.earliest_deadline = Some(self.earliest_deadline.map_or(deadline, |soonest| soonest.min(deadline)));
+        let previous = self.requests.insert(requester, (deadline, request));
+        assert!(previous.is_none(), "request {requester:?} was added twice");
+        self.earliest_deadline = Some(self.earliest_deadline.map_or(deadline, |earliest| earliest.min(deadline)));
     }
 
     /// Removes a request. The caller must either reply or insert it again.
@@ -46,13 +46,13 @@ impl<T> RequestTable<T> {
     }
 
     /// Returns the requesters whose request satisfies the predicate, sorted.
-    pub(crate) fn matching(&self, passes: impl Fn(&T) -> bool) -> Vec<Requester> {
-        self.requests.keys_where(|(_, request)| passes(request))
+    pub(crate) fn matching(&self, predicate: impl Fn(&T) -> bool) -> Vec<Requester> {
+        self.requests.keys_where(|(_, request)| predicate(request))
     }
 
     /// Returns whether a deadline may have passed. That request may have finished already.
     pub(crate) fn is_due(&self, now: Instant) -> bool {
-        self.earliest_deadline.is_some_and(|soonest| soonest <= now)
+        self.earliest_deadline.is_some_and(|earliest| earliest <= now)
     }
 
     /// Returns the requesters whose deadline has passed, sorted.

@@ -11,7 +11,7 @@ use super::continuations::{RequestRpc, Requester, RpcPurpose};
 use crate::ids::PeerRequestId;
 use crate::io::{Effect, SenderState};
 use crate::limits::PEER_REQUEST_TIMEOUT;
-use crate::peer::{PeerRequest, PeerResponse, Rejection, RpcError, Traffic};
+use crate::peer::{PeerRequest, PeerResponse, PeerResult, Rejection, RpcError, Traffic};
 use crate::table::Table;
 
 /// The RPCs in flight.
@@ -86,7 +86,7 @@ impl RpcPurpose {
 impl ShardState {
     /// Sends an RPC to a peer. It times out after [`PEER_REQUEST_TIMEOUT`], except for a forwarded request, which has
     /// its client's timeout.
-    pub(crate) fn send(&mut self, to: NodeId, partition: Partition, request: PeerRequest, about: RpcPurpose) {
+    pub(crate) fn send(&mut self, to: NodeId, partition: Partition, request: PeerRequest, purpose: RpcPurpose) {
         self.rpcs.last_id += 1;
         let id = PeerRequestId(self.rpcs.last_id);
         let deadline = match &request {
@@ -102,10 +102,13 @@ impl ShardState {
         if request.expects_prompt_response() {
             self.peers.on_request(peer, self.now.instant);
         }
-        let (since, traffic) = (self.now.instant, about.traffic());
-        self.rpcs.pending.insert(id, PendingRpc { to, peer, partition, sent_at: since, purpose: about });
-        let (layout, reads) = (self.view.newest_layout_id(), self.view.reads_use_newest());
-        let sender = SenderState { layout, reads_use_layout: reads, gc_round: self.fences.drained_round(partition) };
+        let traffic = purpose.traffic();
+        self.rpcs.pending.insert(id, PendingRpc { to, peer, partition, sent_at: self.now.instant, purpose });
+        let sender = SenderState {
+            layout: self.view.newest_layout_id(),
+            reads_use_layout: self.view.reads_use_newest(),
+            gc_round: self.fences.drained_round(partition),
+        };
         self.effects.push(Effect::PeerRequest { to, partition, id, sender, request, traffic, deadline });
     }
 
@@ -117,23 +120,20 @@ impl ShardState {
     }
 
     /// Completes an RPC, and updates the peer's health and latency. Returns `None` if the RPC has already timed out.
-    pub(crate) fn complete_rpc(
-        &mut self,
-        id: PeerRequestId,
-        response: &Result<PeerResponse, RpcError>,
-    ) -> Option<PendingRpc> {
+    pub(crate) fn complete_rpc(&mut self, id: PeerRequestId, response: &PeerResult) -> Option<PendingRpc> {
         let request = self.rpcs.pending.remove(&id)?;
         match response {
             Ok(response) => {
                 let is_read = matches!(response, PeerResponse::Versions(_) | PeerResponse::DigestMatch);
-                self.peers.on_response(request.peer, is_read.then(|| self.now.instant.since(request.sent_at)));
+                let latency = self.now.instant.since(request.sent_at);
+                self.peers.on_response(request.peer, is_read.then_some(latency));
             }
             Err(RpcError::NotConnected | RpcError::Lost) => self.peers.on_disconnected(request.peer),
             Err(RpcError::NotAccepted) => {}
         }
         match response {
-            Ok(PeerResponse::Rejected(Rejection::LayoutMismatch(stamp))) => {
-                self.effects.push(Effect::SyncLayout(*stamp))
+            Ok(PeerResponse::Rejected(Rejection::LayoutMismatch(layout))) => {
+                self.effects.push(Effect::SyncLayout(*layout))
             }
             Ok(PeerResponse::Rejected(Rejection::StaleRound(round)))
                 if !matches!(request.purpose, RpcPurpose::Gc(_)) =>
@@ -147,7 +147,7 @@ impl ShardState {
 
     /// Removes and returns the next RPC that has timed out.
     pub(crate) fn pop_timed_out_rpc(&mut self) -> Option<PendingRpc> {
-        while let Some((_, id)) = self.rpcs.timeouts.pop_front_if(|(until, _)| *until <= self.now.instant) {
+        while let Some((_, id)) = self.rpcs.timeouts.pop_front_if(|(deadline, _)| *deadline <= self.now.instant) {
             if let Some(request) = self.rpcs.pending.remove(&id) {
                 return Some(request);
             }

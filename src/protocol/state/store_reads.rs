@@ -33,16 +33,16 @@ impl StoreReads {
     }
 
     pub(crate) fn loads_of(&self, partition: Partition) -> Vec<LoadId> {
-        self.loads.keys_where(|(of, _)| *of == partition)
+        self.loads.keys_where(|(other, _)| *other == partition)
     }
 
     pub(crate) fn on_loaded(&mut self, load: LoadId) -> LoadPurpose {
-        let ended = self.loads.remove(&load);
-        ended.unwrap_or_else(|| unreachable!("load {load:?} ended twice")).1
+        let (_, purpose) = self.loads.remove(&load).expect("a load completes only once");
+        purpose
     }
 
     pub(crate) fn on_scanned(&mut self, scan: ScanId) -> ScanPurpose {
-        self.scans.remove(&scan).unwrap_or_else(|| unreachable!("scan {scan:?} ended twice"))
+        self.scans.remove(&scan).expect("a scan completes only once")
     }
 
     fn next_id(&mut self) -> u64 {
@@ -53,16 +53,16 @@ impl StoreReads {
 
 impl ShardState {
     /// Starts loading the newest durable versions of a key.
-    pub(crate) fn load(&mut self, load: LoadPurpose, key: Key) {
+    pub(crate) fn load(&mut self, purpose: LoadPurpose, key: Key) {
         let id = LoadId(self.store_reads.next_id());
-        self.store_reads.loads.insert(id, (self.ring.partition(&key), load));
+        self.store_reads.loads.insert(id, (self.ring.partition(&key), purpose));
         self.effects.push(Effect::Load { load: id, key });
     }
 
     /// Starts scanning one page of a partition.
-    pub(crate) fn scan(&mut self, why: ScanPurpose, of: Scan) {
-        let scan = ScanId(self.store_reads.next_id());
-        self.store_reads.scans.insert(scan, why);
-        self.effects.push(Effect::Scan { id: scan, scan: of });
+    pub(crate) fn scan(&mut self, purpose: ScanPurpose, scan: Scan) {
+        let id = ScanId(self.store_reads.next_id());
+        self.store_reads.scans.insert(id, purpose);
+        self.effects.push(Effect::Scan { id, scan });
     }
 }

@@ -11,34 +11,24 @@ use super::*;
 type Step = (u8, u8, u8);
 
 impl Harness {
-    fn step(&mut self, (verb, which, how): Step, tokens: &mut BTreeMap<&'static str, Bytes>) {
-        let name = ["a", "b", "a key too long to stand in the struct"][usize::from(which) % 3];
-        let causality = match how % 4 {
+    fn step(&mut self, (action, key_index, variant): Step, tokens: &mut BTreeMap<&'static str, Bytes>) {
+        let name = ["a", "b", "a key too long to be stored inline"][usize::from(key_index) % 3];
+        let mode = match variant % 4 {
             0 | 1 => WriteMode::Blind,
             2 => WriteMode::Sibling,
             _ => tokens.get(name).map_or(WriteMode::Blind, |token| WriteMode::Context(token.clone())),
         };
-        let operation = (how % 5 == 0).then(|| format!("op-{}", how % 3));
-        match verb % 10 {
-            0..=3 => _ = self.request(put_as(name, &how.to_string(), causality, operation.as_deref())),
-            4 => {
-                _ = self.request(Request::Delete(Delete {
-                    key: key(name),
-                    mode: causality,
-                    operation: None,
-                    options: RequestOptions::default(),
-                }))
-            }
+        let operation = (variant % 5 == 0).then(|| format!("op-{}", variant % 3));
+        match action % 10 {
+            0..=3 => _ = self.request(put_as(name, &variant.to_string(), mode, operation.as_deref())),
+            4 => _ = self.request(delete_as(name, mode)),
             5 | 6 => _ = tokens.insert(name, self.get(name).context),
             7 => _ = self.request(Request::Siblings(key(name))),
-            8 if how % 16 == 0 => {
+            8 if variant % 16 == 0 => {
                 self.wal.clear();
-                self.feed(Input::WalFailed { actor: ActorId(u64::from(how)) });
+                self.feed(Input::WalFailed { actor: ActorId(u64::from(variant)) });
             }
-            8 => {
-                self.now = self.now + Duration::from_millis(u64::from(how) * 10);
-                self.feed(Input::Tick);
-            }
+            8 => self.advance(Duration::from_millis(u64::from(variant) * 10)),
             _ => self.sync(),
         }
     }
@@ -46,13 +36,15 @@ impl Harness {
 
 proptest! {
     #[test]
-    fn what_is_held_in_memory_changes_nothing_but_the_loads(
+    fn cache_hits_change_nothing_but_the_loads(
         steps in prop::collection::vec(any::<Step>(), 0..60),
     ) {
-        let run = |knows| {
-            let (mut world, mut tokens) = (Harness { is_cached, ..Harness::new() }, BTreeMap::new());
-            steps.iter().for_each(|step| world.step(*step, &mut tokens));
-            (world.effects, world.durable, world.shard.actor())
+        let run = |is_cached| {
+            let (mut harness, mut tokens) = (Harness { is_cached, ..Harness::new() }, BTreeMap::new());
+            for &step in &steps {
+                harness.step(step, &mut tokens);
+            }
+            (harness.effects, harness.durable, harness.shard.actor())
         };
         prop_assert_eq!(run(true), run(false));
     }
@@ -60,20 +52,20 @@ proptest! {
 
 #[test]
 fn cached_key_needs_no_load() {
-    let mut world = Harness { is_cached: true, stalled_loads: Some(vec![]), ..Harness::new() };
-    world.request(put("a", "1"));
-    assert_eq!(world.wal.len(), 1, "the version is created at once");
-    world.sync();
-    assert_eq!(world.values("a"), ["1"]);
-    assert_eq!(world.stalled_loads.as_deref(), Some(&[][..]));
-    assert_eq!(world.shard.state.coordinated_requests, 0);
+    let mut harness = Harness { is_cached: true, stalled_loads: Some(vec![]), ..Harness::new() };
+    harness.request(put("a", "1"));
+    assert_eq!(harness.wal.len(), 1, "the version is created immediately");
+    harness.sync();
+    assert_eq!(harness.values("a"), ["1"]);
+    assert_eq!(harness.stalled_loads.as_deref(), Some(&[][..]));
+    assert_eq!(harness.shard.state.coordinated_requests, 0);
 }
 
 #[test]
 fn unsynced_write_takes_precedence_over_the_cache() {
-    let mut world = Harness { is_cached: true, ..Harness::new() };
-    let first = world.request(put("a", "1"));
-    let second = world.write(put("a", "2"));
-    let Ok(Reply::Write(first)) = world.outcome(first) else { panic!("the first is written") };
-    assert_eq!(second.superseded[..], [first.dot], "the held state had not seen the first");
+    let mut harness = Harness { is_cached: true, ..Harness::new() };
+    let first = harness.request(put("a", "1"));
+    let second = harness.write(put("a", "2"));
+    let Ok(Reply::Write(first)) = harness.outcome(first) else { panic!("the first is written") };
+    assert_eq!(second.superseded[..], [first.dot], "the cache did not have the first write");
 }

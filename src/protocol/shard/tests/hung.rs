@@ -4,9 +4,9 @@ use super::*;
 
 /// Returns a harness whose loads complete only on demand.
 fn hung() -> Harness {
-    let mut world = Harness::new();
-    world.stalled_loads = Some(vec![]);
-    world
+    let mut harness = Harness::new();
+    harness.stalled_loads = Some(vec![]);
+    harness
 }
 
 fn is_overloaded(outcome: Outcome) -> bool {
@@ -15,52 +15,49 @@ fn is_overloaded(outcome: Outcome) -> bool {
 
 #[test]
 fn hung_store_limits_loads_in_flight() {
-    let mut world = hung();
+    let mut harness = hung();
     let get = |n: usize| Request::Get(Get::new(key(&n.to_string())));
     for n in 0..MAX_PENDING_REQUESTS {
-        world.request(get(n));
+        harness.request(get(n));
     }
-    world.now = world.now + DEFAULT_TIMEOUT;
-    world.feed(Input::Tick);
-    assert_eq!(world.shard.state.coordinated_requests, 0, "all are answered");
+    harness.advance(DEFAULT_TIMEOUT);
+    assert_eq!(harness.shard.state.coordinated_requests, 0, "all requests have timed out");
 
-    let id = world.request(get(0));
-    assert!(is_overloaded(world.outcome(id)), "the store still owes as many");
-    world.finish_loads();
-    world.get("0");
+    let id = harness.request(get(0));
+    assert!(is_overloaded(harness.outcome(id)), "the loads are still in flight");
+    harness.finish_loads();
+    harness.get("0");
 }
 
 #[test]
 fn timed_out_writes_leave_the_queues() {
-    let mut world = hung();
+    let mut harness = hung();
     let retried = put_as("b", "1", WriteMode::Blind, Some("op-1"));
-    let late = world.request(put("a", "1"));
-    world.now = world.now + DEFAULT_TIMEOUT;
-    world.feed(Input::Tick);
-    assert!(world.outcome(late).is_err());
-    assert_eq!(world.shard.state.keys.tasks(&key("a")), 0);
+    let late = harness.request(put("a", "1"));
+    harness.advance(DEFAULT_TIMEOUT);
+    assert!(harness.outcome(late).is_err());
+    assert_eq!(harness.shard.state.keys.tasks(&key("a")), 0);
 
-    world.finish_loads();
-    world.request(retried.clone());
-    world.request(retried);
-    assert_eq!(world.shard.state.keys.awaiting(), 2);
-    world.now = world.now + DEFAULT_TIMEOUT;
-    world.feed(Input::Tick);
-    assert_eq!(world.shard.state.keys.awaiting(), 0);
-    world.sync();
-    assert_eq!(world.values("b"), ["1"]);
+    harness.finish_loads();
+    harness.request(retried.clone());
+    harness.request(retried);
+    assert_eq!(harness.shard.state.keys.awaiting(), 2);
+    harness.advance(DEFAULT_TIMEOUT);
+    assert_eq!(harness.shard.state.keys.awaiting(), 0);
+    harness.sync();
+    assert_eq!(harness.values("b"), ["1"]);
 }
 
 #[test]
 fn hung_store_limits_pending_write_bytes() {
-    let mut world = hung();
+    let mut harness = hung();
     let value = "x".repeat(MAX_PENDING_WRITE_BYTES / 4);
-    let taken: Vec<RequestId> = (0..4).map(|n| world.request(put(&format!("key {n}"), &value))).collect();
-    let beyond = world.request(put("one more", "x"));
-    assert!(is_overloaded(world.outcome(beyond)));
+    let admitted: Vec<RequestId> = (0..4).map(|n| harness.request(put(&format!("key {n}"), &value))).collect();
+    let rejected = harness.request(put("one more", "x"));
+    assert!(is_overloaded(harness.outcome(rejected)));
 
-    world.finish_loads();
-    world.sync();
-    assert!(taken.into_iter().all(|id| world.outcome(id).is_ok()));
-    world.write(put("one more", "x"));
+    harness.finish_loads();
+    harness.sync();
+    assert!(admitted.into_iter().all(|id| harness.outcome(id).is_ok()));
+    harness.write(put("one more", "x"));
 }

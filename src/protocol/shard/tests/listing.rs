@@ -23,19 +23,23 @@ impl Harness {
 
 #[test]
 fn listing_returns_exactly_the_live_keys() {
-    let mut world = Harness::new();
+    let mut harness = Harness::new();
     let names: Vec<String> = (0..300).map(|n| format!("{n:03}")).collect();
-    names.iter().for_each(|name| drop(world.write(put(name, name))));
-    names.iter().step_by(3).for_each(|name| drop(world.write(delete(name))));
-    let ring = world.shard.state.ring;
+    for name in &names {
+        harness.write(put(name, name));
+    }
+    for name in names.iter().step_by(3) {
+        harness.write(delete(name));
+    }
+    let ring = harness.shard.state.ring;
     let is_listed = |name: &&String| name.starts_with('1') && ring.partition(&key(name)) == Partition(3);
     let mut expected: Vec<Key> = names.iter().filter(is_listed).map(|name| key(name)).collect();
-    expected.retain(|key| !world.get(std::str::from_utf8(key.as_bytes()).unwrap()).siblings.is_empty());
+    expected.retain(|key| !harness.get(std::str::from_utf8(key.as_bytes()).unwrap()).siblings.is_empty());
     assert!(expected.len() > 2);
 
     let (mut listed, mut after) = (vec![], None);
     loop {
-        let page = world.page(keys("1", after, 2));
+        let page = harness.page(keys("1", after, 2));
         assert!(page.keys.len() <= 2 && (page.quorum.replicas, page.quorum.staleness_ms) == (1, Some(0)));
         listed.extend(page.keys);
         after = page.next;
@@ -48,10 +52,10 @@ fn listing_returns_exactly_the_live_keys() {
 
 #[test]
 fn partition_out_of_range_is_rejected() {
-    let mut world = Harness::new();
-    let id = world.request(Request::ListKeys(ListKeys { partition: Partition(16), ..keys("", None, 1) }));
-    let refused = world.outcome(id).unwrap_err().to_string();
-    assert!(refused.contains("no partition 16"), "{refused}");
+    let mut harness = Harness::new();
+    let id = harness.request(Request::ListKeys(ListKeys { partition: Partition(16), ..keys("", None, 1) }));
+    let error = harness.outcome(id).unwrap_err().to_string();
+    assert!(error.contains("no partition 16"), "{error}");
 }
 
 #[test]
@@ -63,7 +67,9 @@ fn scans_in_flight_are_limited() {
         let deadline = Instant(0) + DEFAULT_TIMEOUT;
         shard.handle(Now::default(), Input::Request { id, request, deadline }, &mut Uncached::default(), effects);
     };
-    (0..MAX_SCANS_IN_FLIGHT).for_each(|id| request(&mut shard, id, &mut effects));
+    for id in 0..MAX_SCANS_IN_FLIGHT {
+        request(&mut shard, id, &mut effects);
+    }
     let scans = std::mem::take(&mut effects);
     assert!(scans.len() == MAX_SCANS_IN_FLIGHT && scans.iter().all(|effect| matches!(effect, Effect::Scan { .. })));
     let late = Now { instant: Instant(0) + DEFAULT_TIMEOUT, ..Now::default() };

@@ -29,62 +29,68 @@ fn hints_carry_replaced_operations() {
         fallback.write(put("a", value));
     }
     let replaced = fallback.replaced.clone();
-    assert_eq!(replaced.len(), 1, "the last write names nothing");
+    assert_eq!(replaced.len(), 1, "only the first write has an operation id");
 
-    let mut owner = Harness::new();
+    let mut replica = Harness::new();
     let merge = Merge { replaced: replaced.into(), ..Merge::new(&key("a"), &fallback.durable[&key("a")], None) };
-    owner.receive_request(PeerRequest::Merge(merge));
-    owner.sync();
-    assert!(owner.write(retry.clone()).deduplicated);
-    owner.crash(owner.replaced.iter().map(|replaced| (key("a"), *replaced)).collect());
-    assert!(owner.write(retry).deduplicated, "it is durable");
-    assert_eq!(owner.values("a"), ["3"]);
+    replica.receive_request(PeerRequest::Merge(merge));
+    replica.sync();
+    assert!(replica.write(retry.clone()).deduplicated);
+    replica.crash(replica.replaced.iter().map(|replaced| (key("a"), *replaced)).collect());
+    assert!(replica.write(retry).deduplicated, "it is durable");
+    assert_eq!(replica.values("a"), ["3"]);
 }
 
 #[test]
 fn replica_checks_expiry_against_its_own_clock() {
-    let mut world = Harness::new();
-    let terms = RequestOptions { expiry: Some(Expiry::After(1_000)), ..RequestOptions::default() };
+    let mut harness = Harness::new();
+    let options = RequestOptions { expiry: Some(Expiry::After(1_000)), ..RequestOptions::default() };
     let Request::Put(put) = put("a", "1") else { unreachable!("it is a PUT") };
-    world.write(Request::Put(Put { options: terms, ..put }));
-    let (key, partition) = (key("a"), world.shard.state.ring.partition(&key("a")));
-    let keys = vec![(key.clone(), key_digest(&key, &world.durable[&key]))];
-    for (round, is_over) in [(1, false), (2, true)] {
+    harness.write(Request::Put(Put { options, ..put }));
+    let (key, partition) = (key("a"), harness.shard.state.ring.partition(&key("a")));
+    let keys = vec![(key.clone(), key_digest(&key, &harness.durable[&key]))];
+    for (round, has_expired) in [(1, false), (2, true)] {
         let step = GcStep::Agree(keys.clone());
-        world.receive_request(PeerRequest::Gc(Box::new(GcRequest { partition, round, step })));
-        let response = format!("{:?}", PeerResponse::Gc(vec![is_over]));
-        assert!(world.effects.last().is_some_and(|effect| effect.contains(&response)), "{:?}", world.effects.last());
-        world.now = world.now + Duration::from_secs(2);
+        harness.receive_request(PeerRequest::Gc(Box::new(GcRequest { partition, round, step })));
+        let response = format!("{:?}", PeerResponse::Gc(vec![has_expired]));
+        assert!(
+            harness.effects.last().is_some_and(|effect| effect.contains(&response)),
+            "{:?}",
+            harness.effects.last()
+        );
+        harness.now = harness.now + Duration::from_secs(2);
     }
 }
 
 #[test]
 fn local_write_waits_for_a_joining_replica() {
-    let mut world = Harness::new();
-    let id = world.request(put("a", "1"));
+    let mut harness = Harness::new();
+    let id = harness.request(put("a", "1"));
 
-    let before = world.shard.view().clone();
+    let before = harness.shard.view().clone();
     let other = NodeId(before.me.0 ^ 1);
-    let row = |node| LayoutNode { id: node, data_dir_id: 1, zone: "".into(), weight: 1 };
+    let layout_node = |node| LayoutNode { id: node, data_dir_id: 1, zone: "".into(), weight: 1 };
     let mut nodes = [before.me, other];
     nodes.sort_unstable();
-    let (number, owners) = (before.newest_layout_id().number + 1, [0, 1].repeat(16).into_iter().collect());
-    let pending = Arc::new(Layout::new(number, ReplicationConfig { n: 2, r: 1, w: 2 }, nodes.map(row).into(), owners));
+    let (number, replicas) = (before.newest_layout_id().number + 1, [0, 1].repeat(16).into_iter().collect());
+    let pending =
+        Arc::new(Layout::new(number, ReplicationConfig { n: 2, r: 1, w: 2 }, nodes.map(layout_node).into(), replicas));
     let change = ring::LayoutChange { current: Arc::clone(&before.layout), pending, step: ChangeStep::Write };
     let view = View { epoch: before.epoch + 1, change: Some(Arc::new(change)), ..before };
-    let now = Now { instant: world.now, wall: WallTime(0) };
+    let now = Now { instant: harness.now, wall: WallTime(0) };
     let mut effects = Effects::new();
-    world.shard.handle(now, Input::View(Arc::new(view)), &mut Uncached::default(), &mut effects);
-    world.shard.handle(now, Input::Synced { through: world.wal[0].lsn }, &mut Uncached::default(), &mut effects);
+    harness.shard.handle(now, Input::View(Arc::new(view)), &mut Uncached::default(), &mut effects);
+    harness.shard.handle(now, Input::Synced { through: harness.wal[0].lsn }, &mut Uncached::default(), &mut effects);
 
-    let is_acknowledged = |effect: &Effect| matches!(effect, Effect::Reply { id: of, outcome: Ok(_) } if *of == id);
-    assert!(!effects.iter().any(is_acknowledged), "one copy is not enough any more: {effects:?}");
+    let is_acknowledged =
+        |effect: &Effect| matches!(effect, Effect::Reply { id: other_id, outcome: Ok(_) } if *other_id == id);
+    assert!(!effects.iter().any(is_acknowledged), "the local write alone is no longer enough: {effects:?}");
     let is_for_other = |effect: &Effect| match effect {
         Effect::PeerRequest { to, request: PeerRequest::Merge(_), .. } => *to == other,
         Effect::Append(Append { mutation: Mutation::Hint(hint), .. }) => hint.target == other,
         _ => false,
     };
-    assert!(effects.iter().any(is_for_other), "the new owner gets the write, or a hint: {effects:?}");
+    assert!(effects.iter().any(is_for_other), "the new replica gets the write, or a hint: {effects:?}");
 }
 
 #[test]
@@ -92,18 +98,19 @@ fn rollback_is_reported_and_retires_the_actor() {
     let mut original = Harness::new();
     let lost = original.write(put("a", "1")).dot;
 
-    let mut world = Harness::new();
-    world.receive_request(PeerRequest::merge(&key("a"), &original.durable[&key("a")], None));
-    assert!(world.effects.contains(&format!("{:?}", Effect::Event(Event::DiskRollback))), "{:?}", world.effects);
-    assert_eq!(world.shard.stats().rollbacks, 1);
-    assert_ne!(world.write(put("b", "1")).dot.actor, lost.actor);
+    let mut harness = Harness::new();
+    harness.receive_request(PeerRequest::merge(&key("a"), &original.durable[&key("a")], None));
+    assert!(harness.effects.contains(&format!("{:?}", Effect::Event(Event::DiskRollback))), "{:?}", harness.effects);
+    assert_eq!(harness.shard.stats().rollbacks, 1);
+    assert_ne!(harness.write(put("b", "1")).dot.actor, lost.actor);
 }
 
 impl Harness {
     /// Fails all stalled loads, and any that they trigger, as undecodable.
     fn fail_loads_as_undecodable(&mut self) {
         while let Some((load, _)) = self.stalled_loads.as_mut().and_then(Vec::pop) {
-            let unreadable = Unreadable { reason: "not a set".to_owned(), is_corrupt: false, is_undecodable: true };
+            let unreadable =
+                Unreadable { reason: "invalid versions".to_owned(), is_corrupt: false, is_undecodable: true };
             self.feed(Input::Loaded { load, result: Err(unreadable) });
         }
     }
@@ -111,30 +118,30 @@ impl Harness {
 
 #[test]
 fn undecodable_key_fails_reads_until_deleted() {
-    let mut world = Harness::new();
-    let lost = world.write(put("a", "1")).dot;
-    world.stalled_loads = Some(vec![]);
-    let read = world.request(Request::Get(Get::new(key("a"))));
-    let deleted = world.request(delete("a"));
-    world.fail_loads_as_undecodable();
-    world.finish_loads();
-    world.sync();
+    let mut harness = Harness::new();
+    let lost = harness.write(put("a", "1")).dot;
+    harness.stalled_loads = Some(vec![]);
+    let read = harness.request(Request::Get(Get::new(key("a"))));
+    let deleted = harness.request(delete("a"));
+    harness.fail_loads_as_undecodable();
+    harness.finish_loads();
+    harness.sync();
 
-    assert!(matches!(world.outcome(read), Err(ServerError::Unreadable { .. })));
-    let Ok(Reply::Write(written)) = world.outcome(deleted) else { panic!("the delete failed") };
-    assert_ne!(written.dot.actor, lost.actor, "an actor must not claim dots that it has lost");
-    assert!(world.values("a").is_empty());
+    assert!(matches!(harness.outcome(read), Err(ServerError::Unreadable { .. })));
+    let Ok(Reply::Write(result)) = harness.outcome(deleted) else { panic!("the delete failed") };
+    assert_ne!(result.dot.actor, lost.actor, "an actor must not claim dots that it has lost");
+    assert!(harness.values("a").is_empty());
 }
 
 #[test]
 fn delete_succeeds_when_all_replicas_are_undecodable() {
     let names = ["node-a", "node-b", "node-c"];
     let views = names.map(|name| View::standalone(name, ShardMap { count: 1, salt: 0 }, 16));
-    let mut rows: Vec<LayoutNode> = views.iter().map(|view| view.layout.nodes()[0].clone()).collect();
-    rows.sort_by_key(|row| row.id);
+    let mut nodes: Vec<LayoutNode> = views.iter().map(|view| view.layout.nodes()[0].clone()).collect();
+    nodes.sort_by_key(|layout_node| layout_node.id);
     let mut members: Vec<_> = views.iter().map(|view| view.members[0].clone()).collect();
     members.sort_by_key(|member| member.node);
-    let layout = Arc::new(views[0].layout.next(rows, ReplicationConfig { n: 3, r: 2, w: 2 }));
+    let layout = Arc::new(views[0].layout.next(nodes, ReplicationConfig { n: 3, r: 2, w: 2 }));
     let view = View { layout, members, epoch: 1, ..views[0].clone() };
     let mut shard = Shard::new(Instant(0), ShardConfig::new(ContextKey::new(7), CoreId(0), ActorId(1), view));
 
@@ -164,5 +171,5 @@ fn delete_succeeds_when_all_replicas_are_undecodable() {
             }
         }
     }
-    assert!(matches!(&reply, Some(Ok(Reply::Write(written))) if written.quorum.n == 3), "{reply:?}");
+    assert!(matches!(&reply, Some(Ok(Reply::Write(result))) if result.quorum.n == 3), "{reply:?}");
 }

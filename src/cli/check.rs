@@ -1,4 +1,4 @@
-//! `sloop check`: checks the recorded history of a cluster.
+//! `sloop check`: checks a recorded history for consistency violations.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader};
@@ -10,7 +10,7 @@ use sloop_checker::{History, Mode, Violation, jsonl};
 
 use super::command::{CliError, CommandOutput};
 
-/// Violations that are shown. The others are counted.
+/// Maximum number of violations that are printed. The rest are only counted.
 const MAX_PRINTED_VIOLATIONS: usize = 20;
 
 /// The file that `-` stands for.
@@ -34,10 +34,10 @@ struct Options {
 }
 
 impl FromArgs for Check {
-    fn from_args(name: &[&str], words: &[&str]) -> Result<Check, EarlyExit> {
-        // argh would take a lone dash for an option.
-        let words: Vec<&str> = words.iter().map(|word| if *word == "-" { STANDARD_INPUT } else { *word }).collect();
-        Options::from_args(name, &words).map(Check)
+    fn from_args(name: &[&str], args: &[&str]) -> Result<Check, EarlyExit> {
+        // argh would parse a lone dash as an option.
+        let args: Vec<&str> = args.iter().map(|arg| if *arg == "-" { STANDARD_INPUT } else { *arg }).collect();
+        Options::from_args(name, &args).map(Check)
     }
 }
 
@@ -46,7 +46,7 @@ impl SubCommand for Check {
 }
 
 impl Check {
-    /// Reads the history, checks it, and prints the violations. Fails if a promise was broken.
+    /// Reads and checks the history, and prints the violations. Fails if there are any.
     pub(super) fn run(self) -> Result<CommandOutput, CliError> {
         let history = self.read()?;
         let violations = sloop_checker::check(&history, Mode::Cluster);
@@ -55,28 +55,29 @@ impl Check {
             output.line(&as_json(&history, &violations).to_string());
         } else {
             output.line(&totals(&history));
-            let first = violations.iter().take(MAX_PRINTED_VIOLATIONS);
-            first.for_each(|violation| describe(&mut output, &history, violation));
+            for violation in violations.iter().take(MAX_PRINTED_VIOLATIONS) {
+                describe(&mut output, &history, violation);
+            }
         }
         let count = violations.len();
-        let rest = if count > MAX_PRINTED_VIOLATIONS && !self.0.json {
+        let truncated = if count > MAX_PRINTED_VIOLATIONS && !self.0.json {
             format!(", of which {MAX_PRINTED_VIOLATIONS} are shown")
         } else {
             String::new()
         };
-        let broken = || CliError::failure(format!("{} broken{rest}", pluralize(count, "promise")));
-        output.or_fail((count != 0).then(broken))
+        let error = || CliError::failure(format!("{} broken{truncated}", pluralize(count, "promise")));
+        output.or_fail((count != 0).then(error))
     }
 
     fn read(&self) -> Result<History, CliError> {
-        let (name, from): (&str, Box<dyn BufRead>) = match self.0.history.as_str() {
+        let (name, reader): (&str, Box<dyn BufRead>) = match self.0.history.as_str() {
             STANDARD_INPUT => ("standard input", Box::new(io::stdin().lock())),
             path => {
                 let file = File::open(path).map_err(|error| CliError::usage(format!("{path}: {error}")))?;
                 (path, Box::new(BufReader::new(file)))
             }
         };
-        jsonl::read(name, from).map_err(CliError::usage)
+        jsonl::read(name, reader).map_err(CliError::usage)
     }
 }
 
@@ -91,13 +92,15 @@ fn totals(history: &History) -> String {
     format!("{operations} on {keys}: {written} written, {read} read, {rejected} rejected, {unknown} unknown{quiescent}")
 }
 
-fn pluralize(count: usize, what: &str) -> String {
-    if count == 1 { format!("1 {what}") } else { format!("{count} {what}s") }
+fn pluralize(count: usize, noun: &str) -> String {
+    if count == 1 { format!("1 {noun}") } else { format!("{count} {noun}s") }
 }
 
 fn describe(output: &mut CommandOutput, history: &History, violation: &Violation) {
     output.line(&format!("{}: {violation}", violation.kind.name()));
-    violation.operations(history).into_iter().for_each(|operation| output.line(&format!("  {operation}")));
+    for operation in violation.operations(history) {
+        output.line(&format!("  {operation}"));
+    }
 }
 
 fn as_json(history: &History, violations: &[Violation]) -> Json {

@@ -1,4 +1,4 @@
-//! `sloop wait`: waits until a cluster has reached a state.
+//! `sloop wait`: polls a cluster until it reaches a given state.
 
 use std::time::Duration;
 
@@ -13,14 +13,12 @@ use super::command::{CliError, CommandOutput, block_on};
 use super::http::{AdminClient, GET_TIMEOUT};
 use super::options::{AdminArgs, parse_choice, parse_duration_arg};
 
-/// Time between two checks.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The shortest timeout of a check, even if little time is left. The node itself waits for other nodes for up to a
-/// second.
+/// Minimum timeout of a poll, even close to the deadline. The node itself waits up to a second for other nodes.
 const MIN_POLL_TIMEOUT: Duration = Duration::from_millis(1_500);
 
-/// A node's figures can be this old. A comparison of copies counts only if it is younger than the wait by this much.
+/// How stale a node's statistics can be. A comparison counts only if it is at least this much younger than the wait.
 const MAX_STATS_AGE: Duration = Duration::from_millis(250);
 
 /// Wait for a state of the cluster. The exit code is 1 if the time is over.
@@ -39,11 +37,11 @@ pub(super) struct Wait {
     json: bool,
 }
 
-/// Returns why the state is not reached after this time; `None` if it is reached.
-type Unmet = fn(&ClusterStatus, Duration) -> Option<String>;
+/// Returns why the cluster has not reached a state, or `None` if it has. The duration is the time waited so far.
+type Condition = fn(&ClusterStatus, Duration) -> Option<String>;
 
-/// The states that one can wait for.
-const GOALS: [(&str, Unmet); 3] = [
+/// The values of `--for`.
+const GOALS: [(&str, Condition); 3] = [
     ("ready", |cluster, _waited| not_ready(cluster)),
     ("converged", not_converged),
     ("no-transfers", |cluster, _waited| pending_transfers(cluster)),
@@ -51,45 +49,50 @@ const GOALS: [(&str, Unmet); 3] = [
 
 impl Wait {
     pub(super) fn run(self, node: &AdminArgs) -> Result<CommandOutput, CliError> {
-        let unmet = parse_choice("--for", &self.goal, GOALS)?;
+        let condition = parse_choice("--for", &self.goal, GOALS)?;
         let timeout = parse_duration_arg("--timeout", &self.timeout)?;
         let api = AdminClient::new(node)?;
-        let (waited, reason) = block_on(wait(unmet, &api, timeout))?;
+        let (waited, reason) = block_on(wait(condition, &api, timeout))?;
         let mut output = CommandOutput::default();
         if self.json {
-            let (met, waited_ms) = (reason.is_none(), u64::try_from(waited.as_millis()).unwrap_or(u64::MAX));
+            let met = reason.is_none();
+            let waited_ms = u64::try_from(waited.as_millis()).unwrap_or(u64::MAX);
             output =
                 CommandOutput::json(&json!({"for": self.goal, "met": met, "reason": reason, "waited_ms": waited_ms}));
         }
-        let late = |reason| CliError::failure(format!("not {} within {}: {reason}", self.goal, self.timeout));
-        output.or_fail(reason.map(late))
+        let timed_out = |reason| CliError::failure(format!("not {} within {}: {reason}", self.goal, self.timeout));
+        output.or_fail(reason.map(timed_out))
     }
 }
 
-/// How long it took, and why the state was not reached.
-async fn wait(unmet: Unmet, api: &AdminClient, timeout: Duration) -> Result<(Duration, Option<String>), CliError> {
-    let begun = Instant::now();
+/// Polls until the condition holds or the timeout expires. Returns the time waited and, after a timeout, the reason.
+async fn wait(
+    condition: Condition,
+    api: &AdminClient,
+    timeout: Duration,
+) -> Result<(Duration, Option<String>), CliError> {
+    let started = Instant::now();
     loop {
-        let left = timeout.saturating_sub(begun.elapsed());
+        let left = timeout.saturating_sub(started.elapsed());
         let reason = match poll_cluster(api, left.clamp(MIN_POLL_TIMEOUT, GET_TIMEOUT)).await? {
-            Ok(cluster) => unmet(&cluster, begun.elapsed()),
+            Ok(cluster) => condition(&cluster, started.elapsed()),
             Err(reason) => Some(reason),
         };
-        if reason.is_none() || timeout <= begun.elapsed() {
-            return Ok((begun.elapsed(), reason));
+        if reason.is_none() || started.elapsed() >= timeout {
+            return Ok((started.elapsed(), reason));
         }
         sleep(POLL_INTERVAL).await;
     }
 }
 
-/// The cluster of a running node, or why it is not available yet. Fails if waiting would not help.
+/// Returns the cluster status from a ready node, or why it is not available yet. Fails if waiting would not help.
 pub(super) async fn poll_cluster(
     api: &AdminClient,
-    time_max: Duration,
+    timeout: Duration,
 ) -> Result<Result<ClusterStatus, String>, CliError> {
-    let health = match api.get_response("/health/ready", time_max).await {
+    let health = match api.get_response("/health/ready", timeout).await {
         Ok(health) => health,
-        Err(failed) => return Ok(Err(failed.message)),
+        Err(error) => return Ok(Err(error.message)),
     };
     if health.status != StatusCode::OK {
         let response: Option<Json> = serde_json::from_slice(&health.body).ok();
@@ -97,12 +100,12 @@ pub(super) async fn poll_cluster(
             response.as_ref().and_then(|response| response["status"].as_str()).unwrap_or("the node is not ready");
         return Ok(Err(status.to_owned()));
     }
-    let answer = match api.get_response("/admin/cluster", time_max).await {
-        Ok(answer) => answer,
-        Err(failed) => return Ok(Err(failed.message)),
+    let response = match api.get_response("/admin/cluster", timeout).await {
+        Ok(response) => response,
+        Err(error) => return Ok(Err(error.message)),
     };
-    match api.parse(&answer) {
-        Err(refused) if answer.status == StatusCode::SERVICE_UNAVAILABLE => Ok(Err(refused.message)),
+    match api.parse(&response) {
+        Err(error) if response.status == StatusCode::SERVICE_UNAVAILABLE => Ok(Err(error.message)),
         cluster => cluster.map(Ok),
     }
 }
@@ -193,7 +196,7 @@ mod tests {
         }
     }
 
-    /// Two members that were in sync 3 s ago, and one that is down.
+    /// Returns a cluster of two members that were in sync 3 s ago, and one that is down.
     fn converged() -> ClusterStatus {
         let mut cluster = cluster(&[("n1", "member", "up"), ("n2", "member", "up"), ("n3", "member", "down")]);
         cluster.nodes[2].stats = Default::default();
@@ -247,10 +250,10 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_goal_is_refused_with_the_known_ones() {
+    fn unknown_goal_lists_the_valid_ones() {
         let unmet = parse_choice("--for", "ready", GOALS).unwrap()(&cluster(&[("n2", "member", "up")]), Duration::ZERO);
         assert_eq!(unmet.unwrap(), "n1 is not a member");
-        let failed = parse_choice("--for", "readdy", GOALS).unwrap_err();
-        assert_eq!((failed.code, &*failed.message), (2, "--for readdy: choose ready, converged, no-transfers"));
+        let error = parse_choice("--for", "readdy", GOALS).unwrap_err();
+        assert_eq!((error.code, &*error.message), (2, "--for readdy: choose ready, converged, no-transfers"));
     }
 }

@@ -1,10 +1,10 @@
-//! Accepts connections to the binary port, and passes those of clients and peers to a core.
+//! Accepts connections on the binary port, authenticates them, and hands those of clients and peers to a worker.
 //!
-//! A slow, silent or invalid connection costs time of the control thread and a few KiB, but nothing of a data core.
+//! A slow, idle or invalid connection costs a few KiB and some time on the control thread, but never touches a worker.
 //!
-//! A connection that begins with TLS is encrypted first. A client sends its handshake with the token. The node accepts
-//! it, and passes the socket to a core, together with the bytes after the handshake. Nodes prove the cluster secret
-//! instead of the token. Membership exchanges and gossip stay on this thread.
+//! After an optional TLS handshake, a client sends the protocol handshake with its token. The node replies, and passes
+//! the socket to a worker along with any bytes that followed the handshake. Nodes prove that they know the cluster
+//! secret instead of sending a token. Membership and gossip connections stay on this thread.
 
 use std::convert::Infallible;
 use std::io;
@@ -32,26 +32,26 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::auth_failures;
 use super::handshake::{self, HandshakeError};
-use super::listener::{Listener, discard_input, wait_for_client_hello};
+use super::listener::{self, Listener, discard_input, wait_for_client_hello};
 use super::member_rpc::{self, ExchangeError};
 use super::node::NodeContext;
 use super::pool::{Pool, Stage, Ticket};
 
-/// Connections of other nodes. This is enough for 1,000 nodes with 16 cores, each connected to 4 cores. They never take
-/// the place of a client. The limit only catches mistakes, because these nodes have the secret.
+/// Maximum number of peer connections: enough for 1,000 nodes with 16 workers, each connected to 4 local workers. Peers
+/// are authenticated and do not use client slots, so the limit only guards against bugs.
 const MAX_PEERS: u32 = 65_536;
 
-/// Longest time until the handshake has arrived, and again until its reply was sent.
+/// Timeout for receiving the handshake, and again for sending the reply.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Longest time until a TLS client sends its first byte, and again until its handshake has arrived. A process that
-/// opens thousands of connections at once is slow.
+/// Timeout for a TLS client's first byte, and again for its handshake. It is generous because a process that opens
+/// thousands of connections at once is slow.
 const TLS_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Longest time that a client waits for a node that is still starting. Other nodes are accepted at once.
+/// How long a client's handshake waits for a node that is still starting. Peers are accepted immediately.
 const STARTUP_WAIT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Why a connection was refused.
+/// Why a connection was rejected.
 #[derive(Debug, thiserror::Error)]
 enum AcceptError {
     #[error("the connection broke: {0}")]
@@ -66,7 +66,7 @@ enum AcceptError {
     Exchange(#[from] ExchangeError),
 }
 
-/// Accepts the connections of one node.
+/// The server for the binary port.
 #[derive(Clone)]
 pub struct Acceptor {
     node: NodeContext,
@@ -75,18 +75,18 @@ pub struct Acceptor {
 }
 
 impl Acceptor {
-    /// `slots` are for clients.
-    pub fn new(node: NodeContext, slots: ConnectionSlots) -> Acceptor {
-        let peers = ConnectionSlots::new(node.cores.count, MAX_PEERS);
-        Acceptor { node, client_slots: slots, peer_slots: peers }
+    /// Creates an acceptor that admits clients while `client_slots` has room.
+    pub fn new(node: NodeContext, client_slots: ConnectionSlots) -> Acceptor {
+        let peer_slots = ConnectionSlots::new(node.cores.count, MAX_PEERS);
+        Acceptor { node, client_slots, peer_slots }
     }
 
     /// Accepts connections until the future is dropped. Must run on the control thread.
-    pub async fn serve(self, mut listener: Listener) -> Infallible {
+    pub async fn serve(self, listener: Listener) -> Infallible {
         let pool = Pool::new(listener.limits);
         let acceptor = Arc::new(self);
         loop {
-            let (socket, peer) = listener.accept().await;
+            let (socket, peer) = listener::accept(&listener.socket).await;
             if pool.wait_for_capacity(|| acceptor.client_slots.open() as usize).await {
                 acceptor.node.metrics.record_handshake(false);
             }
@@ -96,8 +96,8 @@ impl Acceptor {
 
     async fn handle_connection(self: Arc<Self>, socket: TcpStream, peer: SocketAddr, ticket: Arc<Ticket>) {
         let outcome = self.run_handshake(socket, peer, &ticket).await;
-        if let Err(turned) = &outcome {
-            tracing::debug!(%peer, reason = %turned, "a connection was refused");
+        if let Err(error) = &outcome {
+            tracing::debug!(%peer, reason = %error, "a connection was refused");
         }
         self.node.metrics.record_handshake(outcome.is_ok());
     }
@@ -109,58 +109,58 @@ impl Acceptor {
         ticket: &Arc<Ticket>,
     ) -> Result<(), AcceptError> {
         let (mut socket, deadline) = self.negotiate_tls(socket, ticket).await?;
-        let mut read = BytesMut::with_capacity(MAX_HANDSHAKE_BYTES);
-        let judged = timeout_at(deadline, self.authenticate(&mut socket, &mut read, peer)).await;
-        let late = || malformed(format!("no complete handshake within {} s", HANDSHAKE_TIMEOUT.as_secs()));
-        // The reply is boxed, so that the many connections that never get this far take less memory.
+        let mut buffer = BytesMut::with_capacity(MAX_HANDSHAKE_BYTES);
+        let authenticated = timeout_at(deadline, self.authenticate(&mut socket, &mut buffer, peer)).await;
+        let timed_out = || malformed(format!("no complete handshake within {} s", HANDSHAKE_TIMEOUT.as_secs()));
+        // Boxed, so that the many connections that never get this far use less memory.
         let reply = Box::pin(async {
-            match judged.unwrap_or_else(|_late| Err(late().into())) {
+            match authenticated.unwrap_or_else(|_elapsed| Err(timed_out().into())) {
                 Ok((handshake, slot)) => {
                     ticket.set_stage(Stage::Handshaking);
-                    self.admit(socket, read, &handshake, slot, peer, ticket).await
+                    self.admit(socket, buffer, &handshake, slot, peer, ticket).await
                 }
-                Err(AcceptError::Rejected(failure)) => {
+                Err(AcceptError::Rejected(error)) => {
                     ticket.set_stage(Stage::Waiting);
-                    send_reply(&mut socket, &Err(failure.clone())).await?;
+                    send_reply(&mut socket, &Err(error.clone())).await?;
                     close_gracefully(socket).await?;
-                    Err(failure.into())
+                    Err(error.into())
                 }
-                Err(turned) => Err(turned),
+                Err(error) => Err(error),
             }
         });
         timeout_at(deadline + HANDSHAKE_TIMEOUT, reply).await.unwrap_or(Err(AcceptError::Timeout))
     }
 
-    /// Encrypts a connection that begins with TLS, if this node has a certificate. A silent connection stays plain.
-    /// Also returns the deadline for the handshake.
+    /// Runs the TLS handshake if the client starts one and this node has a certificate. An idle connection counts as
+    /// plaintext. Also returns the deadline for the protocol handshake.
     async fn negotiate_tls(&self, socket: TcpStream, ticket: &Arc<Ticket>) -> Result<(Socket, Instant), AcceptError> {
-        let has_identity = self.node.identity.tls.borrow().server.is_some();
-        let begins_tls =
-            has_identity && timeout(TLS_HANDSHAKE_TIMEOUT, sloop_tls::is_tls(&socket)).await.unwrap_or(Ok(false))?;
+        let has_certificate = self.node.identity.tls.borrow().server.is_some();
+        let is_tls =
+            has_certificate && timeout(TLS_HANDSHAKE_TIMEOUT, sloop_tls::is_tls(&socket)).await.unwrap_or(Ok(false))?;
         let deadline = Instant::now() + HANDSHAKE_TIMEOUT;
-        let identity = self.node.identity.tls.borrow().server.clone().filter(|_| begins_tls);
-        let Some(identity) = identity else { return Ok((Transport::Plain(socket), deadline)) };
-        timeout_at(deadline, wait_for_client_hello(&socket)).await.map_err(|_late| AcceptError::Timeout)??;
+        let tls = if is_tls { self.node.identity.tls.borrow().server.clone() } else { None };
+        let Some(tls) = tls else { return Ok((Transport::Plain(socket), deadline)) };
+        timeout_at(deadline, wait_for_client_hello(&socket)).await.map_err(|_elapsed| AcceptError::Timeout)??;
         ticket.start_handshake().await;
         let deadline = Instant::now() + TLS_HANDSHAKE_TIMEOUT;
-        let socket = timeout_at(deadline, Box::pin(identity.accept_client(socket, ticket.on_large_input()))).await;
-        Ok((socket.map_err(|_late| AcceptError::Timeout)??, deadline))
+        let socket = timeout_at(deadline, Box::pin(tls.accept_client(socket, ticket.on_large_input()))).await;
+        Ok((socket.map_err(|_elapsed| AcceptError::Timeout)??, deadline))
     }
 
-    /// Reads the handshake, and finds a slot for the connection. The token is checked before all other fields.
+    /// Reads the handshake and reserves a connection slot. The token is checked before any other field.
     async fn authenticate(
         &self,
         socket: &mut Socket,
-        read: &mut BytesMut,
+        buffer: &mut BytesMut,
         peer: SocketAddr,
     ) -> Result<(Handshake, Slot), AcceptError> {
-        let first = handshake::read_message(socket, read, Handshake::decode).await;
+        let first = handshake::read_message(socket, buffer, Handshake::decode).await;
         let handshake = first.map_err(|error| match error {
             HandshakeError::Wire(error) => malformed(error.to_string()).into(),
             error => AcceptError::from(error),
         })?;
         let is_encrypted = matches!(socket, Transport::Tls(_));
-        // Nodes have their own slots, which they do not compete for.
+        // Peers have their own slots, without per-tenant shares.
         let mut tenant = Tenant::SOLE;
         if handshake.kind == ConnectionKind::Client {
             if !is_encrypted && self.node.identity.tls.borrow().is_required {
@@ -184,18 +184,17 @@ impl Acceptor {
             ConnectionKind::Client => &self.client_slots,
             ConnectionKind::Peer | ConnectionKind::Membership | ConnectionKind::Gossip => &self.peer_slots,
         };
-        // The tenant's share is what counts, and it may be less than all slots.
+        // Report the tenant's share as the limit. It may be less than the total number of slots.
         let slot =
             slots.take(tenant, handshake.core).map_err(|open| ServerError::TooManyConnections { open, max: open })?;
         Ok((handshake, slot))
     }
 
-    /// Welcomes whoever has a slot, and passes the connection to where it is served. A node must prove the secret
-    /// first.
+    /// Sends the welcome and dispatches the connection by its kind. A peer must first prove the cluster secret.
     async fn admit(
         &self,
         mut socket: Socket,
-        mut read: BytesMut,
+        mut buffer: BytesMut,
         handshake: &Handshake,
         slot: Slot,
         peer: SocketAddr,
@@ -210,42 +209,42 @@ impl Acceptor {
                     .map_err(|_| AcceptError::Timeout)?;
                 send_reply(&mut socket, &Ok(welcome)).await?;
                 let caller = Caller::Client(TokenHash::of(handshake.token.as_bytes()));
-                return self.pass_to_worker(socket, read, (peer, slot, caller), version);
+                return self.pass_to_worker(socket, buffer, (peer, slot, caller), version);
             }
             Transport::Plain(socket) => socket,
-            Transport::Tls(_) => unreachable!("`judge` refuses nodes that begin with TLS"),
+            Transport::Tls(_) => unreachable!("`authenticate` rejects peers that start with TLS"),
         };
         let accepted =
-            handshake::accept(socket, &mut read, handshake, &self.node.identity, welcome, ticket.on_large_input())
+            handshake::accept(socket, &mut buffer, handshake, &self.node.identity, welcome, ticket.on_large_input())
                 .await;
-        let (mut socket, proven) = accepted?;
+        let (mut socket, remote) = accepted?;
         match handshake.kind {
             ConnectionKind::Membership => {
-                Ok(member_rpc::serve(&mut socket, &mut read, proven.node, &self.node.messages).await?)
+                Ok(member_rpc::serve(&mut socket, &mut buffer, remote.node, &self.node.messages).await?)
             }
             ConnectionKind::Gossip => {
                 let messages = self.node.messages.clone();
                 tokio::spawn(async move {
-                    let _place = slot;
-                    // A node whose connection breaks connects again.
-                    let _ = member_rpc::receive_gossip(socket, read, &messages).await;
+                    let _slot = slot;
+                    // The peer reconnects after an error.
+                    let _ = member_rpc::receive_gossip(socket, buffer, &messages).await;
                 });
                 Ok(())
             }
-            ConnectionKind::Peer | ConnectionKind::Client if proven.cluster.is_none() => {
+            ConnectionKind::Peer | ConnectionKind::Client if remote.cluster.is_none() => {
                 Err(malformed("a node without a cluster cannot send requests").into())
             }
             ConnectionKind::Peer | ConnectionKind::Client => {
-                self.pass_to_worker(socket, read, (peer, slot, Caller::Peer(proven.node)), version)
+                self.pass_to_worker(socket, buffer, (peer, slot, Caller::Peer(remote.node)), version)
             }
         }
     }
 
-    /// Passes a connection to its core.
+    /// Hands a connection over to the worker that its slot belongs to.
     fn pass_to_worker(
         &self,
         socket: Socket,
-        read: BytesMut,
+        buffer: BytesMut,
         (peer, slot, caller): (SocketAddr, Slot, Caller),
         version: u16,
     ) -> Result<(), AcceptError> {
@@ -256,7 +255,7 @@ impl Acceptor {
         Ok(self.node.workers.register_connection(Accepted {
             socket,
             tls,
-            leftover: read.freeze(),
+            leftover: buffer.freeze(),
             peer,
             slot,
             caller,
@@ -292,14 +291,14 @@ impl Acceptor {
     }
 }
 
-async fn send_reply(socket: &mut Socket, handshake_reply: &HandshakeReply) -> io::Result<()> {
+async fn send_reply(socket: &mut Socket, reply: &HandshakeReply) -> io::Result<()> {
     let mut out = BytesMut::new();
-    encode_handshake_reply(&mut out, handshake_reply);
+    encode_handshake_reply(&mut out, reply);
     handshake::send(socket, &out).await
 }
 
-/// Waits until the other side has closed the connection. Closing earlier, with unread bytes, would reset the
-/// connection, and the refusal could be lost.
+/// Shuts down the write side and waits for the client to close. Closing with unread bytes would reset the connection,
+/// and the client could miss the error.
 async fn close_gracefully(mut socket: Socket) -> io::Result<()> {
     socket.shutdown().await?;
     discard_input(&mut socket).await
@@ -346,115 +345,118 @@ mod tests {
     impl TestAcceptor {
         fn open(max_connections: u32) -> TestAcceptor {
             sloop_testkit::ignore_stalls();
-            let (node, arrivals) = testing::node(Some("secret"));
+            let (node, accepted) = testing::node(Some("secret"));
             let slots = ConnectionSlots::new(node.cores.count, max_connections);
             let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
             let address = listener.local_addr().unwrap();
             let mut listener = Listener::unlimited(listener);
             listener.limits.unauthenticated = TEST_MAX_UNAUTHENTICATED;
             tokio::spawn(Acceptor::new(node, slots.clone()).serve(listener));
-            TestAcceptor { address, slots, accepted: arrivals }
+            TestAcceptor { address, slots, accepted }
         }
 
         async fn send(&self, bytes: &[u8]) -> (TcpStream, HandshakeReply) {
             let mut socket = TcpStream::connect(self.address).await.unwrap();
             socket.write_all(bytes).await.unwrap();
-            let mut read = BytesMut::new();
+            let mut buffer = BytesMut::new();
             loop {
-                if let Some((handshake_reply, _)) = decode_handshake_reply(&read).unwrap() {
-                    return (socket, handshake_reply);
+                if let Some((reply, _)) = decode_handshake_reply(&buffer).unwrap() {
+                    return (socket, reply);
                 }
-                assert!(socket.read_buf(&mut read).await.unwrap() > 0, "closed after {read:?}");
+                assert!(socket.read_buf(&mut buffer).await.unwrap() > 0, "closed after {buffer:?}");
             }
         }
 
         async fn expect_rejection(&self, bytes: &[u8]) -> ServerError {
-            let (mut socket, handshake_reply) = self.send(bytes).await;
-            let failure = handshake_reply.unwrap_err();
-            assert_eq!(socket.read(&mut [0]).await.unwrap(), 0, "the connection ends behind a refusal");
+            let (mut socket, reply) = self.send(bytes).await;
+            let error = reply.unwrap_err();
+            assert_eq!(socket.read(&mut [0]).await.unwrap(), 0, "a rejection closes the connection");
             assert_eq!(self.slots.open(), 0);
-            failure
+            error
         }
     }
 
     #[tokio::test]
-    async fn a_client_is_accepted_and_a_core_gets_its_socket_and_unread_bytes() {
-        let port = TestAcceptor::open(8);
-        let wanted = Handshake { core: Some(CoreId(1)), ..handshake() };
+    async fn worker_receives_socket_and_unread_bytes() {
+        let acceptor = TestAcceptor::open(8);
+        let request = Handshake { core: Some(CoreId(1)), ..handshake() };
 
-        let (mut socket, handshake_reply) = port.send(&[encoded(&wanted), b"frames".to_vec()].concat()).await;
+        let (mut socket, reply) = acceptor.send(&[encoded(&request), b"frames".to_vec()].concat()).await;
 
-        let welcome = handshake_reply.unwrap();
+        let welcome = reply.unwrap();
         assert_eq!((welcome.core, welcome.cores, welcome.version), (CoreId(1), 2, 1));
         assert_eq!((welcome.cluster, welcome.node.as_str()), (testing::CLUSTER, "node-a"));
-        assert_eq!(welcome.features, Features::default(), "only what both can do");
-        let arrival = port.accepted.recv_async().await.unwrap();
-        assert_eq!(&arrival.leftover[..], b"frames");
-        assert_eq!(arrival.peer, socket.local_addr().unwrap());
-        assert_eq!(port.slots.open(), 1);
+        assert_eq!(welcome.features, Features::default(), "only features that both sides support");
+        let accepted = acceptor.accepted.recv_async().await.unwrap();
+        assert_eq!(&accepted.leftover[..], b"frames");
+        assert_eq!(accepted.peer, socket.local_addr().unwrap());
+        assert_eq!(acceptor.slots.open(), 1);
 
-        // The socket is the same one, and it blocks, as cores expect.
-        std::io::Write::write_all(&mut &arrival.socket, b"!").unwrap();
+        // The worker gets the same socket, in blocking mode.
+        std::io::Write::write_all(&mut &accepted.socket, b"!").unwrap();
         let mut received = [0];
         socket.read_exact(&mut received).await.unwrap();
         assert_eq!(&received, b"!");
-        drop(arrival);
-        assert_eq!(port.slots.open(), 0);
+        drop(accepted);
+        assert_eq!(acceptor.slots.open(), 0);
     }
 
     #[tokio::test]
     async fn a_handshake_may_arrive_byte_by_byte() {
-        let port = TestAcceptor::open(8);
-        let mut socket = TcpStream::connect(port.address).await.unwrap();
+        let acceptor = TestAcceptor::open(8);
+        let mut socket = TcpStream::connect(acceptor.address).await.unwrap();
         for byte in encoded(&handshake()) {
             socket.write_all(&[byte]).await.unwrap();
             tokio::task::yield_now().await;
         }
-        assert!(port.accepted.recv_async().await.is_ok());
+        assert!(acceptor.accepted.recv_async().await.is_ok());
     }
 
     #[tokio::test]
-    async fn a_refusal_says_the_reason() {
-        let port = TestAcceptor::open(8);
+    async fn rejection_includes_the_reason() {
+        let acceptor = TestAcceptor::open(8);
         let wrong = Handshake { token: Token::new("Secret").unwrap(), ..handshake() };
-        assert_eq!(port.expect_rejection(&encoded(&wrong)).await, ServerError::Unauthorized);
+        assert_eq!(acceptor.expect_rejection(&encoded(&wrong)).await, ServerError::Unauthorized);
 
         let newer = Handshake { versions: VersionRange { min: 7, max: 9 }, ..handshake() };
-        assert_eq!(port.expect_rejection(&encoded(&newer)).await, ServerError::UnsupportedVersion { min: 1, max: 1 });
-
-        let newer_peer = Handshake { kind: ConnectionKind::Peer, ..newer };
         assert_eq!(
-            port.expect_rejection(&encoded(&newer_peer)).await,
+            acceptor.expect_rejection(&encoded(&newer)).await,
             ServerError::UnsupportedVersion { min: 1, max: 1 }
         );
 
-        let http = port.expect_rejection(b"GET / HTTP/1.1\r\nhost: a\r\n\r\n").await;
+        let newer_peer = Handshake { kind: ConnectionKind::Peer, ..newer };
+        assert_eq!(
+            acceptor.expect_rejection(&encoded(&newer_peer)).await,
+            ServerError::UnsupportedVersion { min: 1, max: 1 }
+        );
+
+        let http = acceptor.expect_rejection(b"GET / HTTP/1.1\r\nhost: a\r\n\r\n").await;
         assert!(matches!(http, ServerError::Malformed { .. }));
     }
 
     #[tokio::test]
-    async fn silent_connections_do_not_keep_out_a_client() {
-        let port = TestAcceptor::open(8);
-        let mut silent = vec![];
+    async fn idle_connections_do_not_block_clients() {
+        let acceptor = TestAcceptor::open(8);
+        let mut idle = vec![];
         for _ in 0..2 * TEST_MAX_UNAUTHENTICATED {
-            silent.push(TcpStream::connect(port.address).await.unwrap());
+            idle.push(TcpStream::connect(acceptor.address).await.unwrap());
         }
 
-        let welcomed = timeout(HANDSHAKE_TIMEOUT / 2, port.send(&encoded(&handshake()))).await;
+        let connected = timeout(HANDSHAKE_TIMEOUT / 2, acceptor.send(&encoded(&handshake()))).await;
 
-        assert!(welcomed.expect("it does not wait for their time to end").1.is_ok());
-        let gone = timeout(HANDSHAKE_TIMEOUT / 2, silent[0].read(&mut [0])).await.expect("the first has gone");
-        assert_eq!(gone.unwrap_or(0), 0);
+        assert!(connected.expect("the client does not wait for their timeout").1.is_ok());
+        let evicted = timeout(HANDSHAKE_TIMEOUT / 2, idle[0].read(&mut [0])).await.expect("the oldest is evicted");
+        assert_eq!(evicted.unwrap_or(0), 0);
     }
 
     #[tokio::test]
     async fn the_number_of_connections_is_limited() {
-        let port = TestAcceptor::open(1);
-        let (_first, handshake_reply) = port.send(&encoded(&handshake())).await;
-        assert!(handshake_reply.is_ok());
+        let acceptor = TestAcceptor::open(1);
+        let (_first, reply) = acceptor.send(&encoded(&handshake())).await;
+        assert!(reply.is_ok());
 
-        let (_second, handshake_reply) = port.send(&encoded(&handshake())).await;
+        let (_second, reply) = acceptor.send(&encoded(&handshake())).await;
 
-        assert_eq!(handshake_reply.unwrap_err(), ServerError::TooManyConnections { open: 1, max: 1 });
+        assert_eq!(reply.unwrap_err(), ServerError::TooManyConnections { open: 1, max: 1 });
     }
 }

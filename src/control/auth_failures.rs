@@ -1,4 +1,4 @@
-//! Logs and slows down attempts with a wrong token or cluster secret, on all ports.
+//! Logs and delays failed authentication attempts on all ports, to slow down brute-force attacks.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::PoisonError;
@@ -15,7 +15,7 @@ const LOG_PERIOD: Duration = Duration::from_secs(60);
 /// Maximum number of addresses that are logged in one period.
 const MAX_ADDRESSES: usize = 10;
 
-/// Shared by all ports, like the log that it protects.
+/// Rate limit for the log, shared by all ports.
 #[expect(clippy::disallowed_types, reason = "only the control thread locks it")]
 static LOG_LIMIT: std::sync::Mutex<LogLimit> = std::sync::Mutex::new(LogLimit::new());
 
@@ -30,9 +30,9 @@ impl LogLimit {
         LogLimit { period_start: None, logged: Vec::new(), suppressed: 0 }
     }
 
-    /// Records a failure. If it is to be logged, returns the number of failures since the last log line.
+    /// Records a failure. If it should be logged, returns the number of failures suppressed since the last log line.
     fn record(&mut self, now: Instant, address: IpAddr) -> Option<u64> {
-        if self.period_start.is_none_or(|start| start + LOG_PERIOD <= now) {
+        if self.period_start.is_none_or(|start| now >= start + LOG_PERIOD) {
             self.period_start = Some(now);
             self.logged.clear();
         }
@@ -59,8 +59,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_address_is_logged_once_per_period_up_to_a_limit() {
-        let (mut limit, now) = (LogLimit::new(), Instant::now());
+    fn log_is_rate_limited_per_address() {
+        let mut limit = LogLimit::new();
+        let now = Instant::now();
         let address = |last: u8| IpAddr::from([10, 0, 0, last]);
         assert_eq!([1, 1, 1, 2].map(|last| limit.record(now, address(last))), [Some(0), None, None, Some(2)]);
         assert_eq!((3..=20).filter_map(|last| limit.record(now, address(last))).count(), MAX_ADDRESSES - 2);

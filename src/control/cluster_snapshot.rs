@@ -1,4 +1,4 @@
-//! What a node shows of its cluster.
+//! The membership state that the gossip task publishes to the rest of the control thread.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,29 +7,27 @@ use sloop_protocol::membership::{CompletedStep, MemberRecord, MemberState, Membe
 use sloop_protocol::ring::View;
 use sloop_wire::types::NodeId;
 
-/// The cluster, as the HTTP API shows it.
+/// A snapshot of the cluster as this node sees it.
 #[derive(Clone, Debug, Default)]
 pub struct ClusterSnapshot {
-    /// Layout, members, and who responds; `None` before the membership has begun.
+    /// The layout, the members and their liveness; `None` until membership has started.
     pub view: Option<Arc<View>>,
-    /// The member table.
     pub members: Arc<MemberTable>,
-    /// How many milliseconds the clocks of other members are ahead of this node's. Negative numbers mean that they are
-    /// behind.
+    /// How far each member's clock is ahead of this node's, in milliseconds. Negative if it is behind.
     pub clock_offsets: BTreeMap<NodeId, i64>,
 }
 
 impl ClusterSnapshot {
-    /// Returns the progress of each member that takes part in the current layout change, as far as this node knows.
-    /// Returns nothing if there is no change.
+    /// Returns the known progress of each member that takes part in the current layout change, if there is one.
     pub(crate) fn change_progress(&self) -> Vec<(&MemberRecord, CompletedStep)> {
         let Some(change) = self.view.as_ref().and_then(|view| view.change.as_ref()) else { return Vec::new() };
-        let stamp = change.pending.id();
-        let has_place = |row: &&MemberRecord| {
+        let layout_id = change.pending.id();
+        let is_in_layout = |member: &&MemberRecord| {
             let layouts = [&change.current, &change.pending];
-            layouts.iter().any(|layout| layout.nodes().binary_search_by_key(&row.node, |row| row.id).is_ok())
+            layouts.iter().any(|layout| layout.contains(member.node))
         };
-        let waited = self.members.iter().filter(|row| row.state != MemberState::Removed).filter(has_place);
-        waited.map(|row| (row, row.progress.completed_for(stamp))).collect()
+        let participants =
+            self.members.iter().filter(|member| member.state != MemberState::Removed).filter(is_in_layout);
+        participants.map(|member| (member, member.progress.completed_for(layout_id))).collect()
     }
 }

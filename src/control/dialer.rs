@@ -1,8 +1,8 @@
-//! Connects cores to other nodes. The handshakes run on the control thread, so that they take no time of a data core.
+//! Opens peer connections for the workers. The handshakes run on the control thread, off the data path.
 //!
-//! Each request of a core is tried and answered at most once. The core decides when to try again. The other side must
-//! prove the cluster secret, and be the expected node with the expected cores. Otherwise keys would go to the wrong
-//! core.
+//! Each dial request is attempted and answered at most once; the worker decides when to retry. The remote side must
+//! prove the cluster secret and be the expected node with the expected shard map, or keys would be routed to the wrong
+//! shard.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -22,17 +22,17 @@ use tokio::time::timeout;
 use super::handshake::{self, HandshakeError, LocalIdentity};
 use super::node::NodeContext;
 
-/// Most connection attempts in flight to one node. Each node has its own limit, so a silent node delays no other node.
+/// Maximum number of concurrent attempts per node, so that an unresponsive node does not delay dials to others.
 const MAX_DIALS: usize = 64;
 
-/// Longest time that a request waits for other attempts to the same node. After that, the dialer drops the request
-/// without an answer, and the core gives it up 10 s after its start.
+/// How long a request may queue behind other attempts to the same node. After that it is dropped without a reply, and
+/// the worker times it out 10 s after sending it.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// Longest time for connecting, and again for the handshake.
+/// Timeout for connecting, and again for the handshake.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Why there is no connection to a core of another node.
+/// Why a connection to a worker of another node failed.
 #[derive(Debug, thiserror::Error)]
 enum DialError {
     #[error("no connection: {0}")]
@@ -43,11 +43,11 @@ enum DialError {
     Handshake(#[from] HandshakeError),
     #[error("another node listens there: {}", .0)]
     UnexpectedNode(String),
-    #[error("an unexpected core answered: {answered} of {cores:?}")]
-    UnexpectedShard { answered: CoreId, cores: ShardMap },
+    #[error("connected to an unexpected core: {actual} of {cores:?}")]
+    UnexpectedShard { actual: CoreId, cores: ShardMap },
 }
 
-/// Opens the connections of one node.
+/// Opens this node's outbound peer connections.
 #[derive(Clone)]
 pub struct Dialer {
     workers: WorkerHandle,
@@ -59,55 +59,61 @@ impl Dialer {
         Dialer { workers: node.workers.clone(), identity: node.identity.clone() }
     }
 
-    /// Carries out the requests of the cores until all cores are gone. Must run on the control thread.
+    /// Serves dial requests until all workers have exited. Must run on the control thread.
     pub async fn serve(self, dial_requests: flume::Receiver<DialRequest>) {
         let mut permits = BTreeMap::<NodeId, Arc<Semaphore>>::new();
-        while let Ok(dial_request) = dial_requests.recv_async().await {
-            let of_node = permits.entry(dial_request.node).or_insert_with(|| Arc::new(Semaphore::new(MAX_DIALS)));
-            tokio::spawn(self.clone().handle_request(dial_request, Arc::clone(of_node)));
+        while let Ok(request) = dial_requests.recv_async().await {
+            let node_permits = permits.entry(request.node).or_insert_with(|| Arc::new(Semaphore::new(MAX_DIALS)));
+            tokio::spawn(self.clone().handle_request(request, Arc::clone(node_permits)));
         }
     }
 
-    async fn handle_request(self, dial_request: DialRequest, permits: Arc<Semaphore>) {
+    async fn handle_request(self, request: DialRequest, permits: Arc<Semaphore>) {
         let Ok(_permit) = timeout(QUEUE_TIMEOUT, permits.acquire()).await else { return };
-        let line = match self.dial(&dial_request).await {
-            Ok(line) => Some(line),
-            Err(failed) => {
-                let DialRequest { node, address, core, failures, .. } = dial_request;
+        let connection = match self.dial(&request).await {
+            Ok(connection) => Some(connection),
+            Err(error) => {
+                let DialRequest { node, address, core, failures, .. } = request;
                 if failures == 0 {
-                    tracing::info!(%node, %address, %core, reason = %failed, "cannot reach a peer yet");
+                    tracing::info!(%node, %address, %core, reason = %error, "cannot reach a peer yet");
                 } else {
-                    tracing::debug!(%node, %address, %core, failures, reason = %failed, "cannot reach a peer");
+                    tracing::debug!(%node, %address, %core, failures, reason = %error, "cannot reach a peer");
                 }
                 None
             }
         };
-        // A core whose mailbox is full asks again.
-        let _ = self.workers.complete_dial(&dial_request, line);
+        // If the worker's mailbox is full, it will retry.
+        let _ = self.workers.complete_dial(&request, connection);
     }
 
-    async fn dial(&self, dial_request: &DialRequest) -> Result<Dialed, DialError> {
-        let connecting = timeout(DIAL_TIMEOUT, TcpStream::connect(dial_request.address));
+    async fn dial(&self, request: &DialRequest) -> Result<Dialed, DialError> {
+        let connecting = timeout(DIAL_TIMEOUT, TcpStream::connect(request.address));
         let socket = connecting.await.map_err(|_| DialError::Timeout)??;
         socket.set_nodelay(true)?;
-        let mut read = BytesMut::new();
-        let purpose = (ConnectionKind::Peer, Some(dial_request.core));
-        let handshake = handshake::dial(socket, &mut read, purpose, Some(dial_request.node), &self.identity);
+        let mut buffer = BytesMut::new();
+        let purpose = (ConnectionKind::Peer, Some(request.core));
+        let handshake = handshake::dial(socket, &mut buffer, purpose, Some(request.node), &self.identity);
         let (socket, welcome) = timeout(DIAL_TIMEOUT, handshake).await.map_err(|_| DialError::Timeout)??;
-        verify_peer(dial_request, &welcome)?;
+        verify_peer(request, &welcome)?;
         let (socket, tls) = socket.into_parts();
-        let (in_flight_max, version) = (welcome.limits.in_flight, welcome.version);
-        Ok(Dialed { socket: socket.into_std()?, tls, leftover: read.freeze(), max_in_flight: in_flight_max, version })
+        let max_in_flight = welcome.limits.in_flight;
+        Ok(Dialed {
+            socket: socket.into_std()?,
+            tls,
+            leftover: buffer.freeze(),
+            max_in_flight,
+            version: welcome.version,
+        })
     }
 }
 
-fn verify_peer(dial_request: &DialRequest, welcome: &Welcome) -> Result<(), DialError> {
-    if NodeId::from_name(&welcome.node) != dial_request.node {
+fn verify_peer(request: &DialRequest, welcome: &Welcome) -> Result<(), DialError> {
+    if NodeId::from_name(&welcome.node) != request.node {
         return Err(DialError::UnexpectedNode(welcome.node.clone()));
     }
     let cores = ShardMap { count: welcome.cores, salt: welcome.salt };
-    if (welcome.core, cores) != (dial_request.core, dial_request.cores) {
-        return Err(DialError::UnexpectedShard { answered: welcome.core, cores });
+    if (welcome.core, cores) != (request.core, request.cores) {
+        return Err(DialError::UnexpectedShard { actual: welcome.core, cores });
     }
     Ok(())
 }
@@ -138,10 +144,10 @@ mod tests {
 
     const LOCAL_SHARDS: ShardMap = ShardMap { count: 1, salt: 9 };
 
-    /// A node that connects to another one, which accepts.
+    /// A dialer and the node that it connects to.
     struct Pair {
         dial_requests: flume::Sender<DialRequest>,
-        mail: flume::Receiver<ControlMessage>,
+        mailbox: flume::Receiver<ControlMessage>,
         remote: NodeContext,
         address: SocketAddr,
         accepted: flume::Receiver<Accepted>,
@@ -150,18 +156,18 @@ mod tests {
     impl Pair {
         fn new(secret: &[u8]) -> Pair {
             sloop_testkit::ignore_stalls();
-            let (there, arrivals) = testing::node(Some("token"));
+            let (remote, accepted) = testing::node(Some("token"));
             let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
             let address = listener.local_addr().unwrap();
             let listener = Listener::unlimited(listener);
-            tokio::spawn(Acceptor::new(there.clone(), ConnectionSlots::new(2, 1)).serve(listener));
+            tokio::spawn(Acceptor::new(remote.clone(), ConnectionSlots::new(2, 1)).serve(listener));
 
-            let (inbox, mail) = flume::bounded(8);
-            let (dial_requests, wished) = flume::unbounded();
-            let door = WorkerHandle::new(Ring::new(16), LOCAL_SHARDS, vec![inbox.into()]);
-            let here = NodeContext { workers: door, identity: testing::identity("node-b", secret), ..there.clone() };
-            tokio::spawn(Dialer::new(&here).serve(wished));
-            Pair { dial_requests, mail, remote: there, address, accepted: arrivals }
+            let (inbox, mailbox) = flume::bounded(8);
+            let (dial_requests, requests) = flume::unbounded();
+            let workers = WorkerHandle::new(Ring::new(16), LOCAL_SHARDS, vec![inbox.into()]);
+            let local = NodeContext { workers, identity: testing::identity("node-b", secret), ..remote.clone() };
+            tokio::spawn(Dialer::new(&local).serve(requests));
+            Pair { dial_requests, mailbox, remote, address, accepted }
         }
 
         fn dial_request(&self) -> DialRequest {
@@ -176,13 +182,13 @@ mod tests {
             }
         }
 
-        async fn dial(&self, dial_request: DialRequest) -> Option<Dialed> {
-            let expected = (dial_request.node, dial_request.core, dial_request.attempt);
-            self.dial_requests.send(dial_request).unwrap();
-            match timeout(Duration::from_secs(20), self.mail.recv_async()).await.expect("a wish is answered") {
-                Ok(ControlMessage::Dialed { node, core, attempt, line }) => {
+        async fn dial(&self, request: DialRequest) -> Option<Dialed> {
+            let expected = (request.node, request.core, request.attempt);
+            self.dial_requests.send(request).unwrap();
+            match timeout(Duration::from_secs(20), self.mailbox.recv_async()).await.expect("every dial gets a reply") {
+                Ok(ControlMessage::Dialed { node, core, attempt, line: connection }) => {
                     assert_eq!((node, core, attempt), expected);
-                    line
+                    connection
                 }
                 other => panic!("{other:?}"),
             }
@@ -190,14 +196,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_request_opens_a_connection_between_two_cores() {
+    async fn dial_connects_two_workers() {
         let pair = Pair::new(testing::SECRET);
-        let line = pair.dial(pair.dial_request()).await.expect("it is let in");
-        let arrival = pair.accepted.recv_async().await.unwrap();
-        assert_eq!((arrival.caller, arrival.slot.core()), (Caller::Peer(NodeId::from_name("node-b")), CoreId(1)));
-        assert_eq!(arrival.peer, line.socket.local_addr().unwrap());
-        assert_eq!(line.max_in_flight as usize, MAX_PEER_REQUESTS);
-        assert!(line.leftover.is_empty() && arrival.leftover.is_empty());
+        let connection = pair.dial(pair.dial_request()).await.expect("the peer accepts");
+        let accepted = pair.accepted.recv_async().await.unwrap();
+        assert_eq!((accepted.caller, accepted.slot.core()), (Caller::Peer(NodeId::from_name("node-b")), CoreId(1)));
+        assert_eq!(accepted.peer, connection.socket.local_addr().unwrap());
+        assert_eq!(connection.max_in_flight as usize, MAX_PEER_REQUESTS);
+        assert!(connection.leftover.is_empty() && accepted.leftover.is_empty());
     }
 
     #[tokio::test]
@@ -205,31 +211,31 @@ mod tests {
         let pair = Pair::new(testing::SECRET);
         let one = pair.dial(pair.dial_request()).await;
         let other = pair.dial(pair.dial_request()).await;
-        assert!(one.is_some() && other.is_some(), "there is one place for clients");
+        assert!(one.is_some() && other.is_some(), "there is only one client slot");
     }
 
     #[tokio::test]
-    async fn a_connection_to_an_unexpected_node_or_core_is_closed() {
+    async fn dial_fails_for_unexpected_node_or_shard() {
         let pair = Pair::new(testing::SECRET);
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let deaf = DialRequest { address: listener.local_addr().unwrap(), ..pair.dial_request() };
+        let unresponsive = DialRequest { address: listener.local_addr().unwrap(), ..pair.dial_request() };
         let closed = DialRequest { address: ([127, 0, 0, 1], 1).into(), ..pair.dial_request() };
         let other_node = DialRequest { node: NodeId::from_name("node-c"), ..pair.dial_request() };
         let other_core = DialRequest { core: CoreId(5), ..pair.dial_request() };
         let other_salt = DialRequest { cores: ShardMap { salt: 77, ..pair.remote.cores }, ..pair.dial_request() };
-        for dial_request in [deaf, closed, other_node, other_core, other_salt] {
-            assert!(pair.dial(dial_request.clone()).await.is_none(), "{dial_request:?}");
+        for request in [unresponsive, closed, other_node, other_core, other_salt] {
+            assert!(pair.dial(request.clone()).await.is_none(), "{request:?}");
         }
     }
 
     #[tokio::test]
-    async fn a_node_without_the_secret_reaches_no_core() {
+    async fn dial_fails_with_the_wrong_secret() {
         let pair = Pair::new(b"another");
         assert!(pair.dial(pair.dial_request()).await.is_none());
         assert!(pair.accepted.is_empty());
     }
 
-    /// A complete node with two cores, as `sloop serve` runs it.
+    /// A complete node with two workers, as `sloop serve` runs it.
     struct FullNode {
         node: runtime::Node,
         metrics: Arc<Metrics>,
@@ -260,19 +266,19 @@ mod tests {
             };
             let metrics = Arc::new(Metrics::new("test"));
             let node = runtime::Node::start(&config, |core| metrics.worker(core)).unwrap();
-            let party = LocalIdentity { cluster: Some(cluster), ..testing::identity(name, testing::SECRET) };
-            let shown = NodeContext {
+            let identity = LocalIdentity { cluster: Some(cluster), ..testing::identity(name, testing::SECRET) };
+            let context = NodeContext {
                 name: name.into(),
                 cluster,
                 ring: node.ring(),
                 cores: node.cores(),
                 workers: node.handle(),
                 metrics: Arc::clone(&metrics),
-                identity: party,
+                identity,
                 ..testing::node(None).0
             };
-            let acceptor = Acceptor::new(shown.clone(), ConnectionSlots::new(2, 8));
-            let (dialer, dial_requests) = (Dialer::new(&shown), node.dial_requests());
+            let acceptor = Acceptor::new(context.clone(), ConnectionSlots::new(2, 8));
+            let (dialer, dial_requests) = (Dialer::new(&context), node.dial_requests());
             let serving = tokio::spawn(async move {
                 tokio::join!(acceptor.serve(Listener::unlimited(listener)), dialer.serve(dial_requests));
             });
@@ -285,23 +291,23 @@ mod tests {
             tokio::task::spawn_blocking(|| self.node.stop().unwrap()).await.unwrap();
         }
 
-        /// Waits until each core of the node has this many connections to a peer.
-        async fn wait_for_connections(&self, peer: &str, links: u32) {
+        /// Waits until each worker has `count` connections to a peer.
+        async fn wait_for_connections(&self, peer: &str, count: u32) {
             let lines: Vec<String> = (0..2)
-                .map(|core| format!("sloop_peer_connections{{core=\"{core}\",peer=\"{peer}\"}} {links}\n"))
+                .map(|core| format!("sloop_peer_connections{{core=\"{core}\",peer=\"{peer}\"}} {count}\n"))
                 .collect();
-            let all = async {
+            let connected = async {
                 while !lines.iter().all(|line| self.metrics.render(0).contains(line)) {
                     tokio::time::sleep(Duration::from_millis(5)).await;
                 }
             };
-            let shown = timeout(Duration::from_secs(20), all).await;
-            assert!(shown.is_ok(), "{lines:?} is missing in\n{}", self.metrics.render(0));
+            let result = timeout(Duration::from_secs(20), connected).await;
+            assert!(result.is_ok(), "{lines:?} is missing in\n{}", self.metrics.render(0));
         }
     }
 
     #[tokio::test]
-    async fn all_cores_of_two_nodes_are_linked_and_are_again_after_a_restart_of_one() {
+    async fn workers_reconnect_after_a_peer_restarts() {
         let (dir_a, dir_b) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let bind = || std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let (listener_a, listener_b) = (bind(), bind());
@@ -321,8 +327,8 @@ mod tests {
                 cores,
                 liveness: Liveness::Up,
             };
-            let row = LayoutNode { id: NodeId::from_name("node-a"), data_dir_id: 1, zone: "a".into(), weight: 1 };
-            let layout = Layout::bootstrap(a.node.ring().partitions(), ReplicationConfig { n: 3, r: 2, w: 2 }, row);
+            let node = LayoutNode { id: NodeId::from_name("node-a"), data_dir_id: 1, zone: "a".into(), weight: 1 };
+            let layout = Layout::bootstrap(a.node.ring().partitions(), ReplicationConfig { n: 3, r: 2, w: 2 }, node);
             let mut members =
                 vec![member(("node-a", cores_a), addresses[0]), member(("node-b", cores_b), addresses[1])];
             members.sort_unstable_by_key(|member| member.node);

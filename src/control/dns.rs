@@ -1,7 +1,7 @@
-//! Looks up the addresses of other nodes by their names in DNS.
+//! Resolves the DNS names of nodes in the background.
 //!
-//! A name server that is down delays a look-up for minutes. So each name has its own thread, and nothing waits for it:
-//! not the control thread, not a start, and not a stop.
+//! A lookup can block for minutes when the name server is down. Each name therefore has its own thread, which never
+//! blocks the control thread, startup or shutdown.
 
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
@@ -10,16 +10,16 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
-/// Result of looking up one name.
+/// The result of resolving one name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Lookup {
-    /// The name and its port (`HOST:PORT`).
+    /// The name, as `HOST:PORT`.
     pub name: String,
-    /// Addresses that were found last. A failed look-up does not change them.
+    /// The result of the last successful lookup.
     pub addresses: Vec<SocketAddr>,
-    /// Why the last look-up failed.
+    /// The error of the last lookup, if it failed.
     pub error: Option<String>,
-    /// Whether any look-up has ended.
+    /// Whether at least one lookup has finished.
     is_done: bool,
 }
 
@@ -29,53 +29,53 @@ impl From<SocketAddr> for Lookup {
     }
 }
 
-/// Names that are looked up repeatedly, in their original order.
+/// A list of names that can be resolved repeatedly. Results keep the order of the names.
 #[derive(Debug)]
 pub struct Resolver(Vec<Entry>);
 
 #[derive(Debug)]
 struct Entry {
     result: watch::Receiver<Lookup>,
-    /// Requests the next look-up. The thread ends when the sender is dropped. `None` for an address.
+    /// Triggers the next lookup; dropping it stops the thread. `None` if the name is a literal address.
     refresh: Option<flume::Sender<()>>,
 }
 
 impl Resolver {
-    /// Begins to look up all names. Addresses are known at once.
+    /// Starts resolving all names. Literal addresses are available immediately.
     pub(crate) fn start(names: &[String]) -> io::Result<Resolver> {
         Ok(Resolver(names.iter().map(|name| Entry::start(name)).collect::<io::Result<_>>()?))
     }
 
-    /// Requests another look-up of all names whose last one has ended. Does not wait.
+    /// Triggers another lookup of every name, without waiting for it.
     pub(crate) fn refresh(&self) {
-        for again in self.0.iter().filter_map(|name| name.refresh.as_ref()) {
-            // If the channel is full, the next look-up is already requested.
-            let _ = again.try_send(());
+        for refresh in self.0.iter().filter_map(|entry| entry.refresh.as_ref()) {
+            // A full channel means that a lookup is already queued.
+            let _ = refresh.try_send(());
         }
     }
 
-    /// Waits until each name was looked up once, but no longer than `longest`.
-    pub(crate) async fn wait_for_first_results(&mut self, longest: Duration) {
-        let until = Instant::now() + longest;
-        for name in &mut self.0 {
-            // The result of a slower look-up is used later.
-            let _ = timeout_at(until, name.result.wait_for(|known| known.is_done)).await;
+    /// Waits until every name has been looked up once, for at most `timeout`.
+    pub(crate) async fn wait_for_first_results(&mut self, timeout: Duration) {
+        let deadline = Instant::now() + timeout;
+        for entry in &mut self.0 {
+            // A slower lookup continues in the background.
+            let _ = timeout_at(deadline, entry.result.wait_for(|lookup| lookup.is_done)).await;
         }
     }
 
     pub(crate) fn results(&self) -> impl Iterator<Item = Lookup> {
-        self.0.iter().map(|name| name.result.borrow().clone())
+        self.0.iter().map(|entry| entry.result.borrow().clone())
     }
 
     pub fn addresses(&self) -> Vec<SocketAddr> {
-        self.results().flat_map(|known| known.addresses).collect()
+        self.results().flat_map(|lookup| lookup.addresses).collect()
     }
 
-    /// Returns this address if it is known, or else one of the same family, or any. A name can have several addresses,
-    /// in another order each time.
-    pub(crate) fn closest_address(&self, like: SocketAddr) -> Option<SocketAddr> {
-        let differs = |address: &SocketAddr| (*address != like, address.is_ipv4() != like.is_ipv4());
-        self.addresses().into_iter().min_by_key(differs)
+    /// Returns `preferred` if it is among the results, otherwise an address of the same family, otherwise any. This
+    /// keeps the choice stable when DNS returns several addresses in varying order.
+    pub(crate) fn closest_address(&self, preferred: SocketAddr) -> Option<SocketAddr> {
+        let distance = |address: &SocketAddr| (*address != preferred, address.is_ipv4() != preferred.is_ipv4());
+        self.addresses().into_iter().min_by_key(distance)
     }
 }
 
@@ -85,29 +85,31 @@ impl Entry {
             return Ok(Entry { result: watch::channel(address.into()).1, refresh: None });
         }
         let name = name.to_owned();
-        let unknown = Lookup { name: name.clone(), addresses: vec![], error: None, is_done: false };
-        let (show, known) = watch::channel(unknown);
-        let (again, wanted) = flume::bounded(1);
-        let work = move || {
+        let pending = Lookup { name: name.clone(), addresses: vec![], error: None, is_done: false };
+        let (sender, result) = watch::channel(pending);
+        let (refresh, refresh_requests) = flume::bounded(1);
+        std::thread::Builder::new().name("dns".to_owned()).spawn(move || {
             loop {
-                let found = name.to_socket_addrs().map(Iterator::collect::<Vec<_>>);
-                show.send_modify(|known| {
-                    known.is_done = true;
-                    match found {
-                        Ok(addresses) if !addresses.is_empty() => {
-                            (known.addresses, known.error) = (addresses, None);
+                let resolved = name.to_socket_addrs().map(Iterator::collect::<Vec<_>>);
+                sender.send_modify(|lookup| {
+                    lookup.is_done = true;
+                    match resolved {
+                        Ok(addresses) if addresses.is_empty() => {
+                            lookup.error = Some("the name has no address".to_owned())
                         }
-                        Ok(_none) => known.error = Some("the name has no address".to_owned()),
-                        Err(error) => known.error = Some(error.to_string()),
+                        Ok(addresses) => {
+                            lookup.addresses = addresses;
+                            lookup.error = None;
+                        }
+                        Err(error) => lookup.error = Some(error.to_string()),
                     }
                 });
-                if wanted.recv().is_err() {
+                if refresh_requests.recv().is_err() {
                     return;
                 }
             }
-        };
-        std::thread::Builder::new().name("names".to_owned()).spawn(work)?;
-        Ok(Entry { result: known, refresh: Some(again) })
+        })?;
+        Ok(Entry { result, refresh: Some(refresh) })
     }
 }
 
@@ -116,27 +118,25 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn addresses_are_known_at_once_and_names_soon() {
+    async fn resolves_addresses_immediately_and_names_later() {
         // The resolver rejects the empty label without asking a name server, which may be slow or answer any name.
         // Only the resolver understands `127.1`, and unlike `localhost` it needs no /etc/hosts.
-        let given = ["10.0.0.5:7600", "127.1:7600", "nobody..invalid:7600"].map(str::to_owned);
-        let mut names = Resolver::start(&given).unwrap();
-        assert_eq!(names.results().next().unwrap().addresses, [SocketAddr::from(([10, 0, 0, 5], 7600))]);
-        names.wait_for_first_results(Duration::from_secs(60)).await;
-        let known: Vec<Lookup> = names.results().collect();
-        assert!(known[1].addresses.iter().all(|address| address.ip().is_loopback()) && known[1].error.is_none());
-        assert!(known[2].addresses.is_empty() && known[2].error.is_some());
-        assert_eq!(names.addresses().len(), 1 + known[1].addresses.len());
+        let names = ["10.0.0.5:7600", "127.1:7600", "nobody..invalid:7600"].map(str::to_owned);
+        let mut resolver = Resolver::start(&names).unwrap();
+        assert_eq!(resolver.results().next().unwrap().addresses, [SocketAddr::from(([10, 0, 0, 5], 7600))]);
+        resolver.wait_for_first_results(Duration::from_secs(60)).await;
+        let results: Vec<Lookup> = resolver.results().collect();
+        assert!(results[1].addresses.iter().all(|address| address.ip().is_loopback()) && results[1].error.is_none());
+        assert!(results[2].addresses.is_empty() && results[2].error.is_some());
+        assert_eq!(resolver.addresses().len(), 1 + results[1].addresses.len());
     }
 
     #[test]
-    fn the_current_address_is_kept_if_a_name_has_several() {
+    fn closest_address_prefers_the_current_one() {
         let names = ["10.0.0.5:1", "[::1]:1", "10.0.0.6:1"].map(str::to_owned);
-        let like = |address: &str| {
-            let names = Resolver::start(&names).unwrap();
-            names.closest_address(address.parse().unwrap()).unwrap().to_string()
-        };
-        assert_eq!(["10.0.0.6:1", "10.0.0.7:1", "[::2]:1"].map(like), ["10.0.0.6:1", "10.0.0.5:1", "[::1]:1"]);
+        let resolver = Resolver::start(&names).unwrap();
+        let closest = |address: &str| resolver.closest_address(address.parse().unwrap()).unwrap().to_string();
+        assert_eq!(["10.0.0.6:1", "10.0.0.7:1", "[::2]:1"].map(closest), ["10.0.0.6:1", "10.0.0.5:1", "[::1]:1"]);
         assert!(Resolver::start(&[]).unwrap().closest_address(([10, 0, 0, 5], 1).into()).is_none());
     }
 }

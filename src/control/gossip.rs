@@ -1,7 +1,8 @@
-//! Runs the membership of this node on the control thread: packets, exchanges, timers, and the file `cluster`.
+//! Drives the membership state machine on the control thread: gossip packets, push-pull exchanges, timers, and
+//! persisting the `cluster` file.
 //!
-//! [`protocol::membership`](sloop_protocol::membership) makes all decisions. Slow operations are tasks of their own,
-//! and their results come back as inputs. Packets are read before timers are checked.
+//! [`sloop_protocol::membership`] makes all decisions. Slow operations run as separate tasks, whose results come back
+//! as inputs. Packets are read before timers fire, so that a stalled event loop does not cause false suspicions.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -32,82 +33,81 @@ use super::listener::{BindError, bind_error};
 use super::member_rpc::{CommandResult, MemberMessage, PendingCommand, TcpGossip, exchange};
 use super::metrics::Metrics;
 
-/// Packets that are read before other events are handled.
+/// Maximum number of packets read per event loop iteration.
 const MAX_PACKETS_PER_POLL: usize = 64;
 
-/// Delay before a view is offered again to a core that had no room for it.
+/// Delay before retrying a request to a worker whose mailbox was full.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// How often the membership is told whether this node holds data, if it needs to know.
+/// How often to check whether this node holds data, while membership needs to know.
 const DATA_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How often names are looked up again while a member is missing.
+/// How often DNS names are resolved again while a member is down.
 const DNS_REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Writes what the membership knows durably. Blocks.
+/// Writes and fsyncs the membership state. Blocks.
 pub(crate) type PersistFn = Arc<dyn Fn(&PersistedState) -> Result<(), String> + Send + Sync>;
 
-/// Returns whether the node holds neither keys nor hints; `None` if its cores have not answered. Blocks.
+/// Returns whether the node has neither keys nor hints, or `None` if a worker did not respond. Blocks.
 pub(crate) type IsEmptyFn = Arc<dyn Fn() -> Option<bool> + Send + Sync>;
 
+/// The sockets, channels and callbacks that the gossip task needs.
 pub struct GossipContext {
     pub socket: UdpSocket,
     pub identity: LocalIdentity,
-    /// Names in `join`.
+    /// Resolves the seed names in the `join` setting.
     pub join: Resolver,
-    /// Name of this node, if it has one.
+    /// Resolves this node's advertised name, if it has one.
     pub advertise: Resolver,
     pub cluster: ClusterId,
-    /// The clock of the cores: the membership tells them the time of the cluster by it.
+    /// The workers' clock. Cluster time is published as an offset from it.
     pub clock: Clock,
     pub workers: WorkerHandle,
     pub heartbeats: Arc<Heartbeats>,
     pub notices: flume::Receiver<Notice>,
-    /// Messages of other members.
+    /// Messages that other members sent over TCP.
     pub messages: mpsc::Receiver<MemberMessage>,
     pub persist: PersistFn,
     pub admin_commands: mpsc::Receiver<PendingCommand>,
     pub is_empty: IsEmptyFn,
     pub metrics: Arc<Metrics>,
-    /// Channel for the newest view and member table.
+    /// Publishes the latest view and member table.
     pub snapshot: watch::Sender<ClusterSnapshot>,
 }
 
-/// A running membership.
+/// The gossip task, which owns the membership state machine.
 pub struct Gossip {
     context: GossipContext,
     socket: tokio::net::UdpSocket,
     tcp_gossip: TcpGossip,
     clock: Clock,
     membership: Membership,
-    /// Slow operations. The result of each is an input.
+    /// Slow operations, each of which produces an input.
     tasks: JoinSet<Input>,
     pending_requests: BTreeMap<MemberRequestId, oneshot::Sender<MemberResponse>>,
     last_request_id: u64,
     pending_commands: BTreeMap<CommandId, oneshot::Sender<CommandResult>>,
     last_command_id: u64,
-    /// A view that some core may not have yet.
+    /// A view that has not reached all workers yet.
     unpublished_view: Option<Arc<View>>,
-    /// Whether a task is finding out if the node holds data.
+    /// Whether a task is checking if the node holds data.
     is_checking_data: bool,
-    /// When the last such task began.
     last_data_check: Instant,
-    /// When names were looked up last.
     last_dns_refresh: Instant,
     stop_reason: Option<NodeRejection>,
 }
 
 impl Gossip {
-    /// Must run on the control thread.
-    pub fn start(parts: GossipContext, config: MembershipConfig) -> io::Result<Gossip> {
-        parts.socket.set_nonblocking(true)?;
-        let socket = tokio::net::UdpSocket::from_std(parts.socket.try_clone()?)?;
-        let clock = parts.clock;
+    /// Starts membership. Must run on the control thread.
+    pub fn start(context: GossipContext, config: MembershipConfig) -> io::Result<Gossip> {
+        context.socket.set_nonblocking(true)?;
+        let socket = tokio::net::UdpSocket::from_std(context.socket.try_clone()?)?;
+        let clock = context.clock;
         let mut effects = Vec::new();
         let membership = Membership::new(clock.now(), config, &mut effects);
         let mut gossip = Gossip {
-            tcp_gossip: TcpGossip::new(parts.identity.clone()),
-            context: parts,
+            tcp_gossip: TcpGossip::new(context.identity.clone()),
+            context,
             socket,
             clock,
             membership,
@@ -129,74 +129,76 @@ impl Gossip {
     /// Runs until the node must stop, and returns the reason.
     pub async fn run(&mut self) -> NodeRejection {
         loop {
-            if let Some(refusal) = self.stop_reason.take() {
-                return refusal;
+            if let Some(rejection) = self.stop_reason.take() {
+                return rejection;
             }
             self.run_housekeeping();
-            let due = self.membership.next_deadline();
+            let deadline = self.membership.next_deadline();
             let now = self.clock.instant();
-            let wait = due.map_or(DATA_CHECK_INTERVAL, |due| due.since(now)).min(DATA_CHECK_INTERVAL);
+            let wait = deadline.map_or(DATA_CHECK_INTERVAL, |deadline| deadline.since(now)).min(DATA_CHECK_INTERVAL);
             let wait = if self.unpublished_view.is_some() { wait.min(RETRY_DELAY) } else { wait };
             tokio::select! {
-                biased;
-                ready = self.socket.readable() => {
-                    if ready.is_ok() && self.read_packets() {
-                        // Lets other tasks of this thread run, even during a flood of packets.
-                        tokio::task::yield_now().await;
+                        biased;
+                        ready = self.socket.readable() => {
+                            if ready.is_ok() && self.read_packets() {
+                                // Yield, so that a flood of packets cannot starve the other tasks.
+                                tokio::task::yield_now().await;
+                            }
+                        }
+                        Some(input) = self.tasks.join_next() => {
+                            let input = input.expect("a panic aborts the process");
+                            if matches!(input, Input::HasData(_)) {
+            self.is_checking_data = false;
+                            }
+                            self.handle(input);
+                        }
+                        Some(received) = self.context.messages.recv() => match received {
+                            MemberMessage::Request { from, request, responder } => self.on_request(from, request, responder),
+                            MemberMessage::Packet(bytes) => self.on_packet(None, &bytes),
+                        },
+                        Some((command, responder)) = self.context.admin_commands.recv() => {
+                            self.last_command_id += 1;
+                            let id = CommandId(self.last_command_id);
+                            self.pending_commands.insert(id, responder);
+                            self.handle(Input::Command { id, command });
+                        }
+                        Ok(notice) = self.context.notices.recv_async() => self.handle(match notice {
+                            Notice::LayoutMismatch(layout_id) => Input::PeerLayout(layout_id),
+                            Notice::StepCompleted { core, stamp: layout_id, step } => Input::StepCompleted { core, layout_id, step },
+                        }),
+                        () = sleep(wait) => {}
                     }
-                }
-                Some(ended) = self.tasks.join_next() => {
-                    let ended = ended.expect("a panic has ended the process already");
-                    self.is_checking_data &= !matches!(ended, Input::HasData(_));
-                    self.handle(ended);
-                }
-                Some(received) = self.context.messages.recv() => match received {
-                    MemberMessage::Request { from, request, responder } => self.on_request(from, request, responder),
-                    MemberMessage::Packet(bytes) => self.on_packet(None, &bytes),
-                },
-                Some((command, answer)) = self.context.admin_commands.recv() => {
-                    self.last_command_id += 1;
-                    let id = CommandId(self.last_command_id);
-                    self.pending_commands.insert(id, answer);
-                    self.handle(Input::Command { id, command });
-                }
-                Ok(notice) = self.context.notices.recv_async() => self.handle(match notice {
-                    Notice::LayoutMismatch(stamp) => Input::PeerLayout(stamp),
-                    Notice::StepCompleted { core, stamp: layout_id, step } => Input::StepCompleted { core, layout_id, step },
-                }),
-                () = sleep(wait) => {}
-            }
-            if self.membership.next_deadline().is_some_and(|due| due <= self.clock.instant()) {
+            if self.membership.next_deadline().is_some_and(|deadline| deadline <= self.clock.instant()) {
                 self.handle(Input::Tick);
             }
         }
     }
 
-    /// Tells the other members that this node stops. They would notice it anyway, but later.
+    /// Announces a graceful shutdown, so that other members need not wait for the failure detector.
     pub fn leave(&mut self) {
         self.handle(Input::Leave);
     }
 
-    /// Returns whether there may be more packets.
+    /// Handles a batch of UDP packets, and returns whether more may be waiting.
     fn read_packets(&mut self) -> bool {
         let mut buffer = [0; MAX_PACKET_BYTES + 1];
         for _ in 0..MAX_PACKETS_PER_POLL {
-            // An error of a UDP socket belongs to a packet that was sent earlier, and packets may be lost.
+            // A UDP error refers to a packet that was sent earlier, and gossip tolerates loss.
             let Ok((bytes, from)) = self.socket.try_recv_from(&mut buffer) else { return false };
             self.on_packet(Some(from), &buffer[..bytes]);
         }
         true
     }
 
-    /// Handles a packet from this address, or from a TCP connection.
+    /// Handles a packet. `from` is its UDP source address, or `None` if it arrived over TCP.
     fn on_packet(&mut self, from: Option<SocketAddr>, bytes: &[u8]) {
-        let read = decode_packet(self.context.cluster, bytes, &self.context.identity.secret.borrow());
-        self.context.metrics.record_gossip_packet(read.as_ref().map(|_| ()).map_err(|dropped| *dropped));
-        match read {
+        let decoded = decode_packet(self.context.cluster, bytes, &self.context.identity.secret.borrow());
+        self.context.metrics.record_gossip_packet(decoded.as_ref().map(|_| ()).map_err(|reason| *reason));
+        match decoded {
             Ok(packet) => {
                 let transport = if from.is_some() { Transport::Udp } else { Transport::Tcp };
                 let sender = packet.sender;
-                // With TCP, the address of the sender is in the packet.
+                // Over TCP, the sender's address comes from the packet itself.
                 if let Some(from) = from.or_else(|| packet.sender_address(self.context.identity.node)) {
                     self.handle(Input::Packet { from, transport, packet });
                 }
@@ -209,33 +211,37 @@ impl Gossip {
         }
     }
 
-    /// Shows operators how far the clock of a member is off.
+    /// Publishes a member's clock offset to the metrics and the admin API.
     fn publish_clock_offset(&mut self, node: NodeId) {
         let Some(offset) = self.membership.clocks().offset(node) else { return };
-        self.context.snapshot.send_if_modified(|shown| {
-            if let Some(member) = shown.view.as_ref().and_then(|view| view.member(node)) {
+        self.context.snapshot.send_if_modified(|snapshot| {
+            if let Some(member) = snapshot.view.as_ref().and_then(|view| view.member(node)) {
                 self.context.metrics.set_clock_offset(&member.name, offset);
-                shown.clock_offsets.insert(node, offset);
+                snapshot.clock_offsets.insert(node, offset);
             }
-            // No receiver waits for this change.
+            // No receiver needs to be woken for this.
             false
         });
     }
 
-    /// Returns why the node must stop: it has founded a cluster alone, and is a member of another one.
+    /// Detects that this node has bootstrapped a cluster alone although it is a member of another one, and must stop.
     fn detect_second_cluster(&self, bytes: &[u8]) -> Option<NodeRejection> {
-        let (me, ours) = (self.context.identity.node, self.context.cluster);
-        let row = self.membership.members().get(me).filter(|_| self.membership.members().len() == 1)?;
+        let me = self.context.identity.node;
+        let members = self.membership.members();
+        if members.len() != 1 {
+            return None;
+        }
+        let name = members.get(me)?.name.to_string();
         let theirs = cluster_of(bytes)?;
         let packet = decode_packet(theirs, bytes, &self.context.identity.secret.borrow()).ok()?;
         packet.sender_address(me)?;
-        Some(NodeRejection::SecondCluster { name: row.name.to_string(), ours, theirs })
+        Some(NodeRejection::SecondCluster { name, ours: self.context.cluster, theirs })
     }
 
-    fn on_request(&mut self, from: NodeId, request: MemberRequest, answer: oneshot::Sender<MemberResponse>) {
+    fn on_request(&mut self, from: NodeId, request: MemberRequest, responder: oneshot::Sender<MemberResponse>) {
         self.last_request_id += 1;
         let id = MemberRequestId(self.last_request_id);
-        self.pending_requests.insert(id, answer);
+        self.pending_requests.insert(id, responder);
         self.handle(Input::Request { id, from, request });
     }
 
@@ -253,58 +259,59 @@ impl Gossip {
                     let bytes =
                         encode_packet(self.context.cluster, &packet, &self.context.identity.secret.borrow(), &nonce);
                     match transport {
-                        // Packets may be lost, here too.
+                        // A failed send is just a lost packet.
                         Transport::Udp => drop(self.socket.try_send_to(&bytes, to)),
                         Transport::Tcp => self.tcp_gossip.send(to, bytes),
                     }
                 }
                 Effect::Exchange { id, to, address, request } => {
-                    let party = self.context.identity.clone();
+                    let identity = self.context.identity.clone();
                     self.tasks.spawn(async move {
-                        let answer = exchange(&party, to, address, &request).await.map_err(|error| {
+                        let result = exchange(&identity, to, address, &request).await.map_err(|error| {
                             tracing::debug!(%address, %error, "an exchange with another node has failed");
-                            let foreign = error.foreign_cluster().map(|theirs| ExchangeError::WrongCluster { theirs });
-                            foreign.unwrap_or(ExchangeError::Timeout)
+                            let wrong_cluster =
+                                error.foreign_cluster().map(|theirs| ExchangeError::WrongCluster { theirs });
+                            wrong_cluster.unwrap_or(ExchangeError::Timeout)
                         });
-                        Input::Response { exchange: id, result: answer }
+                        Input::Response { exchange: id, result }
                     });
                 }
-                Effect::Respond { id, response: answer } => {
-                    let waiting = self.pending_requests.remove(&id).expect("a message is answered once");
-                    // The other node may be gone.
-                    let _ = waiting.send(answer);
+                Effect::Respond { id, response } => {
+                    let responder = self.pending_requests.remove(&id).expect("each request has one response");
+                    // The other node may have disconnected.
+                    let _ = responder.send(response);
                 }
-                Effect::Persist(durable) => {
-                    // Every change of the member table is written durably.
-                    self.context.snapshot.send_modify(|shown| shown.members = Arc::new(durable.members.clone()));
-                    let writer = Arc::clone(&self.context.persist);
+                Effect::Persist(state) => {
+                    // Every change to the member table is persisted, so this sees them all.
+                    self.context.snapshot.send_modify(|snapshot| snapshot.members = Arc::new(state.members.clone()));
+                    let persist = Arc::clone(&self.context.persist);
                     self.tasks.spawn(async move {
-                        let written = spawn_blocking(move || writer(&durable)).await;
-                        let written = written.expect("a panic has ended the process already");
+                        let written = spawn_blocking(move || persist(&state)).await;
+                        let written = written.expect("a panic aborts the process");
                         if let Err(error) = &written {
                             tracing::error!(%error, "the file \"cluster\" could not be written");
                         }
                         Input::Persisted(written.is_ok())
                     });
                 }
-                Effect::CommandDone { id, result: outcome } => {
-                    let waiting = self.pending_commands.remove(&id).expect("an order is answered once");
-                    // The operator may be gone.
-                    let _ = waiting.send(outcome);
+                Effect::CommandDone { id, result } => {
+                    let responder = self.pending_commands.remove(&id).expect("each command has one result");
+                    // The HTTP client may have disconnected.
+                    let _ = responder.send(result);
                 }
                 Effect::View(view) => self.on_view(view),
-                Effect::Stop(refusal) => self.stop_reason = Some(refusal),
-                Effect::Event(note) => {
-                    if matches!(note, MembershipEvent::Rollback { .. }) {
+                Effect::Stop(rejection) => self.stop_reason = Some(rejection),
+                Effect::Event(event) => {
+                    if matches!(event, MembershipEvent::Rollback { .. }) {
                         self.context.metrics.member_rollbacks.increment(1);
                     }
-                    log_event(note);
+                    log_event(event);
                 }
             }
         }
     }
 
-    /// Finds out whether the node holds data, if the membership needs to know and enough time has passed.
+    /// Starts checking whether the node holds data, if membership needs to know and a check is due.
     fn start_data_check(&mut self) {
         let now = self.clock.instant();
         if self.is_checking_data
@@ -313,22 +320,22 @@ impl Gossip {
         {
             return;
         }
-        (self.is_checking_data, self.last_data_check) = (true, now);
-        let emptiness = Arc::clone(&self.context.is_empty);
+        self.is_checking_data = true;
+        self.last_data_check = now;
+        let is_empty = Arc::clone(&self.context.is_empty);
         self.tasks.spawn(async move {
             loop {
-                let emptiness = Arc::clone(&emptiness);
-                let found = spawn_blocking(move || emptiness()).await.expect("a panic has ended the process already");
-                match found {
+                let is_empty = Arc::clone(&is_empty);
+                match spawn_blocking(move || is_empty()).await.expect("a panic aborts the process") {
                     Some(is_empty) => return Input::HasData(!is_empty),
-                    // An unclear answer must not count as empty.
+                    // An unknown result must not count as empty.
                     None => sleep(RETRY_DELAY).await,
                 }
             }
         });
     }
 
-    /// Looks up the names of missing members, and tells the others if the address of this node has changed.
+    /// Resolves the seeds again while a member is down, and announces a change of this node's address.
     fn refresh_dns(&mut self) {
         let now = self.clock.instant();
         if now < self.last_dns_refresh + DNS_REFRESH_INTERVAL || !self.membership.has_down_member() {
@@ -336,8 +343,9 @@ impl Gossip {
         }
         self.last_dns_refresh = now;
         self.handle(Input::Seeds(self.context.join.addresses()));
-        let own = self.membership.members().get(self.context.identity.node).map(|row| row.boot.address);
-        let moved = own.and_then(|own| self.context.advertise.closest_address(own).filter(|address| *address != own));
+        let current = self.membership.members().get(self.context.identity.node).map(|member| member.boot.address);
+        let moved = current
+            .and_then(|current| self.context.advertise.closest_address(current).filter(|address| *address != current));
         if let Some(address) = moved {
             tracing::info!(%address, "this node has another address now");
             self.handle(Input::AddressChanged(address));
@@ -348,12 +356,12 @@ impl Gossip {
 
     fn on_view(&mut self, view: Arc<View>) {
         self.context.metrics.record_view(&view);
-        let answers = |node| view.member(node).is_some_and(|member| member.liveness != Liveness::Down);
-        self.context.snapshot.send_modify(|shown| shown.clock_offsets.retain(|node, _| answers(*node)));
+        let is_alive = |node| view.member(node).is_some_and(|member| member.liveness != Liveness::Down);
+        self.context.snapshot.send_modify(|snapshot| snapshot.clock_offsets.retain(|node, _| is_alive(*node)));
         self.unpublished_view = Some(view);
     }
 
-    /// Passes the newest view to the cores, and finds out what the membership needs to know.
+    /// Does the periodic work of each event loop iteration, such as publishing the latest view to the workers.
     fn run_housekeeping(&mut self) {
         if self.context.heartbeats.take_appended() {
             self.handle(Input::Appended);
@@ -362,39 +370,39 @@ impl Gossip {
         self.refresh_dns();
         if let Some(view) = self.unpublished_view.take() {
             match self.context.workers.publish_view(&view) {
-                Ok(()) => self.context.snapshot.send_modify(|shown| shown.view = Some(view)),
-                Err(_no_room) => self.unpublished_view = Some(view),
+                Ok(()) => self.context.snapshot.send_modify(|snapshot| snapshot.view = Some(view)),
+                Err(_full) => self.unpublished_view = Some(view),
             }
         }
     }
 }
 
-fn log_event(note: MembershipEvent) {
-    match note {
+fn log_event(event: MembershipEvent) {
+    match event {
         MembershipEvent::Liveness { name, liveness: Liveness::Up } => tracing::info!(%name, "a member is up"),
         MembershipEvent::Liveness { name, liveness: Liveness::Suspect } => {
             tracing::debug!(%name, "a member does not respond")
         }
         MembershipEvent::Liveness { name, liveness: Liveness::Down } => tracing::warn!(%name, "a member is down"),
         MembershipEvent::Staged { name } => tracing::info!(%name, "a node has joined"),
-        MembershipEvent::ChangeCompleted { layout_id: stamp, nodes } => {
-            let hash = format!("{:016x}", stamp.hash);
-            tracing::info!(number = stamp.number, hash, nodes, "a new layout is in force");
+        MembershipEvent::ChangeCompleted { layout_id, nodes } => {
+            let hash = format!("{:016x}", layout_id.hash);
+            tracing::info!(number = layout_id.number, hash, nodes, "a new layout is in force");
         }
-        MembershipEvent::ChangeStarted { layout_id: stamp, nodes } => {
-            let hash = format!("{:016x}", stamp.hash);
-            tracing::info!(number = stamp.number, hash, nodes, "a layout change has started");
+        MembershipEvent::ChangeStarted { layout_id, nodes } => {
+            let hash = format!("{:016x}", layout_id.hash);
+            tracing::info!(number = layout_id.number, hash, nodes, "a layout change has started");
         }
-        MembershipEvent::StepCompleted { layout_id: stamp, completed: mark } => {
-            let reached = format!("{mark:?}").to_lowercase();
-            tracing::info!(number = stamp.number, reached, "the layout change has reached the next step");
+        MembershipEvent::StepCompleted { layout_id, completed } => {
+            let reached = format!("{completed:?}").to_lowercase();
+            tracing::info!(number = layout_id.number, reached, "the layout change has reached the next step");
         }
-        MembershipEvent::ChangeSuperseded { layout_id: stamp } => {
-            let number = stamp.number;
+        MembershipEvent::ChangeSuperseded { layout_id } => {
+            let number = layout_id.number;
             tracing::warn!(number, "another node committed first: changes that its commit lacks are staged again");
         }
-        MembershipEvent::InvalidLayout { layout_id: stamp, rule } => {
-            tracing::error!(number = stamp.number, %rule, "refused an invalid layout from a member");
+        MembershipEvent::InvalidLayout { layout_id, rule } => {
+            tracing::error!(number = layout_id.number, %rule, "refused an invalid layout from a member");
         }
         MembershipEvent::JoinNeedsCommit => {
             tracing::warn!(
@@ -424,7 +432,7 @@ fn log_event(note: MembershipEvent) {
     }
 }
 
-/// Opens the UDP port with the same number as the binary port.
+/// Binds the gossip socket, which has the same port number as the binary protocol.
 pub fn bind(address: SocketAddr) -> Result<UdpSocket, BindError> {
     UdpSocket::bind(address).map_err(|cause| bind_error("listen", address, cause))
 }

@@ -1,8 +1,8 @@
-//! Both sides of the handshake between nodes. Each side proves the cluster secret to the other
-//! (`wire::peer_handshake`).
+//! Both sides of the node-to-node handshake, a mutual challenge-response on the cluster secret. The messages are
+//! defined in [`sloop_protocol::codec::peer_handshake`].
 //!
-//! Without a valid proof, a node neither reads requests nor says anything about the cluster. If both nodes have an
-//! identity for TLS, the connection is encrypted before the proofs. The caller must set a time limit for the handshake.
+//! A node neither reads requests nor reveals anything about its cluster before it has verified the other side. If both
+//! nodes have a certificate, the connection is upgraded to TLS before authentication. Callers must apply a timeout.
 
 use std::io;
 use std::sync::Arc;
@@ -28,46 +28,47 @@ use tokio::sync::watch;
 use super::auth_failures;
 use super::listener::wait_for_client_hello;
 
-/// Identity of a node in a handshake.
+/// The identity and credentials that this node presents in handshakes.
 #[derive(Clone, Debug)]
 pub struct LocalIdentity {
     pub node: NodeId,
-    /// `None` while the node joins one.
+    /// `None` until the node has joined a cluster.
     pub cluster: Option<ClusterId>,
-    /// The cluster secret, from the current configuration.
+    /// The cluster secret, which a configuration reload can change.
     pub secret: watch::Receiver<Secret>,
-    /// What the node does about TLS, from the current configuration.
+    /// The TLS settings, which a configuration reload can change.
     pub tls: watch::Receiver<TlsConfig>,
     pub versions: VersionRange,
-    /// Whether no other node can join the cluster, because the node is set to found one alone.
+    /// Whether the node runs with `found = true`, so that no other node may join it.
     pub is_standalone: bool,
 }
 
 impl LocalIdentity {
-    /// The features that this node supports on connections between nodes.
+    /// Returns the features that this node supports on connections between nodes.
     pub(crate) fn features(&self) -> Features {
         if self.tls.borrow().server.is_some() { Features::TLS } else { Features::default() }
     }
 
-    /// The identity for a connection on which both nodes have these features; `None` if it stays plain.
+    /// Returns the certificate to use given the features that both nodes support, or `None` for plaintext.
     fn tls_for(&self, common: Features) -> Result<Option<Arc<ServerTls>>, HandshakeError> {
-        let TlsConfig { server: identity, is_required } = self.tls.borrow().clone();
-        match identity.filter(|_| common.contains(Features::TLS)) {
-            None if is_required => Err(HandshakeError::TlsRequired),
-            identity => Ok(identity),
+        let TlsConfig { server, is_required } = self.tls.borrow().clone();
+        match server {
+            Some(server) if common.contains(Features::TLS) => Ok(Some(server)),
+            _ if is_required => Err(HandshakeError::TlsRequired),
+            _ => Ok(None),
         }
     }
 }
 
-/// A node that has proven the secret.
+/// A node that has proven that it knows the cluster secret.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct AuthenticatedPeer {
     pub node: NodeId,
-    /// The cluster of this node, or `None` if the other node has no cluster yet.
+    /// The peer's cluster, which equals the local one, or `None` if the peer has not joined yet.
     pub cluster: Option<ClusterId>,
 }
 
-/// Why a handshake has failed. The connection cannot be used any more.
+/// Why a handshake failed. The connection is unusable afterwards.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum HandshakeError {
     #[error("the connection broke: {0}")]
@@ -91,63 +92,67 @@ pub(crate) enum HandshakeError {
     Standalone,
 }
 
-/// Begins a handshake as the side that connects. `to` is the expected node, if it is known. Returns the connection,
-/// which is encrypted now if both nodes can do that. `read` then has the bytes after the handshake.
+/// Runs the connecting side of the handshake. `to` is the expected node, if known. Returns the connection, upgraded to
+/// TLS if both nodes support it, and leaves any bytes that followed the handshake in `buffer`.
 pub(crate) async fn dial(
     mut socket: TcpStream,
-    read: &mut BytesMut,
+    buffer: &mut BytesMut,
     (kind, core): (ConnectionKind, Option<CoreId>),
     to: Option<NodeId>,
-    party: &LocalIdentity,
+    local: &LocalIdentity,
 ) -> Result<(Socket, Welcome), HandshakeError> {
-    let (secret, features) = (party.secret.borrow().clone(), party.features());
-    let handshake = Handshake { versions: party.versions, features, kind, core, token: Token::default() };
+    let secret = local.secret.borrow().clone();
+    let features = local.features();
+    let handshake = Handshake { versions: local.versions, features, kind, core, token: Token::default() };
     let mut out = BytesMut::new();
     handshake.encode(&mut out);
     socket.write_all(&out).await?;
-    read.reserve(MAX_HANDSHAKE_REPLY_BYTES);
-    let challenge = read_message(&mut socket, read, decode_challenge).await?.map_err(HandshakeError::Rejected)?;
-    let mut socket = match party.tls_for(challenge.features)? {
-        Some(identity) => identity.connect_node(socket).await.map_err(HandshakeError::Tls)?,
+    buffer.reserve(MAX_HANDSHAKE_REPLY_BYTES);
+    let challenge = read_message(&mut socket, buffer, decode_challenge).await?.map_err(HandshakeError::Rejected)?;
+    let mut socket = match local.tls_for(challenge.features)? {
+        Some(tls) => tls.connect_node(socket).await.map_err(HandshakeError::Tls)?,
         None => Transport::Plain(socket),
     };
-    let channel = socket.channel_binding()?;
-    let transcript =
-        Transcript { handshake: &handshake, challenge: &challenge.nonce, channel_binding: &channel, acceptor: to };
-    let claim = AuthRequest::new(&secret, transcript, (party.node, party.cluster), entropy::random_bytes());
-    out.clear();
-    claim.encode(&mut out);
-    send(&mut socket, &out).await?;
-    let accepted = match read_message(&mut socket, read, decode_auth_response).await? {
-        Ok(accepted) => accepted,
-        // Only a wrong proof is refused as unauthorized.
-        Err(ServerError::Unauthorized) => return Err(HandshakeError::AuthenticationFailed),
-        Err(failure) => return Err(HandshakeError::Rejected(failure)),
+    let channel_binding = socket.channel_binding()?;
+    let transcript = Transcript {
+        handshake: &handshake,
+        challenge: &challenge.nonce,
+        channel_binding: &channel_binding,
+        acceptor: to,
     };
-    if !accepted.verify(&secret, transcript, &claim) {
+    let request = AuthRequest::new(&secret, transcript, (local.node, local.cluster), entropy::random_bytes());
+    out.clear();
+    request.encode(&mut out);
+    send(&mut socket, &out).await?;
+    let accepted = match read_message(&mut socket, buffer, decode_auth_response).await? {
+        Ok(accepted) => accepted,
+        // `Unauthorized` is only sent for a wrong proof.
+        Err(ServerError::Unauthorized) => return Err(HandshakeError::AuthenticationFailed),
+        Err(error) => return Err(HandshakeError::Rejected(error)),
+    };
+    if !accepted.verify(&secret, transcript, &request) {
         return Err(HandshakeError::AuthenticationFailed);
     }
-    check_same_cluster(party.cluster, Some(accepted.welcome.cluster).filter(|cluster| *cluster != ClusterId::NONE))?;
+    check_same_cluster(local.cluster, Some(accepted.welcome.cluster).filter(|cluster| *cluster != ClusterId::NONE))?;
     Ok((socket, accepted.welcome))
 }
 
-/// Continues a handshake as the side that accepts, after the first message was read. Returns the connection, which is
-/// encrypted now if both nodes can do that. `read` then has the bytes after the handshake. If the handshake fails, the
-/// other side gets the reason first. `on_large_input` is as in [`Identity::accept_node`].
+/// Runs the accepting side of the handshake, after its first message has been read. Returns like [`dial`]. On failure,
+/// the peer is sent the reason first. `on_large_input` is passed to [`ServerTls::accept_node`].
 pub(crate) async fn accept(
     mut socket: TcpStream,
-    read: &mut BytesMut,
+    buffer: &mut BytesMut,
     handshake: &Handshake,
-    party: &LocalIdentity,
+    local: &LocalIdentity,
     welcome: Welcome,
     on_large_input: impl FnOnce() + Send + Sync + 'static,
 ) -> Result<(Socket, AuthenticatedPeer), HandshakeError> {
-    let secret = party.secret.borrow().clone();
+    let secret = local.secret.borrow().clone();
     let mut out = BytesMut::new();
     let peer = socket.peer_addr()?;
     let nonce: Nonce = entropy::random_bytes();
-    let identity = match party.tls_for(welcome.features) {
-        Ok(identity) => identity,
+    let tls = match local.tls_for(welcome.features) {
+        Ok(tls) => tls,
         Err(error) => {
             let reason = "this node accepts only TLS: give your node a certificate (tls_cert, tls_key)".to_owned();
             encode_challenge(&mut out, &Err(ServerError::Forbidden { reason }));
@@ -157,43 +162,44 @@ pub(crate) async fn accept(
     };
     encode_challenge(&mut out, &Ok(Challenge { version: welcome.version, features: welcome.features, nonce }));
     socket.write_all(&out).await?;
-    let mut socket = match identity {
-        Some(identity) => {
+    let mut socket = match tls {
+        Some(tls) => {
             wait_for_client_hello(&socket).await.map_err(HandshakeError::Tls)?;
-            identity.accept_node(socket, on_large_input).await.map_err(HandshakeError::Tls)?
+            tls.accept_node(socket, on_large_input).await.map_err(HandshakeError::Tls)?
         }
         None => Transport::Plain(socket),
     };
-    let channel = socket.channel_binding()?;
-    let transcript = Transcript { handshake, challenge: &nonce, channel_binding: &channel, acceptor: Some(party.node) };
-    read.reserve(MAX_HANDSHAKE_REPLY_BYTES);
-    let claim = read_message(&mut socket, read, AuthRequest::decode).await?;
+    let channel_binding = socket.channel_binding()?;
+    let transcript =
+        Transcript { handshake, challenge: &nonce, channel_binding: &channel_binding, acceptor: Some(local.node) };
+    buffer.reserve(MAX_HANDSHAKE_REPLY_BYTES);
+    let request = read_message(&mut socket, buffer, AuthRequest::decode).await?;
     out.clear();
-    // A node that joins or looks for members may know only an address. One that sends requests knows the node.
-    let for_anybody = Transcript { acceptor: None, ..transcript };
-    let is_proven = claim.verify(&secret, transcript)
-        || (handshake.kind != ConnectionKind::Peer && claim.verify(&secret, for_anybody));
-    if !is_proven {
+    // A joining node may know only an address. Peer connections, which carry requests, must name the acceptor.
+    let any_acceptor = Transcript { acceptor: None, ..transcript };
+    let is_authenticated = request.verify(&secret, transcript)
+        || (handshake.kind != ConnectionKind::Peer && request.verify(&secret, any_acceptor));
+    if !is_authenticated {
         auth_failures::log_and_delay(peer, "cluster secret").await;
         encode_auth_response(&mut out, &Err(ServerError::Unauthorized));
         send(&mut socket, &out).await?;
         return Err(HandshakeError::AuthenticationFailed);
     }
-    if party.is_standalone && claim.cluster.is_none() {
+    if local.is_standalone && request.cluster.is_none() {
         let reason = "the node there runs with found = true, so no other node can join it. Replace found by join in \
                       its configuration, with the addresses of all nodes, and restart it";
         encode_auth_response(&mut out, &Err(ServerError::Forbidden { reason: reason.to_owned() }));
         send(&mut socket, &out).await?;
         return Err(HandshakeError::Standalone);
     }
-    // The welcome tells a node of another cluster that the clusters differ.
-    encode_auth_response(&mut out, &Ok(AuthResponse::new(&secret, transcript, &claim, welcome)));
+    // A node of another cluster learns of the mismatch from the welcome.
+    encode_auth_response(&mut out, &Ok(AuthResponse::new(&secret, transcript, &request, welcome)));
     send(&mut socket, &out).await?;
-    check_same_cluster(party.cluster, claim.cluster)?;
-    Ok((socket, AuthenticatedPeer { node: claim.node, cluster: claim.cluster }))
+    check_same_cluster(local.cluster, request.cluster)?;
+    Ok((socket, AuthenticatedPeer { node: request.node, cluster: request.cluster }))
 }
 
-/// Sends a whole message. An encrypted connection keeps a part back until it is flushed.
+/// Writes a message and flushes it, because TLS buffers writes.
 pub(super) async fn send(socket: &mut Socket, message: &[u8]) -> io::Result<()> {
     socket.write_all(message).await?;
     socket.flush().await
@@ -206,19 +212,19 @@ fn check_same_cluster(ours: Option<ClusterId>, theirs: Option<ClusterId>) -> Res
     }
 }
 
-/// Reads one message, and removes it from the buffer. Messages have a limited size, so this ends.
+/// Reads one message and removes it from the buffer. `decode` enforces a size limit, which bounds the buffer.
 pub(super) async fn read_message<T>(
     socket: &mut (impl AsyncRead + Unpin),
-    read: &mut BytesMut,
+    buffer: &mut BytesMut,
     decode: impl Fn(&[u8]) -> Result<Option<(T, usize)>, DecodeError>,
 ) -> Result<T, HandshakeError> {
     loop {
-        match decode(read)? {
-            Some((message, taken)) => {
-                drop(read.split_to(taken));
+        match decode(buffer)? {
+            Some((message, length)) => {
+                drop(buffer.split_to(length));
                 return Ok(message);
             }
-            None if socket.read_buf(read).await? == 0 => {
+            None if socket.read_buf(buffer).await? == 0 => {
                 return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
             }
             None => {}
@@ -236,7 +242,7 @@ mod tests {
 
     const OURS: ClusterId = ClusterId(7);
 
-    fn party(name: &str, cluster: Option<ClusterId>, secret: &str) -> LocalIdentity {
+    fn identity(name: &str, cluster: Option<ClusterId>, secret: &str) -> LocalIdentity {
         LocalIdentity { cluster, ..testing::identity(name, secret.as_bytes()) }
     }
 
@@ -254,11 +260,11 @@ mod tests {
         }
     }
 
-    /// Runs both sides of one handshake with a node that others can join.
+    /// Runs both sides of a handshake with a node that accepts joins.
     async fn connect_to_member(
         dialer: LocalIdentity,
     ) -> (Result<Welcome, HandshakeError>, Result<AuthenticatedPeer, HandshakeError>) {
-        run_handshake(dialer, party("node-a", Some(OURS), "secret")).await
+        run_handshake(dialer, identity("node-a", Some(OURS), "secret")).await
     }
 
     async fn run_handshake(
@@ -269,54 +275,54 @@ mod tests {
         let address = listener.local_addr().unwrap();
         let accepting = async {
             let (mut socket, _) = listener.accept().await.unwrap();
-            let mut read = BytesMut::new();
-            let handshake = read_message(&mut socket, &mut read, Handshake::decode).await.unwrap();
-            Ok(accept(socket, &mut read, &handshake, &acceptor, welcome(), || ()).await?.1)
+            let mut buffer = BytesMut::new();
+            let handshake = read_message(&mut socket, &mut buffer, Handshake::decode).await.unwrap();
+            Ok(accept(socket, &mut buffer, &handshake, &acceptor, welcome(), || ()).await?.1)
         };
-        let dialling = async {
+        let dialing = async {
             let socket = TcpStream::connect(address).await.unwrap();
             Ok(dial(socket, &mut BytesMut::new(), (ConnectionKind::Membership, None), None, &dialer).await?.1)
         };
-        tokio::join!(dialling, accepting)
+        tokio::join!(dialing, accepting)
     }
 
     #[tokio::test]
     async fn nodes_with_the_same_secret_connect() {
-        let (dialled, accepted) = connect_to_member(party("node-b", Some(OURS), "secret")).await;
-        assert_eq!(dialled.unwrap(), welcome());
+        let (dialed, accepted) = connect_to_member(identity("node-b", Some(OURS), "secret")).await;
+        assert_eq!(dialed.unwrap(), welcome());
         assert_eq!(accepted.unwrap(), AuthenticatedPeer { node: NodeId::from_name("node-b"), cluster: Some(OURS) });
 
-        let (dialled, accepted) = connect_to_member(party("node-c", None, "secret")).await;
-        assert!(dialled.is_ok());
-        assert_eq!(accepted.unwrap().cluster, None, "one that joins has no cluster yet");
+        let (dialed, accepted) = connect_to_member(identity("node-c", None, "secret")).await;
+        assert!(dialed.is_ok());
+        assert_eq!(accepted.unwrap().cluster, None, "a joining node has no cluster yet");
     }
 
     #[tokio::test]
-    async fn nobody_joins_a_node_that_may_found_another_cluster_alone() {
-        let single = || LocalIdentity { is_standalone: true, ..party("node-a", Some(OURS), "secret") };
-        let (dialled, accepted) = run_handshake(party("node-b", None, "secret"), single()).await;
-        let refusal = dialled.unwrap_err().to_string();
-        assert!(refusal.contains("Replace found by join"), "{refusal}");
+    async fn standalone_node_rejects_joins() {
+        let standalone = || LocalIdentity { is_standalone: true, ..identity("node-a", Some(OURS), "secret") };
+        let (dialed, accepted) = run_handshake(identity("node-b", None, "secret"), standalone()).await;
+        let error = dialed.unwrap_err().to_string();
+        assert!(error.contains("Replace found by join"), "{error}");
         assert!(matches!(accepted, Err(HandshakeError::Standalone)));
 
-        let (dialled, _) = run_handshake(party("node-b", Some(OURS), "secret"), single()).await;
-        assert!(dialled.is_ok(), "a member is heard");
+        let (dialed, _) = run_handshake(identity("node-b", Some(OURS), "secret"), standalone()).await;
+        assert!(dialed.is_ok(), "existing members can connect");
     }
 
     #[tokio::test]
-    async fn a_node_with_another_secret_is_refused_and_told() {
+    async fn wrong_secret_is_rejected_after_a_delay() {
         let started = tokio::time::Instant::now();
-        let (dialled, accepted) = connect_to_member(party("node-b", Some(OURS), "Secret")).await;
+        let (dialed, accepted) = connect_to_member(identity("node-b", Some(OURS), "Secret")).await;
         assert!(started.elapsed().as_millis() >= 200, "guessing is slowed down");
-        assert!(matches!(dialled, Err(HandshakeError::AuthenticationFailed)));
+        assert!(matches!(dialed, Err(HandshakeError::AuthenticationFailed)));
         assert!(matches!(accepted, Err(HandshakeError::AuthenticationFailed)));
     }
 
     #[tokio::test]
-    async fn nodes_of_two_clusters_refuse_each_other() {
-        let (dialled, accepted) = connect_to_member(party("node-b", Some(ClusterId(8)), "secret")).await;
+    async fn nodes_of_different_clusters_reject_each_other() {
+        let (dialed, accepted) = connect_to_member(identity("node-b", Some(ClusterId(8)), "secret")).await;
         let expected = format!("it belongs to cluster {OURS}, but this node belongs to {}", ClusterId(8));
-        assert_eq!(dialled.unwrap_err().to_string(), expected);
+        assert_eq!(dialed.unwrap_err().to_string(), expected);
         assert!(matches!(accepted, Err(HandshakeError::ClusterMismatch { ours: OURS, theirs: ClusterId(8) })));
     }
 }

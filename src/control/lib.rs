@@ -1,5 +1,6 @@
-//! The control thread: HTTP API, metrics, membership, and the acceptor of the binary port. It reaches the cores through
-//! one bounded [`Control`](sloop_runtime::worker::handle::Door), and never delays them.
+//! The control thread: the HTTP API, metrics, membership, and the acceptor of the binary port. It reaches the workers
+//! only through the bounded channels of a [`WorkerHandle`](sloop_runtime::worker::handle::WorkerHandle), so it never
+//! blocks the data path.
 
 #![expect(missing_docs, reason = "only the binary uses this crate, and most of its fields are self-explanatory")]
 

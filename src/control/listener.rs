@@ -1,4 +1,4 @@
-//! Opens ports, and accepts their connections.
+//! Binds ports, divides file descriptors among them, and accepts connections.
 
 use std::io;
 use std::net::{SocketAddr, TcpListener};
@@ -13,12 +13,12 @@ use tokio::time::sleep;
 
 use super::pool::PoolLimits;
 
-/// Why a port could not be opened. `setting` is `listen` or `http`.
+/// Why a port could not be bound. `setting` is `listen` or `http`.
 #[derive(Debug, thiserror::Error)]
 pub enum BindError {
     #[error("another program uses {address}, maybe another sloop: stop it, or choose another address with --{setting}")]
     InUse { address: SocketAddr, setting: &'static str },
-    /// Ports below 1,024 need special rights.
+    /// Ports below 1,024 are privileged.
     #[error("no permission to listen on {address}: choose a port of 1024 or above with --{setting}")]
     Denied { address: SocketAddr, setting: &'static str },
     #[error("this machine does not have the address {}: choose another with --{setting}", address.ip())]
@@ -27,12 +27,12 @@ pub enum BindError {
     Other { address: SocketAddr, cause: io::Error },
 }
 
-/// Connections that may wait to be accepted. `net.core.somaxconn` limits this to 4,096 too. The standard library uses
-/// 128: after a restart, when all clients connect at once, some would wait for seconds.
+/// Length of the accept queue, which is also the default of `net.core.somaxconn`. With the standard library's 128, some
+/// clients would wait for seconds when they all reconnect after a restart.
 const LISTEN_BACKLOG: i32 = 4_096;
 
-/// Opens the port of `setting`. The standard library sets SO_REUSEADDR, so a restart need not wait for old connections.
-/// It never sets SO_REUSEPORT, so two nodes cannot share a port by mistake.
+/// Binds the TCP port that `setting` configures. The standard library sets `SO_REUSEADDR`, so a restart need not wait
+/// for old connections, but not `SO_REUSEPORT`, so two nodes cannot share a port by accident.
 pub fn bind(setting: &'static str, address: SocketAddr) -> Result<TcpListener, BindError> {
     let bound = TcpListener::bind(address).and_then(|listener| {
         rustix::net::listen(&listener, LISTEN_BACKLOG)?;
@@ -41,7 +41,7 @@ pub fn bind(setting: &'static str, address: SocketAddr) -> Result<TcpListener, B
     bound.map_err(|cause| bind_error(setting, address, cause))
 }
 
-/// Explains why the port of `setting` could not be opened.
+/// Converts a failed bind into an error that tells the operator what to do.
 pub(super) fn bind_error(setting: &'static str, address: SocketAddr, cause: io::Error) -> BindError {
     match cause.kind() {
         io::ErrorKind::AddrInUse => BindError::InUse { address, setting },
@@ -51,29 +51,30 @@ pub(super) fn bind_error(setting: &'static str, address: SocketAddr, cause: io::
     }
 }
 
-/// File descriptors that are reserved for files (tables of the LSM tree, log segments, io_uring) and for connections
-/// between nodes. If the limit is low, half of it is reserved.
+/// File descriptors reserved for files (SSTables, WAL segments, io_uring) and peer connections, but at most half of the
+/// process's limit.
 const RESERVED_DESCRIPTORS: usize = 1_500;
 
-/// File descriptors that clients of the binary protocol leave to HTTP and to handshakes. If the limit is low, they
-/// leave half of those that are not reserved.
+/// File descriptors that binary protocol clients must leave for HTTP and handshakes, but at most half of the unreserved
+/// ones.
 const CONTROL_DESCRIPTORS: usize = 1_024;
 
-/// Bytes of `memory` for each unauthenticated connection of a port, and the bounds of their number. They cost about
-/// 2 KiB each, or 12 to 24 KiB in a TLS handshake. Holding a full backlog avoids evictions in most floods.
+/// A port allows one unauthenticated connection per this many bytes of the `memory` setting, within the bounds below.
+/// Each uses about 2 KiB, or 12 to 24 KiB during a TLS handshake. Room for a full backlog avoids evictions in most
+/// floods.
 const MEMORY_PER_UNAUTHENTICATED: usize = 48 * 1_024;
 const MIN_UNAUTHENTICATED: usize = 4_096;
 const MAX_UNAUTHENTICATED: usize = 8_192;
 
-/// Bytes of `memory` for each authenticated HTTP connection, and their maximum number.
+/// The node allows one authenticated HTTP connection per this many bytes of the `memory` setting, up to the maximum.
 const MEMORY_PER_HTTP_CONNECTION: usize = 128 * 1_024;
 const MAX_HTTP_CONNECTIONS: usize = 4_096;
 
-/// How long a handshake is safe from eviction. It is short for HTTP, where health checks wait in the backlog meanwhile.
+/// How long a handshake is protected from eviction. It is short for HTTP, because health checks wait in the backlog.
 const BINARY_GRACE: Duration = Duration::from_secs(1);
 const HTTP_GRACE: Duration = Duration::from_millis(50);
 
-/// How many connections a node accepts.
+/// The connection limits of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ConnectionLimits {
     /// Maximum number of authenticated clients of the binary protocol.
@@ -85,12 +86,12 @@ pub struct ConnectionLimits {
 }
 
 impl ConnectionLimits {
-    /// Divides the process's file descriptors, so that no kind of connection can use up those of another.
+    /// Divides the process's file descriptors so that no kind of connection can starve another.
     fn new(descriptors: u64, max_connections: u32, memory: u64) -> ConnectionLimits {
-        let [descriptors, wanted, memory] =
+        let [descriptors, max_clients, memory] =
             [descriptors, max_connections.into(), memory].map(|number| usize::try_from(number).unwrap_or(usize::MAX));
         let sockets = descriptors - RESERVED_DESCRIPTORS.min(descriptors / 2);
-        let clients = wanted.min(sockets - CONTROL_DESCRIPTORS.min(sockets / 2));
+        let clients = max_clients.min(sockets - CONTROL_DESCRIPTORS.min(sockets / 2));
         let handshakes = (sockets - clients) / 4;
         let http = sockets - clients - handshakes;
         let unauthenticated = (memory / MEMORY_PER_UNAUTHENTICATED).clamp(MIN_UNAUTHENTICATED, MAX_UNAUTHENTICATED);
@@ -108,12 +109,11 @@ impl ConnectionLimits {
     }
 }
 
-/// Raises the limit of file descriptors as far as the system allows, and divides them. Many systems begin with 1,024,
-/// which is less than the allowed number of connections. Logs a warning if the limit is still too low. `memory` is in
-/// bytes.
+/// Raises the soft limit on file descriptors, often only 1,024, to the hard limit, and derives the connection limits
+/// from it. Logs a warning if it is still too low for `max_connections`. `memory` is in bytes.
 pub fn raise_descriptor_limit(max_connections: u32, memory: u64) -> ConnectionLimits {
     let limit = getrlimit(Resource::Nofile);
-    // The limit that is in force is read below.
+    // If this fails, the old limit is read below.
     let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, maximum: limit.maximum });
     let allowed = max_open_files();
     let limits = ConnectionLimits::new(allowed, max_connections, memory);
@@ -129,17 +129,17 @@ pub fn raise_descriptor_limit(max_connections: u32, memory: u64) -> ConnectionLi
     limits
 }
 
-/// Pause after a failed accept, which lacked a resource of the kernel.
+/// Backoff after a failed accept, which usually means that file descriptors have run out.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
-/// A port that is served until the node ends. No error of a connection ends it.
+/// A listening socket and the limits of its connection pool.
 pub struct Listener {
-    socket: tokio::net::TcpListener,
+    pub(crate) socket: tokio::net::TcpListener,
     pub(crate) limits: PoolLimits,
 }
 
 impl Listener {
-    /// Begins to accept connections. Must be called within a runtime. An error has the address.
+    /// Registers a listener with the current Tokio runtime. An error names the address.
     pub fn new(listener: TcpListener, limits: PoolLimits) -> io::Result<Listener> {
         let address = listener.local_addr()?;
         let listener = listener.set_nonblocking(true).and_then(|()| tokio::net::TcpListener::from_std(listener));
@@ -152,16 +152,16 @@ impl Listener {
     pub(crate) fn unlimited(listener: TcpListener) -> Listener {
         Listener::new(listener, ConnectionLimits::new(1 << 20, 0, 1 << 30).http).unwrap()
     }
+}
 
-    /// Waits for the next connection.
-    pub(crate) async fn accept(&mut self) -> (TcpStream, SocketAddr) {
-        loop {
-            match self.socket.accept().await {
-                Ok(accepted) => return accepted,
-                Err(error) => {
-                    tracing::warn!(%error, "cannot accept a connection");
-                    sleep(ACCEPT_BACKOFF).await;
-                }
+/// Waits for the next connection. Errors are logged and retried.
+pub(crate) async fn accept(listener: &tokio::net::TcpListener) -> (TcpStream, SocketAddr) {
+    loop {
+        match listener.accept().await {
+            Ok(accepted) => return accepted,
+            Err(error) => {
+                tracing::warn!(%error, "cannot accept a connection");
+                sleep(ACCEPT_BACKOFF).await;
             }
         }
     }
@@ -174,11 +174,11 @@ pub(crate) async fn discard_input(socket: &mut (impl AsyncRead + Unpin)) -> io::
     Ok(())
 }
 
-/// The longest message that [`peek_message`] waits for, in bytes.
+/// Maximum size of a message for [`peek_message`], in bytes.
 pub(crate) const MAX_PEEK_BYTES: usize = 16 * 1_024;
 
-/// Each peek copies the whole message, so one that arrives in more pieces than this is only checked once per
-/// [`SLOW_PEEK_PERIOD`]. The longest message fits into 12 Ethernet frames.
+/// Each peek copies the whole message, so after this many fragments it is polled only once per [`SLOW_PEEK_PERIOD`].
+/// The largest message fits in 12 Ethernet frames.
 const MAX_FAST_PEEKS: usize = 16;
 const SLOW_PEEK_PERIOD: Duration = Duration::from_millis(100);
 
@@ -196,7 +196,7 @@ pub(crate) async fn peek_message(socket: &TcpStream, is_complete: impl Fn(&[u8])
             } else if length == MAX_PEEK_BYTES {
                 Ok(false)
             } else {
-                // Makes tokio wait for further bytes.
+                // Makes Tokio wait for more bytes.
                 Err(io::ErrorKind::WouldBlock.into())
             }
         });
@@ -210,7 +210,7 @@ pub(crate) async fn peek_message(socket: &TcpStream, is_complete: impl Fn(&[u8])
     }
 }
 
-/// Waits until a TLS ClientHello has arrived completely, before any memory is spent on a session.
+/// Waits for a complete TLS ClientHello, so that no memory is allocated for the session before that.
 pub(crate) async fn wait_for_client_hello(socket: &TcpStream) -> io::Result<()> {
     // A record header has 5 bytes and a handshake header 4. Both end with a length (RFC 8446, sections 4 and 5.1).
     let is_complete = |bytes: &[u8]| {
@@ -234,7 +234,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_kind_of_connection_has_its_own_descriptors() {
+    fn connection_kinds_have_separate_descriptors() {
         for descriptors in [100, 300, 1_024, 4_096, 20_000, 1 << 20] {
             let ConnectionLimits { clients, binary, http } = ConnectionLimits::new(descriptors, 4_096, 2 << 30);
             let reserved = descriptors as usize - binary.descriptors - http.descriptors;
@@ -245,17 +245,18 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_message_that_arrives_byte_by_byte_is_not_scanned_for_each_byte() {
+    async fn slow_message_is_not_rescanned_per_byte() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         client.set_nodelay(true).unwrap();
         let (server, _) = listener.accept().await.unwrap();
-        let (scans, started) = (std::cell::Cell::new(0), Instant::now());
+        let scans = std::cell::Cell::new(0);
+        let started = Instant::now();
         let is_complete = |bytes: &[u8]| {
             scans.set(scans.get() + 1);
             bytes.len() == 500
         };
-        let drip = async {
+        let trickle = async {
             for _ in 0..500 {
                 client.writable().await.unwrap();
                 client.try_write(b"x").unwrap();
@@ -263,7 +264,7 @@ mod tests {
             }
         };
 
-        assert!(tokio::join!(peek_message(&server, is_complete), drip).0.unwrap());
+        assert!(tokio::join!(peek_message(&server, is_complete), trickle).0.unwrap());
 
         let slow_peeks = started.elapsed().div_duration_f64(SLOW_PEEK_PERIOD) as usize;
         assert!(scans.get() <= MAX_FAST_PEEKS + slow_peeks, "{} scans", scans.get());
@@ -275,9 +276,9 @@ mod tests {
         let first = bind("listen", ([127, 0, 0, 2], 0).into()).unwrap();
         let address = first.local_addr().unwrap();
 
-        let refused = bind("listen", address).unwrap_err();
+        let error = bind("listen", address).unwrap_err();
 
-        assert!(refused.to_string().starts_with(&format!("another program uses {address}")), "{refused}");
+        assert!(error.to_string().starts_with(&format!("another program uses {address}")), "{error}");
         drop(first);
         // A child process of another test holds a copy of the socket until it calls exec.
         let deadline = Instant::now() + Duration::from_secs(30);
@@ -288,8 +289,8 @@ mod tests {
     }
 
     #[test]
-    fn an_address_of_another_machine_is_named() {
-        let refused = bind("http", ([192, 0, 2, 1], 0).into()).unwrap_err();
-        assert_eq!(refused.to_string(), "this machine does not have the address 192.0.2.1: choose another with --http");
+    fn bind_error_names_an_unavailable_address() {
+        let error = bind("http", ([192, 0, 2, 1], 0).into()).unwrap_err();
+        assert_eq!(error.to_string(), "this machine does not have the address 192.0.2.1: choose another with --http");
     }
 }

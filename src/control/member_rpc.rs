@@ -1,12 +1,12 @@
-//! Connections between members. Each begins with a handshake (`wire::peer_handshake`).
+//! Membership traffic over TCP. Each connection starts with the node-to-node handshake.
 //!
-//! An exchange has its own connection, with one message in each direction. Gossip goes over TCP to members that UDP
-//! does not reach. Each direction has its own connection then. Packets may be lost, as with UDP: a packet is dropped if
-//! there is no connection, or no room in the queue.
+//! A push-pull exchange uses its own connection, with one request and one response. Gossip falls back to TCP for
+//! members that UDP cannot reach, with one connection per direction. As with UDP, packets may be lost: they are dropped
+//! if the connection fails or its queue is full.
 //!
 //! ```text
-//! exchange (kind 2)    dialer    length u32, message    acceptor  length u32, answer; both close
-//! gossip (kind 3)      dialer    length u16, packet (`wire::gossip`), again and again
+//! exchange (kind 2)    dialer    length u32, request    acceptor  length u32, response; both close
+//! gossip (kind 3)      dialer    length u16, packet; repeated
 //! ```
 
 use std::collections::BTreeMap;
@@ -32,30 +32,30 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::handshake::{self, HandshakeError, LocalIdentity};
 
-/// Longest time for an exchange.
+/// Timeout for an exchange, including the handshake.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Messages of other members that may wait for the membership.
+/// Capacity of the gossip task's queue of messages from other members.
 const MAX_QUEUED_MESSAGES: usize = 256;
 
-/// Orders of operators that may wait for the membership.
+/// Capacity of the gossip task's queue of admin commands.
 const MAX_QUEUED_COMMANDS: usize = 16;
 
-/// Something that another node has sent over TCP.
+/// A message that another node sent over TCP.
 #[derive(Debug)]
 pub enum MemberMessage {
-    /// A message that needs an answer.
+    /// A request that expects a response.
     Request {
         from: NodeId,
         request: MemberRequest,
-        /// Channel for the answer. If it is dropped, the connection closes without an answer.
+        /// Dropping it closes the connection without a response.
         responder: oneshot::Sender<MemberResponse>,
     },
     /// A gossip packet.
     Packet(Bytes),
 }
 
-/// Channel for messages of other members.
+/// Sends messages from other members to the gossip task.
 pub(crate) type MessageSender = mpsc::Sender<MemberMessage>;
 
 pub fn message_channel() -> (MessageSender, mpsc::Receiver<MemberMessage>) {
@@ -64,18 +64,18 @@ pub fn message_channel() -> (MessageSender, mpsc::Receiver<MemberMessage>) {
 
 pub(crate) type CommandResult = Result<Box<Plan>, CommandError>;
 
-/// An order of an operator, and the channel for its result. The result is sent when all changes are durable. The
-/// channel is dropped if the node stops.
+/// An admin command and the channel for its result, which is sent once the changes are durable. The channel is dropped
+/// if the node shuts down.
 pub(crate) type PendingCommand = (AdminCommand, oneshot::Sender<CommandResult>);
 
-/// Channel for orders of operators.
+/// Sends admin commands to the gossip task.
 pub(crate) type CommandSender = mpsc::Sender<PendingCommand>;
 
 pub fn command_channel() -> (CommandSender, mpsc::Receiver<PendingCommand>) {
     mpsc::channel(MAX_QUEUED_COMMANDS)
 }
 
-/// Why an exchange has failed.
+/// Why an exchange failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ExchangeError {
     #[error("no connection: {0}")]
@@ -88,13 +88,13 @@ pub(crate) enum ExchangeError {
     Wire(#[from] DecodeError),
     #[error("another node listens there: \"{0}\"")]
     UnexpectedNode(String),
-    /// The membership does not accept messages.
+    /// The gossip task is not accepting messages.
     #[error("the node is stopping")]
     Stopping,
 }
 
 impl ExchangeError {
-    /// The cluster of the other node, if it is another one.
+    /// Returns the other node's cluster if the error is a cluster mismatch.
     pub(crate) fn foreign_cluster(&self) -> Option<ClusterId> {
         match self {
             ExchangeError::Handshake(HandshakeError::ClusterMismatch { theirs, .. }) => Some(*theirs),
@@ -103,123 +103,121 @@ impl ExchangeError {
     }
 }
 
-/// Sends a message to the node at an address, and returns its answer. `to` is the expected node, if it is known.
+/// Sends a request to the node at `address`, and returns its response. `to` is the expected node, if known.
 pub(crate) async fn exchange(
-    party: &LocalIdentity,
+    identity: &LocalIdentity,
     to: Option<NodeId>,
     address: SocketAddr,
     request: &MemberRequest,
 ) -> Result<MemberResponse, ExchangeError> {
     let exchange = async {
-        let (mut socket, mut read) = connect(party, ConnectionKind::Membership, to, address).await?;
+        let (mut socket, mut buffer) = connect(identity, ConnectionKind::Membership, to, address).await?;
         let mut out = BytesMut::new();
         encode_member_request(&mut out, request);
         handshake::send(&mut socket, &out).await?;
-        Ok(decode_member_response(&read_message(&mut socket, &mut read).await?)?)
+        Ok(decode_member_response(&read_message(&mut socket, &mut buffer).await?)?)
     };
     timeout(EXCHANGE_TIMEOUT, exchange).await.unwrap_or(Err(ExchangeError::Timeout))
 }
 
-/// Connects to the node at an address, with a handshake. `to` is the expected node, if it is known.
+/// Connects to the node at `address` and runs the handshake. `to` is the expected node, if known.
 async fn connect(
-    party: &LocalIdentity,
+    identity: &LocalIdentity,
     kind: ConnectionKind,
     to: Option<NodeId>,
     address: SocketAddr,
 ) -> Result<(Socket, BytesMut), ExchangeError> {
     let socket = TcpStream::connect(address).await?;
     socket.set_nodelay(true)?;
-    let mut read = BytesMut::new();
-    let (socket, welcome) = handshake::dial(socket, &mut read, (kind, None), to, party).await?;
+    let mut buffer = BytesMut::new();
+    let (socket, welcome) = handshake::dial(socket, &mut buffer, (kind, None), to, identity).await?;
     if to.is_some_and(|to| to != NodeId::from_name(&welcome.node)) {
         return Err(ExchangeError::UnexpectedNode(welcome.node));
     }
-    Ok((socket, read))
+    Ok((socket, buffer))
 }
 
-/// Asks the nodes at all these addresses at the same time what they know about the cluster.
+/// Requests the cluster state from all these addresses concurrently.
 pub(super) fn query_nodes(
-    party: &LocalIdentity,
+    identity: &LocalIdentity,
     addresses: impl IntoIterator<Item = SocketAddr>,
 ) -> JoinSet<(SocketAddr, Result<ClusterState, ExchangeError>)> {
     let task = |address| {
-        let party = party.clone();
-        async move { (address, query_node(&party, address).await) }
+        let identity = identity.clone();
+        async move { (address, query_node(&identity, address).await) }
     };
     addresses.into_iter().map(task).collect()
 }
 
-async fn query_node(party: &LocalIdentity, address: SocketAddr) -> Result<ClusterState, ExchangeError> {
+async fn query_node(identity: &LocalIdentity, address: SocketAddr) -> Result<ClusterState, ExchangeError> {
     let request = MemberRequest::PushPull(Box::default());
-    let MemberResponse::State(knowledge) = exchange(party, None, address, &request).await?;
-    Ok(*knowledge)
+    let MemberResponse::State(state) = exchange(identity, None, address, &request).await?;
+    Ok(*state)
 }
 
-/// Passes the message of a proven node to the membership, and sends back the answer.
+/// Passes an authenticated node's request to the gossip task, and sends back the response.
 pub(crate) async fn serve(
     socket: &mut Socket,
-    read: &mut BytesMut,
+    buffer: &mut BytesMut,
     from: NodeId,
     messages: &MessageSender,
 ) -> Result<(), ExchangeError> {
-    let request = decode_member_request(&read_message(socket, read).await?)?;
-    let (answer, answered) = oneshot::channel();
-    messages
-        .try_send(MemberMessage::Request { from, request, responder: answer })
-        .map_err(|_| ExchangeError::Stopping)?;
-    let answer = answered.await.map_err(|_| ExchangeError::Stopping)?;
+    let request = decode_member_request(&read_message(socket, buffer).await?)?;
+    let (responder, receiver) = oneshot::channel();
+    messages.try_send(MemberMessage::Request { from, request, responder }).map_err(|_| ExchangeError::Stopping)?;
+    let response = receiver.await.map_err(|_| ExchangeError::Stopping)?;
     let mut out = BytesMut::new();
-    encode_member_response(&mut out, &answer);
+    encode_member_response(&mut out, &response);
     handshake::send(socket, &out).await?;
     Ok(socket.shutdown().await?)
 }
 
-/// Reads one message. The buffer grows only by the bytes that have arrived, up to the limit of a message.
-async fn read_message(socket: &mut Socket, read: &mut BytesMut) -> Result<Bytes, ExchangeError> {
+/// Reads one length-prefixed message. The buffer grows only as bytes arrive, so a large prefix allocates nothing.
+async fn read_message(socket: &mut Socket, buffer: &mut BytesMut) -> Result<Bytes, ExchangeError> {
     loop {
-        if let Some(head) = read.first_chunk() {
-            let found = u32::from_le_bytes(*head) as usize;
+        if let Some(prefix) = buffer.first_chunk() {
+            let found = u32::from_le_bytes(*prefix) as usize;
             if found > MAX_MESSAGE_BYTES {
                 return Err(DecodeError::TooLong { what: "message", found, max: MAX_MESSAGE_BYTES }.into());
             }
-            if 4 + found <= read.len() {
-                return Ok(read.split_to(4 + found).freeze().slice(4..));
+            if buffer.len() >= 4 + found {
+                return Ok(buffer.split_to(4 + found).freeze().slice(4..));
             }
         }
-        if socket.read_buf(read).await? == 0 {
+        if socket.read_buf(buffer).await? == 0 {
             return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
         }
     }
 }
 
-/// Packets that may wait for one connection.
+/// Capacity of each connection's send queue.
 const MAX_QUEUED_PACKETS: usize = 64;
 
-/// Longest time for a handshake, and for sending a packet.
+/// Timeout for the handshake, and for sending each packet.
 const SEND_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Time after which a connection is replaced. A dead connection is not noticed earlier.
+/// Connections are replaced after this time, which bounds how long a dead one goes unnoticed.
 const CONNECTION_LIFETIME: Duration = Duration::from_secs(30);
 
-/// The connections over which a node sends gossip.
+/// The outbound connections for gossip over TCP.
 pub(crate) struct TcpGossip {
     identity: LocalIdentity,
     connections: BTreeMap<SocketAddr, mpsc::Sender<Bytes>>,
 }
 
 impl TcpGossip {
-    pub(crate) fn new(party: LocalIdentity) -> TcpGossip {
-        TcpGossip { identity: party, connections: BTreeMap::new() }
+    pub(crate) fn new(identity: LocalIdentity) -> TcpGossip {
+        TcpGossip { identity, connections: BTreeMap::new() }
     }
 
-    /// Sends a packet to the node at this address. Must be called within a runtime.
+    /// Queues a packet for `to`, and connects if necessary. Must be called within a Tokio runtime.
     pub(crate) fn send(&mut self, to: SocketAddr, packet: Bytes) {
         self.connections.retain(|_, packets| !packets.is_closed());
         let packets = self.connections.entry(to).or_insert_with(|| {
-            let (packets, waiting) = mpsc::channel(MAX_QUEUED_PACKETS);
-            let party = self.identity.clone();
+            let (packets, receiver) = mpsc::channel(MAX_QUEUED_PACKETS);
+            let identity = self.identity.clone();
             tokio::spawn(async move {
-                if let Err(error) = send_packets(&party, to, waiting).await {
+                if let Err(error) = send_packets(&identity, to, receiver).await {
                     tracing::debug!(%to, %error, "gossip over TCP has failed");
                 }
             });
@@ -231,15 +229,15 @@ impl TcpGossip {
 }
 
 async fn send_packets(
-    party: &LocalIdentity,
+    identity: &LocalIdentity,
     to: SocketAddr,
     mut packets: mpsc::Receiver<Bytes>,
 ) -> Result<(), ExchangeError> {
-    let connecting = connect(party, ConnectionKind::Gossip, None, to);
+    let connecting = connect(identity, ConnectionKind::Gossip, None, to);
     let (mut socket, _) = timeout(SEND_TIMEOUT, connecting).await.unwrap_or(Err(ExchangeError::Timeout))?;
-    let end = Instant::now() + CONNECTION_LIFETIME;
+    let deadline = Instant::now() + CONNECTION_LIFETIME;
     let mut out = BytesMut::new();
-    while let Ok(Some(packet)) = timeout_at(end, packets.recv()).await {
+    while let Ok(Some(packet)) = timeout_at(deadline, packets.recv()).await {
         out.clear();
         out.put_u16_le(u16::try_from(packet.len()).expect("a packet is small"));
         out.put_slice(&packet);
@@ -248,26 +246,33 @@ async fn send_packets(
     Ok(())
 }
 
-/// Passes the packets of a proven node to the membership, until the connection ends.
-pub(super) async fn receive_gossip(mut socket: Socket, mut read: BytesMut, messages: &MessageSender) -> io::Result<()> {
+/// Passes an authenticated node's packets to the gossip task until the connection closes.
+pub(super) async fn receive_gossip(
+    mut socket: Socket,
+    mut buffer: BytesMut,
+    messages: &MessageSender,
+) -> io::Result<()> {
     loop {
-        while let Some(packet) = take_packet(&mut read)? {
+        while let Some(packet) = take_packet(&mut buffer)? {
             // The packet is dropped if the channel is full.
             let _ = messages.try_send(MemberMessage::Packet(packet));
         }
-        if timeout(2 * CONNECTION_LIFETIME, socket.read_buf(&mut read)).await?? == 0 {
+        if timeout(2 * CONNECTION_LIFETIME, socket.read_buf(&mut buffer)).await?? == 0 {
             return Ok(());
         }
     }
 }
 
-/// Removes the next packet from the buffer; `None` if it is not complete yet.
-fn take_packet(read: &mut BytesMut) -> io::Result<Option<Bytes>> {
-    let Some(length) = read.first_chunk().map(|length| usize::from(u16::from_le_bytes(*length))) else {
+/// Removes the next packet from the buffer. Returns `None` if it is incomplete.
+fn take_packet(buffer: &mut BytesMut) -> io::Result<Option<Bytes>> {
+    let Some(length) = buffer.first_chunk().map(|length| usize::from(u16::from_le_bytes(*length))) else {
         return Ok(None);
     };
-    if MAX_PACKET_BYTES < length {
+    if length > MAX_PACKET_BYTES {
         return Err(io::Error::new(io::ErrorKind::InvalidData, format!("a packet of {length} bytes")));
     }
-    Ok((2 + length <= read.len()).then(|| read.split_to(2 + length).freeze().slice(2..)))
+    if buffer.len() < 2 + length {
+        return Ok(None);
+    }
+    Ok(Some(buffer.split_to(2 + length).freeze().slice(2..)))
 }

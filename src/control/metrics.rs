@@ -1,4 +1,4 @@
-//! Exports the metrics of a node at `/metrics`.
+//! The node-level Prometheus metrics. Each worker's metrics are defined in [`sloop_runtime::metrics`].
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use tokio::time::interval;
 use super::recorder::Recorder;
 
 /// How often the free space of the data disk is measured.
-const DISK_PERIOD: Duration = Duration::from_secs(10);
+const DISK_POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 const ACCESS_DENIED: &str = "sloop_access_denied_total";
 const CERTIFICATE_EXPIRY: &str = "sloop_certificate_expiry_timestamp_seconds";
@@ -29,32 +29,32 @@ const LAST_RELOAD: &str = "sloop_config_last_reload_successful";
 const IO_BACKEND: &str = "sloop_io_backend_info";
 const CLOCK_OFFSET: &str = "sloop_clock_offset_seconds";
 
-/// The gauges of this file, with their help.
+/// Names and help texts of the gauges.
 const GAUGES: [(&str, &str); 15] = [
-    ("sloop_data_disk_size_bytes", "Size of the file system with the data directory."),
-    ("sloop_data_disk_free_bytes", "Free bytes on it that the node may use."),
-    ("sloop_data_disk_writable_bytes", "Free bytes on it beyond the reserve. At 0, the node rejects puts."),
-    ("sloop_store_corrupt", "1 if a part of the store is damaged, else 0."),
-    ("sloop_build_info", "Always 1; the labels name version and commit."),
+    ("sloop_data_disk_size_bytes", "Size of the file system that holds the data directory."),
+    ("sloop_data_disk_free_bytes", "Free space on the data disk that is available to the node."),
+    ("sloop_data_disk_writable_bytes", "Free space on the data disk beyond the reserve. At 0, the node rejects puts."),
+    ("sloop_store_corrupt", "1 if corruption has been detected in the store, otherwise 0."),
+    ("sloop_build_info", "Always 1; the labels give the version and commit."),
     (IO_BACKEND, "Always 1; the label names the I/O backend in use."),
     ("sloop_uptime_seconds", "Time since the node started."),
-    ("sloop_view_epoch", "Changes of layout, addresses and liveness that this node has seen."),
-    ("sloop_layout_number", "Number of the layout in force."),
-    ("sloop_layout_nodes", "Nodes in the layout in force."),
+    ("sloop_view_epoch", "Number of layout, address and liveness changes that this node has seen."),
+    ("sloop_layout_number", "Version of the active layout."),
+    ("sloop_layout_nodes", "Number of nodes in the active layout."),
     ("sloop_layout_change_step", "Step of the layout change in progress, 1 to 3; 0 if there is none."),
-    ("sloop_members", "Members as this node sees them."),
-    (CERTIFICATE_EXPIRY, "When the node's certificate, an intermediate or its CA expires, in seconds since 1970."),
-    (LAST_RELOAD, "0 if the last reload found an error in the configuration, else 1."),
+    ("sloop_members", "Number of members by liveness, as seen by this node."),
+    (CERTIFICATE_EXPIRY, "Earliest expiry in the node's certificate chain, in seconds since the Unix epoch."),
+    (LAST_RELOAD, "0 if the last configuration reload failed, otherwise 1."),
     (CLOCK_OFFSET, "How far the peer's clock is ahead of this node's."),
 ];
 
-/// The counters of this file, with their help.
+/// Names and help texts of the counters.
 const COUNTERS: [(&str, &str); 6] = [
-    ("sloop_member_rollbacks_total", "Times that a member was found to start from an old disk image."),
+    ("sloop_member_rollbacks_total", "Number of times that a member was detected starting from an old disk image."),
     ("sloop_scrubbed_bytes_total", "Bytes of the store that scrubs have read."),
-    ("sloop_handshakes_total", "Handshakes of the binary protocol."),
-    (ACCESS_DENIED, "Requests and connections refused for want of a right."),
-    ("sloop_log_lines_lost_total", "Log lines that standard error did not take."),
+    ("sloop_handshakes_total", "Binary protocol handshakes."),
+    (ACCESS_DENIED, "Requests and connections denied by the ACL."),
+    ("sloop_log_lines_lost_total", "Log lines dropped because they could not be written to standard error."),
     ("sloop_gossip_packets_total", "Gossip packets received."),
 ];
 
@@ -65,24 +65,24 @@ pub struct Metrics {
     disk_size: Gauge,
     disk_free: Gauge,
     disk_writable: Gauge,
-    store_damaged: Gauge,
+    store_corrupt: Gauge,
     scrubbed_bytes: Counter,
     uptime_seconds: Gauge,
     handshakes_accepted: Counter,
-    handshakes_refused: Counter,
+    handshakes_rejected: Counter,
     view_epoch: Gauge,
     layout_number: Gauge,
     layout_nodes: Gauge,
     change_step: Gauge,
     members: [Gauge; 3],
-    packets: [Counter; PACKETS.len()],
+    packets: [Counter; PACKET_OUTCOMES.len()],
     pub log_lines_lost: Counter,
     pub(crate) member_rollbacks: Counter,
     last_reload: Gauge,
 }
 
-/// What becomes of gossip packets, with the label of each outcome.
-const PACKETS: [(Result<(), DropReason>, &str); 5] = [
+/// The outcomes of receiving a gossip packet, and their labels.
+const PACKET_OUTCOMES: [(Result<(), DropReason>, &str); 5] = [
     (Ok(()), "accepted"),
     (Err(DropReason::Malformed), "malformed"),
     (Err(DropReason::Format), "format"),
@@ -91,14 +91,18 @@ const PACKETS: [(Result<(), DropReason>, &str); 5] = [
 ];
 
 impl Metrics {
-    /// Creates a recorder, with all descriptions. `commit` is the revision that the binary was built from.
+    /// Creates the recorder and registers the node-level metrics. `commit` is the revision of the build.
     pub fn new(commit: &'static str) -> Metrics {
         let recorder = Arc::new(Recorder::new());
         let process = Collector::default();
         with_local_recorder(&*Arc::clone(&recorder), || {
             process.describe();
-            GAUGES.iter().for_each(|&(name, help)| metrics::describe_gauge!(name, help));
-            COUNTERS.iter().for_each(|&(name, help)| metrics::describe_counter!(name, help));
+            for (name, help) in GAUGES {
+                metrics::describe_gauge!(name, help);
+            }
+            for (name, help) in COUNTERS {
+                metrics::describe_counter!(name, help);
+            }
             gauge!("sloop_build_info", "version" => env!("CARGO_PKG_VERSION"), "commit" => commit).set(1);
             let last_reload = gauge!(LAST_RELOAD);
             last_reload.set(1);
@@ -109,17 +113,18 @@ impl Metrics {
                 disk_size: gauge!("sloop_data_disk_size_bytes"),
                 disk_free: gauge!("sloop_data_disk_free_bytes"),
                 disk_writable: gauge!("sloop_data_disk_writable_bytes"),
-                store_damaged: gauge!("sloop_store_corrupt"),
+                store_corrupt: gauge!("sloop_store_corrupt"),
                 scrubbed_bytes: counter!("sloop_scrubbed_bytes_total"),
                 uptime_seconds: gauge!("sloop_uptime_seconds"),
                 handshakes_accepted: handshakes("accepted"),
-                handshakes_refused: handshakes("refused"),
+                handshakes_rejected: handshakes("refused"),
                 view_epoch: gauge!("sloop_view_epoch"),
                 layout_number: gauge!("sloop_layout_number"),
                 layout_nodes: gauge!("sloop_layout_nodes"),
                 change_step: gauge!("sloop_layout_change_step"),
                 members: ["up", "suspect", "down"].map(|liveness| gauge!("sloop_members", "liveness" => liveness)),
-                packets: PACKETS.map(|(_, outcome)| counter!("sloop_gossip_packets_total", "outcome" => outcome)),
+                packets: PACKET_OUTCOMES
+                    .map(|(_, outcome)| counter!("sloop_gossip_packets_total", "outcome" => outcome)),
                 log_lines_lost: counter!("sloop_log_lines_lost_total"),
                 member_rollbacks: counter!("sloop_member_rollbacks_total"),
                 last_reload,
@@ -127,13 +132,13 @@ impl Metrics {
         })
     }
 
-    /// Counts a connection to the binary port whose handshake has succeeded or failed.
+    /// Counts a successful or failed handshake on the binary port.
     pub(crate) fn record_handshake(&self, accepted: bool) {
-        let outcome = if accepted { &self.handshakes_accepted } else { &self.handshakes_refused };
+        let outcome = if accepted { &self.handshakes_accepted } else { &self.handshakes_rejected };
         outcome.increment(1);
     }
 
-    /// Creates the counter of requests that were refused because of this token.
+    /// Registers the counter of requests that the ACL has denied for a token.
     pub fn access_denied_counter(&self, token: &str) -> Counter {
         with_local_recorder(&*self.recorder, || counter!(ACCESS_DENIED, "token" => token.to_owned()))
     }
@@ -144,11 +149,11 @@ impl Metrics {
     }
 
     pub(crate) fn record_gossip_packet(&self, outcome: Result<(), DropReason>) {
-        let at = PACKETS.iter().position(|(one, _)| *one == outcome).expect("every outcome has a label");
-        self.packets[at].increment(1);
+        let i = PACKET_OUTCOMES.iter().position(|(known, _)| *known == outcome).expect("every outcome has a label");
+        self.packets[i].increment(1);
     }
 
-    /// Sets whether the last reload was applied.
+    /// Records whether the last configuration reload succeeded.
     pub fn record_reload(&self, is_applied: bool) {
         self.last_reload.set(f64::from(u8::from(is_applied)));
     }
@@ -158,7 +163,7 @@ impl Metrics {
         with_local_recorder(&*self.recorder, || gauge!(IO_BACKEND, "backend" => backend.to_string())).set(1);
     }
 
-    /// Sets when the node's certificate expires, in seconds since 1970.
+    /// Sets when the node's certificate expires, in seconds since the Unix epoch.
     #[expect(clippy::cast_precision_loss, reason = "a gauge; exact up to 2^53")]
     pub fn set_certificate_expiry(&self, expires_at: u64) {
         with_local_recorder(&*self.recorder, || gauge!(CERTIFICATE_EXPIRY)).set(expires_at as f64);
@@ -171,7 +176,7 @@ impl Metrics {
         gauge.set(offset as f64 / 1_000.0);
     }
 
-    /// Sets the metrics of the cluster.
+    /// Updates the layout and membership gauges.
     #[expect(clippy::cast_precision_loss, reason = "gauges; exact up to 2^53")]
     pub(crate) fn record_view(&self, view: &View) {
         self.view_epoch.set(view.epoch as f64);
@@ -182,7 +187,7 @@ impl Metrics {
             ChangeStep::Transfer => 2.0,
             ChangeStep::Read => 3.0,
         }));
-        // The offset of a clock is unknown while its member is down, so it is reset.
+        // A member's clock offset is unknown while it is down.
         for member in view.members.iter().filter(|member| member.liveness == Liveness::Down) {
             self.set_clock_offset(&member.name, 0);
         }
@@ -191,28 +196,28 @@ impl Metrics {
         }
     }
 
-    /// Shows what is known of the LSM tree, until the runtime ends.
+    /// Keeps the store's health metrics up to date. Never returns.
     pub async fn watch_store(&self, mut store: watch::Receiver<StoreHealth>) {
         loop {
-            let (is_damaged, scrubbed) = {
+            let (is_corrupt, scrubbed) = {
                 let health = store.borrow_and_update();
                 (health.is_corrupt, health.scrubbed_bytes)
             };
-            self.store_damaged.set(f64::from(u8::from(is_damaged)));
+            self.store_corrupt.set(f64::from(u8::from(is_corrupt)));
             self.scrubbed_bytes.absolute(scrubbed);
             if store.changed().await.is_err() {
-                // The node stops.
+                // The node is shutting down.
                 return std::future::pending().await;
             }
         }
     }
 
-    /// Creates the metrics of one core.
+    /// Registers the metrics of one worker.
     pub fn worker(&self, core: CoreId) -> WorkerMetrics {
         WorkerMetrics::new(Arc::clone(&self.recorder) as _, core)
     }
 
-    /// Returns the text for Prometheus.
+    /// Renders all metrics in the Prometheus text format.
     pub(crate) fn render(&self, uptime_ms: u64) -> String {
         #[expect(clippy::cast_precision_loss, reason = "a gauge; exact for 285,000 years")]
         self.uptime_seconds.set(uptime_ms as f64 / 1_000.0);
@@ -220,19 +225,19 @@ impl Metrics {
         self.recorder.render()
     }
 
-    /// Measures the data disk until the runtime ends. `statvfs` runs on another thread, so `/metrics` still works if
-    /// the disk hangs.
+    /// Keeps the data disk's metrics up to date. Never returns. `statvfs` runs on a blocking thread, so `/metrics`
+    /// still works if the disk hangs.
     #[expect(clippy::cast_precision_loss, reason = "gauges; exact up to 8 PiB")]
     pub async fn watch_disk(&self, data_dir: PathBuf, space: Arc<DiskSpace>) {
-        let mut period = interval(DISK_PERIOD);
+        let mut period = interval(DISK_POLL_INTERVAL);
         loop {
             period.tick().await;
             self.disk_writable.set(space.headroom() as f64);
             let path = data_dir.clone();
-            let found = spawn_blocking(move || statvfs(&path)).await.expect("a panic ends the process");
-            if let Ok(found) = found {
-                self.disk_size.set((found.f_blocks * found.f_frsize) as f64);
-                self.disk_free.set((found.f_bavail * found.f_frsize) as f64);
+            let stats = spawn_blocking(move || statvfs(&path)).await.expect("a panic aborts the process");
+            if let Ok(stats) = stats {
+                self.disk_size.set((stats.f_blocks * stats.f_frsize) as f64);
+                self.disk_free.set((stats.f_bavail * stats.f_frsize) as f64);
             }
         }
     }
@@ -247,20 +252,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_metric_stands_in_the_text_with_its_help_and_bounded_labels() {
+    fn metrics_are_rendered_with_help_and_labels() {
         let metrics = Metrics::new("test");
-        let core = metrics.worker(CoreId(3));
+        let worker = metrics.worker(CoreId(3));
         let siblings = OperationKind::of(&Request::Siblings(Key::new("a").unwrap()));
-        core.record_operation(
+        worker.record_operation(
             siblings,
             DeadlineClass::of(Duration::ZERO),
             &Err(ServerError::DiskFull),
             Duration::from_millis(1),
         );
-        core.wal_batch_records.record(5.0);
-        core.wal_sync_seconds.record(Duration::from_micros(100));
-        core.peer("node-b").requests_not_sent.increment(2);
-        core.peer("node-b").requests_not_sent.increment(1);
+        worker.wal_batch_records.record(5.0);
+        worker.wal_sync_seconds.record(Duration::from_micros(100));
+        worker.peer("node-b").requests_not_sent.increment(2);
+        worker.peer("node-b").requests_not_sent.increment(1);
 
         let text = metrics.render(1_500);
 
@@ -284,77 +289,74 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_data_disk_is_measured_at_once() {
+    async fn data_disk_is_measured_immediately() {
         let metrics = Metrics::new("test");
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         // An empty tmpfs has no used blocks.
-        std::fs::write(folder.path().join("data"), "x").unwrap();
-        let watching = metrics.watch_disk(folder.path().to_owned(), Arc::default());
-        let value = |name: &str| {
-            let text = metrics.render(0);
-            let line = text.lines().find(|line| line.starts_with(name)).unwrap();
-            line[name.len()..].trim().parse::<f64>().unwrap()
-        };
+        std::fs::write(dir.path().join("data"), "x").unwrap();
+        let watching = metrics.watch_disk(dir.path().to_owned(), Arc::default());
+        let value = |name: &str| sloop_admin::metrics::Metrics::new(metrics.render(0)).get(name).unwrap();
         let measured = async {
             while value("sloop_data_disk_size_bytes") == 0.0 {
                 tokio::task::yield_now().await;
             }
         };
         tokio::select! {
-            () = watching => unreachable!("it goes on for ever"),
-            measured = tokio::time::timeout(Duration::from_secs(10), measured) => measured.unwrap(),
-        }
+        () = watching => unreachable!("it never returns"),
+                measured = tokio::time::timeout(Duration::from_secs(10), measured) => measured.unwrap(),
+            }
         assert!((0.0..value("sloop_data_disk_size_bytes")).contains(&value("sloop_data_disk_free_bytes")));
     }
 
-    /// The words of a text that are names of metrics.
+    /// Returns the metric names that occur in a text.
     fn metric_names(text: &str) -> impl Iterator<Item = &str> {
         let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
         words.filter(|word| word.starts_with("sloop_") || word.starts_with("process_"))
     }
 
+    /// Renders every metric, including those that are registered on first use.
+    fn render_all() -> String {
+        let metrics = Metrics::new("test");
+        let _peer = metrics.worker(CoreId(0)).peer("node-b");
+        metrics.set_clock_offset("node-b", 0);
+        metrics.set_certificate_expiry(0);
+        metrics.set_io_backend(IoBackend::Blocking);
+        metrics.render(0)
+    }
+
     #[test]
-    fn dashboards_and_alerts_name_only_metrics_that_there_are() {
+    fn dashboards_and_alerts_use_existing_metrics() {
         let texts = [
             include_str!("../../docs/monitoring/alerts.yml"),
             include_str!("../../docs/monitoring/grafana.json"),
             include_str!("dashboard/queries.js"),
         ];
-        let metrics = Metrics::new("test");
-        let _peer = metrics.worker(CoreId(0)).peer("node-b");
-        metrics.set_clock_offset("node-b", 0);
-        metrics.set_certificate_expiry(0);
-        metrics.set_io_backend(IoBackend::Blocking);
-        let exported = metrics.render(0);
+        let exported = render_all();
         for name in texts.into_iter().flat_map(metric_names).chain(super::super::timeseries::dashboard_metrics()) {
-            let bare = ["_bucket", "_sum", "_count"].iter().find_map(|end| name.strip_suffix(end)).unwrap_or(name);
-            assert!(exported.contains(&format!("# TYPE {bare} ")), "there is no metric {name}");
+            let base_name =
+                ["_bucket", "_sum", "_count"].iter().find_map(|suffix| name.strip_suffix(suffix)).unwrap_or(name);
+            assert!(exported.contains(&format!("# TYPE {base_name} ")), "there is no metric {name}");
         }
     }
 
     #[test]
-    fn every_alert_is_explained_and_was_seen_to_fire_and_to_be_silent() {
+    fn every_alert_is_documented_and_tested() {
         let alerts = include_str!("../../docs/monitoring/alerts.yml");
         let tests = include_str!("../../docs/monitoring/alerts.test.yml");
         for name in alerts.lines().filter_map(|line| line.trim().strip_prefix("- alert: ")) {
             assert!(include_str!("../../docs/OPERATING.md").contains(&format!("| `{name}` |")), "{name}");
-            assert!(tests.contains(&format!("alertname=\"{name}\"")), "{name} was not seen to fire");
+            assert!(tests.contains(&format!("alertname=\"{name}\"")), "no test makes {name} fire");
         }
         let healthy = tests.split("\n  - ").nth(1).expect("the first test is that of a healthy cluster");
         for name in metric_names(alerts) {
-            assert!(healthy.contains(&format!("'{name}{{")), "a healthy cluster has {name}, too");
+            assert!(healthy.contains(&format!("'{name}{{")), "the healthy cluster lacks {name}");
         }
     }
 
     #[test]
-    fn the_table_of_the_documents_names_every_metric() {
+    fn every_metric_is_documented() {
         let documented = include_str!("../../docs/METRICS.md");
-        let metrics = Metrics::new("test");
-        let _peer = metrics.worker(CoreId(0)).peer("node-b");
-        metrics.set_clock_offset("node-b", 0);
-        metrics.set_certificate_expiry(0);
-        metrics.set_io_backend(IoBackend::Blocking);
-        for line in metrics.render(0).lines().filter(|line| line.starts_with("# TYPE")) {
+        for line in render_all().lines().filter(|line| line.starts_with("# TYPE")) {
             let name = line.split(' ').nth(2).unwrap();
             assert!(documented.contains(&format!("`{name}`")), "{name} is not in docs/METRICS.md");
         }

@@ -1,4 +1,4 @@
-//! Everything that the control thread needs of its node.
+//! The handles through which the control thread reaches the rest of the node.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -22,11 +22,11 @@ use super::member_rpc::{CommandSender, MessageSender};
 use super::metrics::Metrics;
 use super::timeseries::TimeSeries;
 
-/// The parts of a node that the HTTP API and the acceptor use. They are set once, at the start.
+/// The state that the HTTP API and the acceptor share. It is built once, at startup.
 #[derive(Clone)]
 pub struct NodeContext {
     pub name: Arc<str>,
-    /// Further host names that the HTTP API accepts in requests.
+    /// Additional names that the HTTP API accepts in the `Host` header.
     pub hosts: Arc<[String]>,
     pub cluster: ClusterId,
     pub ring: Ring,
@@ -34,73 +34,73 @@ pub struct NodeContext {
     /// Address of the binary protocol.
     pub listen: SocketAddr,
     pub workers: WorkerHandle,
-    /// The clock of the cores.
+    /// The workers' clock.
     pub clock: Clock,
-    /// Whether the cores are responsive.
+    /// The liveness and health that the workers report.
     pub heartbeats: Arc<Heartbeats>,
-    /// How far the start or the stop has come; `None` in between.
+    /// The current startup or shutdown phase; `None` while the node is serving normally.
     pub phase: watch::Receiver<Option<Phase>>,
     pub metrics: Arc<Metrics>,
-    /// The tokens of clients, from the current configuration.
+    /// Checks client tokens against the current configuration.
     pub authenticator: watch::Receiver<Authenticator>,
     pub identity: LocalIdentity,
     pub messages: MessageSender,
     pub admin_commands: CommandSender,
-    /// Most bytes per second that the node copies when it gains partitions.
+    /// The `background_rate` setting, in bytes per second.
     pub background_rate: u64,
     /// The `memory` setting, in bytes.
     pub memory: u64,
-    /// The cluster, as this node sees it now.
+    /// The cluster as this node currently sees it.
     pub snapshot: watch::Receiver<ClusterSnapshot>,
     pub time_series: watch::Receiver<TimeSeries>,
-    /// Starts experiments, if the node may start any.
+    /// `None` if experiments are disabled.
     pub experiments: Option<ExperimentLauncher>,
     pub status: StatusFn,
-    /// What is known of the LSM tree.
+    /// The corruption and scrub status of the LSM tree.
     pub store_health: watch::Receiver<StoreHealth>,
-    /// Where scrubs of the LSM tree are ordered.
+    /// Sends commands, such as starting a scrub, to the maintenance thread.
     pub maintenance: flume::Sender<MaintenanceCommand>,
     pub build_merkle_tree: MerkleTreeFn,
 }
 
-/// Why a node is not ready while it starts or stops.
+/// A phase of startup or shutdown, during which the node is not ready.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Phase {
     #[error("starting: the node looks for its cluster. Its log names the nodes that it waits for")]
     Joining,
     #[error("starting: the node recovers its data")]
     Recovering,
-    /// The node has its data, but no view of the cluster.
+    /// The node has recovered its data, but has no view of the cluster yet.
     #[error("starting: the node connects to the other nodes")]
     Connecting,
-    /// The first layout names nodes that have not started yet.
+    /// The first layout includes nodes that have not started yet.
     #[error("starting: the new cluster waits for all nodes in join. The log names those that are missing")]
     Bootstrapping,
     /// The node still serves, so that load balancers have time to notice that it is not ready.
     #[error("the node is stopping, and serves only until its drain period ends")]
     Draining,
-    /// The node finishes the requests in flight.
+    /// The node is finishing the requests in flight.
     #[error("the node is stopping")]
     Stopping,
 }
 
 impl NodeContext {
-    /// Waits until the start is complete, so that clients may send requests.
+    /// Waits until startup has finished and clients may send requests.
     pub(crate) async fn wait_until_serving(&self) {
         let has_started = |phase: &Option<Phase>| matches!(phase, None | Some(Phase::Draining | Phase::Stopping));
-        // An error means that the process is ending, and the cores reject all requests.
+        // An error means that the process is exiting, and the workers reject all requests anyway.
         let _ = self.phase.clone().wait_for(has_started).await;
     }
 }
 
-/// Returns how much data the node holds. This reads the LSM tree, and may take a while.
+/// Returns the node's data statistics. It reads the LSM tree and may block.
 pub(crate) type StatusFn = Arc<dyn Fn() -> NodeStatus + Send + Sync>;
 
-/// Builds the Merkle tree of a range from the LSM tree, on its own thread. Run a checkpoint before.
+/// Builds the Merkle tree of a token range from the LSM tree, on another thread. Run a checkpoint first.
 pub(crate) type MerkleTreeFn = Arc<dyn Fn(TokenRange) -> flume::Receiver<Result<MerkleSnapshot, String>> + Send + Sync>;
 
-/// Prepares a process that does this to these nodes, and prints its result as JSON. It uses the token of the request
-/// that has started the experiment, if there is one.
+/// Builds the command that runs an experiment against these nodes and prints its result as JSON. The last argument is
+/// the token of the request that started the experiment, if any.
 pub type ExperimentLauncher = Arc<dyn Fn(&Experiment, &[SocketAddr], Option<&[u8]>) -> Command + Send + Sync>;
 
 /// An experiment that a node can start.
@@ -108,29 +108,29 @@ pub type ExperimentLauncher = Arc<dyn Fn(&Experiment, &[SocketAddr], Option<&[u8
 pub enum Experiment {
     /// `sloop bench`.
     Bench(BenchRequest),
-    /// `sloop lab run`, with the name of the job.
+    /// `sloop lab run`, with the name of a built-in experiment.
     Lab(String),
 }
 
 pub(super) const MAX_RATE: u32 = 20_000;
 pub(super) const MAX_SECONDS: u32 = 600;
 
-/// The parameters of an experiment.
+/// The parameters of a load test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct BenchRequest {
-    /// What the clients do.
+    /// The mix of operations.
     pub workload: Workload,
-    /// Requests a second.
+    /// Requests per second.
     #[cfg_attr(test, schemars(range(min = 1, max = MAX_RATE)))]
     pub rate: u32,
-    /// How long the load lasts.
+    /// Duration of the test.
     #[cfg_attr(test, schemars(range(min = 1, max = MAX_SECONDS)))]
     pub seconds: u32,
 }
 
-/// a: half reads and half writes. b: 95 % reads. get: reads only. put: writes only.
+/// `a`: 50% reads (YCSB A). `b`: 95% reads (YCSB B). `get`: reads only. `put`: writes only.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]

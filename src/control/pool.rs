@@ -1,4 +1,4 @@
-//! The connections that the control thread serves on one port (docs/LIMITS.md).
+//! Connection limits and fairness for one port of the control thread (docs/LIMITS.md).
 //!
 //! A full pool evicts an old, idle connection instead of rejecting the new one, so that stalled connections cannot
 //! keep out health checks or clients. The pool also divides the thread's CPU time between tenants.
@@ -39,7 +39,7 @@ const TIME_SLICE: Duration = Duration::from_micros(100);
 /// The limits of one port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PoolLimits {
-    /// File descriptors for all connections, including those that have moved to a core.
+    /// File descriptors for all connections, including those that have been handed to a worker.
     pub(crate) descriptors: usize,
     /// Maximum number of unauthenticated connections.
     pub(crate) unauthenticated: usize,
@@ -49,7 +49,7 @@ pub struct PoolLimits {
     pub(crate) grace: Duration,
 }
 
-/// How far an unauthenticated connection has come.
+/// The progress of an unauthenticated connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Stage {
     /// Its first message is incomplete, or it was rejected. It has no buffers.
@@ -64,7 +64,7 @@ pub(crate) enum Stage {
     LargeHead,
 }
 
-/// The connections that share a time slice, and that evict each other.
+/// A group of connections that share a time slice and can evict each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Class {
     Unauthenticated(Stage),
@@ -95,7 +95,7 @@ struct Entry {
     task: Option<AbortHandle>,
 }
 
-/// A connection's membership in the pool, which ends when this is dropped.
+/// A connection's entry in the pool. Dropping it removes the entry.
 pub(crate) struct Ticket {
     pool: Pool,
     id: u64,
@@ -117,16 +117,16 @@ impl Pool {
         Pool(Arc::new(state.into()))
     }
 
-    /// Waits until there is room for another connection, and returns whether one was evicted for it. `on_cores` returns
-    /// the number of the port's connections that have moved to a core. New clients wait in the backlog meanwhile.
-    pub(crate) async fn wait_for_capacity(&self, on_cores: impl Fn() -> usize) -> bool {
+    /// Waits until there is room for another connection, and returns whether one was evicted for it. `on_workers`
+    /// counts the port's connections that have been handed to a worker. New clients wait in the backlog meanwhile.
+    pub(crate) async fn wait_for_capacity(&self, on_workers: impl Fn() -> usize) -> bool {
         let has_evicted = loop {
-            if let Some(has_evicted) = self.lock().try_free_capacity(on_cores()) {
+            if let Some(has_evicted) = self.lock().try_free_capacity(on_workers()) {
                 break has_evicted;
             }
             sleep(FULL_POLL_PERIOD).await;
         };
-        // An evicted connection has to close its socket.
+        // Yield, so that an evicted task closes its socket and open connections make progress.
         if has_evicted || self.lock().next_id.is_multiple_of(ACCEPT_BATCH) {
             yield_now().await;
         }
@@ -141,7 +141,8 @@ impl Pool {
         let id = {
             let mut state = self.lock();
             state.next_id += 1;
-            let (id, class) = (state.next_id, Class::Unauthenticated(Stage::Waiting));
+            let id = state.next_id;
+            let class = Class::Unauthenticated(Stage::Waiting);
             state.insert(id, Entry { class, since: Instant::now(), requests: 0, task: None });
             id
         };
@@ -179,7 +180,7 @@ impl PoolState {
         Some(entry)
     }
 
-    /// Changes a connection, unless it has been evicted.
+    /// Updates a connection's entry, unless it has been evicted.
     fn update(&mut self, id: u64, change: impl FnOnce(&mut Entry)) {
         if let Some(mut entry) = self.remove(id) {
             change(&mut entry);
@@ -192,10 +193,10 @@ impl PoolState {
         self.evictable.get(&class).map_or(0, BTreeSet::len)
     }
 
-    /// Evicts the oldest evictable connection of a class if it has reached `age_min`, and returns whether it did.
-    fn evict(&mut self, class: Class, age_min: Duration) -> bool {
+    /// Evicts the oldest evictable connection of a class if it has reached `min_age`, and returns whether it did.
+    fn evict(&mut self, class: Class, min_age: Duration) -> bool {
         let Some(&(since, id)) = self.evictable.get(&class).and_then(BTreeSet::first) else { return false };
-        if since.elapsed() < age_min {
+        if since.elapsed() < min_age {
             return false;
         }
         tracing::debug!(?class, "closed the oldest idle connection to make room for a new one");
@@ -206,11 +207,11 @@ impl PoolState {
     }
 
     /// Returns whether a connection was evicted to make room, or `None` if there is no room yet.
-    fn try_free_capacity(&mut self, on_cores: usize) -> Option<bool> {
+    fn try_free_capacity(&mut self, on_workers: usize) -> Option<bool> {
         let classes = [Stage::LargeHead, Stage::Buffered, Stage::Handshaking, Stage::Queued, Stage::Waiting]
             .map(Class::Unauthenticated);
         let count: usize = classes.iter().map(|class| self.count(*class)).sum();
-        let has_descriptor = self.entries.len() + on_cores < self.limits.descriptors;
+        let has_descriptor = self.entries.len() + on_workers < self.limits.descriptors;
         if count == 0 || (count < self.limits.unauthenticated && has_descriptor) {
             return Some(false);
         }
@@ -220,21 +221,21 @@ impl PoolState {
             // These are not stalled: they wait for the node.
             return None;
         }
-        let mut age_min = EVICTION_INTERVAL * u32::try_from(count).unwrap_or(u32::MAX);
+        let mut min_age = EVICTION_INTERVAL * u32::try_from(count).unwrap_or(u32::MAX);
         if largest != Class::Unauthenticated(Stage::Waiting) {
-            age_min = age_min.max(self.limits.grace);
+            min_age = min_age.max(self.limits.grace);
         }
-        self.evict(largest, age_min).then_some(true)
+        self.evict(largest, min_age).then_some(true)
     }
 
     /// Evicts an idle connection of the tenant with the most connections, if that has at least as many as `tenant`.
     fn evict_for(&mut self, tenant: Tenant) -> bool {
         let candidates = self.evictable.iter().filter_map(|(class, idle)| match class {
-            Class::Authenticated(holder) if !idle.is_empty() => Some((self.authenticated.usage(*holder), *class)),
+            Class::Authenticated(other) if !idle.is_empty() => Some((self.authenticated.usage(*other), *class)),
             _ => None,
         });
         match candidates.max() {
-            Some((held, class)) if held >= self.authenticated.usage(tenant) => self.evict(class, Duration::ZERO),
+            Some((usage, class)) if usage >= self.authenticated.usage(tenant) => self.evict(class, Duration::ZERO),
             _ => false,
         }
     }
@@ -255,19 +256,20 @@ impl Ticket {
     /// Moves an unauthenticated connection to another stage, and evicts the oldest one there if the stage is full. A
     /// connection that has buffers keeps them, so it never returns to an earlier stage. Returns true on an eviction.
     pub(crate) fn set_stage(&self, stage: Stage) -> bool {
-        let (mut state, class) = (self.pool.lock(), Class::Unauthenticated(stage));
+        let mut state = self.pool.lock();
+        let class = Class::Unauthenticated(stage);
         let Some(&Entry { class: Class::Unauthenticated(current), .. }) = state.entries.get(&self.id) else {
             return false;
         };
         if current >= Stage::Buffered && current >= stage {
             return false;
         }
-        let count_max = match stage {
+        let max_count = match stage {
             Stage::Waiting | Stage::Queued | Stage::Handshaking => usize::MAX,
             Stage::Buffered => MAX_BUFFERED,
             Stage::LargeHead => MAX_LARGE_HEAD,
         };
-        let has_evicted = state.count(class) >= count_max && state.evict(class, Duration::ZERO);
+        let has_evicted = state.count(class) >= max_count && state.evict(class, Duration::ZERO);
         state.update(self.id, |entry| entry.class = class);
         has_evicted
     }
@@ -295,7 +297,7 @@ impl Ticket {
     /// Charges the connection to a tenant from now on.
     ///
     /// # Errors
-    /// [`Failure::TooManyConnections`] if the tenant has used up its share, and no idle connection can make room.
+    /// [`ServerError::TooManyConnections`] if the tenant has used up its share and no idle connection can be evicted.
     pub(crate) fn authenticate(&self, tenant: Tenant) -> Result<(), ServerError> {
         let mut state = self.pool.lock();
         if state.tenant(self.id) == tenant {
@@ -404,17 +406,17 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_flood_of_silent_connections_does_not_evict_a_handshake() {
+    async fn idle_flood_does_not_evict_handshakes() {
         let pool = pool(4, 0);
         let handshake = connect(&pool);
         handshake.set_stage(Stage::Handshaking);
-        let mut silent = vec![];
+        let mut idle = vec![];
         for _ in 0..10 {
             pool.wait_for_capacity(|| 0).await;
-            silent.push(connect(&pool));
+            idle.push(connect(&pool));
         }
         assert!(is_open(&handshake));
-        assert_eq!(silent.iter().position(|ticket| is_open(ticket)), Some(7), "the newest three remain");
+        assert_eq!(idle.iter().position(|ticket| is_open(ticket)), Some(7), "the newest three remain");
     }
 
     #[tokio::test]
@@ -434,8 +436,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_tenant_at_its_limit_replaces_only_idle_connections_of_tenants_that_have_as_many() {
-        let (pool, greedy, modest) = (pool(100, 16), Tenant::named("greedy"), Tenant::named("modest"));
+    async fn full_tenant_evicts_only_from_larger_tenants() {
+        let pool = pool(100, 16);
+        let greedy = Tenant::named("greedy");
+        let modest = Tenant::named("modest");
         let mut requests = vec![];
         let busy: Vec<Arc<Ticket>> = (0..14).map(|_| connect(&pool)).collect();
         for ticket in &busy {
@@ -452,9 +456,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn queued_handshakes_delay_neither_accepting_nor_a_plaintext_connection() {
+    async fn queued_handshakes_do_not_delay_plaintext() {
         const HANDSHAKES: usize = 200;
-        let (pool, (done, order)) = (pool(1_000, 0), flume::unbounded());
+        let pool = pool(1_000, 0);
+        let (done, order) = flume::unbounded();
         for is_tls in [true; HANDSHAKES].into_iter().chain([false]) {
             let done = done.clone();
             pool.wait_for_capacity(|| 0).await;
@@ -475,7 +480,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_full_pool_does_not_evict_queued_handshakes() {
+    async fn full_pool_does_not_evict_queued_handshakes() {
         let pool = pool(1, 0);
         let queued = connect(&pool);
         queued.set_stage(Stage::Queued);
@@ -487,8 +492,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_tenant_with_many_ready_tasks_does_not_run_them_all_before_another_tenant() {
-        let (pool, (done, order)) = (pool(100, 100), flume::unbounded());
+    async fn busy_tenant_does_not_starve_others() {
+        let pool = pool(100, 100);
+        let (done, order) = flume::unbounded();
         for name in ["greedy"; 50].into_iter().chain(["modest"]) {
             let done = done.clone();
             pool.spawn(|ticket| {

@@ -15,7 +15,7 @@ use sloop_wire::types::{CoreId, NodeId};
 
 use super::node::{NodeContext, Phase};
 
-/// Something that keeps a node from serving, or that impairs it.
+/// A condition that makes a node unready or degrades it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Problem {
     #[error(transparent)]
@@ -84,7 +84,7 @@ impl Problem {
         }
     }
 
-    /// Whether the problem makes the node unready.
+    /// Returns whether the problem makes the node unready.
     pub(crate) fn is_blocking(&self) -> bool {
         !matches!(self, Problem::LinkConnecting(_) | Problem::LinkDisconnected(_) | Problem::LinkStalled(_))
     }
@@ -111,19 +111,19 @@ pub(crate) fn problems(node: &NodeContext) -> Vec<Problem> {
     if tls.is_required && tls.server.as_ref().is_some_and(|identity| identity.problem().is_some()) {
         problems.push(Problem::CertificateInvalid);
     }
-    let members = node.snapshot.borrow();
-    if members.members.get(node.identity.node).is_some_and(MemberRecord::is_removed) {
+    let snapshot = node.snapshot.borrow();
+    if snapshot.members.get(node.identity.node).is_some_and(MemberRecord::is_removed) {
         problems.push(Problem::Removed);
     }
-    if let Some(view) = &members.view {
+    if let Some(view) = &snapshot.view {
         problems.extend(no_quorum(node, view));
         problems.extend(peers(view).filter(|peer| view.is_up(peer.node)).filter_map(|peer| link_problem(node, peer)));
     }
     problems
 }
 
-/// Whether every link has been tested or has failed, and gossip agrees with the working ones. Before that, a node that
-/// has just started would fail requests for lack of a quorum.
+/// Returns whether every link has either been verified or has failed, and gossip agrees. Until then, a node that has
+/// just started would fail requests for lack of a quorum.
 pub fn are_links_settled(node: &NodeContext) -> bool {
     let Some(view) = node.snapshot.borrow().view.clone() else { return false };
     peers(&view).all(|peer| match node.heartbeats.link_state(peer.node) {
@@ -133,18 +133,18 @@ pub fn are_links_settled(node: &NodeContext) -> bool {
     })
 }
 
-/// The other members that requests are sent to.
+/// Returns the other members that this node sends requests to.
 fn peers(view: &View) -> impl Iterator<Item = &Member> {
     let is_peer = |node| node != view.me && view.write_layouts().any(|layout| layout.contains(node));
     view.members.iter().filter(move |member| is_peer(member.node))
 }
 
-/// Checks that enough members are reachable for reads and writes. Any member can be a fallback for a replica.
+/// Reports a problem if too few members are reachable for reads or writes. Any member can act as a fallback.
 fn no_quorum(node: &NodeContext, view: &View) -> Option<Problem> {
     let is_linked = |peer: &NodeId| *peer == view.me || node.heartbeats.link_state(*peer) == LinkState::Working;
     view.write_layouts().find_map(|layout| {
         let Quorums { r: read, w: write, .. } = Quorums::of(layout);
-        let up = layout.nodes().iter().map(|row| row.id).filter(|peer| view.is_up(*peer));
+        let up = layout.nodes().iter().map(|node| node.id).filter(|peer| view.is_up(*peer));
         let reachable = up.clone().filter(is_linked).count();
         let problem = Problem::NoQuorum { reachable, up: up.count(), all: layout.nodes().len(), read, write };
         (reachable < usize::from(read.max(write))).then_some(problem)
@@ -161,8 +161,8 @@ fn link_problem(node: &NodeContext, peer: &Member) -> Option<Problem> {
     }
 }
 
-/// Whether a member that has not reported its problems is evidently not ready. The fault that breaks its links often
-/// blocks its report too. A node without a quorum reports no peer, because it may be the one that is cut off.
+/// Returns whether a member that has not reported its problems is evidently not ready. The fault that breaks its links
+/// often blocks its report too. A node without a quorum blames no peer, because it may itself be partitioned away.
 pub(crate) fn is_unreachable(node: &NodeContext, view: &View, peer: NodeId) -> bool {
     let is_broken = matches!(node.heartbeats.link_state(peer), LinkState::Disconnected | LinkState::Stalled);
     is_broken && view.is_up(peer) && no_quorum(node, view).is_none()

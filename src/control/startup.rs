@@ -1,5 +1,5 @@
-//! Decides how a node starts, before it serves or changes anything. The node founds a cluster, joins one, or continues
-//! in its own, if that allows it.
+//! Decides how a node starts, before it serves requests or modifies its data directory: it bootstraps a cluster, joins
+//! one, or rejoins its own if the members allow that.
 
 mod join;
 
@@ -27,36 +27,36 @@ use super::dns::{Lookup, Resolver};
 use super::handshake::{HandshakeError, LocalIdentity};
 use super::member_rpc::{self, ExchangeError};
 
-/// How long a restarted node asks the members of its cluster before it starts without an answer.
+/// How long a restarting node queries its cluster before it starts without a response.
 pub(super) const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long a start waits for the other members after the first one has answered.
+/// How long to wait for further members after the first has responded.
 const EXTRA_RESPONSES_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// How long a start waits for name servers. Addresses that are found later are used later.
+/// How long startup waits for DNS. Slower lookups continue in the background.
 pub(super) const DNS_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// How often the log repeats what a start waits for.
+/// How often a node that is waiting to start logs the reason.
 pub(super) const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// How long a start waits until the members notice that the node no longer runs elsewhere, or that its name is free.
+/// How long startup waits for the failure detector to mark a previous process with this name as down.
 pub(super) const FAILURE_DETECTION_WAIT: Duration = Duration::from_secs(4);
 
-/// Members that are asked at the same time.
+/// Maximum number of members that are queried.
 pub(super) const MAX_QUERIED_MEMBERS: usize = 16;
 
-/// The settings of a node that matter here.
+/// The settings that startup depends on.
 #[derive(Clone, Debug)]
 pub struct StartupConfig {
     pub name: String,
     pub data_dir: PathBuf,
-    /// Addresses of the cluster's nodes.
+    /// Seed nodes, as `HOST:PORT`.
     pub join: Vec<String>,
-    /// Whether the node may found a cluster alone, although other machines can reach it.
+    /// Whether the node may bootstrap a cluster alone even though it is reachable from other machines.
     pub found: bool,
-    /// Address at which other nodes reach it.
+    /// The advertised address.
     pub address: SocketAddr,
-    /// Whether the system has just chosen its port. Then no other node can know the address.
+    /// Whether the port is ephemeral, in which case no other node can know the address.
     pub has_new_port: bool,
     pub http: SocketAddr,
     pub cores: u16,
@@ -73,24 +73,25 @@ pub struct StartupConfig {
 /// How a node starts.
 #[derive(Debug)]
 pub struct StartupPlan {
-    /// Identity of the data directory, if it is empty.
+    /// The IDs with which to initialize the data directory if it is empty.
     pub data_dir_ids: NewIdentity,
-    /// What the node knows of its cluster; `None` if it bootstraps one alone.
+    /// The node's membership state; `None` if it bootstraps a cluster alone.
     pub state: Option<PersistedState>,
 }
 
 impl StartupPlan {
-    /// The node joins a cluster, or continues an interrupted join.
-    pub(super) fn joining(known: PersistedState) -> StartupPlan {
-        let row = known.members.get(known.me).expect("`get_persisted_state` has checked this row");
-        let (incarnation, salt) = (row.data_dir_id, row.boot.shard_map.salt);
-        let PersistedState { cluster, context_key, partitions, .. } = known;
-        let founding = NewIdentity { cluster, context_key, data_dir_id: incarnation, partitions, salt };
-        StartupPlan { data_dir_ids: founding, state: Some(known) }
+    /// Returns the plan for joining a cluster, or for resuming an interrupted join.
+    pub(super) fn joining(state: PersistedState) -> StartupPlan {
+        let member = state.members.get(state.me).expect("the persisted state includes the local node");
+        let data_dir_id = member.data_dir_id;
+        let salt = member.boot.shard_map.salt;
+        let PersistedState { cluster, context_key, partitions, .. } = state;
+        let data_dir_ids = NewIdentity { cluster, context_key, data_dir_id, partitions, salt };
+        StartupPlan { data_dir_ids, state: Some(state) }
     }
 }
 
-/// Why a node does not start. Nothing was changed.
+/// Why a node cannot start. Its data has not been modified.
 #[derive(Debug, thiserror::Error)]
 pub enum StartupError {
     #[error(transparent)]
@@ -98,10 +99,10 @@ pub enum StartupError {
     #[error(transparent)]
     Rejected(#[from] NodeRejection),
     #[error(
-        "{path} belongs to node \"{owner}\", not to \"{name}\": start the node with --name {owner}, or choose \
+        "{path} belongs to node \"{stored_name}\", not to \"{name}\": start the node with --name {stored_name}, or choose \
          another --data-dir"
     )]
-    NameMismatch { path: PathBuf, owner: String, name: String },
+    NameMismatch { path: PathBuf, stored_name: String, name: String },
     #[error(
         "{path} is empty, and join has no other node. If this node had data, mount its disk there. To start a \
          cluster of several nodes, give all of them the same list of addresses with --join. To start one with this \
@@ -118,7 +119,7 @@ pub enum StartupError {
          lost, run `sloop cluster replace {name}` on another node, and start this node again"
     )]
     DiskMissing { path: PathBuf, name: String, cluster: ClusterId },
-    /// Threads or ports are missing.
+    /// A thread or socket could not be created.
     #[error("cannot wait for other nodes: {0}")]
     Io(#[from] io::Error),
     #[error("{path}: the files \"node\" and \"cluster\" belong to different nodes: put back the original files")]
@@ -135,182 +136,192 @@ pub enum StartupError {
     SecretMismatch { address: SocketAddr },
 }
 
-/// Decides how the node starts, and begins to look up the names in `join`. A node that should join a cluster waits for
-/// a member without limit. It answers other nodes at its two sockets meanwhile.
+/// Decides how the node starts, and returns the plan with a resolver for the seeds. A joining node waits indefinitely
+/// for a member, and serves other nodes on the two sockets in the meantime.
 pub async fn plan(
-    wants: &StartupConfig,
+    config: &StartupConfig,
     sockets: (&TcpListener, &UdpSocket),
 ) -> Result<(StartupPlan, Resolver), StartupError> {
-    let identity = DataDir::read_identity(&wants.data_dir)?;
-    let known = cluster_file::read(&wants.data_dir)?;
-    if let Some(known) = &known {
-        check_data_dir(wants, known, identity.as_ref())?;
+    let identity = DataDir::read_identity(&config.data_dir)?;
+    let state = cluster_file::read(&config.data_dir)?;
+    if let Some(state) = &state {
+        check_data_dir(config, state, identity.as_ref())?;
     }
-    let mut names = Resolver::start(&wants.join)?;
-    let settled = match (identity, known) {
-        (None, None) => join::first_start(wants, &mut names, sockets).await?,
-        (None, Some(known)) => StartupPlan::joining(known),
-        // Without the file, the node would take itself for the whole cluster.
-        (Some(_), None) if !wants.join.is_empty() => {
-            return Err(StartupError::NoClusterFile { path: wants.data_dir.clone(), name: wants.name.clone() });
+    let mut resolver = Resolver::start(&config.join)?;
+    let plan = match (identity, state) {
+        (None, None) => join::first_start(config, &mut resolver, sockets).await?,
+        (None, Some(state)) => StartupPlan::joining(state),
+        // Without the `cluster` file, the node would assume that it is the only member.
+        (Some(_), None) if !config.join.is_empty() => {
+            return Err(StartupError::NoClusterFile { path: config.data_dir.clone(), name: config.name.clone() });
         }
-        (Some(identity), known) => {
-            check_rejoin(wants, &identity, known.as_ref(), &mut names).await?;
-            StartupPlan { data_dir_ids: new_cluster(), state: known }
+        (Some(identity), state) => {
+            check_rejoin(config, &identity, state.as_ref(), &mut resolver).await?;
+            StartupPlan { data_dir_ids: new_cluster(), state }
         }
     };
-    Ok((settled, names))
+    Ok((plan, resolver))
 }
 
-/// Returns the address at which other nodes reach this one, and its name. If the name is not resolved soon, the address
-/// of the last start is used. The first start waits for the address.
+/// Resolves the advertised address, and returns it with its resolver. If DNS is slow, a restarting node uses its
+/// previous address, while a new node keeps waiting.
 pub async fn resolve_advertised_address(
     advertise: Option<&String>,
     listen: SocketAddr,
     data_dir: &Path,
 ) -> Result<(SocketAddr, Resolver), StartupError> {
-    let mut names = Resolver::start(advertise.map(std::slice::from_ref).unwrap_or_default())?;
+    let mut resolver = Resolver::start(advertise.map(std::slice::from_ref).unwrap_or_default())?;
     if advertise.is_none() {
-        return Ok((listen, names));
+        return Ok((listen, resolver));
     }
-    names.wait_for_first_results(DNS_TIMEOUT).await;
-    let last = cluster_file::read(data_dir)?.and_then(|known| Some(known.members.get(known.me)?.boot.address));
-    let mut logged = None;
+    resolver.wait_for_first_results(DNS_TIMEOUT).await;
+    let last = cluster_file::read(data_dir)?.and_then(|state| Some(state.members.get(state.me)?.boot.address));
+    let mut last_logged = None;
     loop {
-        if let Some(address) = names.closest_address(last.unwrap_or(listen)).or(last) {
-            return Ok((address, names));
+        if let Some(address) = resolver.closest_address(last.unwrap_or(listen)).or(last) {
+            return Ok((address, resolver));
         }
-        if logged.is_none_or(|logged: Instant| LOG_INTERVAL <= logged.elapsed()) {
-            logged = Some(Instant::now());
-            for Lookup { name, error, .. } in names.results() {
+        if last_logged.is_none_or(|time: Instant| time.elapsed() >= LOG_INTERVAL) {
+            last_logged = Some(Instant::now());
+            for Lookup { name, error, .. } in resolver.results() {
                 let error = error.unwrap_or_else(|| "no name server has answered yet".to_owned());
                 tracing::warn!("waiting for the address of this node: advertise is {name}: {error}");
             }
         }
-        names.refresh();
+        resolver.refresh();
         sleep(DNS_TIMEOUT).await;
     }
 }
 
-/// Returns the name of the node that owns a data directory; `None` if the directory has none.
+/// Returns the name of the node that a data directory belongs to, if any.
 pub fn stored_node_name(data_dir: &Path) -> Result<Option<String>, DataDirError> {
-    let known = cluster_file::read(data_dir)?;
-    Ok(known.and_then(|known| Some(known.members.get(known.me)?.name.to_string())))
+    let state = cluster_file::read(data_dir)?;
+    Ok(state.and_then(|state| Some(state.members.get(state.me)?.name.to_string())))
 }
 
-/// Checks that the data directory belongs to this node, and that the node may found a cluster alone if it says so.
+/// Checks that the data directory belongs to this node, and that `found` is only set for a single-node cluster.
 fn check_data_dir(
-    wants: &StartupConfig,
-    known: &PersistedState,
+    config: &StartupConfig,
+    state: &PersistedState,
     identity: Option<&NodeIdentity>,
 ) -> Result<(), StartupError> {
-    let path = || wants.data_dir.clone();
-    let row = known.members.get(known.me).expect("`get_persisted_state` has checked this row");
-    if known.me != NodeId::from_name(&wants.name) {
-        let (owner, name) = (row.name.to_string(), wants.name.clone());
-        return Err(StartupError::NameMismatch { path: path(), owner, name });
+    let path = || config.data_dir.clone();
+    let member = state.members.get(state.me).expect("the persisted state includes the local node");
+    if state.me != NodeId::from_name(&config.name) {
+        return Err(StartupError::NameMismatch {
+            path: path(),
+            stored_name: member.name.to_string(),
+            name: config.name.clone(),
+        });
     }
-    let nodes = known.members.iter().filter(|row| !row.is_removed()).count();
-    if wants.found && 1 < nodes {
+    let nodes = state.members.iter().filter(|member| !member.is_removed()).count();
+    if config.found && nodes > 1 {
         return Err(StartupError::NotStandalone { nodes });
     }
-    let is_torn = |identity: &NodeIdentity| {
+    let is_mismatched = |identity: &NodeIdentity| {
         let ours = (identity.cluster, identity.data_dir_id, identity.partitions);
-        ours != (known.cluster, row.data_dir_id, known.partitions)
+        ours != (state.cluster, member.data_dir_id, state.partitions)
     };
-    if identity.is_some_and(is_torn) { Err(StartupError::MismatchedFiles { path: path() }) } else { Ok(()) }
+    if identity.is_some_and(is_mismatched) { Err(StartupError::MismatchedFiles { path: path() }) } else { Ok(()) }
 }
 
-/// Identity of the node in handshakes.
-pub fn local_identity(wants: &StartupConfig, cluster: Option<ClusterId>) -> LocalIdentity {
-    let StartupConfig { name, secret, tls, versions, found, .. } = wants;
-    let (secret, tls) = (secret.clone(), tls.clone());
-    LocalIdentity { node: NodeId::from_name(name), cluster, secret, tls, versions: *versions, is_standalone: *found }
+/// Builds the identity that the node presents in handshakes.
+pub fn local_identity(config: &StartupConfig, cluster: Option<ClusterId>) -> LocalIdentity {
+    let StartupConfig { name, secret, tls, versions, found, .. } = config;
+    LocalIdentity {
+        node: NodeId::from_name(name),
+        cluster,
+        secret: secret.clone(),
+        tls: tls.clone(),
+        versions: *versions,
+        is_standalone: *found,
+    }
 }
 
-/// Asks the members whether this directory may start again. Without an answer, it may.
+/// Checks with the members that this data directory may rejoin the cluster. It may if none of them responds.
 async fn check_rejoin(
-    wants: &StartupConfig,
+    config: &StartupConfig,
     identity: &NodeIdentity,
-    known: Option<&PersistedState>,
-    names: &mut Resolver,
+    state: Option<&PersistedState>,
+    resolver: &mut Resolver,
 ) -> Result<(), StartupError> {
-    let me = NodeId::from_name(&wants.name);
-    let own = known.and_then(|known| known.members.get(me));
-    let past = LastBoot {
+    let me = NodeId::from_name(&config.name);
+    let own_record = state.and_then(|state| state.members.get(me));
+    let last_boot = LastBoot {
         node: me,
         data_dir_id: identity.data_dir_id,
         boot_count: identity.boot_count,
         boot_id: identity.boot_id,
-        watermark: own.map_or(0, |row| row.watermark.current),
-        address: wants.address,
+        watermark: own_record.map_or(0, |member| member.watermark.current),
+        address: config.address,
     };
-    let rows = known.into_iter().flat_map(|known| known.members.iter()).filter(|row| row.node != me);
-    let members: Vec<SocketAddr> = rows.map(|row| row.boot.address).take(MAX_QUERIED_MEMBERS).collect();
-    names.wait_for_first_results(DNS_TIMEOUT).await;
-    let seeds: Vec<SocketAddr> = names.addresses().into_iter().filter(|seed| *seed != wants.address).collect();
-    let party = local_identity(wants, Some(identity.cluster));
-    let begun = Instant::now();
+    let records = state.into_iter().flat_map(|state| state.members.iter()).filter(|member| member.node != me);
+    let members: Vec<SocketAddr> = records.map(|member| member.boot.address).take(MAX_QUERIED_MEMBERS).collect();
+    resolver.wait_for_first_results(DNS_TIMEOUT).await;
+    let seeds: Vec<SocketAddr> = resolver.addresses().into_iter().filter(|seed| *seed != config.address).collect();
+    let local = local_identity(config, Some(identity.cluster));
+    let started = Instant::now();
     loop {
         let addresses = members.iter().chain(seeds.iter().filter(|seed| !members.contains(seed)));
-        let mut answers = member_rpc::query_nodes(&party, addresses.copied());
-        let answer = timeout(QUERY_TIMEOUT, first_response(&mut answers, &seeds)).await;
-        let Some(first) = answer.unwrap_or(Ok(None))? else { return Ok(()) };
-        match past.check_restart(&merge_other_responses(first, answers).await) {
-            // The node may have stopped a moment ago, and no member has noticed yet.
-            Err(NodeRejection::AlreadyRunning { .. }) if begun.elapsed() < FAILURE_DETECTION_WAIT => {
+        let mut queries = member_rpc::query_nodes(&local, addresses.copied());
+        let response = timeout(QUERY_TIMEOUT, first_response(&mut queries, &seeds)).await;
+        let Some(first) = response.unwrap_or(Ok(None))? else { return Ok(()) };
+        match last_boot.check_restart(&merge_other_responses(first, queries).await) {
+            // The previous process may have just exited, before any member noticed.
+            Err(NodeRejection::AlreadyRunning { .. }) if started.elapsed() < FAILURE_DETECTION_WAIT => {
                 sleep(QUERY_TIMEOUT / 4).await
             }
-            Err(refusal @ (NodeRejection::OldBoot { .. } | NodeRejection::OldImage { .. })) => {
-                if let Some(own) = own {
-                    report_old_image(&party, &members, own).await;
+            Err(rejection @ (NodeRejection::OldBoot { .. } | NodeRejection::OldImage { .. })) => {
+                if let Some(own_record) = own_record {
+                    report_old_image(&local, &members, own_record).await;
                 }
-                return Err(refusal.into());
+                return Err(rejection.into());
             }
             outcome => return Ok(outcome?),
         }
     }
 }
 
-/// Sends the members this node's row from the old image, so that they log and count the rollback. This process is about
-/// to exit, so nobody would see a metric of its own.
-async fn report_old_image(party: &LocalIdentity, members: &[SocketAddr], own: &MemberRecord) {
-    let knowledge = ClusterState { members: MemberTable::from_iter([own.clone()]), ..ClusterState::default() };
+/// Sends the members this node's record from the old disk image, so that they log and count the rollback. This process
+/// is about to exit, so its own metrics would never be scraped.
+async fn report_old_image(identity: &LocalIdentity, members: &[SocketAddr], own_record: &MemberRecord) {
+    let state = ClusterState { members: MemberTable::from_iter([own_record.clone()]), ..ClusterState::default() };
     let mut reports = JoinSet::new();
     for &address in members {
-        let (party, request) = (party.clone(), MemberRequest::PushPull(Box::new(knowledge.clone())));
-        reports.spawn(async move { member_rpc::exchange(&party, None, address, &request).await });
+        let identity = identity.clone();
+        let request = MemberRequest::PushPull(Box::new(state.clone()));
+        reports.spawn(async move { member_rpc::exchange(&identity, None, address, &request).await });
     }
     // A member that does not respond misses the report.
     reports.join_all().await;
 }
 
-/// Requests for what the nodes at some addresses know.
+/// Concurrent requests for the cluster state.
 type Queries = JoinSet<(SocketAddr, Result<ClusterState, ExchangeError>)>;
 
-/// Adds the answers that arrive soon after the first one, which may be stale if its sender is cut off from the others.
-async fn merge_other_responses(mut known: ClusterState, mut answers: Queries) -> ClusterState {
+/// Merges the responses that arrive shortly after the first one, which may be stale if its sender is partitioned.
+async fn merge_other_responses(mut state: ClusterState, mut queries: Queries) -> ClusterState {
     let merge = async {
-        while let Some(answered) = answers.join_next().await {
-            if let (_, Ok(other)) = answered.expect("a panic has ended the process already") {
-                // A restart at a new address does not wait until every member has noticed that the node was down.
-                known.merge(ClusterState { up: Vec::new(), ..other });
+        while let Some(result) = queries.join_next().await {
+            if let (_, Ok(other)) = result.expect("a panic aborts the process") {
+                // Ignore their liveness, so that a restart at a new address need not wait for every failure detector.
+                state.merge(ClusterState { up: Vec::new(), ..other });
             }
         }
     };
-    // Silent members are left out.
-    let _all = timeout(EXTRA_RESPONSES_TIMEOUT, merge).await;
-    known
+    // Unresponsive members are skipped.
+    let _timed_out = timeout(EXTRA_RESPONSES_TIMEOUT, merge).await;
+    state
 }
 
-/// Returns what the first member that answers knows; `None` if none answers.
-async fn first_response(answers: &mut Queries, seeds: &[SocketAddr]) -> Result<Option<ClusterState>, StartupError> {
-    while let Some(answered) = answers.join_next().await {
-        match answered.expect("a panic has ended the process already") {
-            (_, Ok(known)) if known.cluster.is_some() => return Ok(Some(known)),
+/// Returns the cluster state of the first member that responds, if any does.
+async fn first_response(queries: &mut Queries, seeds: &[SocketAddr]) -> Result<Option<ClusterState>, StartupError> {
+    while let Some(result) = queries.join_next().await {
+        match result.expect("a panic aborts the process") {
+            (_, Ok(state)) if state.cluster.is_some() => return Ok(Some(state)),
             (address, Ok(_)) => tracing::info!(%address, "a node has no cluster yet"),
-            (at, Err(ExchangeError::Handshake(HandshakeError::ClusterMismatch { ours, theirs })))
-                if seeds.contains(&at) =>
+            (address, Err(ExchangeError::Handshake(HandshakeError::ClusterMismatch { ours, theirs })))
+                if seeds.contains(&address) =>
             {
                 return Err(NodeRejection::WrongCluster { ours, theirs }.into());
             }

@@ -1,4 +1,6 @@
-//! Tells systemd that the node is ready, responsive or stopping (`Type=notify`, sd_notify(3)).
+//! Notifies systemd that the node is ready, alive or stopping (`Type=notify`, sd_notify(3)).
+//!
+//! The `sd-notify` crate does not fit: its sends can block the control thread, and it lacks abstract socket addresses.
 
 use std::env::var;
 use std::os::linux::net::SocketAddrExt;
@@ -12,7 +14,7 @@ use sloop_runtime::metrics::heartbeat::Heartbeats;
 #[derive(Debug)]
 pub struct Notifier {
     socket: Option<UnixDatagram>,
-    /// The manager restarts the node after this time without a message.
+    /// systemd restarts the node if it sends no keep-alive for this long.
     watchdog_timeout: Option<Duration>,
 }
 
@@ -23,12 +25,12 @@ impl Notifier {
         Notifier::new(var("NOTIFY_SOCKET").ok().as_deref(), micros.map(Duration::from_micros))
     }
 
-    fn new(path: Option<&str>, patience: Option<Duration>) -> Notifier {
+    fn new(path: Option<&str>, watchdog_timeout: Option<Duration>) -> Notifier {
         let socket = path.and_then(|path| {
             let socket = connect(path);
             socket.inspect_err(|error| tracing::warn!(path, %error, "cannot connect to the service manager")).ok()
         });
-        Notifier { socket, watchdog_timeout: patience }
+        Notifier { socket, watchdog_timeout }
     }
 
     pub fn ready(&self) {
@@ -39,13 +41,13 @@ impl Notifier {
         self.send("STOPPING=1");
     }
 
-    /// Sends signs of life to the watchdog while all cores are responsive. So systemd restarts a node that hangs. Runs
-    /// on the control thread until it is dropped.
+    /// Sends watchdog keep-alives while all workers are responsive, so that systemd restarts a hung node. Never
+    /// returns.
     pub async fn run_watchdog(&self, heartbeats: Arc<Heartbeats>) {
-        let Some(patience) = self.watchdog_timeout.filter(|patience| !patience.is_zero()) else {
+        let Some(watchdog_timeout) = self.watchdog_timeout.filter(|timeout| !timeout.is_zero()) else {
             return std::future::pending().await;
         };
-        let mut period = tokio::time::interval(patience / 3);
+        let mut period = tokio::time::interval(watchdog_timeout / 3);
         loop {
             period.tick().await;
             match heartbeats.check_liveness() {
@@ -55,17 +57,17 @@ impl Notifier {
         }
     }
 
-    fn send(&self, word: &str) {
-        if let Some(Err(error)) = self.socket.as_ref().map(|socket| socket.send(word.as_bytes())) {
-            tracing::warn!(word, %error, "a message to the service manager was not sent");
+    fn send(&self, message: &str) {
+        if let Some(Err(error)) = self.socket.as_ref().map(|socket| socket.send(message.as_bytes())) {
+            tracing::warn!(message, %error, "a message to the service manager was not sent");
         }
     }
 }
 
-/// Connects to a path, or to an abstract name after an `@`.
+/// Connects to a socket path, or to an abstract address if `path` starts with `@`.
 fn connect(path: &str) -> std::io::Result<UnixDatagram> {
     let socket = UnixDatagram::unbound()?;
-    // The control thread must not wait for a manager that does not read.
+    // An unresponsive service manager must not block the control thread.
     socket.set_nonblocking(true)?;
     match path.strip_prefix('@') {
         Some(name) => socket.connect_addr(&SocketAddr::from_abstract_name(name)?)?,
@@ -81,42 +83,42 @@ mod tests {
     use super::*;
 
     fn received(manager: &UnixDatagram) -> String {
-        let mut word = [0; 64];
-        let length = manager.recv(&mut word).unwrap();
-        String::from_utf8(word[..length].to_vec()).unwrap()
+        let mut message = [0; 64];
+        let length = manager.recv(&mut message).unwrap();
+        String::from_utf8(message[..length].to_vec()).unwrap()
     }
 
     #[test]
-    fn the_manager_is_told_that_the_node_is_ready_and_that_it_stops() {
+    fn sends_ready_and_stopping() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("notify");
         let manager = UnixDatagram::bind(&path).unwrap();
 
-        let notify = Notifier::new(path.to_str(), None);
-        notify.ready();
-        notify.stopping();
+        let notifier = Notifier::new(path.to_str(), None);
+        notifier.ready();
+        notifier.stopping();
 
         assert_eq!((received(&manager).as_str(), received(&manager).as_str()), ("READY=1", "STOPPING=1"));
     }
 
     #[tokio::test]
-    async fn the_watchdog_is_told_of_a_responsive_node() {
+    async fn responsive_node_sends_watchdog_keep_alives() {
         let name = format!("sloop-test-{}", std::process::id());
         let manager = UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(&name).unwrap()).unwrap();
         let heartbeats = Arc::new(Heartbeats::new(1));
         heartbeats.beat(CoreId(0));
 
-        let notify = Notifier::new(Some(&format!("@{name}")), Some(Duration::from_millis(30)));
-        let watching = tokio::time::timeout(Duration::from_millis(100), notify.run_watchdog(heartbeats)).await;
+        let notifier = Notifier::new(Some(&format!("@{name}")), Some(Duration::from_millis(30)));
+        let watching = tokio::time::timeout(Duration::from_millis(100), notifier.run_watchdog(heartbeats)).await;
 
-        assert!(watching.is_err(), "it watches until it is dropped");
+        assert!(watching.is_err(), "it never returns");
         assert_eq!(received(&manager), "WATCHDOG=1");
     }
 
     #[test]
     fn without_a_manager_nothing_is_sent() {
-        let notify = Notifier::new(None, None);
-        notify.ready();
+        let notifier = Notifier::new(None, None);
+        notifier.ready();
         Notifier::new(Some("/nowhere/notify"), None).ready();
     }
 }

@@ -1,5 +1,5 @@
-//! A node for tests of this folder. Its shards are real and run as tasks of the test's runtime. Their store is a map,
-//! and every record is durable at once.
+//! An in-memory node for the tests of this crate. Its shards are real and run as Tokio tasks, but the store is a map
+//! and every write is durable immediately.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -41,13 +41,13 @@ pub(super) const SECRET: &[u8] = b"cluster";
 const CORES: ShardMap = ShardMap { count: 2, salt: 3 };
 const PARTITIONS: u16 = 16;
 
-/// Fixed wall clock of the cores.
+/// The fixed wall clock time of the shards.
 pub(super) const WALL: u64 = 1_728_000_000_000;
 
-/// A node, and the receiver of its binary connections.
+/// Creates a node. The receiver gets the connections that are handed to its workers.
 pub(super) fn node(token: Option<&str>) -> (NodeContext, flume::Receiver<Accepted>) {
-    let (arrived, arrivals) = flume::unbounded();
-    let boxes = (0..CORES.count).map(|core| spawn_worker(core, arrived.clone()).into()).collect();
+    let (connections, accepted) = flume::unbounded();
+    let mailboxes = (0..CORES.count).map(|core| spawn_worker(core, connections.clone()).into()).collect();
     let heartbeats = Heartbeats::new(CORES.count);
     let ring = Ring::new(PARTITIONS);
     let node = NodeContext {
@@ -57,7 +57,7 @@ pub(super) fn node(token: Option<&str>) -> (NodeContext, flume::Receiver<Accepte
         ring,
         cores: CORES,
         listen: ([127, 0, 0, 1], 7600).into(),
-        workers: WorkerHandle::new(ring, CORES, boxes),
+        workers: WorkerHandle::new(ring, CORES, mailboxes),
         clock: Clock::start(),
         heartbeats: Arc::new(heartbeats),
         phase: watch::channel(None).1,
@@ -75,17 +75,18 @@ pub(super) fn node(token: Option<&str>) -> (NodeContext, flume::Receiver<Accepte
         store_health: watch::channel(StoreHealth::default()).1,
         maintenance: flume::unbounded().0,
         build_merkle_tree: Arc::new(|range| {
-            let (made, tree) = flume::bounded(1);
-            made.send(Ok(MerkleSnapshot::new(range))).unwrap();
+            let (sender, tree) = flume::bounded(1);
+            sender.send(Ok(MerkleSnapshot::new(range))).unwrap();
             tree
         }),
     };
-    (node, arrivals)
+    (node, accepted)
 }
 
-/// Identity of a node of the cluster in handshakes.
+/// Returns the handshake identity of a member of the test cluster.
 pub(super) fn identity(name: &str, secret: &[u8]) -> LocalIdentity {
-    let (secret, tls) = (watch::channel(Secret::new(secret)).1, watch::channel(TlsConfig::default()).1);
+    let secret = watch::channel(Secret::new(secret)).1;
+    let tls = watch::channel(TlsConfig::default()).1;
     LocalIdentity {
         node: NodeId::from_name(name),
         cluster: Some(CLUSTER),
@@ -96,7 +97,7 @@ pub(super) fn identity(name: &str, secret: &[u8]) -> LocalIdentity {
     }
 }
 
-/// A channel with a view that never changes.
+/// Returns a channel with a view that never changes.
 pub(super) fn fixed_snapshot(view: Arc<View>) -> watch::Receiver<ClusterSnapshot> {
     watch::channel(ClusterSnapshot { view: Some(view), ..ClusterSnapshot::default() }).1
 }
@@ -105,11 +106,11 @@ fn actor(core: u16) -> ActorId {
     ActorId::new(NodeId::from_name("node-a"), u64::from(core) + 1)
 }
 
-fn spawn_worker(core: u16, arrived: flume::Sender<Accepted>) -> flume::Sender<ControlMessage> {
-    let (sender, mail) = flume::bounded(MAILBOX_CAPACITY);
+fn spawn_worker(core: u16, connections: flume::Sender<Accepted>) -> flume::Sender<ControlMessage> {
+    let (sender, mailbox) = flume::bounded(MAILBOX_CAPACITY);
     let mut fake = FakeWorker::new(core);
     tokio::spawn(async move {
-        while let Ok(message) = mail.recv_async().await {
+        while let Ok(message) = mailbox.recv_async().await {
             match message {
                 ControlMessage::Request(ControlRequest::Request { request, answer, .. }) => {
                     let _ = answer.send(fake.handle(request));
@@ -125,8 +126,8 @@ fn spawn_worker(core: u16, arrived: flume::Sender<Accepted>) -> flume::Sender<Co
                 }
                 ControlMessage::Request(ControlRequest::View(_)) => {}
                 ControlMessage::Dialed { .. } => {}
-                ControlMessage::Connection(arrival) => {
-                    let _ = arrived.send(arrival);
+                ControlMessage::Connection(connection) => {
+                    let _ = connections.send(connection);
                 }
             }
         }
@@ -165,7 +166,7 @@ impl FakeWorker {
                     | Effect::Restored { .. }
                     | Effect::CheckTree { .. }
                     | Effect::StepCompleted { .. } => {
-                        unreachable!("a node alone asks nobody")
+                        unreachable!("a single node has no peers")
                     }
                     // Without garbage collection queues, no key is ever due.
                     Effect::ReadQueue(range) => {
@@ -188,6 +189,6 @@ impl FakeWorker {
                 }
             }
         }
-        panic!("the request was not answered");
+        panic!("the request got no reply");
     }
 }

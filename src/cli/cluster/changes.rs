@@ -1,4 +1,4 @@
-//! Changes of the cluster: the commands that stage them, the plan, and the commit, which starts them together.
+//! The commands that stage topology changes, show the plan, and commit it.
 
 use argh::FromArgs;
 use serde_json::{Value as Json, json};
@@ -120,8 +120,8 @@ pub(super) struct ShowPlan {
 
 impl Leave {
     pub(super) async fn run(self, api: &AdminClient) -> Result<CommandOutput, CliError> {
-        let then = "it hands them over to the other members, and leaves.";
-        confirm_change(api, &self.node, then, self.yes).await?;
+        let consequence = "it hands them over to the other members, and leaves.";
+        confirm_change(api, &self.node, consequence, self.yes).await?;
         stage(api, "leave", &json!({"node": self.node}), self.json).await
     }
 }
@@ -129,11 +129,11 @@ impl Leave {
 impl Remove {
     pub(super) async fn run(self, api: &AdminClient) -> Result<CommandOutput, CliError> {
         let name = &self.node;
-        let then = format!(
+        let consequence = format!(
             "these copies count as lost, and the other members make new ones. Writes that only {name} has are lost, \
              and {name} can never return with its present data."
         );
-        confirm_change(api, name, &then, self.yes).await?;
+        confirm_change(api, name, &consequence, self.yes).await?;
         stage(api, "remove", &json!({"node": name}), self.json).await
     }
 }
@@ -145,11 +145,11 @@ impl Replace {
             Some(by) => by.clone(),
             None => format!("a node that starts as {name} on an empty data directory"),
         };
-        let then = format!(
+        let consequence = format!(
             "{by} takes its place, and copies the data from the other owners. Writes that only {name} has are lost, \
              and {name} can never return with its present data."
         );
-        confirm_change(api, name, &then, self.yes).await?;
+        confirm_change(api, name, &consequence, self.yes).await?;
         stage(api, "replace", &json!({"node": name, "by": self.by}), self.json).await
     }
 }
@@ -162,11 +162,11 @@ impl Commit {
             add_costs(&mut costs, &plan);
             confirm(String::from_utf8_lossy(&costs.0).trim_end(), self.yes)?;
         }
-        let left: Json = api.post("/admin/cluster/commit", &json!({})).await?;
+        let response: Json = api.post("/admin/cluster/commit", &json!({})).await?;
         if self.json {
-            return Ok(CommandOutput::json(&left));
+            return Ok(CommandOutput::json(&response));
         }
-        Ok(CommandOutput::from(match left["pending"]["number"].as_u64() {
+        Ok(CommandOutput::from(match response["pending"]["number"].as_u64() {
             Some(number) => format!(
                 "The change to layout {number} has started. `sloop cluster transfers` shows its progress, `sloop \
                  wait --for no-transfers` waits for its end.\n"
@@ -176,20 +176,20 @@ impl Commit {
     }
 }
 
-/// Stages a change, and shows the resulting plan.
+/// Stages a change, and renders the resulting plan.
 pub(super) async fn stage(
     api: &AdminClient,
-    order: &str,
+    command: &str,
     body: &Json,
     is_json: bool,
 ) -> Result<CommandOutput, CliError> {
-    let response: Json = api.post(&format!("/admin/cluster/{order}"), body).await?;
+    let response: Json = api.post(&format!("/admin/cluster/{command}"), body).await?;
     if is_json { Ok(CommandOutput::json(&response)) } else { Ok(render_plan(&serde_json::from_value(response)?)) }
 }
 
-/// Says what the node owns, and what happens `then` with its copies, and asks for confirmation unless `is_sure`. Fails
-/// also if there is no such node.
-async fn confirm_change(api: &AdminClient, name: &str, then: &str, is_sure: bool) -> Result<(), CliError> {
+/// Describes the node's data and the `consequence` of the change, and asks for confirmation unless `yes` is set. Fails
+/// if the node does not exist.
+async fn confirm_change(api: &AdminClient, name: &str, consequence: &str, yes: bool) -> Result<(), CliError> {
     let cluster: ClusterStatus = api.get("/admin/cluster").await?;
     let unknown = || CliError::failure(format!("there is no node \"{name}\": `sloop cluster status` lists the nodes"));
     let MemberStatus { partitions, stats, .. } = cluster.node(name).ok_or_else(unknown)?;
@@ -198,7 +198,7 @@ async fn confirm_change(api: &AdminClient, name: &str, then: &str, is_sure: bool
         _ => String::new(),
     };
     let owns = format!("{name} owns copies of {partitions} of {} partitions{data}", cluster.layout.partitions);
-    confirm(&format!("{owns}. After `sloop cluster commit`, {then}"), is_sure)
+    confirm(&format!("{owns}. After `sloop cluster commit`, {consequence}"), yes)
 }
 
 /// Formats a plan: the staged changes, their cost, and the next step.
@@ -285,14 +285,14 @@ mod tests {
                "estimatedBytes": 12 << 20, "estimatedMs": 120, "rejection": rejection})
     }
 
-    fn shown(plan: Json) -> String {
+    fn rendered(plan: Json) -> String {
         String::from_utf8(render_plan(&serde_json::from_value(plan).unwrap()).0).unwrap()
     }
 
     #[test]
-    fn a_plan_says_what_each_node_owns_and_fetches_and_how_long_that_takes() {
+    fn plan_shows_partitions_bytes_and_duration() {
         assert_eq!(
-            shown(plan(None)),
+            rendered(plan(None)),
             "staged changes to layout 3:\n  n4 joins\n  n1 gets weight 2 instead of 1\n\
              NODE  OWNS  WILL OWN  GAINS  BYTES      TIME\n\
              n1    16    14        0      -          -\n\
@@ -303,21 +303,22 @@ mod tests {
     }
 
     #[test]
-    fn a_plan_says_why_it_cannot_be_committed_and_what_is_in_progress() {
-        assert!(shown(plan(Some("n2 do not answer"))).ends_with("A commit is not possible now: n2 do not answer\n"));
-        let mut nothing = plan(None);
-        (nothing["staged"], nothing["pending"]) = (json!([]), json!({"number": 4, "hash": "b"}));
-        let output = shown(nothing);
+    fn plan_shows_rejection_and_pending_change() {
+        assert!(rendered(plan(Some("n2 do not answer"))).ends_with("A commit is not possible now: n2 do not answer\n"));
+        let mut pending = plan(None);
+        pending["staged"] = json!([]);
+        pending["pending"] = json!({"number": 4, "hash": "b"});
+        let output = rendered(pending);
         assert!(output.starts_with("A change from layout 3 to 4 is in progress"), "{output}");
         assert!(output.ends_with("No changes are staged.\n"), "{output}");
     }
 
     #[test]
-    fn a_replacement_is_shown_with_how_to_start_the_new_node() {
+    fn replacement_explains_how_to_start_the_node() {
         let mut replaced = plan(None);
         replaced["staged"] = json!([{"node": "n2", "change": "replace", "from": null, "to": null, "hasJoined": false}]);
-        assert!(shown(replaced.clone()).contains("--name n2, --join"));
+        assert!(rendered(replaced.clone()).contains("--name n2, --join"));
         replaced["staged"][0]["hasJoined"] = json!(true);
-        assert!(shown(replaced).contains("n2 is replaced by an empty node of the same name"));
+        assert!(rendered(replaced).contains("n2 is replaced by an empty node of the same name"));
     }
 }

@@ -1,5 +1,4 @@
-//! `sloop cluster ..`: shows the nodes of a cluster and who owns what, and changes the cluster. Changes are staged,
-//! then committed together.
+//! `sloop cluster`: inspects a cluster and changes its topology. Changes are staged first, then committed together.
 
 pub(crate) mod status;
 mod ring;
@@ -76,9 +75,9 @@ impl Command {
     }
 }
 
-/// Names the nodes that did not respond.
-fn list_unresponsive(output: &mut CommandOutput, silent: &[String]) {
-    if !silent.is_empty() {
-        output.line(&format!("no answer from {}: `sloop cluster status` shows who is down", silent.join(", ")));
+/// Appends a line that names the nodes that did not respond, if there are any.
+fn list_unresponsive(output: &mut CommandOutput, names: &[String]) {
+    if !names.is_empty() {
+        output.line(&format!("no answer from {}: `sloop cluster status` shows who is down", names.join(", ")));
     }
 }

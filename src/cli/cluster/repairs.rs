@@ -1,4 +1,4 @@
-//! `sloop cluster repairs`: which copies are out of sync, since when, and what their repair waits for.
+//! `sloop cluster repairs`: shows which replicas are out of sync, and the state of their anti-entropy repair.
 
 use argh::FromArgs;
 use sloop_admin::repairs::{ClusterRepairs, NodeRepairs, RepairState};
@@ -99,12 +99,12 @@ mod tests {
 
     use super::*;
 
-    fn shown(response: Json, by_partition: bool) -> String {
+    fn rendered(response: Json, by_partition: bool) -> String {
         String::from_utf8(render(&serde_json::from_value(response).unwrap(), by_partition).0).unwrap()
     }
 
     #[test]
-    fn repairs_say_who_differs_from_whom_and_what_is_next() {
+    fn repairs_are_shown_by_replica_or_partition() {
         let replica = json!({"name": "n1", "partitions": 412, "leaves": 3911, "outliers": 400, "ageMs": 130_000,
                            "state": "waiting"});
         let partition = json!({"partition": 93, "replica": "n1", "ageMs": 130_000, "leaves": 12, "isOutlier": true,
@@ -113,7 +113,7 @@ mod tests {
                         "backgroundRateMax": 64 << 20, "replicas": [replica], "partitions": [partition]});
         let response = json!({"nodes": [n3], "unresponsive": ["n2"]});
         assert_eq!(
-            shown(response.clone(), false),
+            rendered(response.clone(), false),
             "NODE  WITH  OUT OF SYNC  LEAVES  ALONE  SINCE    TIME LEFT  THE OLDEST\n\
              n3    n1    412          3911    400    2.1 min  ~41.0 s    waits for its turn\n\
              n3 spends 4.0 MiB a second on background work, not 64.0 MiB: its requests take nearly as long as \
@@ -121,7 +121,7 @@ mod tests {
              no answer from n2: `sloop cluster status` shows who is down\n"
         );
         assert_eq!(
-            shown(response, true),
+            rendered(response, true),
             "NODE  WITH  PARTITION  LEAVES  ALONE  SINCE    REPAIRS  STATE\n\
              n3    n1    93         12      yes    2.1 min  2        waits for n1, which is busy\n\
              n3 spends 4.0 MiB a second on background work, not 64.0 MiB: its requests take nearly as long as \
@@ -131,8 +131,8 @@ mod tests {
     }
 
     #[test]
-    fn without_differences_there_is_a_message() {
+    fn no_divergence_prints_a_message() {
         let response = json!({"nodes": [], "unresponsive": []});
-        assert_eq!(shown(response, false), "all copies are in sync, as far as the nodes know\n");
+        assert_eq!(rendered(response, false), "all copies are in sync, as far as the nodes know\n");
     }
 }

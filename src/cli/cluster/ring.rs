@@ -1,4 +1,4 @@
-//! `sloop cluster ring`: shows the owners of a key.
+//! `sloop cluster ring`: shows the replicas of a key.
 
 use argh::FromArgs;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn owners_and_fallbacks_are_shown_in_preference_order() {
+    fn replicas_and_fallbacks_are_in_preference_order() {
         let node = |name: &str| json!({"name": name, "address": "a:1", "liveness": "up", "core": 2});
         let location = json!({"key": "k", "keyBase64": "aw==", "partition": 17, "layout": 3,
                               "replicas": [node("n2"), node("n1")], "fallbacks": [node("n3")]});

@@ -1,4 +1,4 @@
-//! `sloop cluster scrub`: whether the stores of the nodes are sound.
+//! `sloop cluster scrub`: starts scrubs, and shows any corruption that they have found.
 
 use argh::FromArgs;
 use serde_json::{Value as Json, json};
@@ -57,12 +57,12 @@ fn row(node: &NodeScrub) -> [String; 5] {
 fn add_advice(output: &mut CommandOutput, node: &NodeScrub) {
     let name = &node.name;
     if node.is_corrupt {
-        let meanwhile = match node.unreadable.len() {
+        let until_then = match node.unreadable.len() {
             0 => String::new(),
             count => format!(" Until then, some keys of {count} partitions are read from other replicas."),
         };
         output.line(&format!(
-            "{name} has corrupt data: restart it to restore that data from the other replicas.{meanwhile}"
+            "{name} has corrupt data: restart it to restore that data from the other replicas.{until_then}"
         ));
     }
     if !node.missing.is_empty() {
@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn damage_is_told_with_what_to_do() {
+    fn corruption_is_reported_with_advice() {
         let scrub = |ended: Option<u64>, corrupt: u64| {
             json!({"begunAgeMs": 90_000, "endedAgeMs": ended, "done": 50, "all": 200, "bytes": 3 << 20,
                    "corruptFiles": corrupt, "correctedTrees": 0})

@@ -1,4 +1,4 @@
-//! `sloop cluster status`: shows all nodes, how much data each holds, whether copies are in sync, and what is wrong.
+//! `sloop cluster status`: shows each node's state and data, and any problems with the recommended action.
 
 use argh::FromArgs;
 use sloop_admin::cluster::{ClusterStatus, LayoutSummary, Liveness, MemberState, MemberStatus, Problem};
@@ -8,10 +8,10 @@ use crate::command::{CliError, CommandOutput};
 use crate::format::{age, bytes, number, or_unknown, table};
 use crate::http::AdminClient;
 
-/// Clock offsets from this many milliseconds on are reported. NTP keeps clocks within a few milliseconds.
+/// Clock offsets of at least this size are reported. NTP keeps clocks within a few milliseconds.
 const MAX_CLOCK_OFFSET_MS: u64 = 1_000;
 
-/// Certificates that are valid for less than 14 days are reported, as by the alarm `SloopCertificateExpires`.
+/// Certificates that expire within 14 days are reported, as in the `SloopCertificateExpires` alert.
 const CERTIFICATE_WARNING_MS: u64 = 14 * 86_400_000;
 
 /// Show all nodes: state, data and repair. Say what is wrong, and what to do.
@@ -237,14 +237,14 @@ pub(crate) mod tests {
         serde_json::from_value(json!({"cluster": "c1", "layout": layout, "self": "n1", "nodes": nodes})).unwrap()
     }
 
-    /// A change from layout 3 to 4.
+    /// Returns a change from layout 3 to 4.
     pub(crate) fn change() -> Option<sloop_admin::cluster::LayoutChange> {
         let id = |number: u64| json!({"number": number, "hash": "0"});
         serde_json::from_value(json!({"from": id(3), "to": id(4), "step": "transfer"})).unwrap()
     }
 
     #[test]
-    fn status_shows_a_line_for_the_cluster_and_for_each_node() {
+    fn status_has_one_line_per_node() {
         let text = render(&cluster(&[node("n1", "member", "up"), node("node-2", "member", "up")])).0;
         assert_eq!(
             String::from_utf8(text).unwrap(),
@@ -259,7 +259,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn the_end_of_a_certificate_is_shown_and_reported_two_weeks_before() {
+    fn certificate_expiry_is_reported_two_weeks_ahead() {
         let with = |name: &str, left: Option<u64>| {
             let mut node = node(name, "member", "up");
             node["certificateLeftMs"] = json!(left.map(|days| days * 86_400_000));
@@ -267,51 +267,53 @@ pub(crate) mod tests {
         };
         let text = |nodes: &[Json]| String::from_utf8(render(&cluster(nodes)).0).unwrap();
         assert!(!text(&[with("n1", None)]).contains("CERTIFICATE"), "no node has one");
-        let well = text(&[with("n1", Some(14)), with("n2", None)]);
-        let lines: Vec<&str> = well.lines().collect();
-        assert!(lines.len() == 4 && lines[1].ends_with("CERTIFICATE EXPIRES  ADDRESS"), "{well}");
-        assert!(lines[2].ends_with("in 14.0 d            10.0.0.1:7600"), "{well}");
-        assert!(lines[3].ends_with("-                    10.0.0.1:7600"), "{well}");
+        let healthy = text(&[with("n1", Some(14)), with("n2", None)]);
+        let lines: Vec<&str> = healthy.lines().collect();
+        assert!(lines.len() == 4 && lines[1].ends_with("CERTIFICATE EXPIRES  ADDRESS"), "{healthy}");
+        assert!(lines[2].ends_with("in 14.0 d            10.0.0.1:7600"), "{healthy}");
+        assert!(lines[3].ends_with("-                    10.0.0.1:7600"), "{healthy}");
 
-        let late = advice(&cluster(&[with("n1", Some(13)), with("n2", Some(0)), with("n3", Some(300))]));
-        assert_eq!(late.len(), 2, "{late:?}");
-        assert!(late[0].starts_with("The certificate of n1 expires in 13.0 d. ") && late[0].contains("Renew it"));
-        assert!(late[1].starts_with("The certificate of n2 has expired: clients and nodes refuse it. Renew it"));
+        let expiring = advice(&cluster(&[with("n1", Some(13)), with("n2", Some(0)), with("n3", Some(300))]));
+        assert_eq!(expiring.len(), 2, "{expiring:?}");
+        assert!(
+            expiring[0].starts_with("The certificate of n1 expires in 13.0 d. ") && expiring[0].contains("Renew it")
+        );
+        assert!(expiring[1].starts_with("The certificate of n2 has expired: clients and nodes refuse it. Renew it"));
     }
 
     #[test]
     fn problems_are_reported_with_advice() {
         let advice = |nodes: &[Json]| super::advice(&cluster(nodes));
-        let well = node("n1", "member", "up");
+        let healthy = node("n1", "member", "up");
 
-        let down = advice(&[well.clone(), node("n2", "member", "down"), node("n3", "member", "up")]);
+        let down = advice(&[healthy.clone(), node("n2", "member", "down"), node("n3", "member", "up")]);
         assert!(down.len() == 1 && down[0].starts_with("n2 is down. ") && down[0].contains("Start it"), "{down:?}");
-        let short = advice(&[well.clone(), node("n2", "member", "down"), node("n3", "member", "down")]);
-        assert!(short[0].starts_with("Only 1 of 3 members is up. A read needs 2"), "{short:?}");
-        assert!(short[1].starts_with("n2 is down. Start it again"), "nobody serves its keys: {short:?}");
-        let idle = advice(&[well.clone(), node("n2", "member", "up"), node("n3", "staged", "down")]);
+        let no_quorum = advice(&[healthy.clone(), node("n2", "member", "down"), node("n3", "member", "down")]);
+        assert!(no_quorum[0].starts_with("Only 1 of 3 members is up. A read needs 2"), "{no_quorum:?}");
+        assert!(no_quorum[1].starts_with("n2 is down. Start it again"), "nobody serves its keys: {no_quorum:?}");
+        let idle = advice(&[healthy.clone(), node("n2", "member", "up"), node("n3", "staged", "down")]);
         assert!(idle[0].starts_with("n3 is down. It owns no data. Start it"), "{idle:?}");
-        let leaving = advice(&[well.clone(), node("n2", "leaving", "down"), node("n3", "member", "up")]);
+        let leaving = advice(&[healthy.clone(), node("n2", "leaving", "down"), node("n3", "member", "up")]);
         assert!(leaving[0].starts_with("n2 is down, and has not handed over"), "{leaving:?}");
-        let suspect = advice(&[well.clone(), node("n2", "member", "suspect")]);
+        let suspect = advice(&[healthy.clone(), node("n2", "member", "suspect")]);
         assert_eq!(suspect.len(), 1, "it may be up: {suspect:?}");
         assert!(suspect[0].starts_with("n2 does not respond"), "{suspect:?}");
-        let mut mute = node("n2", "member", "up");
-        mute["keys"] = Json::Null;
-        let mute = advice(&[well.clone(), mute]);
-        assert!(mute[0].contains("n1 cannot reach http://10.0.0.1:7601"), "{mute:?}");
+        let mut no_stats = node("n2", "member", "up");
+        no_stats["keys"] = Json::Null;
+        let no_stats = advice(&[healthy.clone(), no_stats]);
+        assert!(no_stats[0].contains("n1 cannot reach http://10.0.0.1:7601"), "{no_stats:?}");
 
         let mut full = node("n2", "member", "up");
         full["problems"] = json!([{"name": "disk_full", "message": "it is full", "advice": "Act.", "blocking": true}]);
-        assert_eq!(advice(&[well.clone(), full]), ["n2 is not ready: it is full. Act."]);
+        assert_eq!(advice(&[healthy.clone(), full]), ["n2 is not ready: it is full. Act."]);
 
-        let fresh = advice(&[well.clone(), node("n2", "staged", "up")]);
+        let fresh = advice(&[healthy.clone(), node("n2", "staged", "up")]);
         assert!(fresh.iter().any(|line| line.contains("within seconds")), "{fresh:?}");
-        let held_up = advice(&[well.clone(), node("n2", "staged", "up"), node("n3", "member", "down")]);
-        assert!(held_up.iter().any(|line| line.contains("waits for n3")), "{held_up:?}");
-        let mut holder = well;
-        holder["holdsData"] = json!(true);
-        let waits = advice(&[holder, node("n2", "staged", "up")]);
+        let blocked = advice(&[healthy.clone(), node("n2", "staged", "up"), node("n3", "member", "down")]);
+        assert!(blocked.iter().any(|line| line.contains("waits for n3")), "{blocked:?}");
+        let mut with_data = healthy;
+        with_data["holdsData"] = json!(true);
+        let waits = advice(&[with_data, node("n2", "staged", "up")]);
         assert!(waits.iter().any(|line| line.contains("has no data yet")), "{waits:?}");
 
         let mut changing = cluster(&["n1", "n2"].map(|name| node(name, "member", "up")));
@@ -329,15 +331,21 @@ pub(crate) mod tests {
             super::advice(clocks)
         };
         assert_eq!(offsets(&mut clocks, [0, 900, -30]), Vec::<String>::new());
-        let wrong = offsets(&mut clocks, [0, 30, 7_200_000]);
-        assert!(wrong.len() == 1 && wrong[0].starts_with("The clock of n3 is 1.9 h ahead of the others"), "{wrong:?}");
-        let own = offsets(&mut clocks, [0, 9_000, 9_010]);
-        assert!(own.len() == 1 && own[0].starts_with("The clock of n1 is 9.0 s behind the others"), "{own:?}");
+        let skewed = offsets(&mut clocks, [0, 30, 7_200_000]);
+        assert!(
+            skewed.len() == 1 && skewed[0].starts_with("The clock of n3 is 1.9 h ahead of the others"),
+            "{skewed:?}"
+        );
+        let local_skewed = offsets(&mut clocks, [0, 9_000, 9_010]);
+        assert!(
+            local_skewed.len() == 1 && local_skewed[0].starts_with("The clock of n1 is 9.0 s behind the others"),
+            "{local_skewed:?}"
+        );
 
-        let mut few = cluster(&[node("n1", "member", "up")]);
-        few.layout.copies = 1;
-        let few = super::advice(&few);
-        assert!(few[0].contains("Add 2 more: sloop serve --join 10.0.0.1:7600"), "{few:?}");
+        let mut under_replicated = cluster(&[node("n1", "member", "up")]);
+        under_replicated.layout.copies = 1;
+        let under_replicated = super::advice(&under_replicated);
+        assert!(under_replicated[0].contains("Add 2 more: sloop serve --join 10.0.0.1:7600"), "{under_replicated:?}");
         let mut growing = cluster(&[node("n1", "member", "up"), node("n2", "staged", "up")]);
         growing.layout.copies = 1;
         let growing = super::advice(&growing);

@@ -66,24 +66,24 @@ mod tests {
 
     use super::*;
 
-    fn shown(response: Json) -> String {
+    fn rendered(response: Json) -> String {
         String::from_utf8(render(&serde_json::from_value(response).unwrap()).0).unwrap()
     }
 
     #[test]
-    fn a_change_says_who_is_waited_for_and_what_is_left() {
+    fn transfers_show_pending_nodes_and_progress() {
         let done = json!({"name": "n1", "liveness": "up", "progress": "transfer", "isWaitedFor": false, "transfers": 0,
                           "left": 0, "bytes": 0, "rate": 0, "estimatedLeftBytes": 0, "estimatedLeftMs": 0});
         let busy = json!({"name": "n4", "liveness": "up", "progress": "write", "isWaitedFor": true, "transfers": 36,
                           "left": 9, "bytes": 9 << 20, "rate": 1 << 20, "estimatedLeftBytes": 3 << 20,
                           "estimatedLeftMs": 3_000});
-        let away = json!({"name": "n5", "liveness": "down", "progress": "write", "isWaitedFor": true, "transfers": null,
+        let down = json!({"name": "n5", "liveness": "down", "progress": "write", "isWaitedFor": true, "transfers": null,
                           "left": null, "bytes": null, "rate": null, "estimatedLeftBytes": null,
                           "estimatedLeftMs": null});
         let change = json!({"from": {"number": 3, "hash": "a"}, "to": {"number": 4, "hash": "b"}, "step": "transfer",
-                            "nodes": [done, busy, away], "estimatedLeftMs": 3_000});
+                            "nodes": [done, busy, down], "estimatedLeftMs": 3_000});
         assert_eq!(
-            shown(json!({"change": change})),
+            rendered(json!({"change": change})),
             "layout change from 3 to 4, step 2 of 3: new replicas copy their data. Waiting for n4, n5, ~3.0 s left\n\
              NODE  UP    DONE   LEFT  OF  COPIED   A SECOND  TIME LEFT\n\
              n1    up    hold   0     0   0 B      0 B       -\n\
@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_change_there_is_a_message() {
-        assert_eq!(shown(json!({"change": null})), "No layout change is in progress.\n");
+    fn no_change_prints_a_message() {
+        assert_eq!(rendered(json!({"change": null})), "No layout change is in progress.\n");
     }
 }

@@ -1,8 +1,8 @@
-//! Who sends a request, and what the request needs.
+//! Authentication, authorization, and protection against cross-site requests.
 //!
-//! A browser sends requests of any page to any address, also to this machine. Requests from another site have that site
-//! as their `Origin`. An attacker can also point a host name at this node (DNS rebinding). The browser then considers
-//! page and node the same site, but `Host` has the attacker's name.
+//! A browser lets any page send requests to any address, including this machine (CSRF). Such requests name the other
+//! site in `Origin`. An attacker can also point a host name at this node (DNS rebinding), which makes the page and the
+//! node same-origin, but then `Host` contains the attacker's name.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -26,7 +26,7 @@ use super::{ApiError, AppState, PUBLIC_PATHS, Result, conditional};
 use crate::auth_failures;
 use crate::pool::Ticket;
 
-/// A request that has passed the checks of this file, without its body.
+/// The head of a request that has been authenticated and authorized.
 pub(super) struct AuthorizedRequest {
     pub(super) state: Arc<AppState>,
     pub(super) requester: Requester,
@@ -37,35 +37,36 @@ pub(super) struct AuthorizedRequest {
 impl FromRequestParts<Arc<AppState>> for AuthorizedRequest {
     type Rejection = ApiError;
 
-    async fn from_request_parts(head: &mut Parts, api: &Arc<AppState>) -> Result<AuthorizedRequest> {
-        let requester = head.extensions.remove().ok_or(ServerError::Unauthorized)?;
-        let (uri, headers) = (mem::take(&mut head.uri), mem::take(&mut head.headers));
-        Ok(AuthorizedRequest { state: Arc::clone(api), requester, uri, headers })
+    async fn from_request_parts(parts: &mut Parts, state: &Arc<AppState>) -> Result<AuthorizedRequest> {
+        let requester = parts.extensions.remove().ok_or(ServerError::Unauthorized)?;
+        let uri = mem::take(&mut parts.uri);
+        let headers = mem::take(&mut parts.headers);
+        Ok(AuthorizedRequest { state: Arc::clone(state), requester, uri, headers })
     }
 }
 
-/// Who sends a request.
+/// The authenticated sender of a request.
 #[derive(Clone, Debug)]
 pub(super) struct Requester {
     access: Arc<Access>,
     address: SocketAddr,
 }
 
-/// What a path needs of the requester's token.
+/// The authorization policy of a route.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Policy {
-    /// A valid token. Requests about a key also need a right on this key: [`AppState::request`] checks it.
+    /// Requires a valid token. [`AppState::request`] additionally checks the token's permissions for each key.
     Authenticated,
-    /// The right `metrics`; the right `admin` if the request changes something.
+    /// Requires the `metrics` permission, or `admin` for a request that changes something.
     Cluster,
-    /// As [`Policy::Cluster`], but other nodes need no right: they pass on the order of an administrator.
+    /// Like [`Policy::Cluster`], but also admits other nodes, which forward an administrator's command.
     ClusterOrNode,
-    /// The right `admin`, and no limit to prefixes: the response reveals which keys exist.
+    /// Requires `admin` without a prefix restriction, because the response reveals which keys exist.
     AllKeys,
 }
 
 impl Requester {
-    /// Checks that the requester's token allows a request about keys.
+    /// Checks that the token permits a key-value request.
     pub(super) fn check(&self, request: &KeyRequest) -> Result<(), ServerError> {
         self.access.check(request)
     }
@@ -84,48 +85,51 @@ impl Requester {
         Budget::new(limiter, self.tenant())
     }
 
-    /// Whether reports may show the requester the names of all keys that begin with these bytes.
-    pub(super) fn may_see(&self, beginning: &[u8]) -> bool {
-        self.access.may_see(beginning)
+    /// Returns whether reports may show the requester all keys with this prefix.
+    pub(super) fn may_see(&self, prefix: &[u8]) -> bool {
+        self.access.may_see(prefix)
     }
 
-    /// Logs an order that changes the node or the cluster, and who gave it.
-    pub(super) fn audit<T>(&self, order: &str, outcome: &Result<T, impl fmt::Display>) {
-        let (token, from) = (self.access.name(), self.address);
+    /// Writes an admin command, its sender and its outcome to the audit log.
+    pub(super) fn audit<T>(&self, command: &str, outcome: &Result<T, impl fmt::Display>) {
+        let token = self.access.name();
+        let from = self.address;
         match outcome {
-            Ok(_) => tracing::info!(order, token, %from, "an operator gave an order"),
-            Err(refusal) => tracing::info!(order, token, %from, %refusal, "an order of an operator was refused"),
+            Ok(_) => tracing::info!(command, token, %from, "an operator gave an order"),
+            Err(error) => tracing::info!(command, token, %from, %error, "an order of an operator was refused"),
         }
     }
 }
 
-/// Stands before everything else, so that a stranger learns nothing, not even which paths there are.
-pub(super) async fn authenticate(api: &AppState, mut request: Request, next: Next) -> Response {
-    let mut response = match api.identify(&request) {
+/// Authenticates a request before anything else, so that an unauthenticated client cannot even probe for paths.
+pub(super) async fn authenticate(state: &AppState, mut request: Request, next: Next) -> Response {
+    let mut response = match state.identify(&request) {
         Ok(requester) => {
-            requester.map(|requester| request.extensions_mut().insert(requester));
+            if let Some(requester) = requester {
+                request.extensions_mut().insert(requester);
+            }
             next.run(request).await
         }
-        Err(refusal) => {
-            if refusal == ServerError::Unauthorized.into() && request.headers().contains_key(AUTHORIZATION) {
+        Err(error) => {
+            if error == ServerError::Unauthorized.into() && request.headers().contains_key(AUTHORIZATION) {
                 auth_failures::log_and_delay(address(&request), "token").await;
             }
-            refusal.into_response()
+            error.into_response()
         }
     };
-    // A stored value never runs as a script of the dashboard.
+    // Prevent browsers from running a stored value as a script in the dashboard's origin.
     response.headers_mut().insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     response
 }
 
-/// Refuses a request whose token lacks the right that the path needs.
-pub(super) async fn authorize(State(need): State<Policy>, request: Request, next: Next) -> Result {
+/// Rejects a request whose token does not satisfy the route's policy.
+pub(super) async fn authorize(State(policy): State<Policy>, request: Request, next: Next) -> Result {
     let requester = request.extensions().get::<Requester>().ok_or(ServerError::Unauthorized)?;
-    let right = if request.method().is_safe() { Permission::Metrics } else { Permission::Admin };
-    match need {
+    let permission = if request.method().is_safe() { Permission::Metrics } else { Permission::Admin };
+    match policy {
         Policy::Authenticated => {}
         Policy::ClusterOrNode if requester.access.name() == NODE => {}
-        Policy::Cluster | Policy::ClusterOrNode => requester.access.require(right)?,
+        Policy::Cluster | Policy::ClusterOrNode => requester.access.require(permission)?,
         Policy::AllKeys => {
             requester.access.require(Permission::Admin)?;
             requester.access.require_all_keys()?;
@@ -142,21 +146,21 @@ pub(super) async fn limit_concurrency(State(limiter): State<Limiter>, request: R
 }
 
 fn address(request: &Request) -> SocketAddr {
-    request.extensions().get().copied().expect("the server says where a request comes from")
+    request.extensions().get().copied().expect("the server adds the peer address")
 }
 
 impl AppState {
-    /// Finds out who sends a request; nobody has to say so for a health check. Refuses pages of other sites, and
-    /// conditions that would be ignored.
+    /// Authenticates a request, or returns `None` for a public health check. Also rejects cross-site requests and
+    /// unsupported preconditions.
     fn identify(&self, request: &Request) -> Result<Option<Requester>> {
         let path = request.uri().path_and_query().map_or("/", |path| path.as_str());
         if PUBLIC_PATHS.contains(&request.uri().path()) {
             return Ok(None);
         }
-        let guard = self.node.authenticator.borrow();
-        let access = guard.authenticate_http(bearer(request.headers()).unwrap_or_default(), path)?;
-        if guard.is_open() {
-            // No page knows a token, under whatever name it reaches the node.
+        let authenticator = self.node.authenticator.borrow();
+        let access = authenticator.authenticate_http(bearer(request.headers()).unwrap_or_default(), path)?;
+        if authenticator.is_open() {
+            // With tokens, DNS rebinding is harmless, because the attacker's page has none.
             let names = self.node.hosts.iter().map(String::as_str);
             let names = names.chain([&*self.node.name]);
             check_host(header_text(request.headers(), HOST), names.clone())?;
@@ -173,14 +177,14 @@ impl AppState {
         Ok(Some(Requester { access, address: address(request) }))
     }
 
-    /// Passes a request about keys to its core, if the requester's token allows it.
+    /// Sends a key-value request to its shard, if the token permits it.
     pub(super) async fn request(&self, requester: &Requester, request: KeyRequest) -> Outcome {
         requester.check(&request)?;
         self.node.workers.for_tenant(requester.tenant()).request(request).await
     }
 }
 
-/// The token that a request shows.
+/// Returns the bearer token of a request.
 pub(super) fn bearer(headers: &HeaderMap) -> Option<&[u8]> {
     let (scheme, token) = headers.get(AUTHORIZATION)?.as_bytes().split_at_checked(b"Bearer ".len())?;
     scheme.eq_ignore_ascii_case(b"Bearer ").then_some(token)
@@ -189,14 +193,16 @@ pub(super) fn bearer(headers: &HeaderMap) -> Option<&[u8]> {
 /// Suffixes that nobody can register on the internet. Kubernetes services end in `.cluster.local`.
 const PRIVATE_DOMAINS: [&str; 3] = [".localhost", ".local", ".internal"];
 
-/// A header that the dashboard sends. A page of another origin could send it only after a CORS preflight, which nodes
-/// never grant. So it proves the origin even if a proxy has replaced `Host`.
+/// A header that the dashboard sends. A cross-origin page could only send it after a CORS preflight, which nodes never
+/// grant, so it proves the origin even if a proxy has replaced `Host`.
 const REQUESTED_WITH: &str = "x-requested-with";
 
-/// Refuses writes that a page of another site may have sent. Reads are safe, because without CORS the page does not see
-/// the response.
+/// Rejects cross-site writes. Reads are safe, because without CORS the page cannot see the response.
 fn check_origin(method: &Method, headers: &HeaderMap) -> Result<()> {
-    let Some(origin) = header_text(headers, ORIGIN).filter(|_| !method.is_safe()) else { return Ok(()) };
+    if method.is_safe() {
+        return Ok(());
+    }
+    let Some(origin) = header_text(headers, ORIGIN) else { return Ok(()) };
     let host = header_text(headers, HOST).unwrap_or_default();
     match origin.split_once("://") {
         Some((_scheme, site)) if site.eq_ignore_ascii_case(&host) => Ok(()),
@@ -205,7 +211,7 @@ fn check_origin(method: &Method, headers: &HeaderMap) -> Result<()> {
     }
 }
 
-/// Refuses a host name that is not one of `names` and that an attacker could own.
+/// Rejects a host name that is not in `names` and that an attacker could control.
 fn check_host<'a>(host: Option<String>, mut names: impl Iterator<Item = &'a str>) -> Result<()> {
     let Some(host) = host else { return Ok(()) };
     let authority = host.parse::<Authority>().ok();
@@ -213,7 +219,7 @@ fn check_host<'a>(host: Option<String>, mut names: impl Iterator<Item = &'a str>
     let is_address = name.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
     let is_private =
         !name.contains('.') || PRIVATE_DOMAINS.iter().any(|domain| name.to_ascii_lowercase().ends_with(domain));
-    if is_address || is_private || names.any(|own| own.eq_ignore_ascii_case(name)) {
+    if is_address || is_private || names.any(|allowed| allowed.eq_ignore_ascii_case(name)) {
         return Ok(());
     }
     Err(ApiError::UnknownHost { host })
@@ -228,14 +234,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_name_that_an_attacker_can_own_is_refused() {
+    fn only_unknown_public_host_names_are_rejected() {
         let check = |host: &str| check_host(Some(host.to_owned()), ["alder.example.com"].into_iter());
-        for own in ["", "localhost:7601", "alder", "10.0.0.5", "[::1]:7601", "Alder.Example.com.", "n.x.LOCAL:1"] {
-            assert_eq!(check(own), Ok(()), "{own:?}");
+        for allowed in ["", "localhost:7601", "alder", "10.0.0.5", "[::1]:7601", "Alder.Example.com.", "n.x.LOCAL:1"] {
+            assert_eq!(check(allowed), Ok(()), "{allowed:?}");
         }
         for other in ["example.com", "10.0.0.5.example.com:7601", "local.com", "alder@example.com", "1.2.3"] {
             assert_eq!(check(other), Err(ApiError::UnknownHost { host: other.to_owned() }));
         }
-        assert_eq!(check_host(None, std::iter::empty()), Ok(()), "no browser leaves it out");
+        assert_eq!(check_host(None, std::iter::empty()), Ok(()), "browsers always send Host");
     }
 }

@@ -1,4 +1,4 @@
-//! Health, information, metrics and Merkle trees, for operators and their tools.
+//! Health checks, node information, metrics and Merkle snapshots.
 
 use std::sync::Arc;
 
@@ -19,9 +19,9 @@ use crate::readiness::{self, Problem};
 #[derive(Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(super) struct Health {
-    /// "ok", or what is wrong.
+    /// "ok", or a description of the first problem.
     status: String,
-    /// Everything that makes the check fail. Absent if it passes.
+    /// The problems that fail the check. Absent if it passes.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     problems: Vec<sloop_admin::cluster::Problem>,
 }
@@ -32,13 +32,13 @@ pub(super) struct Health {
 pub(super) struct NodeInfo<'a> {
     name: &'a str,
     version: &'a str,
-    /// The id of the cluster, in hexadecimal digits.
+    /// Cluster ID, in hexadecimal.
     cluster: String,
-    /// The address of the binary protocol.
+    /// Address of the binary protocol.
     listen: String,
     cores: u16,
     partitions: u16,
-    /// Decides which core has which partition. In hexadecimal digits, because JSON numbers end at 2^53.
+    /// Seed of the mapping from partitions to cores. In hexadecimal, because JSON numbers are only exact up to 2^53.
     salt: String,
     uptime_ms: u64,
 }
@@ -50,7 +50,7 @@ pub(super) struct MerkleSnapshot {
     /// Two nodes with equal roots have seen the same writes.
     root_hash_base64: String,
     leaf_count: usize,
-    /// Leaves without keys are left out.
+    /// The non-empty leaves.
     digests: Vec<MerkleLeaf>,
 }
 
@@ -63,15 +63,15 @@ struct MerkleLeaf {
     digest_base64: String,
 }
 
-pub(super) async fn live(State(api): State<Arc<AppState>>) -> Response {
-    health(api.node.heartbeats.check_liveness().err().map(Problem::WorkerStalled).as_slice())
+pub(super) async fn live(State(state): State<Arc<AppState>>) -> Response {
+    health(state.node.heartbeats.check_liveness().err().map(Problem::WorkerStalled).as_slice())
 }
 
-pub(super) async fn ready(State(api): State<Arc<AppState>>) -> Response {
-    health(&readiness::problems(&api.node))
+pub(super) async fn ready(State(state): State<Arc<AppState>>) -> Response {
+    health(&readiness::problems(&state.node))
 }
 
-/// Responds to a health check. It needs no token, so it leaves out the problems that do not block, which name peers.
+/// Responds to a health check. It needs no token, so it omits the non-blocking problems, which name peers.
 pub(super) fn health(problems: &[Problem]) -> Response {
     let problems: Vec<_> = problems.iter().filter(|problem| problem.is_blocking()).map(Problem::json).collect();
     let (code, status) = match problems.first() {
@@ -81,8 +81,8 @@ pub(super) fn health(problems: &[Problem]) -> Response {
     (code, response::json(&Health { status, problems })).into_response()
 }
 
-pub(super) async fn info(State(api): State<Arc<AppState>>) -> Response {
-    let node = &api.node;
+pub(super) async fn info(State(state): State<Arc<AppState>>) -> Response {
+    let node = &state.node;
     response::json(&NodeInfo {
         name: &node.name,
         version: env!("CARGO_PKG_VERSION"),
@@ -95,26 +95,26 @@ pub(super) async fn info(State(api): State<Arc<AppState>>) -> Response {
     })
 }
 
-/// Renders the metrics on another thread, because that takes milliseconds.
-pub(super) async fn metrics(AuthorizedRequest { state: api, requester, .. }: AuthorizedRequest) -> Result {
-    let permit = requester.budget(&api.metrics_renders).acquire(1).await?;
+/// Renders the metrics on a blocking thread, because that takes milliseconds.
+pub(super) async fn metrics(AuthorizedRequest { state, requester, .. }: AuthorizedRequest) -> Result {
+    let permit = requester.budget(&state.metrics_renders).acquire(1).await?;
     let render = move || {
         let _permit = permit;
-        api.node.metrics.render(api.node.heartbeats.uptime_ms())
+        state.node.metrics.render(state.node.heartbeats.uptime_ms())
     };
-    let text = tokio::task::spawn_blocking(render).await.expect("a panic ends the process");
+    let text = tokio::task::spawn_blocking(render).await.expect("a panic aborts the process");
     Ok(([(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text).into_response())
 }
 
-/// The Merkle tree of a range of tokens, over everything that was durable when the request arrived. Replicas with equal
-/// data have equal roots.
-pub(super) async fn merkle_snapshot(AuthorizedRequest { state: api, uri, .. }: AuthorizedRequest) -> Result {
+/// Builds the Merkle tree of a token range (Dynamo, §4.7), over all writes that were durable when the request arrived.
+/// Replicas with equal data have equal roots.
+pub(super) async fn merkle_snapshot(AuthorizedRequest { state, uri, .. }: AuthorizedRequest) -> Result {
     let range = token_range(&uri)?;
-    let _permit = Arc::clone(&api.merkle_builds).try_acquire_owned().map_err(|_| ApiError::Busy)?;
-    api.node.workers.checkpoint().await?;
-    let made = (api.node.build_merkle_tree)(range).into_recv_async().await;
+    let _permit = Arc::clone(&state.merkle_builds).try_acquire_owned().map_err(|_| ApiError::Busy)?;
+    state.node.workers.checkpoint().await?;
+    let result = (state.node.build_merkle_tree)(range).into_recv_async().await;
     let unreadable = |reason| ServerError::Unreadable { reason };
-    let tree = made.map_err(|_| unreadable("the store thread has ended".to_owned()))?.map_err(unreadable)?;
+    let tree = result.map_err(|_| unreadable("the store thread has ended".to_owned()))?.map_err(unreadable)?;
     let base64 = |digest: Digest| BASE64.encode(digest.0.to_be_bytes());
     let leaf = |leaf: SnapshotLeaf| MerkleLeaf { token: leaf.token, digest_base64: base64(leaf.digest) };
     Ok(response::json(&MerkleSnapshot {

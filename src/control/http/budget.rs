@@ -1,4 +1,4 @@
-//! A tenant's share of a resource that all requests use. A request that exceeds the share waits for a limited time.
+//! Per-tenant budgets for shared resources, such as memory for bodies. A request over budget waits, with a timeout.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -13,13 +13,13 @@ use tokio::time::{Instant, timeout_at};
 
 use super::Result;
 
-/// Longest wait for a permit. After this time, clients have given up.
+/// Timeout for acquiring a permit. By then, the client has probably given up.
 const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Smaller responses do not reserve memory, because the number of connections is limited.
+/// Responses up to this size reserve no memory, because the connection limit already bounds their total.
 const MAX_UNRESERVED_RESPONSE_BYTES: usize = 16 * 1_024;
 
-/// The share of one tenant.
+/// One tenant's share of a limiter.
 #[derive(Clone, Debug)]
 pub(super) struct Budget {
     limiter: Limiter,
@@ -31,12 +31,12 @@ impl Budget {
         Budget { limiter: limiter.clone(), tenant }
     }
 
-    /// Whether a request of any tenant is waiting.
+    /// Returns whether a request of any tenant is waiting.
     pub(super) fn has_waiters(&self) -> bool {
         self.limiter.has_waiters()
     }
 
-    /// Reserves `amount`, or fails as overloaded.
+    /// Reserves `amount`, or fails with [`ServerError::Overloaded`] after the timeout.
     pub(super) async fn acquire(&self, amount: usize) -> Result<Permit> {
         self.acquire_until(Instant::now() + ACQUIRE_TIMEOUT, amount).await
     }
@@ -73,8 +73,8 @@ impl Budget {
     }
 }
 
-/// A body that releases something when it was sent or dropped. hyper drops a body as soon as it has queued the last
-/// frame, so each frame shares the ownership.
+/// A body that holds a permit until it has been sent or dropped. hyper drops a body as soon as it has queued the last
+/// frame, so each frame shares ownership of the permit.
 pub(super) struct PermitBody<T> {
     body: Body,
     permit: Arc<T>,
@@ -92,8 +92,8 @@ impl<T> AsRef<[u8]> for PermitFrame<T> {
 }
 
 impl<T> PermitBody<T> {
-    pub(super) fn new(body: impl Into<Body>, held: T) -> PermitBody<T> {
-        PermitBody { body: body.into(), permit: Arc::new(held) }
+    pub(super) fn new(body: impl Into<Body>, permit: T) -> PermitBody<T> {
+        PermitBody { body: body.into(), permit: Arc::new(permit) }
     }
 }
 
@@ -124,8 +124,9 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_response_holds_no_data_while_it_waits_for_memory() {
-        let (limiter, value) = (Limiter::new(100_000), Arc::new(()));
+    async fn waiting_response_holds_no_data() {
+        let limiter = Limiter::new(100_000);
+        let value = Arc::new(());
         let budget = Budget::new(&limiter, Tenant::SOLE);
         let other = limiter.try_acquire(Tenant::SOLE, 60_000).unwrap();
         let mut response = pin!(budget.read(|| ready(Ok(Arc::clone(&value))), |_| 60_000));

@@ -86,14 +86,14 @@ impl Preconditions {
 }
 
 fn not_modified(response: Response) -> Response {
-    let (mut head, body) = response.into_parts();
-    head.status = StatusCode::NOT_MODIFIED;
-    head.headers.remove(CONTENT_TYPE);
+    let (mut parts, body) = response.into_parts();
+    parts.status = StatusCode::NOT_MODIFIED;
+    parts.headers.remove(CONTENT_TYPE);
     // Otherwise axum would announce a length of 0, which caches copy to the response that they have stored.
     if let Some(length) = body.size_hint().exact() {
-        head.headers.insert(CONTENT_LENGTH, length.into());
+        parts.headers.insert(CONTENT_LENGTH, length.into());
     }
-    Response::from_parts(head, Body::empty())
+    Response::from_parts(parts, Body::empty())
 }
 
 /// Rejects a request that changes something if it has a precondition that nothing would evaluate.

@@ -1,5 +1,5 @@
-//! The files of the dashboard (docs/DASHBOARD.md), served from the binary. They need no token; the data that they show
-//! does.
+//! Serves the dashboard's static files (docs/DASHBOARD.md), which are embedded in the binary. They need no token,
+//! unlike the data that they display.
 
 use axum::Router;
 use axum::http::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS};
@@ -17,12 +17,12 @@ const HTML: &str = "text/html; charset=utf-8";
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 const STYLE: &str = "text/css; charset=utf-8";
 
-/// Path, type and content.
+/// URL path, content type and content.
 type File = (&'static str, &'static str, &'static str);
 
 macro_rules! file {
-    ($path:literal, $kind:expr) => {
-        (concat!("/", $path), $kind, include_str!(concat!("../dashboard/", $path)))
+    ($path:literal, $content_type:expr) => {
+        (concat!("/", $path), $content_type, include_str!(concat!("../dashboard/", $path)))
     };
 }
 
@@ -44,18 +44,19 @@ const FILES: [File; 15] = [
     file!("views/requests.js", SCRIPT),
 ];
 
-/// Serves the files.
+/// Returns a router that serves the files.
 pub(super) fn files() -> Router {
-    let served = |router: Router, (path, kind, text): File| {
+    let mut router = Router::new();
+    for (path, content_type, text) in FILES {
         let headers = [
-            (CONTENT_TYPE, kind),
+            (CONTENT_TYPE, content_type),
             (CONTENT_SECURITY_POLICY, CSP),
             (X_CONTENT_TYPE_OPTIONS, "nosniff"),
             (REFERRER_POLICY, "no-referrer"),
         ];
-        router.route(path, get((headers, text)))
-    };
-    FILES.into_iter().fold(Router::new(), served).method_not_allowed_fallback(other_method)
+        router = router.route(path, get((headers, text)));
+    }
+    router.method_not_allowed_fallback(other_method)
 }
 
 #[cfg(test)]
@@ -68,15 +69,15 @@ mod tests {
     /// The page must load quickly over slow connections.
     const MAX_BYTES: usize = 120_000;
 
-    fn count(folder: &Path) -> usize {
-        let entries = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
+    fn count(dir: &Path) -> usize {
+        let entries = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
         entries.map(|path| if path.is_dir() { count(&path) } else { 1 }).sum()
     }
 
     #[test]
-    fn all_files_are_served_and_they_are_small() {
-        let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("dashboard");
-        assert_eq!(count(&folder), FILES.len());
+    fn all_files_are_served_and_small() {
+        let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("dashboard");
+        assert_eq!(count(&dir), FILES.len());
         let bytes: usize = FILES.iter().map(|(.., text)| text.len()).sum();
         assert!(bytes <= MAX_BYTES, "the dashboard has {bytes} bytes");
     }

@@ -1,4 +1,4 @@
-//! Refused requests: a status, and `{"error": message}` with the relevant numbers.
+//! Error responses: an HTTP status, and `{"error": message}` with any relevant numbers.
 
 use axum::http::header::{ACCEPT_ENCODING, HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderName, StatusCode};
@@ -10,7 +10,7 @@ use sloop_wire::message::ServerError;
 
 use super::{BASE64, CONTEXT, Phase, context_header};
 
-/// Why a request was refused.
+/// Why a request failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum ApiError {
     #[error("not found")]
@@ -77,26 +77,26 @@ impl ApiError {
             }
             ApiError::Busy | ApiError::ExperimentRunning | ApiError::CommandRejected(_) => StatusCode::CONFLICT,
             ApiError::NotReady(_) => StatusCode::SERVICE_UNAVAILABLE,
-            ApiError::Failed(failure) => status(failure),
+            ApiError::Failed(error) => status(error),
         }
     }
 
     fn details(&self) -> Json {
-        let ApiError::Failed(failure) = self else { return json!({}) };
-        match failure {
+        let ApiError::Failed(error) = self else { return json!({}) };
+        match error {
             ServerError::QuorumNotMet { needed, got } | ServerError::PreconditionUnchecked { needed, got } => {
                 json!({"needed": needed, "got": got})
             }
             ServerError::PreconditionFailed { context, .. } => json!({"context": BASE64.encode(context)}),
-            ServerError::QuorumImpossible { requested: asked, replication_factor: copies } => {
-                json!({"asked": asked, "copies": copies})
+            ServerError::QuorumImpossible { requested, replication_factor } => {
+                json!({"asked": requested, "copies": replication_factor})
             }
             ServerError::Overloaded { retry_after_ms } => json!({"retryAfterMs": retry_after_ms}),
-            ServerError::TooStale { max_staleness_ms: accepted_ms, staleness_ms: proven_ms } => {
-                json!({"acceptedMs": accepted_ms, "provenMs": proven_ms})
+            ServerError::TooStale { max_staleness_ms, staleness_ms } => {
+                json!({"acceptedMs": max_staleness_ms, "provenMs": staleness_ms})
             }
-            ServerError::BehindContext { responded, replicas: copies } => {
-                json!({"responded": responded, "copies": copies})
+            ServerError::BehindContext { responded, replicas } => {
+                json!({"responded": responded, "copies": replicas})
             }
             _ => json!({}),
         }
@@ -117,10 +117,10 @@ impl ApiError {
     }
 }
 
-/// 400: the request can never succeed. 409: it could, in another state of the key. 500 and 507: this node has a
-/// problem. 503: try again later.
-fn status(failure: &ServerError) -> StatusCode {
-    match failure {
+/// Maps an error to its status. 400: the request can never succeed. 409: it conflicts with the key's current state. 500
+/// and 507: this node has a problem. 503: retry later.
+fn status(error: &ServerError) -> StatusCode {
+    match error {
         ServerError::Length(length) if length.what == "value" => StatusCode::PAYLOAD_TOO_LARGE,
         ServerError::Malformed { .. }
         | ServerError::Length(_)

@@ -1,5 +1,5 @@
-//! `/admin/experiments`: load tests, and experiments of the lab, that the dashboard starts and shows. The setting
-//! `experiments` must allow them, so that nobody can load a production cluster with a click.
+//! `/admin/experiments`: load tests and lab experiments that the dashboard can start. They are disabled unless the
+//! `experiments` setting is on, so that one click cannot overload a production cluster.
 
 use std::net::SocketAddr;
 use std::process::{Output, Stdio};
@@ -21,29 +21,29 @@ use super::access::{AuthorizedRequest, Requester, bearer};
 use super::{ApiError, AppState, Result, request, response};
 use crate::node::{BenchRequest, Experiment, ExperimentLauncher, MAX_RATE, MAX_SECONDS};
 
-/// Experiments that are remembered.
+/// Number of recent runs that are retained.
 const MAX_RUNS: usize = 20;
 
 #[derive(Clone, Debug, Default, Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(super) struct ExperimentRun {
-    /// Counts the experiments of this node, from 1.
+    /// Sequence number on this node, starting at 1.
     id: u64,
-    /// The load; null for an experiment of the lab.
+    /// The parameters of a load test. Absent for a lab experiment.
     #[serde(flatten)]
     load: Option<BenchRequest>,
-    /// The name of an experiment of the lab; null for a load.
+    /// Name of the lab experiment, or null for a load test.
     job: Option<String>,
-    /// In milliseconds since 1970.
+    /// In milliseconds since the Unix epoch.
     started_at: u64,
-    /// Null while the load runs.
+    /// Null while the experiment is running.
     ended_at: Option<u64>,
-    /// What came of it; null while the load runs, and if it was stopped or failed.
+    /// Result of a load test. Null while it is running, and if it was stopped or failed.
     result: Option<BenchResult>,
-    /// What was checked; empty while the experiment runs, and for a load.
+    /// Assertions of a lab experiment. Empty while it is running, and for a load test.
     claims: Vec<AssertionResult>,
-    /// The report of an experiment of the lab: a file on the machine of this node.
+    /// Path of a lab experiment's report on this node's machine.
     report: Option<String>,
     /// Why there is no result.
     failure: Option<String>,
@@ -57,17 +57,17 @@ struct AssertionResult {
     /// Whether it holds.
     holds: bool,
     /// What was measured.
-    found: String,
+    value: String,
 }
 
-/// What `sloop lab run --json` prints.
+/// The output of `sloop lab run --json`.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 struct LabResult {
     claims: Vec<AssertionResult>,
     report: String,
 }
 
-/// What came of an experiment.
+/// The result of a finished experiment.
 enum Outcome {
     Load(BenchResult),
     Lab(LabResult),
@@ -77,13 +77,13 @@ enum Outcome {
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 struct BenchResult {
-    /// Requests a second.
+    /// Requests per second.
     throughput: f64,
-    /// Requests that failed.
+    /// Number of failed requests.
     errors: u64,
-    /// Milliseconds within which 99 % of the reads were done; null if there were none.
+    /// p99 read latency in milliseconds, or null if there were no reads.
     read_p99: Option<f64>,
-    /// Milliseconds within which 99 % of the writes were done; null if there were none.
+    /// p99 write latency in milliseconds, or null if there were no writes.
     write_p99: Option<f64>,
 }
 
@@ -95,7 +95,7 @@ pub(super) struct Experiments {
 
 #[derive(Default)]
 struct Runs {
-    /// The newest first.
+    /// Newest first.
     all: Vec<ExperimentRun>,
     /// The task that waits for the newest process.
     task: Option<AbortHandle>,
@@ -116,32 +116,32 @@ impl Experiments {
         response::json(&self.runs.borrow().all)
     }
 
-    /// Adds an experiment, unless another one is running.
+    /// Records the start of an experiment. Fails if another one is running.
     fn try_start(&self, experiment: &Experiment) -> Result<()> {
         let (load, job) = match experiment {
             Experiment::Bench(load) => (Some(*load), None),
             Experiment::Lab(job) => (None, Some(job.clone())),
         };
         let run = ExperimentRun { load, job, started_at: self.clock.now().wall.0, ..ExperimentRun::default() };
-        let is_begun = self.runs.send_if_modified(|runs| {
-            let is_free = runs.running().is_none();
-            if is_free {
+        let is_started = self.runs.send_if_modified(|runs| {
+            let is_idle = runs.running().is_none();
+            if is_idle {
                 let id = runs.all.first().map_or(1, |last| last.id + 1);
                 runs.all.insert(0, ExperimentRun { id, ..run });
                 runs.all.truncate(MAX_RUNS);
             }
-            is_free
+            is_idle
         });
-        if is_begun { Ok(()) } else { Err(ApiError::ExperimentRunning) }
+        if is_started { Ok(()) } else { Err(ApiError::ExperimentRunning) }
     }
 
-    /// The running experiment has ended.
-    fn finish(&self, ended: Result<Outcome, String>) {
+    /// Records the outcome of the running experiment, if there is one.
+    fn finish(&self, outcome: Result<Outcome, String>) {
         let now = self.clock.now().wall.0;
         self.runs.send_modify(|runs| {
             let Some(run) = runs.running() else { return };
             run.ended_at = Some(now);
-            match ended {
+            match outcome {
                 Ok(Outcome::Load(result)) => run.result = Some(result),
                 Ok(Outcome::Lab(LabResult { claims, report })) => (run.claims, run.report) = (claims, Some(report)),
                 Err(failure) => run.failure = Some(failure),
@@ -150,28 +150,28 @@ impl Experiments {
     }
 }
 
-pub(super) async fn list(AuthorizedRequest { state: api, uri, .. }: AuthorizedRequest) -> Result {
+pub(super) async fn list(AuthorizedRequest { state, uri, .. }: AuthorizedRequest) -> Result {
     request::no_query(&uri)?;
-    launcher(&api)?;
-    Ok(api.experiments.json())
+    launcher(&state)?;
+    Ok(state.experiments.json())
 }
 
 pub(super) async fn start(
-    AuthorizedRequest { state: api, requester, uri, headers }: AuthorizedRequest,
+    AuthorizedRequest { state, requester, uri, headers }: AuthorizedRequest,
     body: Body,
 ) -> Result {
     request::no_query(&uri)?;
-    launcher(&api)?;
-    let (body, _taken) = request::body(&headers, body, &requester.budget(&api.request_memory)).await?;
+    launcher(&state)?;
+    let (body, _permit) = request::body(&headers, body, &requester.budget(&state.request_memory)).await?;
     let load: BenchRequest = request::arguments(&body, r#"{"workload": "a", "rate": 500, "seconds": 60}"#)?;
     check_range("rate", load.rate, MAX_RATE)?;
     check_range("seconds", load.seconds, MAX_SECONDS)?;
-    launch(&api, &requester, &headers, &Experiment::Bench(load))
+    launch(&state, &requester, &headers, &Experiment::Bench(load))
 }
 
-/// Runs an experiment of the lab on this cluster.
+/// Runs a lab experiment against this cluster.
 pub(super) async fn start_job(
-    AuthorizedRequest { state: api, requester, uri, headers }: AuthorizedRequest,
+    AuthorizedRequest { state, requester, uri, headers }: AuthorizedRequest,
     Path(job): Path<String>,
 ) -> Result {
     request::no_query(&uri)?;
@@ -179,49 +179,50 @@ pub(super) async fn start_job(
     if !is_plain(&job) {
         return Err(ApiError::malformed(format!("{job:?} is no name of an experiment, such as ycsb")));
     }
-    launch(&api, &requester, &headers, &Experiment::Lab(job))
+    launch(&state, &requester, &headers, &Experiment::Lab(job))
 }
 
-fn launch(api: &AppState, requester: &Requester, headers: &HeaderMap, experiment: &Experiment) -> Result {
-    let source = launcher(api)?;
-    let view = api.view()?;
-    let experiments = Arc::clone(&api.experiments);
-    let begun = experiments.try_start(experiment);
-    requester.audit("start an experiment", &begun);
-    begun?;
-    let command = source(experiment, &addresses(&view), bearer(headers));
-    let work = tokio::spawn(async move { experiments.finish(run(command).await) });
-    api.experiments.runs.send_modify(|runs| runs.task = Some(work.abort_handle()));
-    Ok(api.experiments.json())
+fn launch(state: &AppState, requester: &Requester, headers: &HeaderMap, experiment: &Experiment) -> Result {
+    let launcher = launcher(state)?;
+    let view = state.view()?;
+    let experiments = Arc::clone(&state.experiments);
+    let started = experiments.try_start(experiment);
+    requester.audit("start an experiment", &started);
+    started?;
+    let command = launcher(experiment, &addresses(&view), bearer(headers));
+    let task = tokio::spawn(async move { experiments.finish(run(command).await) });
+    state.experiments.runs.send_modify(|runs| runs.task = Some(task.abort_handle()));
+    Ok(state.experiments.json())
 }
 
 /// Stops the running experiment, if there is one.
-pub(super) async fn stop(AuthorizedRequest { state: api, requester, uri, .. }: AuthorizedRequest) -> Result {
+pub(super) async fn stop(AuthorizedRequest { state, requester, uri, .. }: AuthorizedRequest) -> Result {
     request::no_query(&uri)?;
-    let source = launcher(&api);
-    requester.audit("stop the experiment", &source);
-    source?;
-    // This kills the process if it is still running.
-    api.experiments.runs.borrow().task.iter().for_each(AbortHandle::abort);
-    api.experiments.finish(Err("stopped".to_owned()));
-    Ok(api.experiments.json())
+    let enabled = launcher(&state);
+    requester.audit("stop the experiment", &enabled);
+    enabled?;
+    // Aborting the task kills the process if it is still running.
+    if let Some(task) = &state.experiments.runs.borrow().task {
+        task.abort();
+    }
+    state.experiments.finish(Err("stopped".to_owned()));
+    Ok(state.experiments.json())
 }
 
-fn launcher(api: &AppState) -> Result<&ExperimentLauncher> {
-    api.node.experiments.as_ref().ok_or(ApiError::ExperimentsDisabled)
+fn launcher(state: &AppState) -> Result<&ExperimentLauncher> {
+    state.node.experiments.as_ref().ok_or(ApiError::ExperimentsDisabled)
 }
 
-fn check_range(name: &str, found: u32, max: u32) -> Result<()> {
-    if (1..=max).contains(&found) {
+fn check_range(name: &str, value: u32, max: u32) -> Result<()> {
+    if (1..=max).contains(&value) {
         return Ok(());
     }
-    Err(ApiError::malformed(format!("{name}: {found} is not a whole number from 1 to {max}")))
+    Err(ApiError::malformed(format!("{name}: {value} is not a whole number from 1 to {max}")))
 }
 
-/// Addresses of the nodes that respond and own data.
+/// Returns the addresses of the nodes in the layout that are up.
 fn addresses(view: &View) -> Vec<SocketAddr> {
-    let is_owner = |node| view.layout.nodes().binary_search_by_key(&node, |row| row.id).is_ok();
-    let up = view.members.iter().filter(|member| member.liveness == Liveness::Up && is_owner(member.node));
+    let up = view.members.iter().filter(|member| member.liveness == Liveness::Up && view.layout.contains(member.node));
     up.map(|member| member.address).collect()
 }
 
@@ -234,7 +235,7 @@ async fn run(mut command: Command) -> Result<Outcome, String> {
     })
 }
 
-/// The output of the process. It has a result even if some requests failed, or a claim does not hold.
+/// Parses the output of the process, which has a result even if some requests or assertions failed.
 fn parse_output(output: &Output) -> Option<Outcome> {
     let json: Json = serde_json::from_slice(&output.stdout).ok()?;
     if json.get("claims").is_some() {

@@ -41,25 +41,25 @@ const TAG_KEYS: u16 = 50;
 const TAG_SEARCH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Reports the hotspots of this node.
-pub(super) async fn local(AuthorizedRequest { state: api, requester, uri, .. }: AuthorizedRequest) -> Result {
+pub(super) async fn local(AuthorizedRequest { state, requester, uri, .. }: AuthorizedRequest) -> Result {
     request::no_query(&uri)?;
-    let view = api.view()?;
-    Ok(response::json(&local_hotspots(&api.node, &view, |key| requester.may_see(key)).await?))
+    let view = state.view()?;
+    Ok(response::json(&local_hotspots(&state.node, &view, |key| requester.may_see(key)).await?))
 }
 
 /// Reports the hotspots of the cluster.
-pub(super) async fn cluster(AuthorizedRequest { state: api, requester, uri, .. }: AuthorizedRequest) -> Result {
+pub(super) async fn cluster(AuthorizedRequest { state, requester, uri, .. }: AuthorizedRequest) -> Result {
     request::no_query(&uri)?;
-    let view = api.view()?;
-    let mut responses = fan_out(&api.node, &view, None, |_| "/admin/node/hotspots".to_owned()).await;
-    responses.insert(view.me, local_hotspots(&api.node, &view, |_| true).await?);
+    let view = state.view()?;
+    let mut responses = fan_out(&state.node, &view, None, |_| "/admin/node/hotspots".to_owned()).await;
+    responses.insert(view.me, local_hotspots(&state.node, &view, |_| true).await?);
     let (nodes, unresponsive) = sort_by_name(&view, responses, |node| &node.name);
     let rates = nodes.iter().flat_map(|node| &node.hot_keys);
     let rates = rates.filter_map(|hot| Some((BASE64.decode(hot.key_base64.as_ref()?).ok()?, hot.requests_per_second)));
     let hot_keys = hottest(rates, MAX_KEYS, |key| requester.may_see(key));
     let largest_partition = largest(nodes.iter().filter_map(|node| node.largest_partition));
     let tag = match largest_partition {
-        Some(largest) if largest.is_skewed => common_tag(&api.node, &requester, Partition(largest.partition)).await,
+        Some(largest) if largest.is_skewed => common_tag(&state.node, &requester, Partition(largest.partition)).await,
         _ => None,
     };
     let requests_per_second = round(nodes.iter().map(|node| node.requests_per_second).sum());

@@ -1,4 +1,4 @@
-//! `/kv/{key}`, `/kv/` and `/debug/siblings/{key}`.
+//! The key-value API: `/kv/{key}`, `/kv/` and `/debug/siblings/{key}`.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -26,18 +26,18 @@ use super::request::{self, WriteOptions};
 use super::response::Base64;
 use super::{ApiError, AppState, JSON, RAW, Result, response};
 
-/// A listing ends after this time with the keys that it has, so that no proxy gives up on a long one.
+/// A listing returns a partial page after this time, so that proxies do not time out.
 const LIST_TIME_LIMIT: Duration = Duration::from_secs(2);
 
-/// Bytes in a listing for each byte of a key: once as text, once in base64.
+/// Approximate size of a listing per key byte, since each key appears both as text and in base64.
 const RESPONSE_BYTES_PER_KEY_BYTE: usize = 3;
 
 #[derive(Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(super) struct ListResponse<'a> {
-    /// By partition, then by key. Keys with the same tag are in the order of their bytes.
+    /// Sorted by partition, then by key. Keys with the same hash tag are therefore in byte order.
     keys: Vec<ListedKey<'a>>,
-    /// The cursor of the next request; null after the last key. More keys can follow also if `keys` is empty.
+    /// Cursor for the next request, or null after the last key. More keys may follow even if `keys` is empty.
     next: Option<String>,
 }
 
@@ -45,84 +45,81 @@ pub(super) struct ListResponse<'a> {
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 struct ListedKey<'a> {
-    /// The key as text.
+    /// The key as UTF-8, with invalid bytes replaced.
     key: Cow<'a, str>,
-    /// The exact key.
+    /// The key in base64.
     key_base64: Base64<'a>,
 }
 
-pub(super) async fn get(AuthorizedRequest { state: api, requester, uri, headers }: AuthorizedRequest) -> Result {
+pub(super) async fn get(AuthorizedRequest { state, requester, uri, headers }: AuthorizedRequest) -> Result {
     let key = request::key(&uri, "/kv/")?;
     let representation = negotiate(&headers);
-    let names = representation == Representation::Json;
-    let terms = RequestOptions { replica_names: names, ..request::options(&uri, &headers, "r")? };
-    let get = Get { key, options: terms, after: request::after(&headers)? };
-    let size = |found: &ReadResult| response::get_size(found, representation);
-    let (found, permit) =
-        requester.budget(&api.response_memory).read(|| read(&api, &requester, get.clone()), size).await?;
+    let replica_names = representation == Representation::Json;
+    let options = RequestOptions { replica_names, ..request::options(&uri, &headers, "r")? };
+    let get = Get { key, options, after: request::after(&headers)? };
+    let size = |result: &ReadResult| response::get_size(result, representation);
+    let (result, permit) =
+        requester.budget(&state.response_memory).read(|| read(&state, &requester, get.clone()), size).await?;
     let mut response = match representation {
-        Representation::Json => response::get_json(&api.node, found, permit).await?,
-        Representation::Raw => response::get_raw(&found, permit)?,
+        Representation::Json => response::get_json(&state.node, result, permit).await?,
+        Representation::Raw => response::get_raw(&result, permit)?,
     };
     response.headers_mut().insert(VARY, HeaderValue::from_static("Accept"));
     Ok(response)
 }
 
-async fn read(api: &AppState, requester: &Requester, get: Get) -> Result<ReadResult> {
-    match api.request(requester, Request::Get(get)).await? {
-        Reply::Read(found) => Ok(found),
-        other => unreachable!("a GET was answered by {other:?}"),
+async fn read(state: &AppState, requester: &Requester, get: Get) -> Result<ReadResult> {
+    match state.request(requester, Request::Get(get)).await? {
+        Reply::Read(result) => Ok(result),
+        other => unreachable!("unexpected reply to a GET: {other:?}"),
     }
 }
 
-pub(super) async fn put(
-    AuthorizedRequest { state: api, requester, uri, headers }: AuthorizedRequest,
-    body: Body,
-) -> Result {
+pub(super) async fn put(AuthorizedRequest { state, requester, uri, headers }: AuthorizedRequest, body: Body) -> Result {
     let key = request::key(&uri, "/kv/")?;
     requester.check_write(&key)?;
-    let terms = request::options(&uri, &headers, "w")?;
-    let (body, _taken) = request::body(&headers, body, &requester.budget(&api.request_memory)).await?;
+    let options = request::options(&uri, &headers, "w")?;
+    let (body, _permit) = request::body(&headers, body, &requester.budget(&state.request_memory)).await?;
     let (parts, headers) = response::offload(body.len(), move || (request::put(&headers, body), headers)).await;
-    let (value, WriteOptions { mode: causality, operation }) = parts?;
-    write(&api, &requester, &headers, Request::Put(Put { key, value, mode: causality, operation, options: terms }))
-        .await
+    let (value, WriteOptions { mode, operation }) = parts?;
+    write(&state, &requester, &headers, Request::Put(Put { key, value, mode, operation, options })).await
 }
 
 pub(super) async fn delete(
-    AuthorizedRequest { state: api, requester, uri, headers }: AuthorizedRequest,
+    AuthorizedRequest { state, requester, uri, headers }: AuthorizedRequest,
     body: Body,
 ) -> Result {
     let key = request::key(&uri, "/kv/")?;
     requester.check_write(&key)?;
-    let terms = request::options(&uri, &headers, "w")?;
-    let (body, _taken) = request::body(&headers, body, &requester.budget(&api.request_memory)).await?;
-    let WriteOptions { mode: causality, operation } = request::delete(&headers, &body)?;
-    write(&api, &requester, &headers, Request::Delete(Delete { key, mode: causality, operation, options: terms })).await
+    let options = request::options(&uri, &headers, "w")?;
+    let (body, _permit) = request::body(&headers, body, &requester.budget(&state.request_memory)).await?;
+    let WriteOptions { mode, operation } = request::delete(&headers, &body)?;
+    write(&state, &requester, &headers, Request::Delete(Delete { key, mode, operation, options })).await
 }
 
-pub(super) async fn siblings(AuthorizedRequest { state: api, requester, uri, .. }: AuthorizedRequest) -> Result {
-    let (key, value_bytes) = (request::key(&uri, "/debug/siblings/")?, request::value_bytes(&uri)?);
-    let budget = requester.budget(&api.response_memory);
-    let (copies, permit) = budget.read(|| local_versions(&api, &requester, &key), response::siblings_size).await?;
-    response::siblings(key, copies, value_bytes, api.cluster_time(), permit).await
+pub(super) async fn siblings(AuthorizedRequest { state, requester, uri, .. }: AuthorizedRequest) -> Result {
+    let key = request::key(&uri, "/debug/siblings/")?;
+    let value_bytes = request::value_bytes(&uri)?;
+    let budget = requester.budget(&state.response_memory);
+    let (versions, permit) = budget.read(|| local_versions(&state, &requester, &key), response::siblings_size).await?;
+    response::siblings(key, versions, value_bytes, state.cluster_time(), permit).await
 }
 
-/// The copy of a key on this node.
-pub(super) async fn local_versions(api: &AppState, requester: &Requester, key: &Key) -> Result<VersionList> {
-    match api.request(requester, Request::Siblings(key.clone())).await? {
-        Reply::Siblings(copies) => Ok(copies),
-        other => unreachable!("a siblings request was answered by {other:?}"),
+/// Returns the versions of a key that this node stores.
+pub(super) async fn local_versions(state: &AppState, requester: &Requester, key: &Key) -> Result<VersionList> {
+    match state.request(requester, Request::Siblings(key.clone())).await? {
+        Reply::Siblings(versions) => Ok(versions),
+        other => unreachable!("unexpected reply to a siblings request: {other:?}"),
     }
 }
 
-async fn write(api: &AppState, requester: &Requester, headers: &HeaderMap, request: Request) -> Result {
+async fn write(state: &AppState, requester: &Requester, headers: &HeaderMap, request: Request) -> Result {
     let tombstone = matches!(request, Request::Delete(_));
-    match api.request(requester, request).await {
-        Ok(Reply::Write(written)) => response::written(&api.node, tombstone, &written, negotiate(headers)),
-        Ok(other) => unreachable!("a write was answered by {other:?}"),
+    match state.request(requester, request).await {
+        Ok(Reply::Write(written)) => response::written(&state.node, tombstone, &written, negotiate(headers)),
+        Ok(other) => unreachable!("unexpected reply to a write: {other:?}"),
         Err(ServerError::Context(_)) if headers.contains_key(IF_MATCH) => Err(ApiError::TagMismatch),
-        Err(failure) => Err(failure.into()),
+        Err(error) => Err(error.into()),
     }
 }
 
@@ -147,22 +144,23 @@ fn quality(headers: &HeaderMap, range: &str) -> Option<f32> {
     None
 }
 
-/// The keys of the cluster, page by page.
-pub(super) async fn list(AuthorizedRequest { state: api, requester, uri, headers }: AuthorizedRequest) -> Result {
-    let (wanted, cursor) = parse_list_request(&uri, &headers)?;
+/// Lists the keys of the cluster, one page per request.
+pub(super) async fn list(AuthorizedRequest { state, requester, uri, headers }: AuthorizedRequest) -> Result {
+    let (listing, cursor) = parse_list_request(&uri, &headers)?;
     let start = match cursor {
-        None => Cursor::start(api.node.ring, &wanted.prefix),
-        Some(cursor) if cursor.ring() == api.node.ring => cursor,
+        None => Cursor::start(state.node.ring, &listing.prefix),
+        Some(cursor) if cursor.ring() == state.node.ring => cursor,
         Some(_) => return Err(ApiError::malformed("cursor: it belongs to another cluster")),
     };
-    requester.check(&Request::ListKeys(wanted.clone()))?;
-    let (door, budget) = (api.node.workers.for_tenant(requester.tenant()), requester.budget(&api.response_memory));
-    let read = || async { Ok(read_keys(&door, &wanted, start.clone()).await?) };
+    requester.check(&Request::ListKeys(listing.clone()))?;
+    let workers = state.node.workers.for_tenant(requester.tenant());
+    let budget = requester.budget(&state.response_memory);
+    let read = || async { Ok(read_keys(&workers, &listing, start.clone()).await?) };
     let ((keys, next), permit) = budget.read(read, |(keys, _)| listing_bytes(keys)).await?;
     let bytes = listing_bytes(&keys);
     let encode = move || {
         let key = |key| ListedKey { key: String::from_utf8_lossy(key), key_base64: Base64(key) };
-        let keys = keys.iter().map(|it: &Key| key(it.as_bytes())).collect();
+        let keys = keys.iter().map(|listed: &Key| key(listed.as_bytes())).collect();
         response::encode_json(&ListResponse { keys, next: next.as_ref().map(Cursor::to_string) })
     };
     Ok(response::large(bytes, permit, encode).await)
@@ -172,72 +170,74 @@ fn listing_bytes(keys: &[Key]) -> usize {
     keys.iter().map(|key| key.as_bytes().len() * RESPONSE_BYTES_PER_KEY_BYTE).sum()
 }
 
-/// Which keys to list, and where the listing continues. The partition is not set yet.
+/// Parses the filter, the options and the cursor of a listing. The pager fills in the partition later.
 fn parse_list_request(uri: &Uri, headers: &HeaderMap) -> Result<(ListKeys, Option<Cursor>)> {
-    let terms = RequestOptions { timeout_ms: request::deadline(headers)?, ..RequestOptions::default() };
-    let mut keys =
-        ListKeys { partition: Partition(0), prefix: Bytes::new(), after: None, limit: MAX_PAGE_LIMIT, options: terms };
+    let options = RequestOptions { timeout_ms: request::deadline(headers)?, ..RequestOptions::default() };
+    let mut listing =
+        ListKeys { partition: Partition(0), prefix: Bytes::new(), after: None, limit: MAX_PAGE_LIMIT, options };
     let mut cursor = None;
-    let wrong_cursor = |error: CursorError| ApiError::malformed(format!("cursor: {error}"));
+    let invalid_cursor = |error: CursorError| ApiError::malformed(format!("cursor: {error}"));
     for (name, value) in request::parameters(uri) {
         match name {
             // HTTP libraries encode a space in a query as a plus.
-            "prefix" => keys.prefix = percent_decode_str(&value.replace('+', " ")).collect::<Vec<u8>>().into(),
+            "prefix" => listing.prefix = percent_decode_str(&value.replace('+', " ")).collect::<Vec<u8>>().into(),
             "limit" => {
                 let limit = request::number(name, value, MAX_PAGE_LIMIT.into())?;
-                keys.limit = u16::try_from(limit).expect("at most a page");
+                listing.limit = u16::try_from(limit).expect("at most a page");
             }
-            "cursor" => cursor = Some(value.parse().map_err(wrong_cursor)?),
-            "r" => keys.options.quorum = request::parse_quorum(name, value)?,
-            "deadline_ms" => keys.options.timeout_ms = request::number(name, value, u32::MAX)?,
+            "cursor" => cursor = Some(value.parse().map_err(invalid_cursor)?),
+            "r" => listing.options.quorum = request::parse_quorum(name, value)?,
+            "deadline_ms" => listing.options.timeout_ms = request::number(name, value, u32::MAX)?,
             _ => return Err(request::unknown(name, "known here are prefix, limit, cursor, r and deadline_ms")),
         }
     }
-    Ok((keys, cursor))
+    Ok((listing, cursor))
 }
 
-/// Reads pages until there are enough keys, or the time is over. An error ends the response only if it comes first.
+/// Reads pages until the limit or the time limit is reached. An error is returned only if no progress was made.
 async fn read_keys(
-    door: &WorkerHandle,
-    wanted: &ListKeys,
+    workers: &WorkerHandle,
+    listing: &ListKeys,
     start: Cursor,
 ) -> Result<(Vec<Key>, Option<Cursor>), ServerError> {
-    let (mut walk, mut in_flight) = (Pager::new(start.clone()), JoinSet::new());
-    let (began, limit) = (Instant::now(), usize::from(wanted.limit));
+    let mut pager = Pager::new(start.clone());
+    let mut in_flight = JoinSet::new();
+    let started = Instant::now();
+    let limit = usize::from(listing.limit);
     let mut keys = Vec::new();
-    // Without any progress, the client would send the same cursor for ever.
-    while walk.cursor().partition().is_some()
+    // Ignore the time limit until there is progress, or the client would resend the same cursor forever.
+    while pager.cursor().partition().is_some()
         && keys.len() < limit
-        && (began.elapsed() < LIST_TIME_LIMIT || *walk.cursor() == start)
+        && (started.elapsed() < LIST_TIME_LIMIT || *pager.cursor() == start)
     {
-        match walk.take() {
+        match pager.take() {
             Some(Ok(page)) => keys.extend(page.keys),
-            Some(Err(failure)) if *walk.cursor() == start => return Err(failure),
+            Some(Err(error)) if *pager.cursor() == start => return Err(error),
             Some(Err(_)) => break,
             None => {
-                while let Some((partition, after)) = walk.next_request() {
-                    in_flight.spawn(page(door.clone(), ListKeys { partition, after, ..wanted.clone() }));
+                while let Some((partition, after)) = pager.next_request() {
+                    in_flight.spawn(page(workers.clone(), ListKeys { partition, after, ..listing.clone() }));
                 }
-                let ended = in_flight.join_next().await.expect("the next page was asked for");
-                let (partition, result) = ended.expect("a panic ends the process");
-                walk.on_result(partition, result);
+                let joined = in_flight.join_next().await.expect("the next page has been requested");
+                let (partition, result) = joined.expect("a panic aborts the process");
+                pager.on_result(partition, result);
             }
         }
     }
-    let left = keys.len() > limit;
+    let is_truncated = keys.len() > limit;
     keys.truncate(limit);
     let next = match keys.last() {
-        Some(last) if left => Some(walk.cursor().after(last.clone())),
-        _ => walk.cursor().partition().map(|_| walk.cursor().clone()),
+        Some(last) if is_truncated => Some(pager.cursor().after(last.clone())),
+        _ => pager.cursor().partition().map(|_| pager.cursor().clone()),
     };
     Ok((keys, next))
 }
 
-async fn page(door: WorkerHandle, keys: ListKeys) -> (Partition, Result<Page, ServerError>) {
-    let partition = keys.partition;
-    match door.request(Request::ListKeys(keys)).await {
+async fn page(workers: WorkerHandle, listing: ListKeys) -> (Partition, Result<Page, ServerError>) {
+    let partition = listing.partition;
+    match workers.request(Request::ListKeys(listing)).await {
         Ok(Reply::Keys(page)) => (partition, Ok(page)),
-        Ok(other) => unreachable!("a listing was answered by {other:?}"),
-        Err(failure) => (partition, Err(failure)),
+        Ok(other) => unreachable!("unexpected reply to a listing: {other:?}"),
+        Err(error) => (partition, Err(error)),
     }
 }

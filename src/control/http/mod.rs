@@ -1,8 +1,8 @@
 //! The HTTP API (docs/HTTP.md).
 //!
-//! A request passes through [`server`] (connections and timeouts), `access` (tokens and their rights), a handler in
-//! `kv` or `admin`, and the door to the cores. Every failure becomes a `AdmissionError`: a status, and `{"error": ..}` with
-//! a message that says what to do.
+//! A request passes through [`server`] (connections and timeouts), `access` (authentication and authorization) and a
+//! handler, which calls the workers if it needs data. Every failure becomes an `ApiError`: a status, and `{"error":
+//! ..}` with a message that says what to do.
 
 pub mod server;
 mod access;
@@ -55,34 +55,31 @@ use self::overview::OverviewCache;
 use super::node::{NodeContext, Phase};
 use super::readiness::Problem;
 
-/// Memory for incoming request bodies. Further requests wait.
+/// Memory budget for request bodies, in bytes. Further requests wait.
 const MAX_REQUEST_MEMORY: usize = 64 << 20;
 
-/// Memory for responses that slow clients read. Further responses wait.
+/// Memory budget for responses that slow clients are still reading, in bytes. Further responses wait.
 const MAX_RESPONSE_MEMORY: usize = 128 << 20;
 
-/// Bodies and responses each get at most one part in this many of the node's memory.
+/// Each of the two budgets is also capped at the `memory` setting divided by this.
 const MEMORY_DIVISOR: usize = 8;
 
-/// Requests about the cluster in progress, such as those of dashboards. Many of them query all other nodes.
+/// Maximum number of concurrent admin requests. Many of them fan out to all other nodes.
 const MAX_CLUSTER_REQUESTS: usize = 32;
 
-/// Health checks, which need no token and reveal only one bit each.
+/// The health checks, which need no token.
 const PUBLIC_PATHS: [&str; 3] = ["/admin/health", "/health/live", "/health/ready"];
 
-/// The content type of the API's own format.
 const JSON: &str = "application/json";
-
-/// The content type of raw values.
 const RAW: &str = "application/octet-stream";
 
-/// Header with a context, in requests and responses.
+/// Request and response header for the causal context.
 static CONTEXT: HeaderName = HeaderName::from_static("x-sloop-context");
 
-/// Header with the time at which a value expires, in milliseconds since 1970, in requests and responses.
+/// Request and response header for a value's expiry time, in milliseconds since the Unix epoch.
 static EXPIRES_AT: HeaderName = HeaderName::from_static("x-sloop-expires-at");
 
-/// Larger contexts are only in JSON bodies, because clients and proxies limit the length of headers.
+/// Larger contexts appear only in JSON bodies, because clients and proxies limit the size of headers.
 const MAX_CONTEXT_HEADER_BYTES: usize = 16 * 1_024;
 
 /// Base64 with or without padding.
@@ -91,10 +88,10 @@ const BASE64: GeneralPurpose = GeneralPurpose::new(
     GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent),
 );
 
-/// A response, or why there is none.
+/// The result of a handler.
 type Result<T = Response, E = ApiError> = std::result::Result<T, E>;
 
-/// The API with its limits.
+/// The state that all handlers share.
 struct AppState {
     node: NodeContext,
     request_memory: Limiter,
@@ -108,7 +105,7 @@ struct AppState {
 }
 
 impl AppState {
-    /// The cluster as this node sees it now.
+    /// Returns this node's current view of the cluster.
     fn view(&self) -> Result<Arc<View>, Phase> {
         self.node.snapshot.borrow().view.clone().ok_or(Phase::Connecting)
     }
@@ -116,12 +113,12 @@ impl AppState {
     /// Returns the time by which values expire: the cluster's if this node knows it, and otherwise its own.
     fn cluster_time(&self) -> WallTime {
         let now = self.node.clock.now();
-        let zero_ms = self.view().ok().and_then(|view| view.clock.offset_ms);
-        zero_ms.map_or(now.wall, |zero_ms| WallTime(now.instant.0 / 1_000).offset_by(zero_ms))
+        let offset_ms = self.view().ok().and_then(|view| view.clock.offset_ms);
+        offset_ms.map_or(now.wall, |offset_ms| WallTime(now.instant.0 / 1_000).offset_by(offset_ms))
     }
 }
 
-/// The API of a node that does not serve: it answers health checks, and says why it is not ready.
+/// Returns the router for a node that is starting or stopping. It serves only health checks and the dashboard's files.
 pub fn unready(phase: Phase) -> Router {
     let ready = get(move || async move { admin::health(&[Problem::Phase(phase)]) });
     Router::new()
@@ -134,42 +131,43 @@ pub fn unready(phase: Phase) -> Router {
         .layer(from_fn(conditional::revalidate))
 }
 
-/// The complete API.
+/// Returns the router for a node that is serving.
 pub fn router(node: NodeContext) -> Router {
-    let bytes_max = usize::try_from(node.memory).unwrap_or(usize::MAX) / MEMORY_DIVISOR;
+    let max_bytes = usize::try_from(node.memory).unwrap_or(usize::MAX) / MEMORY_DIVISOR;
     let cluster_requests = Limiter::new(MAX_CLUSTER_REQUESTS);
-    let api = Arc::new(AppState {
+    let state = Arc::new(AppState {
         node,
-        request_memory: Limiter::new(MAX_REQUEST_MEMORY.min(bytes_max)),
-        response_memory: Limiter::new(MAX_RESPONSE_MEMORY.min(bytes_max)),
+        request_memory: Limiter::new(MAX_REQUEST_MEMORY.min(max_bytes)),
+        response_memory: Limiter::new(MAX_RESPONSE_MEMORY.min(max_bytes)),
         metrics_renders: Limiter::new(1),
         merkle_builds: Arc::new(Semaphore::new(1)),
         overview: Mutex::default(),
         experiments: Experiments::new(),
     });
-    let routed = routes().into_iter().fold(Router::new(), |router, (path, need, mut methods)| {
-        if need != Policy::Authenticated {
+    let mut router = Router::new();
+    for (path, policy, mut methods) in routes() {
+        if policy != Policy::Authenticated {
             methods = methods
                 .route_layer(from_fn_with_state(cluster_requests.clone(), access::limit_concurrency))
-                .route_layer(from_fn_with_state(need, access::authorize));
+                .route_layer(from_fn_with_state(policy, access::authorize));
         }
-        router.route(path, methods)
-    });
-    routed
+        router = router.route(path, methods);
+    }
+    router
         .fallback(async || ApiError::NotFound)
         .method_not_allowed_fallback(other_method)
-        .layer(from_fn_with_state(Arc::clone(&api), authenticate_and_revalidate))
-        .with_state(api)
+        .layer(from_fn_with_state(Arc::clone(&state), authenticate_and_revalidate))
+        .with_state(state)
         .merge(dashboard::files().layer(from_fn(conditional::revalidate)))
 }
 
 /// The middleware of all API requests. It is a single layer, because each layer adds 4% to the cost of a GET.
-async fn authenticate_and_revalidate(State(api): State<Arc<AppState>>, request: Request, next: Next) -> Response {
+async fn authenticate_and_revalidate(State(state): State<Arc<AppState>>, request: Request, next: Next) -> Response {
     let preconditions = Preconditions::of(&request);
-    preconditions.evaluate(access::authenticate(&api, request, next).await)
+    preconditions.evaluate(access::authenticate(&state, request, next).await)
 }
 
-/// Makes every response of an API close its connection, so that clients and proxies move to other nodes.
+/// Adds `Connection: close` to every response, so that clients and proxies move to other nodes.
 pub fn draining(router: Router) -> Router {
     router.layer(from_fn(|request: Request, next: Next| async move {
         let mut response = next.run(request).await;
@@ -178,22 +176,27 @@ pub fn draining(router: Router) -> Router {
     }))
 }
 
-/// The response has an `Allow` header already.
+/// Handles `OPTIONS` and unsupported methods. axum adds the `Allow` header.
 async fn other_method(method: Method) -> Result<StatusCode> {
     if method == Method::OPTIONS { Ok(StatusCode::NO_CONTENT) } else { Err(ApiError::MethodNotAllowed) }
 }
 
-/// A context as a header; `None` if it is too large for one.
+/// Encodes a context as a header value, or returns `None` if it is too large.
 fn context_header(context: &[u8]) -> Option<HeaderValue> {
     let text = BASE64.encode(context);
-    (text.len() <= MAX_CONTEXT_HEADER_BYTES).then(|| text.try_into().expect("base64 is visible ASCII"))
+    if text.len() > MAX_CONTEXT_HEADER_BYTES {
+        return None;
+    }
+    Some(text.try_into().expect("base64 is visible ASCII"))
 }
 
-/// All paths, and what they need. The key is everything after the prefix of a path. An empty key is refused, except
-/// that `/kv/` is the list of keys.
+/// Returns all routes with their policies. A key is the whole rest of the path. An empty key is rejected, except that
+/// `/kv/` lists keys.
 fn routes() -> Vec<(&'static str, Policy, MethodRouter<Arc<AppState>>)> {
     let key = get(kv::get).put(kv::put).delete(kv::delete);
-    let (siblings, ring, replicas) = (get(kv::siblings), get(cluster::ring), get(replicas::replicas));
+    let siblings = get(kv::siblings);
+    let ring = get(cluster::ring);
+    let replicas = get(replicas::replicas);
     let experiments = get(experiments::list).post(experiments::start).delete(experiments::stop);
     vec![
         ("/kv/", Policy::Authenticated, get(kv::list)),

@@ -1,5 +1,5 @@
-//! `/admin/live`: all that the dashboard shows, in one response. A browser reaches only the node that serves its page,
-//! so this node asks the others, once a second at most, however many pages are open.
+//! `/admin/live`: everything that the dashboard polls, in one response. A browser can only reach the node that serves
+//! its page, so that node queries the others, at most once per second regardless of the number of open pages.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,73 +19,73 @@ use crate::cluster_snapshot::ClusterSnapshot;
 use crate::node::NodeContext;
 use crate::timeseries::{Event, PeerTraffic, SAMPLE_INTERVAL};
 
-/// Figures of other nodes stay valid for this time.
+/// How long the statistics of other nodes are cached.
 const CACHE_TTL: Duration = Duration::from_millis(900);
 
-/// Events that are shown.
+/// Number of recent events in the response.
 const MAX_EVENTS: usize = 8;
 
 #[derive(Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Overview<'a> {
-    /// When the nodes were asked, in milliseconds since 1970.
+    /// When the nodes were queried, in milliseconds since the Unix epoch.
     at: u64,
-    /// Milliseconds between two moments of the history.
+    /// Interval between the data points of `history`, in milliseconds.
     every_ms: u64,
     cluster: ClusterStatus,
-    /// What each node does just now, by name. A node that does not respond is missing.
+    /// The current activity of each node, by name. Unresponsive nodes are absent.
     nodes: BTreeMap<&'a str, NodeActivity>,
-    /// What nodes exchange just now.
+    /// The current traffic between nodes.
     flow: Vec<Traffic<'a>>,
-    /// What happened last in the cluster, oldest first.
+    /// Recent cluster events, oldest first.
     events: Vec<Event>,
-    /// The moments after `since`, oldest first: 15 minutes at most.
+    /// The data points after `since`, oldest first, for at most 15 minutes.
     history: Vec<DataPoint<'a>>,
-    /// Whether this node starts experiments.
+    /// Whether experiments are enabled on this node.
     experiments: bool,
 }
 
-/// What a node does just now. Rates are numbers a second.
+/// The current activity of a node.
 #[derive(Clone, Debug, Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 struct NodeActivity {
-    /// The part of its data cores that the node keeps busy. It may be above 1: the node has other threads, too.
+    /// CPU usage divided by the number of data cores. It can exceed 1, because the node has other threads too.
     cpu: f64,
-    /// Memory of the process, in bytes.
+    /// Resident memory of the process, in bytes.
     memory: Option<u64>,
-    /// Bytes to and from other nodes.
+    /// Traffic to and from other nodes, in bytes per second.
     network: f64,
-    /// Requests of clients.
+    /// Client requests per second.
     requests: f64,
-    /// Milliseconds within which 99 % of the requests had their response.
+    /// p99 latency of client requests, in milliseconds.
     p99: Option<f64>,
-    /// Bytes that are free on the data disk for the node.
+    /// Free space on the data disk that is available to the node, in bytes.
     disk_free: Option<f64>,
-    /// Bytes of the data disk.
+    /// Size of the data disk, in bytes.
     disk_size: Option<f64>,
-    /// Whether a part of the node's store is damaged.
+    /// Whether corruption has been detected in the node's store.
     is_corrupt: bool,
-    /// The number of the layout that is in force on the node.
+    /// Version of the node's active layout.
     layout: u64,
 }
 
-/// What goes from one node to another, each second.
+/// The traffic from one node to another.
 #[derive(Debug, Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 struct Traffic<'a> {
     from: &'a str,
     to: &'a str,
-    /// request, hint, repair, or transfer: data that a layout change moves.
+    /// `request`, `hint`, `repair`, or `transfer` for the data that a layout change moves.
     kind: &'a str,
-    /// Requests between nodes.
+    /// Requests per second.
     requests: f64,
-    /// Bytes both ways.
+    /// Bytes per second, in both directions.
     bytes: f64,
 }
 
-/// The last responses of all nodes, in bounded memory.
+/// The latest statistics of all nodes, in bounded memory.
 #[derive(Default)]
 pub(super) struct OverviewCache {
     refreshed_at: Option<Instant>,
@@ -95,35 +95,42 @@ pub(super) struct OverviewCache {
     series: ClusterSeries,
 }
 
-pub(super) async fn get(AuthorizedRequest { state: api, uri, .. }: AuthorizedRequest) -> Result {
+pub(super) async fn get(AuthorizedRequest { state, uri, .. }: AuthorizedRequest) -> Result {
     let since = request::since(&uri)?.unwrap_or(0);
-    let shown = api.node.snapshot.borrow().clone();
-    let view = shown.view.clone().ok_or(Phase::Connecting)?;
-    // Pages that ask at the same time share one round of requests to the other nodes.
-    let mut last = api.overview.lock().await;
-    if last.refreshed_at.is_none_or(|at| CACHE_TTL <= at.elapsed()) {
-        last.refresh(&api.node, &shown, &view, api.node.clock.now().wall.0).await;
+    let snapshot = state.node.snapshot.borrow().clone();
+    let view = snapshot.view.clone().ok_or(Phase::Connecting)?;
+    // Concurrent requests share one fan-out.
+    let mut cache = state.overview.lock().await;
+    if cache.refreshed_at.is_none_or(|time| time.elapsed() >= CACHE_TTL) {
+        cache.refresh(&state.node, &snapshot, &view, state.node.clock.now().wall.0).await;
     }
-    Ok(response::json(&last.overview(&api, &shown, &view, since)))
+    Ok(response::json(&cache.overview(&state, &snapshot, &view, since)))
 }
 
 impl OverviewCache {
-    async fn refresh(&mut self, node: &NodeContext, shown: &ClusterSnapshot, view: &View, wall: u64) {
+    async fn refresh(&mut self, node: &NodeContext, snapshot: &ClusterSnapshot, view: &View, wall: u64) {
         self.stats = collect_stats(node, view, |node| Some(self.series.last_sample_end(node))).await;
-        let activities = self.stats.iter_mut().filter_map(|(node, numbers)| Some((*node, numbers.activity.take()?)));
+        let activities = self.stats.iter_mut().filter_map(|(node, stats)| Some((*node, stats.activity.take()?)));
         self.activities = activities.collect();
         for (node, activity) in &mut self.activities {
             let samples = std::mem::take(&mut activity.samples);
-            let offset = if *node == view.me { Some(0) } else { shown.clock_offsets.get(node).copied() };
-            // When the clock offset of a node becomes known, its samples are requested again.
+            let offset = if *node == view.me { Some(0) } else { snapshot.clock_offsets.get(node).copied() };
+            // If the clock offset is still unknown, the samples are dropped and requested again next time.
             if let (Some(member), Some(offset)) = (view.member(*node), offset) {
                 self.series.add((*node, &member.name), offset, &samples);
             }
         }
-        (self.refreshed_at, self.refreshed_at_ms) = (Some(Instant::now()), wall);
+        self.refreshed_at = Some(Instant::now());
+        self.refreshed_at_ms = wall;
     }
 
-    fn overview<'a>(&'a self, api: &AppState, shown: &ClusterSnapshot, view: &'a View, since: u64) -> Overview<'a> {
+    fn overview<'a>(
+        &'a self,
+        state: &AppState,
+        snapshot: &ClusterSnapshot,
+        view: &'a View,
+        since: u64,
+    ) -> Overview<'a> {
         let flow = self.traffic(view);
         let nodes = self.activities.iter().filter_map(|(node, activity)| {
             let member = view.member(*node)?;
@@ -131,23 +138,23 @@ impl OverviewCache {
             let network = network.map(|flow| flow.bytes).sum();
             Some((&*member.name, self.node_activity(*node, activity, member.cores.count, network)))
         });
-        let history = api.node.time_series.borrow();
-        let older = history.events.len().saturating_sub(MAX_EVENTS);
+        let history = state.node.time_series.borrow();
+        let skipped = history.events.len().saturating_sub(MAX_EVENTS);
         Overview {
             at: self.refreshed_at_ms,
             every_ms: u64::try_from(SAMPLE_INTERVAL.as_millis()).unwrap_or(u64::MAX),
-            cluster: cluster_status(&api.node, shown, view, &self.stats),
+            cluster: cluster_status(&state.node, snapshot, view, &self.stats),
             nodes: nodes.collect(),
-            events: history.events.range(older..).cloned().collect(),
+            events: history.events.range(skipped..).cloned().collect(),
             history: self.series.since(since, self.refreshed_at_ms),
-            experiments: api.node.experiments.is_some(),
+            experiments: state.node.experiments.is_some(),
             flow: flow.into_iter().filter(|flow| flow.kind != "check").collect(),
         }
     }
 
     fn node_activity(&self, node: NodeId, activity: &RecentActivity, cores: u16, network: f64) -> NodeActivity {
         let RecentActivity { layout, now, .. } = activity;
-        let level = |name: &str| now.levels.get(name).copied().filter(|level| 0.0 < *level);
+        let gauge = |name: &str| now.levels.get(name).copied().filter(|value| *value > 0.0);
         let last = self.series.last(node);
         NodeActivity {
             cpu: round(now.cpu / f64::from(cores.max(1))),
@@ -155,24 +162,23 @@ impl OverviewCache {
             network,
             requests: last.map_or(0.0, |last| last.requests),
             p99: last.and_then(|last| last.p99),
-            disk_free: level("diskFree"),
-            disk_size: level("diskSize"),
-            is_corrupt: level("corrupt").is_some(),
+            disk_free: gauge("diskFree"),
+            disk_size: gauge("diskSize"),
+            is_corrupt: gauge("corrupt").is_some(),
             layout: *layout,
         }
     }
 
-    /// Traffic between members. The node that receives transferred data reports it.
+    /// Returns the traffic between members. Transfers are pulled, so their direction is reversed.
     fn traffic<'a>(&'a self, view: &'a View) -> Vec<Traffic<'a>> {
-        let of = |(node, activity): (&NodeId, &'a RecentActivity)| {
-            let name = view.member(*node).map(|member| &*member.name);
-            name.into_iter().flat_map(|name| activity.now.flows.iter().map(move |flow| (name, flow)))
-        };
-        let flow = |(name, flow): (&'a str, &'a PeerTraffic)| {
-            let (from, to) = if flow.kind == "transfer" { (&*flow.peer, name) } else { (name, &*flow.peer) };
-            let bytes = round(flow.sent + flow.received);
-            Traffic { from, to, kind: &flow.kind, requests: round(flow.requests), bytes }
-        };
-        self.activities.iter().flat_map(of).map(flow).collect()
+        let mut traffic = Vec::new();
+        for (node, activity) in &self.activities {
+            let Some(member) = view.member(*node) else { continue };
+            for PeerTraffic { peer, kind, requests, sent, received } in &activity.now.flows {
+                let (from, to) = if kind == "transfer" { (&**peer, &*member.name) } else { (&*member.name, &**peer) };
+                traffic.push(Traffic { from, to, kind, requests: round(*requests), bytes: round(sent + received) });
+            }
+        }
+        traffic
     }
 }

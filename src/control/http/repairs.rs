@@ -16,18 +16,18 @@ use crate::node::NodeContext;
 const MAX_PARTITIONS: usize = 100;
 
 /// Reports the repairs of this node.
-pub(super) async fn local(AuthorizedRequest { state: api, uri, .. }: AuthorizedRequest) -> Result {
+pub(super) async fn local(AuthorizedRequest { state, uri, .. }: AuthorizedRequest) -> Result {
     request::no_query(&uri)?;
-    let view = api.view()?;
-    Ok(response::json(&local_repairs(&api.node, &view).await?))
+    let view = state.view()?;
+    Ok(response::json(&local_repairs(&state.node, &view).await?))
 }
 
 /// Reports the repairs of all nodes.
-pub(super) async fn cluster(AuthorizedRequest { state: api, uri, .. }: AuthorizedRequest) -> Result {
+pub(super) async fn cluster(AuthorizedRequest { state, uri, .. }: AuthorizedRequest) -> Result {
     request::no_query(&uri)?;
-    let view = api.view()?;
-    let mut responses = fan_out(&api.node, &view, None, |_| "/admin/node/repairs".to_owned()).await;
-    responses.insert(view.me, local_repairs(&api.node, &view).await?);
+    let view = state.view()?;
+    let mut responses = fan_out(&state.node, &view, None, |_| "/admin/node/repairs".to_owned()).await;
+    responses.insert(view.me, local_repairs(&state.node, &view).await?);
     let (nodes, unresponsive) = sort_by_name(&view, responses, |node| &node.name);
     Ok(response::json(&ClusterRepairs { nodes, unresponsive }))
 }

@@ -49,13 +49,14 @@ struct ReplicaStatus<'a> {
 }
 
 /// A version of a key, and the replicas that store it.
-#[derive(Serialize)]
+#[derive(Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 struct ReplicatedVersion {
     /// Unique ID of the version.
     dot: String,
     /// The node that coordinated the write, or its actor ID in hexadecimal if that node has left.
+    #[serde(skip_deserializing)]
     by: String,
     /// Time of the write by that node's clock, in milliseconds since the Unix epoch.
     lww_millis: u64,
@@ -69,49 +70,40 @@ struct ReplicatedVersion {
     /// Size of the whole value, or null for a tombstone.
     value_bytes: Option<u64>,
     /// Names of the replicas that store the version.
+    #[serde(skip_deserializing)]
     on: Vec<String>,
+    /// Has a single entry, which names the coordinator.
+    #[serde(skip_serializing)]
+    vector_clock: BTreeMap<String, u64>,
 }
 
 /// The relevant part of a replica's response to `/debug/siblings/{key}`.
 #[derive(Deserialize)]
 struct ReplicaResponse {
-    siblings: Vec<ReplicaVersion>,
+    siblings: Vec<ReplicatedVersion>,
 }
 
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct ReplicaVersion {
-    dot: String,
-    tombstone: bool,
-    lww_millis: u64,
-    expires_at_millis: Option<u64>,
-    expired: bool,
-    value_base64: Option<String>,
-    value_bytes: Option<u64>,
-    /// Has a single entry, which names the coordinator.
-    vector_clock: BTreeMap<String, u64>,
-}
-
-pub(super) async fn replicas(AuthorizedRequest { state: api, requester, uri, .. }: AuthorizedRequest) -> Result {
+pub(super) async fn replicas(AuthorizedRequest { state, requester, uri, .. }: AuthorizedRequest) -> Result {
     request::no_query(&uri)?;
     let key = request::key(&uri, "/admin/copies/")?;
     // Authorize here: the other replicas see this node's credentials, not the requester's.
     requester.check(&Request::Siblings(key.clone()))?;
-    let view = api.view()?;
-    let partition = api.node.ring.partition(&key);
+    let view = state.view()?;
+    let partition = state.node.ring.partition(&key);
     let replicas: Vec<&Member> = view.layout.replicas(partition).filter_map(|node| view.member(node)).collect();
     let mut requests = JoinSet::new();
     let path = uri.path().strip_prefix("/admin/copies/").unwrap_or_default();
     let path = format!("/debug/siblings/{path}?{VALUE_BYTES}={VALUE_PREVIEW_BYTES}");
     for replica in replicas.iter().filter(|replica| replica.node != view.me && replica.liveness != ring::Liveness::Down)
     {
-        requests.spawn(query_replica(api.node.clone(), (*replica).clone(), path.clone()));
+        requests.spawn(query_replica(state.node.clone(), (*replica).clone(), path.clone()));
     }
     let mut responses: BTreeMap<String, ReplicaResponse> = BTreeMap::new();
     if replicas.iter().any(|replica| replica.node == view.me) {
-        let versions = kv::local_versions(&api, &requester, &key).await?;
-        let json = response::encode_siblings(&key, &versions, Some(VALUE_PREVIEW_BYTES), api.cluster_time());
-        responses.insert(api.node.name.to_string(), serde_json::from_slice(&json).expect("the JSON was just encoded"));
+        let versions = kv::local_versions(&state, &requester, &key).await?;
+        let json = response::encode_siblings(&key, &versions, Some(VALUE_PREVIEW_BYTES), state.cluster_time());
+        responses
+            .insert(state.node.name.to_string(), serde_json::from_slice(&json).expect("the JSON was just encoded"));
     }
     responses.extend(requests.join_all().await.into_iter().flatten());
     let statuses = replicas.iter().map(|replica| {
@@ -138,18 +130,8 @@ async fn query_replica(node: NodeContext, replica: Member, path: String) -> Opti
 fn merge_versions(responses: BTreeMap<String, ReplicaResponse>) -> Vec<ReplicatedVersion> {
     let mut versions: BTreeMap<String, ReplicatedVersion> = BTreeMap::new();
     for (replica, response) in responses {
-        for sibling in response.siblings {
-            let version = ReplicatedVersion {
-                dot: sibling.dot,
-                by: sibling.vector_clock.into_keys().next().unwrap_or_default(),
-                lww_millis: sibling.lww_millis,
-                tombstone: sibling.tombstone,
-                expires_at_millis: sibling.expires_at_millis,
-                expired: sibling.expired,
-                value_base64: sibling.value_base64,
-                value_bytes: sibling.value_bytes,
-                on: vec![],
-            };
+        for mut version in response.siblings {
+            version.by = version.vector_clock.keys().next().cloned().unwrap_or_default();
             versions.entry(version.dot.clone()).or_insert(version).on.push(replica.clone());
         }
     }

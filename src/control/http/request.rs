@@ -1,4 +1,4 @@
-//! Reads requests: key, terms, context and body. Each is checked against its limit before it is stored.
+//! Parses the key, options, context and body of a request. Each is checked against its limit before it is buffered.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -24,10 +24,10 @@ use tokio::time::timeout;
 use super::budget::Budget;
 use super::{ApiError, BASE64, CONTEXT, EXPIRES_AT, JSON, Result, conditional};
 
-/// The content type that curl and Python's urllib send if the user names none.
+/// The content type that curl and Python's urllib send by default.
 const FORM: &str = "application/x-www-form-urlencoded";
 
-/// The format of a write in JSON, for error messages.
+/// The expected JSON bodies, for error messages.
 const PUT_FORM: &str = "{\"valueBase64\": \"..\", \"nodeId\": .., \"opId\": .., \"context\": ..} (to store the body \
     itself, send Content-Type: application/octet-stream)";
 const DELETE_FORM: &str = r#"{"nodeId": .., "opId": .., "context": ..}"#;
@@ -35,13 +35,13 @@ const DELETE_FORM: &str = r#"{"nodeId": .., "opId": .., "context": ..}"#;
 /// The default number of leaves of a Merkle tree.
 const DEFAULT_LEAF_COUNT: usize = 1_024;
 
-/// Header with the operation id of a raw PUT.
+/// Header with the operation ID (idempotency key) of a write.
 static OPERATION: HeaderName = HeaderName::from_static("x-sloop-op-id");
 
-/// After which time a value expires.
+/// Header with the time to live of a value.
 static TTL: HeaderName = HeaderName::from_static("x-sloop-ttl");
 
-/// Header with the milliseconds until the deadline.
+/// Header with the request timeout, in milliseconds.
 static DEADLINE: HeaderName = HeaderName::from_static("x-deadline-ms");
 
 /// Parameter that limits how many bytes of each value are returned.
@@ -50,61 +50,55 @@ pub(super) const VALUE_BYTES: &str = "value_bytes";
 /// Value of the context header for a write that replaces nothing.
 const NO_CONTEXT: &str = "none";
 
-/// The largest body: the largest value in base64, the largest context, and some reserve.
+/// Maximum body size: the largest value in base64, plus room for the largest context.
 const MAX_BODY_BYTES: usize = MAX_VALUE_BYTES.div_ceil(3) * 4 + 256 * 1_024;
 
-/// Longest time for a body: 10 MiB at 3 Mbit/s.
+/// Timeout for reading a body. It allows for 10 MiB at 3 Mbit/s.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// If other requests wait for memory, a body that is silent for this long is dropped.
+/// A body that is idle for this long is dropped if other requests are waiting for its memory.
 const BODY_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Smaller bodies do not reserve memory, because the number of connections is limited.
+/// Bodies up to this size reserve no memory, because the connection limit already bounds their total.
 const MAX_UNRESERVED_BODY_BYTES: usize = 16 * 1_024;
 
-/// The parts of a write except for its key and value.
+/// The causality mode and the operation ID of a write.
 #[derive(Debug)]
 pub(super) struct WriteOptions {
     pub(super) mode: WriteMode,
     pub(super) operation: Option<OperationId>,
 }
 
-/// The body of a write in JSON.
+/// The JSON body of a write.
 #[derive(Debug, Default, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub(super) struct WriteRequest<'a> {
-    /// The value in base64. A PUT needs it, a DELETE has none.
+    /// The value in base64. Required for a PUT, and not allowed for a DELETE.
     #[serde(borrow)]
     value_base64: Option<Cow<'a, str>>,
     /// Has no effect.
     #[serde(borrow, rename = "nodeId")]
     _node_id: Option<Cow<'a, str>>,
-    /// Names the operation: a retry of it with the same id and key is the same write.
+    /// Idempotency key: a retry with the same ID and key is deduplicated.
     #[serde(borrow)]
     #[cfg_attr(test, schemars(length(min = 1, max = 64)))]
     op_id: Option<Cow<'a, str>>,
-    /// The context of the last read: the write replaces exactly what that read has shown. "none" replaces nothing.
+    /// Causal context from the last read. The write replaces exactly the versions that it covers; "none" replaces
+    /// nothing.
     #[serde(borrow)]
     context: Option<Cow<'a, str>>,
 }
 
-/// The key: everything after `prefix`, percent-decoded. It may contain slashes and any other bytes.
+/// Parses the key: the percent-decoded path after `prefix`. It may contain slashes and arbitrary bytes.
 pub(super) fn key(uri: &Uri, prefix: &str) -> Result<Key> {
     let rest = uri.path().strip_prefix(prefix).unwrap_or("");
     Ok(Key::new(Cow::from(percent_decode_str(rest))).map_err(ServerError::from)?)
 }
 
-/// The key after `prefix`, or from the parameter `hex`.
+/// Parses the key from the path after `prefix`, or from the `hex` parameter.
 pub(super) fn key_or_hex(uri: &Uri, prefix: &str) -> Result<Key> {
-    let mut hex = None;
-    for (name, value) in parameters(uri) {
-        match name {
-            "hex" => hex = Some(value),
-            _ => return Err(unknown(name, "only hex is known here")),
-        }
-    }
-    match hex {
+    match only_parameter(uri, "hex", Ok)? {
         None => key(uri, prefix),
         Some(_) if uri.path() != prefix => Err(ApiError::malformed("the key is in the path and in hex: give it once")),
         Some(digits) => {
@@ -115,28 +109,28 @@ pub(super) fn key_or_hex(uri: &Uri, prefix: &str) -> Result<Key> {
     }
 }
 
-/// Quorum, deadline and expiry, from the query and the header. `quorum` is the name of the parameter: `r` or `w`.
+/// Parses the request options from the query and the headers. `quorum` names the quorum parameter: `r` or `w`.
 pub(super) fn options(uri: &Uri, headers: &HeaderMap, quorum: &str) -> Result<RequestOptions> {
-    let mut terms =
+    let mut options =
         RequestOptions { timeout_ms: deadline(headers)?, expiry: expiry(headers)?, ..RequestOptions::default() };
     for (name, value) in parameters(uri) {
         match name {
-            "deadline_ms" => terms.timeout_ms = number(name, value, u32::MAX)?,
-            "consistency" => terms.strict = choice(name, value, ["sloppy", "strict"])?,
-            "retry" => terms.retry = choice(name, value, ["false", "true"])?,
-            "stale_ms" if value == "any" => terms.max_staleness_ms = Some(RequestOptions::ANY_STALENESS),
-            "stale_ms" => terms.max_staleness_ms = Some(number(name, value, u32::MAX - 1)?),
-            _ if name == quorum => terms.quorum = parse_quorum(name, value)?,
+            "deadline_ms" => options.timeout_ms = number(name, value, u32::MAX)?,
+            "consistency" => options.strict = choice(name, value, ["sloppy", "strict"])?,
+            "retry" => options.retry = choice(name, value, ["false", "true"])?,
+            "stale_ms" if value == "any" => options.max_staleness_ms = Some(RequestOptions::ANY_STALENESS),
+            "stale_ms" => options.max_staleness_ms = Some(number(name, value, u32::MAX - 1)?),
+            _ if name == quorum => options.quorum = parse_quorum(name, value)?,
             _ => {
                 let others = "deadline_ms, stale_ms, consistency and retry";
                 return Err(unknown(name, &format!("known here are {quorum}, {others}")));
             }
         }
     }
-    Ok(terms)
+    Ok(options)
 }
 
-/// The deadline in milliseconds from the header; 0 is the default.
+/// Parses the timeout header, in milliseconds. Returns 0, which selects the default, if it is absent.
 pub(super) fn deadline(headers: &HeaderMap) -> Result<u32> {
     header(headers, &DEADLINE)?.map_or(Ok(0), |text| number(DEADLINE.as_str(), text, u32::MAX))
 }
@@ -151,12 +145,11 @@ fn header<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Result<Option<&'a st
     }
 }
 
-/// Parses a quorum.
 pub(super) fn parse_quorum(name: &str, value: &str) -> Result<u8> {
     Ok(u8::try_from(number(name, value, 255)?).expect("at most 255"))
 }
 
-/// When the value of a PUT expires, if the request says so.
+/// Parses the expiry of a PUT, if it has one.
 fn expiry(headers: &HeaderMap) -> Result<Option<Expiry>> {
     match (header(headers, &TTL)?, header(headers, &EXPIRES_AT)?) {
         (None, None) => Ok(None),
@@ -176,9 +169,11 @@ fn timestamp(name: &str, text: &str) -> Result<u64> {
         .map_err(|_| ApiError::malformed(format!("{name}: \"{text}\" is not a time in milliseconds since 1970")))
 }
 
-/// The range of a Merkle tree, from the query. The default is the whole ring in 1,024 leaves.
+/// Parses the range of a Merkle snapshot from the query. The default is the whole ring in 1,024 leaves.
 pub(super) fn token_range(uri: &Uri) -> Result<TokenRange> {
-    let (mut start, mut end, mut leaves) = (i64::MIN, i64::MAX, DEFAULT_LEAF_COUNT);
+    let mut start = i64::MIN;
+    let mut end = i64::MAX;
+    let mut leaves = DEFAULT_LEAF_COUNT;
     for (name, value) in parameters(uri) {
         match name {
             "startToken" => start = token(name, value)?,
@@ -191,8 +186,8 @@ pub(super) fn token_range(uri: &Uri) -> Result<TokenRange> {
 }
 
 fn token(name: &str, text: &str) -> Result<i64> {
-    let not_a_token = |_| ApiError::malformed(format!("{name}: \"{text}\" is not a signed whole number of 64 bits"));
-    text.parse().map_err(not_a_token)
+    let invalid = |_| ApiError::malformed(format!("{name}: \"{text}\" is not a signed whole number of 64 bits"));
+    text.parse().map_err(invalid)
 }
 
 pub(super) fn parameters(uri: &Uri) -> impl Iterator<Item = (&str, &str)> {
@@ -200,28 +195,31 @@ pub(super) fn parameters(uri: &Uri) -> impl Iterator<Item = (&str, &str)> {
     parameters.map(|parameter| parameter.split_once('=').unwrap_or((parameter, "")))
 }
 
-/// The refusal of an unknown parameter. `known` names the parameters of the path.
+/// Returns the error for an unknown parameter. `known` lists the valid ones.
 pub(super) fn unknown(name: &str, known: &str) -> ApiError {
     ApiError::malformed(format!("unknown parameter \"{name}\": {known}"))
 }
 
-/// The limit for the bytes of each value, if the query has one.
+/// Parses the optional limit on the bytes returned per value.
 pub(super) fn value_bytes(uri: &Uri) -> Result<Option<usize>> {
     only_parameter(uri, VALUE_BYTES, |value| Ok(number(VALUE_BYTES, value, u32::MAX)? as usize))
 }
 
-/// The parameter `since` in milliseconds since 1970, if the query has one.
+/// Parses the optional `since` parameter, in milliseconds since the Unix epoch.
 pub(super) fn since(uri: &Uri) -> Result<Option<u64>> {
     only_parameter(uri, "since", |value| timestamp("since", value))
 }
 
-/// The value of the only parameter that a path has.
-fn only_parameter<T>(uri: &Uri, known: &str, parse: impl Fn(&str) -> Result<T>) -> Result<Option<T>> {
-    let parse = |(name, value)| match name {
-        _ if name == known => parse(value),
-        _ => Err(unknown(name, &format!("known here is {known}"))),
-    };
-    Ok(parameters(uri).map(parse).collect::<Result<Vec<T>>>()?.pop())
+/// Parses the only parameter that a path accepts, and rejects all others.
+fn only_parameter<'a, T>(uri: &'a Uri, known: &str, parse: impl Fn(&'a str) -> Result<T>) -> Result<Option<T>> {
+    let mut parsed = None;
+    for (name, value) in parameters(uri) {
+        if name != known {
+            return Err(unknown(name, known));
+        }
+        parsed = Some(parse(value)?);
+    }
+    Ok(parsed)
 }
 
 /// Checks that the query is empty, for paths without parameters.
@@ -248,47 +246,48 @@ fn choice(name: &str, text: &str, [first, second]: [&str; 2]) -> Result<bool> {
     }
 }
 
-/// Reads a complete body. A body that outgrows the free size reserves memory for the largest one at once: two bodies
-/// that each held half of the budget could never finish.
+/// Reads a complete body. Once it exceeds the unreserved size, its maximum size is reserved in one step, because two
+/// bodies that each held half of the budget would deadlock.
 pub(super) async fn body(headers: &HeaderMap, body: Body, budget: &Budget) -> Result<(Bytes, Option<Permit>)> {
     check_encoding(headers)?;
-    let announced = headers.get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse::<usize>().ok());
-    let most = announced.unwrap_or(MAX_BODY_BYTES);
-    if most > MAX_BODY_BYTES {
+    let content_length = headers.get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse::<usize>().ok());
+    let max_bytes = content_length.unwrap_or(MAX_BODY_BYTES);
+    if max_bytes > MAX_BODY_BYTES {
         return Err(ApiError::TooLarge { max: MAX_BODY_BYTES });
     }
-    let late = ApiError::BodyTimeout { seconds: BODY_TIMEOUT.as_secs() };
-    timeout(BODY_TIMEOUT, collect(body, most, budget)).await.unwrap_or(Err(late))
+    let timed_out = ApiError::BodyTimeout { seconds: BODY_TIMEOUT.as_secs() };
+    timeout(BODY_TIMEOUT, collect(body, max_bytes, budget)).await.unwrap_or(Err(timed_out))
 }
 
-async fn collect(mut body: Body, most: usize, budget: &Budget) -> Result<(Bytes, Option<Permit>)> {
-    let (mut read, mut taken) = (BytesMut::new(), None);
+async fn collect(mut body: Body, max_bytes: usize, budget: &Budget) -> Result<(Bytes, Option<Permit>)> {
+    let mut buffer = BytesMut::new();
+    let mut permit = None;
     loop {
         let frame = match timeout(BODY_IDLE_TIMEOUT, body.frame()).await {
             Ok(Some(frame)) => {
                 frame.map_err(|error| ApiError::malformed(format!("the body is incomplete: {error}")))?
             }
-            Ok(None) => return Ok((read.freeze(), taken)),
-            Err(_silent) if taken.is_some() && budget.has_waiters() => return Err(ApiError::BodyStalled),
-            Err(_silent) => continue,
+            Ok(None) => return Ok((buffer.freeze(), permit)),
+            Err(_idle) if permit.is_some() && budget.has_waiters() => return Err(ApiError::BodyStalled),
+            Err(_idle) => continue,
         };
-        // Trailers have no meaning here.
-        let Ok(piece) = frame.into_data() else { continue };
-        if read.len() + piece.len() > MAX_BODY_BYTES {
+        // Ignore trailers.
+        let Ok(chunk) = frame.into_data() else { continue };
+        if buffer.len() + chunk.len() > MAX_BODY_BYTES {
             return Err(ApiError::TooLarge { max: MAX_BODY_BYTES });
         }
-        if taken.is_none() && read.len() + piece.len() > MAX_UNRESERVED_BODY_BYTES {
-            taken = Some(budget.acquire(most).await?);
-            if most < MAX_BODY_BYTES {
+        if permit.is_none() && buffer.len() + chunk.len() > MAX_UNRESERVED_BODY_BYTES {
+            permit = Some(budget.acquire(max_bytes).await?);
+            if max_bytes < MAX_BODY_BYTES {
                 // Growing by doubling would take more than was reserved.
-                read.reserve(most.saturating_sub(read.len()));
+                buffer.reserve(max_bytes.saturating_sub(buffer.len()));
             }
         }
-        read.extend_from_slice(&piece);
+        buffer.extend_from_slice(&chunk);
     }
 }
 
-/// Rejects a body that is compressed or partial, which would otherwise be taken for the whole value.
+/// Rejects a compressed or partial body, which would otherwise be stored as if it were the whole value.
 fn check_encoding(headers: &HeaderMap) -> Result<()> {
     if headers.contains_key(CONTENT_RANGE) {
         return Err(ApiError::malformed("Content-Range is not supported: send the whole body"));
@@ -302,7 +301,7 @@ fn check_encoding(headers: &HeaderMap) -> Result<()> {
     Ok(())
 }
 
-/// Reads the body of a PUT: the value itself, or JSON with the value.
+/// Parses the body of a PUT: either the raw value, or a JSON envelope.
 pub(super) fn put(headers: &HeaderMap, body: Bytes) -> Result<(Value, WriteOptions)> {
     if !headers.contains_key(CONTENT_LENGTH) && !headers.contains_key(TRANSFER_ENCODING) {
         let reason = "the request has no body: send the value as the body (curl -d VALUE, curl -T FILE)";
@@ -325,7 +324,7 @@ pub(super) fn put(headers: &HeaderMap, body: Bytes) -> Result<(Value, WriteOptio
     Ok((value, write_options(headers, &json)?))
 }
 
-/// Reads the body of a DELETE: nothing, or JSON without a value.
+/// Parses the body of a DELETE: empty, or JSON without a value.
 pub(super) fn delete(headers: &HeaderMap, body: &Bytes) -> Result<WriteOptions> {
     let json = if body.is_empty() { WriteRequest::default() } else { object(body, DELETE_FORM)? };
     match json.value_base64 {
@@ -334,7 +333,7 @@ pub(super) fn delete(headers: &HeaderMap, body: &Bytes) -> Result<WriteOptions> 
     }
 }
 
-/// Combines body and headers. The context and the operation id may be in either.
+/// Parses the context and the operation ID, each of which may be in the body or in a header.
 fn write_options(headers: &HeaderMap, json: &WriteRequest<'_>) -> Result<WriteOptions> {
     let context = body_or_header("context", json.context.as_deref(), headers, &CONTEXT)?;
     let id = body_or_header("opId", json.op_id.as_deref(), headers, &OPERATION)?;
@@ -356,7 +355,7 @@ fn body_or_header<'a>(
     }
 }
 
-/// What the response to a GET has to include, if the request has the context of an earlier response.
+/// Parses the context of a GET, if it has one. The response must include all writes that it covers.
 pub(super) fn after(headers: &HeaderMap) -> Result<Option<Bytes>> {
     let Some(text) = header(headers, &CONTEXT)? else { return Ok(None) };
     Ok(Some(decode_base64(CONTEXT.as_str(), text)?.into()))
@@ -364,7 +363,7 @@ pub(super) fn after(headers: &HeaderMap) -> Result<Option<Bytes>> {
 
 fn write_mode(headers: &HeaderMap, context: Option<&str>) -> Result<WriteMode> {
     match (conditional::precondition(headers)?, context) {
-        (Some(guard), None) => Ok(guard),
+        (Some(precondition), None) => Ok(precondition),
         (Some(_), Some(_)) => {
             Err(ApiError::malformed("If-Match and If-None-Match need no context beside them: send one of them"))
         }
@@ -397,8 +396,8 @@ fn invalid_body(form: &str, reason: impl fmt::Display) -> ApiError {
     ApiError::malformed(format!("the body is not of the form {form}: {reason}"))
 }
 
-fn decode_base64(what: &str, text: &str) -> Result<Vec<u8>> {
-    BASE64.decode(text).map_err(|error| ApiError::malformed(format!("{what} is not base64: {error}")))
+fn decode_base64(field: &str, text: &str) -> Result<Vec<u8>> {
+    BASE64.decode(text).map_err(|error| ApiError::malformed(format!("{field} is not base64: {error}")))
 }
 
 /// Returns the `Content-Type` without its parameters, or an empty slice if there is none.
@@ -419,8 +418,8 @@ fn validate_json(body: &[u8]) -> Result<()> {
     )))
 }
 
-/// Returns whether the body of a PUT is the envelope: a JSON object with the member `valueBase64`, sent as JSON or
-/// without a content type of the user's choice.
+/// Returns whether the body of a PUT is the envelope: a JSON object with a `valueBase64` member, whose content type is
+/// JSON, absent, or a client's default.
 fn is_envelope(media_type: &[u8], body: &[u8]) -> bool {
     if !["", JSON, FORM].iter().any(|allowed| media_type.eq_ignore_ascii_case(allowed.as_bytes())) {
         return false;

@@ -1,4 +1,4 @@
-//! Responses to requests for keys, in JSON or raw.
+//! Builds the JSON and raw responses of the key-value API.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -22,19 +22,19 @@ use super::conditional::{Representation, entity_tag};
 use super::{BASE64, CONTEXT, EXPIRES_AT, JSON, RAW, Result, context_header};
 use crate::node::NodeContext;
 
-/// Header with the number of values, for raw responses.
+/// Header with the number of siblings, for raw responses.
 static SIBLINGS: HeaderName = HeaderName::from_static("x-sloop-siblings");
 
-/// Header that says how the request was served, for raw responses.
+/// Header with the quorum that the request achieved.
 static LEVEL: HeaderName = HeaderName::from_static("x-sloop-level");
 
-/// Up to this size, the control thread converts values itself, which takes about a millisecond.
+/// Values up to this size are encoded on the control thread, which takes about a millisecond.
 const MAX_INLINE_BYTES: usize = 256 * 1_024;
 
-/// Counters by the names of nodes.
+/// Write counters by node name.
 type VectorClock = BTreeMap<String, u64>;
 
-/// Bytes that [`text`] encodes as it writes them, so that a large value is never copied.
+/// Bytes that [`encode_json`] encodes as base64 while writing them, so that a large value is never copied.
 pub(super) struct Base64<'a>(pub(super) &'a [u8]);
 
 impl Serialize for Base64<'_> {
@@ -79,17 +79,17 @@ impl schemars::JsonSchema for Base64<'_> {
 #[serde(rename_all = "camelCase")]
 pub(super) struct GetResponse<'a> {
     found: bool,
-    /// The value that was written last.
+    /// The value of the sibling with the latest timestamp (last write wins).
     value_base64: Base64<'a>,
-    /// For each node, how many of its writes the context has seen.
+    /// For each node, the number of its writes that the context covers.
     vector_clock: VectorClock,
-    /// Send it with the next write of this key: the write then replaces exactly these values.
+    /// Causal context. A write that sends it replaces exactly these siblings.
     context: Base64<'a>,
-    /// All values that no write has replaced.
+    /// All concurrent values.
     siblings: Vec<SiblingJson<'a>>,
     #[serde(with = "QuorumReportJson")]
     level: QuorumReport,
-    /// The names of the owners that responded.
+    /// Names of the replicas that responded.
     answered_by: &'a [String],
 }
 
@@ -98,11 +98,11 @@ pub(super) struct GetResponse<'a> {
 #[serde(rename = "Sibling", rename_all = "camelCase")]
 struct SiblingJson<'a> {
     value_base64: Base64<'a>,
-    /// When it was written, by the clock of the node that coordinated the write.
+    /// Time of the write by the coordinator's clock, in milliseconds since the Unix epoch.
     lww_millis: u64,
-    /// When it expires; null for never.
+    /// Expiry time in milliseconds since the Unix epoch, or null if the value never expires.
     expires_at_millis: Option<u64>,
-    /// The id of the version.
+    /// Unique ID of the version.
     dot: String,
 }
 
@@ -111,21 +111,21 @@ struct SiblingJson<'a> {
 #[serde(rename_all = "camelCase")]
 pub(super) struct WriteResponse<'a> {
     ok: bool,
-    /// Whether it was a delete.
+    /// Whether the write was a delete.
     tombstone: bool,
-    /// When it was written, by the clock of the node that coordinated the write.
+    /// Time of the write by the coordinator's clock, in milliseconds since the Unix epoch.
     lww_millis: u64,
-    /// When the value expires; null for never.
+    /// Expiry time in milliseconds since the Unix epoch, or null if the value never expires.
     expires_at_millis: Option<u64>,
-    /// For each node, how many of its writes the context has seen.
+    /// For each node, the number of its writes that the context covers.
     vector_clock: VectorClock,
-    /// The context of the new version.
+    /// Causal context of the new version.
     context: Base64<'a>,
-    /// The id of the version; null if another write has already replaced the version.
+    /// Unique ID of the new version, or null if another write has already replaced it.
     dot: Option<String>,
     /// The versions that this write replaced.
     superseded: Vec<String>,
-    /// Whether an earlier try of the same operation did the write.
+    /// Whether an earlier attempt with the same operation ID had already performed the write.
     deduplicated: bool,
     /// Whether the cluster may have created more than one version for this write, so that `superseded` may lack some.
     incomplete: bool,
@@ -137,12 +137,12 @@ pub(super) struct WriteResponse<'a> {
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(super) struct SiblingsResponse<'a> {
-    /// The key as text.
+    /// The key as UTF-8, with invalid bytes replaced.
     key: Cow<'a, str>,
-    /// The exact key.
+    /// The key in base64.
     key_base64: Base64<'a>,
     siblings: Vec<StoredVersion<'a>>,
-    /// The context of this node's copy.
+    /// Causal context of this node's replica.
     context: Base64<'a>,
 }
 
@@ -152,20 +152,20 @@ pub(super) struct SiblingsResponse<'a> {
 struct StoredVersion<'a> {
     tombstone: bool,
     lww_millis: u64,
-    /// When the value expires, or has expired; null for never.
+    /// Expiry time in milliseconds since the Unix epoch, or null if the value never expires.
     expires_at_millis: Option<u64>,
     /// Whether the value has expired, so that reads no longer return it.
     expired: bool,
-    /// Null for a tombstone. Only the first bytes of the value if the request asks for so many.
+    /// The value, truncated to `value_bytes` if the request sets that, or null for a tombstone.
     value_base64: Option<Base64<'a>>,
-    /// Bytes of the whole value; null for a tombstone.
+    /// Size of the whole value, or null for a tombstone.
     value_bytes: Option<u64>,
     vector_clock: VectorClock,
     dot: String,
     op_id: Option<Cow<'a, str>>,
 }
 
-/// How the request was served.
+/// The quorum and consistency that a request achieved.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(remote = "QuorumReport", rename = "QuorumReport")]
@@ -196,55 +196,56 @@ struct QuorumReportJson {
 }
 
 /// Returns the approximate size of the response to a GET, in bytes.
-pub(super) fn get_size(found: &ReadResult, representation: Representation) -> usize {
-    let Some(at) = latest(&found.siblings) else { return 0 };
-    let value = &found.siblings[at].value;
+pub(super) fn get_size(result: &ReadResult, representation: Representation) -> usize {
+    let Some(i) = latest(&result.siblings) else { return 0 };
+    let value = &result.siblings[i].value;
     match representation {
-        Representation::Json => base64_bytes(found.siblings.iter().map(|sibling| &sibling.value).chain([value])),
+        Representation::Json => base64_bytes(result.siblings.iter().map(|sibling| &sibling.value).chain([value])),
         Representation::Raw => value.len(),
     }
 }
 
-/// The response to a GET in JSON: the last written value, and all siblings.
-pub(super) async fn get_json(node: &NodeContext, found: ReadResult, permit: Option<Permit>) -> Result {
-    let Some(at) = latest(&found.siblings) else { return not_found(&found) };
-    let bytes = get_size(&found, Representation::Json);
-    let vector_clock = vector_clock(node, &found.context)?;
-    let (context, level) = (found.context.clone(), found.quorum);
-    let tag = entity_tag(&context, found.siblings.len(), Representation::Json);
+/// Builds the JSON response to a GET, with the latest value and all siblings.
+pub(super) async fn get_json(node: &NodeContext, result: ReadResult, permit: Option<Permit>) -> Result {
+    let Some(i) = latest(&result.siblings) else { return not_found(&result) };
+    let bytes = get_size(&result, Representation::Json);
+    let vector_clock = vector_clock(node, &result.context)?;
+    let context = result.context.clone();
+    let quorum = result.quorum;
+    let tag = entity_tag(&context, result.siblings.len(), Representation::Json);
     let encode = move || {
         encode_json(&GetResponse {
             found: true,
-            value_base64: Base64(found.siblings[at].value.as_bytes()),
+            value_base64: Base64(result.siblings[i].value.as_bytes()),
             vector_clock,
-            context: Base64(&found.context),
-            siblings: found.siblings.iter().map(sibling).collect(),
-            level: found.quorum,
-            answered_by: &found.replica_names,
+            context: Base64(&result.context),
+            siblings: result.siblings.iter().map(sibling).collect(),
+            level: result.quorum,
+            answered_by: &result.replica_names,
         })
     };
     let mut response = large(bytes, permit, encode).await;
-    insert_headers(response.headers_mut(), &context, level);
+    insert_headers(response.headers_mut(), &context, quorum);
     response.headers_mut().extend(tag.map(|tag| (ETAG, tag)));
     Ok(response)
 }
 
-/// The response to a GET for raw bytes: the last written value.
-pub(super) fn get_raw(found: &ReadResult, permit: Option<Permit>) -> Result {
-    let Some(at) = latest(&found.siblings) else { return not_found(found) };
-    let value = &found.siblings[at].value;
+/// Builds the raw response to a GET, with the latest value only.
+pub(super) fn get_raw(result: &ReadResult, permit: Option<Permit>) -> Result {
+    let Some(i) = latest(&result.siblings) else { return not_found(result) };
+    let value = &result.siblings[i].value;
     let mut response = typed_response(Body::new(PermitBody::new(value.bytes().clone(), permit)), RAW);
     let headers = response.headers_mut();
-    headers.insert(&SIBLINGS, found.siblings.len().into());
-    if let Some(expires_at) = found.siblings[at].expires_at {
+    headers.insert(&SIBLINGS, result.siblings.len().into());
+    if let Some(expires_at) = result.siblings[i].expires_at {
         headers.insert(&EXPIRES_AT, expires_at.0.into());
     }
-    headers.extend(entity_tag(&found.context, found.siblings.len(), Representation::Raw).map(|tag| (ETAG, tag)));
-    insert_headers(headers, &found.context, found.quorum);
+    headers.extend(entity_tag(&result.context, result.siblings.len(), Representation::Raw).map(|tag| (ETAG, tag)));
+    insert_headers(headers, &result.context, result.quorum);
     Ok(response)
 }
 
-/// The response to a PUT or DELETE. The entity tag of a PUT is that of the representation that its client accepts.
+/// Builds the response to a PUT or DELETE. The entity tag of a PUT is for the representation that the client accepts.
 pub(super) fn written(node: &NodeContext, tombstone: bool, written: &WriteResult, accepted: Representation) -> Result {
     let body = WriteResponse {
         ok: true,
@@ -253,7 +254,7 @@ pub(super) fn written(node: &NodeContext, tombstone: bool, written: &WriteResult
         expires_at_millis: written.expires_at.map(|expires_at| expires_at.0),
         vector_clock: vector_clock(node, &written.context)?,
         context: Base64(&written.context),
-        dot: (written.dot != Dot::NONE).then(|| written.dot.to_string()),
+        dot: if written.dot == Dot::NONE { None } else { Some(written.dot.to_string()) },
         superseded: written.superseded.iter().map(ToString::to_string).collect(),
         deduplicated: written.deduplicated,
         incomplete: written.incomplete,
@@ -267,34 +268,33 @@ pub(super) fn written(node: &NodeContext, tombstone: bool, written: &WriteResult
     Ok(response)
 }
 
-/// The response to a siblings request. `value_bytes` limits how much of each value it has.
+/// Builds the response to a siblings request. Each value is truncated to `value_bytes`.
 pub(super) async fn siblings(
     key: Key,
-    copies: VersionList,
+    versions: VersionList,
     value_bytes: Option<usize>,
     now: WallTime,
     permit: Option<Permit>,
 ) -> Result {
-    Ok(large(siblings_size(&copies), permit, move || self::encode_siblings(&key, &copies, value_bytes, now)).await)
+    Ok(large(siblings_size(&versions), permit, move || self::encode_siblings(&key, &versions, value_bytes, now)).await)
 }
 
 /// Returns the approximate size of the response to a siblings request, in bytes.
-pub(super) fn siblings_size(copies: &VersionList) -> usize {
-    base64_bytes(copies.versions.iter().filter_map(|copy| copy.value.as_ref()))
+pub(super) fn siblings_size(versions: &VersionList) -> usize {
+    base64_bytes(versions.versions.iter().filter_map(|version| version.value.as_ref()))
 }
 
-/// The body of the response to a siblings request. A key that is not text has replacement characters in `key`, and is
-/// exact in `keyBase64`.
-pub(super) fn encode_siblings(key: &Key, copies: &VersionList, value_bytes: Option<usize>, now: WallTime) -> Vec<u8> {
+/// Encodes the body of the response to a siblings request.
+pub(super) fn encode_siblings(key: &Key, versions: &VersionList, value_bytes: Option<usize>, now: WallTime) -> Vec<u8> {
     encode_json(&SiblingsResponse {
         key: String::from_utf8_lossy(key.as_bytes()),
         key_base64: Base64(key.as_bytes()),
-        siblings: copies.versions.iter().map(|it| stored_version(it, value_bytes, now)).collect(),
-        context: Base64(&copies.context),
+        siblings: versions.versions.iter().map(|version| stored_version(version, value_bytes, now)).collect(),
+        context: Base64(&versions.context),
     })
 }
 
-/// A JSON response of about `bytes` bytes.
+/// Builds a JSON response of about `bytes` bytes, which holds `permit` until it has been sent.
 pub(super) async fn large(
     bytes: usize,
     permit: Option<Permit>,
@@ -303,17 +303,17 @@ pub(super) async fn large(
     typed_response(Body::new(PermitBody::new(offload(bytes, encode).await, permit)), JSON)
 }
 
-/// A small JSON response.
+/// Builds a small JSON response.
 pub(super) fn json(body: &impl Serialize) -> Response {
     typed_response(encode_json(body).into(), JSON)
 }
 
-/// Runs slow work on another thread, because this thread also accepts connections and answers health checks.
+/// Runs work on large inputs on a blocking thread, because the control thread also serves health checks and gossip.
 pub(super) async fn offload<T: Send + 'static>(bytes: usize, work: impl FnOnce() -> T + Send + 'static) -> T {
     if bytes < MAX_INLINE_BYTES {
         return work();
     }
-    tokio::task::spawn_blocking(work).await.expect("a panic ends the process")
+    tokio::task::spawn_blocking(work).await.expect("a panic aborts the process")
 }
 
 /// Serialises a body as JSON.
@@ -331,20 +331,20 @@ fn typed_response(body: Body, content_type: &'static str) -> Response {
     response
 }
 
-/// The response to a GET without a value. Headers have the context and the level.
-fn not_found(found: &ReadResult) -> Result {
+/// Builds the 404 response to a GET. Its headers still carry the context and the quorum.
+fn not_found(result: &ReadResult) -> Result {
     let mut response = json(&BTreeMap::from([("found", false)]));
     *response.status_mut() = StatusCode::NOT_FOUND;
-    insert_headers(response.headers_mut(), &found.context, found.quorum);
+    insert_headers(response.headers_mut(), &result.context, result.quorum);
     Ok(response)
 }
 
-fn insert_headers(headers: &mut HeaderMap, context: &[u8], level: QuorumReport) {
+fn insert_headers(headers: &mut HeaderMap, context: &[u8], quorum: QuorumReport) {
     if let Some(context) = context_header(context) {
         headers.insert(&CONTEXT, context);
     }
     let QuorumReport { n, required, replicas, fallbacks, hedged, degraded, staleness_ms, behind_context, saturated } =
-        level;
+        quorum;
     let staleness_ms = staleness_ms.map_or("unproven".to_owned(), |millis| millis.to_string());
     let text = format!(
         "n={n}, quorum={required}, replicas={replicas}, fallbacks={fallbacks}, hedged={hedged}, degraded={degraded}, \
@@ -362,31 +362,31 @@ fn sibling(sibling: &Sibling) -> SiblingJson<'_> {
     }
 }
 
-fn stored_version(copy: &message::VersionInfo, value_bytes: Option<usize>, now: WallTime) -> StoredVersion<'_> {
-    let first = |value: &Value| value.len().min(value_bytes.unwrap_or(usize::MAX));
+fn stored_version(version: &message::VersionInfo, value_bytes: Option<usize>, now: WallTime) -> StoredVersion<'_> {
+    let prefix_len = |value: &Value| value.len().min(value_bytes.unwrap_or(usize::MAX));
     StoredVersion {
-        tombstone: copy.value.is_none(),
-        lww_millis: copy.written_at.0,
-        expires_at_millis: copy.expires_at.map(|expires_at| expires_at.0),
-        expired: copy.expires_at.is_some_and(|expires_at| expires_at <= now),
-        value_base64: copy.value.as_ref().map(|value| Base64(&value.as_bytes()[..first(value)])),
-        value_bytes: copy.value.as_ref().map(|value| value.len() as u64),
-        vector_clock: VectorClock::from([(copy.node.clone(), copy.dot.counter)]),
-        dot: copy.dot.to_string(),
-        op_id: copy.operation.as_ref().map(|id| String::from_utf8_lossy(id.as_bytes())),
+        tombstone: version.value.is_none(),
+        lww_millis: version.written_at.0,
+        expires_at_millis: version.expires_at.map(|expires_at| expires_at.0),
+        expired: version.expires_at.is_some_and(|expires_at| expires_at <= now),
+        value_base64: version.value.as_ref().map(|value| Base64(&value.as_bytes()[..prefix_len(value)])),
+        value_bytes: version.value.as_ref().map(|value| value.len() as u64),
+        vector_clock: VectorClock::from([(version.node.clone(), version.dot.counter)]),
+        dot: version.dot.to_string(),
+        op_id: version.operation.as_ref().map(|id| String::from_utf8_lossy(id.as_bytes())),
     }
 }
 
-/// The sibling with the latest time. If times are equal, the one with the larger dot, so that all nodes agree.
+/// Returns the index of the last-write-wins sibling. The larger dot breaks ties, so that all nodes agree.
 fn latest(siblings: &[Sibling]) -> Option<usize> {
-    (0..siblings.len()).max_by_key(|&at| (siblings[at].written_at, siblings[at].dot))
+    (0..siblings.len()).max_by_key(|&i| (siblings[i].written_at, siblings[i].dot))
 }
 
 fn base64_bytes<'a>(values: impl Iterator<Item = &'a Value>) -> usize {
     values.map(|value| value.len().div_ceil(3) * 4).sum()
 }
 
-/// The writes that a context has seen, summed over the actors of each node.
+/// Converts a context to a vector clock, by summing the counters of each node's actors.
 fn vector_clock(node: &NodeContext, token: &[u8]) -> Result<VectorClock> {
     let context = Context::decode_unverified(token).map_err(ServerError::from)?;
     let mut by_actor: BTreeMap<ActorId, u64> = BTreeMap::new();

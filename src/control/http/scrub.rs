@@ -22,17 +22,17 @@ const NODE_PATH: &str = "/admin/node/scrub";
 const START_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Reports the store of this node.
-pub(super) async fn local(AuthorizedRequest { state: api, uri, .. }: AuthorizedRequest) -> Result {
+pub(super) async fn local(AuthorizedRequest { state, uri, .. }: AuthorizedRequest) -> Result {
     request::no_query(&uri)?;
-    Ok(response::json(&local_scrub(&api)))
+    Ok(response::json(&local_scrub(&state)))
 }
 
 /// Reports the stores of all nodes.
-pub(super) async fn cluster(AuthorizedRequest { state: api, uri, .. }: AuthorizedRequest) -> Result {
+pub(super) async fn cluster(AuthorizedRequest { state, uri, .. }: AuthorizedRequest) -> Result {
     request::no_query(&uri)?;
-    let view = api.view()?;
-    let others = fan_out(&api.node, &view, None, |_| NODE_PATH.to_owned()).await;
-    Ok(response::json(&cluster_scrubs(&api, &view, others)))
+    let view = state.view()?;
+    let others = fan_out(&state.node, &view, None, |_| NODE_PATH.to_owned()).await;
+    Ok(response::json(&cluster_scrubs(&state, &view, others)))
 }
 
 /// Starts a scrub of this node's store.
@@ -44,24 +44,24 @@ pub(super) async fn start_local(request: AuthorizedRequest, body: Body) -> Resul
 /// Starts a scrub on all nodes.
 pub(super) async fn start(request: AuthorizedRequest, body: Body) -> Result {
     let EmptyRequest {} = request.parse_body(body, "{}").await?;
-    let AuthorizedRequest { state: api, requester, .. } = &request;
-    let view = api.view();
+    let AuthorizedRequest { state, requester, .. } = &request;
+    let view = state.view();
     requester.audit("scrub", &view);
     let view = view?;
-    let others = fan_out(&api.node, &view, Some("{}"), |_| NODE_PATH.to_owned());
-    let (others, _local) = tokio::join!(others, start_scrub(api));
-    Ok(response::json(&cluster_scrubs(api, &view, others)))
+    let others = fan_out(&state.node, &view, Some("{}"), |_| NODE_PATH.to_owned());
+    let (others, _local) = tokio::join!(others, start_scrub(state));
+    Ok(response::json(&cluster_scrubs(state, &view, others)))
 }
 
 /// Starts a scrub, and waits until it is running.
-async fn start_scrub(api: &AppState) -> NodeScrub {
-    let mut store = api.node.store_health.clone();
+async fn start_scrub(state: &AppState) -> NodeScrub {
+    let mut store = state.node.store_health.clone();
     store.mark_unchanged();
     // The maintenance thread only exits when the node shuts down.
-    if api.node.maintenance.send(MaintenanceCommand::Scrub).is_ok() {
+    if state.node.maintenance.send(MaintenanceCommand::Scrub).is_ok() {
         let _ = timeout(START_TIMEOUT, store.changed()).await;
     }
-    local_scrub(api)
+    local_scrub(state)
 }
 
 fn local_scrub(state: &AppState) -> NodeScrub {

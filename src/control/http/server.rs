@@ -1,7 +1,7 @@
-//! HTTP connections: their number, and how long each may be idle or stalled.
+//! The HTTP/1.1 server: connection limits, and timeouts for idle and slow clients.
 //!
 //! A connection gets buffers only once its first request has arrived. It counts as unauthenticated in the port's pool
-//! until a request shows a valid token.
+//! until a request presents a valid token.
 
 use std::convert::Infallible;
 use std::error::Error;
@@ -32,13 +32,13 @@ use tokio::sync::{Mutex, watch};
 use tokio::time::{Sleep, sleep, timeout};
 
 use super::budget::PermitBody;
-use crate::listener::{Listener, MAX_PEEK_BYTES, discard_input, peek_message, wait_for_client_hello};
+use crate::listener::{self, Listener, MAX_PEEK_BYTES, discard_input, peek_message, wait_for_client_hello};
 use crate::pool::{InProgress, Pool, Stage, Ticket};
 
-/// A connection with bytes to send must accept some of them within this time.
+/// A connection is closed if a write makes no progress for this long.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The buffer of a connection, which fits headers with the largest context.
+/// Maximum size of a connection's buffer. It fits a request head with the largest context.
 const MAX_BUFFER_BYTES: usize = 128 * 1_024;
 
 /// Connections that may have a request head of more than [`MAX_PEEK_BYTES`] at the same time: 4 MiB of buffers.
@@ -48,23 +48,23 @@ const MAX_LARGE_HEADS: usize = 32;
 /// would delay health checks.
 const LARGE_HEAD_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Bytes of one read. hyper doubles its buffer whenever a read fills it, so this keeps the buffer at 16 KiB.
+/// Maximum size of one read. hyper doubles its buffer whenever a read fills it, so this keeps the buffer at 16 KiB.
 const MAX_READ_BYTES: u64 = 16 * 1_024 - 1;
 
-/// The response to a request without TLS, if TLS is required (RFC 9110, section 15.5.22). It ends with the connection.
+/// The response to a plaintext request when TLS is required (RFC 9110, section 15.5.22). EOF delimits its body.
 const TLS_REQUIRED: &[u8] = b"HTTP/1.1 426 Upgrade Required\r\nUpgrade: TLS/1.3\r\nConnection: Upgrade, close\r\n\
     Content-Type: application/json\r\n\r\n\
     {\"error\":\"this node accepts only TLS: use https://.., and --tls-ca with sloop\"}";
 
-/// Longest time for the rest of a body that no handler reads.
+/// Timeout for draining the rest of a body that the handler did not read.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A client that sends nothing for this long waits for the response, or is gone.
+/// Draining stops after this much idle time: the client is waiting for the response, or has gone away.
 const LINGER_IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What all connections share.
+/// The state that all connections share.
 struct Server {
-    /// The current API. A node that starts or stops has another one.
+    /// The current router, which changes during startup and shutdown.
     routers: watch::Receiver<Router>,
     tls: watch::Receiver<TlsConfig>,
     idle_timeout: Duration,
@@ -75,7 +75,7 @@ struct Server {
     requests: watch::Sender<()>,
 }
 
-/// What the socket and the requests of one connection share.
+/// The state that a connection's socket and its requests share.
 struct Connection {
     ticket: Arc<Ticket>,
     /// Bytes that have been read of the next request's head.
@@ -84,8 +84,8 @@ struct Connection {
     large_head: OnceLock<Permit>,
 }
 
-/// Starts a task that serves the newest router, and closes connections that are idle for `idle_max`. It runs on
-/// the control thread. [`watch::Sender::closed`] on the result waits until no request is in progress.
+/// Spawns the server on the control thread. It serves the latest router, and closes connections that are idle for
+/// `idle_timeout`. [`watch::Sender::closed`] on the result waits until no request is in progress.
 ///
 /// This function is not `async`, so that the server is compiled with the optimisation level of this crate instead of
 /// the caller's.
@@ -93,13 +93,14 @@ pub fn spawn(
     listener: Listener,
     routers: watch::Receiver<Router>,
     tls: watch::Receiver<TlsConfig>,
-    idle_max: Duration,
+    idle_timeout: Duration,
 ) -> watch::Sender<()> {
-    let (large_heads, requests) = (Limiter::new(MAX_LARGE_HEADS), watch::Sender::new(()));
+    let large_heads = Limiter::new(MAX_LARGE_HEADS);
+    let requests = watch::Sender::new(());
     let server = Server {
         routers,
         tls,
-        idle_timeout: idle_max,
+        idle_timeout,
         large_heads,
         large_head_pacing: Mutex::new(()),
         requests: requests.clone(),
@@ -108,10 +109,10 @@ pub fn spawn(
     requests
 }
 
-async fn serve(mut listener: Listener, server: Arc<Server>) -> Infallible {
+async fn serve(listener: Listener, server: Arc<Server>) -> Infallible {
     let pool = Pool::new(listener.limits);
     loop {
-        let (socket, peer) = listener.accept().await;
+        let (socket, peer) = listener::accept(&listener.socket).await;
         pool.wait_for_capacity(|| 0).await;
         let server = Arc::clone(&server);
         pool.spawn(|ticket| async move {
@@ -123,14 +124,14 @@ async fn serve(mut listener: Listener, server: Arc<Server>) -> Infallible {
 }
 
 impl Server {
-    /// Serves a connection until it ends.
+    /// Opens a connection and serves it until it closes.
     async fn handle_connection(
         &self,
         socket: TcpStream,
         peer: SocketAddr,
         ticket: Arc<Ticket>,
     ) -> Result<(), Box<dyn Error + Send + Sync>> {
-        // Responses are written at once, so waiting for full packets would only delay them.
+        // Each response is written in one piece, so Nagle's algorithm would only add latency.
         let _ = socket.set_nodelay(true);
         let connection = Connection { ticket, head_bytes: AtomicUsize::new(0), large_head: OnceLock::new() };
         let socket = timeout(self.idle_timeout, self.open(socket, &connection)).await??;
@@ -139,7 +140,7 @@ impl Server {
         Ok(Box::pin(self.serve_connection(socket, peer, Arc::new(connection))).await?)
     }
 
-    /// Answers requests until the connection ends.
+    /// Serves requests until the connection closes.
     async fn serve_connection(
         &self,
         socket: Socket,
@@ -150,18 +151,19 @@ impl Server {
         let socket = LimitedSocket { socket, connection: Arc::clone(&connection), large_heads, stalled: None };
         let routers = self.routers.clone();
         let service = service_fn(move |request: Request<Incoming>| {
-            let (router, connection) = (routers.borrow().clone(), Arc::clone(&connection));
+            let router = routers.borrow().clone();
+            let connection = Arc::clone(&connection);
             let in_progress = Arc::new(connection.ticket.start_request());
             let unfinished = self.requests.subscribe();
             connection.head_bytes.store(0, Relaxed);
             async move {
-                let is_held_back = request.headers().contains_key(EXPECT);
+                let expects_continue = request.headers().contains_key(EXPECT);
                 let mut request = request.map(|body| LingeringBody {
                     body: Some(body),
-                    expects_continue: is_held_back,
+                    expects_continue,
                     in_progress: Arc::clone(&in_progress),
                 });
-                // Handlers learn from this who asks.
+                // Authentication needs both of these.
                 request.extensions_mut().insert(peer);
                 request.extensions_mut().insert(Arc::clone(&connection.ticket));
                 let mut response = TowerToHyperService::new(router).call(request).await?;
@@ -178,14 +180,14 @@ impl Server {
         server.serve_connection(TokioIo::new(socket), service).await
     }
 
-    /// Waits for the first request. Encrypts a connection that begins with TLS, if this node has a certificate.
+    /// Waits for the first request, after a TLS handshake if the client starts one and this node has a certificate.
     async fn open(&self, mut socket: TcpStream, connection: &Connection) -> io::Result<Socket> {
-        let TlsConfig { server: identity, is_required } = self.tls.borrow().clone();
-        match identity {
-            Some(identity) if sloop_tls::is_tls(&socket).await? => {
+        let TlsConfig { server: tls, is_required } = self.tls.borrow().clone();
+        match tls {
+            Some(tls) if sloop_tls::is_tls(&socket).await? => {
                 wait_for_client_hello(&socket).await?;
                 connection.ticket.start_handshake().await;
-                let mut socket = Box::pin(identity.accept_client(socket, connection.ticket.on_large_input())).await?;
+                let mut socket = Box::pin(tls.accept_client(socket, connection.ticket.on_large_input())).await?;
                 if let Transport::Tls(stream) = &mut socket {
                     stream.fill_buf().await?;
                 }
@@ -225,11 +227,10 @@ fn is_head_complete(bytes: &[u8]) -> bool {
     false
 }
 
-/// A request body. When it is dropped, the node reads the rest of it. Many clients send the whole body before they read
-/// the response. If the node closed the connection earlier, it would reset it, and the client would never see the
-/// reason of a refusal. So the node reads and drops the rest while it responds (nginx calls this a lingering close).
+/// A request body that drains itself when dropped (nginx calls this a lingering close). Many clients send the whole
+/// body before they read the response, so closing early would reset the connection and hide the error from them.
 struct LingeringBody {
-    /// `None` when the body was read completely, or cannot be read any more.
+    /// `None` once the body has ended or failed.
     body: Option<Incoming>,
     /// The client waits for `100 Continue`, which the first read sends.
     expects_continue: bool,
@@ -273,18 +274,17 @@ impl Drop for LingeringBody {
     }
 }
 
-/// A socket that limits the memory for request heads, and whose writes fail if the other side reads nothing for too
-/// long.
+/// A socket that limits the memory for request heads, and times out writes to a client that has stopped reading.
 struct LimitedSocket {
     socket: Socket,
     connection: Arc<Connection>,
     large_heads: Limiter,
-    /// The timeout of a write that waits for the other side.
+    /// The timer for a write that is blocked on the client.
     stalled: Option<Pin<Box<Sleep>>>,
 }
 
 impl LimitedSocket {
-    /// Returns the outcome of a write, or a timeout.
+    /// Passes on the outcome of a write, or fails once it has been pending for [`WRITE_TIMEOUT`].
     fn limit<T>(&mut self, cx: &mut Context<'_>, outcome: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
         if outcome.is_ready() {
             self.stalled = None;
@@ -296,7 +296,7 @@ impl LimitedSocket {
 }
 
 impl AsyncRead for LimitedSocket {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, to: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let LimitedSocket { socket, connection, large_heads, .. } = &mut *self;
         if connection.head_bytes.load(Relaxed) >= MAX_PEEK_BYTES && connection.large_head.get().is_none() {
             connection.ticket.set_stage(Stage::LargeHead);
@@ -304,9 +304,9 @@ impl AsyncRead for LimitedSocket {
             let permit = permit.ok_or_else(|| io::Error::other("too many connections have large request headers"))?;
             connection.large_head.get_or_init(|| permit);
         }
-        let before = to.filled().len();
-        ready!(Pin::new(&mut socket.take(MAX_READ_BYTES)).poll_read(cx, to))?;
-        let bytes = to.filled().len() - before;
+        let before = buffer.filled().len();
+        ready!(Pin::new(&mut socket.take(MAX_READ_BYTES)).poll_read(cx, buffer))?;
+        let bytes = buffer.filled().len() - before;
         if !connection.ticket.is_busy() {
             connection.head_bytes.fetch_add(bytes, Relaxed);
         }
@@ -315,18 +315,18 @@ impl AsyncRead for LimitedSocket {
 }
 
 impl AsyncWrite for LimitedSocket {
-    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, from: &[u8]) -> Poll<io::Result<usize>> {
-        self.poll_write_vectored(cx, &[IoSlice::new(from)])
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, data: &[u8]) -> Poll<io::Result<usize>> {
+        self.poll_write_vectored(cx, &[IoSlice::new(data)])
     }
 
     fn poll_write_vectored(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-        from: &[IoSlice<'_>],
+        data: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let outcome = match &mut self.socket {
-            Transport::Plain(socket) => Pin::new(socket).poll_write_vectored(cx, from),
-            Transport::Tls(stream) => Pin::new(stream).poll_write_vectored(cx, from),
+            Transport::Plain(socket) => Pin::new(socket).poll_write_vectored(cx, data),
+            Transport::Tls(stream) => Pin::new(stream).poll_write_vectored(cx, data),
         };
         self.limit(cx, outcome)
     }

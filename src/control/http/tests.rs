@@ -343,7 +343,8 @@ async fn keys_are_listed_page_by_page() {
     }
     server.put_text("/kv/%FF", "1").await;
 
-    let (mut listed, mut cursor) = (Vec::new(), String::new());
+    let mut listed = Vec::new();
+    let mut cursor = String::new();
     loop {
         let response = server.get(&format!("/kv/?prefix=cart%3A&limit=7{cursor}")).await.json();
         let keys = response["keys"].as_array().unwrap();

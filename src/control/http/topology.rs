@@ -62,10 +62,10 @@ pub(super) struct ZoneRequest {
 #[serde(deny_unknown_fields)]
 pub(super) struct EmptyRequest {}
 
-pub(super) async fn plan(AuthorizedRequest { state: api, uri, .. }: AuthorizedRequest) -> Result {
+pub(super) async fn plan(AuthorizedRequest { state, uri, .. }: AuthorizedRequest) -> Result {
     request::no_query(&uri)?;
-    let view = api.view()?;
-    submit(&api, &view, AdminCommand::Plan).await
+    let view = state.view()?;
+    submit(&state, &view, AdminCommand::Plan).await
 }
 
 pub(super) async fn leave(request: AuthorizedRequest, body: Body) -> Result {
@@ -108,7 +108,7 @@ impl AuthorizedRequest {
     /// Parses the JSON object in the body of an admin request. An empty body counts as `{}`.
     pub(super) async fn parse_body<T: DeserializeOwned>(&self, body: Body, form: &str) -> Result<T> {
         request::no_query(&self.uri)?;
-        let (body, _taken) =
+        let (body, _permit) =
             request::body(&self.headers, body, &self.requester.budget(&self.state.request_memory)).await?;
         request::arguments(if body.is_empty() { b"{}" } else { &body }, form)
     }

@@ -1,7 +1,7 @@
-//! Samples of this node in the last 15 minutes, one every 2 s, and events in the cluster. The dashboard adds the
-//! samples of all nodes ([`http`](super::http)), so it shows the past even after a reload.
+//! The dashboard's history: a sample of this node's metrics every 2 s for the last 15 minutes, and recent cluster
+//! events. The HTTP API sums the samples of all nodes, so the charts survive a page reload.
 //!
-//! Samples end at even seconds of the wall clock, so samples of several nodes with the same time cover the same period.
+//! Samples are aligned to even seconds of the wall clock, so that those of different nodes cover the same intervals.
 
 mod reading;
 mod sample;
@@ -22,16 +22,14 @@ pub(crate) use self::sample::{CurrentStats, PeerTraffic, Sample};
 use super::cluster_snapshot::ClusterSnapshot;
 use super::recorder::Recorder;
 
-/// Time from one sample to the next.
 pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Samples that are kept: 15 minutes. One takes 2 KiB, and never more than 10 KiB.
+/// Number of samples retained, which covers 15 minutes. A sample typically takes 2 KiB, and at most 10 KiB.
 pub(crate) const MAX_SAMPLES: usize = 450;
 
-/// Events that are kept.
 const MAX_EVENTS: usize = 50;
 
-/// The history of a node, in bounded memory.
+/// The recent samples and events of a node, in bounded memory.
 #[derive(Clone, Debug, Default)]
 pub struct TimeSeries {
     samples: VecDeque<Sample>,
@@ -41,16 +39,16 @@ pub struct TimeSeries {
 }
 
 impl TimeSeries {
-    /// The samples that ended after `since`, oldest first. Returns all samples if `since` is later than the last one,
-    /// because then the clock was set back.
+    /// Returns the samples that ended after `since`, oldest first. If `since` is later than the last sample, the clock
+    /// has stepped backwards, and all samples are returned.
     pub(crate) fn since(&self, since: u64) -> impl Iterator<Item = &Sample> {
         let since = if self.samples.back().is_some_and(|last| last.t < since) { 0 } else { since };
         let first = self.samples.partition_point(|sample| sample.t <= since);
         self.samples.range(first..)
     }
 
-    pub(super) fn add(&mut self, (sample, now): (Sample, CurrentStats)) {
-        // The clock may have been set back.
+    pub(super) fn add(&mut self, (sample, current): (Sample, CurrentStats)) {
+        // The clock may have stepped backwards.
         while self.samples.back().is_some_and(|last| sample.t <= last.t) {
             self.samples.pop_back();
         }
@@ -58,64 +56,66 @@ impl TimeSeries {
             self.samples.pop_front();
         }
         self.samples.push_back(sample);
-        self.current = now;
+        self.current = current;
     }
 
     pub(super) fn add_events(&mut self, t: u64, texts: Vec<String>) {
         self.events.extend(texts.into_iter().map(|text| Event { t, text }));
-        let surplus = self.events.len().saturating_sub(MAX_EVENTS);
-        self.events.drain(..surplus);
+        let excess = self.events.len().saturating_sub(MAX_EVENTS);
+        self.events.drain(..excess);
     }
 }
 
-/// Records the history of a node while it serves. Runs on the control thread.
+/// Records samples and cluster events. Runs on the control thread, and never returns.
 pub async fn record(
-    mut members: watch::Receiver<ClusterSnapshot>,
+    mut snapshots: watch::Receiver<ClusterSnapshot>,
     recorder: Arc<Recorder>,
-    history: watch::Sender<TimeSeries>,
+    series: watch::Sender<TimeSeries>,
 ) -> Infallible {
-    let (clock, mut sampler) = (Clock::start(), Sampler::default());
-    let (mut seen, mut sampled) = (None, 0);
-    members.mark_changed();
-    let period = u64::try_from(SAMPLE_INTERVAL.as_millis()).expect("two seconds");
+    let clock = Clock::start();
+    let mut sampler = Sampler::default();
+    let mut previous = None;
+    let mut last_sample_end = 0;
+    snapshots.mark_changed();
+    let interval_ms = u64::try_from(SAMPLE_INTERVAL.as_millis()).expect("two seconds");
     let wall = || clock.now().wall.0;
     loop {
         tokio::select! {
-            () = sleep(Duration::from_millis(period - wall() % period)) => {
-                // Rounds to an even second, because a timer and the wall clock differ slightly.
-                let t = (wall() + period / 2) / period * period;
-                if t == std::mem::replace(&mut sampled, t) {
+            () = sleep(Duration::from_millis(interval_ms - wall() % interval_ms)) => {
+                // Round to an even second, because the timer and the wall clock drift slightly.
+                let t = (wall() + interval_ms / 2) / interval_ms * interval_ms;
+                if t == std::mem::replace(&mut last_sample_end, t) {
                     continue;
                 }
                 let uptime = Duration::from_micros(clock.instant().0);
                 if let Some(taken) = sampler.take(t, uptime, &recorder) {
-                    history.send_modify(|history| history.add(taken));
+                    series.send_modify(|series| series.add(taken));
                 }
             }
-            changed = members.changed() => {
-                changed.expect("the membership is at work for as long as the node serves");
-                let now = members.borrow().view.as_deref().map(ClusterSummary::of);
-                if let (Some(now), Some(before)) = (&now, &seen) {
-                    let texts = now.events_since(before);
-                    history.send_modify(|history| history.add_events(wall(), texts));
+            changed = snapshots.changed() => {
+                changed.expect("the gossip task runs as long as the node serves");
+                let summary = snapshots.borrow().view.as_deref().map(ClusterSummary::of);
+                if let (Some(summary), Some(before)) = (&summary, &previous) {
+                    let texts = summary.events_since(before);
+                    series.send_modify(|series| series.add_events(wall(), texts));
                 }
-                seen = now;
+                previous = summary;
             }
         }
     }
 }
 
-/// An event.
+/// A change in the cluster, such as a node going down.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Event {
-    /// When, in milliseconds since 1970.
+    /// Time of the event, in milliseconds since the Unix epoch.
     pub t: u64,
-    /// The event, for people.
+    /// Human-readable description.
     pub text: String,
 }
 
-/// A state of the cluster. Events are the differences between two of them.
+/// The state of the cluster from which events are derived by comparison.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct ClusterSummary {
     layout: u64,
@@ -134,10 +134,10 @@ impl ClusterSummary {
         }
     }
 
-    /// The events since an earlier state.
+    /// Describes the changes since an earlier state.
     fn events_since(&self, before: &ClusterSummary) -> Vec<String> {
-        let gone = before.nodes.keys().filter(|name| !self.nodes.contains_key(*name));
-        let mut changes: Vec<String> = gone.map(|name| format!("{name} left")).collect();
+        let removed = before.nodes.keys().filter(|name| !self.nodes.contains_key(*name));
+        let mut changes: Vec<String> = removed.map(|name| format!("{name} left")).collect();
         changes.extend(self.nodes.iter().filter_map(|(name, is_down)| match (before.nodes.get(name), is_down) {
             (None, _) => Some(format!("{name} joined")),
             (Some(false), true) => Some(format!("{name} went down")),
@@ -154,10 +154,13 @@ impl ClusterSummary {
     }
 }
 
-/// All metrics of the dashboard that a core has.
+/// Returns the names of all metrics that are sampled.
 #[cfg(test)]
 pub(super) fn dashboard_metrics() -> impl Iterator<Item = &'static str> {
-    [&reading::COUNTERS[..], &reading::HISTOGRAMS, &reading::GAUGES].concat().into_iter().map(|row| row.metric)
+    [&reading::COUNTERS[..], &reading::HISTOGRAMS, &reading::GAUGES]
+        .concat()
+        .into_iter()
+        .map(|selector| selector.metric)
 }
 
 #[cfg(test)]

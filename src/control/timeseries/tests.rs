@@ -1,4 +1,4 @@
-//! Tests the history of a node with the metric handles of its cores.
+//! Tests sampling against the real metrics of workers.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,17 +15,18 @@ use crate::cluster_snapshot::ClusterSnapshot;
 use crate::metrics::Metrics;
 use crate::testing;
 
-fn at(t: u64) -> Sample {
+fn sample_at(t: u64) -> Sample {
     Sample { t, ..Sample::default() }
 }
 
 #[test]
-fn a_sample_counts_all_cores_between_two_readings() {
-    let (metrics, mut sampler) = (Metrics::new("test"), Sampler::default());
-    let cores = [0, 1].map(|core| metrics.worker(CoreId(core)));
+fn sample_sums_all_workers() {
+    let metrics = Metrics::new("test");
+    let mut sampler = Sampler::default();
+    let workers = [0, 1].map(|core| metrics.worker(CoreId(core)));
     let siblings = OperationKind::of(&Request::Siblings(Key::new("a").unwrap()));
     let fail = |core: usize| {
-        cores[core].record_operation(
+        workers[core].record_operation(
             siblings,
             DeadlineClass::of(Duration::ZERO),
             &Err(ServerError::DiskFull),
@@ -34,22 +35,25 @@ fn a_sample_counts_all_cores_between_two_readings() {
     };
     fail(0);
     assert_eq!(sampler.take(2_000, Duration::from_secs(2), metrics.recorder()), None, "nothing to compare with");
-    (0..3).for_each(|_| fail(0));
+    for _ in 0..3 {
+        fail(0);
+    }
     fail(1);
-    cores[1].peer("n2").traffic(Traffic::Hint).on_sent(500);
+    workers[1].peer("n2").traffic(Traffic::Hint).on_sent(500);
 
-    let (sample, now) = sampler.take(4_000, Duration::from_secs(4), metrics.recorder()).unwrap();
+    let (sample, current) = sampler.take(4_000, Duration::from_secs(4), metrics.recorder()).unwrap();
 
     assert_eq!((sample.t, sample.span), (4_000, 2_000));
     assert_eq!((sample.counts["error"], sample.counts["ok"]), (4, 0));
     let flow = PeerTraffic { peer: "n2".into(), kind: "hint".into(), requests: 0.5, sent: 250.0, received: 0.0 };
-    assert_eq!(now.flows, [flow]);
-    assert!(now.memory.is_some_and(|bytes| 1 << 20 < bytes) && 0.0 < now.cpu, "{now:?}");
+    assert_eq!(current.flows, [flow]);
+    assert!(current.memory.is_some_and(|bytes| bytes > 1 << 20) && current.cpu > 0.0, "{current:?}");
 }
 
 #[test]
-fn a_metric_that_no_core_has_is_left_out_and_appears_with_the_metric() {
-    let (metrics, mut sampler) = (Metrics::new("test"), Sampler::default());
+fn metric_is_absent_until_registered() {
+    let metrics = Metrics::new("test");
+    let mut sampler = Sampler::default();
     let take = |sampler: &mut Sampler| sampler.take(0, Duration::ZERO, metrics.recorder());
     take(&mut sampler);
     assert!(!take(&mut sampler).unwrap().0.counts.contains_key("missed"));
@@ -59,45 +63,49 @@ fn a_metric_that_no_core_has_is_left_out_and_appears_with_the_metric() {
 }
 
 #[test]
-fn memory_is_bounded_and_a_clock_that_is_set_back_replaces_what_it_repeats() {
-    let mut history = TimeSeries::default();
-    (1..=1_000).for_each(|t| history.add((at(t), CurrentStats::default())));
-    assert_eq!(history.since(0).count(), MAX_SAMPLES);
-    assert_eq!(history.since(998).map(|sample| sample.t).collect::<Vec<_>>(), [999, 1_000]);
-    history.add((at(900), CurrentStats::default()));
-    assert_eq!(history.since(898).map(|sample| sample.t).collect::<Vec<_>>(), [899, 900]);
-    (0..100).for_each(|t| history.add_events(t, vec!["n2 left".to_owned()]));
-    assert_eq!(history.events.iter().map(|event| event.t).collect::<Vec<_>>(), (50..100).collect::<Vec<_>>());
+fn history_is_bounded_and_tolerates_clock_steps() {
+    let mut series = TimeSeries::default();
+    for t in 1..=1_000 {
+        series.add((sample_at(t), CurrentStats::default()));
+    }
+    assert_eq!(series.since(0).count(), MAX_SAMPLES);
+    assert_eq!(series.since(998).map(|sample| sample.t).collect::<Vec<_>>(), [999, 1_000]);
+    series.add((sample_at(900), CurrentStats::default()));
+    assert_eq!(series.since(898).map(|sample| sample.t).collect::<Vec<_>>(), [899, 900]);
+    for t in 0..100 {
+        series.add_events(t, vec!["n2 left".to_owned()]);
+    }
+    assert_eq!(series.events.iter().map(|event| event.t).collect::<Vec<_>>(), (50..100).collect::<Vec<_>>());
 }
 
 #[tokio::test]
-async fn what_happens_in_the_cluster_is_noted() {
+async fn membership_changes_are_recorded() {
     let (node, _) = testing::node(None);
-    let (show, members) = watch::channel(node.snapshot.borrow().clone());
-    let (past, mut history) = watch::channel(TimeSeries::default());
-    let keeper = tokio::spawn(record(members, Arc::clone(node.metrics.recorder()), past));
-    // The recorder has seen the first state of the cluster.
+    let (snapshot_sender, snapshots) = watch::channel(node.snapshot.borrow().clone());
+    let (series_sender, mut series) = watch::channel(TimeSeries::default());
+    let recorder = tokio::spawn(record(snapshots, Arc::clone(node.metrics.recorder()), series_sender));
+    // Let the recorder see the initial state.
     tokio::task::yield_now().await;
     let mut view = (**node.snapshot.borrow().view.as_ref().unwrap()).clone();
     view.members.clear();
-    show.send_replace(ClusterSnapshot { view: Some(Arc::new(view)), ..ClusterSnapshot::default() });
-    let noted = history.wait_for(|history| history.events.iter().any(|event| event.text == "node-a left"));
-    timeout(Duration::from_secs(10), noted).await.unwrap().unwrap();
-    keeper.abort();
+    snapshot_sender.send_replace(ClusterSnapshot { view: Some(Arc::new(view)), ..ClusterSnapshot::default() });
+    let recorded = series.wait_for(|series| series.events.iter().any(|event| event.text == "node-a left"));
+    timeout(Duration::from_secs(10), recorded).await.unwrap().unwrap();
+    recorder.abort();
 }
 
 #[test]
-fn each_change_of_the_cluster_is_told_once() {
-    let seen = |layout, is_changing, nodes: &[(&str, bool)]| ClusterSummary {
+fn each_change_produces_one_event() {
+    let summary = |layout, is_changing, nodes: &[(&str, bool)]| ClusterSummary {
         layout,
         is_changing,
         nodes: nodes.iter().map(|(name, is_down)| ((*name).to_owned(), *is_down)).collect(),
     };
-    let calm = seen(2, false, &[("n1", false), ("n2", false), ("n3", true)]);
-    assert_eq!(calm.events_since(&calm), Vec::<String>::new());
-    let later = seen(2, true, &[("n2", true), ("n3", false), ("n4", false)]);
+    let before = summary(2, false, &[("n1", false), ("n2", false), ("n3", true)]);
+    assert_eq!(before.events_since(&before), Vec::<String>::new());
+    let later = summary(2, true, &[("n2", true), ("n3", false), ("n4", false)]);
     assert_eq!(
-        later.events_since(&calm),
+        later.events_since(&before),
         ["n1 left", "n2 went down", "n3 came back", "n4 joined", "Data began to move"]
     );
     assert_eq!(

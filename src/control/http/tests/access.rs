@@ -1,4 +1,4 @@
-//! Tokens whose rights are limited, on every path.
+//! Tests the permissions of tokens on every route.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -8,31 +8,31 @@ use sloop_runtime::net::auth::{Authenticator, Grant, TokenHash};
 use super::topology::plan;
 use super::*;
 
-/// Paths that every valid token opens, because they say nothing about keys or the cluster.
-const OPEN_TO_TOKENS: [&str; 2] = ["/admin/info", "/admin/openapi.json"];
+/// Paths that any valid token may read, because they reveal nothing about keys or the cluster.
+const UNRESTRICTED_PATHS: [&str; 2] = ["/admin/info", "/admin/openapi.json"];
 
-/// A node that admits these tokens, each with its rights and one prefix of keys. Its membership obeys every order. The
-/// number counts refusals.
+/// Creates a node with these tokens, each given as name, permissions and key prefix. Its membership accepts every
+/// command. The counter counts denied requests.
 fn node(tokens: &[(&str, &str, &str)]) -> (NodeContext, Arc<AtomicU64>) {
-    let grant = |(name, rights, prefix): &(&str, &str, &str)| Grant {
+    let grant = |(name, permissions, prefix): &(&str, &str, &str)| Grant {
         name: (*name).to_owned(),
         token: TokenHash::of(name.as_bytes()),
-        permissions: rights.parse().unwrap(),
+        permissions: permissions.parse().unwrap(),
         prefixes: if prefix.is_empty() { vec![] } else { vec![prefix.as_bytes().to_vec()] },
     };
     let denied = Arc::new(AtomicU64::new(0));
-    let guard = Authenticator::new(tokens.iter().map(grant), None, |_| Counter::from_arc(Arc::clone(&denied)));
-    let orders = fake_membership(|_| Ok(Box::new(plan())));
-    (NodeContext { authenticator: watch::channel(guard).1, admin_commands: orders, ..testing::node(None).0 }, denied)
+    let authenticator = Authenticator::new(tokens.iter().map(grant), None, |_| Counter::from_arc(Arc::clone(&denied)));
+    let admin_commands = fake_membership(|_| Ok(Box::new(plan())));
+    (NodeContext { authenticator: watch::channel(authenticator).1, admin_commands, ..testing::node(None).0 }, denied)
 }
 
 #[tokio::test]
-async fn a_token_for_some_keys_opens_no_other_path() {
+async fn prefix_token_is_denied_everywhere_else() {
     let (node, denied) = node(&[("shop", "read,write", "cart:")]);
     let server = TestServer::with_node(node, Some("shop"));
-    let mut refused = 0;
+    let mut rejected = 0;
     for (path, ..) in routes() {
-        if PUBLIC_PATHS.contains(&path) || OPEN_TO_TOKENS.contains(&path) || path.ends_with('/') {
+        if PUBLIC_PATHS.contains(&path) || UNRESTRICTED_PATHS.contains(&path) || path.ends_with('/') {
             continue;
         }
         let path = path.replace("{*key}", "k");
@@ -42,11 +42,11 @@ async fn a_token_for_some_keys_opens_no_other_path() {
             if response.status != StatusCode::METHOD_NOT_ALLOWED {
                 assert_eq!(response.status, StatusCode::FORBIDDEN, "{method} {path}");
                 assert!(response.error().starts_with("not allowed: the token \"shop\""), "{}", response.error());
-                refused += 1;
+                rejected += 1;
             }
         }
     }
-    assert_eq!(denied.load(Ordering::Relaxed), refused);
+    assert_eq!(denied.load(Ordering::Relaxed), rejected);
     assert_eq!(server.put_text("/kv/cart:1", "hi").await.status, StatusCode::OK);
     assert_eq!(server.get("/debug/siblings/cart:1").await.status, StatusCode::OK);
     assert_eq!(server.get("/kv/?prefix=cart:").await.json()["keys"][0]["key"], json!("cart:1"));
@@ -54,7 +54,7 @@ async fn a_token_for_some_keys_opens_no_other_path() {
 }
 
 #[tokio::test]
-async fn each_right_opens_its_own_paths() {
+async fn each_permission_allows_only_its_routes() {
     let (node, _) = node(&[("prometheus", "metrics", ""), ("ops", "admin", ""), ("backup", "admin,read", "")]);
     let paths = [
         (Method::GET, "/metrics"),
@@ -63,19 +63,19 @@ async fn each_right_opens_its_own_paths() {
         (Method::GET, "/admin/copies/k"),
         (Method::PUT, "/kv/k"),
     ];
-    for (token, opened) in [("prometheus", 2), ("ops", 3), ("backup", 4)] {
+    for (token, allowed) in [("prometheus", 2), ("ops", 3), ("backup", 4)] {
         let server = TestServer::with_node(node.clone(), Some(token));
-        for (at, (method, path)) in paths.iter().enumerate() {
+        for (i, (method, path)) in paths.iter().enumerate() {
             let response =
                 server.send(method.clone(), path, &[("content-type", "application/octet-stream")], "{}").await;
-            let expected = if at < opened { StatusCode::OK } else { StatusCode::FORBIDDEN };
+            let expected = if i < allowed { StatusCode::OK } else { StatusCode::FORBIDDEN };
             assert_eq!(response.status, expected, "{token}: {method} {path}");
         }
     }
 }
 
 #[tokio::test]
-async fn another_node_passes_on_the_order_for_a_scrub_and_gives_no_other_order() {
+async fn node_token_may_only_forward_a_scrub() {
     let server = TestServer::start(Some("secret")).await;
     let other = server.with_token(None);
     for (path, status) in [("/admin/node/scrub", StatusCode::OK), ("/admin/scrub", StatusCode::FORBIDDEN)] {

@@ -10,17 +10,18 @@ use sloop_wire::types::{Key, NodeId};
 use super::*;
 
 fn member(name: &str, http: SocketAddr, liveness: Liveness) -> Member {
-    let (node, name, cores) = (NodeId::from_name(name), name.into(), ShardMap { count: 3, salt: 4 });
+    let node = NodeId::from_name(name);
+    let cores = ShardMap { count: 3, salt: 4 };
     let address = ([127, 0, 0, 1], 7_600).into();
-    Member { node, name, data_dir_id: 1, is_removed: false, address, http, cores, liveness }
+    Member { node, name: name.into(), data_dir_id: 1, is_removed: false, address, http, cores, liveness }
 }
 
-/// A view of "node-a", of which the layout has all nodes but the last.
+/// Builds the view of "node-a". The layout contains all members except the last.
 fn view(mut members: Vec<Member>) -> Arc<View> {
-    let row = |member: &Member| LayoutNode { id: member.node, data_dir_id: 1, zone: "z".into(), weight: 2 };
-    let rows = members.iter().take(members.len() - 1).map(row).collect();
-    let founding = Layout::bootstrap(16, ReplicationConfig::default(), row(&members[0]));
-    let layout = Arc::new(founding.next(rows, ReplicationConfig::default()));
+    let layout_node = |member: &Member| LayoutNode { id: member.node, data_dir_id: 1, zone: "z".into(), weight: 2 };
+    let rows = members.iter().take(members.len() - 1).map(layout_node).collect();
+    let first = Layout::bootstrap(16, ReplicationConfig::default(), layout_node(&members[0]));
+    let layout = Arc::new(first.next(rows, ReplicationConfig::default()));
     members.sort_unstable_by_key(|member| member.node);
     Arc::new(View {
         me: NodeId::from_name("node-a"),
@@ -37,7 +38,7 @@ fn node_with(view: Arc<View>, token: Option<&'static str>) -> NodeContext {
 }
 
 #[tokio::test]
-async fn a_node_alone_is_a_cluster_of_one() {
+async fn single_node_reports_a_cluster_of_one() {
     let server = TestServer::start(None).await;
     let cluster = server.get("/admin/cluster").await.json();
     assert_eq!(cluster["cluster"], json!(testing::CLUSTER.to_string()));
@@ -52,7 +53,7 @@ async fn a_node_alone_is_a_cluster_of_one() {
 }
 
 #[tokio::test]
-async fn a_node_that_has_not_met_its_cluster_yet_says_so() {
+async fn node_without_a_view_returns_503() {
     let node = NodeContext { snapshot: tokio::sync::watch::channel(Default::default()).1, ..testing::node(None).0 };
     let server = TestServer::with_node(node, None);
     for path in ["/admin/cluster", "/admin/ring/k"] {
@@ -62,22 +63,22 @@ async fn a_node_that_has_not_met_its_cluster_yet_says_so() {
 }
 
 #[tokio::test]
-async fn every_node_that_answers_tells_its_own_numbers_and_the_others_have_none() {
-    let response = NodeContext {
+async fn only_responding_nodes_have_statistics() {
+    let node_b = NodeContext {
         name: "node-b".into(),
         status: Arc::new(|| NodeStatus { keys: 1, bytes: 2, hints: 3, ..NodeStatus::default() }),
         ..testing::node(Some("secret")).0
     };
-    let other = TestServer::with_node(response, Some("secret"));
-    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let silent = silent.local_addr().unwrap();
+    let other = TestServer::with_node(node_b, Some("secret"));
+    let unresponsive = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let unresponsive = unresponsive.local_addr().unwrap();
     let nowhere = SocketAddr::from(([127, 0, 0, 1], 1));
     let view = view(vec![
         member("node-a", nowhere, Liveness::Up),
         member("node-b", other.address, Liveness::Up),
         // A different node responds at that address.
         member("node-c", other.address, Liveness::Suspect),
-        member("node-d", silent, Liveness::Up),
+        member("node-d", unresponsive, Liveness::Up),
         member("node-e", other.address, Liveness::Down),
         member("node-f", nowhere, Liveness::Up),
     ]);
@@ -86,19 +87,19 @@ async fn every_node_that_answers_tells_its_own_numbers_and_the_others_have_none(
     let cluster = server.get("/admin/cluster").await.json();
 
     let nodes = cluster["nodes"].as_array().unwrap();
-    let numbers = |name: &str| {
+    let stats = |name: &str| {
         let node = nodes.iter().find(|node| node["name"] == name).unwrap();
         (node["keys"].as_u64(), node["bytes"].as_u64(), node["hints"].as_u64())
     };
-    assert_eq!(numbers("node-a"), (Some(5), Some(600), Some(7)));
-    assert_eq!(numbers("node-b"), (Some(1), Some(2), Some(3)));
-    for silent in ["node-c", "node-d", "node-e", "node-f"] {
-        assert_eq!(numbers(silent), (None, None, None), "{silent}");
+    assert_eq!(stats("node-a"), (Some(5), Some(600), Some(7)));
+    assert_eq!(stats("node-b"), (Some(1), Some(2), Some(3)));
+    for unresponsive in ["node-c", "node-d", "node-e", "node-f"] {
+        assert_eq!(stats(unresponsive), (None, None, None), "{unresponsive}");
     }
     let names: Vec<_> = nodes.iter().map(|node| node["name"].as_str().unwrap()).collect();
     assert_eq!(names, ["node-a", "node-b", "node-c", "node-d", "node-e", "node-f"]);
     let staged: Vec<_> = nodes.iter().filter(|node| node["state"] == "staged").map(|node| &node["name"]).collect();
-    assert_eq!(staged, ["node-f"], "what the layout does not have");
+    assert_eq!(staged, ["node-f"], "members outside the layout are staged");
     let shares: f64 = nodes.iter().map(|node| node["share"].as_f64().unwrap()).sum();
     assert!((shares - 1.0).abs() < 1e-9, "{shares}");
     assert_eq!((&nodes[0]["zone"], &nodes[0]["weight"], &nodes[0]["cores"]), (&json!("z"), &json!(2), &json!(3)));
@@ -106,7 +107,7 @@ async fn every_node_that_answers_tells_its_own_numbers_and_the_others_have_none(
 }
 
 #[tokio::test]
-async fn the_ring_tells_where_a_key_lives() {
+async fn ring_locates_the_replicas_of_a_key() {
     let nowhere = SocketAddr::from(([127, 0, 0, 1], 1));
     let names = ["node-a", "node-b", "node-c", "node-d", "node-e"];
     let view = view(names.map(|name| member(name, nowhere, Liveness::Up)).to_vec());
@@ -117,9 +118,9 @@ async fn the_ring_tells_where_a_key_lives() {
     let response = server.get("/admin/ring/cart/17").await.json();
 
     assert_eq!((&response["key"], &response["partition"]), (&json!("cart/17"), &json!(partition.0)));
-    let names = |of: &str| -> Vec<String> {
-        let places = response[of].as_array().unwrap();
-        places.iter().map(|place| place["name"].as_str().unwrap().to_owned()).collect()
+    let names = |field: &str| -> Vec<String> {
+        let locations = response[field].as_array().unwrap();
+        locations.iter().map(|location| location["name"].as_str().unwrap().to_owned()).collect()
     };
     let named = |node| view.member(node).unwrap().name.to_string();
     assert_eq!(names("replicas"), view.layout.replicas(partition).map(named).collect::<Vec<_>>());
@@ -130,21 +131,21 @@ async fn the_ring_tells_where_a_key_lives() {
     for same in ["/admin/ring/cart%2F17", "/admin/ring/?hex=636172742f3137"] {
         assert_eq!(server.get(same).await.json(), response, "{same}");
     }
-    for (wrong, why) in [
+    for (path, reason) in [
         ("/admin/ring/", "key"),
         ("/admin/ring/?hex=6", "not hexadecimal"),
         ("/admin/ring/?hex=", "key"),
         ("/admin/ring/a?hex=61", "give it once"),
         ("/admin/ring/a?deep=1", "only hex is known here"),
     ] {
-        let response = server.get(wrong).await;
-        response.assert_error(StatusCode::BAD_REQUEST, why);
+        let response = server.get(path).await;
+        response.assert_error(StatusCode::BAD_REQUEST, reason);
     }
     assert_eq!(server.get("/admin/cluster?a=b").await.status, StatusCode::BAD_REQUEST);
 }
 
 #[tokio::test]
-async fn a_node_stays_ready_until_broken_links_cost_it_the_quorum() {
+async fn broken_links_affect_readiness_only_without_quorum() {
     use sloop_runtime::metrics::heartbeat::LinkState::{Connecting, Disconnected, Stalled, Working};
     let nowhere = SocketAddr::from(([127, 0, 0, 1], 1));
     let members = ["node-a", "node-b", "node-c", "staged"].map(|name| member(name, nowhere, Liveness::Up));
@@ -167,8 +168,8 @@ async fn a_node_stays_ready_until_broken_links_cost_it_the_quorum() {
         let nodes = &cluster["nodes"];
         assert_eq!(json!([nodes[0]["ready"], nodes[1]["ready"], nodes[2]["ready"]]), ready, "{states:?}");
         assert_eq!(ready[0], is_ready, "{states:?}");
-        let own = nodes[0]["problems"].as_array().unwrap();
-        let mut names: Vec<&str> = own.iter().map(|problem| problem["name"].as_str().unwrap()).collect();
+        let reported = nodes[0]["problems"].as_array().unwrap();
+        let mut names: Vec<&str> = reported.iter().map(|problem| problem["name"].as_str().unwrap()).collect();
         names.sort_unstable();
         assert_eq!(names, problems);
     }

@@ -1,4 +1,4 @@
-//! Tests the dashboard: its files, and the requests that they send.
+//! Tests the dashboard's files and the API that it calls.
 
 use std::time::Duration;
 
@@ -8,11 +8,11 @@ use super::*;
 use crate::node::{Experiment, ExperimentLauncher};
 use crate::timeseries::{Event, Sample, TimeSeries};
 
-/// A node that starts this command as an experiment.
+/// Starts a node that runs this shell script for every experiment.
 fn with_experiment(script: &'static str) -> TestServer {
-    let load: ExperimentLauncher = Arc::new(move |experiment, addresses, token| {
+    let launcher: ExperimentLauncher = Arc::new(move |experiment, addresses, token| {
         let is_known = match experiment {
-            Experiment::Bench(load) => load.rate == 7,
+            Experiment::Bench(launcher) => launcher.rate == 7,
             Experiment::Lab(job) => job == "ycsb",
         };
         assert!(is_known && addresses.len() == 1 && token.is_none());
@@ -20,12 +20,12 @@ fn with_experiment(script: &'static str) -> TestServer {
         command.args(["-c", script]);
         command
     });
-    TestServer::with_node(NodeContext { experiments: Some(load), ..testing::node(None).0 }, None)
+    TestServer::with_node(NodeContext { experiments: Some(launcher), ..testing::node(None).0 }, None)
 }
 
-/// The experiments, once the newest one has ended.
+/// Waits until the newest experiment has finished, and returns all runs.
 async fn finished_runs(server: &TestServer) -> Json {
-    let look = async {
+    let poll = async {
         loop {
             let runs = server.get("/admin/experiments").await.json();
             if !runs[0]["endedAt"].is_null() {
@@ -33,17 +33,17 @@ async fn finished_runs(server: &TestServer) -> Json {
             }
         }
     };
-    tokio::time::timeout(Duration::from_secs(30), look).await.unwrap()
+    tokio::time::timeout(Duration::from_secs(30), poll).await.unwrap()
 }
 
 #[tokio::test]
-async fn the_page_needs_no_token_and_loads_nothing_from_elsewhere() {
+async fn page_is_public_and_has_a_csp() {
     let server = TestServer::start(Some("secret")).await;
     let anonymous = TestServer { token: None, ..server };
-    for (path, kind) in [("/", "text/html"), ("/app.js", "text/javascript"), ("/style.css", "text/css")] {
+    for (path, content_type) in [("/", "text/html"), ("/app.js", "text/javascript"), ("/style.css", "text/css")] {
         let response = anonymous.get(path).await;
         assert_eq!(response.status, StatusCode::OK, "{path}");
-        assert!(response.header("content-type").starts_with(kind), "{path}");
+        assert!(response.header("content-type").starts_with(content_type), "{path}");
         assert!(response.header("content-security-policy").starts_with("default-src 'none'; script-src 'self'"));
     }
     for path in ["/admin/live", "/admin/layout", "/admin/copies/a", "/admin/experiments"] {
@@ -53,7 +53,7 @@ async fn the_page_needs_no_token_and_loads_nothing_from_elsewhere() {
 }
 
 #[tokio::test]
-async fn a_node_that_starts_serves_the_page() {
+async fn starting_node_serves_the_page() {
     let server = TestServer::with_router(unready(Phase::Recovering), testing::node(None).0, None);
     assert_eq!(server.get("/").await.status, StatusCode::OK);
     let response = server.get("/admin/live").await;
@@ -61,14 +61,16 @@ async fn a_node_that_starts_serves_the_page() {
 }
 
 #[tokio::test]
-async fn the_past_is_told_from_a_moment_on() {
-    let (history, past) = watch::channel(TimeSeries::default());
+async fn overview_returns_history_since_a_time() {
+    let (history, receiver) = watch::channel(TimeSeries::default());
     let sample = |t| Sample { t, span: 2_000, counts: [("reads".to_owned(), 42)].into(), ..Sample::default() };
     history.send_modify(|history| {
-        [2_000, 4_000].into_iter().for_each(|t| history.add((sample(t), Default::default())));
+        for t in [2_000, 4_000] {
+            history.add((sample(t), Default::default()));
+        }
         history.add_events(3_000, vec!["n2 left".to_owned()]);
     });
-    let server = TestServer::with_node(NodeContext { time_series: past, ..testing::node(None).0 }, None);
+    let server = TestServer::with_node(NodeContext { time_series: receiver, ..testing::node(None).0 }, None);
 
     let all = server.get("/admin/live").await.json();
     assert_eq!(all["history"].as_array().unwrap().len(), 2);
@@ -85,7 +87,7 @@ async fn the_past_is_told_from_a_moment_on() {
 }
 
 #[tokio::test]
-async fn the_layout_names_the_owners_of_each_partition() {
+async fn layout_lists_each_partitions_replicas() {
     let server = TestServer::start(None).await;
     let layout = server.get("/admin/layout").await.json();
     assert_eq!(layout["nodes"], json!(["node-a"]));
@@ -93,15 +95,15 @@ async fn the_layout_names_the_owners_of_each_partition() {
 }
 
 #[tokio::test]
-async fn the_copies_of_a_key_are_shown_with_who_has_them() {
+async fn versions_list_their_replicas() {
     let server = TestServer::start(None).await;
     let long = "v".repeat(5_000);
     server.put_text("/kv/a/b", &long).await;
 
-    let copies = server.get("/admin/copies/a/b").await.json();
+    let response = server.get("/admin/copies/a/b").await.json();
 
-    assert_eq!(copies["replicas"], json!([{"name": "node-a", "liveness": "up", "answered": true}]));
-    let version = &copies["versions"][0];
+    assert_eq!(response["replicas"], json!([{"name": "node-a", "liveness": "up", "answered": true}]));
+    let version = &response["versions"][0];
     assert_eq!((&version["by"], &version["on"]), (&json!("node-a"), &json!(["node-a"])));
     assert_eq!(
         (&version["valueBytes"], &version["valueBase64"]),
@@ -115,17 +117,17 @@ async fn the_copies_of_a_key_are_shown_with_who_has_them() {
 }
 
 #[tokio::test]
-async fn an_experiment_ends_with_its_result() {
+async fn load_test_reports_its_result() {
     let server = with_experiment(r#"echo '{"throughput": 6.9, "errors": 0, "latencies": {"get": {"p99_us": 1500}}}'"#);
-    let order = json!({"workload": "b", "rate": 7, "seconds": 1});
-    assert_eq!(server.post("/admin/experiments", &order).await.status, StatusCode::OK);
+    let request = json!({"workload": "b", "rate": 7, "seconds": 1});
+    assert_eq!(server.post("/admin/experiments", &request).await.status, StatusCode::OK);
     let runs = finished_runs(&server).await;
     let result = json!({"throughput": 6.9, "errors": 0, "readP99": 1.5, "writeP99": null});
     assert_eq!((&runs[0]["result"], &runs[0]["workload"]), (&result, &json!("b")));
 }
 
 #[tokio::test]
-async fn an_experiment_of_the_lab_ends_with_its_claims() {
+async fn lab_experiment_reports_its_assertions() {
     let server = with_experiment(
         r#"echo '{"claims": [{"that": "It is fast", "holds": false, "found": "9 ms"}], "report": "/r.html"}'; exit 1"#,
     );
@@ -137,23 +139,23 @@ async fn an_experiment_of_the_lab_ends_with_its_claims() {
 }
 
 #[tokio::test]
-async fn one_experiment_runs_at_a_time_and_can_be_stopped() {
+async fn experiments_are_exclusive_and_stoppable() {
     let server = with_experiment("sleep 600");
-    let order = json!({"workload": "a", "rate": 7, "seconds": 600});
-    server.post("/admin/experiments", &order).await;
-    let second = server.post("/admin/experiments", &order).await;
+    let request = json!({"workload": "a", "rate": 7, "seconds": 600});
+    server.post("/admin/experiments", &request).await;
+    let second = server.post("/admin/experiments", &request).await;
     assert_eq!(second.status, StatusCode::CONFLICT);
     assert!(second.error().starts_with("an experiment is running"));
     server.delete("/admin/experiments").await;
     assert_eq!(finished_runs(&server).await[0]["failure"], json!("stopped"));
-    for wrong in [json!({"workload": "x"}), json!({"workload": "a", "rate": 0, "seconds": 1}), json!({})] {
-        assert_eq!(server.post("/admin/experiments", &wrong).await.status, StatusCode::BAD_REQUEST);
+    for invalid in [json!({"workload": "x"}), json!({"workload": "a", "rate": 0, "seconds": 1}), json!({})] {
+        assert_eq!(server.post("/admin/experiments", &invalid).await.status, StatusCode::BAD_REQUEST);
     }
 }
 
 #[tokio::test]
-async fn a_node_starts_no_experiment_unless_it_may() {
+async fn experiments_are_disabled_by_default() {
     let server = TestServer::start(None).await;
-    let refused = server.post("/admin/experiments", &json!({"workload": "a", "rate": 7, "seconds": 1})).await;
-    refused.assert_error(StatusCode::FORBIDDEN, "experiments = true");
+    let response = server.post("/admin/experiments", &json!({"workload": "a", "rate": 7, "seconds": 1})).await;
+    response.assert_error(StatusCode::FORBIDDEN, "experiments = true");
 }

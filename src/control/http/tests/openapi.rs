@@ -16,7 +16,7 @@ fn resolve<'a>(document: &'a Json, schema: &'a Json) -> &'a Json {
     match schema["$ref"].as_str() {
         Some(reference) => {
             let pointer = reference.strip_prefix('#').unwrap();
-            document.pointer(pointer).unwrap_or_else(|| panic!("{reference} leads nowhere"))
+            document.pointer(pointer).unwrap_or_else(|| panic!("dangling reference {reference}"))
         }
         None => schema,
     }
@@ -28,29 +28,35 @@ fn each_reference(json: &Json, visit: &mut impl FnMut(&Json)) {
             if fields.contains_key("$ref") {
                 visit(json);
             }
-            fields.values().for_each(|field| each_reference(field, visit));
+            for field in fields.values() {
+                each_reference(field, visit);
+            }
         }
-        Json::Array(items) => items.iter().for_each(|item| each_reference(item, visit)),
+        Json::Array(items) => {
+            for item in items {
+                each_reference(item, visit);
+            }
+        }
         _ => {}
     }
 }
 
-/// Why a value does not match a schema. Supports only the parts of JSON Schema that the document uses.
-fn schema_violation(document: &Json, schema: &Json, value: &Json, at: &str) -> Option<String> {
+/// Returns why a value violates a schema, if it does. Supports only the parts of JSON Schema that the document uses.
+fn schema_violation(document: &Json, schema: &Json, value: &Json, location: &str) -> Option<String> {
     let schema = resolve(document, schema);
     if let Some(schemas) = schema["anyOf"].as_array() {
-        let misfits: Option<Vec<_>> =
-            schemas.iter().map(|schema| schema_violation(document, schema, value, at)).collect();
-        return misfits.map(|misfits| misfits.join(", and "));
+        let violations: Option<Vec<_>> =
+            schemas.iter().map(|schema| schema_violation(document, schema, value, location)).collect();
+        return violations.map(|violations| violations.join(", and "));
     }
-    if let Some(only) = schema.get("const") {
-        return (value != only).then(|| format!("{at}: {value} is not {only}"));
+    if let Some(constant) = schema.get("const") {
+        return if value == constant { None } else { Some(format!("{location}: {value} is not {constant}")) };
     }
     let types: Vec<&str> = match &schema["type"] {
         Json::Array(types) => types.iter().filter_map(Json::as_str).collect(),
-        one => one.as_str().into_iter().collect(),
+        single => single.as_str().into_iter().collect(),
     };
-    let is = |name: &&str| match *name {
+    let has_type = |name: &&str| match *name {
         "null" => value.is_null(),
         "boolean" => value.is_boolean(),
         "integer" => value.is_i64() || value.is_u64(),
@@ -58,28 +64,30 @@ fn schema_violation(document: &Json, schema: &Json, value: &Json, at: &str) -> O
         "string" => value.is_string(),
         "array" => value.is_array(),
         "object" => value.is_object(),
-        other => panic!("{at}: the type {other:?}"),
+        other => panic!("{location}: the type {other:?}"),
     };
-    if !types.iter().any(is) {
-        return Some(format!("{at}: {value} is none of {types:?}"));
+    if !types.iter().any(has_type) {
+        return Some(format!("{location}: {value} is none of {types:?}"));
     }
     if schema["enum"].as_array().is_some_and(|allowed| !allowed.contains(value)) {
-        return Some(format!("{at}: {value} is not listed"));
+        return Some(format!("{location}: {value} is not listed"));
     }
     match value {
-        Json::Array(items) => items.iter().find_map(|item| schema_violation(document, &schema["items"], item, at)),
+        Json::Array(items) => {
+            items.iter().find_map(|item| schema_violation(document, &schema["items"], item, location))
+        }
         Json::Object(fields) => {
             let missing = schema["required"].as_array().into_iter().flatten();
             let missing = missing.filter_map(Json::as_str).find(|name| !fields.contains_key(*name));
             if let Some(missing) = missing {
-                return Some(format!("{at}: {missing} is missing in {value}"));
+                return Some(format!("{location}: {missing} is missing in {value}"));
             }
             fields.iter().find_map(|(name, field)| {
                 let known = schema["properties"].get(name).or(schema.get("additionalProperties"));
                 match known {
-                    Some(known) => schema_violation(document, known, field, &format!("{at}.{name}")),
+                    Some(known) => schema_violation(document, known, field, &format!("{location}.{name}")),
                     None if schema.get("properties").is_none() => None,
-                    None => Some(format!("{at}: {name} is not documented")),
+                    None => Some(format!("{location}: {name} is not documented")),
                 }
             })
         }
@@ -87,13 +95,13 @@ fn schema_violation(document: &Json, schema: &Json, value: &Json, at: &str) -> O
     }
 }
 
-/// The paths that can be read.
+/// Returns the paths that support GET.
 fn get_paths(document: &Json) -> Vec<String> {
     let paths = paths(document).into_iter().filter(|(_, methods)| methods.contains("GET"));
     paths.map(|(path, _)| path).collect()
 }
 
-/// Every order, for this node.
+/// Returns a valid request for each topology command.
 fn topology_requests() -> [(&'static str, Json); 7] {
     let node = json!({"node": "node-a"});
     [
@@ -108,11 +116,11 @@ fn topology_requests() -> [(&'static str, Json); 7] {
 }
 
 #[tokio::test]
-async fn document_and_routes_name_the_same_paths_and_methods() {
+async fn document_matches_the_routes() {
     let server = TestServer::start(None).await;
     let mut served = BTreeMap::new();
     for (path, ..) in routes() {
-        // Without a key the same handlers say that one is missing.
+        // These routes only exist to report a missing key.
         if path.ends_with('/') && !["/kv/", "/admin/ring/"].contains(&path) {
             assert!(routes().iter().any(|(other, ..)| *other == format!("{path}{{*key}}")), "{path}");
             continue;
@@ -127,7 +135,7 @@ async fn document_and_routes_name_the_same_paths_and_methods() {
 }
 
 #[test]
-fn the_document_holds_together() {
+fn document_is_internally_consistent() {
     let document = document();
     let mut used = BTreeSet::new();
     each_reference(&document, &mut |reference| {
@@ -135,7 +143,7 @@ fn the_document_holds_together() {
         used.insert(reference["$ref"].as_str().unwrap().to_owned());
     });
     for name in document["components"]["schemas"].as_object().unwrap().keys() {
-        assert!(used.contains(&format!("#/components/schemas/{name}")), "{name} is of no use");
+        assert!(used.contains(&format!("#/components/schemas/{name}")), "{name} is unused");
     }
     let mut ids = BTreeSet::new();
     for (path, item) in document["paths"].as_object().unwrap() {
@@ -149,48 +157,48 @@ fn the_document_holds_together() {
 }
 
 #[tokio::test]
-async fn what_is_answered_is_what_the_document_says() {
+async fn responses_conform_to_the_document() {
     let document = document();
     let server = TestServer::with_membership(None, |_| Ok(Box::new(topology::plan()))).await;
-    let fits = |path: &str, method: &str, response: &HttpResponse| {
+    let assert_conforms = |path: &str, method: &str, response: &HttpResponse| {
         let responses = &document["paths"][path][method]["responses"];
         let content_type = response.header("content-type").split(';').next().unwrap();
         let content = &responses[response.status.as_str()]["content"][content_type];
         assert!(content.is_object(), "{method} {path}: {} {content_type}", response.status);
         if content_type == "application/json" {
-            let misfit = schema_violation(&document, &content["schema"], &response.json(), path);
-            assert_eq!(misfit, None, "{method} {path}");
+            let violation = schema_violation(&document, &content["schema"], &response.json(), path);
+            assert_eq!(violation, None, "{method} {path}");
         }
     };
     let written = json!({"valueBase64": "aGk=", "opId": "o"});
-    fits("/kv/{key}", "put", &server.put("/kv/k", &written).await);
-    fits("/kv/{key}", "put", &server.put("/kv/k", &json!({"valueBase64": "", "opId": "o"})).await);
-    fits("/kv/{key}", "put", &server.put("/kv/k", &json!({"valueBase64": "*"})).await);
+    assert_conforms("/kv/{key}", "put", &server.put("/kv/k", &written).await);
+    assert_conforms("/kv/{key}", "put", &server.put("/kv/k", &json!({"valueBase64": "", "opId": "o"})).await);
+    assert_conforms("/kv/{key}", "put", &server.put("/kv/k", &json!({"valueBase64": "*"})).await);
     for path in get_paths(&document) {
-        fits(&path, "get", &server.get(&path.replace("{key}", "k")).await);
+        assert_conforms(&path, "get", &server.get(&path.replace("{key}", "k")).await);
     }
     let raw = server.send(Method::GET, "/kv/k", &[("accept", "application/octet-stream")], "").await;
-    fits("/kv/{key}", "get", &raw);
-    fits("/kv/{key}", "get", &server.get("/kv/k?r=9").await);
-    fits("/kv/{key}", "delete", &server.delete("/kv/k").await);
-    fits("/kv/{key}", "get", &server.get("/kv/k").await);
-    fits("/debug/siblings/{key}", "get", &server.get("/debug/siblings/k").await);
+    assert_conforms("/kv/{key}", "get", &raw);
+    assert_conforms("/kv/{key}", "get", &server.get("/kv/k?r=9").await);
+    assert_conforms("/kv/{key}", "delete", &server.delete("/kv/k").await);
+    assert_conforms("/kv/{key}", "get", &server.get("/kv/k").await);
+    assert_conforms("/debug/siblings/{key}", "get", &server.get("/debug/siblings/k").await);
 
-    let refusals = [("/admin/cluster/leave", json!({"node": "node-x"})), ("/admin/cluster/zone", json!({"zone": ""}))];
-    for (path, body) in refusals {
-        fits(path, "post", &server.post(path, &body).await);
+    let invalid = [("/admin/cluster/leave", json!({"node": "node-x"})), ("/admin/cluster/zone", json!({"zone": ""}))];
+    for (path, body) in invalid {
+        assert_conforms(path, "post", &server.post(path, &body).await);
     }
     for (path, body) in topology_requests() {
-        fits(path, "post", &server.post(path, &body).await);
+        assert_conforms(path, "post", &server.post(path, &body).await);
     }
 
     let (node, _) = testing::node(Some("secret"));
     let anonymous = TestServer::with_node(node, None);
     for path in get_paths(&document) {
-        fits(&path, "get", &anonymous.get(&path.replace("{key}", "k")).await);
+        assert_conforms(&path, "get", &anonymous.get(&path.replace("{key}", "k")).await);
     }
     for (path, body) in topology_requests() {
-        fits(path, "post", &anonymous.post(path, &body).await);
+        assert_conforms(path, "post", &anonymous.post(path, &body).await);
     }
     assert_eq!(server.get("/admin/openapi.json").await.json(), document);
 }

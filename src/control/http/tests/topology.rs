@@ -1,4 +1,4 @@
-//! Tests the orders of operators: what reaches the membership, and how its answers are returned.
+//! Tests the topology commands: what reaches the gossip task, and how its results are returned.
 
 use sloop_protocol::membership::{ChangeKind, CommandError, Plan, PlannedLoad, StagedChange};
 use sloop_protocol::ring::{ChangeStep, LayoutChange, LayoutNode, ReplicationConfig, View};
@@ -11,9 +11,9 @@ fn id() -> NodeId {
     NodeId::from_name("node-a")
 }
 
-/// A plan with one of each change.
+/// Returns a plan with a join, a weight change and a replacement.
 pub(super) fn plan() -> Plan {
-    let staged = |name: &str, what| StagedChange { node: NodeId::from_name(name), name: name.into(), kind: what };
+    let staged = |name: &str, kind| StagedChange { node: NodeId::from_name(name), name: name.into(), kind };
     let load = |name: &str, before, after, gains| {
         let node = NodeId::from_name(name);
         PlannedLoad { node, name: name.into(), before, after, gains }
@@ -33,20 +33,20 @@ pub(super) fn plan() -> Plan {
 }
 
 #[tokio::test]
-async fn a_plan_says_what_is_staged_what_it_costs_and_why_it_cannot_be_committed() {
-    let server = TestServer::with_membership(None, |order| {
-        assert_eq!(order, AdminCommand::Plan);
+async fn plan_reports_changes_costs_and_rejection() {
+    let server = TestServer::with_membership(None, |command| {
+        assert_eq!(command, AdminCommand::Plan);
         Ok(Box::new(plan()))
     })
     .await;
     let response = server.get("/admin/cluster/plan").await.json();
     assert_eq!(response["stored"], json!({"number": 3, "hash": "0000000000000abc"}));
     assert_eq!((&response["pending"], &response["copies"]), (&json!(null), &json!(2)));
-    let bare = json!({"node": "node-b", "change": "join", "from": null, "to": null, "hasJoined": null});
-    assert_eq!((&response["staged"][0]["node"], &response["staged"][1]), (&json!("node-a"), &bare), "by name");
+    let join = json!({"node": "node-b", "change": "join", "from": null, "to": null, "hasJoined": null});
+    assert_eq!((&response["staged"][0]["node"], &response["staged"][1]), (&json!("node-a"), &join), "by name");
     assert_eq!((&response["staged"][0]["from"], &response["staged"][0]["to"]), (&json!("1"), &json!("2")));
     assert_eq!(response["staged"][2]["hasJoined"], json!(false));
-    // The node has 5 keys with 600 bytes in 16 partitions, and copies 1 MiB a second. Each key counts as 1 KiB more.
+    // The node has 5 keys with 600 bytes in 16 partitions, and copies 1 MiB per second. Each key costs 1 KiB extra.
     let gain = json!({"name": "node-b", "before": 0, "after": 8, "gains": 8, "estimatedBytes": 300, "estimatedMs": 2});
     assert_eq!((&response["nodes"][0]["name"], &response["nodes"][1]), (&json!("node-a"), &gain), "by name");
     assert_eq!((&response["rate"], &response["estimatedBytes"]), (&json!(1 << 20), &json!(300)));
@@ -54,15 +54,16 @@ async fn a_plan_says_what_is_staged_what_it_costs_and_why_it_cannot_be_committed
 }
 
 #[tokio::test]
-async fn each_order_reaches_the_membership_as_it_was_given() {
+async fn commands_reach_membership_unchanged() {
     let (sender, received) = flume::unbounded();
-    let server = TestServer::with_membership(None, move |order| {
-        sender.send(order).unwrap();
+    let server = TestServer::with_membership(None, move |command| {
+        sender.send(command).unwrap();
         Ok(Box::new(plan()))
     })
     .await;
-    let (node, by) = (json!({"node": "node-a"}), json!({"node": "node-a", "by": "node-a"}));
-    for (path, body, order) in [
+    let node = json!({"node": "node-a"});
+    let by = json!({"node": "node-a", "by": "node-a"});
+    for (path, body, command) in [
         ("leave", &node, AdminCommand::Leave(id())),
         ("remove", &node, AdminCommand::Remove(id())),
         ("replace", &node, AdminCommand::Replace { node: id(), by: None }),
@@ -75,16 +76,16 @@ async fn each_order_reaches_the_membership_as_it_was_given() {
         let response = server.post(&format!("/admin/cluster/{path}"), body).await;
         assert_eq!(response.status, StatusCode::OK, "{path}: {:?}", response.body);
         assert_eq!(response.json()["staged"].as_array().unwrap().len(), 3, "{path}");
-        assert_eq!(received.try_recv(), Ok(order), "{path}");
+        assert_eq!(received.try_recv(), Ok(command), "{path}");
     }
-    let bare = server.send(Method::POST, "/admin/cluster/commit", &[], "").await;
-    assert_eq!(bare.status, StatusCode::OK, "there is nothing to be said");
+    let empty = server.send(Method::POST, "/admin/cluster/commit", &[], "").await;
+    assert_eq!(empty.status, StatusCode::OK, "the body is optional");
 }
 
 #[tokio::test]
-async fn what_cannot_be_done_says_why_and_how_bad_it_is() {
-    let server = TestServer::with_membership(None, |order| {
-        Err(match order {
+async fn rejected_commands_return_status_and_reason() {
+    let server = TestServer::with_membership(None, |command| {
+        Err(match command {
             AdminCommand::Weight(..) => CommandError::Invalid { reason: "weight: 0".to_owned() },
             AdminCommand::Zone(..) => CommandError::NoSuchNode,
             _ => CommandError::StillUp { name: "node-a".into() },
@@ -93,7 +94,7 @@ async fn what_cannot_be_done_says_why_and_how_bad_it_is() {
     .await;
     let node = json!({"node": "node-a"});
     let weight = |weight: i32| json!({"node": "node-a", "weight": weight});
-    for (path, body, status, why) in [
+    for (path, body, status, reason) in [
         ("remove", &node, StatusCode::CONFLICT, "sloop cluster leave node-a"),
         ("weight", &weight(0), StatusCode::BAD_REQUEST, "weight: 0"),
         ("zone", &json!({"node": "node-a", "zone": ""}), StatusCode::NOT_FOUND, "no such node"),
@@ -106,22 +107,22 @@ async fn what_cannot_be_done_says_why_and_how_bad_it_is() {
         ("commit", &node, StatusCode::BAD_REQUEST, "node"),
     ] {
         let response = server.post(&format!("/admin/cluster/{path}"), body).await;
-        response.assert_error(status, why);
+        response.assert_error(status, reason);
     }
     let stopping = TestServer::start(None).await;
     let response = stopping.post("/admin/cluster/leave", &node).await;
-    assert_eq!(response.status, StatusCode::SERVICE_UNAVAILABLE, "nobody takes orders");
+    assert_eq!(response.status, StatusCode::SERVICE_UNAVAILABLE, "the gossip task has stopped");
 }
 
 #[tokio::test]
-async fn without_a_change_there_are_no_transfers_and_with_one_they_say_whom_they_wait_for() {
+async fn transfers_report_the_change_in_progress() {
     let server = TestServer::start(None).await;
     assert_eq!(server.get("/admin/cluster/transfers").await.json(), json!({"change": null}));
 
     let (mut node, _) = testing::node(None);
     let before = node.snapshot.borrow().view.clone().unwrap();
-    let row = LayoutNode { id: id(), data_dir_id: 0, zone: "z".into(), weight: 2 };
-    let pending = Arc::new(before.layout.next(vec![row], ReplicationConfig::default()));
+    let layout_node = LayoutNode { id: id(), data_dir_id: 0, zone: "z".into(), weight: 2 };
+    let pending = Arc::new(before.layout.next(vec![layout_node], ReplicationConfig::default()));
     let change =
         LayoutChange { current: Arc::clone(&before.layout), pending: Arc::clone(&pending), step: ChangeStep::Transfer };
     node.snapshot = testing::fixed_snapshot(Arc::new(View { change: Some(change.into()), ..View::clone(&before) }));
@@ -131,6 +132,6 @@ async fn without_a_change_there_are_no_transfers_and_with_one_they_say_whom_they
     assert_eq!(
         (&response["change"]["step"], &response["change"]["nodes"]),
         (&json!("transfer"), &json!([])),
-        "no row is known"
+        "the member table is empty"
     );
 }

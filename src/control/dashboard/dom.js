@@ -59,6 +59,6 @@ export function icon(level, more = {}) {
 }
 
 export function iconUrl(level, colour) {
-  const image = new XMLSerializer().serializeToString(icon(level, { update: colour }))
+  const image = new XMLSerializer().serializeToString(icon(level, { fill: colour }))
   return `data:image/svg+xml,${encodeURIComponent(image)}`
 }

@@ -1,13 +1,13 @@
 // The PromQL query behind each chart. A test checks that the metrics in this file exist.
 
 const rate = (by, metric) => `sum by (${by}) (rate(${metric}[1m]))`
-const within = (part, histogram) => `histogram_quantile(${part}, ${rate('le', histogram)})`
+const quantile = (q, histogram) => `histogram_quantile(${q}, ${rate('le', histogram)})`
 
 export const REQUESTS = rate('kind', 'sloop_operations_total')
 export const FAILURES = rate('outcome', 'sloop_operations_total{outcome!="ok"}')
-export const READ_TIME = within(0.99, 'sloop_operation_duration_seconds_bucket{kind="get"}')
-export const WRITE_TIME = within(0.99, 'sloop_operation_duration_seconds_bucket{kind=~"put|delete"}')
+export const READ_TIME = quantile(0.99, 'sloop_operation_duration_seconds_bucket{kind="get"}')
+export const WRITE_TIME = quantile(0.99, 'sloop_operation_duration_seconds_bucket{kind=~"put|delete"}')
 export const DEADLINES = rate('outcome', 'sloop_deadlines_total')
 export const HEDGES = rate('cause', 'sloop_hedges_total')
 export const REDUCED_READS = 'sum(rate(sloop_reads_reduced_total[1m]))'
-export const STALENESS = within(0.99, 'sloop_read_staleness_seconds_bucket')
+export const STALENESS = quantile(0.99, 'sloop_read_staleness_seconds_bucket')

@@ -235,7 +235,7 @@ export function ring({ select }) {
       font,
     })
     for (const [zone, all] of scene.zones) {
-      context.fillText(`zone ${zone}`, ...at(scene.centre, size * 0.25, (all[0].from + all.at(-1).to) / 2))
+      context.fillText(`zone ${zone}`, ...polar(scene.centre, size * 0.25, (all[0].from + all.at(-1).to) / 2))
     }
     scene.paths.forEach((item, i) => drawPath(item, now, i * 0.37))
   }

@@ -27,7 +27,7 @@ for await (const line of createInterface(dev.stdout)) {
 }
 
 /** Returns the CPU time of all nodes, in seconds. */
-function used() {
+function cpuTime() {
   const ticks = pids.flatMap(pid => readFileSync(`/proc/${pid}/stat`, 'utf8').split(') ')[1].split(' ').slice(11, 13))
   return ticks.reduce((sum, ticks) => sum + +ticks, 0) / TICKS
 }
@@ -36,8 +36,8 @@ function used() {
 async function open(begin, end) {
   const agent = new Agent({ keepAlive: true, maxSockets: 1 })
   let since = 0
-  for (let at = begin; at < end; at += EVERY_MS) {
-    await sleep(at - Date.now())
+  for (let time = begin; time < end; time += EVERY_MS) {
+    await sleep(time - Date.now())
     const [response] = await once(get(`http://127.0.0.1:${PORT + 1}/admin/live?since=${since}`, { agent }), 'response')
     const body = JSON.parse((await response.toArray()).join(''))
     since = body.history.at(-1)?.t ?? since
@@ -47,20 +47,20 @@ async function open(begin, end) {
 
 const shares = PAGES.map(() => [])
 for (let round = 0; round < ROUNDS; round++) {
-  for (const [at, pages] of PAGES.entries()) {
+  for (const [index, pages] of PAGES.entries()) {
     // A page's first request fetches 15 minutes of history, and is not measured.
     const begin = Date.now() + 100
     const from = begin + EVERY_MS
     const opened = Array.from({ length: pages }, (_, i) => open(begin + (i * EVERY_MS) / pages, from + 1000 * SECONDS))
     await sleep(from - Date.now())
-    const before = used()
+    const before = cpuTime()
     await sleep(from + 1000 * SECONDS - Date.now())
-    shares[at].push((100 * (used() - before)) / SECONDS)
+    shares[index].push((100 * (cpuTime() - before)) / SECONDS)
     await Promise.all(opened)
   }
 }
-for (const [at, pages] of PAGES.entries()) {
-  const sorted = shares[at].toSorted((a, b) => a - b).map(share => share.toFixed(2))
+for (const [index, pages] of PAGES.entries()) {
+  const sorted = shares[index].toSorted((a, b) => a - b).map(share => share.toFixed(2))
   console.log(`${pages} pages: ${sorted[ROUNDS >> 1]} % of a core (${sorted[0]}..${sorted.at(-1)})`)
 }
 dev.kill()

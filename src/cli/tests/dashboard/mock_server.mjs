@@ -141,7 +141,7 @@ const run = (id, more) => ({
   startedAt: Date.now() - 20000 * id,
   endedAt: null,
   result: null,
-  claims: [],
+  assertions: [],
   report: null,
   failure: null,
   ...more,
@@ -149,7 +149,7 @@ const run = (id, more) => ({
 
 /** The mock states, by name. */
 export const STATES = {
-  calm: () => cluster(),
+  healthy: () => cluster(),
   idle: () => Object.assign(cluster({ load: 0 }), { times: {} }),
   single: () => cluster({ nodes: 1, load: 40 }),
   down: () => markDown(cluster(), 'n2'),
@@ -260,7 +260,7 @@ export const STATES = {
 }
 
 /** A valid token without the permissions that the dashboard needs. */
-export const UNPRIVILEGED_TOKEN = 'poor'
+export const UNPRIVILEGED_TOKEN = 'unprivileged'
 
 function dataPoint(state, t) {
   const rates = {
@@ -354,7 +354,7 @@ function respond(state, { pathname, searchParams }) {
       { key: 'cart:17', requestsPerSecond: 610 },
       { key: null, requestsPerSecond: 42 },
     ]
-    return { requestsPerSecond: 1000, hotKeys, largestPartition: null, tag: null, silent: [] }
+    return { requestsPerSecond: 1000, hotKeys, largestPartition: null, tag: null, unresponsive: [] }
   }
   if (pathname === '/admin/layout') return layout(state)
   if (pathname === '/admin/cluster/plan') return plan(state)
@@ -376,7 +376,7 @@ export async function startMockServer(port = 0) {
       return text ? send(200, TYPES[name.split('.').at(-1)], text) : json(404, { error: 'not found' })
     }
     const page = new URL(request.headers.referer ?? url, url)
-    const state = (STATES[page.searchParams.get('state')] ?? STATES.calm)()
+    const state = (STATES[page.searchParams.get('state')] ?? STATES.healthy)()
     const { authorization } = request.headers
     if (state.token && authorization === `Bearer ${UNPRIVILEGED_TOKEN}`)
       return json(403, { error: 'not allowed: the token "shop" does not have the right "metrics"' })
@@ -393,5 +393,5 @@ export async function startMockServer(port = 0) {
 
 if (import.meta.url === pathToFileURL(process.argv[1]).href) {
   const { url } = await startMockServer(+(process.argv[2] ?? 28080))
-  console.log(`${url}/?state=calm, or another one of: ${Object.keys(STATES).join(', ')}`)
+  console.log(`${url}/?state=healthy, or another one of: ${Object.keys(STATES).join(', ')}`)
 }

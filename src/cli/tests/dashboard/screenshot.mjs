@@ -16,7 +16,7 @@ const options = {
   out: { type: 'string', default: 'page.png' },
 }
 const { values, positionals } = parseArgs({ options, allowPositionals: true })
-const [state = 'calm', view = 'cluster'] = positionals
+const [state = 'healthy', view = 'cluster'] = positionals
 
 const { server, url } = await startMockServer()
 const browser = await launchBrowser()

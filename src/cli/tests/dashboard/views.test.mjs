@@ -1,5 +1,5 @@
 // Renders every view in every mock state, and checks for errors, layout shifts and unreadable text. With
-// PICTURES=DIRECTORY it also saves a screenshot of each.
+// SCREENSHOTS=DIRECTORY it also saves a screenshot of each.
 
 import assert from 'node:assert/strict'
 import { after, test } from 'node:test'
@@ -12,21 +12,21 @@ const LIGHT = { theme: 'light' }
 
 /** States that are checked in views other than the cluster view. */
 const OTHER_VIEWS = [
-  ['calm', 'requests'],
+  ['healthy', 'requests'],
   ['failing', 'requests', LIGHT],
   ['features', 'requests', PHONE],
-  ['calm', 'keys'],
+  ['healthy', 'keys'],
   ['siblings', 'keys/cart:17'],
   ['siblings', 'keys/cart:17', PHONE],
   ['deleted', 'keys/cart:17'],
   ['expired', 'keys/cart:17'],
   ['binary', 'keys/cart:17', LIGHT],
-  ['calm', 'changes'],
+  ['healthy', 'changes'],
   ['staged', 'changes', LIGHT],
   ['staged', 'changes', PHONE],
   ['rejected', 'changes'],
   ['joining', 'changes'],
-  ['calm', 'experiments'],
+  ['healthy', 'experiments'],
   ['siblings', 'experiments', LIGHT],
   ['siblings', 'experiments', PHONE],
 ]
@@ -56,8 +56,8 @@ for (const [state, view, options = {}] of [...CLUSTER, ...CLUSTER_VARIANTS, ...O
     const page = await openPage(browser, `${url}/?state=${state}#${view}`, options)
     await page.untilRendered()
     if (state === 'gone') await page.until("$('.old')")
-    if (process.env.PICTURES) {
-      const path = `${process.env.PICTURES}/${name.replace(/[^\w=]+/g, '-')}.png`
+    if (process.env.SCREENSHOTS) {
+      const path = `${process.env.SCREENSHOTS}/${name.replace(/[^\w=]+/g, '-')}.png`
       await page.tab.screenshot({ path, fullPage: options.isPhone })
     }
     const problems = await page.problems()
@@ -70,7 +70,7 @@ for (const [state, view, options = {}] of [...CLUSTER, ...CLUSTER_VARIANTS, ...O
 }
 
 test('hot keys that the token may not read are redacted', async () => {
-  const page = await openPage(browser, `${url}/?state=calm#requests`)
+  const page = await openPage(browser, `${url}/?state=healthy#requests`)
   await page.until("/61.*cart:17[^]*Hidden/.test($('.hot')?.innerText)")
   await page.tab.close()
 })

@@ -208,10 +208,10 @@ export default function changes({ request, refresh }) {
     )
     setText(text, summary(plan, change, nodes))
     renderList(staged, plan.staged, JSON.stringify, item => h('li', {}, describe(item)))
-    const refused = count > 0 && plan.rejection
-    showError(rejection, refused)
+    const reason = count > 0 && plan.rejection
+    showError(rejection, reason)
     commit.hidden = clear.hidden = !count
-    commit.disabled = !!refused
+    commit.disabled = !!reason
     setText(confirmation, `${plan.staged.map(describe).join('; ')}. ${cost(plan)} You cannot stop a change halfway.`)
     const max = Math.max(...plan.nodes.map(load => Math.max(load.before, load.after)), 1)
     renderList(

@@ -25,7 +25,7 @@ const VITALS = [
     tone: 'client',
     floor: 10,
   },
-  { label: 'Latency, p99', value: slowest, index: 1, formindex: millis, tone: 'request', floor: 1 },
+  { label: 'Latency, p99', value: slowest, index: 1, format: millis, tone: 'request', floor: 1 },
   { label: 'Success, last minute', value: successRate, index: 2, window: 30, format: percent, tone: 'ok', floor: 1 },
 ]
 

@@ -42,7 +42,7 @@ pub(super) struct ExperimentRun {
     /// Result of a load test. Null while it is running, and if it was stopped or failed.
     result: Option<BenchResult>,
     /// Assertions of a lab experiment. Empty while it is running, and for a load test.
-    claims: Vec<AssertionResult>,
+    assertions: Vec<AssertionResult>,
     /// Path of a lab experiment's report on this node's machine.
     report: Option<String>,
     /// Why there is no result.
@@ -52,18 +52,17 @@ pub(super) struct ExperimentRun {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 struct AssertionResult {
-    /// The claim in words.
-    that: String,
-    /// Whether it holds.
-    holds: bool,
+    /// What the assertion requires.
+    description: String,
+    passed: bool,
     /// What was measured.
-    value: String,
+    detail: String,
 }
 
 /// The output of `sloop lab run --json`.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 struct LabResult {
-    claims: Vec<AssertionResult>,
+    assertions: Vec<AssertionResult>,
     report: String,
 }
 
@@ -143,7 +142,10 @@ impl Experiments {
             run.ended_at = Some(now);
             match outcome {
                 Ok(Outcome::Load(result)) => run.result = Some(result),
-                Ok(Outcome::Lab(LabResult { claims, report })) => (run.claims, run.report) = (claims, Some(report)),
+                Ok(Outcome::Lab(LabResult { assertions, report })) => {
+                    run.assertions = assertions;
+                    run.report = Some(report);
+                }
                 Err(failure) => run.failure = Some(failure),
             }
         });
@@ -238,7 +240,7 @@ async fn run(mut command: Command) -> Result<Outcome, String> {
 /// Parses the output of the process, which has a result even if some requests or assertions failed.
 fn parse_output(output: &Output) -> Option<Outcome> {
     let json: Json = serde_json::from_slice(&output.stdout).ok()?;
-    if json.get("claims").is_some() {
+    if json.get("assertions").is_some() {
         return serde_json::from_value(json).ok().map(Outcome::Lab);
     }
     let millis = |path| json.pointer(path).and_then(Json::as_f64).map(|micros| micros / 1_000.0);

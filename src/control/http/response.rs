@@ -176,14 +176,12 @@ struct QuorumReportJson {
     #[serde(rename = "quorum")]
     required: u8,
     /// Number of replicas that responded.
-    #[serde(rename = "owners")]
     replicas: u8,
     /// Number of fallback nodes that responded.
     fallbacks: u8,
     /// Whether the request was hedged because the first replicas were slow.
     hedged: bool,
     /// Whether the read used fewer than R replicas, which its staleness bound allowed.
-    #[serde(rename = "reduced")]
     degraded: bool,
     /// Proven upper bound on staleness in milliseconds, or null if there is none.
     #[serde(rename = "staleMs")]

@@ -36,11 +36,11 @@ def check_generated_client():
     from generated import Client
     from generated.api.cluster import cluster
     from generated.api.keys import delete, get, list_, put
-    from generated.models import Write
+    from generated.models import WriteRequest
     from generated.types import File
 
     client = Client(URL, raise_on_unexpected_status=True)
-    assert put.sync("a b/c", client=client, body=Write(value_base_64="aGk="), x_sloop_ttl="1h").ok
+    assert put.sync("a b/c", client=client, body=WriteRequest(value_base_64="aGk="), x_sloop_ttl="1h").ok
     first = get.sync_detailed("a b/c", client=client)
     assert first.parsed.value_base_64 == "aGk=" and first.parsed.siblings[0].expires_at_millis
     assert get.sync_detailed("a b/c", client=client, if_none_match=first.headers["ETag"]).status_code == 304
@@ -65,7 +65,7 @@ def check_with_schemathesis():
         for operation in path.values():
             operation["parameters"] = [one for one in operation["parameters"] if one["name"] not in UNCHECKABLE]
     schemas = document["components"]["schemas"]
-    for envelope in [schemas["Write"]["dependentSchemas"]["valueBase64"], schemas["Delete"]]:
+    for envelope in [schemas["WriteRequest"]["dependentSchemas"]["valueBase64"], schemas["DeleteRequest"]]:
         envelope["properties"]["context"] = {"enum": [None]}
     Path("strict.json").write_text(json.dumps(document))
     run("schemathesis", "run", "strict.json", "--include-path-regex", "^/kv/|merkle", *options)

@@ -9,9 +9,9 @@ const WORKLOADS = { a: 'Half reads, half writes', b: 'Mostly reads', put: 'Write
 // The `sloop lab` experiments that inject no faults, with their approximate duration in seconds.
 const JOBS = { ycsb: ['YCSB: throughput and latency', 45], overload: ['Overload beyond capacity', 30] }
 
-function claims({ claims, report }) {
-  const failed = claims.filter(claim => !claim.holds)
-  const outcome = failed.length ? `Does not hold: ${failed.map(claim => claim.that).join('; ')}` : 'All claims hold'
+function assertionSummary({ assertions, report }) {
+  const failed = assertions.filter(({ passed }) => !passed).map(({ description }) => description)
+  const outcome = failed.length ? `Failed: ${failed.join('; ')}` : 'All assertions passed'
   return `${outcome}. Report on the node's machine: ${report}`
 }
 
@@ -108,7 +108,7 @@ export default function experiments({ request }) {
         const [, bar, status] = item.children
         const isRunning = run.endedAt == null
         setAttr(item, 'data-state', isRunning ? 'running' : 'ended')
-        const outcome = run.result ? summary(run.result) : run.report ? claims(run) : run.failure
+        const outcome = run.result ? summary(run.result) : run.report ? assertionSummary(run) : run.failure
         bar.value = run.result || run.report ? bar.max : (run.endedAt ?? Date.now()) - run.startedAt
         const progress = `${Math.min(99, Math.floor((100 * bar.value) / bar.max))} %`
         setText(status, isRunning ? progress : outcome)

@@ -129,12 +129,13 @@ async fn load_test_reports_its_result() {
 #[tokio::test]
 async fn lab_experiment_reports_its_assertions() {
     let server = with_experiment(
-        r#"echo '{"claims": [{"that": "It is fast", "holds": false, "found": "9 ms"}], "report": "/r.html"}'; exit 1"#,
+        r#"echo '{"assertions": [{"description": "It is fast", "passed": false, "detail": "9 ms"}],
+                  "report": "/r.html"}'; exit 1"#,
     );
     assert_eq!(server.post("/admin/experiments/ycsb", &json!({})).await.status, StatusCode::OK);
     let runs = finished_runs(&server).await;
     assert_eq!((&runs[0]["job"], &runs[0]["report"]), (&json!("ycsb"), &json!("/r.html")));
-    assert_eq!((&runs[0]["claims"][0]["holds"], &runs[0]["failure"]), (&json!(false), &json!(null)));
+    assert_eq!((&runs[0]["assertions"][0]["passed"], &runs[0]["failure"]), (&json!(false), &json!(null)));
     assert_eq!(server.post("/admin/experiments/--help", &json!({})).await.status, StatusCode::BAD_REQUEST);
 }
 

@@ -20,8 +20,8 @@ const STANDARD_INPUT: &str = "/dev/stdin";
 #[derive(Debug)]
 pub(super) struct Check(Options);
 
-/// Check a recorded history of operations (sloop bench --history) for lost writes. The exit code is 0 if no promise was
-/// broken, 1 if one was, and 2 if the file is no history.
+/// Check a recorded history of operations (sloop bench --history) for lost writes. The exit code is 0 if there are no
+/// violations, 1 if there are any, and 2 if the file is not a valid history.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "check", help_triggers("-h", "--help"))]
 struct Options {
@@ -65,7 +65,7 @@ impl Check {
         } else {
             String::new()
         };
-        let error = || CliError::failure(format!("{} broken{truncated}", pluralize(count, "promise")));
+        let error = || CliError::failure(format!("found {}{truncated}", pluralize(count, "violation")));
         output.or_fail((count != 0).then(error))
     }
 
@@ -89,7 +89,10 @@ fn totals(history: &History) -> String {
         0 => String::new(),
         count => format!(", quiescent {}", pluralize(count, "time")),
     };
-    format!("{operations} on {keys}: {written} written, {read} read, {rejected} rejected, {unknown} unknown{quiescent}")
+    format!(
+        "{operations} on {keys}: {written} written, {read} read, {rejected} rejected, \
+         {unknown} unknown{quiescent}"
+    )
 }
 
 fn pluralize(count: usize, noun: &str) -> String {

@@ -21,12 +21,12 @@ const MIN_POLL_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// How stale a node's statistics can be. A comparison counts only if it is at least this much younger than the wait.
 const MAX_STATS_AGE: Duration = Duration::from_millis(250);
 
-/// Wait for a state of the cluster. The exit code is 1 if the time is over.
+/// Wait until the cluster reaches a state. The exit code is 1 after a timeout.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "wait")]
 pub(super) struct Wait {
     /// ready: the node serves, and sees all members up; no-transfers: no layout change is in progress; converged: all
-    /// data is equal on all owners
+    /// replicas are in sync
     #[argh(option, long = "for")]
     goal: String,
     /// how long to wait (30s)
@@ -158,7 +158,7 @@ fn node_not_converged(node: &MemberStatus, waited: Duration, is_replicated: bool
     } else if let Some(hints @ 1..) = stats.hints {
         Some(format!("{name} has {hints} hints to deliver"))
     } else if let Some(partitions @ 1..) = stats.unowned_partitions {
-        Some(format!("{name} has keys of {partitions} partitions that it does not own"))
+        Some(format!("{name} has keys of {partitions} partitions that it no longer replicates"))
     } else if let Some(partitions @ 1..) = stats.out_of_sync_partitions {
         Some(format!("{name} is out of sync in {partitions} partitions"))
     } else if is_replicated && *state == MemberState::Member && !is_verified {
@@ -221,7 +221,7 @@ mod tests {
         };
         assert_eq!(unmet(|cluster| cluster.nodes[1].stats.hints = Some(5)), "n2 has 5 hints to deliver");
         let unowned = unmet(|cluster| cluster.nodes[1].stats.unowned_partitions = Some(2));
-        assert_eq!(unowned, "n2 has keys of 2 partitions that it does not own");
+        assert_eq!(unowned, "n2 has keys of 2 partitions that it no longer replicates");
         let out_of_sync = unmet(|cluster| cluster.nodes[0].stats.out_of_sync_partitions = Some(1));
         assert_eq!(out_of_sync, "n1 is out of sync in 1 partitions");
         let leaving = unmet(|cluster| cluster.nodes[1].state = MemberState::Leaving);

@@ -54,9 +54,9 @@ const STARTUP_WAIT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Why a connection was rejected.
 #[derive(Debug, thiserror::Error)]
 enum AcceptError {
-    #[error("the connection broke: {0}")]
+    #[error("connection error: {0}")]
     Io(#[from] io::Error),
-    #[error("the handshake was not finished in time")]
+    #[error("the handshake timed out")]
     Timeout,
     #[error(transparent)]
     Rejected(#[from] ServerError),
@@ -97,7 +97,7 @@ impl Acceptor {
     async fn handle_connection(self: Arc<Self>, socket: TcpStream, peer: SocketAddr, ticket: Arc<Ticket>) {
         let outcome = self.run_handshake(socket, peer, &ticket).await;
         if let Err(error) = &outcome {
-            tracing::debug!(%peer, reason = %error, "a connection was refused");
+            tracing::debug!(%peer, reason = %error, "rejected a connection");
         }
         self.node.metrics.record_handshake(outcome.is_ok());
     }
@@ -164,7 +164,7 @@ impl Acceptor {
         let mut tenant = Tenant::SOLE;
         if handshake.kind == ConnectionKind::Client {
             if !is_encrypted && self.node.identity.tls.borrow().is_required {
-                let reason = "this node accepts only TLS: give the file of its CA with --tls-ca".to_owned();
+                let reason = "this node accepts only TLS: pass its CA file with --tls-ca".to_owned();
                 return Err(ServerError::Forbidden { reason }.into());
             }
             let token = handshake.token.as_bytes();
@@ -174,7 +174,7 @@ impl Acceptor {
             }
             tenant = access?.tenant();
         } else if is_encrypted {
-            return Err(malformed("nodes begin without TLS, and continue with it").into());
+            return Err(malformed("peer connections start in plaintext and then upgrade to TLS").into());
         }
         let VersionRange { min, max } = self.node.identity.versions;
         if self.node.identity.versions.negotiate(handshake.versions).is_none() {

@@ -68,20 +68,20 @@ impl BootstrapServer {
         let mut packet = [0; MAX_PACKET_BYTES + 1];
         loop {
             tokio::select! {
-                        (socket, _) = listener::accept(&self.listener) => {
-            if connections.len() < MAX_CONNECTIONS {
-                let exchange = serve(socket, self.identity.clone(), self.name.clone(), messages.clone());
-                connections.spawn(timeout(CONNECTION_TIMEOUT, exchange));
-            }
-                        }
-                        Some(_finished) = connections.join_next() => {}
-                        Some(received) = received.recv() => match received {
-                            MemberMessage::Request { from, request, responder } => self.on_request(from, request, responder),
-                            MemberMessage::Packet(bytes) => self.on_packet(&bytes),
-                        },
-                        // A UDP error refers to a packet that was sent earlier, so it is ignored.
-                        Ok(bytes) = self.udp_socket.recv(&mut packet) => self.on_packet(&packet[..bytes]),
+                (socket, _) = listener::accept(&self.listener) => {
+                    if connections.len() < MAX_CONNECTIONS {
+                        let exchange = serve(socket, self.identity.clone(), self.name.clone(), messages.clone());
+                        connections.spawn(timeout(CONNECTION_TIMEOUT, exchange));
                     }
+                }
+                Some(_finished) = connections.join_next() => {}
+                Some(received) = received.recv() => match received {
+                    MemberMessage::Request { from, request, responder } => self.on_request(from, request, responder),
+                    MemberMessage::Packet(bytes) => self.on_packet(&bytes),
+                },
+                // A UDP error refers to a packet that was sent earlier, so it is ignored.
+                Ok(bytes) = self.udp_socket.recv(&mut packet) => self.on_packet(&packet[..bytes]),
+            }
         }
     }
 

@@ -35,13 +35,13 @@ const DIAL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Why a connection to a worker of another node failed.
 #[derive(Debug, thiserror::Error)]
 enum DialError {
-    #[error("no connection: {0}")]
+    #[error("cannot connect: {0}")]
     Io(#[from] io::Error),
     #[error("no response within {} s", DIAL_TIMEOUT.as_secs())]
     Timeout,
     #[error(transparent)]
     Handshake(#[from] HandshakeError),
-    #[error("another node listens there: {}", .0)]
+    #[error("a different node is listening there: {0}")]
     UnexpectedNode(String),
     #[error("connected to an unexpected core: {actual} of {cores:?}")]
     UnexpectedShard { actual: CoreId, cores: ShardMap },

@@ -138,36 +138,38 @@ impl Gossip {
             let wait = deadline.map_or(DATA_CHECK_INTERVAL, |deadline| deadline.since(now)).min(DATA_CHECK_INTERVAL);
             let wait = if self.unpublished_view.is_some() { wait.min(RETRY_DELAY) } else { wait };
             tokio::select! {
-                        biased;
-                        ready = self.socket.readable() => {
-                            if ready.is_ok() && self.read_packets() {
-                                // Yield, so that a flood of packets cannot starve the other tasks.
-                                tokio::task::yield_now().await;
-                            }
-                        }
-                        Some(input) = self.tasks.join_next() => {
-                            let input = input.expect("a panic aborts the process");
-                            if matches!(input, Input::HasData(_)) {
-            self.is_checking_data = false;
-                            }
-                            self.handle(input);
-                        }
-                        Some(received) = self.context.messages.recv() => match received {
-                            MemberMessage::Request { from, request, responder } => self.on_request(from, request, responder),
-                            MemberMessage::Packet(bytes) => self.on_packet(None, &bytes),
-                        },
-                        Some((command, responder)) = self.context.admin_commands.recv() => {
-                            self.last_command_id += 1;
-                            let id = CommandId(self.last_command_id);
-                            self.pending_commands.insert(id, responder);
-                            self.handle(Input::Command { id, command });
-                        }
-                        Ok(notice) = self.context.notices.recv_async() => self.handle(match notice {
-                            Notice::LayoutMismatch(layout_id) => Input::PeerLayout(layout_id),
-                            Notice::StepCompleted { core, stamp: layout_id, step } => Input::StepCompleted { core, layout_id, step },
-                        }),
-                        () = sleep(wait) => {}
+                biased;
+                ready = self.socket.readable() => {
+                    if ready.is_ok() && self.read_packets() {
+                        // Yield, so that a flood of packets cannot starve the other tasks.
+                        tokio::task::yield_now().await;
                     }
+                }
+                Some(input) = self.tasks.join_next() => {
+                    let input = input.expect("a panic aborts the process");
+                    if matches!(input, Input::HasData(_)) {
+                        self.is_checking_data = false;
+                    }
+                    self.handle(input);
+                }
+                Some(received) = self.context.messages.recv() => match received {
+                    MemberMessage::Request { from, request, responder } => self.on_request(from, request, responder),
+                    MemberMessage::Packet(bytes) => self.on_packet(None, &bytes),
+                },
+                Some((command, responder)) = self.context.admin_commands.recv() => {
+                    self.last_command_id += 1;
+                    let id = CommandId(self.last_command_id);
+                    self.pending_commands.insert(id, responder);
+                    self.handle(Input::Command { id, command });
+                }
+                Ok(notice) = self.context.notices.recv_async() => self.handle(match notice {
+                    Notice::LayoutMismatch(layout_id) => Input::PeerLayout(layout_id),
+                    Notice::StepCompleted { core, stamp: layout_id, step } => {
+                        Input::StepCompleted { core, layout_id, step }
+                    }
+                }),
+                () = sleep(wait) => {}
+            }
             if self.membership.next_deadline().is_some_and(|deadline| deadline <= self.clock.instant()) {
                 self.handle(Input::Tick);
             }
@@ -268,7 +270,7 @@ impl Gossip {
                     let identity = self.context.identity.clone();
                     self.tasks.spawn(async move {
                         let result = exchange(&identity, to, address, &request).await.map_err(|error| {
-                            tracing::debug!(%address, %error, "an exchange with another node has failed");
+                            tracing::debug!(%address, %error, "push-pull exchange failed");
                             let wrong_cluster =
                                 error.foreign_cluster().map(|theirs| ExchangeError::WrongCluster { theirs });
                             wrong_cluster.unwrap_or(ExchangeError::Timeout)
@@ -347,7 +349,7 @@ impl Gossip {
         let moved = current
             .and_then(|current| self.context.advertise.closest_address(current).filter(|address| *address != current));
         if let Some(address) = moved {
-            tracing::info!(%address, "this node has another address now");
+            tracing::info!(%address, "this node's address has changed");
             self.handle(Input::AddressChanged(address));
         }
         self.context.join.refresh();
@@ -387,7 +389,7 @@ fn log_event(event: MembershipEvent) {
         MembershipEvent::Staged { name } => tracing::info!(%name, "a node has joined"),
         MembershipEvent::ChangeCompleted { layout_id, nodes } => {
             let hash = format!("{:016x}", layout_id.hash);
-            tracing::info!(number = layout_id.number, hash, nodes, "a new layout is in force");
+            tracing::info!(number = layout_id.number, hash, nodes, "a new layout is active");
         }
         MembershipEvent::ChangeStarted { layout_id, nodes } => {
             let hash = format!("{:016x}", layout_id.hash);
@@ -399,10 +401,10 @@ fn log_event(event: MembershipEvent) {
         }
         MembershipEvent::ChangeSuperseded { layout_id } => {
             let number = layout_id.number;
-            tracing::warn!(number, "another node committed first: changes that its commit lacks are staged again");
+            tracing::warn!(number, "another node committed first: changes not in its commit are staged again");
         }
         MembershipEvent::InvalidLayout { layout_id, rule } => {
-            tracing::error!(number = layout_id.number, %rule, "refused an invalid layout from a member");
+            tracing::error!(number = layout_id.number, %rule, "rejected an invalid layout from a member");
         }
         MembershipEvent::JoinNeedsCommit => {
             tracing::warn!(
@@ -425,10 +427,10 @@ fn log_event(event: MembershipEvent) {
             );
         }
         MembershipEvent::UdpWorks { name } => tracing::info!(%name, "UDP to a member works again"),
-        MembershipEvent::EventLoopStalled { delay: late } => {
-            tracing::warn!(?late, "the control thread was paused: suspected nodes get more time to respond");
+        MembershipEvent::EventLoopStalled { delay } => {
+            tracing::warn!(?delay, "the control thread stalled: suspected nodes get more time to respond");
         }
-        MembershipEvent::PersistFailed => tracing::warn!("retrying"),
+        MembershipEvent::PersistFailed => tracing::warn!("persisting the membership state failed, retrying"),
     }
 }
 

@@ -71,15 +71,15 @@ pub(crate) struct AuthenticatedPeer {
 /// Why a handshake failed. The connection is unusable afterwards.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum HandshakeError {
-    #[error("the connection broke: {0}")]
+    #[error("connection error: {0}")]
     Io(#[from] io::Error),
-    #[error("TLS has failed: {0}")]
+    #[error("the TLS handshake failed: {0}")]
     Tls(io::Error),
     #[error("it has no certificate, and this node accepts only TLS (tls_required)")]
     TlsRequired,
     #[error("it sent an invalid message: {0}")]
     Wire(#[from] DecodeError),
-    #[error("it refused: {0}")]
+    #[error("it rejected the connection: {0}")]
     Rejected(ServerError),
     #[error(
         "it does not accept the proof of this node: either its cluster_secret differs, or another node has this \

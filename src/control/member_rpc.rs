@@ -78,7 +78,7 @@ pub fn command_channel() -> (CommandSender, mpsc::Receiver<PendingCommand>) {
 /// Why an exchange failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ExchangeError {
-    #[error("no connection: {0}")]
+    #[error("cannot connect: {0}")]
     Io(#[from] io::Error),
     #[error("no response within {} s", EXCHANGE_TIMEOUT.as_secs())]
     Timeout,
@@ -86,7 +86,7 @@ pub(crate) enum ExchangeError {
     Handshake(#[from] HandshakeError),
     #[error(transparent)]
     Wire(#[from] DecodeError),
-    #[error("another node listens there: \"{0}\"")]
+    #[error("a different node is listening there: \"{0}\"")]
     UnexpectedNode(String),
     /// The gossip task is not accepting messages.
     #[error("the node is stopping")]
@@ -218,7 +218,7 @@ impl TcpGossip {
             let identity = self.identity.clone();
             tokio::spawn(async move {
                 if let Err(error) = send_packets(&identity, to, receiver).await {
-                    tracing::debug!(%to, %error, "gossip over TCP has failed");
+                    tracing::debug!(%to, %error, "gossip over TCP failed");
                 }
             });
             packets

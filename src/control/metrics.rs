@@ -302,9 +302,9 @@ mod tests {
             }
         };
         tokio::select! {
-        () = watching => unreachable!("it never returns"),
-                measured = tokio::time::timeout(Duration::from_secs(10), measured) => measured.unwrap(),
-            }
+            () = watching => unreachable!("it never returns"),
+            measured = tokio::time::timeout(Duration::from_secs(10), measured) => measured.unwrap(),
+        }
         assert!((0.0..value("sloop_data_disk_size_bytes")).contains(&value("sloop_data_disk_free_bytes")));
     }
 

@@ -66,15 +66,15 @@ pub struct NodeContext {
 /// A phase of startup or shutdown, during which the node is not ready.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Phase {
-    #[error("starting: the node looks for its cluster. Its log names the nodes that it waits for")]
+    #[error("starting: the node is looking for its cluster. Its log names the nodes that it is waiting for")]
     Joining,
-    #[error("starting: the node recovers its data")]
+    #[error("starting: the node is recovering its data")]
     Recovering,
     /// The node has recovered its data, but has no view of the cluster yet.
-    #[error("starting: the node connects to the other nodes")]
+    #[error("starting: the node is connecting to the other nodes")]
     Connecting,
     /// The first layout includes nodes that have not started yet.
-    #[error("starting: the new cluster waits for all nodes in join. The log names those that are missing")]
+    #[error("starting: the new cluster is waiting for all nodes in join. The log names the missing ones")]
     Bootstrapping,
     /// The node still serves, so that load balancers have time to notice that it is not ready.
     #[error("the node is stopping, and serves only until its drain period ends")]

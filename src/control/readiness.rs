@@ -24,7 +24,7 @@ pub(crate) enum Problem {
     Removed,
     #[error(transparent)]
     WorkerStalled(Unresponsive),
-    #[error("core {0} accepts no writes, because its log has failed")]
+    #[error("core {0} rejects writes because its write-ahead log has failed")]
     LogFailed(CoreId),
     #[error("the disk is full")]
     DiskFull,

@@ -99,8 +99,8 @@ pub enum StartupError {
     #[error(transparent)]
     Rejected(#[from] NodeRejection),
     #[error(
-        "{path} belongs to node \"{stored_name}\", not to \"{name}\": start the node with --name {stored_name}, or choose \
-         another --data-dir"
+        "{path} belongs to node \"{stored_name}\", not to \"{name}\": start the node with --name {stored_name}, \
+         or choose another --data-dir"
     )]
     NameMismatch { path: PathBuf, stored_name: String, name: String },
     #[error(
@@ -111,7 +111,7 @@ pub enum StartupError {
     NoSeeds { path: PathBuf },
     #[error(
         "found is set, but this node's cluster has {nodes} nodes: replace found by join, with the addresses of all \
-         nodes. With found, the node could found a second cluster if it lost its disk"
+         nodes. With found, the node could bootstrap a second cluster if it lost its disk"
     )]
     NotStandalone { nodes: usize },
     #[error(

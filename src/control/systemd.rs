@@ -52,14 +52,14 @@ impl Notifier {
             period.tick().await;
             match heartbeats.check_liveness() {
                 Ok(()) => self.send("WATCHDOG=1"),
-                Err(error) => tracing::error!(%error, "no sign of life is sent to the watchdog"),
+                Err(error) => tracing::error!(%error, "skipping the watchdog keep-alive"),
             }
         }
     }
 
     fn send(&self, message: &str) {
         if let Some(Err(error)) = self.socket.as_ref().map(|socket| socket.send(message.as_bytes())) {
-            tracing::warn!(message, %error, "a message to the service manager was not sent");
+            tracing::warn!(message, %error, "cannot notify the service manager");
         }
     }
 }

@@ -9,7 +9,7 @@ use crate::command::{CliError, CommandOutput, confirm};
 use crate::format::{age, bytes, or_unknown, table};
 use crate::http::AdminClient;
 
-/// Stage that a node hands over its data, and leaves. `commit` starts the change.
+/// Stage the decommissioning of a node, which hands over its data and leaves. `commit` starts the change.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "leave")]
 pub(super) struct Leave {
@@ -24,7 +24,7 @@ pub(super) struct Leave {
     json: bool,
 }
 
-/// Stage that a dead node is removed. The other nodes make new copies of its data. `commit` starts the change.
+/// Stage the removal of a dead node. The other nodes re-replicate its data. `commit` starts the change.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "remove")]
 pub(super) struct Remove {
@@ -39,15 +39,15 @@ pub(super) struct Remove {
     json: bool,
 }
 
-/// Stage that a dead node is replaced: by a node that has joined (--by), or by a new node with the same name and an
-/// empty data directory. `commit` starts the change.
+/// Stage the replacement of a dead node, either by a node that has joined (--by) or by a new node with the same name
+/// and an empty data directory. `commit` starts the change.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "replace")]
 pub(super) struct Replace {
     /// name of the dead node
     #[argh(positional)]
     node: String,
-    /// name of the node that takes its place
+    /// name of the replacement node
     #[argh(option)]
     by: Option<String>,
     /// do not ask for confirmation
@@ -73,7 +73,7 @@ pub(super) struct Weight {
     pub(super) json: bool,
 }
 
-/// Stage a new zone: copies of a key are in different zones. `commit` starts the change.
+/// Stage a new zone (failure domain). The replicas of a key are placed in different zones. `commit` starts the change.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "zone")]
 pub(super) struct Zone {
@@ -100,7 +100,7 @@ pub(super) struct Commit {
     json: bool,
 }
 
-/// Drop all staged changes. Nodes that have joined stay staged.
+/// Discard all staged changes. Nodes that have joined stay staged.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "clear")]
 pub(super) struct Clear {
@@ -109,7 +109,7 @@ pub(super) struct Clear {
     pub(super) json: bool,
 }
 
-/// Show the staged changes, and what a commit would copy.
+/// Show the staged changes, and how much data a commit would move.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "plan")]
 pub(super) struct ShowPlan {
@@ -120,7 +120,7 @@ pub(super) struct ShowPlan {
 
 impl Leave {
     pub(super) async fn run(self, api: &AdminClient) -> Result<CommandOutput, CliError> {
-        let consequence = "it hands them over to the other members, and leaves.";
+        let consequence = "it hands them over to the other members and leaves.";
         confirm_change(api, &self.node, consequence, self.yes).await?;
         stage(api, "leave", &json!({"node": self.node}), self.json).await
     }
@@ -130,7 +130,7 @@ impl Remove {
     pub(super) async fn run(self, api: &AdminClient) -> Result<CommandOutput, CliError> {
         let name = &self.node;
         let consequence = format!(
-            "these copies count as lost, and the other members make new ones. Writes that only {name} has are lost, \
+            "these replicas count as lost, and the other members rebuild them. Writes that only {name} has are lost, \
              and {name} can never return with its present data."
         );
         confirm_change(api, name, &consequence, self.yes).await?;
@@ -146,7 +146,7 @@ impl Replace {
             None => format!("a node that starts as {name} on an empty data directory"),
         };
         let consequence = format!(
-            "{by} takes its place, and copies the data from the other owners. Writes that only {name} has are lost, \
+            "{by} takes its place, and copies the data from the other replicas. Writes that only {name} has are lost, \
              and {name} can never return with its present data."
         );
         confirm_change(api, name, &consequence, self.yes).await?;
@@ -169,7 +169,7 @@ impl Commit {
         Ok(CommandOutput::from(match response["pending"]["number"].as_u64() {
             Some(number) => format!(
                 "The change to layout {number} has started. `sloop cluster transfers` shows its progress, `sloop \
-                 wait --for no-transfers` waits for its end.\n"
+                 wait --for no-transfers` waits for it to finish.\n"
             ),
             None => "committed\n".to_owned(),
         }))
@@ -197,8 +197,8 @@ async fn confirm_change(api: &AdminClient, name: &str, consequence: &str, yes: b
         (Some(keys), Some(size)) => format!(": {keys} keys, {}", bytes(size)),
         _ => String::new(),
     };
-    let owns = format!("{name} owns copies of {partitions} of {} partitions{data}", cluster.layout.partitions);
-    confirm(&format!("{owns}. After `sloop cluster commit`, {consequence}"), yes)
+    let summary = format!("{name} replicates {partitions} of {} partitions{data}", cluster.layout.partitions);
+    confirm(&format!("{summary}. After `sloop cluster commit`, {consequence}"), yes)
 }
 
 /// Formats a plan: the staged changes, their cost, and the next step.
@@ -226,14 +226,14 @@ fn add_costs(output: &mut CommandOutput, plan: &ChangePlan) {
     for staged in &plan.staged {
         output.line(&format!("  {}", describe(staged)));
     }
-    table(output, &["NODE", "OWNS", "WILL OWN", "GAINS", "BYTES", "TIME"], plan.nodes.iter().map(row));
+    table(output, &["NODE", "PARTITIONS", "AFTER", "GAINS", "BYTES", "TIME"], plan.nodes.iter().map(row));
     output.line(&format!(
-        "~{} to copy, in ~{} or more at {} a second for each node. Every key will have {} {}.",
+        "~{} to copy, in ~{} or more at {} per second and node. Every key will have {} {}.",
         or_unknown(plan.estimated_bytes, bytes),
         or_unknown(plan.estimated_ms, age),
         bytes(plan.rate),
         plan.copies,
-        if plan.copies == 1 { "copy" } else { "copies" }
+        if plan.copies == 1 { "replica" } else { "replicas" }
     ));
 }
 
@@ -244,7 +244,7 @@ fn describe(staged: &StagedChange) -> String {
     match staged.change {
         ChangeKind::Join => format!("{node} joins"),
         ChangeKind::Leave => format!("{node} hands over its data, and leaves"),
-        ChangeKind::Remove => format!("{node} is removed, and its copies count as lost"),
+        ChangeKind::Remove => format!("{node} is removed, and its replicas count as lost"),
         ChangeKind::Replace if staged.has_joined == Some(true) => {
             format!("{node} is replaced by an empty node of the same name")
         }
@@ -294,17 +294,17 @@ mod tests {
         assert_eq!(
             rendered(plan(None)),
             "staged changes to layout 3:\n  n4 joins\n  n1 gets weight 2 instead of 1\n\
-             NODE  OWNS  WILL OWN  GAINS  BYTES      TIME\n\
-             n1    16    14        0      -          -\n\
-             n4    0     12        12     ~12.0 MiB  ~0.1 s\n\
-             ~12.0 MiB to copy, in ~0.1 s or more at 64.0 MiB a second for each node. Every key will have 3 copies.\n\
+             NODE  PARTITIONS  AFTER  GAINS  BYTES      TIME\n\
+             n1    16          14     0      -          -\n\
+             n4    0           12     12     ~12.0 MiB  ~0.1 s\n\
+             ~12.0 MiB to copy, in ~0.1 s or more at 64.0 MiB a second for each node. Every key will have 3 replicas.\n\
              Start the change with `sloop cluster commit`, or drop it with `sloop cluster clear`.\n"
         );
     }
 
     #[test]
     fn plan_shows_rejection_and_pending_change() {
-        assert!(rendered(plan(Some("n2 do not answer"))).ends_with("A commit is not possible now: n2 do not answer\n"));
+        assert!(rendered(plan(Some("n2 is down"))).ends_with("A commit is not possible now: n2 is down\n"));
         let mut pending = plan(None);
         pending["staged"] = json!([]);
         pending["pending"] = json!({"number": 4, "hash": "b"});

@@ -78,6 +78,7 @@ impl Command {
 /// Appends a line that names the nodes that did not respond, if there are any.
 fn list_unresponsive(output: &mut CommandOutput, names: &[String]) {
     if !names.is_empty() {
-        output.line(&format!("no answer from {}: `sloop cluster status` shows who is down", names.join(", ")));
+        output
+            .line(&format!("no response from {}: `sloop cluster status` shows which nodes are down", names.join(", ")));
     }
 }

@@ -7,14 +7,14 @@ use super::list_unresponsive;
 use crate::command::CommandOutput;
 use crate::format::{age, bytes, or_unknown, table};
 
-/// Show which nodes have copies that differ: since when, by how much, how long the repair takes, and what it waits for.
+/// Show which replicas are out of sync, for how long and by how much, and the state of their repair.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "repairs")]
 pub(super) struct Show {
-    /// show the partitions with the oldest differences, not the sum for each pair of nodes
+    /// list the partitions that have been out of sync the longest, instead of totals per pair of nodes
     #[argh(switch)]
     pub(super) partitions: bool,
-    /// print what /admin/repairs says, one JSON object
+    /// print the JSON of /admin/repairs
     #[argh(switch)]
     pub(super) json: bool,
 }
@@ -22,18 +22,18 @@ pub(super) struct Show {
 pub(super) fn render(repairs: &ClusterRepairs, by_partition: bool) -> CommandOutput {
     let mut output = CommandOutput::default();
     if repairs.nodes.iter().all(|node| node.replicas.is_empty()) {
-        output.line("all copies are in sync, as far as the nodes know");
+        output.line("no replicas are known to be out of sync");
     } else if by_partition {
-        let columns = ["NODE", "WITH", "PARTITION", "LEAVES", "ALONE", "SINCE", "REPAIRS", "STATE"];
+        let columns = ["NODE", "WITH", "PARTITION", "LEAVES", "OUTLIER", "SINCE", "REPAIRS", "STATE"];
         table(&mut output, &columns, repairs.nodes.iter().flat_map(partition_rows));
     } else {
-        let columns = ["NODE", "WITH", "OUT OF SYNC", "LEAVES", "ALONE", "SINCE", "TIME LEFT", "THE OLDEST"];
+        let columns = ["NODE", "WITH", "OUT OF SYNC", "LEAVES", "OUTLIER", "SINCE", "TIME LEFT", "STATE"];
         table(&mut output, &columns, repairs.nodes.iter().flat_map(replica_rows));
     }
     for node in repairs.nodes.iter().filter(|node| is_throttled(node)) {
         output.line(&format!(
-            "{} spends {} a second on background work, not {}: its requests take nearly as long as \
-             latency_objective allows, or its disk is behind",
+            "{} has throttled background work to {} per second, from {}: its request latency is close to \
+             latency_objective, or its disk is behind",
             node.name,
             bytes(node.background_rate),
             bytes(node.background_rate_max)
@@ -81,15 +81,15 @@ fn is_throttled(node: &NodeRepairs) -> bool {
 
 fn describe(state: RepairState, replica: &str) -> String {
     match state {
-        RepairState::Running => "is being repaired".to_owned(),
-        RepairState::Waiting => "waits for its turn".to_owned(),
-        RepairState::Throttled => "waits, because background work is at its limit (background_rate)".to_owned(),
-        RepairState::Unconfirmed => "is compared again in a second".to_owned(),
-        RepairState::Paused => "is still out of sync after a repair, and is repaired again soon".to_owned(),
-        RepairState::ReplicaBusy => format!("waits for {replica}, which is busy"),
-        RepairState::Corrupt => "waits for a copy that cannot be read: see `sloop cluster scrub`".to_owned(),
-        RepairState::ReplicaDown => format!("waits for {replica}, which is down or cannot be reached"),
-        RepairState::WritesStopped => "waits for a restart of the node, whose log has failed".to_owned(),
+        RepairState::Running => "repairing".to_owned(),
+        RepairState::Waiting => "queued".to_owned(),
+        RepairState::Throttled => "throttled by background_rate".to_owned(),
+        RepairState::Unconfirmed => "unconfirmed, will be compared again".to_owned(),
+        RepairState::Paused => "still out of sync after a repair, backing off".to_owned(),
+        RepairState::ReplicaBusy => format!("waiting for {replica}, which is busy"),
+        RepairState::Corrupt => "blocked by a corrupt replica: see `sloop cluster scrub`".to_owned(),
+        RepairState::ReplicaDown => format!("waiting for {replica}, which is down or unreachable"),
+        RepairState::WritesStopped => "blocked until the node restarts: its write-ahead log has failed".to_owned(),
     }
 }
 
@@ -114,25 +114,25 @@ mod tests {
         let response = json!({"nodes": [n3], "unresponsive": ["n2"]});
         assert_eq!(
             rendered(response.clone(), false),
-            "NODE  WITH  OUT OF SYNC  LEAVES  ALONE  SINCE    TIME LEFT  THE OLDEST\n\
-             n3    n1    412          3911    400    2.1 min  ~41.0 s    waits for its turn\n\
-             n3 spends 4.0 MiB a second on background work, not 64.0 MiB: its requests take nearly as long as \
-             latency_objective allows, or its disk is behind\n\
-             no answer from n2: `sloop cluster status` shows who is down\n"
+            "NODE  WITH  OUT OF SYNC  LEAVES  OUTLIER  SINCE    TIME LEFT  STATE\n\
+             n3    n1    412          3911    400      2.1 min  ~41.0 s    queued\n\
+             n3 has throttled background work to 4.0 MiB per second, from 64.0 MiB: its request latency is close to \
+             latency_objective, or its disk is behind\n\
+             no response from n2: `sloop cluster status` shows which nodes are down\n"
         );
         assert_eq!(
             rendered(response, true),
-            "NODE  WITH  PARTITION  LEAVES  ALONE  SINCE    REPAIRS  STATE\n\
-             n3    n1    93         12      yes    2.1 min  2        waits for n1, which is busy\n\
-             n3 spends 4.0 MiB a second on background work, not 64.0 MiB: its requests take nearly as long as \
-             latency_objective allows, or its disk is behind\n\
-             no answer from n2: `sloop cluster status` shows who is down\n"
+            "NODE  WITH  PARTITION  LEAVES  OUTLIER  SINCE    REPAIRS  STATE\n\
+             n3    n1    93         12      yes      2.1 min  2        waiting for n1, which is busy\n\
+             n3 has throttled background work to 4.0 MiB per second, from 64.0 MiB: its request latency is close to \
+             latency_objective, or its disk is behind\n\
+             no response from n2: `sloop cluster status` shows which nodes are down\n"
         );
     }
 
     #[test]
     fn no_divergence_prints_a_message() {
         let response = json!({"nodes": [], "unresponsive": []});
-        assert_eq!(rendered(response, false), "all copies are in sync, as far as the nodes know\n");
+        assert_eq!(rendered(response, false), "no replicas are known to be out of sync\n");
     }
 }

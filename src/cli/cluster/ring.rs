@@ -8,14 +8,14 @@ use crate::command::{CliError, CommandOutput};
 use crate::format::{key, table};
 use crate::http::AdminClient;
 
-/// Show the owners of a key, and its fallbacks.
+/// Show the replicas of a key, and its fallback nodes.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "ring")]
 pub(super) struct Show {
     /// the key
     #[argh(positional)]
     key: String,
-    /// the key is in hexadecimal digits
+    /// the key is in hexadecimal
     #[argh(switch)]
     hex: bool,
     /// print the JSON of /admin/ring

@@ -9,14 +9,14 @@ use crate::command::{CliError, CommandOutput};
 use crate::format::{age, bytes, table};
 use crate::http::AdminClient;
 
-/// Show whether the nodes' stores are sound. Each node reads its whole store once a week; --start does so at once.
+/// Show whether any node has corrupt data. Each node scrubs its whole store once a week; --start does so now.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "scrub")]
 pub(super) struct Scrub {
-    /// let all nodes read their whole store now, to find damage
+    /// start a scrub on all nodes
     #[argh(switch)]
     start: bool,
-    /// print what /admin/scrub says, one JSON object
+    /// print the JSON of /admin/scrub
     #[argh(switch)]
     json: bool,
 }
@@ -99,7 +99,7 @@ mod tests {
              n2 has corrupt data: restart it to restore that data from the other replicas. Until then, some keys of 2 \
              partitions are read from other replicas.\n\
              n3 is restoring 1 corrupt partitions from the other replicas\n\
-             no answer from n4: `sloop cluster status` shows who is down\n"
+             no response from n4: `sloop cluster status` shows which nodes are down\n"
         );
     }
 }

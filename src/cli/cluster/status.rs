@@ -14,7 +14,7 @@ const MAX_CLOCK_OFFSET_MS: u64 = 1_000;
 /// Certificates that expire within 14 days are reported, as in the `SloopCertificateExpires` alert.
 const CERTIFICATE_WARNING_MS: u64 = 14 * 86_400_000;
 
-/// Show all nodes: state, data and repair. Say what is wrong, and what to do.
+/// Show the state, data and repair status of all nodes, and any problems with the recommended action.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "status")]
 pub(super) struct Show {
@@ -130,7 +130,7 @@ pub(crate) fn advice(cluster: &ClusterStatus) -> Vec<String> {
     } else if copies < n && cluster.nodes_in(MemberState::Staged).next().is_none() {
         let missing = n - copies;
         let seed = cluster.node(&cluster.local_node).map_or("ADDR", |node| &node.address);
-        advice.push(format!("Each key has {copies} of {n} copies. Add {missing} more: sloop serve --join {seed}"));
+        advice.push(format!("Each key has {copies} of {n} replicas. Add {missing} more: sloop serve --join {seed}"));
     }
     advice
 }
@@ -147,7 +147,7 @@ fn liveness_warning(cluster: &ClusterStatus, node: &MemberStatus, has_quorum: bo
             let meanwhile = match node.state {
                 MemberState::Member if has_quorum => " The other nodes serve its keys and keep hints for it.",
                 MemberState::Member => "",
-                _ => " It owns no data.",
+                _ => " It stores no data.",
             };
             Some(format!(
                 "{name} is down.{meanwhile} Start it again on its data (it was at {address}), or replace it: \
@@ -210,8 +210,8 @@ fn clock_warnings(cluster: &ClusterStatus) -> Vec<String> {
 fn certificate_warning(node: &MemberStatus) -> Option<String> {
     let name = &node.name;
     let state = match node.stats.certificate_left_ms? {
-        0 => "has expired: clients and nodes refuse it".to_owned(),
-        left @ ..CERTIFICATE_WARNING_MS => format!("expires in {}. Then clients and nodes refuse it", age(left)),
+        0 => "has expired: clients and nodes reject it".to_owned(),
+        left @ ..CERTIFICATE_WARNING_MS => format!("expires in {}. Then clients and nodes reject it", age(left)),
         _ => return None,
     };
     Some(format!(
@@ -278,7 +278,7 @@ pub(crate) mod tests {
         assert!(
             expiring[0].starts_with("The certificate of n1 expires in 13.0 d. ") && expiring[0].contains("Renew it")
         );
-        assert!(expiring[1].starts_with("The certificate of n2 has expired: clients and nodes refuse it. Renew it"));
+        assert!(expiring[1].starts_with("The certificate of n2 has expired: clients and nodes reject it. Renew it"));
     }
 
     #[test]
@@ -292,7 +292,7 @@ pub(crate) mod tests {
         assert!(no_quorum[0].starts_with("Only 1 of 3 members is up. A read needs 2"), "{no_quorum:?}");
         assert!(no_quorum[1].starts_with("n2 is down. Start it again"), "nobody serves its keys: {no_quorum:?}");
         let idle = advice(&[healthy.clone(), node("n2", "member", "up"), node("n3", "staged", "down")]);
-        assert!(idle[0].starts_with("n3 is down. It owns no data. Start it"), "{idle:?}");
+        assert!(idle[0].starts_with("n3 is down. It stores no data. Start it"), "{idle:?}");
         let leaving = advice(&[healthy.clone(), node("n2", "leaving", "down"), node("n3", "member", "up")]);
         assert!(leaving[0].starts_with("n2 is down, and has not handed over"), "{leaving:?}");
         let suspect = advice(&[healthy.clone(), node("n2", "member", "suspect")]);

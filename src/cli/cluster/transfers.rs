@@ -22,7 +22,7 @@ pub(super) fn render(transfers: &TransferStatus) -> CommandOutput {
     };
     let mut output = CommandOutput::default();
     output.line(&summary(status));
-    let columns = ["NODE", "UP", "DONE", "LEFT", "OF", "COPIED", "A SECOND", "TIME LEFT"];
+    let columns = ["NODE", "UP", "DONE", "LEFT", "OF", "COPIED", "PER SECOND", "TIME LEFT"];
     table(&mut output, &columns, status.nodes.iter().map(row));
     output
 }
@@ -85,10 +85,10 @@ mod tests {
         assert_eq!(
             rendered(json!({"change": change})),
             "layout change from 3 to 4, step 2 of 3: new replicas copy their data. Waiting for n4, n5, ~3.0 s left\n\
-             NODE  UP    DONE   LEFT  OF  COPIED   A SECOND  TIME LEFT\n\
-             n1    up    hold   0     0   0 B      0 B       -\n\
-             n4    up    write  9     36  9.0 MiB  1.0 MiB   ~3.0 s\n\
-             n5    down  write  ?     ?   ?        ?         ?\n"
+             NODE  UP    DONE      LEFT  OF  COPIED   PER SECOND  TIME LEFT\n\
+             n1    up    transfer  0     0   0 B      0 B         -\n\
+             n4    up    write     9     36  9.0 MiB  1.0 MiB     ~3.0 s\n\
+             n5    down  write     ?     ?   ?        ?           ?\n"
         );
     }
 

@@ -216,8 +216,8 @@ function behind({ cluster, nodes, notUp }) {
   if (notUp.length) return null
   const hints = sum(nodes, node => node.hints)
   if (hints > NORMAL_HINTS) {
-    const text = `${plural(hints, 'hint')} are being delivered to nodes that were down. Clients already read the newest values.`
-    return finding('busy', 'Catching up', text)
+    const text = `${plural(hints, 'hint')} are being delivered to nodes that were down.`
+    return finding('busy', 'Catching up', `${text} Clients already read the newest values.`)
   }
   const oldest = Math.max(0, ...nodes.map(node => node.outOfSyncMs ?? 0))
   if (cluster.change || oldest < OUT_OF_SYNC_MS) return null

@@ -95,8 +95,8 @@ impl Requester {
         let token = self.access.name();
         let from = self.address;
         match outcome {
-            Ok(_) => tracing::info!(command, token, %from, "an operator gave an order"),
-            Err(error) => tracing::info!(command, token, %from, %error, "an order of an operator was refused"),
+            Ok(_) => tracing::info!(command, token, %from, "admin command accepted"),
+            Err(error) => tracing::info!(command, token, %from, %error, "admin command rejected"),
         }
     }
 }

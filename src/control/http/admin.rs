@@ -114,7 +114,7 @@ pub(super) async fn merkle_snapshot(AuthorizedRequest { state, uri, .. }: Author
     state.node.workers.checkpoint().await?;
     let result = (state.node.build_merkle_tree)(range).into_recv_async().await;
     let unreadable = |reason| ServerError::Unreadable { reason };
-    let tree = result.map_err(|_| unreadable("the store thread has ended".to_owned()))?.map_err(unreadable)?;
+    let tree = result.map_err(|_| unreadable("the storage thread has exited".to_owned()))?.map_err(unreadable)?;
     let base64 = |digest: Digest| BASE64.encode(digest.0.to_be_bytes());
     let leaf = |leaf: SnapshotLeaf| MerkleLeaf { token: leaf.token, digest_base64: base64(leaf.digest) };
     Ok(response::json(&MerkleSnapshot {

@@ -39,11 +39,11 @@ pub(super) enum ApiError {
     CrossOrigin { origin: String, host: String },
     #[error("{host} is not a name of this node: use its address, \"localhost\" or its own name, or set a token")]
     UnknownHost { host: String },
-    #[error("the node builds another Merkle tree: try again later")]
+    #[error("the node is already building a Merkle tree: try again later")]
     Busy,
-    #[error("this node starts no experiments: `sloop dev` does, and nodes with the setting experiments = true")]
+    #[error("experiments are disabled on this node: use `sloop dev`, or set experiments = true")]
     ExperimentsDisabled,
-    #[error("an experiment is running: wait for its end, or stop it")]
+    #[error("an experiment is running: wait for it to finish, or stop it")]
     ExperimentRunning,
     #[error("there is no node \"{name}\": `sloop cluster status` lists the nodes")]
     NoSuchNode { name: String },

@@ -179,7 +179,7 @@ pub(super) async fn start_job(
     request::no_query(&uri)?;
     let is_plain = |job: &str| job.starts_with(|c: char| c.is_ascii_lowercase()) && !job.contains(['/', '.']);
     if !is_plain(&job) {
-        return Err(ApiError::malformed(format!("{job:?} is no name of an experiment, such as ycsb")));
+        return Err(ApiError::malformed(format!("{job:?} is not a valid experiment name, such as ycsb")));
     }
     launch(&state, &requester, &headers, &Experiment::Lab(job))
 }

@@ -188,7 +188,7 @@ fn parse_list_request(uri: &Uri, headers: &HeaderMap) -> Result<(ListKeys, Optio
             "cursor" => cursor = Some(value.parse().map_err(invalid_cursor)?),
             "r" => listing.options.quorum = request::parse_quorum(name, value)?,
             "deadline_ms" => listing.options.timeout_ms = request::number(name, value, u32::MAX)?,
-            _ => return Err(request::unknown(name, "known here are prefix, limit, cursor, r and deadline_ms")),
+            _ => return Err(request::unknown(name, "prefix, limit, cursor, r and deadline_ms")),
         }
     }
     Ok((listing, cursor))

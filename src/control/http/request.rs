@@ -123,7 +123,7 @@ pub(super) fn options(uri: &Uri, headers: &HeaderMap, quorum: &str) -> Result<Re
             _ if name == quorum => options.quorum = parse_quorum(name, value)?,
             _ => {
                 let others = "deadline_ms, stale_ms, consistency and retry";
-                return Err(unknown(name, &format!("known here are {quorum}, {others}")));
+                return Err(unknown(name, &format!("{quorum}, {others}")));
             }
         }
     }
@@ -179,14 +179,14 @@ pub(super) fn token_range(uri: &Uri) -> Result<TokenRange> {
             "startToken" => start = token(name, value)?,
             "endToken" => end = token(name, value)?,
             "leafCount" => leaves = number(name, value, u32::MAX)? as usize,
-            _ => return Err(unknown(name, "known here are startToken, endToken and leafCount")),
+            _ => return Err(unknown(name, "startToken, endToken and leafCount")),
         }
     }
     TokenRange::new(start, end, leaves).map_err(|error| ApiError::malformed(error.to_string()))
 }
 
 fn token(name: &str, text: &str) -> Result<i64> {
-    let invalid = |_| ApiError::malformed(format!("{name}: \"{text}\" is not a signed whole number of 64 bits"));
+    let invalid = |_| ApiError::malformed(format!("{name}: \"{text}\" is not a signed 64-bit integer"));
     text.parse().map_err(invalid)
 }
 
@@ -197,7 +197,7 @@ pub(super) fn parameters(uri: &Uri) -> impl Iterator<Item = (&str, &str)> {
 
 /// Returns the error for an unknown parameter. `known` lists the valid ones.
 pub(super) fn unknown(name: &str, known: &str) -> ApiError {
-    ApiError::malformed(format!("unknown parameter \"{name}\": {known}"))
+    ApiError::malformed(format!("unknown parameter \"{name}\": this path accepts {known}"))
 }
 
 /// Parses the optional limit on the bytes returned per value.
@@ -364,9 +364,7 @@ pub(super) fn after(headers: &HeaderMap) -> Result<Option<Bytes>> {
 fn write_mode(headers: &HeaderMap, context: Option<&str>) -> Result<WriteMode> {
     match (conditional::precondition(headers)?, context) {
         (Some(precondition), None) => Ok(precondition),
-        (Some(_), Some(_)) => {
-            Err(ApiError::malformed("If-Match and If-None-Match need no context beside them: send one of them"))
-        }
+        (Some(_), Some(_)) => Err(ApiError::malformed("a context cannot be combined with If-Match or If-None-Match")),
         (None, None) => Ok(WriteMode::Blind),
         (None, Some(NO_CONTEXT)) => Ok(WriteMode::Sibling),
         (None, Some(base64)) => Ok(WriteMode::Context(decode_base64("context", base64)?.into())),

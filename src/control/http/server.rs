@@ -117,7 +117,7 @@ async fn serve(listener: Listener, server: Arc<Server>) -> Infallible {
         let server = Arc::clone(&server);
         pool.spawn(|ticket| async move {
             if let Err(error) = server.handle_connection(socket, peer, ticket).await {
-                tracing::debug!(%peer, %error, "http: a connection broke");
+                tracing::debug!(%peer, %error, "HTTP connection failed");
             }
         });
     }
@@ -291,7 +291,7 @@ impl LimitedSocket {
             return outcome;
         }
         ready!(self.stalled.get_or_insert_with(|| Box::pin(sleep(WRITE_TIMEOUT))).as_mut().poll(cx));
-        Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, "the client does not read")))
+        Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, "the client has stopped reading")))
     }
 }
 

@@ -266,7 +266,7 @@ async fn health_checks_report_blocking_problems() {
     let response = anonymous.get("/admin/health").await;
     assert_eq!(response.status, StatusCode::SERVICE_UNAVAILABLE);
     let body = response.json();
-    let status = "core 1 accepts no writes, because its log has failed. Check the disk, and restart the node.";
+    let status = "core 1 rejects writes because its write-ahead log has failed. Check the disk, and restart the node.";
     assert_eq!(body["status"], status);
     assert_eq!([&body["problems"][0]["name"], &body["problems"][1]["name"]], ["log_failed", "disk_full"]);
     assert_eq!(server.get("/admin/cluster").await.json()["nodes"][0]["problems"], body["problems"]);

@@ -209,17 +209,21 @@ impl JoiningNode<'_> {
     /// Logs the decision if it has changed, and otherwise once per `LOG_INTERVAL`.
     fn log(&mut self, decision: &Decision, unreachable: &[String]) {
         let message = match decision {
-            Decision::Bootstrap => "founding a cluster: all nodes in join are up, and none has a cluster".to_owned(),
+            Decision::Bootstrap => {
+                "bootstrapping a cluster: all nodes in join are up, and none has a cluster".to_owned()
+            }
             Decision::Retry => format!(
-                "waiting for {}. The node joins when one of them has a cluster. A new cluster starts when merged nodes \
+                "waiting for {}. The node joins when one of them has a cluster. A new cluster starts when all nodes \
                  in join are up",
                 unreachable.join(", ")
             ),
-            Decision::WaitFor(name) => format!("all nodes in join are up, and none has a cluster: {name} founds it"),
-            Decision::ListsDiffer(name) => {
-                format!("cannot found a cluster: {name} has another join list. Set the same list on all nodes")
+            Decision::WaitFor(name) => {
+                format!("all nodes in join are up, and none has a cluster: {name} will bootstrap it")
             }
-            Decision::Alone => "cannot found a cluster: join has only this node. List merged nodes of the cluster, or \
+            Decision::ListsDiffer(name) => {
+                format!("cannot bootstrap a cluster: {name} has a different join list. Use the same list on all nodes")
+            }
+            Decision::Alone => "cannot bootstrap a cluster: join has only this node. List all nodes, or \
                                 use --found instead of --join for a single node"
                 .to_owned(),
         };

@@ -145,10 +145,10 @@ impl ClusterSummary {
             _ => None,
         }));
         if self.is_changing && !before.is_changing {
-            changes.push("Data began to move".to_owned());
+            changes.push("Data transfer started".to_owned());
         }
         if self.layout != before.layout {
-            changes.push(format!("Layout {} is in force", self.layout));
+            changes.push(format!("Layout {} is active", self.layout));
         }
         changes
     }

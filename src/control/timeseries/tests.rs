@@ -106,10 +106,10 @@ fn each_change_produces_one_event() {
     let later = summary(2, true, &[("n2", true), ("n3", false), ("n4", false)]);
     assert_eq!(
         later.events_since(&before),
-        ["n1 left", "n2 went down", "n3 came back", "n4 joined", "Data began to move"]
+        ["n1 left", "n2 went down", "n3 came back", "n4 joined", "Data transfer started"]
     );
     assert_eq!(
         ClusterSummary { layout: 3, is_changing: false, ..later.clone() }.events_since(&later),
-        ["Layout 3 is in force"]
+        ["Layout 3 is active"]
     );
 }

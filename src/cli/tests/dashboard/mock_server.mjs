@@ -128,7 +128,7 @@ function joining(state) {
     .map(({ name }) => ({ from: name, to: last.name, kind: 'transfer', requests: 40, bytes: 2e7 }))
   state.events.push(
     { t: Date.now() - 60000, text: `${last.name} joined` },
-    { t: Date.now() - 58000, text: 'Data began to move' },
+    { t: Date.now() - 58000, text: 'Data transfer started' },
   )
   return state
 }
@@ -184,7 +184,7 @@ export const STATES = {
   },
   broken() {
     const state = cluster()
-    const message = 'core 0 accepts no writes, because its log has failed'
+    const message = 'core 0 rejects writes because its write-ahead log has failed'
     const problem = { name: 'log_failed', message, advice: 'Check the disk, and restart the node.', blocking: true }
     Object.assign(state.nodes[1], { ready: false, problems: [problem] })
     Object.assign(state.activity.n3, { diskFree: 60 * GIB })
@@ -381,7 +381,7 @@ export async function startMockServer(port = 0) {
     if (state.token && authorization === `Bearer ${UNPRIVILEGED_TOKEN}`)
       return json(403, { error: 'not allowed: the token "shop" does not have the right "metrics"' })
     if (state.token && authorization !== `Bearer ${state.token}`) return json(401, { error: 'no token' })
-    if (state.isStarting) return json(503, { error: 'starting: the node recovers its data' })
+    if (state.isStarting) return json(503, { error: 'starting: the node is recovering its data' })
     if (state.isGone && +url.searchParams.get('since')) return request.socket.destroy()
     const body = respond(state, url)
     return body ? json(200, body) : json(404, { error: 'not found' })

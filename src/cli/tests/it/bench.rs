@@ -110,7 +110,7 @@ fn check_accepts_a_recorded_run_and_finds_a_lost_write() {
     std::fs::write(&path, recorded.replace(last, &event.to_string())).unwrap();
     let (code, checked, stderr) = check(&path);
     assert_eq!((code, &checked["violations"][0]["kind"]), (Some(1), &"missed-write".into()), "{stderr}");
-    assert!(stderr.contains("broken"), "{stderr}");
+    assert!(stderr.contains("violation"), "{stderr}");
 }
 
 #[test]

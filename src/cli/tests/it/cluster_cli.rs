@@ -46,7 +46,7 @@ fn a_single_node_shows_itself_and_owns_every_key() {
     assert!(lines[1].starts_with("NAME "), "{status}");
     let cells: Vec<&str> = lines[2].split_whitespace().collect();
     assert_eq!(cells[..8], ["alder", "up", "member", "yes", "-", "1", "100.0", "%"], "{status}");
-    assert!(status.contains("Each key has 1 of 3 copies. Add 2 more"), "{status}");
+    assert!(status.contains("Each key has 1 of 3 replicas. Add 2 more"), "{status}");
 
     let json: Value = serde_json::from_str(&done(&of(&node, &["cluster", "status", "--json"]))).unwrap();
     assert_eq!((&json["self"], &json["nodes"][0]["cores"]), (&json!("alder"), &json!(2)));

@@ -134,7 +134,7 @@ fn tokens_can_be_created_limited_and_replaced_while_the_node_runs() {
         assert!(metrics.contains(&format!("sloop_access_denied_total{counted}")), "{counted}: {metrics}");
     }
     let stderr = node.terminate().stderr;
-    assert!(stderr.contains("order=\"weight n1 2\"") && stderr.contains("token=\"ops\""), "{stderr}");
+    assert!(stderr.contains("command=\"weight n1 2\"") && stderr.contains("token=\"ops\""), "{stderr}");
 }
 
 #[test]

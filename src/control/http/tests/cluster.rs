@@ -136,7 +136,7 @@ async fn ring_locates_the_replicas_of_a_key() {
         ("/admin/ring/?hex=6", "not hexadecimal"),
         ("/admin/ring/?hex=", "key"),
         ("/admin/ring/a?hex=61", "give it once"),
-        ("/admin/ring/a?deep=1", "only hex is known here"),
+        ("/admin/ring/a?deep=1", "this path accepts hex"),
     ] {
         let response = server.get(path).await;
         response.assert_error(StatusCode::BAD_REQUEST, reason);

@@ -1,37 +1,26 @@
-//! Secrets, permissions of files, and untrusted text on a terminal.
+//! Secrets, file permissions, and the escaping of untrusted text on a terminal.
 
 use std::ffi::OsStr;
 use std::fs;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
-use std::process::{Command, Output, Stdio};
+use std::process::{Command, Stdio};
 
 use rustix::process::Signal;
 
+use crate::command::{Run, sloop};
 use crate::harness::{NodeBuilder, SLOOP, TestNode, eventually, request};
 
 const ONE_CORE: [&str; 4] = ["--cores", "1", "--memory", "96MiB"];
 
-/// A wrapper that runs a command with the usual, permissive mask.
+/// A wrapper that runs a command with the usual permissive umask.
 const UMASK: [&str; 4] = ["sh", "-c", "umask 022; exec \"$@\"", "sh"];
 
-fn sloop(arguments: &[&str]) -> Command {
+fn sloop_with_umask(arguments: &[&str]) -> Command {
     let mut command = Command::new(UMASK[0]);
     command.args(&UMASK[1..]).arg(SLOOP).args(arguments).stdin(Stdio::null());
     command
-}
-
-fn succeed(command: &mut Command) -> String {
-    let Output { status, stdout, stderr } = command.output().unwrap();
-    assert!(status.success(), "{}", String::from_utf8_lossy(&stderr));
-    String::from_utf8(stdout).unwrap()
-}
-
-fn fail(command: &mut Command) -> String {
-    let output = command.output().unwrap();
-    assert!(!output.status.success(), "{command:?} has succeeded");
-    String::from_utf8(output.stderr).unwrap()
 }
 
 fn status(node: &TestNode, path: &str, token: &str) -> u16 {
@@ -54,9 +43,9 @@ fn data_backups_and_dumps_are_private() {
     node.flush();
     let [backup, dump, tls] = ["backup", "dump", "tls"].map(|name| builder.data_dir().with_extension(name));
     let address = node.addr.to_string();
-    succeed(sloop(&["backup", "create", "--addr", &address]).arg(&backup));
-    succeed(sloop(&["dump", "--addr", &address, "--file"]).arg(&dump));
-    succeed(sloop(&["tls", "init"]).arg(&tls).arg("n1"));
+    sloop_with_umask(&["backup", "create", "--addr", &address]).arg(&backup).run().ok();
+    sloop_with_umask(&["dump", "--addr", &address, "--file"]).arg(&dump).run().ok();
+    sloop_with_umask(&["tls", "init"]).arg(&tls).arg("n1").run().ok();
     node.kill();
     for path in [builder.data_dir(), backup, dump, tls.join("ca-key.pem"), tls.join("n1-key.pem")] {
         assert_private(&path);
@@ -65,12 +54,12 @@ fn data_backups_and_dumps_are_private() {
 }
 
 #[test]
-fn a_changed_acl_file_applies_without_a_signal_and_comments_grant_nothing() {
+fn acl_file_is_watched_and_ignores_comments() {
     let builder = NodeBuilder::new();
     let acl = builder.data_dir().with_extension("acl");
     let add = |name| {
         let add = ["token", "add", name, "--rights", "read", "--prefix", "cart:", "--file"];
-        succeed(sloop(&add).arg(&acl)).trim_end().to_owned()
+        sloop(&add).arg(&acl).run().ok().trim_end().to_owned()
     };
     let shop = add("shop");
     fs::write(&acl, fs::read_to_string(&acl).unwrap().replace("cart:\n", "cart:  # a token for the shop\n")).unwrap();
@@ -79,13 +68,13 @@ fn a_changed_acl_file_applies_without_a_signal_and_comments_grant_nothing() {
     assert_eq!(status(&node, "/kv/admin:password", &shop), 403);
 
     fs::remove_file(&acl).unwrap();
-    let other = add("other");
-    eventually("the new token is accepted", || status(&node, "/kv/cart:1", &other) == 404);
+    let second_token = add("other");
+    eventually("the new token is accepted", || status(&node, "/kv/cart:1", &second_token) == 404);
     assert_eq!(status(&node, "/kv/cart:1", &shop), 401);
 }
 
 #[test]
-fn a_reload_that_would_cut_a_node_off_is_rejected() {
+fn reload_that_would_isolate_node_is_rejected() {
     let builders = [NodeBuilder::new(), NodeBuilder::new()];
     let file = builders[0].data_dir().with_extension("token");
     fs::write(&file, "old\n").unwrap();
@@ -105,9 +94,10 @@ fn a_reload_that_would_cut_a_node_off_is_rejected() {
 }
 
 #[test]
-fn a_secret_is_checked_alike_wherever_it_comes_from() {
+fn secrets_are_validated_from_every_source() {
     let dir = tempfile::tempdir().unwrap();
-    let (file, toml) = (dir.path().join("secret"), dir.path().join("sloop.toml"));
+    let file = dir.path().join("secret");
+    let toml = dir.path().join("sloop.toml");
     let commands = |secret: &str| {
         fs::write(&file, secret).unwrap();
         fs::write(&toml, format!("token = {}", serde_json::json!(secret))).unwrap();
@@ -120,10 +110,11 @@ fn a_secret_is_checked_alike_wherever_it_comes_from() {
     };
     for secret in ["sesame\n", "sesame\r\n", "\u{feff}sesame"] {
         for mut command in commands(secret) {
-            succeed(&mut command);
+            command.run().ok();
         }
     }
-    let (wrapped, long) = (format!("{}\n{}==\n", "A".repeat(64), "B".repeat(22)), "A".repeat(300));
+    let wrapped = format!("{}\n{}==\n", "A".repeat(64), "B".repeat(22));
+    let long = "A".repeat(300);
     for (secret, cause) in [
         (&*wrapped, "a line break at position 65"),
         ("sesame \n", "a space at position 7"),
@@ -133,11 +124,11 @@ fn a_secret_is_checked_alike_wherever_it_comes_from() {
     ] {
         let flags = [sloop(&["serve", "--cluster-secret", secret]), sloop(&["get", "k", "--token", secret])];
         for mut command in commands(secret).into_iter().chain(flags) {
-            let error = fail(&mut command);
+            let error = command.run().error();
             assert!(error.contains(cause) && !error.contains("AAAA"), "{command:?}: {error}");
         }
     }
-    let check = |name: &str, value: &OsStr| fail(sloop(&["config", "check"]).env(name, value));
+    let check = |name: &str, value: &OsStr| sloop(&["config", "check"]).env(name, value).run().error();
     assert!(check("SLOOP_TOKEN", OsStr::from_bytes(b"\x80\x81")).contains("binary data"));
     assert!(check("SLOOP_TOKEN", file.as_os_str()).contains("set token_file"));
     for (bytes, cause) in [(&b"\x80\x81"[..], "binary data"), (b"\xff\xfea\0", "UTF-16")] {
@@ -148,13 +139,13 @@ fn a_secret_is_checked_alike_wherever_it_comes_from() {
 
 #[test]
 #[ignore = "needs script"]
-fn untrusted_text_is_escaped_on_a_terminal_and_exact_in_a_pipe() {
+fn untrusted_text_is_escaped_only_on_terminals() {
     const HOSTILE: &str = "<\x1b]0;title\x07\u{9b}2J\x7f\u{202e}>";
     let builder = NodeBuilder::new();
     let node = builder.start_with(&[&ONE_CORE[..], &["--zone", HOSTILE]].concat());
     let address = node.addr.to_string();
-    succeed(&mut sloop(&["put", HOSTILE, HOSTILE, "--addr", &address]));
-    assert_eq!(succeed(&mut sloop(&["get", HOSTILE, "--addr", &address])), HOSTILE);
+    node.run(&["put", HOSTILE, HOSTILE]).ok();
+    assert_eq!(node.run(&["get", HOSTILE]).ok(), HOSTILE);
 
     let commands = [
         "get \"$TEXT\"",
@@ -171,9 +162,9 @@ fn untrusted_text_is_escaped_on_a_terminal_and_exact_in_a_pipe() {
         let mut script = Command::new("script");
         script.args(["--quiet", "--command", &format!("\"$BINARY\" {command}"), "/dev/null"]).stdin(Stdio::null());
         script.envs([("BINARY", SLOOP), ("TEXT", HOSTILE), ("SLOOP_ADDR", &address), ("SHELL", "/bin/sh")]);
-        let shown = succeed(script.env("SLOOP_HTTP_ADDR", node.http.to_string()));
-        let is_safe = !shown.contains(['\x1b', '\x07', '\u{9b}', '\x7f', '\u{202e}']);
-        assert!(is_safe && (shown.contains("\\u202e>") || shown.contains("Base64")), "{command}: {shown:?}");
+        let output = script.env("SLOOP_HTTP_ADDR", node.http.to_string()).run().ok();
+        let is_safe = !output.contains(['\x1b', '\x07', '\u{9b}', '\x7f', '\u{202e}']);
+        assert!(is_safe && (output.contains("\\u202e>") || output.contains("Base64")), "{command}: {output:?}");
     }
 }
 

@@ -1,4 +1,4 @@
-//! Metrics behind the alarms of docs/OPERATING.md, during the faults that raise them.
+//! Checks the metrics behind the alerts in docs/OPERATING.md, under the faults that should trigger them.
 
 use crate::harness::{NodeBuilder, eventually};
 use crate::machine::require_root;
@@ -6,16 +6,16 @@ use crate::settings::{Dice, seed};
 
 #[test]
 #[ignore = "needs root"]
-fn metrics_show_a_full_data_disk() {
+fn metrics_report_full_data_disk() {
     require_root();
     let builder = NodeBuilder::new();
     let data = builder.data_dir();
-    let folder = data.parent().unwrap().to_str().unwrap();
+    let dir = data.parent().unwrap().to_str().unwrap();
     let mount = "mount -t tmpfs -o size=96M none \"$0\" && exec \"$@\"";
-    let builder = builder.with_wrapper(&["unshare", "-m", "sh", "-c", mount, folder]);
+    let builder = builder.with_wrapper(&["unshare", "-m", "sh", "-c", mount, dir]);
     let node = builder.start_with(&["--cores", "1", "--memory", "96MiB"]);
     let free = || node.metric("sloop_data_disk_writable_bytes") / node.metric("sloop_data_disk_size_bytes");
-    eventually("the disk is measured", || 0.5 < free());
+    eventually("the disk is measured", || free() > 0.5);
 
     let raw = [("Content-Type", "application/octet-stream")];
     let mut dice = Dice(seed());
@@ -24,7 +24,7 @@ fn metrics_show_a_full_data_disk() {
         node.request("PUT", &format!("/kv/{n}"), &raw, &value).status
     };
     let mut n = 0;
-    // While the disk is slow, some writes are refused as overload.
+    // While the disk is slow, some writes are rejected as overloaded.
     eventually("the disk is full", || {
         n += 1;
         put(n) == 507

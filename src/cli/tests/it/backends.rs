@@ -1,4 +1,4 @@
-//! The choice of the I/O backend, on hosts with and without io_uring.
+//! Selection of the I/O backend on hosts with and without io_uring.
 
 use std::thread;
 
@@ -9,16 +9,16 @@ use crate::harness::NodeBuilder;
 use crate::machine;
 
 /// The numbers of `io_uring_setup`, `io_uring_enter` and `io_uring_register`, which are the same on all architectures.
-const IO_URING_CALLS: [i64; 3] = [425, 426, 427];
+const IO_URING_SYSCALLS: [i64; 3] = [425, 426, 427];
 
 const EPERM: u32 = 1;
 const ENOMEM: u32 = 12;
 const ENOSYS: u32 = 38;
 
 /// Runs `test` on a thread whose child processes get `errno` from a system call, as they would in a container.
-fn with_call_denied(call: i64, errno: u32, test: impl FnOnce() + Send) {
+fn with_syscall_denied(syscall: i64, errno: u32, test: impl FnOnce() + Send) {
     let architecture = std::env::consts::ARCH.try_into().unwrap();
-    let rules = [(call, vec![])].into();
+    let rules = [(syscall, vec![])].into();
     let filter = SeccompFilter::new(rules, SeccompAction::Allow, SeccompAction::Errno(errno), architecture).unwrap();
     with_filter(&BpfProgram::try_from(filter).unwrap(), test);
 }
@@ -44,17 +44,17 @@ fn assert_backend(builder: &NodeBuilder, setting: &str, expected: &str) -> Strin
     let exported: Vec<&str> = metrics.lines().filter(|line| line.starts_with("sloop_io_backend_info")).collect();
     assert_eq!(exported, [format!("sloop_io_backend_info{{backend=\"{expected}\"}} 1")]);
 
-    let ended = node.terminate();
-    assert!(ended.status.success(), "{}", ended.stderr);
-    let logged: Vec<&str> = ended.stderr.lines().filter(|line| line.contains("I/O backend")).collect();
-    assert!(logged.len() == 1 && logged[0].contains(&format!("backend={expected}")), "{}", ended.stderr);
+    let exit = node.terminate();
+    assert!(exit.status.success(), "{}", exit.stderr);
+    let logged: Vec<&str> = exit.stderr.lines().filter(|line| line.contains("I/O backend")).collect();
+    assert!(logged.len() == 1 && logged[0].contains(&format!("backend={expected}")), "{}", exit.stderr);
     logged[0].to_owned()
 }
 
 #[test]
-fn a_node_falls_back_if_seccomp_denies_io_uring() {
-    for (call, errno) in IO_URING_CALLS.into_iter().zip([ENOSYS, EPERM, EPERM]) {
-        with_call_denied(call, errno, || {
+fn falls_back_if_seccomp_denies_io_uring() {
+    for (syscall, errno) in IO_URING_SYSCALLS.into_iter().zip([ENOSYS, EPERM, EPERM]) {
+        with_syscall_denied(syscall, errno, || {
             let logged = assert_backend(&NodeBuilder::new(), "auto", "blocking");
             assert!(logged.contains("io_uring is unavailable"), "{logged}");
         });
@@ -62,16 +62,16 @@ fn a_node_falls_back_if_seccomp_denies_io_uring() {
 }
 
 #[test]
-fn a_node_falls_back_if_memlock_is_too_small() {
+fn falls_back_if_memlock_is_too_small() {
     let builder = NodeBuilder::new().with_wrapper(&["sh", "-c", "ulimit -l 64 && exec \"$@\"", "sh"]);
     let logged = assert_backend(&builder, "auto", "blocking");
     assert!(logged.contains("ulimit -l"), "{logged}");
 }
 
-/// This is what the kernel answers when other processes of the user hold all of its locked memory.
+/// The kernel returns `ENOMEM` when the user's other processes have used up the locked memory limit.
 #[test]
-fn a_node_falls_back_if_memlock_is_exhausted() {
-    with_call_denied(IO_URING_CALLS[0], ENOMEM, || {
+fn falls_back_if_memlock_is_exhausted() {
+    with_syscall_denied(IO_URING_SYSCALLS[0], ENOMEM, || {
         let logged = assert_backend(&NodeBuilder::new(), "auto", "blocking");
         assert!(logged.contains("ulimit -l"), "{logged}");
     });
@@ -79,7 +79,7 @@ fn a_node_falls_back_if_memlock_is_exhausted() {
 
 #[test]
 #[ignore = "needs io_uring"]
-fn the_container_profile_allows_both_backends() {
+fn container_profile_allows_both_backends() {
     let mut profile: Value = serde_json::from_str(include_str!("../../../../docs/container/seccomp.json")).unwrap();
     let names: Vec<String> = serde_json::from_value(profile["syscalls"][0]["names"].take()).unwrap();
     let architecture = std::env::consts::ARCH.try_into().unwrap();
@@ -88,35 +88,31 @@ fn the_container_profile_allows_both_backends() {
         let filter = json!({"node": {"mismatch_action": {"errno": ENOSYS}, "match_action": "allow", "filter": rules}});
         seccompiler::compile_from_json(filter.to_string().as_bytes(), architecture)
     };
-    // The profile also names calls that only other architectures have.
-    let known: Vec<&String> = names.iter().filter(|name| compile(&[name]).is_ok()).collect();
-    with_filter(&compile(&known).unwrap()["node"], || {
+    // The profile also lists system calls that exist only on other architectures.
+    let supported: Vec<&String> = names.iter().filter(|name| compile(&[name]).is_ok()).collect();
+    with_filter(&compile(&supported).unwrap()["node"], || {
         assert_backend(&NodeBuilder::new(), "auto", "io_uring");
         assert_backend(&NodeBuilder::new(), "blocking", "blocking");
     });
 }
 
 #[test]
-fn a_node_that_requires_io_uring_does_not_fall_back() {
-    with_call_denied(IO_URING_CALLS[0], EPERM, || {
-        let ended = NodeBuilder::new().expect_failure(&["--io-backend", "io_uring"]);
-        assert_eq!(ended.status.code(), Some(1));
-        assert!(
-            ended.stderr.contains("io_uring") && ended.stderr.contains("io_backend = \"auto\""),
-            "{}",
-            ended.stderr
-        );
+fn required_io_uring_does_not_fall_back() {
+    with_syscall_denied(IO_URING_SYSCALLS[0], EPERM, || {
+        let exit = NodeBuilder::new().expect_failure(&["--io-backend", "io_uring"]);
+        assert_eq!(exit.status.code(), Some(1));
+        assert!(exit.stderr.contains("io_uring") && exit.stderr.contains("io_backend = \"auto\""), "{}", exit.stderr);
     });
 }
 
 #[test]
-fn the_blocking_backend_can_be_forced() {
+fn blocking_backend_can_be_forced() {
     assert_backend(&NodeBuilder::new(), "blocking", "blocking");
 }
 
 #[test]
 #[ignore = "needs io_uring"]
-fn io_uring_is_the_default_and_shares_its_format() {
+fn io_uring_is_default_and_format_compatible() {
     let builder = NodeBuilder::new();
     assert_backend(&builder, "auto", "io_uring");
     for (writer, reader) in [("io_uring", "blocking"), ("blocking", "io_uring")] {

@@ -1,70 +1,65 @@
-//! `sloop bench` against a real node: its counts, and its report after an interrupted run or the end of the node.
+//! Tests of `sloop bench` against a real node, including interrupted runs and node failures.
 
 use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
-use std::process::{Child, Command, Output, Stdio};
+use std::process::{Child, Stdio};
 use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
+use crate::command::{Finished, Run, sloop};
 use crate::harness::{NodeBuilder, TIMEOUT, TestNode, eventually};
 use crate::machine::private_listen;
 use crate::timing::Timing;
 
-/// A run of `sloop bench` in progress.
-struct Run {
-    child: Child,
-}
+/// A running `sloop bench`.
+struct Bench(Child);
 
-impl Run {
-    fn start(node: &TestNode, arguments: &[&str]) -> Run {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_sloop"));
-        command.args(["bench", "--json", "--keys", "1000", "--connections", "8"]).args(arguments);
-        command.env("SLOOP_ADDR", node.addr.to_string()).env_remove("SLOOP_TOKEN");
-        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        Run { child: command.spawn().expect("the binary starts") }
+impl Bench {
+    fn start(node: &TestNode, arguments: &[&str]) -> Bench {
+        let mut command = node.command(&["bench", "--json", "--keys", "1000", "--connections", "8"]);
+        Bench(command.args(arguments).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap())
     }
 
-    /// Waits for the end of the run, and returns its exit code, its report and its messages.
-    fn end(self) -> (Option<i32>, Value, String) {
-        let Output { status, stdout, stderr } = self.child.wait_with_output().expect("the process ends");
-        let stderr = String::from_utf8_lossy(&stderr).into_owned();
-        let report = serde_json::from_slice(&stdout).unwrap_or_else(|error| panic!("{error}: {stderr}"));
-        (status.code(), report, stderr)
+    /// Waits for the run to exit with `code`, and returns its report.
+    #[track_caller]
+    fn report(self, code: i32) -> Value {
+        let finished = Finished::wait(self.0).expect_code(code);
+        assert!(!finished.stderr.contains("panicked"), "{finished:?}");
+        finished.json()
     }
 
-    fn signal(&self, signal: Signal) {
-        kill_process(Pid::from_child(&self.child), signal).expect("a child can be signalled");
+    fn interrupt(&self) {
+        kill_process(Pid::from_child(&self.0), Signal::INT).unwrap();
     }
 }
 
 /// Maximum number of requests that a run has in flight: 8 connections with a pipeline of up to 4.
-const IN_FLIGHT_MAX: f64 = 32.0;
+const MAX_IN_FLIGHT: f64 = 32.0;
 
 /// Waits until the run has received this many more responses.
 fn wait_for_requests(node: &TestNode, more: f64) {
     let count = || node.metric("sloop_operations_total");
     let before = count();
-    eventually("the run sends requests", || before + more + IN_FLIGHT_MAX <= count());
+    eventually("the run sends requests", || count() >= before + more + MAX_IN_FLIGHT);
 }
 
 fn number(value: &Value) -> f64 {
-    value.as_f64().unwrap_or_else(|| panic!("{value} is no number"))
+    value.as_f64().unwrap_or_else(|| panic!("{value} is not a number"))
 }
 
 #[test]
 fn reads_find_all_preloaded_keys() {
     let builder = NodeBuilder::new();
     let node = builder.start();
-    let load = Run::start(&node, &["--preload", "--operations", "0"]);
-    let (code, report, stderr) = load.end();
-    assert_eq!((code, &report["operations"]), (Some(0), &Value::from(0)), "{stderr}");
+    let report = Bench::start(&node, &["--preload", "--operations", "0"]).report(0);
+    assert_eq!(report["operations"], 0);
     assert!(number(&report["preload"]["throughput"]) > 0.0, "{report}");
 
     for (workload, kinds) in [("get", vec!["get"]), ("put", vec!["put"]), ("f", vec!["get", "read-modify-write"])] {
-        let (code, report, stderr) = Run::start(&node, &["--workload", workload, "--operations", "500"]).end();
-        assert_eq!((code, &report["operations"], &report["errors"]), (Some(0), &500.into(), &0.into()), "{stderr}");
+        let report = Bench::start(&node, &["--workload", workload, "--operations", "500"]).report(0);
+        assert_eq!((&report["operations"], &report["errors"]), (&500.into(), &0.into()), "{report}");
         assert!(number(&report["seconds"]) > 0.0 && number(&report["throughput"]) > 0.0, "{report}");
         let count = |kind: &&str| report["latencies"][kind]["count"].as_u64().unwrap_or(0);
         assert_eq!(kinds.iter().map(count).sum::<u64>(), 500, "{report}");
@@ -76,27 +71,23 @@ fn reads_find_all_preloaded_keys() {
     }
 }
 
-/// Checks a history with `sloop check`. Returns the exit code, the report and the messages.
-fn check(history: &Path) -> (Option<i32>, Value, String) {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_sloop"));
-    let Output { status, stdout, stderr } =
-        command.args(["check", "--json"]).arg(history).output().expect("the binary starts");
-    let stderr = String::from_utf8_lossy(&stderr).into_owned();
-    (status.code(), serde_json::from_slice(&stdout).unwrap_or(Value::Null), stderr)
+/// Checks a history with `sloop check`.
+fn check(history: &Path) -> Finished {
+    sloop(&["check", "--json"]).arg(history).run()
 }
 
 #[test]
-fn check_accepts_a_recorded_run_and_finds_a_lost_write() {
-    let (builder, folder) = (NodeBuilder::new(), tempfile::tempdir().unwrap());
+fn check_accepts_history_and_finds_lost_write() {
+    let dir = tempfile::tempdir().unwrap();
+    let builder = NodeBuilder::new();
     let node = builder.start();
-    let path = folder.path().join("a.jsonl");
+    let path = dir.path().join("a.jsonl");
     let history = ["--history", path.to_str().unwrap(), "--preload", "--operations", "2000"];
-    let run = Run::start(&node, &[&history[..], &["--workload", "f", "--pipeline", "4"]].concat());
-    let (code, report, stderr) = run.end();
-    assert_eq!((code, &report["errors"]), (Some(0), &0.into()), "{stderr}");
+    let report = Bench::start(&node, &[&history[..], &["--workload", "f", "--pipeline", "4"]].concat()).report(0);
+    assert_eq!(report["errors"], 0);
 
-    let (code, checked, stderr) = check(&path);
-    assert_eq!((code, &checked["violations"]), (Some(0), &Value::Array(vec![])), "{stderr}");
+    let checked = check(&path).expect_code(0).json();
+    assert_eq!(checked["violations"], Value::Array(vec![]));
     assert_eq!((&checked["keys"], &checked["outcomes"]["unknown"]), (&1_000.into(), &0.into()), "{checked}");
     let changes = number(&report["latencies"]["read-modify-write"]["count"]);
     assert_eq!(number(&checked["outcomes"]["written"]), 1_000.0 + changes, "{checked}");
@@ -108,70 +99,59 @@ fn check_accepts_a_recorded_run_and_finds_a_lost_write() {
     let mut event: Value = serde_json::from_str(last).unwrap();
     event["versions"] = Value::Array(vec![]);
     std::fs::write(&path, recorded.replace(last, &event.to_string())).unwrap();
-    let (code, checked, stderr) = check(&path);
-    assert_eq!((code, &checked["violations"][0]["kind"]), (Some(1), &"missed-write".into()), "{stderr}");
-    assert!(stderr.contains("violation"), "{stderr}");
+    let checked = check(&path).expect_error(1, "broken").json();
+    assert_eq!(checked["violations"][0]["kind"], "missed-write");
 }
 
 #[test]
-fn a_recorded_run_with_deletes_passes_the_check() {
-    let (builder, folder) = (NodeBuilder::new(), tempfile::tempdir().unwrap());
-    let node = builder.start();
-    let path = folder.path().join("a.jsonl");
-    let arguments =
-        ["--history", path.to_str().unwrap(), "--preload", "--workload", "sessions", "--operations", "1000"];
-    let (code, report, stderr) = Run::start(&node, &arguments).end();
-    assert_eq!((code, &report["errors"]), (Some(0), &0.into()), "{stderr}");
-    assert!(number(&report["latencies"]["delete"]["count"]) > 0.0, "{report}");
-
-    let (code, checked, stderr) = check(&path);
-    assert_eq!((code, &checked["violations"]), (Some(0), &Value::Array(vec![])), "{stderr}");
-}
-
-#[test]
-fn invalid_histories_and_options_are_refused() {
-    let (builder, folder) = (NodeBuilder::new(), tempfile::tempdir().unwrap());
-    let node = builder.start();
-    let path = folder.path().join("a.jsonl");
-    let bench = |arguments: &[&str]| {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_sloop"));
-        command.args(["bench", "--history", path.to_str().unwrap(), "--operations", "9"]).args(arguments);
-        let run = command.env("SLOOP_ADDR", node.addr.to_string()).output().expect("the binary starts");
-        (run.status.code(), String::from_utf8_lossy(&run.stderr).into_owned())
-    };
-    let (code, stderr) = bench(&["--value-size", "15"]);
-    assert!(code == Some(2) && stderr.contains("--value-size 15"), "{stderr}");
-    assert_eq!(bench(&[]).0, Some(0));
-    let (code, stderr) = bench(&[]);
-    assert!(code == Some(1) && stderr.contains("exists"), "{stderr}");
-
-    let (code, _, stderr) = check(&folder.path().join("none"));
-    assert!(code == Some(2) && stderr.contains("none: "), "{stderr}");
-    std::fs::write(&path, "{\"sloop\":\"history\",\"format\":2}\n{}\n").unwrap();
-    let (code, _, stderr) = check(&path);
-    assert!(code == Some(2) && stderr.contains("a.jsonl:2: expected `at`"), "{stderr}");
-}
-
-#[test]
-fn an_interrupted_run_prints_its_report() {
+fn history_with_deletes_passes_the_check() {
+    let dir = tempfile::tempdir().unwrap();
     let builder = NodeBuilder::new();
     let node = builder.start();
-    let run = Run::start(&node, &["--duration", "600s", "--warmup", "0s"]);
+    let path = dir.path().join("a.jsonl");
+    let arguments =
+        ["--history", path.to_str().unwrap(), "--preload", "--workload", "sessions", "--operations", "1000"];
+    let report = Bench::start(&node, &arguments).report(0);
+    assert_eq!(report["errors"], 0);
+    assert!(number(&report["latencies"]["delete"]["count"]) > 0.0, "{report}");
+    assert_eq!(check(&path).expect_code(0).json()["violations"], Value::Array(vec![]));
+}
+
+#[test]
+fn invalid_histories_and_options_are_rejected() {
+    let dir = tempfile::tempdir().unwrap();
+    let builder = NodeBuilder::new();
+    let node = builder.start();
+    let path = dir.path().join("a.jsonl");
+    let bench = || node.command(&["bench", "--history", path.to_str().unwrap(), "--operations", "9"]);
+    bench().args(["--value-size", "15"]).run().expect_error(2, "--value-size 15");
+    bench().run().ok();
+    bench().run().expect_error(1, "exists");
+
+    check(&dir.path().join("none")).expect_error(2, "none: ");
+    std::fs::write(&path, "{\"sloop\":\"history\",\"format\":2}\n{}\n").unwrap();
+    check(&path).expect_error(2, "a.jsonl:2: expected `at`");
+}
+
+#[test]
+fn interrupted_run_prints_its_report() {
+    let builder = NodeBuilder::new();
+    let node = builder.start();
+    let run = Bench::start(&node, &["--duration", "600s", "--warmup", "0s"]);
     wait_for_requests(&node, 100.0);
-    run.signal(Signal::INT);
-    let (code, report, stderr) = run.end();
-    assert_eq!(code, Some(0), "{stderr}");
+    run.interrupt();
+    let report = run.report(0);
     assert!(number(&report["operations"]) >= 100.0 && number(&report["seconds"]) < 60.0, "{report}");
 }
 
 #[test]
-fn a_run_reports_errors_when_its_node_dies() {
+fn run_reports_errors_when_node_dies() {
     kill_node_during_run(Timing::Unchecked);
 }
 
 #[test]
 #[ignore = "timing"]
-fn a_run_ends_on_time_when_its_node_dies() {
+fn run_ends_on_time_when_node_dies() {
     kill_node_during_run(Timing::Checked);
 }
 
@@ -180,21 +160,19 @@ fn kill_node_during_run(timing: Timing) {
     let node = builder.start_with(&["--listen", &private_listen()]);
     // The run must still be in progress when the node dies, however long the test takes to get there.
     let duration = if timing == Timing::Checked { "3s" } else { "600s" };
-    let run = Run::start(&node, &["--duration", duration, "--warmup", "0s", "--pipeline", "4"]);
+    let run = Bench::start(&node, &["--duration", duration, "--warmup", "0s", "--pipeline", "4"]);
     wait_for_requests(&node, 100.0);
     let address = node.addr;
     node.kill();
     if timing == Timing::Unchecked {
         reject_reconnects(address);
-        run.signal(Signal::INT);
+        run.interrupt();
     }
-    let (code, report, stderr) = run.end();
-    assert_eq!(code, Some(1), "{stderr}");
+    let report = run.report(1);
     assert!(number(&report["errors"]) >= 8.0 && number(&report["operations"]) >= 100.0, "{report}");
     let failures = report["failures"].as_array().expect("a list of failures");
     let kinds: Vec<&str> = failures.iter().filter_map(|failure| failure["kind"].as_str()).collect();
     assert!(kinds.contains(&"connection lost") && kinds.contains(&"no connection"), "{report}");
-    assert!(!stderr.contains("panicked"), "{stderr}");
     if timing == Timing::Checked {
         assert!((2.9..9.0).contains(&number(&report["seconds"])), "{report}");
     }
@@ -217,29 +195,28 @@ fn reject_reconnects(address: SocketAddr) {
 }
 
 #[test]
-fn a_run_continues_after_a_restart_of_its_node() {
+fn run_continues_after_node_restart() {
     let builder = NodeBuilder::new();
     let node = builder.start_with(&["--listen", &private_listen()]);
     let address = node.addr.to_string();
-    let run = Run::start(&node, &["--duration", "600s", "--warmup", "0s"]);
+    let run = Bench::start(&node, &["--duration", "600s", "--warmup", "0s"]);
     wait_for_requests(&node, 100.0);
     node.kill();
     let node = builder.start_with(&["--listen", &address]);
     wait_for_requests(&node, 100.0);
-    run.signal(Signal::INT);
-    let (code, report, stderr) = run.end();
-    assert_eq!(code, Some(1), "{stderr}");
+    run.interrupt();
+    let report = run.report(1);
     assert!(number(&report["operations"]) >= 200.0, "{report}");
 }
 
 #[test]
-fn latencies_include_the_time_that_an_operation_waited_for_a_stall() {
+fn latencies_are_corrected_for_coordinated_omission() {
     stall_node_during_run(Timing::Unchecked);
 }
 
 #[test]
 #[ignore = "timing"]
-fn a_run_catches_up_after_a_stall() {
+fn run_catches_up_after_a_stall() {
     stall_node_during_run(Timing::Checked);
 }
 
@@ -247,7 +224,7 @@ fn stall_node_during_run(timing: Timing) {
     let builder = NodeBuilder::new();
     let node = builder.start();
     let duration = if timing == Timing::Checked { "4s" } else { "600s" };
-    let run = Run::start(&node, &["--duration", duration, "--warmup", "0s", "--rate", "500"]);
+    let run = Bench::start(&node, &["--duration", duration, "--warmup", "0s", "--rate", "500"]);
     wait_for_requests(&node, 100.0);
     node.signal(Signal::STOP);
     #[expect(clippy::disallowed_methods, reason = "the length of the stall is what is measured")]
@@ -255,10 +232,9 @@ fn stall_node_during_run(timing: Timing) {
     node.signal(Signal::CONT);
     if timing == Timing::Unchecked {
         wait_for_requests(&node, 500.0);
-        run.signal(Signal::INT);
+        run.interrupt();
     }
-    let (code, report, stderr) = run.end();
-    assert_eq!(code, Some(0), "{stderr}");
+    let report = run.report(0);
     if timing == Timing::Checked {
         assert_eq!((&report["operations"], &report["unstarted"]), (&2_000.into(), &0.into()), "{report}");
     }
@@ -270,14 +246,7 @@ fn stall_node_during_run(timing: Timing) {
 }
 
 #[test]
-fn without_a_node_the_error_names_the_address() {
-    let bench = |arguments: &[&str]| {
-        let run = Command::new(env!("CARGO_BIN_EXE_sloop")).arg("bench").args(arguments).output();
-        let run = run.expect("the binary starts");
-        (run.status.code(), String::from_utf8_lossy(&run.stderr).into_owned())
-    };
-    let (code, stderr) = bench(&["--addr", "127.0.0.1:1"]);
-    assert!(code == Some(1) && stderr.contains("no node responds at 127.0.0.1:1"), "{stderr}");
-    let (code, stderr) = bench(&["--workload", "e"]);
-    assert!(code == Some(2) && stderr.contains("--workload e"), "{stderr}");
+fn errors_name_the_address_or_option() {
+    sloop(&["bench", "--addr", "127.0.0.1:1"]).run().expect_error(1, "no node responds at 127.0.0.1:1");
+    sloop(&["bench", "--workload", "e"]).run().expect_error(2, "--workload e");
 }

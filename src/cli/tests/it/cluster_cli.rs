@@ -1,43 +1,30 @@
-//! `sloop cluster` and `sloop wait` with a node, without one, and with invalid arguments.
+//! Tests of `sloop cluster` and `sloop wait` with a running node, without one, and with invalid arguments.
 
 use std::io::{BufRead, BufReader};
-use std::process::{Command, Output, Stdio};
+use std::process::Stdio;
 
 use rustix::process::{Pid, Signal, kill_process};
-use serde_json::{Value, json};
+use serde_json::json;
 
-use crate::harness::{NodeBuilder, TestNode};
-use crate::machine::{self, private_address};
+use crate::command::{Finished, Run, sloop};
+use crate::harness::NodeBuilder;
+use crate::machine::{self, private_address, temp_dir};
 
-fn sloop(http: &str, arguments: &[&str]) -> Output {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_sloop"));
-    command.args(arguments).env("SLOOP_HTTP_ADDR", http).env_remove("SLOOP_TOKEN").stdin(Stdio::null());
-    command.output().expect("the binary starts")
-}
-
-fn of(node: &TestNode, arguments: &[&str]) -> Output {
-    sloop(&node.http.to_string(), arguments)
-}
-
-fn text(bytes: &[u8]) -> String {
-    String::from_utf8_lossy(bytes).into_owned()
-}
-
-fn done(output: &Output) -> String {
-    assert_eq!(output.status.code(), Some(0), "{}", text(&output.stderr));
-    text(&output.stdout)
+/// Runs a command against an address on which nothing listens.
+fn run_without_node(arguments: &[&str]) -> Finished {
+    sloop(arguments).env("SLOOP_HTTP_ADDR", "127.0.0.1:1").run()
 }
 
 #[test]
-fn a_single_node_shows_itself_and_owns_every_key() {
+fn single_node_reports_status_and_ring() {
     let builder = NodeBuilder::new();
     let node = builder.start_with(&["--cores", "2", "--name", "alder"]);
-    done(&of(&node, &["wait", "--for", "ready"]));
+    node.run(&["wait", "--for", "ready"]).ok();
     // An address can also be a URL, as nodes log it.
-    done(&sloop(&format!("http://{}", node.http), &["wait", "--for", "ready"]));
+    sloop(&["wait", "--for", "ready"]).env("SLOOP_HTTP_ADDR", format!("http://{}", node.http)).run().ok();
     node.put("cart/17", "apples");
 
-    let status = done(&of(&node, &["cluster", "status"]));
+    let status = node.run(&["cluster", "status"]).ok();
     let lines: Vec<&str> = status.lines().collect();
     assert!(
         lines[0].starts_with("cluster ") && lines[0].contains("layout 1: N 3, R 2, W 2, 1024 partitions"),
@@ -48,56 +35,51 @@ fn a_single_node_shows_itself_and_owns_every_key() {
     assert_eq!(cells[..8], ["alder", "up", "member", "yes", "-", "1", "100.0", "%"], "{status}");
     assert!(status.contains("Each key has 1 of 3 replicas. Add 2 more"), "{status}");
 
-    let json: Value = serde_json::from_str(&done(&of(&node, &["cluster", "status", "--json"]))).unwrap();
+    let json = node.run(&["cluster", "status", "--json"]).expect_code(0).json();
     assert_eq!((&json["self"], &json["nodes"][0]["cores"]), (&json!("alder"), &json!(2)));
-    let own = node.get("/admin/node").ok();
-    assert_eq!((&own["name"], &own["cluster"]), (&json!("alder"), &json["cluster"]));
+    let stats = node.get("/admin/node").ok();
+    assert_eq!((&stats["name"], &stats["cluster"]), (&json!("alder"), &json["cluster"]));
 
-    let ring = done(&of(&node, &["cluster", "ring", "cart/17"]));
+    let ring = node.run(&["cluster", "ring", "cart/17"]).ok();
     assert!(ring.contains("\nowner  alder  up  core "), "{ring}");
-    assert_eq!(done(&of(&node, &["cluster", "ring", "--hex", "636172742f3137"])), ring);
-    let json: Value = serde_json::from_str(&done(&of(&node, &["cluster", "ring", "--json", "cart/17"]))).unwrap();
+    assert_eq!(node.run(&["cluster", "ring", "--hex", "636172742f3137"]).ok(), ring);
+    let json = node.run(&["cluster", "ring", "--json", "cart/17"]).expect_code(0).json();
     assert_eq!((&json["key"], &json["replicas"][0]["name"]), (&json!("cart/17"), &json!("alder")));
 
-    let json: Value = serde_json::from_str(&done(&of(&node, &["wait", "--for", "ready", "--json"]))).unwrap();
+    let json = node.run(&["wait", "--for", "ready", "--json"]).expect_code(0).json();
     assert_eq!((&json["for"], &json["met"]), (&json!("ready"), &json!(true)));
 }
 
 #[test]
-fn a_single_node_has_nothing_to_plan_and_refuses_impossible_changes() {
+fn single_node_rejects_impossible_changes() {
     let builder = NodeBuilder::new();
     let node = builder.start_with(&["--cores", "1", "--name", "alder"]);
-    done(&of(&node, &["wait", "--for", "ready"]));
-    assert_eq!(done(&of(&node, &["cluster", "plan"])), "No changes are staged.\n");
-    assert_eq!(done(&of(&node, &["cluster", "transfers"])), "No layout change is in progress.\n");
-    done(&of(&node, &["wait", "--for", "no-transfers"]));
-    done(&of(&node, &["wait", "--for", "converged"]));
+    node.run(&["wait", "--for", "ready"]).ok();
+    assert_eq!(node.run(&["cluster", "plan"]).ok(), "No changes are staged.\n");
+    assert_eq!(node.run(&["cluster", "transfers"]).ok(), "No layout change is in progress.\n");
+    node.run(&["wait", "--for", "no-transfers"]).ok();
+    node.run(&["wait", "--for", "converged"]).ok();
 
-    let refused = of(&node, &["cluster", "leave", "alder"]);
-    let stderr = text(&refused.stderr);
-    assert_eq!(refused.status.code(), Some(2), "nobody can confirm the change: {stderr}");
-    assert!(stderr.contains("1024 of 1024 partitions") && stderr.contains("add --yes"), "{stderr}");
-    for (arguments, why) in [
+    // There is no terminal on which to confirm the change.
+    node.run(&["cluster", "leave", "alder"]).expect_error(2, "1024 of 1024 partitions").expect_error(2, "add --yes");
+    for (arguments, message) in [
         (&["cluster", "leave", "birch"][..], "there is no node \"birch\""),
         (&["cluster", "weight", "birch", "2"], "there is no node \"birch\""),
         (&["cluster", "remove", "alder", "--yes"], "cluster leave alder"),
         (&["cluster", "commit", "--yes"], "nothing is staged"),
     ] {
-        let output = of(&node, arguments);
-        let stderr = text(&output.stderr);
-        assert!(output.status.code() == Some(1) && stderr.contains(why), "{arguments:?}: {stderr}");
+        node.run(arguments).expect_error(1, message);
     }
 
-    let staged = done(&of(&node, &["cluster", "weight", "alder", "2"]));
+    let staged = node.run(&["cluster", "weight", "alder", "2"]).ok();
     assert!(staged.contains("alder gets weight 2 instead of 1"), "{staged}");
-    let json: Value = serde_json::from_str(&done(&of(&node, &["cluster", "plan", "--json"]))).unwrap();
+    let json = node.run(&["cluster", "plan", "--json"]).expect_code(0).json();
     assert_eq!((&json["staged"][0]["change"], &json["nodes"][0]["gains"]), (&json!("weight"), &json!(0)));
-    assert_eq!(done(&of(&node, &["cluster", "clear"])), "No changes are staged.\n");
+    assert_eq!(node.run(&["cluster", "clear"]).ok(), "No changes are staged.\n");
 }
 
 #[test]
-fn errors_say_what_to_do_when_a_node_is_down_or_wants_a_token() {
-    let nobody = "127.0.0.1:1";
+fn errors_explain_unreachable_node_and_missing_token() {
     for arguments in [
         &["cluster", "status"][..],
         &["cluster", "ring", "k"],
@@ -107,51 +89,44 @@ fn errors_say_what_to_do_when_a_node_is_down_or_wants_a_token() {
         &["cluster", "commit", "--yes"],
         &["cluster", "weight", "alder", "2"],
     ] {
-        let output = sloop(nobody, arguments);
-        let stderr = text(&output.stderr);
-        assert_eq!((output.status.code(), &*output.stdout), (Some(1), &b""[..]), "{stderr}");
-        assert!(stderr.contains("no response from http://127.0.0.1:1") && stderr.contains("--http"), "{stderr}");
+        let output = run_without_node(arguments).expect_error(1, "no response from http://127.0.0.1:1");
+        assert_eq!(output.expect_error(1, "--http").stdout, "");
     }
-    let output = sloop(nobody, &["wait", "--for", "ready", "--timeout", "50ms", "--json"]);
-    assert_eq!(output.status.code(), Some(1));
-    let json: Value = serde_json::from_slice(&output.stdout).unwrap();
+    let output = run_without_node(&["wait", "--for", "ready", "--timeout", "50ms", "--json"]);
+    let json = output.expect_error(1, "not ready within 50ms").json();
     assert_eq!(json["met"], json!(false));
     assert!(json["reason"].as_str().unwrap().contains("no response"), "{json}");
-    assert!(text(&output.stderr).contains("not ready within 50ms"), "{}", text(&output.stderr));
 
     let builder = NodeBuilder::new();
     let node = builder.start_with(&["--cores", "1", "--token", "secret"]);
     for arguments in [&["cluster", "status"][..], &["cluster", "ring", "k"], &["wait", "--for", "ready"]] {
-        let output = of(&node, arguments);
-        let stderr = text(&output.stderr);
-        assert!(output.status.code() == Some(1) && stderr.contains("401"), "{arguments:?}: {stderr}");
-        done(&of(&node, &[arguments, &["--token", "secret"]].concat()));
+        node.run(arguments).expect_error(1, "401");
+        node.command(arguments).args(["--token", "secret"]).run().ok();
     }
 }
 
 #[test]
-fn a_node_that_waits_for_its_cluster_says_so_and_can_be_stopped() {
+fn joining_node_logs_progress_and_can_stop() {
     machine::reserve();
     let own = private_address().to_string();
-    for (listen, join, word) in
+    for (listen, join, message) in
         [("127.0.0.1:0", "127.0.0.1:1", "waiting for "), (&own, &own, "join has only this node")]
     {
-        let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder for the node");
-        let mut command = Command::new(env!("CARGO_BIN_EXE_sloop"));
-        command.args(["serve", "--cores", "1", "--no-pin", "--memory", "96MiB", "--http", "127.0.0.1:0"]);
-        command.args(["--listen", listen, "--join", join, "--data-dir"]).arg(folder.path());
-        let mut child = command.stdin(Stdio::null()).stderr(Stdio::piped()).spawn().expect("the binary starts");
+        let dir = temp_dir();
+        let mut command = sloop(&["serve", "--cores", "1", "--no-pin", "--memory", "96MiB", "--http", "127.0.0.1:0"]);
+        command.args(["--listen", listen, "--join", join, "--data-dir"]).arg(dir.path());
+        let mut child = command.stderr(Stdio::piped()).spawn().unwrap();
         let mut lines = BufReader::new(child.stderr.take().expect("piped")).lines();
-        let found = lines.find(|line| line.as_ref().is_ok_and(|line| line.contains(word)));
-        assert!(found.is_some(), "{word}");
+        let found = lines.find(|line| line.as_ref().is_ok_and(|line| line.contains(message)));
+        assert!(found.is_some(), "{message}");
         kill_process(Pid::from_child(&child), Signal::TERM).unwrap();
-        assert!(child.wait().unwrap().success(), "a stop by a signal is no failure");
+        assert!(child.wait().unwrap().success(), "SIGTERM is a clean shutdown");
     }
 }
 
 #[test]
 fn invalid_arguments_are_explained() {
-    for (arguments, why) in [
+    for (arguments, message) in [
         (&["cluster"][..], "status"),
         (&["cluster", "stats"], "stats"),
         (&["cluster", "status", "n1"], "n1"),
@@ -169,8 +144,6 @@ fn invalid_arguments_are_explained() {
         (&["cluster", "status", "--http", "node-a"], "HOST:PORT, such as"),
         (&["serve", "--join", ""], "leave it out to found a cluster"),
     ] {
-        let output = sloop("127.0.0.1:1", arguments);
-        let stderr = text(&output.stderr);
-        assert!(output.status.code() == Some(2) && stderr.contains(why), "{arguments:?}: {stderr}");
+        run_without_node(arguments).expect_error(2, message);
     }
 }

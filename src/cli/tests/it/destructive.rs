@@ -1,4 +1,4 @@
-//! Commands that delete or overwrite data do exactly what they say, whatever their arguments and input files.
+//! Checks that commands which delete or overwrite data affect only what they should, even with hostile input.
 
 use std::fs::{self, File};
 use std::os::unix::fs::symlink;
@@ -9,21 +9,22 @@ use serde_json::json;
 use sha2::{Digest, Sha256};
 use tempfile::TempDir;
 
+use crate::command::Run;
 use crate::harness::{NodeBuilder, SLOOP, TestNode};
 
-const HEAD: &str = "{\"sloop\":\"dump\",\"format\":1}\n";
+const DUMP_HEADER: &str = "{\"sloop\":\"dump\",\"format\":1}\n";
 
 /// A node with three keys, and a working directory for commands.
 struct Shell {
     node: TestNode,
     dir: TempDir,
-    _home: NodeBuilder,
+    _builder: NodeBuilder,
 }
 
 impl Shell {
     fn start() -> Shell {
         let builder = NodeBuilder::new();
-        let shell = Shell { node: builder.start(), dir: tempfile::tempdir().unwrap(), _home: builder };
+        let shell = Shell { node: builder.start(), dir: tempfile::tempdir().unwrap(), _builder: builder };
         shell.put_all("saved");
         shell
     }
@@ -34,7 +35,7 @@ impl Shell {
         }
     }
 
-    /// The values of the three keys.
+    /// Returns the values of the three keys.
     fn values(&self) -> [String; 3] {
         ["cart:1", "cart:2", "user:1"].map(|key| self.node.values(key).join(","))
     }
@@ -43,10 +44,9 @@ impl Shell {
     fn run(&self, code: i32, arguments: &[&str]) -> String {
         let mut command = Command::new("timeout");
         command.args(["30", SLOOP]).args(arguments).current_dir(&self.dir).stdin(Stdio::null());
-        let output = command.env("SLOOP_ADDR", self.node.addr.to_string()).env_remove("SLOOP_TOKEN").output().unwrap();
-        let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
-        assert_eq!(output.status.code(), Some(code), "{arguments:?}: {text}");
-        text
+        let output =
+            command.env("SLOOP_ADDR", self.node.addr.to_string()).env_remove("SLOOP_TOKEN").run().expect_code(code);
+        output.stdout + &output.stderr
     }
 
     /// Writes a backup whose manifest lists one file, with the size and the checksum of `content`.
@@ -60,11 +60,11 @@ impl Shell {
 }
 
 fn dump_of(key: &str) -> String {
-    format!("{HEAD}{}\n{{\"keys\":1}}\n", json!({"key": key, "siblings": [{"value": "planted"}]}))
+    format!("{DUMP_HEADER}{}\n{{\"keys\":1}}\n", json!({"key": key, "siblings": [{"value": "planted"}]}))
 }
 
 #[test]
-fn empty_arguments_change_nothing_and_deleting_everything_takes_all() {
+fn deleting_everything_requires_explicit_all() {
     let shell = Shell::start();
     shell.run(0, &["backup", "create", "backup"]);
     shell.run(0, &["dump", "--file", "dump"]);
@@ -92,7 +92,7 @@ fn empty_arguments_change_nothing_and_deleting_everything_takes_all() {
 }
 
 #[test]
-fn a_prefix_limits_backup_restore_and_load() {
+fn prefix_limits_backup_restore_and_load() {
     let shell = Shell::start();
     shell.run(0, &["backup", "create", "all"]);
     shell.run(0, &["dump", "--file", "dump"]);
@@ -113,10 +113,12 @@ fn a_prefix_limits_backup_restore_and_load() {
 }
 
 #[test]
-fn restoring_an_expired_value_leaves_its_key_absent() {
+fn restoring_expired_value_leaves_key_absent() {
     let shell = Shell::start();
-    let dump =
-        format!("{HEAD}{}\n{{\"keys\":1}}\n", r#"{"key":"cart:1","siblings":[{"value":"v","expiresAtMillis":7}]}"#);
+    let dump = format!(
+        "{DUMP_HEADER}{}\n{{\"keys\":1}}\n",
+        r#"{"key":"cart:1","siblings":[{"value":"v","expiresAtMillis":7}]}"#
+    );
     shell.forge_backup("backup", "0-00000.jsonl", &dump);
     fs::write(shell.dir.path().join("backup/0-00000.jsonl"), dump).unwrap();
 
@@ -127,7 +129,7 @@ fn restoring_an_expired_value_leaves_its_key_absent() {
 }
 
 #[test]
-fn a_new_file_system_counts_as_an_empty_directory() {
+fn new_file_system_counts_as_empty() {
     let shell = Shell::start();
     fs::create_dir_all(shell.dir.path().join("volume/lost+found")).unwrap();
     shell.run(0, &["backup", "create", "volume"]);
@@ -136,7 +138,7 @@ fn a_new_file_system_counts_as_an_empty_directory() {
 }
 
 #[test]
-fn load_reports_data_after_the_end_of_a_dump() {
+fn load_reports_trailing_data() {
     let shell = Shell::start();
     fs::write(shell.dir.path().join("two"), dump_of("a") + &dump_of("b")).unwrap();
     let output = shell.run(1, &["load", "--file", "two"]);
@@ -144,9 +146,10 @@ fn load_reports_data_after_the_end_of_a_dump() {
 }
 
 #[test]
-fn a_backup_is_read_only_from_regular_files_in_its_directory() {
+fn restore_reads_only_regular_files_in_backup() {
     const NAME: &str = "0-00000.jsonl";
-    let (shell, dump) = (Shell::start(), dump_of("cart:1"));
+    let shell = Shell::start();
+    let dump = dump_of("cart:1");
     let path = |name: &str| shell.dir.path().join(name);
     let outside = path("outside.jsonl");
     fs::write(&outside, &dump).unwrap();
@@ -159,9 +162,9 @@ fn a_backup_is_read_only_from_regular_files_in_its_directory() {
     mkfifoat(CWD, path("fifo").join(NAME), Mode::RUSR | Mode::WUSR).unwrap();
     shell.forge_backup("sparse", NAME, &dump);
     File::create(path("sparse").join(NAME)).unwrap().set_len(1 << 40).unwrap();
-    let broken = dump.replace("{\"keys\":1}", "garbage");
-    shell.forge_backup("broken", NAME, &broken);
-    fs::write(path("broken").join(NAME), broken).unwrap();
+    let malformed = dump.replace("{\"keys\":1}", "garbage");
+    shell.forge_backup("broken", NAME, &malformed);
+    fs::write(path("broken").join(NAME), malformed).unwrap();
     fs::create_dir(path("endless")).unwrap();
     symlink("/dev/zero", path("endless/manifest.json")).unwrap();
 

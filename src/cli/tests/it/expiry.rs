@@ -1,21 +1,9 @@
-//! How HTTP and the command line set, keep and show the expiry of a value.
-
-use std::process::{Command, Output};
+//! Tests how the HTTP API and the command line set, preserve and display a value's expiry.
 
 use serde_json::{Value, json};
 
-use crate::harness::{NodeBuilder, SLOOP, TestNode, eventually};
-
-fn sloop(node: &TestNode, arguments: &[&str]) -> Output {
-    Command::new(SLOOP).args(arguments).env("SLOOP_ADDR", node.addr.to_string()).output().unwrap()
-}
-
-/// Runs a command that must succeed, and returns its output.
-fn stdout(node: &TestNode, arguments: &[&str]) -> String {
-    let output = sloop(node, arguments);
-    assert!(output.status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
-    String::from_utf8(output.stdout).unwrap()
-}
+use crate::command::{Run, sloop};
+use crate::harness::{NodeBuilder, TestNode, eventually};
 
 fn expires_at(node: &TestNode) -> Value {
     node.get("/kv/k").ok()["siblings"][0]["expiresAtMillis"].clone()
@@ -27,10 +15,10 @@ fn ambiguous_durations_are_rejected_on_every_interface() {
     let node = builder.start();
     for text in ["30M", "30", "1 5s", "1m 1m", "18446744073709551615s 1000000000ns"] {
         assert_eq!(node.request("PUT", "/kv/k", &[("X-Sloop-Ttl", text)], b"v").status, 400, "{text}");
-        let setting = Command::new(SLOOP).args(["config", "show"]).env("SLOOP_TOMBSTONE_GRACE", text).output().unwrap();
-        for output in [sloop(&node, &["put", "k", "v", "--ttl", text]), setting] {
-            let stderr = String::from_utf8_lossy(&output.stderr);
-            assert!(!output.status.success() && stderr.contains("not a time"), "{text}: {stderr}");
+        let setting = sloop(&["config", "show"]).env("SLOOP_TOMBSTONE_GRACE", text).run();
+        for output in [node.run(&["put", "k", "v", "--ttl", text]), setting] {
+            let stderr = output.error();
+            assert!(stderr.contains("not a time"), "{text}: {stderr}");
         }
     }
     let ttl = ("X-Sloop-Ttl", "30m");
@@ -44,7 +32,7 @@ fn ambiguous_durations_are_rejected_on_every_interface() {
 }
 
 #[test]
-fn an_http_client_can_carry_the_expiry_from_a_read_to_a_write() {
+fn http_client_can_preserve_expiry() {
     let builder = NodeBuilder::new();
     let node = builder.start();
     let first = node.request("PUT", "/kv/k", &[("X-Sloop-Ttl", "1h")], b"one").ok();
@@ -54,18 +42,18 @@ fn an_http_client_can_carry_the_expiry_from_a_read_to_a_write() {
 }
 
 #[test]
-fn put_with_a_context_keeps_the_expiry() {
+fn put_with_context_preserves_expiry() {
     let builder = NodeBuilder::new();
     let node = builder.start();
-    stdout(&node, &["put", "k", "one", "--ttl", "2h"]);
+    node.run(&["put", "k", "one", "--ttl", "2h"]).ok();
     let later = expires_at(&node);
-    stdout(&node, &["put", "k", "two", "--ttl", "1h", "--context", "none"]);
-    let context = || stdout(&node, &["get", "k", "--context"]);
+    node.run(&["put", "k", "two", "--ttl", "1h", "--context", "none"]).ok();
+    let context = || node.run(&["get", "k", "--context"]).ok();
     for option in ["--context", "--if-unchanged"] {
-        stdout(&node, &["put", "k", "merged", option, &context()]);
+        node.run(&["put", "k", "merged", option, &context()]).ok();
         assert_eq!((node.values("k"), expires_at(&node)), (vec!["merged".to_owned()], later.clone()), "{option}");
     }
-    stdout(&node, &["put", "k", "lasting", "--context", &context(), "--ttl", "never"]);
+    node.run(&["put", "k", "lasting", "--context", &context(), "--ttl", "never"]).ok();
     assert_eq!(expires_at(&node), Value::Null);
 }
 
@@ -73,14 +61,14 @@ fn put_with_a_context_keeps_the_expiry() {
 fn expired_values_are_shown_as_expired() {
     let builder = NodeBuilder::new();
     let node = builder.start();
-    stdout(&node, &["put", "brief", "v", "--ttl", "1s"]);
-    stdout(&node, &["put", "lasting", "v", "--ttl", "1h"]);
+    node.run(&["put", "brief", "v", "--ttl", "1s"]).ok();
+    node.run(&["put", "lasting", "v", "--ttl", "1h"]).ok();
     eventually("the value expires", || node.values("brief").is_empty());
     for (key, is_expired, word) in [("brief", true, "\texpired "), ("lasting", false, "\texpires ")] {
         assert_eq!(node.local_versions(key)[0]["expired"], json!(is_expired));
         assert_eq!(node.get(&format!("/admin/copies/{key}")).ok()["versions"][0]["expired"], json!(is_expired));
         eventually(&format!("`sloop siblings {key}` says {word:?}"), || {
-            stdout(&node, &["siblings", key]).contains(word)
+            node.run(&["siblings", key]).ok().contains(word)
         });
     }
 }

@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use sloop_protocol::causality::{Context, ContextKey};
 use sloop_wire::types::{ActorId, Dot, Key};
 
+use crate::command::Finished;
 use crate::harness::{MERKLE_TREE, NodeBuilder, Reply, base64, exchange};
 
 /// Asserts that a response has this status, and an error message that contains `text`.
@@ -21,8 +22,8 @@ pub(crate) fn assert_error(reply: &Reply, status: u16, text: &str) {
 
 #[test]
 fn node_applies_its_name_token_and_clock() {
-    let home = NodeBuilder::new();
-    let node = home.start_with(&["--cores", "2", "--name", "node-a", "--token", "secret"]);
+    let builder = NodeBuilder::new();
+    let node = builder.start_with(&["--cores", "2", "--name", "node-a", "--token", "secret"]);
     assert_eq!(node.get("/health/ready").ok()["status"], "ok");
     assert_error(&node.get("/kv/k"), 401, "token");
 
@@ -40,8 +41,8 @@ fn values_are_limited_to_10_mib() {
     let raw = [("Content-Type", "application/octet-stream")];
     let largest = vec![b'x'; 10 << 20];
     node.request("PUT", "/kv/large", &raw, &largest).ok();
-    let back = node.request("GET", "/kv/large", &[("Accept", "application/octet-stream")], b"");
-    assert!(back.status == 200 && back.body == largest, "{} with {} bytes", back.status, back.body.len());
+    let read = node.request("GET", "/kv/large", &[("Accept", "application/octet-stream")], b"");
+    assert!(read.status == 200 && read.body == largest, "{} with {} bytes", read.status, read.body.len());
     let in_json = json!({"valueBase64": base64(&"x".repeat(10 << 20))}).to_string();
     node.request("PUT", "/kv/large", &[], in_json.as_bytes()).ok();
 
@@ -105,8 +106,7 @@ fn promtool_accepts_the_metrics() {
     let tool = Command::new("promtool").args(["check", "metrics"]).stdin(Stdio::piped()).stderr(Stdio::piped()).spawn();
     let mut tool = tool.expect("promtool is installed (Debian: prometheus)");
     tool.stdin.take().unwrap().write_all(&node.get("/metrics").body).unwrap();
-    let output = tool.wait_with_output().unwrap();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    Finished::wait(tool).ok();
 }
 
 #[test]
@@ -128,10 +128,9 @@ fn merkle_snapshots_show_which_leaves_differ() {
     node.put("key-7", "y");
     let after = node.get(MERKLE_TREE).ok();
     let digests = |tree: &Value| tree["digests"].as_array().unwrap().clone();
-    let differing = digests(&before).iter().zip(&digests(&after)).filter(|(one, other)| one != other).count();
+    let differing = digests(&before).iter().zip(&digests(&after)).filter(|(a, b)| a != b).count();
     assert_eq!(differing, 1);
-    let token =
-        digests(&after).iter().zip(&digests(&before)).find(|(one, other)| one != other).unwrap().0["token"].clone();
+    let token = digests(&after).iter().zip(&digests(&before)).find(|(a, b)| a != b).unwrap().0["token"].clone();
     let rest = node.get(&format!("{MERKLE_TREE}?startToken={token}&endToken=9223372036854775807&leafCount=16")).ok();
     assert_eq!(rest["leafCount"], 16);
     assert!(digests(&rest).iter().all(|leaf| leaf["token"].as_i64() >= token.as_i64()));

@@ -14,7 +14,8 @@ fn reads_are_revalidated_with_their_etag() {
     let node = builder.start();
     assert_eq!(get(&node, &[("If-None-Match", "*")]).status, 404);
     let written = node.request("PUT", "/kv/k", &[], b"one");
-    let (json, raw) = (get(&node, &[]), get(&node, &[RAW]));
+    let json = get(&node, &[]);
+    let raw = get(&node, &[RAW]);
     let tag = &json.headers["etag"];
     assert_eq!(&written.headers["etag"], tag);
     assert_ne!(&raw.headers["etag"], tag, "each representation has its own tag");
@@ -44,7 +45,7 @@ fn reads_are_revalidated_with_their_etag() {
 }
 
 #[test]
-fn no_response_can_be_served_stale_from_a_cache() {
+fn cache_headers_prevent_stale_responses() {
     let builder = NodeBuilder::new();
     let node = builder.start();
     node.put("k", "one");
@@ -56,15 +57,15 @@ fn no_response_can_be_served_stale_from_a_cache() {
 }
 
 #[test]
-fn any_etag_of_a_key_is_a_precondition_for_a_write() {
+fn any_etag_works_as_write_precondition() {
     let builder = NodeBuilder::new();
     let node = builder.start();
     let put = |tag: &str| node.request("PUT", "/kv/k", &[("If-Match", tag)], b"new");
-    let of_other_key = node.request("PUT", "/kv/other", &[], b"one").headers["etag"].clone();
+    let other_tag = node.request("PUT", "/kv/other", &[], b"one").headers["etag"].clone();
     node.put("k", "one");
     for headers in [&[][..], &[RAW]] {
         let tag = get(&node, headers).headers["etag"].clone();
-        for wrong in [&format!("W/{tag}"), &of_other_key, "\"not base64\"", "\"AAAA\"", "\"\""] {
+        for wrong in [&format!("W/{tag}"), &other_tag, "\"not base64\"", "\"AAAA\"", "\"\""] {
             assert_eq!(put(wrong).status, 412, "{wrong}");
         }
         let written = put(&tag);
@@ -74,7 +75,7 @@ fn any_etag_of_a_key_is_a_precondition_for_a_write() {
 }
 
 #[test]
-fn the_etag_changes_when_a_sibling_expires() {
+fn etag_changes_when_sibling_expires() {
     let builder = NodeBuilder::new();
     let node = builder.start();
     node.put("k", "lasting");
@@ -82,6 +83,6 @@ fn the_etag_changes_when_a_sibling_expires() {
     let cached = get(&node, &[RAW]);
     eventually("the sibling expires", || node.values("k") == ["lasting"]);
     let revalidated = get(&node, &[RAW, ("If-None-Match", &cached.headers["etag"])]);
-    let shown = if revalidated.status == 304 { cached.body } else { revalidated.body };
-    assert_eq!(shown, b"lasting");
+    let body = if revalidated.status == 304 { cached.body } else { revalidated.body };
+    assert_eq!(body, b"lasting");
 }

@@ -1,12 +1,12 @@
-//! HTTP requests in the ways of browsers, curl, load balancers and the standard libraries of other languages.
+//! Tests the HTTP behavior that browsers, curl, load balancers and standard libraries depend on.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream};
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 use serde_json::json;
 
+use crate::command::{Run, sloop};
 use crate::harness::{NodeBuilder, TestNode, eventually, exchange, request, unbase64};
 use crate::http::assert_error;
 use crate::machine::{private_address, private_listen, require_descriptors};
@@ -14,30 +14,30 @@ use crate::timing::Timing;
 
 const RAW: (&str, &str) = ("Content-Type", "application/octet-stream");
 
-/// Limit for a response in timing tests. One that waited for the end of another connection would take 30 s.
-const SOON: Duration = Duration::from_secs(10);
+/// Latency limit in timing tests. A response that waited for another connection to time out would take 30 s.
+const RESPONSE_LIMIT: Duration = Duration::from_secs(10);
 
-fn connect(to: SocketAddr, timing: Timing) -> TcpStream {
-    let socket = TcpStream::connect(to).unwrap();
-    socket.set_read_timeout(Some(timing.timeout(SOON))).unwrap();
+fn connect(address: SocketAddr, timing: Timing) -> TcpStream {
+    let socket = TcpStream::connect(address).unwrap();
+    socket.set_read_timeout(Some(timing.timeout(RESPONSE_LIMIT))).unwrap();
     socket
 }
 
-/// The status line of the response to a request on a new connection.
-fn status_of(to: SocketAddr, request: &str, timing: Timing) -> String {
-    let mut socket = connect(to, timing);
+/// Sends a request on a new connection, and returns the start of the response's status line.
+fn status_of(address: SocketAddr, request: &str, timing: Timing) -> String {
+    let mut socket = connect(address, timing);
     socket.write_all(request.as_bytes()).unwrap();
     status(&mut socket)
 }
 
-/// The status line of the next response on a connection.
+/// Reads the start of the next status line from a connection.
 fn status(socket: &mut TcpStream) -> String {
     let mut line = vec![0; 12];
     socket.read_exact(&mut line).expect("a response");
     String::from_utf8(line).unwrap()
 }
 
-/// The value of the key `k`.
+/// Returns the value of the key `k`.
 fn value(node: &TestNode) -> Vec<u8> {
     let reply = node.request("GET", "/kv/k", &[("Accept", "application/octet-stream")], b"");
     assert_eq!(reply.status, 200, "{reply:?}");
@@ -45,7 +45,7 @@ fn value(node: &TestNode) -> Vec<u8> {
 }
 
 #[test]
-fn a_condition_that_is_not_supported_is_refused_and_changes_nothing() {
+fn unsupported_precondition_is_rejected() {
     let builder = NodeBuilder::new();
     let node = builder.start();
     node.put("k", "kept");
@@ -58,15 +58,15 @@ fn a_condition_that_is_not_supported_is_refused_and_changes_nothing() {
     for condition in conditions {
         for (method, path) in [("PUT", "/kv/k"), ("DELETE", "/kv/k"), ("POST", "/admin/cluster/clear")] {
             let body: &[u8] = if method == "PUT" { b"new" } else { b"" };
-            let refused = node.request(method, path, &[RAW, condition], body);
-            assert_error(&refused, 400, &condition.0.to_lowercase());
+            let rejected = node.request(method, path, &[RAW, condition], body);
+            assert_error(&rejected, 400, &condition.0.to_lowercase());
         }
     }
     assert_eq!(value(&node), b"kept");
 }
 
 #[test]
-fn a_conditional_write_succeeds_only_if_the_key_is_unchanged() {
+fn conditional_write_requires_unchanged_key() {
     let builder = NodeBuilder::new();
     let node = builder.start();
     let write = |method, condition: (&str, &str), value: &[u8]| node.request(method, "/kv/k", &[RAW, condition], value);
@@ -76,45 +76,46 @@ fn a_conditional_write_succeeds_only_if_the_key_is_unchanged() {
     assert_error(&write("PUT", ("If-None-Match", "*"), b"2"), 412, "the key has a value");
     let seen = context();
     assert_eq!(write("PUT", ("If-Match", &seen), b"2").status, 200);
-    let refused = write("PUT", ("If-Match", &seen), b"3");
-    assert_error(&refused, 412, "has changed");
-    assert_eq!(format!("\"{}\"", refused.headers["x-sloop-context"]), context());
+    let rejected = write("PUT", ("If-Match", &seen), b"3");
+    assert_error(&rejected, 412, "has changed");
+    assert_eq!(format!("\"{}\"", rejected.headers["x-sloop-context"]), context());
     assert_error(&write("DELETE", ("If-Match", &seen), b""), 412, "has changed");
     assert_eq!(value(&node), b"2");
     assert_eq!(write("DELETE", ("If-Match", &context()), b"").status, 200);
 }
 
 #[test]
-fn requests_from_web_pages_of_other_origins_are_refused() {
+fn cross_origin_requests_are_rejected() {
     let builder = NodeBuilder::new();
     let node = builder.start_with(&["--cores", "1", "--name", "n1.example.com"]);
     let port = node.http.port();
-    let order = |headers: &str| {
+    let admin_request = |headers: &str| {
         let path = "/admin/cluster/clear";
         exchange(node.http, format!("POST {path} HTTP/1.1\r\nConnection: close\r\n{headers}\r\n").as_bytes())
     };
     for origin in ["http://attacker.example", "https://127.0.0.1:1", "null"] {
-        let refused = order(&format!("Host: 127.0.0.1:{port}\r\nOrigin: {origin}\r\n"));
-        assert_error(&refused, 403, origin);
+        let rejected = admin_request(&format!("Host: 127.0.0.1:{port}\r\nOrigin: {origin}\r\n"));
+        assert_error(&rejected, 403, origin);
     }
     // DNS rebinding: the attacker's name has the address of this node, so page and node have the same origin.
     let rebound = format!("attacker.example:{port}");
-    assert_error(&order(&format!("Host: {rebound}\r\nOrigin: http://{rebound}\r\n")), 403, "attacker.example");
+    assert_error(&admin_request(&format!("Host: {rebound}\r\nOrigin: http://{rebound}\r\n")), 403, "attacker.example");
     // The dashboard behind a proxy that replaces `Host`, and an attacker's page behind the same proxy.
-    let proxied = |origin| order(&format!("Host: 127.0.0.1:{port}\r\nOrigin: {origin}\r\nX-Requested-With: sloop\r\n"));
+    let proxied =
+        |origin| admin_request(&format!("Host: 127.0.0.1:{port}\r\nOrigin: {origin}\r\nX-Requested-With: sloop\r\n"));
     assert_eq!(proxied("http://10.0.0.9:8080").status, 200);
     assert_error(&proxied("http://attacker.example:8080"), 403, "attacker.example");
     assert_error(&proxied("null"), 403, "null");
     for host in ["localhost", "127.0.0.1", "[::1]", "N1.example.com", "sloop", "sloop-0.sloop.svc.cluster.local"] {
         let own = format!("{host}:{port}");
-        assert_eq!(order(&format!("Host: {own}\r\nOrigin: http://{own}\r\n")).status, 200, "{host}");
-        assert_eq!(order(&format!("Host: {own}\r\n")).status, 200, "{host}");
+        assert_eq!(admin_request(&format!("Host: {own}\r\nOrigin: http://{own}\r\n")).status, 200, "{host}");
+        assert_eq!(admin_request(&format!("Host: {own}\r\n")).status, 200, "{host}");
     }
     assert_eq!(exchange(node.http, b"GET /health/live HTTP/1.1\r\nHost: a.b\r\nConnection: close\r\n\r\n").status, 200);
 }
 
 #[test]
-fn idle_connections_block_neither_health_checks_nor_requests() {
+fn idle_connections_do_not_block_requests() {
     request_beside_idle_connections(Timing::Unchecked);
 }
 
@@ -122,7 +123,7 @@ fn request_beside_idle_connections(timing: Timing) {
     require_descriptors(900);
     let builder = NodeBuilder::new();
     let node = builder.start();
-    let silent: Vec<TcpStream> = (0..300).map(|_| connect(node.http, timing)).collect();
+    let unused: Vec<TcpStream> = (0..300).map(|_| connect(node.http, timing)).collect();
     let used = (0..600).map(|_| {
         let mut socket = connect(node.http, timing);
         socket.write_all(b"GET /admin/info HTTP/1.1\r\nHost: a\r\n\r\n").unwrap();
@@ -133,12 +134,12 @@ fn request_beside_idle_connections(timing: Timing) {
     assert_eq!(status_of(node.http, "GET /health/live HTTP/1.1\r\nHost: a\r\n\r\n", timing), "HTTP/1.1 200");
     let put = "PUT /kv/k HTTP/1.1\r\nHost: a\r\nContent-Length: 5\r\n\r\nhello";
     assert_eq!(status_of(node.http, put, timing), "HTTP/1.1 200");
-    drop((silent, used));
+    drop((unused, used));
 }
 
-/// There are more clients than the node serves at the same time, so some wait.
+/// The clients outnumber the node's concurrency limit, so some of them are queued.
 #[test]
-fn a_thousand_clients_are_served_at_once() {
+fn thousand_concurrent_clients_are_served() {
     serve_a_thousand_clients(Timing::Unchecked);
 }
 
@@ -148,14 +149,16 @@ fn serve_a_thousand_clients(timing: Timing) {
     let node = builder.start();
     let mut clients: Vec<TcpStream> = (0..1_000).map(|_| connect(node.http, timing)).collect();
     let put = b"PUT /kv/k HTTP/1.1\r\nHost: a\r\nConnection: close\r\nContent-Length: 5\r\n\r\nhello";
-    clients.iter_mut().for_each(|client| client.write_all(put).unwrap());
+    for client in &mut clients {
+        client.write_all(put).unwrap();
+    }
     for client in &mut clients {
         assert_eq!(status(client), "HTTP/1.1 200");
     }
 }
 
 #[test]
-fn a_health_check_succeeds_while_all_connections_are_busy() {
+fn health_check_succeeds_at_connection_limit() {
     check_health_while_busy(Timing::Unchecked);
 }
 
@@ -163,14 +166,15 @@ fn check_health_while_busy(timing: Timing) {
     require_descriptors(520);
     let builder = NodeBuilder::new();
     let node = builder.start();
-    let uploads: Vec<TcpStream> = (0..520).map(|_| stalled(node.http, "Content-Length: 9", b"", timing)).collect();
+    let uploads: Vec<TcpStream> =
+        (0..520).map(|_| stalled_upload(node.http, "Content-Length: 9", b"", timing)).collect();
     assert_eq!(status_of(node.http, "GET /health/ready HTTP/1.1\r\nHost: a\r\n\r\n", timing), "HTTP/1.1 200");
     drop(uploads);
 }
 
-/// An upload that stalls after these bytes.
-fn stalled(to: SocketAddr, length: &str, sent: &[u8], timing: Timing) -> TcpStream {
-    let mut socket = connect(to, timing);
+/// Starts an upload that stalls after the bytes in `sent`.
+fn stalled_upload(address: SocketAddr, length: &str, sent: &[u8], timing: Timing) -> TcpStream {
+    let mut socket = connect(address, timing);
     let head = format!("PUT /kv/stalled HTTP/1.1\r\nHost: a\r\nContent-Type: {}\r\n{length}\r\n\r\n", RAW.1);
     socket.write_all(&[head.as_bytes(), sent].concat()).unwrap();
     socket
@@ -185,19 +189,19 @@ fn upload_beside_stalled_uploads(timing: Timing) {
     let builder = NodeBuilder::new();
     let node = builder.start();
     let chunked = "Transfer-Encoding: chunked";
-    let piece = [b"8000\r\n".as_slice(), &[7; 0x8000], b"\r\n"].concat();
+    let chunk = [b"8000\r\n".as_slice(), &[7; 0x8000], b"\r\n"].concat();
     for (length, sent) in
-        [(chunked, b"5\r\nhello\r\n".as_slice()), (chunked, &piece), ("Content-Length: 9999999", &piece)]
+        [(chunked, b"5\r\nhello\r\n".as_slice()), (chunked, &chunk), ("Content-Length: 9999999", &chunk)]
     {
-        let uploads: Vec<TcpStream> = (0..10).map(|_| stalled(node.http, length, sent, timing)).collect();
-        let mut other = stalled(node.http, chunked, &[&piece, b"0\r\n\r\n".as_slice()].concat(), timing);
+        let uploads: Vec<TcpStream> = (0..10).map(|_| stalled_upload(node.http, length, sent, timing)).collect();
+        let mut other = stalled_upload(node.http, chunked, &[&chunk, b"0\r\n\r\n".as_slice()].concat(), timing);
         assert_eq!(status(&mut other), "HTTP/1.1 200", "{length}, {} bytes sent", sent.len());
         drop(uploads);
     }
 }
 
 #[test]
-fn a_client_that_has_closed_its_sending_side_gets_a_response() {
+fn half_closed_connection_gets_a_response() {
     request_and_half_close(Timing::Unchecked);
 }
 
@@ -215,13 +219,13 @@ fn request_and_half_close(timing: Timing) {
 }
 
 #[test]
-fn an_idle_connection_lasts_as_long_as_the_setting_says() {
+fn idle_timeout_follows_the_setting() {
     wait_for_idle_timeout(Timing::Unchecked);
 }
 
 #[test]
 #[ignore = "timing"]
-fn an_idle_connection_is_closed_on_time() {
+fn idle_connection_is_closed_on_time() {
     wait_for_idle_timeout(Timing::Checked);
 }
 
@@ -230,22 +234,21 @@ fn wait_for_idle_timeout(timing: Timing) {
     let builder = NodeBuilder::new();
     let node = builder.start_with(&["--cores", "1", "--http-idle-timeout", "700ms"]);
     for request in ["", "GET /admin/info HTTP/1.1\r\nHost: a\r\n\r\n"] {
-        let begun = Instant::now();
+        let started = Instant::now();
         let mut socket = connect(node.http, timing);
         socket.write_all(request.as_bytes()).unwrap();
         socket.read_to_end(&mut vec![]).unwrap();
-        let lasted = begun.elapsed();
-        assert!(lasted >= Duration::from_millis(700), "{lasted:?}");
-        timing.assert_below("an idle connection", lasted, Duration::from_secs(20));
+        let lifetime = started.elapsed();
+        assert!(lifetime >= Duration::from_millis(700), "{lifetime:?}");
+        timing.assert_below("an idle connection", lifetime, Duration::from_secs(20));
     }
-    let shown = Command::new(env!("CARGO_BIN_EXE_sloop")).args(["config", "show"]).output().unwrap();
-    let shown = String::from_utf8(shown.stdout).unwrap();
-    assert!(shown.contains("http_idle_timeout = \"1m 15s\""), "longer than the 60 s of load balancers: {shown}");
+    let config = sloop(&["config", "show"]).run().ok();
+    assert!(config.contains("http_idle_timeout = \"1m 15s\""), "must exceed the 60 s of load balancers: {config}");
 }
 
-/// Like many HTTP libraries, that of Python sends the whole body before it reads the response.
+/// Many HTTP libraries, including Python's, send the whole body before they read the response.
 #[test]
-fn a_client_can_send_a_body_that_is_too_large_and_then_read_the_error() {
+fn oversized_body_is_drained_before_error() {
     send_oversized_bodies(Timing::Unchecked);
 }
 
@@ -267,7 +270,7 @@ fn send_oversized_bodies(timing: Timing) {
 
 #[test]
 #[ignore = "timing"]
-fn no_response_waits_for_a_connection_to_time_out() {
+fn responses_never_wait_for_connection_timeouts() {
     request_beside_idle_connections(Timing::Checked);
     serve_a_thousand_clients(Timing::Checked);
     check_health_while_busy(Timing::Checked);
@@ -277,17 +280,18 @@ fn no_response_waits_for_a_connection_to_time_out() {
 }
 
 #[test]
-fn curl_can_store_a_value_without_a_content_type() {
+fn curl_can_put_without_content_type() {
     let builder = NodeBuilder::new();
     let node = builder.start();
-    let (form, json_type) = ("application/x-www-form-urlencoded", "application/json");
+    let form = "application/x-www-form-urlencoded";
+    let json_type = "application/json";
     let put = |content_type: Option<&str>, body: &[u8]| {
         let length = body.len().to_string();
         let mut headers = vec![("Content-Length", length.as_str())];
         headers.extend(content_type.map(|content_type| ("Content-Type", content_type)));
         node.request("PUT", "/kv/k", &headers, body)
     };
-    // As `curl -d handshake`, `curl -T photo.gif` and `curl -T empty` send it.
+    // These are the requests of `curl -d hello`, `curl -T photo.gif` and `curl -T empty`.
     for (content_type, body) in
         [(Some(form), b"hello".as_slice()), (None, b"GIF89a\0\xff"), (None, b""), (None, b"[1]")]
     {
@@ -318,7 +322,7 @@ fn curl_can_store_a_value_without_a_content_type() {
 }
 
 #[test]
-fn expect_100_continue_precedes_a_chunked_body() {
+fn expect_100_continue_precedes_chunked_body() {
     let builder = NodeBuilder::new();
     let node = builder.start();
     let head =
@@ -336,7 +340,7 @@ fn expect_100_continue_precedes_a_chunked_body() {
 }
 
 #[test]
-fn accept_weights_and_form_encoded_queries_are_understood() {
+fn accept_weights_and_form_encoding_are_parsed() {
     let builder = NodeBuilder::new();
     let node = builder.start();
     node.put("a%20b", "v");
@@ -353,13 +357,13 @@ fn accept_weights_and_form_encoded_queries_are_understood() {
 }
 
 #[test]
-fn an_encoded_body_is_refused() {
+fn content_encoding_is_rejected() {
     let builder = NodeBuilder::new();
     let node = builder.start();
     for method in ["PUT", "DELETE"] {
-        let refused = node.request(method, "/kv/k", &[RAW, ("Content-Encoding", "gzip")], b"\x1f\x8b");
-        assert_error(&refused, 415, "gzip");
-        assert_eq!(refused.headers["accept-encoding"], "identity");
+        let rejected = node.request(method, "/kv/k", &[RAW, ("Content-Encoding", "gzip")], b"\x1f\x8b");
+        assert_error(&rejected, 415, "gzip");
+        assert_eq!(rejected.headers["accept-encoding"], "identity");
     }
     assert_error(&node.request("PUT", "/kv/k", &[RAW, ("Content-Range", "bytes 5-6/7")], b"ab"), 400, "Range");
     let head = "PUT /kv/k HTTP/1.1\r\nHost: a\r\nConnection: close\r\nTransfer-Encoding: gzip, chunked\r\n\r\n";
@@ -369,7 +373,7 @@ fn an_encoded_body_is_refused() {
 }
 
 #[test]
-fn options_and_head_work_everywhere_and_the_root_is_the_dashboard() {
+fn options_and_head_work_on_every_path() {
     let builder = NodeBuilder::new();
     let node = builder.start();
     node.put("k", "v");
@@ -387,10 +391,11 @@ fn options_and_head_work_everywhere_and_the_root_is_the_dashboard() {
 }
 
 #[test]
-fn a_node_that_waits_for_its_cluster_is_live_and_not_ready() {
+fn joining_node_is_live_but_not_ready() {
     let builder = NodeBuilder::new();
-    let (nobody, http) = (private_address(), private_address());
-    let node = builder.spawn(http, &["--cores", "1", "--join", &nobody.to_string()]);
+    let unreachable = private_address();
+    let http = private_address();
+    let node = builder.spawn(http, &["--cores", "1", "--join", &unreachable.to_string()]);
     eventually("the node accepts HTTP connections", || TcpStream::connect(http).is_ok());
     assert_eq!(request(http, "GET", "/health/live", &[], b"").ok(), json!({"status": "ok"}));
     let ready = request(http, "GET", "/health/ready", &[], b"");
@@ -400,10 +405,10 @@ fn a_node_that_waits_for_its_cluster_is_live_and_not_ready() {
     assert_eq!(node.terminate().status.code(), Some(0));
 }
 
-/// A log that is longer than the node's memory is flushed in parts during recovery, which takes some time.
+/// A WAL that is larger than the node's memory is flushed in batches, so crash recovery takes a while.
 #[test]
 #[ignore = "slow"]
-fn a_node_that_recovers_its_data_is_live_and_not_ready() {
+fn recovering_node_is_live_but_not_ready() {
     let builder = NodeBuilder::new();
     let node = builder.start_with(&["--cores", "1", "--memory", "1GiB"]);
     let value = vec![7; 2 << 20];
@@ -423,11 +428,11 @@ fn a_node_that_recovers_its_data_is_live_and_not_ready() {
         ready.status == 200
     });
     println!("{recovering} readiness checks during the recovery");
-    assert!(0 < recovering);
+    assert!(recovering > 0);
 }
 
 #[test]
-fn a_node_without_a_quorum_is_live_and_not_ready() {
+fn node_without_quorum_is_not_ready() {
     let builders = [NodeBuilder::new(), NodeBuilder::new()];
     let [a, b] = [(); 2].map(|()| private_listen());
     let first = builders[0].start_with(&["--cores", "1", "--name", "a", "--listen", &a]);
@@ -449,21 +454,12 @@ fn a_node_without_a_quorum_is_live_and_not_ready() {
 }
 
 #[test]
-fn errors_explain_how_to_give_a_token_an_address_and_a_time() {
+fn errors_explain_token_address_and_duration_syntax() {
     let builder = NodeBuilder::new();
     let node = builder.start_with(&["--cores", "1", "--token", "secret"]);
     let file = builder.data_dir().with_extension("token");
     std::fs::write(&file, "secret\n").unwrap();
-    let sloop = |arguments: &[&str], token_file: bool| {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_sloop"));
-        command.args(arguments).env_remove("SLOOP_TOKEN");
-        command.env("SLOOP_ADDR", node.addr.to_string()).env("SLOOP_HTTP_ADDR", node.http.to_string());
-        if token_file {
-            command.env("SLOOP_TOKEN_FILE", &file);
-        }
-        let output = command.output().unwrap();
-        (output.status.code().unwrap(), String::from_utf8(output.stderr).unwrap())
-    };
+    let run_with_token = |arguments: &[&str]| node.command(arguments).env("SLOOP_TOKEN_FILE", &file).run();
     let backup = builder.data_dir().with_extension("backup").to_str().unwrap().to_owned();
     let wait = ["wait", "--for", "ready"];
     for command in [
@@ -473,24 +469,17 @@ fn errors_explain_how_to_give_a_token_an_address_and_a_time() {
         &["backup", "create", &backup],
         &["bench", "--duration", "0s"],
     ] {
-        let (code, stderr) = sloop(command, false);
-        assert!(
-            code == 1 && stderr.contains("--token") && stderr.contains("SLOOP_TOKEN_FILE"),
-            "{command:?}: {stderr}"
-        );
-        assert_eq!(sloop(command, true), (0, String::new()), "{command:?}");
+        node.run(command).expect_error(1, "--token").expect_error(1, "SLOOP_TOKEN_FILE");
+        assert_eq!(run_with_token(command).expect_code(0).stderr, "", "{command:?}");
     }
-    for (arguments, words) in [
+    for (arguments, message) in [
         (&["get", "k", "--addr", "nonsense"][..], "HOST:PORT"),
         (&["cluster", "status", "--http", "nonsense"], "HOST:PORT"),
         (&["get", "k", "--deadline", "abc"], "20ms"),
         (&["wait", "--for", "ready", "--timeout", "abc"], "20ms"),
     ] {
-        let (code, stderr) = sloop(arguments, true);
-        assert!(code == 2 && stderr.contains(words), "{arguments:?}: {stderr}");
+        run_with_token(arguments).expect_error(2, message);
     }
-    assert_eq!(
-        unbase64(&node.request("GET", "/kv/k", &[("Authorization", "Bearer secret")], b"").ok()["valueBase64"]),
-        "v"
-    );
+    let read = node.request("GET", "/kv/k", &[("Authorization", "Bearer secret")], b"").ok();
+    assert_eq!(unbase64(&read["valueBase64"]), "v");
 }

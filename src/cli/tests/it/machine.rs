@@ -6,11 +6,13 @@ use std::sync::{Condvar, Mutex, PoisonError};
 
 use rustix::process::{Resource, Rlimit, geteuid, getrlimit, setrlimit};
 use sloop_cluster::addrs::NodeAddrs;
+use tempfile::TempDir;
+use tokio::runtime::{Builder, Runtime};
 
 /// Maximum number of tests that run nodes at the same time, however many threads the test runner has.
 ///
 /// Each core of a node locks about 200 KiB for io_uring, and all processes of an ordinary user share a limit of 8 MiB.
-const CONCURRENT_TESTS_MAX: usize = 4;
+const MAX_CONCURRENT_TESTS: usize = 4;
 
 static RUNNING_TESTS: Mutex<usize> = Mutex::new(0);
 static TEST_FINISHED: Condvar = Condvar::new();
@@ -21,7 +23,7 @@ struct Permit;
 impl Permit {
     fn acquire() -> Permit {
         let running = RUNNING_TESTS.lock().unwrap_or_else(PoisonError::into_inner);
-        let running = TEST_FINISHED.wait_while(running, |running| *running >= CONCURRENT_TESTS_MAX);
+        let running = TEST_FINISHED.wait_while(running, |running| *running >= MAX_CONCURRENT_TESTS);
         *running.unwrap_or_else(PoisonError::into_inner) += 1;
         Permit
     }
@@ -42,13 +44,24 @@ pub(crate) fn reserve() {
     PERMIT.with(|_| ());
 }
 
+/// Creates a temporary directory on the file system of the build directory, which unlike `/tmp` is a real disk.
+pub(crate) fn temp_dir() -> TempDir {
+    tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap()
+}
+
+/// Creates a single-threaded Tokio runtime.
+pub(crate) fn runtime() -> Runtime {
+    Builder::new_current_thread().enable_all().build().unwrap()
+}
+
 /// Raises the soft limit on open files to the hard limit, and fails unless that allows `count` connections.
 pub(crate) fn require_descriptors(count: u64) {
     /// Headroom for the node's files, and for the connections of concurrent tests.
     const HEADROOM: u64 = 3_000;
     let hard = getrlimit(Resource::Nofile).maximum;
     setrlimit(Resource::Nofile, Rlimit { current: hard, maximum: hard }).expect("a process may raise its soft limit");
-    let (allowed, needed) = (hard.unwrap_or(u64::MAX), count + HEADROOM);
+    let allowed = hard.unwrap_or(u64::MAX);
+    let needed = count + HEADROOM;
     assert!(allowed >= needed, "this test needs {needed} open files, but the hard limit (ulimit -Hn) is {allowed}");
 }
 
@@ -65,7 +78,7 @@ pub(crate) fn require_root() {
 ///
 /// A port of 127.0.0.1 is not safe to use again: once it is closed, any other test may get it.
 pub(crate) fn private_address() -> SocketAddr {
-    NodeAddrs::find().expect("a loopback address is free").node()
+    NodeAddrs::allocate().expect("a loopback address is free").listen
 }
 
 /// Returns a value for `--listen`: any port of a private IP address. The node can use the same port after a restart.

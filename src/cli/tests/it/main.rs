@@ -1,6 +1,6 @@
-//! Tests of the real binary on real disks.
+//! Process tests, which run the real binary on real disks.
 //!
-//! Each test starts its own nodes, on free ports. tests/README.md describes the tiers and the settings.
+//! Each test starts its own nodes on free ports. tests/README.md describes the tiers and the settings.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
@@ -11,6 +11,7 @@ mod bench;
 mod clients;
 mod cluster;
 mod cluster_cli;
+mod command;
 mod destructive;
 mod dev;
 mod settings;

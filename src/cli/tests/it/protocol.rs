@@ -44,20 +44,20 @@ impl RawClient {
         self.received.extend_from_slice(&buffer[..length]);
     }
 
-    fn call(&mut self, call: &ClientRequest) -> ClientResponse {
+    fn send(&mut self, request: &ClientRequest) -> ClientResponse {
         let mut frame = BytesMut::new();
-        encode_request(&mut frame, CorrelationId(1), call).unwrap();
+        encode_request(&mut frame, CorrelationId(1), request).unwrap();
         self.socket.write_all(&frame).unwrap();
         loop {
             match next_frame(&mut self.received, MAX_RESPONSE_FRAME_BYTES, decode_response).unwrap() {
-                Some(answer) => return answer.unwrap(),
+                Some(response) => return response.unwrap(),
                 None => self.receive(),
             }
         }
     }
 
     fn request(&mut self, request: Request) -> Outcome {
-        match self.call(&ClientRequest::Single(request)) {
+        match self.send(&ClientRequest::Single(request)) {
             ClientResponse::Single(outcome) => outcome,
             other => panic!("unexpected response: {other:?}"),
         }
@@ -75,37 +75,31 @@ fn key(name: &str) -> Key {
     Key::new(name).unwrap()
 }
 
-fn get(name: &str, after: Option<Bytes>, terms: RequestOptions) -> Request {
-    Request::Get(Get { key: key(name), options: terms, after })
+fn get(name: &str, after: Option<Bytes>, options: RequestOptions) -> Request {
+    Request::Get(Get { key: key(name), options, after })
 }
 
-fn put(name: &str, value: &'static str, causality: WriteMode, terms: RequestOptions) -> Request {
-    Request::Put(Put {
-        key: key(name),
-        value: Value::new(value).unwrap(),
-        mode: causality,
-        operation: None,
-        options: terms,
-    })
+fn put(name: &str, value: &'static str, mode: WriteMode, options: RequestOptions) -> Request {
+    Request::Put(Put { key: key(name), value: Value::new(value).unwrap(), mode, operation: None, options })
 }
 
 fn plain_put(name: &str, value: &'static str) -> Request {
     put(name, value, WriteMode::Blind, RequestOptions::default())
 }
 
-fn delete(name: &str, causality: WriteMode, terms: RequestOptions) -> Request {
-    Request::Delete(Delete { key: key(name), mode: causality, operation: None, options: terms })
+fn delete(name: &str, mode: WriteMode, options: RequestOptions) -> Request {
+    Request::Delete(Delete { key: key(name), mode, operation: None, options })
 }
 
-fn keys(limit: u16, terms: RequestOptions) -> Request {
-    Request::ListKeys(ListKeys { partition: Partition(0), prefix: Bytes::new(), after: None, limit, options: terms })
+fn keys(limit: u16, options: RequestOptions) -> Request {
+    Request::ListKeys(ListKeys { partition: Partition(0), prefix: Bytes::new(), after: None, limit, options })
 }
 
 fn expiring(expiry: Expiry) -> RequestOptions {
     RequestOptions { expiry: Some(expiry), ..RequestOptions::default() }
 }
 
-/// Keeps the header of an authentic context, and adds a history of invented actors and a correct checksum.
+/// Forges a context from the header of an authentic one, a history of invented actors and a valid checksum.
 fn forge(authentic: &[u8], actors: u32) -> Bytes {
     let mut token = authentic[..17].to_vec();
     token.put_u64_le(1);
@@ -119,21 +113,21 @@ fn forge(authentic: &[u8], actors: u32) -> Bytes {
 }
 
 #[test]
-fn every_request_rejects_an_invented_history() {
+fn every_request_rejects_forged_context() {
     let builder = NodeBuilder::new();
     let node = builder.start();
     let mut client = RawClient::connect(&node);
     let forged = forge(&client.write(plain_put("k", "old")).context, 4_095);
     let rejected = Err(ServerError::Context(ContextError::Corrupt { bytes: forged.len() }));
 
-    let terms = RequestOptions::default();
-    for causality in [WriteMode::Context(forged.clone()), WriteMode::Unchanged(forged.clone())] {
-        let put = put("k", "new", causality.clone(), terms);
+    let options = RequestOptions::default();
+    for mode in [WriteMode::Context(forged.clone()), WriteMode::Unchanged(forged.clone())] {
+        let put = put("k", "new", mode.clone(), options);
         assert_eq!(client.request(put.clone()), rejected);
-        assert_eq!(client.call(&ClientRequest::Batch(vec![put])), ClientResponse::Batch(vec![rejected.clone()]));
-        assert_eq!(client.request(delete("k", causality, terms)), rejected);
+        assert_eq!(client.send(&ClientRequest::Batch(vec![put])), ClientResponse::Batch(vec![rejected.clone()]));
+        assert_eq!(client.request(delete("k", mode, options)), rejected);
     }
-    assert_eq!(client.request(get("k", Some(forged), terms)), rejected);
+    assert_eq!(client.request(get("k", Some(forged), options)), rejected);
 
     node.kill();
     let node = builder.start();
@@ -143,8 +137,9 @@ fn every_request_rejects_an_invented_history() {
 }
 
 #[test]
-fn a_context_outlives_a_crash_and_a_new_secret_but_not_its_cluster() {
-    let (builder, other_builder) = (NodeBuilder::new(), NodeBuilder::new());
+fn context_survives_crash_and_secret_rotation() {
+    let builder = NodeBuilder::new();
+    let other_builder = NodeBuilder::new();
     let node = builder.start_with(&["--cluster-secret", "the-secret-before-the-rotation-1"]);
     let context = RawClient::connect(&node).write(plain_put("k", "old")).context;
     let replace = put("k", "new", WriteMode::Context(context), RequestOptions::default());
@@ -160,22 +155,23 @@ fn a_context_outlives_a_crash_and_a_new_secret_but_not_its_cluster() {
 }
 
 #[test]
-fn options_that_do_not_fit_a_request_are_rejected() {
+fn inapplicable_options_are_rejected() {
     let builder = NodeBuilder::new();
     let node = builder.start();
     node.put("k", "old");
     let mut client = RawClient::connect(&node);
     let none = RequestOptions::default();
-    let (stale, names) =
-        (RequestOptions { max_staleness_ms: Some(100), ..none }, RequestOptions { replica_names: true, ..none });
-    let (ttl, until) = (expiring(Expiry::After(60_000)), expiring(Expiry::At(WallTime(4_000_000_000_000))));
+    let stale = RequestOptions { max_staleness_ms: Some(100), ..none };
+    let names = RequestOptions { replica_names: true, ..none };
+    let ttl = expiring(Expiry::After(60_000));
+    let until = expiring(Expiry::At(WallTime(4_000_000_000_000)));
 
     let mut requests = vec![keys(0, none), keys(1_001, none)];
-    requests.extend([ttl, until].map(|terms| get("k", None, terms)));
-    requests.extend([stale, names].map(|terms| put("k", "new", WriteMode::Blind, terms)));
-    requests.extend([stale, names, ttl, until].map(|terms| delete("k", WriteMode::Blind, terms)));
-    requests.extend([stale, names, ttl, until].map(|terms| keys(10, terms)));
-    requests.extend([WriteMode::Sibling, WriteMode::Absent].map(|causality| delete("k", causality, none)));
+    requests.extend([ttl, until].map(|options| get("k", None, options)));
+    requests.extend([stale, names].map(|options| put("k", "new", WriteMode::Blind, options)));
+    requests.extend([stale, names, ttl, until].map(|options| delete("k", WriteMode::Blind, options)));
+    requests.extend([stale, names, ttl, until].map(|options| keys(10, options)));
+    requests.extend([WriteMode::Sibling, WriteMode::Absent].map(|mode| delete("k", mode, none)));
     for request in requests {
         let outcome = client.request(request.clone());
         assert!(matches!(outcome, Err(ServerError::Malformed { .. })), "{request:?}: {outcome:?}");
@@ -189,7 +185,7 @@ fn options_that_do_not_fit_a_request_are_rejected() {
 }
 
 #[test]
-fn an_invalid_request_rejects_its_whole_batch() {
+fn invalid_request_rejects_whole_batch() {
     let builder = NodeBuilder::new();
     let node = builder.start();
     let mut client = RawClient::connect(&node);
@@ -197,14 +193,14 @@ fn an_invalid_request_rejects_its_whole_batch() {
         [Expiry::After(999), Expiry::After(u64::MAX), Expiry::At(WallTime(1)), Expiry::At(WallTime(u64::MAX))];
     let puts = expiries.map(|expiry| put("b", "2", WriteMode::Blind, expiring(expiry)));
     for invalid in puts.into_iter().chain([get("b", None, expiring(Expiry::After(60_000)))]) {
-        let answer = client.call(&ClientRequest::Batch(vec![plain_put("a", "1"), invalid]));
-        assert!(matches!(answer, ClientResponse::Single(Err(_))), "{answer:?}");
+        let response = client.send(&ClientRequest::Batch(vec![plain_put("a", "1"), invalid]));
+        assert!(matches!(response, ClientResponse::Single(Err(_))), "{response:?}");
     }
     assert_eq!(node.get("/kv/a").status, 404);
 }
 
 #[test]
-fn a_put_that_has_already_expired_is_rejected_unless_it_is_a_duplicate() {
+fn expired_put_is_rejected_unless_duplicate() {
     let builder = NodeBuilder::new();
     let node = builder.start();
     let mut client = RawClient::connect(&node);
@@ -227,6 +223,6 @@ fn a_put_that_has_already_expired_is_rejected_unless_it_is_a_duplicate() {
     let duplicate = client.write(request.clone());
     assert_eq!((duplicate.deduplicated, duplicate.dot), (true, first.dot));
     request.options_mut().unwrap().retry = true;
-    let answer = client.call(&ClientRequest::Batch(vec![request]));
-    assert!(matches!(&answer, ClientResponse::Batch(outcomes) if outcomes[0].is_ok()), "{answer:?}");
+    let response = client.send(&ClientRequest::Batch(vec![request]));
+    assert!(matches!(&response, ClientResponse::Batch(outcomes) if outcomes[0].is_ok()), "{response:?}");
 }

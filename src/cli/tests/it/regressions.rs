@@ -1,34 +1,34 @@
-//! Regression tests for faults of the programs that sloop replaces, as far as a single node can have them.
+//! Regression tests for known bugs of other Dynamo implementations, as far as they can occur on a single node.
 
 use std::fs;
 use std::net::SocketAddr;
-use std::process::Command;
 use std::thread::scope;
 
 use serde_json::{Value, json};
 
 use crate::harness::{NodeBuilder, TestNode, base64, list_files, request};
+use crate::machine::runtime;
 
-/// Runs this many clients at the same time, and returns their results.
-fn run_clients<T: Send>(jobs: usize, job: impl Fn(usize) -> T + Sync) -> Vec<T> {
+/// Runs `count` clients concurrently, and returns their results.
+fn run_clients<T: Send>(count: usize, client: impl Fn(usize) -> T + Sync) -> Vec<T> {
     scope(|scope| {
-        let job = &job;
-        let clients: Vec<_> = (0..jobs).map(|n| scope.spawn(move || job(n))).collect();
-        clients.into_iter().map(|client| client.join().expect("a client does not panic")).collect()
+        let client = &client;
+        let threads: Vec<_> = (0..count).map(|n| scope.spawn(move || client(n))).collect();
+        threads.into_iter().map(|thread| thread.join().unwrap()).collect()
     })
 }
 
 fn dots(node: &TestNode, key: &str) -> Vec<String> {
-    node.local_versions(key).iter().map(|copy| copy["dot"].as_str().unwrap().to_owned()).collect()
+    node.local_versions(key).iter().map(|version| version["dot"].as_str().unwrap().to_owned()).collect()
 }
 
-/// The fault: a deleted value returned, and replies hid tombstones.
+/// Bug: a deleted value was resurrected, and responses hid tombstones.
 #[test]
-fn fault_03_a_deleted_key_stays_deleted() {
+fn deleted_key_stays_deleted() {
     let builder = NodeBuilder::new();
     let node = builder.start();
     node.put("k", "v");
-    assert_eq!(node.delete("/kv/k").ok()["tombstone"], json!(true), "the reply names the tombstone");
+    assert_eq!(node.delete("/kv/k").ok()["tombstone"], json!(true), "the response reports the tombstone");
     node.kill();
     for _ in 0..3 {
         let node = builder.start();
@@ -38,10 +38,10 @@ fn fault_03_a_deleted_key_stays_deleted() {
     }
 }
 
-/// The fault: a replica that missed the first write of a key never got it. Here, restarts replay a log with later
-/// writes, whether the LSM tree has the first write or not.
+/// Bug: a replica that missed a key's first write never received it. Here, each restart replays later writes on top of
+/// earlier ones.
 #[test]
-fn fault_04_a_later_write_does_not_hide_an_earlier_one() {
+fn later_write_does_not_hide_earlier_one() {
     let builder = NodeBuilder::new();
     for value in ["a", "b", "c"] {
         let node = builder.start();
@@ -52,17 +52,17 @@ fn fault_04_a_later_write_does_not_hide_an_earlier_one() {
     assert_eq!(builder.start().values("k"), ["a", "aa", "b", "bb", "c", "cc"]);
 }
 
-/// The fault: without contexts, concurrent clients silently lost updates.
+/// Bug: without causal contexts, concurrent clients silently lost updates.
 #[test]
-fn fault_05_concurrent_clients_with_contexts_lose_nothing() {
+fn concurrent_clients_with_contexts_lose_nothing() {
     let builder = NodeBuilder::new();
     let node = builder.start();
     node.put("k", "base");
     let context = node.get("/kv/k").ok()["context"].clone();
-    let to = node.http;
+    let address = node.http;
     run_clients(20, |n| {
         let body = json!({"valueBase64": base64(&format!("{n:02}")), "context": context}).to_string();
-        request(to, "PUT", "/kv/k", &[], body.as_bytes()).ok()
+        request(address, "PUT", "/kv/k", &[], body.as_bytes()).ok()
     });
     let expected: Vec<String> = (0..20).map(|n| format!("{n:02}")).collect();
     assert_eq!(node.values("k"), expected);
@@ -72,15 +72,15 @@ fn fault_05_concurrent_clients_with_contexts_lose_nothing() {
     assert_eq!(node.values("k"), ["all"]);
 }
 
-/// The fault: a write did not change its vector clock atomically, so different values had the same clock.
+/// Bug: the vector clock was not incremented atomically, so different values had the same clock.
 #[test]
-fn fault_06_no_two_writes_get_one_dot() {
+fn concurrent_writes_get_unique_dots() {
     let builder = NodeBuilder::new();
     let node = builder.start();
-    let to = node.http;
+    let address = node.http;
     let write = |n: usize| -> Vec<Value> {
         let body = |m: usize| json!({"valueBase64": base64(&format!("{n}/{m}"))}).to_string();
-        (0..10).map(|m| request(to, "PUT", "/kv/hot", &[], body(m).as_bytes()).ok()).collect()
+        (0..10).map(|m| request(address, "PUT", "/kv/hot", &[], body(m).as_bytes()).ok()).collect()
     };
     let replies: Vec<Value> = run_clients(16, write).concat();
 
@@ -100,9 +100,9 @@ fn fault_06_no_two_writes_get_one_dot() {
     assert_eq!(node.values("hot").len(), 1);
 }
 
-/// The fault: a write with the id of a write to another key stored nothing, and a restart lost all ids.
+/// Bug: a write was dropped if another key had used its operation ID, and a restart lost all IDs.
 #[test]
-fn fault_08_an_operation_id_belongs_to_its_key_and_survives_kill_9() {
+fn operation_id_is_per_key_and_durable() {
     let builder = NodeBuilder::new();
     let node = builder.start();
     let put = |node: &TestNode, key: &str, value: &str| {
@@ -115,9 +115,9 @@ fn fault_08_an_operation_id_belongs_to_its_key_and_survives_kill_9() {
     for _ in 0..2 {
         let again = put(&node, "a", "v").ok();
         assert_eq!((&again["dot"], &again["deduplicated"]), (&first["dot"], &json!(true)));
-        let refused = put(&node, "a", "another value");
-        assert_eq!(refused.status, 409, "{refused:?}");
-        assert!(refused.error().contains("operation id"), "{refused:?}");
+        let rejected = put(&node, "a", "another value");
+        assert_eq!(rejected.status, 409, "{rejected:?}");
+        assert!(rejected.error().contains("operation id"), "{rejected:?}");
     }
     node.put("a", "later");
     node.kill();
@@ -128,17 +128,17 @@ fn fault_08_an_operation_id_belongs_to_its_key_and_survives_kill_9() {
         assert_eq!((&again["dot"], &again["deduplicated"]), (&json!(null), &json!(true)), "round {round}");
         assert_eq!(node.values("a"), ["later"], "the retry wrote nothing");
         if round == 1 {
-            node.terminate()
+            node.terminate();
         } else {
-            node.kill()
-        };
+            node.kill();
+        }
     }
 }
 
-/// The fault: recovery read only the first segment of the log.
+/// Bug: crash recovery read only the first WAL segment.
 #[test]
 #[ignore = "slow"]
-fn fault_09_every_segment_of_the_log_is_read() {
+fn recovery_reads_every_wal_segment() {
     let builder = NodeBuilder::new();
     let node = builder.start_with(&["--cores", "1"]);
     let value = |n: usize| format!("{n}-{}", "x".repeat(700_000));
@@ -154,16 +154,16 @@ fn fault_09_every_segment_of_the_log_is_read() {
     }
 }
 
-/// The fault: recovery did not cut a torn tail, and lost the records that were written after it.
+/// Bug: crash recovery did not truncate a torn tail, and lost the records written after it.
 #[test]
-fn fault_09_a_torn_tail_loses_no_acknowledged_write() {
+fn torn_tail_loses_no_acknowledged_write() {
     let builder = NodeBuilder::new();
     let node = builder.start_with(&["--cores", "1"]);
     for n in 0..10 {
         node.put(&format!("k{n}"), "before");
     }
     node.kill();
-    tear(&builder);
+    tear_wal_tails(&builder);
 
     let node = builder.start_with(&["--cores", "1"]);
     for n in 0..10 {
@@ -171,7 +171,7 @@ fn fault_09_a_torn_tail_loses_no_acknowledged_write() {
         node.put(&format!("l{n}"), "behind it");
     }
     node.kill();
-    tear(&builder);
+    tear_wal_tails(&builder);
 
     let node = builder.start_with(&["--cores", "1"]);
     for n in 0..10 {
@@ -180,8 +180,8 @@ fn fault_09_a_torn_tail_loses_no_acknowledged_write() {
     }
 }
 
-/// Adds an incomplete record after the last write of each segment, like a write that was cut off.
-fn tear(builder: &NodeBuilder) {
+/// Simulates a torn write by appending an incomplete record to each used segment.
+fn tear_wal_tails(builder: &NodeBuilder) {
     const BLOCK: usize = 4_096;
     let mut torn_segments = 0;
     for path in list_files(&builder.data_dir().join("wal")) {
@@ -197,9 +197,9 @@ fn tear(builder: &NodeBuilder) {
     assert!(torn_segments > 0, "no segment has records and room for another one");
 }
 
-/// The fault: a node did not start if a temporary file was left, and a replay of stored records duplicated siblings.
+/// Bug: a leftover temporary file prevented startup, and replaying flushed records duplicated siblings.
 #[test]
-fn fault_10_a_node_starts_despite_leftover_files_and_duplicates_nothing() {
+fn restart_ignores_leftovers_and_duplicates_nothing() {
     let builder = NodeBuilder::new();
     let node = builder.start();
     for value in ["one", "two"] {
@@ -216,37 +216,37 @@ fn fault_10_a_node_starts_despite_leftover_files_and_duplicates_nothing() {
         assert_eq!(node.values("k"), ["one", "two"]);
         assert_eq!(dots(&node, "k"), before);
         if round % 2 == 0 {
-            node.kill()
+            node.kill();
         } else {
-            node.terminate()
-        };
+            node.terminate();
+        }
     }
 }
 
-/// The fault: one sync for each record, under a global lock. More clients did not increase the throughput.
+/// Bug: each record was fsynced separately under a global lock, so more clients did not increase throughput.
 #[test]
-fn fault_11_writes_of_many_connections_share_a_sync() {
+fn group_commit_batches_concurrent_writes() {
     let builder = NodeBuilder::new();
-    // Writes share a sync only if they arrive during the previous one, so the disk must be slower than the clients.
+    // Writes share an fsync only if they arrive during the previous one, so the disk must be slower than the clients.
     let delay_ms = builder.data_dir().with_extension("delay");
     fs::write(&delay_ms, "10").unwrap();
     let node = builder.start_with(&["--cores", "1", "--disk-delay", delay_ms.to_str().unwrap()]);
-    let written = writes_of_64_connections(node.addr);
-    let (records, syncs) = (node.metric("sloop_wal_records_total"), node.metric("sloop_wal_syncs_total"));
+    let written = write_from_64_connections(node.addr);
+    let records = node.metric("sloop_wal_records_total");
+    let syncs = node.metric("sloop_wal_syncs_total");
     println!("{written} writes of 64 connections: {records} records in {syncs} syncs");
     assert_eq!(records, f64::from(written));
     assert!(records >= 4.0 * syncs, "{records} records took {syncs} syncs");
 }
 
-fn writes_of_64_connections(to: SocketAddr) -> u32 {
+fn write_from_64_connections(address: SocketAddr) -> u32 {
     const CONNECTIONS: u32 = 64;
     const WRITES: u32 = 50;
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    runtime.block_on(async {
+    runtime().block_on(async {
         let mut clients = tokio::task::JoinSet::new();
         for client in 0..CONNECTIONS {
             clients.spawn(async move {
-                let node = sloop_client::Client::connect(to.to_string()).await.unwrap();
+                let node = sloop_client::Client::connect(address.to_string()).await.unwrap();
                 for n in 0..WRITES {
                     node.put(format!("{client}/{n}"), vec![b'v'; 100]).await.unwrap();
                 }
@@ -257,17 +257,16 @@ fn writes_of_64_connections(to: SocketAddr) -> u32 {
     CONNECTIONS * WRITES
 }
 
-/// The fault: a snapshot blocked all writes for four seconds.
+/// Bug: a snapshot blocked all writes for four seconds.
 #[test]
-fn fault_11_writes_go_on_during_a_backup() {
+fn writes_continue_during_backup() {
     let builder = NodeBuilder::new();
     let node = builder.start();
     for n in 0..20 {
         node.put(&format!("k{n}"), &"v".repeat(500_000));
     }
-    let mut backup = Command::new(env!("CARGO_BIN_EXE_sloop"));
-    backup.args(["backup", "create"]).arg(builder.data_dir().with_extension("backup"));
-    let mut backup = backup.env("SLOOP_ADDR", node.addr.to_string()).spawn().unwrap();
+    let mut backup =
+        node.command(&["backup", "create"]).arg(builder.data_dir().with_extension("backup")).spawn().unwrap();
     let mut written = 0;
     let status = loop {
         node.put(&format!("meanwhile-{written}"), "v");
@@ -277,5 +276,5 @@ fn fault_11_writes_go_on_during_a_backup() {
         }
     };
     println!("{written} writes during a backup");
-    assert!(status.success() && 1 < written, "{status}, {written} writes");
+    assert!(status.success() && written > 1, "{status}, {written} writes");
 }

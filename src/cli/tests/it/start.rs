@@ -1,7 +1,8 @@
-//! Starts and stops: errors of nodes that cannot start, and data after all kinds of stops.
+//! Tests of startup and shutdown: errors that prevent a start, and durability across clean and unclean stops.
 
 use std::fs;
 use std::net::TcpListener;
+use std::path::PathBuf;
 
 use rustix::process::Signal;
 use serde_json::json;
@@ -12,13 +13,27 @@ fn actor(dot: &serde_json::Value) -> String {
     dot.as_str().unwrap().split(':').next().unwrap().to_owned()
 }
 
+/// Asserts that a node fails to start with exit code 1, and that its error contains all of `messages`.
+#[track_caller]
+fn assert_startup_fails(builder: &NodeBuilder, flags: &[&str], messages: &[&str]) {
+    let exit = builder.expect_failure(flags);
+    assert_eq!(exit.status.code(), Some(1), "{}", exit.stderr);
+    assert!(messages.iter().all(|message| exit.stderr.contains(message)), "{messages:?}: {}", exit.stderr);
+}
+
+/// Returns a WAL segment that has records after its header.
+fn used_segment(builder: &NodeBuilder) -> PathBuf {
+    let is_used = |path: &PathBuf| fs::read(path).unwrap().iter().skip(4_096).any(|&byte| byte != 0);
+    list_files(&builder.data_dir().join("wal")).into_iter().find(is_used).expect("a segment has records")
+}
+
 #[test]
-fn a_clean_stop_keeps_the_data_and_the_actor() {
+fn clean_shutdown_preserves_data_and_actor() {
     let builder = NodeBuilder::new();
     let node = builder.start_with(&["--cores", "1"]);
     let before = node.put("k", "v");
-    let ended = node.terminate();
-    assert_eq!(ended.status.code(), Some(0), "{}", ended.stderr);
+    let exit = node.terminate();
+    assert_eq!(exit.status.code(), Some(0), "{}", exit.stderr);
 
     let node = builder.start_with(&["--cores", "1"]);
     assert_eq!(node.values("k"), ["v"]);
@@ -27,7 +42,7 @@ fn a_clean_stop_keeps_the_data_and_the_actor() {
 }
 
 #[test]
-fn after_a_kill_the_node_uses_a_new_actor() {
+fn crash_renews_the_actor() {
     let builder = NodeBuilder::new();
     let node = builder.start_with(&["--cores", "1"]);
     let before = node.put("k", "v");
@@ -40,11 +55,11 @@ fn after_a_kill_the_node_uses_a_new_actor() {
 
 #[test]
 #[ignore = "slow"]
-fn a_first_start_can_be_repeated_after_it_was_killed() {
-    // A first start takes some tens of milliseconds. The test kills it at different times.
-    for moment in 0..24 {
+fn killed_first_boot_can_be_repeated() {
+    // A first boot takes tens of milliseconds. Kill it at different points.
+    for step in 0..24 {
         let builder = NodeBuilder::new();
-        builder.kill_start(std::time::Duration::from_millis(4 * moment));
+        builder.kill_start(std::time::Duration::from_millis(4 * step));
         let node = builder.start_with(&["--cores", "1"]);
         node.put("k", "v");
         assert_eq!(node.values("k"), ["v"]);
@@ -52,7 +67,7 @@ fn a_first_start_can_be_repeated_after_it_was_killed() {
 }
 
 #[test]
-fn ctrl_c_is_a_clean_stop_too() {
+fn sigint_shuts_down_cleanly() {
     let builder = NodeBuilder::new();
     let mut node = builder.start();
     node.put("k", "v");
@@ -62,7 +77,7 @@ fn ctrl_c_is_a_clean_stop_too() {
 }
 
 #[test]
-fn another_number_of_cores_serves_the_same_data() {
+fn core_count_can_change_between_starts() {
     let builder = NodeBuilder::new();
     for (round, cores) in ["1", "3", "2", "1"].into_iter().enumerate() {
         let node = builder.start_with(&["--cores", cores]);
@@ -81,98 +96,82 @@ fn another_number_of_cores_serves_the_same_data() {
 }
 
 #[test]
-fn a_port_in_use_is_named() {
-    let taken = TcpListener::bind("127.0.0.1:0").unwrap();
-    let address = taken.local_addr().unwrap().to_string();
+fn error_names_port_in_use() {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap().to_string();
     for flag in ["--listen", "--http"] {
         let builder = NodeBuilder::new();
-        let ended = builder.expect_failure(&[flag, &address]);
-        assert_eq!(ended.status.code(), Some(1));
-        assert!(ended.stderr.contains(&address) && ended.stderr.contains("another program uses"), "{}", ended.stderr);
+        assert_startup_fails(&builder, &[flag, &address], &[&address, "another program uses"]);
         assert!(!builder.data_dir().exists(), "the data directory was not touched");
     }
 }
 
 #[test]
-fn a_port_in_use_by_another_node_is_named() {
-    let (builder, other) = (NodeBuilder::new(), NodeBuilder::new());
+fn error_names_port_of_another_node() {
+    let builder = NodeBuilder::new();
     let node = builder.start();
     let address = node.addr.to_string();
-    let ended = other.expect_failure(&["--listen", &address]);
-    assert_eq!(ended.status.code(), Some(1));
-    assert!(ended.stderr.contains(&address), "{}", ended.stderr);
+    assert_startup_fails(&NodeBuilder::new(), &["--listen", &address], &[&address]);
 }
 
 #[test]
-fn a_second_instance_on_one_data_directory_is_refused() {
+fn data_directory_is_locked() {
     let builder = NodeBuilder::new();
     let node = builder.start();
-    let ended = builder.expect_failure(&[]);
-    assert_eq!(ended.status.code(), Some(1));
-    assert!(ended.stderr.contains("another sloop uses"), "{}", ended.stderr);
+    assert_startup_fails(&builder, &[], &["another sloop uses"]);
     node.put("k", "the first node still serves");
 }
 
 #[test]
-fn an_unknown_on_disk_format_is_refused_and_unchanged() {
+fn unknown_format_is_rejected_and_unchanged() {
     let builder = NodeBuilder::new();
     builder.start().terminate();
     let path = builder.data_dir().join("node");
-    let known = fs::read(&path).unwrap();
-    let mut newer = known.clone();
+    let original = fs::read(&path).unwrap();
+    let mut newer = original.clone();
     newer[8..12].copy_from_slice(&77_u32.to_le_bytes());
     let end = newer.len() - 4;
     let crc = crc32c::crc32c(&newer[..end]).to_le_bytes();
     newer[end..].copy_from_slice(&crc);
     fs::write(&path, &newer).unwrap();
 
-    let ended = builder.expect_failure(&[]);
-    assert_eq!(ended.status.code(), Some(1));
-    assert!(ended.stderr.contains("77"), "the error names the format: {}", ended.stderr);
+    assert_startup_fails(&builder, &[], &["format 77"]);
     assert_eq!(fs::read(&path).unwrap(), newer, "the file is unchanged");
 
-    fs::write(&path, known).unwrap();
+    fs::write(&path, original).unwrap();
     builder.start();
 }
 
 #[test]
-fn a_directory_with_other_files_is_refused_and_unchanged() {
+fn foreign_directory_is_rejected_and_unchanged() {
     let builder = NodeBuilder::new();
     fs::create_dir(builder.data_dir()).unwrap();
     fs::write(builder.data_dir().join("thesis.txt"), "years of work").unwrap();
-    let ended = builder.expect_failure(&[]);
-    assert!(ended.stderr.contains("not a data directory of sloop"), "{}", ended.stderr);
-    assert!(!ended.status.success());
+    assert_startup_fails(&builder, &[], &["not a data directory of sloop"]);
     assert_eq!(list_files(&builder.data_dir()).len(), 1, "the node has created no file");
 }
 
-/// A flipped bit in a durable record must prevent the start. Otherwise the node would serve without that record.
+/// A flipped bit in a durable record must prevent startup, or the node would silently lose that write.
 #[test]
-fn damage_in_the_log_is_an_error_that_names_the_file() {
+fn corrupt_wal_error_names_the_file() {
     let builder = NodeBuilder::new();
     let node = builder.start_with(&["--cores", "1"]);
     for n in 0..50 {
         node.put(&format!("k{n}"), &"v".repeat(100));
     }
     node.kill();
-    let is_used = |bytes: &[u8]| bytes[4096..].iter().any(|&byte| byte != 0);
-    let segment =
-        list_files(&builder.data_dir().join("wal")).into_iter().find(|path| is_used(&fs::read(path).unwrap()));
-    let segment = segment.expect("a segment with records");
+    let segment = used_segment(&builder);
     let mut bytes = fs::read(&segment).unwrap();
     let record = bytes.windows(4).position(|four| four == b"vvvv").expect("a value in the first record");
     bytes[record] ^= 1;
     fs::write(&segment, bytes).unwrap();
 
-    let ended = builder.expect_failure(&[]);
-    assert_eq!(ended.status.code(), Some(1), "{}", ended.stderr);
-    let name = segment.file_name().unwrap().to_str().unwrap();
-    assert!(ended.stderr.contains(name) && ended.stderr.contains("damaged"), "{}", ended.stderr);
+    assert_startup_fails(&builder, &["--cores", "1"], &[segment.file_name().unwrap().to_str().unwrap(), "corrupt"]);
 }
 
-/// A missing part of the data directory must prevent the start. Otherwise the node would serve only the rest.
+/// A missing part of the data directory must prevent startup, or the node would serve incomplete data.
 #[test]
-fn a_data_directory_without_its_store_is_refused() {
+fn missing_lsm_tree_prevents_startup() {
     let builder = NodeBuilder::new();
     for n in 0..2 {
         let node = builder.start_with(&["--cores", "1"]);
@@ -182,14 +181,12 @@ fn a_data_directory_without_its_store_is_refused() {
     fs::remove_dir_all(builder.data_dir().join("lsm")).unwrap();
 
     for _ in 0..2 {
-        let ended = builder.expect_failure(&["--cores", "1"]);
-        assert_eq!(ended.status.code(), Some(1), "{}", ended.stderr);
-        assert!(ended.stderr.contains("the store is missing"), "{}", ended.stderr);
+        assert_startup_fails(&builder, &["--cores", "1"], &["the store is missing"]);
     }
 }
 
 #[test]
-fn a_data_directory_without_its_log_is_refused() {
+fn missing_wal_prevents_startup() {
     let builder = NodeBuilder::new();
     let node = builder.start_with(&["--cores", "1"]);
     node.put("k", "v");
@@ -200,57 +197,46 @@ fn a_data_directory_without_its_log_is_refused() {
         fs::remove_file(segment).unwrap();
     }
 
-    let ended = builder.expect_failure(&["--cores", "1"]);
-    assert_eq!(ended.status.code(), Some(1), "{}", ended.stderr);
-    assert!(ended.stderr.contains("the log is missing"), "{}", ended.stderr);
+    assert_startup_fails(&builder, &["--cores", "1"], &["the log is missing"]);
 }
 
 #[test]
-fn a_truncated_segment_is_refused() {
+fn truncated_segment_prevents_startup() {
     let builder = NodeBuilder::new();
     let node = builder.start_with(&["--cores", "1"]);
     for n in 0..20 {
         node.put(&format!("k{n}"), "v");
     }
     node.kill();
-    let is_used = |bytes: &[u8]| bytes.iter().any(|&byte| byte != 0);
-    let segment =
-        list_files(&builder.data_dir().join("wal")).into_iter().find(|path| is_used(&fs::read(path).unwrap()));
-    let segment = segment.expect("a segment with records");
+    let segment = used_segment(&builder);
     fs::OpenOptions::new().write(true).open(&segment).unwrap().set_len(16_384).unwrap();
 
-    let ended = builder.expect_failure(&["--cores", "1"]);
-    assert_eq!(ended.status.code(), Some(1), "{}", ended.stderr);
-    let name = segment.file_name().unwrap().to_str().unwrap();
-    assert!(ended.stderr.contains(name) && ended.stderr.contains("truncated"), "{}", ended.stderr);
+    assert_startup_fails(&builder, &["--cores", "1"], &[segment.file_name().unwrap().to_str().unwrap(), "truncated"]);
 }
 
 #[test]
-fn a_node_refuses_to_start_until_a_missing_segment_is_back() {
+fn missing_segment_prevents_startup_until_restored() {
     let builder = NodeBuilder::new();
     let node = builder.start_with(&["--cores", "1"]);
     node.put("a", "1");
     node.terminate();
-    let is_used = |bytes: &[u8]| bytes.iter().any(|&byte| byte != 0);
-    let used = list_files(&builder.data_dir().join("wal")).into_iter().find(|path| is_used(&fs::read(path).unwrap()));
-    let (segment, aside) = (used.expect("a segment with records"), builder.data_dir().with_extension("aside"));
-    fs::rename(&segment, &aside).unwrap();
+    let segment = used_segment(&builder);
+    let moved = builder.data_dir().with_extension("moved");
+    fs::rename(&segment, &moved).unwrap();
 
     for _ in 0..2 {
-        let ended = builder.expect_failure(&["--cores", "1"]);
-        assert_eq!(ended.status.code(), Some(1), "{}", ended.stderr);
-        assert!(ended.stderr.contains("a segment in wal is missing"), "{}", ended.stderr);
+        assert_startup_fails(&builder, &["--cores", "1"], &["a segment in wal is missing"]);
     }
-    fs::rename(&aside, &segment).unwrap();
+    fs::rename(&moved, &segment).unwrap();
     assert_eq!(builder.start_with(&["--cores", "1"]).values("a"), ["1"]);
 }
 
 #[test]
-fn listening_on_all_interfaces_needs_a_token_or_insecure() {
+fn public_listen_address_needs_token_or_insecure() {
     let builder = NodeBuilder::new();
-    let ended = builder.expect_failure(&["--listen", "0.0.0.0:0"]);
-    assert!(matches!(ended.status.code(), Some(1 | 2)), "{}", ended.stderr);
-    assert!(ended.stderr.contains("token") && ended.stderr.contains("insecure"), "{}", ended.stderr);
+    let exit = builder.expect_failure(&["--listen", "0.0.0.0:0"]);
+    assert!(matches!(exit.status.code(), Some(1 | 2)), "{}", exit.stderr);
+    assert!(exit.stderr.contains("token") && exit.stderr.contains("insecure"), "{}", exit.stderr);
 }
 
 #[test]

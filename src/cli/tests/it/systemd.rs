@@ -1,9 +1,10 @@
-//! The files in `systemd/`, as far as they can be tested without a running systemd.
+//! Tests the files in `systemd/`, as far as that is possible without a running systemd.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use crate::command::{Run, sloop};
 use crate::harness::{NodeBuilder, request, run_as_root};
 use crate::machine::require_root;
 
@@ -15,51 +16,43 @@ fn path(name: &str) -> PathBuf {
 
 #[test]
 fn both_units_have_the_same_settings() {
-    let [alone, of_several] = UNITS.map(|name| fs::read_to_string(path(name)).unwrap());
-    let same = of_several.replace("/%i.toml", "/sloop.toml").replace("=sloop-%i", "=sloop").replace(" node %i", "");
+    let [single, template] = UNITS.map(|name| fs::read_to_string(path(name)).unwrap());
+    let instantiated =
+        template.replace("/%i.toml", "/sloop.toml").replace("=sloop-%i", "=sloop").replace(" node %i", "");
     let settings = |text: &str| text.lines().skip(1).map(str::to_owned).collect::<Vec<_>>();
-    assert_eq!(settings(&same), settings(&alone));
+    assert_eq!(settings(&instantiated), settings(&single));
 }
 
 #[test]
 #[ignore = "needs systemd-analyze"]
 fn systemd_rates_the_units_as_safe() {
     for name in UNITS {
-        let rated = Command::new("systemd-analyze")
-            .args(["security", "--offline=true", "--no-pager", "--threshold=15"])
-            .arg(path(name))
-            .output()
-            .expect("systemd-analyze is installed (Debian: systemd)");
-        assert!(rated.status.success(), "{name}: {}", String::from_utf8_lossy(&rated.stdout));
+        let arguments = ["security", "--offline=true", "--no-pager", "--threshold=15"];
+        Command::new("systemd-analyze").args(arguments).arg(path(name)).run().ok();
     }
 }
 
 #[test]
-fn the_example_configuration_is_valid() {
-    let folder = tempfile::tempdir().unwrap();
-    let (token, secret) = (folder.path().join("token"), folder.path().join("secret"));
+fn example_configuration_is_valid() {
+    let dir = tempfile::tempdir().unwrap();
+    let token = dir.path().join("token");
+    let secret = dir.path().join("secret");
     fs::write(&token, "let-me-in\n").unwrap();
     fs::write(&secret, "open-sesame\n").unwrap();
-    let checked = Command::new(env!("CARGO_BIN_EXE_sloop"))
-        .args(["config", "check", "--config"])
-        .arg(path("sloop.toml"))
-        // The units set these variables.
-        .env("SLOOP_TOKEN_FILE", &token)
-        .env("SLOOP_CLUSTER_SECRET_FILE", &secret)
-        .output()
-        .unwrap();
-    assert!(checked.status.success(), "{}", String::from_utf8_lossy(&checked.stderr));
+    let unit_environment = [("SLOOP_TOKEN_FILE", &token), ("SLOOP_CLUSTER_SECRET_FILE", &secret)];
+    sloop(&["config", "check", "--config"]).arg(path("sloop.toml")).envs(unit_environment).run().ok();
 }
 
-/// The test does what systemd does: the node runs as its own user, and only this user can read the copies of the
-/// secrets. Root has restored the data directory.
+/// Emulates systemd: the node runs as its own user, which alone can read the copies of the secrets. The data directory
+/// belongs to root, as it does after a restore.
 #[test]
 #[ignore = "needs root"]
-fn the_unit_gives_its_node_access_to_secrets_and_data_of_root() {
+fn unit_grants_access_to_root_owned_files() {
     require_root();
     let builder = NodeBuilder::new().unprivileged();
     builder.start_with(&["--cores", "1"]).put("k", "v");
-    let (data, secrets) = (builder.data_dir(), builder.data_dir().with_extension("secrets"));
+    let data = builder.data_dir();
+    let secrets = data.with_extension("secrets");
     run_as_root(&["chown", "--recursive", "root:", data.to_str().unwrap()]);
     assert!(builder.expect_failure(&["--cores", "1"]).stderr.contains("ermission denied"));
 

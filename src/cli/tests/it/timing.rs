@@ -15,11 +15,11 @@ pub(crate) enum Timing {
 }
 
 impl Timing {
-    /// Asserts that `took` is less than `limit`, if limits are checked.
+    /// Asserts that `elapsed` is less than `limit`, if limits are checked.
     #[track_caller]
-    pub(crate) fn assert_below(self, what: &str, took: Duration, limit: Duration) {
+    pub(crate) fn assert_below(self, what: &str, elapsed: Duration, limit: Duration) {
         if self == Timing::Checked {
-            assert!(took < limit, "{what}: {took:?} exceeds the limit of {limit:?}");
+            assert!(elapsed < limit, "{what}: {elapsed:?} exceeds the limit of {limit:?}");
         }
     }
 

@@ -1,9 +1,10 @@
-//! Certificates and keys as OpenSSL makes them.
+//! Tests with certificates and keys that OpenSSL generates.
 
 use std::process::Command;
 
-use super::{Certificates, done, refused, text, words};
-use crate::harness::{NodeBuilder, SLOOP};
+use super::{Certificates, as_strs};
+use crate::command::{Run, sloop};
+use crate::harness::NodeBuilder;
 
 /// Defines `leaf NAME ISSUER EXTENSIONS [KEY OPTIONS]`, and creates a root, an intermediate and a valid node.
 const PRELUDE: &str = r#"
@@ -23,8 +24,7 @@ leaf good root $SAN
 /// Runs a shell script in a new directory.
 fn generate(script: &str) -> Certificates {
     let certificates = Certificates::new(&["n1"]);
-    let output = Command::new("sh").args(["-c", &format!("{PRELUDE}{script}")]).current_dir(&certificates.dir).output();
-    done(&output.unwrap());
+    Command::new("sh").args(["-c", &format!("{PRELUDE}{script}")]).current_dir(&certificates.dir).run().ok();
     certificates
 }
 
@@ -38,17 +38,17 @@ fn self_signed_certificates_work_as_in_curl() {
     );
     for name in ["bare", "named"] {
         let builder = NodeBuilder::new();
-        let node = builder.start_with(&words(&certificates.flags_with_ca(name)));
-        done(&certificates.run(node.addr, &["put", "k", "v"]));
-        done(&certificates.run_http(&node, &["cluster", "status"]));
-        let untrusted = refused(&Certificates::new(&["n1"]).run(node.addr, &["get", "k"]));
+        let node = builder.start_with(&as_strs(&certificates.flags_with_ca(name)));
+        certificates.run(node.addr, &["put", "k", "v"]).ok();
+        certificates.run_http(&node, &["cluster", "status"]).ok();
+        let untrusted = Certificates::new(&["n1"]).run(node.addr, &["get", "k"]).error();
         assert!(untrusted.contains("is self-signed") && !untrusted.contains("sloop dev"), "{untrusted}");
     }
 }
 
 #[test]
 #[ignore = "needs openssl"]
-fn errors_name_what_is_wrong_with_a_certificate_or_a_key() {
+fn errors_diagnose_invalid_certificates_and_keys() {
     let certificates = generate(
         r#"
         openssl pkcs8 -topk8 -in good-key.pem -passout pass:secret -out pkcs8.enc
@@ -81,17 +81,15 @@ fn errors_name_what_is_wrong_with_a_certificate_or_a_key() {
     );
     std::fs::write(certificates.file("v1.pem"), include_str!("version-1.pem")).unwrap();
     let check = |certificate: &str, key: &str| {
-        let mut command = Command::new(SLOOP);
-        command.args(["config", "check"]).current_dir(&certificates.dir);
-        command.envs([("SLOOP_TLS_CERT", certificate), ("SLOOP_TLS_KEY", key), ("SLOOP_TLS_CA", "root.pem")]);
-        command.output().unwrap()
+        let files = [("SLOOP_TLS_CERT", certificate), ("SLOOP_TLS_KEY", key), ("SLOOP_TLS_CA", "root.pem")];
+        sloop(&["config", "check"]).current_dir(&certificates.dir).envs(files).run()
     };
     for (certificate, key) in
         [("good.pem", "legacy.pem"), ("chain.pem", "deep-key.pem"), ("windows.pem", "good-key.pem")]
     {
-        done(&check(certificate, key));
+        check(certificate, key).ok();
     }
-    let mut wrong = vec![];
+    let mut failures = vec![];
     for (certificate, key, cause) in [
         ("good.pem", "pkcs8.enc", "encrypted with a passphrase"),
         ("good.pem", "legacy.enc", "encrypted with a passphrase"),
@@ -122,10 +120,10 @@ fn errors_name_what_is_wrong_with_a_certificate_or_a_key() {
         ("deep.pem", "deep-key.pem", "intermediate certificate is missing"),
         ("reversed.pem", "deep-key.pem", "wrong order"),
     ] {
-        let error = text(&check(certificate, key).stderr);
+        let error = check(certificate, key).stderr;
         if !error.contains(cause) {
-            wrong.push(format!("{certificate} with {key} does not say {cause:?}: {error}"));
+            failures.push(format!("{certificate} with {key} does not say {cause:?}: {error}"));
         }
     }
-    assert!(wrong.is_empty(), "{}", wrong.concat());
+    assert!(failures.is_empty(), "{}", failures.concat());
 }

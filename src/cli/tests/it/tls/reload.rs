@@ -1,4 +1,4 @@
-//! A running node reloads its certificate.
+//! Tests that a running node reloads its certificate.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -10,25 +10,26 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 
-use super::{Certificates, done, sloop, words};
+use super::{Certificates, as_strs};
+use crate::command::{Run, sloop};
 use crate::harness::{NodeBuilder, eventually};
 
-/// An HTTP connection over TLS, for one request after the other.
+/// A persistent HTTPS connection.
 struct Connection(StreamOwned<ClientConnection, TcpStream>);
 
 impl Connection {
-    fn open(to: SocketAddr, certificates: &Certificates) -> Connection {
+    fn open(address: SocketAddr, certificates: &Certificates) -> Connection {
         let mut roots = RootCertStore::empty();
         roots.add(certificate(certificates, "ca")).unwrap();
         #[expect(deprecated, reason = "there is only one provider")]
         let config = ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
-        let client = ClientConnection::new(Arc::new(config), to.ip().into()).unwrap();
-        let mut connection = Connection(StreamOwned::new(client, TcpStream::connect(to).unwrap()));
+        let client = ClientConnection::new(Arc::new(config), address.ip().into()).unwrap();
+        let mut connection = Connection(StreamOwned::new(client, TcpStream::connect(address).unwrap()));
         connection.request();
         connection
     }
 
-    /// Sends a request that has a response without a body.
+    /// Sends a HEAD request and reads the response.
     fn request(&mut self) {
         self.0.write_all(b"HEAD /health/live HTTP/1.1\r\nHost: localhost\r\n\r\n").unwrap();
         let mut response = vec![];
@@ -40,7 +41,7 @@ impl Connection {
         assert!(response.starts_with(b"HTTP/1.1 200 "), "{}", String::from_utf8_lossy(&response));
     }
 
-    /// The node's certificate on this connection.
+    /// Returns the certificate that the node presented on this connection.
     fn certificate(&self) -> CertificateDer<'static> {
         self.0.conn.peer_certificates().unwrap()[0].clone().into_owned()
     }
@@ -51,9 +52,10 @@ fn certificate(certificates: &Certificates, name: &str) -> CertificateDer<'stati
 }
 
 #[test]
-fn new_connections_get_a_renewed_certificate_and_old_ones_stay_open() {
-    let (builder, certificates) = (NodeBuilder::new(), Certificates::new(&["n1"]));
-    let node = builder.start_with(&words(&certificates.flags("n1")));
+fn certificate_renewal_keeps_connections_open() {
+    let certificates = Certificates::new(&["n1"]);
+    let builder = NodeBuilder::new();
+    let node = builder.start_with(&as_strs(&certificates.flags("n1")));
     let before = certificate(&certificates, "n1");
     let mut old = Connection::open(node.http, &certificates);
     assert_eq!(old.certificate(), before);
@@ -66,14 +68,15 @@ fn new_connections_get_a_renewed_certificate_and_old_ones_stay_open() {
     });
     old.request();
     assert_eq!(old.certificate(), before);
-    let status = done(&certificates.run_http(&node, &["cluster", "status"]));
+    let status = certificates.run_http(&node, &["cluster", "status"]).ok();
     assert!(status.contains("CERTIFICATE EXPIRES") && status.contains("in 36"), "{status}");
 }
 
-/// Kubernetes mounts each file as a link into `..data`, and replaces that link. Other tools replace one file at a time.
+/// Kubernetes mounts each file as a symlink into `..data`, and swaps that link. Other tools replace one file at a time.
 #[test]
-fn swapped_links_are_noticed_and_a_certificate_waits_for_its_key() {
-    let (builder, certificates) = (NodeBuilder::new(), Certificates::new(&["n1", "n2"]));
+fn reload_follows_symlinks_and_waits_for_key() {
+    let certificates = Certificates::new(&["n1", "n2"]);
+    let builder = NodeBuilder::new();
     let file = |name: &str| certificates.file(name);
     let publish = |version: &str, certificate: &str, key: &str| {
         fs::create_dir(file(version)).unwrap();
@@ -86,7 +89,7 @@ fn swapped_links_are_noticed_and_a_certificate_waits_for_its_key() {
     for name in ["tls.pem", "tls-key.pem"] {
         symlink(format!("..data/{name}"), file(name)).unwrap();
     }
-    let node = builder.start_with(&words(&certificates.flags("tls")));
+    let node = builder.start_with(&as_strs(&certificates.flags("tls")));
     let served = || Connection::open(node.http, &certificates).certificate();
 
     publish("..2", "n2.pem", "n1-key.pem");
@@ -98,8 +101,9 @@ fn swapped_links_are_noticed_and_a_certificate_waits_for_its_key() {
 }
 
 #[test]
-fn the_log_warns_of_a_certificate_that_expires_soon() {
-    let (builder, certificates) = (NodeBuilder::new(), Certificates::new(&["n1"]));
-    done(&sloop(&["tls", "init", &certificates.file(""), "n1", "--valid", "10days"]));
-    builder.start_with(&words(&certificates.flags("n1"))).wait_for_log("the node's certificate \"n1\" expires in ");
+fn expiring_certificate_logs_a_warning() {
+    let certificates = Certificates::new(&["n1"]);
+    sloop(&["tls", "init", &certificates.file(""), "n1", "--valid", "10days"]).run().ok();
+    let builder = NodeBuilder::new();
+    builder.start_with(&as_strs(&certificates.flags("n1"))).wait_for_log("the node's certificate \"n1\" expires in ");
 }

@@ -1,5 +1,5 @@
-//! A flipped bit in a file of a stopped node. The node names the damaged file and what to do, or it returns the correct
-//! values. It must never return a wrong value or no value, and never panic.
+//! Flips one bit in a file of a stopped node. The node must either return the correct values, or name the corrupt file
+//! and say what to do. It must never return a wrong value, lose a value silently, or panic.
 //!
 //! Only the last write before the kill may be lost, because no later record confirms that it was durable
 //! (docs/STORAGE.md, "Reading back").
@@ -13,26 +13,26 @@ use crate::settings::{Dice, seed, setting};
 
 const FLAGS: [&str; 4] = ["--cores", "1", "--memory", "96MiB"];
 
-/// A data directory, and the expected value of each key; `None` for a deleted key.
-struct Data {
+/// A data directory and the expected value of each key, which is `None` for a deleted key.
+struct Dataset {
     builder: NodeBuilder,
     expected: BTreeMap<String, Option<String>>,
     dice: Dice,
 }
 
-impl Data {
-    /// Writes values of all sizes, and deletes keys. Two flushes bring most data to the LSM tree; the rest is only in
-    /// the log.
-    fn new() -> Data {
-        let mut data = Data { builder: NodeBuilder::new(), expected: BTreeMap::new(), dice: Dice(seed()) };
-        for life in 0..3 {
+impl Dataset {
+    /// Writes values of various sizes and deletes some keys. Two flushes move most data to the LSM tree, and the rest
+    /// is only in the WAL.
+    fn new() -> Dataset {
+        let mut data = Dataset { builder: NodeBuilder::new(), expected: BTreeMap::new(), dice: Dice(seed()) };
+        for boot in 0..3 {
             let node = data.builder.start_with(&FLAGS);
             for n in 0..40 {
                 let bytes = [10, 200, 5_000, 40_000][n % 4];
-                data.put(&node, format!("k{}", 25 * life + n), bytes);
+                data.put(&node, format!("k{}", 25 * boot + n), bytes);
             }
-            data.delete(&node, format!("k{}", 25 * life + 3));
-            if life < 2 {
+            data.delete(&node, format!("k{}", 25 * boot + 3));
+            if boot < 2 {
                 node.flush();
             }
             // This write may be lost, so the test does not read it.
@@ -43,7 +43,7 @@ impl Data {
     }
 
     fn put(&mut self, node: &TestNode, key: String, bytes: usize) {
-        // Random digits, because compressed data would be too small a target.
+        // Use random digits, so that compression does not shrink the files.
         let value: String = (0..=bytes / 16).map(|_| format!("{:016x}", self.dice.next())).collect();
         node.put(&key, &value);
         self.expected.insert(key, Some(value));
@@ -54,13 +54,13 @@ impl Data {
         self.expected.insert(key, None);
     }
 
-    /// A copy of the directory with a flipped bit.
+    /// Copies the data directory and flips a bit in the copy.
     fn flipped(&self, flip: &Flip) -> NodeBuilder {
         let builder = NodeBuilder::new();
-        copy(&self.builder.data_dir(), &builder.data_dir());
+        copy_dir(&self.builder.data_dir(), &builder.data_dir());
         let path = builder.data_dir().join(&flip.file);
         let mut bytes = fs::read(&path).unwrap();
-        bytes[flip.at] ^= 1 << flip.bit;
+        bytes[flip.offset] ^= 1 << flip.bit;
         fs::write(path, bytes).unwrap();
         builder
     }
@@ -70,83 +70,86 @@ impl Data {
         let builder = self.flipped(flip);
         let mut node = match builder.try_start(&FLAGS) {
             Ok(node) => node,
-            Err(ended) => return Effect::Refused(ended),
+            Err(exit) => return Effect::StartupFailed(exit),
         };
-        let mut refusal = None;
+        let mut read_error = None;
         for (key, expected) in &self.expected {
             let raw = [("Accept", "application/octet-stream")];
             let reply = node.request("GET", &format!("/kv/{key}"), &raw, b"");
             match (reply.status, expected) {
                 (200, Some(value)) if reply.body == value.as_bytes() => {}
                 (404, None) => {}
-                (500, _) => refusal = Some(reply.error()),
+                (500, _) => read_error = Some(reply.error()),
                 (status, _) => return Effect::Wrong(format!("{key}: {status}, {} bytes", reply.body.len())),
             }
         }
         // A listing reads the tree in order. It may fail, but the node must keep running.
         crate::harness::try_exchange(node.http, b"GET /kv/ HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n");
-        match (node.is_running(), refusal) {
-            (false, _) => Effect::Wrong(format!("the node ended: {}", node.kill().stderr)),
+        match (node.is_running(), read_error) {
+            (false, _) => Effect::Wrong(format!("the node exited: {}", node.kill().stderr)),
             (true, Some(error)) => Effect::Unreadable(error),
             (true, None) => Effect::Harmless,
         }
     }
 }
 
-/// One bit of one file, by its path in the data directory.
+/// The location of a bit. The path is relative to the data directory.
 #[derive(Debug)]
 struct Flip {
     file: PathBuf,
-    at: usize,
+    offset: usize,
     bit: u8,
 }
 
 /// The effect of a flipped bit.
 enum Effect {
     Harmless,
-    Refused(Exit),
+    StartupFailed(Exit),
     /// Reads failed with this message.
     Unreadable(String),
     Wrong(String),
 }
 
-fn copy(from: &Path, to: &Path) {
+fn copy_dir(from: &Path, to: &Path) {
     for path in list_files(from) {
-        let there = to.join(path.strip_prefix(from).unwrap());
-        fs::create_dir_all(there.parent().unwrap()).unwrap();
-        fs::copy(&path, there).unwrap();
+        let target = to.join(path.strip_prefix(from).unwrap());
+        fs::create_dir_all(target.parent().unwrap()).unwrap();
+        fs::copy(&path, target).unwrap();
     }
 }
 
-/// Checks the effects of flipped bits. Every error message must contain these words.
-fn check_flips(data: &Data, flips: impl Iterator<Item = Flip>, words: &[&str]) {
-    let (mut harmless, mut refused, mut unreadable, mut complaints) = (0, 0, 0, vec![]);
+/// Checks the effect of each flip. Every error must contain all of `messages`.
+fn check_flips(data: &Dataset, flips: impl Iterator<Item = Flip>, messages: &[&str]) {
+    let mut harmless = 0;
+    let mut failed_startups = 0;
+    let mut unreadable = 0;
+    let mut failures = vec![];
     for flip in flips {
         let message = match data.check(&flip) {
             Effect::Harmless => {
                 harmless += 1;
                 continue;
             }
-            Effect::Wrong(what) => {
-                complaints.push(format!("{flip:?}: {what}"));
+            Effect::Wrong(description) => {
+                failures.push(format!("{flip:?}: {description}"));
                 continue;
             }
-            Effect::Refused(ended) => {
-                refused += 1;
-                format!("{} {}", ended.status, ended.stderr)
+            Effect::StartupFailed(exit) => {
+                failed_startups += 1;
+                format!("{} {}", exit.status, exit.stderr)
             }
             Effect::Unreadable(error) => {
                 unreadable += 1;
                 error
             }
         };
-        let missing = words.iter().find(|word| !message.contains(*word));
+        let missing = messages.iter().find(|text| !message.contains(*text));
         if missing.is_some() || message.contains("panicked") || message.contains("signal") {
-            complaints.push(format!("{flip:?}: {missing:?} is not in: {message}"));
+            failures.push(format!("{flip:?}: {missing:?} is not in: {message}"));
         }
     }
-    println!("{harmless} harmless, {refused} refused at the start, {unreadable} unreadable, seed {}", seed());
-    assert!(complaints.is_empty(), "seed {}:\n{}", seed(), complaints.join("\n"));
+    println!("{harmless} harmless, {failed_startups} failed startups, {unreadable} unreadable, seed {}", seed());
+    assert!(failures.is_empty(), "seed {}:\n{}", seed(), failures.join("\n"));
 }
 
 fn flips() -> u64 {
@@ -155,8 +158,8 @@ fn flips() -> u64 {
 
 #[test]
 #[ignore = "slow"]
-fn a_flipped_bit_in_the_log_is_harmless_or_reported_with_file_and_byte() {
-    let data = Data::new();
+fn wal_bit_flip_is_harmless_or_reported() {
+    let data = Dataset::new();
     let mut dice = Dice(seed());
     let used = |path: &PathBuf| {
         let used = fs::read(path).unwrap().iter().rposition(|&byte| byte != 0)?;
@@ -166,15 +169,15 @@ fn a_flipped_bit_in_the_log_is_harmless_or_reported_with_file_and_byte() {
         list_files(&data.builder.data_dir().join("wal")).iter().filter_map(used).collect();
     let flips = (0..flips()).map(|_| {
         let (file, used) = &segments[dice.index(segments.len())];
-        Flip { file: file.clone(), at: dice.index(*used), bit: dice.index(8) as u8 }
+        Flip { file: file.clone(), offset: dice.index(*used), bit: dice.index(8) as u8 }
     });
-    check_flips(&data, flips, &["wal", ".seg", "byte", "damaged", "reat the disk as lost"]);
+    check_flips(&data, flips, &["wal", ".seg", "byte", "corrupt", "reat the disk as lost"]);
 }
 
 #[test]
 #[ignore = "slow"]
-fn a_flipped_bit_in_the_lsm_tree_is_harmless_or_reported() {
-    let data = Data::new();
+fn lsm_bit_flip_is_harmless_or_reported() {
+    let data = Dataset::new();
     let mut dice = Dice(seed());
     let lengths = |path: &PathBuf| {
         let length = fs::metadata(path).unwrap().len() as usize;
@@ -186,7 +189,7 @@ fn a_flipped_bit_in_the_lsm_tree_is_harmless_or_reported() {
         let (file, length) = &tree[dice.index(tree.len())];
         // Half of the bits are near the end of the file, where a table has its small index, filter and trailer.
         let from = if flip % 2 == 0 { 0 } else { length.saturating_sub(2_000) };
-        Flip { file: file.clone(), at: from + dice.index(length - from), bit: dice.index(8) as u8 }
+        Flip { file: file.clone(), offset: from + dice.index(length - from), bit: dice.index(8) as u8 }
     });
     check_flips(&data, flips, &["/lsm", "reat the disk as lost"]);
 }

@@ -1,4 +1,5 @@
-//! One token, or clients without any, try to use up a shared resource. Other tokens and health checks still work.
+//! Resource isolation between tokens. One token, or unauthenticated clients, try to exhaust a shared resource, while
+//! other tokens and health checks must keep working.
 
 use std::future::poll_fn;
 use std::net::SocketAddr;
@@ -9,27 +10,24 @@ use bytes::{Bytes, BytesMut};
 use sloop_runtime::net::auth::TokenHash;
 use sloop_tls::{ClientTls, Socket, Transport};
 use sloop_wire::frame::MAX_RESPONSE_FRAME_BYTES;
-use sloop_wire::handshake::{ConnectionKind, Features, SUPPORTED_VERSIONS, Token, decode_handshake_reply};
-use sloop_wire::message::{
-    ClientRequest, ClientResponse, Get, ListKeys, Put, Request, RequestOptions, ServerError, WriteMode,
-};
+use sloop_wire::handshake::decode_handshake_reply;
+use sloop_wire::message::{ClientRequest, ClientResponse, ListKeys, Request, RequestOptions, ServerError};
 use sloop_wire::ring::Partition;
-use sloop_wire::types::{Key, Value};
-use sloop_wire::{CorrelationId, Handshake, decode_response, encode_request, next_frame};
+use sloop_wire::{decode_response, next_frame};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, interval, timeout};
 
-use super::idle_clients::runtime;
+use super::raw::{self, client_handshake, frames};
 use crate::harness::{MERKLE_TREE, NodeBuilder, TIMEOUT, TestNode};
-use crate::machine::require_descriptors;
+use crate::machine::{require_descriptors, runtime};
 use crate::timing::Timing;
-use crate::tls::{Certificates, words};
+use crate::tls::{Certificates, as_strs};
 
 const MIB: usize = 1_024 * 1_024;
 
-/// The tokens, which are their own names, and their rights. `app` is the victim.
+/// The tokens, each of which is also its own name, and their permissions. `app` is the victim.
 const TOKENS: [(&str, &str); 4] =
     [("app", "read,write,admin"), ("monitor", "metrics"), ("reader", "read"), ("writer", "write")];
 
@@ -37,8 +35,8 @@ const HEALTH_CHECK: &[u8] = b"GET /health/live HTTP/1.1\r\nHost: a\r\n\r\n";
 
 /// Starts a node with one core, 256 MiB and [`TOKENS`].
 fn start(builder: &NodeBuilder, flags: &[&str]) -> TestNode {
-    let line = |(name, rights): (&str, &str)| {
-        format!("{name} sha256:{} {rights}\n", hex::encode(TokenHash::of(name.as_bytes()).0))
+    let line = |(name, permissions): (&str, &str)| {
+        format!("{name} sha256:{} {permissions}\n", hex::encode(TokenHash::of(name.as_bytes()).0))
     };
     let acl = builder.data_dir().with_extension("acl");
     std::fs::write(&acl, TOKENS.map(line).concat()).unwrap();
@@ -49,7 +47,7 @@ fn run(scenario: impl Future<Output = ()>) {
     runtime().block_on(async { timeout(TIMEOUT, scenario).await.expect("the node responds") });
 }
 
-/// A connection of the binary protocol.
+/// A connection that speaks the binary protocol.
 struct Connection {
     socket: Socket,
     received: BytesMut,
@@ -57,15 +55,12 @@ struct Connection {
 
 impl Connection {
     async fn open(node: &TestNode, token: &str) -> Result<Connection, ServerError> {
-        Connection::shake_hands(Transport::Plain(TcpStream::connect(node.addr).await.unwrap()), token).await
+        Connection::handshake(Transport::Plain(TcpStream::connect(node.addr).await.unwrap()), token).await
     }
 
-    async fn shake_hands(socket: Socket, token: &str) -> Result<Connection, ServerError> {
-        let (features, token, mut out) = (Features::default(), Token::new(token.to_owned()).unwrap(), BytesMut::new());
-        Handshake { versions: SUPPORTED_VERSIONS, features, kind: ConnectionKind::Client, core: None, token }
-            .encode(&mut out);
+    async fn handshake(socket: Socket, token: &str) -> Result<Connection, ServerError> {
         let mut connection = Connection { socket, received: BytesMut::new() };
-        connection.send(&out).await;
+        connection.send(&client_handshake(token)).await;
         loop {
             if let Some((reply, _)) = decode_handshake_reply(&connection.received).unwrap() {
                 connection.received.clear();
@@ -84,58 +79,49 @@ impl Connection {
         assert_ne!(self.socket.read_buf(&mut self.received).await.unwrap(), 0, "the node closed the connection");
     }
 
-    async fn answer(&mut self) -> ClientResponse {
+    async fn response(&mut self) -> ClientResponse {
         loop {
-            if let Some(answer) = next_frame(&mut self.received, MAX_RESPONSE_FRAME_BYTES, decode_response).unwrap() {
-                return answer.unwrap();
+            if let Some(response) = next_frame(&mut self.received, MAX_RESPONSE_FRAME_BYTES, decode_response).unwrap() {
+                return response.unwrap();
             }
             self.receive().await;
         }
     }
 
     /// Sends a request `count` times at once, and asserts that all succeed.
-    async fn succeed(&mut self, call: &ClientRequest, count: u64) {
-        self.send(&frames(call, count)).await;
+    async fn succeed(&mut self, request: &ClientRequest, count: u64) {
+        self.send(&frames(request, count)).await;
         for _ in 0..count {
-            if let ClientResponse::Single(Err(failure)) = self.answer().await {
-                panic!("a request failed: {failure}");
+            if let ClientResponse::Single(Err(error)) = self.response().await {
+                panic!("a request failed: {error}");
             }
         }
     }
 
-    /// Sends the first `sent` bytes of a frame of `length` bytes. A ping shows when the node starts reading.
+    /// Sends the first `sent` bytes of a frame of `length` bytes, and waits until the node has started to read them.
     async fn send_partial_frame(&mut self, length: usize, sent: usize) {
         let mut frame = vec![1; sent];
         frame[..4].copy_from_slice(&u32::try_from(length).unwrap().to_le_bytes());
         self.send(&[&frames(&ClientRequest::Ping, 1), &frame[..]].concat()).await;
-        assert_eq!(self.answer().await, ClientResponse::Pong);
+        assert_eq!(self.response().await, ClientResponse::Pong);
     }
 }
 
-fn frames(call: &ClientRequest, count: u64) -> BytesMut {
-    let mut out = BytesMut::new();
-    for id in 1..=count {
-        encode_request(&mut out, CorrelationId(id), call).unwrap();
-    }
-    out
-}
-
-fn terms() -> RequestOptions {
+fn options() -> RequestOptions {
     RequestOptions { timeout_ms: 60_000, ..RequestOptions::default() }
 }
 
 fn put(bytes: usize) -> ClientRequest {
-    let (key, value) = (Key::new("k").unwrap(), Value::new(vec![7; bytes]).unwrap());
-    ClientRequest::Single(Request::Put(Put { key, value, mode: WriteMode::Blind, operation: None, options: terms() }))
+    raw::put(bytes, options())
 }
 
 fn get() -> ClientRequest {
-    ClientRequest::Single(Request::Get(Get { key: Key::new("k").unwrap(), options: terms(), after: None }))
+    raw::get(options())
 }
 
 /// Opens a connection, and sends these bytes.
-async fn send(to: SocketAddr, bytes: &[u8]) -> TcpStream {
-    let mut socket = TcpStream::connect(to).await.unwrap();
+async fn send(address: SocketAddr, bytes: &[u8]) -> TcpStream {
+    let mut socket = TcpStream::connect(address).await.unwrap();
     socket.write_all(bytes).await.unwrap();
     socket
 }
@@ -159,7 +145,7 @@ fn assert_growth_below(node: &TestNode, before: u64, mib: u64) {
 }
 
 #[test]
-fn partial_frames_of_one_token_do_not_delay_a_large_put_of_another() {
+fn partial_frames_do_not_block_other_tokens() {
     let builder = NodeBuilder::new();
     let node = start(&builder, &[]);
     run(async {
@@ -177,7 +163,7 @@ fn partial_frames_of_one_token_do_not_delay_a_large_put_of_another() {
 
 #[test]
 #[ignore = "slow"]
-fn partial_small_frames_on_many_connections_use_bounded_memory() {
+fn many_partial_frames_use_bounded_memory() {
     require_descriptors(3_000);
     let builder = NodeBuilder::new();
     let node = start(&builder, &[]);
@@ -195,7 +181,7 @@ fn partial_small_frames_on_many_connections_use_bounded_memory() {
 }
 
 #[test]
-fn permissions_are_checked_before_an_http_body_is_read() {
+fn permissions_are_checked_before_reading_body() {
     let builder = NodeBuilder::new();
     let node = start(&builder, &[]);
     run(async {
@@ -206,7 +192,7 @@ fn permissions_are_checked_before_an_http_body_is_read() {
 }
 
 #[test]
-fn slow_uploads_of_one_token_do_not_block_an_upload_of_another() {
+fn slow_uploads_do_not_block_other_tokens() {
     let builder = NodeBuilder::new();
     let node = start(&builder, &[]);
     run(async {
@@ -214,9 +200,9 @@ fn slow_uploads_of_one_token_do_not_block_an_upload_of_another() {
         for _ in 0..16 {
             let mut socket = send(node.http, &[head("PUT /kv/k", "writer", 8 * MIB), vec![7; 32_000]].concat()).await;
             attackers.spawn(async move {
-                let mut period = interval(Duration::from_millis(100));
+                let mut ticker = interval(Duration::from_millis(100));
                 while socket.write_all(&[7]).await.is_ok() {
-                    period.tick().await;
+                    ticker.tick().await;
                 }
             });
         }
@@ -228,7 +214,7 @@ fn slow_uploads_of_one_token_do_not_block_an_upload_of_another() {
 }
 
 #[test]
-fn stalled_large_request_heads_do_not_block_a_complete_one() {
+fn stalled_headers_do_not_block_complete_request() {
     let builder = NodeBuilder::new();
     let node = start(&builder, &[]);
     let incomplete = [b"GET /health/live HTTP/1.1\r\nHost: a\r\nX: ".as_slice(), &[b'x'; 20_000]].concat();
@@ -247,10 +233,11 @@ fn stalled_large_request_heads_do_not_block_a_complete_one() {
 }
 
 #[test]
-fn listing_pages_of_one_token_do_not_fail_those_of_another() {
+fn listings_do_not_starve_other_tokens() {
     let builder = NodeBuilder::new();
     let node = start(&builder, &[]);
-    let keys = ListKeys { partition: Partition(0), prefix: Bytes::new(), after: None, limit: 1_000, options: terms() };
+    let keys =
+        ListKeys { partition: Partition(0), prefix: Bytes::new(), after: None, limit: 1_000, options: options() };
     let page = ClientRequest::Single(Request::ListKeys(keys));
     run(async {
         let mut attacker = Connection::open(&node, "reader").await.unwrap();
@@ -262,7 +249,7 @@ fn listing_pages_of_one_token_do_not_fail_those_of_another() {
 }
 
 #[test]
-fn unread_responses_of_one_token_do_not_fail_a_large_get_of_another() {
+fn unread_responses_do_not_starve_other_tokens() {
     let builder = NodeBuilder::new();
     let node = start(&builder, &[]);
     run(async {
@@ -289,18 +276,18 @@ fn unread_http_responses_use_bounded_memory() {
         let before = node.peak_rss();
         let mut attackers = vec![];
         for _ in 0..40 {
-            attackers.push(send(node.http, &head("GET /kv/k", "reader", 0)).await);
+            attackers.push(send(node.http, &head("GET /kv/large", "reader", 0)).await);
         }
         for attacker in &mut attackers {
             assert!([200, 503].contains(&status(attacker).await));
         }
-        assert_eq!(status(&mut send(node.http, &head("GET /kv/k", "app", 0)).await).await, 200);
+        assert_eq!(status(&mut send(node.http, &head("GET /kv/large", "app", 0)).await).await, 200);
         assert_growth_below(&node, before, 64);
     });
 }
 
 #[test]
-fn one_token_gets_most_connections_but_not_all() {
+fn one_token_cannot_take_all_connections() {
     let builder = NodeBuilder::new();
     let node = start(&builder, &["--max-connections", "32"]);
     run(async {
@@ -314,19 +301,20 @@ fn one_token_gets_most_connections_but_not_all() {
 }
 
 #[test]
-fn with_few_descriptors_idle_clients_block_neither_health_checks_nor_the_store() {
+fn idle_clients_cannot_exhaust_file_descriptors() {
     require_descriptors(1_500);
     let builder = NodeBuilder::new().with_wrapper(&["sh", "-c", "ulimit -n 300 && exec \"$@\"", "sh"]);
     let node = start(&builder, &[]);
     run(async {
-        let (mut clients, mut idle) = (vec![], vec![]);
-        let refusal = loop {
+        let mut clients = vec![];
+        let mut idle = vec![];
+        let error = loop {
             match Connection::open(&node, "monitor").await {
                 Ok(client) => clients.push(client),
-                Err(refusal) => break refusal,
+                Err(error) => break error,
             }
         };
-        assert!(matches!(refusal, ServerError::TooManyConnections { .. }), "{refusal}");
+        assert!(matches!(error, ServerError::TooManyConnections { .. }), "{error}");
         for _ in 0..100 {
             let mut socket = send(node.http, &head("GET /admin/info", "monitor", 0)).await;
             assert_eq!(status(&mut socket).await, 200);
@@ -343,32 +331,32 @@ fn with_few_descriptors_idle_clients_block_neither_health_checks_nor_the_store()
         // A Merkle tree needs a flush, which creates files.
         assert_eq!(status(&mut send(node.http, &head(&format!("GET {MERKLE_TREE}"), "app", 0)).await).await, 200);
     });
-    let ended = node.terminate();
-    let is_logged = ended.stderr.contains("too few file descriptors") && ended.stderr.contains("allowed=300");
-    assert!(is_logged && ended.status.success(), "{}", ended.stderr);
+    let exit = node.terminate();
+    let is_logged = exit.stderr.contains("too few file descriptors") && exit.stderr.contains("allowed=300");
+    assert!(is_logged && exit.status.success(), "{}", exit.stderr);
 }
 
 #[test]
 #[ignore = "slow"]
-fn incomplete_requests_without_a_token_use_little_memory_and_block_nobody() {
+fn unauthenticated_flood_uses_bounded_memory() {
     flood_with_incomplete_requests(Timing::Unchecked);
 }
 
 #[test]
 #[ignore = "timing"]
-fn incomplete_requests_without_a_token_do_not_delay_health_checks() {
+fn unauthenticated_flood_does_not_delay_health_checks() {
     flood_with_incomplete_requests(Timing::Checked);
 }
 
 fn flood_with_incomplete_requests(timing: Timing) {
     require_descriptors(10_000);
     let certificates = Certificates::new(&["n1,127.0.0.1"]);
-    let trust = ClientTls::load(certificates.file("ca.pem").as_ref()).unwrap();
+    let tls = ClientTls::load(certificates.file("ca.pem").as_ref()).unwrap();
     let endless_header = [b"GET /health/live HTTP/1.1\r\nX: ".as_slice(), &[b'x'; 126_000]].concat();
     let floods = [(b"G".as_slice(), 4_500, 4_500), (&[0x16], 4_500, 4_500), (&endless_header, 1_000, 24)];
-    for (first_bytes, count, kept) in floods {
+    for (first_bytes, count, min_open) in floods {
         let builder = NodeBuilder::new();
-        let node = start(&builder, &words(&certificates.flags("n1")));
+        let node = start(&builder, &as_strs(&certificates.flags("n1")));
         let before = node.rss();
         run(async {
             let mut attackers = vec![];
@@ -377,32 +365,34 @@ fn flood_with_incomplete_requests(timing: Timing) {
             }
             let started = Instant::now();
             let socket = TcpStream::connect(node.http).await.unwrap();
-            let mut socket = trust.connect(&node.http.to_string(), socket).await.unwrap();
+            let mut socket = tls.connect(&node.http.to_string(), socket).await.unwrap();
             socket.write_all(HEALTH_CHECK).await.unwrap();
             assert_eq!(status(&mut socket).await, 200);
             timing.assert_below("a health check", started.elapsed(), Duration::from_secs(1));
             assert_eq!(status(&mut send(node.http, &head("GET /admin/info", "app", 0)).await).await, 200);
 
             assert_growth_below(&node, before, 32);
-            assert!(node.sockets() > kept, "only large heads are evicted");
+            assert!(node.sockets() > min_open, "only large heads are evicted");
         });
     }
 }
 
 #[test]
 #[ignore = "slow"]
-fn three_thousand_tls_clients_can_connect_at_once() {
+fn three_thousand_tls_clients_connect_concurrently() {
     require_descriptors(10_000);
-    let (builder, certificates) = (NodeBuilder::new(), Certificates::new(&["n1,127.0.0.1"]));
-    let node = start(&builder, &words(&certificates.flags("n1")));
-    let (trust, address) = (ClientTls::load(certificates.file("ca.pem").as_ref()).unwrap(), node.addr.to_string());
+    let certificates = Certificates::new(&["n1,127.0.0.1"]);
+    let builder = NodeBuilder::new();
+    let node = start(&builder, &as_strs(&certificates.flags("n1")));
+    let tls = ClientTls::load(certificates.file("ca.pem").as_ref()).unwrap();
+    let address = node.addr.to_string();
     run(async {
         let mut handshakes = vec![];
         for _ in 0..3_000 {
             let socket = TcpStream::connect(node.addr).await.unwrap();
             socket.writable().await.unwrap();
             // One poll sends the ClientHello. The handshake continues only after the node has accepted all clients.
-            let mut handshake = Box::pin(trust.connect(&address, socket));
+            let mut handshake = Box::pin(tls.connect(&address, socket));
             let first_poll = poll_fn(|cx| Poll::Ready(handshake.as_mut().poll(cx))).await;
             handshakes.push((handshake, first_poll));
         }
@@ -412,13 +402,13 @@ fn three_thousand_tls_clients_can_connect_at_once() {
                 Poll::Ready(socket) => socket,
                 Poll::Pending => handshake.await,
             };
-            clients.push(Connection::shake_hands(socket.unwrap(), "app").await.unwrap());
+            clients.push(Connection::handshake(socket.unwrap(), "app").await.unwrap());
         }
     });
 }
 
 #[test]
-fn wrong_tokens_are_logged_once_with_the_address_and_answered_slowly() {
+fn wrong_tokens_are_throttled_and_logged_once() {
     for is_http in [false, true] {
         let builder = NodeBuilder::new();
         let node = start(&builder, &[]);

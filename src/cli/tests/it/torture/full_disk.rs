@@ -1,38 +1,39 @@
-//! A full disk: the node refuses writes with a clear message, serves reads, and accepts writes again once there is free
-//! space. A node that is killed while the disk is full starts again, and loses no acknowledged write.
+//! Tests with a full disk. The node must reject writes with a clear message, keep serving reads, and accept writes
+//! again once space is freed. If it is killed meanwhile, it must restart without losing an acknowledged write.
 
 use std::collections::BTreeMap;
 use std::fs;
 
 use sloop_client::{Client, Error, ServerError};
-use tokio::runtime::Builder;
 
 use super::mount::Mount;
 use crate::harness::{NodeBuilder, TestNode, eventually};
+use crate::machine::runtime;
 
-/// Large enough for an empty LSM tree, some log segments and a few flushes.
+/// Large enough for an empty LSM tree, several WAL segments and a few flushes.
 const DISK_MIB: u64 = 96;
 
-/// How often a value repeats its number: 100 to 200 KB.
+/// Number of times that a value repeats its sequence number, which makes it 100 to 200 KB.
 const REPEATS: usize = 50_000;
 
-/// The acknowledged writes.
+/// Writes numbered keys and remembers the acknowledged ones.
 #[derive(Default)]
-struct Written {
+struct Writer {
     acknowledged: BTreeMap<String, String>,
     count: usize,
 }
 
-impl Written {
+impl Writer {
     /// Writes until the node reports a full disk.
-    fn until_full(&mut self, node: &TestNode) {
-        eventually("the disk is full", || self.one(node) == 507);
+    fn write_until_full(&mut self, node: &TestNode) {
+        eventually("the disk is full", || self.write(node) == 507);
     }
 
     /// Writes one key, and returns the status code.
-    fn one(&mut self, node: &TestNode) -> u16 {
+    fn write(&mut self, node: &TestNode) -> u16 {
         self.count += 1;
-        let (key, value) = (format!("k{}", self.count), format!("{}-", self.count).repeat(REPEATS));
+        let key = format!("k{}", self.count);
+        let value = format!("{}-", self.count).repeat(REPEATS);
         let raw = [("Content-Type", "application/octet-stream")];
         let reply = node.request("PUT", &format!("/kv/{key}"), &raw, value.as_bytes());
         match reply.status {
@@ -41,7 +42,7 @@ impl Written {
                 let error = reply.error();
                 assert!(error.contains("full") && error.contains("free some space"), "{error}");
             }
-            // The LSM tree may be full before the log. Then the memory for unflushed data runs out first.
+            // Flushes may fail before WAL writes do, in which case the memtable fills up first.
             503 => assert!(reply.error().contains("overloaded"), "{reply:?}"),
             status => panic!("{status}: {}", reply.error()),
         }
@@ -58,9 +59,8 @@ impl Written {
     }
 }
 
-fn put_by_binary(node: &TestNode) -> Result<(), Error> {
-    let runtime = Builder::new_current_thread().enable_all().build().unwrap();
-    runtime.block_on(async { Client::connect(node.addr.to_string()).await?.put("k", "v").await.map(drop) })
+fn put_over_binary_protocol(node: &TestNode) -> Result<(), Error> {
+    runtime().block_on(async { Client::connect(node.addr.to_string()).await?.put("k", "v").await.map(drop) })
 }
 
 fn is_ready(node: &TestNode) -> bool {
@@ -69,21 +69,21 @@ fn is_ready(node: &TestNode) -> bool {
 
 #[test]
 #[ignore = "needs root"]
-fn with_a_full_disk_a_node_refuses_writes_and_serves_reads() {
+fn full_disk_rejects_writes_and_serves_reads() {
     let disk = Mount::small(DISK_MIB);
     let builder = NodeBuilder::at(disk.path().join("data"));
     let flags = ["--cores", "1", "--memory", "96MiB"];
     let mut node = builder.start_with(&flags);
-    let mut written = Written::default();
+    let mut writer = Writer::default();
     for _ in 0..50 {
-        assert_eq!(written.one(&node), 200);
+        assert_eq!(writer.write(&node), 200);
     }
 
     for _ in 0..2 {
-        let ballast = disk.fill();
-        written.until_full(&node);
-        assert_eq!(put_by_binary(&node), Err(Error::Server(ServerError::DiskFull)));
-        written.check(&node);
+        let filler = disk.fill();
+        writer.write_until_full(&node);
+        assert_eq!(put_over_binary_protocol(&node), Err(Error::Server(ServerError::DiskFull)));
+        writer.check(&node);
         eventually("the readiness check reports the full disk", || {
             let ready = node.get("/health/ready");
             ready.status == 503 && ready.json()["status"].as_str().unwrap().contains("the disk is full")
@@ -94,47 +94,47 @@ fn with_a_full_disk_a_node_refuses_writes_and_serves_reads() {
             !node.descriptors().any(|target| target.ends_with(".seg (deleted)"))
         });
 
-        fs::remove_file(ballast).unwrap();
-        eventually("the node accepts writes without a restart", || written.one(&node) == 200);
+        fs::remove_file(filler).unwrap();
+        eventually("the node accepts writes without a restart", || writer.write(&node) == 200);
         eventually("the node is ready again", || is_ready(&node));
-        written.check(&node);
+        writer.check(&node);
     }
-    println!("{} acknowledged writes on {DISK_MIB} MiB of ext4", written.acknowledged.len());
+    println!("{} acknowledged writes on {DISK_MIB} MiB of ext4", writer.acknowledged.len());
 }
 
 #[test]
 #[ignore = "needs root"]
-fn a_node_killed_with_a_full_disk_loses_no_acknowledged_write() {
+fn crash_on_full_disk_loses_no_write() {
     let disk = Mount::small(DISK_MIB);
     let builder = NodeBuilder::at(disk.path().join("data"));
     let flags = ["--cores", "1", "--memory", "96MiB"];
-    let mut written = Written::default();
+    let mut writer = Writer::default();
     for round in 0..3 {
         let node = builder.start_with(&flags);
         for _ in 0..20 {
-            assert_eq!(written.one(&node), 200, "round {round}");
+            assert_eq!(writer.write(&node), 200, "round {round}");
         }
-        let ballast = disk.fill();
-        written.until_full(&node);
+        let filler = disk.fill();
+        writer.write_until_full(&node);
         node.kill();
 
-        // The other process also takes whatever the node has released, before each start.
+        // Before each start, another process takes any space that the node has released.
         disk.fill();
         let node = builder.start_with(&flags);
-        written.check(&node);
+        writer.check(&node);
         disk.fill();
-        let ended = node.terminate();
-        assert!(ended.status.success(), "{}", ended.stderr);
+        let exit = node.terminate();
+        assert!(exit.status.success(), "{}", exit.stderr);
         disk.fill();
         let node = builder.start_with(&flags);
-        written.check(&node);
+        writer.check(&node);
         node.kill();
 
-        fs::remove_file(ballast).unwrap();
+        fs::remove_file(filler).unwrap();
         let node = builder.start_with(&flags);
-        written.check(&node);
-        assert_eq!(written.one(&node), 200, "round {round}");
+        writer.check(&node);
+        assert_eq!(writer.write(&node), 200, "round {round}");
         node.kill();
     }
-    println!("{} acknowledged writes on {DISK_MIB} MiB of ext4", written.acknowledged.len());
+    println!("{} acknowledged writes on {DISK_MIB} MiB of ext4", writer.acknowledged.len());
 }

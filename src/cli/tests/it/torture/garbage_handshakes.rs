@@ -1,5 +1,5 @@
-//! Random first bytes on each port, with and without TLS. The node responds or closes the connection, and frees its
-//! memory.
+//! Sends random first bytes to each port, with and without TLS. The node must respond or close the connection, and free
+//! its memory.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -7,76 +7,76 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use sloop_protocol::codec::auth::{NONCE_BYTES, Secret};
 use sloop_protocol::codec::gossip::encode_packet;
 use sloop_protocol::membership::{Packet, Timestamps};
 use sloop_tls::ClientTls;
-use sloop_wire::Handshake;
 use sloop_wire::handshake::{ConnectionKind, Features};
 use sloop_wire::ring::LayoutId;
 use sloop_wire::types::{ClusterId, NodeId};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket};
-use tokio::runtime::Builder;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::canary::Bystander;
-use super::garbage_input::{CONNECTIONS, GROWTH_MAX, mutated_request, our_handshake, real_requests};
+use super::garbage_input::{CONNECTIONS, MAX_MEMORY_GROWTH, mutate_message, valid_http_requests};
+use super::raw::handshake;
 use crate::harness::{NodeBuilder, TIMEOUT, TestNode, eventually};
-use crate::machine::private_address;
+use crate::machine::{private_address, runtime};
 use crate::settings::{Dice, seed, setting};
 use crate::timing::Timing;
-use crate::tls::{Certificates, words};
+use crate::tls::{Certificates, as_strs};
 
-/// Gossip packets for each connection.
+/// Number of gossip packets sent per connection.
 const PACKETS: u64 = 8;
 
-/// Largest number of log lines. Random data must not fill the disk with logs.
-const LINES_MAX: usize = 30;
+/// Limit on a node's log output, since garbage must not fill the disk with logs.
+const MAX_LOG_LINES: usize = 30;
 
 #[test]
-fn random_first_bytes_do_not_harm_a_node() {
+fn random_first_bytes_are_harmless() {
     send_random_first_bytes(Timing::Unchecked);
 }
 
 #[test]
 #[ignore = "timing"]
-fn random_first_bytes_delay_nobody() {
+fn random_first_bytes_do_not_delay_clients() {
     send_random_first_bytes(Timing::Checked);
 }
 
 fn send_random_first_bytes(timing: Timing) {
     let half = Duration::from_millis(500 * setting("SLOOP_TEST_NOISE_SECONDS", 1));
-    let (builders, certificates) = ([NodeBuilder::new(), NodeBuilder::new()], Certificates::new(&["n1"]));
+    let certificates = Certificates::new(&["n1"]);
+    let builders = [NodeBuilder::new(), NodeBuilder::new()];
     let plain = ["--cores", "1", "--memory", "96MiB", "--cluster-secret", "secret"];
     let files = certificates.flags("n1");
-    let with_tls = [&plain[..], &words(&files)].concat();
+    let with_tls = [&plain[..], &as_strs(&files)].concat();
     let nodes = [builders[0].start_with(&plain), builders[1].start_with(&with_tls)];
     let clients = nodes.each_ref().map(|node| Bystander::begin(node.addr));
     let open = nodes.each_ref().map(TestNode::sockets);
-    let noise = Noise::new(&nodes, Path::new(&certificates.file("ca.pem")));
+    let fuzzer = Fuzzer::new(&nodes, Path::new(&certificates.file("ca.pem")));
 
     let mut dice = Dice(seed());
-    noise.make(half, &mut dice);
+    fuzzer.run(half, &mut dice);
     let memory = nodes.each_ref().map(TestNode::rss);
-    noise.make(half, &mut dice);
-    println!("{} connections, seed {}", noise.connections.load(Ordering::Relaxed), seed());
+    fuzzer.run(half, &mut dice);
+    println!("{} connections, seed {}", fuzzer.connections.load(Ordering::Relaxed), seed());
 
     for ((mut node, client), (open, half)) in nodes.into_iter().zip(clients).zip(open.into_iter().zip(memory)) {
         client.end("first bytes", timing);
         eventually("all connections are closed", || node.sockets() <= open);
-        let all = node.rss();
-        println!("memory: {} KiB after a half, {} KiB after all", half / 1_024, all / 1_024);
-        assert!(node.is_running() && all < half + GROWTH_MAX);
+        let at_end = node.rss();
+        println!("memory: {} KiB halfway, {} KiB at the end", half / 1_024, at_end / 1_024);
+        assert!(node.is_running() && at_end < half + MAX_MEMORY_GROWTH);
         let stderr = node.terminate().stderr;
-        assert!(!stderr.contains("panicked") && stderr.lines().count() < LINES_MAX, "{stderr}");
+        assert!(!stderr.contains("panicked") && stderr.lines().count() < MAX_LOG_LINES, "{stderr}");
     }
 }
 
-/// The data that is sent to the nodes, and the number of connections so far.
-struct Noise {
+/// The targets and seed messages for fuzzing, and the number of connections so far.
+struct Fuzzer {
     ports: Vec<SocketAddr>,
     /// Addresses for gossip packets.
     gossip: Vec<SocketAddr>,
@@ -85,81 +85,77 @@ struct Noise {
     connections: Arc<AtomicU64>,
 }
 
-impl Noise {
-    fn new(nodes: &[TestNode], ca: &Path) -> Noise {
+impl Fuzzer {
+    fn new(nodes: &[TestNode], ca: &Path) -> Fuzzer {
         let gossip: Vec<SocketAddr> = nodes.iter().map(|node| node.addr).collect();
         let ports = nodes.iter().flat_map(|node| [node.addr, node.http]).collect();
-        let mut messages = real_requests();
-        messages.extend(
-            [ConnectionKind::Client, ConnectionKind::Peer, ConnectionKind::Membership, ConnectionKind::Gossip]
-                .map(handshake),
-        );
+        let mut messages = valid_http_requests();
+        for kind in [ConnectionKind::Client, ConnectionKind::Peer, ConnectionKind::Membership, ConnectionKind::Gossip] {
+            messages.push(handshake(kind, Features::TLS, "").to_vec());
+        }
         let mut tls = vec![];
         ClientTls::load(ca).unwrap().start_session(gossip[0]).unwrap().flush(&mut tls).unwrap();
         messages.push(tls);
-        let packets = nodes.iter().map(packet).collect();
-        Noise { ports, gossip, messages, packets, connections: Arc::default() }
+        let packets = nodes.iter().map(gossip_packet).collect();
+        Fuzzer { ports, gossip, messages, packets, connections: Arc::default() }
     }
 
-    /// Sends random data for this time, on several connections. Connections that are open at the end are closed.
-    fn make(&self, time: Duration, dice: &mut Dice) {
+    /// Sends mutated messages on several connections for `duration`, and then closes any that are still open.
+    fn run(&self, duration: Duration, dice: &mut Dice) {
         // On 127.0.0.1, a socket could take the UDP port that a starting node needs for gossip.
         let source = private_address().ip();
-        Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
-            let mut alone = JoinSet::new();
+        runtime().block_on(async {
+            let mut tasks = JoinSet::new();
             for _ in 0..CONNECTIONS {
-                let (ports, gossip) = (self.ports.clone(), self.gossip.clone());
-                let (messages, packets) = (self.messages.clone(), self.packets.clone());
-                let (connections, mut dice) = (Arc::clone(&self.connections), dice.split());
-                alone.spawn(async move {
+                let ports = self.ports.clone();
+                let gossip = self.gossip.clone();
+                let messages = self.messages.clone();
+                let packets = self.packets.clone();
+                let connections = Arc::clone(&self.connections);
+                let mut dice = dice.split();
+                tasks.spawn(async move {
                     let udp = UdpSocket::bind((source, 0)).await.unwrap();
                     loop {
                         for _ in 0..PACKETS {
-                            let packet = mutated_request(&packets, &mut dice);
-                            // The kernel refuses packets that are too large.
+                            let packet = mutate_message(&packets, &mut dice);
+                            // The kernel rejects packets that are too large.
                             let _ = udp.send_to(&packet, gossip[dice.index(gossip.len())]).await;
                         }
-                        let (to, message) = (ports[dice.index(ports.len())], mutated_request(&messages, &mut dice));
-                        let ends = timeout(TIMEOUT, connect(to, &message, dice.below(4) == 0));
-                        ends.await.unwrap_or_else(|_| panic!("{to} stays open after {}", message.escape_ascii()));
+                        let address = ports[dice.index(ports.len())];
+                        let message = mutate_message(&messages, &mut dice);
+                        let closed = timeout(TIMEOUT, connect(address, &message, dice.below(4) == 0)).await;
+                        closed.unwrap_or_else(|_| panic!("{address} stays open after {}", message.escape_ascii()));
                         connections.fetch_add(1, Ordering::Relaxed);
                     }
                 });
             }
             // The tasks end only if they fail.
-            let _ = timeout(time, alone.join_all()).await;
+            let _ = timeout(duration, tasks.join_all()).await;
         });
     }
 }
 
-/// Sends a message. Then closes the connection, or waits until the node has closed it.
-async fn connect(to: SocketAddr, message: &[u8], closes: bool) {
-    let mut socket = TcpStream::connect(to).await.unwrap();
+/// Sends a message, and then either closes the connection or waits for the node to close it.
+async fn connect(address: SocketAddr, message: &[u8], should_close: bool) {
+    let mut socket = TcpStream::connect(address).await.unwrap();
     // The node may have closed it already.
     let _ = socket.write_all(message).await;
-    if !closes {
+    if !should_close {
         let _ = socket.shutdown().await;
         let _ = socket.read_to_end(&mut vec![]).await;
     }
 }
 
-fn handshake(kind: ConnectionKind) -> Vec<u8> {
-    let mut out = BytesMut::new();
-    Handshake { kind, features: Features::TLS, ..our_handshake() }.encode(&mut out);
-    out.to_vec()
-}
-
-/// A gossip packet for the cluster of this node, with a wrong secret.
-fn packet(node: &TestNode) -> Vec<u8> {
+/// Returns a gossip packet for this node's cluster that is signed with the wrong secret.
+fn gossip_packet(node: &TestNode) -> Vec<u8> {
     let cluster = node.get("/admin/node").ok()["cluster"].as_str().map(|id| u128::from_str_radix(id, 16));
-    let (layout, times) = (LayoutId { number: 1, hash: 2 }, Timestamps::default());
     let packet = Packet {
         sender: NodeId(4),
-        layout,
+        layout: LayoutId { number: 1, hash: 2 },
         table_digest: 5,
         watermark: 0,
         payload: Bytes::from_static(&[6; 200]),
-        timestamps: times,
+        timestamps: Timestamps::default(),
     };
     let cluster = ClusterId(cluster.unwrap().unwrap());
     encode_packet(cluster, &packet, &Secret::new(b"another"), &[7; NONCE_BYTES]).to_vec()

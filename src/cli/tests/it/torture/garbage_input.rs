@@ -1,47 +1,48 @@
-//! Random data and corrupted messages, on several connections at the same time. The node answers valid requests, closes
-//! connections with invalid data, and uses bounded memory. A well-behaved client notices nothing.
+//! Fuzzes a node with random and mutated messages on several connections. The node must respond to valid requests,
+//! close connections that send invalid data and use bounded memory, without affecting a well-behaved client.
 
 use std::net::SocketAddr;
 
 use bytes::{Bytes, BytesMut};
 use sloop_client::{Client, WriteMode};
 use sloop_wire::frame::MAX_RESPONSE_FRAME_BYTES;
-use sloop_wire::handshake::{ConnectionKind, Features, SUPPORTED_VERSIONS, Token, decode_handshake_reply};
+use sloop_wire::handshake::decode_handshake_reply;
 use sloop_wire::message::{ClientRequest, Delete, Get, ListKeys, Put, Request, RequestOptions};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Key, OperationId, Value};
-use sloop_wire::{CorrelationId, Handshake, decode_response, encode_request, next_frame};
+use sloop_wire::{decode_response, next_frame};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
-use tokio::runtime::Builder;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::canary::Bystander;
+use super::raw::{self, client_handshake};
 use crate::harness::{NodeBuilder, TIMEOUT, TestNode};
+use crate::machine::runtime;
 use crate::settings::{Dice, seed, setting};
 use crate::timing::Timing;
 
 pub(super) const CONNECTIONS: u64 = 8;
-const BURST_FRAMES_MAX: u64 = 400;
+const MAX_BURST_FRAMES: u64 = 400;
 
-/// Bytes before the body of a frame: length, id and kind.
-const HEAD: usize = 4 + 8 + 1;
+/// Size of a frame's header: length, correlation ID and kind.
+const HEADER_BYTES: usize = 4 + 8 + 1;
 
 const MEMORY: &str = "192MiB";
 
-/// How much the memory may grow during the second half of the test: by memory that the allocator keeps, and by cached
-/// keys that random requests have created.
-pub(super) const GROWTH_MAX: u64 = 48 * 1_024 * 1_024;
+/// Allowed memory growth during the second half of a test, due to the allocator and to cached keys that random requests
+/// create.
+pub(super) const MAX_MEMORY_GROWTH: u64 = 48 * 1_024 * 1_024;
 
 #[test]
-fn random_frames_do_not_harm_a_node() {
+fn random_frames_are_harmless() {
     send_random_frames(Timing::Unchecked);
 }
 
 #[test]
 #[ignore = "timing"]
-fn random_frames_delay_nobody() {
+fn random_frames_do_not_delay_clients() {
     send_random_frames(Timing::Checked);
 }
 
@@ -49,29 +50,29 @@ fn send_random_frames(timing: Timing) {
     let frames = setting("SLOOP_TEST_FRAMES", 30_000);
     let builder = NodeBuilder::new();
     let node = builder.start_with(&["--cores", "2", "--memory", MEMORY]);
-    let real = real_frames(node.addr);
+    let valid = valid_frames(node.addr);
     let bystander = Bystander::begin(node.addr);
     let mut dice = Dice(seed());
 
-    let empty = node.rss();
-    let first = make_noise(node.addr, &real, frames / 2, &mut dice);
-    let half = node.rss();
-    let second = make_noise(node.addr, &real, frames - frames / 2, &mut dice);
-    let all = node.rss();
+    let initial = node.rss();
+    let first = fuzz_frames(node.addr, &valid, frames / 2, &mut dice);
+    let halfway = node.rss();
+    let second = fuzz_frames(node.addr, &valid, frames - frames / 2, &mut dice);
+    let at_end = node.rss();
 
     bystander.end("noise on the binary port", timing);
-    println!("{frames} frames, {} answers, seed {}", first + second, seed());
-    assert_healthy(node, empty, half, all);
+    println!("{frames} frames, {} responses, seed {}", first + second, seed());
+    assert_healthy(node, initial, halfway, at_end);
 }
 
 #[test]
-fn random_http_requests_do_not_harm_a_node() {
+fn random_http_requests_are_harmless() {
     send_random_http_requests(Timing::Unchecked);
 }
 
 #[test]
 #[ignore = "timing"]
-fn random_http_requests_delay_nobody() {
+fn random_http_requests_do_not_delay_clients() {
     send_random_http_requests(Timing::Checked);
 }
 
@@ -83,185 +84,161 @@ fn send_random_http_requests(timing: Timing) {
     let bystander = Bystander::begin(node.addr);
     let mut dice = Dice(seed());
 
-    let empty = node.rss();
-    let first = make_http_noise(node.http, requests / 2, &mut dice);
-    let half = node.rss();
-    let second = make_http_noise(node.http, requests - requests / 2, &mut dice);
-    let all = node.rss();
+    let initial = node.rss();
+    let first = fuzz_http(node.http, requests / 2, &mut dice);
+    let halfway = node.rss();
+    let second = fuzz_http(node.http, requests - requests / 2, &mut dice);
+    let at_end = node.rss();
 
     bystander.end("noise on the HTTP port", timing);
     println!("{requests} requests, {} replies, seed {}", first + second, seed());
     assert_eq!(node.values("k").len(), 1);
-    assert_healthy(node, empty, half, all);
+    assert_healthy(node, initial, halfway, at_end);
 }
 
-fn assert_healthy(mut node: TestNode, empty: u64, half: u64, all: u64) {
+fn assert_healthy(mut node: TestNode, initial: u64, halfway: u64, at_end: u64) {
     let mib = |bytes| bytes / 1_024 / 1_024;
-    println!("memory: {} MiB at first, {} MiB after a half, {} MiB after all", mib(empty), mib(half), mib(all));
+    println!("memory: {} MiB initially, {} MiB halfway, {} MiB at the end", mib(initial), mib(halfway), mib(at_end));
     assert!(node.is_running());
-    let ended = node.kill();
-    assert!(!ended.stderr.contains("panicked"), "{}", ended.stderr);
-    assert!(all < half + GROWTH_MAX, "{} MiB after a half, {} MiB after all", mib(half), mib(all));
+    let exit = node.kill();
+    assert!(!exit.stderr.contains("panicked"), "{}", exit.stderr);
+    assert!(at_end < halfway + MAX_MEMORY_GROWTH);
 }
 
-/// A valid frame of every kind of request, some with a context of the node.
-fn real_frames(to: SocketAddr) -> Vec<Vec<u8>> {
-    let runtime = Builder::new_current_thread().enable_all().build().unwrap();
-    let context = runtime.block_on(async {
-        let client = Client::connect(to.to_string()).await.unwrap();
+/// Returns a valid frame for every kind of request, some with a context that the node has issued.
+fn valid_frames(address: SocketAddr) -> Vec<Vec<u8>> {
+    let context = runtime().block_on(async {
+        let client = Client::connect(address.to_string()).await.unwrap();
         client.put("a", "1").await.unwrap().context
     });
     let key = |name: &str| Key::new(name).unwrap();
-    let terms = RequestOptions { quorum: 1, timeout_ms: 1_000, ..RequestOptions::default() };
+    let options = RequestOptions { quorum: 1, timeout_ms: 1_000, ..RequestOptions::default() };
     let id = |name: &str| Some(OperationId::new(name).unwrap());
-    let get = |name: &str| Request::Get(Get { key: key(name), options: terms, after: None });
-    let put = |name: &str, bytes, causality, operation| {
+    let get = |name: &str| Request::Get(Get { key: key(name), options, after: None });
+    let put = |name: &str, bytes, mode, operation| {
         let value = Value::new(vec![b'v'; bytes]).unwrap();
-        Request::Put(Put { key: key(name), value, mode: causality, operation, options: terms })
+        Request::Put(Put { key: key(name), value, mode, operation, options })
     };
-    let delete = |name: &str, causality, operation| {
-        Request::Delete(Delete { key: key(name), mode: causality, operation, options: terms })
-    };
-    let seen = || WriteMode::Context(context.clone());
+    let delete = |name: &str, mode, operation| Request::Delete(Delete { key: key(name), mode, operation, options });
+    let with_context = || WriteMode::Context(context.clone());
     let keys = |after: Option<Key>| {
-        Request::ListKeys(ListKeys {
-            partition: Partition(0),
-            prefix: Bytes::from("a"),
-            after,
-            limit: 10,
-            options: terms,
-        })
+        Request::ListKeys(ListKeys { partition: Partition(0), prefix: Bytes::from("a"), after, limit: 10, options })
     };
-    let one = [
+    let singles = [
         get("a"),
         get(&"k".repeat(1_024)),
         put("a", 10, WriteMode::Blind, None),
         put("a", 0, WriteMode::Sibling, None),
-        put("a", 100, seen(), id("an-operation")),
+        put("a", 100, with_context(), id("an-operation")),
         put("b", 20_000, WriteMode::Blind, id("another")),
         delete("a", WriteMode::Blind, None),
-        delete("a", seen(), id("a-third")),
+        delete("a", with_context(), id("a-third")),
         Request::Siblings(key("a")),
         keys(None),
         keys(Some(key("aa"))),
     ];
-    let many = ClientRequest::Batch(vec![
+    let batch = ClientRequest::Batch(vec![
         get("a"),
         put("c", 50, WriteMode::Blind, None),
         get("b"),
-        put("a", 5, seen(), id("x")),
+        put("a", 5, with_context(), id("x")),
     ]);
-    let calls = one.into_iter().map(ClientRequest::Single).chain([
-        many,
-        ClientRequest::Batch(vec![]),
-        ClientRequest::Ping,
-        ClientRequest::Info,
-    ]);
-    let encode = |call: ClientRequest| {
-        let mut out = BytesMut::new();
-        encode_request(&mut out, CorrelationId(7), &call).unwrap();
-        out.to_vec()
-    };
-    calls.map(encode).collect()
+    let others = [batch, ClientRequest::Batch(vec![]), ClientRequest::Ping, ClientRequest::Info];
+    let requests = singles.into_iter().map(ClientRequest::Single).chain(others);
+    requests.map(|request| raw::frames(&request, 1).to_vec()).collect()
 }
 
 /// Sends this many frames, and returns the number of replies.
-fn make_noise(to: SocketAddr, real: &[Vec<u8>], frames: u64, dice: &mut Dice) -> u64 {
-    let runtime = Builder::new_current_thread().enable_all().build().unwrap();
-    runtime.block_on(async {
-        let mut noise = JoinSet::new();
+fn fuzz_frames(address: SocketAddr, valid: &[Vec<u8>], frames: u64, dice: &mut Dice) -> u64 {
+    runtime().block_on(async {
+        let mut tasks = JoinSet::new();
         for _ in 0..CONNECTIONS {
-            noise.spawn(make_noise_alone(to, real.to_vec(), frames / CONNECTIONS, dice.split()));
+            tasks.spawn(fuzz_one_connection(address, valid.to_vec(), frames / CONNECTIONS, dice.split()));
         }
-        noise.join_all().await.into_iter().sum()
+        tasks.join_all().await.into_iter().sum()
     })
 }
 
-async fn make_noise_alone(to: SocketAddr, real: Vec<Vec<u8>>, frames: u64, mut dice: Dice) -> u64 {
-    let (mut sent, mut answers) = (0, 0);
+async fn fuzz_one_connection(address: SocketAddr, valid: Vec<Vec<u8>>, frames: u64, mut dice: Dice) -> u64 {
+    let mut sent = 0;
+    let mut responses = 0;
     while sent < frames {
-        let burst = (1 + dice.below(BURST_FRAMES_MAX)).min(frames - sent);
+        let burst = (1 + dice.below(MAX_BURST_FRAMES)).min(frames - sent);
         sent += burst;
-        let mut handshake = BytesMut::new();
-        our_handshake().encode(&mut handshake);
+        let mut handshake = client_handshake("");
         if dice.below(10) == 0 {
             flip_bits(&mut handshake, &mut dice);
         }
-        let mut bytes: Vec<u8> = (1..burst).flat_map(|_| mutated(&real, &mut dice)).collect();
+        let mut bytes: Vec<u8> = (1..burst).flat_map(|_| mutate_frame(&valid, &mut dice)).collect();
         // Only the last frame may make the rest of the stream unreadable.
-        bytes.extend(if dice.below(2) == 0 { mutated(&real, &mut dice) } else { broken(&real, &mut dice) });
-        let ends = timeout(TIMEOUT, converse(to, &handshake, &bytes));
-        answers += ends.await.expect("the node answers, and closes the connection");
+        bytes.extend(if dice.below(2) == 0 {
+            mutate_frame(&valid, &mut dice)
+        } else {
+            break_framing(&valid, &mut dice)
+        });
+        let closed = timeout(TIMEOUT, exchange_frames(address, &handshake, &bytes));
+        responses += closed.await.expect("the node responds and closes the connection");
     }
-    answers
+    responses
 }
 
-pub(super) fn our_handshake() -> Handshake {
-    Handshake {
-        versions: SUPPORTED_VERSIONS,
-        features: Features::default(),
-        kind: ConnectionKind::Client,
-        core: None,
-        token: Token::default(),
-    }
-}
-
-/// Sends a handshake and frames, and reads until the node closes the connection. All replies must be well-formed.
-/// Returns their number.
-async fn converse(to: SocketAddr, handshake: &[u8], frames: &[u8]) -> u64 {
-    let (mut from_node, mut to_node) = TcpStream::connect(to).await.unwrap().into_split();
+/// Sends a handshake and frames, and reads until the node closes the connection. Returns the number of responses, all
+/// of which must be well-formed.
+async fn exchange_frames(address: SocketAddr, handshake: &[u8], frames: &[u8]) -> u64 {
+    let (mut reader, mut writer) = TcpStream::connect(address).await.unwrap().into_split();
     let send = async {
         // The node may have closed the connection already.
-        let _ = to_node.write_all(handshake).await;
-        let _ = to_node.write_all(frames).await;
-        let _ = to_node.shutdown().await;
+        let _ = writer.write_all(handshake).await;
+        let _ = writer.write_all(frames).await;
+        let _ = writer.shutdown().await;
     };
     let mut received = BytesMut::new();
-    let receive = async { while from_node.read_buf(&mut received).await.is_ok_and(|bytes| bytes > 0) {} };
+    let receive = async { while reader.read_buf(&mut received).await.is_ok_and(|bytes| bytes > 0) {} };
     tokio::join!(send, receive);
 
-    let Some((handshake_reply, taken)) = decode_handshake_reply(&received).expect("a valid reply") else { return 0 };
+    let Some((handshake_reply, consumed)) = decode_handshake_reply(&received).expect("a valid reply") else { return 0 };
     if handshake_reply.is_err() {
         return 0;
     }
-    let mut received = received.split_off(taken);
-    let mut answers = 0;
-    while let Some(answer) =
+    let mut received = received.split_off(consumed);
+    let mut responses = 0;
+    while let Some(response) =
         next_frame(&mut received, MAX_RESPONSE_FRAME_BYTES, decode_response).expect("a valid frame")
     {
-        answer.expect("a valid reply");
-        answers += 1;
+        response.expect("a valid reply");
+        responses += 1;
     }
-    answers
+    responses
 }
 
-/// A frame with a correct length and corrupted contents.
-fn mutated(real: &[Vec<u8>], dice: &mut Dice) -> Vec<u8> {
-    let mut frame = real[dice.index(real.len())].clone();
+/// Returns a frame with a correct length and mutated contents.
+fn mutate_frame(valid: &[Vec<u8>], dice: &mut Dice) -> Vec<u8> {
+    let mut frame = valid[dice.index(valid.len())].clone();
     match dice.below(7) {
         0 => {
-            frame = vec![0; HEAD + dice.index(200)];
-            frame.iter_mut().for_each(|byte| *byte = dice.next() as u8);
+            frame = vec![0; HEADER_BYTES + dice.index(200)];
+            frame.fill_with(|| dice.next() as u8);
         }
         1 => flip_bits(&mut frame[4..], dice),
-        2 => frame.truncate(HEAD + dice.index(frame.len() - HEAD + 1)),
+        2 => frame.truncate(HEADER_BYTES + dice.index(frame.len() - HEADER_BYTES + 1)),
         3 => {
-            // The beginning of one frame, and the end of another.
-            let other = &real[dice.index(real.len())];
-            frame.truncate(HEAD + dice.index(frame.len() - HEAD + 1));
+            // Splice the start of one frame with the end of another.
+            let other = &valid[dice.index(valid.len())];
+            frame.truncate(HEADER_BYTES + dice.index(frame.len() - HEADER_BYTES + 1));
             frame.extend(&other[dice.index(other.len())..]);
         }
         4 => {
-            let (from, to) = (dice.index(frame.len()), dice.index(frame.len()));
+            let from = dice.index(frame.len());
+            let to = dice.index(frame.len());
             let part = frame[from.min(to)..from.max(to)].to_vec();
-            let at = HEAD + dice.index(frame.len() - HEAD + 1);
-            frame.splice(at..at, part);
+            let offset = HEADER_BYTES + dice.index(frame.len() - HEADER_BYTES + 1);
+            frame.splice(offset..offset, part);
         }
-        5 if frame.len() > HEAD => {
-            // A very wrong value where a length may be.
-            let at = HEAD + dice.index(frame.len() - HEAD);
-            let end = frame.len().min(at + 1 + dice.index(4));
-            frame[at..end].fill([0x00, 0x7f, 0x80, 0xff][dice.index(4)]);
+        5 if frame.len() > HEADER_BYTES => {
+            // Write a boundary value, in the hope of hitting a length field.
+            let offset = HEADER_BYTES + dice.index(frame.len() - HEADER_BYTES);
+            let end = frame.len().min(offset + 1 + dice.index(4));
+            frame[offset..end].fill([0x00, 0x7f, 0x80, 0xff][dice.index(4)]);
         }
         _ => frame[12] = dice.next() as u8,
     }
@@ -270,13 +247,13 @@ fn mutated(real: &[Vec<u8>], dice: &mut Dice) -> Vec<u8> {
     frame
 }
 
-/// A frame with a wrong length, or random bytes. The node cannot find the next frame after it.
-fn broken(real: &[Vec<u8>], dice: &mut Dice) -> Vec<u8> {
-    let mut frame = mutated(real, dice);
+/// Returns a frame with a wrong length, or random bytes, after which the node cannot find the next frame.
+fn break_framing(valid: &[Vec<u8>], dice: &mut Dice) -> Vec<u8> {
+    let mut frame = mutate_frame(valid, dice);
     match dice.below(3) {
         0 => frame[..4].copy_from_slice(&(dice.next() as u32).to_le_bytes()),
         1 => frame.truncate(dice.index(frame.len())),
-        _ => frame.iter_mut().for_each(|byte| *byte = dice.next() as u8),
+        _ => frame.fill_with(|| dice.next() as u8),
     }
     frame
 }
@@ -287,7 +264,7 @@ fn flip_bits(bytes: &mut [u8], dice: &mut Dice) {
     }
 }
 
-pub(super) fn real_requests() -> Vec<Vec<u8>> {
+pub(super) fn valid_http_requests() -> Vec<Vec<u8>> {
     let body = r#"{"valueBase64":"dmFsdWU=","nodeId":"n","opId":"op","context":"none"}"#;
     let with_body = |method: &str, path: &str, headers: &str, body: &str| {
         let length = body.len();
@@ -311,58 +288,58 @@ pub(super) fn real_requests() -> Vec<Vec<u8>> {
 }
 
 /// Sends this many requests, each on a new connection, and returns the number of replies.
-fn make_http_noise(to: SocketAddr, requests: u64, dice: &mut Dice) -> u64 {
-    let runtime = Builder::new_current_thread().enable_all().build().unwrap();
-    let real = real_requests();
-    runtime.block_on(async {
-        let mut noise = JoinSet::new();
+fn fuzz_http(address: SocketAddr, requests: u64, dice: &mut Dice) -> u64 {
+    let valid = valid_http_requests();
+    runtime().block_on(async {
+        let mut tasks = JoinSet::new();
         for _ in 0..CONNECTIONS {
-            let (real, mut dice) = (real.clone(), dice.split());
-            noise.spawn(async move {
+            let valid = valid.clone();
+            let mut dice = dice.split();
+            tasks.spawn(async move {
                 let mut replies = 0;
                 for _ in 0..requests / CONNECTIONS {
-                    let request = mutated_request(&real, &mut dice);
-                    let ends = timeout(TIMEOUT, converse_http(to, &request));
-                    replies += ends.await.expect("the node closes the connection");
+                    let request = mutate_message(&valid, &mut dice);
+                    let closed = timeout(TIMEOUT, exchange_http(address, &request));
+                    replies += closed.await.expect("the node closes the connection");
                 }
                 replies
             });
         }
-        noise.join_all().await.into_iter().sum()
+        tasks.join_all().await.into_iter().sum()
     })
 }
 
-pub(super) fn mutated_request(real: &[Vec<u8>], dice: &mut Dice) -> Vec<u8> {
-    let mut request = real[dice.index(real.len())].clone();
+pub(super) fn mutate_message(valid: &[Vec<u8>], dice: &mut Dice) -> Vec<u8> {
+    let mut request = valid[dice.index(valid.len())].clone();
     match dice.below(5) {
         0 => flip_bits(&mut request, dice),
         1 => request.truncate(dice.index(request.len())),
         2 => {
-            let other = &real[dice.index(real.len())];
+            let other = &valid[dice.index(valid.len())];
             request.truncate(dice.index(request.len()));
             request.extend(&other[dice.index(other.len())..]);
         }
         3 => {
-            let at = dice.index(request.len());
+            let offset = dice.index(request.len());
             let part = vec![b"\r\n :%{}\0A9/"[dice.index(11)]; 1 + dice.index(2_000)];
-            request.splice(at..at, part);
+            request.splice(offset..offset, part);
         }
         _ => {
-            let at = dice.index(request.len());
-            let end = request.len().min(at + 1 + dice.index(20));
-            request[at..end].iter_mut().for_each(|byte| *byte = dice.next() as u8);
+            let offset = dice.index(request.len());
+            let end = request.len().min(offset + 1 + dice.index(20));
+            request[offset..end].fill_with(|| dice.next() as u8);
         }
     }
     request
 }
 
-/// Returns 1 if there was a reply, and 0 otherwise. No reply may have status 500.
-async fn converse_http(to: SocketAddr, request: &[u8]) -> u64 {
-    let (mut from_node, mut to_node) = TcpStream::connect(to).await.unwrap().into_split();
-    let _ = to_node.write_all(request).await;
-    let _ = to_node.shutdown().await;
+/// Sends a request, and returns the number of responses (0 or 1). Status 500 fails the test.
+async fn exchange_http(address: SocketAddr, request: &[u8]) -> u64 {
+    let (mut reader, mut writer) = TcpStream::connect(address).await.unwrap().into_split();
+    let _ = writer.write_all(request).await;
+    let _ = writer.shutdown().await;
     let mut received = vec![];
-    let _ = from_node.read_to_end(&mut received).await;
+    let _ = reader.read_to_end(&mut received).await;
     let text = String::from_utf8_lossy(&received);
     assert!(received.is_empty() || text.starts_with("HTTP/1."), "{text:.200}");
     assert!(!text.contains("HTTP/1.1 500"), "{text:.200} to {}", request.escape_ascii());

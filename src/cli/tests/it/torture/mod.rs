@@ -1,7 +1,7 @@
-//! Faults of one real process: kills, pauses, full disks, flipped bits, and clients that send random data or nothing.
+//! Fault injection on a single real process: kills, pauses, full disks, flipped bits and misbehaving clients.
 //!
-//! Some tests need root, a loop device or many file descriptors, and fail if the machine lacks them. The counts and the
-//! random seed are settings (`crate::settings`).
+//! Some tests need root, a loop device or many file descriptors, and fail if those are unavailable. Iteration counts
+//! and the random seed come from the environment (`crate::settings`).
 
 mod canary;
 mod slow_clients;
@@ -12,6 +12,7 @@ mod full_disk;
 mod kill;
 pub(crate) mod mount;
 mod garbage_input;
+mod raw;
 mod read_only;
 mod workload;
 mod idle_clients;

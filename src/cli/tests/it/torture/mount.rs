@@ -1,4 +1,4 @@
-//! A small disk for a test: an ext4 image on a loop device, or a tmpfs. Needs root.
+//! Small file systems for tests: an ext4 image on a loop device, or a tmpfs. Requires root.
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
@@ -8,55 +8,57 @@ use std::process::{Command, Stdio};
 use tempfile::TempDir;
 
 use crate::harness::run_as_root;
+use crate::machine::temp_dir;
 
 /// A mounted file system. Dropping it unmounts the file system.
 pub(crate) struct Mount {
-    folder: TempDir,
+    dir: TempDir,
 }
 
 impl Mount {
-    /// Mounts a disk of this size.
-    pub(crate) fn small(mib: u64) -> Mount {
-        let mount = Mount { folder: folder() };
-        let image = mount.folder.path().join("image");
+    fn new() -> Mount {
+        let mount = Mount { dir: temp_dir() };
         fs::create_dir(mount.path()).unwrap();
-        File::create(&image).unwrap().set_len(mib * 1_024 * 1_024).unwrap();
-        let (image, path) = (image.to_str().unwrap(), mount.path());
-        let path = path.to_str().unwrap();
-        // The node runs as root. Without reserved blocks, a full disk is also full for root.
-        run_as_root(&["mkfs.ext4", "-q", "-F", "-m", "0", image]);
-        run_as_root(&["mount", "-o", "loop", image, path]);
         mount
     }
 
-    /// Mounts a tmpfs of this size, which every user may write to.
+    /// Mounts an ext4 file system of this size.
+    pub(crate) fn small(mib: u64) -> Mount {
+        let mount = Mount::new();
+        let image = mount.dir.path().join("image");
+        File::create(&image).unwrap().set_len(mib * 1_024 * 1_024).unwrap();
+        let image = image.to_str().unwrap();
+        // The node runs as root, so disable the blocks that ext4 reserves for root.
+        run_as_root(&["mkfs.ext4", "-q", "-F", "-m", "0", image]);
+        run_as_root(&["mount", "-o", "loop", image, mount.path().to_str().unwrap()]);
+        mount
+    }
+
+    /// Mounts a world-writable tmpfs of this size.
     pub(crate) fn tmpfs(mib: u64) -> Mount {
-        let mount = Mount { folder: folder() };
-        fs::create_dir(mount.path()).unwrap();
+        let mount = Mount::new();
         run_as_root(&["mount", "-t", "tmpfs", "-o", &format!("size={mib}M"), "none", mount.path().to_str().unwrap()]);
         mount
     }
 
-    /// Mounts a folder a second time, read-only.
-    pub(crate) fn read_only(of: &Path) -> Mount {
-        let mount = Mount { folder: folder() };
-        fs::create_dir(mount.path()).unwrap();
-        let (of, path) = (of.to_str().unwrap(), mount.path());
-        let path = path.to_str().unwrap();
-        run_as_root(&["mount", "--bind", of, path]);
-        run_as_root(&["mount", "-o", "remount,ro,bind", path]);
+    /// Creates a read-only bind mount of a directory.
+    pub(crate) fn read_only(source: &Path) -> Mount {
+        let mount = Mount::new();
+        let path = mount.path();
+        run_as_root(&["mount", "--bind", source.to_str().unwrap(), path.to_str().unwrap()]);
+        run_as_root(&["mount", "-o", "remount,ro,bind", path.to_str().unwrap()]);
         mount
     }
 
-    /// The mount point.
+    /// Returns the mount point.
     pub(crate) fn path(&self) -> PathBuf {
-        self.folder.path().join("disk")
+        self.dir.path().join("disk")
     }
 
     /// Fills the disk with a file. Returns its path, so that the test can delete it.
     pub(crate) fn fill(&self) -> PathBuf {
-        let ballast = self.path().join("ballast");
-        let mut file = File::options().create(true).append(true).open(&ballast).unwrap();
+        let filler = self.path().join("filler");
+        let mut file = File::options().create(true).append(true).open(&filler).unwrap();
         for bytes in [1_024 * 1_024, 4_096] {
             loop {
                 match file.write_all(&vec![1; bytes]).and_then(|()| file.sync_data()) {
@@ -66,7 +68,7 @@ impl Mount {
                 }
             }
         }
-        ballast
+        filler
     }
 }
 
@@ -76,8 +78,4 @@ impl Drop for Mount {
         // The command fails only if the mount did.
         let _ = Command::new("umount").arg("-l").arg(self.path()).stderr(Stdio::null()).status();
     }
-}
-
-fn folder() -> TempDir {
-    tempfile::Builder::new().prefix("disk-").tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap()
 }

@@ -1,16 +1,18 @@
-//! Slow clients on a node with free memory: they send half a frame, send a byte a second, or read no replies. The node
-//! disconnects them after 30 s, so the test takes this long.
+//! Slow clients that send half a frame, send one byte per second, or never read. A node with free memory disconnects
+//! them after 30 s, so the test takes that long.
 
 use std::time::{Duration, Instant};
 
 use tokio::io::AsyncWriteExt;
 
 use super::canary::Bystander;
-use super::idle_clients::{assert_gone, connect, drips, lasts, put_large, runtime, send_and_never_read};
+use super::idle_clients::{
+    connect, put_large, send_and_never_read, time_until_closed, trickle_until_closed, wait_for_cleanup,
+};
 use crate::harness::{NodeBuilder, eventually};
+use crate::machine::runtime;
 use crate::timing::Timing;
 
-/// The documented timeout.
 const DOCUMENTED_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[test]
@@ -21,7 +23,7 @@ fn slow_clients_are_disconnected_after_30_seconds() {
 
 #[test]
 #[ignore = "timing"]
-fn slow_clients_are_disconnected_on_time_and_delay_nobody() {
+fn slow_clients_are_disconnected_on_time() {
     run_slow_clients(Timing::Checked);
 }
 
@@ -33,7 +35,7 @@ fn run_slow_clients(timing: Timing) {
     let runtime = runtime();
     runtime.block_on(put_large(node.addr));
     let before = node.rss();
-    let begun = Instant::now();
+    let started = Instant::now();
 
     runtime.block_on(async {
         let never_reads = send_and_never_read(node.addr, 20).await;
@@ -43,20 +45,20 @@ fn run_slow_clients(timing: Timing) {
             let mut socket = connect(node.addr).await;
             let sent = Instant::now();
             socket.write_all(&frame[..100]).await.unwrap();
-            lasts(socket).await;
+            time_until_closed(socket).await;
             sent.elapsed()
         };
-        let drip = async { drips(connect(node.addr).await, &frame).await };
-        let (half, dripped) = tokio::join!(half, drip);
+        let trickle = async { trickle_until_closed(connect(node.addr).await, &frame).await };
+        let (half, trickled) = tokio::join!(half, trickle);
         eventually("all clients are dropped", || node.metric("sloop_connections_dropped_total") == 3.0);
-        let unread = begun.elapsed();
-        println!("half a frame: {half:.1?}, a byte a second: {dripped:.1?}, unread replies: {unread:.1?}");
-        for lasted in [half, dripped, unread] {
-            assert!(lasted >= DOCUMENTED_TIMEOUT, "disconnected after only {lasted:?}");
-            timing.assert_below("a slow connection", lasted, DOCUMENTED_TIMEOUT + Duration::from_secs(3));
+        let unread = started.elapsed();
+        println!("half a frame: {half:.1?}, one byte per second: {trickled:.1?}, unread responses: {unread:.1?}");
+        for lifetime in [half, trickled, unread] {
+            assert!(lifetime >= DOCUMENTED_TIMEOUT, "disconnected after only {lifetime:?}");
+            timing.assert_below("a slow connection", lifetime, DOCUMENTED_TIMEOUT + Duration::from_secs(3));
         }
         drop(never_reads);
     });
-    assert_gone(&node, 1, before);
+    wait_for_cleanup(&node, 1, before);
     bystander.end("slow clients", timing);
 }

@@ -26,28 +26,23 @@ impl Quorums {
         }
     }
 
-    /// Returns the quorum for a read of `quorum` replicas, or of R if `quorum` is 0.
+    /// Checks the R or W that a client has requested.
     ///
     /// # Errors
-    /// [`ServerError::QuorumImpossible`] if `quorum` is larger than N.
-    pub fn read(self, quorum: u8) -> Result<Quorum, ServerError> {
-        self.validated(quorum, self.r)
+    /// [`ServerError::QuorumImpossible`] if `requested` is larger than N.
+    pub fn validate(self, requested: u8) -> Result<(), ServerError> {
+        if requested > self.n {
+            return Err(ServerError::QuorumImpossible { requested, replication_factor: self.n });
+        }
+        Ok(())
     }
 
-    /// Returns the quorum for a write to `quorum` nodes, or to W if `quorum` is 0.
-    ///
-    /// # Errors
-    /// [`ServerError::QuorumImpossible`] if `quorum` is larger than N.
-    pub fn write(self, quorum: u8) -> Result<Quorum, ServerError> {
-        self.validated(quorum, self.w)
-    }
-
-    /// Like [`Quorums::write`], but caps `quorum` at N.
+    /// Returns the quorum for a write to `quorum` nodes, but at most N, or to W if `quorum` is 0.
     pub fn write_at_most(self, quorum: u8) -> Quorum {
         Quorum::new(self.n, if quorum == 0 { self.w } else { quorum.min(self.n) })
     }
 
-    /// Like [`Quorums::read`], but caps `quorum` at N.
+    /// Returns the quorum for a read of `quorum` replicas, but at most N, or of R if `quorum` is 0.
     pub fn read_at_most(self, quorum: u8) -> Quorum {
         Quorum::new(self.n, if quorum == 0 { self.r } else { quorum.min(self.n) })
     }
@@ -61,13 +56,6 @@ impl Quorums {
     /// rule R + W > N (Dynamo, §4.5).
     pub fn intersects_writes(self, replicas: usize) -> bool {
         replicas >= usize::from(self.write_at_most(0).min_intersecting())
-    }
-
-    fn validated(self, requested: u8, default: u8) -> Result<Quorum, ServerError> {
-        if requested > self.n {
-            return Err(ServerError::QuorumImpossible { requested, replication_factor: self.n });
-        }
-        Ok(Quorum::new(self.n, if requested == 0 { default } else { requested }))
     }
 }
 
@@ -194,7 +182,7 @@ mod tests {
 
     #[test]
     fn quorum_larger_than_n_is_rejected() {
-        let result = Quorums::of(&layout(1)).write(2);
+        let result = Quorums::of(&layout(1)).validate(2);
         assert_eq!(result, Err(ServerError::QuorumImpossible { requested: 2, replication_factor: 1 }));
     }
 }

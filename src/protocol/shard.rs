@@ -10,7 +10,7 @@
 //! ```
 //! Invariants, and where they are asserted:
 //! - Each request gets exactly one reply, no later than one tick after its deadline (`RequestTable::insert`,
-//!   `Replication::mark_replied`, `Shard::time_out_requests`).
+//!   `Replication::mark_replied`, `RequestTable::finish_expiry`).
 //! - An actor creates its dots in order, and uses each of them once (`Actor::use_dot`).
 //! - A key has one newest set of versions, on which every write and merge builds (`ShardState::enqueue`,
 //!   `ShardState::append_versions`).
@@ -395,23 +395,17 @@ impl Shard {
     /// Times out the requests whose deadline has passed, and frees their resources.
     fn time_out_requests(&mut self) {
         let Shard { state, coordinator, .. } = self;
-        let now = state.now.instant;
-        if !coordinator.is_due(now) && !state.pending_responses.is_due(now) {
+        let mut has_expired = coordinator.time_out(state);
+        if let Some(expired) = state.pending_responses.expired(state.now.instant) {
+            for requester in expired {
+                state.respond_if_pending(requester, PeerResponse::Rejected(Rejection::Timeout));
+            }
+            state.pending_responses.finish_expiry(state.now.instant);
+            has_expired = true;
+        }
+        if !has_expired {
             return;
         }
-        let mut expired = coordinator.expired(now);
-        expired.extend(state.pending_responses.expired(now));
-        expired.sort_unstable();
-        for requester in expired {
-            if state.pending_responses.contains(&requester) {
-                state.respond_if_pending(requester, PeerResponse::Rejected(Rejection::Timeout));
-            } else {
-                coordinator.on_deadline(state, requester);
-            }
-        }
-        coordinator.purge_expired();
-        state.pending_responses.update_earliest_deadline();
-        assert!(!coordinator.is_due(now) && !state.pending_responses.is_due(now), "no request outlives its deadline");
         let is_waiting =
             |requester: &Requester| coordinator.contains(requester) || state.pending_responses.contains(requester);
         state.keys.retain_requests(is_waiting);
@@ -475,7 +469,7 @@ impl Shard {
 
     /// Returns the id of a key's verification, if a read has recently found the key up to date.
     pub fn verification_of(&self, key: &Key) -> Option<u32> {
-        self.state.verification_of(key)
+        self.state.divergence.verification_of(key, self.state.now.instant)
     }
 
     /// Returns the partition and peers of each repair session, or `None` if no further repair may start now.

@@ -51,7 +51,7 @@ impl LocalStore for Uncached {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AdmissionError {
     /// Backpressure: too much data is waiting for the disk. The client can retry after a short delay.
-    #[error("{pending_bytes} bytes wait for the disk, the limit is {max}")]
+    #[error("{pending_bytes} bytes are waiting to be written to disk, and the limit is {max}")]
     Overloaded {
         /// Bytes that are waiting for the disk.
         pending_bytes: u64,
@@ -63,10 +63,10 @@ pub enum AdmissionError {
     DiskFull,
     /// A WAL write has failed, or no new WAL segment can be created. Reads continue. After a failed WAL write, only a
     /// restart resumes writes.
-    #[error("the log has failed: this core accepts no writes")]
+    #[error("the WAL has failed, so this core rejects writes")]
     WalFailed,
     /// The partition is corrupt. The next start discards it and restores it from the other replicas.
-    #[error("a part of partition {0} is damaged: restart the node")]
+    #[error("partition {0} is corrupt: restart the node")]
     Corrupt(Partition),
 }
 

@@ -17,7 +17,7 @@ use crate::causality::VersionSet;
 use crate::io::{ScanPage, ScanResult, Unreadable};
 use crate::limits::{LIST_HEDGE_DELAY, MAX_SCANS_IN_FLIGHT};
 use crate::peer::{List, PeerRequest, PeerResponse, PeerResult, Rejection};
-use crate::quorum::{Quorum, QuorumStatus, Quorums};
+use crate::quorum::{QuorumStatus, Quorums};
 use crate::state::ShardState;
 use crate::state::continuations::{RequestRpc, ScanPurpose};
 
@@ -40,16 +40,14 @@ struct ReplicaPage {
 }
 
 impl Listing {
-    pub(super) fn new(request: ListKeys, quorum: Quorum) -> Listing {
-        Listing { fanout: Fanout::new(request.partition, 0, quorum), request, pages: SmallVec::new(), last_error: None }
+    pub(super) fn new(request: ListKeys, quorums: Quorums, attempt: u32) -> Listing {
+        let fanout = Fanout::new(request.partition, attempt, quorums.read_at_most(request.options.quorum));
+        Listing { request, fanout, pages: SmallVec::new(), last_error: None }
     }
 
     /// Discards all pages, which do not count under a new layout.
     pub(super) fn into_next_attempt(self, quorums: Quorums) -> Listing {
-        let quorum = quorums.read_at_most(self.request.options.quorum);
-        let mut next = Listing::new(self.request, quorum);
-        next.fanout.attempt = self.fanout.attempt + 1;
-        next
+        Listing::new(self.request, quorums, self.fanout.attempt + 1)
     }
 
     /// Scans the local replica, which counts as a response, and asks as many others as the quorum needs.
@@ -254,8 +252,8 @@ mod tests {
     /// Lists the live keys of all replicas without pagination.
     fn reference_listing(replicas: &[Replica]) -> Vec<Key> {
         let is_live = |key: &Key| {
-            let copies = replicas.iter().filter_map(|replica| replica.get(key));
-            let merged = copies.fold(VersionSet::default(), |merged, versions| merged.join(versions));
+            let stored = replicas.iter().filter_map(|replica| replica.get(key));
+            let merged = stored.fold(VersionSet::default(), |merged, versions| merged.join(versions));
             merged.with_values().any(|(version, _)| version.is_live(NOW))
         };
         (0..12).map(key).filter(is_live).collect()

@@ -251,8 +251,8 @@ impl Coordinator {
                 };
             }
             Request::ListKeys(request) => {
-                return match cx.state.quorums.read(request.options.quorum) {
-                    Ok(quorum) => self.start_listing(state, reply_to, Listing::new(request, quorum)),
+                return match cx.state.quorums.validate(request.options.quorum) {
+                    Ok(()) => self.start_listing(state, reply_to, Listing::new(request, state.quorums, 0)),
                     Err(error) => cx.reply(Err(error)),
                 };
             }
@@ -540,33 +540,24 @@ impl Coordinator {
         }
     }
 
-    /// Times out a request. A write with RPCs in flight stays in the table, without a deadline, until they complete.
-    pub(super) fn on_deadline(&mut self, state: &mut ShardState, requester: Requester) {
-        let (reply_to, mut request) = self.remove(state, requester).expect("an expired request is in the table");
-        let progress = request.on_deadline(&mut self.context(state, reply_to));
-        self.advance(state, ReplyTo { requester, deadline: Instant(u64::MAX) }, request, progress);
+    /// Times out the requests whose deadline has passed, and returns whether there may have been any. A write with RPCs
+    /// in flight stays in the table, without a deadline, until they complete.
+    pub(super) fn time_out(&mut self, state: &mut ShardState) -> bool {
+        let Some(expired) = self.requests.expired(state.now.instant) else { return false };
+        for requester in expired {
+            let (reply_to, mut request) = self.remove(state, requester).expect("an expired request is in the table");
+            let progress = request.on_deadline(&mut self.context(state, reply_to));
+            self.advance(state, ReplyTo { requester, deadline: Instant(u64::MAX) }, request, progress);
+        }
+        self.requests.finish_expiry(state.now.instant);
+        self.shared.awaiting_layout.retain(|requester, _| self.requests.contains(requester));
+        self.shared.timers.retain(|requester| self.requests.contains(requester));
+        true
     }
 }
 
 /// The table of requests.
 impl Coordinator {
-    /// Returns whether the deadline of some request may have passed.
-    pub(super) fn is_due(&self, now: Instant) -> bool {
-        self.requests.is_due(now)
-    }
-
-    /// Returns the requests whose deadline has passed, sorted.
-    pub(super) fn expired(&self, now: Instant) -> Vec<Requester> {
-        self.requests.expired(now)
-    }
-
-    /// Drops the timers and layout waits of requests that have timed out.
-    pub(super) fn purge_expired(&mut self) {
-        self.requests.update_earliest_deadline();
-        self.shared.awaiting_layout.retain(|requester, _| self.requests.contains(requester));
-        self.shared.timers.retain(|requester| self.requests.contains(requester));
-    }
-
     pub(super) fn contains(&self, requester: &Requester) -> bool {
         self.requests.contains(requester)
     }

@@ -107,7 +107,7 @@ impl Read {
     /// Creates the read for a client's GET. Fails if the quorum exceeds N or the context is invalid.
     pub(super) fn for_get(cx: &RequestContext, get: Get, partition: Partition) -> Result<Read, ServerError> {
         let RequestOptions { quorum, max_staleness_ms, replica_names, .. } = get.options;
-        cx.state.quorums.read(quorum)?;
+        cx.state.quorums.validate(quorum)?;
         let mut options = GetOptions { quorum, max_staleness_ms, replica_names, after: None, degrade_at: None };
         if let Some(token) = &get.after {
             let context = Context::decode(token, cx.state.context_key, &get.key)?;

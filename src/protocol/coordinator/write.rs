@@ -70,7 +70,8 @@ impl PendingWrite {
         if cx.shared.pending_write_bytes >= MAX_PENDING_WRITE_BYTES {
             return Err(ServerError::overloaded());
         }
-        let needed = state.quorums.write(options.quorum)?.needed();
+        state.quorums.validate(options.quorum)?;
+        let needed = state.quorums.write_at_most(options.quorum).needed();
         let expiry = if value.is_some() { options.expiry } else { None };
         let operation = Operation::from_request(operation_id, value.as_ref(), &mode, expiry);
         let precondition = match mode {

@@ -161,6 +161,12 @@ impl Harness {
         self.replies.remove(&id).expect("the request has a reply")
     }
 
+    /// Runs a request that must complete without an fsync.
+    fn call(&mut self, request: Request) -> Outcome {
+        let id = self.request(request);
+        self.outcome(id)
+    }
+
     fn write(&mut self, request: Request) -> WriteResult {
         let id = self.request(request);
         self.sync();
@@ -175,8 +181,7 @@ impl Harness {
     }
 
     fn read(&mut self, get: Get) -> ReadResult {
-        let id = self.request(Request::Get(get));
-        match self.outcome(id) {
+        match self.call(Request::Get(get)) {
             Ok(Reply::Read(result)) => result,
             other => panic!("not found: {other:?}"),
         }
@@ -377,8 +382,7 @@ fn operation_ids_are_scoped_to_a_key() {
 fn reused_operation_id_is_rejected() {
     let mut harness = Harness::new();
     harness.write(put_as("a", "1", WriteMode::Blind, Some("op-1")));
-    let id = harness.request(put_as("a", "2", WriteMode::Blind, Some("op-1")));
-    assert_eq!(harness.outcome(id), Err(ServerError::OperationReused));
+    assert_eq!(harness.call(put_as("a", "2", WriteMode::Blind, Some("op-1"))), Err(ServerError::OperationReused));
 }
 
 #[test]
@@ -456,8 +460,7 @@ fn wal_failure_stops_writes_but_not_reads() {
 
     let stopped = Err(ServerError::WalFailed { core: CoreId(0) });
     assert_eq!(harness.outcome(id), stopped);
-    let id = harness.request(put("a", "3"));
-    assert_eq!(harness.outcome(id), stopped);
+    assert_eq!(harness.call(put("a", "3")), stopped);
     assert_eq!(harness.values("a"), ["1"]);
     assert_eq!(harness.shard.actor(), (ActorId(9), 0), "the old actor creates no more versions");
 }
@@ -515,8 +518,7 @@ fn sibling_limit_error_reports_the_counts() {
     for n in 0..MAX_SIBLINGS {
         harness.write(put_as("a", &n.to_string(), WriteMode::Sibling, None));
     }
-    let id = harness.request(put_as("a", "one more", WriteMode::Sibling, None));
-    let error = harness.outcome(id).unwrap_err();
+    let error = harness.call(put_as("a", "one more", WriteMode::Sibling, None)).unwrap_err();
     assert!(error.to_string().contains("101 siblings, allowed are 100"), "{error}");
     harness.write(put("a", "all replaced"));
     assert_eq!(harness.values("a"), ["all replaced"]);
@@ -528,8 +530,7 @@ fn context_of_another_key_is_rejected() {
     harness.write(put("x", "1"));
     harness.write(put("y", "1"));
     let context = harness.get("y").context;
-    let id = harness.request(put_as("x", "2", WriteMode::Context(context), None));
-    assert!(matches!(harness.outcome(id), Err(ServerError::Context(_))));
+    assert!(matches!(harness.call(put_as("x", "2", WriteMode::Context(context), None)), Err(ServerError::Context(_))));
     assert_eq!(harness.values("x"), ["1"]);
 }
 
@@ -539,8 +540,10 @@ fn context_with_future_dots_is_rejected() {
     let dot = |counter| Dot { actor: ActorId(1), counter };
     for seen in [DotRange::up_to(dot(100)), DotRange::single(dot(100))] {
         let token = Context::from_history([seen].into_iter().collect()).encode(ContextKey::new(7), &key("a"));
-        let id = harness.request(put_as("a", "1", WriteMode::Context(token), None));
-        assert!(matches!(harness.outcome(id), Err(ServerError::Context(ContextError::Corrupt { .. }))));
+        assert!(matches!(
+            harness.call(put_as("a", "1", WriteMode::Context(token), None)),
+            Err(ServerError::Context(ContextError::Corrupt { .. }))
+        ));
         harness.write(put("a", "2"));
     }
     let newest = Context::from_history([dot(2)].into_iter().collect()).encode(ContextKey::new(7), &key("a"));
@@ -564,8 +567,7 @@ fn retry_after_the_dedup_window_writes_again() {
 fn reserved_keys_are_read_only() {
     let mut harness = Harness::new();
     for write in [put("=a", "1"), delete("=a")] {
-        let id = harness.request(write);
-        assert_eq!(harness.outcome(id), Err(ServerError::ReservedKey));
+        assert_eq!(harness.call(write), Err(ServerError::ReservedKey));
     }
     assert!(harness.values("=a").is_empty());
 }
@@ -574,8 +576,10 @@ fn reserved_keys_are_read_only() {
 fn quorum_above_replication_factor_is_rejected() {
     let mut harness = Harness::new();
     let options = RequestOptions { quorum: 2, ..RequestOptions::default() };
-    let id = harness.request(Request::Get(Get { key: key("a"), options, after: None }));
-    assert_eq!(harness.outcome(id), Err(ServerError::QuorumImpossible { requested: 2, replication_factor: 1 }));
+    assert_eq!(
+        harness.call(Request::Get(Get { key: key("a"), options, after: None })),
+        Err(ServerError::QuorumImpossible { requested: 2, replication_factor: 1 })
+    );
 }
 
 #[test]
@@ -587,8 +591,7 @@ fn siblings_report_their_node_and_operation() {
     harness.write(put_as("a", "2", WriteMode::Sibling, None));
     let empty_context = Context::default().encode(ContextKey::new(7), &key("a"));
     harness.write(delete_as("a", WriteMode::Context(empty_context)));
-    let id = harness.request(Request::Siblings(key("a")));
-    let Ok(Reply::Siblings(list)) = harness.outcome(id) else { panic!("not a list of versions") };
+    let Ok(Reply::Siblings(list)) = harness.call(Request::Siblings(key("a"))) else { panic!("not a list of versions") };
     let response: Vec<_> =
         list.versions.iter().map(|version| (version.node.as_str(), version.value.is_none())).collect();
     assert_eq!(response, [("node-a", false), ("node-a", false), ("node-a", true)]);

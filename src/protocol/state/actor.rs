@@ -30,11 +30,6 @@ impl Actor {
         Actor { node, id, counter, is_from_disk: true, spare, dropped: BTreeSet::new() }
     }
 
-    #[cfg(test)]
-    pub(crate) fn id(&self) -> ActorId {
-        self.id
-    }
-
     /// Returns the dot for the next version of a key. The dot stays free until [`Actor::use_dot`] is called.
     ///
     /// If the key's history contains dots that this actor has not created yet, the disk was rolled back. The new
@@ -128,8 +123,8 @@ mod tests {
     #[test]
     fn forged_context_does_not_corrupt_any_key() {
         let mut actor = Actor::new(NodeId(1), ActorId(7), 5, ActorId(8));
-        let first = actor.next_dot(Some(&forged(&[actor.id()])));
-        let mut versions = forged(&[actor.id(), first.actor]);
+        let first = actor.next_dot(Some(&forged(&[actor.id])));
+        let mut versions = forged(&[actor.id, first.actor]);
         for _ in 0..3 {
             let dot = actor.next_dot(Some(&versions));
             versions = versions.create(dot, write()).unwrap().versions;
@@ -145,8 +140,8 @@ mod tests {
     fn only_a_persisted_actor_detects_rollback() {
         let mut actor = Actor::new(NodeId(1), ActorId(7), 5, ActorId(8));
         assert!(actor.renew_if_rolled_back(&forged(&[ActorId(7)])));
-        assert_eq!(actor.id(), ActorId(8));
+        assert_eq!(actor.id, ActorId(8));
         assert!(!actor.renew_if_rolled_back(&forged(&[ActorId(8)])));
-        assert_eq!(actor.id(), ActorId(8));
+        assert_eq!(actor.id, ActorId(8));
     }
 }

@@ -183,11 +183,6 @@ impl ShardState {
         self.divergence.mark_verified(key, self.now.instant);
     }
 
-    /// Returns the id of a key's verification, if a read has verified it recently.
-    pub(crate) fn verification_of(&self, key: &Key) -> Option<u32> {
-        self.divergence.verification_of(key, self.now.instant)
-    }
-
     /// Returns whether this node is in the layout but has lost its data.
     pub(crate) fn has_lost_data(&self) -> bool {
         self.view.layout.contains(self.view.me) && !self.has_data

@@ -50,18 +50,18 @@ impl<T> RequestTable<T> {
         self.requests.keys_where(|(_, request)| predicate(request))
     }
 
-    /// Returns whether a deadline may have passed. That request may have finished already.
-    pub(crate) fn is_due(&self, now: Instant) -> bool {
-        self.earliest_deadline.is_some_and(|earliest| earliest <= now)
+    /// Returns the requesters whose deadline has passed, sorted, or `None` if no deadline can have passed. After
+    /// `Some`, the caller must remove those requests and call [`RequestTable::finish_expiry`].
+    pub(crate) fn expired(&self, now: Instant) -> Option<Vec<Requester>> {
+        if now < self.earliest_deadline? {
+            return None;
+        }
+        Some(self.requests.keys_where(|(deadline, _)| *deadline <= now))
     }
 
-    /// Returns the requesters whose deadline has passed, sorted.
-    pub(crate) fn expired(&self, now: Instant) -> Vec<Requester> {
-        self.requests.keys_where(|(deadline, _)| *deadline <= now)
-    }
-
-    /// Recomputes the earliest deadline after expired requests have been removed.
-    pub(crate) fn update_earliest_deadline(&mut self) {
+    /// Recomputes the earliest deadline after the expired requests have been removed.
+    pub(crate) fn finish_expiry(&mut self, now: Instant) {
         self.earliest_deadline = self.requests.min_of(|(deadline, _)| *deadline);
+        assert!(self.earliest_deadline.is_none_or(|deadline| deadline > now), "no request outlives its deadline");
     }
 }

@@ -35,7 +35,7 @@ impl TestWorker {
 }
 
 fn found() -> Outcome {
-    let level = Quorums::of(&View::standalone("a", ShardMap { count: 1, salt: 0 }, 1).layout).read(0).unwrap().report();
+    let level = Quorums::of(&View::standalone("a", ShardMap { count: 1, salt: 0 }, 1).layout).read_at_most(0).report();
     let context = VersionSet::default().context().encode(ContextKey::new(7), &Key::new("a").unwrap());
     Ok(Reply::Read(ReadResult { siblings: vec![], context, quorum: level, replica_names: vec![] }))
 }

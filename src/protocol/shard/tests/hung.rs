@@ -23,8 +23,7 @@ fn hung_store_limits_loads_in_flight() {
     harness.advance(DEFAULT_TIMEOUT);
     assert_eq!(harness.shard.state.coordinated_requests, 0, "all requests have timed out");
 
-    let id = harness.request(get(0));
-    assert!(is_overloaded(harness.outcome(id)), "the loads are still in flight");
+    assert!(is_overloaded(harness.call(get(0))), "the loads are still in flight");
     harness.finish_loads();
     harness.get("0");
 }
@@ -53,8 +52,7 @@ fn hung_store_limits_pending_write_bytes() {
     let mut harness = hung();
     let value = "x".repeat(MAX_PENDING_WRITE_BYTES / 4);
     let admitted: Vec<RequestId> = (0..4).map(|n| harness.request(put(&format!("key {n}"), &value))).collect();
-    let rejected = harness.request(put("one more", "x"));
-    assert!(is_overloaded(harness.outcome(rejected)));
+    assert!(is_overloaded(harness.call(put("one more", "x"))));
 
     harness.finish_loads();
     harness.sync();

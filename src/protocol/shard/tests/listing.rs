@@ -13,8 +13,7 @@ fn keys(prefix: &'static str, after: Option<Key>, limit: u16) -> ListKeys {
 
 impl Harness {
     fn page(&mut self, keys: ListKeys) -> Page {
-        let id = self.request(Request::ListKeys(keys));
-        match self.outcome(id) {
+        match self.call(Request::ListKeys(keys)) {
             Ok(Reply::Keys(page)) => page,
             other => panic!("not listed: {other:?}"),
         }
@@ -53,8 +52,10 @@ fn listing_returns_exactly_the_live_keys() {
 #[test]
 fn partition_out_of_range_is_rejected() {
     let mut harness = Harness::new();
-    let id = harness.request(Request::ListKeys(ListKeys { partition: Partition(16), ..keys("", None, 1) }));
-    let error = harness.outcome(id).unwrap_err().to_string();
+    let error = harness
+        .call(Request::ListKeys(ListKeys { partition: Partition(16), ..keys("", None, 1) }))
+        .unwrap_err()
+        .to_string();
     assert!(error.contains("no partition 16"), "{error}");
 }
 

@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn a_run_without_operations_has_no_throughput() {
+    fn run_without_operations_has_no_throughput() {
         let stats = RunStats::default();
         assert_eq!((stats.throughput(), stats.summaries().count()), (0.0, 0));
     }

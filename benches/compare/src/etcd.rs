@@ -387,7 +387,7 @@ mod tests {
     const FOUND: Outcome<'static> = Outcome::Found { context: &[] };
 
     #[test]
-    fn a_connection_opens_with_wide_windows() {
+    fn connection_opens_with_wide_windows() {
         let mut out = vec![];
         EtcdCodec::new().open(&mut out);
         let settings = b"\x00\x00\x0c\x04\x00\x00\x00\x00\x00\x00\x02\x00\x00\x00\x00\x00\x04\x01\x00\x00\x00";
@@ -446,7 +446,7 @@ mod tests {
     }
 
     #[test]
-    fn a_response_may_have_many_frames() {
+    fn response_may_have_many_frames() {
         let mut etcd = ready();
         let whole = message(&[&b"\x0a\x02\x18\x07\x12\x70"[..], &[b'v'; 0x70]].concat());
         let pieces = whole.chunks(3).map(|piece| frame(kind::DATA, 0, 1, piece));

@@ -162,7 +162,7 @@ fn read_lines(lines: &[&str]) -> Result<History, String> {
 fn errors_name_the_line_and_the_reason() {
     let begin_read = r#"{"at":1,"op":[1,1],"begin":"read","key":"k"}"#;
     let put = |op: &str| format!(r#"{{"at":1,"op":{op},"begin":"put","key":"k","value":"v","replaces":"current"}}"#);
-    let (put, same) = (put("[1,2]"), put("[1,3]"));
+    let [put, same] = ["[1,2]", "[1,3]"].map(put);
     let end_read = r#"{"at":2,"op":[1,1],"end":"read","versions":[]}"#;
     let cases: [(&[&str], &str); 14] = [
         (&["{}"], "a.jsonl:2: expected `at`, the time in microseconds"),
@@ -194,7 +194,7 @@ fn errors_name_the_line_and_the_reason() {
 }
 
 #[test]
-fn the_first_line_must_name_the_format() {
+fn first_line_must_name_the_format() {
     let error = |text: &str| read("-", text.as_bytes()).unwrap_err().to_string();
     assert_eq!(error(""), r#"-:1: the first line must be {"sloop":"history","format":2}"#);
     assert_eq!(error("{\"sloop\":\"dump\",\"format\":2}\n"), error(""));
@@ -214,7 +214,7 @@ fn documented_example_is_valid() {
 }
 
 #[test]
-fn an_incomplete_last_line_is_ignored() {
+fn incomplete_last_line_is_ignored() {
     let text = format!("{}\n{}\n{{\"at\":2,\"op\":[1,", header(), r#"{"at":1,"op":[1,1],"begin":"read","key":"k"}"#);
     assert_eq!(read("-", text.as_bytes()).unwrap().totals(), (1, 0));
     assert!(read("-", format!("{text}\n").as_bytes()).is_err());

@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn an_axis_without_values_can_be_drawn() {
+    fn axis_without_values_can_be_drawn() {
         for axis in [Axis::linear([].into_iter()), Axis::log([].into_iter())] {
             assert!(axis.from < axis.to && labels(&axis).len() > 1, "{axis:?}");
         }

@@ -76,44 +76,55 @@ impl<DB: DrawingBackend> Canvas<DB> {
                 self.line(&pixels, *series)?;
                 // Each series puts its symbols at different points, so that those of several lines do not overlap.
                 let stride = if pixels.len() <= MAX_POINTS_WITH_SYMBOLS { 1 } else { pixels.len() / SYMBOLS_PER_LINE };
-                let mut symbols = pixels.into_iter().skip(stride * (1 + series % 4) / 4 % stride).step_by(stride);
-                symbols.try_for_each(|point| self.symbol(point, *series))
+                for point in pixels.into_iter().skip(stride * (1 + series % 4) / 4 % stride).step_by(stride) {
+                    self.symbol(point, *series)?;
+                }
             }
             Shape::Points { points, series } => {
-                points.iter().try_for_each(|point| self.symbol(to_pixel(*point), *series))
+                for point in points {
+                    self.symbol(to_pixel(*point), *series)?;
+                }
             }
             Shape::ErrorBar { x, low, high, series } => {
                 let ends = [to_pixel((*x, *low)), to_pixel((*x, *high))];
                 let colour = Colour::for_series(*series);
                 self.segment(ends, colour, 1.25)?;
-                ends.into_iter()
-                    .try_for_each(|(x, y)| self.segment([(x - units(4), y), (x + units(4), y)], colour, 1.25))
+                for (x, y) in ends {
+                    self.segment([(x - units(4), y), (x + units(4), y)], colour, 1.25)?;
+                }
             }
             Shape::Scatter { points } => {
                 let style = Colour::Axis.rgb().mix(0.35).filled();
-                points.iter().try_for_each(|point| self.area.draw(&Circle::new(to_pixel(*point), stroke(1.5), style)))
+                for point in points {
+                    self.area.draw(&Circle::new(to_pixel(*point), stroke(1.5), style))?;
+                }
             }
-            Shape::Failures { times } => times.iter().try_for_each(|x| self.cross((x_pixel(*x), top + units(6)))),
+            Shape::Failures { times } => {
+                for time in times {
+                    self.cross((x_pixel(*time), top + units(6)))?;
+                }
+            }
             Shape::Bar { between: (from, to), height } => {
                 let (left, top) = to_pixel((*from, *height));
-                self.rectangle([(left + units(1) / 2, top), (x_pixel(*to), bottom)], Colour::for_series(0), 1.0)
+                self.rectangle([(left + units(1) / 2, top), (x_pixel(*to), bottom)], Colour::for_series(0), 1.0)?;
             }
             Shape::Box { y, quantiles } => {
                 let row = 2 * (to_pixel((0.0, *y)).1 - to_pixel((0.0, y - 0.5)).1).abs().max(units(4));
-                self.box_plot(quantiles.map(|value| to_pixel((value, *y))), (row * 3 / 10).min(units(16)))
+                self.box_plot(quantiles.map(|value| to_pixel((value, *y))), (row * 3 / 10).min(units(16)))?;
             }
             Shape::Span { between: (from, to), label, row } => {
                 let left = x_pixel(*from);
                 let right = x_pixel(*to).max(left + units(2));
                 self.rectangle([(left, top), (right, bottom)], Colour::Red, 0.08)?;
-                self.label((left + units(4), top + units(14 + ROW_HEIGHT * *row as i32)), label, Colour::Red)
+                self.label((left + units(4), top + units(14 + ROW_HEIGHT * *row as i32)), label, Colour::Red)?;
             }
             Shape::Marker { x, label, row } => {
                 let x = x_pixel(*x);
                 self.segment([(x, top), (x, bottom)], Colour::Text, 1.25)?;
-                self.label((x + units(5), top + units(5 + ROW_HEIGHT * *row as i32)), label, Colour::Text)
+                self.label((x + units(5), top + units(5 + ROW_HEIGHT * *row as i32)), label, Colour::Text)?;
             }
         }
+        Ok(())
     }
 
     fn segment(&self, ends: [(i32, i32); 2], colour: Colour, width: f64) -> DrawResult<DB> {

@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sawtooth_levels_off_at_any_phase() {
+    fn sawtooth_levels_off_at_any_phase() {
         for (period, phase) in cycles() {
             let percent = growth_of(|minute| sawtooth(minute + phase, period));
             assert!(percent.abs() < 2.5, "period {period}, phase {phase}: {percent}");
@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sawtooth_does_not_hide_a_leak() {
+    fn sawtooth_does_not_hide_a_leak() {
         for (period, phase) in cycles() {
             let percent = growth_of(|minute| sawtooth(minute + phase, period) + 2.0 * minute);
             assert!(percent > 5.0, "period {period}, phase {phase}: {percent}");

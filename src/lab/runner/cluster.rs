@@ -1,7 +1,7 @@
 //! The cluster that a case runs on: either a new local one, or an existing one.
 
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use sloop_cluster::clients::HistoryRecorder;
@@ -43,7 +43,7 @@ impl<'a> ExperimentCluster<'a> {
     ) -> Result<ExperimentCluster<'a>> {
         let path = options.directory.join(format!("nodes-{}", index + 1));
         fs::create_dir_all(&path)?;
-        let setup = ClusterConfig {
+        let config = ClusterConfig {
             zones: experiment.cluster.zones.clone(),
             link_delays: Some(delays(case.cluster.links, 100.0)),
             seed: experiment.run.seed,
@@ -54,14 +54,15 @@ impl<'a> ExperimentCluster<'a> {
             ..ClusterConfig::new(options.program.clone(), path.clone(), flags(&experiment.cluster, &case.cluster))
         };
         let log = EventLog::create(&path, std::iter::empty(), progress)?;
-        let test_run = TestRun::new(setup, HistoryRecorder::new(experiment.run.seed), log);
+        let test_run = TestRun::new(config, HistoryRecorder::new(experiment.run.seed), log);
         let existing = options.addresses.clone();
         let directory = NodesDirectory { path, keep_logs: false };
-        let nodes = ExperimentCluster { test_run, case: case.cluster.clone(), existing, preloaded: vec![], directory };
-        if nodes.existing.is_empty() {
-            nodes.test_run.add_nodes(case.cluster.nodes.into()).await?;
+        let cluster =
+            ExperimentCluster { test_run, case: case.cluster.clone(), existing, preloaded: vec![], directory };
+        if cluster.existing.is_empty() {
+            cluster.test_run.add_nodes(case.cluster.nodes.into()).await?;
         }
-        Ok(nodes)
+        Ok(cluster)
     }
 
     pub(super) fn can_reuse_for(&self, case: &Case) -> bool {
@@ -103,7 +104,7 @@ impl Drop for NodesDirectory {
 }
 
 /// Removes the data directories of all nodes, and keeps the logs.
-fn remove_data(directory: &PathBuf) -> io::Result<()> {
+fn remove_data(directory: &Path) -> io::Result<()> {
     for entry in fs::read_dir(directory)? {
         let path = entry?.path();
         if path.is_dir() {

@@ -108,11 +108,11 @@ pub async fn run(experiment: &Experiment, options: &RunOptions, progress: &dyn F
     for (repeat, i) in (0..repeats).flat_map(|repeat| (0..cases.len()).map(move |i| (repeat, i))) {
         let case = &cases[i];
         let done = runs.len() as u32;
-        let all = cases.len() as u32 * repeats;
-        let left = start.elapsed().checked_div(done).unwrap_or(estimated_run_time(experiment)) * (all - done);
+        let total = cases.len() as u32 * repeats;
+        let remaining = start.elapsed().checked_div(done).unwrap_or(estimated_run_time(experiment)) * (total - done);
         let label = case.label(&cases);
         let suffix = if label.is_empty() { label } else { format!(": {label}") };
-        progress(&format!("run {} of {all}{suffix}; about {} s left", done + 1, left.as_secs()));
+        progress(&format!("run {} of {total}{suffix}; about {} s left", done + 1, remaining.as_secs()));
         cluster = match cluster {
             Some(cluster) if experiment.faults.is_empty() && cluster.can_reuse_for(case) => Some(cluster),
             unusable => {

@@ -115,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_buffer_grows_with_the_message() {
+    fn buffer_grows_with_the_message() {
         let sent: Vec<u8> = (0..5 * INPUT_BYTES).map(|i| i as u8).collect();
         let mut from = &sent[..];
         let mut input = InputBuffer::new();

@@ -77,7 +77,7 @@ fn decode_requests(out: &[u8]) -> Vec<(CorrelationId, ClientRequest)> {
 
 proptest! {
     #[test]
-    fn a_node_decodes_the_requests(
+    fn node_decodes_the_requests(
         requests in prop::collection::vec(
             (0..9u16, any::<[u8; KEY_BYTES]>(), prop::option::of(prop::collection::vec(any::<u8>(), 0..40)),
             prop::option::of(prop::collection::vec(any::<u8>(), 0..9)), any::<u32>()), 1..40),
@@ -196,7 +196,7 @@ async fn default_requests_match_the_rust_client() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_ttl_applies_only_to_puts() {
+async fn ttl_applies_only_to_puts() {
     let key = b"user000000000007";
     let value = &b"value"[..];
     let ttl = Duration::from_secs(60);

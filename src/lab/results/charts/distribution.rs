@@ -27,14 +27,18 @@ type Series<'a> = (String, Vec<&'a Sample>);
 fn series<'a>(result: &'a ExperimentResult, plot: &Plot) -> Vec<(String, Vec<Series<'a>>)> {
     let mut panels = vec![];
     for panel in group_into_panels(result, plot, None) {
-        let series = panel.series.into_iter().map(|(name, selections)| {
+        let mut series = vec![];
+        for (name, selections) in panel.series {
             let runs = selections.into_iter().flat_map(|selection| selection.sample_sets);
-            (name, runs.flat_map(|run| run.samples).collect())
-        });
-        let has_samples = |(_, samples): &Series<'_>| samples.iter().any(|sample| sample.result.is_success());
-        panels.push((panel.title, series.filter(has_samples).collect()));
+            let samples: Vec<&Sample> = runs.flat_map(|run| run.samples).collect();
+            if samples.iter().any(|sample| sample.result.is_success()) {
+                series.push((name, samples));
+            }
+        }
+        if !series.is_empty() {
+            panels.push((panel.title, series));
+        }
     }
-    panels.retain(|(_, series): &(String, Vec<Series<'_>>)| !series.is_empty());
     panels
 }
 
@@ -114,12 +118,12 @@ fn curves(
     let all = || panels.iter().flat_map(|(_, series)| series);
     let entries = legend(all().map(|(name, _)| &**name));
     let (x, x_label, y) = axes(&all().flat_map(|(_, samples)| curve(samples)).collect::<Vec<_>>());
-    let panel = |(title, series): &(String, Vec<Series<'_>>)| {
+    let mut drawn = vec![];
+    for (title, series) in &panels {
         let shapes = series.iter().map(|(name, samples)| line(&entries, name, curve(samples))).collect();
-        Panel { title: title.clone(), x: x.clone(), x_label: x_label.to_owned(), y: y.clone(), shapes }
-    };
-    let drawn = panels.iter().map(panel).collect();
-    new_figure(plot, format!("{subtitle}."), entries.clone(), drawn)
+        drawn.push(Panel { title: title.clone(), x: x.clone(), x_label: x_label.to_owned(), y: y.clone(), shapes });
+    }
+    new_figure(plot, format!("{subtitle}."), entries, drawn)
 }
 
 pub(super) fn boxes(result: &ExperimentResult, plot: &Plot) -> Figure {
@@ -142,7 +146,7 @@ pub(super) fn boxes(result: &ExperimentResult, plot: &Plot) -> Figure {
 }
 
 /// Formats a latency with its unit.
-pub(super) fn format_millis(value: f64) -> String {
+fn format_millis(value: f64) -> String {
     let digits = if value < 1.0 { 2 } else { usize::from(value < 10.0) };
     format!("{value:.digits$} ms")
 }

@@ -25,28 +25,24 @@ pub(super) fn figure(result: &ExperimentResult, plot: &Plot) -> Figure {
     let panels: Vec<(&String, Vec<Line>)> =
         panel_data.iter().map(|panel| (&panel.title, lines(panel, &measures))).collect();
     let all = || panels.iter().flat_map(|(_, lines)| lines);
-    let names: Vec<&str> = all().map(|line| &*line.name).collect();
     let mut values: Vec<String> = vec![];
     for (value, _) in all().flat_map(|line| &line.points) {
         if !values.contains(value) {
             values.push(value.clone());
         }
     }
-    let y = axis_for_measure(
-        measures[0],
-        all().flat_map(|line| &line.points).flat_map(|(_, estimate)| [estimate.low, estimate.high]),
-    );
-    let entries = legend(names.iter().copied());
+    let estimates = all().flat_map(|line| &line.points).map(|(_, estimate)| estimate);
+    let y = axis_for_measure(measures[0], estimates.flat_map(|estimate| [estimate.low, estimate.high]));
+    let entries = legend(all().map(|line| &*line.name));
     let is_rotated = values.len() > MAX_HORIZONTAL_LABELS && values.iter().any(|value| number(value).is_none());
-    let draw = |(title, lines): &(&String, Vec<Line>)| {
-        let title = (*title).clone();
-        if is_rotated {
-            vertical(title, lines, &values, &y, &entries)
+    let mut drawn = vec![];
+    for (title, lines) in panels.iter().filter(|(_, lines)| lines.iter().any(|line| !line.points.is_empty())) {
+        drawn.push(if is_rotated {
+            vertical(title.to_string(), lines, &values, &y, &entries)
         } else {
-            horizontal(title, lines, &values, &y, x, &entries)
-        }
-    };
-    let drawn = panels.iter().filter(|(_, lines)| lines.iter().any(|line| !line.points.is_empty())).map(draw).collect();
+            horizontal(title.to_string(), lines, &values, &y, x, &entries)
+        });
+    }
     let quantity = if measures.len() > 1 { "Latency, ms" } else { measures[0].label() };
     let quantity = if is_rotated { format!("{quantity}, by {}", x.label()) } else { quantity.to_owned() };
     new_figure(plot, format!("{}.{}", capitalize(&quantity), error_bar_note(result, measures[0])), entries, drawn)
@@ -56,11 +52,10 @@ fn lines(panel: &PanelData<'_>, measures: &[Measure]) -> Vec<Line> {
     let mut lines = vec![];
     for (series, selections) in &panel.series {
         for measure in measures {
-            let point = |selection: &super::Selection<'_>| {
-                Some((selection.values.first()?.clone(), selection.estimate(*measure)?))
-            };
-            let name = line_name(series, *measure, measures.len());
-            lines.push(Line { name, points: selections.iter().filter_map(point).collect() });
+            let points = selections
+                .iter()
+                .filter_map(|selection| Some((selection.values.first()?.clone(), selection.estimate(*measure)?)));
+            lines.push(Line { name: line_name(series, *measure, measures.len()), points: points.collect() });
         }
     }
     lines

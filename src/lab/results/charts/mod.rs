@@ -60,8 +60,7 @@ fn legend<'a>(names: impl IntoIterator<Item = &'a str>) -> Vec<LegendEntry> {
     if known.len() < 2 {
         return vec![];
     }
-    let entry = |(series, label): (usize, &str)| LegendEntry { label: label.to_owned(), series: Some(series) };
-    known.into_iter().enumerate().map(entry).collect()
+    known.into_iter().enumerate().map(|(i, name)| LegendEntry { label: name.to_owned(), series: Some(i) }).collect()
 }
 
 /// Returns the index of a series in the legend.

@@ -55,17 +55,17 @@ fn measure_timeline(result: &ExperimentResult, plot: &Plot) -> Figure {
         panels.push((data.title.clone(), lines, runs));
     }
     let mut entries = legend(panels.iter().flat_map(|(_, lines, _)| lines).map(|(name, _)| &**name));
-    let failures = panels.iter().flat_map(|(.., runs)| runs).any(|run| !failure_times(run).is_empty());
-    if failures {
+    let has_failures = panels.iter().flat_map(|(.., runs)| runs).any(|run| !failure_times(run).is_empty());
+    if has_failures {
         entries.push(LegendEntry { label: "failed".to_owned(), series: None });
     }
-    let dots: Vec<Vec<(f64, f64)>> =
+    let scatter: Vec<Vec<(f64, f64)>> =
         panels.iter().map(|(.., runs)| if is_single { scatter_points(&runs[0]) } else { vec![] }).collect();
     let values = panels.iter().flat_map(|(_, lines, _)| lines).flat_map(|(_, points)| points);
-    let y = axis_for_measure(wanted[0], values.chain(dots.iter().flatten()).map(|(_, value)| *value));
-    let drawn = panels.into_iter().zip(dots).map(|((title, lines, runs), dots)| {
+    let y = axis_for_measure(wanted[0], values.chain(scatter.iter().flatten()).map(|(_, value)| *value));
+    let drawn = panels.into_iter().zip(scatter).map(|((title, lines, runs), scatter)| {
         let mut shapes = runs.first().map_or_else(Vec::new, |run| fault_spans(&run.run.faults));
-        shapes.push(Shape::Scatter { points: dots });
+        shapes.push(Shape::Scatter { points: scatter });
         shapes.extend(lines.into_iter().map(|(name, points)| line(&entries, &name, points)));
         shapes.push(Shape::Failures { times: runs.iter().flat_map(failure_times).collect() });
         panel(result, title, &y, shapes)

@@ -213,7 +213,7 @@ fn encode(reply: Reply) -> BytesMut {
 
 fn welcome() -> BytesMut {
     let mut out = BytesMut::new();
-    let [request_bytes, answer_bytes] = [MAX_REQUEST_FRAME_BYTES, MAX_RESPONSE_FRAME_BYTES].map(|bytes| bytes as u32);
+    let [request_bytes, response_bytes] = [MAX_REQUEST_FRAME_BYTES, MAX_RESPONSE_FRAME_BYTES].map(|bytes| bytes as u32);
     let welcome = Welcome {
         version: SUPPORTED_VERSIONS.max,
         features: Features::default(),
@@ -222,7 +222,7 @@ fn welcome() -> BytesMut {
         cores: 1,
         salt: 0,
         partitions: 1,
-        limits: Limits { request_bytes, response_bytes: answer_bytes, in_flight: u32::MAX },
+        limits: Limits { request_bytes, response_bytes, in_flight: u32::MAX },
         node: "floor".to_owned(),
     };
     encode_handshake_reply(&mut out, &Ok(welcome));
@@ -233,6 +233,7 @@ fn welcome() -> BytesMut {
 mod tests {
     use std::thread;
 
+    use sloop_cluster::addrs::NodeAddrs;
     use sloop_loadgen::driver;
     use sloop_loadgen::driver::{Limit, LoadConfig};
     use sloop_loadgen::sloop_codec::{RequestConfig, SloopCodec};
@@ -240,12 +241,11 @@ mod tests {
     use sloop_wire::handshake::Token;
 
     use super::*;
-    use crate::process::free_addresses;
 
     #[test]
     fn load_generator_reads_back_every_key() {
         let directory = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).unwrap();
-        let address = free_addresses(1).unwrap()[0];
+        let address = NodeAddrs::allocate().unwrap().listen;
         let path = directory.path().to_owned();
         // The server thread runs until the test process exits.
         let server = thread::Builder::new().spawn(move || serve(address, &path)).unwrap();

@@ -335,10 +335,8 @@ mod tests {
     fn ready() -> EtcdCodec {
         let mut etcd = EtcdCodec::new();
         assert_eq!(etcd.open(&mut vec![]), HandshakeState::Pending);
-        assert_eq!(
-            decode_all(&mut etcd, &settings()),
-            Ok((vec![Message::Ready], frame(kind::SETTINGS, flag::ACK, 0, &[])))
-        );
+        let ack = frame(kind::SETTINGS, flag::ACK, 0, &[]);
+        assert_eq!(decode_all(&mut etcd, &settings()), Ok((vec![Message::Ready], ack)));
         etcd
     }
 
@@ -437,10 +435,8 @@ mod tests {
         else {
             panic!("{all:?}");
         };
-        assert_eq!(
-            [absent, present, written],
-            [&response(2, Outcome::Absent), &response(1, FOUND), &response(3, Outcome::Written)]
-        );
+        assert_eq!([absent, present], [&response(2, Outcome::Absent), &response(1, FOUND)]);
+        assert_eq!(*written, response(3, Outcome::Written));
         assert_eq!((error.kind, error.is_retryable), ("failed call", true));
         assert!(out.is_empty() && etcd.calls.is_empty());
     }
@@ -498,9 +494,9 @@ mod tests {
         let mut etcd = ready();
         let ping = frame(kind::PING, 0, 0, b"12345678");
         let both = [ping, settings()].concat();
-        let confirmed = [frame(kind::PING, flag::ACK, 0, b"12345678"), frame(kind::SETTINGS, flag::ACK, 0, b"")];
-        assert_eq!(decode_all(&mut etcd, &both), Ok((vec![], confirmed.concat())));
-        assert_eq!(decode_all(&mut etcd, &confirmed.concat()), Ok((vec![], vec![])));
+        let acks = [frame(kind::PING, flag::ACK, 0, b"12345678"), frame(kind::SETTINGS, flag::ACK, 0, b"")];
+        assert_eq!(decode_all(&mut etcd, &both), Ok((vec![], acks.concat())));
+        assert_eq!(decode_all(&mut etcd, &acks.concat()), Ok((vec![], vec![])));
     }
 
     #[test]

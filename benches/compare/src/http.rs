@@ -18,7 +18,6 @@ pub(crate) fn get(address: SocketAddr, path: &str) -> Result<String, String> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used, reason = "a test that cannot go on ends")]
 mod tests {
     use std::io::{BufRead, BufReader, Write};
     use std::net::TcpListener;

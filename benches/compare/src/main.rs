@@ -7,9 +7,10 @@
 //! cargo run --release -p sloop-compare -- --nodes 3 --peer etcd,redis --cases put-64,get-64 --keys 100000
 //! cargo run --release -p sloop-compare -- --peer /tmp/sloop-before,cores=2,no-operation-ids --cases put-64
 //! ```
-//! The benchmark starts sloop and each other server on free ports, in new directories below `--dir`. This directory
-//! should be on a disk, not in memory. It writes the same keys to all servers, and then measures them with the same
-//! generator. Its requests to sloop are those of the bundled clients, so every write has an operation id.
+//! The benchmark starts sloop and each other server on loopback addresses, in new directories below `--dir`. This
+//! directory should be on a disk, not in memory. It writes the same keys to all servers, and then measures them with
+//! the
+//! same generator. Its requests to sloop are those of the bundled clients, so every write has an operation id.
 //!
 //! Each round measures the servers one after the other, case by case, and reverses their order every time, so the
 //! ratios stay valid on a machine whose speed drifts. Each measurement starts with a warm-up on separate connections.
@@ -59,15 +60,16 @@ mod servers;
 mod process;
 mod resp;
 
+use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
-use std::{env, io};
 
 use argh::FromArgs;
+use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use serde_json::json;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use sloop_loadgen::sloop_codec::RequestConfig;
@@ -75,9 +77,9 @@ use sloop_loadgen::workload::Distribution;
 
 use crate::case::Case;
 use crate::etcd::MAX_VALUE_BYTES;
-use crate::process::{Cpus, set_affinity};
-use crate::runner::{DiskBaseline, RoundConfig, RunConfig, ServerTarget, Target};
-use crate::servers::{BaselineServer, EtcdServer, RedisServer, SloopServer};
+use crate::log::Log;
+use crate::runner::{Backend, RunConfig, Target};
+use crate::servers::{Server, SloopConfig};
 use crate::summary::{CaseResult, MemoryUsage, TargetResult, table};
 
 /// Compare sloop with other durable stores, with the same keys and workload, on this machine.
@@ -167,23 +169,29 @@ fn run(options: &Options) -> io::Result<Vec<String>> {
     let named = |name: &str| Distribution::named(name).ok_or_else(|| format!("{name:?} is not a distribution"));
     let distributions = parse_list(&options.distribution, named)?;
     let config = run_config(options)?;
-    set_affinity(&parse_cpus(options.generator_cpus.as_deref())?)?;
+    sched_setaffinity(None, &parse_cpus(options.generator_cpus.as_deref())?)?;
 
     let mut targets = start_targets(options, &config)?;
-    let mut memories = preload(&mut targets, &config)?;
-    let mut results = empty_results(&cases, &distributions, &targets);
+    let mut memories = vec![];
+    for target in targets.iter_mut().filter(|target| target.server().is_some()) {
+        note(&format!("loading {} keys into {}", config.keys, target.name));
+        let empty = target.resident_bytes();
+        target.preload(&config)?;
+        let resident_bytes = [empty, target.resident_bytes(), 0];
+        memories.push(MemoryUsage { name: target.name.clone(), keys: config.keys, resident_bytes });
+    }
+    let mut results = vec![];
+    for &distribution in &distributions {
+        results.extend(cases.iter().map(|case| CaseResult::new(case, distribution, &targets)));
+    }
     for round in 0..options.rounds {
-        for (i, result) in results.iter_mut().enumerate() {
-            let case = &cases[i % cases.len()];
-            let distribution = distributions[i / cases.len()];
-            note(&format!("round {} of {}: {case} {}", round + 1, options.rounds, distribution.name()));
-            let round_config = RoundConfig { case, distribution, seed: round as u64 };
-            measure(&mut targets, result, round_config, round % 2 == 1, &config)?;
+        for result in &mut results {
+            note(&format!("round {} of {}: {} {}", round + 1, options.rounds, result.case, result.distribution.name()));
+            measure(&mut targets, result, round, &config)?;
         }
     }
-    for memory in &mut memories {
-        let target = targets.iter().find(|target| target.name() == memory.name);
-        memory.resident_bytes[2] = target.map_or(Ok(None), |target| target.resident_bytes())?.unwrap_or(0);
+    for (memory, target) in memories.iter_mut().zip(targets.iter().filter(|target| target.server().is_some())) {
+        memory.resident_bytes[2] = target.resident_bytes();
     }
     if options.json {
         let results: Vec<_> = results.iter().map(CaseResult::json).collect();
@@ -228,60 +236,62 @@ fn run_config(options: &Options) -> io::Result<RunConfig> {
 }
 
 /// Starts sloop, followed by the other targets.
-fn start_targets(options: &Options, config: &RunConfig) -> io::Result<Vec<Box<dyn Target>>> {
+fn start_targets(options: &Options, config: &RunConfig) -> io::Result<Vec<Target>> {
     let parent = directory(options);
-    let ours = SloopServer {
-        name: "sloop".to_owned(),
+    let ours = SloopConfig {
         binary: binary(options)?,
         cores: options.cores,
         nodes: sloop_nodes(options),
         requests: RequestConfig::default(),
     };
-    let mut targets: Vec<Box<dyn Target>> =
-        vec![Box::new(ServerTarget::start(Box::new(ours.clone()), &parent, config)?)];
-    for name in options.peer.split(',').map(str::trim).filter(|name| !name.is_empty()) {
-        targets.push(match name {
-            "redis" => Box::new(ServerTarget::start(Box::new(RedisServer), &parent, config)?),
-            "etcd" => Box::new(ServerTarget::start(Box::new(etcd(options)?), &parent, config)?),
-            "floor" => Box::new(ServerTarget::start(
-                Box::new(BaselineServer { binary: env::current_exe()? }),
-                &parent,
-                config,
-            )?),
-            "bare" => Box::new(DiskBaseline::start(&parent)?),
-            other => Box::new(ServerTarget::start(Box::new(other_sloop(other, &ours)?), &parent, config)?),
-        });
+    let start_ours = |directory: &Path| Ok(Backend::Server(Box::new(Server::sloop(&ours, directory, config)?)));
+    let mut targets = vec![Target::start("sloop", &parent, start_ours)?];
+    for peer in options.peer.split(',').map(str::trim).filter(|peer| !peer.is_empty()) {
+        // Another build is named after its file, unless that would be ambiguous.
+        let name = peer.rsplit('/').next().filter(|file| *file != "sloop").unwrap_or(peer);
+        targets.push(Target::start(name, &parent, |directory| start_peer(peer, &ours, directory, options, config))?);
     }
     Ok(targets)
 }
 
+/// Starts the target that an entry of `--peer` names.
+fn start_peer(
+    peer: &str,
+    ours: &SloopConfig,
+    directory: &Path,
+    options: &Options,
+    config: &RunConfig,
+) -> io::Result<Backend> {
+    let server = match peer {
+        "bare" => return Ok(Backend::Disk(Log::new(directory)?)),
+        "floor" => Server::baseline(directory, config)?,
+        "redis" => Server::redis(directory, config)?,
+        "etcd" if options.value_size > MAX_VALUE_BYTES => {
+            return Err(io::Error::other(format!("--value-size: choose at most {MAX_VALUE_BYTES} bytes")));
+        }
+        "etcd" => Server::etcd(options.nodes.max(1), directory, config)?,
+        _ => Server::sloop(&other_sloop(peer, ours.clone())?, directory, config)?,
+    };
+    Ok(Backend::Server(Box::new(server)))
+}
+
 /// Returns sloop with another number of cores (`cores=2`), sloop without operation ids, or another build of sloop (its
 /// path).
-fn other_sloop(peer: &str, ours: &SloopServer) -> io::Result<SloopServer> {
+fn other_sloop(peer: &str, mut sloop: SloopConfig) -> io::Result<SloopConfig> {
     if peer == "no-operation-ids" {
-        let requests = RequestConfig { operation_ids: false, ..ours.requests };
-        return Ok(SloopServer { name: peer.to_owned(), requests, ..ours.clone() });
-    }
-    if let Some(Ok(cores)) = peer.strip_prefix("cores=").map(str::parse) {
-        return Ok(SloopServer { name: peer.to_owned(), cores, ..ours.clone() });
-    }
-    let Ok(binary) = Path::new(peer).canonicalize() else {
+        sloop.requests.operation_ids = false;
+    } else if let Some(Ok(cores)) = peer.strip_prefix("cores=").map(str::parse) {
+        sloop.cores = cores;
+    } else {
         let choices = "redis, etcd, floor, bare, cores=N, no-operation-ids, or the path of another build of sloop";
-        return Err(io::Error::other(format!("--peer {peer}: there is no such peer or file. Choose {choices}")));
-    };
-    let file = peer.rsplit('/').next().filter(|file| *file != ours.name);
-    Ok(SloopServer { name: file.unwrap_or(peer).to_owned(), binary, ..ours.clone() })
+        let unknown = |_| io::Error::other(format!("there is no such peer or file. For --peer, choose {choices}"));
+        sloop.binary = Path::new(peer).canonicalize().map_err(unknown)?;
+    }
+    Ok(sloop)
 }
 
 fn sloop_nodes(options: &Options) -> usize {
     options.sloop_nodes.unwrap_or(options.nodes).max(1)
-}
-
-fn etcd(options: &Options) -> io::Result<EtcdServer> {
-    if options.value_size > MAX_VALUE_BYTES {
-        return Err(io::Error::other(format!("--value-size: for etcd, choose at most {MAX_VALUE_BYTES} bytes")));
-    }
-    Ok(EtcdServer { nodes: options.nodes.max(1) })
 }
 
 /// Returns the binary given with `--sloop`, or else builds one from this source tree.
@@ -298,54 +308,15 @@ fn binary(options: &Options) -> io::Result<PathBuf> {
     Path::new(ROOT).join("target/release/sloop").canonicalize()
 }
 
-fn preload(targets: &mut [Box<dyn Target>], config: &RunConfig) -> io::Result<Vec<MemoryUsage>> {
-    let mut memories = vec![];
-    for target in targets {
-        let name = target.name().to_owned();
-        let Some(empty) = target.resident_bytes()? else { continue };
-        note(&format!("loading {} keys into {name}", config.keys));
-        target.preload(config)?;
-        let loaded = target.resident_bytes()?.unwrap_or(0);
-        memories.push(MemoryUsage { name, keys: config.keys, resident_bytes: [empty, loaded, 0] });
-    }
-    Ok(memories)
-}
-
-/// Creates the empty results, ordered by distribution and then by case.
-fn empty_results(cases: &[Case], distributions: &[Distribution], targets: &[Box<dyn Target>]) -> Vec<CaseResult> {
-    let mut results = vec![];
-    for distribution in distributions {
-        for case in cases {
-            let supported = targets.iter().filter(|target| target.supports(case));
-            let targets = supported.map(|target| TargetResult {
-                name: target.name().to_owned(),
-                nodes: target.nodes(),
-                rounds: vec![],
-            });
-            results.push(CaseResult {
-                case: case.to_string(),
-                distribution: distribution.name(),
-                targets: targets.collect(),
-            });
-        }
-    }
-    results
-}
-
-fn measure(
-    targets: &mut [Box<dyn Target>],
-    result: &mut CaseResult,
-    round: RoundConfig<'_>,
-    is_reversed: bool,
-    config: &RunConfig,
-) -> io::Result<()> {
-    let supported = targets.iter_mut().filter(|target| target.supports(round.case));
+/// Measures one case on all targets that support it. Every other round reverses their order.
+fn measure(targets: &mut [Target], result: &mut CaseResult, round: usize, config: &RunConfig) -> io::Result<()> {
+    let supported = targets.iter_mut().filter(|target| target.supports(&result.case));
     let mut pairs: Vec<_> = supported.zip(&mut result.targets).collect();
-    if is_reversed {
+    if round % 2 == 1 {
         pairs.reverse();
     }
     for (target, entry) in pairs {
-        entry.rounds.push(target.measure(round, config)?);
+        entry.rounds.push(target.measure(&result.case, result.distribution, round as u64, config)?);
     }
     Ok(())
 }
@@ -354,9 +325,17 @@ fn parse_list<T>(text: &str, read: impl Fn(&str) -> Result<T, String>) -> io::Re
     text.split(',').map(|part| read(part.trim()).map_err(io::Error::other)).collect()
 }
 
-fn parse_cpus(text: Option<&str>) -> io::Result<Cpus> {
-    let number = |part: &str| part.parse().map_err(|_| format!("{part:?} is not a CPU number"));
-    text.map(|text| parse_list(text, number)).transpose()
+/// Parses a list of CPU numbers. The default is all CPUs that this thread may use.
+fn parse_cpus(text: Option<&str>) -> io::Result<CpuSet> {
+    let Some(text) = text else { return Ok(sched_getaffinity(None)?) };
+    let mut cpus = CpuSet::new();
+    for part in text.split(',') {
+        match part.trim().parse() {
+            Ok(cpu) if cpu < CpuSet::MAX_CPU => cpus.set(cpu),
+            _ => return Err(io::Error::other(format!("{part:?} is not a CPU number"))),
+        }
+    }
+    Ok(cpus)
 }
 
 fn options_json(options: &Options) -> serde_json::Value {

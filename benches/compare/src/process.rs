@@ -1,25 +1,20 @@
 //! Runs a server as a child process on given CPUs, and measures its resource usage.
 
-use std::iter::Sum;
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::io;
 use std::os::unix::process::CommandExt;
-use std::process::{Child, Command};
+use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
-use std::{io, thread};
 
 use rustix::process::{Pid, Signal, kill_process_group};
-use rustix::thread::{CpuSet, sched_setaffinity};
+use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
-/// The CPUs that a server or the load generator may use, or `None` for all.
-pub(crate) type Cpus = Option<Vec<usize>>;
-
-/// A running server. Dropping it kills the server and all its children.
+/// A running server other than sloop. Dropping it kills the server and all its children.
 #[derive(Debug)]
 pub(crate) struct Process {
     child: Child,
 }
 
-/// CPU time and memory of a process and its descendants.
+/// CPU time and memory of some processes and their descendants.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ResourceUsage {
     /// CPU time since the start, at a resolution of 10 ms. It includes threads and children that have exited.
@@ -28,30 +23,15 @@ pub(crate) struct ResourceUsage {
     pub resident_bytes: u64,
 }
 
-impl Sum for ResourceUsage {
-    fn sum<I: Iterator<Item = ResourceUsage>>(usages: I) -> ResourceUsage {
-        usages.fold(ResourceUsage::default(), |total, usage| ResourceUsage {
-            cpu: total.cpu + usage.cpu,
-            resident_bytes: total.resident_bytes + usage.resident_bytes,
-        })
-    }
-}
-
 impl Process {
-    /// Starts a command on `cpus`. It gets its own process group, so that Ctrl-C reaches only the benchmark.
-    pub(crate) fn start(mut command: Command, cpus: &Cpus) -> io::Result<Process> {
-        command.process_group(0);
-        // A child inherits the CPU affinity of the thread that spawns it.
-        let start = || {
-            set_affinity(cpus)?;
-            command.spawn()
-        };
-        let child = thread::scope(|scope| scope.spawn(start).join().expect("starting a process does not panic"))?;
-        Ok(Process { child })
+    /// Starts a command, discarding its standard output. It gets its own process group, so that Ctrl-C reaches only the
+    /// benchmark.
+    pub(crate) fn start(mut command: Command) -> io::Result<Process> {
+        Ok(Process { child: command.process_group(0).stdin(Stdio::null()).stdout(Stdio::null()).spawn()? })
     }
 
-    pub(crate) fn is_running(&mut self) -> io::Result<bool> {
-        Ok(self.child.try_wait()?.is_none())
+    pub(crate) fn try_wait(&mut self) -> io::Result<Option<ExitStatus>> {
+        self.child.try_wait()
     }
 
     pub(crate) fn pid(&self) -> u32 {
@@ -67,20 +47,13 @@ impl Drop for Process {
     }
 }
 
-/// Restricts the calling thread, and everything that it spawns, to these CPUs. Fails if none of them exists.
-pub(crate) fn set_affinity(cpus: &Cpus) -> io::Result<()> {
-    let Some(cpus) = cpus else { return Ok(()) };
-    let mut set = CpuSet::new();
-    for &cpu in cpus {
-        set.set(cpu);
-    }
-    Ok(sched_setaffinity(None, &set)?)
-}
-
-/// Returns `count` distinct loopback addresses with free ports.
-pub(crate) fn free_addresses(count: usize) -> io::Result<Vec<SocketAddr>> {
-    let listeners: io::Result<Vec<_>> = (0..count).map(|_| TcpListener::bind((Ipv4Addr::LOCALHOST, 0))).collect();
-    listeners?.iter().map(TcpListener::local_addr).collect()
+/// Calls `work` on these CPUs. Processes that it spawns stay on them.
+pub(crate) fn on_cpus<T>(cpus: &CpuSet, work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+    let previous = sched_getaffinity(None)?;
+    sched_setaffinity(None, cpus)?;
+    let result = work();
+    sched_setaffinity(None, &previous)?;
+    result
 }
 
 /// Returns the CPU time of this process without its children, which is the cost of the load generator.
@@ -89,19 +62,18 @@ pub(crate) fn own_cpu() -> io::Result<Duration> {
     Ok(from_ticks(stat.utime + stat.stime))
 }
 
-/// Returns the resource usage of a process and its descendants.
+/// Returns the resource usage of some processes and their descendants.
 ///
 /// The times in `/proc/PID/stat` include threads that have exited, as io_uring's kernel workers often do. The more
 /// precise times in `schedstat` do not.
-pub(crate) fn usage(pid: u32) -> ResourceUsage {
+pub(crate) fn usage(pids: impl IntoIterator<Item = u32>) -> ResourceUsage {
+    let mut total = ResourceUsage::default();
     // A child may exit in between, and its CPU time is then accounted to its parent.
-    let stats = process_tree(pid).into_iter().filter_map(|process| process.stat().ok());
-    stats
-        .map(|stat| ResourceUsage {
-            cpu: from_ticks(stat.utime + stat.stime + (stat.cutime + stat.cstime).cast_unsigned()),
-            resident_bytes: stat.rss * procfs::page_size(),
-        })
-        .sum()
+    for stat in pids.into_iter().flat_map(process_tree).flat_map(|process| process.stat()) {
+        total.cpu += from_ticks(stat.utime + stat.stime + (stat.cutime + stat.cstime).cast_unsigned());
+        total.resident_bytes += stat.rss * procfs::page_size();
+    }
+    total
 }
 
 /// Returns a process and its descendants, skipping those that exit in the meantime.
@@ -118,6 +90,8 @@ fn from_ticks(ticks: u64) -> Duration {
 
 #[cfg(test)]
 mod tests {
+    use std::thread;
+
     use sloop_loadgen::now;
 
     use super::*;
@@ -126,13 +100,15 @@ mod tests {
     fn children_are_accounted_and_killed() {
         let mut command = Command::new("sh");
         command.args(["-c", "while :; do :; done & while :; do :; done"]);
-        let process = Process::start(command, &Some(vec![0])).unwrap();
+        let mut first_cpu = CpuSet::new();
+        first_cpu.set(0);
+        let process = on_cpus(&first_cpu, || Process::start(command)).unwrap();
         let start = now();
-        while usage(process.pid()).cpu < Duration::from_millis(100) || process_tree(process.pid()).len() < 2 {
-            assert!(start.elapsed() < Duration::from_secs(30), "{:?}", usage(process.pid()));
+        while usage([process.pid()]).cpu < Duration::from_millis(100) || process_tree(process.pid()).len() < 2 {
+            assert!(start.elapsed() < Duration::from_secs(30), "{:?}", usage([process.pid()]));
             thread::yield_now();
         }
-        assert!(usage(process.pid()).resident_bytes > 0);
+        assert!(usage([process.pid()]).resident_bytes > 0);
         let tree = process_tree(process.pid());
         assert_eq!(tree[1].status().unwrap().cpus_allowed_list, Some(vec![(0, 0)]));
 

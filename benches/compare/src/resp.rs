@@ -30,7 +30,7 @@ impl Codec for RespCodec {
                 out.extend_from_slice(b"*3\r\n$3\r\nSET\r\n$16\r\n");
                 out.extend_from_slice(key);
                 out.extend_from_slice(b"\r\n$");
-                write_decimal(out, value.len());
+                out.extend_from_slice(itoa::Buffer::new().format(value.len()).as_bytes());
                 out.extend_from_slice(b"\r\n");
                 out.extend_from_slice(value);
             }
@@ -89,22 +89,6 @@ fn malformed(reason: &str, found: &[u8]) -> RequestError {
     RequestError::malformed(format!("{reason}: \"{found}\""))
 }
 
-/// Writes the decimal digits of a number, without an allocation.
-fn write_decimal(out: &mut Vec<u8>, number: usize) {
-    let mut digits = [0; 20];
-    let mut start = digits.len();
-    let mut rest = number;
-    loop {
-        start -= 1;
-        digits[start] = b'0' + (rest % 10) as u8;
-        rest /= 10;
-        if rest == 0 {
-            break;
-        }
-    }
-    out.extend_from_slice(&digits[start..]);
-}
-
 #[cfg(test)]
 mod tests {
     use sloop_loadgen::now;
@@ -116,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_are_encoded_as_the_protocol_says() {
+    fn requests_match_golden_bytes() {
         let mut resp = RespCodec::default();
         let mut out = vec![];
         let key = b"user000000000007";

@@ -1,56 +1,45 @@
 //! Starts, preloads and measures the targets of a comparison.
 
-use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use std::{fs, io, thread};
+use std::{fs, io};
 
-use sloop_loadgen::driver::{Limit, LoadConfig};
-use sloop_loadgen::now;
+use rustix::thread::CpuSet;
+use sloop_loadgen::driver::Limit;
 use sloop_loadgen::stats::RunStats;
-use sloop_loadgen::workload::{Distribution, OpGenerator, Workload};
+use sloop_loadgen::workload::{Distribution, Workload};
 use tempfile::TempDir;
 
 use crate::case::Case;
-use crate::disk_baseline;
+use crate::disk_baseline::measure_group_commit;
 use crate::log::Log;
-use crate::process::{Cpus, Process, ResourceUsage, free_addresses, own_cpu, set_affinity, usage};
-use crate::servers::{NodeConfig, Server};
-
-/// How long a server may take until it accepts requests.
-const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
+use crate::process::{on_cpus, own_cpu};
+use crate::servers::Server;
 
 /// Number of connections and pipeline depth during the preload.
 const PRELOAD_CONCURRENCY: (usize, u16) = (16, 64);
-
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Settings that apply to all targets.
 #[derive(Clone, Debug)]
 pub(crate) struct RunConfig {
     /// Number of keys to preload and use.
     pub keys: u64,
-    /// Size of a value in bytes.
     pub value_bytes: usize,
     /// Duration of each measurement.
     pub duration: Duration,
     /// Duration of the warm-up before each measurement.
     pub warmup: Duration,
-    /// The CPUs that the servers run on.
-    pub server_cpus: Cpus,
+    pub server_cpus: CpuSet,
     /// Set by Ctrl-C.
     pub stop: Arc<AtomicBool>,
 }
 
-/// One case with one distribution, in one round.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct RoundConfig<'a> {
-    pub case: &'a Case,
-    pub distribution: Distribution,
-    /// Random seed. The same seed repeats the same keys.
-    pub seed: u64,
+impl RunConfig {
+    pub(crate) fn check_interrupted(&self) -> io::Result<()> {
+        if self.stop.load(Ordering::Relaxed) { Err(io::Error::other("stopped")) } else { Ok(()) }
+    }
 }
 
 /// The result of one measurement.
@@ -63,212 +52,92 @@ pub(crate) struct Measurement {
     pub generator_cpu_us: Option<f64>,
 }
 
-/// Something to measure: a server or the disk baseline.
-pub(crate) trait Target {
-    /// Returns the name in the report.
-    fn name(&self) -> &str;
+/// Something to measure.
+pub(crate) struct Target {
+    /// The name in the report.
+    pub name: String,
+    /// Declared before the directory, so that processes are killed before their files are removed.
+    backend: Backend,
+    _directory: TempDir,
+}
 
-    fn nodes(&self) -> usize;
+pub(crate) enum Backend {
+    Server(Box<Server>),
+    /// Group commit without a server ([`disk_baseline`](crate::disk_baseline)).
+    Disk(Log),
+}
+
+impl Target {
+    /// Creates a temporary directory in `parent`, and calls `start` with it.
+    pub(crate) fn start(
+        name: &str,
+        parent: &Path,
+        start: impl FnOnce(&Path) -> io::Result<Backend>,
+    ) -> io::Result<Target> {
+        fs::create_dir_all(parent)?;
+        let directory = tempfile::Builder::new().prefix("compare-").tempdir_in(parent)?;
+        let backend =
+            start(directory.path()).map_err(|error| io::Error::other(format!("{name} does not start: {error}")))?;
+        Ok(Target { name: name.to_owned(), backend, _directory: directory })
+    }
+
+    pub(crate) fn server(&self) -> Option<&Server> {
+        match &self.backend {
+            Backend::Server(server) => Some(server),
+            Backend::Disk(_) => None,
+        }
+    }
+
+    /// Returns whether the target can run a case. The disk baseline can only write.
+    pub(crate) fn supports(&self, case: &Case) -> bool {
+        self.server().is_some() || case.workload == "put"
+    }
+
+    /// Returns the resident memory of all nodes in bytes, which is 0 for the disk baseline.
+    pub(crate) fn resident_bytes(&self) -> u64 {
+        self.server().map_or(0, |server| server.usage().resident_bytes)
+    }
 
     /// Writes every key once.
-    fn preload(&mut self, config: &RunConfig) -> io::Result<()>;
-
-    /// Returns whether the target can run this case.
-    fn supports(&self, case: &Case) -> bool;
-
-    /// Runs one measurement.
-    fn measure(&mut self, round: RoundConfig<'_>, config: &RunConfig) -> io::Result<Measurement>;
-
-    /// Returns the resident memory of all nodes in bytes, or `None` if the target has no process of its own.
-    fn resident_bytes(&self) -> io::Result<Option<u64>>;
-}
-
-/// A running server, each of whose nodes has its own directory.
-pub(crate) struct ServerTarget {
-    server: Box<dyn Server>,
-    addresses: Vec<SocketAddr>,
-    // Fields are dropped in order, so the processes are killed before their directories are removed.
-    processes: Vec<Process>,
-    _directory: TempDir,
-}
-
-/// Creates a temporary directory in `parent`, and `parent` itself if necessary.
-fn temp_dir_in(parent: &Path) -> io::Result<TempDir> {
-    fs::create_dir_all(parent)?;
-    tempfile::Builder::new().prefix("compare-").tempdir_in(parent)
-}
-
-impl ServerTarget {
-    /// Starts the server, and waits until it accepts requests.
-    pub(crate) fn start(server: Box<dyn Server>, parent: &Path, config: &RunConfig) -> io::Result<ServerTarget> {
-        let directory = temp_dir_in(parent)?;
-        let nodes = allocate_nodes(directory.path(), server.nodes())?;
-        let addresses = nodes.iter().map(|node| node.address).collect();
-        let mut target = ServerTarget { server, addresses, processes: vec![], _directory: directory };
-        for i in 0..nodes.len() {
-            let command = target.server.command(&nodes, i);
-            let started = Process::start(command, &config.server_cpus);
-            let name = target.server.name();
-            target
-                .processes
-                .push(started.map_err(|reason| io::Error::other(format!("{name} does not start: {reason}")))?);
-            target.wait(&nodes[..=i], config)?;
-        }
-        Ok(target)
-    }
-
-    fn wait(&mut self, started: &[NodeConfig], config: &RunConfig) -> io::Result<()> {
-        let start = now();
-        while let Err(reason) = self.server.probe(started) {
-            check_interrupted(config)?;
-            let name = self.server.name();
-            for process in &mut self.processes {
-                if !process.is_running()? {
-                    return Err(io::Error::other(format!("{name} exited during startup")));
-                }
-            }
-            if start.elapsed() > STARTUP_TIMEOUT {
-                return Err(io::Error::other(format!(
-                    "{name} accepts no requests after {STARTUP_TIMEOUT:?}: {reason}"
-                )));
-            }
-            pause();
-        }
-        Ok(())
-    }
-
-    /// Runs a closed loop, with the connections distributed over the nodes.
-    fn run_load(
-        &self,
-        (connections, pipeline): (usize, u16),
-        limit: Limit,
-        generators: Vec<OpGenerator>,
-        config: &RunConfig,
-    ) -> io::Result<RunStats> {
-        let load = LoadConfig { pipeline, ..LoadConfig::new(self.addresses.clone(), connections, limit) };
-        let handle = self.server.start_load(&load, generators)?;
-        while !handle.is_finished() {
-            if config.stop.load(Ordering::Relaxed) {
-                handle.stop();
-            }
-            pause();
-        }
-        check_interrupted(config)?;
-        handle.join()
-    }
-
-    fn usage(&self) -> ResourceUsage {
-        self.processes.iter().map(|process| usage(process.pid())).sum()
-    }
-}
-
-/// Creates a directory and free ports for each node.
-fn allocate_nodes(directory: &Path, count: usize) -> io::Result<Vec<NodeConfig>> {
-    let addresses = free_addresses(2 * count)?;
-    let node = |(i, pair): (usize, &[SocketAddr; 2])| {
-        let directory = directory.join(i.to_string());
-        fs::create_dir(&directory)?;
-        Ok(NodeConfig { directory, address: pair[0], secondary_address: pair[1] })
-    };
-    addresses.as_chunks().0.iter().enumerate().map(node).collect()
-}
-
-impl Target for ServerTarget {
-    fn name(&self) -> &str {
-        self.server.name()
-    }
-
-    fn nodes(&self) -> usize {
-        self.server.nodes()
-    }
-
-    fn preload(&mut self, config: &RunConfig) -> io::Result<()> {
+    pub(crate) fn preload(&mut self, config: &RunConfig) -> io::Result<()> {
+        let Backend::Server(server) = &mut self.backend else { return Ok(()) };
         let workload = Workload::named("put", config.keys, config.value_bytes).expect("it is built in");
-        let stats = self.run_load(PRELOAD_CONCURRENCY, Limit::Exhaustion, workload.preload(0, 1), config)?;
-        if stats.operations() == config.keys {
-            return Ok(());
+        let stats = server.run_load(PRELOAD_CONCURRENCY, Limit::Exhaustion, workload.preload(0, 1), config)?;
+        stats.check_preload(config.keys).map_err(io::Error::other)
+    }
+
+    /// Runs a warm-up and one measurement. The same seed repeats the same keys.
+    pub(crate) fn measure(
+        &mut self,
+        case: &Case,
+        distribution: Distribution,
+        seed: u64,
+        config: &RunConfig,
+    ) -> io::Result<Measurement> {
+        let workload = case.workload(distribution, config.keys, config.value_bytes);
+        match &mut self.backend {
+            Backend::Server(server) => {
+                let concurrency = (case.connections, case.pipeline);
+                server.run_load(concurrency, Limit::Time(config.warmup), workload.generators(!seed, 1), config)?;
+                let server_before = server.usage().cpu;
+                let generator_before = own_cpu()?;
+                let generators = workload.generators(seed, 1);
+                let stats = server.run_load(concurrency, Limit::Time(config.duration), generators, config)?;
+                let server_cpu_us = micros_per_operation(server.usage().cpu.saturating_sub(server_before), &stats);
+                let generator_cpu_us = micros_per_operation(own_cpu()? - generator_before, &stats);
+                Ok(Measurement { stats, server_cpu_us, generator_cpu_us })
+            }
+            Backend::Disk(log) => {
+                let mut generator = workload.generators(seed, 1).remove(0);
+                let writers = case.connections * usize::from(case.pipeline);
+                let stats = on_cpus(&config.server_cpus, || {
+                    measure_group_commit(log, writers, &mut generator, config.warmup)?;
+                    measure_group_commit(log, writers, &mut generator, config.duration)
+                })?;
+                config.check_interrupted()?;
+                Ok(Measurement { stats, server_cpu_us: None, generator_cpu_us: None })
+            }
         }
-        let message = format!(
-            "{}: only {} of {} keys were preloaded: {:?}",
-            self.name(),
-            stats.operations(),
-            config.keys,
-            stats.errors
-        );
-        Err(io::Error::other(message))
-    }
-
-    fn supports(&self, _case: &Case) -> bool {
-        true
-    }
-
-    fn measure(&mut self, round: RoundConfig<'_>, config: &RunConfig) -> io::Result<Measurement> {
-        let workload = round.case.workload(round.distribution, config.keys, config.value_bytes);
-        let concurrency = (round.case.connections, round.case.pipeline);
-        self.run_load(concurrency, Limit::Time(config.warmup), workload.generators(!round.seed, 1), config)?;
-        let server_before = self.usage().cpu;
-        let generator_before = own_cpu()?;
-        let stats =
-            self.run_load(concurrency, Limit::Time(config.duration), workload.generators(round.seed, 1), config)?;
-        let server_cpu_us = micros_per_operation(self.usage().cpu - server_before, &stats);
-        let generator_cpu_us = micros_per_operation(own_cpu()? - generator_before, &stats);
-        Ok(Measurement { stats, server_cpu_us, generator_cpu_us })
-    }
-
-    fn resident_bytes(&self) -> io::Result<Option<u64>> {
-        Ok(Some(self.usage().resident_bytes))
-    }
-}
-
-/// Measures group commit without a server ([`disk_baseline`]).
-#[derive(Debug)]
-pub(crate) struct DiskBaseline {
-    log: Log,
-    _directory: TempDir,
-}
-
-impl DiskBaseline {
-    pub(crate) fn start(parent: &Path) -> io::Result<DiskBaseline> {
-        let directory = temp_dir_in(parent)?;
-        Ok(DiskBaseline { log: Log::new(directory.path())?, _directory: directory })
-    }
-}
-
-impl Target for DiskBaseline {
-    fn name(&self) -> &str {
-        "bare"
-    }
-
-    fn nodes(&self) -> usize {
-        1
-    }
-
-    fn preload(&mut self, _rules: &RunConfig) -> io::Result<()> {
-        Ok(())
-    }
-
-    /// The disk baseline can only write.
-    fn supports(&self, case: &Case) -> bool {
-        case.workload == "put"
-    }
-
-    fn measure(&mut self, round: RoundConfig<'_>, config: &RunConfig) -> io::Result<Measurement> {
-        let workload = round.case.workload(round.distribution, config.keys, config.value_bytes);
-        let mut generator = workload.generators(round.seed, 1).remove(0);
-        let writers = round.case.connections * usize::from(round.case.pipeline);
-        let log = &mut self.log;
-        let commit = || {
-            set_affinity(&config.server_cpus)?;
-            disk_baseline::measure_group_commit(log, writers, &mut generator, config.warmup)?;
-            disk_baseline::measure_group_commit(log, writers, &mut generator, config.duration)
-        };
-        let stats = thread::scope(|scope| scope.spawn(commit).join().expect("the disk baseline does not panic"))?;
-        check_interrupted(config)?;
-        Ok(Measurement { stats, server_cpu_us: None, generator_cpu_us: None })
-    }
-
-    fn resident_bytes(&self) -> io::Result<Option<u64>> {
-        Ok(None)
     }
 }
 
@@ -277,13 +146,4 @@ fn micros_per_operation(cpu: Duration, stats: &RunStats) -> Option<f64> {
         0 => None,
         operations => Some(cpu.as_secs_f64() * 1e6 / operations as f64),
     }
-}
-
-fn check_interrupted(config: &RunConfig) -> io::Result<()> {
-    if config.stop.load(Ordering::Relaxed) { Err(io::Error::other("stopped")) } else { Ok(()) }
-}
-
-fn pause() {
-    #[expect(clippy::disallowed_methods, reason = "polls with a pause")]
-    thread::sleep(POLL_INTERVAL);
 }

@@ -1,253 +1,248 @@
-//! The servers that can be compared: how each is started, and which protocol it speaks.
+//! The servers that can be compared. Each of them fsyncs a write before it responds.
 
-use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
+use std::time::Duration;
+use std::{env, io, thread};
 
 use serde_json::Value as Json;
-use sloop_loadgen::driver;
-use sloop_loadgen::driver::{LoadConfig, LoadHandle};
+use sloop_cluster::addrs::NodeAddrs;
+use sloop_cluster::local::{ClusterConfig, LocalCluster};
+use sloop_loadgen::driver::{self, Limit, LoadConfig};
+use sloop_loadgen::now;
 use sloop_loadgen::sloop_codec::{RequestConfig, SloopCodec};
+use sloop_loadgen::stats::RunStats;
 use sloop_loadgen::workload::OpGenerator;
 use sloop_wire::handshake::Token;
 
 use crate::etcd::EtcdCodec;
 use crate::http;
+use crate::process::{Process, ResourceUsage, on_cpus, usage};
 use crate::resp::RespCodec;
+use crate::runner::RunConfig;
 
-/// The directory and addresses of one node.
+/// How long a server may take until it accepts requests.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
+
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// How much of its log to print when a sloop node exits.
+const LOG_TAIL_BYTES: u64 = 4_096;
+
+/// The database size at which etcd stops accepting writes. The default of 2 GiB would end a long comparison, because
+/// nothing is compacted.
+const ETCD_QUOTA_BYTES: u64 = 8 << 30;
+
+/// A build and configuration of sloop.
 #[derive(Clone, Debug)]
-pub(crate) struct NodeConfig {
-    /// The directory of the node, which already exists.
-    pub directory: PathBuf,
-    /// The address for client requests.
-    pub address: SocketAddr,
-    /// The HTTP address for sloop, or the peer address for etcd.
-    pub secondary_address: SocketAddr,
-}
-
-/// A server that stores keys durably. Implement this trait to compare another one.
-pub(crate) trait Server {
-    /// Returns the name in the report.
-    fn name(&self) -> &str;
-
-    fn nodes(&self) -> usize;
-
-    /// Returns the command that runs the node at `index` in the foreground. The node must fsync writes before it
-    /// responds, and store all its files in its directory.
-    fn command(&self, nodes: &[NodeConfig], index: usize) -> Command;
-
-    /// Checks the nodes that have been `started` so far. Succeeds once the next node can be started or, after the last
-    /// one, once all of them accept requests.
-    fn probe(&self, started: &[NodeConfig]) -> Result<(), String>;
-
-    /// Starts the load generator against this server.
-    fn start_load(&self, config: &LoadConfig, generators: Vec<OpGenerator>) -> io::Result<LoadHandle>;
-}
-
-/// sloop itself.
-#[derive(Clone, Debug)]
-pub(crate) struct SloopServer {
-    /// Name in the report.
-    pub name: String,
-    /// Path of the binary.
+pub(crate) struct SloopConfig {
     pub binary: PathBuf,
     /// Data cores of each node.
     pub cores: usize,
-    /// Number of nodes.
     pub nodes: usize,
-    /// The options of the generator's requests.
     pub requests: RequestConfig,
 }
 
-/// A single Redis node that fsyncs every write before it responds, and takes no snapshots.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct RedisServer;
-
-/// The [`baseline_server`](crate::baseline_server), which runs as a second process of this program.
-#[derive(Clone, Debug)]
-pub(crate) struct BaselineServer {
-    /// Path of this program.
-    pub binary: PathBuf,
+enum Protocol {
+    Sloop(Box<SloopCodec>),
+    Resp,
+    Etcd,
 }
 
-/// etcd with its default settings: a majority fsyncs each write before the response, and reads are linearizable.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct EtcdServer {
-    /// Number of members.
-    pub nodes: usize,
+/// A running server with one or more nodes. Dropping it kills them.
+pub(crate) struct Server {
+    protocol: Protocol,
+    addrs: Vec<NodeAddrs>,
+    /// The nodes of sloop.
+    cluster: Option<LocalCluster>,
+    /// The nodes of any other server.
+    processes: Vec<Process>,
 }
 
-impl Server for SloopServer {
-    fn name(&self) -> &str {
-        &self.name
-    }
-
-    fn nodes(&self) -> usize {
-        self.nodes
-    }
-
-    fn command(&self, nodes: &[NodeConfig], index: usize) -> Command {
-        let NodeConfig { directory, address, secondary_address } = &nodes[index];
-        let mut command = Command::new(&self.binary);
-        command.args(["serve", "--name", &node_name(index), "--log-level", "warn", "--cores", &self.cores.to_string()]);
-        command.args(["--listen", &address.to_string(), "--http", &secondary_address.to_string()]);
-        command.arg("--data-dir").arg(directory.join("data"));
-        // Otherwise only the first node of the machine pins its cores, and the comparison is unfair.
-        command.arg("--no-pin");
-        if index > 0 {
-            command.args(["--join", &nodes[0].address.to_string()]);
+impl Server {
+    /// Starts a sloop cluster, one node after the other.
+    pub(crate) fn sloop(sloop: &SloopConfig, directory: &Path, config: &RunConfig) -> io::Result<Server> {
+        // Without --no-pin, only the first node of the machine pins its cores, and the comparison is unfair.
+        let flags = ["--log-level", "warn", "--no-pin", "--cores", &sloop.cores.to_string()].map(str::to_owned);
+        let mut cluster_config = ClusterConfig::new(sloop.binary.clone(), directory.to_owned(), flags.into());
+        // Settings in the environment apply to the nodes.
+        cluster_config.env_filter = |_| true;
+        let mut server = Server::new(sloop_protocol(sloop.requests)?, vec![]);
+        for _ in 0..sloop.nodes {
+            let cluster = server.cluster.get_or_insert_with(|| LocalCluster::new(cluster_config.clone()));
+            let index = on_cpus(&config.server_cpus, || cluster.add_and_start())?;
+            server.addrs.push(cluster.nodes[index].addrs);
+            server.wait_until_ready(config)?;
         }
-        quiet(command, directory)
+        Ok(server)
     }
 
-    fn probe(&self, started: &[NodeConfig]) -> Result<(), String> {
-        for node in started {
-            probe_sloop(node)?;
-            http::get(node.secondary_address, "/health/ready")?;
+    /// Starts a single Redis node that takes no snapshots.
+    pub(crate) fn redis(directory: &Path, config: &RunConfig) -> io::Result<Server> {
+        let addrs = NodeAddrs::allocate()?;
+        let mut command = Command::new("redis-server");
+        command.args(["--bind", &addrs.listen.ip().to_string(), "--port", &addrs.listen.port().to_string()]);
+        command.args(["--appendonly", "yes", "--appendfsync", "always", "--save", "", "--dir", "."]);
+        Server::new(Protocol::Resp, vec![addrs]).spawn(vec![command], directory, config)
+    }
+
+    /// Starts the [`baseline_server`](crate::baseline_server) as a second process of this program.
+    pub(crate) fn baseline(directory: &Path, config: &RunConfig) -> io::Result<Server> {
+        let addrs = NodeAddrs::allocate()?;
+        let mut command = Command::new(env::current_exe()?);
+        command.args(["--serve-floor", &addrs.listen.to_string(), "--dir", "."]);
+        Server::new(sloop_protocol(RequestConfig::default())?, vec![addrs]).spawn(vec![command], directory, config)
+    }
+
+    /// Starts etcd with its default settings: a majority fsyncs each write, and reads are linearizable.
+    pub(crate) fn etcd(nodes: usize, directory: &Path, config: &RunConfig) -> io::Result<Server> {
+        let members = (0..nodes).map(|_| NodeAddrs::allocate()).collect::<io::Result<Vec<_>>>()?;
+        let commands = (0..nodes).map(|index| etcd_command(&members, index)).collect();
+        Server::new(Protocol::Etcd, members).spawn(commands, directory, config)
+    }
+
+    fn new(protocol: Protocol, addrs: Vec<NodeAddrs>) -> Server {
+        Server { protocol, addrs, cluster: None, processes: vec![] }
+    }
+
+    /// Runs the commands in `directory`, and waits until all nodes accept requests.
+    fn spawn(mut self, commands: Vec<Command>, directory: &Path, config: &RunConfig) -> io::Result<Server> {
+        for mut command in commands {
+            command.current_dir(directory);
+            self.processes.push(on_cpus(&config.server_cpus, || Process::start(command))?);
         }
-        if self.nodes == 1 { Ok(()) } else { started.iter().try_for_each(|node| sees(node, started.len())) }
+        self.wait_until_ready(config)?;
+        Ok(self)
     }
 
-    fn start_load(&self, config: &LoadConfig, generators: Vec<OpGenerator>) -> io::Result<LoadHandle> {
-        driver::start(config, generators, &SloopCodec::new(Token::default(), self.requests)?, None)
+    fn wait_until_ready(&mut self, config: &RunConfig) -> io::Result<()> {
+        let start = now();
+        while let Err(reason) = self.addrs.iter().try_for_each(|addrs| self.probe(*addrs)) {
+            config.check_interrupted()?;
+            self.check_running()?;
+            if start.elapsed() > STARTUP_TIMEOUT {
+                return Err(io::Error::other(format!("not ready after {STARTUP_TIMEOUT:?}: {reason}")));
+            }
+            pause();
+        }
+        Ok(())
+    }
+
+    /// Checks that a node accepts requests and has found the other nodes.
+    fn probe(&self, NodeAddrs { listen, http }: NodeAddrs) -> Result<(), String> {
+        match &self.protocol {
+            Protocol::Sloop(codec) if self.cluster.is_some() => {
+                driver::probe(listen, None, &**codec)?;
+                probe_sloop_status(http, self.nodes())
+            }
+            Protocol::Sloop(codec) => driver::probe(listen, None, &**codec),
+            Protocol::Resp => driver::probe(listen, None, &RespCodec::default()),
+            Protocol::Etcd => {
+                driver::probe(listen, None, &EtcdCodec::new())?;
+                // The health check is a linearizable read, which needs a majority.
+                let health = http::get(listen, "/health")?;
+                if health.contains("\"true\"") { Ok(()) } else { Err(format!("/health: {health}")) }
+            }
+        }
+    }
+
+    fn check_running(&mut self) -> io::Result<()> {
+        if let Some(cluster) = &mut self.cluster
+            && let Some((_, status, process)) = cluster.reap()?
+        {
+            return Err(io::Error::other(format!("a node exited ({status}):\n{}", process.log_tail(LOG_TAIL_BYTES)?)));
+        }
+        for process in &mut self.processes {
+            if let Some(status) = process.try_wait()? {
+                return Err(io::Error::other(format!("a node exited ({status})")));
+            }
+        }
+        Ok(())
+    }
+
+    pub(crate) fn nodes(&self) -> usize {
+        self.addrs.len()
+    }
+
+    /// Runs a closed loop, with the connections distributed over the nodes.
+    pub(crate) fn run_load(
+        &mut self,
+        (connections, pipeline): (usize, u16),
+        limit: Limit,
+        generators: Vec<OpGenerator>,
+        config: &RunConfig,
+    ) -> io::Result<RunStats> {
+        let addresses = self.addrs.iter().map(|addrs| addrs.listen).collect();
+        let load = LoadConfig { pipeline, ..LoadConfig::new(addresses, connections, limit) };
+        let handle = match &self.protocol {
+            Protocol::Sloop(codec) => driver::start(&load, generators, &**codec, None)?,
+            Protocol::Resp => driver::start(&load, generators, &RespCodec::default(), None)?,
+            Protocol::Etcd => driver::start(&load, generators, &EtcdCodec::new(), None)?,
+        };
+        while !handle.is_finished() {
+            if config.check_interrupted().is_err() {
+                handle.stop();
+            }
+            pause();
+        }
+        config.check_interrupted()?;
+        self.check_running()?;
+        handle.join()
+    }
+
+    /// Returns the resource usage of all nodes together.
+    pub(crate) fn usage(&self) -> ResourceUsage {
+        let nodes = self.cluster.iter().flat_map(|cluster| &cluster.nodes);
+        let sloop_pids = nodes.filter_map(|node| Some(node.process.as_ref()?.id()));
+        usage(sloop_pids.chain(self.processes.iter().map(Process::pid)))
     }
 }
 
-/// Checks that a node sees this many nodes that are up.
-fn sees(node: &NodeConfig, nodes: usize) -> Result<(), String> {
-    let response = http::get(node.secondary_address, "/admin/cluster")?;
-    match nodes_up(&response) {
-        Some(up) if up == nodes => Ok(()),
-        _ => Err(format!("/admin/cluster does not show {nodes} nodes that are up: {response}")),
-    }
+fn sloop_protocol(requests: RequestConfig) -> io::Result<Protocol> {
+    Ok(Protocol::Sloop(Box::new(SloopCodec::new(Token::default(), requests)?)))
 }
 
-/// Number of members in the layout that are up, according to `/admin/cluster`.
-fn nodes_up(response: &str) -> Option<usize> {
+/// Checks that a sloop node is ready, and sees this many members that are up.
+fn probe_sloop_status(http: SocketAddr, nodes: usize) -> Result<(), String> {
+    http::get(http, "/health/ready")?;
+    if nodes > 1 {
+        let response = http::get(http, "/admin/cluster")?;
+        if members_up(&response) != Some(nodes) {
+            return Err(format!("/admin/cluster does not show {nodes} nodes that are up: {response}"));
+        }
+    }
+    Ok(())
+}
+
+/// Counts the members that are up in a response from `/admin/cluster`. Only the necessary fields are parsed, because
+/// the response may come from another version of sloop.
+fn members_up(response: &str) -> Option<usize> {
     let cluster: Json = serde_json::from_str(response).ok()?;
     cluster["layout"]["number"].as_u64()?;
     let is_up = |node: &&Json| node["state"] == "member" && node["liveness"] == "up";
     Some(cluster["nodes"].as_array()?.iter().filter(is_up).count())
 }
 
-/// Returns the name of the node at `index`.
-fn node_name(index: usize) -> String {
-    format!("n{}", index + 1)
-}
-
-/// Checks that a server completes the handshake of sloop's protocol.
-fn probe_sloop(node: &NodeConfig) -> Result<(), String> {
-    let codec = SloopCodec::new(Token::default(), RequestConfig::default()).map_err(|error| error.to_string())?;
-    driver::probe(node.address, None, &codec)
-}
-
-impl Server for RedisServer {
-    fn name(&self) -> &str {
-        "redis"
-    }
-
-    fn nodes(&self) -> usize {
-        1
-    }
-
-    fn command(&self, nodes: &[NodeConfig], index: usize) -> Command {
-        let NodeConfig { directory, address, .. } = &nodes[index];
-        let mut command = Command::new("redis-server");
-        command.args(["--bind", &address.ip().to_string(), "--port", &address.port().to_string()]);
-        command.args(["--appendonly", "yes", "--appendfsync", "always", "--save", ""]).arg("--dir").arg(directory);
-        quiet(command, directory)
-    }
-
-    fn probe(&self, started: &[NodeConfig]) -> Result<(), String> {
-        started.iter().try_for_each(|node| driver::probe(node.address, None, &RespCodec::default()))
-    }
-
-    fn start_load(&self, config: &LoadConfig, generators: Vec<OpGenerator>) -> io::Result<LoadHandle> {
-        driver::start(config, generators, &RespCodec::default(), None)
-    }
-}
-
-impl Server for BaselineServer {
-    fn name(&self) -> &str {
-        "floor"
-    }
-
-    fn nodes(&self) -> usize {
-        1
-    }
-
-    fn command(&self, nodes: &[NodeConfig], index: usize) -> Command {
-        let NodeConfig { directory, address, .. } = &nodes[index];
-        let mut command = Command::new(&self.binary);
-        command.args(["--serve-floor", &address.to_string()]).arg("--dir").arg(directory);
-        quiet(command, directory)
-    }
-
-    fn probe(&self, started: &[NodeConfig]) -> Result<(), String> {
-        started.iter().try_for_each(probe_sloop)
-    }
-
-    fn start_load(&self, config: &LoadConfig, generators: Vec<OpGenerator>) -> io::Result<LoadHandle> {
-        driver::start(config, generators, &SloopCodec::new(Token::default(), RequestConfig::default())?, None)
-    }
-}
-
-/// The database size at which etcd stops accepting writes. The default of 2 GiB would end a long comparison, because
-/// nothing is compacted.
-const ETCD_QUOTA_BYTES: u64 = 8 << 30;
-
-impl Server for EtcdServer {
-    fn name(&self) -> &str {
-        "etcd"
-    }
-
-    fn nodes(&self) -> usize {
-        self.nodes
-    }
-
-    fn command(&self, nodes: &[NodeConfig], index: usize) -> Command {
-        let NodeConfig { directory, address, secondary_address } = &nodes[index];
-        let clients = format!("http://{address}");
-        let members = format!("http://{secondary_address}");
-        let member =
-            |(index, node): (usize, &NodeConfig)| format!("{}=http://{}", node_name(index), node.secondary_address);
-        let cluster: Vec<String> = nodes.iter().enumerate().map(member).collect();
-        let mut command = Command::new("etcd");
-        command.args(["--name", &node_name(index)]).arg("--data-dir").arg(directory.join("data"));
-        command.args(["--listen-client-urls", &clients, "--advertise-client-urls", &clients]);
-        command.args(["--listen-peer-urls", &members, "--initial-advertise-peer-urls", &members]);
-        command.args(["--initial-cluster", &cluster.join(","), "--initial-cluster-state", "new"]);
-        command.args(["--quota-backend-bytes", &ETCD_QUOTA_BYTES.to_string()]);
-        command.args(["--logger", "zap", "--log-level", "error"]);
-        quiet(command, directory)
-    }
-
-    /// No member responds until a majority is running. After that, a linearizable read shows that a member is ready.
-    fn probe(&self, started: &[NodeConfig]) -> Result<(), String> {
-        if started.len() < self.nodes {
-            return Ok(());
-        }
-        for node in started {
-            driver::probe(node.address, None, &EtcdCodec::new())?;
-            let health = http::get(node.address, "/health")?;
-            if !health.contains("\"true\"") {
-                return Err(format!("/health: {health}"));
-            }
-        }
-        Ok(())
-    }
-
-    fn start_load(&self, config: &LoadConfig, generators: Vec<OpGenerator>) -> io::Result<LoadHandle> {
-        driver::start(config, generators, &EtcdCodec::new(), None)
-    }
-}
-
-/// Runs a command in `directory`, and discards its output except for errors.
-fn quiet(mut command: Command, directory: &Path) -> Command {
-    command.current_dir(directory).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::inherit());
+/// Returns the command for the etcd member at `index`. Its `http` address serves as the peer address.
+fn etcd_command(members: &[NodeAddrs], index: usize) -> Command {
+    let name = format!("n{}", index + 1);
+    let client_url = format!("http://{}", members[index].listen);
+    let peer_url = format!("http://{}", members[index].http);
+    let cluster: Vec<_> = members.iter().zip(1..).map(|(addrs, n)| format!("n{n}=http://{}", addrs.http)).collect();
+    let mut command = Command::new("etcd");
+    command.args(["--name", &name, "--data-dir", &name]);
+    command.args(["--listen-client-urls", &client_url, "--advertise-client-urls", &client_url]);
+    command.args(["--listen-peer-urls", &peer_url, "--initial-advertise-peer-urls", &peer_url]);
+    command.args(["--initial-cluster", &cluster.join(","), "--initial-cluster-state", "new"]);
+    command.args(["--quota-backend-bytes", &ETCD_QUOTA_BYTES.to_string()]);
+    command.args(["--logger", "zap", "--log-level", "error"]);
     command
+}
+
+fn pause() {
+    #[expect(clippy::disallowed_methods, reason = "polls with a pause")]
+    thread::sleep(POLL_INTERVAL);
 }
 
 #[cfg(test)]
@@ -258,34 +253,18 @@ mod tests {
     fn only_members_that_are_up_count() {
         let node = r#"{"name":"n1","state":"member","liveness":"up"}"#;
         let response = format!(r#"{{"layout":{{"number":3}},"nodes":[{node},{node}]}}"#);
-        assert_eq!(nodes_up(&response), Some(2));
-        assert_eq!(nodes_up(&response.replacen("up", "down", 1)), Some(1));
-        assert_eq!(nodes_up(&response.replacen("member", "staged", 1)), Some(1));
-        assert_eq!(nodes_up(r#"{"nodes":[]}"#), None);
-        assert_eq!(nodes_up("busy"), None);
+        assert_eq!(members_up(&response), Some(2));
+        assert_eq!(members_up(&response.replacen("up", "down", 1)), Some(1));
+        assert_eq!(members_up(&response.replacen("member", "staged", 1)), Some(1));
+        assert_eq!(members_up(r#"{"nodes":[]}"#), None);
+        assert_eq!(members_up("busy"), None);
     }
 
     #[test]
-    fn each_node_of_a_cluster_is_told_how_to_find_the_others() {
-        let node = |port| NodeConfig {
-            directory: PathBuf::from("/nowhere"),
-            address: SocketAddr::from(([127, 0, 0, 1], port)),
-            secondary_address: SocketAddr::from(([127, 0, 0, 1], port + 1)),
-        };
-        let nodes = [node(10), node(20), node(30)];
-        let line = |command: Command| format!("{command:?}").replace('"', "");
-        let etcd = line(EtcdServer { nodes: 3 }.command(&nodes, 1));
-        let all = "--initial-cluster n1=http://127.0.0.1:11,n2=http://127.0.0.1:21,n3=http://127.0.0.1:31 ";
-        assert!(etcd.contains("--name n2 ") && etcd.contains(all), "{etcd}");
-
-        let sloop = SloopServer {
-            name: "sloop".to_owned(),
-            binary: PathBuf::from("sloop"),
-            cores: 1,
-            nodes: 3,
-            requests: RequestConfig::default(),
-        };
-        assert!(!line(sloop.command(&nodes, 0)).contains("--join"));
-        assert!(line(sloop.command(&nodes, 2)).contains("--join 127.0.0.1:10"));
+    fn etcd_members_know_each_other() {
+        let members = [1, 2].map(|host| NodeAddrs::on([127, 0, 0, host].into()));
+        let line = format!("{:?}", etcd_command(&members, 1)).replace('"', "");
+        let all = "--initial-cluster n1=http://127.0.0.1:7601,n2=http://127.0.0.2:7601 ";
+        assert!(line.contains("--name n2 ") && line.contains(all), "{line}");
     }
 }

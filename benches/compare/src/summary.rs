@@ -4,8 +4,11 @@ use std::fmt::Write as _;
 
 use serde_json::{Value as Json, json};
 use sloop_loadgen::stats::Spread;
+use sloop_loadgen::workload::Distribution;
 
-use crate::runner::Measurement;
+use crate::case::Case;
+use crate::runner::{Measurement, Target};
+use crate::servers::Server;
 
 /// Maximum ratio between the fastest and the slowest round of a target. Beyond it, other load on the machine has
 /// distorted the results too much for a comparison.
@@ -23,8 +26,8 @@ pub(crate) struct TargetResult {
 /// The results of one case with one key distribution.
 #[derive(Clone, Debug)]
 pub(crate) struct CaseResult {
-    pub case: String,
-    pub distribution: &'static str,
+    pub case: Case,
+    pub distribution: Distribution,
     /// The first target is sloop.
     pub targets: Vec<TargetResult>,
 }
@@ -103,18 +106,29 @@ fn throughput_ratio(ours: &TargetResult, theirs: &TargetResult) -> Option<Spread
 }
 
 impl CaseResult {
+    /// Creates a result without rounds, for the targets that support the case.
+    pub(crate) fn new(case: &Case, distribution: Distribution, targets: &[Target]) -> CaseResult {
+        let mut results = vec![];
+        for target in targets.iter().filter(|target| target.supports(case)) {
+            let nodes = target.server().map_or(1, Server::nodes);
+            results.push(TargetResult { name: target.name.clone(), nodes, rounds: vec![] });
+        }
+        CaseResult { case: case.clone(), distribution, targets: results }
+    }
+
     /// Returns the result as a JSON object.
     pub(crate) fn json(&self) -> Json {
         let ours = &self.targets[0];
         let targets: Vec<Json> = self.targets.iter().map(|target| target.json(ours)).collect();
-        json!({ "case": self.case, "distribution": self.distribution, "entries": targets })
+        json!({ "case": self.case.to_string(), "distribution": self.distribution.name(), "entries": targets })
     }
 
     /// Returns a warning for each target whose rounds differ too much for a conclusion.
     pub(crate) fn noise_warnings(&self) -> impl Iterator<Item = String> {
         self.targets.iter().filter_map(move |target| {
             let Spread { min, max, .. } = target.noisy_throughput()?;
-            let CaseResult { case, distribution, .. } = self;
+            let case = &self.case;
+            let distribution = self.distribution.name();
             let name = target.title();
             Some(format!(
                 "{case} {distribution}: {name} did {min:.0} operations/s in one round and {max:.0} in another, \
@@ -159,6 +173,8 @@ fn write_table(out: &mut String, results: &[CaseResult], memories: &[MemoryUsage
         "case", "keys", "", "operations/s", "sloop is", "p50 us", "p99 us", "server us/op", "generator us/op"
     )?;
     for CaseResult { case, distribution, targets } in results {
+        let case = case.to_string();
+        let distribution = distribution.name();
         for target in targets {
             let ratio = if target.name == targets[0].name {
                 String::new()
@@ -208,11 +224,12 @@ mod tests {
     }
 
     fn target(name: &str, rounds: &[u64]) -> TargetResult {
-        TargetResult {
-            name: name.to_owned(),
-            nodes: 1,
-            rounds: rounds.iter().map(|&operations| measurement(operations)).collect(),
-        }
+        let rounds = rounds.iter().copied().map(measurement).collect();
+        TargetResult { name: name.to_owned(), nodes: 1, rounds }
+    }
+
+    fn put_64(targets: Vec<TargetResult>) -> CaseResult {
+        CaseResult { case: "put-64".parse().unwrap(), distribution: Distribution::Uniform, targets }
     }
 
     #[test]
@@ -227,7 +244,7 @@ mod tests {
         let ours = target("sloop", &[100, 120, 84]);
         let theirs = target("redis", &[50, 40, 56]);
         assert_eq!(throughput_ratio(&ours, &theirs), Some(Spread { median: 2.0, min: 1.5, max: 3.0 }));
-        let result = CaseResult { case: "put-64".to_owned(), distribution: "uniform", targets: vec![ours, theirs] };
+        let result = put_64(vec![ours, theirs]);
         let json = result.json();
         assert_eq!(json["entries"][1]["ratio"]["median"], 2.0);
         assert_eq!(json["entries"][1]["throughput"]["median"], 25.0);
@@ -240,8 +257,8 @@ mod tests {
 
     #[test]
     fn noisy_rounds_give_no_ratio() {
-        let targets = vec![target("sloop", &[100, 150]), target("redis", &[80, 160]), target("floor", &[200, 220])];
-        let result = CaseResult { case: "put-64".to_owned(), distribution: "uniform", targets };
+        let result =
+            put_64(vec![target("sloop", &[100, 150]), target("redis", &[80, 160]), target("floor", &[200, 220])]);
         let [ours, redis, floor] = &result.targets[..] else { unreachable!("there are three") };
         assert_eq!(throughput_ratio(ours, redis), None);
         assert!(throughput_ratio(ours, floor).is_some(), "a factor of 1.5 is allowed");

@@ -1,28 +1,28 @@
-//! Uses of the cluster secret, which is never sent itself. Nodes prove that they know it (HMAC-SHA-256), and encrypt
-//! gossip with a key that is derived from it (XChaCha20-Poly1305).
+//! Authentication with the cluster secret, which is never transmitted. Nodes prove that they know it with HMAC-SHA-256,
+//! and encrypt gossip with XChaCha20-Poly1305 under a key derived from it.
 
 use chacha20poly1305::{AeadInOut, XChaCha20Poly1305};
 use hmac::{Hmac, KeyInit, Mac};
 use sha2::{Digest, Sha256};
 
-/// Size of a proof in bytes.
+/// Size of a message authentication code (MAC) in bytes.
 pub const MAC_BYTES: usize = 32;
 
 /// Size of a challenge in bytes.
 pub const CHALLENGE_BYTES: usize = 32;
 
-/// Size of the number that an encrypted message needs, and that no other message may have.
+/// Size of an encryption nonce in bytes.
 pub const NONCE_BYTES: usize = 24;
 
-/// Size of the tag that shows whether an encrypted message was changed.
+/// Size of the authentication tag of an encrypted message, in bytes.
 pub const TAG_BYTES: usize = 16;
 
-/// The secret that all nodes of a cluster share. `Debug` never shows it.
+/// The secret that all nodes of a cluster share. It is redacted in `Debug` output.
 #[derive(Clone)]
 pub struct Secret {
-    /// Keys that this node uses.
+    /// The keys with which this node signs and encrypts.
     primary: Keys,
-    /// Second keys that other nodes may use.
+    /// Keys that are also accepted during a secret rotation.
     secondary: Option<Keys>,
 }
 
@@ -34,38 +34,38 @@ struct Keys {
 }
 
 impl Secret {
-    /// Creates a secret from bytes of any length. Nodes without a secret use an empty one: their proofs only show that
-    /// both speak the same protocol, and everybody can read their gossip.
+    /// Creates a secret from bytes of any length. Nodes without a configured secret use an empty one, which provides
+    /// neither authentication nor confidentiality.
     pub fn new(secret: &[u8]) -> Secret {
         Secret { primary: Keys::new(secret), secondary: None }
     }
 
-    /// Also accepts proofs and messages of a second secret. This node still uses the first one. So the nodes of a
-    /// cluster can change their secret one after the other.
+    /// Also accepts MACs and messages made with a `secondary` secret, which allows a rolling rotation. This node keeps
+    /// signing and encrypting with the primary one.
     #[must_use]
     pub fn with_secondary(self, second: &[u8]) -> Secret {
         Secret { secondary: Some(Keys::new(second)), ..self }
     }
 
-    /// Computes the proof of these parts, in this order. A proof for one `purpose` is not valid for another.
+    /// Computes the MAC of `parts`, in order. `purpose` provides domain separation.
     pub fn sign(&self, purpose: &'static str, parts: &[&[u8]]) -> [u8; MAC_BYTES] {
         mac_of(&self.primary.mac, purpose, parts).finalize().into_bytes().into()
     }
 
-    /// Whether the proof belongs to these parts. The check takes equally long for right and wrong proofs.
+    /// Verifies the MAC of `parts` in constant time.
     pub fn verify(&self, purpose: &'static str, parts: &[&[u8]], proof: &[u8]) -> bool {
         self.keys().any(|keys| mac_of(&keys.mac, purpose, parts).verify_slice(proof).is_ok())
     }
 
-    /// Encrypts `text` in place, and returns the tag of `header` and `text`. Use a new random `nonce` for each message:
-    /// two messages with one nonce can be read without the secret.
+    /// Encrypts `text` in place, and returns the tag that authenticates `header` and `text`. Every message needs a
+    /// fresh random `nonce`, because reusing one breaks the encryption.
     pub fn encrypt(&self, nonce: &[u8; NONCE_BYTES], header: &[u8], text: &mut [u8]) -> [u8; TAG_BYTES] {
         let tag = self.primary.cipher.encrypt_inout_detached(nonce.into(), header, text.into());
         tag.expect("the message is below 256 GB").into()
     }
 
-    /// Decrypts `text` in place. Returns false, and leaves `text` as it is, if another secret has encrypted the message
-    /// or if anything in it was changed.
+    /// Decrypts `text` in place. Returns false and leaves `text` unchanged if the message was encrypted with another
+    /// secret, or was tampered with.
     #[must_use]
     pub fn decrypt(&self, nonce: &[u8; NONCE_BYTES], header: &[u8], text: &mut [u8], tag: &[u8; TAG_BYTES]) -> bool {
         self.keys().any(|keys| {

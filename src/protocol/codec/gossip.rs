@@ -1,13 +1,13 @@
-//! Encodes gossip packets. Each packet is encrypted with the cluster secret.
+//! The format of gossip packets, which are encrypted with the cluster secret.
 //!
 //! ```text
-//! packet = header  text (encrypted)  tag 16 bytes, over header and text
+//! packet = header  body (encrypted)  tag 16 bytes, over header and body
 //! header = "SLGP"  format u16  cluster u128  nonce 24 bytes
-//! text   = sender u64  layout (number u64, hash u64)  rows u64  watermark u32
-//!          times (sent at u64, echo u64, echo received at u64)
-//!          payload (of SWIM, up to the end)
+//! body   = sender u64  layout (number u64, hash u64)  table digest u64  watermark u32
+//!          timestamps (sent at u64, echo u64, echo received at u64)
+//!          SWIM payload (up to the end)
 //! ```
-//! A node ignores packets in another format, of another cluster, or that its secret does not decrypt.
+//! A node drops packets that have another format, belong to another cluster, or fail authentication.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use sloop_wire::codec::{DecodeError, Reader, put_u64s};
@@ -20,28 +20,28 @@ use crate::membership::{MAX_SWIM_PAYLOAD_BYTES, Packet, Timestamps};
 const MAGIC: &[u8; 4] = b"SLGP";
 const FORMAT: u16 = 5;
 
-/// Size of the header, which anybody can read.
+/// Size of the unencrypted header in bytes.
 pub const HEADER_BYTES: usize = 4 + 2 + 16 + NONCE_BYTES;
 
 /// Size of the encrypted fields before the payload.
 const FIELDS_BYTES: usize = 8 + 16 + 8 + 4 + 24;
 
-/// Largest packet in bytes. With the headers of IPv6 (40 bytes) and UDP (8 bytes), it has 1,280 bytes, which every IPv6
-/// path carries without fragments.
+/// Maximum size of a packet in bytes. With the IPv6 (40 bytes) and UDP (8 bytes) headers, it fills the minimum IPv6 MTU
+/// of 1,280 bytes, so it is never fragmented.
 pub const MAX_PACKET_BYTES: usize = 1_280 - 40 - 8;
 
 const _: () = assert!(HEADER_BYTES + FIELDS_BYTES + MAX_SWIM_PAYLOAD_BYTES + TAG_BYTES <= MAX_PACKET_BYTES);
 
-/// Why a packet is dropped. The node counts it, and does not answer.
+/// Why a packet is dropped. The node counts such packets, and does not respond to them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DropReason {
-    /// The packet is no gossip, or is damaged.
+    /// The packet is corrupt, or is not a gossip packet.
     Malformed,
-    /// Another version of sloop sent the packet.
+    /// The packet is from an incompatible version of sloop.
     Format,
     /// The packet belongs to another cluster.
     WrongCluster,
-    /// The packet was encrypted with another secret, or was changed.
+    /// The packet was encrypted with another secret, or was tampered with.
     Unauthenticated,
 }
 
@@ -63,7 +63,7 @@ pub fn encode_packet(cluster: ClusterId, packet: &Packet, secret: &Secret, nonce
     out.freeze()
 }
 
-/// Returns the cluster that a packet names. This is not proven yet.
+/// Returns the cluster id in a packet's header, without authenticating it.
 pub fn cluster_of(bytes: &[u8]) -> Option<ClusterId> {
     let cluster = bytes.get(6..22)?.try_into().ok()?;
     Some(ClusterId(u128::from_le_bytes(cluster)))
@@ -72,7 +72,7 @@ pub fn cluster_of(bytes: &[u8]) -> Option<ClusterId> {
 /// Decrypts and decodes a packet of this cluster.
 ///
 /// # Errors
-/// Why the packet is dropped.
+/// A [`DropReason`] if the packet is malformed, is not for this cluster and format, or fails authentication.
 pub fn decode_packet(cluster: ClusterId, bytes: &[u8], secret: &Secret) -> Result<Packet, DropReason> {
     let format = bytes.strip_prefix(MAGIC).and_then(|rest| rest.first_chunk()).ok_or(DropReason::Malformed)?;
     if *format != FORMAT.to_le_bytes() {

@@ -1,11 +1,11 @@
-//! Encodes layouts, with one format for peers and for the data directory.
+//! The format of a layout, which is the same on the network and on disk.
 //!
 //! ```text
-//! layout  = number u64, hash u64, n u8, r u8, w u8, count u32, rows, count u32, as often: row u16 (owners)
-//! row     = node u64, incarnation u128, weight u32, zone length u16, zone
+//! layout = number u64, hash u64, n u8, r u8, w u8, count u32, nodes, count u32, replicas (u16 each)
+//! node   = id u64, data directory id u128, weight u32, zone length u16, zone
 //! ```
-//! Owners are positions in the list of rows, partition after partition. Each partition has n owners, or all
-//! rows if there are fewer.
+//! Replicas are indices into the list of nodes, in partition order. Each partition has n replicas, or one per node if
+//! there are fewer nodes.
 
 use bytes::BufMut;
 use sloop_wire::codec::{Reader, Result, put_bytes16, put_list};
@@ -17,7 +17,7 @@ use crate::ring::{Layout, LayoutNode, ReplicationConfig};
 
 const ROW_BYTES_MIN: usize = 8 + 16 + 4 + 2;
 
-/// Size of the largest layout in bytes.
+/// Maximum size of an encoded layout in bytes.
 pub const MAX_LAYOUT_BYTES: usize =
     8 + 8 + 3 + 4 + MAX_NODES * (ROW_BYTES_MIN + MAX_ZONE_BYTES) + 4 + 2 * MAX_TOTAL_REPLICAS;
 
@@ -35,7 +35,10 @@ pub fn put_layout(out: &mut impl BufMut, layout: &Layout) {
     put_replicas(out, layout.all_replica_indices());
 }
 
-/// Decodes a layout, and checks its structure and its hash. [`Layout::validate`] checks the other rules.
+/// Decodes a layout, and verifies its structure and its hash. [`Layout::validate`] checks the other rules.
+///
+/// # Errors
+/// A [`DecodeError`](sloop_wire::codec::DecodeError) if the input is truncated, exceeds a limit or is inconsistent.
 pub fn get_layout(from: &mut Reader) -> Result<Layout> {
     let stamp = get_layout_id(from)?;
     let wanted = ReplicationConfig { n: from.u8("copies")?, r: from.u8("read quorum")?, w: from.u8("write quorum")? };

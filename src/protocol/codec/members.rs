@@ -1,22 +1,20 @@
-//! Encodes what members exchange about the cluster, and what a node stores of it.
+//! The formats of the cluster state, as members exchange it and as a node persists it.
 //!
 //! ```text
-//! message   = length u32 (of what follows), request or answer
-//! request   = 0 u8, knowledge
-//! answer    = 0 u8, knowledge
-//! knowledge = cluster u128 (0 for none)  [context key u128, with a cluster]  partitions u16  rows
-//!             count u32, up (node u64)  layout, stored  layout, pending
-//! rows      = count u32, row
-//! row       = name text16  generation u32  incarnation u128  state u8  intent (counter u64, setter u64, u8)
-//!             progress (number u64, hash u64, mark u8)  holds data u8
-//!             zone (counter u64, setter u64, text16)  weight (counter u64, setter u64, u32)
-//!             start (count u64, stamp u64, moves u32, address, http address, cores u16, salt u64)
+//! message   = length u32 (of what follows)  0 u8  state
+//! state     = cluster u128 (0 for none)  [context key u128, with a cluster]  partitions u16  members
+//!             count u32, nodes that are up (u64 each)  current layout  pending layout
+//! members   = count u32, records
+//! record    = name text16  generation u32  data directory id u128  state u8
+//!             intent (counter u64, writer u64, u8)  progress (number u64, hash u64, step u8)  has data u8
+//!             zone (counter u64, writer u64, text16)  weight (counter u64, writer u64, u32)
+//!             boot (count u64, id u64, address version u32, address, http address, cores u16, salt u64)
 //!             watermark (current u32, recovered u32, recovered from u64)  rolled back u8
 //! address   = 4 or 6 u8, 4 or 16 bytes, port u16
 //! layout    = 0 u8  |  1 u8, as in `layout`
-//! durable   = cluster u128  context key u128  partitions u16  node u64  rows  layout, stored  layout, pending
+//! persisted = cluster u128  context key u128  partitions u16  node u64  members  current layout  pending layout
 //! ```
-//! The node id of a row is the hash of its name, so it is not sent.
+//! A record's node id is the hash of its name, so it is not encoded.
 
 use std::sync::Arc;
 
@@ -35,10 +33,10 @@ use crate::membership::{
 };
 use crate::ring::Layout;
 
-/// Largest message of an exchange in bytes, without its length. It has room for all nodes that a cluster may have.
+/// Maximum size of a push-pull message in bytes, without its length prefix. It fits a cluster of the maximum size.
 pub const MAX_MESSAGE_BYTES: usize = 6 * 1024 * 1024;
 
-/// The only kind of message.
+/// The kind of a message. There is no other.
 const KNOWLEDGE: u8 = 0;
 
 const ROW_BYTES_MIN: usize = 2 + 4 + 16 + 1 + 17 + 17 + 1 + 18 + 20 + 20 + 14 + 10 + 16 + 1;
@@ -46,7 +44,7 @@ const ROW_BYTES_MAX: usize = ROW_BYTES_MIN + MAX_NODE_NAME_BYTES + MAX_ZONE_BYTE
 
 const _: () = assert!(MAX_NODES * (ROW_BYTES_MAX + 8) + 2 * MAX_LAYOUT_BYTES + 64 <= MAX_MESSAGE_BYTES);
 
-// The fields of a row are encoded as positions in these lists.
+// Enum variants are encoded as their index in these lists.
 const STATES: [MemberState; 4] = [MemberState::Staged, MemberState::Member, MemberState::Leaving, MemberState::Removed];
 const INTENTS: [Intent; 4] = [Intent::Stay, Intent::Leave, Intent::Remove, Intent::Replace];
 const MARKS: [CompletedStep; 5] =
@@ -72,7 +70,7 @@ pub fn decode_member_response(bytes: &[u8]) -> Result<MemberResponse> {
     Ok(MemberResponse::State(get_message(bytes, "answer")?))
 }
 
-/// Encodes what a node stores about its cluster.
+/// Encodes the membership state that a node stores on disk.
 pub fn put_persisted_state(out: &mut BytesMut, durable: &PersistedState) {
     out.put_u128_le(durable.cluster.0);
     out.put_u128_le(durable.context_key.secret());
@@ -83,7 +81,10 @@ pub fn put_persisted_state(out: &mut BytesMut, durable: &PersistedState) {
     put_option(out, durable.pending.as_deref(), put_layout);
 }
 
-/// Decodes what a node has stored about its cluster.
+/// Decodes the membership state that a node has stored on disk.
+///
+/// # Errors
+/// A [`DecodeError`](sloop_wire::codec::DecodeError) if the input is corrupt, or lacks the node's own record.
 pub fn get_persisted_state(from: &mut Reader) -> Result<PersistedState> {
     let cluster = ClusterId(from.u128("cluster")?);
     let context_key = ContextKey::new(from.u128("context key")?);

@@ -1,6 +1,6 @@
-//! Encodes what only nodes read: messages between peers, gossip, layouts and stored versions.
+//! The formats that only nodes use: peer RPCs, gossip, layouts and stored versions.
 //!
-//! The framing and the primitives are those of [`sloop_wire`]. The state machines never use this module.
+//! They share the framing and the primitives of [`sloop_wire`]. The state machines never call this module.
 
 pub mod versions;
 pub mod layout;

@@ -1,40 +1,40 @@
-//! Encodes requests and responses between the cores of two nodes.
+//! The format of the RPCs between the shards of two nodes.
 //!
 //! ```text
-//! kind  request  body, after: number u64, hash u64 (the requester's layout), flags u8 (1 reads use it), round u32,
-//!                deadline_ms u32 (time left)
-//! 0x21  merge    key, flags u8 (1 stands for, 2 replaced, 4 wants report), [node u64], [replacements], set
-//! 0x22  fetch    key, flags u8 (1 known), [digest u64]
-//! 0x23  recall   key, operation u64 (its hash)
-//! 0x24  forward  kind u8 (0x01 to 0x05), body of that call
-//! 0x25  compare  first u16, bits (of the partitions from the first on; the first and the last are set), digest u64
-//! 0x26  leaves   as compare
-//! 0x27  pull     partition u16, leaves u64, flags u8 (1 after, 2 through), work u8 (0 repair, 1 transfer, 2 restore,
-//!                3 cleanup), [key], [key], count u32, as often: digest u64
-//! 0x28  collect  partition u16, round u32, step u8 (0 agree, 1 drain, 2 fence, 3 retire, 4 forget), body of the step:
-//!                agree: count u32, as often: key, digest u64; retire and forget: bits
-//! 0x29  list     partition u16, prefix, after, limit u16 (as in call 0x05)
+//! kind  request   body, after: number u64, hash u64 (the sender's layout), flags u8 (1 reads use that layout),
+//!                 GC round u32, timeout_ms u32
+//! 0x21  merge     key, flags u8 (1 hint, 2 replaced, 4 wants report), [node u64], [replacements], versions
+//! 0x22  fetch     key, flags u8 (1 digest known), [digest u64]
+//! 0x23  find op   key, operation hash u64
+//! 0x24  forward   kind u8 (0x01 to 0x05), body of that client request
+//! 0x25  compare   first partition u16, bitmap (starts and ends with a set bit), digest u64
+//! 0x26  leaves    as compare
+//! 0x27  pull      partition u16, leaves u64, flags u8 (1 after, 2 through), work u8 (0 repair, 1 transfer,
+//!                 2 restore, 3 cleanup), [key], [key], count u32, digests (u64 each)
+//! 0x28  gc        partition u16, round u32, step u8 (0 agree, 1 drain, 2 fence, 3 hide, 4 purge), and then
+//!                 for agree: count u32, entries (key, digest u64); for hide and purge: bitmap
+//! 0x29  list      partition u16, prefix, after, limit u16 (as in client request 0x05)
 //!
-//! kind  response body
+//! kind  response  body
 //! 0xa0  stored
-//! 0xa1  same
-//! 0xa2  set      flags u8 (1 there is one), [set]
-//! 0xa3  outcome  kind u8 (0x81 to 0x85, or 0xff), body of that answer
-//! 0xa4  refused  reason u8, number u64, hash u64 (reason 0: the layout of the refusing node, 8: its round; else zeros)
-//! 0xa5  digests  count u32, as often: u64
-//! 0xa6  page     pause_ms u16, flags u8 (1 next), [key], bits (met), count u32, as often: key, set
-//! 0xa7  collected bits
-//! 0xa8  report   as set
-//! 0xa9  replaced replacements, set
-//! 0xff  failure  the request was not understood: nothing was done
+//! 0xa1  digest match
+//! 0xa2  versions  flags u8 (1 present), [versions]
+//! 0xa3  outcome   kind u8 (0x81 to 0x85, or 0xff), body of that client response
+//! 0xa4  rejected  reason u8, number u64, hash u64 (reason 0: the responder's layout, 8: its GC round; else zeros)
+//! 0xa5  digests   count u32, digests (u64 each)
+//! 0xa6  page      pause_ms u16, flags u8 (1 next), [key], bitmap (matched), count u32, entries (key, versions)
+//! 0xa7  gc        bitmap
+//! 0xa8  report    as versions
+//! 0xa9  replaced  replacements, versions
+//! 0xff  error     the request was not understood, and had no effect
 //!
-//! kind  both     body
-//! 0x2a  probe    padding only. The receiver responds with a probe of the same id
+//! kind  both      body
+//! 0x2a  probe     padding only. The receiver responds with a probe that has the same id
 //! ```
-//! A saturated core adds 0x10 to the kinds 0xa0 to 0xaf.
-//! `bits` are a count u32, and as many bits, the first one in the lowest place of its byte. `sets` encodes sets; other
-//! fields are as in `call` and `answer`. Both sides have proven that they belong to the cluster. So a frame may be as
-//! large as the largest answer in both directions.
+//! A saturated worker adds 0x10 to the kinds 0xa0 to 0xaf. A bitmap is a u32 count of bits, followed by the bits, least
+//! significant first. [`versions`](super::versions) defines versions and replacements, and the other fields are those
+//! of the client protocol. Both sides are authenticated cluster members, so a frame in either direction may be as large
+//! as the largest client response.
 
 use std::sync::Arc;
 
@@ -91,28 +91,29 @@ const WANTS_REPORT: u8 = 4;
 const AFTER: u8 = 1;
 const THROUGH: u8 = 2;
 
-/// The kinds of work that pull sets, by their number on the wire.
+/// The kinds of background work that pull versions, indexed by their tag.
 const PULLED_FOR: [BackgroundWork; 4] =
     [BackgroundWork::Repair, BackgroundWork::Transfer, BackgroundWork::Restore, BackgroundWork::Cleanup];
 
-/// Added to the kind of a response by a saturated core.
+/// Added to the kind of a response if the responding worker is saturated.
 const SATURATED: u8 = 0x10;
 
-/// Bytes for the small parts of a request.
+/// An upper estimate of a request's size without its payload.
 const SMALL_PARTS_BYTES: usize = 256;
 
-/// Padding of a probe. It exceeds a jumbo frame, so TCP has to send at least one packet of the full size.
+/// Padding of a probe in bytes. It exceeds a jumbo frame, so TCP has to send at least one full-sized packet.
 const PROBE_BYTES: usize = 9 * 1024;
 
-/// Largest frame between nodes, in bytes. It has room for a set of the largest size, merged with some more.
+/// Maximum size of a frame between nodes, in bytes. It leaves headroom above the size limit of a key's versions, which
+/// merges can exceed.
 pub const MAX_PEER_FRAME_BYTES: usize = MAX_RESPONSE_FRAME_BYTES;
 
 /// A request that another node has sent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerEnvelope {
-    /// Layout and round of the requester.
+    /// The sender's layout and GC round.
     pub sender: SenderState,
-    /// Milliseconds that are left for the request, from its arrival on.
+    /// The remaining time for the request in milliseconds, counted from its arrival.
     pub timeout_ms: u32,
     /// The request.
     pub request: PeerRequest,
@@ -122,11 +123,11 @@ pub struct PeerEnvelope {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the request has {bytes} bytes, but a frame between nodes holds only {MAX_PEER_FRAME_BYTES}")]
 pub struct PeerRequestTooLarge {
-    /// Bytes that the request would take.
+    /// Size of the encoded request in bytes.
     pub bytes: usize,
 }
 
-/// Estimates the bytes of a request from its large parts, before it is encoded.
+/// Estimates the size of a request in bytes, without encoding it.
 pub fn peer_request_bytes(request: &PeerRequest) -> usize {
     let large_parts = match request {
         PeerRequest::Merge(merge) => merge.versions.bytes() + size_of_val(&*merge.replaced),
@@ -142,7 +143,7 @@ pub fn peer_request_bytes(request: &PeerRequest) -> usize {
     SMALL_PARTS_BYTES + large_parts
 }
 
-/// Appends one frame.
+/// Appends a request to `out` as one frame.
 ///
 /// # Errors
 /// [`PeerRequestTooLarge`] if the frame would exceed [`MAX_PEER_FRAME_BYTES`].
@@ -208,11 +209,10 @@ fn put_request_body(out: &mut BytesMut, request: &PeerRequest) {
     }
 }
 
-/// Decodes a request. Parts that are kept hold no more memory than they need ([`Reader::to_bytes`]).
+/// Decodes a request. Its fields do not pin the receive buffer unnecessarily ([`Reader::to_bytes`]).
 ///
 /// # Errors
-/// Any [`DecodeError`]. The frame has ended, so the node can respond with a failure and read the next
-/// frame.
+/// Any [`DecodeError`]. The framing is still intact, so the node can respond with an error and read the next frame.
 pub fn decode_peer_request(mut frame: Frame<'_>) -> Result<PeerEnvelope> {
     let body = &mut frame.body;
     if !(MERGE..=LIST).contains(&frame.kind) {
@@ -275,8 +275,8 @@ fn get_merge(from: &mut Reader) -> Result<Merge> {
     })
 }
 
-/// Appends one frame. A response that does not fit into a frame becomes a refusal. An outcome that does not fit becomes
-/// a failure. The peer sends no hedges to a saturated core.
+/// Appends a response to `out` as one frame. A response that is too large becomes a rejection, or an error if it is the
+/// outcome of a forwarded request. `is_saturated` tells the peer not to send hedged requests to this worker.
 pub fn encode_peer_response(out: &mut BytesMut, id: CorrelationId, response: &PeerResponse, is_saturated: bool) {
     let start = out.len();
     put_frame(out, id, |out| put_response(out, response));
@@ -287,7 +287,7 @@ pub fn encode_peer_response(out: &mut BytesMut, id: CorrelationId, response: &Pe
     xor_kind(&mut out[start..], flag(is_saturated, SATURATED));
 }
 
-/// Appends a probe, which tests whether large packets pass a link. The response has the same encoding.
+/// Appends a probe, which detects links that drop large packets (MTU black holes). The response has the same encoding.
 pub fn encode_probe(out: &mut BytesMut, id: CorrelationId) {
     put_frame(out, id, |out| {
         out.put_u8(PROBE);
@@ -300,12 +300,13 @@ pub fn is_probe(frame: &Frame<'_>) -> bool {
     frame.kind == PROBE
 }
 
-/// Whether the core that sent this response is saturated.
+/// Whether the worker that sent this response is saturated.
 pub fn is_saturated(frame: &Frame<'_>) -> bool {
     frame.kind & 0xf0 == STORED + SATURATED
 }
 
-/// Encodes the failure for a request that was not understood. With [`CorrelationId::NONE`], no further frame can be read.
+/// Appends the error for a request that was not understood. With [`CorrelationId::NONE`], it means that the framing is
+/// lost and no further frame can be read.
 pub fn encode_peer_error(out: &mut BytesMut, id: CorrelationId, failure: &ServerError) {
     put_frame(out, id, |out| {
         out.put_u8(ERROR_KIND);
@@ -353,7 +354,10 @@ fn put_response(out: &mut BytesMut, response: &PeerResponse) {
     }
 }
 
-/// Decodes a response. A failure says that the request was not understood, and that nothing was done.
+/// Decodes a response. An inner `Err` means that the peer did not understand the request, which had no effect.
+///
+/// # Errors
+/// Any [`DecodeError`], if the response itself is malformed.
 pub fn decode_peer_response(mut frame: Frame<'_>) -> Result<std::result::Result<PeerResponse, ServerError>> {
     let kind = if is_saturated(&frame) { frame.kind ^ SATURATED } else { frame.kind };
     let body = &mut frame.body;
@@ -385,7 +389,7 @@ fn get_optional_set(from: &mut Reader) -> Result<Option<Arc<VersionSet>>> {
     from.option("flags between nodes", |from| get_versions(from).map(Arc::new))
 }
 
-/// Refusals that have no number, by their reason.
+/// The reason codes of the rejections that carry no data.
 const REFUSALS: [(u8, Rejection); 9] = [
     (1, Rejection::Overloaded),
     (2, Rejection::DiskFull),

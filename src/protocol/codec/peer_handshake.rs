@@ -1,22 +1,23 @@
-//! The handshake between nodes: both prove that they know the cluster secret, before either reads anything else.
+//! The handshake between nodes: mutual challenge-response authentication with the cluster secret. Neither side reads
+//! anything else before it has succeeded.
 //!
 //! ```text
 //! dialer    handshake (kind 1, 2 or 3, no token)
 //! acceptor  "SLOP", length u16, 2 u8, version u16, features u64, challenge 32 bytes
-//!      or   "SLOP", length u16, 1 u8, failure
-//! dialer    "SLOP", length u16, node u64, cluster u128, nonce 32 bytes, proof 32 bytes
-//! acceptor  "SLOP", length u16, 3 u8, proof 32 bytes, welcome as in `handshake`
-//!      or   "SLOP", length u16, 1 u8, failure
+//!      or   "SLOP", length u16, 1 u8, error
+//! dialer    "SLOP", length u16, node u64, cluster u128, nonce 32 bytes, MAC 32 bytes
+//! acceptor  "SLOP", length u16, 3 u8, MAC 32 bytes, welcome as in `handshake`
+//!      or   "SLOP", length u16, 1 u8, error
 //! ```
-//! Both sides add new random bytes to their proofs, so a recorded proof is worthless later. The secret is never sent.
-//! Without a secret, both sides prove an empty one.
+//! Each side contributes a fresh nonce to the other's MAC, which prevents replay attacks. The secret is never sent.
+//! Nodes without a configured secret use an empty one.
 //!
-//! If both sides have the feature TLS, the dialer begins TLS after the challenge, and all later messages are encrypted.
-//! The proofs cover the features and the TLS connection. So nobody in the middle can turn TLS off, or read along.
-//! Without TLS, someone who can change bytes on the network can change the messages after the proofs.
+//! If both sides support TLS, the dialer starts TLS after the challenge, and all later messages are encrypted. The MACs
+//! cover the features and the TLS channel binding, so a man in the middle can neither downgrade nor intercept the
+//! connection. Without TLS, an active attacker can tamper with the messages that follow the handshake.
 //!
-//! A dialer without a cluster sends cluster 0. If the dialer belongs to another cluster, the welcome tells it the
-//! acceptor's cluster, and both sides close the connection.
+//! A dialer that has no cluster yet sends cluster id 0. A dialer from another cluster learns the acceptor's cluster id
+//! from the welcome, and both sides close the connection.
 
 use bytes::{BufMut, BytesMut};
 use sloop_wire::handshake::{
@@ -30,58 +31,58 @@ use super::auth::{CHALLENGE_BYTES, MAC_BYTES, Secret};
 const CHALLENGE: u8 = 2;
 const ACCEPTED: u8 = 3;
 
-/// Random bytes that one side adds.
+/// The random bytes that one side contributes to a handshake.
 pub type Nonce = [u8; CHALLENGE_BYTES];
 
-/// What both sides know of their connection. The proofs cover it, so that nobody can change it on its way.
+/// The parameters of a connection that both sides know. The MACs cover them, so tampering is detected.
 #[derive(Clone, Copy, Debug)]
 pub struct Transcript<'a> {
     /// The first message, as it was sent or received.
     pub handshake: &'a Handshake,
-    /// Random bytes of the acceptor.
+    /// The acceptor's nonce.
     pub challenge: &'a Nonce,
-    /// Bytes that identify the TLS connection; none without TLS.
+    /// The TLS channel binding (RFC 9266), or empty without TLS.
     pub channel_binding: &'a [u8],
-    /// The node that the dialer expects; `None` if it knows only an address. Without this field, a stranger at another
-    /// node's address could relay the dialer's proof to this node, and pass for the dialer.
+    /// The node that the dialer expects, or `None` if it knows only an address. Without this field, an attacker at
+    /// another node's address could relay the dialer's MAC to this node, and impersonate the dialer.
     pub acceptor: Option<NodeId>,
 }
 
-/// Reply of the acceptor to the first message of a node.
+/// The acceptor's reply to the dialer's first message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Challenge {
-    /// Protocol version that both sides will use.
+    /// The negotiated protocol version.
     pub version: u16,
-    /// Features that both sides have.
+    /// The features that both sides support.
     pub features: Features,
-    /// Random bytes for the dialer's proof.
+    /// The nonce that the dialer's MAC must cover.
     pub nonce: Nonce,
 }
 
-/// Reply of the dialer to a challenge.
+/// The dialer's reply to a challenge.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AuthRequest {
-    /// Node that dials.
+    /// The dialer's node id.
     pub node: NodeId,
-    /// Cluster of this node; `None` if it has none yet.
+    /// The dialer's cluster, or `None` if it has none yet.
     pub cluster: Option<ClusterId>,
-    /// Random bytes for the acceptor's proof.
+    /// The nonce that the acceptor's MAC must cover.
     pub nonce: Nonce,
-    /// Proof that the dialer knows the secret.
+    /// Proves that the dialer knows the secret.
     pub mac: [u8; MAC_BYTES],
 }
 
-/// Reply of the acceptor to a proven claim.
+/// The acceptor's reply to a valid [`AuthRequest`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AuthResponse {
-    /// Proof that the acceptor knows the secret.
+    /// Proves that the acceptor knows the secret.
     pub mac: [u8; MAC_BYTES],
-    /// Description of the acceptor's node.
+    /// Describes the acceptor.
     pub welcome: Welcome,
 }
 
 impl AuthRequest {
-    /// Creates a claim, with its proof for this connection.
+    /// Creates a request, and signs it for this connection.
     pub fn new(
         secret: &Secret,
         transcript: Transcript<'_>,
@@ -94,13 +95,13 @@ impl AuthRequest {
         AuthRequest { mac: proof, ..claim }
     }
 
-    /// Whether the proof is valid for this connection.
+    /// Whether the MAC is valid for this connection.
     pub fn verify(&self, secret: &Secret, transcript: Transcript<'_>) -> bool {
         let Transcript { challenge, channel_binding: channel, .. } = transcript;
         secret.verify("dial", &[challenge, &self.signed_bytes(transcript), channel], &self.mac)
     }
 
-    /// Encodes the claim.
+    /// Appends the request to `out`.
     pub fn encode(&self, out: &mut BytesMut) {
         put_message(out, MAX_HANDSHAKE_BYTES, |out| {
             out.put_u64_le(self.node.0);
@@ -110,10 +111,10 @@ impl AuthRequest {
         });
     }
 
-    /// Decodes the claim at the start of `from`.
+    /// Decodes the request at the start of `from`.
     ///
     /// # Errors
-    /// Any [`DecodeError`](sloop_wire::WireError). The other side is no node of sloop.
+    /// Any [`DecodeError`](sloop_wire::codec::DecodeError), which means that the peer is not a sloop node.
     pub fn decode(from: &[u8]) -> Decoded<AuthRequest> {
         get_message(from, "claim", MAX_HANDSHAKE_BYTES, |body| {
             Ok(AuthRequest {
@@ -125,8 +126,8 @@ impl AuthRequest {
         })
     }
 
-    /// What the proof covers in addition to the challenge and the channel: both nodes, the dialer's random bytes, and
-    /// the purpose and features of the connection.
+    /// Returns what the MAC covers besides the challenge and the channel binding: both node ids, the cluster, the
+    /// dialer's nonce, and the kind and features of the connection.
     fn signed_bytes(&self, Transcript { handshake, acceptor, .. }: Transcript<'_>) -> BytesMut {
         let mut proven_bytes = BytesMut::with_capacity(64);
         handshake.put_kind_and_core(&mut proven_bytes);
@@ -140,14 +141,14 @@ impl AuthRequest {
 }
 
 impl AuthResponse {
-    /// Creates the reply to a proven claim.
+    /// Creates and signs the response to a verified request.
     pub fn new(secret: &Secret, transcript: Transcript<'_>, claim: &AuthRequest, welcome: Welcome) -> AuthResponse {
         let Transcript { challenge, channel_binding: channel, .. } = transcript;
         let proof = secret.sign("accept", &[&claim.nonce, challenge, &encoded(&welcome), channel]);
         AuthResponse { mac: proof, welcome }
     }
 
-    /// Whether the proof is valid for this claim.
+    /// Whether the MAC is valid for this connection and request.
     pub fn verify(&self, secret: &Secret, transcript: Transcript<'_>, claim: &AuthRequest) -> bool {
         let Transcript { challenge, channel_binding: channel, .. } = transcript;
         secret.verify("accept", &[&claim.nonce, challenge, &encoded(&self.welcome), channel], &self.mac)
@@ -160,7 +161,7 @@ fn encoded(welcome: &Welcome) -> BytesMut {
     out
 }
 
-/// Encodes the reply to the first message of a node.
+/// Encodes the acceptor's reply to the dialer's first message.
 pub fn encode_challenge(out: &mut BytesMut, challenge: &HandshakeResult<Challenge>) {
     put_reply(out, CHALLENGE, challenge, |out, challenge| {
         out.put_u16_le(challenge.version);
@@ -169,10 +170,10 @@ pub fn encode_challenge(out: &mut BytesMut, challenge: &HandshakeResult<Challeng
     });
 }
 
-/// Decodes the reply to the first message of a node.
+/// Decodes the acceptor's reply to the dialer's first message.
 ///
 /// # Errors
-/// Any [`DecodeError`](sloop_wire::WireError). The other side is no node of sloop.
+/// Any [`DecodeError`](sloop_wire::codec::DecodeError), which means that the peer is not a sloop node.
 pub fn decode_challenge(from: &[u8]) -> Decoded<HandshakeResult<Challenge>> {
     get_reply(from, "challenge", CHALLENGE, |body| {
         let (version, features) = (body.u16("version")?, Features(body.u64("features")?));
@@ -180,7 +181,7 @@ pub fn decode_challenge(from: &[u8]) -> Decoded<HandshakeResult<Challenge>> {
     })
 }
 
-/// Encodes the reply to a claim.
+/// Encodes the reply to an [`AuthRequest`].
 pub fn encode_auth_response(out: &mut BytesMut, accepted: &HandshakeResult<AuthResponse>) {
     put_reply(out, ACCEPTED, accepted, |out, accepted| {
         out.put_slice(&accepted.mac);
@@ -188,10 +189,10 @@ pub fn encode_auth_response(out: &mut BytesMut, accepted: &HandshakeResult<AuthR
     });
 }
 
-/// Decodes the reply to a claim.
+/// Decodes the reply to an [`AuthRequest`].
 ///
 /// # Errors
-/// Any [`DecodeError`](sloop_wire::WireError). The other side is no node of sloop.
+/// Any [`DecodeError`](sloop_wire::codec::DecodeError), which means that the peer is not a sloop node.
 pub fn decode_auth_response(from: &[u8]) -> Decoded<HandshakeResult<AuthResponse>> {
     get_reply(from, "answer to a claim", ACCEPTED, |body| {
         Ok(AuthResponse { mac: body.array("proof")?, welcome: get_welcome(body)? })

@@ -1,17 +1,18 @@
-//! Encodes sibling sets, with one format for log, store and peers.
+//! The format of a key's versions, which is the same in the write-ahead log, in the LSM tree and on the network.
 //!
 //! ```text
-//! varint   = a u64 in 1 to 10 bytes (LEB128): 7 bits each, the lowest first; the top bit says that more follow
+//! varint   = a u64 in 1 to 10 bytes (LEB128)
 //! dot      = actor u64, counter varint
-//! history  = count varint, as often: actor u64, after varint, dots in the range varint;
-//!            count varint, as often: operation u64, rank varint (replaced)
-//! version  = dot, flags u8, written_at varint, rank varint, [expires_at varint], [id length u16, id, digest u64],
-//!            [count u8, as often: operation u64 (replaced)], [length varint, value]
-//!            flags: 1 a value, 2 an expiry, 4 an operation, 8 a retry wrote it, 16 replaced operations
-//! set      = varint: twice the count of versions, and 1 more if a history follows; [history], versions by dot
-//!            Without a history, the set has seen these versions, all lower dots of their actors, and nothing else.
+//! history  = count varint, ranges (actor u64, after varint, length varint);
+//!            count varint, replaced operations (operation u64, logical time varint)
+//! version  = dot, flags u8, written_at varint, logical time varint, [expires_at varint],
+//!            [id length u16, operation id, digest u64], [count u8, replaced operations (u64 each)],
+//!            [length varint, value]
+//!            flags: 1 value, 2 expiry, 4 operation, 8 written by a retry, 16 replaced operations
+//! versions = varint (twice the number of versions, plus 1 if a history follows), [history], versions in dot order
+//!            An omitted history consists of exactly these versions and all lower dots of their actors.
 //!
-//! replacements = count u32, as often: operation u64, rank u64, actor u64, counter u64
+//! replacements = count u32, entries (operation u64, logical time u64, actor u64, counter u64)
 //! ```
 
 use bytes::{BufMut, Bytes, BytesMut};
@@ -37,14 +38,17 @@ const RANGE_BYTES_MIN: usize = 8 + 1 + 1;
 const REPLACED_BYTES_MIN: usize = 8 + 1;
 const VERSION_BYTES_MIN: usize = 8 + 1 + 1 + 1 + 1;
 
-/// Encodes a set.
+/// Encodes the versions of a key into a new buffer.
 pub fn encode_versions(set: &VersionSet) -> Bytes {
     let mut out = BytesMut::with_capacity(set.bytes() + 32);
     put_versions(&mut out, set);
     out.freeze()
 }
 
-/// Decodes a set that fills `bytes`.
+/// Decodes the versions of a key, which must take up all of `bytes`.
+///
+/// # Errors
+/// As [`get_versions`], and if bytes are left over.
 #[inline]
 pub fn decode_versions(bytes: &[u8]) -> Result<VersionSet> {
     let mut reader = Reader::new(bytes);
@@ -53,7 +57,7 @@ pub fn decode_versions(bytes: &[u8]) -> Result<VersionSet> {
     Ok(set)
 }
 
-/// Encodes a set at the end of `out`.
+/// Appends the versions of a key to `out`.
 pub fn put_versions(out: &mut impl BufMut, set: &VersionSet) {
     let (versions, history) = (set.as_slice(), set.history());
     let is_implied = history.replaced().is_empty() && history.ranges().iter().copied().eq(implied(versions));
@@ -64,12 +68,16 @@ pub fn put_versions(out: &mut impl BufMut, set: &VersionSet) {
     versions.iter().for_each(|version| put_version(out, version));
 }
 
-/// The ranges that a set has usually seen: each version, and all lower dots of its actor.
+/// Returns the causal history that these versions usually have: their own dots, and all lower dots of their actors.
 fn implied(versions: &[Version]) -> impl Iterator<Item = DotRange> {
     versions.iter().map(|version| DotRange::up_to(version.dot))
 }
 
-/// Decodes a set.
+/// Decodes the versions of a key.
+///
+/// # Errors
+/// A [`DecodeError`](sloop_wire::codec::DecodeError) if the input is truncated, or violates an invariant of
+/// [`VersionSet`].
 pub fn get_versions(from: &mut Reader) -> Result<VersionSet> {
     let head = from.varint("versions")?;
     let (is_implied, mut history) = (head % 2 == 0, CausalHistory::default());
@@ -87,14 +95,17 @@ pub fn get_versions(from: &mut Reader) -> Result<VersionSet> {
     Ok(VersionSet::new(history, versions)?)
 }
 
-/// Encodes a count, and as many replaced operations.
+/// Encodes a list of replaced operations.
 pub fn put_replacements(out: &mut impl BufMut, replaced: &[Replacement]) {
     put_list(out, replaced.iter(), |out, Replacement { operation, logical_time: rank, by }| {
         put_u64s(out, &[operation.0, *rank, by.actor.0, by.counter]);
     });
 }
 
-/// Decodes a count, and as many replaced operations. The count must not exceed [`MAX_HINT_OPERATIONS`].
+/// Decodes a list of replaced operations.
+///
+/// # Errors
+/// A [`DecodeError`](sloop_wire::codec::DecodeError) if the list is truncated, or longer than [`MAX_HINT_OPERATIONS`].
 pub fn get_replacements(from: &mut Reader) -> Result<Vec<Replacement>> {
     from.list("replaced operations", MAX_HINT_OPERATIONS, 16 + DOT_BYTES, |from| {
         let operation = OperationHash(from.u64("replaced operation")?);
@@ -188,7 +199,7 @@ fn put_history(out: &mut impl BufMut, history: &CausalHistory) {
     }
 }
 
-/// Decodes into an empty history.
+/// Decodes a causal history into `history`, which must be empty.
 fn get_history(from: &mut Reader, history: &mut CausalHistory) -> Result<()> {
     for _ in 0..from.varint_count("ranges", UNLIMITED, RANGE_BYTES_MIN)? {
         let (actor, after) = (ActorId(from.u64("actor")?), from.varint("after")?);

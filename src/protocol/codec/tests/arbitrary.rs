@@ -1,4 +1,4 @@
-//! Random messages for property tests. All strategies are boxed: nested ones are larger than the stack of a test.
+//! Strategies that generate random messages. They are all boxed, because nested ones overflow the stack of a test.
 
 use std::sync::Arc;
 
@@ -58,7 +58,7 @@ fn wall_time() -> BoxedStrategy<WallTime> {
     any::<u64>().prop_map(WallTime).boxed()
 }
 
-/// A time at which a value expires. Answers have 0 for never.
+/// Generates an expiry time. It is never 0, which responses use for "no expiry".
 fn expires_at() -> BoxedStrategy<Option<WallTime>> {
     prop::option::of((1..=u64::MAX).prop_map(WallTime)).boxed()
 }
@@ -328,7 +328,7 @@ fn ring_map() -> BoxedStrategy<RingMap> {
         |(name, (address, salt, is_up), count)| RingNode {
             id: NodeId::from_name(&name),
             name,
-            // Flow and scope of an address have a meaning only on one machine.
+            // The flow label and the scope id of an IPv6 address are not encoded.
             address: std::net::SocketAddr::new(address.ip(), address.port()),
             shard_map: ShardMap { count, salt },
             is_up,

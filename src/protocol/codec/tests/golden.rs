@@ -1,7 +1,7 @@
-//! The bytes of every message when it was first sent or stored. Old bytes must stay readable, and new bytes must stay
-//! the same. A changed line of `golden.txt` means a new version of the protocol or of the format.
+//! Golden tests, which pin the encoding of every message. Changing the bytes in `golden.txt` requires a new version of
+//! the protocol or of the storage format.
 //!
-//! `SLOOP_GOLDEN=write cargo test golden` writes the file again.
+//! `SLOOP_GOLDEN=write cargo test golden` regenerates the file.
 
 use core::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
@@ -614,7 +614,7 @@ fn what_is_cut_at_any_byte_is_refused_or_waits_for_more() {
     }
 }
 
-/// The length of the frame is right, but its body ends too early.
+/// The frame's length prefix is correct, but its body ends too early.
 #[test]
 fn a_body_that_is_cut_at_any_byte_is_refused() {
     for sample in samples().into_iter().filter(Sample::is_frame) {

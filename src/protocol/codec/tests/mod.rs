@@ -1,4 +1,4 @@
-//! Encoded messages are decoded again. Cut, changed and too long ones are refused. The encoded bytes never change.
+//! Tests of the client and peer codecs: round trips, truncated, corrupt and oversized input, and golden bytes.
 
 mod arbitrary;
 mod golden;
@@ -47,7 +47,7 @@ fn only<T>(bytes: BytesMut, decode: impl Fn(Frame<'_>) -> Result<T>) -> Result<T
     all.remove(0)
 }
 
-/// A frame of any kind with any body.
+/// Builds a frame with an arbitrary kind and body.
 fn frame_of(kind: u8, body: &[u8]) -> BytesMut {
     let mut out = BytesMut::new();
     put_frame(&mut out, CorrelationId(1), |out| {
@@ -104,7 +104,7 @@ fn found(bytes: usize) -> Outcome {
     }))
 }
 
-/// The log record and the message to each owner hold these bytes, the key and the value.
+/// This overhead is paid in the log record, and in the message to each replica.
 #[test]
 fn a_write_with_an_operation_id_takes_few_bytes_beside_its_value() {
     let write = |counter, held: &VersionSet, id: Option<&str>| {
@@ -308,7 +308,7 @@ fn a_frame_without_room_for_its_head_is_refused() {
     assert!(matches!(next_frame(&mut buffer, 100, |_| ()), Err(DecodeError::Truncated { .. })));
 }
 
-/// A count is refused if fewer bytes are left than its items need at least.
+/// A count is rejected if the remaining input is too short for that many items.
 #[test]
 fn a_count_is_checked_against_what_is_there() {
     for (kind, body) in [
@@ -423,7 +423,7 @@ fn a_large_frame_is_not_copied() {
     assert_eq!(next_frame(&mut buffer, MAX_REQUEST_FRAME_BYTES, decode_request), Ok(Some(Ok(ClientRequest::Ping))));
 }
 
-/// A kept value is a copy, unless it is large, makes up at least half of its frame, and the frame may be shared.
+/// A decoded value is copied, unless it is large, makes up at least half of its frame, and the frame may be shared.
 #[test]
 fn a_kept_value_holds_no_more_than_twice_its_size() {
     let is_copied = |values: &[usize]| {

@@ -1,4 +1,4 @@
-//! Encoded messages between nodes are decoded again. Cut, changed and too large ones are refused.
+//! Tests of the peer RPC codec: round trips, corrupt input and size limits.
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ fn response_frame(response: &PeerResponse) -> BytesMut {
     out
 }
 
-/// A set with this many versions, each with the largest value.
+/// Returns `count` siblings, each with a value of the maximum size.
 fn set_of(versions: u64) -> Arc<VersionSet> {
     let dot = |counter| Dot { actor: ActorId(1), counter };
     let value = Value::new(vec![0; 10 * 1024 * 1024]).unwrap();

@@ -43,18 +43,18 @@ impl Secret {
     /// Also accepts MACs and messages made with a `secondary` secret, which allows a rolling rotation. This node keeps
     /// signing and encrypting with the primary one.
     #[must_use]
-    pub fn with_secondary(self, second: &[u8]) -> Secret {
-        Secret { secondary: Some(Keys::new(second)), ..self }
+    pub fn with_secondary(self, secondary: &[u8]) -> Secret {
+        Secret { secondary: Some(Keys::new(secondary)), ..self }
     }
 
     /// Computes the MAC of `parts`, in order. `purpose` provides domain separation.
     pub fn sign(&self, purpose: &'static str, parts: &[&[u8]]) -> [u8; MAC_BYTES] {
-        mac_of(&self.primary.mac, purpose, parts).finalize().into_bytes().into()
+        new_mac(&self.primary.mac, purpose, parts).finalize().into_bytes().into()
     }
 
     /// Verifies the MAC of `parts` in constant time.
-    pub fn verify(&self, purpose: &'static str, parts: &[&[u8]], proof: &[u8]) -> bool {
-        self.keys().any(|keys| mac_of(&keys.mac, purpose, parts).verify_slice(proof).is_ok())
+    pub fn verify(&self, purpose: &'static str, parts: &[&[u8]], mac: &[u8]) -> bool {
+        self.keys().any(|keys| new_mac(&keys.mac, purpose, parts).verify_slice(mac).is_ok())
     }
 
     /// Encrypts `text` in place, and returns the tag that authenticates `header` and `text`. Every message needs a
@@ -81,9 +81,9 @@ impl Secret {
 
 impl Keys {
     fn new(secret: &[u8]) -> Keys {
-        let proofs = Hmac::new_from_slice(secret).expect("HMAC takes keys of any length");
-        let encryption = XChaCha20Poly1305::new(&mac_of(&proofs, "encryption key", &[]).finalize().into_bytes());
-        Keys { mac: proofs, cipher: encryption }
+        let mac = Hmac::new_from_slice(secret).expect("HMAC takes keys of any length");
+        let cipher = XChaCha20Poly1305::new(&new_mac(&mac, "encryption key", &[]).finalize().into_bytes());
+        Keys { mac, cipher }
     }
 }
 
@@ -92,7 +92,7 @@ pub fn sha256(bytes: &[u8]) -> [u8; 32] {
     Sha256::digest(bytes).into()
 }
 
-fn mac_of(key: &Hmac<Sha256>, purpose: &'static str, parts: &[&[u8]]) -> Hmac<Sha256> {
+fn new_mac(key: &Hmac<Sha256>, purpose: &'static str, parts: &[&[u8]]) -> Hmac<Sha256> {
     let mut mac = key.clone();
     for part in std::iter::once(purpose.as_bytes()).chain(parts.iter().copied()) {
         mac.update(&(part.len() as u64).to_le_bytes());
@@ -112,25 +112,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_proof_holds_for_its_own_secret_purpose_and_parts_only() {
+    fn mac_covers_secret_purpose_and_parts() {
         let secret = Secret::new(b"cluster");
-        let proof = secret.sign("dial", &[b"ab", b"c"]);
-        assert!(secret.verify("dial", &[b"ab", b"c"], &proof));
-        assert!(!secret.verify("dial", &[b"a", b"bc"], &proof), "parts do not run together");
-        assert!(!secret.verify("accept", &[b"ab", b"c"], &proof));
-        assert!(!secret.verify("dial", &[b"ab", b"c"], &proof[..31]));
-        assert!(!Secret::new(b"other").verify("dial", &[b"ab", b"c"], &proof));
+        let mac = secret.sign("dial", &[b"ab", b"c"]);
+        assert!(secret.verify("dial", &[b"ab", b"c"], &mac));
+        assert!(!secret.verify("dial", &[b"a", b"bc"], &mac), "the boundaries between parts are covered");
+        assert!(!secret.verify("accept", &[b"ab", b"c"], &mac));
+        assert!(!secret.verify("dial", &[b"ab", b"c"], &mac[..31]));
+        assert!(!Secret::new(b"other").verify("dial", &[b"ab", b"c"], &mac));
     }
 
     #[test]
-    fn each_step_of_a_change_of_secrets_gets_on_with_the_next() {
+    fn adjacent_rotation_steps_interoperate() {
         let steps = [
             Secret::new(b"old"),
             Secret::new(b"old").with_secondary(b"new"),
             Secret::new(b"new").with_secondary(b"old"),
             Secret::new(b"new"),
         ];
-        let takes = |one: &Secret, other: &Secret| {
+        let accepts = |one: &Secret, other: &Secret| {
             let mut text = *b"text";
             let tag = other.encrypt(&[1; NONCE_BYTES], b"header", &mut text);
             let is_decrypted = one.decrypt(&[1; NONCE_BYTES], b"header", &mut text, &tag);
@@ -139,14 +139,14 @@ mod tests {
             is_decrypted
         };
         for pair in steps.windows(2) {
-            assert!(takes(&pair[0], &pair[1]) && takes(&pair[1], &pair[0]));
+            assert!(accepts(&pair[0], &pair[1]) && accepts(&pair[1], &pair[0]));
         }
-        assert!(!takes(&steps[0], &steps[3]) && !takes(&steps[0], &steps[2]));
+        assert!(!accepts(&steps[0], &steps[3]) && !accepts(&steps[0], &steps[2]));
     }
 
     #[test]
-    fn the_bytes_of_a_proof_never_change() {
-        let proof = Secret::new(b"cluster").sign("dial", &[b"ab", b"c"]);
-        assert_eq!(hex::encode(proof), "c5888325854a8d5d2038ba6ec9e4da305e4bfce9d72e77fda3021f0dc998d308");
+    fn mac_matches_golden_bytes() {
+        let mac = Secret::new(b"cluster").sign("dial", &[b"ab", b"c"]);
+        assert_eq!(hex::encode(mac), "c5888325854a8d5d2038ba6ec9e4da305e4bfce9d72e77fda3021f0dc998d308");
     }
 }

@@ -57,8 +57,8 @@ pub fn encode_packet(cluster: ClusterId, packet: &Packet, secret: &Secret, nonce
     let Timestamps { sent_at, echo, echo_received_at } = packet.timestamps;
     put_u64s(&mut out, &[sent_at.0, echo.0, echo_received_at.0]);
     out.put_slice(&packet.payload);
-    let (header, text) = out.split_at_mut(HEADER_BYTES);
-    let tag = secret.encrypt(nonce, header, text);
+    let (header, body) = out.split_at_mut(HEADER_BYTES);
+    let tag = secret.encrypt(nonce, header, body);
     out.put_slice(&tag);
     out.freeze()
 }
@@ -78,30 +78,32 @@ pub fn decode_packet(cluster: ClusterId, bytes: &[u8], secret: &Secret) -> Resul
     if *format != FORMAT.to_le_bytes() {
         return Err(DropReason::Format);
     }
-    let has_its_size = (HEADER_BYTES + FIELDS_BYTES + TAG_BYTES..=MAX_PACKET_BYTES).contains(&bytes.len());
-    let (header, rest) = bytes.split_at_checked(HEADER_BYTES).filter(|_| has_its_size).ok_or(DropReason::Malformed)?;
-    let (text, tag) = rest.split_last_chunk().ok_or(DropReason::Malformed)?;
+    if !(HEADER_BYTES + FIELDS_BYTES + TAG_BYTES..=MAX_PACKET_BYTES).contains(&bytes.len()) {
+        return Err(DropReason::Malformed);
+    }
+    let (header, rest) = bytes.split_at(HEADER_BYTES);
+    let (body, tag) = rest.split_last_chunk().ok_or(DropReason::Malformed)?;
     let nonce = header.last_chunk().ok_or(DropReason::Malformed)?;
     if cluster_of(header) != Some(cluster) {
         return Err(DropReason::WrongCluster);
     }
-    let mut text = text.to_vec();
-    if !secret.decrypt(nonce, header, &mut text, tag) {
+    let mut body = body.to_vec();
+    if !secret.decrypt(nonce, header, &mut body, tag) {
         return Err(DropReason::Unauthenticated);
     }
-    read(&text).map_err(|_| DropReason::Malformed)
+    decode_body(&body).map_err(|_| DropReason::Malformed)
 }
 
-fn read(text: &[u8]) -> Result<Packet, DecodeError> {
-    let mut from = Reader::new(text);
+fn decode_body(body: &[u8]) -> Result<Packet, DecodeError> {
+    let mut from = Reader::new(body);
     let sender = NodeId(from.u64("sender")?);
     let layout = LayoutId { number: from.u64("layout")?, hash: from.u64("layout")? };
-    let rows = from.u64("rows")?;
+    let table_digest = from.u64("table digest")?;
     let watermark = from.u32("watermark")?;
-    let mut time = || from.u64("times").map(WallTime);
-    let times = Timestamps { sent_at: time()?, echo: time()?, echo_received_at: time()? };
+    let mut time = || from.u64("timestamps").map(WallTime);
+    let timestamps = Timestamps { sent_at: time()?, echo: time()?, echo_received_at: time()? };
     let payload = Bytes::copy_from_slice(from.take("payload", from.remaining())?);
-    Ok(Packet { sender, layout, table_digest: rows, watermark, payload, timestamps: times })
+    Ok(Packet { sender, layout, table_digest, watermark, payload, timestamps })
 }
 
 #[cfg(test)]
@@ -114,8 +116,8 @@ mod tests {
 
     fn packet(payload: Vec<u8>) -> Packet {
         let layout = LayoutId { number: 2, hash: 3 };
-        let times = Timestamps { sent_at: WallTime(8), echo: WallTime(9), echo_received_at: WallTime(10) };
-        Packet { sender: NodeId(1), layout, table_digest: 4, watermark: 12, payload: payload.into(), timestamps: times }
+        let timestamps = Timestamps { sent_at: WallTime(8), echo: WallTime(9), echo_received_at: WallTime(10) };
+        Packet { sender: NodeId(1), layout, table_digest: 4, watermark: 12, payload: payload.into(), timestamps }
     }
 
     fn secret() -> Secret {
@@ -127,69 +129,65 @@ mod tests {
     }
 
     #[test]
-    fn a_packet_that_is_not_ours_is_dropped_for_its_reason() {
+    fn invalid_packets_are_dropped_with_their_reason() {
         let bytes = encoded(vec![5, 6]);
-        let read = |cluster, bytes: &[u8], secret: &[u8]| decode_packet(cluster, bytes, &Secret::new(secret));
-        assert_eq!(read(CLUSTER, &bytes, b"cluster"), Ok(packet(vec![5, 6])));
-        assert_eq!(read(CLUSTER, &bytes, b"other"), Err(DropReason::Unauthenticated));
-        assert_eq!(read(ClusterId(8), &bytes, b"cluster"), Err(DropReason::WrongCluster));
-        assert_eq!(read(CLUSTER, &bytes[..40], b"cluster"), Err(DropReason::Malformed));
+        let decode = |cluster, bytes: &[u8], secret: &[u8]| decode_packet(cluster, bytes, &Secret::new(secret));
+        assert_eq!(decode(CLUSTER, &bytes, b"cluster"), Ok(packet(vec![5, 6])));
+        assert_eq!(decode(CLUSTER, &bytes, b"other"), Err(DropReason::Unauthenticated));
+        assert_eq!(decode(ClusterId(8), &bytes, b"cluster"), Err(DropReason::WrongCluster));
+        assert_eq!(decode(CLUSTER, &bytes[..40], b"cluster"), Err(DropReason::Malformed));
         let older = [&bytes[..4], &2_u16.to_le_bytes(), &[0; MAX_PACKET_BYTES]].concat();
-        assert_eq!(read(CLUSTER, &older, b"cluster"), Err(DropReason::Format));
-        for at in 0..bytes.len() {
+        assert_eq!(decode(CLUSTER, &older, b"cluster"), Err(DropReason::Format));
+        for index in 0..bytes.len() {
             let mut flipped = bytes.to_vec();
-            flipped[at] ^= 1;
-            assert!(read(CLUSTER, &flipped, b"cluster").is_err(), "byte {at}");
+            flipped[index] ^= 1;
+            assert!(decode(CLUSTER, &flipped, b"cluster").is_err(), "byte {index}");
         }
     }
 
     #[test]
-    fn the_bytes_never_change() {
-        assert_eq!([hex::encode(encoded(vec![5, 6]))], GOLDEN);
+    fn encoding_matches_golden_bytes() {
+        assert_eq!(hex::encode(encoded(vec![5, 6])), GOLDEN);
     }
 
     #[test]
-    fn a_packet_shows_nothing_of_its_text() {
+    fn encryption_hides_the_body() {
         let payload = b"10.20.30.40:7600 is down".repeat(8);
         let (one, other) = (encoded(payload.clone()), encoded(vec![0; payload.len()]));
-        let has = |bytes: &[u8], part: &[u8]| bytes.windows(part.len()).any(|window| window == part);
-        assert!(payload.chunks(4).all(|part| !has(&one, part)));
-        assert!(!has(&one, &packet(vec![]).sender.0.to_le_bytes()));
-        assert_eq!(one[..HEADER_BYTES], other[..HEADER_BYTES], "the header says nothing of the text");
+        let contains = |bytes: &[u8], part: &[u8]| bytes.windows(part.len()).any(|window| window == part);
+        assert!(payload.chunks(4).all(|part| !contains(&one, part)));
+        assert!(!contains(&one, &packet(vec![]).sender.0.to_le_bytes()));
+        assert_eq!(one[..HEADER_BYTES], other[..HEADER_BYTES], "the header is independent of the body");
         let next = encode_packet(CLUSTER, &packet(payload), &secret(), &[12; NONCE_BYTES]);
         let same = one[HEADER_BYTES..].iter().zip(&next[HEADER_BYTES..]).filter(|(one, next)| one == next).count();
-        assert!(same < one.len() / 16, "{same} bytes of a repeated text are the same");
+        assert!(same < one.len() / 16, "{same} bytes of ciphertext repeat under another nonce");
     }
 
     #[test]
-    fn a_packet_under_the_second_secret_is_accepted() {
+    fn secondary_secret_decrypts_but_does_not_encrypt() {
         let bytes = encoded(vec![5, 6]);
-        let changing = Secret::new(b"new").with_secondary(b"cluster");
-        assert_eq!(decode_packet(CLUSTER, &bytes, &changing), Ok(packet(vec![5, 6])));
-        let answer = encode_packet(CLUSTER, &packet(vec![7]), &changing, &[12; NONCE_BYTES]);
-        assert_eq!(
-            decode_packet(CLUSTER, &answer, &secret()),
-            Err(DropReason::Unauthenticated),
-            "the first secret encrypts"
-        );
+        let rotating = Secret::new(b"new").with_secondary(b"cluster");
+        assert_eq!(decode_packet(CLUSTER, &bytes, &rotating), Ok(packet(vec![5, 6])));
+        let reply = encode_packet(CLUSTER, &packet(vec![7]), &rotating, &[12; NONCE_BYTES]);
+        assert_eq!(decode_packet(CLUSTER, &reply, &secret()), Err(DropReason::Unauthenticated));
     }
 
-    const GOLDEN: [&str; 1] = [concat!(
+    const GOLDEN: &str = concat!(
         "534c47500500070000000000000000000000000000000b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b4a6ebd12",
         "00bb764636be0498f07b7dc7dee1eb827210325f1bb87695da26785d7d17d42bbf3b83ffa9d636a8a2dd8d6424bcf593eb69",
         "228f65b3aea6edcf41e9b4db0c45dff2b9cdbd909b37bf51",
-    )];
+    );
 
     proptest! {
         #[test]
-        fn a_packet_is_read_back(payload in prop::collection::vec(any::<u8>(), 0..=MAX_SWIM_PAYLOAD_BYTES)) {
+        fn packet_round_trips(payload in prop::collection::vec(any::<u8>(), 0..=MAX_SWIM_PAYLOAD_BYTES)) {
             let bytes = encoded(payload.clone());
             prop_assert!(bytes.len() <= MAX_PACKET_BYTES);
             prop_assert_eq!(decode_packet(CLUSTER, &bytes, &secret()), Ok(packet(payload)));
         }
 
         #[test]
-        fn any_bytes_are_dropped(noise in prop::collection::vec(any::<u8>(), 0..1_400)) {
+        fn random_bytes_are_dropped(noise in prop::collection::vec(any::<u8>(), 0..1_400)) {
             prop_assert!(decode_packet(CLUSTER, &noise, &secret()).is_err());
         }
     }

@@ -15,22 +15,22 @@ use sloop_wire::types::NodeId;
 
 use crate::ring::{Layout, LayoutNode, ReplicationConfig};
 
-const ROW_BYTES_MIN: usize = 8 + 16 + 4 + 2;
+const MIN_NODE_BYTES: usize = 8 + 16 + 4 + 2;
 
 /// Maximum size of an encoded layout in bytes.
 pub const MAX_LAYOUT_BYTES: usize =
-    8 + 8 + 3 + 4 + MAX_NODES * (ROW_BYTES_MIN + MAX_ZONE_BYTES) + 4 + 2 * MAX_TOTAL_REPLICAS;
+    8 + 8 + 3 + 4 + MAX_NODES * (MIN_NODE_BYTES + MAX_ZONE_BYTES) + 4 + 2 * MAX_TOTAL_REPLICAS;
 
 /// Encodes a layout.
 pub fn put_layout(out: &mut impl BufMut, layout: &Layout) {
     put_layout_id(out, layout.id());
     let ReplicationConfig { n, r, w } = layout.replication();
     out.put_slice(&[n, r, w]);
-    put_list(out, layout.nodes().iter(), |out, row| {
-        out.put_u64_le(row.id.0);
-        out.put_u128_le(row.data_dir_id);
-        out.put_u32_le(row.weight);
-        put_bytes16(out, row.zone.as_bytes());
+    put_list(out, layout.nodes().iter(), |out, node| {
+        out.put_u64_le(node.id.0);
+        out.put_u128_le(node.data_dir_id);
+        out.put_u32_le(node.weight);
+        put_bytes16(out, node.zone.as_bytes());
     });
     put_replicas(out, layout.all_replica_indices());
 }
@@ -40,13 +40,23 @@ pub fn put_layout(out: &mut impl BufMut, layout: &Layout) {
 /// # Errors
 /// A [`DecodeError`](sloop_wire::codec::DecodeError) if the input is truncated, exceeds a limit or is inconsistent.
 pub fn get_layout(from: &mut Reader) -> Result<Layout> {
-    let stamp = get_layout_id(from)?;
-    let wanted = ReplicationConfig { n: from.u8("copies")?, r: from.u8("read quorum")?, w: from.u8("write quorum")? };
-    let rows = from.list("rows", MAX_NODES, ROW_BYTES_MIN, |from| {
-        let (node, incarnation, weight) = (NodeId(from.u64("node")?), from.u128("incarnation")?, from.u32("weight")?);
-        Ok(LayoutNode { id: node, data_dir_id: incarnation, weight, zone: from.text("zone", MAX_ZONE_BYTES)?.into() })
-    })?;
-    Ok(Layout::from_parts(stamp, wanted, rows, get_replicas(from)?)?)
+    let id = get_layout_id(from)?;
+    let replication = ReplicationConfig {
+        n: from.u8("replication factor")?,
+        r: from.u8("read quorum")?,
+        w: from.u8("write quorum")?,
+    };
+    let nodes = from.list("nodes", MAX_NODES, MIN_NODE_BYTES, get_node)?;
+    Ok(Layout::from_parts(id, replication, nodes, get_replicas(from)?)?)
+}
+
+fn get_node(from: &mut Reader) -> Result<LayoutNode> {
+    Ok(LayoutNode {
+        id: NodeId(from.u64("node")?),
+        data_dir_id: from.u128("data directory id")?,
+        weight: from.u32("weight")?,
+        zone: from.text("zone", MAX_ZONE_BYTES)?.into(),
+    })
 }
 
 #[cfg(test)]
@@ -57,15 +67,15 @@ mod tests {
 
     use super::*;
 
-    const WANTED: ReplicationConfig = ReplicationConfig { n: 3, r: 2, w: 2 };
+    const REPLICATION: ReplicationConfig = ReplicationConfig { n: 3, r: 2, w: 2 };
 
-    fn row(node: u64, zone: &str, weight: u32) -> LayoutNode {
-        LayoutNode { id: NodeId(node), data_dir_id: u128::from(node) << 64 | 5, zone: zone.into(), weight }
+    fn node(id: u64, zone: &str, weight: u32) -> LayoutNode {
+        LayoutNode { id: NodeId(id), data_dir_id: u128::from(id) << 64 | 5, zone: zone.into(), weight }
     }
 
     fn layout() -> Layout {
-        let rows = vec![row(0xa, "east", 1), row(0xb, "west", 1), row(0xc, "west", 1), row(0xd, "süd", 2)];
-        Layout::bootstrap(4, WANTED, row(0xa, "east", 1)).next(rows, WANTED)
+        let nodes = vec![node(0xa, "east", 1), node(0xb, "west", 1), node(0xc, "west", 1), node(0xd, "süd", 2)];
+        Layout::bootstrap(4, REPLICATION, node(0xa, "east", 1)).next(nodes, REPLICATION)
     }
 
     fn encoded(layout: &Layout) -> Vec<u8> {
@@ -74,7 +84,7 @@ mod tests {
         out
     }
 
-    fn read(bytes: &[u8]) -> Result<Layout> {
+    fn decode(bytes: &[u8]) -> Result<Layout> {
         let mut reader = Reader::new(bytes);
         let layout = get_layout(&mut reader)?;
         reader.finish()?;
@@ -82,16 +92,16 @@ mod tests {
     }
 
     fn any_layout() -> impl Strategy<Value = Layout> {
-        let rows = prop::collection::btree_map(any::<u64>(), ("[a-zü]{0,20}", 1..=9_u32), 1..12);
-        (rows, 1..=5_u8, 0..=6_u32).prop_map(|(rows, n, partitions)| {
-            let rows: Vec<_> = rows.into_iter().map(|(node, (zone, weight))| row(node, &zone, weight)).collect();
-            let wanted = ReplicationConfig { n, r: 1, w: n };
-            Layout::bootstrap(1 << partitions, wanted, rows[0].clone()).next(rows, wanted)
+        let nodes = prop::collection::btree_map(any::<u64>(), ("[a-zü]{0,20}", 1..=9_u32), 1..12);
+        (nodes, 1..=5_u8, 0..=6_u32).prop_map(|(nodes, n, partitions)| {
+            let nodes: Vec<_> = nodes.into_iter().map(|(id, (zone, weight))| node(id, &zone, weight)).collect();
+            let replication = ReplicationConfig { n, r: 1, w: n };
+            Layout::bootstrap(1 << partitions, replication, nodes[0].clone()).next(nodes, replication)
         })
     }
 
     #[test]
-    fn a_layout_keeps_its_bytes() {
+    fn encoding_matches_golden_bytes() {
         let golden = concat!(
             "0200000000000000789a4259eb395abf030202040000000a0000000000000005000000000000000a00000000000000010000",
             "000400656173740b0000000000000005000000000000000b00000000000000010000000400776573740c0000000000000005",
@@ -99,54 +109,57 @@ mod tests {
             "000000040073c3bc640c000000030000000200010000000300000003000100000002000300",
         );
         assert_eq!(hex::encode(encoded(&layout())), golden);
-        assert_eq!(read(&hex::decode(golden).unwrap()), Ok(layout()));
+        assert_eq!(decode(&hex::decode(golden).unwrap()), Ok(layout()));
     }
 
     #[test]
-    fn a_layout_that_is_cut_or_changed_anywhere_is_refused() {
+    fn truncated_or_corrupt_layout_is_rejected() {
         let bytes = encoded(&layout());
-        for at in 0..bytes.len() {
-            assert!(read(&bytes[..at]).is_err(), "cut at {at}");
+        for index in 0..bytes.len() {
+            assert!(decode(&bytes[..index]).is_err(), "truncated at {index}");
             let mut changed = bytes.clone();
-            changed[at] ^= 1;
-            assert!(read(&changed).is_err(), "changed at {at}");
+            changed[index] ^= 1;
+            assert!(decode(&changed).is_err(), "changed at {index}");
         }
     }
 
     #[test]
-    fn the_largest_layout_is_within_its_bound() {
-        let rows: Vec<_> =
-            (0..MAX_NODES as u64).map(|node| row(node, &"z".repeat(MAX_ZONE_BYTES), MAX_WEIGHT)).collect();
-        let owners =
-            (0..MAX_TOTAL_REPLICAS).map(|at| (at % usize::from(MAX_REPLICATION_FACTOR)) as u16).collect::<Vec<_>>();
-        let wanted = ReplicationConfig { n: MAX_REPLICATION_FACTOR, r: 1, w: 1 };
+    fn largest_layout_has_the_maximum_size() {
+        let nodes: Vec<_> = (0..MAX_NODES as u64).map(|id| node(id, &"z".repeat(MAX_ZONE_BYTES), MAX_WEIGHT)).collect();
+        let replicas = (0..MAX_TOTAL_REPLICAS)
+            .map(|index| (index % usize::from(MAX_REPLICATION_FACTOR)) as u16)
+            .collect::<Vec<_>>();
+        let replication = ReplicationConfig { n: MAX_REPLICATION_FACTOR, r: 1, w: 1 };
         let claimed = LayoutId { number: 1, hash: 0 };
-        let Err(InvalidLayout::Hash { found, .. }) = Layout::from_parts(claimed, wanted, rows.clone(), owners.clone())
+        let Err(InvalidLayout::Hash { found, .. }) =
+            Layout::from_parts(claimed, replication, nodes.clone(), replicas.clone())
         else {
-            panic!("a hash of zero would be a great chance");
+            panic!("the hash is unlikely to be zero");
         };
-        let layout = Layout::from_parts(LayoutId { hash: found, ..claimed }, wanted, rows, owners).unwrap();
+        let layout = Layout::from_parts(LayoutId { hash: found, ..claimed }, replication, nodes, replicas).unwrap();
         let bytes = encoded(&layout);
         assert_eq!(bytes.len(), MAX_LAYOUT_BYTES);
-        assert_eq!(read(&bytes), Ok(layout));
+        assert_eq!(decode(&bytes), Ok(layout));
     }
 
     proptest! {
         #[test]
-        fn a_layout_is_read_back(layout in any_layout()) {
-            prop_assert_eq!(read(&encoded(&layout)), Ok(layout));
+        fn layout_round_trips(layout in any_layout()) {
+            prop_assert_eq!(decode(&encoded(&layout)), Ok(layout));
         }
 
         #[test]
-        fn any_bytes_are_read_or_refused(
+        fn corrupt_input_does_not_panic(
             layout in any_layout(), noise in prop::collection::vec((any::<usize>(), any::<u8>()), 0..4),
             start in any::<usize>(),
         ) {
             let mut bytes = encoded(&layout);
             let length = bytes.len();
-            noise.into_iter().for_each(|(at, byte)| bytes[at % length] = byte);
-            let _ = read(&bytes);
-            let _ = read(&bytes[start % length..]);
+            for (index, byte) in noise {
+                bytes[index % length] = byte;
+            }
+            let _ = decode(&bytes);
+            let _ = decode(&bytes[start % length..]);
         }
     }
 }

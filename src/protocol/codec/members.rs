@@ -21,15 +21,15 @@ use std::sync::Arc;
 use bytes::{BufMut, BytesMut};
 use sloop_wire::codec::{Reader, Result, put_list, put_option, put_text, put_u64s, put_variant, unknown_tag};
 use sloop_wire::limits::{MAX_NODE_NAME_BYTES, MAX_NODES, MAX_WEIGHT, MAX_ZONE_BYTES};
-use sloop_wire::ring::{LayoutId, ShardMap};
-use sloop_wire::ring_map::{get_address, put_address, put_layout_id};
+use sloop_wire::ring::ShardMap;
+use sloop_wire::ring_map::{get_address, get_layout_id, put_address, put_layout_id};
 use sloop_wire::types::{ClusterId, NodeId};
 
 use super::layout::{MAX_LAYOUT_BYTES, get_layout, put_layout};
 use crate::causality::ContextKey;
 use crate::membership::{
-    BootInfo, ClusterState, CompletedStep, Intent, LwwRegister, MemberRecord, MemberRequest, MemberResponse,
-    MemberState, MemberTable, PersistedState, Progress, Watermark,
+    BootInfo, ClusterState, CompletedStep, Intent, LwwRegister, MemberRecord, MemberState, MemberTable, PersistedState,
+    Progress, Watermark,
 };
 use crate::ring::Layout;
 
@@ -37,48 +37,28 @@ use crate::ring::Layout;
 pub const MAX_MESSAGE_BYTES: usize = 6 * 1024 * 1024;
 
 /// The kind of a message. There is no other.
-const KNOWLEDGE: u8 = 0;
+const PUSH_PULL: u8 = 0;
 
-const ROW_BYTES_MIN: usize = 2 + 4 + 16 + 1 + 17 + 17 + 1 + 18 + 20 + 20 + 14 + 10 + 16 + 1;
-const ROW_BYTES_MAX: usize = ROW_BYTES_MIN + MAX_NODE_NAME_BYTES + MAX_ZONE_BYTES + 2 * 12;
+const MIN_RECORD_BYTES: usize = 2 + 4 + 16 + 1 + 17 + 17 + 1 + 18 + 20 + 20 + 14 + 10 + 16 + 1;
+const MAX_RECORD_BYTES: usize = MIN_RECORD_BYTES + MAX_NODE_NAME_BYTES + MAX_ZONE_BYTES + 2 * 12;
 
-const _: () = assert!(MAX_NODES * (ROW_BYTES_MAX + 8) + 2 * MAX_LAYOUT_BYTES + 64 <= MAX_MESSAGE_BYTES);
+const _: () = assert!(MAX_NODES * (MAX_RECORD_BYTES + 8) + 2 * MAX_LAYOUT_BYTES + 64 <= MAX_MESSAGE_BYTES);
 
 // Enum variants are encoded as their index in these lists.
 const STATES: [MemberState; 4] = [MemberState::Staged, MemberState::Member, MemberState::Leaving, MemberState::Removed];
 const INTENTS: [Intent; 4] = [Intent::Stay, Intent::Leave, Intent::Remove, Intent::Replace];
-const MARKS: [CompletedStep; 5] =
+const STEPS: [CompletedStep; 5] =
     [CompletedStep::None, CompletedStep::Write, CompletedStep::Transfer, CompletedStep::Read, CompletedStep::All];
 
-/// Encodes a request, with its length before it.
-pub fn encode_member_request(out: &mut BytesMut, MemberRequest::PushPull(knowledge): &MemberRequest) {
-    put_message(out, knowledge);
-}
-
-/// Decodes a request, without its length.
-pub fn decode_member_request(bytes: &[u8]) -> Result<MemberRequest> {
-    Ok(MemberRequest::PushPull(get_message(bytes, "request")?))
-}
-
-/// Encodes an answer, with its length before it.
-pub fn encode_member_response(out: &mut BytesMut, MemberResponse::State(knowledge): &MemberResponse) {
-    put_message(out, knowledge);
-}
-
-/// Decodes an answer, without its length.
-pub fn decode_member_response(bytes: &[u8]) -> Result<MemberResponse> {
-    Ok(MemberResponse::State(get_message(bytes, "answer")?))
-}
-
 /// Encodes the membership state that a node stores on disk.
-pub fn put_persisted_state(out: &mut BytesMut, durable: &PersistedState) {
-    out.put_u128_le(durable.cluster.0);
-    out.put_u128_le(durable.context_key.secret());
-    out.put_u16_le(durable.partitions);
-    out.put_u64_le(durable.me.0);
-    put_list(out, durable.members.iter(), put_row);
-    put_option(out, durable.layout.as_deref(), put_layout);
-    put_option(out, durable.pending.as_deref(), put_layout);
+pub fn put_persisted_state(out: &mut BytesMut, persisted: &PersistedState) {
+    out.put_u128_le(persisted.cluster.0);
+    out.put_u128_le(persisted.context_key.secret());
+    out.put_u16_le(persisted.partitions);
+    out.put_u64_le(persisted.me.0);
+    put_list(out, persisted.members.iter(), put_record);
+    put_option(out, persisted.layout.as_deref(), put_layout);
+    put_option(out, persisted.pending.as_deref(), put_layout);
 }
 
 /// Decodes the membership state that a node has stored on disk.
@@ -89,100 +69,103 @@ pub fn get_persisted_state(from: &mut Reader) -> Result<PersistedState> {
     let cluster = ClusterId(from.u128("cluster")?);
     let context_key = ContextKey::new(from.u128("context key")?);
     let partitions = get_partitions(from)?;
-    let (me, rows) = (NodeId(from.u64("node")?), get_rows(from)?);
-    if rows.get(me).is_none() {
+    let me = NodeId(from.u64("node")?);
+    let members = get_members(from)?;
+    if members.get(me).is_none() {
         return Err(unknown_tag("node", 0_u8));
     }
-    let layout = get_known_layout(from)?;
-    Ok(PersistedState { cluster, context_key, partitions, me, members: rows, layout, pending: get_known_layout(from)? })
+    let layout = get_optional_layout(from)?;
+    Ok(PersistedState { cluster, context_key, partitions, me, members, layout, pending: get_optional_layout(from)? })
 }
 
-fn put_message(out: &mut BytesMut, knowledge: &ClusterState) {
+/// Encodes the request or the response of a push-pull exchange, with a u32 length prefix.
+pub fn encode_cluster_state(out: &mut BytesMut, state: &ClusterState) {
     let start = out.len();
     out.put_u32_le(0);
-    out.put_u8(KNOWLEDGE);
-    out.put_u128_le(knowledge.cluster.map_or(0, |cluster| cluster.0));
-    if let Some(context_key) = knowledge.context_key {
+    out.put_u8(PUSH_PULL);
+    out.put_u128_le(state.cluster.map_or(0, |cluster| cluster.0));
+    if let Some(context_key) = state.context_key {
         out.put_u128_le(context_key.secret());
     }
-    out.put_u16_le(knowledge.partitions);
-    put_list(out, knowledge.members.iter(), put_row);
-    put_list(out, knowledge.up.iter(), |out, node| out.put_u64_le(node.0));
-    put_option(out, knowledge.layout.as_deref(), put_layout);
-    put_option(out, knowledge.pending.as_deref(), put_layout);
+    out.put_u16_le(state.partitions);
+    put_list(out, state.members.iter(), put_record);
+    put_list(out, state.up.iter(), |out, node| out.put_u64_le(node.0));
+    put_option(out, state.layout.as_deref(), put_layout);
+    put_option(out, state.pending.as_deref(), put_layout);
     let length = out.len() - start - 4;
     assert!(length <= MAX_MESSAGE_BYTES, "a message between members has {length} bytes");
     let length = u32::try_from(length).expect("the length was just checked");
     out[start..start + 4].copy_from_slice(&length.to_le_bytes());
 }
 
-fn get_message(bytes: &[u8], what: &'static str) -> Result<Box<ClusterState>> {
+/// Decodes the request or the response of a push-pull exchange, without its length prefix.
+///
+/// # Errors
+/// A [`DecodeError`](sloop_wire::codec::DecodeError) if the message is malformed or exceeds a limit.
+pub fn decode_cluster_state(bytes: &[u8]) -> Result<Box<ClusterState>> {
     let mut from = Reader::new(bytes);
-    match from.u8(what)? {
-        KNOWLEDGE => {}
-        tag => return Err(unknown_tag(what, tag)),
+    match from.u8("message kind")? {
+        PUSH_PULL => {}
+        tag => return Err(unknown_tag("message kind", tag)),
     }
     let cluster = Some(from.u128("cluster")?).filter(|&cluster| cluster != 0).map(ClusterId);
-    let knowledge = ClusterState {
+    let state = ClusterState {
         cluster,
         context_key: if cluster.is_some() { Some(ContextKey::new(from.u128("context key")?)) } else { None },
         partitions: if cluster.is_some() { get_partitions(&mut from)? } else { from.u16("partitions")? },
-        members: get_rows(&mut from)?,
+        members: get_members(&mut from)?,
         up: from.list("nodes that are up", MAX_NODES, 8, |from| Ok(NodeId(from.u64("node")?)))?,
-        layout: get_known_layout(&mut from)?,
-        pending: get_known_layout(&mut from)?,
+        layout: get_optional_layout(&mut from)?,
+        pending: get_optional_layout(&mut from)?,
     };
     from.finish()?;
-    Ok(Box::new(knowledge))
+    Ok(Box::new(state))
 }
 
-fn get_rows(from: &mut Reader) -> Result<MemberTable> {
-    from.list("rows", MAX_NODES, ROW_BYTES_MIN, get_row)
+fn get_members(from: &mut Reader) -> Result<MemberTable> {
+    from.list("members", MAX_NODES, MIN_RECORD_BYTES, get_record)
 }
 
-fn put_row(out: &mut BytesMut, row: &MemberRecord) {
-    put_text(out, &row.name, MAX_NODE_NAME_BYTES);
-    out.put_u32_le(row.generation);
-    out.put_u128_le(row.data_dir_id);
-    put_variant(out, &STATES, row.state);
-    put_register(out, &row.intent, |out, intent| put_variant(out, &INTENTS, *intent));
-    put_layout_id(out, row.progress.layout_id);
-    put_variant(out, &MARKS, row.progress.completed);
-    out.put_u8(u8::from(row.has_data));
-    put_register(out, &row.zone, |out, zone| put_text(out, zone, MAX_ZONE_BYTES));
-    put_register(out, &row.weight, |out, weight| out.put_u32_le(*weight));
-    put_u64s(out, &[row.boot.count, row.boot.id]);
-    out.put_u32_le(row.boot.address_version);
-    put_address(out, row.boot.address);
-    put_address(out, row.boot.http);
-    out.put_u16_le(row.boot.shard_map.count);
-    out.put_u64_le(row.boot.shard_map.salt);
-    out.put_u32_le(row.watermark.current);
-    out.put_u32_le(row.watermark.recovered);
-    out.put_u64_le(row.watermark.recovered_from);
-    out.put_u8(u8::from(row.is_rolled_back));
+fn put_record(out: &mut BytesMut, record: &MemberRecord) {
+    put_text(out, &record.name, MAX_NODE_NAME_BYTES);
+    out.put_u32_le(record.generation);
+    out.put_u128_le(record.data_dir_id);
+    put_variant(out, &STATES, record.state);
+    put_register(out, &record.intent, |out, intent| put_variant(out, &INTENTS, *intent));
+    put_layout_id(out, record.progress.layout_id);
+    put_variant(out, &STEPS, record.progress.completed);
+    out.put_u8(u8::from(record.has_data));
+    put_register(out, &record.zone, |out, zone| put_text(out, zone, MAX_ZONE_BYTES));
+    put_register(out, &record.weight, |out, weight| out.put_u32_le(*weight));
+    put_u64s(out, &[record.boot.count, record.boot.id]);
+    out.put_u32_le(record.boot.address_version);
+    put_address(out, record.boot.address);
+    put_address(out, record.boot.http);
+    out.put_u16_le(record.boot.shard_map.count);
+    out.put_u64_le(record.boot.shard_map.salt);
+    out.put_u32_le(record.watermark.current);
+    out.put_u32_le(record.watermark.recovered);
+    out.put_u64_le(record.watermark.recovered_from);
+    out.put_u8(u8::from(record.is_rolled_back));
 }
 
-fn get_row(from: &mut Reader) -> Result<MemberRecord> {
+fn get_record(from: &mut Reader) -> Result<MemberRecord> {
     let name: Arc<str> = from.text("name", MAX_NODE_NAME_BYTES)?.into();
-    let row = MemberRecord {
+    let record = MemberRecord {
         node: NodeId::from_name(&name),
         name,
         generation: from.u32("generation")?,
-        data_dir_id: from.u128("incarnation")?,
+        data_dir_id: from.u128("data directory id")?,
         state: from.variant("state", &STATES)?,
         intent: get_register(from, "intent", |from| from.variant("intent", &INTENTS))?,
-        progress: Progress {
-            layout_id: LayoutId { number: from.u64("progress")?, hash: from.u64("progress")? },
-            completed: from.variant("mark", &MARKS)?,
-        },
-        has_data: from.flag("holds data")?,
+        progress: Progress { layout_id: get_layout_id(from)?, completed: from.variant("step", &STEPS)? },
+        has_data: from.flag("has data")?,
         zone: get_register(from, "zone", |from| Ok(from.text("zone", MAX_ZONE_BYTES)?.into()))?,
         weight: get_register(from, "weight", get_weight)?,
         boot: BootInfo {
-            count: from.u64("starts")?,
-            id: from.u64("stamp")?,
-            address_version: from.u32("moves")?,
+            count: from.u64("boot count")?,
+            id: from.u64("boot id")?,
+            address_version: from.u32("address version")?,
             address: get_address(from)?,
             http: get_address(from)?,
             shard_map: ShardMap { count: from.u16("cores")?, salt: from.u64("salt")? },
@@ -194,7 +177,7 @@ fn get_row(from: &mut Reader) -> Result<MemberRecord> {
         },
         is_rolled_back: from.flag("rolled back")?,
     };
-    if row.boot.shard_map.count == 0 { Err(unknown_tag("cores", 0_u8)) } else { Ok(row) }
+    if record.boot.shard_map.count == 0 { Err(unknown_tag("cores", 0_u8)) } else { Ok(record) }
 }
 
 fn get_weight(from: &mut Reader) -> Result<u32> {
@@ -215,7 +198,7 @@ fn get_register<T>(
     Ok(LwwRegister { counter: from.u64(what)?, writer: NodeId(from.u64(what)?), value: get(from)? })
 }
 
-fn get_known_layout(from: &mut Reader) -> Result<Option<Arc<Layout>>> {
+fn get_optional_layout(from: &mut Reader) -> Result<Option<Arc<Layout>>> {
     from.option("layout", |from| get_layout(from).map(Arc::new))
 }
 
@@ -227,23 +210,24 @@ fn get_partitions(from: &mut Reader) -> Result<u16> {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
+    use sloop_wire::ring::LayoutId;
 
     use super::*;
     use crate::ring::{LayoutNode, ReplicationConfig};
 
-    fn row(name: &str, address: &str) -> MemberRecord {
-        let setter = NodeId(9);
+    fn record(name: &str, address: &str) -> MemberRecord {
+        let writer = NodeId(9);
         MemberRecord {
             node: NodeId::from_name(name),
             name: name.into(),
             generation: 1,
             data_dir_id: 2,
             state: MemberState::Leaving,
-            intent: LwwRegister { counter: 2, writer: setter, value: Intent::Replace },
+            intent: LwwRegister { counter: 2, writer, value: Intent::Replace },
             progress: Progress { layout_id: LayoutId { number: 3, hash: 4 }, completed: CompletedStep::Transfer },
             has_data: true,
-            zone: LwwRegister { counter: 3, writer: setter, value: "a".into() },
-            weight: LwwRegister { counter: 4, writer: setter, value: 5 },
+            zone: LwwRegister { counter: 3, writer, value: "a".into() },
+            weight: LwwRegister { counter: 4, writer, value: 5 },
             boot: BootInfo {
                 count: 6,
                 id: 7,
@@ -257,83 +241,56 @@ mod tests {
         }
     }
 
-    fn layout_row(node: u64) -> LayoutNode {
-        LayoutNode { id: NodeId(node), data_dir_id: 2, zone: "z".into(), weight: 1 }
+    fn layout_node(id: u64) -> LayoutNode {
+        LayoutNode { id: NodeId(id), data_dir_id: 2, zone: "z".into(), weight: 1 }
     }
 
-    fn layout() -> Arc<Layout> {
-        Arc::new(Layout::bootstrap(2, ReplicationConfig { n: 3, r: 2, w: 2 }, layout_row(1)))
-    }
-
-    fn next() -> Arc<Layout> {
-        let layout = layout();
-        Arc::new(layout.next(vec![layout_row(1), layout_row(2)], layout.replication()))
-    }
-
-    fn knowledge() -> ClusterState {
+    fn cluster_state() -> ClusterState {
+        let layout = Layout::bootstrap(2, ReplicationConfig { n: 3, r: 2, w: 2 }, layout_node(1));
+        let pending = layout.next(vec![layout_node(1), layout_node(2)], layout.replication());
         ClusterState {
             cluster: Some(ClusterId(7)),
             context_key: Some(ContextKey::new(0x0b)),
             partitions: 2,
-            members: [row("node-a", "127.0.0.1:7600"), row("node-b", "[::1]:7600")].into_iter().collect(),
+            members: [record("node-a", "127.0.0.1:7600"), record("node-b", "[::1]:7600")].into_iter().collect(),
             up: vec![NodeId(1)],
-            layout: Some(layout()),
-            pending: Some(next()),
+            layout: Some(Arc::new(layout)),
+            pending: Some(Arc::new(pending)),
         }
     }
 
-    fn requests() -> [MemberRequest; 2] {
-        [MemberRequest::PushPull(Box::new(knowledge())), MemberRequest::PushPull(Box::default())]
-    }
-
-    fn encoded(request: &MemberRequest) -> BytesMut {
+    fn encoded(state: &ClusterState) -> BytesMut {
         let mut out = BytesMut::new();
-        encode_member_request(&mut out, request);
+        encode_cluster_state(&mut out, state);
         out
     }
 
-    fn durable() -> PersistedState {
-        let ClusterState { members: rows, layout, pending, .. } = knowledge();
-        let context_key = ContextKey::new(0x0b);
-        PersistedState {
-            cluster: ClusterId(7),
-            context_key,
-            partitions: 2,
-            me: NodeId::from_name("node-b"),
-            members: rows,
-            layout,
-            pending,
-        }
-    }
-
     #[test]
-    fn messages_are_decoded_again_and_cut_ones_are_refused() {
-        for request in requests() {
-            let bytes = encoded(&request);
+    fn message_round_trips_and_truncation_is_rejected() {
+        for (state, golden) in [cluster_state(), ClusterState::default()].into_iter().zip(GOLDEN_MESSAGES) {
+            let bytes = encoded(&state);
+            assert_eq!(hex::encode(&bytes), golden);
             assert_eq!(bytes.len(), 4 + u32::from_le_bytes(*bytes.first_chunk().unwrap()) as usize);
-            assert_eq!(decode_member_request(&bytes[4..]), Ok(request));
-            for cut in 4..bytes.len() {
-                assert!(decode_member_request(&bytes[4..cut]).is_err());
+            assert_eq!(decode_cluster_state(&bytes[4..]), Ok(Box::new(state)));
+            for end in 4..bytes.len() {
+                assert!(decode_cluster_state(&bytes[4..end]).is_err());
             }
         }
-        let answer = MemberResponse::State(Box::new(knowledge()));
-        let mut out = BytesMut::new();
-        encode_member_response(&mut out, &answer);
-        assert_eq!(decode_member_response(&out[4..]), Ok(answer));
-        let mut out = BytesMut::new();
-        put_persisted_state(&mut out, &durable());
-        assert_eq!(get_persisted_state(&mut Reader::new(&out)), Ok(durable()));
     }
 
     #[test]
-    fn the_bytes_never_change() {
-        let mut durable_bytes = BytesMut::new();
-        put_persisted_state(&mut durable_bytes, &durable());
-        let [one, two] = requests().map(|request| encoded(&request));
-        assert_eq!([one, two, durable_bytes].map(hex::encode), GOLDEN);
+    fn persisted_state_round_trips() {
+        let ClusterState { members, layout, pending, .. } = cluster_state();
+        let context_key = ContextKey::new(0x0b);
+        let me = NodeId::from_name("node-b");
+        let state = PersistedState { cluster: ClusterId(7), context_key, partitions: 2, me, members, layout, pending };
+        let mut out = BytesMut::new();
+        put_persisted_state(&mut out, &state);
+        assert_eq!(hex::encode(&out), GOLDEN_PERSISTED_STATE);
+        assert_eq!(get_persisted_state(&mut Reader::new(&out)), Ok(state));
     }
 
-    const GOLDEN: [&str; 3] = [
+    const GOLDEN_MESSAGES: [&str; 2] = [
         concat!(
             "3402000000070000000000000000000000000000000b00000000000000000000000000000002000200000006006e6f64652d",
             "6101000000020000000000000000000000000000000202000000000000000900000000000000030300000000000000040000",
@@ -349,31 +306,31 @@ mod tests {
             "00000001007a040000000100000000000100",
         ),
         "1d0000000000000000000000000000000000000000000000000000000000000000",
-        concat!(
-            "070000000000000000000000000000000b00000000000000000000000000000002006fdfab42b6c7a9e60200000006006e6f",
-            "64652d6101000000020000000000000000000000000000000202000000000000000900000000000000030300000000000000",
-            "0400000000000000020103000000000000000900000000000000010061040000000000000009000000000000000500000006",
-            "00000000000000070000000000000008000000047f000001b01d047f000001b01d080009000000000000000b0000000a0000",
-            "000c000000000000000106006e6f64652d620100000002000000000000000000000000000000020200000000000000090000",
-            "0000000000030300000000000000040000000000000002010300000000000000090000000000000001006104000000000000",
-            "0009000000000000000500000006000000000000000700000000000000080000000600000000000000000000000000000001",
-            "b01d0600000000000000000000000000000001b01d080009000000000000000b0000000a0000000c00000000000000010101",
-            "000000000000000e848e2ccce533660302020100000001000000000000000200000000000000000000000000000001000000",
-            "01007a020000000000000001020000000000000071e98134461b0bec03020202000000010000000000000002000000000000",
-            "0000000000000000000100000001007a0200000000000000020000000000000000000000000000000100000001007a040000",
-            "000100000000000100",
-        ),
     ];
+
+    const GOLDEN_PERSISTED_STATE: &str = concat!(
+        "070000000000000000000000000000000b00000000000000000000000000000002006fdfab42b6c7a9e60200000006006e6f",
+        "64652d6101000000020000000000000000000000000000000202000000000000000900000000000000030300000000000000",
+        "0400000000000000020103000000000000000900000000000000010061040000000000000009000000000000000500000006",
+        "00000000000000070000000000000008000000047f000001b01d047f000001b01d080009000000000000000b0000000a0000",
+        "000c000000000000000106006e6f64652d620100000002000000000000000000000000000000020200000000000000090000",
+        "0000000000030300000000000000040000000000000002010300000000000000090000000000000001006104000000000000",
+        "0009000000000000000500000006000000000000000700000000000000080000000600000000000000000000000000000001",
+        "b01d0600000000000000000000000000000001b01d080009000000000000000b0000000a0000000c00000000000000010101",
+        "000000000000000e848e2ccce533660302020100000001000000000000000200000000000000000000000000000001000000",
+        "01007a020000000000000001020000000000000071e98134461b0bec03020202000000010000000000000002000000000000",
+        "0000000000000000000100000001007a0200000000000000020000000000000000000000000000000100000001007a040000",
+        "000100000000000100",
+    );
 
     proptest! {
         #[test]
-        fn any_bytes_are_read_without_harm(noise in prop::collection::vec(any::<u8>(), 0..600), at in 4..300_usize) {
-            let mut bent = encoded(&requests()[0]);
-            let end = (at + noise.len()).min(bent.len());
-            bent[at..end].copy_from_slice(&noise[..end - at]);
-            for bytes in [&noise[..], &bent[4..]] {
-                let _ = decode_member_request(bytes);
-                let _ = decode_member_response(bytes);
+        fn corrupt_input_does_not_panic(noise in prop::collection::vec(any::<u8>(), 0..600), start in 4..300_usize) {
+            let mut corrupt = encoded(&cluster_state());
+            let end = (start + noise.len()).min(corrupt.len());
+            corrupt[start..end].copy_from_slice(&noise[..end - start]);
+            for bytes in [&noise[..], &corrupt[4..]] {
+                let _ = decode_cluster_state(bytes);
                 let _ = get_persisted_state(&mut Reader::new(bytes));
             }
         }

@@ -64,27 +64,27 @@ use crate::peer::{
 
 const MERGE: u8 = 0x21;
 const FETCH: u8 = 0x22;
-const RECALL: u8 = 0x23;
+const FIND_OPERATION: u8 = 0x23;
 const FORWARD: u8 = 0x24;
 const COMPARE: u8 = 0x25;
 const LEAVES: u8 = 0x26;
 const PULL: u8 = 0x27;
-const COLLECT: u8 = 0x28;
+const GC_REQUEST: u8 = 0x28;
 const LIST: u8 = 0x29;
 const PROBE: u8 = 0x2a;
 
 const STORED: u8 = 0xa0;
-const SAME: u8 = 0xa1;
-const SET: u8 = 0xa2;
+const DIGEST_MATCH: u8 = 0xa1;
+const VERSIONS: u8 = 0xa2;
 const OUTCOME: u8 = 0xa3;
-const REFUSED: u8 = 0xa4;
+const REJECTED: u8 = 0xa4;
 const DIGESTS: u8 = 0xa5;
 const PAGE: u8 = 0xa6;
-const COLLECTED: u8 = 0xa7;
+const GC_RESPONSE: u8 = 0xa7;
 const REPORT: u8 = 0xa8;
 const REPLACED: u8 = 0xa9;
 
-const STANDS_FOR: u8 = 1;
+const IS_HINT: u8 = 1;
 const HAS_REPLACED: u8 = 2;
 const WANTS_REPORT: u8 = 4;
 
@@ -92,14 +92,14 @@ const AFTER: u8 = 1;
 const THROUGH: u8 = 2;
 
 /// The kinds of background work that pull versions, indexed by their tag.
-const PULLED_FOR: [BackgroundWork; 4] =
+const PULL_PURPOSES: [BackgroundWork; 4] =
     [BackgroundWork::Repair, BackgroundWork::Transfer, BackgroundWork::Restore, BackgroundWork::Cleanup];
 
 /// Added to the kind of a response if the responding worker is saturated.
 const SATURATED: u8 = 0x10;
 
 /// An upper estimate of a request's size without its payload.
-const SMALL_PARTS_BYTES: usize = 256;
+const OVERHEAD_BYTES: usize = 256;
 
 /// Padding of a probe in bytes. It exceeds a jumbo frame, so TCP has to send at least one full-sized packet.
 const PROBE_BYTES: usize = 9 * 1024;
@@ -121,7 +121,7 @@ pub struct PeerEnvelope {
 
 /// The request does not fit into a frame. Nothing was encoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the request has {bytes} bytes, but a frame between nodes holds only {MAX_PEER_FRAME_BYTES}")]
+#[error("the request has {bytes} bytes, but the maximum frame size between nodes is {MAX_PEER_FRAME_BYTES}")]
 pub struct PeerRequestTooLarge {
     /// Size of the encoded request in bytes.
     pub bytes: usize,
@@ -129,18 +129,18 @@ pub struct PeerRequestTooLarge {
 
 /// Estimates the size of a request in bytes, without encoding it.
 pub fn peer_request_bytes(request: &PeerRequest) -> usize {
-    let large_parts = match request {
+    let payload_bytes = match request {
         PeerRequest::Merge(merge) => merge.versions.bytes() + size_of_val(&*merge.replaced),
         PeerRequest::Forward(request) => request_bytes(request),
         PeerRequest::Pull(pull) => 8 * pull.known.len(),
         PeerRequest::List(list) => list.prefix.len(),
-        PeerRequest::Gc(collect) => match &collect.step {
+        PeerRequest::Gc(gc) => match &gc.step {
             GcStep::Agree(keys) => keys.iter().map(|(key, _)| key.as_bytes().len() + 10).sum(),
             GcStep::Drain | GcStep::Fence | GcStep::Hide(_) | GcStep::Purge(_) => 0,
         },
         PeerRequest::Fetch { .. } | PeerRequest::FindOperation { .. } | PeerRequest::Compare(_) => 0,
     };
-    SMALL_PARTS_BYTES + large_parts
+    OVERHEAD_BYTES + payload_bytes
 }
 
 /// Appends a request to `out` as one frame.
@@ -151,7 +151,7 @@ pub fn encode_peer_request(
     out: &mut BytesMut,
     id: CorrelationId,
     sender: SenderState,
-    deadline_ms: u32,
+    timeout_ms: u32,
     request: &PeerRequest,
 ) -> std::result::Result<(), PeerRequestTooLarge> {
     let start = out.len();
@@ -160,7 +160,7 @@ pub fn encode_peer_request(
         put_layout_id(out, sender.layout);
         out.put_u8(sender.reads_use_layout.into());
         out.put_u32_le(sender.gc_round);
-        out.put_u32_le(deadline_ms);
+        out.put_u32_le(timeout_ms);
         put_request_body(out, request);
     });
     let bytes = out.len() - start;
@@ -175,7 +175,7 @@ fn request_kind(request: &PeerRequest) -> u8 {
     match request {
         PeerRequest::Merge(_) => MERGE,
         PeerRequest::Fetch { .. } => FETCH,
-        PeerRequest::FindOperation { .. } => RECALL,
+        PeerRequest::FindOperation { .. } => FIND_OPERATION,
         PeerRequest::Forward(_) => FORWARD,
         PeerRequest::Compare(compare) => match compare.level {
             TreeLevel::Root => COMPARE,
@@ -183,7 +183,7 @@ fn request_kind(request: &PeerRequest) -> u8 {
         },
         PeerRequest::Pull(_) => PULL,
         PeerRequest::List(_) => LIST,
-        PeerRequest::Gc(_) => COLLECT,
+        PeerRequest::Gc(_) => GC_REQUEST,
     }
 }
 
@@ -205,7 +205,7 @@ fn put_request_body(out: &mut BytesMut, request: &PeerRequest) {
         }
         PeerRequest::Pull(pull) => put_pull(out, pull),
         PeerRequest::List(list) => put_range(out, list.partition, &list.prefix, list.after.as_ref(), list.limit),
-        PeerRequest::Gc(collect) => put_collect(out, collect),
+        PeerRequest::Gc(gc) => put_gc_request(out, gc),
     }
 }
 
@@ -216,63 +216,60 @@ fn put_request_body(out: &mut BytesMut, request: &PeerRequest) {
 pub fn decode_peer_request(mut frame: Frame<'_>) -> Result<PeerEnvelope> {
     let body = &mut frame.body;
     if !(MERGE..=LIST).contains(&frame.kind) {
-        return Err(unknown_tag("kind of request", frame.kind));
+        return Err(unknown_tag("request kind", frame.kind));
     }
-    let (layout, reads) = (get_layout_id(body)?, body.flag("flags between nodes")?);
-    let sender = SenderState { layout, reads_use_layout: reads, gc_round: body.u32("round")? };
-    let deadline_ms = body.u32("deadline")?;
+    let sender = SenderState {
+        layout: get_layout_id(body)?,
+        reads_use_layout: body.flag("flags")?,
+        gc_round: body.u32("round")?,
+    };
+    let timeout_ms = body.u32("timeout")?;
     let request = match frame.kind {
         MERGE => PeerRequest::Merge(get_merge(body)?),
-        FETCH => PeerRequest::Fetch {
-            key: body.key()?,
-            known: body.option("flags between nodes", |body| body.u64("digest"))?,
-        },
-        RECALL => PeerRequest::FindOperation { key: body.key()?, operation: OperationHash(body.u64("operation")?) },
+        FETCH => PeerRequest::Fetch { key: body.key()?, known: body.option("flags", |body| body.u64("digest"))? },
+        FIND_OPERATION => {
+            PeerRequest::FindOperation { key: body.key()?, operation: OperationHash(body.u64("operation")?) }
+        }
         FORWARD => {
-            let kind = body.u8("kind in a forward")?;
+            let kind = body.u8("forwarded request kind")?;
             PeerRequest::Forward(Box::new(get_request(body, kind)?))
         }
         COMPARE => PeerRequest::Compare(get_compare(body, TreeLevel::Root)?),
         LEAVES => PeerRequest::Compare(get_compare(body, TreeLevel::Leaves)?),
         PULL => PeerRequest::Pull(Box::new(get_pull(body)?)),
-        COLLECT => PeerRequest::Gc(Box::new(get_collect(body)?)),
+        GC_REQUEST => PeerRequest::Gc(Box::new(get_gc_request(body)?)),
         _ => {
             let (partition, prefix, after, limit) = get_range(body)?;
             PeerRequest::List(Box::new(List { partition, prefix, after, limit }))
         }
     };
     body.finish()?;
-    Ok(PeerEnvelope { sender, timeout_ms: deadline_ms, request })
+    Ok(PeerEnvelope { sender, timeout_ms, request })
 }
 
-fn put_merge(out: &mut BytesMut, Merge { key, versions: set, hint_for: stands_for, replaced, wants_report }: &Merge) {
+fn put_merge(out: &mut BytesMut, Merge { key, versions, hint_for, replaced, wants_report }: &Merge) {
     put_key(out, key);
     out.put_u8(
-        flag(stands_for.is_some(), STANDS_FOR)
+        flag(hint_for.is_some(), IS_HINT)
             | flag(!replaced.is_empty(), HAS_REPLACED)
             | flag(*wants_report, WANTS_REPORT),
     );
-    if let Some(node) = stands_for {
+    if let Some(node) = hint_for {
         out.put_u64_le(node.0);
     }
     if !replaced.is_empty() {
         put_replacements(out, replaced);
     }
-    put_versions(out, set);
+    put_versions(out, versions);
 }
 
 fn get_merge(from: &mut Reader) -> Result<Merge> {
     let key = from.key()?;
-    let flags = from.flags("flags of a merge", STANDS_FOR | HAS_REPLACED | WANTS_REPORT)?;
-    let stands_for = if flags & STANDS_FOR == 0 { None } else { Some(NodeId(from.u64("node")?)) };
+    let flags = from.flags("merge flags", IS_HINT | HAS_REPLACED | WANTS_REPORT)?;
+    let hint_for = if flags & IS_HINT == 0 { None } else { Some(NodeId(from.u64("node")?)) };
     let replaced = if flags & HAS_REPLACED == 0 { Box::default() } else { get_replacements(from)?.into() };
-    Ok(Merge {
-        key,
-        versions: Arc::new(get_versions(from)?),
-        hint_for: stands_for,
-        replaced,
-        wants_report: flags & WANTS_REPORT != 0,
-    })
+    let versions = Arc::new(get_versions(from)?);
+    Ok(Merge { key, versions, hint_for, replaced, wants_report: flags & WANTS_REPORT != 0 })
 }
 
 /// Appends a response to `out` as one frame. A response that is too large becomes a rejection, or an error if it is the
@@ -280,7 +277,7 @@ fn get_merge(from: &mut Reader) -> Result<Merge> {
 pub fn encode_peer_response(out: &mut BytesMut, id: CorrelationId, response: &PeerResponse, is_saturated: bool) {
     let start = out.len();
     put_frame(out, id, |out| put_response(out, response));
-    if MAX_PEER_FRAME_BYTES < out.len() - start {
+    if out.len() - start > MAX_PEER_FRAME_BYTES {
         out.truncate(start);
         return encode_peer_response(out, id, &PeerResponse::Rejected(Rejection::Unreadable), is_saturated);
     }
@@ -307,37 +304,37 @@ pub fn is_saturated(frame: &Frame<'_>) -> bool {
 
 /// Appends the error for a request that was not understood. With [`CorrelationId::NONE`], it means that the framing is
 /// lost and no further frame can be read.
-pub fn encode_peer_error(out: &mut BytesMut, id: CorrelationId, failure: &ServerError) {
+pub fn encode_peer_error(out: &mut BytesMut, id: CorrelationId, error: &ServerError) {
     put_frame(out, id, |out| {
         out.put_u8(ERROR_KIND);
-        put_error(out, failure);
+        put_error(out, error);
     });
 }
 
 fn put_response(out: &mut BytesMut, response: &PeerResponse) {
     match response {
         PeerResponse::Stored => out.put_u8(STORED),
-        PeerResponse::DigestMatch => out.put_u8(SAME),
-        PeerResponse::Versions(set) => {
-            out.put_u8(SET);
-            put_option(out, set.as_deref(), put_versions);
+        PeerResponse::DigestMatch => out.put_u8(DIGEST_MATCH),
+        PeerResponse::Versions(versions) => {
+            out.put_u8(VERSIONS);
+            put_option(out, versions.as_deref(), put_versions);
         }
-        PeerResponse::Report(set) => {
+        PeerResponse::Report(versions) => {
             out.put_u8(REPORT);
-            put_option(out, set.as_deref(), put_versions);
+            put_option(out, versions.as_deref(), put_versions);
         }
-        PeerResponse::Replaced { versions: set, replaced } => {
+        PeerResponse::Replaced { versions, replaced } => {
             out.put_u8(REPLACED);
             put_replacements(out, replaced);
-            put_versions(out, set);
+            put_versions(out, versions);
         }
         PeerResponse::Outcome(outcome) => {
             out.put_u8(OUTCOME);
             put_outcome(out, &limit_size(outcome, MAX_PEER_FRAME_BYTES - FRAME_HEADER_BYTES - 1).0);
         }
-        PeerResponse::Rejected(refused) => {
-            out.put_u8(REFUSED);
-            put_refused(out, *refused);
+        PeerResponse::Rejected(rejection) => {
+            out.put_u8(REJECTED);
+            put_rejection(out, *rejection);
         }
         PeerResponse::Digests(digests) => {
             out.put_u8(DIGESTS);
@@ -348,8 +345,8 @@ fn put_response(out: &mut BytesMut, response: &PeerResponse) {
             put_page(out, page);
         }
         PeerResponse::Gc(bits) => {
-            out.put_u8(COLLECTED);
-            put_bits(out, bits);
+            out.put_u8(GC_RESPONSE);
+            put_bitmap(out, bits);
         }
     }
 }
@@ -363,34 +360,34 @@ pub fn decode_peer_response(mut frame: Frame<'_>) -> Result<std::result::Result<
     let body = &mut frame.body;
     let response = match kind {
         STORED => Ok(PeerResponse::Stored),
-        SAME => Ok(PeerResponse::DigestMatch),
-        SET => Ok(PeerResponse::Versions(get_optional_set(body)?)),
-        REPORT => Ok(PeerResponse::Report(get_optional_set(body)?)),
+        DIGEST_MATCH => Ok(PeerResponse::DigestMatch),
+        VERSIONS => Ok(PeerResponse::Versions(get_optional_versions(body)?)),
+        REPORT => Ok(PeerResponse::Report(get_optional_versions(body)?)),
         REPLACED => {
             let replaced = get_replacements(body)?.into();
             Ok(PeerResponse::Replaced { versions: Arc::new(get_versions(body)?), replaced })
         }
         OUTCOME => {
-            let kind = body.u8("kind of an outcome")?;
+            let kind = body.u8("outcome kind")?;
             Ok(PeerResponse::Outcome(Box::new(get_outcome(body, kind)?)))
         }
-        REFUSED => Ok(PeerResponse::Rejected(get_refused(body)?)),
+        REJECTED => Ok(PeerResponse::Rejected(get_rejection(body)?)),
         DIGESTS => Ok(PeerResponse::Digests(get_digests(body)?)),
         PAGE => Ok(PeerResponse::Page(Box::new(get_page(body)?))),
-        COLLECTED => Ok(PeerResponse::Gc(get_bits(body)?)),
+        GC_RESPONSE => Ok(PeerResponse::Gc(get_bitmap(body)?)),
         ERROR_KIND => Err(get_error(body)?),
-        tag => return Err(unknown_tag("kind of response", tag)),
+        tag => return Err(unknown_tag("response kind", tag)),
     };
     body.finish()?;
     Ok(response)
 }
 
-fn get_optional_set(from: &mut Reader) -> Result<Option<Arc<VersionSet>>> {
-    from.option("flags between nodes", |from| get_versions(from).map(Arc::new))
+fn get_optional_versions(from: &mut Reader) -> Result<Option<Arc<VersionSet>>> {
+    from.option("flags", |from| get_versions(from).map(Arc::new))
 }
 
 /// The reason codes of the rejections that carry no data.
-const REFUSALS: [(u8, Rejection); 9] = [
+const REJECTION_CODES: [(u8, Rejection); 9] = [
     (1, Rejection::Overloaded),
     (2, Rejection::DiskFull),
     (3, Rejection::WalFailed),
@@ -402,95 +399,105 @@ const REFUSALS: [(u8, Rejection); 9] = [
     (10, Rejection::Undecodable),
 ];
 
-fn put_refused(out: &mut BytesMut, refused: Rejection) {
-    let (reason, stamp) = match refused {
-        Rejection::LayoutMismatch(stamp) => (0, stamp),
+fn put_rejection(out: &mut BytesMut, rejection: Rejection) {
+    let (reason, layout_id) = match rejection {
+        Rejection::LayoutMismatch(layout_id) => (0, layout_id),
         Rejection::StaleRound(round) => (8, LayoutId { number: round.into(), hash: 0 }),
         other => {
-            let reason = REFUSALS.iter().find(|(_, refused)| *refused == other);
-            (reason.expect("the list has every other refusal").0, LayoutId::default())
+            let reason = REJECTION_CODES.iter().find(|(_, rejection)| *rejection == other);
+            (reason.expect("every other rejection has a code").0, LayoutId::default())
         }
     };
     out.put_u8(reason);
-    put_layout_id(out, stamp);
+    put_layout_id(out, layout_id);
 }
 
-fn get_refused(from: &mut Reader) -> Result<Rejection> {
-    let (reason, stamp) = (from.u8("reason of a refusal")?, get_layout_id(from)?);
+fn get_rejection(from: &mut Reader) -> Result<Rejection> {
+    let reason = from.u8("rejection reason")?;
+    let layout_id = get_layout_id(from)?;
     match reason {
-        0 => Ok(Rejection::LayoutMismatch(stamp)),
-        8 => u32::try_from(stamp.number).map(Rejection::StaleRound).map_err(|_| unknown_tag("round", stamp.number)),
+        0 => Ok(Rejection::LayoutMismatch(layout_id)),
+        8 => u32::try_from(layout_id.number)
+            .map(Rejection::StaleRound)
+            .map_err(|_| unknown_tag("round", layout_id.number)),
         _ => {
-            let refused = REFUSALS.iter().find(|(tag, _)| *tag == reason);
-            refused.map(|(_, refused)| *refused).ok_or(unknown_tag("reason of a refusal", reason))
+            let rejection = REJECTION_CODES.iter().find(|(tag, _)| *tag == reason);
+            rejection.map(|(_, rejection)| *rejection).ok_or(unknown_tag("rejection reason", reason))
         }
     }
 }
 
 fn get_compare(from: &mut Reader, level: TreeLevel) -> Result<Compare> {
-    let (first, bits) = (from.partition()?, get_bits(from)?);
+    let first = from.partition()?;
+    let bits = get_bitmap(from)?;
     let is_minimal = bits.first() == Some(&true) && bits.last() == Some(&true);
     if !is_minimal || usize::from(MAX_PARTITIONS - first.0) < bits.len() {
-        return Err(unknown_tag("partitions from", first.0));
+        return Err(unknown_tag("first partition", first.0));
     }
     let partitions: Arc<[Partition]> =
-        (first.0..).zip(bits).filter(|(_, is_set)| *is_set).map(|(at, _)| Partition(at)).collect();
-    if level == TreeLevel::Leaves && MAX_PAGE_ENTRIES / level.digests() < partitions.len() {
+        (first.0..).zip(bits).filter(|(_, is_set)| *is_set).map(|(index, _)| Partition(index)).collect();
+    if level == TreeLevel::Leaves && partitions.len() > MAX_PAGE_ENTRIES / level.digests() {
         return Err(unknown_tag("number of partitions", partitions.len() as u64));
     }
     Ok(Compare { partitions, level, digest: from.u64("digest")? })
 }
 
 fn put_partitions(out: &mut BytesMut, partitions: &[Partition]) {
-    let (first, last) = partitions.first().zip(partitions.last()).map_or((0, 0), |(first, last)| (first.0, last.0 + 1));
-    let mut bits = vec![false; usize::from(last - first)];
-    partitions.iter().for_each(|partition| bits[usize::from(partition.0 - first)] = true);
+    let first = partitions.first().map_or(0, |first| first.0);
+    let end = partitions.last().map_or(0, |last| last.0 + 1);
+    let mut bits = vec![false; usize::from(end - first)];
+    for partition in partitions {
+        bits[usize::from(partition.0 - first)] = true;
+    }
     out.put_u16_le(first);
-    put_bits(out, &bits);
+    put_bitmap(out, &bits);
 }
 
 fn put_pull(out: &mut BytesMut, pull: &Pull) {
     out.put_u16_le(pull.partition.0);
     out.put_u64_le(pull.leaves.0);
     out.put_u8(flag(pull.after.is_some(), AFTER) | flag(pull.through.is_some(), THROUGH));
-    put_variant(out, &PULLED_FOR, pull.work);
-    [&pull.after, &pull.through].into_iter().flatten().for_each(|key| put_key(out, key));
+    put_variant(out, &PULL_PURPOSES, pull.work);
+    for key in pull.after.iter().chain(&pull.through) {
+        put_key(out, key);
+    }
     put_digests(out, &pull.known);
 }
 
 fn get_pull(from: &mut Reader) -> Result<Pull> {
-    let (partition, leaves) = (from.partition()?, LeafSet(from.u64("leaves")?));
-    let flags = from.flags("flags of a pull", AFTER | THROUGH)?;
-    let work = from.variant("work of a pull", &PULLED_FOR)?;
-    let mut bound = |flag| (flags & flag != 0).then(|| from.key()).transpose();
-    let (after, through) = (bound(AFTER)?, bound(THROUGH)?);
+    let partition = from.partition()?;
+    let leaves = LeafSet(from.u64("leaves")?);
+    let flags = from.flags("pull flags", AFTER | THROUGH)?;
+    let work = from.variant("pull purpose", &PULL_PURPOSES)?;
+    let after = if flags & AFTER == 0 { None } else { Some(from.key()?) };
+    let through = if flags & THROUGH == 0 { None } else { Some(from.key()?) };
     Ok(Pull { partition, leaves, after, through, known: get_digests(from)?.into(), work })
 }
 
 fn put_page(out: &mut BytesMut, page: &Page) {
     out.put_u16_le(page.pause_ms);
     put_option(out, page.next.as_ref(), put_key);
-    put_bits(out, &page.matched);
-    put_list(out, page.entries.iter(), |out, (key, set)| {
+    put_bitmap(out, &page.matched);
+    put_list(out, page.entries.iter(), |out, (key, versions)| {
         put_key(out, key);
-        put_versions(out, set);
+        put_versions(out, versions);
     });
 }
 
 fn get_page(from: &mut Reader) -> Result<Page> {
     Ok(Page {
         pause_ms: from.u16("pause")?,
-        next: from.option("flags between nodes", Reader::key)?,
-        matched: get_bits(from)?,
+        next: from.option("flags", Reader::key)?,
+        matched: get_bitmap(from)?,
         entries: from
-            .list("sets", MAX_PAGE_ENTRIES, 2 + 1 + 1, |from| Ok((from.key()?, Arc::new(get_versions(from)?))))?,
+            .list("entries", MAX_PAGE_ENTRIES, 2 + 1 + 1, |from| Ok((from.key()?, Arc::new(get_versions(from)?))))?,
     })
 }
 
-fn put_collect(out: &mut BytesMut, collect: &GcRequest) {
-    out.put_u16_le(collect.partition.0);
-    out.put_u32_le(collect.round);
-    match &collect.step {
+fn put_gc_request(out: &mut BytesMut, gc: &GcRequest) {
+    out.put_u16_le(gc.partition.0);
+    out.put_u32_le(gc.round);
+    match &gc.step {
         GcStep::Agree(keys) => {
             out.put_u8(0);
             put_list(out, keys.iter(), |out, (key, digest)| {
@@ -502,26 +509,27 @@ fn put_collect(out: &mut BytesMut, collect: &GcRequest) {
         GcStep::Fence => out.put_u8(2),
         GcStep::Hide(bits) => {
             out.put_u8(3);
-            put_bits(out, bits);
+            put_bitmap(out, bits);
         }
         GcStep::Purge(bits) => {
             out.put_u8(4);
-            put_bits(out, bits);
+            put_bitmap(out, bits);
         }
     }
 }
 
-fn get_collect(from: &mut Reader) -> Result<GcRequest> {
-    let (partition, round) = (from.partition()?, from.u32("round")?);
-    let step = match from.u8("step of a round")? {
+fn get_gc_request(from: &mut Reader) -> Result<GcRequest> {
+    let partition = from.partition()?;
+    let round = from.u32("round")?;
+    let step = match from.u8("GC step")? {
         0 => GcStep::Agree(
             from.list("keys", MAX_PAGE_ENTRIES, 2 + 1 + 8, |from| Ok((from.key()?, from.u64("digest")?)))?,
         ),
         1 => GcStep::Drain,
         2 => GcStep::Fence,
-        3 => GcStep::Hide(get_bits(from)?),
-        4 => GcStep::Purge(get_bits(from)?),
-        tag => return Err(unknown_tag("step of a round", tag)),
+        3 => GcStep::Hide(get_bitmap(from)?),
+        4 => GcStep::Purge(get_bitmap(from)?),
+        tag => return Err(unknown_tag("GC step", tag)),
     };
     Ok(GcRequest { partition, round, step })
 }
@@ -534,18 +542,19 @@ fn get_digests(from: &mut Reader) -> Result<Vec<u64>> {
     from.list("digests", MAX_PAGE_ENTRIES, 8, |from| from.u64("digest"))
 }
 
-fn put_bits(out: &mut BytesMut, bits: &[bool]) {
+fn put_bitmap(out: &mut BytesMut, bits: &[bool]) {
     put_count(out, bits.len());
-    for eight in bits.chunks(8) {
-        out.put_u8(eight.iter().rev().fold(0, |byte, bit| byte << 1 | u8::from(*bit)));
+    for chunk in bits.chunks(8) {
+        out.put_u8(chunk.iter().rev().fold(0, |byte, bit| byte << 1 | u8::from(*bit)));
     }
 }
 
-fn get_bits(from: &mut Reader) -> Result<Vec<bool>> {
-    let (count, max) = (from.u32("bits")? as usize, MAX_PAGE_ENTRIES.min(8 * from.remaining()));
-    if max < count {
+fn get_bitmap(from: &mut Reader) -> Result<Vec<bool>> {
+    let count = from.u32("bits")? as usize;
+    let max = MAX_PAGE_ENTRIES.min(8 * from.remaining());
+    if count > max {
         return Err(DecodeError::TooLong { what: "bits", found: count, max });
     }
     let bytes = from.take("bits", count.div_ceil(8))?;
-    Ok((0..count).map(|at| bytes[at / 8] >> (at % 8) & 1 == 1).collect())
+    Ok((0..count).map(|index| bytes[index / 8] >> (index % 8) & 1 == 1).collect())
 }

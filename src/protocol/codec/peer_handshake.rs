@@ -89,16 +89,16 @@ impl AuthRequest {
         (node, cluster): (NodeId, Option<ClusterId>),
         nonce: Nonce,
     ) -> AuthRequest {
-        let claim = AuthRequest { node, cluster, nonce, mac: [0; MAC_BYTES] };
-        let proof =
-            secret.sign("dial", &[transcript.challenge, &claim.signed_bytes(transcript), transcript.channel_binding]);
-        AuthRequest { mac: proof, ..claim }
+        let request = AuthRequest { node, cluster, nonce, mac: [0; MAC_BYTES] };
+        let mac =
+            secret.sign("dial", &[transcript.challenge, &request.signed_bytes(transcript), transcript.channel_binding]);
+        AuthRequest { mac, ..request }
     }
 
     /// Whether the MAC is valid for this connection.
     pub fn verify(&self, secret: &Secret, transcript: Transcript<'_>) -> bool {
-        let Transcript { challenge, channel_binding: channel, .. } = transcript;
-        secret.verify("dial", &[challenge, &self.signed_bytes(transcript), channel], &self.mac)
+        let Transcript { challenge, channel_binding, .. } = transcript;
+        secret.verify("dial", &[challenge, &self.signed_bytes(transcript), channel_binding], &self.mac)
     }
 
     /// Appends the request to `out`.
@@ -116,12 +116,12 @@ impl AuthRequest {
     /// # Errors
     /// Any [`DecodeError`](sloop_wire::codec::DecodeError), which means that the peer is not a sloop node.
     pub fn decode(from: &[u8]) -> Decoded<AuthRequest> {
-        get_message(from, "claim", MAX_HANDSHAKE_BYTES, |body| {
+        get_message(from, "authentication request", MAX_HANDSHAKE_BYTES, |body| {
             Ok(AuthRequest {
                 node: NodeId(body.u64("node")?),
                 cluster: Some(body.u128("cluster")?).filter(|&cluster| cluster != 0).map(ClusterId),
                 nonce: body.array("nonce")?,
-                mac: body.array("proof")?,
+                mac: body.array("MAC")?,
             })
         })
     }
@@ -129,29 +129,29 @@ impl AuthRequest {
     /// Returns what the MAC covers besides the challenge and the channel binding: both node ids, the cluster, the
     /// dialer's nonce, and the kind and features of the connection.
     fn signed_bytes(&self, Transcript { handshake, acceptor, .. }: Transcript<'_>) -> BytesMut {
-        let mut proven_bytes = BytesMut::with_capacity(64);
-        handshake.put_kind_and_core(&mut proven_bytes);
-        proven_bytes.put_u64_le(self.node.0);
-        proven_bytes.put_u128_le(self.cluster.map_or(0, |cluster| cluster.0));
-        proven_bytes.put_slice(&self.nonce);
-        proven_bytes.put_u64_le(handshake.features.0);
-        proven_bytes.put_u64_le(acceptor.map_or(0, |node| node.0));
-        proven_bytes
+        let mut out = BytesMut::with_capacity(64);
+        handshake.put_kind_and_core(&mut out);
+        out.put_u64_le(self.node.0);
+        out.put_u128_le(self.cluster.map_or(0, |cluster| cluster.0));
+        out.put_slice(&self.nonce);
+        out.put_u64_le(handshake.features.0);
+        out.put_u64_le(acceptor.map_or(0, |node| node.0));
+        out
     }
 }
 
 impl AuthResponse {
     /// Creates and signs the response to a verified request.
-    pub fn new(secret: &Secret, transcript: Transcript<'_>, claim: &AuthRequest, welcome: Welcome) -> AuthResponse {
-        let Transcript { challenge, channel_binding: channel, .. } = transcript;
-        let proof = secret.sign("accept", &[&claim.nonce, challenge, &encoded(&welcome), channel]);
-        AuthResponse { mac: proof, welcome }
+    pub fn new(secret: &Secret, transcript: Transcript<'_>, request: &AuthRequest, welcome: Welcome) -> AuthResponse {
+        let Transcript { challenge, channel_binding, .. } = transcript;
+        let mac = secret.sign("accept", &[&request.nonce, challenge, &encoded(&welcome), channel_binding]);
+        AuthResponse { mac, welcome }
     }
 
     /// Whether the MAC is valid for this connection and request.
-    pub fn verify(&self, secret: &Secret, transcript: Transcript<'_>, claim: &AuthRequest) -> bool {
-        let Transcript { challenge, channel_binding: channel, .. } = transcript;
-        secret.verify("accept", &[&claim.nonce, challenge, &encoded(&self.welcome), channel], &self.mac)
+    pub fn verify(&self, secret: &Secret, transcript: Transcript<'_>, request: &AuthRequest) -> bool {
+        let Transcript { challenge, channel_binding, .. } = transcript;
+        secret.verify("accept", &[&request.nonce, challenge, &encoded(&self.welcome), channel_binding], &self.mac)
     }
 }
 
@@ -176,16 +176,19 @@ pub fn encode_challenge(out: &mut BytesMut, challenge: &HandshakeResult<Challeng
 /// Any [`DecodeError`](sloop_wire::codec::DecodeError), which means that the peer is not a sloop node.
 pub fn decode_challenge(from: &[u8]) -> Decoded<HandshakeResult<Challenge>> {
     get_reply(from, "challenge", CHALLENGE, |body| {
-        let (version, features) = (body.u16("version")?, Features(body.u64("features")?));
-        Ok(Challenge { version, features, nonce: body.array("challenge")? })
+        Ok(Challenge {
+            version: body.u16("version")?,
+            features: Features(body.u64("features")?),
+            nonce: body.array("challenge")?,
+        })
     })
 }
 
 /// Encodes the reply to an [`AuthRequest`].
-pub fn encode_auth_response(out: &mut BytesMut, accepted: &HandshakeResult<AuthResponse>) {
-    put_reply(out, ACCEPTED, accepted, |out, accepted| {
-        out.put_slice(&accepted.mac);
-        put_welcome(out, &accepted.welcome);
+pub fn encode_auth_response(out: &mut BytesMut, response: &HandshakeResult<AuthResponse>) {
+    put_reply(out, ACCEPTED, response, |out, response| {
+        out.put_slice(&response.mac);
+        put_welcome(out, &response.welcome);
     });
 }
 
@@ -194,8 +197,8 @@ pub fn encode_auth_response(out: &mut BytesMut, accepted: &HandshakeResult<AuthR
 /// # Errors
 /// Any [`DecodeError`](sloop_wire::codec::DecodeError), which means that the peer is not a sloop node.
 pub fn decode_auth_response(from: &[u8]) -> Decoded<HandshakeResult<AuthResponse>> {
-    get_reply(from, "answer to a claim", ACCEPTED, |body| {
-        Ok(AuthResponse { mac: body.array("proof")?, welcome: get_welcome(body)? })
+    get_reply(from, "authentication response", ACCEPTED, |body| {
+        Ok(AuthResponse { mac: body.array("MAC")?, welcome: get_welcome(body)? })
     })
 }
 
@@ -208,7 +211,7 @@ mod tests {
 
     use super::*;
 
-    const CHALLENGED: Nonce = [1; 32];
+    const CHALLENGE_NONCE: Nonce = [1; 32];
     const NONCE: Nonce = [2; 32];
 
     fn handshake(kind: ConnectionKind) -> Handshake {
@@ -230,91 +233,84 @@ mod tests {
         }
     }
 
-    fn on<'a>(handshake: &'a Handshake, challenge: &'a Nonce) -> Transcript<'a> {
+    fn transcript<'a>(handshake: &'a Handshake, challenge: &'a Nonce) -> Transcript<'a> {
         Transcript { handshake, challenge, channel_binding: b"", acceptor: Some(NodeId(5)) }
     }
 
-    fn claim(secret: &Secret) -> AuthRequest {
+    fn request(secret: &Secret) -> AuthRequest {
         let handshake = handshake(ConnectionKind::Peer);
-        AuthRequest::new(secret, on(&handshake, &CHALLENGED), (NodeId(9), Some(ClusterId(7))), NONCE)
+        AuthRequest::new(secret, transcript(&handshake, &CHALLENGE_NONCE), (NodeId(9), Some(ClusterId(7))), NONCE)
     }
 
     fn challenge() -> Challenge {
-        Challenge { version: 1, features: Features::default(), nonce: CHALLENGED }
+        Challenge { version: 1, features: Features::default(), nonce: CHALLENGE_NONCE }
     }
 
     #[test]
-    fn a_claim_holds_for_its_own_challenge_connection_and_node_only() {
+    fn request_mac_covers_challenge_connection_and_node() {
         let secret = Secret::new(b"cluster");
-        let (claim, peer) = (claim(&secret), handshake(ConnectionKind::Peer));
-        let ours = on(&peer, &CHALLENGED);
-        assert!(claim.verify(&secret, ours));
-        assert!(!claim.verify(&secret, on(&peer, &NONCE)));
-        assert!(!claim.verify(&secret, on(&handshake(ConnectionKind::Membership), &CHALLENGED)));
-        assert!(!claim.verify(&Secret::new(b"other"), ours));
-        let another = AuthRequest { node: NodeId(10), ..claim.clone() };
+        let request = request(&secret);
+        let peer = handshake(ConnectionKind::Peer);
+        let ours = transcript(&peer, &CHALLENGE_NONCE);
+        assert!(request.verify(&secret, ours));
+        assert!(!request.verify(&secret, transcript(&peer, &NONCE)));
+        assert!(!request.verify(&secret, transcript(&handshake(ConnectionKind::Membership), &CHALLENGE_NONCE)));
+        assert!(!request.verify(&Secret::new(b"other"), ours));
+        let another = AuthRequest { node: NodeId(10), ..request.clone() };
         assert!(!another.verify(&secret, ours));
-        let joiner = AuthRequest { cluster: None, ..claim.clone() };
+        let joiner = AuthRequest { cluster: None, ..request.clone() };
         assert!(!joiner.verify(&secret, ours));
         let offers_tls = Handshake { features: Features::TLS, ..handshake(ConnectionKind::Peer) };
-        assert!(!claim.verify(&secret, on(&offers_tls, &CHALLENGED)), "nobody turns TLS off on the way");
-        assert!(!claim.verify(&secret, Transcript { channel_binding: b"another", ..ours }), "nobody is in the middle");
+        assert!(!request.verify(&secret, transcript(&offers_tls, &CHALLENGE_NONCE)), "TLS downgrade");
+        assert!(!request.verify(&secret, Transcript { channel_binding: b"another", ..ours }), "man in the middle");
         for other in [None, Some(NodeId(6))] {
-            assert!(!claim.verify(&secret, Transcript { acceptor: other, ..ours }), "nobody passes it on");
+            assert!(!request.verify(&secret, Transcript { acceptor: other, ..ours }), "relay attack");
         }
     }
 
     #[test]
-    fn an_acceptance_holds_for_its_own_claim_and_welcome_only() {
+    fn response_mac_covers_request_and_welcome() {
         let secret = Secret::new(b"cluster");
-        let (claim, peer) = (claim(&secret), handshake(ConnectionKind::Peer));
-        let ours = on(&peer, &CHALLENGED);
-        let accepted = AuthResponse::new(&secret, ours, &claim, welcome());
-        assert!(accepted.verify(&secret, ours, &claim));
-        assert!(!accepted.verify(&Secret::new(b""), ours, &claim));
-        assert!(!accepted.verify(&secret, ours, &AuthRequest { nonce: [3; 32], ..claim.clone() }));
-        assert!(!accepted.verify(&secret, Transcript { channel_binding: b"another", ..ours }, &claim));
+        let request = request(&secret);
+        let peer = handshake(ConnectionKind::Peer);
+        let ours = transcript(&peer, &CHALLENGE_NONCE);
+        let response = AuthResponse::new(&secret, ours, &request, welcome());
+        assert!(response.verify(&secret, ours, &request));
+        assert!(!response.verify(&Secret::new(b""), ours, &request));
+        assert!(!response.verify(&secret, ours, &AuthRequest { nonce: [3; 32], ..request.clone() }));
+        assert!(!response.verify(&secret, Transcript { channel_binding: b"another", ..ours }, &request));
         let node = "node-b".to_owned();
-        let another = AuthResponse { welcome: Welcome { node, ..welcome() }, ..accepted };
-        assert!(!another.verify(&secret, ours, &claim));
+        let another = AuthResponse { welcome: Welcome { node, ..welcome() }, ..response };
+        assert!(!another.verify(&secret, ours, &request));
     }
 
     #[test]
-    fn messages_are_decoded_again_and_cut_ones_wait_for_more_bytes() {
+    fn messages_round_trip_and_match_golden_bytes() {
         let secret = Secret::new(b"cluster");
-        let claim = claim(&secret);
-        let accepted =
-            Ok(AuthResponse::new(&secret, on(&handshake(ConnectionKind::Peer), &CHALLENGED), &claim, welcome()));
-        let (mut one, mut two, mut three) = (BytesMut::new(), BytesMut::new(), BytesMut::new());
+        let request = request(&secret);
+        let response = Ok(AuthResponse::new(
+            &secret,
+            transcript(&handshake(ConnectionKind::Peer), &CHALLENGE_NONCE),
+            &request,
+            welcome(),
+        ));
+        let [mut one, mut two, mut three] = [(); 3].map(|()| BytesMut::new());
         encode_challenge(&mut one, &Ok(challenge()));
-        claim.encode(&mut two);
-        encode_auth_response(&mut three, &accepted);
+        request.encode(&mut two);
+        encode_auth_response(&mut three, &response);
+        assert_eq!([&one, &two, &three].map(hex::encode), GOLDEN);
 
         assert_eq!(decode_challenge(&one), Ok(Some((Ok(challenge()), one.len()))));
-        assert_eq!(AuthRequest::decode(&two), Ok(Some((claim, two.len()))));
-        assert_eq!(decode_auth_response(&three), Ok(Some((accepted, three.len()))));
-        for cut in 0..two.len() {
-            assert_eq!(AuthRequest::decode(&two[..cut]), Ok(None));
+        assert_eq!(AuthRequest::decode(&two), Ok(Some((request, two.len()))));
+        assert_eq!(decode_auth_response(&three), Ok(Some((response, three.len()))));
+        for end in 0..two.len() {
+            assert_eq!(AuthRequest::decode(&two[..end]), Ok(None));
         }
-        assert!(decode_auth_response(&one).is_err(), "a challenge accepts nobody");
+        assert!(decode_auth_response(&one).is_err(), "a challenge is not a response");
         assert!(decode_challenge(&three).is_err());
-        let mut refused = BytesMut::new();
-        encode_challenge(&mut refused, &Err(ServerError::ShuttingDown));
-        assert_eq!(decode_auth_response(&refused), Ok(Some((Err(ServerError::ShuttingDown), refused.len()))));
-    }
-
-    #[test]
-    fn the_bytes_never_change() {
-        let secret = Secret::new(b"cluster");
-        let claim = claim(&secret);
-        let (mut one, mut two, mut three) = (BytesMut::new(), BytesMut::new(), BytesMut::new());
-        encode_challenge(&mut one, &Ok(challenge()));
-        claim.encode(&mut two);
-        encode_auth_response(
-            &mut three,
-            &Ok(AuthResponse::new(&secret, on(&handshake(ConnectionKind::Peer), &CHALLENGED), &claim, welcome())),
-        );
-        assert_eq!([one, two, three].map(hex::encode), GOLDEN);
+        let mut rejected = BytesMut::new();
+        encode_challenge(&mut rejected, &Err(ServerError::ShuttingDown));
+        assert_eq!(decode_auth_response(&rejected), Ok(Some((Err(ServerError::ShuttingDown), rejected.len()))));
     }
 
     const GOLDEN: [&str; 3] = [
@@ -331,9 +327,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_are_read_without_harm(noise in prop::collection::vec(any::<u8>(), 0..400)) {
-            let whole = [&b"SLOP"[..], &u16::try_from(noise.len()).unwrap().to_le_bytes(), &noise].concat();
-            for bytes in [noise, whole] {
+        fn random_bytes_do_not_panic(noise in prop::collection::vec(any::<u8>(), 0..400)) {
+            let framed = [&b"SLOP"[..], &u16::try_from(noise.len()).unwrap().to_le_bytes(), &noise].concat();
+            for bytes in [noise, framed] {
                 let _ = AuthRequest::decode(&bytes);
                 let _ = decode_challenge(&bytes);
                 let _ = decode_auth_response(&bytes);

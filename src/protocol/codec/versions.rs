@@ -34,14 +34,14 @@ const HAS_OPERATION: u8 = 4;
 const IS_RETRY: u8 = 8;
 const HAS_REPLACED: u8 = 16;
 
-const RANGE_BYTES_MIN: usize = 8 + 1 + 1;
-const REPLACED_BYTES_MIN: usize = 8 + 1;
-const VERSION_BYTES_MIN: usize = 8 + 1 + 1 + 1 + 1;
+const MIN_RANGE_BYTES: usize = 8 + 1 + 1;
+const MIN_REPLACED_BYTES: usize = 8 + 1;
+const MIN_VERSION_BYTES: usize = 8 + 1 + 1 + 1 + 1;
 
 /// Encodes the versions of a key into a new buffer.
-pub fn encode_versions(set: &VersionSet) -> Bytes {
-    let mut out = BytesMut::with_capacity(set.bytes() + 32);
-    put_versions(&mut out, set);
+pub fn encode_versions(versions: &VersionSet) -> Bytes {
+    let mut out = BytesMut::with_capacity(versions.bytes() + 32);
+    put_versions(&mut out, versions);
     out.freeze()
 }
 
@@ -52,24 +52,27 @@ pub fn encode_versions(set: &VersionSet) -> Bytes {
 #[inline]
 pub fn decode_versions(bytes: &[u8]) -> Result<VersionSet> {
     let mut reader = Reader::new(bytes);
-    let set = get_versions(&mut reader)?;
+    let versions = get_versions(&mut reader)?;
     reader.finish()?;
-    Ok(set)
+    Ok(versions)
 }
 
 /// Appends the versions of a key to `out`.
-pub fn put_versions(out: &mut impl BufMut, set: &VersionSet) {
-    let (versions, history) = (set.as_slice(), set.history());
-    let is_implied = history.replaced().is_empty() && history.ranges().iter().copied().eq(implied(versions));
+pub fn put_versions(out: &mut impl BufMut, versions: &VersionSet) {
+    let history = versions.history();
+    let versions = versions.as_slice();
+    let is_implied = history.replaced().is_empty() && history.ranges().iter().copied().eq(implied_ranges(versions));
     put_varint(out, 2 * versions.len() as u64 + u64::from(!is_implied));
     if !is_implied {
         put_history(out, history);
     }
-    versions.iter().for_each(|version| put_version(out, version));
+    for version in versions {
+        put_version(out, version);
+    }
 }
 
 /// Returns the causal history that these versions usually have: their own dots, and all lower dots of their actors.
-fn implied(versions: &[Version]) -> impl Iterator<Item = DotRange> {
+fn implied_ranges(versions: &[Version]) -> impl Iterator<Item = DotRange> {
     versions.iter().map(|version| DotRange::up_to(version.dot))
 }
 
@@ -79,26 +82,29 @@ fn implied(versions: &[Version]) -> impl Iterator<Item = DotRange> {
 /// A [`DecodeError`](sloop_wire::codec::DecodeError) if the input is truncated, or violates an invariant of
 /// [`VersionSet`].
 pub fn get_versions(from: &mut Reader) -> Result<VersionSet> {
-    let head = from.varint("versions")?;
-    let (is_implied, mut history) = (head % 2 == 0, CausalHistory::default());
+    let header = from.varint("versions")?;
+    let is_implied = header % 2 == 0;
+    let mut history = CausalHistory::default();
     if !is_implied {
         get_history(from, &mut history)?;
     }
-    let count = from.checked_count("versions", head / 2, UNLIMITED, VERSION_BYTES_MIN)?;
+    let count = from.checked_count("versions", header / 2, UNLIMITED, MIN_VERSION_BYTES)?;
     let mut versions: SmallVec<[Version; 1]> = SmallVec::with_capacity(count);
     for _ in 0..count {
         versions.push(get_version(from)?);
     }
     if is_implied {
-        implied(&versions).for_each(|range| history.insert(range));
+        for range in implied_ranges(&versions) {
+            history.insert(range);
+        }
     }
     Ok(VersionSet::new(history, versions)?)
 }
 
 /// Encodes a list of replaced operations.
 pub fn put_replacements(out: &mut impl BufMut, replaced: &[Replacement]) {
-    put_list(out, replaced.iter(), |out, Replacement { operation, logical_time: rank, by }| {
-        put_u64s(out, &[operation.0, *rank, by.actor.0, by.counter]);
+    put_list(out, replaced.iter(), |out, Replacement { operation, logical_time, by }| {
+        put_u64s(out, &[operation.0, *logical_time, by.actor.0, by.counter]);
     });
 }
 
@@ -109,12 +115,12 @@ pub fn put_replacements(out: &mut impl BufMut, replaced: &[Replacement]) {
 pub fn get_replacements(from: &mut Reader) -> Result<Vec<Replacement>> {
     from.list("replaced operations", MAX_HINT_OPERATIONS, 16 + DOT_BYTES, |from| {
         let operation = OperationHash(from.u64("replaced operation")?);
-        Ok(Replacement { operation, logical_time: from.u64("rank")?, by: get_dot(from)? })
+        Ok(Replacement { operation, logical_time: from.u64("logical time")?, by: get_dot(from)? })
     })
 }
 
 fn put_version(out: &mut impl BufMut, version: &Version) {
-    let Version { dot, value, written_at, logical_time: rank, extras } = version;
+    let Version { dot, value, written_at, logical_time, extras } = version;
     out.put_u64_le(dot.actor.0);
     put_varint(out, dot.counter);
     let flags = extras.as_deref().map_or(0, |VersionExtras { expires_at, operation, is_retry, replaced }| {
@@ -125,7 +131,7 @@ fn put_version(out: &mut impl BufMut, version: &Version) {
     });
     out.put_u8(flag(value.is_some(), HAS_VALUE) | flags);
     put_varint(out, written_at.0);
-    put_varint(out, *rank);
+    put_varint(out, *logical_time);
     if let Some(extras) = extras {
         put_extras(out, extras);
     }
@@ -144,8 +150,10 @@ fn put_extras(out: &mut impl BufMut, VersionExtras { expires_at, operation, repl
         out.put_u64_le(*digest);
     }
     if !replaced.is_empty() {
-        out.put_u8(u8::try_from(replaced.len()).expect("a version names 255 replaced operations at most"));
-        replaced.iter().for_each(|operation| out.put_u64_le(operation.0));
+        out.put_u8(u8::try_from(replaced.len()).expect("a version replaces at most 255 operations"));
+        for operation in replaced {
+            out.put_u64_le(operation.0);
+        }
     }
 }
 
@@ -156,15 +164,15 @@ fn get_version(from: &mut Reader) -> Result<Version> {
     Ok(Version {
         dot,
         written_at: WallTime(from.varint("written at")?),
-        logical_time: from.varint("rank")?,
+        logical_time: from.varint("logical time")?,
         extras: if flags & !HAS_VALUE == 0 { None } else { get_extras(from, flags)?.boxed() },
         value: if flags & HAS_VALUE == 0 { None } else { Some(get_value(from)?) },
     })
 }
 
 fn get_extras(from: &mut Reader, flags: u8) -> Result<VersionExtras> {
-    let expires_at = (flags & HAS_EXPIRY != 0).then(|| from.varint("expires at")).transpose()?.map(WallTime);
-    let operation = (flags & HAS_OPERATION != 0).then(|| get_operation(from)).transpose()?;
+    let expires_at = if flags & HAS_EXPIRY == 0 { None } else { Some(WallTime(from.varint("expires at")?)) };
+    let operation = if flags & HAS_OPERATION == 0 { None } else { Some(get_operation(from)?) };
     let count = if flags & HAS_REPLACED == 0 { 0 } else { from.u8("replaced operations")? };
     let mut replaced = SmallVec::new();
     for _ in 0..count {
@@ -193,23 +201,27 @@ fn put_history(out: &mut impl BufMut, history: &CausalHistory) {
         put_varint(out, through - after);
     }
     put_varint(out, history.replaced().len() as u64);
-    for ReplacedRetry { operation, logical_time: rank } in history.replaced() {
+    for ReplacedRetry { operation, logical_time } in history.replaced() {
         out.put_u64_le(operation.0);
-        put_varint(out, *rank);
+        put_varint(out, *logical_time);
     }
 }
 
 /// Decodes a causal history into `history`, which must be empty.
 fn get_history(from: &mut Reader, history: &mut CausalHistory) -> Result<()> {
-    for _ in 0..from.varint_count("ranges", UNLIMITED, RANGE_BYTES_MIN)? {
-        let (actor, after) = (ActorId(from.u64("actor")?), from.varint("after")?);
-        history.insert(DotRange { actor, after, through: after.saturating_add(from.varint("dots in a range")?) });
+    for _ in 0..from.varint_count("ranges", UNLIMITED, MIN_RANGE_BYTES)? {
+        let actor = ActorId(from.u64("actor")?);
+        let after = from.varint("range start")?;
+        history.insert(DotRange { actor, after, through: after.saturating_add(from.varint("range length")?) });
     }
-    let count = from.varint_count("replaced operations", MAX_REPLACED_OPERATIONS, REPLACED_BYTES_MIN)?;
-    let replaced =
-        |_| Ok(ReplacedRetry { operation: OperationHash(from.u64("operation")?), logical_time: from.varint("rank")? });
-    if count != 0 {
-        history.mark_replaced((0..count).map(replaced).collect::<Result<Vec<_>>>()?);
+    let count = from.varint_count("replaced operations", MAX_REPLACED_OPERATIONS, MIN_REPLACED_BYTES)?;
+    if count > 0 {
+        let mut replaced = Vec::with_capacity(count);
+        for _ in 0..count {
+            let operation = OperationHash(from.u64("operation")?);
+            replaced.push(ReplacedRetry { operation, logical_time: from.varint("logical time")? });
+        }
+        history.mark_replaced(replaced);
     }
     Ok(())
 }

@@ -68,12 +68,14 @@ fn operation_hash() -> BoxedStrategy<OperationHash> {
 }
 
 fn history() -> BoxedStrategy<CausalHistory> {
-    let replaced =
-        (operation_hash(), any::<u64>()).prop_map(|(operation, rank)| ReplacedRetry { operation, logical_time: rank });
+    let replaced = (operation_hash(), any::<u64>())
+        .prop_map(|(operation, logical_time)| ReplacedRetry { operation, logical_time });
     (dots(), dots(), prop::collection::vec(replaced, 0..3))
-        .prop_map(|(through, alone, replaced)| {
+        .prop_map(|(through, singles, replaced)| {
             let mut history: CausalHistory = through.into_iter().collect();
-            alone.into_iter().for_each(|dot| history.insert(DotRange::single(dot)));
+            for dot in singles {
+                history.insert(DotRange::single(dot));
+            }
             history.mark_replaced(replaced);
             history
         })
@@ -98,22 +100,24 @@ fn extras() -> BoxedStrategy<VersionExtras> {
 
 fn version() -> BoxedStrategy<Version> {
     (dot(), prop::option::of(value()), wall_time(), any::<u64>(), extras())
-        .prop_map(|(dot, value, written_at, rank, extras)| Version {
+        .prop_map(|(dot, value, written_at, logical_time, extras)| Version {
             dot,
             value,
             written_at,
-            logical_time: rank,
+            logical_time,
             extras: extras.boxed(),
         })
         .boxed()
 }
 
-pub(super) fn set() -> BoxedStrategy<VersionSet> {
+pub(super) fn versions() -> BoxedStrategy<VersionSet> {
     (history(), prop::collection::vec(version(), 0..4))
         .prop_map(|(mut history, mut versions)| {
             versions.sort_by_key(|version| version.dot);
             versions.dedup_by_key(|version| version.dot);
-            versions.iter().for_each(|version| history.insert(DotRange::single(version.dot)));
+            for version in &versions {
+                history.insert(DotRange::single(version.dot));
+            }
             VersionSet::new(history, versions).unwrap()
         })
         .boxed()
@@ -153,27 +157,29 @@ pub(super) fn handshake_reply() -> BoxedStrategy<HandshakeReply> {
             node,
         },
     );
-    prop_oneof![welcome.prop_map(Ok), failure().prop_map(Err)].boxed()
+    prop_oneof![welcome.prop_map(Ok), server_error().prop_map(Err)].boxed()
 }
 
-fn terms() -> BoxedStrategy<RequestOptions> {
+fn options() -> BoxedStrategy<RequestOptions> {
     let expiry = prop_oneof![any::<u64>().prop_map(Expiry::After), wall_time().prop_map(Expiry::At)];
     let fields = any::<(u8, [bool; 3], u32, Option<u32>, Option<(u32, u16)>)>();
     (fields, prop::option::of(expiry))
-        .prop_map(|((quorum, [strict, retry, names], deadline_ms, stale_ms, sent), expiry)| RequestOptions {
-            quorum,
-            strict,
-            retry,
-            timeout_ms: deadline_ms,
-            max_staleness_ms: stale_ms,
-            send_time: sent.map(|(at_ms, begin_ms)| SendTime { sent_at_ms: at_ms, max_delay_ms: begin_ms }),
-            expiry,
-            replica_names: names,
+        .prop_map(|((quorum, [strict, retry, replica_names], timeout_ms, max_staleness_ms, send_time), expiry)| {
+            RequestOptions {
+                quorum,
+                strict,
+                retry,
+                timeout_ms,
+                max_staleness_ms,
+                send_time: send_time.map(|(sent_at_ms, max_delay_ms)| SendTime { sent_at_ms, max_delay_ms }),
+                expiry,
+                replica_names,
+            }
         })
         .boxed()
 }
 
-fn causality() -> BoxedStrategy<WriteMode> {
+fn write_mode() -> BoxedStrategy<WriteMode> {
     prop_oneof![
         Just(WriteMode::Blind),
         Just(WriteMode::Sibling),
@@ -185,31 +191,27 @@ fn causality() -> BoxedStrategy<WriteMode> {
 }
 
 fn get() -> BoxedStrategy<Request> {
-    (key(), terms(), prop::option::of(bytes(0..90)))
-        .prop_map(|(key, terms, after)| Request::Get(Get { key, options: terms, after }))
+    (key(), options(), prop::option::of(bytes(0..90)))
+        .prop_map(|(key, options, after)| Request::Get(Get { key, options, after }))
         .boxed()
 }
 
 fn put() -> BoxedStrategy<Request> {
-    (key(), value(), causality(), prop::option::of(operation_id()), terms())
-        .prop_map(|(key, value, causality, operation, terms)| {
-            Request::Put(Put { key, value, mode: causality, operation, options: terms })
-        })
+    (key(), value(), write_mode(), prop::option::of(operation_id()), options())
+        .prop_map(|(key, value, mode, operation, options)| Request::Put(Put { key, value, mode, operation, options }))
         .boxed()
 }
 
 fn delete() -> BoxedStrategy<Request> {
-    (key(), causality(), prop::option::of(operation_id()), terms())
-        .prop_map(|(key, causality, operation, terms)| {
-            Request::Delete(Delete { key, mode: causality, operation, options: terms })
-        })
+    (key(), write_mode(), prop::option::of(operation_id()), options())
+        .prop_map(|(key, mode, operation, options)| Request::Delete(Delete { key, mode, operation, options }))
         .boxed()
 }
 
-fn keys() -> BoxedStrategy<Request> {
-    (list(), terms())
-        .prop_map(|(List { partition, prefix, after, limit }, terms)| {
-            Request::ListKeys(ListKeys { partition, prefix, after, limit, options: terms })
+fn list_keys() -> BoxedStrategy<Request> {
+    (list(), options())
+        .prop_map(|(List { partition, prefix, after, limit }, options)| {
+            Request::ListKeys(ListKeys { partition, prefix, after, limit, options })
         })
         .boxed()
 }
@@ -220,51 +222,55 @@ fn list() -> BoxedStrategy<List> {
         .boxed()
 }
 
-pub(super) fn call() -> BoxedStrategy<ClientRequest> {
+pub(super) fn client_request() -> BoxedStrategy<ClientRequest> {
     prop_oneof![
         get().prop_map(ClientRequest::Single),
         put().prop_map(ClientRequest::Single),
         delete().prop_map(ClientRequest::Single),
         key().prop_map(Request::Siblings).prop_map(ClientRequest::Single),
-        keys().prop_map(ClientRequest::Single),
+        list_keys().prop_map(ClientRequest::Single),
         prop::collection::vec(prop_oneof![get(), put()], 0..5).prop_map(ClientRequest::Batch),
         Just(ClientRequest::Ping),
         Just(ClientRequest::Info),
-        any::<(u64, u64)>().prop_map(|(number, hash)| ClientRequest::Ring { known: LayoutId { number, hash } }),
+        layout_id().prop_map(|known| ClientRequest::Ring { known }),
     ]
     .boxed()
 }
 
-fn level() -> BoxedStrategy<QuorumReport> {
+fn quorum_report() -> BoxedStrategy<QuorumReport> {
     let fields = any::<([u8; 4], [bool; 4], Option<u32>)>();
     fields
-        .prop_map(|([n, quorum, owners, fallbacks], [hedged, reduced, unseen, saturated], stale_ms)| QuorumReport {
-            n,
-            required: quorum,
-            replicas: owners,
-            fallbacks,
-            hedged,
-            degraded: reduced,
-            staleness_ms: stale_ms.filter(|stale_ms| *stale_ms != u32::MAX),
-            behind_context: unseen,
-            saturated,
-        })
+        .prop_map(
+            |([n, required, replicas, fallbacks], [hedged, degraded, behind_context, saturated], staleness_ms)| {
+                QuorumReport {
+                    n,
+                    required,
+                    replicas,
+                    fallbacks,
+                    hedged,
+                    degraded,
+                    staleness_ms: staleness_ms.filter(|staleness_ms| *staleness_ms != u32::MAX),
+                    behind_context,
+                    saturated,
+                }
+            },
+        )
         .boxed()
 }
 
-fn found() -> BoxedStrategy<Reply> {
+fn read_reply() -> BoxedStrategy<Reply> {
     let sibling = (dot(), value(), wall_time(), expires_at())
         .prop_map(|(dot, value, written_at, expires_at)| Sibling { dot, value, written_at, expires_at });
-    (prop::collection::vec(sibling, 0..4), bytes(0..90), level(), prop::collection::vec("[a-z]{0,9}", 0..4))
-        .prop_map(|(siblings, context, level, owners)| {
-            Reply::Read(ReadResult { siblings, context, quorum: level, replica_names: owners })
+    (prop::collection::vec(sibling, 0..4), bytes(0..90), quorum_report(), prop::collection::vec("[a-z]{0,9}", 0..4))
+        .prop_map(|(siblings, context, quorum, replica_names)| {
+            Reply::Read(ReadResult { siblings, context, quorum, replica_names })
         })
         .boxed()
 }
 
-fn written() -> BoxedStrategy<Reply> {
-    (dot(), bytes(0..90), dots(), wall_time(), expires_at(), any::<(bool, bool)>(), level())
-        .prop_map(|(dot, context, mut superseded, written_at, expires_at, (remembered, incomplete), level)| {
+fn write_reply() -> BoxedStrategy<Reply> {
+    (dot(), bytes(0..90), dots(), wall_time(), expires_at(), any::<(bool, bool)>(), quorum_report())
+        .prop_map(|(dot, context, mut superseded, written_at, expires_at, (deduplicated, incomplete), quorum)| {
             superseded.retain(|dot| *dot != Dot::NONE);
             Reply::Write(WriteResult {
                 dot,
@@ -272,17 +278,17 @@ fn written() -> BoxedStrategy<Reply> {
                 superseded,
                 written_at,
                 expires_at,
-                deduplicated: remembered,
+                deduplicated,
                 incomplete,
-                quorum: level,
+                quorum,
             })
         })
         .boxed()
 }
 
-fn copies() -> BoxedStrategy<Reply> {
+fn siblings_reply() -> BoxedStrategy<Reply> {
     let operation = prop::option::of(operation_id());
-    let copy = (dot(), "[a-zü]{0,20}", prop::option::of(value()), wall_time(), expires_at(), operation).prop_map(
+    let version = (dot(), "[a-zü]{0,20}", prop::option::of(value()), wall_time(), expires_at(), operation).prop_map(
         |(dot, node, value, written_at, expires_at, operation)| VersionInfo {
             dot,
             node,
@@ -292,19 +298,25 @@ fn copies() -> BoxedStrategy<Reply> {
             operation,
         },
     );
-    (prop::collection::vec(copy, 0..4), bytes(0..90))
-        .prop_map(|(copies, context)| Reply::Siblings(VersionList { versions: copies, context }))
+    (prop::collection::vec(version, 0..4), bytes(0..90))
+        .prop_map(|(versions, context)| Reply::Siblings(VersionList { versions, context }))
         .boxed()
 }
 
 fn page() -> BoxedStrategy<Reply> {
-    (prop::collection::vec(key(), 0..5), prop::option::of(key()), level())
-        .prop_map(|(keys, next, level)| Reply::Keys(Page { keys, next, quorum: level }))
+    (prop::collection::vec(key(), 0..5), prop::option::of(key()), quorum_report())
+        .prop_map(|(keys, next, quorum)| Reply::Keys(Page { keys, next, quorum }))
         .boxed()
 }
 
 fn outcome() -> BoxedStrategy<Outcome> {
-    prop_oneof![found().prop_map(Ok), written().prop_map(Ok), page().prop_map(Ok), failure().prop_map(Err)].boxed()
+    prop_oneof![
+        read_reply().prop_map(Ok),
+        write_reply().prop_map(Ok),
+        page().prop_map(Ok),
+        server_error().prop_map(Err)
+    ]
+    .boxed()
 }
 
 fn info() -> BoxedStrategy<NodeInfo> {
@@ -334,27 +346,22 @@ fn ring_map() -> BoxedStrategy<RingMap> {
             is_up,
         },
     );
-    let numbers = (any::<(u64, u64)>(), 0..=6_u32, any::<usize>(), any::<bool>());
+    let numbers = (layout_id(), 0..=6_u32, any::<usize>(), any::<bool>());
     (prop::collection::vec(node, 1..6), numbers)
-        .prop_map(|(nodes, ((number, hash), partitions, chance, is_known))| {
-            let (partitions, copies) = (1_u16 << partitions, chance % nodes.len() + 1);
-            let owner = |at: usize| (at.wrapping_mul(chance | 1) % nodes.len()) as u16;
-            let owners = (!is_known).then(|| (0..usize::from(partitions) * copies).map(owner).collect());
-            RingMap {
-                layout_id: LayoutId { number, hash },
-                partitions,
-                replication_factor: copies as u8,
-                nodes,
-                replicas: owners,
-            }
+        .prop_map(|(nodes, (layout_id, partition_bits, seed, is_known))| {
+            let partitions = 1_u16 << partition_bits;
+            let n = seed % nodes.len() + 1;
+            let replica = |index: usize| (index.wrapping_mul(seed | 1) % nodes.len()) as u16;
+            let replicas = if is_known { None } else { Some((0..usize::from(partitions) * n).map(replica).collect()) };
+            RingMap { layout_id, partitions, replication_factor: n as u8, nodes, replicas }
         })
         .boxed()
 }
 
-pub(super) fn answer() -> BoxedStrategy<ClientResponse> {
+pub(super) fn client_response() -> BoxedStrategy<ClientResponse> {
     prop_oneof![
         outcome().prop_map(ClientResponse::Single),
-        copies().prop_map(Ok).prop_map(ClientResponse::Single),
+        siblings_reply().prop_map(Ok).prop_map(ClientResponse::Single),
         page().prop_map(Ok).prop_map(ClientResponse::Single),
         prop::collection::vec(outcome(), 0..5).prop_map(ClientResponse::Batch),
         Just(ClientResponse::Pong),
@@ -364,7 +371,7 @@ pub(super) fn answer() -> BoxedStrategy<ClientResponse> {
     .boxed()
 }
 
-pub(super) fn failure() -> BoxedStrategy<ServerError> {
+pub(super) fn server_error() -> BoxedStrategy<ServerError> {
     let length = |what, min| {
         (0..1_000_000_000_usize, 0..1_000_000_usize)
             .prop_map(move |(bytes, max)| ServerError::Length(LengthError { what, bytes, min, max }))
@@ -380,23 +387,23 @@ pub(super) fn failure() -> BoxedStrategy<ServerError> {
         sizes().prop_map(|(siblings, max)| VersionLimit::Siblings { siblings, max }.into()),
         sizes().prop_map(|(bytes, max)| VersionLimit::Bytes { bytes, max }.into()),
         sizes().prop_map(|(entries, max)| VersionLimit::Clock { entries, max }.into()),
-        plain_failure(),
+        simple_error(),
     ]
     .boxed()
 }
 
-fn guard_refused() -> BoxedStrategy<ServerError> {
-    let guard = prop_oneof![Just(Precondition::Absent), Just(Precondition::Unchanged)];
-    (guard, any::<bool>(), bytes(0..90))
-        .prop_map(|(guard, is_retry, context)| ServerError::PreconditionFailed {
-            precondition: guard,
+fn precondition_failed() -> BoxedStrategy<ServerError> {
+    let precondition = prop_oneof![Just(Precondition::Absent), Just(Precondition::Unchanged)];
+    (precondition, any::<bool>(), bytes(0..90))
+        .prop_map(|(precondition, is_retry, context)| ServerError::PreconditionFailed {
+            precondition,
             is_retry,
             context,
         })
         .boxed()
 }
 
-fn plain_failure() -> BoxedStrategy<ServerError> {
+fn simple_error() -> BoxedStrategy<ServerError> {
     let other = (300..u16::MAX, any::<(u64, u64)>(), ".{0,40}");
     prop_oneof![
         Just(ServerError::ReservedKey),
@@ -406,14 +413,14 @@ fn plain_failure() -> BoxedStrategy<ServerError> {
             requested,
             replication_factor
         }),
-        guard_refused(),
+        precondition_failed(),
         any::<(u8, u8)>().prop_map(|(needed, got)| ServerError::PreconditionUnchecked { needed, got }),
         any::<(u8, u8)>().prop_map(|(needed, got)| ServerError::QuorumNotMet { needed, got }),
         any::<u32>().prop_map(|retry_after_ms| ServerError::Overloaded { retry_after_ms }),
         any::<u32>().prop_map(|waited_ms| ServerError::TooLate { waited_ms }),
-        any::<(u32, Option<u32>)>().prop_map(|(max_staleness_ms, proven_ms)| ServerError::TooStale {
+        any::<(u32, Option<u32>)>().prop_map(|(max_staleness_ms, staleness_ms)| ServerError::TooStale {
             max_staleness_ms,
-            staleness_ms: proven_ms.filter(|proven_ms| *proven_ms != u32::MAX),
+            staleness_ms: staleness_ms.filter(|staleness_ms| *staleness_ms != u32::MAX),
         }),
         any::<(u8, u8)>().prop_map(|(responded, replicas)| ServerError::BehindContext { responded, replicas }),
         Just(ServerError::DiskFull),
@@ -430,11 +437,11 @@ fn plain_failure() -> BoxedStrategy<ServerError> {
     .boxed()
 }
 
-fn stamp() -> BoxedStrategy<LayoutId> {
+fn layout_id() -> BoxedStrategy<LayoutId> {
     any::<(u64, u64)>().prop_map(|(number, hash)| LayoutId { number, hash }).boxed()
 }
 
-fn stands_for() -> BoxedStrategy<Option<NodeId>> {
+fn hint_for() -> BoxedStrategy<Option<NodeId>> {
     prop::option::of(any::<u64>().prop_map(NodeId)).boxed()
 }
 
@@ -450,7 +457,7 @@ fn digests() -> BoxedStrategy<Vec<u64>> {
     prop::collection::vec(any::<u64>(), 0..20).boxed()
 }
 
-fn request_of_trees() -> BoxedStrategy<PeerRequest> {
+fn repair_request() -> BoxedStrategy<PeerRequest> {
     let level = prop_oneof![Just(TreeLevel::Root), Just(TreeLevel::Leaves)];
     let compare = (prop::collection::btree_set(partition(), 1..20), level, any::<u64>()).prop_map(
         |(partitions, level, digest)| Compare { partitions: partitions.into_iter().collect(), level, digest },
@@ -478,20 +485,20 @@ fn request_of_trees() -> BoxedStrategy<PeerRequest> {
         bits().prop_map(GcStep::Hide),
         bits().prop_map(GcStep::Purge),
     ];
-    let collect =
+    let gc =
         (partition(), any::<u32>(), step).prop_map(|(partition, round, step)| GcRequest { partition, round, step });
     prop_oneof![
         compare.prop_map(PeerRequest::Compare),
         pull.prop_map(|pull| PeerRequest::Pull(Box::new(pull))),
-        collect.prop_map(|collect| PeerRequest::Gc(Box::new(collect))),
+        gc.prop_map(|gc| PeerRequest::Gc(Box::new(gc))),
     ]
     .boxed()
 }
 
-fn response_of_trees() -> BoxedStrategy<PeerResponse> {
-    let pulled = (key(), set().prop_map(Arc::new));
-    let page = (prop::collection::vec(pulled, 0..4), bits(), prop::option::of(key()), any::<u16>())
-        .prop_map(|(sets, met, next, pause_ms)| crate::peer::Page { entries: sets, matched: met, next, pause_ms });
+fn repair_response() -> BoxedStrategy<PeerResponse> {
+    let entry = (key(), versions().prop_map(Arc::new));
+    let page = (prop::collection::vec(entry, 0..4), bits(), prop::option::of(key()), any::<u16>())
+        .prop_map(|(entries, matched, next, pause_ms)| crate::peer::Page { entries, matched, next, pause_ms });
     prop_oneof![
         digests().prop_map(PeerResponse::Digests),
         page.prop_map(|page| PeerResponse::Page(Box::new(page))),
@@ -502,22 +509,22 @@ fn response_of_trees() -> BoxedStrategy<PeerResponse> {
 
 fn replacements() -> BoxedStrategy<Box<[Replacement]>> {
     let replacement = (operation_hash(), any::<u64>(), dot());
-    let replacement = replacement.prop_map(|(operation, rank, by)| Replacement { operation, logical_time: rank, by });
+    let replacement = replacement.prop_map(|(operation, logical_time, by)| Replacement { operation, logical_time, by });
     prop::collection::vec(replacement, 0..3).prop_map(Box::from).boxed()
 }
 
-fn request() -> BoxedStrategy<PeerRequest> {
-    let merge = (key(), set().prop_map(Arc::new), stands_for(), replacements(), any::<bool>());
-    let merge = merge.prop_map(|(key, set, stands_for, replaced, wants_report)| Merge {
+fn peer_request() -> BoxedStrategy<PeerRequest> {
+    let merge = (key(), versions().prop_map(Arc::new), hint_for(), replacements(), any::<bool>());
+    let merge = merge.prop_map(|(key, versions, hint_for, replaced, wants_report)| Merge {
         key,
-        versions: set,
-        hint_for: stands_for,
+        versions,
+        hint_for,
         replaced,
         wants_report,
     });
-    let forwarded = prop_oneof![get(), put(), delete(), keys(), key().prop_map(Request::Siblings)];
+    let forwarded = prop_oneof![get(), put(), delete(), list_keys(), key().prop_map(Request::Siblings)];
     prop_oneof![
-        request_of_trees(),
+        repair_request(),
         merge.prop_map(PeerRequest::Merge),
         (key(), any::<Option<u64>>()).prop_map(|(key, known)| PeerRequest::Fetch { key, known }),
         (key(), operation_hash()).prop_map(|(key, operation)| PeerRequest::FindOperation { key, operation }),
@@ -527,19 +534,19 @@ fn request() -> BoxedStrategy<PeerRequest> {
     .boxed()
 }
 
-pub(super) fn question() -> BoxedStrategy<PeerEnvelope> {
-    (stamp(), any::<(bool, u32, u32)>(), request())
-        .prop_map(|(layout, (reads, round, deadline_ms), request)| PeerEnvelope {
-            sender: SenderState { layout, reads_use_layout: reads, gc_round: round },
-            timeout_ms: deadline_ms,
+pub(super) fn envelope() -> BoxedStrategy<PeerEnvelope> {
+    (layout_id(), any::<(bool, u32, u32)>(), peer_request())
+        .prop_map(|(layout, (reads_use_layout, gc_round, timeout_ms), request)| PeerEnvelope {
+            sender: SenderState { layout, reads_use_layout, gc_round },
+            timeout_ms,
             request,
         })
         .boxed()
 }
 
-fn refused() -> BoxedStrategy<Rejection> {
+fn rejection() -> BoxedStrategy<Rejection> {
     prop_oneof![
-        stamp().prop_map(Rejection::LayoutMismatch),
+        layout_id().prop_map(Rejection::LayoutMismatch),
         any::<u32>().prop_map(Rejection::StaleRound),
         Just(Rejection::NoData),
         Just(Rejection::Overloaded),
@@ -553,17 +560,17 @@ fn refused() -> BoxedStrategy<Rejection> {
     .boxed()
 }
 
-pub(super) fn response() -> BoxedStrategy<PeerResponse> {
+pub(super) fn peer_response() -> BoxedStrategy<PeerResponse> {
     prop_oneof![
-        response_of_trees(),
+        repair_response(),
         Just(PeerResponse::Stored),
         Just(PeerResponse::DigestMatch),
-        prop::option::of(set().prop_map(Arc::new)).prop_map(PeerResponse::Versions),
-        prop::option::of(set().prop_map(Arc::new)).prop_map(PeerResponse::Report),
-        (set(), replacements())
-            .prop_map(|(set, replaced)| PeerResponse::Replaced { versions: Arc::new(set), replaced }),
+        prop::option::of(versions().prop_map(Arc::new)).prop_map(PeerResponse::Versions),
+        prop::option::of(versions().prop_map(Arc::new)).prop_map(PeerResponse::Report),
+        (versions(), replacements())
+            .prop_map(|(versions, replaced)| PeerResponse::Replaced { versions: Arc::new(versions), replaced }),
         outcome().prop_map(|outcome| PeerResponse::Outcome(Box::new(outcome))),
-        refused().prop_map(PeerResponse::Rejected),
+        rejection().prop_map(PeerResponse::Rejected),
     ]
     .boxed()
 }

@@ -28,19 +28,19 @@ use crate::codec::peer::{
 use crate::io::SenderState;
 use crate::merkle::{LeafIndex, LeafSet};
 use crate::peer::{
-    Compare, GcRequest, GcStep, List, Merge, Page as PulledPage, PeerRequest, PeerResponse, Pull, Rejection, TreeLevel,
+    Compare, GcRequest, GcStep, List, Merge, Page as PeerPage, PeerRequest, PeerResponse, Pull, Rejection, TreeLevel,
 };
 
-const STAND: SenderState =
+const SENDER: SenderState =
     SenderState { layout: LayoutId { number: 3, hash: 0x5eed }, reads_use_layout: true, gc_round: 2 };
 
-/// Result of decoding some bytes.
+/// The result of decoding some bytes, compared with the sample.
 #[derive(Debug, PartialEq)]
 enum Decoded {
     Same,
-    Other,
-    More,
-    Refused,
+    Different,
+    Incomplete,
+    Rejected,
 }
 
 struct Sample {
@@ -60,9 +60,9 @@ impl Sample {
             bytes: bytes.freeze(),
             decode: Box::new(move |bytes| match decode(bytes) {
                 Ok(Some(true)) => Decoded::Same,
-                Ok(Some(false)) => Decoded::Other,
-                Ok(None) => Decoded::More,
-                Err(_) => Decoded::Refused,
+                Ok(Some(false)) => Decoded::Different,
+                Ok(None) => Decoded::Incomplete,
+                Err(_) => Decoded::Rejected,
             }),
         }
     }
@@ -71,69 +71,61 @@ impl Sample {
         let mut out = BytesMut::new();
         handshake.encode(&mut out);
         let decode = move |bytes: Bytes| Ok(Handshake::decode(&bytes)?.map(|(decoded, _)| decoded == handshake));
-        Sample::new(format!("hello/{name}"), out, decode)
+        Sample::new(format!("handshake/{name}"), out, decode)
     }
 
-    fn handshake_reply(name: &str, handshake_reply: HandshakeReply) -> Sample {
+    fn handshake_reply(name: &str, reply: HandshakeReply) -> Sample {
         let mut out = BytesMut::new();
-        encode_handshake_reply(&mut out, &handshake_reply);
-        let decode =
-            move |bytes: Bytes| Ok(decode_handshake_reply(&bytes)?.map(|(decoded, _)| decoded == handshake_reply));
-        Sample::new(format!("greeting/{name}"), out, decode)
+        encode_handshake_reply(&mut out, &reply);
+        let decode = move |bytes: Bytes| Ok(decode_handshake_reply(&bytes)?.map(|(decoded, _)| decoded == reply));
+        Sample::new(format!("handshake-reply/{name}"), out, decode)
     }
 
-    fn call(name: &str, call: ClientRequest) -> Sample {
-        Sample::new(format!("call/{name}"), call_frame(&call), move |bytes| {
-            let decoded = next_frame(&mut BytesMut::from(bytes), MAX_REQUEST_FRAME_BYTES, decode_request)?;
-            Ok(decoded.transpose()?.map(|decoded| decoded == call))
+    fn frame<T: PartialEq + 'static>(
+        name: String,
+        bytes: BytesMut,
+        max: usize,
+        decode: fn(Frame<'_>) -> Result<T>,
+        message: T,
+    ) -> Sample {
+        Sample::new(name, bytes, move |bytes| {
+            let decoded = next_frame(&mut BytesMut::from(bytes), max, decode)?;
+            Ok(decoded.transpose()?.map(|decoded| decoded == message))
         })
     }
 
-    fn answer(name: &str, answer: ClientResponse) -> Sample {
-        Sample::new(format!("answer/{name}"), answer_frame(&answer), move |bytes| {
-            let decoded = next_frame(&mut BytesMut::from(bytes), MAX_RESPONSE_FRAME_BYTES, decode_response)?;
-            Ok(decoded.transpose()?.map(|decoded| decoded == answer))
-        })
+    fn request(name: &str, request: ClientRequest) -> Sample {
+        let bytes = request_frame(&request);
+        Sample::frame(format!("request/{name}"), bytes, MAX_REQUEST_FRAME_BYTES, decode_request, request)
     }
 
-    fn request(name: &str, request: PeerRequest) -> Sample {
-        let question = PeerEnvelope { sender: STAND, timeout_ms: 1_500, request };
-        Sample::new(format!("ask/{name}"), request_frame(&question), move |bytes| {
-            let decoded = next_frame(&mut BytesMut::from(bytes), MAX_PEER_FRAME_BYTES, decode_peer_request)?;
-            Ok(decoded.transpose()?.map(|decoded| decoded == question))
-        })
+    fn response(name: &str, response: ClientResponse) -> Sample {
+        let bytes = response_frame(&response);
+        Sample::frame(format!("response/{name}"), bytes, MAX_RESPONSE_FRAME_BYTES, decode_response, response)
     }
 
-    fn response(name: &str, response: std::result::Result<PeerResponse, ServerError>) -> Sample {
+    fn peer_request(name: &str, request: PeerRequest) -> Sample {
+        let envelope = PeerEnvelope { sender: SENDER, timeout_ms: 1_500, request };
+        let bytes = peer_request_frame(&envelope);
+        Sample::frame(format!("peer-request/{name}"), bytes, MAX_PEER_FRAME_BYTES, decode_peer_request, envelope)
+    }
+
+    fn peer_response(name: &str, response: std::result::Result<PeerResponse, ServerError>) -> Sample {
         let mut out = BytesMut::new();
         match &response {
             Ok(response) => encode_peer_response(&mut out, CorrelationId(7), response, false),
-            Err(failure) => encode_peer_error(&mut out, CorrelationId(7), failure),
+            Err(error) => encode_peer_error(&mut out, CorrelationId(7), error),
         }
-        Sample::new(format!("told/{name}"), out, move |bytes| {
-            let decoded = next_frame(&mut BytesMut::from(bytes), MAX_PEER_FRAME_BYTES, decode_peer_response)?;
-            Ok(decoded.transpose()?.map(|decoded| decoded == response))
-        })
+        Sample::frame(format!("peer-response/{name}"), out, MAX_PEER_FRAME_BYTES, decode_peer_response, response)
     }
 
     fn is_frame(&self) -> bool {
-        ["call/", "answer/", "ask/", "told/"].iter().any(|kind| self.name.starts_with(kind))
+        self.name.contains("request/") || self.name.contains("response/")
     }
 
-    fn part<T: PartialEq + 'static>(
-        name: &str,
-        part: T,
-        put: fn(&mut BytesMut, &T),
-        get: fn(&mut Reader) -> Result<T>,
-    ) -> Sample {
-        let mut out = BytesMut::new();
-        put(&mut out, &part);
-        Sample::new(name, out, move |bytes| {
-            let mut reader = Reader::new(&bytes);
-            let decoded = get(&mut reader)?;
-            reader.finish()?;
-            Ok(Some(decoded == part))
-        })
+    fn versions(name: &str, versions: VersionSet) -> Sample {
+        let bytes = encode_versions(&versions).into();
+        Sample::new(format!("versions/{name}"), bytes, move |bytes| Ok(Some(decode_versions(&bytes)? == versions)))
     }
 }
 
@@ -145,11 +137,11 @@ fn text(value: &'static str) -> Value {
     Value::new(value).unwrap()
 }
 
-fn id() -> Option<OperationId> {
+fn operation_id() -> Option<OperationId> {
     Some(OperationId::new("op-1").unwrap())
 }
 
-fn terms() -> RequestOptions {
+fn options() -> RequestOptions {
     RequestOptions {
         quorum: 2,
         strict: true,
@@ -162,7 +154,7 @@ fn terms() -> RequestOptions {
     }
 }
 
-fn ring_map(owners: Option<Vec<u16>>) -> RingMap {
+fn ring_map(replicas: Option<Vec<u16>>) -> RingMap {
     let node = |name: &str, address: SocketAddr, is_up| RingNode {
         id: NodeId::from_name(name),
         name: name.to_owned(),
@@ -174,16 +166,10 @@ fn ring_map(owners: Option<Vec<u16>>) -> RingMap {
         node("a", SocketAddr::new(Ipv4Addr::new(10, 0, 0, 1).into(), 7_600), true),
         node("b", SocketAddr::new(Ipv6Addr::LOCALHOST.into(), 7_610), false),
     ];
-    RingMap {
-        layout_id: LayoutId { number: 3, hash: 0x5eed },
-        partitions: 2,
-        replication_factor: 2,
-        nodes,
-        replicas: owners,
-    }
+    RingMap { layout_id: LayoutId { number: 3, hash: 0x5eed }, partitions: 2, replication_factor: 2, nodes, replicas }
 }
 
-fn level() -> QuorumReport {
+fn quorum_report() -> QuorumReport {
     QuorumReport {
         n: 3,
         required: 2,
@@ -234,24 +220,21 @@ fn handshakes() -> Vec<Sample> {
     ]
 }
 
-fn calls() -> Vec<Sample> {
-    let get = Request::Get(Get { key: key("cart:17"), options: terms(), after: None });
-    let sent = Some(SendTime { sent_at_ms: 70_000, max_delay_ms: 50 });
+fn requests() -> Vec<Sample> {
+    let get = Request::Get(Get { key: key("cart:17"), options: options(), after: None });
+    let send_time = Some(SendTime { sent_at_ms: 70_000, max_delay_ms: 50 });
     let get_after = Request::Get(Get {
         key: key("cart:17"),
-        options: RequestOptions { send_time: sent, ..terms() },
+        options: RequestOptions { send_time, ..options() },
         after: Some(Bytes::from_static(b"token")),
     });
-    let get_names = Request::Get(Get {
-        key: key("cart:17"),
-        options: RequestOptions { replica_names: true, ..RequestOptions::default() },
-        after: None,
-    });
-    let put = |causality, operation| {
+    let with_names = RequestOptions { replica_names: true, ..RequestOptions::default() };
+    let get_names = Request::Get(Get { key: key("cart:17"), options: with_names, after: None });
+    let put = |mode, operation| {
         Request::Put(Put {
             key: key("cart:17"),
             value: text("two apples"),
-            mode: causality,
+            mode,
             operation,
             options: RequestOptions::default(),
         })
@@ -264,44 +247,41 @@ fn calls() -> Vec<Sample> {
     let delete = Request::Delete(Delete {
         key: key("cart:17"),
         mode: WriteMode::Context(Bytes::from_static(b"token")),
-        operation: id(),
-        options: RequestOptions { max_staleness_ms: None, ..terms() },
+        operation: operation_id(),
+        options: RequestOptions { max_staleness_ms: None, ..options() },
     });
     let keys = |after| {
-        let (partition, prefix) = (Partition(484), Bytes::from_static(b"cart:"));
         Request::ListKeys(ListKeys {
-            partition,
-            prefix,
+            partition: Partition(484),
+            prefix: Bytes::from_static(b"cart:"),
             after,
             limit: 100,
-            options: RequestOptions { max_staleness_ms: None, ..terms() },
+            options: RequestOptions { max_staleness_ms: None, ..options() },
         })
     };
+    let single = |name, request| Sample::request(name, ClientRequest::Single(request));
     vec![
-        Sample::call("get", ClientRequest::Single(get.clone())),
-        Sample::call("get-after", ClientRequest::Single(get_after)),
-        Sample::call("get-names", ClientRequest::Single(get_names)),
-        Sample::call("put-blind", ClientRequest::Single(put(WriteMode::Blind, None))),
-        Sample::call("put-sibling", ClientRequest::Single(put(WriteMode::Sibling, id()))),
-        Sample::call(
-            "put-if-unchanged",
-            ClientRequest::Single(put(WriteMode::Unchanged(Bytes::from_static(b"token")), None)),
-        ),
-        Sample::call("put-if-absent", ClientRequest::Single(put(WriteMode::Absent, None))),
-        Sample::call("put-ttl", ClientRequest::Single(expiring(Expiry::After(1_800_000)))),
-        Sample::call("put-expiry", ClientRequest::Single(expiring(Expiry::At(WallTime(1_728_001_800_000))))),
-        Sample::call("delete-context", ClientRequest::Single(delete)),
-        Sample::call("siblings", ClientRequest::Single(Request::Siblings(key("cart:17")))),
-        Sample::call("keys-first", ClientRequest::Single(keys(None))),
-        Sample::call("keys-next", ClientRequest::Single(keys(Some(key("cart:17"))))),
-        Sample::call("many", ClientRequest::Batch(vec![get, put(WriteMode::Blind, None)])),
-        Sample::call("ping", ClientRequest::Ping),
-        Sample::call("info", ClientRequest::Info),
-        Sample::call("ring", ClientRequest::Ring { known: LayoutId { number: 3, hash: 0x5eed } }),
+        single("get", get.clone()),
+        single("get-after", get_after),
+        single("get-names", get_names),
+        single("put-blind", put(WriteMode::Blind, None)),
+        single("put-sibling", put(WriteMode::Sibling, operation_id())),
+        single("put-if-unchanged", put(WriteMode::Unchanged(Bytes::from_static(b"token")), None)),
+        single("put-if-absent", put(WriteMode::Absent, None)),
+        single("put-ttl", expiring(Expiry::After(1_800_000))),
+        single("put-expiry", expiring(Expiry::At(WallTime(1_728_001_800_000)))),
+        single("delete-context", delete),
+        single("siblings", Request::Siblings(key("cart:17"))),
+        single("keys-first", keys(None)),
+        single("keys-next", keys(Some(key("cart:17")))),
+        Sample::request("batch", ClientRequest::Batch(vec![get, put(WriteMode::Blind, None)])),
+        Sample::request("ping", ClientRequest::Ping),
+        Sample::request("info", ClientRequest::Info),
+        Sample::request("ring", ClientRequest::Ring { known: LayoutId { number: 3, hash: 0x5eed } }),
     ]
 }
 
-fn answers() -> Vec<Sample> {
+fn responses() -> Vec<Sample> {
     let context = Bytes::from_static(b"token");
     let found = Reply::Read(ReadResult {
         siblings: vec![Sibling {
@@ -311,21 +291,14 @@ fn answers() -> Vec<Sample> {
             expires_at: Some(WallTime(1_728_001_800_000)),
         }],
         context: context.clone(),
-        quorum: level(),
+        quorum: quorum_report(),
         replica_names: vec![],
     });
-    let absent = Reply::Read(ReadResult {
-        siblings: vec![],
-        context: Bytes::new(),
-        quorum: QuorumReport::default(),
-        replica_names: vec![],
-    });
-    let named = Reply::Read(ReadResult {
-        siblings: vec![],
-        context: Bytes::new(),
-        quorum: level(),
-        replica_names: ["node-a", "node-c"].map(str::to_owned).to_vec(),
-    });
+    let empty = |quorum, replica_names| {
+        Reply::Read(ReadResult { siblings: vec![], context: Bytes::new(), quorum, replica_names })
+    };
+    let absent = empty(QuorumReport::default(), vec![]);
+    let named = empty(quorum_report(), vec!["node-a".to_owned(), "node-c".to_owned()]);
     let written = Reply::Write(WriteResult {
         dot: dot(0xa, 8),
         context: context.clone(),
@@ -334,9 +307,9 @@ fn answers() -> Vec<Sample> {
         expires_at: None,
         deduplicated: true,
         incomplete: false,
-        quorum: level(),
+        quorum: quorum_report(),
     });
-    let copy = |counter, value, operation| VersionInfo {
+    let version = |counter, value, operation| VersionInfo {
         dot: dot(0xa, counter),
         node: "node-a".to_owned(),
         value,
@@ -344,11 +317,11 @@ fn answers() -> Vec<Sample> {
         expires_at: None,
         operation,
     };
-    let copies = Reply::Siblings(VersionList {
-        versions: vec![copy(8, Some(text("two apples")), id()), copy(9, None, None)],
+    let siblings = Reply::Siblings(VersionList {
+        versions: vec![version(8, Some(text("two apples")), operation_id()), version(9, None, None)],
         context,
     });
-    let page = |next| Reply::Keys(Page { keys: vec![key("cart:17"), key("cart:4")], next, quorum: level() });
+    let page = |next| Reply::Keys(Page { keys: vec![key("cart:17"), key("cart:4")], next, quorum: quorum_report() });
     let info = NodeInfo {
         name: "node-a".to_owned(),
         version: "0.1.0".to_owned(),
@@ -359,26 +332,27 @@ fn answers() -> Vec<Sample> {
         partitions: 1_024,
         uptime_ms: 86_400_000,
     };
+    let single = |name, reply| Sample::response(name, ClientResponse::Single(Ok(reply)));
     vec![
-        Sample::answer("found", ClientResponse::Single(Ok(found))),
-        Sample::answer("found-absent", ClientResponse::Single(Ok(absent.clone()))),
-        Sample::answer("found-names", ClientResponse::Single(Ok(named))),
-        Sample::answer("written", ClientResponse::Single(Ok(written.clone()))),
-        Sample::answer("copies", ClientResponse::Single(Ok(copies))),
-        Sample::answer("page", ClientResponse::Single(Ok(page(Some(key("cart:5")))))),
-        Sample::answer("page-last", ClientResponse::Single(Ok(page(None)))),
-        Sample::answer("many", ClientResponse::Batch(vec![Ok(absent), Ok(written), Err(ServerError::DiskFull)])),
-        Sample::answer("pong", ClientResponse::Pong),
-        Sample::answer("info", ClientResponse::Info(info)),
-        Sample::answer("ring", ClientResponse::Ring(ring_map(Some(vec![1, 0, 0, 1])))),
-        Sample::answer("ring-known", ClientResponse::Ring(ring_map(None))),
+        single("read", found),
+        single("read-absent", absent.clone()),
+        single("read-names", named),
+        single("write", written.clone()),
+        single("siblings", siblings),
+        single("page", page(Some(key("cart:5")))),
+        single("page-last", page(None)),
+        Sample::response("batch", ClientResponse::Batch(vec![Ok(absent), Ok(written), Err(ServerError::DiskFull)])),
+        Sample::response("pong", ClientResponse::Pong),
+        Sample::response("info", ClientResponse::Info(info)),
+        Sample::response("ring", ClientResponse::Ring(ring_map(Some(vec![1, 0, 0, 1])))),
+        Sample::response("ring-known", ClientResponse::Ring(ring_map(None))),
     ]
 }
 
-fn failures() -> Vec<Sample> {
+fn errors() -> Vec<Sample> {
     let length = |what, bytes, min, max| ServerError::Length(LengthError { what, bytes, min, max });
-    let guard_refused = |guard, is_retry| ServerError::PreconditionFailed {
-        precondition: guard,
+    let precondition_failed = |precondition, is_retry| ServerError::PreconditionFailed {
+        precondition,
         is_retry,
         context: Bytes::from_static(b"token"),
     };
@@ -401,8 +375,8 @@ fn failures() -> Vec<Sample> {
         ("set-clock", VersionLimit::Clock { entries: 4_097, max: 4_096 }.into()),
         ("operation-reused", ServerError::OperationReused),
         ("quorum-impossible", ServerError::QuorumImpossible { requested: 4, replication_factor: 3 }),
-        ("guard-refused", guard_refused(Precondition::Absent, false)),
-        ("guard-refused-retry", guard_refused(Precondition::Unchanged, true)),
+        ("guard-refused", precondition_failed(Precondition::Absent, false)),
+        ("guard-refused-retry", precondition_failed(Precondition::Unchanged, true)),
         ("unauthorized", ServerError::Unauthorized),
         ("version", ServerError::UnsupportedVersion { min: 1, max: 1 }),
         (
@@ -423,12 +397,12 @@ fn failures() -> Vec<Sample> {
         ("unreadable", ServerError::Unreadable { reason: "checksum of 0001.sst".to_owned() }),
         ("reply-too-large", ServerError::ReplyTooLarge { bytes: 70_000_000, max: 67_108_864 }),
     ];
-    let sample = |(name, failure)| Sample::answer(&format!("failure-{name}"), ClientResponse::Single(Err(failure)));
+    let sample = |(name, error)| Sample::response(&format!("error-{name}"), ClientResponse::Single(Err(error)));
     all.into_iter().map(sample).collect()
 }
 
 fn operation() -> Operation {
-    Operation::new(id().unwrap(), 0x1122_3344_5566_7788)
+    Operation::new(operation_id().unwrap(), 0x1122_3344_5566_7788)
 }
 
 fn two_versions() -> VersionSet {
@@ -443,99 +417,75 @@ fn replacement() -> Replacement {
     Replacement { operation: operation().hash(), logical_time: 3, by: dot(0xb, 1) }
 }
 
-fn requests() -> Vec<Sample> {
-    let merge_after = |stands_for, replaced: &[Replacement]| {
-        let set = Arc::new(two_versions());
-        PeerRequest::Merge(Merge {
-            key: key("cart:17"),
-            versions: set,
-            hint_for: stands_for,
-            replaced: replaced.into(),
-            wants_report: false,
-        })
+fn peer_requests() -> Vec<Sample> {
+    let merge = |hint_for, replaced: &[Replacement]| {
+        let merge = Merge::new(&key("cart:17"), &Arc::new(two_versions()), hint_for);
+        PeerRequest::Merge(Merge { replaced: replaced.into(), ..merge })
     };
-    let merge = |stands_for| merge_after(stands_for, &[]);
     let fetch = |known| PeerRequest::Fetch { key: key("cart:17"), known };
-    let get = Request::Get(Get { key: key("cart:17"), options: terms(), after: None });
+    let get = Request::Get(Get { key: key("cart:17"), options: options(), after: None });
     let prefix = Bytes::from_static(b"cart:");
     let list = List { partition: Partition(484), prefix, after: Some(key("cart:17")), limit: 100 };
-    vec![
-        Sample::request("merge", merge(None)),
-        Sample::request("merge-stands-for", merge(Some(NodeId(0xd)))),
-        Sample::request("merge-replaced", merge_after(None, &[replacement()])),
-        Sample::request("fetch", fetch(None)),
-        Sample::request("fetch-known", fetch(Some(0x1234))),
-        Sample::request("recall", PeerRequest::FindOperation { key: key("cart:17"), operation: operation().hash() }),
-        Sample::request("forward", PeerRequest::Forward(Box::new(get))),
-        Sample::request("list", PeerRequest::List(Box::new(list))),
-    ]
-}
-
-fn requests_of_trees() -> Vec<Sample> {
     let partitions = [3, 4, 17].map(Partition);
     let compare = |level| PeerRequest::Compare(Compare { partitions: partitions.into(), level, digest: 0x1234 });
-    let pull = |after: Option<&str>, through: Option<&str>, known: &[u64], work| {
+    let pull = |after, through, known: &[u64], work| {
         let leaves: LeafSet = [0, 63].map(LeafIndex).into_iter().collect();
-        let (after, through) = (after.map(key), through.map(key));
         PeerRequest::Pull(Box::new(Pull { partition: Partition(5), leaves, after, through, known: known.into(), work }))
     };
-    let collect = |step| PeerRequest::Gc(Box::new(GcRequest { partition: Partition(5), round: 9, step }));
-    vec![
-        Sample::request("compare", compare(TreeLevel::Root)),
-        Sample::request("compare-leaves", compare(TreeLevel::Leaves)),
-        Sample::request("pull", pull(None, None, &[], BackgroundWork::Repair)),
-        Sample::request("pull-within", pull(Some("cart:17"), Some("cart:18"), &[1, 2], BackgroundWork::Cleanup)),
-        Sample::request("collect-agree", collect(GcStep::Agree(vec![(key("cart:17"), 0x1234)]))),
-        Sample::request("collect-drain", collect(GcStep::Drain)),
-        Sample::request("collect-retire", collect(GcStep::Hide(vec![true, false, true]))),
-        Sample::request("collect-forget", collect(GcStep::Purge(vec![false; 9]))),
-    ]
+    let gc = |step| PeerRequest::Gc(Box::new(GcRequest { partition: Partition(5), round: 9, step }));
+    let all = [
+        ("merge", merge(None, &[])),
+        ("merge-hint", merge(Some(NodeId(0xd)), &[])),
+        ("merge-replaced", merge(None, &[replacement()])),
+        ("fetch", fetch(None)),
+        ("fetch-known", fetch(Some(0x1234))),
+        ("find-operation", PeerRequest::FindOperation { key: key("cart:17"), operation: operation().hash() }),
+        ("forward", PeerRequest::Forward(Box::new(get))),
+        ("list", PeerRequest::List(Box::new(list))),
+        ("compare", compare(TreeLevel::Root)),
+        ("compare-leaves", compare(TreeLevel::Leaves)),
+        ("pull", pull(None, None, &[], BackgroundWork::Repair)),
+        ("pull-range", pull(Some(key("cart:17")), Some(key("cart:18")), &[1, 2], BackgroundWork::Cleanup)),
+        ("gc-agree", gc(GcStep::Agree(vec![(key("cart:17"), 0x1234)]))),
+        ("gc-drain", gc(GcStep::Drain)),
+        ("gc-hide", gc(GcStep::Hide(vec![true, false, true]))),
+        ("gc-purge", gc(GcStep::Purge(vec![false; 9]))),
+    ];
+    all.into_iter().map(|(name, request)| Sample::peer_request(name, request)).collect()
 }
 
-fn responses_of_trees() -> Vec<Sample> {
-    let pulled = (key("cart:17"), Arc::new(two_versions()));
-    let page = |sets, met, next: Option<&str>, pause_ms| {
-        Ok(PeerResponse::Page(Box::new(PulledPage { entries: sets, matched: met, next: next.map(key), pause_ms })))
+fn peer_responses() -> Vec<Sample> {
+    let versions = Arc::new(two_versions());
+    let rejected = |rejection| Ok(PeerResponse::Rejected(rejection));
+    let page = |entries, matched, next, pause_ms| {
+        Ok(PeerResponse::Page(Box::new(PeerPage { entries, matched, next, pause_ms })))
     };
-    vec![
-        Sample::response("digests", Ok(PeerResponse::Digests(vec![1, 0x1234]))),
-        Sample::response("page-empty", page(vec![], vec![], None, 0)),
-        Sample::response("page", page(vec![pulled], vec![true, false], Some("cart:17"), 250)),
-        Sample::response("collected", Ok(PeerResponse::Gc(vec![true]))),
-        Sample::response("refused-round", Ok(PeerResponse::Rejected(Rejection::StaleRound(7)))),
-        Sample::response("refused-hollow", Ok(PeerResponse::Rejected(Rejection::NoData))),
-    ]
-}
-
-fn response() -> Vec<Sample> {
-    let set = || Some(Arc::new(two_versions()));
-    let refused =
-        |name: &str, refused| Sample::response(&format!("refused-{name}"), Ok(PeerResponse::Rejected(refused)));
-    vec![
-        Sample::response("stored", Ok(PeerResponse::Stored)),
-        Sample::response("same", Ok(PeerResponse::DigestMatch)),
-        Sample::response("set", Ok(PeerResponse::Versions(set()))),
-        Sample::response("set-none", Ok(PeerResponse::Versions(None))),
-        Sample::response("report", Ok(PeerResponse::Report(set()))),
-        Sample::response(
-            "replaced",
-            Ok(PeerResponse::Replaced { versions: Arc::new(two_versions()), replaced: [replacement()].into() }),
-        ),
-        Sample::response("outcome", Ok(PeerResponse::Outcome(Box::new(Err(ServerError::DiskFull))))),
-        refused("layout", Rejection::LayoutMismatch(LayoutId { number: 4, hash: 0xfeed })),
-        refused("overloaded", Rejection::Overloaded),
-        refused("disk-full", Rejection::DiskFull),
-        refused("writes-stopped", Rejection::WalFailed),
-        refused("hints-full", Rejection::HintsFull),
-        refused("unreadable", Rejection::Unreadable),
-        refused("undecodable", Rejection::Undecodable),
-        refused("stopping", Rejection::ShuttingDown),
-        refused("too-late", Rejection::Timeout),
-        Sample::response(
-            "misunderstood",
-            Err(ServerError::Malformed { reason: "kind of ask: unknown tag 47".to_owned() }),
-        ),
-    ]
+    let all = [
+        ("stored", Ok(PeerResponse::Stored)),
+        ("digest-match", Ok(PeerResponse::DigestMatch)),
+        ("versions", Ok(PeerResponse::Versions(Some(Arc::clone(&versions))))),
+        ("versions-none", Ok(PeerResponse::Versions(None))),
+        ("report", Ok(PeerResponse::Report(Some(Arc::clone(&versions))))),
+        ("replaced", Ok(PeerResponse::Replaced { versions: Arc::clone(&versions), replaced: [replacement()].into() })),
+        ("outcome", Ok(PeerResponse::Outcome(Box::new(Err(ServerError::DiskFull))))),
+        ("rejected-layout", rejected(Rejection::LayoutMismatch(LayoutId { number: 4, hash: 0xfeed }))),
+        ("rejected-overloaded", rejected(Rejection::Overloaded)),
+        ("rejected-disk-full", rejected(Rejection::DiskFull)),
+        ("rejected-writes-stopped", rejected(Rejection::WalFailed)),
+        ("rejected-hints-full", rejected(Rejection::HintsFull)),
+        ("rejected-unreadable", rejected(Rejection::Unreadable)),
+        ("rejected-undecodable", rejected(Rejection::Undecodable)),
+        ("rejected-stopping", rejected(Rejection::ShuttingDown)),
+        ("rejected-timeout", rejected(Rejection::Timeout)),
+        ("malformed", Err(ServerError::Malformed { reason: "kind of ask: unknown tag 47".to_owned() })),
+        ("digests", Ok(PeerResponse::Digests(vec![1, 0x1234]))),
+        ("page-empty", page(vec![], vec![], None, 0)),
+        ("page", page(vec![(key("cart:17"), versions)], vec![true, false], Some(key("cart:17")), 250)),
+        ("gc", Ok(PeerResponse::Gc(vec![true]))),
+        ("rejected-round", rejected(Rejection::StaleRound(7))),
+        ("rejected-no-data", rejected(Rejection::NoData)),
+    ];
+    all.into_iter().map(|(name, response)| Sample::peer_response(name, response)).collect()
 }
 
 fn stored() -> Vec<Sample> {
@@ -558,35 +508,23 @@ fn stored() -> Vec<Sample> {
     let tombstone = Version { dot: dot(0xb, 1), value: None, written_at: WallTime(1), logical_time: 2, extras: None };
     let all = VersionSet::new(history, vec![full, tombstone]).unwrap();
     vec![
-        Sample::part("set/empty", VersionSet::default(), put_versions, get_versions),
-        Sample::part("set/two", two_versions(), put_versions, get_versions),
-        Sample::part("set/all", all, put_versions, get_versions),
+        Sample::versions("empty", VersionSet::default()),
+        Sample::versions("two", two_versions()),
+        Sample::versions("all", all),
     ]
 }
 
 fn samples() -> Vec<Sample> {
-    [
-        handshakes(),
-        calls(),
-        answers(),
-        failures(),
-        requests(),
-        requests_of_trees(),
-        response(),
-        responses_of_trees(),
-        stored(),
-    ]
-    .into_iter()
-    .flatten()
-    .collect()
+    let groups = [handshakes(), requests(), responses(), errors(), peer_requests(), peer_responses(), stored()];
+    groups.into_iter().flatten().collect()
 }
 
 #[test]
-fn golden_bytes_stay_the_same_and_stay_readable() {
+fn encoding_matches_golden_bytes() {
     let samples = samples();
     let lines: Vec<String> =
         samples.iter().map(|sample| format!("{} {}\n", sample.name, hex::encode(&sample.bytes))).collect();
-    if std::env::var("SLOOP_GOLDEN").is_ok_and(|wish| wish == "write") {
+    if std::env::var("SLOOP_GOLDEN").is_ok_and(|mode| mode == "write") {
         std::fs::write(concat!(env!("CARGO_MANIFEST_DIR"), "/codec/tests/golden.txt"), lines.concat()).unwrap();
         return;
     }
@@ -600,39 +538,35 @@ fn golden_bytes_stay_the_same_and_stay_readable() {
 }
 
 #[test]
-fn what_is_cut_at_any_byte_is_refused_or_waits_for_more() {
+fn truncated_message_is_rejected_or_incomplete() {
     for sample in samples() {
         for length in 0..sample.bytes.len() {
             let decoded = (sample.decode)(sample.bytes.slice(..length));
-            assert!(
-                matches!(decoded, Decoded::More | Decoded::Refused),
-                "{} cut at {length} of {}: {decoded:?}",
-                sample.name,
-                sample.bytes.len()
-            );
+            let name = &sample.name;
+            assert!(matches!(decoded, Decoded::Incomplete | Decoded::Rejected), "{name}, {length} bytes: {decoded:?}");
         }
     }
 }
 
 /// The frame's length prefix is correct, but its body ends too early.
 #[test]
-fn a_body_that_is_cut_at_any_byte_is_refused() {
+fn truncated_body_is_rejected() {
     for sample in samples().into_iter().filter(Sample::is_frame) {
         for length in 13..sample.bytes.len() {
-            let mut cut = BytesMut::from(&sample.bytes[..length]);
-            cut[..4].copy_from_slice(&u32::try_from(length - 4).unwrap().to_le_bytes());
-            assert_eq!((sample.decode)(cut.freeze()), Decoded::Refused, "{} cut at {length}", sample.name);
+            let mut truncated = BytesMut::from(&sample.bytes[..length]);
+            truncated[..4].copy_from_slice(&u32::try_from(length - 4).unwrap().to_le_bytes());
+            assert_eq!((sample.decode)(truncated.freeze()), Decoded::Rejected, "{}, {length} bytes", sample.name);
         }
     }
 }
 
 #[test]
-fn a_byte_too_many_is_refused() {
+fn trailing_byte_is_rejected() {
     for sample in samples().into_iter().filter(Sample::is_frame) {
         let mut longer = BytesMut::from(&sample.bytes[..]);
         longer.extend_from_slice(&[0]);
         let length = u32::try_from(longer.len() - 4).unwrap();
         longer[..4].copy_from_slice(&length.to_le_bytes());
-        assert_eq!((sample.decode)(longer.freeze()), Decoded::Refused, "{}", sample.name);
+        assert_eq!((sample.decode)(longer.freeze()), Decoded::Rejected, "{}", sample.name);
     }
 }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::arbitrary::{question, response};
+use super::arbitrary::{envelope, peer_response};
 use super::*;
 use crate::causality::{Version, VersionSet};
 use crate::codec::peer::{
@@ -12,14 +12,14 @@ use crate::codec::peer::{
 use crate::io::SenderState;
 use crate::peer::{Merge, PeerRequest, PeerResponse, Rejection};
 
-fn response_frame(response: &PeerResponse) -> BytesMut {
+fn peer_response_frame(response: &PeerResponse) -> BytesMut {
     let mut out = BytesMut::new();
     encode_peer_response(&mut out, CorrelationId(7), response, false);
     out
 }
 
 /// Returns `count` siblings, each with a value of the maximum size.
-fn set_of(versions: u64) -> Arc<VersionSet> {
+fn large_versions(count: u64) -> Arc<VersionSet> {
     let dot = |counter| Dot { actor: ActorId(1), counter };
     let value = Value::new(vec![0; 10 * 1024 * 1024]).unwrap();
     let version = |counter| Version {
@@ -29,21 +29,21 @@ fn set_of(versions: u64) -> Arc<VersionSet> {
         logical_time: 2,
         extras: None,
     };
-    let history = [dot(versions)].into_iter().collect();
-    Arc::new(VersionSet::new(history, (1..=versions).map(version).collect::<Vec<_>>()).unwrap())
+    let history = [dot(count)].into_iter().collect();
+    Arc::new(VersionSet::new(history, (1..=count).map(version).collect::<Vec<_>>()).unwrap())
 }
 
 proptest! {
     #[test]
-    fn a_request_is_decoded_again_from_any_memory(question in question()) {
-        let bytes = request_frame(&question).freeze();
-        prop_assert_eq!(decode_peer_request(Frame::borrowed(&bytes)), Ok(question.clone()));
-        prop_assert_eq!(decode_peer_request(Frame::owned(&bytes)), Ok(question));
+    fn peer_request_round_trips(envelope in envelope()) {
+        let bytes = peer_request_frame(&envelope).freeze();
+        prop_assert_eq!(decode_peer_request(Frame::borrowed(&bytes)), Ok(envelope.clone()));
+        prop_assert_eq!(decode_peer_request(Frame::owned(&bytes)), Ok(envelope));
     }
 
     #[test]
-    fn a_response_is_decoded_again_from_any_memory(response in response()) {
-        let bytes = response_frame(&response).freeze();
+    fn peer_response_round_trips(response in peer_response()) {
+        let bytes = peer_response_frame(&response).freeze();
         prop_assert_eq!(decode_peer_response(Frame::borrowed(&bytes)), Ok(Ok(response.clone())));
         prop_assert_eq!(decode_peer_response(Frame::owned(&bytes)), Ok(Ok(response.clone())));
         prop_assert!(!is_saturated(&Frame::borrowed(&bytes)));
@@ -55,77 +55,58 @@ proptest! {
     }
 
     #[test]
-    fn a_changed_byte_between_nodes_is_never_a_panic(
-        (question, response) in (question(), response()),
-        at in any::<prop::sample::Index>(),
-        to in any::<u8>(),
+    fn corrupt_peer_message_does_not_panic(
+        (envelope, response) in (envelope(), peer_response()),
+        corruption in any::<(Index, u8)>(),
     ) {
-        let change = |mut bytes: BytesMut| {
-            let at = at.index(bytes.len());
-            bytes[at] = to;
-            bytes
-        };
-        let _ = decoded(change(request_frame(&question)), MAX_PEER_FRAME_BYTES, decode_peer_request);
-        let _ = decoded(change(response_frame(&response)), MAX_PEER_FRAME_BYTES, decode_peer_response);
+        let request = corrupt(peer_request_frame(&envelope), corruption);
+        let response = corrupt(peer_response_frame(&response), corruption);
+        let _ = decode_all(request, MAX_PEER_FRAME_BYTES, decode_peer_request);
+        let _ = decode_all(response, MAX_PEER_FRAME_BYTES, decode_peer_response);
     }
 
     #[test]
-    fn noise_between_nodes_is_never_a_panic(kind in any::<u8>(), noise in prop::collection::vec(any::<u8>(), 0..200)) {
-        let _ = only(frame_of(kind, &noise), decode_peer_request);
-        let _ = only(frame_of(kind, &noise), decode_peer_response);
+    fn random_peer_frame_does_not_panic(kind in any::<u8>(), noise in prop::collection::vec(any::<u8>(), 0..200)) {
+        let _ = decode_one(raw_frame(kind, &noise), decode_peer_request);
+        let _ = decode_one(raw_frame(kind, &noise), decode_peer_response);
     }
 
     #[test]
-    fn calls_and_requests_between_nodes_are_never_confused(question in question(), call in arbitrary::call()) {
-        prop_assert!(only(request_frame(&question), decode_request).is_err());
-        prop_assert!(only(call_frame(&call), decode_peer_request).is_err());
+    fn client_and_peer_requests_are_never_confused(envelope in envelope(), request in client_request()) {
+        prop_assert!(decode_one(peer_request_frame(&envelope), decode_request).is_err());
+        prop_assert!(decode_one(request_frame(&request), decode_peer_request).is_err());
     }
 }
 
 #[test]
-fn a_set_beyond_a_frame_is_refused_and_one_below_it_travels() {
-    let merge = |set| PeerRequest::Merge(Merge::new(&key("a"), &set, None));
-    let fits = PeerEnvelope { sender: SenderState::default(), timeout_ms: 1, request: merge(set_of(6)) };
-    assert!(
-        request_frame(&fits).len().abs_diff(peer_request_bytes(&fits.request)) < 1_000,
-        "its size is known before it is encoded"
-    );
-    assert_eq!(only(request_frame(&fits), decode_peer_request), Ok(fits));
+fn versions_larger_than_a_frame_are_rejected() {
+    let merge = |versions| PeerRequest::Merge(Merge::new(&key("a"), &versions, None));
+    let fits = PeerEnvelope { sender: SenderState::default(), timeout_ms: 1, request: merge(large_versions(6)) };
+    assert!(peer_request_frame(&fits).len().abs_diff(peer_request_bytes(&fits.request)) < 1_000, "the estimate is off");
+    assert_eq!(decode_one(peer_request_frame(&fits), decode_peer_request), Ok(fits));
 
     let mut out = BytesMut::from(&b"before"[..]);
-    let refused = encode_peer_request(&mut out, CorrelationId(1), SenderState::default(), 1, &merge(set_of(7)));
-    assert!(matches!(refused, Err(PeerRequestTooLarge { bytes }) if MAX_PEER_FRAME_BYTES < bytes));
+    let result = encode_peer_request(&mut out, CorrelationId(1), SenderState::default(), 1, &merge(large_versions(7)));
+    assert!(matches!(result, Err(PeerRequestTooLarge { bytes }) if bytes > MAX_PEER_FRAME_BYTES));
     assert_eq!(&out[..], b"before");
 
-    let decoded = only(response_frame(&PeerResponse::Versions(Some(set_of(7)))), decode_peer_response);
+    let decoded =
+        decode_one(peer_response_frame(&PeerResponse::Versions(Some(large_versions(7)))), decode_peer_response);
     assert_eq!(decoded, Ok(Ok(PeerResponse::Rejected(Rejection::Unreadable))));
 }
 
 #[test]
-fn an_outcome_beyond_a_frame_becomes_a_failure() {
-    let sibling = |counter| Sibling {
-        dot: Dot { actor: ActorId(1), counter },
-        value: Value::new(vec![0; 10 * 1024 * 1024]).unwrap(),
-        written_at: WallTime(1),
-        expires_at: None,
-    };
-    let siblings = (1..=7).map(sibling).collect();
-    let outcome: Outcome = Ok(Reply::Read(ReadResult {
-        siblings,
-        context: Bytes::new(),
-        quorum: QuorumReport::default(),
-        replica_names: vec![],
-    }));
-    let decoded = only(response_frame(&PeerResponse::Outcome(Box::new(outcome))), decode_peer_response);
-    assert!(
-        matches!(decoded, Ok(Ok(PeerResponse::Outcome(it))) if matches!(*it, Err(ServerError::ReplyTooLarge { .. })))
-    );
+fn oversized_outcome_becomes_an_error() {
+    let response = PeerResponse::Outcome(Box::new(read_outcome(7, 10 * 1024 * 1024)));
+    let decoded = decode_one(peer_response_frame(&response), decode_peer_response);
+    let Ok(Ok(PeerResponse::Outcome(outcome))) = decoded else { panic!("expected an outcome") };
+    assert!(matches!(*outcome, Err(ServerError::ReplyTooLarge { .. })));
 }
 
 #[test]
-fn the_response_to_an_unknown_request_says_why() {
-    let failure = ServerError::Malformed { reason: "kind of request: unknown tag 47".to_owned() };
+fn peer_error_round_trips() {
+    let error = ServerError::Malformed { reason: "request kind: unknown tag 47".to_owned() };
     let mut out = BytesMut::new();
-    encode_peer_error(&mut out, CorrelationId(7), &failure);
-    assert_eq!(only(out, decode_peer_response), Ok(Err(failure)));
+    encode_peer_error(&mut out, CorrelationId(7), &error);
+    assert_eq!(decode_one(out, decode_peer_response), Ok(Err(error)));
 }

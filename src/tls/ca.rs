@@ -1,4 +1,4 @@
-//! A certificate authority of a cluster's own, which signs the certificates of its nodes.
+//! A private certificate authority (CA) that issues the certificates of a cluster's nodes.
 
 use std::net::IpAddr;
 use std::time::{Duration, SystemTime};
@@ -8,22 +8,22 @@ use rcgen::{
     PKCS_ECDSA_P256_SHA256, date_time_ymd,
 };
 
-/// How long the CA is valid: 10 years. A new CA means new files for all nodes and clients.
+/// The validity period of the CA: 10 years. Replacing the CA requires new files on all nodes and clients.
 const CA_VALIDITY: Duration = Duration::from_secs(3_650 * 86_400);
 
-/// Certificates are valid from this long before now: other clocks may be behind.
+/// Certificates are backdated by this much, because other clocks may be behind.
 const MAX_CLOCK_SKEW: Duration = Duration::from_secs(3_600);
 
-/// Every certificate is valid for these names, too: commands on the node's own machine use them.
+/// Every certificate also covers these names, which commands on the node's own machine connect to.
 const LOOPBACK_NAMES: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
-/// Why there is no certificate.
+/// Why a certificate could not be issued.
 #[derive(Debug, thiserror::Error)]
 pub enum CaError {
-    /// Not a name that a certificate can have.
+    /// A name cannot be used as a subject alternative name.
     #[error("\"{0}\" is neither a host name nor an IP address")]
     Name(String),
-    /// The key is damaged, or there are no random numbers.
+    /// The key is corrupt, or the random number generator failed.
     #[error("{0}")]
     Key(#[from] rcgen::Error),
 }
@@ -38,28 +38,28 @@ pub struct CertificateAuthority {
 pub struct IssuedCertificate {
     /// The certificate.
     pub certificate: String,
-    /// The key.
+    /// The private key.
     pub key: String,
 }
 
 impl CertificateAuthority {
-    /// Creates an authority with a new key.
+    /// Creates a CA with a new ECDSA P-256 key.
     ///
     /// # Errors
-    /// [`CaError::Key`].
+    /// [`CaError::Key`] if the key cannot be generated.
     pub fn generate() -> Result<CertificateAuthority, CaError> {
         CertificateAuthority::new(KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?)
     }
 
-    /// The authority with this private key, in PEM format.
+    /// Loads the CA that has this private key, in PEM format.
     ///
     /// # Errors
-    /// [`CaError::Key`].
+    /// [`CaError::Key`] if the key cannot be parsed.
     pub fn with_key(pem: &str) -> Result<CertificateAuthority, CaError> {
         CertificateAuthority::new(KeyPair::from_pem(pem)?)
     }
 
-    /// The name follows from the key, so an authority keeps its name, and no two have the same.
+    /// Derives the CA's name from its key, so that the name is stable and unique.
     fn new(key: KeyPair) -> Result<CertificateAuthority, CaError> {
         let mut params = valid_for(CA_VALIDITY);
         let id = hex::encode(&params.key_identifier(&key)[..4]);
@@ -69,20 +69,19 @@ impl CertificateAuthority {
         Ok(CertificateAuthority { key, params })
     }
 
-    /// The certificate and the key of the authority itself.
+    /// Returns the CA's own self-signed certificate and its key.
     ///
     /// # Errors
-    /// [`CaError::Key`].
+    /// [`CaError::Key`] if signing fails.
     pub fn self_signed(&self) -> Result<IssuedCertificate, CaError> {
         let certificate = self.params.self_signed(&self.key)?.pem();
         Ok(IssuedCertificate { certificate, key: self.key.serialize_pem() })
     }
 
-    /// Signs a new certificate with a new key. It is valid for these host names and IP addresses, and on the machine
-    /// of the node.
+    /// Issues a certificate with a new key for these host names and IP addresses, and for the loopback names.
     ///
     /// # Errors
-    /// [`CaError`].
+    /// [`CaError::Name`] if a name is invalid, and [`CaError::Key`] if generating the key or signing fails.
     pub fn issue(&self, names: &[&str], valid: Duration) -> Result<IssuedCertificate, CaError> {
         if let Some(wrong) = names.iter().find(|name| !is_host(name)) {
             return Err(CaError::Name((*wrong).to_owned()));
@@ -112,7 +111,7 @@ fn valid_for(valid: Duration) -> CertificateParams {
     params
 }
 
-/// Whether a text is an IP address, or looks like a host name. The first label can be `*`.
+/// Whether `text` is an IP address, or looks like a host name. The first label may be the wildcard `*`.
 fn is_host(text: &str) -> bool {
     let name = text.strip_prefix("*.").unwrap_or(text);
     let is_label =

@@ -115,7 +115,7 @@ impl Certificate {
         self.issuer == self.subject
     }
 
-    /// Returns why no node can use this certificate, regardless of its issuer, as a phrase to follow "the certificate".
+    /// Returns why no node can use this certificate, regardless of its issuer. The text continues "the certificate".
     pub(super) fn defect(&self) -> Option<&'static str> {
         if self.is_version_1 {
             Some(
@@ -129,7 +129,7 @@ impl Certificate {
         }
     }
 
-    /// Returns whether the certificate may sign others. Old roots of version 1 have no way to say so.
+    /// Whether the certificate may sign others. Old version 1 roots have no extensions with which to say so.
     pub(super) fn can_issue(&self) -> bool {
         self.is_ca || self.is_version_1
     }

@@ -1,4 +1,4 @@
-//! What a client accepts: nodes whose certificate a given CA has signed.
+//! The client side of TLS, which verifies the certificates of nodes against a CA file.
 
 use std::fmt;
 use std::io;
@@ -17,7 +17,7 @@ use super::session::Session;
 use super::socket::{MeteredStream, Socket};
 use super::verifier::{Names, Verifier};
 
-/// The CAs that a client trusts, and the names that the client knows the cluster by.
+/// A client's TLS configuration: the CAs that it trusts, and the host names under which it knows the cluster.
 #[derive(Clone)]
 pub struct ClientTls {
     roots: Arc<Roots>,
@@ -26,22 +26,22 @@ pub struct ClientTls {
 }
 
 impl ClientTls {
-    /// Trusts the CAs of a file in PEM format.
+    /// Creates a configuration that trusts the CAs in a PEM file.
     ///
     /// # Errors
-    /// [`FileError`].
+    /// [`FileError`] if the file cannot be read, or has no valid certificates.
     pub fn load(ca: &Path) -> Result<ClientTls, FileError> {
         let roots = Arc::new(Roots::load(ca)?);
         Ok(ClientTls { names: vec![], config: config(&roots, vec![]), roots })
     }
 
-    /// Accepts what a node accepts of other nodes.
+    /// Wraps the configuration with which a node connects to other nodes.
     pub(super) fn for_node(config: Arc<ClientConfig>) -> ClientTls {
         ClientTls { roots: Arc::new(Roots::empty()), names: vec![], config }
     }
 
-    /// Also accepts certificates for the hosts of these addresses (`host:port`). A client reaches some nodes at
-    /// addresses that other nodes have told it, and certificates need not have all of these.
+    /// Also accepts certificates for the hosts of these addresses (`host:port`), whichever node presents them. A client
+    /// discovers most nodes from the ring map, and certificates need not cover the addresses in it.
     #[must_use]
     pub fn for_hosts<'a>(mut self, addresses: impl IntoIterator<Item = &'a str>) -> ClientTls {
         for name in addresses.into_iter().filter_map(|address| name(address).ok()) {
@@ -53,20 +53,20 @@ impl ClientTls {
         self
     }
 
-    /// Encrypts a connection to this address (`host:port`), and checks the certificate of the node there.
+    /// Performs the TLS handshake with the node at `address` (`host:port`), and verifies its certificate.
     ///
     /// # Errors
-    /// What did not match, or an error of the connection.
+    /// If the certificate is rejected, or the connection fails. The message says why.
     pub async fn connect(&self, address: &str, socket: TcpStream) -> io::Result<Socket> {
         let connector = TlsConnector::from(Arc::clone(&self.config));
         let stream = connector.connect(name(address)?, MeteredStream::unmetered(socket)).await.map_err(with_prefix)?;
         Ok(Socket::tls(stream))
     }
 
-    /// Begins an encrypted connection for code that does its own I/O. Its first bytes are those of the handshake.
+    /// Starts a sans-I/O session with the node at `address`. Its first output is the handshake.
     ///
     /// # Errors
-    /// If there are no random numbers.
+    /// If the random number generator fails.
     pub fn start_session(&self, address: SocketAddr) -> io::Result<Session> {
         let connection = ClientConnection::new(Arc::clone(&self.config), address.ip().into());
         Ok(Session::new(connection.map_err(io::Error::other)?))

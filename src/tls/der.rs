@@ -1,7 +1,7 @@
 //! Splits DER (X.690) into its elements.
 //!
-//! The input may come from an unauthenticated peer, so every access is checked. This is why it does not use `yasna`,
-//! which rcgen brings along: that parser panics on huge lengths.
+//! The input may come from an unauthenticated peer, so every access is bounds-checked. `yasna`, which rcgen depends on,
+//! is not an option, because it panics on huge lengths.
 
 /// One element of a DER encoding.
 #[derive(Clone, Copy, Debug)]

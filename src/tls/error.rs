@@ -1,4 +1,4 @@
-//! Errors of TLS in sentences that name what did not match.
+//! Turns the errors of rustls into messages that say what is wrong and how to fix it.
 
 use std::fmt;
 use std::io;
@@ -10,7 +10,7 @@ use std::time::Duration;
 use rustls::pki_types::UnixTime;
 use rustls::{AlertDescription, CertificateError, Error, OtherError};
 
-/// The start of the message of every TLS error that a client reports. It shows that something did answer at the
+/// The prefix of every TLS error that a client reports. It distinguishes a failed handshake from an unreachable
 /// address.
 pub const ERROR_PREFIX: &str = "TLS error: ";
 
@@ -45,7 +45,7 @@ pub(super) fn with_prefix(error: io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("{ERROR_PREFIX}{}", with_context(error)))
 }
 
-/// Explains an error of a TLS connection; other errors stay as they are.
+/// Replaces the message of a TLS error with an explanation. Other errors are returned unchanged.
 pub(super) fn with_context(error: io::Error) -> io::Error {
     match error.get_ref().and_then(|cause| cause.downcast_ref::<Error>()) {
         Some(cause) => io::Error::new(error.kind(), describe(cause)),
@@ -53,7 +53,7 @@ pub(super) fn with_context(error: io::Error) -> io::Error {
     }
 }
 
-/// What went wrong, with the other side as the subject.
+/// Describes an error. "It" in the text is the remote side.
 pub(super) fn describe(error: &Error) -> String {
     match error {
         Error::InvalidCertificate(error) => format!("its certificate {}", describe_certificate_error(error)),
@@ -65,7 +65,7 @@ pub(super) fn describe(error: &Error) -> String {
     }
 }
 
-/// What is wrong with a certificate. Completes a sentence that begins with it.
+/// Describes what is wrong with a certificate. The text continues "the certificate".
 pub(super) fn describe_certificate_error(error: &CertificateError) -> String {
     match error {
         CertificateError::ExpiredContext { time, not_after } => {
@@ -108,7 +108,7 @@ fn describe_alert(alert: AlertDescription) -> String {
     }
 }
 
-/// `DnsName("n1")` and `IpAddress(10.0.0.5)` without their types.
+/// Turns `DnsName("n1")` into `n1`, and `IpAddress(10.0.0.5)` into `10.0.0.5`.
 fn strip_name_type(name: &str) -> String {
     let inside = name.split_once('(').and_then(|(_, rest)| rest.strip_suffix(')'));
     let inside = inside.unwrap_or(name).trim_matches('"');
@@ -119,7 +119,7 @@ fn since(earlier: UnixTime, later: UnixTime) -> Duration {
     Duration::from_secs(later.as_secs().saturating_sub(earlier.as_secs()))
 }
 
-/// A time in its largest unit.
+/// Formats a duration in the largest unit of which it has at least two.
 pub(super) fn format_duration(time: Duration) -> String {
     let seconds = time.as_secs();
     let (count, unit) = match seconds {

@@ -1,8 +1,8 @@
-//! TLS 1.3 for the connections of clients and nodes.
+//! TLS 1.3 for connections from clients and between nodes, on top of rustls.
 //!
-//! Each port serves plain connections and TLS. The first byte tells them apart ([`is_tls`]). A node shows the
-//! certificate of its [`Identity`], and a client checks that certificate by its [`ClientTls`]. After the handshake, a
-//! [`Session`] encrypts the bytes of one connection for code that does its own I/O.
+//! Every port accepts both plaintext and TLS, and tells them apart by the first byte ([`is_tls`]). A node presents the
+//! certificate of its [`ServerTls`], and a client verifies it with its [`ClientTls`]. After the handshake, code that
+//! does its own I/O can continue with a sans-I/O [`Session`].
 
 mod certificate;
 mod der;
@@ -31,19 +31,20 @@ pub use self::server::{ServerTls, TlsConfig, TlsFiles};
 pub use self::session::Session;
 pub use self::socket::{MeteredStream, Reader, Socket, Transport, Writer};
 
-/// First byte of each TLS connection: the type of a handshake record. No other protocol of sloop begins with it.
+/// The first byte of every TLS connection: the content type of a handshake record. No other protocol of sloop starts
+/// with it.
 const FIRST_BYTE: u8 = 0x16;
 
-/// Whether a connection begins with TLS. Waits for its first byte, and leaves that byte in the socket.
+/// Waits for the first byte of a connection, and returns whether it starts a TLS handshake. The byte is not consumed.
 ///
 /// # Errors
-/// If the connection breaks.
+/// If reading from the socket fails.
 pub async fn is_tls(socket: &TcpStream) -> io::Result<bool> {
     let mut first = [0];
     Ok(socket.peek(&mut first).await? == 1 && first[0] == FIRST_BYTE)
 }
 
-/// The cryptography: AES-128 first, because it costs the least for short messages.
+/// Returns the crypto provider. It prefers AES-128, which is the cheapest cipher for short messages.
 #[expect(deprecated, reason = "it builds with a C compiler alone; the suggested one takes minutes more")]
 fn provider() -> Arc<CryptoProvider> {
     let mut provider = ring::default_provider();

@@ -1,4 +1,4 @@
-//! Reads certificates and keys in PEM format, and recognizes the other formats that end up in their place.
+//! Reads certificates and keys in PEM format, and recognizes other formats that operators may supply by mistake.
 
 use std::fs::File;
 use std::io::Read;
@@ -11,7 +11,7 @@ use super::certificate::Certificate;
 use super::der::{Element, INTEGER, sequence};
 use super::error::FileError;
 
-/// Most bytes of a file. The bundle of all public CAs has a quarter of them.
+/// Maximum size of a file in bytes. The bundle of all public CAs is about a quarter of this.
 const MAX_FILE_BYTES: u64 = 1024 * 1024;
 
 /// Some Windows editors put this at the start of a text file.
@@ -19,7 +19,7 @@ const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 
 const ENCRYPTED: &str = "its private key is encrypted with a passphrase: decrypt it with `openssl pkey -in FILE`";
 
-/// What a file holds if it contains this text. The first match applies.
+/// Pairs of a marker and a description of the files that contain it. The first match applies.
 const CONTENTS: [(&str, &str); 11] = [
     ("CERTIFICATE REQUEST-----", "a certificate signing request (CSR): use the certificate that the CA issues for it"),
     ("BEGIN TRUSTED CERTIFICATE-----", "a certificate with trust settings: convert it with `openssl x509 -in FILE`"),
@@ -34,7 +34,7 @@ const CONTENTS: [(&str, &str); 11] = [
     ("LS0tLS1CRUdJT", "PEM text that is encoded in base64 once more: decode it with `base64 -d`"),
 ];
 
-/// Reads all certificates of a file, in their order. There is at least one.
+/// Reads all certificates in a file, in order. Fails if there is none.
 pub(super) fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, FileError> {
     let bytes = read(path)?;
     let error = match CertificateDer::pem_slice_iter(&bytes).collect::<Result<Vec<_>, _>>() {
@@ -51,7 +51,7 @@ pub(super) fn read_key(path: &Path) -> Result<PrivateKeyDer<'static>, FileError>
     PrivateKeyDer::from_pem_slice(&bytes).map_err(|error| FileError::new(path, explain("private key", &bytes, &error)))
 }
 
-/// Explains why a file has not yielded the `wanted` item, without quoting from it.
+/// Explains why a file does not contain the `wanted` item, without quoting its possibly secret contents.
 fn explain(wanted: &str, bytes: &[u8], error: &pem::Error) -> String {
     let text = String::from_utf8_lossy(bytes);
     let is_missing = matches!(error, pem::Error::NoItemsFound);
@@ -76,7 +76,7 @@ fn explain(wanted: &str, bytes: &[u8], error: &pem::Error) -> String {
     }
 }
 
-/// Recognizes what a file holds.
+/// Describes the contents of a file, if its format is recognized.
 fn identify_contents(bytes: &[u8], text: &str) -> Option<&'static str> {
     if bytes.starts_with(&[0xff, 0xfe]) || bytes.starts_with(&[0xfe, 0xff]) {
         return Some("UTF-16 text: save it as UTF-8");

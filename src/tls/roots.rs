@@ -1,4 +1,4 @@
-//! The certificates of a CA file, and the verification of a certificate against them.
+//! The trust store: the certificates in a CA file, and the verification of certificate chains against them.
 
 use std::path::Path;
 use std::time::Duration;
@@ -20,7 +20,7 @@ pub(super) struct Roots {
 }
 
 impl Roots {
-    /// Creates a set that trusts nothing.
+    /// Creates a trust store that trusts nothing.
     pub(super) fn empty() -> Roots {
         Roots { store: RootCertStore::empty(), certificates: vec![] }
     }
@@ -48,7 +48,7 @@ impl Roots {
         self.certificates.len()
     }
 
-    /// Returns the certificate if the CA file lists it, as it does for a self-signed one.
+    /// Returns the certificate if the CA file itself contains it (pinning), as is usual for self-signed ones.
     pub(super) fn listed(&self, der: &CertificateDer<'_>) -> Option<&Certificate> {
         self.certificates.iter().find(|certificate| certificate.der == *der)
     }
@@ -60,8 +60,8 @@ impl Roots {
 
     /// Checks that a server's certificate is trusted, and valid at `now`. Its names are not checked.
     ///
-    /// As in curl, a certificate that the CA file lists needs no issuer, and may be marked as a CA. The certificates
-    /// of `openssl req -x509` are.
+    /// As in curl, a pinned certificate needs no issuer, and may be marked as a CA, like those from `openssl req
+    /// -x509`.
     pub(super) fn verify(
         &self,
         der: &CertificateDer<'_>,
@@ -115,8 +115,8 @@ impl Roots {
         Some(format!("depends on the CA {subject}, which has {key}. That is not supported: use {SUPPORTED_KEYS}"))
     }
 
-    /// Returns the trusted certificate that has signed `top`, the last certificate on the path of `chain`. A bundle
-    /// may hold an old and a renewed certificate of one CA, so the one that lasts longest is chosen.
+    /// Returns the trusted certificate that signed `top`, the last certificate on the path of `chain`. A bundle may
+    /// contain both an old and a renewed certificate of a CA, so the one that expires last is chosen.
     pub(super) fn signer(&self, chain: &[CertificateDer<'_>], top: &Certificate, at: UnixTime) -> Option<Certificate> {
         let has_signed = |ca: &&Certificate| {
             let mut alone = Roots::empty();
@@ -139,8 +139,8 @@ fn verify_listed(certificate: &Certificate, time: UnixTime) -> Result<(), Error>
     }
 }
 
-/// Follows the names of issuers from `leaf` through `intermediates`, until a trusted CA is next. Returns the
-/// certificates on that path, starting with `leaf`. Signatures are not verified.
+/// Builds the certification path from `leaf` through `intermediates` by issuer name, up to but excluding a trusted CA.
+/// The path starts with `leaf`. Signatures are not verified.
 pub(super) fn path_from(
     leaf: Certificate,
     intermediates: &[CertificateDer<'_>],

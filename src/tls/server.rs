@@ -1,4 +1,4 @@
-//! What a node shows, and which other nodes it accepts.
+//! The server side of TLS: a node's certificate, and mutual TLS between nodes.
 
 use std::fmt;
 use std::io;
@@ -26,10 +26,10 @@ use super::verifier::{Names, Verifier};
 /// How long before its expiry a certificate causes a warning: 14 days.
 const EXPIRY_WARNING: Duration = Duration::from_secs(14 * 86_400);
 
-/// The files of a node's identity, in PEM format.
+/// The paths of a node's TLS files, which are in PEM format.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TlsFiles {
-    /// The certificate, and behind it those of intermediate CAs.
+    /// The node's certificate, followed by those of any intermediate CAs.
     pub certificate: PathBuf,
     /// The private key of the certificate.
     pub key: PathBuf,
@@ -37,24 +37,24 @@ pub struct TlsFiles {
     pub ca: Option<PathBuf>,
 }
 
-/// What a node does about TLS.
+/// The TLS settings of a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TlsConfig {
-    /// The node's identity; without one, the node does not speak TLS.
+    /// The node's certificate and key, or `None` if TLS is disabled.
     pub server: Option<Arc<ServerTls>>,
-    /// Whether the node refuses connections without TLS.
+    /// Whether the node rejects plaintext connections.
     pub is_required: bool,
 }
 
-/// The certificate of a node, ready for connections.
+/// A node's loaded certificate and key, with which it accepts and opens TLS connections.
 pub struct ServerTls {
-    /// When the first of the certificates that the node depends on expires, in seconds since 1970.
+    /// The earliest expiry of any certificate on the node's certification path, in seconds since 1970.
     pub expires_at: u64,
-    /// These certificates, each with a description: the node's own, its intermediates, and the CA that has signed them.
+    /// That path, with a description of each certificate: the node's own, its intermediates, and the CA.
     path: Vec<(&'static str, Certificate)>,
-    /// For clients, which show no certificate.
+    /// For clients, which present no certificate.
     client_acceptor: TlsAcceptor,
-    /// For nodes. Both sides show their certificates if there is a CA.
+    /// For other nodes. If there is a CA, both sides present their certificates (mutual TLS).
     node_acceptor: TlsAcceptor,
     node_connector: TlsConnector,
     /// For HTTP requests to other nodes.
@@ -65,10 +65,11 @@ type Chain = Vec<CertificateDer<'static>>;
 
 impl ServerTls {
     /// Reads the files, and checks that they belong together. Certificates outside their validity period are loaded,
-    /// and reported by [`problem`](Identity::problem).
+    /// and reported by [`ServerTls::problem`].
     ///
     /// # Errors
-    /// [`FileError`].
+    /// [`FileError`] if a file is unreadable or unsupported, the key does not match, or the chain does not lead to the
+    /// CA.
     pub fn load(files: &TlsFiles) -> Result<ServerTls, FileError> {
         let (chain, key) = (pem::read_certificates(&files.certificate)?, pem::read_key(&files.key)?);
         let unusable = |reason: String| FileError::new(&files.certificate, reason);
@@ -116,7 +117,7 @@ impl ServerTls {
             None => server()?.with_no_client_auth(),
         };
         let mut nodes = nodes.with_single_cert(chain.clone(), key.clone_key())?;
-        // Connections between nodes last long, and each one is checked in full.
+        // Connections between nodes are long-lived, so session resumption is disabled and each one is fully verified.
         nodes.send_tls13_tickets = 0;
         let dialer = ClientConfig::builder_with_provider(super::provider()).with_protocol_versions(&[&TLS13])?;
         let dialer = dialer.dangerous().with_custom_certificate_verifier(verifier);
@@ -133,7 +134,7 @@ impl ServerTls {
         })
     }
 
-    /// Explains why others reject this identity now: a certificate that it depends on has expired, or is not valid yet.
+    /// Explains why peers currently reject this certificate: one on its path has expired, or is not valid yet.
     pub fn problem(&self) -> Option<String> {
         let now = UnixTime::now().as_secs();
         self.path.iter().find_map(|(role, Certificate { subject, not_before, not_after, .. })| {
@@ -151,7 +152,7 @@ impl ServerTls {
         })
     }
 
-    /// Returns the [`problem`](Identity::problem), or else names a certificate that expires within 14 days.
+    /// Returns the [`ServerTls::problem`] if there is one, or else warns of a certificate that expires within 14 days.
     pub fn warning(&self) -> Option<String> {
         self.problem().or_else(|| {
             let (role, first) = self.path.iter().min_by_key(|(_, link)| link.not_after)?;
@@ -161,16 +162,16 @@ impl ServerTls {
         })
     }
 
-    /// Returns the time until [`expires_at`](Identity::expires_at); zero if that has passed.
+    /// Returns the time until [`ServerTls::expires_at`], or zero if that has passed.
     pub fn time_left(&self) -> Duration {
         Duration::from_secs(self.expires_at.saturating_sub(UnixTime::now().as_secs()))
     }
 
-    /// Encrypts the connection of a client. Calls `on_large_input` once more than 8 KiB have arrived, during or after
-    /// the handshake. From then on, the session may buffer up to 64 KiB.
+    /// Performs the TLS handshake with a client. Calls `on_large_input` once more than 8 KiB have arrived, during or
+    /// after the handshake. From then on, the session may buffer up to 64 KiB.
     ///
     /// # Errors
-    /// Why the handshake has failed.
+    /// If the handshake fails. The message says why.
     pub async fn accept_client(
         &self,
         socket: TcpStream,
@@ -180,10 +181,11 @@ impl ServerTls {
         Ok(Socket::tls(self.client_acceptor.accept(socket).await.map_err(with_context)?))
     }
 
-    /// Encrypts the connection of another node. `on_large_input` is as in [`accept_client`](Identity::accept_client).
+    /// Performs the TLS handshake with a node that has connected. `on_large_input` is as in
+    /// [`ServerTls::accept_client`].
     ///
     /// # Errors
-    /// Why the handshake has failed, for example what is wrong with the certificate of the other node.
+    /// If the handshake fails, for example because the other node's certificate is rejected.
     pub async fn accept_node(
         &self,
         socket: TcpStream,
@@ -193,15 +195,15 @@ impl ServerTls {
         Ok(Socket::tls(self.node_acceptor.accept(socket).await.map_err(with_context)?))
     }
 
-    /// What the node accepts when it sends HTTP requests to other nodes.
+    /// Returns the configuration for HTTP requests to other nodes.
     pub fn client_tls(&self) -> &ClientTls {
         &self.client_tls
     }
 
-    /// Encrypts a connection to another node.
+    /// Performs the TLS handshake on an outbound connection to another node.
     ///
     /// # Errors
-    /// As [`accept_node`](Identity::accept_node).
+    /// As [`ServerTls::accept_node`].
     pub async fn connect_node(&self, socket: TcpStream) -> io::Result<Socket> {
         let name = socket.peer_addr()?.ip().into();
         Ok(Socket::tls(
@@ -231,7 +233,7 @@ fn check_key(files: &TlsFiles, chain: &Chain, key: &PrivateKeyDer<'static>) -> R
 }
 
 impl PartialEq for ServerTls {
-    /// Whether they are the same one: two that were read from the same files are not.
+    /// Compares by identity: loading the same files twice yields unequal values.
     fn eq(&self, other: &ServerTls) -> bool {
         Arc::ptr_eq(self.client_acceptor.config(), other.client_acceptor.config())
     }

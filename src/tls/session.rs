@@ -1,4 +1,4 @@
-//! The encryption of one connection, for code that does its own I/O: a core of the node, and the load generator.
+//! A sans-I/O TLS session, for code with its own event loop: the workers of a node, and the load generator.
 
 use std::io::{self, BufRead, ErrorKind, Write};
 
@@ -7,7 +7,7 @@ use rustls::Connection;
 
 use super::error::with_prefix;
 
-/// Encrypts and decrypts the bytes of one connection. It never waits.
+/// Encrypts and decrypts the bytes of one connection. It never blocks.
 #[derive(Debug)]
 pub struct Session {
     connection: Connection,
@@ -19,11 +19,11 @@ impl Session {
         Session { connection: connection.into(), peer_has_closed: false }
     }
 
-    /// Decrypts bytes of the socket, and appends the plain bytes. A message that is not complete yet is kept.
+    /// Decrypts bytes from the socket, and appends the result to `plaintext`. An incomplete record is buffered.
     ///
     /// # Errors
-    /// If the bytes are no TLS, or were changed on their way. Then [`flush`](Session::flush) tells the other side, and
-    /// the connection cannot be used any more.
+    /// If the input is not TLS, or was tampered with. The connection is then unusable, and [`Session::flush`] sends the
+    /// alert to the peer.
     pub fn decrypt(&mut self, mut sealed: &[u8], plain: &mut BytesMut) -> io::Result<()> {
         loop {
             let mut reader = self.connection.reader();
@@ -42,24 +42,24 @@ impl Session {
         }
     }
 
-    /// Whether the other side has said that it sends nothing more.
+    /// Whether the peer has sent `close_notify`.
     pub fn peer_has_closed(&self) -> bool {
         self.peer_has_closed
     }
 
-    /// Encrypts bytes, as far as there is room for them, and returns how many. During the handshake they wait for its
-    /// end.
+    /// Encrypts as many bytes as fit into the send buffer, and returns their number. During the handshake they are
+    /// buffered until it completes.
     ///
     /// # Errors
-    /// If the connection cannot be used any more.
+    /// If the connection is unusable.
     pub fn encrypt(&mut self, plain: &[u8]) -> io::Result<usize> {
         self.connection.writer().write(plain)
     }
 
-    /// Sends encrypted bytes, as far as the socket takes them. Returns whether it took all of them.
+    /// Writes buffered ciphertext until the socket would block. Returns whether all of it was written.
     ///
     /// # Errors
-    /// An error of the socket, except that it would block.
+    /// Any error of the socket other than `WouldBlock`.
     pub fn flush(&mut self, to: &mut impl Write) -> io::Result<bool> {
         while self.connection.wants_write() {
             match self.connection.write_tls(to) {
@@ -73,7 +73,7 @@ impl Session {
         Ok(true)
     }
 
-    /// Tells the other side that nothing more comes. [`flush`](Session::flush) sends that.
+    /// Queues a `close_notify` alert, which [`Session::flush`] sends.
     pub fn close(&mut self) {
         self.connection.send_close_notify();
     }

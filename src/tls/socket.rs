@@ -1,4 +1,4 @@
-//! A connection on tokio, plain or encrypted.
+//! A Tokio connection that is either plaintext or TLS.
 
 use std::fmt;
 use std::io::{self, IoSlice};
@@ -12,7 +12,7 @@ use tokio_rustls::TlsStream;
 
 use super::session::Session;
 
-/// Input beyond this many bytes is large. Ordinary handshakes need less than half of it.
+/// Input beyond this many bytes counts as large. Ordinary handshakes need less than half of it.
 const MAX_SMALL_INPUT_BYTES: usize = 8 * 1_024;
 
 /// The TCP stream below a TLS session. It reports when its input becomes large, because rustls buffers up to 64 KiB of
@@ -79,7 +79,7 @@ impl AsyncWrite for MeteredStream {
     }
 }
 
-/// Something that is plain or encrypted.
+/// A stream, or one half of it, with or without TLS.
 #[derive(Debug)]
 pub enum Transport<P, T> {
     /// Without TLS.
@@ -91,10 +91,10 @@ pub enum Transport<P, T> {
 /// A connection.
 pub type Socket = Transport<TcpStream, Box<TlsStream<MeteredStream>>>;
 
-/// The side of a connection that is read.
+/// The read half of a [`Socket`].
 pub type Reader = Transport<OwnedReadHalf, ReadHalf<Box<TlsStream<MeteredStream>>>>;
 
-/// The side of a connection that is written.
+/// The write half of a [`Socket`].
 pub type Writer = Transport<OwnedWriteHalf, WriteHalf<Box<TlsStream<MeteredStream>>>>;
 
 impl Socket {
@@ -102,7 +102,7 @@ impl Socket {
         Transport::Tls(Box::new(stream.into()))
     }
 
-    /// Splits the connection into two sides that are used at the same time.
+    /// Splits the connection into halves that can be used concurrently.
     pub fn into_split(self) -> (Reader, Writer) {
         match self {
             Transport::Plain(socket) => {
@@ -116,8 +116,8 @@ impl Socket {
         }
     }
 
-    /// Bytes that identify an encrypted connection: both sides have the same, and a machine in the middle has others
-    /// (RFC 9266, `tls-exporter`). Without TLS there are none.
+    /// Returns the `tls-exporter` channel binding (RFC 9266), or nothing without TLS. Both ends get the same bytes,
+    /// unless there is a man in the middle.
     ///
     /// # Errors
     /// If the handshake is not complete.
@@ -131,7 +131,8 @@ impl Socket {
         exported.map_err(io::Error::other)
     }
 
-    /// The socket, and its encryption if it has one. Flush before: what waits to be sent goes with the encryption.
+    /// Returns the TCP socket and the TLS session, if there is one. Flush first, because unsent data stays in the
+    /// session.
     pub fn into_parts(self) -> (TcpStream, Option<Box<Session>>) {
         match self {
             Transport::Plain(socket) => (socket, None),

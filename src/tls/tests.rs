@@ -1,4 +1,4 @@
-//! Handshakes over real sockets, with certificates of an authority of the test.
+//! Handshakes over real sockets, with certificates from a test CA.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -21,7 +21,7 @@ const DAY: Duration = Duration::from_secs(86_400);
 const UNKNOWN_ISSUER: &str =
     "its certificate is not signed by the given CA, or an intermediate certificate is missing from tls_cert";
 
-/// A CA, and the files of a node.
+/// A temporary directory with a CA file, and a node's certificate and key.
 struct Made {
     dir: TempDir,
 }
@@ -49,14 +49,14 @@ impl Made {
     }
 }
 
-/// Both ends of a connection.
+/// Returns both ends of a TCP connection.
 async fn pair() -> (TcpStream, TcpStream) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let (one, other) = tokio::join!(TcpStream::connect(listener.local_addr().unwrap()), listener.accept());
     (one.unwrap(), other.unwrap().0)
 }
 
-/// What a client and a node say of their handshake.
+/// Returns the results of a handshake on the client and on the node.
 async fn greet(trust: &ClientTls, address: &str, identity: &ServerTls) -> (io::Result<Socket>, io::Result<Socket>) {
     let (client, node) = pair().await;
     let accept = async {
@@ -66,7 +66,7 @@ async fn greet(trust: &ClientTls, address: &str, identity: &ServerTls) -> (io::R
     tokio::join!(trust.connect(address, client), accept)
 }
 
-/// Why a client does not accept a node.
+/// Returns the error with which a client rejects a node.
 async fn refusal(trust: &ClientTls, address: &str, identity: &ServerTls) -> String {
     greet(trust, address, identity).await.0.unwrap_err().to_string()
 }
@@ -133,7 +133,7 @@ async fn an_oversized_handshake_is_reported_and_an_ordinary_one_is_not() {
     assert_eq!(reported.try_recv(), Ok(()));
 }
 
-/// The first message of a client that speaks TLS 1.2 and nothing newer (RFC 5246, section 7.4.1.2).
+/// Returns a `ClientHello` that offers only TLS 1.2 (RFC 5246, §7.4.1.2).
 fn hello_of_tls_1_2() -> Vec<u8> {
     let suites = [0, 2, 0xc0, 0x2b];
     let signatures = [0, 8, 0, 13, 0, 4, 0, 2, 4, 3];
@@ -304,7 +304,7 @@ fn parsing_a_corrupt_certificate_does_not_panic() {
     }
 }
 
-/// What two nodes say of their handshake.
+/// Returns the results of a handshake between two nodes, on the dialer and on the acceptor.
 async fn meet(dialer: &ServerTls, acceptor: &ServerTls) -> (io::Result<Socket>, io::Result<Socket>) {
     let (one, other) = pair().await;
     tokio::join!(dialer.connect_node(one), acceptor.accept_node(other, || ()))
@@ -332,12 +332,12 @@ async fn nodes_with_a_ca_refuse_certificates_of_another_one() {
     assert_eq!(dialed.unwrap_err().to_string(), UNKNOWN_ISSUER);
     let (dialed, accepted) = meet(&foreign, &ours).await;
     assert_eq!(accepted.unwrap_err().to_string(), UNKNOWN_ISSUER);
-    // The dialer has sent its certificate last, and hears of it with the next message.
+    // In TLS 1.3 the dialer sends its certificate last, so it learns of the rejection on its next read.
     let error = dialed.unwrap().read(&mut [0]).await.unwrap_err();
     assert!(error.to_string().contains("UnknownCA") || error.to_string().contains("reset"), "{error}");
 }
 
-/// Two ends that a connection was set up for, and that now do their own I/O.
+/// Returns the sans-I/O sessions at both ends of an established connection.
 async fn sessions() -> (Session, Session) {
     let made = Made::new(&["n1"], DAY);
     let (client, node) = greet(&made.trust(), "n1:7600", &made.identity(None)).await;
@@ -370,7 +370,7 @@ proptest! {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let (_, mut node) = runtime.block_on(sessions());
         let mut received = BytesMut::new();
-        // Most noise is an error at once, and the rest waits for the end of a message that never comes.
+        // Most noise fails immediately. The rest is buffered as an incomplete record.
         let _ = node.decrypt(&noise, &mut received);
         prop_assert!(received.is_empty());
     }

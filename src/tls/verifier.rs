@@ -1,4 +1,4 @@
-//! Checks the certificate of the other side.
+//! Verifies the certificate of the remote side, for both clients and nodes.
 
 use std::sync::Arc;
 
@@ -14,11 +14,11 @@ use super::certificate::Certificate;
 use super::error::rejected;
 use super::roots::Roots;
 
-/// Which certificates are accepted.
+/// Decides which certificates are accepted.
 #[derive(Debug)]
 pub(super) struct Verifier {
-    /// The CAs that must have signed them. `None` accepts every certificate: then nodes prove the cluster secret, and
-    /// the proof is bound to the connection.
+    /// The trusted CAs. `None` accepts every certificate; nodes then authenticate with the cluster secret, using a MAC
+    /// that is bound to the TLS connection.
     pub roots: Option<Arc<Roots>>,
     pub names: Names,
 }
@@ -26,14 +26,14 @@ pub(super) struct Verifier {
 /// The names for which a certificate must be valid.
 #[derive(Debug)]
 pub(super) enum Names {
-    /// That of the connection, or one of these.
+    /// The host that was connected to, or any of these names.
     HostOr(Vec<ServerName<'static>>),
-    /// Any name: nodes of a cluster move, and only they have certificates of its CA.
+    /// Any name. Nodes change their addresses, and only they have certificates from the cluster's CA.
     Any,
 }
 
 impl Verifier {
-    /// Checks that a certificate is trusted, and valid at this time.
+    /// Checks that a certificate is trusted, and valid at `now`.
     fn check_signer(
         &self,
         certificate: &CertificateDer<'_>,
@@ -45,8 +45,8 @@ impl Verifier {
 
     /// Checks that a certificate is valid for a host.
     ///
-    /// As in curl, the common name counts if there is no subjectAltName, but only in a certificate that the CA file
-    /// lists: the name constraints of a CA do not apply to common names.
+    /// As in curl, the common name counts if there is no subjectAltName, but only in a pinned certificate, because the
+    /// name constraints of a CA do not apply to common names.
     fn check_name(&self, der: &CertificateDer<'_>, name: &ServerName<'_>) -> Result<(), Error> {
         let Err(error) = verify_server_name(&ParsedCertificate::try_from(der)?, name) else { return Ok(()) };
         let Some(certificate) = Certificate::parse(der).filter(|certificate| !certificate.has_alt_names) else {
@@ -64,7 +64,7 @@ impl Verifier {
     }
 }
 
-/// Whether a common name, whose first label may be `*`, stands for a host.
+/// Whether a common name, whose first label may be `*`, matches a host.
 fn matches_host(common_name: &str, host: &ServerName<'_>) -> bool {
     match (common_name.strip_prefix("*."), host) {
         (Some(domain), ServerName::DnsName(host)) => {
@@ -78,7 +78,7 @@ fn algorithms() -> WebPkiSupportedAlgorithms {
     super::provider().signature_verification_algorithms
 }
 
-/// How signatures are checked. Both traits of rustls have these methods.
+/// Implements the signature methods that both verifier traits of rustls have.
 macro_rules! signatures {
     () => {
         fn verify_tls12_signature(
@@ -126,7 +126,8 @@ impl ServerCertVerifier for Verifier {
     signatures!();
 }
 
-/// For nodes that connect to this one. Their certificates need not be made for clients: public CAs make such no more.
+/// Verifies nodes that connect to this one. Their certificates need not allow clientAuth, which public CAs no longer
+/// issue.
 impl ClientCertVerifier for Verifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         &[]

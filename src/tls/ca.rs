@@ -82,14 +82,14 @@ impl CertificateAuthority {
     ///
     /// # Errors
     /// [`CaError::Name`] if a name is invalid, and [`CaError::Key`] if generating the key or signing fails.
-    pub fn issue(&self, names: &[&str], valid: Duration) -> Result<IssuedCertificate, CaError> {
-        if let Some(wrong) = names.iter().find(|name| !is_host(name)) {
-            return Err(CaError::Name((*wrong).to_owned()));
+    pub fn issue(&self, names: &[&str], validity: Duration) -> Result<IssuedCertificate, CaError> {
+        if let Some(invalid) = names.iter().find(|name| !is_host(name)) {
+            return Err(CaError::Name((*invalid).to_owned()));
         }
-        let mut all: Vec<String> = names.iter().map(|&name| name.to_owned()).collect();
-        all.extend(LOOPBACK_NAMES.iter().filter(|own| !names.contains(own)).map(|&own| own.to_owned()));
-        let mut params = valid_for(valid);
-        params.subject_alt_names = CertificateParams::new(all)?.subject_alt_names;
+        let mut alt_names: Vec<String> = names.iter().map(|&name| name.to_owned()).collect();
+        alt_names.extend(LOOPBACK_NAMES.iter().filter(|name| !names.contains(name)).map(|&name| name.to_owned()));
+        let mut params = valid_for(validity);
+        params.subject_alt_names = CertificateParams::new(alt_names)?.subject_alt_names;
         params.distinguished_name.push(DnType::CommonName, names.first().copied().unwrap_or("sloop"));
         params.is_ca = IsCa::ExplicitNoCa;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
@@ -101,13 +101,13 @@ impl CertificateAuthority {
     }
 }
 
-fn valid_for(valid: Duration) -> CertificateParams {
-    #[expect(clippy::disallowed_methods, reason = "certificates are valid by the time of the world")]
+fn valid_for(validity: Duration) -> CertificateParams {
+    #[expect(clippy::disallowed_methods, reason = "certificate validity is in wall clock time")]
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     let mut params = CertificateParams::default();
     params.distinguished_name = rcgen::DistinguishedName::new();
     params.not_before = date_time_ymd(1970, 1, 1) + now.saturating_sub(MAX_CLOCK_SKEW);
-    params.not_after = date_time_ymd(1970, 1, 1) + now + valid;
+    params.not_after = date_time_ymd(1970, 1, 1) + now + validity;
     params
 }
 

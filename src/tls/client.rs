@@ -44,7 +44,7 @@ impl ClientTls {
     /// discovers most nodes from the ring map, and certificates need not cover the addresses in it.
     #[must_use]
     pub fn for_hosts<'a>(mut self, addresses: impl IntoIterator<Item = &'a str>) -> ClientTls {
-        for name in addresses.into_iter().filter_map(|address| name(address).ok()) {
+        for name in addresses.into_iter().filter_map(|address| server_name(address).ok()) {
             if !self.names.contains(&name) {
                 self.names.push(name);
             }
@@ -59,7 +59,8 @@ impl ClientTls {
     /// If the certificate is rejected, or the connection fails. The message says why.
     pub async fn connect(&self, address: &str, socket: TcpStream) -> io::Result<Socket> {
         let connector = TlsConnector::from(Arc::clone(&self.config));
-        let stream = connector.connect(name(address)?, MeteredStream::unmetered(socket)).await.map_err(with_prefix)?;
+        let stream =
+            connector.connect(server_name(address)?, MeteredStream::unmetered(socket)).await.map_err(with_prefix)?;
         Ok(Socket::tls(stream))
     }
 
@@ -80,15 +81,15 @@ fn config(roots: &Arc<Roots>, names: Vec<ServerName<'static>>) -> Arc<ClientConf
     Arc::new(builder.with_custom_certificate_verifier(verifier).with_no_client_auth())
 }
 
-/// The host of an address.
-fn name(address: &str) -> io::Result<ServerName<'static>> {
+/// Extracts the host from `host:port`.
+fn server_name(address: &str) -> io::Result<ServerName<'static>> {
     let host = address.rsplit_once(':').map_or(address, |(host, _port)| host).trim_matches(['[', ']']);
     ServerName::try_from(host.to_owned())
-        .map_err(|_| io::Error::new(io::ErrorKind::InvalidInput, format!("\"{host}\" is not the name of a host")))
+        .map_err(|_| io::Error::new(io::ErrorKind::InvalidInput, format!("\"{host}\" is not a valid host name")))
 }
 
 impl fmt::Debug for ClientTls {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Trust({} CAs)", self.roots.count())
+        write!(f, "ClientTls({} CAs)", self.roots.count())
     }
 }

@@ -59,7 +59,7 @@ pub(super) fn describe(error: &Error) -> String {
         Error::InvalidCertificate(error) => format!("its certificate {}", describe_certificate_error(error)),
         Error::AlertReceived(alert) => describe_alert(*alert),
         Error::InvalidMessage(_) => "it does not speak TLS".to_owned(),
-        Error::NoCertificatesPresented => "it showed no certificate".to_owned(),
+        Error::NoCertificatesPresented => "it presented no certificate".to_owned(),
         Error::PeerIncompatible(_) => "it does not support TLS 1.3".to_owned(),
         other => other.to_string(),
     }
@@ -98,13 +98,13 @@ pub(super) fn describe_certificate_error(error: &CertificateError) -> String {
 
 fn describe_alert(alert: AlertDescription) -> String {
     match alert {
-        AlertDescription::CertificateExpired => "it refused this side's certificate: expired".to_owned(),
+        AlertDescription::CertificateExpired => "it rejected this node's certificate: expired".to_owned(),
         AlertDescription::UnknownCA | AlertDescription::DecryptError => {
-            "it refused this side's certificate: not signed by its CA".to_owned()
+            "it rejected this node's certificate: not signed by its CA".to_owned()
         }
-        AlertDescription::CertificateRequired => "it requires a certificate of this side".to_owned(),
+        AlertDescription::CertificateRequired => "it requires a client certificate".to_owned(),
         AlertDescription::ProtocolVersion => "it does not support TLS 1.3".to_owned(),
-        other => format!("it ended the TLS handshake: {other:?}"),
+        other => format!("it aborted the TLS handshake: {other:?}"),
     }
 }
 

@@ -85,7 +85,7 @@ fn identify_contents(bytes: &[u8], text: &str) -> Option<&'static str> {
         return Some("a certificate in binary DER format: convert it with `openssl x509 -inform DER -in FILE`");
     }
     let Some(elements) = sequence(bytes) else {
-        return CONTENTS.iter().find(|(mark, _)| text.contains(mark)).map(|(_, contents)| *contents);
+        return CONTENTS.iter().find(|(marker, _)| text.contains(marker)).map(|(_, contents)| *contents);
     };
     // The first element is the version: 3 for PKCS#12, and 0 or 1 for private keys.
     Some(match elements.first()? {
@@ -100,13 +100,12 @@ fn identify_contents(bytes: &[u8], text: &str) -> Option<&'static str> {
 }
 
 fn read(path: &Path) -> Result<Vec<u8>, FileError> {
-    let mut text = Vec::new();
-    let read = File::open(path).and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_end(&mut text));
-    match read {
-        Ok(bytes) if MAX_FILE_BYTES < bytes as u64 => {
-            Err(FileError::new(path, format!("the file has more than {MAX_FILE_BYTES} bytes")))
-        }
-        Ok(_) => Ok(text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(&text).to_vec()),
-        Err(error) => Err(FileError::new(path, error)),
+    let mut bytes = Vec::new();
+    File::open(path)
+        .and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes))
+        .map_err(|error| FileError::new(path, error))?;
+    if bytes.len() as u64 > MAX_FILE_BYTES {
+        return Err(FileError::new(path, format!("the file has more than {MAX_FILE_BYTES} bytes")));
     }
+    Ok(bytes.strip_prefix(BYTE_ORDER_MARK).unwrap_or(&bytes).to_vec())
 }

@@ -49,7 +49,7 @@ impl Roots {
     }
 
     /// Returns the certificate if the CA file itself contains it (pinning), as is usual for self-signed ones.
-    pub(super) fn listed(&self, der: &CertificateDer<'_>) -> Option<&Certificate> {
+    pub(super) fn pinned(&self, der: &CertificateDer<'_>) -> Option<&Certificate> {
         self.certificates.iter().find(|certificate| certificate.der == *der)
     }
 
@@ -68,8 +68,8 @@ impl Roots {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<(), Error> {
-        if let Some(certificate) = self.listed(der) {
-            return verify_listed(certificate, now);
+        if let Some(certificate) = self.pinned(der) {
+            return verify_pinned(certificate, now);
         }
         let algorithms = super::provider().signature_verification_algorithms.all;
         ParsedCertificate::try_from(der)
@@ -117,17 +117,26 @@ impl Roots {
 
     /// Returns the trusted certificate that signed `top`, the last certificate on the path of `chain`. A bundle may
     /// contain both an old and a renewed certificate of a CA, so the one that expires last is chosen.
-    pub(super) fn signer(&self, chain: &[CertificateDer<'_>], top: &Certificate, at: UnixTime) -> Option<Certificate> {
+    pub(super) fn signer(
+        &self,
+        chain: &[CertificateDer<'_>],
+        top: &Certificate,
+        time: UnixTime,
+    ) -> Option<Certificate> {
         let has_signed = |ca: &&Certificate| {
             let mut alone = Roots::empty();
-            alone.add(ca.der.clone()).and_then(|()| alone.verify(&chain[0], &chain[1..], at)).is_ok()
+            alone.add(ca.der.clone()).and_then(|()| alone.verify(&chain[0], &chain[1..], time)).is_ok()
         };
-        self.issuers_of(top).filter(has_signed).max_by_key(|ca| (ca.not_before <= at.as_secs(), ca.not_after)).cloned()
+        self.issuers_of(top)
+            .filter(has_signed)
+            .max_by_key(|ca| (ca.not_before <= time.as_secs(), ca.not_after))
+            .cloned()
     }
 }
 
-fn verify_listed(certificate: &Certificate, time: UnixTime) -> Result<(), Error> {
-    let (not_before, not_after) = (unix_time(certificate.not_before), unix_time(certificate.not_after));
+fn verify_pinned(certificate: &Certificate, time: UnixTime) -> Result<(), Error> {
+    let not_before = unix_time(certificate.not_before);
+    let not_after = unix_time(certificate.not_after);
     if let Some(defect) = certificate.defect() {
         Err(rejected(defect.to_owned()))
     } else if time < not_before {

@@ -71,7 +71,8 @@ impl ServerTls {
     /// [`FileError`] if a file is unreadable or unsupported, the key does not match, or the chain does not lead to the
     /// CA.
     pub fn load(files: &TlsFiles) -> Result<ServerTls, FileError> {
-        let (chain, key) = (pem::read_certificates(&files.certificate)?, pem::read_key(&files.key)?);
+        let chain = pem::read_certificates(&files.certificate)?;
+        let key = pem::read_key(&files.key)?;
         let unusable = |reason: String| FileError::new(&files.certificate, reason);
         let leaf = Certificate::parse(&chain[0]).ok_or_else(|| unusable("its first certificate is corrupt".into()))?;
         if let Some(defect) = leaf.defect() {
@@ -89,14 +90,15 @@ impl ServerTls {
         let mut ca = None;
         if let (Some(file), Some(roots)) = (&files.ca, &roots) {
             // The signatures are checked for a time at which the chain is valid.
-            let at = path.iter().fold(UnixTime::now().as_secs(), |at, link| at.max(link.not_before));
-            let at = unix_time(path.iter().fold(at, |at, link| at.min(link.not_after)));
+            let time =
+                path.iter().fold(UnixTime::now().as_secs(), |time, certificate| time.max(certificate.not_before));
+            let time = unix_time(path.iter().fold(time, |time, certificate| time.min(certificate.not_after)));
             let top = &path[path.len() - 1];
-            roots.verify(&chain[0], &chain[1..], at).map_err(|error| {
-                let (issuer, file) = (&top.issuer, file.display());
-                unusable(format!("issued by {issuer}, it cannot be verified with {file}: {}", describe(&error)))
+            roots.verify(&chain[0], &chain[1..], time).map_err(|error| {
+                let reason = describe(&error);
+                unusable(format!("issued by {}, it cannot be verified with {}: {reason}", top.issuer, file.display()))
             })?;
-            ca = roots.signer(&chain, top, at);
+            ca = roots.signer(&chain, top, time);
         }
         let roles = iter::once("the node's certificate").chain(iter::repeat("the intermediate certificate"));
         let path = roles.zip(path).chain(ca.map(|ca| ("the CA certificate", ca))).collect();
@@ -125,7 +127,7 @@ impl ServerTls {
         dialer.resumption = Resumption::disabled();
         let dialer = Arc::new(dialer);
         Ok(ServerTls {
-            expires_at: path.iter().map(|(_, link)| link.not_after).min().unwrap_or(0),
+            expires_at: path.iter().map(|(_, certificate)| certificate.not_after).min().unwrap_or(0),
             path,
             client_acceptor: Arc::new(clients).into(),
             node_acceptor: Arc::new(nodes).into(),
@@ -137,29 +139,29 @@ impl ServerTls {
     /// Explains why peers currently reject this certificate: one on its path has expired, or is not valid yet.
     pub fn problem(&self) -> Option<String> {
         let now = UnixTime::now().as_secs();
-        self.path.iter().find_map(|(role, Certificate { subject, not_before, not_after, .. })| {
+        for (role, Certificate { subject, not_before, not_after, .. }) in &self.path {
             if now > *not_after {
-                Some(format!(
-                    "{role} {subject} expired {} ago: renew it",
-                    format_duration(Duration::from_secs(now - not_after))
-                ))
-            } else if now < *not_before {
-                let wait = format_duration(Duration::from_secs(not_before - now));
-                Some(format!("{role} {subject} is not valid yet, only in {wait}: check the clocks"))
-            } else {
-                None
+                let ago = format_duration(Duration::from_secs(now - not_after));
+                return Some(format!("{role} {subject} expired {ago} ago: renew it"));
             }
-        })
+            if now < *not_before {
+                let wait = format_duration(Duration::from_secs(not_before - now));
+                return Some(format!("{role} {subject} is not valid yet, only in {wait}: check the clocks"));
+            }
+        }
+        None
     }
 
     /// Returns the [`ServerTls::problem`] if there is one, or else warns of a certificate that expires within 14 days.
     pub fn warning(&self) -> Option<String> {
-        self.problem().or_else(|| {
-            let (role, first) = self.path.iter().min_by_key(|(_, link)| link.not_after)?;
-            let left = self.time_left();
-            (left < EXPIRY_WARNING)
-                .then(|| format!("{role} {} expires in {}: renew it", first.subject, format_duration(left)))
-        })
+        let remaining = self.time_left();
+        match self.problem() {
+            None if remaining < EXPIRY_WARNING => {
+                let (role, first) = self.path.iter().min_by_key(|(_, certificate)| certificate.not_after)?;
+                Some(format!("{role} {} expires in {}: renew it", first.subject, format_duration(remaining)))
+            }
+            problem => problem,
+        }
     }
 
     /// Returns the time until [`ServerTls::expires_at`], or zero if that has passed.
@@ -206,9 +208,8 @@ impl ServerTls {
     /// As [`ServerTls::accept_node`].
     pub async fn connect_node(&self, socket: TcpStream) -> io::Result<Socket> {
         let name = socket.peer_addr()?.ip().into();
-        Ok(Socket::tls(
-            self.node_connector.connect(name, MeteredStream::unmetered(socket)).await.map_err(with_context)?,
-        ))
+        let stream = self.node_connector.connect(name, MeteredStream::unmetered(socket)).await.map_err(with_context)?;
+        Ok(Socket::tls(stream))
     }
 }
 
@@ -243,6 +244,6 @@ impl Eq for ServerTls {}
 
 impl fmt::Debug for ServerTls {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Identity").field("expires_at", &self.expires_at).finish_non_exhaustive()
+        f.debug_struct("ServerTls").field("expires_at", &self.expires_at).finish_non_exhaustive()
     }
 }

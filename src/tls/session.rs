@@ -24,18 +24,18 @@ impl Session {
     /// # Errors
     /// If the input is not TLS, or was tampered with. The connection is then unusable, and [`Session::flush`] sends the
     /// alert to the peer.
-    pub fn decrypt(&mut self, mut sealed: &[u8], plain: &mut BytesMut) -> io::Result<()> {
+    pub fn decrypt(&mut self, mut ciphertext: &[u8], plaintext: &mut BytesMut) -> io::Result<()> {
         loop {
             let mut reader = self.connection.reader();
             while let Ok(bytes @ [_, ..]) = reader.fill_buf() {
                 let length = bytes.len();
-                plain.extend_from_slice(bytes);
+                plaintext.extend_from_slice(bytes);
                 reader.consume(length);
             }
-            if sealed.is_empty() || self.peer_has_closed {
+            if ciphertext.is_empty() || self.peer_has_closed {
                 return Ok(());
             }
-            self.connection.read_tls(&mut sealed)?;
+            self.connection.read_tls(&mut ciphertext)?;
             let state = self.connection.process_new_packets();
             let state = state.map_err(|error| with_prefix(io::Error::new(ErrorKind::InvalidData, error)))?;
             self.peer_has_closed = state.peer_has_closed();
@@ -52,17 +52,17 @@ impl Session {
     ///
     /// # Errors
     /// If the connection is unusable.
-    pub fn encrypt(&mut self, plain: &[u8]) -> io::Result<usize> {
-        self.connection.writer().write(plain)
+    pub fn encrypt(&mut self, plaintext: &[u8]) -> io::Result<usize> {
+        self.connection.writer().write(plaintext)
     }
 
     /// Writes buffered ciphertext until the socket would block. Returns whether all of it was written.
     ///
     /// # Errors
     /// Any error of the socket other than `WouldBlock`.
-    pub fn flush(&mut self, to: &mut impl Write) -> io::Result<bool> {
+    pub fn flush(&mut self, socket: &mut impl Write) -> io::Result<bool> {
         while self.connection.wants_write() {
-            match self.connection.write_tls(to) {
+            match self.connection.write_tls(socket) {
                 Ok(0) => return Err(ErrorKind::WriteZero.into()),
                 Ok(_) => {}
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(false),

@@ -40,10 +40,10 @@ impl fmt::Debug for MeteredStream {
 }
 
 impl AsyncRead for MeteredStream {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, to: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let before = to.filled().len();
-        ready!(Pin::new(&mut self.socket).poll_read(cx, to))?;
-        self.read_bytes = self.read_bytes.saturating_add(to.filled().len() - before);
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let before = buf.filled().len();
+        ready!(Pin::new(&mut self.socket).poll_read(cx, buf))?;
+        self.read_bytes = self.read_bytes.saturating_add(buf.filled().len() - before);
         if self.read_bytes > MAX_SMALL_INPUT_BYTES
             && let Some(on_large_input) = self.on_large_input.take()
         {
@@ -54,16 +54,16 @@ impl AsyncRead for MeteredStream {
 }
 
 impl AsyncWrite for MeteredStream {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, from: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.socket).poll_write(cx, from)
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.socket).poll_write(cx, buf)
     }
 
     fn poll_write_vectored(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-        from: &[IoSlice<'_>],
+        buf: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.socket).poll_write_vectored(cx, from)
+        Pin::new(&mut self.socket).poll_write_vectored(cx, buf)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -123,7 +123,8 @@ impl Socket {
     /// If the handshake is not complete.
     pub fn channel_binding(&self) -> io::Result<Vec<u8>> {
         let Transport::Tls(stream) = self else { return Ok(vec![]) };
-        let (label, out) = (b"EXPORTER-Channel-Binding", vec![0; 32]);
+        let label = b"EXPORTER-Channel-Binding";
+        let out = vec![0; 32];
         let exported = match &**stream {
             TlsStream::Client(stream) => stream.get_ref().1.export_keying_material(out, label, Some(&[])),
             TlsStream::Server(stream) => stream.get_ref().1.export_keying_material(out, label, Some(&[])),
@@ -154,19 +155,19 @@ impl Socket {
 }
 
 impl<P: AsyncRead + Unpin, T: AsyncRead + Unpin> AsyncRead for Transport<P, T> {
-    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, to: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         match self.get_mut() {
-            Transport::Plain(plain) => Pin::new(plain).poll_read(cx, to),
-            Transport::Tls(tls) => Pin::new(tls).poll_read(cx, to),
+            Transport::Plain(plain) => Pin::new(plain).poll_read(cx, buf),
+            Transport::Tls(tls) => Pin::new(tls).poll_read(cx, buf),
         }
     }
 }
 
 impl<P: AsyncWrite + Unpin, T: AsyncWrite + Unpin> AsyncWrite for Transport<P, T> {
-    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, from: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         match self.get_mut() {
-            Transport::Plain(plain) => Pin::new(plain).poll_write(cx, from),
-            Transport::Tls(tls) => Pin::new(tls).poll_write(cx, from),
+            Transport::Plain(plain) => Pin::new(plain).poll_write(cx, buf),
+            Transport::Tls(tls) => Pin::new(tls).poll_write(cx, buf),
         }
     }
 

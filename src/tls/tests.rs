@@ -22,29 +22,34 @@ const UNKNOWN_ISSUER: &str =
     "its certificate is not signed by the given CA, or an intermediate certificate is missing from tls_cert";
 
 /// A temporary directory with a CA file, and a node's certificate and key.
-struct Made {
+struct TestPki {
     dir: TempDir,
 }
 
-impl Made {
-    fn new(names: &[&str], valid: Duration) -> Made {
-        let (dir, authority) = (tempfile::tempdir().unwrap(), CertificateAuthority::generate().unwrap());
-        let (own, node) = (authority.self_signed().unwrap(), authority.issue(names, valid).unwrap());
-        for (name, text) in [("ca", &own.certificate), ("node", &node.certificate), ("key", &node.key)] {
+impl TestPki {
+    fn new(names: &[&str], validity: Duration) -> TestPki {
+        let ca = CertificateAuthority::generate().unwrap();
+        let node = ca.issue(names, validity).unwrap();
+        TestPki::from_pem(&ca.self_signed().unwrap().certificate, &node.certificate, &node.key)
+    }
+
+    fn from_pem(ca: &str, node: &str, key: &str) -> TestPki {
+        let dir = tempfile::tempdir().unwrap();
+        for (name, text) in [("ca", ca), ("node", node), ("key", key)] {
             std::fs::write(dir.path().join(name), text).unwrap();
         }
-        Made { dir }
+        TestPki { dir }
     }
 
     fn path(&self, name: &str) -> PathBuf {
         self.dir.path().join(name)
     }
 
-    fn identity(&self, ca: Option<PathBuf>) -> ServerTls {
+    fn server_tls(&self, ca: Option<PathBuf>) -> ServerTls {
         ServerTls::load(&TlsFiles { certificate: self.path("node"), key: self.path("key"), ca }).unwrap()
     }
 
-    fn trust(&self) -> ClientTls {
+    fn client_tls(&self) -> ClientTls {
         ClientTls::load(&self.path("ca")).unwrap()
     }
 }
@@ -57,35 +62,40 @@ async fn pair() -> (TcpStream, TcpStream) {
 }
 
 /// Returns the results of a handshake on the client and on the node.
-async fn greet(trust: &ClientTls, address: &str, identity: &ServerTls) -> (io::Result<Socket>, io::Result<Socket>) {
+async fn client_handshake(
+    client_tls: &ClientTls,
+    address: &str,
+    server_tls: &ServerTls,
+) -> (io::Result<Socket>, io::Result<Socket>) {
     let (client, node) = pair().await;
     let accept = async {
         assert!(is_tls(&node).await.unwrap());
-        identity.accept_client(node, || ()).await
+        server_tls.accept_client(node, || ()).await
     };
-    tokio::join!(trust.connect(address, client), accept)
+    tokio::join!(client_tls.connect(address, client), accept)
 }
 
 /// Returns the error with which a client rejects a node.
-async fn refusal(trust: &ClientTls, address: &str, identity: &ServerTls) -> String {
-    greet(trust, address, identity).await.0.unwrap_err().to_string()
+async fn client_error(client_tls: &ClientTls, address: &str, server_tls: &ServerTls) -> String {
+    client_handshake(client_tls, address, server_tls).await.0.unwrap_err().to_string()
 }
 
 #[tokio::test]
 async fn the_key_exchange_uses_a_cheap_group() {
-    let made = Made::new(&["n1"], DAY);
-    let (_client, node) = greet(&made.trust(), "n1:7600", &made.identity(None)).await;
+    let pki = TestPki::new(&["n1"], DAY);
+    let (_client, node) = client_handshake(&pki.client_tls(), "n1:7600", &pki.server_tls(None)).await;
     let Ok(Transport::Tls(stream)) = node else { panic!("{node:?}") };
     let group = stream.get_ref().1.negotiated_key_exchange_group().unwrap();
     assert_eq!(group.name(), rustls::NamedGroup::X25519);
 }
 
 #[tokio::test]
-async fn a_client_accepts_a_node_under_the_names_of_its_certificate() {
-    let made = Made::new(&["n1", "10.0.0.5"], DAY);
-    let (trust, identity) = (made.trust(), made.identity(None));
+async fn client_accepts_only_names_in_the_certificate() {
+    let pki = TestPki::new(&["n1", "10.0.0.5"], DAY);
+    let client_tls = pki.client_tls();
+    let server_tls = pki.server_tls(None);
     for address in ["n1:7600", "10.0.0.5:7600", "localhost:7600", "[::1]:7600"] {
-        let (client, node) = greet(&trust, address, &identity).await;
+        let (client, node) = client_handshake(&client_tls, address, &server_tls).await;
         let (mut client, mut node) = (client.unwrap(), node.unwrap());
         client.write_all(b"hello").await.unwrap();
         client.flush().await.unwrap();
@@ -94,47 +104,48 @@ async fn a_client_accepts_a_node_under_the_names_of_its_certificate() {
         assert_eq!(&received, b"hello");
     }
 
-    let wrong = refusal(&trust, "n2:7600", &identity).await;
-    assert_eq!(wrong, "TLS error: its certificate is for n1, 10.0.0.5, localhost, 127.0.0.1, ::1, and not for n2");
-    let known = trust.for_hosts(["n1:7600"]);
-    assert!(greet(&known, "10.0.0.9:7600", &identity).await.0.is_ok(), "the client was told this address by a node");
+    let error = client_error(&client_tls, "n2:7600", &server_tls).await;
+    assert_eq!(error, "TLS error: its certificate is for n1, 10.0.0.5, localhost, 127.0.0.1, ::1, and not for n2");
+    let known = client_tls.for_hosts(["n1:7600"]);
+    assert!(client_handshake(&known, "10.0.0.9:7600", &server_tls).await.0.is_ok(), "a discovered address");
 }
 
 #[tokio::test]
-async fn a_client_refuses_a_certificate_of_another_ca() {
-    let (made, other) = (Made::new(&["n1"], DAY), Made::new(&["n1"], DAY));
-    let refused = refusal(&other.trust(), "n1:7600", &made.identity(None)).await;
-    assert_eq!(refused, format!("{ERROR_PREFIX}{UNKNOWN_ISSUER}"));
+async fn client_rejects_certificate_from_another_ca() {
+    let (pki, other) = (TestPki::new(&["n1"], DAY), TestPki::new(&["n1"], DAY));
+    let error = client_error(&other.client_tls(), "n1:7600", &pki.server_tls(None)).await;
+    assert_eq!(error, format!("{ERROR_PREFIX}{UNKNOWN_ISSUER}"));
 }
 
 #[tokio::test]
-async fn a_server_without_tls_is_recognised() {
-    let made = Made::new(&["n1"], DAY);
+async fn plaintext_server_is_recognized() {
+    let pki = TestPki::new(&["n1"], DAY);
     let (client, mut server) = pair().await;
     server.write_all(b"SLOP").await.unwrap();
-    let error = made.trust().connect("n1:7600", client).await.unwrap_err();
+    let error = pki.client_tls().connect("n1:7600", client).await.unwrap_err();
     assert_eq!(error.to_string(), "TLS error: it does not speak TLS");
 }
 
 #[tokio::test]
-async fn an_oversized_handshake_is_reported_and_an_ordinary_one_is_not() {
-    let made = Made::new(&["n1"], DAY);
-    let (trust, identity) = (made.trust(), made.identity(None));
+async fn only_oversized_handshakes_report_large_input() {
+    let pki = TestPki::new(&["n1"], DAY);
+    let client_tls = pki.client_tls();
+    let server_tls = pki.server_tls(None);
     let (client, node) = pair().await;
-    let accept = identity.accept_client(node, || panic!("the handshake is small"));
-    tokio::try_join!(trust.connect("n1:7600", client), accept).unwrap();
+    let accept = server_tls.accept_client(node, || panic!("the handshake is small"));
+    tokio::try_join!(client_tls.connect("n1:7600", client), accept).unwrap();
 
     // A record of 16,000 bytes that starts a ClientHello of 61,440.
     let (mut client, node) = pair().await;
     client.write_all(&[&[22, 3, 3, 0x3e, 0x80, 1, 0, 0xf0, 0][..], &[0; 9_000]].concat()).await.unwrap();
     client.shutdown().await.unwrap();
     let (report, reported) = std::sync::mpsc::channel();
-    identity.accept_client(node, move || report.send(()).unwrap()).await.unwrap_err();
+    server_tls.accept_client(node, move || report.send(()).unwrap()).await.unwrap_err();
     assert_eq!(reported.try_recv(), Ok(()));
 }
 
 /// Returns a `ClientHello` that offers only TLS 1.2 (RFC 5246, §7.4.1.2).
-fn hello_of_tls_1_2() -> Vec<u8> {
+fn tls12_client_hello() -> Vec<u8> {
     let suites = [0, 2, 0xc0, 0x2b];
     let signatures = [0, 8, 0, 13, 0, 4, 0, 2, 4, 3];
     let body = [&[3, 3][..], &[7; 32], &[0], &suites, &[1, 0], &signatures].concat();
@@ -143,14 +154,17 @@ fn hello_of_tls_1_2() -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn clients_and_nodes_that_only_speak_tls_1_2_are_refused() {
-    let made = Made::new(&["n1"], DAY);
-    let identity = made.identity(Some(made.path("ca")));
+async fn tls12_clients_and_nodes_are_rejected() {
+    let pki = TestPki::new(&["n1"], DAY);
+    let server_tls = pki.server_tls(Some(pki.path("ca")));
     for is_node in [false, true] {
         let (mut old, node) = pair().await;
-        old.write_all(&hello_of_tls_1_2()).await.unwrap();
-        let accepted =
-            if is_node { identity.accept_node(node, || ()).await } else { identity.accept_client(node, || ()).await };
+        old.write_all(&tls12_client_hello()).await.unwrap();
+        let accepted = if is_node {
+            server_tls.accept_node(node, || ()).await
+        } else {
+            server_tls.accept_client(node, || ()).await
+        };
         assert_eq!(accepted.unwrap_err().to_string(), "it does not support TLS 1.3");
         let mut received = vec![];
         old.read_to_end(&mut received).await.unwrap();
@@ -160,28 +174,27 @@ async fn clients_and_nodes_that_only_speak_tls_1_2_are_refused() {
 }
 
 #[test]
-fn the_time_at_which_a_certificate_expires_is_known() {
-    #[expect(clippy::disallowed_methods, reason = "certificates are valid by the time of the world")]
-    let now = || std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap().as_secs();
+fn expiry_time_matches_the_certificate() {
+    let now = || UnixTime::now().as_secs();
     let before = now();
-    let expires_at = Made::new(&["n1"], DAY).identity(None).expires_at;
+    let expires_at = TestPki::new(&["n1"], DAY).server_tls(None).expires_at;
     assert!((before + 86_400..=now() + 86_400).contains(&expires_at), "{expires_at}");
 }
 
 #[test]
-fn files_that_do_not_belong_together_are_named() {
-    let (made, other) = (Made::new(&["n1"], DAY), Made::new(&["n1"], DAY));
+fn load_errors_name_the_file_and_cause() {
+    let (pki, other) = (TestPki::new(&["n1"], DAY), TestPki::new(&["n1"], DAY));
     let load = |certificate: &Path, key: &Path, ca: Option<PathBuf>| {
         let files = TlsFiles { certificate: certificate.to_owned(), key: key.to_owned(), ca };
         ServerTls::load(&files).unwrap_err()
     };
-    let (node, key) = (made.path("node"), made.path("key"));
+    let (node, key) = (pki.path("node"), pki.path("key"));
     assert_eq!(load(&node, &other.path("key"), None).path, other.path("key"));
     assert!(load(&key, &key, None).reason.starts_with("it has no certificate in PEM format. It holds a private key"));
     assert!(load(&node, &node, None).reason.starts_with("it has no private key"));
     let foreign = load(&node, &key, Some(other.path("ca")));
     assert!(foreign.reason.ends_with(UNKNOWN_ISSUER), "{foreign}");
-    assert!(load(&made.path("nothing"), &key, None).reason.contains("No such file"));
+    assert!(load(&pki.path("nothing"), &key, None).reason.contains("No such file"));
     let endless = load(Path::new("/dev/zero"), &key, None);
     assert!(endless.reason.contains("more than 1048576 bytes"), "{endless}");
 }
@@ -196,18 +209,10 @@ fn params(name: &str, is_ca: bool, days: i64) -> CertificateParams {
     params
 }
 
-impl Made {
-    fn of(ca: &str, node: &str, key: &KeyPair) -> Made {
-        let dir = tempfile::tempdir().unwrap();
-        for (name, text) in [("ca", ca), ("node", node), ("key", &key.serialize_pem())] {
-            std::fs::write(dir.path().join(name), text).unwrap();
-        }
-        Made { dir }
-    }
-
+impl TestPki {
     /// Issues a chain whose leaf, intermediate and root expire in these numbers of days. The CA file also holds two
     /// expired certificates that do not matter: an unrelated one, and an earlier one of the root.
-    fn chain([leaf, middle, root]: [i64; 3]) -> Made {
+    fn chain([leaf, middle, root]: [i64; 3]) -> TestPki {
         let [leaf_key, middle_key, root_key] = [(); 3].map(|()| KeyPair::generate().unwrap());
         let (middle, root) = (params("middle", true, middle), params("root", true, root));
         let chain = [
@@ -215,75 +220,86 @@ impl Made {
             middle.signed_by(&middle_key, &Issuer::from_params(&root, &root_key)),
         ];
         let cas = [params("other", true, -50), params("root", true, -50), root].map(|ca| ca.self_signed(&root_key));
-        Made::of(&cas.map(|ca| ca.unwrap().pem()).concat(), &chain.map(|link| link.unwrap().pem()).concat(), &leaf_key)
+        let cas = cas.map(|ca| ca.unwrap().pem()).concat();
+        let chain = chain.map(|certificate| certificate.unwrap().pem()).concat();
+        TestPki::from_pem(&cas, &chain, &leaf_key.serialize_pem())
     }
 }
 
 #[test]
-fn expiry_covers_the_leaf_the_intermediates_and_the_ca() {
-    let identity = |days| {
-        let made = Made::chain(days);
-        made.identity(Some(made.path("ca")))
+fn expiry_covers_leaf_intermediates_and_ca() {
+    let server_tls = |days| {
+        let pki = TestPki::chain(days);
+        pki.server_tls(Some(pki.path("ca")))
     };
-    assert_eq!(identity([90, 80, 70]).warning(), None);
+    assert_eq!(server_tls([90, 80, 70]).warning(), None);
     let names = ["node's certificate \"n1\"", "intermediate certificate \"middle\"", "CA certificate \"root\""];
     for (index, name) in names.into_iter().enumerate() {
         let mut days = [90; 3];
         days[index] = 10;
-        let expiring = identity(days);
+        let expiring = server_tls(days);
         assert!((9 * DAY..=10 * DAY).contains(&expiring.time_left()), "{name}");
         assert!(expiring.warning().unwrap().starts_with(&format!("the {name} expires in ")), "{name}");
         assert_eq!(expiring.problem(), None);
         days[index] = -3;
-        assert_eq!(identity(days).problem(), Some(format!("the {name} expired 3 days ago: renew it")));
+        assert_eq!(server_tls(days).problem(), Some(format!("the {name} expired 3 days ago: renew it")));
     }
 }
 
 #[tokio::test]
-async fn a_self_signed_certificate_is_trusted_only_for_its_name_and_while_it_is_valid() {
+async fn pinned_certificate_needs_right_name_and_validity() {
     let self_signed = |name: &str, days| {
         let key = KeyPair::generate().unwrap();
         let certificate = params(name, true, days).self_signed(&key).unwrap().pem();
-        Made::of(&certificate, &certificate, &key)
+        TestPki::from_pem(&certificate, &certificate, &key.serialize_pem())
     };
-    let made = self_signed("n1", 30);
-    let (trust, identity) = (made.trust(), made.identity(Some(made.path("ca"))));
-    assert!(greet(&trust, "n1:7600", &identity).await.0.is_ok());
-    assert!(meet(&identity, &identity).await.1.is_ok());
-    assert!(refusal(&trust, "n2:7600", &identity).await.ends_with("is for n1, and not for n2"));
-    let impostor = self_signed("n1", 30).identity(None);
-    assert!(refusal(&trust, "n1:7600", &impostor).await.contains("is self-signed, and not in the given CA file"));
+    let pki = self_signed("n1", 30);
+    let client_tls = pki.client_tls();
+    let server_tls = pki.server_tls(Some(pki.path("ca")));
+    assert!(client_handshake(&client_tls, "n1:7600", &server_tls).await.0.is_ok());
+    assert!(node_handshake(&server_tls, &server_tls).await.1.is_ok());
+    assert!(client_error(&client_tls, "n2:7600", &server_tls).await.ends_with("is for n1, and not for n2"));
+    let impostor = self_signed("n1", 30).server_tls(None);
+    assert!(
+        client_error(&client_tls, "n1:7600", &impostor).await.contains("is self-signed, and not in the given CA file")
+    );
 
     let expired = self_signed("n1", -3);
-    assert!(refusal(&expired.trust(), "n1:7600", &expired.identity(None)).await.contains("expired 3 days ago"));
+    assert!(
+        client_error(&expired.client_tls(), "n1:7600", &expired.server_tls(None)).await.contains("expired 3 days ago")
+    );
     let wildcard = self_signed("*.example.com", 30);
     for (host, is_accepted) in [("a.example.com:1", true), ("a.b.example.com:1", false), ("example.com:1", false)] {
-        assert_eq!(greet(&wildcard.trust(), host, &wildcard.identity(None)).await.0.is_ok(), is_accepted, "{host}");
+        assert_eq!(
+            client_handshake(&wildcard.client_tls(), host, &wildcard.server_tls(None)).await.0.is_ok(),
+            is_accepted,
+            "{host}"
+        );
     }
 }
 
 #[tokio::test]
-async fn a_pinned_leaf_certificate_cannot_sign_for_other_hosts() {
+async fn pinned_leaf_cannot_sign_for_other_hosts() {
     let [pinned_key, forged_key] = [(); 2].map(|()| KeyPair::generate().unwrap());
     let pinned = params("n1", false, 30);
     let pinned_pem = pinned.self_signed(&pinned_key).unwrap().pem();
-    let made = Made::of(&pinned_pem, &pinned_pem, &pinned_key);
-    assert!(greet(&made.trust(), "n1:7600", &made.identity(Some(made.path("ca")))).await.0.is_ok());
+    let pki = TestPki::from_pem(&pinned_pem, &pinned_pem, &pinned_key.serialize_pem());
+    assert!(client_handshake(&pki.client_tls(), "n1:7600", &pki.server_tls(Some(pki.path("ca")))).await.0.is_ok());
 
     let mut forged = params("n2", false, 30);
     forged.subject_alt_names.push(rcgen::SanType::DnsName("n2".try_into().unwrap()));
     let forged = forged.signed_by(&forged_key, &Issuer::from_params(&pinned, &pinned_key)).unwrap();
-    let impostor = Made::of(&pinned_pem, &forged.pem(), &forged_key).identity(None);
-    let refused = refusal(&made.trust(), "n2:7600", &impostor).await;
-    assert!(refused.contains("is issued by \"n1\", which is not marked as a CA"), "{refused}");
+    let impostor = TestPki::from_pem(&pinned_pem, &forged.pem(), &forged_key.serialize_pem()).server_tls(None);
+    let error = client_error(&pki.client_tls(), "n2:7600", &impostor).await;
+    assert!(error.contains("is issued by \"n1\", which is not marked as a CA"), "{error}");
 }
 
 #[tokio::test]
-async fn a_client_names_an_expired_intermediate_and_a_missing_subject_alt_name() {
+async fn client_explains_expired_intermediate_and_missing_san() {
     for (days, cause) in [([9, -3, 9], "\"middle\", which has expired"), ([9, 9, 9], "has no subjectAltName")] {
-        let made = Made::chain(days);
-        let refused = refusal(&made.trust(), "n1:7600", &made.identity(None)).await;
-        assert!(refused.contains(cause), "{refused}");
+        let pki = TestPki::chain(days);
+        let error = client_error(&pki.client_tls(), "n1:7600", &pki.server_tls(None)).await;
+        assert!(error.contains(cause), "{error}");
     }
 }
 
@@ -305,32 +321,37 @@ fn parsing_a_corrupt_certificate_does_not_panic() {
 }
 
 /// Returns the results of a handshake between two nodes, on the dialer and on the acceptor.
-async fn meet(dialer: &ServerTls, acceptor: &ServerTls) -> (io::Result<Socket>, io::Result<Socket>) {
+async fn node_handshake(dialer: &ServerTls, acceptor: &ServerTls) -> (io::Result<Socket>, io::Result<Socket>) {
     let (one, other) = pair().await;
     tokio::join!(dialer.connect_node(one), acceptor.accept_node(other, || ()))
 }
 
 #[tokio::test]
-async fn nodes_share_a_channel_that_nobody_else_has() {
-    let (made, other) = (Made::new(&["n1"], DAY), Made::new(&["n2"], DAY));
-    // Without a CA, the cluster secret decides: its proof covers the channel.
-    let (dialer, acceptor) = (made.identity(None), other.identity(None));
-    let (one, two) = (meet(&dialer, &acceptor).await, meet(&dialer, &acceptor).await);
-    let channel = |socket: io::Result<Socket>| socket.unwrap().channel_binding().unwrap();
-    let (one, two) = ((channel(one.0), channel(one.1)), (channel(two.0), channel(two.1)));
-    assert!(one.0.len() == 32 && one.0 == one.1 && two.0 == two.1 && one.0 != two.0);
+async fn channel_binding_is_shared_and_unique() {
+    // Without a CA, nodes authenticate with the cluster secret, whose MAC covers the channel binding.
+    let dialer = TestPki::new(&["n1"], DAY).server_tls(None);
+    let acceptor = TestPki::new(&["n2"], DAY).server_tls(None);
+    let mut bindings = vec![];
+    for _ in 0..2 {
+        let (dialed, accepted) = node_handshake(&dialer, &acceptor).await;
+        let binding = dialed.unwrap().channel_binding().unwrap();
+        assert_eq!(binding.len(), 32);
+        assert_eq!(binding, accepted.unwrap().channel_binding().unwrap());
+        bindings.push(binding);
+    }
+    assert_ne!(bindings[0], bindings[1]);
 }
 
 #[tokio::test]
-async fn nodes_with_a_ca_refuse_certificates_of_another_one() {
-    let (made, other) = (Made::new(&["n1"], DAY), Made::new(&["n2"], DAY));
-    let (ours, foreign) = (made.identity(Some(made.path("ca"))), other.identity(None));
-    let (dialed, accepted) = meet(&ours, &ours).await;
+async fn nodes_reject_certificates_from_another_ca() {
+    let (pki, other) = (TestPki::new(&["n1"], DAY), TestPki::new(&["n2"], DAY));
+    let (ours, foreign) = (pki.server_tls(Some(pki.path("ca"))), other.server_tls(None));
+    let (dialed, accepted) = node_handshake(&ours, &ours).await;
     assert!(dialed.is_ok() && accepted.is_ok());
 
-    let (dialed, _) = meet(&ours, &foreign).await;
+    let (dialed, _) = node_handshake(&ours, &foreign).await;
     assert_eq!(dialed.unwrap_err().to_string(), UNKNOWN_ISSUER);
-    let (dialed, accepted) = meet(&foreign, &ours).await;
+    let (dialed, accepted) = node_handshake(&foreign, &ours).await;
     assert_eq!(accepted.unwrap_err().to_string(), UNKNOWN_ISSUER);
     // In TLS 1.3 the dialer sends its certificate last, so it learns of the rejection on its next read.
     let error = dialed.unwrap().read(&mut [0]).await.unwrap_err();
@@ -339,26 +360,28 @@ async fn nodes_with_a_ca_refuse_certificates_of_another_one() {
 
 /// Returns the sans-I/O sessions at both ends of an established connection.
 async fn sessions() -> (Session, Session) {
-    let made = Made::new(&["n1"], DAY);
-    let (client, node) = greet(&made.trust(), "n1:7600", &made.identity(None)).await;
+    let pki = TestPki::new(&["n1"], DAY);
+    let (client, node) = client_handshake(&pki.client_tls(), "n1:7600", &pki.server_tls(None)).await;
     let session = |socket: io::Result<Socket>| *socket.unwrap().into_parts().1.unwrap();
     (session(client), session(node))
 }
 
 #[tokio::test]
-async fn a_session_takes_bytes_in_any_pieces() {
+async fn session_decrypts_arbitrary_chunks() {
     let (mut client, mut node) = sessions().await;
-    let sent: Vec<u8> = (0..100_000u32).map(|at| at as u8).collect();
-    let (mut sealed, mut received, mut at) = (vec![], BytesMut::new(), 0);
-    while at < sent.len() {
-        at += client.encrypt(&sent[at..]).unwrap();
-        assert!(client.flush(&mut sealed).unwrap());
+    let sent: Vec<u8> = (0..100_000u32).map(|i| i as u8).collect();
+    let mut ciphertext = vec![];
+    let mut received = BytesMut::new();
+    let mut offset = 0;
+    while offset < sent.len() {
+        offset += client.encrypt(&sent[offset..]).unwrap();
+        assert!(client.flush(&mut ciphertext).unwrap());
     }
     client.close();
-    client.flush(&mut sealed).unwrap();
-    for piece in sealed.chunks(777) {
+    client.flush(&mut ciphertext).unwrap();
+    for chunk in ciphertext.chunks(777) {
         assert!(!node.peer_has_closed());
-        node.decrypt(piece, &mut received).unwrap();
+        node.decrypt(chunk, &mut received).unwrap();
     }
     assert!(node.peer_has_closed() && received == sent);
 }
@@ -366,7 +389,7 @@ async fn a_session_takes_bytes_in_any_pieces() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
     #[test]
-    fn noise_ends_a_session_without_harm(noise in prop::collection::vec(any::<u8>(), 1..40_000)) {
+    fn random_input_yields_no_plaintext(noise in prop::collection::vec(any::<u8>(), 1..40_000)) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let (_, mut node) = runtime.block_on(sessions());
         let mut received = BytesMut::new();

@@ -52,13 +52,14 @@ impl Verifier {
         let Some(certificate) = Certificate::parse(der).filter(|certificate| !certificate.has_alt_names) else {
             return Err(error);
         };
-        let is_listed = self.roots.as_ref().is_some_and(|roots| roots.listed(der).is_some());
+        let is_pinned = self.roots.as_ref().is_some_and(|roots| roots.pinned(der).is_some());
         match certificate.subject.common_name {
-            Some(common_name) if is_listed && matches_host(&common_name, name) => Ok(()),
-            Some(common_name) if is_listed => {
-                let (expected, presented) = (name.to_owned(), vec![common_name]);
-                Err(CertificateError::NotValidForNameContext { expected, presented }.into())
+            Some(common_name) if is_pinned && matches_host(&common_name, name) => Ok(()),
+            Some(common_name) if is_pinned => Err(CertificateError::NotValidForNameContext {
+                expected: name.to_owned(),
+                presented: vec![common_name],
             }
+            .into()),
             _ => Err(rejected(format!("has no subjectAltName: issue it again with one for {}", name.to_str()))),
         }
     }

@@ -140,7 +140,8 @@ impl BootInfo {
 /// Measures how far a node's data directory has advanced, so that a rollback to an old image can be detected.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Watermark {
-    /// A counter that increases while the node writes, across all of its starts. Others only see durable values.
+    /// A counter that increases while the node writes, and continues across boots. Other members only see durable
+    /// values.
     pub current: u32,
     /// The value that the latest boot found on disk.
     pub recovered: u32,

@@ -5,9 +5,9 @@
 //! session. foca also renews the session when other nodes have wrongly declared this node down.
 //!
 //! ```text
-//! payload   header, and what foca puts behind it
+//! payload   header, followed by foca's piggybacked updates
 //! header    source, incarnation u16, destination, kind u8, [probe u8 | identity, probe u8]
-//! identity  node u64, epoch u64, renewals u32, stamp u64, address
+//! identity  node u64, epoch u64, renewals u32, boot id u64, address
 //! address   4 or 6 u8, 4 or 16 bytes, port u16
 //! member    identity, incarnation u16, state u8
 //! ```
@@ -264,13 +264,13 @@ fn config() -> foca::Config {
         max_packet_size: non_zero(MAX_SWIM_PAYLOAD_BYTES),
         notify_down_members: true,
         periodic_announce: Some(PeriodicParams { frequency: FEED_PERIOD, num_members: non_zero(1) }),
-        // The membership itself looks for members that are not up, at the addresses in the member table.
+        // `Rejoin` contacts members that are down, at their addresses in the member table.
         periodic_announce_to_down_members: None,
         periodic_gossip: Some(PeriodicParams { frequency: GOSSIP_PERIOD, num_members: non_zero(3) }),
     }
 }
 
-/// Encodes and decodes the values of foca.
+/// The wire format of foca's messages.
 struct WireCodec;
 
 /// Why a value cannot be encoded or decoded.
@@ -284,7 +284,7 @@ enum Malformed {
     Unknown(u8),
 }
 
-/// Most bytes of an encoded identity.
+/// Maximum size of an encoded identity in bytes.
 const IDENTITY_BYTES_MAX: usize = 8 + 8 + 4 + 8 + 1 + 16 + 2;
 const MEMBER_BYTES_MAX: usize = IDENTITY_BYTES_MAX + 2 + 1;
 const HEADER_BYTES_MAX: usize = 3 * IDENTITY_BYTES_MAX + 2 + 1 + 1;

@@ -6,6 +6,8 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::sync::Arc;
 
+use bytes::BufMut;
+use sloop_wire::codec::put_u64s;
 use sloop_wire::limits::MAX_NODES;
 use sloop_wire::ring::{LayoutId, ShardMap};
 use sloop_wire::types::NodeId;
@@ -240,43 +242,34 @@ impl MemberRecord {
     /// Encodes the record for the digest of the member table. The watermark is left out: it changes every second, and
     /// gossip packets spread it without a push-pull exchange.
     fn encode(&self, out: &mut Vec<u8>) {
-        out.extend_from_slice(&self.node.0.to_le_bytes());
-        text(out, &self.name);
-        out.extend_from_slice(&self.generation.to_le_bytes());
-        out.extend_from_slice(&self.data_dir_id.to_le_bytes());
-        out.extend_from_slice(&[self.state as u8, self.progress.completed as u8, u8::from(self.has_data)]);
-        out.push(u8::from(self.is_rolled_back));
-        out.extend_from_slice(&self.progress.layout_id.number.to_le_bytes());
-        out.extend_from_slice(&self.progress.layout_id.hash.to_le_bytes());
-        out.extend_from_slice(&self.intent.counter.to_le_bytes());
-        out.extend_from_slice(&self.intent.writer.0.to_le_bytes());
-        out.push(self.intent.value as u8);
-        out.extend_from_slice(&self.zone.counter.to_le_bytes());
-        out.extend_from_slice(&self.zone.writer.0.to_le_bytes());
-        text(out, &self.zone.value);
-        out.extend_from_slice(&self.weight.counter.to_le_bytes());
-        out.extend_from_slice(&self.weight.writer.0.to_le_bytes());
-        out.extend_from_slice(&self.weight.value.to_le_bytes());
-        out.extend_from_slice(&self.boot.count.to_le_bytes());
-        out.extend_from_slice(&self.boot.id.to_le_bytes());
-        address(out, self.boot.address);
-        address(out, self.boot.http);
-        out.extend_from_slice(&self.boot.shard_map.count.to_le_bytes());
-        out.extend_from_slice(&self.boot.shard_map.salt.to_le_bytes());
+        let MemberRecord { intent, progress, zone, weight, boot, .. } = self;
+        out.put_u64_le(self.node.0);
+        put_str(out, &self.name);
+        out.put_u32_le(self.generation);
+        out.put_u128_le(self.data_dir_id);
+        out.put_slice(&[self.state as u8, progress.completed as u8, self.has_data.into(), self.is_rolled_back.into()]);
+        put_u64s(out, &[progress.layout_id.number, progress.layout_id.hash, intent.counter, intent.writer.0]);
+        out.put_u8(intent.value as u8);
+        put_u64s(out, &[zone.counter, zone.writer.0]);
+        put_str(out, &zone.value);
+        put_u64s(out, &[weight.counter, weight.writer.0]);
+        out.put_u32_le(weight.value);
+        put_u64s(out, &[boot.count, boot.id]);
+        for address in [boot.address, boot.http] {
+            match address.ip() {
+                IpAddr::V4(ip) => out.put_slice(&ip.octets()),
+                IpAddr::V6(ip) => out.put_slice(&ip.octets()),
+            }
+            out.put_u16_le(address.port());
+        }
+        out.put_u16_le(boot.shard_map.count);
+        out.put_u64_le(boot.shard_map.salt);
     }
 }
 
-fn text(out: &mut Vec<u8>, text: &str) {
-    out.extend_from_slice(&(text.len() as u64).to_le_bytes());
-    out.extend_from_slice(text.as_bytes());
-}
-
-fn address(out: &mut Vec<u8>, address: SocketAddr) {
-    match address.ip() {
-        IpAddr::V4(ip) => out.extend_from_slice(&ip.octets()),
-        IpAddr::V6(ip) => out.extend_from_slice(&ip.octets()),
-    }
-    out.extend_from_slice(&address.port().to_le_bytes());
+fn put_str(out: &mut Vec<u8>, text: &str) {
+    out.put_u64_le(text.len() as u64);
+    out.put_slice(text.as_bytes());
 }
 
 /// The records of all nodes that have ever joined, up to [`MAX_NODES`].
@@ -338,7 +331,9 @@ impl MemberTable {
             return 0;
         }
         let mut bytes = Vec::with_capacity(192 * self.0.len());
-        self.iter().for_each(|record| record.encode(&mut bytes));
+        for record in self.iter() {
+            record.encode(&mut bytes);
+        }
         seahash::hash(&bytes)
     }
 }
@@ -360,21 +355,18 @@ mod tests {
     use super::*;
 
     fn register<T: Clone + std::fmt::Debug>(values: impl Strategy<Value = T>) -> impl Strategy<Value = LwwRegister<T>> {
-        (0..3_u64, 0..3_u64, values).prop_map(|(counter, writer, value)| LwwRegister {
-            counter,
-            writer: NodeId(writer),
-            value,
-        })
+        let fields = (0..3_u64, (0..3_u64).prop_map(NodeId), values);
+        fields.prop_map(|(counter, writer, value)| LwwRegister { counter, writer, value })
     }
 
     /// Generates records from few distinct values, so that equal, older and conflicting ones all occur.
     fn record() -> impl Strategy<Value = MemberRecord> {
-        let state = prop_oneof![
-            Just(MemberState::Staged),
-            Just(MemberState::Member),
-            Just(MemberState::Leaving),
-            Just(MemberState::Removed)
-        ];
+        let state = prop::sample::select(&[
+            MemberState::Staged,
+            MemberState::Member,
+            MemberState::Leaving,
+            MemberState::Removed,
+        ]);
         let boot =
             (0..3_u64, 0..3_u64, 0..2_u32, 1..3_u16, 1..3_u16).prop_map(|(count, id, address_version, port, cores)| {
                 BootInfo {
@@ -386,15 +378,15 @@ mod tests {
                     shard_map: ShardMap { count: cores, salt: id },
                 }
             });
-        let intent = prop_oneof![Just(Intent::Stay), Just(Intent::Leave), Just(Intent::Remove), Just(Intent::Replace)];
-        let steps = [
+        let intent = prop::sample::select(&[Intent::Stay, Intent::Leave, Intent::Remove, Intent::Replace]);
+        let step = prop::sample::select(&[
             CompletedStep::None,
             CompletedStep::Write,
             CompletedStep::Transfer,
             CompletedStep::Read,
             CompletedStep::All,
-        ];
-        let progress = (0..3_u64, 0..2_u64, prop::sample::select(steps.to_vec()))
+        ]);
+        let progress = (0..3_u64, 0..2_u64, step)
             .prop_map(|(number, hash, completed)| Progress { layout_id: LayoutId { number, hash }, completed });
         let zone = register("[ab]".prop_map(Arc::from));
         let staged = (state, register(intent), progress, any::<(bool, bool)>());

@@ -253,12 +253,12 @@ impl Swim {
 }
 
 fn config() -> foca::Config {
-    let non_zero = |number| NonZeroUsize::new(number).expect("it is not zero");
+    let non_zero = |number| NonZeroUsize::new(number).expect("the number is not zero");
     foca::Config {
         probe_period: PROBE_PERIOD,
         probe_rtt: PROBE_RTT,
         num_indirect_probes: non_zero(3),
-        max_transmissions: NonZeroU8::new(MAX_TRANSMISSIONS).expect("it is not zero"),
+        max_transmissions: NonZeroU8::new(MAX_TRANSMISSIONS).expect("the number is not zero"),
         suspect_to_down_after: SUSPICION_TIMEOUT,
         remove_down_after: Some(FORGET_DOWN_AFTER),
         max_packet_size: non_zero(MAX_SWIM_PAYLOAD_BYTES),
@@ -275,26 +275,26 @@ struct WireCodec;
 
 /// Why a value cannot be encoded or decoded.
 #[derive(Debug, thiserror::Error)]
-enum Malformed {
+enum CodecError {
     #[error("the packet has no room left")]
     Full,
     #[error(transparent)]
-    Short(#[from] TryGetError),
+    Truncated(#[from] TryGetError),
     #[error("unknown tag {0}")]
-    Unknown(u8),
+    UnknownTag(u8),
 }
 
 /// Maximum size of an encoded identity in bytes.
-const IDENTITY_BYTES_MAX: usize = 8 + 8 + 4 + 8 + 1 + 16 + 2;
-const MEMBER_BYTES_MAX: usize = IDENTITY_BYTES_MAX + 2 + 1;
-const HEADER_BYTES_MAX: usize = 3 * IDENTITY_BYTES_MAX + 2 + 1 + 1;
+const MAX_IDENTITY_BYTES: usize = 8 + 8 + 4 + 8 + 1 + 16 + 2;
+const MAX_MEMBER_BYTES: usize = MAX_IDENTITY_BYTES + 2 + 1;
+const MAX_HEADER_BYTES: usize = 3 * MAX_IDENTITY_BYTES + 2 + 1 + 1;
 
 impl Codec<Identity> for WireCodec {
-    type Error = Malformed;
+    type Error = CodecError;
 
-    fn encode_header(&mut self, header: &Header<Identity>, mut out: impl BufMut) -> Result<(), Malformed> {
-        if out.remaining_mut() < HEADER_BYTES_MAX {
-            return Err(Malformed::Full);
+    fn encode_header(&mut self, header: &Header<Identity>, mut out: impl BufMut) -> Result<(), CodecError> {
+        if out.remaining_mut() < MAX_HEADER_BYTES {
+            return Err(CodecError::Full);
         }
         put_identity(&mut out, &header.src);
         out.put_u16_le(header.src_incarnation);
@@ -322,7 +322,7 @@ impl Codec<Identity> for WireCodec {
         Ok(())
     }
 
-    fn decode_header(&mut self, mut from: impl Buf) -> Result<Header<Identity>, Malformed> {
+    fn decode_header(&mut self, mut from: impl Buf) -> Result<Header<Identity>, CodecError> {
         let from = &mut from;
         let src = get_identity(from)?;
         let src_incarnation = from.try_get_u16_le()?;
@@ -339,14 +339,14 @@ impl Codec<Identity> for WireCodec {
             8 => Message::Gossip,
             9 => Message::Broadcast,
             10 => Message::TurnUndead,
-            tag => return Err(Malformed::Unknown(tag)),
+            tag => return Err(CodecError::UnknownTag(tag)),
         };
         Ok(Header { src, src_incarnation, dst, message })
     }
 
-    fn encode_member(&mut self, member: &Member<Identity>, mut out: impl BufMut) -> Result<(), Malformed> {
-        if out.remaining_mut() < MEMBER_BYTES_MAX {
-            return Err(Malformed::Full);
+    fn encode_member(&mut self, member: &Member<Identity>, mut out: impl BufMut) -> Result<(), CodecError> {
+        if out.remaining_mut() < MAX_MEMBER_BYTES {
+            return Err(CodecError::Full);
         }
         put_identity(&mut out, member.id());
         out.put_u16_le(member.incarnation());
@@ -358,14 +358,14 @@ impl Codec<Identity> for WireCodec {
         Ok(())
     }
 
-    fn decode_member(&mut self, mut from: impl Buf) -> Result<Member<Identity>, Malformed> {
+    fn decode_member(&mut self, mut from: impl Buf) -> Result<Member<Identity>, CodecError> {
         let identity = get_identity(&mut from)?;
         let incarnation = from.try_get_u16_le()?;
         let state = match from.try_get_u8()? {
             0 => State::Alive,
             1 => State::Suspect,
             2 => State::Down,
-            tag => return Err(Malformed::Unknown(tag)),
+            tag => return Err(CodecError::UnknownTag(tag)),
         };
         Ok(Member::new(identity, incarnation, state))
     }
@@ -389,14 +389,14 @@ fn put_identity(out: &mut impl BufMut, identity: &Identity) {
     out.put_u16_le(identity.address.port());
 }
 
-fn get_identity(from: &mut impl Buf) -> Result<Identity, Malformed> {
+fn get_identity(from: &mut impl Buf) -> Result<Identity, CodecError> {
     let node = NodeId(from.try_get_u64_le()?);
     let epoch = from.try_get_u64_le()?;
     let session = Session { epoch, renewals: from.try_get_u32_le()?, boot_id: from.try_get_u64_le()? };
     let ip = match from.try_get_u8()? {
         4 => IpAddr::from(octets::<4>(from)?),
         6 => IpAddr::from(octets::<16>(from)?),
-        tag => return Err(Malformed::Unknown(tag)),
+        tag => return Err(CodecError::UnknownTag(tag)),
     };
     Ok(Identity { node, session, address: SocketAddr::new(ip, from.try_get_u16_le()?) })
 }
@@ -420,7 +420,7 @@ impl Packet {
     }
 }
 
-fn octets<const N: usize>(from: &mut impl Buf) -> Result<[u8; N], Malformed> {
+fn octets<const N: usize>(from: &mut impl Buf) -> Result<[u8; N], CodecError> {
     let mut octets = [0; N];
     from.try_copy_to_slice(&mut octets)?;
     Ok(octets)
@@ -478,43 +478,39 @@ mod tests {
     }
 
     #[test]
-    fn encoded_values_are_decoded_and_truncated_ones_are_refused() {
+    fn values_round_trip_and_truncation_is_rejected() {
         for header in headers() {
             let mut out = vec![];
             WireCodec.encode_header(&header, &mut out).unwrap();
-            assert!(out.len() <= HEADER_BYTES_MAX);
+            assert!(out.len() <= MAX_HEADER_BYTES);
             assert_eq!(WireCodec.decode_header(&out[..]).unwrap(), header);
             assert!(WireCodec.decode_header(&out[..out.len() - 1]).is_err());
         }
         let member = Member::new(identity(2, "[::1]:7600"), 5, State::Suspect);
         let mut out = vec![];
         WireCodec.encode_member(&member, &mut out).unwrap();
-        assert_eq!((WireCodec.decode_member(&out[..]).unwrap(), out.len()), (member, MEMBER_BYTES_MAX));
+        assert_eq!((WireCodec.decode_member(&out[..]).unwrap(), out.len()), (member, MAX_MEMBER_BYTES));
     }
 
     #[test]
-    fn a_value_without_enough_room_is_not_encoded_at_all() {
+    fn member_is_never_encoded_partially() {
         let mut out = vec![];
         let member = Member::alive(identity(1, "127.0.0.1:7600"));
-        let full = WireCodec.encode_member(&member, (&mut out).limit(MEMBER_BYTES_MAX - 1));
-        assert!(matches!(full, Err(Malformed::Full)));
+        let full = WireCodec.encode_member(&member, (&mut out).limit(MAX_MEMBER_BYTES - 1));
+        assert!(matches!(full, Err(CodecError::Full)));
         assert!(out.is_empty());
     }
 
     #[test]
-    fn the_bytes_never_change() {
-        let encoded = headers().into_iter().take(1).map(|header| {
-            let mut out = vec![];
-            WireCodec.encode_header(&header, &mut out).unwrap();
-            hex::encode(out)
-        });
-        assert_eq!(encoded.collect::<Vec<_>>(), GOLDEN);
+    fn header_matches_golden_bytes() {
+        let golden = concat!(
+            "01000000000000000100000000000000020000000300000000000000047f000001b01d040002000000000000000100000000",
+            "0000000200000003000000000000000600000000000000000000000000000001b01d0007",
+        );
+        let mut out = vec![];
+        WireCodec.encode_header(&headers()[0], &mut out).unwrap();
+        assert_eq!(hex::encode(out), golden);
     }
-
-    const GOLDEN: [&str; 1] = [concat!(
-        "01000000000000000100000000000000020000000300000000000000047f000001b01d040002000000000000000100000000",
-        "0000000200000003000000000000000600000000000000000000000000000001b01d0007",
-    )];
 
     proptest! {
         #[test]

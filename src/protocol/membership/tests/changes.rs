@@ -100,7 +100,7 @@ fn leaving_node_stops_once_it_is_empty() {
         let mut world = with_leaving_nodes(seed, 4);
         let leaving = world.id(3);
         world.run(seconds(5));
-        assert!(world.nodes[3].rejection.is_none(), "it still holds something");
+        assert!(world.nodes[3].rejection.is_none(), "it still stores data");
         assert_eq!(world.cluster_state(0).members.get(leaving).unwrap().state, MemberState::Leaving);
         assert!(view(&world, 0).member(leaving).is_some_and(|member| !member.is_removed));
         assert_eq!(staged(&mut world, 0), [], "it does not join again");

@@ -220,14 +220,7 @@ fn image_from_an_earlier_boot_is_rejected() {
     world.kill(2);
 
     // Before the node starts, it asks a member.
-    let last_boot = LastBoot {
-        node: NodeId::from_name("n2"),
-        data_dir_id: world.nodes[2].data_dir_id,
-        boot_count,
-        boot_id,
-        watermark: 0,
-        address: world.nodes[2].address,
-    };
+    let last_boot = LastBoot { boot_count, boot_id, watermark: 0, ..last_boot_of(&world, 2) };
     let rejection = last_boot.check_restart(&world.cluster_state(0)).unwrap_err();
     assert!(matches!(rejection, NodeRejection::OldBoot { starts: 1, seen: 2, .. }), "{rejection}");
     assert!(rejection.to_string().contains("old image") && rejection.to_string().contains("--data-dir"), "{rejection}");
@@ -350,19 +343,11 @@ fn only_one_of_two_cloned_directories_serves() {
 #[test]
 fn clone_of_running_node_does_not_start() {
     let world = World::cluster(5, 2);
-    let node = &world.nodes[1];
-    let last_boot = |port: u16| LastBoot {
-        node: NodeId::from_name("n1"),
-        data_dir_id: node.data_dir_id,
-        boot_count: node.boot_count,
-        boot_id: node.boot_id,
-        watermark: last_boot_of(&world, 1).watermark,
-        address: ([127, 0, 0, 1], port).into(),
-    };
-    let rejection = last_boot(9_999).check_restart(&world.cluster_state(0)).unwrap_err();
-    assert!(matches!(rejection, NodeRejection::AlreadyRunning { .. }), "{rejection}");
-    let restarted = last_boot(node.address.port());
+    let restarted = last_boot_of(&world, 1);
     assert_eq!(restarted.check_restart(&world.cluster_state(0)), Ok(()), "at the same address it is a quick restart");
+    let clone = LastBoot { address: ([127, 0, 0, 1], 9_999).into(), ..restarted };
+    let rejection = clone.check_restart(&world.cluster_state(0)).unwrap_err();
+    assert!(matches!(rejection, NodeRejection::AlreadyRunning { .. }), "{rejection}");
 }
 
 #[test]
@@ -378,31 +363,28 @@ fn a_name_belongs_to_one_node() {
     assert!(rejection.to_string().contains("sloop cluster replace n1"), "{rejection}");
 }
 
+/// Returns the boot of a new node at this address.
+fn first_boot(address: SocketAddr) -> BootInfo {
+    BootInfo { count: 0, id: 0, address_version: 0, address, http: address, shard_map: ShardMap { count: 1, salt: 1 } }
+}
+
 /// Tries to admit a node with a new data directory at this address.
-fn try_join(name: &str, index: SocketAddr, state: ClusterState) -> Result<PersistedState, NodeRejection> {
-    let shard_map = ShardMap { count: 1, salt: 1 };
-    admit(name, 99, BootInfo { count: 0, id: 0, address_version: 0, address: index, http: index, shard_map }, state)
+fn try_join(name: &str, address: SocketAddr, state: ClusterState) -> Result<PersistedState, NodeRejection> {
+    admit(name, 99, first_boot(address), state)
 }
 
 #[test]
 fn full_member_table_suggests_a_reusable_name() {
     let mut state = World::cluster(6, 1).cluster_state(0);
-    let index = ([127, 0, 0, 1], 9_999).into();
-    let boot = BootInfo {
-        count: 1,
-        id: 1,
-        address_version: 0,
-        address: index,
-        http: index,
-        shard_map: ShardMap { count: 1, salt: 1 },
-    };
+    let address = ([127, 0, 0, 1], 9_999).into();
+    let boot = BootInfo { count: 1, id: 1, ..first_boot(address) };
     for old in state.members.len()..MAX_NODES {
         let record = MemberRecord::staged(format!("old{old}").into(), 0, 1, boot.clone());
         state.members.merge_record(MemberRecord { state: MemberState::Removed, ..record });
     }
-    let rejection = try_join("new", index, state.clone()).unwrap_err();
+    let rejection = try_join("new", address, state.clone()).unwrap_err();
     assert!(rejection.to_string().contains("--name old"), "{rejection}");
-    try_join("old7", index, state).unwrap();
+    try_join("old7", address, state).unwrap();
 }
 
 #[test]
@@ -467,8 +449,7 @@ fn a_removed_node_stops() {
     let mut world = World::cluster(8, 3);
     let mut state = world.cluster_state(0);
     state.members.get_mut(NodeId::from_name("n1")).unwrap().state = MemberState::Removed;
-    let request = MemberRequest::PushPull(Box::new(state));
-    world.send_request(0, request);
+    world.push_state(0, state);
     world.until("it stops", 5, |world| world.nodes[1].rejection.is_some());
     assert!(matches!(world.nodes[1].rejection, Some(NodeRejection::Removed { .. })));
 }
@@ -477,7 +458,7 @@ fn a_removed_node_stops() {
 fn state_of_another_cluster_is_ignored() {
     let mut world = World::cluster(9, 2);
     let state = ClusterState { cluster: Some(ClusterId(CLUSTER.0 + 1)), ..World::cluster(10, 4).cluster_state(3) };
-    world.send_request(0, MemberRequest::PushPull(Box::new(state)));
+    world.push_state(0, state);
     world.run(seconds(1));
     assert!(world.agree(2));
 }
@@ -600,10 +581,10 @@ impl World {
         self.nodes[index].events.contains(&event)
     }
 
-    /// Sends a node a request, as if from another node.
-    fn send_request(&mut self, index: usize, request: MemberRequest) {
-        let from = NodeId::from_name(&self.nodes[(index + 1) % self.nodes.len()].name);
+    /// Pushes a state to a node, as if from another node.
+    fn push_state(&mut self, index: usize, state: ClusterState) {
+        let from = self.id((index + 1) % self.nodes.len());
         let id = self.stray_request(index);
-        self.handle(index, Input::Request { id, from, request });
+        self.handle(index, Input::Request { id, from, request: MemberRequest::PushPull(Box::new(state)) });
     }
 }

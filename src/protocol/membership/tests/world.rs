@@ -14,8 +14,8 @@ use sloop_wire::types::{ClusterId, CoreId, Instant, NodeId, Now, WallTime};
 use crate::causality::ContextKey;
 use crate::membership::{
     AdminCommand, BootInfo, Candidate, ClusterState, CommandError, CommandId, CompletedStep, Effect, ExchangeError,
-    ExchangeId, Input, MemberRecord, MemberRequest, MemberRequestId, MemberResponse, MemberState, MemberTable,
-    Membership, MembershipConfig, MembershipEvent, NodeRejection, Packet, PersistedState, Plan, Transport, admit,
+    ExchangeId, Input, MemberRecord, MemberRequest, MemberRequestId, MemberResponse, MemberState, Membership,
+    MembershipConfig, MembershipEvent, NodeRejection, Packet, PersistedState, Plan, Transport, admit,
 };
 use crate::ring::{ChangeStep, LayoutChange, Liveness, ReplicationConfig, View};
 
@@ -294,15 +294,12 @@ impl World {
 
     /// Whether all running nodes have the same current layout with this many nodes, and no change is in progress.
     pub(super) fn is_idle(&self, nodes: usize) -> bool {
-        let views: Vec<_> = self.live().map(|node| node.view.as_ref()).collect();
-        let is_one = |view: &Option<&Arc<View>>| {
-            view.is_some_and(|view| {
-                view.change.is_none()
-                    && view.layout.nodes().len() == nodes
-                    && Some(view.layout.id()) == views[0].map(|view| view.layout.id())
+        let first = self.live().find_map(|node| node.view.as_ref()).map(|view| view.layout.id());
+        self.live().all(|node| {
+            node.view.as_ref().is_some_and(|view| {
+                view.change.is_none() && view.layout.nodes().len() == nodes && Some(view.layout.id()) == first
             })
-        };
-        views.iter().all(is_one)
+        })
     }
 
     pub(super) fn live(&self) -> impl Iterator<Item = &TestNode> {
@@ -311,19 +308,7 @@ impl World {
 
     /// Whether this many nodes run, all are in one layout without a change, and all see each other up.
     pub(super) fn agree(&self, nodes: usize) -> bool {
-        let mut live = self.live();
-        let Some(first) = self.live().find_map(|node| node.view.as_ref()) else {
-            return false;
-        };
-        live.all(|node| {
-            node.view.as_ref().is_some_and(|view| {
-                view.layout.id() == first.layout.id()
-                    && view.change.is_none()
-                    && view.layout.nodes().len() == nodes
-                    && view.members.len() == nodes
-                    && view.members.iter().all(|member| member.liveness == Liveness::Up)
-            })
-        })
+        self.live().next().is_some() && self.is_idle(nodes) && self.agree_on_members(nodes)
     }
 
     /// Whether all running nodes know this many members, and see all of them up.
@@ -397,7 +382,7 @@ impl World {
                     return;
                 }
                 if self.now < next_iteration {
-                    self.put(next_iteration, index, epoch, event);
+                    self.schedule(next_iteration, index, epoch, event);
                 } else if self.nodes[index].epoch == epoch && self.nodes[index].membership.is_some() {
                     self.handle_event(index, event);
                 }
@@ -410,14 +395,14 @@ impl World {
         }
     }
 
-    fn put(&mut self, time: Instant, index: usize, epoch: u64, event: Event) {
+    fn schedule(&mut self, time: Instant, index: usize, epoch: u64, event: Event) {
         self.last_event_id += 1;
         self.queue.insert((time, self.last_event_id), (index, epoch, event));
     }
 
     fn after(&mut self, wait: Duration, index: usize, event: Event) {
         let epoch = self.nodes[index].epoch;
-        self.put(self.now + wait, index, epoch, event);
+        self.schedule(self.now + wait, index, epoch, event);
     }
 
     fn handle_event(&mut self, index: usize, event: Event) {
@@ -511,14 +496,14 @@ impl World {
     }
 
     fn participants(&self, index: usize, change: &LayoutChange) -> Vec<usize> {
-        let state = self.cluster_state(index).members;
-        let is_copied = |id| self.nodes.iter().filter(|node| node.data_dir_id == id).count() > 1;
+        let members = self.cluster_state(index).members;
+        let is_cloned = |id| self.nodes.iter().filter(|node| node.data_dir_id == id).count() > 1;
         let is_participant = |node: &usize| {
             let id = self.id(*node);
-            let record = state.get(id);
-            let is_this = record.is_some_and(|record| record.data_dir_id == self.nodes[*node].data_dir_id);
-            is_this
-                && !is_copied(self.nodes[*node].data_dir_id)
+            let record = members.get(id);
+            let has_same_data_dir = record.is_some_and(|record| record.data_dir_id == self.nodes[*node].data_dir_id);
+            has_same_data_dir
+                && !is_cloned(self.nodes[*node].data_dir_id)
                 && record.is_none_or(|record| record.state != MemberState::Removed)
                 && (change.current.contains(id) || change.pending.contains(id))
         };
@@ -533,13 +518,13 @@ impl World {
     }
 
     /// Checks that the sender's own progress in a message is durable.
-    fn check_sender_progress(&self, index: usize, response: &ClusterState) {
+    fn check_sender_progress(&self, index: usize, state: &ClusterState) {
         let Some(disk) = &self.nodes[index].disk else { return };
-        let progress = |rows: &MemberTable| rows.get(disk.me).map(|record| record.progress);
-        let (response, persisted) = (progress(&response.members).unwrap(), progress(&disk.members).unwrap());
-        let is_covered = persisted.layout_id.is_newer_than(response.layout_id)
-            || persisted.layout_id == response.layout_id && response.completed <= persisted.completed;
-        assert!(is_covered, "n{index} publishes {response:?}, but has persisted only {persisted:?}");
+        let sent = state.members.get(disk.me).unwrap().progress;
+        let persisted = disk.members.get(disk.me).unwrap().progress;
+        let is_covered = persisted.layout_id.is_newer_than(sent.layout_id)
+            || persisted.layout_id == sent.layout_id && sent.completed <= persisted.completed;
+        assert!(is_covered, "n{index} publishes {sent:?}, but has persisted only {persisted:?}");
     }
 
     /// Registers a request whose response no node waits for.
@@ -584,7 +569,7 @@ impl World {
                     let (from, epoch, id) =
                         self.nodes[index].requests.remove(&request).expect("a request is answered once");
                     let time = self.now + self.latency();
-                    self.put(time, from, epoch, Event::Response { id, result: Ok(result) });
+                    self.schedule(time, from, epoch, Event::Response { id, result: Ok(result) });
                 }
                 Effect::Persist(persisted) => {
                     assert!(self.nodes[index].writing.is_none(), "at most one write is in flight");

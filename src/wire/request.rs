@@ -71,7 +71,8 @@ const _: () = assert!(MAX_PAGE_KEYS <= u16::MAX as usize);
 /// The request does not fit into a frame. Nothing was encoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the request has {bytes} bytes, and a frame can have {MAX_REQUEST_FRAME_BYTES}: put fewer requests into a batch"
+    "the request has {bytes} bytes, but the maximum frame size is {MAX_REQUEST_FRAME_BYTES}: put fewer requests into a \
+     batch"
 )]
 pub struct RequestTooLarge {
     /// The size that the frame would have, in bytes.

@@ -121,7 +121,8 @@ pub enum InvalidLayout {
     #[error("N = {n}, R = {r}, W = {w}: N must be 1 to {MAX_REPLICATION_FACTOR}, and R and W must be 1 to N")]
     Quorums { n: u8, r: u8, w: u8 },
     #[error(
-        "{replicas} replicas at replication factor {replication_factor} are not a power of two of partitions up to {MAX_PARTITIONS}"
+        "{replicas} replicas at replication factor {replication_factor} imply a partition count that is not a power of \
+         two up to {MAX_PARTITIONS}"
     )]
     ReplicaCount { replicas: usize, replication_factor: usize },
     #[error("partition {partition} is assigned to node index {index}, but the layout has {nodes} nodes")]

@@ -54,7 +54,7 @@ pub struct Now {
 
 /// A length outside its bounds. Nothing was stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{what} has {bytes} bytes, allowed are {min} to {max}")]
+#[error("{what} has {bytes} bytes, but must have {min} to {max}")]
 pub struct LengthError {
     /// The name of the field, such as "key", "value" or "operation id".
     pub what: &'static str,
@@ -436,7 +436,7 @@ mod tests {
         assert!(Key::new("").is_err());
         assert!(Key::new(vec![0; MAX_KEY_BYTES]).is_ok());
         let error = Key::new(vec![0; MAX_KEY_BYTES + 1]).unwrap_err();
-        assert_eq!(error.to_string(), "key has 1025 bytes, allowed are 1 to 1024");
+        assert_eq!(error.to_string(), "key has 1025 bytes, but must have 1 to 1024");
     }
 
     #[test]

@@ -370,7 +370,7 @@ async fn keys_have_1_to_1024_bytes() {
     assert_eq!(server.put_text(&format!("/kv/{long}"), "v").await.status, StatusCode::OK);
     let path = format!("/kv/{long}k");
     for response in [server.put_text(&path, "v").await, server.delete(&path).await, server.get(&path).await] {
-        response.assert_error(StatusCode::BAD_REQUEST, "key has 1025 bytes, allowed are 1 to 1024");
+        response.assert_error(StatusCode::BAD_REQUEST, "key has 1025 bytes, but must have 1 to 1024");
     }
     assert_eq!(server.get("/debug/siblings/").await.status, StatusCode::BAD_REQUEST);
 }
@@ -388,7 +388,7 @@ async fn invalid_bodies_return_400_with_the_reason() {
         (r#"{"valueBase64":"","opId":7}"#, "expected a string"),
         (r#"{"valueBase64":"","nodeId":7}"#, "expected a string"),
         (r#"{"valueBase64":"*"}"#, "valueBase64 is not base64"),
-        (r#"{"valueBase64":"","opId":""}"#, "operation id has 0 bytes, allowed are 1 to 64"),
+        (r#"{"valueBase64":"","opId":""}"#, "operation id has 0 bytes, but must have 1 to 64"),
         (&long_id, "operation id has 65 bytes"),
         (r#"{"valueBase64":"","context":"AAAA"}"#, "context"),
         (r#"{"valueBase64":"","context":"bm9uc2Vuc2U="}"#, "context"),
@@ -432,7 +432,7 @@ async fn oversized_content_length_is_rejected_early() {
 async fn quorum_errors_include_their_numbers() {
     let server = TestServer::start(None).await;
     let response = server.get("/kv/a?r=2").await;
-    response.assert_error(StatusCode::BAD_REQUEST, "copies");
+    response.assert_error(StatusCode::BAD_REQUEST, "replication factor");
     assert_eq!((&response.json()["asked"], &response.json()["copies"]), (&json!(2), &json!(1)));
 
     let unmet = ApiError::from(ServerError::QuorumNotMet { needed: 2, got: 1 }).into_response();

@@ -76,14 +76,14 @@ fn stage_replace(state: &mut MembershipState, node: NodeId, by: Option<NodeId>) 
 
 fn stage_weight(state: &mut MembershipState, node: NodeId, weight: u32) -> Result<(), CommandError> {
     if !(1..=MAX_WEIGHT).contains(&weight) {
-        return Err(CommandError::Invalid { reason: format!("a weight is 1 to {MAX_WEIGHT}, not {weight}") });
+        return Err(CommandError::Invalid { reason: format!("the weight must be 1 to {MAX_WEIGHT}, not {weight}") });
     }
     stage(state, node, |record, me| record.weight.set(me, weight))
 }
 
 fn stage_zone(state: &mut MembershipState, node: NodeId, zone: Arc<str>) -> Result<(), CommandError> {
     if zone.len() > MAX_ZONE_BYTES {
-        let reason = format!("the name of a zone has at most {MAX_ZONE_BYTES} bytes, not {}", zone.len());
+        let reason = format!("a zone name may have at most {MAX_ZONE_BYTES} bytes, not {}", zone.len());
         return Err(CommandError::Invalid { reason });
     }
     stage(state, node, |record, me| record.zone.set(me, zone))

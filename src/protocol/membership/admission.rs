@@ -79,9 +79,7 @@ fn check_boot(
         return Err(NodeRejection::RolledBack { name });
     }
     match record.boot.count.cmp(&boot_count) {
-        std::cmp::Ordering::Greater => {
-            Err(NodeRejection::OldBoot { name, starts: boot_count, seen: record.boot.count })
-        }
+        std::cmp::Ordering::Greater => Err(NodeRejection::OldBoot { name, boot_count, seen: record.boot.count }),
         std::cmp::Ordering::Equal if record.boot.id != boot_id => Err(NodeRejection::Cloned { name }),
         _ => Ok(()),
     }

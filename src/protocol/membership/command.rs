@@ -97,22 +97,22 @@ pub enum CommandError {
     #[error("there is no such node: `sloop cluster status` lists all nodes")]
     NoSuchNode,
     #[error(
-        "node \"{name}\" has no place in the layout: it waits for one, or is leaving. To withdraw the node, stop it, \
+        "node \"{name}\" is not in the layout: it is waiting to be added, or is leaving. To withdraw the node, stop it \
          and run `sloop cluster remove {name}`"
     )]
     NotInLayout { name: Arc<str> },
-    #[error("node \"{name}\" is up: use `sloop cluster leave {name}`, so that the node hands over its data first")]
+    #[error("node \"{name}\" is up: use `sloop cluster leave {name}`, so that the node hands off its data first")]
     StillUp { name: Arc<str> },
     #[error(
-        "node \"{name}\" cannot take the place: it has not joined, or has a place already. Start a new node with \
-         --join on an empty --data-dir first"
+        "node \"{name}\" cannot be the replacement: it has not joined, or is already in the layout. Start a new node \
+         with --join on an empty --data-dir first"
     )]
     NotJoined { name: Arc<str> },
-    #[error("nothing is staged: `sloop cluster plan` shows what is")]
+    #[error("nothing is staged: `sloop cluster plan` lists the staged changes")]
     NothingStaged,
     #[error(
         "a change to layout {} is in progress: `sloop cluster transfers` shows it. Commit the staged changes when it \
-         has ended; only nodes that are down can be removed before",
+         has finished; until then, only nodes that are down can be removed",
         .pending.number
     )]
     ChangeInProgress { pending: LayoutId },
@@ -123,14 +123,15 @@ pub enum CommandError {
         if .names.len() == 1 { "does" } else { "do" }
     )]
     Unresponsive { names: Vec<String> },
-    #[error("{left} nodes would be left, but every key has {n} copies: add nodes first")]
+    #[error("{left} nodes would be left, but the replication factor is {n}: add nodes first")]
     TooFewNodes { left: usize, n: u8 },
     #[error(
-        "{partitions} partitions have copies only on removed nodes, and would lose their data: start one of these nodes"
+        "{partitions} partitions have replicas only on removed nodes, and would lose their data: start one of these \
+         nodes"
     )]
     LosesData { partitions: u32 },
     #[error(
-        "{partitions} partitions would have too few owners with all of their data, because the change in progress \
+        "{partitions} partitions would have too few replicas with all of their data, because the change in progress \
          moves them to the nodes that you remove: start one of these nodes, or replace it (`sloop cluster replace`)"
     )]
     LosesReplicas { partitions: u32 },

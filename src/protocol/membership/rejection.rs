@@ -10,11 +10,11 @@ use sloop_wire::types::ClusterId;
 #[expect(missing_docs, reason = "the error messages describe the variants")]
 pub enum NodeRejection {
     #[error(
-        "this data directory is an old image of node \"{name}\": it was started {starts} times, but its cluster has \
-         seen start {seen}. Writes acknowledged since would be lost. Start the newest data directory of the node; if \
+        "this data directory is an old image of node \"{name}\": it has booted {boot_count} times, but its cluster has \
+         seen boot {seen}. Writes acknowledged since would be lost. Start the newest data directory of the node; if \
          that is lost, start on an empty --data-dir under a new --name with --join"
     )]
-    OldBoot { name: String, starts: u64, seen: u64 },
+    OldBoot { name: String, boot_count: u64, seen: u64 },
     /// The image is from the node's last run.
     #[error(
         "this data directory is an old image of node \"{name}\": its cluster has seen the node continue after the \
@@ -31,8 +31,8 @@ pub enum NodeRejection {
     RolledBack { name: String },
     /// A copy of this data directory was booted too, with the same boot count.
     #[error(
-        "this data directory is a copy: another one of node \"{name}\" was started too, from the same image. Only \
-         one of them may serve: stop this one, and start a new node on an empty --data-dir with --name and --join"
+        "this data directory is a copy: another one of node \"{name}\" was started too, from the same image. Only one \
+         of them may serve: stop this one, and start a new node on an empty --data-dir with --name and --join"
     )]
     Cloned { name: String },
     #[error(
@@ -54,17 +54,17 @@ pub enum NodeRejection {
                  first"
             ),
             (false, false) => format!(
-                "; or, as that node is down and if its data directory is lost, withdraw it by `sloop cluster remove \
+                "; or, as that node is down and if its data directory is lost, withdraw it with `sloop cluster remove \
                  {name}` first"
             ),
         }
     )]
     NameTaken { name: String, address: SocketAddr, is_up: bool, is_in_layout: bool },
     #[error(
-        "the cluster has had {MAX_NODES} nodes with different names, and remembers no more: {}",
+        "the cluster has had {MAX_NODES} nodes with different names, which is the limit: {}",
         match free {
             Some(free) => format!("give this node the name of one that has left, such as --name {free}"),
-            None => "found another cluster for more nodes".to_owned(),
+            None => "bootstrap another cluster for more nodes".to_owned(),
         }
     )]
     TableFull { free: Option<String> },
@@ -79,9 +79,9 @@ pub enum NodeRejection {
     )]
     Left { name: String },
     #[error(
-        "node \"{name}\" has just founded cluster {ours}, but is a member of cluster {theirs}: its data directory was \
-         lost, or is not mounted. Stop the node, mount the disk of cluster {theirs} at --data-dir, and start it again; \
-         if that disk is lost, start it on an empty --data-dir with --join after `sloop cluster replace {name}`"
+        "node \"{name}\" has just bootstrapped cluster {ours}, but is a member of cluster {theirs}: its data directory \
+         was lost, or is not mounted. Stop the node, mount the disk of cluster {theirs} at --data-dir, and start it \
+         again; if that disk is lost, start it on an empty --data-dir with --join after `sloop cluster replace {name}`"
     )]
     SecondCluster { name: String, ours: ClusterId, theirs: ClusterId },
     #[error(

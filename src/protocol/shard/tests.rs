@@ -519,7 +519,7 @@ fn sibling_limit_error_reports_the_counts() {
         harness.write(put_as("a", &n.to_string(), WriteMode::Sibling, None));
     }
     let error = harness.call(put_as("a", "one more", WriteMode::Sibling, None)).unwrap_err();
-    assert!(error.to_string().contains("101 siblings, allowed are 100"), "{error}");
+    assert!(error.to_string().contains("101 siblings, but the limit is 100"), "{error}");
     harness.write(put("a", "all replaced"));
     assert_eq!(harness.values("a"), ["all replaced"]);
 }

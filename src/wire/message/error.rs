@@ -8,7 +8,7 @@ use crate::types::{CoreId, LengthError, WallTime};
 /// Why a request failed. The comment of each variant says whether anything was written.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[cfg_attr(not(feature = "server"), non_exhaustive)]
-#[expect(missing_docs, reason = "the messages say what the fields hold")]
+#[expect(missing_docs, reason = "the error messages describe the fields")]
 pub enum ServerError {
     /// The request could not be decoded, or has an invalid option. Nothing was written.
     #[error("malformed request: {reason}")]
@@ -36,7 +36,7 @@ pub enum ServerError {
     #[error("this operation id was used on this key for another operation: use a fresh id for each operation")]
     OperationReused,
     /// The requested R or W exceeds the replication factor. Nothing was written.
-    #[error("the request needs a quorum of {requested}, but the key has only {replication_factor} copies")]
+    #[error("the request needs a quorum of {requested}, but the replication factor is {replication_factor}")]
     QuorumImpossible { requested: u8, replication_factor: u8 },
     /// The precondition of a conditional write does not hold. This attempt wrote nothing, but if it was a retry, an
     /// earlier one may still become visible. `context` is the key's current context, or empty if it does not fit into
@@ -53,22 +53,23 @@ pub enum ServerError {
     #[error("the node is overloaded: retry after {retry_after_ms} ms")]
     Overloaded { retry_after_ms: u32 },
     /// The disk is full. Nothing was written; reads and deletes still work.
-    #[error("the disk of this node is full: delete keys or free some space, and writes resume by themselves")]
+    #[error("the disk of this node is full: delete keys or free some space, and writes resume automatically")]
     DiskFull,
     /// The write-ahead log of this core has failed, so it rejects writes until the node restarts. A write that was in
     /// flight may still become visible. Reads are not affected.
     #[error(
-        "core {core} of this node refuses writes because its log has failed: repair the disk, then restart the node"
+        "core {core} of this node rejects writes because its write-ahead log has failed: repair the disk, then restart \
+         the node"
     )]
     WalFailed { core: CoreId },
     /// The store could not read the key's data. `reason` names the file.
     #[error("the stored data could not be read: {reason}")]
     Unreadable { reason: String },
     /// The request succeeded, but its reply does not fit into a frame. If it was part of a batch, send it separately.
-    #[error("the reply has {bytes} bytes, but a frame holds at most {max}")]
+    #[error("the reply has {bytes} bytes, but the maximum frame size is {max}")]
     ReplyTooLarge { bytes: u64, max: u64 },
     /// The request was queued for so long that its client has failed over or timed out. Nothing was written.
-    #[error("the request arrived too late: it was on its way for {waited_ms} ms. Nothing was written")]
+    #[error("the request arrived too late: it was in transit for {waited_ms} ms. Nothing was written")]
     TooLate { waited_ms: u32 },
     /// The replicas that responded cannot guarantee the requested staleness bound. `staleness_ms` is the bound that
     /// they can guarantee, if any.
@@ -76,12 +77,12 @@ pub enum ServerError {
     TooStale { max_staleness_ms: u32, staleness_ms: Option<u32> },
     /// The replicas that responded lack a write that the read's context includes, and the others did not respond.
     #[error(
-        "{responded} of {replicas} owners responded, and they lack data that the context of this read has seen: retry \
-         when all owners respond"
+        "{responded} of {replicas} replicas responded, and they lack data that the context of this read has seen: \
+         retry when all replicas are up"
     )]
     BehindContext { responded: u8, replicas: u8 },
     /// The node is shutting down. Nothing was written.
-    #[error("the node is stopping: connect to another node, or retry in a moment")]
+    #[error("the node is shutting down: connect to another node, or retry in a moment")]
     ShuttingDown,
     /// The node requires an authentication token, and the client sent none or a wrong one.
     #[error("an authentication token is required: pass the token that is configured on the node")]
@@ -105,7 +106,9 @@ pub enum ServerError {
 impl ServerError {
     /// Returns [`ServerError::Overloaded`] with the default backoff.
     pub fn overloaded() -> ServerError {
-        ServerError::Overloaded { retry_after_ms: u32::try_from(RETRY_AFTER.as_millis()).expect("the pause is short") }
+        ServerError::Overloaded {
+            retry_after_ms: u32::try_from(RETRY_AFTER.as_millis()).expect("the backoff fits into a u32"),
+        }
     }
 
     /// Whether this node wrote nothing, but another node may accept the same write.
@@ -143,18 +146,18 @@ fn too_stale_message(max_staleness_ms: u32, staleness_ms: Option<u32>) -> String
         Some(staleness_ms) => format!("can be {staleness_ms} ms old"),
         None => "can be of any age".to_owned(),
     };
-    format!(
-        "too stale: the data {age}, and the read accepts {max_staleness_ms} ms. Too few owners respond to prove more"
-    )
+    format!("too stale: the data {age}, and the read accepts {max_staleness_ms} ms. Too few replicas responded")
 }
 
 fn precondition_message(precondition: Precondition, is_retry: bool) -> String {
     let (reason, advice) = match precondition {
         Precondition::Absent => ("the key has a value", ""),
-        Precondition::Unchanged => ("the key has changed since it was read", ": read it again, and decide anew"),
+        Precondition::Unchanged => ("the key has changed since it was read", ": read it again before you retry"),
     };
     if is_retry {
-        format!("{reason}, so this retry wrote nothing. An earlier try may have: read the key to find out")
+        format!(
+            "{reason}, so this retry wrote nothing. An earlier attempt may have succeeded: read the key to find out"
+        )
     } else {
         format!("nothing was written, because {reason}{advice}")
     }
@@ -164,7 +167,7 @@ fn precondition_message(precondition: Precondition, is_retry: bool) -> String {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ContextError {
     /// The context is malformed, or its MAC is invalid.
-    #[error("the context is damaged or forged ({bytes} bytes): pass it on exactly as a reply gave it")]
+    #[error("the context is corrupt or forged ({bytes} bytes): send it exactly as you received it")]
     Corrupt {
         /// Length of the token in bytes.
         bytes: usize,
@@ -188,7 +191,9 @@ pub enum ContextError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum VersionLimit {
     /// The key would have too many siblings.
-    #[error("the write would leave {siblings} siblings, allowed are {max}: read the key and write with its context")]
+    #[error(
+        "the write would leave {siblings} siblings, but the limit is {max}: read the key and write with its context"
+    )]
     Siblings {
         /// Siblings after the write.
         siblings: usize,
@@ -196,7 +201,10 @@ pub enum VersionLimit {
         max: usize,
     },
     /// The key's versions would take too many bytes.
-    #[error("the write would leave a set of {bytes} bytes, allowed are {max}: read the key and write with its context")]
+    #[error(
+        "the write would leave {bytes} bytes of versions, but the limit is {max}: read the key and write with its \
+         context"
+    )]
     Bytes {
         /// Bytes after the write.
         bytes: usize,
@@ -204,7 +212,10 @@ pub enum VersionLimit {
         max: usize,
     },
     /// The key's causal history would have too many ranges.
-    #[error("the write would leave a clock of {entries} entries, allowed are {max}: write without a context")]
+    #[error(
+        "the write would leave {entries} entries in the causal history, but the limit is {max}: write without a \
+         context"
+    )]
     Clock {
         /// Ranges after the write.
         entries: usize,

@@ -222,14 +222,14 @@ fn image_from_an_earlier_boot_is_rejected() {
     // Before the node starts, it asks a member.
     let last_boot = LastBoot { boot_count, boot_id, watermark: 0, ..last_boot_of(&world, 2) };
     let rejection = last_boot.check_restart(&world.cluster_state(0)).unwrap_err();
-    assert!(matches!(rejection, NodeRejection::OldBoot { starts: 1, seen: 2, .. }), "{rejection}");
+    assert!(matches!(rejection, NodeRejection::OldBoot { boot_count: 1, seen: 2, .. }), "{rejection}");
     assert!(rejection.to_string().contains("old image") && rejection.to_string().contains("--data-dir"), "{rejection}");
 
     // If no member is reachable at boot, the node finds out from the first one that it meets.
     world.nodes[2].restore(0, boot_id, disk);
     world.start(2);
     world.until("it stops", 5, |world| world.nodes[2].rejection.is_some());
-    assert!(matches!(world.nodes[2].rejection, Some(NodeRejection::OldBoot { starts: 1, seen: 2, .. })));
+    assert!(matches!(world.nodes[2].rejection, Some(NodeRejection::OldBoot { boot_count: 1, seen: 2, .. })));
 }
 
 /// Returns what a node's data directory has recorded about its last boot.

@@ -8,8 +8,7 @@ use std::collections::BTreeSet;
 use bytes::BytesMut;
 use libfuzzer_sys::fuzz_target;
 use sloop_protocol::codec::gossip::{HEADER_BYTES, decode_packet, encode_packet};
-use sloop_protocol::codec::members::{
-    decode_member_response, decode_member_request, encode_member_response, encode_member_request, get_persisted_state, put_persisted_state,
+use sloop_protocol::codec::members::{ decode_cluster_state, encode_cluster_state, get_persisted_state, put_persisted_state,
 };
 use sloop_protocol::codec::peer_handshake::{Demand, decode_auth_response, decode_challenge};
 use sloop_protocol::codec::proof::Secret;
@@ -40,17 +39,17 @@ fuzz_target!(|bytes: &[u8]| {
 });
 
 fn request(bytes: &[u8]) {
-    let Ok(request) = decode_member_request(bytes) else { return };
+    let Ok(request) = decode_cluster_state(bytes) else { return };
     let mut again = BytesMut::new();
-    encode_member_request(&mut again, &request);
-    assert_eq!(decode_member_request(&again[LENGTH_BYTES..]).expect("we wrote it"), request);
+    encode_cluster_state(&mut again, &request);
+    assert_eq!(decode_cluster_state(&again[LENGTH_BYTES..]).expect("we wrote it"), request);
 }
 
 fn answer(bytes: &[u8]) {
-    let Ok(answer) = decode_member_response(bytes) else { return };
+    let Ok(answer) = decode_cluster_state(bytes) else { return };
     let mut again = BytesMut::new();
-    encode_member_response(&mut again, &answer);
-    assert_eq!(decode_member_response(&again[LENGTH_BYTES..]).expect("we wrote it"), answer);
+    encode_cluster_state(&mut again, &answer);
+    assert_eq!(decode_cluster_state(&again[LENGTH_BYTES..]).expect("we wrote it"), answer);
 }
 
 fn durable(bytes: &[u8]) {

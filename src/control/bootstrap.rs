@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use sloop_protocol::codec::gossip::{MAX_PACKET_BYTES, cluster_of, decode_packet};
-use sloop_protocol::membership::{ClusterState, MemberRequest, MemberResponse};
+use sloop_protocol::membership::ClusterState;
 use sloop_wire::handshake::{ConnectionKind, Handshake, Limits, MAX_HANDSHAKE_BYTES, Welcome};
 use sloop_wire::limits::DEFAULT_PARTITIONS;
 use sloop_wire::types::{ClusterId, CoreId, NodeId};
@@ -76,7 +76,7 @@ impl BootstrapServer {
                 }
                 Some(_finished) = connections.join_next() => {}
                 Some(received) = received.recv() => match received {
-                    MemberMessage::Request { from, request, responder } => self.on_request(from, request, responder),
+                    MemberMessage::Request { from, request, responder } => self.on_request(from, &request, responder),
                     MemberMessage::Packet(bytes) => self.on_packet(&bytes),
                 },
                 // A UDP error refers to a packet that was sent earlier, so it is ignored.
@@ -85,12 +85,7 @@ impl BootstrapServer {
         }
     }
 
-    fn on_request(
-        &self,
-        from: NodeId,
-        MemberRequest::PushPull(remote_state): MemberRequest,
-        responder: oneshot::Sender<MemberResponse>,
-    ) {
+    fn on_request(&self, from: NodeId, remote_state: &ClusterState, responder: oneshot::Sender<Box<ClusterState>>) {
         let is_member = remote_state.members.get(self.identity.node).is_some_and(|member| !member.is_removed());
         if is_member
             && remote_state.cluster.is_some()
@@ -99,7 +94,7 @@ impl BootstrapServer {
             self.contacted_by.send_replace(Some(sender.boot.address));
         }
         // The other node may have disconnected.
-        let _ = responder.send(MemberResponse::State(Box::new(self.cluster_state.borrow().clone())));
+        let _ = responder.send(Box::new(self.cluster_state.borrow().clone()));
     }
 
     fn on_packet(&self, bytes: &[u8]) {

@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use sloop_protocol::codec::gossip::{DropReason, MAX_PACKET_BYTES, cluster_of, decode_packet, encode_packet};
 use sloop_protocol::membership::{
-    CommandId, Effect, ExchangeError, Input, MemberRequest, MemberRequestId, MemberResponse, Membership,
-    MembershipConfig, MembershipEvent, NodeRejection, PersistedState, Transport,
+    ClusterState, CommandId, Effect, ExchangeError, Input, MemberRequestId, Membership, MembershipConfig,
+    MembershipEvent, NodeRejection, PersistedState, Transport,
 };
 use sloop_protocol::ring::{Liveness, View};
 use sloop_runtime::clock::Clock;
@@ -84,7 +84,7 @@ pub struct Gossip {
     membership: Membership,
     /// Slow operations, each of which produces an input.
     tasks: JoinSet<Input>,
-    pending_requests: BTreeMap<MemberRequestId, oneshot::Sender<MemberResponse>>,
+    pending_requests: BTreeMap<MemberRequestId, oneshot::Sender<Box<ClusterState>>>,
     last_request_id: u64,
     pending_commands: BTreeMap<CommandId, oneshot::Sender<CommandResult>>,
     last_command_id: u64,
@@ -240,7 +240,7 @@ impl Gossip {
         Some(NodeRejection::SecondCluster { name, ours: self.context.cluster, theirs })
     }
 
-    fn on_request(&mut self, from: NodeId, request: MemberRequest, responder: oneshot::Sender<MemberResponse>) {
+    fn on_request(&mut self, from: NodeId, request: Box<ClusterState>, responder: oneshot::Sender<Box<ClusterState>>) {
         self.last_request_id += 1;
         let id = MemberRequestId(self.last_request_id);
         self.pending_requests.insert(id, responder);

@@ -16,10 +16,8 @@ use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use sloop_protocol::codec::gossip::MAX_PACKET_BYTES;
-use sloop_protocol::codec::members::{
-    MAX_MESSAGE_BYTES, decode_member_request, decode_member_response, encode_member_request, encode_member_response,
-};
-use sloop_protocol::membership::{AdminCommand, ClusterState, CommandError, MemberRequest, MemberResponse, Plan};
+use sloop_protocol::codec::members::{MAX_MESSAGE_BYTES, decode_cluster_state, encode_cluster_state};
+use sloop_protocol::membership::{AdminCommand, ClusterState, CommandError, Plan};
 use sloop_tls::Socket;
 use sloop_wire::DecodeError;
 use sloop_wire::handshake::ConnectionKind;
@@ -47,9 +45,9 @@ pub enum MemberMessage {
     /// A request that expects a response.
     Request {
         from: NodeId,
-        request: MemberRequest,
+        request: Box<ClusterState>,
         /// Dropping it closes the connection without a response.
-        responder: oneshot::Sender<MemberResponse>,
+        responder: oneshot::Sender<Box<ClusterState>>,
     },
     /// A gossip packet.
     Packet(Bytes),
@@ -108,14 +106,14 @@ pub(crate) async fn exchange(
     identity: &LocalIdentity,
     to: Option<NodeId>,
     address: SocketAddr,
-    request: &MemberRequest,
-) -> Result<MemberResponse, ExchangeError> {
+    request: &ClusterState,
+) -> Result<Box<ClusterState>, ExchangeError> {
     let exchange = async {
         let (mut socket, mut buffer) = connect(identity, ConnectionKind::Membership, to, address).await?;
         let mut out = BytesMut::new();
-        encode_member_request(&mut out, request);
+        encode_cluster_state(&mut out, request);
         handshake::send(&mut socket, &out).await?;
-        Ok(decode_member_response(&read_message(&mut socket, &mut buffer).await?)?)
+        Ok(decode_cluster_state(&read_message(&mut socket, &mut buffer).await?)?)
     };
     timeout(EXCHANGE_TIMEOUT, exchange).await.unwrap_or(Err(ExchangeError::Timeout))
 }
@@ -150,8 +148,8 @@ pub(super) fn query_nodes(
 }
 
 async fn query_node(identity: &LocalIdentity, address: SocketAddr) -> Result<ClusterState, ExchangeError> {
-    let request = MemberRequest::PushPull(Box::default());
-    let MemberResponse::State(state) = exchange(identity, None, address, &request).await?;
+    let request = ClusterState::default();
+    let state = exchange(identity, None, address, &request).await?;
     Ok(*state)
 }
 
@@ -162,12 +160,12 @@ pub(crate) async fn serve(
     from: NodeId,
     messages: &MessageSender,
 ) -> Result<(), ExchangeError> {
-    let request = decode_member_request(&read_message(socket, buffer).await?)?;
+    let request = decode_cluster_state(&read_message(socket, buffer).await?)?;
     let (responder, receiver) = oneshot::channel();
     messages.try_send(MemberMessage::Request { from, request, responder }).map_err(|_| ExchangeError::Stopping)?;
     let response = receiver.await.map_err(|_| ExchangeError::Stopping)?;
     let mut out = BytesMut::new();
-    encode_member_response(&mut out, &response);
+    encode_cluster_state(&mut out, &response);
     handshake::send(socket, &out).await?;
     Ok(socket.shutdown().await?)
 }

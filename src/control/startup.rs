@@ -9,9 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use sloop_protocol::codec::auth::Secret;
-use sloop_protocol::membership::{
-    ClusterState, LastBoot, MemberRecord, MemberRequest, MemberTable, NodeRejection, PersistedState,
-};
+use sloop_protocol::membership::{ClusterState, LastBoot, MemberRecord, MemberTable, NodeRejection, PersistedState};
 use sloop_protocol::ring::ReplicationConfig;
 use sloop_runtime::node::recovery::new_cluster;
 use sloop_runtime::storage::data_dir::cluster_file;
@@ -289,7 +287,7 @@ async fn report_old_image(identity: &LocalIdentity, members: &[SocketAddr], own_
     let mut reports = JoinSet::new();
     for &address in members {
         let identity = identity.clone();
-        let request = MemberRequest::PushPull(Box::new(state.clone()));
+        let request = Box::new(state.clone());
         reports.spawn(async move { member_rpc::exchange(&identity, None, address, &request).await });
     }
     // A member that does not respond misses the report.

@@ -102,20 +102,6 @@ impl ClusterState {
     }
 }
 
-/// A request from one member to another.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum MemberRequest {
-    /// The sender's state. The response is [`MemberResponse::State`].
-    PushPull(Box<ClusterState>),
-}
-
-/// A response to another member.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum MemberResponse {
-    /// The responder's state from before it merged the request.
-    State(Box<ClusterState>),
-}
-
 /// Why a push-pull exchange failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the fields are self-explanatory")]
@@ -133,9 +119,9 @@ pub enum Input {
     /// A gossip packet has arrived, and was authenticated with the cluster secret.
     Packet { from: SocketAddr, transport: Transport, packet: Packet },
     /// An authenticated node has started a push-pull exchange. The response is one [`Effect::Respond`].
-    Request { id: MemberRequestId, from: NodeId, request: MemberRequest },
+    Request { id: MemberRequestId, from: NodeId, request: Box<ClusterState> },
     /// Completes an [`Effect::Exchange`].
-    Response { exchange: ExchangeId, result: Result<MemberResponse, ExchangeError> },
+    Response { exchange: ExchangeId, result: Result<Box<ClusterState>, ExchangeError> },
     /// Completes an [`Effect::Persist`], with `true` if the state was fsynced.
     Persisted(bool),
     /// Whether the node stores any keys or hints. Required about once per second while
@@ -167,9 +153,9 @@ pub enum Effect {
     Send { to: SocketAddr, transport: Transport, packet: Packet },
     /// Start a push-pull exchange with the member `to`, or with any node at `address` if that is `None`. Completed by
     /// [`Input::Response`].
-    Exchange { id: ExchangeId, to: Option<NodeId>, address: SocketAddr, request: MemberRequest },
-    /// Respond to an [`Input::Request`].
-    Respond { id: MemberRequestId, response: MemberResponse },
+    Exchange { id: ExchangeId, to: Option<NodeId>, address: SocketAddr, request: Box<ClusterState> },
+    /// Respond to an [`Input::Request`] with this node's state from before it merged the request.
+    Respond { id: MemberRequestId, response: Box<ClusterState> },
     /// Respond to an admin command with the resulting plan, or with an error. Whatever the command staged or committed
     /// is durable at this point.
     CommandDone { id: CommandId, result: Result<Box<Plan>, CommandError> },

@@ -54,8 +54,8 @@ pub use bootstrap::{Candidate, Decision};
 pub use clocks::Clocks;
 pub use command::{AdminCommand, ChangeKind, CommandError, CommandId, Plan, PlannedLoad, StagedChange};
 pub use io::{
-    ClusterState, Effect, ExchangeError, ExchangeId, Input, MemberRequest, MemberRequestId, MemberResponse,
-    MembershipEvent, Packet, PersistedState, Timestamps, Transport,
+    ClusterState, Effect, ExchangeError, ExchangeId, Input, MemberRequestId, MembershipEvent, Packet, PersistedState,
+    Timestamps, Transport,
 };
 pub use member_table::{
     BootInfo, CompletedStep, Intent, LwwRegister, MemberRecord, MemberState, MemberTable, Progress, Watermark,
@@ -196,7 +196,7 @@ impl Membership {
                 state.on_packet(&packet, transport, env);
                 self.push_pull.on_packet(state, from, &packet, env);
             }
-            Input::Request { id, from, request: MemberRequest::PushPull(theirs) } => {
+            Input::Request { id, from, request: theirs } => {
                 push_pull::on_request(state, id, from, &theirs, env)?;
             }
             Input::Response { exchange, result } => self.push_pull.on_response(state, exchange, result, env)?,

@@ -8,10 +8,7 @@ use std::time::Duration;
 use sloop_wire::ring::LayoutId;
 use sloop_wire::types::{Instant, NodeId};
 
-use super::io::{
-    ClusterState, Effect, ExchangeError, ExchangeId, MemberRequest, MemberRequestId, MemberResponse, MembershipEvent,
-    Packet,
-};
+use super::io::{ClusterState, Effect, ExchangeError, ExchangeId, MemberRequestId, MembershipEvent, Packet};
 use super::member_table::MemberRecord;
 use super::rejection::NodeRejection;
 use super::rollback;
@@ -71,12 +68,12 @@ impl PushPull {
         &mut self,
         state: &mut MembershipState,
         id: ExchangeId,
-        result: Result<MemberResponse, ExchangeError>,
+        result: Result<Box<ClusterState>, ExchangeError>,
         env: &mut Env,
     ) -> Result<(), NodeRejection> {
         let Some(exchange) = self.in_flight.remove(&id) else { return Ok(()) };
         match result {
-            Ok(MemberResponse::State(theirs)) => {
+            Ok(theirs) => {
                 let is_removed = theirs.members.get(state.table.me()).is_some_and(MemberRecord::is_removed);
                 if exchange.announces_departure && is_removed {
                     return Err(NodeRejection::Left { name: state.table.own().name.to_string() });
@@ -131,7 +128,7 @@ impl PushPull {
     pub(super) fn start(&mut self, state: &MembershipState, to: Option<NodeId>, address: SocketAddr, env: &mut Env) {
         self.last_id += 1;
         let id = ExchangeId(self.last_id);
-        let request = MemberRequest::PushPull(Box::new(state.snapshot()));
+        let request = Box::new(state.snapshot());
         env.effects.push(Effect::Exchange { id, to, address, request });
         // A member that is leaving too may stop before it has passed on the departure.
         let is_remaining = to.is_some_and(|node| state.layouts.active().contains(node));
@@ -154,7 +151,7 @@ pub(super) fn on_request(
         // The sender stops as soon as its departure is confirmed, so the confirmation must survive a crash.
         ours.members.omit_if_removed(from);
     }
-    env.effects.push(Effect::Respond { id, response: MemberResponse::State(Box::new(ours)) });
+    env.effects.push(Effect::Respond { id, response: Box::new(ours) });
     rollback::report_rejected_image(&state.table, from, theirs, env);
     state.merge(theirs, env)
 }

@@ -8,9 +8,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use sloop_protocol::codec::auth::NONCE_BYTES;
 use sloop_protocol::codec::gossip::{decode_packet, encode_packet};
-use sloop_protocol::codec::members::{
-    decode_member_request, decode_member_response, encode_member_request, encode_member_response,
-};
+use sloop_protocol::codec::members::{decode_cluster_state, encode_cluster_state};
 use sloop_protocol::membership::{
     ClusterState, Effect, ExchangeError, ExchangeId, Input, MemberRequestId, Membership, MembershipConfig,
     NodeRejection, Packet, PersistedState, Transport,
@@ -102,8 +100,7 @@ impl Members {
             MembersEvent::Request { to: Some(to), .. } if to != env.endpoints[self.at].id => None,
             MembersEvent::Request { from, exchange, bytes, .. } => Some(self.on_request(from, exchange, &bytes, env)),
             MembersEvent::Answered(exchange, bytes) => {
-                let answer =
-                    bytes.map(|bytes| decode_member_response(&bytes[4..]).expect("nodes encode valid answers"));
+                let answer = bytes.map(|bytes| decode_cluster_state(&bytes[4..]).expect("nodes encode valid answers"));
                 Some(Input::Response { exchange, result: answer.ok_or(ExchangeError::Timeout) })
             }
             MembersEvent::Persisted => {
@@ -133,7 +130,7 @@ impl Members {
     }
 
     fn on_request(&mut self, from: (NodeIndex, Pid), exchange: ExchangeId, bytes: &Bytes, env: &Env) -> Input {
-        let request = decode_member_request(&bytes[4..]).expect("nodes encode valid requests");
+        let request = decode_cluster_state(&bytes[4..]).expect("nodes encode valid requests");
         self.requests_begun += 1;
         let id = MemberRequestId(self.requests_begun);
         self.requests.insert(id, (from.0, from.1, exchange));
@@ -162,12 +159,12 @@ impl Members {
                 Effect::Send { to, transport, packet } => self.send(to, transport, &packet, env),
                 Effect::Exchange { id, to, address, request } => {
                     let mut bytes = BytesMut::new();
-                    encode_member_request(&mut bytes, &request);
+                    encode_cluster_state(&mut bytes, &request);
                     self.exchange(id, to, address, bytes.freeze(), env);
                 }
                 Effect::Respond { id, response: answer } => {
                     let mut bytes = BytesMut::new();
-                    encode_member_response(&mut bytes, &answer);
+                    encode_cluster_state(&mut bytes, &answer);
                     self.answer(id, bytes.freeze(), env);
                 }
                 Effect::Persist(durable) => {

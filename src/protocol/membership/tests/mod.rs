@@ -12,8 +12,8 @@ use sloop_wire::types::{ClusterId, NodeId};
 
 use self::world::{CLUSTER, TestNode, World};
 use super::{
-    AdminCommand, BootInfo, ClusterState, Input, LastBoot, MemberRecord, MemberRequest, MemberState, MembershipEvent,
-    NodeRejection, PersistedState, admit,
+    AdminCommand, BootInfo, ClusterState, Input, LastBoot, MemberRecord, MemberState, MembershipEvent, NodeRejection,
+    PersistedState, admit,
 };
 use crate::ring::Liveness;
 
@@ -585,6 +585,6 @@ impl World {
     fn push_state(&mut self, index: usize, state: ClusterState) {
         let from = self.id((index + 1) % self.nodes.len());
         let id = self.stray_request(index);
-        self.handle(index, Input::Request { id, from, request: MemberRequest::PushPull(Box::new(state)) });
+        self.handle(index, Input::Request { id, from, request: Box::new(state) });
     }
 }

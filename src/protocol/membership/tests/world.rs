@@ -14,8 +14,8 @@ use sloop_wire::types::{ClusterId, CoreId, Instant, NodeId, Now, WallTime};
 use crate::causality::ContextKey;
 use crate::membership::{
     AdminCommand, BootInfo, Candidate, ClusterState, CommandError, CommandId, CompletedStep, Effect, ExchangeError,
-    ExchangeId, Input, MemberRecord, MemberRequest, MemberRequestId, MemberResponse, MemberState, Membership,
-    MembershipConfig, MembershipEvent, NodeRejection, Packet, PersistedState, Plan, Transport, admit,
+    ExchangeId, Input, MemberRecord, MemberRequestId, MemberState, Membership, MembershipConfig, MembershipEvent,
+    NodeRejection, Packet, PersistedState, Plan, Transport, admit,
 };
 use crate::ring::{ChangeStep, LayoutChange, Liveness, ReplicationConfig, View};
 
@@ -28,8 +28,8 @@ const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Clone, Debug)]
 enum Event {
     Packet { from: usize, transport: Transport, packet: Packet },
-    Request { from: usize, id: ExchangeId, to: Option<NodeId>, request: MemberRequest },
-    Response { id: ExchangeId, result: Result<MemberResponse, ExchangeError> },
+    Request { from: usize, id: ExchangeId, to: Option<NodeId>, request: Box<ClusterState> },
+    Response { id: ExchangeId, result: Result<Box<ClusterState>, ExchangeError> },
     Persisted,
     StepCompleted(CoreId),
     DataReport,
@@ -555,8 +555,7 @@ impl World {
                     }
                 }
                 Effect::Exchange { id, to, address, request } => {
-                    let MemberRequest::PushPull(response) = &request;
-                    self.check_sender_progress(index, response);
+                    self.check_sender_progress(index, &request);
                     self.after(EXCHANGE_TIMEOUT, index, Event::Response { id, result: Err(ExchangeError::Timeout) });
                     if let Some(other) = self.route(index, address) {
                         let latency = self.latency();
@@ -564,8 +563,7 @@ impl World {
                     }
                 }
                 Effect::Respond { id: request, response: result } => {
-                    let MemberResponse::State(response) = &result;
-                    self.check_sender_progress(index, response);
+                    self.check_sender_progress(index, &result);
                     let (from, epoch, id) =
                         self.nodes[index].requests.remove(&request).expect("a request is answered once");
                     let time = self.now + self.latency();

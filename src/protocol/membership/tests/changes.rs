@@ -44,6 +44,23 @@ fn crash(world: &mut World, index: usize) {
     });
 }
 
+/// Commits the staged changes through node `index`, and waits until a layout with this many nodes is current.
+#[track_caller]
+fn commit(world: &mut World, index: usize, nodes: usize) {
+    world.command(index, AdminCommand::Commit).unwrap();
+    world.until("the change finishes", 10, |world| world.is_idle(nodes));
+}
+
+/// Creates a cluster whose layout change is stuck at a step, because its last node does not complete it.
+fn stuck_change(seed: u64, nodes: usize, stuck_at: ChangeStep) -> World {
+    let mut world = cluster(seed, nodes);
+    world.nodes[nodes - 1].stuck_at = Some(stuck_at);
+    world.command(0, AdminCommand::Weight(world.id(1), 2)).unwrap();
+    world.command(0, AdminCommand::Commit).unwrap();
+    world.until("all have reached the step", 5, |world| (0..nodes).all(|index| step(world, index) == Some(stuck_at)));
+    world
+}
+
 fn staged(world: &mut World, index: usize) -> Vec<(String, ChangeKind)> {
     let plan = world.command(index, AdminCommand::Plan).unwrap();
     plan.staged.into_iter().map(|staged| (staged.name.to_string(), staged.kind)).collect()
@@ -89,8 +106,7 @@ fn with_leaving_nodes(seed: u64, nodes: usize) -> World {
     for index in 3..nodes {
         world.command(1, AdminCommand::Leave(world.id(index))).unwrap();
     }
-    world.command(1, AdminCommand::Commit).unwrap();
-    world.until("the change finishes", 10, |world| world.is_idle(3));
+    commit(&mut world, 1, 3);
     world
 }
 
@@ -106,8 +122,7 @@ fn leaving_node_stops_once_it_is_empty() {
         assert_eq!(staged(&mut world, 0), [], "it does not join again");
 
         world.nodes[3].has_data = false;
-        world.until("it stops", 10, |world| world.nodes[3].rejection.is_some());
-        assert!(matches!(world.nodes[3].rejection, Some(NodeRejection::Left { .. })));
+        assert!(matches!(world.until_stopped(3, 10), NodeRejection::Left { .. }));
         world.until("it has left all views", 10, |world| {
             (0..3).all(|index| view(world, index).member(leaving).is_none())
         });
@@ -139,7 +154,7 @@ fn confirmed_departure_survives_a_crash() {
         let mut world = with_leaving_nodes(seed, 4);
         let leaving = world.id(3);
         world.nodes[3].has_data = false;
-        world.until("it stops", 10, |world| world.nodes[3].rejection.is_some());
+        world.until_stopped(3, 10);
         for index in 0..3 {
             world.kill(index);
         }
@@ -161,13 +176,11 @@ fn only_down_nodes_can_be_removed() {
         assert!(matches!(error, CommandError::StillUp { .. }), "{error}");
         crash(&mut world, 2);
         world.command(0, AdminCommand::Remove(dead)).unwrap();
-        world.command(0, AdminCommand::Commit).unwrap();
-        world.until("the change finishes", 10, |world| world.is_idle(3));
+        commit(&mut world, 0, 3);
         assert!((0..4).filter(|index| *index != 2).all(|index| view(&world, index).member(dead).is_none()));
 
         world.start(2);
-        world.until("it is rejected", 10, |world| world.nodes[2].rejection.is_some());
-        assert!(matches!(world.nodes[2].rejection, Some(NodeRejection::Removed { .. })));
+        assert!(matches!(world.until_stopped(2, 10), NodeRejection::Removed { .. }));
     }
 }
 
@@ -175,8 +188,7 @@ fn only_down_nodes_can_be_removed() {
 fn commit_cannot_reduce_the_replica_count() {
     let mut world = cluster(1, 3);
     let dead = world.id(2);
-    let node = world.id(1);
-    world.command(0, AdminCommand::Leave(node)).unwrap();
+    world.command(0, AdminCommand::Leave(world.id(1))).unwrap();
     let error = world.command(0, AdminCommand::Commit).unwrap_err();
     assert_eq!(error, CommandError::TooFewNodes { left: 2, n: 3 });
     world.command(0, AdminCommand::Clear).unwrap();
@@ -189,10 +201,9 @@ fn commit_cannot_reduce_the_replica_count() {
 #[test]
 fn commit_that_loses_data_is_rejected() {
     let mut world = cluster(1, 6);
-    let dead = [3, 4, 5].map(|index| world.id(index));
-    for (index, node) in [3, 4, 5].into_iter().zip(dead) {
+    for index in 3..6 {
         crash(&mut world, index);
-        world.command(0, AdminCommand::Remove(node)).unwrap();
+        world.command(0, AdminCommand::Remove(world.id(index))).unwrap();
     }
     let error = world.command(0, AdminCommand::Commit).unwrap_err();
     assert!(matches!(error, CommandError::LosesData { partitions: 1.. }), "{error}");
@@ -202,8 +213,7 @@ fn commit_that_loses_data_is_rejected() {
 fn commit_is_rejected_while_member_is_down() {
     let mut world = cluster(1, 4);
     crash(&mut world, 3);
-    let node = world.id(1);
-    world.command(0, AdminCommand::Weight(node, 5)).unwrap();
+    world.command(0, AdminCommand::Weight(world.id(1), 5)).unwrap();
     let error = world.command(0, AdminCommand::Commit).unwrap_err();
     assert_eq!(error, CommandError::Unresponsive { names: vec!["n3".to_owned()] });
     assert_eq!(world.command(0, AdminCommand::Plan).unwrap().error, Some(error));
@@ -231,14 +241,12 @@ fn empty_directory_replaces_node_of_same_name() {
         assert_eq!(staged(&mut world, 0), [("n2".to_owned(), ChangeKind::Replace { has_joined: true })]);
         let layout = view(&world, 0).layout.clone();
         assert!(!view(&world, 0).has_data(&layout, dead), "the replacement is still empty");
-        world.command(0, AdminCommand::Commit).unwrap();
-        world.until("the change finishes", 10, |world| world.is_idle(3));
+        commit(&mut world, 0, 3);
         let layout = view(&world, 0).layout.clone();
         assert!(view(&world, 0).has_data(&layout, dead));
 
         world.start(2);
-        world.until("the old one is rejected", 10, |world| world.nodes[2].rejection.is_some());
-        assert!(matches!(world.nodes[2].rejection, Some(NodeRejection::Replaced { .. })));
+        assert!(matches!(world.until_stopped(2, 10), NodeRejection::Replaced { .. }));
     }
 }
 
@@ -255,9 +263,8 @@ fn node_with_another_name_replaces_lost_node() {
         let by = Some(world.id(fresh));
         world.until("it is up", 10, |world| world.sees(0, fresh) == Some(Liveness::Up));
         world.command(0, AdminCommand::Replace { node: dead, by }).unwrap();
-        world.command(0, AdminCommand::Commit).unwrap();
-        world.until("the change finishes", 10, |world| world.is_idle(3));
-        assert!(view(&world, 0).layout.nodes().iter().all(|record| record.id != dead));
+        commit(&mut world, 0, 3);
+        assert!(!view(&world, 0).layout.contains(dead));
     }
 }
 
@@ -266,7 +273,7 @@ fn one_commit_applies_all_staged_changes() {
     for seed in SEEDS {
         let mut world = cluster(seed, 5);
         world.join("n5", 1).unwrap();
-        let (heavy, zoned, leaving) = (world.id(0), world.id(1), world.id(2));
+        let [heavy, zoned, leaving] = [0, 1, 2].map(|index| world.id(index));
         world.until("it is known", 5, |world| world.agree_on_members(6));
         world.command(0, AdminCommand::Weight(heavy, 3)).unwrap();
         world.command(1, AdminCommand::Zone(zoned, "b".into())).unwrap();
@@ -276,12 +283,12 @@ fn one_commit_applies_all_staged_changes() {
             (1..6).all(|index| digests(index) == digests(0))
         });
         let before = layout_number(&world, 0);
-        world.command(4, AdminCommand::Commit).unwrap();
-        world.until("the change finishes", 10, |world| world.is_idle(5));
+        commit(&mut world, 4, 5);
         let layout = &view(&world, 3).layout;
         assert_eq!(layout.id().number, before + 1);
-        let record = |node: NodeId| layout.nodes().iter().find(|record| record.id == node);
-        assert_eq!((record(heavy).unwrap().weight, &*record(zoned).unwrap().zone, record(leaving)), (3, "b", None));
+        assert_eq!(layout.node(heavy).unwrap().weight, 3);
+        assert_eq!(&*layout.node(zoned).unwrap().zone, "b");
+        assert!(!layout.contains(leaving));
         assert_eq!(staged(&mut world, 3), []);
     }
 }
@@ -289,9 +296,9 @@ fn one_commit_applies_all_staged_changes() {
 #[test]
 fn staged_changes_can_be_withdrawn() {
     let mut world = cluster(1, 4);
-    let (heavy, leaving) = (world.id(0), world.id(2));
+    let heavy = world.id(0);
     world.command(0, AdminCommand::Weight(heavy, 3)).unwrap();
-    world.command(0, AdminCommand::Leave(leaving)).unwrap();
+    world.command(0, AdminCommand::Leave(world.id(2))).unwrap();
     let plan = world.command(0, AdminCommand::Clear).unwrap();
     assert_eq!((plan.staged, plan.error), (vec![], Some(CommandError::NothingStaged)));
     assert!(matches!(world.command(0, AdminCommand::Weight(heavy, 0)), Err(CommandError::Invalid { .. })));
@@ -301,15 +308,14 @@ fn staged_changes_can_be_withdrawn() {
 #[test]
 fn loser_of_concurrent_commits_is_staged_again() {
     for seed in SEEDS {
-        for step_limit in [None, Some(ChangeStep::Transfer), Some(ChangeStep::Read)] {
+        for stuck_at in [None, Some(ChangeStep::Transfer), Some(ChangeStep::Read)] {
             let mut world = cluster(seed, 4);
             let before = layout_number(&world, 0);
-            let (one, other) = (world.id(2), world.id(3));
-            world.nodes[2].stuck_at = step_limit;
+            world.nodes[2].stuck_at = stuck_at;
             // Neither node knows of the other's commit.
             world.isolated.insert(1);
-            for (index, node) in [(0, one), (1, other)] {
-                world.send_command(index, AdminCommand::Weight(node, 2));
+            for index in [0, 1] {
+                world.send_command(index, AdminCommand::Weight(world.id(index + 2), 2));
                 world.send_command(index, AdminCommand::Commit);
             }
             world.run(Duration::from_millis(100 + 50 * seed));
@@ -317,18 +323,13 @@ fn loser_of_concurrent_commits_is_staged_again() {
             world.run(seconds(2));
             world.nodes[2].stuck_at = None;
             world.until("one of them is current", 20, |world| world.is_idle(4));
-            assert_eq!(layout_number(&world, 0), before + 1, "seed {seed}, {step_limit:?}");
+            assert_eq!(layout_number(&world, 0), before + 1, "seed {seed}, {stuck_at:?}");
             let left = staged(&mut world, 0);
-            assert_eq!(left.len(), 1, "seed {seed}, {step_limit:?}: {left:?}");
-            assert!(
-                world.live().any(|node| node
-                    .events
-                    .iter()
-                    .any(|note| matches!(note, MembershipEvent::ChangeSuperseded { .. })))
-            );
+            assert_eq!(left.len(), 1, "seed {seed}, {stuck_at:?}: {left:?}");
+            let is_superseded = |event: &MembershipEvent| matches!(event, MembershipEvent::ChangeSuperseded { .. });
+            assert!(world.live().any(|node| node.events.iter().any(is_superseded)));
             world.until("all see each other", 5, |world| world.agree(4));
-            world.command(1, AdminCommand::Commit).unwrap();
-            world.until("the other one comes next", 10, |world| world.is_idle(4));
+            commit(&mut world, 1, 4);
         }
     }
 }
@@ -336,18 +337,11 @@ fn loser_of_concurrent_commits_is_staged_again() {
 #[test]
 fn change_waits_for_a_down_member() {
     for seed in SEEDS {
-        for step_limit in [ChangeStep::Write, ChangeStep::Transfer, ChangeStep::Read] {
-            let mut world = cluster(seed, 4);
-            let node = world.id(1);
-            world.nodes[3].stuck_at = Some(step_limit);
-            world.command(0, AdminCommand::Weight(node, 2)).unwrap();
-            world.command(0, AdminCommand::Commit).unwrap();
-            world.until("all have reached the step", 5, |world| {
-                (0..4).all(|index| step(world, index) == Some(step_limit))
-            });
+        for stuck_at in [ChangeStep::Write, ChangeStep::Transfer, ChangeStep::Read] {
+            let mut world = stuck_change(seed, 4, stuck_at);
             crash(&mut world, 3);
             world.run(seconds(5));
-            assert!((0..3).all(|index| step(&world, index) == Some(step_limit)), "seed {seed}, {step_limit:?}");
+            assert!((0..3).all(|index| step(&world, index) == Some(stuck_at)), "seed {seed}, {stuck_at:?}");
             let error = world.command(0, AdminCommand::Commit).unwrap_err();
             assert!(matches!(error, CommandError::ChangeInProgress { .. }), "{error}");
             world.nodes[3].stuck_at = None;
@@ -360,23 +354,15 @@ fn change_waits_for_a_down_member() {
 #[test]
 fn change_does_not_wait_for_removed_member() {
     for seed in SEEDS {
-        for step_limit in [ChangeStep::Write, ChangeStep::Transfer, ChangeStep::Read] {
-            let mut world = cluster(seed, 5);
-            let (node, dead) = (world.id(1), world.id(4));
-            world.nodes[4].stuck_at = Some(step_limit);
-            world.command(0, AdminCommand::Weight(node, 2)).unwrap();
-            world.command(0, AdminCommand::Commit).unwrap();
-            world.until("all have reached the step", 5, |world| {
-                (0..5).all(|index| step(world, index) == Some(step_limit))
-            });
+        for stuck_at in [ChangeStep::Write, ChangeStep::Transfer, ChangeStep::Read] {
+            let mut world = stuck_change(seed, 5, stuck_at);
+            let dead = world.id(4);
             crash(&mut world, 4);
             world.command(2, AdminCommand::Remove(dead)).unwrap();
-            world.command(2, AdminCommand::Commit).unwrap();
-            world.until("the change finishes", 10, |world| world.is_idle(5));
+            commit(&mut world, 2, 5);
             assert!(view(&world, 0).member(dead).is_some_and(|member| member.is_removed));
             assert_eq!(staged(&mut world, 1), [("n4".to_owned(), ChangeKind::Remove)]);
-            world.command(1, AdminCommand::Commit).unwrap();
-            world.until("the next change finishes", 10, |world| world.is_idle(4));
+            commit(&mut world, 1, 4);
             assert!(view(&world, 0).member(dead).is_none());
         }
     }
@@ -398,8 +384,7 @@ fn removing_all_new_replicas_mid_change_is_rejected() {
         world.until("the others are transferring", 10, are_transferring);
         for index in new {
             crash(&mut world, index);
-            let node = world.id(index);
-            world.command(0, AdminCommand::Remove(node)).unwrap();
+            world.command(0, AdminCommand::Remove(world.id(index))).unwrap();
         }
         let error = world.command(0, AdminCommand::Commit).unwrap_err();
         assert!(matches!(error, CommandError::LosesReplicas { partitions: 1.. }), "{error}");
@@ -417,25 +402,18 @@ fn removing_all_new_replicas_mid_change_is_rejected() {
 #[test]
 fn removed_member_that_returns_counts_as_down() {
     for seed in SEEDS {
-        let mut world = cluster(seed, 5);
-        let (node, paused) = (world.id(1), world.id(4));
-        world.nodes[4].stuck_at = Some(ChangeStep::Transfer);
-        world.command(0, AdminCommand::Weight(node, 2)).unwrap();
-        world.command(0, AdminCommand::Commit).unwrap();
-        world.until("all have reached the step", 5, |world| {
-            (0..5).all(|index| step(world, index) == Some(ChangeStep::Transfer))
-        });
+        let mut world = stuck_change(seed, 5, ChangeStep::Transfer);
         world.isolated.insert(4);
         world.until("it is known to be down", 10, |world| {
             (0..4).all(|index| world.sees(index, 4) == Some(Liveness::Down))
         });
-        world.command(2, AdminCommand::Remove(paused)).unwrap();
+        world.command(2, AdminCommand::Remove(world.id(4))).unwrap();
         world.command(2, AdminCommand::Commit).unwrap();
         world.until("the others read from the new layout", 10, |world| {
             (0..4).all(|index| step(world, index) != Some(ChangeStep::Transfer))
         });
         world.isolated.clear();
-        world.until("it hears that it was removed", 10, |world| world.nodes[4].rejection.is_some());
+        world.until_stopped(4, 10);
         world.until("the change finishes", 10, |world| world.is_idle(5));
     }
 }
@@ -443,21 +421,14 @@ fn removed_member_that_returns_counts_as_down() {
 #[test]
 fn change_resumes_after_full_cluster_restart() {
     for seed in SEEDS {
-        for step_limit in [ChangeStep::Write, ChangeStep::Transfer, ChangeStep::Read] {
-            let mut world = cluster(seed, 3);
-            let before = layout_number(&world, 0);
-            let node = world.id(1);
-            world.nodes[2].stuck_at = Some(step_limit);
-            world.command(0, AdminCommand::Weight(node, 2)).unwrap();
-            world.command(0, AdminCommand::Commit).unwrap();
-            world.until("all have reached the step", 5, |world| {
-                (0..3).all(|index| step(world, index) == Some(step_limit))
-            });
+        for stuck_at in [ChangeStep::Write, ChangeStep::Transfer, ChangeStep::Read] {
+            let mut world = stuck_change(seed, 3, stuck_at);
+            let before = view(&world, 0).change.as_ref().unwrap().current.id().number;
             world.run(Duration::from_millis(17 * seed));
             world.kill_all();
             world.start_all();
             world.run(seconds(3));
-            assert!((0..3).all(|index| step(&world, index) == Some(step_limit)), "seed {seed}, {step_limit:?}");
+            assert!((0..3).all(|index| step(&world, index) == Some(stuck_at)), "seed {seed}, {stuck_at:?}");
             world.nodes[2].stuck_at = None;
             world.until("the change finishes", 10, |world| world.is_idle(3));
             assert_eq!(layout_number(&world, 0), before + 1);
@@ -470,8 +441,7 @@ fn change_survives_crash_of_committing_node() {
     for seed in SEEDS {
         let mut world = cluster(seed, 3);
         let before = layout_number(&world, 1);
-        let node = world.id(1);
-        world.command(0, AdminCommand::Weight(node, 2)).unwrap();
+        world.command(0, AdminCommand::Weight(world.id(1), 2)).unwrap();
         world.send_command(0, AdminCommand::Commit);
         world.run(Duration::from_millis(seed));
         world.kill(0);
@@ -481,7 +451,7 @@ fn change_survives_crash_of_committing_node() {
         world.until("all are idle", 10, |world| world.is_idle(3));
         let is_committed = layout_number(&world, 1) == before + 1;
         let left = staged(&mut world, 1).len();
-        assert_eq!(left, usize::from(!is_committed), "seed {seed}: it is committed, or staged still");
+        assert_eq!(left, usize::from(!is_committed), "seed {seed}: the change is either committed or still staged");
     }
 }
 
@@ -493,10 +463,8 @@ fn node_that_missed_changes_learns_current_layout() {
         world.until("it is known", 5, |world| world.agree_on_members(4));
         crash(&mut world, late);
         for weight in [2, 3, 4] {
-            let node = world.id(1);
-            world.command(0, AdminCommand::Weight(node, weight)).unwrap();
-            world.command(0, AdminCommand::Commit).unwrap();
-            world.until("the change finishes", 10, |world| world.is_idle(3));
+            world.command(0, AdminCommand::Weight(world.id(1), weight)).unwrap();
+            commit(&mut world, 0, 3);
         }
         world.start(late);
         world.until("it knows", 10, |world| world.nodes[late].view.is_some() && world.is_idle(3));
@@ -543,17 +511,17 @@ fn changes_finish_safely_under_random_faults() {
             match random(12) {
                 0 if is_running && world.live().count() > 3 => world.kill(index),
                 0 | 1 if !is_running && world.nodes[index].rejection.is_none() => world.start(index),
-                2 => drop(world.isolated.insert(index)),
+                2 => _ = world.isolated.insert(index),
                 3 => world.isolated.clear(),
                 4 => {
                     world.nodes[index].stuck_at = [None, Some(ChangeStep::Transfer), Some(ChangeStep::Read)][random(3)]
                 }
-                5 if world.nodes.len() < 7 && is_running => drop(world.join(&format!("j{round}"), index)),
-                6 | 7 if is_running => drop(world.send_command(index, AdminCommand::Weight(node, 1 + round % 3))),
+                5 if world.nodes.len() < 7 && is_running => _ = world.join(&format!("j{round}"), index),
+                6 | 7 if is_running => _ = world.send_command(index, AdminCommand::Weight(node, 1 + round % 3)),
                 8 if is_running => {
                     _ = world.send_command(index, AdminCommand::Zone(node, ["a", "b"][random(2)].into()))
                 }
-                9.. if is_running => drop(world.send_command(index, AdminCommand::Commit)),
+                9.. if is_running => _ = world.send_command(index, AdminCommand::Commit),
                 _ => {}
             }
             world.run(Duration::from_millis(10 << random(9)));

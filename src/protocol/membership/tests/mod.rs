@@ -228,8 +228,7 @@ fn image_from_an_earlier_boot_is_rejected() {
     // If no member is reachable at boot, the node finds out from the first one that it meets.
     world.nodes[2].restore(0, boot_id, disk);
     world.start(2);
-    world.until("it stops", 5, |world| world.nodes[2].rejection.is_some());
-    assert!(matches!(world.nodes[2].rejection, Some(NodeRejection::OldBoot { boot_count: 1, seen: 2, .. })));
+    assert!(matches!(world.until_stopped(2, 5), NodeRejection::OldBoot { boot_count: 1, seen: 2, .. }));
 }
 
 /// Returns what a node's data directory has recorded about its last boot.
@@ -277,8 +276,7 @@ fn rollback_during_isolation_is_detected_after_reconnect() {
         }
         world.isolated.clear();
 
-        world.until("it stops", 10, |world| world.nodes[2].rejection.is_some());
-        assert!(matches!(world.nodes[2].rejection, Some(NodeRejection::RolledBack { .. })), "seed {seed}");
+        assert!(matches!(world.until_stopped(2, 10), NodeRejection::RolledBack { .. }), "seed {seed}");
         let event = MembershipEvent::Rollback { name: "n2".into() };
         world
             .until("both peers report it", 5, |world| world.nodes[..2].iter().all(|node| node.events.contains(&event)));
@@ -304,12 +302,9 @@ fn rollback_is_detected_despite_equal_boot_count() {
         world.run(seconds(3));
         world.isolated.clear();
 
-        world.until("it stops", 10, |world| world.nodes[2].rejection.is_some());
-        let rejection = &world.nodes[2].rejection;
-        assert!(
-            matches!(rejection, Some(NodeRejection::RolledBack { .. } | NodeRejection::Cloned { .. })),
-            "seed {seed}: {rejection:?}"
-        );
+        let rejection = world.until_stopped(2, 10);
+        let is_detected = matches!(rejection, NodeRejection::RolledBack { .. } | NodeRejection::Cloned { .. });
+        assert!(is_detected, "seed {seed}: {rejection}");
         let event = MembershipEvent::Rollback { name: "n2".into() };
         world.until("a peer reports it", 5, |world| world.nodes[..2].iter().any(|node| node.events.contains(&event)));
     }
@@ -450,8 +445,7 @@ fn a_removed_node_stops() {
     let mut state = world.cluster_state(0);
     state.members.get_mut(NodeId::from_name("n1")).unwrap().state = MemberState::Removed;
     world.push_state(0, state);
-    world.until("it stops", 5, |world| world.nodes[1].rejection.is_some());
-    assert!(matches!(world.nodes[1].rejection, Some(NodeRejection::Removed { .. })));
+    assert!(matches!(world.until_stopped(1, 5), NodeRejection::Removed { .. }));
 }
 
 #[test]

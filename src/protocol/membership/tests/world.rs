@@ -339,6 +339,13 @@ impl World {
         self.now.since(started_at)
     }
 
+    /// Runs until the cluster has rejected a node, and returns the reason.
+    #[track_caller]
+    pub(super) fn until_stopped(&mut self, index: usize, limit_s: u64) -> NodeRejection {
+        self.until("the node stops", limit_s, |world| world.nodes[index].rejection.is_some());
+        self.nodes[index].rejection.clone().unwrap()
+    }
+
     /// Runs for this time.
     pub(super) fn run(&mut self, time: Duration) {
         let end = self.now + time;

@@ -12,15 +12,17 @@
 //! member    identity, incarnation u16, state u8
 //! ```
 
-use core::net::{IpAddr, SocketAddr};
+use core::net::SocketAddr;
 use core::num::{NonZeroU8, NonZeroUsize};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use bytes::{Buf, BufMut, Bytes, TryGetError};
+use bytes::{Buf, BufMut, Bytes};
 use foca::{Codec, Foca, Header, Member, Message, NoCustomBroadcast, Notification, PeriodicParams, Runtime, State};
 use rand_xoshiro::Xoshiro256PlusPlus;
 use rand_xoshiro::rand_core::SeedableRng;
+use sloop_wire::codec::{DecodeError, Reader, put_u64s, put_variant, unknown_tag};
+use sloop_wire::ring_map::{get_address, put_address};
 use sloop_wire::types::{Instant, NodeId};
 
 use super::Packet;
@@ -279,10 +281,10 @@ enum CodecError {
     #[error("the packet has no room left")]
     Full,
     #[error(transparent)]
-    Truncated(#[from] TryGetError),
-    #[error("unknown tag {0}")]
-    UnknownTag(u8),
+    Decode(#[from] DecodeError),
 }
+
+const STATES: [State; 3] = [State::Alive, State::Suspect, State::Down];
 
 /// Maximum size of an encoded identity in bytes.
 const MAX_IDENTITY_BYTES: usize = 8 + 8 + 4 + 8 + 1 + 16 + 2;
@@ -322,26 +324,8 @@ impl Codec<Identity> for WireCodec {
         Ok(())
     }
 
-    fn decode_header(&mut self, mut from: impl Buf) -> Result<Header<Identity>, CodecError> {
-        let from = &mut from;
-        let src = get_identity(from)?;
-        let src_incarnation = from.try_get_u16_le()?;
-        let dst = get_identity(from)?;
-        let message = match from.try_get_u8()? {
-            0 => Message::Ping(from.try_get_u8()?),
-            1 => Message::Ack(from.try_get_u8()?),
-            2 => Message::PingReq { target: get_identity(from)?, probe_number: from.try_get_u8()? },
-            3 => Message::IndirectPing { origin: get_identity(from)?, probe_number: from.try_get_u8()? },
-            4 => Message::IndirectAck { target: get_identity(from)?, probe_number: from.try_get_u8()? },
-            5 => Message::ForwardedAck { origin: get_identity(from)?, probe_number: from.try_get_u8()? },
-            6 => Message::Announce,
-            7 => Message::Feed,
-            8 => Message::Gossip,
-            9 => Message::Broadcast,
-            10 => Message::TurnUndead,
-            tag => return Err(CodecError::UnknownTag(tag)),
-        };
-        Ok(Header { src, src_incarnation, dst, message })
+    fn decode_header(&mut self, from: impl Buf) -> Result<Header<Identity>, CodecError> {
+        decode(from, get_header)
     }
 
     fn encode_member(&mut self, member: &Member<Identity>, mut out: impl BufMut) -> Result<(), CodecError> {
@@ -350,55 +334,57 @@ impl Codec<Identity> for WireCodec {
         }
         put_identity(&mut out, member.id());
         out.put_u16_le(member.incarnation());
-        out.put_u8(match member.state() {
-            State::Alive => 0,
-            State::Suspect => 1,
-            State::Down => 2,
-        });
+        put_variant(&mut out, &STATES, member.state());
         Ok(())
     }
 
-    fn decode_member(&mut self, mut from: impl Buf) -> Result<Member<Identity>, CodecError> {
-        let identity = get_identity(&mut from)?;
-        let incarnation = from.try_get_u16_le()?;
-        let state = match from.try_get_u8()? {
-            0 => State::Alive,
-            1 => State::Suspect,
-            2 => State::Down,
-            tag => return Err(CodecError::UnknownTag(tag)),
-        };
-        Ok(Member::new(identity, incarnation, state))
+    fn decode_member(&mut self, from: impl Buf) -> Result<Member<Identity>, CodecError> {
+        decode(from, |from| {
+            Ok(Member::new(get_identity(from)?, from.u16("incarnation")?, from.variant("state", &STATES)?))
+        })
     }
+}
+
+/// Consumes one value from `from`, which is contiguous because foca reads from a slice.
+fn decode<T>(mut from: impl Buf, get: fn(&mut Reader) -> Result<T, DecodeError>) -> Result<T, CodecError> {
+    let mut reader = Reader::new(from.chunk());
+    let value = get(&mut reader)?;
+    from.advance(from.chunk().len() - reader.remaining());
+    Ok(value)
+}
+
+fn get_header(from: &mut Reader) -> Result<Header<Identity>, DecodeError> {
+    let src = get_identity(from)?;
+    let src_incarnation = from.u16("incarnation")?;
+    let dst = get_identity(from)?;
+    let message = match from.u8("kind")? {
+        0 => Message::Ping(from.u8("probe")?),
+        1 => Message::Ack(from.u8("probe")?),
+        2 => Message::PingReq { target: get_identity(from)?, probe_number: from.u8("probe")? },
+        3 => Message::IndirectPing { origin: get_identity(from)?, probe_number: from.u8("probe")? },
+        4 => Message::IndirectAck { target: get_identity(from)?, probe_number: from.u8("probe")? },
+        5 => Message::ForwardedAck { origin: get_identity(from)?, probe_number: from.u8("probe")? },
+        6 => Message::Announce,
+        7 => Message::Feed,
+        8 => Message::Gossip,
+        9 => Message::Broadcast,
+        10 => Message::TurnUndead,
+        tag => return Err(unknown_tag("kind", tag)),
+    };
+    Ok(Header { src, src_incarnation, dst, message })
 }
 
 fn put_identity(out: &mut impl BufMut, identity: &Identity) {
-    out.put_u64_le(identity.node.0);
-    out.put_u64_le(identity.session.epoch);
+    put_u64s(out, &[identity.node.0, identity.session.epoch]);
     out.put_u32_le(identity.session.renewals);
     out.put_u64_le(identity.session.boot_id);
-    match identity.address.ip() {
-        IpAddr::V4(ip) => {
-            out.put_u8(4);
-            out.put_slice(&ip.octets());
-        }
-        IpAddr::V6(ip) => {
-            out.put_u8(6);
-            out.put_slice(&ip.octets());
-        }
-    }
-    out.put_u16_le(identity.address.port());
+    put_address(out, identity.address);
 }
 
-fn get_identity(from: &mut impl Buf) -> Result<Identity, CodecError> {
-    let node = NodeId(from.try_get_u64_le()?);
-    let epoch = from.try_get_u64_le()?;
-    let session = Session { epoch, renewals: from.try_get_u32_le()?, boot_id: from.try_get_u64_le()? };
-    let ip = match from.try_get_u8()? {
-        4 => IpAddr::from(octets::<4>(from)?),
-        6 => IpAddr::from(octets::<16>(from)?),
-        tag => return Err(CodecError::UnknownTag(tag)),
-    };
-    Ok(Identity { node, session, address: SocketAddr::new(ip, from.try_get_u16_le()?) })
+fn get_identity(from: &mut Reader) -> Result<Identity, DecodeError> {
+    let node = NodeId(from.u64("node")?);
+    let session = Session { epoch: from.u64("epoch")?, renewals: from.u32("renewals")?, boot_id: from.u64("boot id")? };
+    Ok(Identity { node, session, address: get_address(from)? })
 }
 
 impl Packet {
@@ -418,12 +404,6 @@ impl Packet {
         let header = WireCodec.decode_header(&self.payload[..]).ok()?;
         (header.dst.node == to).then_some(header.src.address)
     }
-}
-
-fn octets<const N: usize>(from: &mut impl Buf) -> Result<[u8; N], CodecError> {
-    let mut octets = [0; N];
-    from.try_copy_to_slice(&mut octets)?;
-    Ok(octets)
 }
 
 #[cfg(test)]

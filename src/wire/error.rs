@@ -98,10 +98,10 @@ fn encoded_fields(error: &ServerError) -> (u16, u64, u64) {
 /// # Errors
 /// [`DecodeError`] if the input is truncated, or an argument is out of range for its code.
 pub fn get_error(from: &mut Reader) -> Result<ServerError> {
-    let code = from.u16("failure code")?;
-    let first = from.u64("failure number")?;
-    let second = from.u64("failure number")?;
-    let text = from.text("failure text", MAX_TEXT_BYTES)?;
+    let code = from.u16("error code")?;
+    let first = from.u64("error argument")?;
+    let second = from.u64("error argument")?;
+    let text = from.text("error message", MAX_TEXT_BYTES)?;
     if let Some(&(_, what, min)) = LENGTH_ERRORS.iter().find(|(known, ..)| *known == code) {
         return Ok(ServerError::Length(LengthError { what, bytes: size(first), min, max: size(second) }));
     }
@@ -151,5 +151,5 @@ fn size(number: u64) -> usize {
 }
 
 fn narrow<T: TryFrom<u64>>(number: u64) -> Result<T> {
-    T::try_from(number).map_err(|_| unknown_tag("failure number", number))
+    T::try_from(number).map_err(|_| unknown_tag("error argument", number))
 }

@@ -21,9 +21,9 @@ pub enum ClientRequest {
     /// Up to [`MAX_BATCH_KEYS`](crate::limits::MAX_BATCH_KEYS) GETs and PUTs, answered by [`ClientResponse::Batch`] in
     /// the same order. A batch is not a transaction: each request succeeds or fails independently.
     Batch(Vec<Request>),
-    /// Check that the node responds. Answered by [`Answer::Pong`].
+    /// Check that the node responds. Answered by [`ClientResponse::Pong`].
     Ping,
-    /// Get the node's name, version and cores. Answered by [`Answer::Info`].
+    /// Get the node's name, version and cores. Answered by [`ClientResponse::Info`].
     Info,
     /// Get the replicas of all partitions. Answered by [`ClientResponse::Ring`].
     Ring {
@@ -94,7 +94,7 @@ impl Expiry {
     /// Returns the expiry time of a value that is written at `now`.
     ///
     /// # Errors
-    /// [`Failure::AlreadyExpired`] if the time is not after `now`, and [`Failure::Malformed`] if the value would live
+    /// [`ServerError::AlreadyExpired`] if the time is not after `now`, and [`ServerError::Malformed`] if the value would live
     /// for less than [`MIN_TTL`] or more than [`MAX_TTL`].
     pub fn resolve(self, now: WallTime) -> Result<WallTime, ServerError> {
         match self {
@@ -113,7 +113,7 @@ fn check_ttl(ms: u64) -> Result<(), ServerError> {
     if (MIN_TTL..=MAX_TTL).contains(&Duration::from_millis(ms)) {
         return Ok(());
     }
-    Err(malformed(format!("a value can expire after 1 second to 100 years, not after {ms} ms")))
+    Err(malformed(format!("the time to live must be 1 second to 100 years, not {ms} ms")))
 }
 
 fn malformed(reason: impl Into<String>) -> ServerError {
@@ -247,15 +247,15 @@ pub struct ListKeys {
 /// A node's response to a [`ClientRequest`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ClientResponse {
-    /// Answers [`Call::Single`].
+    /// Answers [`ClientRequest::Single`].
     Single(Outcome),
-    /// Answers [`Call::Batch`].
+    /// Answers [`ClientRequest::Batch`].
     Batch(Vec<Outcome>),
-    /// Answers [`Call::Ping`].
+    /// Answers [`ClientRequest::Ping`].
     Pong,
-    /// Answers [`Call::Info`].
+    /// Answers [`ClientRequest::Info`].
     Info(NodeInfo),
-    /// Answers [`Call::Ring`].
+    /// Answers [`ClientRequest::Ring`].
     Ring(RingMap),
 }
 
@@ -480,7 +480,7 @@ impl Request {
     /// Checks that the options of the request apply to its kind and are in range, so that a node never ignores one.
     ///
     /// # Errors
-    /// [`Failure::Malformed`], which names the option.
+    /// [`ServerError::Malformed`], which names the option.
     #[inline(always)]
     pub fn validate(&self) -> Result<(), ServerError> {
         let RequestOptions { max_staleness_ms, replica_names, expiry, .. } = self.options();

@@ -385,7 +385,7 @@ pub enum Peek<'a> {
 /// Unlike [`decode_response`], this copies nothing, which keeps the load generator cheap.
 ///
 /// # Errors
-/// [`DecodeError`](super::WireError) if the length of the frame or one of the fields is invalid. Later fields are not
+/// [`DecodeError`](super::DecodeError) if the length of the frame or one of the fields is invalid. Later fields are not
 /// checked.
 pub fn peek(from: &[u8]) -> Result<Option<(CorrelationId, Peek<'_>, usize)>> {
     let bytes = frame_bytes(from, MAX_RESPONSE_FRAME_BYTES)?;

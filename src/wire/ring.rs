@@ -41,7 +41,7 @@ impl Ring {
         (partitions.is_power_of_two() && partitions <= MAX_PARTITIONS).then_some(Ring { partitions })
     }
 
-    /// Number of partitions of the ring.
+    /// Returns the number of partitions.
     pub fn partitions(self) -> u16 {
         self.partitions
     }

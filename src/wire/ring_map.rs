@@ -68,7 +68,7 @@ pub fn get_ring_map(from: &mut Reader) -> Result<RingMap> {
         partitions: from.u16("partitions")?,
         replication_factor: from.u8("replication factor")?,
         nodes: from.list("nodes", MAX_NODES, MIN_NODE_BYTES, get_node)?,
-        replicas: from.option("flags of a ring", get_replicas)?,
+        replicas: from.option("ring flags", get_replicas)?,
     };
     map.validate()?;
     Ok(map)
@@ -80,7 +80,7 @@ fn get_node(from: &mut Reader) -> Result<RingNode> {
         name: from.text("name", MAX_NODE_NAME_BYTES)?,
         address: get_address(from)?,
         shard_map: ShardMap { count: from.u16("cores")?, salt: from.u64("salt")? },
-        is_up: from.flag("flags of a node")?,
+        is_up: from.flag("node flags")?,
     })
 }
 
@@ -101,10 +101,10 @@ pub fn put_address(out: &mut impl BufMut, address: SocketAddr) {
 
 /// Decodes an address.
 pub fn get_address(from: &mut Reader) -> Result<SocketAddr> {
-    let ip: IpAddr = match from.u8("family of an address")? {
+    let ip: IpAddr = match from.u8("address family")? {
         4 => from.array::<4>("address")?.into(),
         6 => from.array::<16>("address")?.into(),
-        tag => return Err(unknown_tag("family of an address", tag)),
+        tag => return Err(unknown_tag("address family", tag)),
     };
     Ok(SocketAddr::new(ip, from.u16("port")?))
 }

@@ -129,7 +129,7 @@ impl Key {
         self.as_bytes().starts_with(b"=")
     }
 
-    /// The bytes of the key.
+    /// Returns the bytes of the key.
     #[inline]
     pub fn as_bytes(&self) -> &[u8] {
         match &self.bytes {
@@ -209,17 +209,17 @@ impl Value {
         Ok(Value(bytes))
     }
 
-    /// The bytes of the value.
+    /// Returns the bytes of the value.
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
     }
 
-    /// The shared buffer that holds the value.
+    /// Returns the shared buffer that holds the value.
     pub fn bytes(&self) -> &Bytes {
         &self.0
     }
 
-    /// The length in bytes.
+    /// Returns the length in bytes.
     pub fn len(&self) -> usize {
         self.0.len()
     }
@@ -260,7 +260,7 @@ impl OperationId {
         Ok(OperationId(bytes.into()))
     }
 
-    /// The bytes of the id.
+    /// Returns the bytes of the id.
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
     }

@@ -1,16 +1,19 @@
-//! Fuzzes the causality of one key with several replicas and clients. Each step is checked against full histories.
+//! Fuzzes the causality tracking of one key with several replicas and clients. Each step is checked against a naive
+//! model that stores full causal histories.
 
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
 use sloop_protocol::causality::naive::{Step, World};
 
-/// Histories grow with every write, and are compared as a whole. More steps cost much and find little.
+/// Histories grow with every write and are compared in full, so more steps are expensive and find little.
 const MAX_STEPS: usize = 64;
 
 fuzz_target!(|bytes: &[u8]| {
     let Some((&shape, bytes)) = bytes.split_first() else { return };
     let mut world = World::new(2 + shape % 3, 1 + shape / 3 % 4, shape & 0x80 != 0);
     let (steps, _) = bytes.as_chunks::<4>();
-    steps.iter().take(MAX_STEPS).for_each(|step| world.step(Step::from_bytes(*step)));
+    for step in steps.iter().take(MAX_STEPS) {
+        world.step(Step::from_bytes(*step));
+    }
 });

@@ -11,12 +11,12 @@ fuzz_target!(|bytes: &[u8]| {
     let key = Key::new("cart:17").expect("seven bytes are a key");
     let other = Key::new("cart:18").expect("seven bytes are a key");
     let context_key = ContextKey::new(7);
-    let opened = Context::decode(bytes, context_key, &key);
+    let decoded = Context::decode(bytes, context_key, &key);
 
     // The fuzzer cannot guess a MAC, so it reaches the decoder without one.
     let Ok(context) = Context::decode_unverified(bytes) else { return };
     let token = context.encode(context_key, &key);
-    assert!(opened.is_err() || token == bytes, "a forged token was accepted");
+    assert!(decoded.is_err() || token == bytes, "a forged token was accepted");
     assert!(Context::decode(&token, context_key, &other).is_err());
     assert!(Context::decode(&token, ContextKey::new(8), &key).is_err());
     assert_eq!(Context::decode(&token, context_key, &key), Ok(context));

@@ -1,5 +1,5 @@
-//! Fuzzes the merge of client-supplied contexts into the sets of several replicas. Whatever a replica stores, it must
-//! be able to decode and delete.
+//! Fuzzes how client-supplied contexts merge into the versions on several replicas. A replica must be able to decode
+//! and delete anything that it stores.
 
 #![no_main]
 

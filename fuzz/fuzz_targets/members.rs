@@ -1,5 +1,5 @@
-//! Fuzzes everything that members exchange, and the stored member table. No bytes may cause a panic. A decoded message
-//! must be the same after it is encoded and decoded again.
+//! Fuzzes everything that members exchange, and the persisted membership state. No input may cause a panic, and decoded
+//! messages must round-trip.
 
 #![no_main]
 
@@ -7,81 +7,69 @@ use std::collections::BTreeSet;
 
 use bytes::BytesMut;
 use libfuzzer_sys::fuzz_target;
+use sloop_protocol::codec::auth::Secret;
 use sloop_protocol::codec::gossip::{HEADER_BYTES, decode_packet, encode_packet};
-use sloop_protocol::codec::members::{ decode_cluster_state, encode_cluster_state, get_persisted_state, put_persisted_state,
+use sloop_protocol::codec::members::{
+    decode_cluster_state, encode_cluster_state, get_persisted_state, put_persisted_state,
 };
-use sloop_protocol::codec::peer_handshake::{Demand, decode_auth_response, decode_challenge};
-use sloop_protocol::codec::proof::Secret;
-use sloop_protocol::ring::Layout;
+use sloop_protocol::codec::peer_handshake::{AuthRequest, decode_auth_response, decode_challenge};
 use sloop_wire::Reader;
 use sloop_wire::ring_map::{get_ring_map, put_ring_map};
 use sloop_wire::types::ClusterId;
 
-/// Bytes of the length before a message.
+/// Size of the length prefix of a push-pull message.
 const LENGTH_BYTES: usize = 4;
 
 fuzz_target!(|bytes: &[u8]| {
-    let Some((&way, bytes)) = bytes.split_first() else { return };
-    match way % 7 {
-        0 => request(bytes),
-        1 => answer(bytes),
-        2 => durable(bytes),
-        3 => packet(bytes),
-        4 => map(bytes),
-        5 => {
-            let _ = Demand::decode(bytes);
-        }
+    let Some((&selector, bytes)) = bytes.split_first() else { return };
+    match selector % 5 {
+        0 => cluster_state(bytes),
+        1 => persisted_state(bytes),
+        2 => packet(bytes),
+        3 => ring_map(bytes),
         _ => {
             let _ = decode_challenge(bytes);
+            let _ = AuthRequest::decode(bytes);
             let _ = decode_auth_response(bytes);
         }
     }
 });
 
-fn request(bytes: &[u8]) {
-    let Ok(request) = decode_cluster_state(bytes) else { return };
-    let mut again = BytesMut::new();
-    encode_cluster_state(&mut again, &request);
-    assert_eq!(decode_cluster_state(&again[LENGTH_BYTES..]).expect("we wrote it"), request);
+fn cluster_state(bytes: &[u8]) {
+    let Ok(state) = decode_cluster_state(bytes) else { return };
+    let mut encoded = BytesMut::new();
+    encode_cluster_state(&mut encoded, &state);
+    assert_eq!(decode_cluster_state(&encoded[LENGTH_BYTES..]), Ok(state));
 }
 
-fn answer(bytes: &[u8]) {
-    let Ok(answer) = decode_cluster_state(bytes) else { return };
-    let mut again = BytesMut::new();
-    encode_cluster_state(&mut again, &answer);
-    assert_eq!(decode_cluster_state(&again[LENGTH_BYTES..]).expect("we wrote it"), answer);
+fn persisted_state(bytes: &[u8]) {
+    let Ok(state) = get_persisted_state(&mut Reader::new(bytes)) else { return };
+    if let Some(layout) = &state.layout {
+        let nodes: BTreeSet<_> = layout.nodes().iter().map(|node| node.id).collect();
+        assert_eq!(layout.partition_counts().len(), nodes.len());
+        let _ = layout.validate(None);
+    }
+    let mut encoded = BytesMut::new();
+    put_persisted_state(&mut encoded, &state);
+    assert_eq!(get_persisted_state(&mut Reader::new(&encoded)), Ok(state));
 }
 
-fn durable(bytes: &[u8]) {
-    let Ok(durable) = get_persisted_state(&mut Reader::new(bytes)) else { return };
-    let mut again = BytesMut::new();
-    put_persisted_state(&mut again, &durable);
-    assert_eq!(get_persisted_state(&mut Reader::new(&again)).expect("we wrote it"), durable);
-    durable.layout.iter().for_each(|layout| owners(layout));
-}
-
-/// Every decoded layout can return the owners of its partitions.
-fn owners(layout: &Layout) {
-    let nodes: BTreeSet<_> = layout.nodes().iter().map(|node| node.id).collect();
-    assert_eq!(layout.partition_counts().len(), nodes.len());
-    let _ = layout.validate(None);
-}
-
-/// Encrypts the bytes after the header. Otherwise, the decoder stops early.
+/// Encrypts the input after the header, because the decoder would otherwise stop at the authentication tag.
 fn packet(bytes: &[u8]) {
-    let (cluster, secret) = (ClusterId(7), Secret::new(b"secret"));
-    let Some((header, text)) = bytes.split_at_checked(HEADER_BYTES) else { return };
+    let cluster = ClusterId(7);
+    let secret = Secret::new(b"secret");
+    let Some((header, body)) = bytes.split_at_checked(HEADER_BYTES) else { return };
     let nonce = header.last_chunk().expect("a header ends with the nonce");
-    let mut text = text.to_vec();
-    let tag = secret.encrypt(nonce, header, &mut text);
-    let packet = [header, &text, &tag].concat();
+    let mut body = body.to_vec();
+    let tag = secret.encrypt(nonce, header, &mut body);
+    let packet = [header, &body, &tag].concat();
     let Ok(decoded) = decode_packet(cluster, &packet, &secret) else { return };
     assert_eq!(encode_packet(cluster, &decoded, &secret, nonce), packet);
 }
 
-fn map(bytes: &[u8]) {
+fn ring_map(bytes: &[u8]) {
     let Ok(map) = get_ring_map(&mut Reader::new(bytes)) else { return };
-    let mut again = BytesMut::new();
-    put_ring_map(&mut again, &map);
-    assert_eq!(get_ring_map(&mut Reader::new(&again)).expect("we wrote it"), map);
+    let mut encoded = BytesMut::new();
+    put_ring_map(&mut encoded, &map);
+    assert_eq!(get_ring_map(&mut Reader::new(&encoded)), Ok(map));
 }

@@ -1,31 +1,31 @@
-//! Fuzzes sets and layouts, which come from the disk and from peers. No bytes may cause a panic. Decoded data must be
-//! the same after it is encoded and decoded again. Decoded sets must follow the rules of joining.
+//! Fuzzes the decoding of versions and layouts, which come from disk and from peers. No input may cause a panic,
+//! decoded values must round-trip, and merging versions must be idempotent and commutative.
 
 #![no_main]
 
 use bytes::BytesMut;
 use libfuzzer_sys::fuzz_target;
 use sloop_protocol::codec::layout::{get_layout, put_layout};
-use sloop_protocol::codec::sets::{decode_versions, encode_versions, get_set};
+use sloop_protocol::codec::versions::{decode_versions, encode_versions, get_versions};
 use sloop_wire::Reader;
 
 fuzz_target!(|bytes: &[u8]| {
-    let Some((&way, bytes)) = bytes.split_first() else { return };
+    let Some((&selector, bytes)) = bytes.split_first() else { return };
     let mut reader = Reader::new(bytes);
-    match way % 2 {
+    match selector % 2 {
         0 => {
-            let Ok(set) = get_set(&mut reader) else { return };
-            assert_eq!(decode_versions(&encode_versions(&set)).expect("we wrote it"), set);
-            assert_eq!(set.join(&set), set);
-            let Ok(other) = get_set(&mut reader) else { return };
-            assert_eq!(set.join(&other), other.join(&set));
+            let Ok(versions) = get_versions(&mut reader) else { return };
+            assert_eq!(decode_versions(&encode_versions(&versions)), Ok(versions));
+            assert_eq!(versions.join(&versions), versions);
+            let Ok(other) = get_versions(&mut reader) else { return };
+            assert_eq!(versions.join(&other), other.join(&versions));
         }
         _ => {
             let Ok(layout) = get_layout(&mut reader) else { return };
             let _ = layout.validate(None);
-            let mut again = BytesMut::new();
-            put_layout(&mut again, &layout);
-            assert_eq!(get_layout(&mut Reader::new(&again)).expect("we wrote it"), layout);
+            let mut encoded = BytesMut::new();
+            put_layout(&mut encoded, &layout);
+            assert_eq!(get_layout(&mut Reader::new(&encoded)), Ok(layout));
         }
     }
 });

@@ -1,10 +1,10 @@
-//! Fuzzes the simulator: the bytes choose the size of a small cluster, its fault rates, and the order of events. Every
-//! promise is checked.
+//! Fuzzes the simulator: the input selects the size of a small cluster, its fault rates, and the order of events. All
+//! invariants are checked.
 
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use sloop_sim::{Options, SimRng, Scenario, run};
+use sloop_sim::{Options, Scenario, SimRng, run};
 
 fuzz_target!(|bytes: &[u8]| {
     let rng = SimRng::scripted(bytes);

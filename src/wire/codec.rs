@@ -95,8 +95,8 @@ pub const UNLIMITED: usize = usize::MAX;
 
 /// A cursor that decodes a byte slice. Fields borrow from the input until [`Reader::to_bytes`] detaches them.
 ///
-/// Every method fails with [`DecodeError::Truncated`] if too few bytes are left. Lengths and counts above their limit are
-/// [`DecodeError::TooLong`].
+/// Every method fails with [`DecodeError::Truncated`] if too few bytes are left. Lengths and counts above their limit
+/// are [`DecodeError::TooLong`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reader<'a> {
     rest: &'a [u8],

@@ -94,8 +94,8 @@ impl Expiry {
     /// Returns the expiry time of a value that is written at `now`.
     ///
     /// # Errors
-    /// [`ServerError::AlreadyExpired`] if the time is not after `now`, and [`ServerError::Malformed`] if the value would live
-    /// for less than [`MIN_TTL`] or more than [`MAX_TTL`].
+    /// [`ServerError::AlreadyExpired`] if the time is not after `now`, and [`ServerError::Malformed`] if the value
+    /// would live for less than [`MIN_TTL`] or more than [`MAX_TTL`].
     pub fn resolve(self, now: WallTime) -> Result<WallTime, ServerError> {
         match self {
             Expiry::After(ms) => check_ttl(ms).map(|()| WallTime(now.0.saturating_add(ms))),

@@ -1,17 +1,17 @@
-//! The clocks of a data core. No other code of a core reads the time.
+//! The source of time for workers, which read no other clock.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use sloop_wire::types::{Instant, Now, WallTime};
 
-/// The monotonic clock and the wall clock of one process. All copies agree, so cores can exchange deadlines.
+/// The monotonic clock and the wall clock of one process. All copies agree, so workers can exchange deadlines.
 #[derive(Clone, Copy, Debug)]
 pub struct Clock {
     started: std::time::Instant,
 }
 
 impl Clock {
-    /// A monotonic clock that starts at zero now.
+    /// Starts a monotonic clock at zero.
     #[expect(clippy::disallowed_methods, reason = "this is where time comes from")]
     pub fn start() -> Clock {
         Clock { started: std::time::Instant::now() }

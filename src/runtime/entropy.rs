@@ -1,6 +1,5 @@
 //! Random numbers from the kernel. The protocol gets all random numbers as inputs.
 
-/// 64 random bits.
 pub fn random_u64() -> u64 {
     getrandom::u64().expect("the kernel gives random bits once it has started")
 }

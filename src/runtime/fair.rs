@@ -1,14 +1,14 @@
 //! Divides shared resources fairly between tenants (docs/LIMITS.md).
 //!
-//! [`FairShare`] decides how much of a resource a tenant may hold, and [`FairQueue`] decides who goes next. A core uses
-//! them directly. [`Limiter`] wraps a `FairShare` for asynchronous tasks and for use across threads.
+//! [`FairShare`] decides how much of a resource a tenant may hold, and [`FairQueue`] decides which tenant goes next.
+//! Workers use them directly. [`Limiter`] wraps a `FairShare` for asynchronous tasks and for use across threads.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, MutexGuard, PoisonError};
 
 use tokio::sync::oneshot;
 
-/// A tenant leaves one part in this many of the available capacity to the others.
+/// A tenant leaves `1 / HEADROOM_DIVISOR` of the available capacity to the others.
 const HEADROOM_DIVISOR: usize = 8;
 
 /// A party that competes for resources: usually all tokens with the same name.
@@ -22,7 +22,7 @@ impl Tenant {
     /// The other nodes of the cluster.
     pub const PEERS: Tenant = Tenant(1);
 
-    /// Clients that have not shown a valid token.
+    /// Clients that have not presented a valid token.
     pub const UNAUTHENTICATED: Tenant = Tenant(2);
 
     /// Returns the tenant of the tokens with this name. It stays the same when the tokens are reloaded.
@@ -75,7 +75,7 @@ impl<T> FairQueue<T> {
         self.pop_if(|_, _| true).map(|(_, item)| item)
     }
 
-    /// Removes the oldest item of the next tenant for which `is_eligible` accepts that item.
+    /// Removes the oldest item of the next tenant whose oldest item satisfies `is_eligible`.
     fn pop_if(&mut self, is_eligible: impl Fn(Tenant, &T) -> bool) -> Option<(Tenant, T)> {
         for _ in 0..self.lanes.len() {
             let index = self.next_lane;
@@ -114,7 +114,7 @@ impl<T> FairQueue<T> {
 #[derive(Debug)]
 pub struct FairShare<W = ()> {
     capacity: usize,
-    /// The tenants that hold something. There are few of them, so a list is faster than a map.
+    /// The usage of each tenant that holds something. There are few of them, so a list is faster than a map.
     usage: Vec<(Tenant, usize)>,
     total: usize,
     waiters: FairQueue<(usize, W)>,
@@ -179,7 +179,8 @@ impl<W> FairShare<W> {
         self.waiters.push(tenant, (amount, waiter));
     }
 
-    /// Reserves for the next waiter that fits into its tenant's share, and returns its tenant, amount and itself.
+    /// Reserves for the next waiter that fits into its tenant's share, and returns the tenant, the amount and the
+    /// waiter.
     pub fn admit_next(&mut self) -> Option<(Tenant, usize, W)> {
         let fits = |tenant, (amount, _): &(usize, W)| is_within_share(self.capacity, &self.usage, tenant, *amount);
         let (tenant, (amount, waiter)) = self.waiters.pop_if(fits)?;

@@ -1,4 +1,4 @@
-//! A core without an executor, for tests of the modules around it.
+//! Test fixtures: a worker without an event loop, sockets that talk to it, and sample requests.
 
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::rc::Rc;
@@ -37,7 +37,7 @@ const MIB: u64 = 1024 * 1024;
 
 pub(super) const CORES: ShardMap = ShardMap { count: 2, salt: 1 };
 
-/// Core 0 of two. The other core and the store thread never run.
+/// Worker 0 of two, with 64 KiB of response memory. The other worker and the I/O thread never run.
 pub(super) struct TestWorker {
     pub(super) worker: Worker,
     pub(super) other: flume::Receiver<WorkerMessage>,
@@ -48,7 +48,6 @@ pub(super) struct TestWorker {
 }
 
 impl TestWorker {
-    /// Responses of 64 KiB may wait for slow clients.
     pub(super) fn new() -> TestWorker {
         let (clock, id) = (Clock::start(), CoreId(0));
         let (own_inbox, own) = flume::unbounded();
@@ -97,7 +96,7 @@ impl TestWorker {
     }
 }
 
-/// A view with this node and others, by name, address and cores.
+/// Builds a view of `node-a` and other members, given by name, address and shard map.
 pub(super) fn view(others: &[(&str, SocketAddr, ShardMap)]) -> Arc<View> {
     let member = |name: &str, address, cores| Member {
         node: NodeId::from_name(name),
@@ -129,7 +128,7 @@ pub(super) fn ring() -> Ring {
     Ring::new(16)
 }
 
-/// A key that belongs to this core.
+/// Returns a key that belongs to the given worker.
 pub(super) fn key_of(core: CoreId) -> Key {
     let mut keys = (0..).map(|n: u32| Key::new(n.to_string()).unwrap());
     keys.find(|key| CORES.core_of(ring().partition(key)) == core).unwrap()
@@ -162,12 +161,12 @@ fn engine(core: CoreId) -> EngineConfig {
     }
 }
 
-/// Tokens that never change: everybody is admitted.
+/// Returns an authenticator that admits every client.
 pub(super) fn no_auth() -> watch::Receiver<Authenticator> {
     watch::channel(Authenticator::simple(None)).1
 }
 
-/// A client, and its connection as a core receives it.
+/// Connects over loopback, and returns the client's blocking socket and the connection as a worker receives it.
 pub(super) fn accepted() -> (TcpStream, Accepted) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();

@@ -1,19 +1,19 @@
-//! Runs the data cores of a node: one executor and one store thread for each.
+//! The thread-per-core runtime of a node: one worker and one I/O thread for each CPU core.
 //!
-//! A core makes no decisions: [`protocol`](sloop_protocol) does, and [`worker`] carries out the effects. Each core owns
-//! its state. Cores exchange messages, and no request takes a lock.
+//! A worker makes no decisions. It passes inputs to its shard of the [`protocol`](sloop_protocol) and performs the
+//! resulting effects. Workers share no mutable state and communicate by messages, so no request waits for a lock.
 //!
 //! Each module below uses only modules above it (`src/cli/tests/tidy.rs` checks this):
 //!
 //! | Module | Contents |
 //! |---|---|
-//! | [`io`] | the executor and the file I/O of a core, with io_uring or without |
-//! | [`storage`] | the data directory, the files of the write-ahead log, the LSM tree |
-//! | [`metrics`] | what a core reports: metrics, how much data it holds, whether it responds |
+//! | [`io`] | the executor and the file I/O of a worker, with or without io_uring |
+//! | [`storage`] | the data directory, the write-ahead log (WAL) files and the LSM tree |
+//! | [`metrics`] | Prometheus metrics, node status, hot keys and liveness |
 //! | [`net`] | non-blocking sockets, inbound connections, and outbound links to other nodes |
-//! | [`disk`] | threads that read and write the LSM tree |
-//! | [`worker`] | one core: its requests, its tasks, its mailbox |
-//! | [`node`] | the start of a node: its memory, its data directory, its cores |
+//! | [`disk`] | background threads for LSM reads, flushes, compaction and scrubs |
+//! | [`worker`] | the event loop, request routing, admission control and group commit |
+//! | [`node`] | startup, crash recovery, the memory budget and graceful shutdown |
 
 #![expect(missing_docs, reason = "only the binary uses this crate, and most of its fields are self-explanatory")]
 

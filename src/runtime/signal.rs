@@ -1,4 +1,4 @@
-//! Lets one task wake another on the same core.
+//! Lets one task wake another on the same thread.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -19,7 +19,7 @@ impl Signal {
         waiter.map(Waker::wake).is_some()
     }
 
-    /// Whether a task waits for the flag, and has nothing to do until then.
+    /// Returns whether a task is blocked on the flag.
     pub fn is_awaited(&self) -> bool {
         self.waiter.borrow().is_some()
     }
@@ -33,7 +33,7 @@ impl Signal {
         poll_fn(|context| if self.poll_raised(context) { Poll::Ready(()) } else { Poll::Pending }).await;
     }
 
-    /// Lowers the flag and returns true if it was raised. Otherwise the task is woken when it is.
+    /// Lowers the flag and returns true if it was raised. Otherwise registers the task to be woken.
     pub fn poll_raised(&self, context: &Context) -> bool {
         let raised = self.raised.take();
         if !raised {

@@ -1,7 +1,7 @@
-//! The store thread of one core. While a node runs, only store threads call into the LSM tree, because those calls
-//! block.
+//! The I/O thread of a worker. Calls into the LSM tree block, so this thread serves the worker's cache misses and
+//! scans, and flushes its memtables.
 //!
-//! Reads do not wait for a flush: the thread serves them after every 512 entries.
+//! Point reads do not wait for a flush to finish: the thread serves them after every 512 flushed entries.
 
 use std::collections::VecDeque;
 use std::io;
@@ -22,52 +22,53 @@ use super::priority::{IO_THREAD_NICE, lower_priority};
 use crate::clock::Clock;
 use crate::storage::lsm::{Lsm, LsmError};
 
-/// A job of a core for its store thread.
+/// A job that a worker submits to its I/O thread.
 #[derive(Debug)]
 pub enum IoJob {
-    /// Read these keys.
+    /// Read keys that missed the cache.
     Fetch(Vec<Key>),
-    /// Read a page of sets. `newer` are the sets in memory that the tree may lack, by key.
+    /// Read a page of keys. `newer` holds the unflushed entries to merge with the LSM tree, sorted by key.
     Scan { scan: ScanId, of: Scan, newer: Vec<UnflushedKey> },
     /// Read a page of a garbage collection queue.
     ReadQueue(QueueRead),
-    /// Write a flush to the tree.
+    /// Write a frozen memtable to the LSM tree.
     Flush(Arc<Flush>),
-    /// The core has ended.
+    /// The worker has exited.
     Exit,
 }
 
-/// A key, and what the tree holds for it.
+/// A key and its versions in the LSM tree.
 pub type Fetched = (Key, Result<Option<Arc<VersionSet>>, Unreadable>);
 
+/// The result of an [`IoJob`].
 #[derive(Debug)]
 pub enum IoCompletion {
-    /// The keys of one fetch, or some of them, in their order.
+    /// Some or all keys of one fetch, in order.
     Fetched { fetched: Vec<Fetched>, took: Duration },
-    /// A page of sets.
+    /// A page of keys.
     Scanned { scan: ScanId, page: Result<ScanPage, Unreadable> },
     /// A page of a garbage collection queue.
     QueueRead { partition: Partition, page: Result<QueuePage, Unreadable> },
-    /// A flush has ended. An error says whether the disk is full.
+    /// A flush has completed. An error says whether the disk is full.
     Flushed { outcome: Result<(), DiskError>, took: Duration },
 }
 
-/// The store thread of a core.
+/// The I/O thread of one worker.
 pub struct IoThread {
     pub core: CoreId,
     pub clock: Clock,
     pub ring: Ring,
     pub lsm: Lsm,
-    /// The jobs. The thread ends when their sender is dropped.
+    /// The thread exits when the sender is dropped.
     pub jobs: flume::Receiver<IoJob>,
     pub maintenance: flume::Sender<MaintenanceCommand>,
     pub on_completion: Box<dyn Fn(IoCompletion) + Send>,
 }
 
-/// Bytes of sets that are read before the core gets them. The keys of one fetch may hold more than fits into memory.
+/// Bytes to read before passing them to the worker. The values of one fetch may not all fit into memory.
 const FETCH_BATCH_BYTES: usize = 4 * 1024 * 1024;
 
-/// Time between two checks of a condition that the thread waits for. Reads interrupt the wait.
+/// Interval at which [`IoThread::wait_while`] checks its condition. Reads interrupt the wait.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 impl IoThread {
@@ -79,7 +80,7 @@ impl IoThread {
         })
     }
 
-    /// Works until the core has ended.
+    /// Runs jobs until the worker has exited.
     fn run(self) {
         let mut later = VecDeque::new();
         while let Some(job) = later.pop_front().or_else(|| self.jobs.recv().ok()) {
@@ -93,7 +94,7 @@ impl IoThread {
         }
     }
 
-    /// Interrupts long work: serves reads, postpones other jobs, and yields the CPU to a core that waits for it.
+    /// Interrupts a long job: serves point reads, defers other jobs, and yields the CPU in case a worker needs it.
     fn serve_reads(&self, later: &mut VecDeque<IoJob>) {
         std::thread::yield_now();
         for job in self.jobs.try_iter() {
@@ -105,7 +106,7 @@ impl IoThread {
         }
     }
 
-    /// Scans continue from page to page. The limit on each page ([`Lsm::scan`]) is the longest time that flushes wait.
+    /// Reads one page. The limit on a page ([`Lsm::scan`]) bounds how long a flush can wait behind a scan.
     fn scan(&self, scan: ScanId, of: Scan, newer: Vec<UnflushedKey>, later: &mut VecDeque<IoJob>) {
         let go_on = || {
             self.serve_reads(later);
@@ -148,7 +149,7 @@ impl IoThread {
         }
     }
 
-    /// Sets of a partition cannot be read. Damage is logged once, by the maintenance.
+    /// Reports a failed read, and converts its error. Corruption is logged only once, by the maintenance thread.
     fn unreadable(&self, partition: Partition, error: &LsmError) -> Unreadable {
         let is_damage = error.is_corruption();
         match is_damage {
@@ -159,13 +160,13 @@ impl IoThread {
     }
 
     fn report(&self, order: MaintenanceCommand) {
-        // The maintenance ends with the node.
+        // The maintenance thread exits only when the node does.
         let _ = self.maintenance.send(order);
     }
 
     fn write_flush(&self, flush: Arc<Flush>, later: &mut VecDeque<IoJob>) {
         let begun = self.clock.instant();
-        // If the core has ended, its log still has everything in the flush.
+        // If the worker has exited, its WAL still has everything in the flush.
         if !self.wait_while(|| self.lsm.should_stall_flushes(), later) {
             return;
         }
@@ -177,14 +178,14 @@ impl IoThread {
         (self.on_completion)(IoCompletion::Flushed { outcome, took: self.clock.instant().since(begun) });
         if outcome.is_ok() {
             self.report(MaintenanceCommand::Flushed);
-            // This thread frees the flush. Its hints are many small allocations, and freeing them on the core
-            // would delay requests.
+            // Wait to drop the last reference here. The hints of a flush are many small allocations, and freeing them
+            // on the worker would delay requests.
             self.wait_while(|| Arc::strong_count(&flush) > 1, later);
         }
     }
 
-    /// Serves reads while the condition holds, and postpones other jobs. Returns false if the core has ended. `later`
-    /// may contain the message that says so, and the condition may then hold for ever.
+    /// Serves point reads and defers other jobs while `condition` holds. Returns false if the worker has exited, in
+    /// which case the condition may hold forever. The `Exit` job may already be in `deferred`.
     fn wait_while(&self, mut goes_on: impl FnMut() -> bool, later: &mut VecDeque<IoJob>) -> bool {
         while goes_on() {
             if later.iter().any(|job| matches!(job, IoJob::Exit)) {
@@ -267,7 +268,7 @@ mod tests {
         flush.set_position(LogId { start: 1, core: CoreId(0) }, Lsn(1));
         let held = Arc::new(flush);
 
-        // The core ends during the flush, and never releases it.
+        // The worker exits during the flush, and never releases it.
         let mut later = VecDeque::from([IoJob::Exit]);
         storekeeper.write_flush(Arc::clone(&held), &mut later);
         assert!(later.iter().any(|job| matches!(job, IoJob::Exit)));

@@ -1,9 +1,9 @@
-//! Looks after the LSM tree, on a thread of its own: compacts it, frees the disk space of deleted keys, and reads
-//! everything again from time to time, to find damage while the other copies are good.
+//! The maintenance thread: compacts the LSM tree, reclaims the disk space of deleted keys, and scrubs all data
+//! periodically to find corruption while the other replicas are still healthy.
 //!
-//! Deleted data stays on the disk until compaction reaches it, and compaction works where much is written. If
-//! partitions moved to other nodes, nothing is written there any more, and the data would stay for ever. So this thread
-//! rewrites the tree, while store threads continue to read and flush.
+//! Deleted data stays on disk until compaction reaches it, and compaction follows writes. A partition that has moved to
+//! other nodes gets no more writes, so its data would stay forever. This thread therefore also runs major compactions,
+//! while the I/O threads continue to read and flush.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -21,50 +21,50 @@ use crate::entropy;
 use crate::storage::data_dir::corruption::{Corruption, remove_corrupt_tree};
 use crate::storage::lsm::{Lsm, LsmError, MAX_MAJOR_COMPACTION_BYTES, VerifiedPartition};
 
-/// Time between two checks of how much is deleted data. Each check reads the Merkle trees of all partitions, 2 MiB.
+/// Interval between two estimates of the amount of deleted data. Each reads the Merkle trees of all partitions, 2 MiB.
 const MAJOR_COMPACTION_INTERVAL: Duration = Duration::from_secs(60);
 
-/// After a rewrite, the thread waits for this many times its duration before the next one. So a store whose space does
-/// not come back costs a twentieth of the disk's time.
+/// After a major compaction, the next one waits for this multiple of its duration. So major compactions that reclaim
+/// nothing cost a twentieth of the disk's time.
 const MAJOR_COMPACTION_PAUSE_FACTOR: u32 = 20;
 
-/// Time between two checks of the disk space and of the need for compaction. A flush also triggers one.
+/// Interval between two checks of the disk space and of the need for compaction. A flush also triggers one.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Delay before a compaction that found no room is tried again.
+/// Delay before retrying a compaction that failed because the disk was full.
 const DISK_FULL_BACKOFF: Duration = Duration::from_secs(10);
 
-/// Time that a stop waits for a rewrite. fjall cannot cancel it; the end of the process does, and nothing is lost.
+/// How long a shutdown waits for a major compaction. fjall cannot cancel one, but exiting the process is safe.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What other threads tell the maintenance.
+/// A message to the maintenance thread.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MaintenanceCommand {
-    /// An operator wants a scrub now.
+    /// Start a manual scrub.
     Scrub,
-    /// Sets of this partition cannot be read.
+    /// A read from this partition has found corruption.
     Unreadable(Partition),
     /// A flush has added a table to the tree.
     Flushed,
-    /// The Merkle tree of this partition may not match its sets.
+    /// The Merkle tree of this partition may not match its data.
     CheckTree(Partition),
-    /// The data of this partition was lost to damage, and is here again.
+    /// This partition was lost to corruption, and has been restored from other replicas.
     Restored(Partition),
     Stop,
 }
 
-/// What is known of the LSM tree.
+/// The health of the LSM tree.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct StoreHealth {
-    /// Whether a part of the tree is damaged. A restart of the node repairs the tree.
+    /// Whether part of the tree is corrupt. The next start salvages it.
     pub is_corrupt: bool,
-    /// Partitions of which some sets cannot be read, as far as this is known.
+    /// Partitions that are known to have unreadable keys.
     pub unreadable: BTreeSet<Partition>,
-    /// Partitions that a repair has left out, and that are not copied from other owners yet.
+    /// Partitions that a salvage has discarded, and that have not been restored from other replicas yet.
     pub missing: BTreeSet<Partition>,
     /// The scrub in progress, or the last one.
     pub scrub: ScrubProgress,
-    /// Bytes that all scrubs have read since the start.
+    /// Bytes that scrubs have read since the node started.
     pub scrubbed_bytes: u64,
 }
 
@@ -74,21 +74,23 @@ pub struct MaintenanceConfig {
     pub clock: Clock,
     pub data_dir: PathBuf,
     pub corruption: Corruption,
-    /// Time between two scrubs; `None` for never.
+    /// Interval between two scrubs, or `None` to disable them.
     pub scrub_interval: Option<Duration>,
-    /// Whether clients do not wait for too long. Otherwise, work that can wait does.
+    /// Returns whether request latency is within its objective. If not, optional work is deferred.
     pub has_spare_capacity: Box<dyn Fn() -> bool + Send>,
-    /// Tells the core of a partition about a fault in it.
+    /// Reports corruption in a partition to its worker.
     pub on_fault: Box<dyn Fn(Partition, PartitionFault) + Send>,
 }
 
+/// A kind of corruption in a partition.
 #[derive(Debug)]
 pub enum PartitionFault {
     Unreadable,
-    /// The Merkle tree is not that of the sets.
+    /// The stored Merkle tree does not match the data.
     MerkleMismatch(Box<VerifiedPartition>),
 }
 
+/// A handle to the maintenance thread.
 pub struct Maintenance {
     pub commands: flume::Sender<MaintenanceCommand>,
     pub health: watch::Receiver<StoreHealth>,
@@ -129,9 +131,9 @@ impl Maintenance {
         Ok(Maintenance { commands: orders, health, exited: ended })
     }
 
-    /// Ends the thread, and what it does if that is soon over.
+    /// Stops the thread, and waits up to 5 s for its current job.
     pub fn stop(self) {
-        // A thread that has ended needs no order.
+        // The thread may have exited already.
         let _ = self.commands.send(MaintenanceCommand::Stop);
         if self.exited.recv_timeout(STOP_TIMEOUT) == Err(flume::RecvTimeoutError::Timeout) {
             tracing::warn!("the store is still being read or rewritten: the process does not wait for that");
@@ -149,13 +151,13 @@ struct MaintenanceThread {
     poll_at: Instant,
     /// The end of the backoff after a failed compaction.
     compact_at: Instant,
-    /// The earliest time for the next rewrite of a tree that is short of space.
+    /// The earliest time for the next major compaction due to low disk space.
     free_space_at: Instant,
-    /// Whether anything was flushed since the last such rewrite.
+    /// Whether anything was flushed since the last such compaction.
     may_have_garbage: bool,
     /// Whether the disk was full at the last check.
     is_full: bool,
-    /// A damaged file of the LSM tree. The tree is rewritten without this file once `is_calm` allows it.
+    /// A corrupt table file, which a major compaction will replace once there is spare capacity.
     corrupt_file: Option<PathBuf>,
 }
 
@@ -201,7 +203,7 @@ impl MaintenanceThread {
         }
     }
 
-    /// Checks the disk space and takes a step of compaction, if that is due.
+    /// Checks the disk space and runs one compaction step, if a poll is due.
     fn poll(&mut self) {
         if self.poll_at <= self.config.clock.instant() {
             self.config.lsm.clean_up();
@@ -244,14 +246,14 @@ impl MaintenanceThread {
         }
     }
 
-    /// Rewrites the tree if space is short. Once the disk is almost full, this takes priority over request latency.
+    /// Runs a major compaction if disk space is low. On an almost full disk, this takes priority over request latency.
     fn free_space(&mut self) {
         let MaintenanceConfig { lsm, clock, has_spare_capacity: is_calm, .. } = &self.config;
         let begun = clock.instant();
         if !self.may_have_garbage || begun < self.free_space_at || !lsm.is_short_of_space() {
             return;
         }
-        // Garbage also enlarges the reserve, so waiting for a calm moment any longer would soon stop puts.
+        // Garbage also enlarges the reserve, so waiting any longer for spare capacity would soon stop puts.
         let is_urgent = lsm.space().headroom() <= lsm.size().bytes_on_disk / 16;
         let is_cheap = (is_urgent || is_calm())
             && !lsm.should_stall_flushes()
@@ -270,8 +272,8 @@ impl MaintenanceThread {
         self.free_space_at = ended + pause;
     }
 
-    /// Takes a step of compaction if one is due, and returns whether it did. In a damaged tree, only the steps that
-    /// read a damaged block fail.
+    /// Runs one compaction step if one is due, and returns whether it did. In a corrupt tree, only the steps that read
+    /// a corrupt block fail.
     fn compact(&mut self) -> bool {
         if self.config.clock.instant() < self.compact_at {
             return false;
@@ -299,7 +301,7 @@ impl MaintenanceThread {
 
     fn major_compact_if_wasteful(&self) -> Result<(), LsmError> {
         let lsm = &self.config.lsm;
-        // Flushes wait for compaction then, and compaction waits for this.
+        // Stalled flushes wait for regular compaction, which would have to wait for the major one.
         if lsm.should_stall_flushes()
             || MAX_MAJOR_COMPACTION_BYTES < lsm.size().bytes_on_disk
             || !lsm.needs_major_compaction()?
@@ -320,7 +322,7 @@ impl MaintenanceThread {
         Ok(())
     }
 
-    /// Reads the next file or partition of the scrub.
+    /// Verifies the next file or partition of the scrub.
     fn scrub_step(&mut self) {
         let MaintenanceConfig { lsm, ring, clock, has_spare_capacity: is_calm, .. } = &self.config;
         let found = self.scrub.step(clock.now(), lsm, *ring);
@@ -345,9 +347,9 @@ impl MaintenanceThread {
         self.health.scrub = self.scrub.progress.clone();
     }
 
-    /// If only the index of a damaged file is damaged, the tree can be rewritten without a loss. Compaction waits for
-    /// the rewrite, and flushes wait for compaction once level 0 is deep. So the rewrite starts only if
-    /// `is_calm` allows it.
+    /// Replaces a corrupt file by a major compaction, which loses nothing if only its index is corrupt. Regular
+    /// compaction has to wait for this, and flushes wait for that once level 0 is deep, so it starts only while there
+    /// is spare capacity.
     fn rewrite_corrupt_file(&mut self) {
         let MaintenanceConfig { lsm, has_spare_capacity: is_calm, .. } = &self.config;
         if self.health.is_corrupt || !is_calm() || lsm.should_stall_flushes() {

@@ -1,4 +1,4 @@
-//! Merkle trees of the LSM tree's contents. Each is built by a thread of its own, because it may read everything.
+//! Builds Merkle snapshots of the LSM tree. Each gets its own thread, because it may need a full scan.
 
 use std::thread::Builder;
 
@@ -7,7 +7,7 @@ use sloop_wire::ring::Ring;
 
 use crate::storage::lsm::{Lsm, LsmError};
 
-/// Starts to build the tree of a range from the current contents. The receiver gets the tree, or an error message.
+/// Starts building the snapshot of a token range. The receiver gets the snapshot or an error message.
 pub fn spawn_build(lsm: &Lsm, ring: Ring, range: TokenRange) -> flume::Receiver<Result<MerkleSnapshot, String>> {
     let (made, tree) = flume::bounded(1);
     let (lsm, failures) = (lsm.clone(), made.clone());
@@ -25,7 +25,7 @@ pub fn spawn_build(lsm: &Lsm, ring: Ring, range: TokenRange) -> flume::Receiver<
     tree
 }
 
-/// Uses the trees that are stored beside the sets, where they suffice.
+/// Builds the snapshot from the stored Merkle trees if they are fine-grained enough, and otherwise by a full scan.
 fn make(lsm: &Lsm, ring: Ring, range: TokenRange) -> Result<MerkleSnapshot, LsmError> {
     match MerkleSnapshot::from_merkle(range, ring, &lsm.merkle_trees()?) {
         Some(tree) => Ok(tree),

@@ -1,4 +1,4 @@
-//! Threads that read and write the LSM tree.
+//! Background threads that read, flush, compact and scrub the LSM tree.
 
 pub mod priority;
 pub mod io_thread;

@@ -1,13 +1,13 @@
-//! Priorities of threads, for machines with more busy threads than CPUs.
+//! Thread priorities, for machines with more busy threads than CPUs.
 //!
-//! If a core shares its CPU with compaction and flushes, the scheduler interrupts it for several milliseconds at a
-//! time, which determines p99 (docs/RESULTS.md). Linux has a nice value for each thread, and any thread may
-//! raise its own. Background work is not starved: when unflushed data fills its memory, the core slows down
-//! writes ([`Engine::write_delay`](sloop_store::Engine::strain)), which leaves time for it.
+//! If a worker shares its CPU with compaction and flushes, the scheduler preempts it for several milliseconds at a
+//! time, which dominates p99 latency (docs/RESULTS.md). Linux has a nice value per thread, and any thread may raise its
+//! own. Background work is not starved: when unflushed data fills its memory, the worker slows down writes
+//! ([`Engine::write_delay`](sloop_store::Engine::write_delay)), which frees CPU time.
 
 use rustix::process::nice;
 
-/// The nice value of a store thread, which also serves cold reads. It gets a tenth of a CPU that a core keeps busy.
+/// The nice value of an I/O thread, which also serves cache misses. It gets a tenth of a CPU that a worker saturates.
 pub const IO_THREAD_NICE: i32 = 10;
 
 /// The nice value of the thread that compacts and scrubs.

@@ -1,5 +1,5 @@
-//! A scrub reads all files of the LSM tree against their checksums, and then the sets of all partitions against their
-//! Merkle trees. It does so step by step, evenly over its interval, or at once if an operator asks for it.
+//! Scrubbing, which detects bit rot: verifies the checksums of all LSM files, and then each partition's data against
+//! its Merkle tree. A periodic scrub is spread evenly over its interval; a manual one runs immediately.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::path::PathBuf;
@@ -10,7 +10,7 @@ use sloop_wire::types::{Instant, Now, WallTime};
 
 use crate::storage::lsm::{FileStatus, Lsm, TreeFile, VerifiedPartition};
 
-/// While clients wait for too long, a scrub that an operator has started rests this many times as long as it has read.
+/// While request latency is too high, a manual scrub pauses after each step for this multiple of the step's duration.
 const BUSY_PAUSE_FACTOR: u32 = 20;
 
 #[derive(Debug)]
@@ -21,13 +21,13 @@ enum Step {
 
 #[derive(Debug)]
 pub(super) enum ScrubResult {
-    /// Everything is as it was written. The number is that of the bytes, if a file was read.
+    /// The data is intact. Holds the number of bytes read, or 0 for a partition.
     Healthy(u64),
-    /// A file is not what was written.
+    /// A file does not match its checksum.
     CorruptFile { path: PathBuf, bytes: u64 },
-    /// Some sets of the partition cannot be read.
+    /// Some keys of the partition cannot be read.
     Unreadable(Partition),
-    /// All sets can be read, and their Merkle tree is another one than that of the store.
+    /// All keys are readable, but do not match the stored Merkle tree.
     MerkleMismatch(Partition, Box<VerifiedPartition>),
 }
 
@@ -40,43 +40,44 @@ impl ScrubResult {
     }
 }
 
-/// How far a scrub has come, and what it has found.
+/// The progress and findings of a scrub.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct ScrubProgress {
-    /// When the scrub began; `None` if there was none since the start.
+    /// When the scrub started, or `None` if there has been none since the node started.
     pub started_at: Option<WallTime>,
-    /// When it ended; `None` while it runs.
+    /// When the scrub finished, or `None` while it is running.
     pub finished_at: Option<WallTime>,
-    /// Files and partitions that are read, and all of them.
+    /// Number of files and partitions verified so far.
     pub done: usize,
-    /// See [`Scrubbed::done`].
+    /// Number of files and partitions to verify.
     pub total: usize,
-    /// Bytes of the files that are read.
+    /// Bytes of the files verified so far.
     pub bytes: u64,
-    /// Files that are not what was written.
+    /// Number of files that do not match their checksums.
     pub corrupt_files: usize,
-    /// Partitions of which some sets cannot be read.
+    /// Number of partitions with unreadable keys.
     pub unreadable_partitions: usize,
-    /// Partitions whose Merkle tree was not that of their sets.
+    /// Partitions whose Merkle tree did not match their data.
     pub merkle_mismatches: BTreeSet<Partition>,
 }
 
 /// The scrub in progress, or the wait for the next one.
 pub(super) struct Scrub {
     interval: Option<Duration>,
-    /// A scrub that is interrupted by restarts must not read the same files again and again.
+    /// Picks the first step at random, so that a scrub that restarts keep interrupting does not always read the same
+    /// files.
     seed: u64,
     steps: VecDeque<Step>,
-    /// An operator waits for the scrub.
+    /// Whether an operator has requested the scrub.
     is_manual: bool,
-    /// When the next step is due; `None` if there is none.
+    /// When the next step is due, if any.
     pub(super) next_at: Option<Instant>,
     started_at: Instant,
     pub(super) progress: ScrubProgress,
 }
 
 impl Scrub {
-    /// The first scrub begins at once, and takes its time.
+    /// Schedules the first periodic scrub to start immediately.
     pub(super) fn new(now: Instant, interval: Option<Duration>, seed: u64) -> Scrub {
         let next_at = interval.map(|_| now);
         let (steps, scrubbed) = (VecDeque::new(), ScrubProgress::default());
@@ -95,7 +96,7 @@ impl Scrub {
             ScrubProgress { started_at: Some(now.wall), total: self.steps.len(), ..ScrubProgress::default() };
     }
 
-    /// Reads the next file or partition. If there is none, a scrub begins.
+    /// Verifies the next file or partition, starting a new scrub if none is in progress.
     pub(super) fn step(&mut self, now: Now, lsm: &Lsm, ring: Ring) -> ScrubResult {
         if self.steps.is_empty() {
             self.start(now, lsm.files(), ring, false);
@@ -108,7 +109,7 @@ impl Scrub {
         }
     }
 
-    /// Checks the sets of a partition against its Merkle tree.
+    /// Verifies a partition's data against its Merkle tree.
     pub(super) fn check(&mut self, partition: Partition, lsm: &Lsm, ring: Ring) -> ScrubResult {
         self.record(check_partition(lsm, ring, partition))
     }
@@ -125,7 +126,7 @@ impl Scrub {
         found
     }
 
-    /// A step that was due at [`Scrub::next_at`] has ended now: sets the time of the next one.
+    /// Schedules the next step, after the one that was due at [`Scrub::next_at`] has finished.
     pub(super) fn schedule_next(&mut self, Now { instant: now, wall }: Now, is_calm: bool) {
         let took = now.since(self.next_at.unwrap_or(now));
         if self.steps.is_empty() {
@@ -155,8 +156,8 @@ fn check_file(file: TreeFile) -> ScrubResult {
 }
 
 fn check_partition(lsm: &Lsm, ring: Ring, partition: Partition) -> ScrubResult {
-    // Only this thread compacts, and flushes must not wait for the whole partition. The next regular step of
-    // compaction reports a failure.
+    // Only this thread compacts, and flushes must not wait for the whole partition. A failure is reported by the next
+    // regular compaction step.
     let mut is_failing = false;
     let compact = || {
         if !is_failing && lsm.should_stall_flushes() {
@@ -184,7 +185,7 @@ mod tests {
         Now { instant, wall: WallTime(instant.0 / 1_000) }
     }
 
-    /// The times of all steps of a round, if each step takes a second.
+    /// Runs a scrub in which each step takes a second, and returns the start times of the steps.
     fn steps(scrub: &mut Scrub, lsm: &Lsm, is_calm: bool) -> Vec<Instant> {
         let mut times = Vec::new();
         while scrub.progress.finished_at.is_none() {

@@ -26,9 +26,9 @@ use crate::signal::Signal;
 
 #[derive(Clone, Debug)]
 pub(crate) struct Blocking {
-    /// Writes group commits.
+    /// Performs group commits.
     log: BlockingThread,
-    /// Creates segments.
+    /// Preallocates segments.
     segments: BlockingThread,
 }
 
@@ -56,7 +56,7 @@ impl Backend for Blocking {
     }
 
     async fn sleep(duration: Duration) {
-        // tokio would round a shorter pause up, and slow down every group commit of a store under slight pressure.
+        // tokio would round a shorter sleep up, which would slow every group commit under slight backpressure.
         if duration < Duration::from_millis(1) {
             Blocking::yield_to_io().await;
         } else {
@@ -134,13 +134,14 @@ fn open(path: &Path, mode: OpenMode) -> io::Result<File> {
 
 impl Watch for AsyncFd<OwnedFd> {
     async fn ready(&mut self, nudge: &Signal) -> io::Result<bool> {
-        // Under load the set is never empty for long. Without this, a completed write could wait for many iterations.
+        // Under load the epoll set is rarely empty. Without this yield, a completed write could wait for many
+        // iterations.
         Blocking::yield_to_io().await;
         let nudged = async {
             nudge.wait().await;
             Ok(false)
         };
-        // tokio reports only edges, so it has to be told when the set is empty.
+        // tokio is edge-triggered, so it has to be told when the epoll set is empty.
         let events = self.async_io(Interest::READABLE, |set| {
             match poll(&mut [PollFd::new(set, PollFlags::IN)], Some(&Timespec::default())) {
                 Ok(0) => Err(io::ErrorKind::WouldBlock.into()),
@@ -152,7 +153,7 @@ impl Watch for AsyncFd<OwnedFd> {
     }
 }
 
-/// A thread that runs blocking calls in order. It ends when the last handle is dropped.
+/// A thread that runs blocking calls in order. It exits when the last handle is dropped.
 #[derive(Clone, Debug)]
 struct BlockingThread {
     calls: flume::Sender<Box<dyn FnOnce() + Send>>,
@@ -160,7 +161,7 @@ struct BlockingThread {
 
 impl BlockingThread {
     fn start(name: String) -> io::Result<BlockingThread> {
-        // The queue is short: each task of a core waits for its call before it makes another.
+        // The queue stays short, because each task waits for its call before it makes another.
         let (calls, queue) = flume::unbounded::<Box<dyn FnOnce() + Send>>();
         std::thread::Builder::new().name(name).spawn(move || {
             for call in queue {
@@ -178,7 +179,7 @@ impl BlockingThread {
             while outcome.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::Interrupted) {
                 outcome = call();
             }
-            // The core may have stopped in the meantime.
+            // The worker may have exited in the meantime.
             let _ = sender.send(outcome);
         };
         self.calls.send(Box::new(run)).expect("the thread runs as long as it has a handle");

@@ -1,13 +1,13 @@
 //! The I/O backends: everything that differs between a node with io_uring and a node without it.
 //!
-//! A core runs the same event loop on both, and polls its sockets with its own epoll set. A `Backend` supplies the
-//! rest: an executor for the core's tasks, and file I/O for the write-ahead log. Both open the log with `O_DSYNC`, so a
-//! write is durable when it completes.
+//! A worker runs the same event loop on both, and polls its sockets with its own epoll set. A `Backend` supplies the
+//! rest: an executor for the worker's tasks, and file I/O for the write-ahead log (WAL). Both open the WAL with
+//! `O_DSYNC`, so a completed write is durable without a separate fsync.
 //!
-//! | Backend | Executor | Log writes |
+//! | Backend | Executor | WAL writes |
 //! |---|---|---|
-//! | `Uring` | glommio | submitted to io_uring by the core |
-//! | `Blocking` | tokio, single-threaded | `pwrite` on a log thread |
+//! | `Uring` | glommio | submitted to io_uring by the worker |
+//! | `Blocking` | tokio, single-threaded | `pwrite` on a dedicated thread |
 
 mod blocking;
 pub mod probe;
@@ -29,7 +29,7 @@ use crate::signal::Signal;
 pub enum IoBackend {
     /// glommio and io_uring.
     Uring,
-    /// Blocking system calls on a log thread.
+    /// Blocking system calls on a dedicated thread.
     Blocking,
 }
 
@@ -42,7 +42,7 @@ impl fmt::Display for IoBackend {
     }
 }
 
-/// How a log file is opened.
+/// How a WAL segment is opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum OpenMode {
     /// An existing file, with `O_DSYNC`.
@@ -51,7 +51,7 @@ pub(crate) enum OpenMode {
     CreateNew,
 }
 
-/// The executor and the file I/O of one core. A value is a cheap handle that stays on the core's thread.
+/// The executor and the file I/O of one worker. A value is a cheap handle that stays on the worker's thread.
 ///
 /// File offsets and lengths are multiples of [`BLOCK`](sloop_store::wal::segment::BLOCK), as direct I/O requires.
 pub(crate) trait Backend: Clone + 'static {
@@ -63,7 +63,7 @@ pub(crate) trait Backend: Clone + 'static {
     /// Creates an executor on the current thread, and runs `main` on it to completion.
     fn run<T>(core: CoreId, main: impl AsyncFnOnce(Self) -> T) -> Result<T, Self::Error>;
 
-    /// Starts a task that runs until the executor ends.
+    /// Spawns a task that runs until the executor exits.
     fn spawn(task: impl Future<Output = ()> + 'static);
 
     async fn sleep(duration: Duration);
@@ -76,7 +76,7 @@ pub(crate) trait Backend: Clone + 'static {
 
     async fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Self::File>;
 
-    /// Returns the number of bytes written, which may be less than `bytes.len()`.
+    /// Writes at `offset`, and returns the number of bytes written, which may be less than `bytes.len()`.
     async fn write_at(&self, file: &Self::File, bytes: &[u8], offset: u64) -> io::Result<usize>;
 
     async fn read_at(&self, file: &Self::File, length: usize, offset: u64) -> io::Result<Vec<u8>>;
@@ -87,17 +87,17 @@ pub(crate) trait Backend: Clone + 'static {
     /// Calls `fsync` on a directory, which makes the names of its files durable.
     async fn sync_directory(&self, path: &Path) -> io::Result<()>;
 
-    /// Closes a file before it returns. Dropping a file may close it much later, and keep its disk space until then.
+    /// Closes a file and waits for that. A dropped file may be closed much later, and keeps its disk space until then.
     async fn close(&self, file: Self::File);
 
     async fn remove(&self, path: &Path) -> io::Result<()>;
 }
 
-/// Waits for the epoll set of a core, while the executor keeps running the other tasks.
+/// Waits for a worker's epoll set while the executor keeps running the other tasks.
 pub(crate) trait Watch: 'static {
-    /// Waits until the set has events, or `nudge` is raised. Returns true for events.
+    /// Waits until the set has events or `interrupt` is raised. Returns true for events.
     async fn ready(&mut self, nudge: &Signal) -> io::Result<bool>;
 
-    /// Tells the executor that the core is about to block in `epoll_wait` itself.
+    /// Tells the executor that the worker is about to block in `epoll_wait` itself.
     fn mute(&mut self) {}
 }

@@ -1,4 +1,4 @@
-//! Checks what the kernel allows before an executor starts: glommio itself panics or hangs without io_uring.
+//! Checks that io_uring is usable before an executor starts, because glommio panics or hangs without it.
 
 use std::io;
 
@@ -20,7 +20,7 @@ pub enum UringError {
          fewer cores (--cores). Each core locks some 200 KiB, and all processes of the user count"
     )]
     Memlock { limit: String },
-    /// The limit is smaller than an executor needs.
+    /// `RLIMIT_MEMLOCK` is below what one executor needs.
     #[error(
         "this user may lock {limit} of memory, but a core needs 512 KiB: raise the limit (ulimit -l, LimitMEMLOCK=)"
     )]
@@ -53,7 +53,7 @@ pub(crate) fn io_uring() -> Result<(), UringError> {
     if supported.is_supported(opcode::Tee::CODE) { Ok(()) } else { Err(UringError::Missing) }
 }
 
-/// With less locked memory, glommio creates no executor.
+/// The minimum `RLIMIT_MEMLOCK` with which glommio creates an executor, in bytes.
 const MIN_MEMLOCK: u64 = 512 * 1024;
 
 fn check_memlock(limit: Option<u64>) -> Result<(), UringError> {

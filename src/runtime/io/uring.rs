@@ -22,9 +22,9 @@ use super::probe::{self, UringError};
 use super::{Backend, OpenMode, Watch};
 use crate::signal::Signal;
 
-/// glommio's preemption timer only acts between two tasks, and the tasks of a core yield by themselves. If a thread
-/// loses its CPU until that timer fires, glommio considers it idle and puts it to sleep with tasks to run. So the timer
-/// never fires.
+/// Effectively disables glommio's preemption timer, which only acts between two tasks; a worker's tasks yield by
+/// themselves. If a thread is descheduled until that timer fires, glommio considers it idle and puts it to sleep
+/// although it has runnable tasks.
 const PREEMPT_NEVER: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
 #[derive(Clone, Copy, Debug)]
@@ -49,12 +49,12 @@ impl Backend for Uring {
         glommio::timer::sleep(duration).await;
     }
 
-    /// glommio submits and completes I/O only if no task is ready.
+    /// Blocks on a short timer, because glommio submits and completes I/O only if no task is ready.
     async fn yield_to_io() {
         // The timer has its own task, because a signal could wake the caller before the executor has polled its I/O.
         glommio::spawn_local(async {
             let (mut pause, mut has_yielded) = (Duration::from_micros(1), false);
-            // A timer that is over at its first poll does not yield. Reading a slow clock takes longer than 1 µs.
+            // A timer that has expired by its first poll does not yield, and reading a slow clock takes over 1 µs.
             while !has_yielded {
                 let mut timer = Timer::new(pause);
                 poll_fn(|context| {
@@ -128,10 +128,10 @@ fn to_io_error(error: GlommioError<()>) -> io::Error {
     }
 }
 
-/// Waits for an epoll set on the ring of its executor.
+/// Waits for a worker's epoll set through the executor's io_uring.
 ///
-/// The executor polls an outer epoll set, which contains that set. Before the core blocks in `epoll_wait`, the
-/// core mutes the inner set, and the poll stays in the ring. Cancelling the poll would take three more system calls.
+/// The executor polls an outer epoll set that contains the worker's. Before the worker blocks in `epoll_wait`, it mutes
+/// the inner set and leaves the poll in the ring, because cancelling it would take three more system calls.
 #[derive(Debug)]
 pub(crate) struct RingWatch {
     set: OwnedFd,
@@ -143,7 +143,7 @@ pub(crate) struct RingWatch {
 impl Watch for RingWatch {
     async fn ready(&mut self, nudge: &Signal) -> io::Result<bool> {
         self.set_muted(false);
-        // A kept poll that is over would return at once, and no other task would run.
+        // A leftover poll that has completed would return immediately, and no other task would run.
         poll_fn(|context| {
             self.armed.take_if(|armed| has_completed(armed, context));
             Poll::Ready(())
@@ -165,7 +165,7 @@ impl Watch for RingWatch {
         Ok(has_events)
     }
 
-    /// Mutes the set, so that its events do not wake the executor while the core blocks in `epoll_wait`.
+    /// Mutes the inner set, so that its events do not wake the executor while the worker blocks in `epoll_wait`.
     fn mute(&mut self) {
         self.set_muted(true);
     }
@@ -181,14 +181,13 @@ impl RingWatch {
     }
 }
 
-/// glommio cannot wait for a plain file descriptor, but its streams poll before they read.
+/// Wraps a descriptor in a stream: glommio cannot wait for a plain descriptor, but its streams poll before they read.
 fn as_pollable(descriptor: &OwnedFd) -> io::Result<TcpStream> {
     let stream = std::net::TcpStream::from(descriptor.try_clone()?);
     Ok(TcpStream::from(socket2::Socket::from(stream)))
 }
 
-/// Whether the poll has completed. The descriptor is not a socket and cannot be read, so from then on reads fail at
-/// once.
+/// Returns whether the poll has completed. The descriptor is not a socket, so from then on reads fail immediately.
 fn has_completed(armed: &mut TcpStream, context: &mut Context) -> bool {
     Pin::new(armed).poll_read(context, &mut []).is_ready()
 }
@@ -209,8 +208,7 @@ mod tests {
 
     const CORE: CoreId = CoreId(0);
 
-    /// Threads that share one CPU until they are dropped. With three of them, an executor waits longer than
-    /// one time slice.
+    /// Three threads that spin on one CPU until dropped, so that an executor there waits for more than one time slice.
     struct CpuHogs {
         cpu: CpuSet,
         done: Arc<AtomicBool>,
@@ -282,7 +280,7 @@ mod tests {
             }
             ended.send(()).unwrap();
         };
-        // With this timer, an executor beside such threads falls asleep within seconds.
+        // With this preemption timer, an executor on a contended CPU stalls within seconds.
         let executor = builder().preempt_timer(Duration::from_millis(5)).spawn(work).unwrap();
         let is_woken = (0..1_000).any(|_| {
             heartbeats.wake_stalled();
@@ -298,7 +296,7 @@ mod tests {
     fn yield_polls_io_despite_a_pending_wakeup() {
         let executor = builder().make().unwrap();
         executor.run(async {
-            // Only a pass of the executor ends this timer, like a write to the log.
+            // Like a WAL write, this timer completes only when the executor polls for I/O.
             let (has_passed, timer) = (Rc::new(Cell::new(false)), Duration::from_millis(20));
             let passed = Rc::clone(&has_passed);
             let task = glommio::spawn_local(async move {

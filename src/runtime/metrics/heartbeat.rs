@@ -1,6 +1,6 @@
-//! Detects cores that do not respond, and wakes them.
+//! Liveness checks and the watchdog: detects workers that have stalled, and wakes them.
 //!
-//! An executor that hangs logs nothing, so only another thread can notice it. Every core writes its heartbeat into an
+//! An executor that hangs logs nothing, so only another thread can notice it. Each worker writes its heartbeat to an
 //! atomic, which the control thread reads.
 
 use std::sync::OnceLock;
@@ -12,16 +12,16 @@ use metrics::Counter;
 use sloop_wire::types::{CoreId, NodeId};
 use tokio::sync::watch;
 
-/// A core without a heartbeat for this long hangs. An idle core has twenty heartbeats in this time.
+/// A worker without a heartbeat for this long fails the liveness check. An idle worker beats twenty times as often.
 pub const LIVENESS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A core without a heartbeat for this long is late: two heartbeats of an idle core.
+/// A worker without a heartbeat for this long has stalled. This is two ticks of an idle worker.
 const STALL_THRESHOLD_MS: u64 = 200;
 
-/// Time between two calls of [`Heartbeats::wake_stalled`].
+/// Interval between two calls of [`Heartbeats::wake_stalled`].
 pub const WATCHDOG_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The heartbeats of all cores, and what each core reports with them.
+/// The heartbeats of all workers, and the health flags that they report with them.
 #[derive(Debug)]
 pub struct Heartbeats {
     started: Instant,
@@ -34,20 +34,19 @@ struct Heartbeat {
     last_beat_ms: AtomicU64,
     wal_failed: AtomicBool,
     disk_full: AtomicBool,
-    /// Whether the core has written to its log since [`Heartbeats::take_appended`].
+    /// Whether the worker has written to its WAL since [`Heartbeats::take_appended`].
     has_appended: AtomicBool,
     /// The state of the links to each peer, sorted by node.
     links: watch::Sender<Vec<(NodeId, LinkState)>>,
     watchdog: OnceLock<Watchdog>,
 }
 
-/// How another thread wakes a core.
+/// Lets another thread wake a stalled worker.
 #[derive(Debug)]
 struct Watchdog {
     waker: Waker,
-    /// Counts how often the core was late.
     stalls: Counter,
-    /// When the core was last woken, in milliseconds since `started`.
+    /// When the worker was last woken, in milliseconds since `started`.
     woken_at_ms: AtomicU64,
 }
 
@@ -58,13 +57,13 @@ pub enum LinkState {
     Working,
     /// The first connection attempt or the first probe has no result yet.
     Connecting,
-    /// A link has ended, or could not be connected.
+    /// A link was lost, or could not be established.
     Disconnected,
     /// The links are connected, but a probe has timed out, and none has returned since.
     Stalled,
 }
 
-/// A core hangs.
+/// A worker has failed the liveness check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("core {core} has been unresponsive for {silent_ms} ms")]
 pub struct Unresponsive {
@@ -73,7 +72,7 @@ pub struct Unresponsive {
 }
 
 impl Heartbeats {
-    /// Heartbeats of now.
+    /// Creates the heartbeats, as if every worker had just sent one.
     #[expect(clippy::disallowed_methods, reason = "the clock of liveness itself")]
     pub fn new(cores: u16) -> Heartbeats {
         Heartbeats { started: Instant::now(), heartbeats: (0..cores).map(|_| Heartbeat::default()).collect() }
@@ -83,30 +82,29 @@ impl Heartbeats {
         self.heartbeats[core.index()].last_beat_ms.store(self.uptime_ms(), Ordering::Relaxed);
     }
 
-    /// From now on, [`Heartbeats::wake_stalled`] wakes the core with this waker, which may belong to any task of its
-    /// executor, and counts its stalls.
+    /// Registers a worker with the watchdog. The waker may belong to any task of its executor.
     pub fn register_waker(&self, core: CoreId, waker: Waker, stalls: Counter) {
         let alarm = Watchdog { waker, stalls, woken_at_ms: AtomicU64::new(0) };
         self.heartbeats[core.index()].watchdog.get_or_init(|| alarm);
     }
 
-    /// Wakes every core that is late. glommio 0.9 can put an executor to sleep that has tasks to run, and then only
-    /// another thread can wake it (docs/ARCHITECTURE.md, threads).
+    /// Wakes every stalled worker. glommio 0.9 can put an executor with runnable tasks to sleep, and then only another
+    /// thread can wake it (docs/ARCHITECTURE.md, threads).
     pub fn wake_stalled(&self) {
         self.wake_stalled_at(self.uptime_ms());
     }
 
-    /// The core accepts no more writes, for good.
+    /// Records that the worker's WAL has failed, so that it accepts no writes until the node restarts.
     pub fn set_wal_failed(&self, core: CoreId) {
         self.heartbeats[core.index()].wal_failed.store(true, Ordering::Relaxed);
     }
 
-    /// Records whether the core refuses writes because the disk is full.
+    /// Records whether the worker rejects writes because the disk is full.
     pub fn set_disk_full(&self, core: CoreId, full: bool) {
         self.heartbeats[core.index()].disk_full.store(full, Ordering::Relaxed);
     }
 
-    /// Records the state of the core's links to each peer, sorted by node.
+    /// Records the state of the worker's links to each peer, sorted by node.
     pub fn set_links(&self, core: CoreId, states: impl Iterator<Item = (NodeId, LinkState)> + Clone) {
         let links = &self.heartbeats[core.index()].links;
         let has_changed = !states.clone().eq(links.borrow().iter().copied());
@@ -115,7 +113,7 @@ impl Heartbeats {
         }
     }
 
-    /// Returns the worst state of the links from any core to this peer.
+    /// Returns the worst state of any worker's links to this peer.
     pub fn link_state(&self, node: NodeId) -> LinkState {
         let state = |heartbeat: &Heartbeat| {
             let links = heartbeat.links.borrow();
@@ -124,12 +122,12 @@ impl Heartbeats {
         self.heartbeats.iter().map(state).max().unwrap_or(LinkState::Connecting)
     }
 
-    /// Records that the core has completed a write to its log.
+    /// Records that the worker has completed a WAL write.
     pub fn record_append(&self, core: CoreId) {
         self.heartbeats[core.index()].has_appended.store(true, Ordering::Relaxed);
     }
 
-    /// Returns whether any core has written to its log since the last call.
+    /// Returns whether any worker has written to its WAL since the last call.
     pub fn take_appended(&self) -> bool {
         let mut has_appended = false;
         for heartbeat in &self.heartbeats {
@@ -138,21 +136,22 @@ impl Heartbeats {
         has_appended
     }
 
-    /// Milliseconds since the node started.
+    /// Returns the milliseconds since the node started.
     pub fn uptime_ms(&self) -> u64 {
         u64::try_from(self.started.elapsed().as_millis()).expect("584 million years fit")
     }
 
+    /// Fails if a worker has sent no heartbeat for [`LIVENESS_TIMEOUT`], and names the one with the oldest.
     pub fn check_liveness(&self) -> Result<(), Unresponsive> {
         self.check_liveness_at(self.uptime_ms())
     }
 
-    /// Returns the first core whose log has failed.
+    /// Returns the first worker whose WAL has failed.
     pub fn failed_wal(&self) -> Option<CoreId> {
         self.by_core().find(|(_, heartbeat)| heartbeat.wal_failed.load(Ordering::Relaxed)).map(|(core, _)| core)
     }
 
-    /// Whether any core rejects writes because the disk is full.
+    /// Returns whether any worker rejects writes because the disk is full.
     pub fn is_disk_full(&self) -> bool {
         self.heartbeats.iter().any(|heartbeat| heartbeat.disk_full.load(Ordering::Relaxed))
     }
@@ -196,7 +195,7 @@ mod tests {
 
     use super::*;
 
-    /// Counts how often it was woken.
+    /// A waker that counts its wake-ups.
     #[derive(Default)]
     struct Sleeper(AtomicU64);
 

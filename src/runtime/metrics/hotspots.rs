@@ -1,7 +1,7 @@
-//! Finds uneven load: the keys that take the most requests, and the partitions that hold the most data.
+//! Detects hot keys, which get the most requests, and the partitions that hold the most data.
 //!
-//! Each core feeds a random sample of the requests that it receives from clients into a Space-Saving sketch (Metwally,
-//! Agrawal and El Abbadi, "Efficient Computation of Frequent and Top-k Elements in Data Streams", 2005).
+//! Each worker feeds a random sample of its client requests into a Space-Saving sketch (Metwally, Agrawal and El
+//! Abbadi, "Efficient Computation of Frequent and Top-k Elements in Data Streams", 2005).
 
 use std::time::Duration;
 
@@ -12,16 +12,16 @@ use sloop_wire::types::{Instant, Key};
 /// One request in this many is sampled, on average.
 const SAMPLING: u64 = 32;
 
-/// Counters of a sketch. A key with more than 1/64 of a core's samples always has one.
+/// Number of counters in a sketch. A key with more than 1/64 of a worker's samples always has one.
 const COUNTERS: usize = 64;
 
 /// A sketch covers this much time. Reports cover the current sketch and the previous one.
 const WINDOW: Duration = Duration::from_secs(30);
 
-/// What a core or a node reports about uneven load.
+/// The hot keys and partition sizes of a worker or a node.
 #[derive(Clone, Debug, Default)]
 pub struct Hotspots {
-    /// Estimated requests per second for any key, over the last 30 to 60 s.
+    /// Estimated requests per second for all keys together, over the last 30 to 60 s.
     pub rate: f64,
     /// Estimated requests per second for the hottest keys, in no order. A key may occur repeatedly: add up its rates.
     pub keys: Vec<(Key, f64)>,
@@ -29,7 +29,7 @@ pub struct Hotspots {
     pub partitions: Vec<(Partition, PartitionSummary)>,
 }
 
-/// The request sample of one core.
+/// The request sample of one worker.
 #[derive(Debug)]
 pub struct HotKeys {
     /// Requests until the next sample.

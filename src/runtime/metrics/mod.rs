@@ -1,4 +1,4 @@
-//! What a core reports about itself: metrics, how much data it holds, and whether it responds.
+//! What a worker reports about itself: Prometheus metrics, key counts and repair progress, hot keys, and liveness.
 
 mod register;
 pub mod shard;

@@ -1,4 +1,4 @@
-//! Creates metric handles with the help text that the exporter shows. Needs a local recorder.
+//! Registers metrics together with their help text. These functions must run under a local recorder.
 
 use metrics::{Counter, Gauge, Histogram};
 

@@ -1,4 +1,4 @@
-//! The metrics of a shard (docs/METRICS.md): quorums, repairs, hints, comparisons, transfers and garbage collection.
+//! The metrics of a shard (docs/METRICS.md): quorums, hedging, hinted handoff, anti-entropy and garbage collection.
 
 use std::time::Duration;
 
@@ -125,7 +125,7 @@ const GAUGES: [Row<Stats>; 13] = [
     }),
 ];
 
-/// Gauges of the data that the core holds.
+/// Gauges of the data that the shard holds.
 const DATA_GAUGES: [Row<PartitionSummary>; 4] = [
     ("sloop_keys", "Keys, including deleted keys whose tombstones are not collected yet.", |held| held.keys),
     ("sloop_tombstones", "Keys that have only tombstones.", |held| held.tombstones),
@@ -170,7 +170,7 @@ pub struct ShardMetrics {
 }
 
 impl ShardMetrics {
-    /// Creates the handles of one core. Needs the recorder of that core.
+    /// Registers the metrics of one shard. Must run under a local recorder.
     pub fn register(core: &str) -> ShardMetrics {
         let own = &[("core", core.to_owned())];
         let labelled = LABELLED_COUNTERS.map(|(name, help, (label, value), read)| {
@@ -197,7 +197,7 @@ impl ShardMetrics {
         }
     }
 
-    /// Updates all metrics. `repair_left` is the time until all copies are in sync, if that is known.
+    /// Updates all metrics. `repair_left` is the estimated time until all replicas are in sync, if known.
     pub fn publish(&self, now: Instant, held: &PartitionSummary, stats: &Stats, repair_left: Option<Duration>) {
         for (counter, read) in &self.counters {
             counter.absolute(read(stats));
@@ -211,7 +211,7 @@ impl ShardMetrics {
         self.divergence_age.set(stats.differing_since.map_or(0.0, |since| now.since(since).as_secs_f64()));
         let unknown = if stats.leaves_differing == 0 { 0.0 } else { f64::NAN };
         self.repair_left.set(repair_left.map_or(unknown, |left| left.as_secs_f64()));
-        // The clock of a process starts at zero.
+        // If the replicas have never been in sync, this is the uptime, because the clock starts at zero.
         self.in_sync_age.set(now.since(stats.in_sync_at.unwrap_or_default()).as_secs_f64());
     }
 }

@@ -1,7 +1,6 @@
-//! The metrics of a core. Its handles are created once, so that counting takes nanoseconds. docs/METRICS.md lists all
-//! metrics.
+//! The metrics of a worker (docs/METRICS.md). They are registered once, so that updating one takes nanoseconds.
 //!
-//! Labels have few values: a core, a kind of operation, an outcome, a node of the cluster. Never a key or a client.
+//! Labels have low cardinality: a core, an operation kind, an outcome or a peer, but never a key or a client.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +14,7 @@ use sloop_wire::types::CoreId;
 use super::register::{counter, gauge, histogram};
 use super::shard::ShardMetrics;
 
-/// Upper bounds of the buckets for times: 20 us, doubling, to 10 s.
+/// Upper bounds of the latency buckets, in seconds: doubling from 20 µs to 10 s.
 pub const SECONDS_BUCKETS: [f64; 20] = [
     0.000_02, 0.000_04, 0.000_08, 0.000_16, 0.000_32, 0.000_64, 0.001_28, 0.002_56, 0.005_12, 0.010_24, 0.020_48,
     0.040_96, 0.081_92, 0.163_84, 0.327_68, 0.655_36, 1.310_72, 2.621_44, 5.242_88, 10.485_76,
@@ -40,16 +39,16 @@ pub const PEER_SENT_BYTES: &str = "sloop_peer_sent_bytes_total";
 /// Bytes received from other nodes, by peer and kind of traffic.
 pub const PEER_RECEIVED_BYTES: &str = "sloop_peer_received_bytes_total";
 
-/// The kinds of operations, as labels.
+/// Values of the `kind` label.
 const KINDS: [&str; 5] = ["get", "put", "delete", "siblings", "keys"];
 
-/// The outcomes of operations, as labels.
+/// Values of the `outcome` label of operations.
 const OUTCOMES: [&str; 6] = ["ok", "refused", "quorum", "overloaded", "error", "late"];
 
-/// How much time clients give a request, as labels: less than 50 ms, less than 500 ms, or more.
+/// Values of the `class` label: a timeout below 50 ms, below 500 ms, or longer.
 const CLASSES: [&str; 3] = ["tight", "short", "long"];
 
-/// The outcomes of deadlines, as labels.
+/// Values of the `outcome` label of deadlines.
 const DEADLINES: [&str; 3] = ["met", "reduced", "missed"];
 
 pub struct WorkerMetrics {
@@ -91,7 +90,7 @@ pub struct WorkerMetrics {
     recorder: SharedRecorder,
 }
 
-/// The destination of metrics. All cores share it, because new peers can appear at any time.
+/// The recorder of all workers. They keep it, because a new peer needs new metrics.
 pub type SharedRecorder = Arc<dyn Recorder + Send + Sync>;
 
 pub struct PeerMetrics {
@@ -106,7 +105,7 @@ pub struct PeerMetrics {
     traffic: [TrafficMetrics; TRAFFIC.len()],
 }
 
-/// The kinds of traffic between nodes, as labels.
+/// Values of the `kind` label of peer traffic.
 const TRAFFIC: [(Traffic, &str); 5] = [
     (Traffic::Request, "request"),
     (Traffic::Hint, "hint"),
@@ -115,7 +114,7 @@ const TRAFFIC: [(Traffic, &str); 5] = [
     (Traffic::Check, "check"),
 ];
 
-/// What a core exchanges with one peer for one kind of traffic.
+/// A worker's traffic of one kind with one peer.
 pub struct TrafficMetrics {
     requests: Counter,
     sent_bytes: Counter,
@@ -134,7 +133,7 @@ impl TrafficMetrics {
 }
 
 impl PeerMetrics {
-    /// Shows how the peer responds, and the time after which its responses are late.
+    /// Publishes the peer's health and its p99 read latency.
     pub fn set_health(&self, (health, late): (Health, Duration)) {
         self.late_seconds.set(late.as_secs_f64());
         self.health.set(match health {
@@ -151,12 +150,12 @@ impl PeerMetrics {
 }
 
 impl WorkerMetrics {
-    /// Creates the handles of one core. From then on the exporter shows all of them, beginning with zero.
+    /// Registers the metrics of one worker, which the exporter then shows starting at zero.
     pub fn new(recorder: SharedRecorder, core: CoreId) -> WorkerMetrics {
         with_local_recorder(&Arc::clone(&recorder), || WorkerMetrics::register(&core.to_string(), recorder))
     }
 
-    /// Creates the handles of a peer, or returns the existing ones.
+    /// Registers the metrics of a peer, or returns the existing ones.
     pub fn peer(&self, name: &str) -> PeerMetrics {
         with_local_recorder(&self.recorder, || {
             let labels = &[("core", self.core.clone()), ("peer", name.to_owned())];
@@ -264,7 +263,8 @@ impl WorkerMetrics {
         }
     }
 
-    /// Counts a completed request. The duration of failures is not measured: they must not look like fast successes.
+    /// Records a completed request. The latency of failures is left out, because they must not look like fast
+    /// successes.
     pub fn record_operation(&self, kind: OperationKind, class: DeadlineClass, outcome: &Outcome, took: Duration) {
         let label = outcome_label(outcome);
         self.operations[kind.0][label].increment(1);
@@ -284,7 +284,7 @@ impl WorkerMetrics {
     }
 }
 
-/// The kind of operation. It is kept while the request is in flight, after the request itself is gone.
+/// An index into `KINDS`. It is stored while the request is in flight, since the request itself moves to the shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OperationKind(usize);
 
@@ -304,7 +304,7 @@ impl OperationKind {
     }
 }
 
-/// How much time a client gives a request: an index into `CLASSES`.
+/// A request's timeout class, as an index into `CLASSES`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DeadlineClass(usize);
 
@@ -318,7 +318,7 @@ impl DeadlineClass {
     }
 }
 
-/// An index into [`DEADLINES`]; `None` if the request is invalid. `label` is that of the outcome.
+/// Returns an index into [`DEADLINES`], or `None` for a client error. `label` is the index into [`OUTCOMES`].
 fn deadline_label(outcome: &Outcome, label: usize) -> Option<usize> {
     match (outcome, label) {
         (_, CLIENT_ERROR) => None,
@@ -328,10 +328,10 @@ fn deadline_label(outcome: &Outcome, label: usize) -> Option<usize> {
     }
 }
 
-/// The label of invalid requests among [`OUTCOMES`].
+/// The index of client errors in [`OUTCOMES`].
 const CLIENT_ERROR: usize = 1;
 
-/// An index into [`OUTCOMES`]: success, error of the client, too few copies, overload, internal error, too late.
+/// Returns an index into [`OUTCOMES`]: success, client error, unmet quorum, overload, server error or timeout.
 fn outcome_label(outcome: &Outcome) -> usize {
     match outcome {
         Ok(_) => 0,

@@ -1,8 +1,8 @@
-//! Tokens of clients, and what each of them allows.
+//! Authentication and authorization of clients: bearer tokens, their permissions and their key prefixes.
 //!
-//! The control thread checks the token of a connection once, in the handshake. The core that serves the connection
-//! keeps the [`Access`] of the token, and looks it up again only after a reload. So a request of a token without limits
-//! costs one comparison.
+//! The control thread checks a connection's token once, in the handshake. The worker that serves the connection caches
+//! the token's [`Access`] until the configuration is reloaded, so authorizing a request of an unrestricted token costs
+//! one comparison.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -22,13 +22,13 @@ pub const ANONYMOUS: &str = "anonymous";
 /// Name of the other nodes of the cluster, in metrics and logs.
 pub const NODE: &str = "node";
 
-/// What the tokens of nodes begin with.
+/// Prefix of the tokens that nodes use with each other.
 const NODE_TOKEN_PREFIX: &str = "node-";
 
-/// What the proof in a node's token is for.
+/// Domain separator of the MAC in a node token.
 const NODE_TOKEN_PURPOSE: &str = "http";
 
-/// SHA-256 of a token. Tokens are long random numbers, so nobody can find a token by its hash.
+/// SHA-256 of a token. Tokens are long random numbers, so an unsalted hash is enough.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TokenHash(pub [u8; 32]);
 
@@ -38,14 +38,14 @@ impl TokenHash {
     }
 }
 
-/// A token may have been chosen by a person, so its hash is not shown.
+/// Redacts the hash, because a token that a person has chosen could be guessed from it.
 impl fmt::Debug for TokenHash {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("(hash)")
     }
 }
 
-/// One of the rights that a token can have.
+/// A permission that a token can have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Permission {
@@ -114,18 +114,18 @@ impl fmt::Display for Permissions {
     }
 }
 
-/// A token, and what it allows.
+/// A token and what it allows.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Grant {
-    /// Name of the token in metrics and logs. Several tokens can have one name.
+    /// Name of the token in metrics and logs. Several tokens can share a name.
     pub name: String,
     pub token: TokenHash,
     pub permissions: Permissions,
-    /// The token allows only keys that begin with one of these; none means all keys.
+    /// The key prefixes that the token is restricted to. If empty, it allows all keys.
     pub prefixes: Vec<Vec<u8>>,
 }
 
-/// What a client can do.
+/// The authorization of an authenticated client. Each failed check returns [`ServerError::Forbidden`], and is counted.
 #[derive(Debug)]
 pub struct Access {
     grant: Grant,
@@ -150,19 +150,19 @@ impl Access {
         self.tenant
     }
 
-    /// Checks that the token may write a key, before the value is known. A refusal is counted.
+    /// Checks that the token may write a key, before the value has been received.
     pub fn check_write(&self, key: &Key) -> Result<(), ServerError> {
         self.require(Permission::Write)?;
         self.require_prefix(key.as_bytes())
     }
 
-    /// Checks that the token allows a request of a client. A refusal is counted.
+    /// Checks that the token allows a client request.
     #[inline]
     pub fn check(&self, request: &Request) -> Result<(), ServerError> {
         if self.is_unrestricted { Ok(()) } else { self.check_restricted(request) }
     }
 
-    /// Checks that the token has a right. A refusal is counted.
+    /// Checks that the token has a permission.
     pub fn require(&self, right: Permission) -> Result<(), ServerError> {
         match self.grant.permissions.has(right) {
             true => Ok(()),
@@ -170,12 +170,12 @@ impl Access {
         }
     }
 
-    /// Checks that no prefixes limit the token. A refusal is counted.
+    /// Checks that the token is not restricted to key prefixes.
     pub fn require_all_keys(&self) -> Result<(), ServerError> {
         self.require_prefix(b"")
     }
 
-    /// Whether reports may show the token the names of all keys that begin with these bytes.
+    /// Returns whether reports may reveal to this token the keys that start with `prefix_or_key`.
     pub fn may_see(&self, beginning: &[u8]) -> bool {
         let Grant { permissions: rights, prefixes, .. } = &self.grant;
         if prefixes.is_empty() {
@@ -192,7 +192,7 @@ impl Access {
         }
     }
 
-    /// Checks that the token allows all keys that begin with these bytes.
+    /// Checks that the token allows all keys that start with `prefix_or_key`.
     fn require_prefix(&self, beginning: &[u8]) -> Result<(), ServerError> {
         let prefixes = &self.grant.prefixes;
         if prefixes.is_empty() || prefixes.iter().any(|prefix| beginning.starts_with(prefix)) {
@@ -209,26 +209,26 @@ impl Access {
     }
 }
 
-/// All tokens that are valid now. Clones are cheap.
+/// The currently valid tokens. Clones are cheap.
 #[derive(Clone, Debug)]
 pub struct Authenticator(Arc<TokenTable>);
 
 #[derive(Debug)]
 struct TokenTable {
     tokens: BTreeMap<TokenHash, Arc<Access>>,
-    /// What every client can do, if no token is configured.
+    /// The access of every client if no token is configured.
     anonymous: Option<Arc<Access>>,
-    /// What another node can do over HTTP.
+    /// The access of other nodes over HTTP.
     node: Arc<Access>,
-    /// Other nodes prove this secret over HTTP.
+    /// The cluster secret, from which node tokens are derived.
     node_secret: Option<Secret>,
     /// Counts requests without a valid token.
     invalid_tokens: Counter,
 }
 
 impl Authenticator {
-    /// Creates a guard that admits these tokens, and nodes that know the secret. Without any token, it admits
-    /// everybody. `denied` returns the counter of a token's name for what was refused.
+    /// Creates an authenticator that accepts the tokens in `grants`, and nodes that know the secret. Without any grant,
+    /// it accepts every client. `denied` returns the counter of denied requests for a token name.
     pub fn new(
         grants: impl IntoIterator<Item = Grant>,
         node_secret: Option<Secret>,
@@ -260,12 +260,12 @@ impl Authenticator {
         }))
     }
 
-    /// Whether clients need no token.
+    /// Returns whether clients need no token.
     pub fn is_open(&self) -> bool {
         self.0.anonymous.is_some()
     }
 
-    /// Returns what a token allows, or [`Failure::Unauthorized`] if the token is not valid, which is counted.
+    /// Returns a token's access. An invalid token is counted, and fails with [`ServerError::Unauthorized`].
     pub fn authenticate(&self, token: &TokenHash) -> Result<Arc<Access>, ServerError> {
         let access = self.0.anonymous.as_ref().or_else(|| self.0.tokens.get(token));
         access.cloned().ok_or_else(|| {
@@ -274,7 +274,7 @@ impl Authenticator {
         })
     }
 
-    /// Returns what the token of an HTTP request allows, like [`Guard::authenticate`]. It may be the token of a node.
+    /// Authenticates an HTTP request like [`Authenticator::authenticate`], but also accepts a node token for `path`.
     pub fn authenticate_http(&self, token: &[u8], path: &str) -> Result<Arc<Access>, ServerError> {
         match &self.0.anonymous {
             Some(everybody) => Ok(Arc::clone(everybody)),
@@ -283,8 +283,8 @@ impl Authenticator {
         }
     }
 
-    /// Returns the token with which this node asks another one for a path. It proves the cluster secret, and is valid
-    /// for this path only. `None` if the nodes share no secret.
+    /// Returns the token with which this node requests `path` from another node: a MAC of the path under the cluster
+    /// secret. Returns `None` if there is no secret.
     pub fn node_token(&self, path: &str) -> Option<String> {
         let proof = self.0.node_secret.as_ref()?.sign(NODE_TOKEN_PURPOSE, &[path.as_bytes()]);
         Some(format!("{NODE_TOKEN_PREFIX}{}", hex::encode(proof)))
@@ -299,7 +299,7 @@ impl Authenticator {
 
 #[cfg(any(test, feature = "test-util"))]
 impl Authenticator {
-    /// Admits everybody, or only this token, with all rights. Nodes share a secret.
+    /// Creates an authenticator that grants all permissions to `token`, or to everybody. Nodes share a secret.
     pub fn simple(token: Option<&str>) -> Authenticator {
         let all = |token: &str| Grant {
             name: "default".to_owned(),

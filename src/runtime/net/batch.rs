@@ -23,7 +23,7 @@ impl Batch {
         Batch { connection, id, outcomes: vec![None; count], missing: count, total_value_bytes: 0 }
     }
 
-    /// Adds an outcome, and returns true for the last one.
+    /// Stores the outcome of one item, and returns true if the batch is now complete.
     pub fn on_outcome(&mut self, at: usize, outcome: Outcome) -> bool {
         self.total_value_bytes += value_bytes(&outcome);
         let before = self.outcomes[at].replace(outcome);
@@ -33,7 +33,7 @@ impl Batch {
         self.missing == 0
     }
 
-    /// Values that do not fit into the response are dropped at once. The first ones stay.
+    /// Replaces values by errors, starting with the last item, until the response fits into a frame.
     fn enforce_size_limit(&mut self) {
         for outcome in self.outcomes.iter_mut().rev().flatten() {
             if self.total_value_bytes <= MAX_RESPONSE_FRAME_BYTES {
@@ -54,6 +54,7 @@ impl Batch {
     }
 }
 
+/// Returns the total size of the values in an outcome, in bytes.
 pub fn value_bytes(outcome: &Outcome) -> usize {
     match outcome {
         Ok(Reply::Read(found)) => found.siblings.iter().map(|sibling| sibling.value.len()).sum(),

@@ -1,4 +1,4 @@
-//! What a core asks of the dialer on the control thread, and what it gets.
+//! Messages between a worker and the dialer, which opens outbound connections on the control thread.
 
 use std::net::{SocketAddr, TcpStream};
 
@@ -7,30 +7,30 @@ use sloop_tls::Session;
 use sloop_wire::ring::ShardMap;
 use sloop_wire::types::{CoreId, NodeId};
 
-/// A core needs a connection to a core of another node. The dialer returns a [`Dialed`], or nothing.
+/// Asks the dialer to connect to a worker of another node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DialRequest {
     pub from: CoreId,
-    /// The number of this core's request, so that it can recognise late results.
+    /// Identifies this attempt, so that the worker can recognize stale results.
     pub attempt: u64,
     pub node: NodeId,
     pub address: SocketAddr,
-    /// The expected cores of the target node.
+    /// The shard map that the target node is expected to have.
     pub cores: ShardMap,
     pub core: CoreId,
-    /// Failed attempts since the last success.
+    /// Number of failed attempts since the last success.
     pub failures: u32,
 }
 
-/// A connection to a core of another node, after its handshake.
+/// An outbound connection that has completed its handshake.
 #[derive(Debug)]
 pub struct Dialed {
-    /// The socket, in blocking mode. Bytes that were read from it already are in `leftover`.
+    /// The socket, in blocking mode. Bytes that were read beyond the handshake are in `leftover`.
     pub socket: TcpStream,
     pub tls: Option<Box<Session>>,
     pub leftover: Bytes,
-    /// The largest number of requests in flight that the peer accepts.
+    /// Maximum number of requests in flight that the peer accepts.
     pub max_in_flight: u32,
-    /// The version of the protocol that both nodes speak.
+    /// The negotiated protocol version.
     pub version: u16,
 }

@@ -1,9 +1,8 @@
-//! A connection of a client, or of a core of another node, as its own core sees it: requests come in, responses go out.
+//! An inbound connection from a client or a peer, with its backpressure limits and timeouts.
 //!
-//! No function here blocks: [`connections`](crate::worker::connections) calls them when the socket is ready.
-//! Each connection has limits: requests in flight, unread bytes of responses, requests in one turn (so that one busy
-//! client cannot occupy the core), and timeouts after which a slow or silent connection is closed. The core reads
-//! nothing from a client that does not read its responses.
+//! Nothing here blocks: [`connections`](crate::worker::connections) calls these methods when the socket is ready. A
+//! connection is not read while it has too many requests in flight or too many unsent response bytes, so a client that
+//! does not read its responses is pushed back through TCP. Slow and idle connections time out.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -35,58 +34,60 @@ use crate::net::MAX_PEER_REQUESTS;
 use crate::net::ready_queue::ReadyQueue;
 use crate::net::stream::{ReadError, Stream};
 
-/// Requests in flight on one connection, at most. The handshake tells clients this limit.
+/// Maximum number of requests in flight on one client connection. The handshake announces this limit.
 pub const MAX_CLIENT_REQUESTS: usize = 1_024;
 
-/// Bytes of responses that wait on one connection. Above this limit the core reads no further requests from it. Peers
-/// read at once, and need room for the responses that all their clients asked for in one turn.
+/// A connection with more unsent response bytes is not read. Peers read promptly, but need a higher limit for the
+/// responses that all their clients request in one iteration.
 const MAX_UNSENT_CLIENT_BYTES: usize = 1024 * 1024;
 const MAX_UNSENT_PEER_BYTES: usize = 8 * 1024 * 1024;
 
-/// A client must complete a frame within this time of its first byte, and must read responses within this time.
+/// A client must finish sending a frame within this time, and must make progress reading responses within this time.
 pub const CLIENT_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A peer must complete any frame within this time, because others wait for the memory that is reserved for it.
+/// Timeout for a peer that stops sending in the middle of a frame, while others wait for the memory reserved for it.
 const PEER_STALL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// While the memory for responses is full, clients must read them within this time.
+/// The shorter timeout for reading responses that applies while the response memory is full.
 const OVERLOADED_WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Each smaller response lowers the estimate of a client's response size by one part in this many.
+/// Each smaller response lowers the estimate of a client's response size by `1 / RESPONSE_DECAY_DIVISOR`.
 const RESPONSE_DECAY_DIVISOR: usize = 16;
 
-/// An empty buffer with more capacity shrinks to this.
+/// The capacity that an empty buffer shrinks to.
 const IDLE_BUFFER_BYTES: usize = 4 * 1024;
 
-/// A connection after its handshake. It may already have sent its first frames.
+/// An inbound connection that has completed its handshake. It may already have sent its first frames.
 #[derive(Debug)]
 pub struct Accepted {
-    /// The socket, in blocking mode. Bytes that were read from it already are in `leftover`.
+    /// The socket, in blocking mode. Bytes that were read beyond the handshake are in `leftover`.
     pub socket: TcpStream,
     pub tls: Option<Box<Session>>,
     pub leftover: Bytes,
     pub peer: SocketAddr,
-    /// The connection's slot. Dropping it frees the slot.
+    /// Counts the connection against the connection limit until it is dropped.
     pub slot: Slot,
     pub caller: Caller,
-    /// The version of the protocol that both ends speak.
+    /// The negotiated protocol version.
     pub version: u16,
 }
 
-/// Who sends requests on a connection.
+/// The remote end of an inbound connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Caller {
-    /// A client that has shown this token.
+    /// A client that has presented this token.
     Client(TokenHash),
-    /// A core of another node.
+    /// A worker of another node.
     Peer(NodeId),
 }
 
+/// An inbound connection, shared between the event loop and the requests in flight on it.
 #[derive(Debug)]
 pub struct Connection {
+    /// Identifies the socket in the epoll set.
     token: u64,
     caller: Caller,
-    /// What the client can do; none for a peer, and after its token was revoked.
+    /// The client's authorization. `None` for a peer, and after the token was revoked.
     access: RefCell<Option<Arc<Access>>>,
     tenant: Cell<Tenant>,
     account: Tenant,
@@ -94,11 +95,11 @@ pub struct Connection {
     /// Bytes of memory that are reserved for the incoming request.
     reserved_bytes: Cell<usize>,
     awaits_reservation: Cell<bool>,
-    /// Bytes that the connection's last turn has read.
+    /// Bytes read since the connection was last scheduled.
     read_bytes: Cell<usize>,
-    /// Bytes that are charged for input without a reservation: buffered bytes and postponed requests.
+    /// Bytes charged for input without a reservation: buffered bytes and deferred requests.
     input_charge: Cell<usize>,
-    /// Requests that were read, and wait until there is memory for their responses.
+    /// Requests that have been read, but wait until there is memory for their responses.
     deferred: RefCell<VecDeque<QueuedRequest>>,
     in_flight: Cell<usize>,
     max_in_flight: usize,
@@ -108,17 +109,18 @@ pub struct Connection {
     dirty: Cell<bool>,
     is_draining: Cell<bool>,
     delay: Cell<QueueingDelay>,
-    /// The connection waits for memory before more is read from it.
+    /// Backpressure: the connection is not read until memory is available.
     stalled: Cell<bool>,
     is_scheduled: Cell<bool>,
     ready_queue: Rc<ReadyQueue<Connection>>,
-    /// Since when a frame is incomplete, or responses are unread.
+    /// When the first bytes of an incomplete frame arrived.
     partial_frame_since: Cell<Option<Instant>>,
+    /// When the client last made progress reading, while responses are unsent.
     unsent_since: Cell<Option<Instant>>,
     _slot: Slot,
 }
 
-/// Why no more requests come from a connection, for the log.
+/// Why a connection delivers no more requests.
 #[derive(Debug)]
 pub enum Disconnect {
     Closed,
@@ -132,27 +134,25 @@ pub enum Disconnect {
 pub enum ReceivedRequest {
     Client(ClientRequest),
     Peer(PeerEnvelope),
-    /// A peer tests its link.
+    /// A peer is testing its link.
     Probe,
 }
 
 /// A request that has been read but not yet dispatched.
 #[derive(Debug)]
 pub struct QueuedRequest {
-    /// The id for its response.
     pub id: CorrelationId,
-    /// The decoded request.
     pub request: Box<ReceivedRequest>,
-    /// Bytes of its tenant's reservations that it holds until it is dispatched.
+    /// Bytes of reserved memory that the request holds until it is dispatched.
     pub reserved_bytes: usize,
 }
 
-/// A decoded frame, or why it is invalid. Later frames can be read in both cases. Both variants are boxed, because a
-/// request has 200 bytes and is moved often.
+/// A decoded frame, or the reason why it is invalid. Later frames can be read in both cases. Both variants are boxed,
+/// because a request takes 200 bytes and is moved often.
 pub type Decoded = Result<Box<ReceivedRequest>, Box<ServerError>>;
 
 impl ReceivedRequest {
-    /// The key of a single request.
+    /// Returns the key of a single-key request.
     pub fn key(&self) -> Option<&Key> {
         match self {
             ReceivedRequest::Client(ClientRequest::Single(request)) => request.key(),
@@ -163,7 +163,7 @@ impl ReceivedRequest {
 }
 
 impl Connection {
-    /// Takes over a socket after its handshake. `token` identifies the connection, and `turns` schedules it.
+    /// Wraps an accepted socket. `token` identifies it in the epoll set, and `ready_queue` schedules it.
     pub fn new(token: u64, now: Instant, arrival: Accepted, turns: Rc<ReadyQueue<Self>>) -> io::Result<Rc<Connection>> {
         let Accepted { socket, tls, leftover, peer, slot, caller, version } = arrival;
         let (frame_bytes_max, answers_bytes_max, in_flight_max) = match caller {
@@ -238,7 +238,7 @@ impl Connection {
         self.account
     }
 
-    /// Looks up what the client's token allows now. Fails if the token is not valid any more.
+    /// Re-authenticates the client against the current tokens. Fails if its token has been revoked.
     pub fn renew_access(&self, guard: &Authenticator) -> Result<(), ServerError> {
         let Caller::Client(token) = &self.caller else { return Ok(()) };
         self.access.replace(None);
@@ -248,18 +248,19 @@ impl Connection {
         Ok(())
     }
 
-    /// Checks that the client's token allows a request, and was not revoked.
+    /// Checks that the client's token allows a request, and has not been revoked.
     pub fn check(&self, request: &Request) -> Result<(), ServerError> {
         self.access.borrow().as_ref().ok_or(ServerError::Unauthorized)?.check(request)
     }
 
+    /// Adds the connection to its ready queue, unless it is already there.
     pub fn schedule(self: &Rc<Self>) {
         if !self.is_scheduled.replace(true) {
             self.ready_queue.push(self.tenant(), self);
         }
     }
 
-    /// The connection's turn has begun. It may be scheduled again.
+    /// Records that the connection has left the ready queue, so that it can be scheduled again.
     pub fn on_scheduled(&self) {
         self.is_scheduled.set(false);
         self.read_bytes.set(0);
@@ -272,7 +273,7 @@ impl Connection {
         }
     }
 
-    /// Reads what has arrived ([`Stream::receive`]). Fails if nothing more will arrive.
+    /// Reads from the socket like [`Stream::receive`]. Fails on EOF or a network error.
     pub fn receive(&self, now: Instant, scratch: &mut [u8]) -> Result<usize, Disconnect> {
         if self.is_draining.get() {
             return Ok(0);
@@ -285,18 +286,18 @@ impl Connection {
         Ok(bytes)
     }
 
-    /// The size of a request that has arrived only in part.
+    /// Returns the full size of a partially received frame.
     pub fn partial_frame_bytes(&self) -> Option<usize> {
         self.stream.partial_frame_bytes()
     }
 
-    /// Bytes of that request that have not been read yet.
+    /// Returns how many bytes of a partially received frame are still missing.
     pub fn missing_bytes(&self) -> usize {
         self.partial_frame_bytes().unwrap_or(0).saturating_sub(self.stream.buffered_bytes())
     }
 
     /// Estimates the memory of the input that no reservation covers, and returns the previous and the new estimate in
-    /// bytes. `read_bytes_max` is the size of one read.
+    /// bytes. `max_read_bytes` is the size of one read.
     pub fn update_input_charge(&self, read_bytes_max: usize) -> (usize, usize) {
         let (previous, buffered) = (self.input_charge.get(), self.stream.buffered_bytes());
         let charge = if self.is_closed() {
@@ -332,13 +333,13 @@ impl Connection {
         self.reserved_bytes.get() != 0
     }
 
-    /// There is no memory for the response now. The request is handled later, before all requests that arrive after it.
+    /// Queues a request until there is memory for its response, and pauses the connection.
     pub fn defer(&self, request: QueuedRequest) {
         self.deferred.borrow_mut().push_back(request);
         self.stall();
     }
 
-    /// Whether requests were postponed. Later requests wait behind them.
+    /// Returns whether any request is deferred. Later requests wait behind it.
     pub fn has_deferred(&self) -> bool {
         !self.deferred.borrow().is_empty()
     }
@@ -347,7 +348,7 @@ impl Connection {
         self.deferred.take()
     }
 
-    /// The next complete request, with the id for its response. After an invalid frame, nothing more can be read.
+    /// Decodes the next complete request, and returns it with its correlation id. Fails if framing is lost.
     pub fn next_request(&self, now: Instant) -> Result<Option<(CorrelationId, Decoded)>, Disconnect> {
         if self.is_draining.get() {
             return Ok(None);
@@ -374,7 +375,7 @@ impl Connection {
         Ok(Some((id, request)))
     }
 
-    /// How long a request was on its way, if it says when it was sent.
+    /// Estimates how long a request has been queued on its way here. Returns zero if it carries no send time.
     pub fn queueing_delay(&self, now: Instant, request: &Request) -> Duration {
         let Some(sent) = request.options().send_time else { return Duration::ZERO };
         let mut delay = self.delay.get();
@@ -383,7 +384,7 @@ impl Connection {
         waited
     }
 
-    /// Encodes a response behind those that wait, and returns its size in bytes; 0 if the connection is closed.
+    /// Appends a response to the send buffer, and returns its size in bytes, or 0 if the connection is closed.
     #[inline]
     pub fn respond_to_client(&self, id: CorrelationId, answer: &ClientResponse) -> usize {
         let bytes = self.complete_request(id, |out| encode_response(out, id, answer));
@@ -397,17 +398,17 @@ impl Connection {
         self.response_bytes.get()
     }
 
-    /// Responds to a peer, like [`answer`](Connection::answer), and says whether this core is saturated.
+    /// Buffers a response like [`Connection::respond_to_client`], with a flag for whether this worker is saturated.
     pub fn respond_to_peer(&self, id: CorrelationId, response: &PeerResponse, is_saturated: bool) -> usize {
         self.complete_request(id, |out| encode_peer_response(out, id, response, is_saturated))
     }
 
-    /// Responds to a probe, like [`answer`](Connection::answer).
+    /// Buffers the echo of a probe like [`Connection::respond_to_client`].
     pub fn echo_probe(&self, id: CorrelationId) -> usize {
         self.complete_request(id, |out| encode_probe(out, id))
     }
 
-    /// Responds that a frame was invalid, like [`answer`](Connection::answer).
+    /// Buffers the error for an invalid frame like [`Connection::respond_to_client`].
     pub fn reject_malformed(&self, id: CorrelationId, failure: &ServerError) -> usize {
         match self.caller {
             Caller::Client(_) => self.respond_to_client(id, &ClientResponse::Single(Err(failure.clone()))),
@@ -422,12 +423,12 @@ impl Connection {
         self.stream.enqueue(encode)
     }
 
-    /// Returns true for the first response since the last send.
+    /// Marks the connection as having responses to send. Returns true if it was not marked yet.
     pub fn mark_dirty(&self) -> bool {
         !self.dirty.replace(true)
     }
 
-    /// Sends waiting bytes until the socket is full, or drops them if it is closed. Returns how many no longer wait.
+    /// Writes buffered bytes until the socket is full, or discards them if it is closed. Returns the bytes freed.
     pub fn send(self: &Rc<Self>, now: Instant) -> usize {
         self.dirty.set(false);
         let waited = self.stream.unsent_bytes();
@@ -439,11 +440,11 @@ impl Connection {
             self.close();
         }
         if self.is_closed() {
-            // The waiting bytes are dropped, and nothing is sent that could fail.
+            // This only discards the buffer, so it cannot fail.
             let _ = self.stream.send();
         }
         let left = self.stream.unsent_bytes();
-        // A client that reads a large response slowly but steadily is not stalled.
+        // A client that reads a large response slowly but steadily does not time out.
         if left < waited || self.unsent_since.get().is_none() {
             self.unsent_since.set((left != 0).then_some(now));
         }
@@ -451,19 +452,18 @@ impl Connection {
         waited - left
     }
 
+    /// Closes the socket, and schedules the connection so that the event loop removes it.
     pub fn close(self: &Rc<Self>) {
         if self.stream.close() {
             self.schedule();
         }
     }
 
-    /// Whether the connection is closed. Its last turn then removes it.
     pub fn is_closed(&self) -> bool {
         self.stream.is_closed()
     }
 
-    /// The client sends nothing more. The connection ends when all requests in flight have their responses. An
-    /// incomplete request is dropped.
+    /// Stops reading and discards any partial request. The connection closes once all responses have been sent.
     pub fn drain(self: &Rc<Self>) {
         self.is_draining.set(true);
         self.partial_frame_since.set(None);
@@ -473,13 +473,13 @@ impl Connection {
         }
     }
 
-    /// Whether all responses were sent.
+    /// Returns whether no request is in flight and all responses have been sent.
     pub fn is_idle(&self) -> bool {
         self.in_flight.get() == 0 && !self.has_unsent_responses()
     }
 
-    /// Whether the connection has been slow or silent for too long. While the core lacks memory for responses, a client
-    /// that does not read has less time.
+    /// Returns whether the connection has hit its idle, read or write timeout. The write timeout is shorter while the
+    /// worker is `overloaded`, meaning short of response memory.
     pub fn has_timed_out(&self, now: Instant, idle_max: Duration, overloaded: bool) -> bool {
         let stalled = |since: &Cell<Option<Instant>>, max| since.get().is_some_and(|since| now.since(since) > max);
         let unread_max = if overloaded { OVERLOADED_WRITE_TIMEOUT } else { CLIENT_STALL_TIMEOUT };
@@ -494,30 +494,29 @@ impl Connection {
         is_late || stalled(&self.unsent_since, unread_max)
     }
 
-    /// Reads nothing more until there is memory. An incomplete frame does not count as late meanwhile.
+    /// Stops reading until [`Connection::resume`]. A partial frame does not time out in the meantime.
     pub fn stall(&self) {
         self.stalled.set(true);
         self.partial_frame_since.set(None);
     }
 
-    /// Schedules the connection if it waits for memory.
+    /// Schedules the connection if it was paused.
     pub fn resume(self: &Rc<Self>) {
         if self.stalled.replace(false) {
             self.schedule();
         }
     }
 
-    /// Whether responses wait that the client could read.
     pub fn has_unsent_responses(&self) -> bool {
         self.stream.unsent_bytes() != 0
     }
 
-    /// Whether the client leaves more responses unread than one connection may.
+    /// Returns whether the unsent responses exceed the limit for one connection.
     pub fn is_behind(&self) -> bool {
         self.stream.unsent_bytes() > self.max_unsent_bytes
     }
 
-    /// Whether the connection has reached one of its own limits: requests in flight, or unread responses.
+    /// Returns whether the connection has reached its limit of requests in flight or of unsent responses.
     pub fn is_full(&self) -> bool {
         self.in_flight.get() >= self.max_in_flight || self.is_behind()
     }

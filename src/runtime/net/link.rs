@@ -1,7 +1,7 @@
-//! A connection to a core of another node: requests go out, responses come in. [`links`](super::outbound) manages them.
+//! A link: an outbound connection to one worker of a peer. [`outbound`](super::outbound) manages the links.
 //!
-//! Every request ends exactly once: with its response, or as lost when the link ends. Requests in flight and waiting
-//! bytes are limited.
+//! Every request completes exactly once, either with its response or as lost when the link closes. The number of
+//! requests in flight and the buffered bytes are bounded.
 
 use std::cell::{Cell, RefCell};
 use std::net::TcpStream;
@@ -28,27 +28,28 @@ use crate::net::MAX_PEER_REQUESTS;
 use crate::net::ready_queue::ReadyQueue;
 use crate::net::stream::{ReadError, Stream};
 
-/// A link ends if a response is this late after its deadline, and no other response arrived meanwhile.
+/// A link is closed if a response is overdue by this much, and nothing else has arrived for as long.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A response that is later than this never arrives, whatever else does. So every request ends.
+/// A link is closed if a response is overdue by this much, whatever else arrives. So every request completes.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// An empty buffer with more capacity shrinks to this. The requests of one turn fit.
+/// The capacity that an empty buffer shrinks to, which is enough for the requests of one iteration.
 const IDLE_BUFFER_BYTES: usize = 64 * 1024;
 
-/// The id of all probes. The ids of requests are at least 2^32.
+/// The correlation id of all probes. Those of requests are at least 2^32.
 const PROBE_ID: CorrelationId = CorrelationId(1);
 
+/// The node and the worker that a link connects to.
 pub type LinkId = (NodeId, CoreId);
 
-/// A connection, and the requests in flight on it.
+/// An outbound connection and the requests in flight on it.
 #[derive(Debug)]
 pub struct Link {
     token: u64,
     to: LinkId,
     stream: Stream,
-    /// By the id in the frame.
+    /// Indexed by correlation id.
     in_flight: RefCell<SlotMap<DefaultKey, SentRequest>>,
     max_in_flight: usize,
     pub(super) connected_at: Instant,
@@ -59,7 +60,7 @@ pub struct Link {
 
 #[derive(Clone, Copy, Debug)]
 pub struct OutboundRequest<'a> {
-    /// The id that the shard uses.
+    /// The shard's id for the request.
     pub id: PeerRequestId,
     pub sender: SenderState,
     /// When the response becomes useless.
@@ -76,15 +77,14 @@ struct SentRequest {
     traffic: Traffic,
 }
 
-/// The end of a request.
+/// The result of a peer request.
 #[derive(Debug, PartialEq, Eq)]
 pub struct ReceivedResponse {
     pub request: PeerRequestId,
-    /// The response, or why there is none.
     pub response: Result<PeerResponse, RpcError>,
     pub latency: Duration,
     pub traffic: Traffic,
-    /// Bytes of the response.
+    /// Size of the response frame.
     pub bytes: usize,
     pub is_saturated: bool,
 }
@@ -97,7 +97,7 @@ pub enum Received {
     Probe,
 }
 
-/// Why a link ends, for the log.
+/// Why a link was closed, for the log.
 #[derive(Debug, thiserror::Error)]
 pub enum LinkError {
     #[error("the peer closed the connection")]
@@ -106,7 +106,6 @@ pub enum LinkError {
     Io(std::io::Error),
     #[error("invalid response from the peer: {0}")]
     Wire(#[from] DecodeError),
-    /// No request has this id.
     #[error("the peer responded to no request: id {}", .0.0)]
     UnknownId(CorrelationId),
     #[error("refused: {0}")]
@@ -114,7 +113,7 @@ pub enum LinkError {
 }
 
 impl Link {
-    /// Takes over a connection after its handshake. `token` identifies the link, and `turns` schedules it.
+    /// Wraps a dialed socket. `token` identifies it in the epoll set, and `ready_queue` schedules it.
     pub fn new(
         token: u64,
         now: Instant,
@@ -158,7 +157,7 @@ impl Link {
         }
     }
 
-    /// The link's turn has begun. It may be scheduled again.
+    /// Records that the link has left the ready queue, so that it can be scheduled again.
     pub fn on_scheduled(&self) {
         self.is_scheduled.set(false);
     }
@@ -168,7 +167,7 @@ impl Link {
         self.schedule();
     }
 
-    /// Reads what has arrived ([`Stream::receive`]). Fails if nothing more will arrive.
+    /// Reads from the socket like [`Stream::receive`]. Fails on EOF or a network error.
     pub fn receive(&self, now: Instant, scratch: &mut [u8]) -> Result<usize, LinkError> {
         self.stream.receive(now, scratch).map_err(|ended| match ended {
             ReadError::Closed => LinkError::Closed,
@@ -176,7 +175,7 @@ impl Link {
         })
     }
 
-    /// The next complete response. Fails if the peer violates the protocol.
+    /// Decodes the next complete response. Fails if the peer violates the protocol.
     pub fn next_response(&self, now: Instant) -> Result<Option<Received>, LinkError> {
         let read = |frame: Frame<'_>| {
             (!is_probe(&frame)).then(|| (frame.id, frame.bytes(), is_saturated(&frame), decode_peer_response(frame)))
@@ -211,12 +210,12 @@ impl Link {
         }
     }
 
-    /// Whether the link has reached the limit of requests in flight, of the peer or of this node.
+    /// Returns whether the link has reached the peer's or this node's limit of requests in flight.
     pub fn is_full(&self) -> bool {
         self.in_flight.borrow().len() >= self.max_in_flight
     }
 
-    /// Encodes a request behind those that wait, unless it is too large, and returns its size in bytes.
+    /// Appends a request to the send buffer, and returns its size in bytes. Fails if it exceeds the frame limit.
     pub fn enqueue(&self, now: Instant, question: &OutboundRequest<'_>) -> Result<usize, PeerRequestTooLarge> {
         let OutboundRequest { id, sender, deadline, request, traffic } = *question;
         let place = self.in_flight.borrow_mut().insert(SentRequest { id, sent_at: now, deadline, traffic });
@@ -233,22 +232,22 @@ impl Link {
         Ok(bytes)
     }
 
-    /// Encodes a probe behind the requests that wait, and returns its size in bytes.
+    /// Appends a probe to the send buffer, and returns its size in bytes.
     pub(super) fn enqueue_probe(&self) -> usize {
         self.stream.enqueue(|out| encode_probe(out, PROBE_ID))
     }
 
-    /// When bytes last arrived.
+    /// Returns when bytes last arrived.
     pub(super) fn read_at(&self) -> Instant {
         self.stream.read_at()
     }
 
-    /// Returns true for the first request since the last send.
+    /// Marks the link as having requests to send. Returns true if it was not marked yet.
     pub fn mark_dirty(&self) -> bool {
         !self.dirty.replace(true)
     }
 
-    /// Sends waiting bytes until the socket is full, or drops them if it is closed. Returns how many no longer wait.
+    /// Writes buffered bytes until the socket is full, or discards them if it is closed. Returns the bytes freed.
     pub fn send(self: &Rc<Self>) -> usize {
         self.dirty.set(false);
         let waited = self.stream.unsent_bytes();
@@ -257,13 +256,12 @@ impl Link {
             self.close();
         }
         if self.is_closed() {
-            // The waiting bytes are dropped, and nothing is sent that could fail.
+            // This only discards the buffer, so it cannot fail.
             let _ = self.stream.send();
         }
         waited - self.stream.unsent_bytes()
     }
 
-    /// Bytes of requests that wait to be sent.
     pub fn unsent_bytes(&self) -> usize {
         self.stream.unsent_bytes()
     }
@@ -272,12 +270,12 @@ impl Link {
         self.in_flight.borrow().len()
     }
 
-    /// Removes and returns all requests in flight. The caller ends them.
+    /// Removes and returns all requests in flight, which the caller must then fail.
     pub fn take_in_flight(&self) -> Vec<PeerRequestId> {
         self.in_flight.borrow_mut().drain().map(|(_, sent)| sent.id).collect()
     }
 
-    /// Whether responses are so late that they will not arrive.
+    /// Returns whether responses are so overdue that the link counts as dead.
     pub fn has_timed_out(&self, now: Instant) -> bool {
         let in_flight = self.in_flight.borrow();
         let late = in_flight.values().map(|sent| now.since(sent.deadline)).max().unwrap_or_default();
@@ -285,14 +283,13 @@ impl Link {
         RESPONSE_TIMEOUT < late || (SILENCE_TIMEOUT < late && SILENCE_TIMEOUT < quiet)
     }
 
-    /// Closes the link. Its requests end in its last turn.
+    /// Closes the socket, and schedules the link so that the event loop removes it and fails its requests.
     pub fn close(self: &Rc<Self>) {
         if self.stream.close() {
             self.schedule();
         }
     }
 
-    /// Whether the link is closed. Its last turn then removes it.
     pub fn is_closed(&self) -> bool {
         self.stream.is_closed()
     }

@@ -1,5 +1,5 @@
-//! Sockets that never block: their buffers, which of them are ready, and in which order they are served. Also the means
-//! to wake a core that waits for them.
+//! A worker's networking: non-blocking sockets, epoll, inbound connections with their authorization, and the pool of
+//! outbound links to other nodes.
 
 pub mod notifier;
 pub mod poller;
@@ -14,6 +14,6 @@ pub mod link;
 pub mod outbound;
 mod probe;
 
-/// Requests in flight on one connection between nodes, at most: a fifth of a second at 20,000 a second, which is what
-/// all clients of a core send together. Both ends know this limit, and a node that exceeds it is not read from.
+/// Maximum number of requests in flight on one connection between nodes, which carries the requests of all clients of a
+/// worker. Both ends know this limit, and a peer that exceeds it is not read from.
 pub const MAX_PEER_REQUESTS: usize = 16_384;

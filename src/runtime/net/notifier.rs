@@ -1,4 +1,4 @@
-//! Tells a core that other threads have sent it messages, and wakes it if it sleeps.
+//! Tells a worker that other threads have sent it messages, and wakes it through an eventfd if it is asleep.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -7,42 +7,43 @@ use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 
 use rustix::event::{EventfdFlags, eventfd};
 
-/// Belongs to one core. Its senders share it.
+/// The wake-up state of one worker, shared with all threads that send to it.
 #[derive(Debug)]
 pub struct Notifier {
-    /// A write to this descriptor ends the sleep of the core, which waits for it and for its sockets together.
+    /// An eventfd in the worker's epoll set.
     event: OwnedFd,
     has_messages: AtomicBool,
     is_sleeping: AtomicBool,
 }
 
 impl Notifier {
-    /// The notifier of a core that is awake.
+    /// Creates the notifier of a worker that is awake.
     ///
     /// # Errors
-    /// The error of the operating system, usually the limit of open files.
+    /// If the eventfd cannot be created, usually because of the limit on open files.
     pub fn new() -> io::Result<Notifier> {
         let event = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
         Ok(Notifier { event, has_messages: AtomicBool::new(false), is_sleeping: AtomicBool::new(false) })
     }
 
-    /// Other threads call this after they have queued a message.
+    /// Wakes the worker. Call this after queueing a message.
     pub fn notify(&self) {
         self.has_messages.store(true, SeqCst);
         if self.is_sleeping.swap(false, SeqCst) {
-            // The write only fails when the counter is full, and then the core is awake.
+            // The write only fails when the counter is full, and then the worker is awake.
             let _ = rustix::io::write(&self.event, &1_u64.to_ne_bytes());
         }
     }
 
-    /// Whether messages were queued since the last call.
+    /// Returns whether messages were queued since the last call.
     pub fn take(&self) -> bool {
         self.has_messages.load(Relaxed) && self.has_messages.swap(false, SeqCst)
     }
 
-    /// The core is about to sleep. Returns false if there are messages, and then the core must stay awake.
+    /// Announces that the worker is about to sleep. Returns false if there are messages, and then it must stay awake.
     ///
-    /// Either the core sees the message here, or the sender sees that the core sleeps: both write before they read.
+    /// No wake-up is lost: both sides write before they read, so either the worker sees the message here, or the sender
+    /// sees that the worker is asleep.
     pub fn begin_sleep(&self) -> bool {
         self.is_sleeping.store(true, SeqCst);
         let may_sleep = !self.has_messages.load(SeqCst);
@@ -52,7 +53,7 @@ impl Notifier {
         may_sleep
     }
 
-    /// The core is awake again.
+    /// Records that the worker is awake again.
     pub fn end_sleep(&self) {
         self.is_sleeping.store(false, Relaxed);
     }

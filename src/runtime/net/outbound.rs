@@ -1,15 +1,15 @@
-//! The links of a core: one to each core of each other member. The core connects ahead of time, so that the first
-//! request finds a link.
+//! A worker's connection pool, with one link to each worker of each peer. Links are dialed eagerly, so that the first
+//! request does not wait for a handshake, and reconnect with exponential backoff.
 //!
 //! ```text
-//!        a view names the node               connected
+//!        the node joins the view             connected
 //! (none) ───────────────────▶ Dialing ─────────────▶ Up
-//!                              │   ▲                  │ end, error, timeout:
-//!                       failed ▼   │ back-off over    ▼ requests are lost
+//!                              │   ▲                  │ EOF, error or timeout:
+//!                       failed ▼   │ backoff expired  ▼ requests are lost
 //!                              Down ◀──────────────────┘
 //! ```
-//! Without a link, or without room on it, a request fails at once and is not sent: the shard asks another peer, and
-//! nothing queues for a peer that does not respond. The links of a member end if it leaves, or changes its address or
+//! If a link is down or full, a request fails immediately without being sent. The shard then tries another peer, and
+//! nothing queues up for an unresponsive one. The links to a member are closed if it leaves, or changes its address or
 //! its number of cores.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,42 +31,41 @@ use super::probe::{Action, Prober};
 use crate::metrics::heartbeat::LinkState;
 use crate::metrics::worker::{PeerMetrics, WorkerMetrics};
 
-/// Pauses between two attempts to connect. They double after each failure. Jitter keeps nodes from
-/// reconnecting all at once.
+/// Bounds of the reconnect backoff, which doubles after each failure. Jitter keeps nodes from reconnecting all at once.
 pub(super) const MIN_BACKOFF: Duration = Duration::from_millis(50);
 pub(super) const MAX_BACKOFF: Duration = Duration::from_secs(2);
 
-/// A dial request without a result for this long never gets one: the mailbox was full, or the dialer is gone.
+/// A dial request without a result for this long was lost, because the mailbox was full or the dialer has exited.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// After a link that lasted this long, the back-off starts anew.
+/// A link that has lasted this long resets the backoff.
 const STABLE_LINK_AGE: Duration = Duration::from_secs(2);
 
-/// Bytes of requests that wait on one link. A single larger request may wait alone.
+/// Maximum buffered bytes on one link. A larger request is accepted if the buffer is empty.
 const MAX_QUEUED_BYTES: usize = 16 * 1024 * 1024;
 
-/// This many bytes may wait on each link, whatever waits on others. So a peer that does not read affects no other.
+/// Bytes that each link may buffer regardless of the others, so that a peer that does not read affects no other peer.
 const GUARANTEED_QUEUED_BYTES: usize = 256 * 1024;
 
-/// Time between two checks for silent links.
+/// Interval between two checks for links that have timed out.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The number of peers with their own labels in metrics; later ones share a label. Names come and go, but labels stay.
+/// Maximum number of peers with their own metric label. Labels are never removed, so later peers share one.
 const MAX_PEER_LABELS: usize = 1_000;
 const OVERFLOW_LABEL: &str = "(other)";
 
-/// All links of one core.
+/// All links of one worker.
 pub struct LinkPool {
     me: CoreId,
     peers: BTreeMap<NodeId, Peer>,
-    /// When to connect again, or to give up a dial request.
+    /// The next reconnect or dial timeout of each link that is not up.
     due: BTreeSet<(Instant, LinkId)>,
     dial_requests: flume::Sender<DialRequest>,
     attempts: u64,
     /// The random seed for jitter.
     seed: u64,
     backoffs: u64,
-    /// Bytes that wait on all links.
+    /// Bytes buffered on all links together.
     queued_bytes: usize,
     max_queued_bytes: usize,
     dirty: Vec<Rc<Link>>,
@@ -76,18 +75,18 @@ pub struct LinkPool {
 
 struct Peer {
     member: Member,
-    /// One for each core of the member.
+    /// One for each worker of the member.
     slots: Vec<LinkSlot>,
     prober: Prober,
     metrics: Rc<PeerMetrics>,
 }
 
-/// The connection to one core, in any state.
+/// The link to one worker of a peer, in any state.
 struct LinkSlot {
     state: SlotState,
-    /// Failed attempts since the last success.
+    /// Number of failed attempts since the last success.
     failures: u32,
-    /// Its entry in `due`.
+    /// The time of its entry in [`LinkPool::due`].
     due: Option<Instant>,
 }
 
@@ -98,7 +97,7 @@ enum SlotState {
 }
 
 impl LinkPool {
-    /// No links. On all links together `queued_bytes_max` may wait, and a little on each.
+    /// Creates an empty pool. All links together may buffer `max_queued_bytes`, plus a small guaranteed amount each.
     pub fn new(me: CoreId, dial_requests: flume::Sender<DialRequest>, queued_bytes_max: usize, seed: u64) -> LinkPool {
         LinkPool {
             me,
@@ -116,7 +115,7 @@ impl LinkPool {
         }
     }
 
-    /// The view of the cluster has changed. Returns the requests that are lost because members left or changed.
+    /// Applies a new cluster view. Returns the requests that are lost because members have left or changed.
     pub fn on_view(&mut self, now: Instant, view: &View, metrics: &WorkerMetrics) -> Vec<PeerRequestId> {
         let stays = |peer: &Peer| {
             let member = view.member(peer.member.node);
@@ -139,7 +138,10 @@ impl LinkPool {
         lost
     }
 
-    /// Sends a request. Fails if there is no link ([`RpcError::NotConnected`]), or no room ([`RpcError::NotAccepted`]).
+    /// Buffers a request for the peer's worker that serves `partition`.
+    ///
+    /// # Errors
+    /// [`RpcError::NotConnected`] if the link is down, or [`RpcError::NotAccepted`] if it is full.
     pub fn request(
         &mut self,
         now: Instant,
@@ -159,7 +161,7 @@ impl LinkPool {
         sent.map(drop)
     }
 
-    /// Returns the size of the request in bytes.
+    /// Buffers a request on a link, and returns its size in bytes.
     fn enqueue(&mut self, now: Instant, link: &Rc<Link>, question: &OutboundRequest<'_>) -> Result<usize, RpcError> {
         let bytes = peer_request_bytes(question.request);
         if link.is_closed() {
@@ -169,7 +171,7 @@ impl LinkPool {
             return Err(RpcError::NotAccepted);
         }
         if !self.has_capacity(link, bytes) {
-            // The requests of a turn are sent at its end. Large ones may be sent earlier.
+            // Requests are normally sent at the end of the iteration, but sending now may free enough space.
             self.send(link);
             if link.is_closed() {
                 return Err(RpcError::NotConnected);
@@ -195,7 +197,7 @@ impl LinkPool {
         own + bytes <= GUARANTEED_QUEUED_BYTES || (fits(own, MAX_QUEUED_BYTES) && fits(all, self.max_queued_bytes))
     }
 
-    /// Counts a response. The duration of forwarded requests says more about other nodes than about this peer.
+    /// Records a response in the metrics. Forwarded requests depend on other nodes, so their latency is left out.
     pub fn on_response(&self, link: &Link, received: &ReceivedResponse) {
         let Some(peer) = self.peers.get(&link.to().0) else { return };
         peer.metrics.traffic(received.traffic).on_received(received.bytes);
@@ -204,12 +206,13 @@ impl LinkPool {
         }
     }
 
-    /// Whether the core waits for the result of this attempt.
+    /// Returns whether the pool is still waiting for the result of this attempt.
     pub fn is_dialing(&self, (node, core): LinkId, attempt: u64) -> bool {
         let line = self.peers.get(&node).and_then(|peer| peer.slots.get(core.index()));
         line.is_some_and(|line| matches!(line.state, SlotState::Dialing { attempt: ours } if ours == attempt))
     }
 
+    /// Installs a link for which [`LinkPool::is_dialing`] holds.
     pub fn on_up(&mut self, link: &Rc<Link>) {
         let (node, core) = link.to();
         self.set_due(link.to(), None);
@@ -218,19 +221,19 @@ impl LinkPool {
         peer.metrics.links.increment(1);
     }
 
-    /// The state of the links to each peer, sorted by node.
+    /// Returns the state of the links to each peer, sorted by node.
     pub fn states(&self) -> impl Iterator<Item = (NodeId, LinkState)> + Clone {
         self.peers.iter().map(|(node, peer)| (*node, peer.state()))
     }
 
-    /// A probe has returned on this link.
+    /// Records that a probe has returned on this link.
     pub fn on_probe(&mut self, now: Instant, link: &Link) {
         if let Some(peer) = self.peers.get_mut(&link.to().0) {
             peer.prober.on_returned(now, peer.slots.len());
         }
     }
 
-    /// A peer has connected to this core, so it is probably back: cuts short the back-off of the links to it.
+    /// Shortens the backoff of the links to a peer that has connected to this worker, and so is probably back.
     pub fn on_accepted(&mut self, now: Instant, node: NodeId) {
         let Some(peer) = self.peers.get(&node) else { return };
         let soon = now + MIN_BACKOFF;
@@ -243,7 +246,7 @@ impl LinkPool {
         }
     }
 
-    /// A link has ended. Returns the requests that are lost with it.
+    /// Schedules a reconnect for a closed link, and returns the requests that are lost with it.
     pub fn on_lost(&mut self, now: Instant, link: &Rc<Link>) -> Vec<PeerRequestId> {
         self.send(link);
         let (node, core) = link.to();
@@ -262,7 +265,8 @@ impl LinkPool {
         link.take_in_flight()
     }
 
-    /// Connects again where that is due, and ends silent links. `health` says how a peer responds.
+    /// Redials links whose backoff has expired, sends probes, and closes links that have timed out. `health` returns a
+    /// peer's health and p99 read latency, for the metrics.
     pub fn on_tick(&mut self, now: Instant, health: impl Fn(NodeId) -> (Health, Duration)) {
         while let Some(&(_, to)) = self.due.first().filter(|(due, _)| *due <= now) {
             match self.slot(to).state {
@@ -293,14 +297,14 @@ impl LinkPool {
                         self.dirty.push(Rc::clone(link));
                     }
                 }
-                // Requests in flight may still succeed. If they do not, the link ends as silent.
+                // Requests in flight may still succeed. If they do not, the link times out.
                 Action::Reconnect if link.in_flight() == 0 => link.close(),
                 Action::Reconnect | Action::Wait => {}
             }
         }
     }
 
-    /// Sends the requests of this turn, with one send for each link.
+    /// Sends the requests of this iteration, with one system call per link.
     pub fn flush(&mut self) {
         let mut dirty = std::mem::take(&mut self.dirty);
         for link in dirty.drain(..) {
@@ -309,12 +313,12 @@ impl LinkPool {
         self.dirty = dirty;
     }
 
-    /// Sends the waiting requests of a link until its socket is full.
+    /// Writes the buffered requests of a link until its socket is full.
     pub fn send(&mut self, link: &Rc<Link>) {
         self.queued_bytes -= link.send();
     }
 
-    /// Whether requests wait for the end of the turn.
+    /// Returns whether requests are waiting for [`LinkPool::flush`].
     pub fn has_requests(&self) -> bool {
         !self.dirty.is_empty()
     }
@@ -323,7 +327,7 @@ impl LinkPool {
         let lines =
             (0..member.cores.count).map(|_| LinkSlot { state: SlotState::Down, failures: 0, due: None }).collect();
         let metrics = self.metrics_of(&member.name, metrics);
-        // The cores of this node start at different links, so that together they cover the peer's cores soon.
+        // Local workers start probing at different links, so that together they cover the peer's workers sooner.
         let prober = Prober::new(self.me.index() % usize::from(member.cores.count));
         self.peers.insert(member.node, Peer { member: member.clone(), slots: lines, prober, metrics });
         self.dial_now(now, member.node);
@@ -340,7 +344,7 @@ impl LinkPool {
         Rc::clone(self.metrics_by_name.entry(name).or_insert_with_key(|name| made(name)))
     }
 
-    /// Connects to all cores of a peer that have no link, without waiting for the back-off.
+    /// Dials all links to a peer that are down, ignoring their backoff.
     fn dial_now(&mut self, now: Instant, node: NodeId) {
         let peer = self.peers.get_mut(&node).expect("it is in the view");
         let mut down = vec![];
@@ -353,7 +357,7 @@ impl LinkPool {
         down.into_iter().for_each(|to| self.dial(now, to));
     }
 
-    /// The result of its dial request will be late.
+    /// Closes a peer's links, and returns their requests in flight. Pending dial results will be dropped as stale.
     fn remove_peer(&mut self, peer: Peer) -> Vec<PeerRequestId> {
         let mut lost = vec![];
         for (core, line) in (0..).map(CoreId).zip(peer.slots) {
@@ -386,7 +390,7 @@ impl LinkPool {
         self.set_due(to, Some(now + DIAL_TIMEOUT));
     }
 
-    /// An attempt to connect has failed, or a link has ended: the core connects again after a pause.
+    /// Marks a link as down after a failed attempt or a lost connection, and schedules a reconnect.
     pub fn on_failed(&mut self, now: Instant, to: LinkId) {
         self.backoffs += 1;
         let jitter = seahash::hash(&[self.seed, self.backoffs].map(u64::to_le_bytes).concat());
@@ -436,7 +440,7 @@ impl Peer {
     }
 }
 
-/// The pause after a failed attempt, with this many failures before it. Half of it is jitter.
+/// Returns the backoff after a failed attempt that followed `failures` others. Half of it is jitter.
 fn backoff(failures: u32, jitter: u64) -> Duration {
     let longest = (2 * MIN_BACKOFF).saturating_mul(1 << failures.min(16)).min(MAX_BACKOFF);
     let half = longest / 2;

@@ -1,11 +1,11 @@
-//! Tells which sockets of a core are ready.
+//! A worker's epoll set, which reports the sockets that are ready.
 //!
-//! glommio polls a socket for every read, which costs a ring entry, a completion and a wake-up for each request. With
-//! many connections that costs more than the requests (docs/RESULTS.md). So each core has one
-//! edge-triggered epoll set, with each socket registered once. One call in a turn reports everything that has arrived.
+//! glommio polls a socket for every read, which costs a ring entry, a completion and a wake-up per request. With many
+//! connections, that costs more than the requests themselves (docs/RESULTS.md). So each worker registers its sockets
+//! once in an edge-triggered epoll set, and one call per iteration reports all of them.
 //!
-//! A timer and the [`Notifier`] of the core are in the set too. If the executor has nothing else to do, the core waits
-//! for the set with one system call. Otherwise the executor waits for the set, and glommio needs a dozen.
+//! A timerfd and the worker's [`Notifier`] are in the set too. If the executor has nothing else to do, the worker waits
+//! for the set with one system call. Otherwise the executor waits for it, which takes glommio a dozen.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -17,52 +17,52 @@ use rustix::time::{Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, 
 
 use super::notifier::Notifier;
 
-/// Events that one call reports at most. The next call reports the rest.
+/// Maximum number of events per call. The next call reports the rest.
 const MAX_EVENTS: usize = 512;
 
 const NO_WAIT: Timespec = Timespec { tv_sec: 0, tv_nsec: 0 };
 
-/// The token of the timer and of the notifier, which only end a wait.
+/// The token of the timer and of the notifier, which only interrupt a wait.
 const NO_SOCKET: u64 = u64::MAX;
 
-/// What has happened to a socket since the last call.
+/// The events on a socket since the last poll.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Readiness {
-    /// The token of the socket.
+    /// The token that the socket was added with.
     pub token: u64,
-    /// Bytes, the end of the stream or an error have arrived.
+    /// Data, EOF or an error has arrived.
     pub readable: bool,
     /// The socket accepts more bytes.
     pub writable: bool,
-    /// The remote side sends nothing more, or the connection is broken.
+    /// The remote end has shut down its side, or the connection has failed.
     pub hung_up: bool,
 }
 
-/// The sockets of one core. Closing a socket removes it.
+/// The epoll set of one worker. Closing a socket removes it from the set.
 pub struct Poller {
     set: OwnedFd,
     timer: OwnedFd,
     events: Vec<epoll::Event>,
-    /// The events are those of the last wait, and were not reported yet.
+    /// Whether `events` come from a wait, and have not been reported yet.
     has_waited: bool,
 }
 
 impl Poller {
-    /// A set without sockets.
+    /// Creates a set that contains only the timer and the notifier.
     ///
     /// # Errors
-    /// The error of the operating system, usually the limit of open files.
+    /// If a system call fails, usually because of the limit on open files.
     pub fn new(notifier: &Notifier) -> io::Result<Poller> {
         let set = epoll::create(CreateFlags::CLOEXEC)?;
         let timer = timerfd_create(TimerfdClockId::Monotonic, TimerfdFlags::CLOEXEC | TimerfdFlags::NONBLOCK)?;
-        // Nobody reads from these descriptors. An expiry counts until the timer is set again, so no wait misses it. The
-        // notifier stays readable after its first event, and at the edge the next one still ends a wait.
+        // These descriptors are never read. The timer is level-triggered, so no wait misses an expiry until it is armed
+        // again. The notifier stays readable after its first write, so it is edge-triggered.
         epoll::add(&set, &timer, EventData::new_u64(NO_SOCKET), EventFlags::IN)?;
         epoll::add(&set, notifier, EventData::new_u64(NO_SOCKET), EventFlags::IN | EventFlags::ET)?;
         Ok(Poller { set, timer, events: Vec::with_capacity(MAX_EVENTS), has_waited: false })
     }
 
-    /// Ends a wait after this time. Replaces the time of the last call.
+    /// Arms the timer that interrupts a wait, replacing the previous expiry.
     pub fn set_timer(&self, after: Duration) {
         let zero = Timespec { tv_sec: 0, tv_nsec: 0 };
         // A time of zero would stop the timer.
@@ -72,22 +72,22 @@ impl Poller {
         set.expect("the time is valid");
     }
 
-    /// Blocks this thread until something happens, which the next [`Poller::poll`] reports.
+    /// Blocks this thread until there are events, which the next [`Poller::poll`] reports.
     pub fn wait(&mut self) {
         self.epoll_wait(None);
         self.has_waited = true;
     }
 
-    /// Adds a socket. Its `token` is below `u64::MAX`. If the socket is ready already, the next call reports it.
+    /// Adds a socket under a `token` below `u64::MAX`. If the socket is already ready, the next poll reports it.
     ///
     /// # Errors
-    /// The error of the operating system, usually the limit of epoll watches.
+    /// If the system call fails, usually because of the limit on epoll watches.
     pub fn add(&self, socket: impl AsFd, token: u64) -> io::Result<()> {
         let wanted = EventFlags::IN | EventFlags::OUT | EventFlags::RDHUP | EventFlags::ET;
         Ok(epoll::add(&self.set, socket, EventData::new_u64(token), wanted)?)
     }
 
-    /// What has happened since the last call. Does not block.
+    /// Returns the events since the last call, without blocking.
     pub fn poll(&mut self) -> impl Iterator<Item = Readiness> {
         if !std::mem::take(&mut self.has_waited) {
             self.epoll_wait(Some(&NO_WAIT));

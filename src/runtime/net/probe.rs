@@ -1,7 +1,7 @@
 //! Tests whether a peer's data links work. Gossip cannot tell: its packets are small, and usually travel over UDP.
 //!
-//! A core sends a large frame on one link to each peer at a time, and the core at the other end echoes it. This exposes
-//! an MTU black hole, loss in one direction and a stalled core, even while no client sends requests.
+//! A worker sends a large frame on one link to each peer at a time, and the other end echoes it. This exposes an MTU
+//! black hole, one-way packet loss and a stalled worker, even while no client sends requests.
 
 use std::time::Duration;
 
@@ -12,14 +12,14 @@ use crate::metrics::heartbeat::LinkState;
 /// Minimum time between two probes of one peer.
 const MIN_INTERVAL: Duration = Duration::from_secs(3);
 
-/// In a large cluster, the interval is this long for each peer. That limits the traffic of a core to 40 kB per second.
+/// In a large cluster, the interval grows by this much per peer, which limits a worker's probes to 40 kB per second.
 const INTERVAL_PER_PEER: Duration = Duration::from_millis(500);
 
 /// A link has stalled if nothing at all has arrived on it for this long while a probe is in flight. Other responses
 /// count too, because a probe may wait behind many requests.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What a core has to do for the probes of a peer.
+/// The next step in probing a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Action {
     Wait,
@@ -28,26 +28,26 @@ pub(super) enum Action {
     Reconnect,
 }
 
-/// The probes of one peer.
+/// The probe state of one peer.
 #[derive(Debug)]
 pub(super) struct Prober {
     /// Index of the link to probe. It only advances after a success, so a bad link is not hidden by good ones.
     pub(super) link: usize,
     /// When the probe in flight was sent.
     sent_at: Option<Instant>,
-    /// When the last probe returned; `None` if a link has ended since.
+    /// When the last probe returned, or `None` if a link has been lost since.
     returned_at: Option<Instant>,
     has_timed_out: bool,
 }
 
 impl Prober {
-    /// Starts with the link that has this index.
+    /// Creates a prober that starts with the link at index `link`.
     pub(super) fn new(line: usize) -> Prober {
         Prober { link: line, sent_at: None, returned_at: None, has_timed_out: false }
     }
 
     /// Returns what to do now. `read_at` is when bytes last arrived on the probed link, and `peers` is the number of
-    /// peers of this core.
+    /// peers.
     pub(super) fn poll(&mut self, now: Instant, read_at: Instant, peers: usize) -> Action {
         let interval = INTERVAL_PER_PEER.saturating_mul(u32::try_from(peers).unwrap_or(u32::MAX)).max(MIN_INTERVAL);
         match self.sent_at {
@@ -63,12 +63,12 @@ impl Prober {
         }
     }
 
-    /// Records that the probe has returned. The peer has this number of `lines`.
+    /// Records that the probe has returned, and moves on to the peer's next link.
     pub(super) fn on_returned(&mut self, now: Instant, lines: usize) {
         *self = Prober { returned_at: Some(now), ..Prober::new((self.link + 1) % lines) };
     }
 
-    /// Records that a link has ended. The next connection may be no better, so it has to pass a probe first.
+    /// Records that a link was lost. The next connection may be no better, so it has to pass a probe first.
     pub(super) fn on_lost(&mut self, line: usize) {
         self.returned_at = None;
         if line == self.link {
@@ -76,7 +76,7 @@ impl Prober {
         }
     }
 
-    /// The state of the peer's links, provided that all of them are connected.
+    /// Returns the state of the peer's links, provided that all of them are connected.
     pub(super) fn state(&self) -> LinkState {
         match self.returned_at {
             _ if self.has_timed_out => LinkState::Stalled,

@@ -1,4 +1,4 @@
-//! The order in which a core serves its connections.
+//! The queue of connections that the event loop has to serve.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -6,37 +6,32 @@ use std::rc::Rc;
 use crate::fair::{FairQueue, Tenant};
 use crate::signal::Signal;
 
-/// The ready connections of one kind. Tenants alternate, and the connections of each are served in the order in which
-/// they became ready.
+/// The ready connections of one kind, served round-robin by tenant and in FIFO order within a tenant.
 #[derive(Debug)]
 pub struct ReadyQueue<T> {
     waiting: RefCell<FairQueue<Rc<T>>>,
-    /// Raised for each added connection.
     signal: Rc<Signal>,
 }
 
 impl<T> ReadyQueue<T> {
-    /// No connection is ready. Each one that becomes ready raises `signal`.
+    /// Creates an empty queue that raises `signal` on every push.
     pub fn new(signal: Rc<Signal>) -> ReadyQueue<T> {
         ReadyQueue { waiting: RefCell::default(), signal }
     }
 
-    /// Whether no connection is ready.
     pub fn is_empty(&self) -> bool {
         self.waiting.borrow().is_empty()
     }
 
-    /// The number of ready connections.
     pub fn len(&self) -> usize {
         self.waiting.borrow().len()
     }
 
-    /// The connection of the next tenant that has waited longest.
+    /// Removes the next tenant's longest-waiting connection.
     pub fn pop(&self) -> Option<Rc<T>> {
         self.waiting.borrow_mut().pop()
     }
 
-    /// A connection is ready.
     pub fn push(&self, tenant: Tenant, connection: &Rc<T>) {
         self.waiting.borrow_mut().push(tenant, Rc::clone(connection));
         self.signal.raise();

@@ -1,4 +1,4 @@
-//! Counts open connections. The acceptor uses it to limit their number, and to find the core with the fewest.
+//! The connection limit. The acceptor also uses the counts to assign a connection to the least loaded worker.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -7,14 +7,14 @@ use sloop_wire::types::CoreId;
 
 use crate::fair::{Limiter, Permit, Tenant};
 
-/// The slots for connections of one listener.
+/// The number of open connections of one listener, per worker.
 #[derive(Clone, Debug)]
 pub struct ConnectionSlots {
     open: Arc<[AtomicU32]>,
     limiter: Limiter,
 }
 
-/// One slot. Dropping it frees the slot.
+/// The permit for one connection, which is released on drop.
 #[derive(Debug)]
 pub struct Slot {
     open: Arc<[AtomicU32]>,
@@ -28,8 +28,8 @@ impl ConnectionSlots {
         ConnectionSlots { open, limiter: Limiter::new(max as usize) }
     }
 
-    /// Takes a slot on the wanted core if it exists, otherwise on the core with the fewest connections. If the tenant
-    /// has used up its share of the slots, returns the number of open connections.
+    /// Takes a slot on the `preferred` worker if it exists, otherwise on the one with the fewest connections. If the
+    /// tenant has used up its share of the slots, fails with the number of open connections.
     pub fn take(&self, tenant: Tenant, wanted: Option<CoreId>) -> Result<Slot, u32> {
         let permit = self.limiter.try_acquire(tenant, 1).ok_or_else(|| self.open())?;
         let core = wanted.filter(|core| core.index() < self.open.len()).unwrap_or_else(|| self.least_loaded());

@@ -1,5 +1,4 @@
-//! A socket of a core, with its buffers. No function here blocks: the owner calls them when the poller reports that the
-//! socket is ready.
+//! A non-blocking TCP socket with its buffers, framing and optional TLS, used by inbound connections and by links.
 
 use std::cell::{Cell, RefCell};
 use std::io::{ErrorKind, Read, Write};
@@ -13,43 +12,43 @@ use sloop_wire::codec::DecodeError;
 use sloop_wire::frame::{Frame, frame_bytes, next_frame, reserve_frame, xor_kind};
 use sloop_wire::types::Instant;
 
-/// Detects within about 20 seconds that an idle peer has vanished, because its machine or the cable failed.
+/// TCP keepalive settings, which detect within about 20 seconds that an idle peer's machine or network has failed.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(3);
 const KEEPALIVE_COUNT: u32 = 3;
 
-/// One socket and its buffers.
+/// A socket and its buffers. No method blocks; call them when the poller reports that the socket is ready.
 #[derive(Debug)]
 pub struct Stream {
     socket: TcpStream,
     peer: SocketAddr,
-    /// The largest incoming frame.
+    /// Maximum size of an incoming frame.
     max_frame_bytes: usize,
-    /// An empty buffer with more capacity shrinks to this.
+    /// The capacity that an empty buffer shrinks to.
     idle_capacity: usize,
-    /// Received bytes that were not processed, usually an incomplete frame.
+    /// Received bytes that have not been decoded, usually a partial frame.
     incoming: RefCell<BytesMut>,
-    /// Bytes that were not sent.
+    /// Encoded bytes that have not been sent.
     outgoing: RefCell<BytesMut>,
     /// Bytes that were sent from the allocation of `outgoing` since it was last empty.
     consumed: Cell<usize>,
-    /// The encryption, if the connection has one.
     tls: Option<RefCell<Encryption>>,
-    /// The socket may have more bytes; the remote side will send nothing more.
+    /// Whether the socket may have more bytes to read.
     readable: Cell<bool>,
+    /// Whether the remote end has shut down its side.
     hung_up: Cell<bool>,
     closed: Cell<bool>,
     /// When bytes last arrived.
     read_at: Cell<Instant>,
-    /// Bits that the protocol's version turns over in the kind of each frame.
+    /// Bits that the protocol version XORs into the kind byte of each frame.
     kind_mask: u8,
 }
 
-/// The encryption of a connection.
+/// The TLS state of a connection.
 #[derive(Debug)]
 struct Encryption {
     session: Box<Session>,
-    /// Plain bytes that were encrypted, and that the socket has not taken yet.
+    /// Number of plaintext bytes that have been encrypted, but not yet written to the socket.
     pending_bytes: usize,
 }
 
@@ -63,10 +62,10 @@ pub enum ReadError {
 }
 
 impl Stream {
-    /// Takes over a connected socket, with its encryption if it has one. `leftover` was read from it already.
+    /// Wraps a connected socket and its TLS session, if any. `leftover` holds the bytes read beyond the handshake.
     ///
     /// # Errors
-    /// The error of the operating system.
+    /// If a socket option cannot be set, or buffered TLS records cannot be decrypted.
     pub fn new(
         now: Instant,
         (socket, tls, leftover, peer): (TcpStream, Option<Box<Session>>, &Bytes, SocketAddr),
@@ -113,7 +112,6 @@ impl Stream {
         self.kind_mask = bits;
     }
 
-    /// The socket, for the poller.
     pub fn socket(&self) -> &TcpStream {
         &self.socket
     }
@@ -123,23 +121,23 @@ impl Stream {
         self.peer
     }
 
-    /// When bytes last arrived.
+    /// Returns when bytes last arrived.
     pub fn read_at(&self) -> Instant {
         self.read_at.get()
     }
 
-    /// The socket is readable.
+    /// Records a readiness event from the poller.
     pub fn on_readable(&self, hung_up: bool) {
         self.readable.set(true);
         self.hung_up.set(self.hung_up.get() || hung_up);
     }
 
-    /// Reads what has arrived, and returns the number of bytes; 0 if there are none now. They are counted before
-    /// decryption, so that tiny TLS records use up the caller's quota too. `scratch` belongs to the core.
-    /// The stream keeps only the incomplete frame, so that ten thousand silent sockets hold no buffers.
+    /// Reads once from the socket, and returns the number of bytes, or 0 if the read would block. Bytes are counted
+    /// before decryption, so that tiny TLS records use up the caller's quota too. `scratch` is shared by all of a
+    /// worker's sockets, and a stream keeps only a partial frame, so ten thousand idle sockets hold no buffers.
     ///
     /// # Errors
-    /// [`ReadError`] if nothing more will arrive.
+    /// [`ReadError`] on EOF, or on a network or TLS error.
     pub fn receive(&self, now: Instant, scratch: &mut [u8]) -> Result<usize, ReadError> {
         if self.tls.as_ref().is_some_and(|tls| tls.borrow().session.peer_has_closed()) {
             return Err(ReadError::Closed);
@@ -148,8 +146,8 @@ impl Stream {
             match (&self.socket).read(scratch) {
                 Ok(0) => return Err(ReadError::Closed),
                 Ok(bytes) => {
-                    // A read that does not fill the buffer has emptied the socket, and the poller reports new bytes.
-                    // The end of the stream may have been reported already.
+                    // A short read has emptied the socket, and the poller will report new bytes. EOF may have been
+                    // reported already, though, and would not trigger another edge.
                     self.readable.set(bytes == scratch.len() || self.hung_up.get());
                     self.read_at.set(now);
                     let mut incoming = self.incoming.borrow_mut();
@@ -171,17 +169,17 @@ impl Stream {
     /// Decrypts what was read, and appends it to `incoming`.
     fn decrypt(&self, tls: &mut Encryption, sealed: &[u8], incoming: &mut BytesMut) -> Result<(), ReadError> {
         if let Err(error) = tls.session.decrypt(sealed, incoming) {
-            // The other end is told why, if the socket takes it.
+            // Send the TLS alert if the socket accepts it.
             let _ = tls.session.flush(&mut &self.socket);
             return Err(ReadError::Io(error));
         }
         Ok(())
     }
 
-    /// Reads the next complete frame.
+    /// Passes the next complete frame to `read`, and returns the result.
     ///
     /// # Errors
-    /// If the bytes are not a valid frame. Nothing after them can be read.
+    /// If the frame header is invalid. Nothing after it can be read.
     pub fn next_frame<T>(&self, read: impl FnOnce(Frame<'_>) -> T) -> Result<Option<T>, DecodeError> {
         let mut incoming = self.incoming.borrow_mut();
         let read = |frame: Frame<'_>| read(frame.xor_kind(self.kind_mask));
@@ -192,22 +190,22 @@ impl Stream {
         Ok(read)
     }
 
-    /// The size of an incomplete frame, once its length has arrived.
+    /// Returns the full size of a partial frame, once its length prefix has arrived.
     pub fn partial_frame_bytes(&self) -> Option<usize> {
         frame_bytes(&self.incoming.borrow(), self.max_frame_bytes).ok()?
     }
 
-    /// Bytes that were received but not decoded yet.
+    /// Returns the number of bytes that have been received but not decoded.
     pub fn buffered_bytes(&self) -> usize {
         self.incoming.borrow().len()
     }
 
-    /// Drops an incomplete frame.
+    /// Discards a partial frame.
     pub fn discard_incoming(&self) {
         *self.incoming.borrow_mut() = BytesMut::new();
     }
 
-    /// Encodes something behind the waiting bytes, and returns its size; 0 if the socket is closed.
+    /// Lets `encode` append a frame to the send buffer, and returns its size, or 0 if the socket is closed.
     pub fn enqueue(&self, encode: impl FnOnce(&mut BytesMut)) -> usize {
         if self.closed.get() {
             return 0;
@@ -219,15 +217,15 @@ impl Stream {
         outgoing.len() - before
     }
 
-    /// Bytes that wait to be sent.
+    /// Returns the number of bytes that have not been written to the socket.
     pub fn unsent_bytes(&self) -> usize {
         self.outgoing.borrow().len() + self.tls.as_ref().map_or(0, |tls| tls.borrow().pending_bytes)
     }
 
-    /// Sends waiting bytes until the socket is full. If the socket is closed, they are dropped.
+    /// Writes buffered bytes until the socket is full, or discards them if the socket is closed.
     ///
     /// # Errors
-    /// The network error. The socket cannot be used any more.
+    /// If the write fails, after which the socket is unusable.
     pub fn send(&self) -> std::io::Result<()> {
         let mut outgoing = self.outgoing.borrow_mut();
         if self.closed.get() {
@@ -266,7 +264,7 @@ impl Stream {
         }
     }
 
-    /// Encrypts and sends, a part at a time: what the socket does not take stays plain, as far as possible.
+    /// Encrypts and sends one chunk at a time, so that as much unsent data as possible stays in `outgoing`.
     fn send_encrypted(&self, tls: &mut Encryption, outgoing: &mut BytesMut) -> std::io::Result<()> {
         if self.closed.get() {
             tls.pending_bytes = 0;
@@ -297,21 +295,20 @@ impl Stream {
             if let Some(tls) = &self.tls {
                 let session = &mut tls.borrow_mut().session;
                 session.close();
-                // Without this message, the other end cannot know that nothing is missing. It may be gone already.
+                // Send close_notify, so that the other end can rule out truncation. It may have disconnected already.
                 let _ = session.flush(&mut &self.socket);
             }
-            // If the socket is gone already, there is nothing to shut down.
+            // This fails only if the connection is already gone.
             let _ = self.socket.shutdown(Shutdown::Both);
         }
         was_open
     }
 
-    /// Whether it is closed.
     pub fn is_closed(&self) -> bool {
         self.closed.get()
     }
 
-    /// Shrinks an empty buffer to `kept_bytes`.
+    /// Shrinks an empty buffer to `idle_capacity`.
     fn shrink_empty(&self, buffer: &mut BytesMut) {
         // `capacity` would miss the part of the allocation that has been consumed.
         if buffer.try_reclaim(self.idle_capacity + 1) {

@@ -1,7 +1,7 @@
-//! Chooses the I/O backend, and starts an executor for each core.
+//! Selects the I/O backend, and spawns the worker threads with their executors.
 //!
-//! All executors start before any of them gets its [`Setup`]. So if io_uring fails for one core, for example because
-//! the user has run out of locked memory, the whole node can still fall back to the blocking backend.
+//! All executors start before any of them gets its [`WorkerSetup`]. So if io_uring fails for one worker, for example
+//! because the user has run out of locked memory, the whole node can still fall back to the blocking backend.
 
 use std::os::fd::AsFd;
 use std::path::Path;
@@ -32,17 +32,17 @@ const URING_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Maximum time for an executor to start and test the disk.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The thread of a core. It returns `None` if it never got a [`Setup`].
+/// A worker thread. It returns `None` if it never got a [`WorkerSetup`].
 pub(super) type WorkerThread = JoinHandle<Option<ShutdownState>>;
 
-/// An executor that has started and waits for its [`Setup`]. Dropping it ends its thread.
+/// An executor that has started and waits for its [`WorkerSetup`]. Dropping it stops its thread.
 pub(super) struct Executor {
     setup: flume::Sender<WorkerSetup>,
     thread: WorkerThread,
 }
 
 impl Executor {
-    /// Lets the core serve.
+    /// Starts the worker's event loop.
     pub(super) fn serve(self, setup: WorkerSetup) -> WorkerThread {
         assert!(self.setup.send(setup).is_ok(), "an executor that has started waits for its setup");
         self.thread
@@ -120,7 +120,7 @@ impl Launcher<'_> {
                     pin_to_cpu(core);
                 }
                 let (poller, watch) = with_timer::<B, _>(prepare(&backend, &wal, core, &notifier)).await?;
-                // After a timeout nobody listens, and no setup will arrive.
+                // After a timeout the receiver is gone, and no setup will arrive.
                 let _ = report.send(Ok(()));
                 match with_timer::<B, _>(setups.recv_async()).await {
                     Ok(setup) => Ok(Some(event_loop::run(backend, setup, poller, watch).await)),
@@ -147,7 +147,7 @@ impl Launcher<'_> {
     }
 }
 
-/// Tests the disk as the log will use it, and creates the poller.
+/// Tests the disk the way the WAL will use it, and creates the poller.
 async fn prepare<B: Backend>(
     backend: &B,
     wal: &Path,
@@ -161,8 +161,8 @@ async fn prepare<B: Backend>(
     Ok((poller, watch))
 }
 
-/// Runs `work` alongside a timer. glommio 0.9 can sleep with tasks to run (docs/ARCHITECTURE.md, threads), and no other
-/// thread wakes a core before it serves.
+/// Runs `work` alongside a periodic timer. glommio 0.9 can sleep with runnable tasks (docs/ARCHITECTURE.md, threads),
+/// and the watchdog only covers workers that are serving.
 async fn with_timer<B: Backend, T>(work: impl Future<Output = T>) -> T {
     let beat = async {
         loop {
@@ -172,7 +172,7 @@ async fn with_timer<B: Backend, T>(work: impl Future<Output = T>) -> T {
     or(work, beat).await
 }
 
-/// Pins the current thread. Cores are assigned in turn to the CPUs that this process may use.
+/// Pins the current thread. Workers are assigned round-robin to the CPUs that this process may use.
 fn pin_to_cpu(core: CoreId) {
     let pinned = sched_getaffinity(None).and_then(|allowed| {
         let cpus: Vec<usize> = (0..CpuSet::MAX_CPU).filter(|&cpu| allowed.is_set(cpu)).collect();

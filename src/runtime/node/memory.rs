@@ -1,58 +1,58 @@
-//! Divides the setting `memory` among everything that holds data.
+//! Divides the `memory` setting among memtables, caches, buffers and the deduplication table.
 
 use std::time::Duration;
 
 use sloop_protocol::OPERATION_BYTES;
 use sloop_protocol::limits::MIN_HINT_BYTES;
 
-/// The smallest memory of a core, in bytes: the largest value fits three times, as it arrives, is stored, and leaves.
+/// Minimum memory per worker, in bytes. The largest value fits three times: as a request, stored, and as a response.
 pub const MIN_BYTES_PER_CORE: u64 = 96 * MIB;
 const MIB: u64 = 1024 * 1024;
 
-/// Size of a flush in bytes. Smaller flushes fill level 0 of the LSM tree with small tables. Larger ones gain nothing,
-/// because the limit of the log is reached before.
+/// Bounds of the flush size, in bytes. Smaller flushes fill level 0 of the LSM tree with small tables. Larger ones gain
+/// nothing, because the WAL limit is reached first.
 const MIN_FLUSH_BYTES: u64 = 8 * MIB;
 const MAX_FLUSH_BYTES: u64 = 512 * MIB;
 
-/// Records that wait for the disk. More than the disk writes in a tenth of a second only makes clients wait.
+/// Maximum size of the WAL queue. Queueing more than the disk writes in a tenth of a second only adds latency.
 const MAX_QUEUE_BYTES: u64 = 64 * MIB;
 
-/// Bytes of log after which a core begins a flush. With a longer log, more writes to the same key share a flush. A
-/// start replays twice as much at most, unless flushes have failed. With twice this size, a start took up to 3.1 s on
-/// one busy core (docs/RESULTS.md, from a crash to ready).
+/// WAL size at which a worker starts a flush. With a longer WAL, more writes to the same key share a flush. Recovery
+/// replays at most twice this much, unless flushes have failed. At twice this size, recovery took up to 3.1 s on one
+/// busy core (docs/RESULTS.md, from a crash to ready).
 const LOG_BYTES: u64 = 64 * MIB;
 
-/// Larger segments gain nothing: a new segment is rare, and is filled with zeros before it is needed.
+/// Larger segments gain nothing, because new segments are rare and are zero-filled in advance.
 const MAX_SEGMENT_BYTES: u64 = 64 * MIB;
 
-/// Maximum number of replaced operations per core: 640 MB, or four minutes at 70,000 overwrites per second.
+/// Maximum size of a worker's deduplication table: 640 MB, or four minutes at 70,000 overwrites per second.
 const MAX_DEDUP_OPERATIONS: u64 = 16_000_000;
 
-/// After this time a memtable is flushed whatever its size, so that its log can be reused.
+/// A memtable is flushed at this age whatever its size, so that its WAL segments can be reused.
 pub const MAX_FLUSH_AGE: Duration = Duration::from_secs(300);
 
-/// How a node divides its memory.
+/// How a node divides its memory. All sizes are in bytes, and per worker unless stated otherwise.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MemoryBudget {
-    /// A core begins a flush when its unflushed entries take this many bytes.
+    /// Size of the unflushed entries at which a flush starts.
     pub flush_bytes: u64,
-    /// A core refuses writes when queue, memtable and frozen flush take this many bytes.
+    /// Writes are rejected when the WAL queue, the memtable and a frozen memtable reach this size together.
     pub max_memtable_bytes: u64,
-    /// A core refuses writes when the records that wait for its log take this many bytes.
+    /// Writes are rejected when the WAL queue reaches this size.
     pub max_queue_bytes: u64,
-    /// A core begins a flush after this many bytes of log.
+    /// WAL size at which a flush starts.
     pub max_log_bytes: u64,
-    /// The size of a log segment. Recovery reads one segment at a time.
+    /// Size of a WAL segment. Recovery reads one segment at a time.
     pub max_segment_bytes: u64,
-    /// Bytes of a core's memtable, including cached keys.
+    /// Size of the memtable, including cached keys.
     pub cache_bytes: u64,
-    /// fjall's block cache, for the whole node.
+    /// Size of fjall's block cache, for the whole node.
     pub block_cache_bytes: u64,
-    /// Responses that wait for slow clients, for each core.
+    /// Maximum size of the responses buffered for slow clients.
     pub max_response_bytes: u64,
-    /// Maximum number of replaced operations that a core remembers, to deduplicate retries.
+    /// Maximum number of operation ids in the deduplication table.
     pub max_operations: u32,
-    /// Maximum bytes of a core's hints. They exist only while other nodes are down, and come on top of `memory`.
+    /// Maximum size of the hints. They exist only while other nodes are down, and come on top of `memory`.
     pub max_hint_bytes: usize,
 }
 
@@ -68,9 +68,12 @@ pub struct InsufficientMemory {
 }
 
 impl MemoryBudget {
-    /// Of all memory, 55 % go to sets in memory, of which 40 may be unflushed, a quarter to fjall's block cache, a
-    /// tenth to responses, and a twentieth to replaced operations. The rest is for connections, tables and the
-    /// allocator.
+    /// Divides `bytes` among `cores` workers: 55% for memtables and cached keys (of which 40 points may be unflushed),
+    /// 25% for fjall's block cache, 10% for responses and 5% for deduplication. The rest is left for connections,
+    /// request tables and the allocator.
+    ///
+    /// # Errors
+    /// If there is less than [`MIN_BYTES_PER_CORE`] for each worker.
     pub fn divide(bytes: u64, cores: u16) -> Result<MemoryBudget, InsufficientMemory> {
         let needed = MIN_BYTES_PER_CORE * u64::from(cores);
         if bytes < needed {

@@ -1,8 +1,8 @@
-//! A whole node: creates or recovers its data, starts the cores, and stops them.
+//! Startup and graceful shutdown of a node.
 //!
-//! Start: lock the directory, count the start, open the LSM tree, flush what the logs of earlier starts still hold into
-//! it, and then let the cores serve. Stop: accept no more requests, finish those in flight, and record the clean stop
-//! last.
+//! Startup locks the data directory, opens the LSM tree, replays the WALs of earlier starts into it, and then starts
+//! the workers. A graceful shutdown rejects new requests, drains those in flight, and finally records that it was
+//! clean.
 
 pub mod config;
 mod launch;
@@ -50,6 +50,7 @@ use crate::worker::event_loop::{DRAIN_TIMEOUT, DrainResult, Inbox, WorkerSetup};
 use crate::worker::handle::WorkerHandle;
 use crate::worker::mailbox::{ControlMessage, MAILBOX_CAPACITY, Mailbox, NOTICE_CAPACITY, Notice, WorkerMessage};
 
+/// A running node: its data directory, its workers and their background threads.
 pub struct Node {
     data_dir: DataDir,
     clock: Clock,
@@ -72,6 +73,10 @@ pub struct Node {
 }
 
 impl Node {
+    /// Recovers the data directory and starts the workers, each with the metrics that `metrics` returns for it.
+    ///
+    /// # Errors
+    /// If the memory is insufficient, the data directory is unusable, or a thread or an executor cannot be started.
     pub fn start(config: &NodeConfig, metrics: impl Fn(CoreId) -> WorkerMetrics) -> Result<Node, StartError> {
         let clock = Clock::start();
         let memory = MemoryBudget::divide(config.memory, config.cores)?;
@@ -110,7 +115,7 @@ impl Node {
         let numbers = Arc::new(AtomicU32::new(segment_last));
         let start = identity.boot_count;
         let (rest, rests) = flume::unbounded();
-        // One request for each missing connection. A core repeats a request that it has given up.
+        // This holds at most one request per missing link, plus the retries of those that have timed out.
         let (dial_request, dial_requests) = flume::unbounded();
         let (notice, notices) = flume::bounded(NOTICE_CAPACITY);
         let wal = home.wal_dir();
@@ -128,7 +133,7 @@ impl Node {
             scrub_interval: config.scrub_interval,
             has_spare_capacity: Box::new(move || full_rate / 10 * 9 <= shown.sum().background_rate),
             on_fault: Box::new(move |partition, fault| {
-                // A core that is gone starts again from what is stored.
+                // If the worker has exited, the next start finds the corruption again.
                 let _ = core_inboxes[cores.core_of(partition).index()]
                     .send(WorkerMessage::PartitionFault(partition, fault));
             }),
@@ -181,7 +186,7 @@ impl Node {
                 saved_clock: entries.clock,
             };
             let mut engine = Engine::new(engine_config(&memory, ring, LogId { start, core: id }), spares, trees);
-            // The first core gets all of them.
+            // The first worker inherits all blocks.
             engine.inherit_dedup_blocks(clock.instant(), std::mem::take(&mut entries.operations.blocks));
             let jobs = node.start_io_thread(id, clock)?;
             let parts = WorkerParts {
@@ -230,12 +235,12 @@ impl Node {
         self.notices.clone()
     }
 
-    /// The identity that clients see, for core 0.
+    /// Returns the node's identity as clients see it on core 0.
     pub fn info(&self) -> &NodeInfo {
         &self.info
     }
 
-    /// The id of the data directory, and the number of this start.
+    /// Returns the id of the data directory and the boot count.
     pub fn identity(&self) -> &NodeIdentity {
         &self.data_dir.identity
     }
@@ -244,7 +249,7 @@ impl Node {
         self.data_dir.path()
     }
 
-    /// The backend that the cores run on.
+    /// Returns the I/O backend that the workers run on.
     pub fn io_backend(&self) -> IoBackend {
         self.io_backend
     }
@@ -265,20 +270,20 @@ impl Node {
         Arc::clone(&self.heartbeats)
     }
 
-    /// Returns a function that tells how much data the node holds. It asks the LSM tree for the size of its files.
+    /// Returns a function that reads the node's status, including the size of the LSM tree on disk.
     pub fn status_reader(&self) -> impl Fn() -> NodeStatus + Send + Sync + use<> {
         let (lsm, holdings) = (self.lsm.clone(), Arc::clone(&self.status));
         move || NodeStatus { disk_bytes: lsm.size().bytes_on_disk, ..holdings.sum() }
     }
 
-    /// Returns a function that tells whether the node holds neither keys nor hints. Deleted data may stay in the files
-    /// of its LSM tree for long, and does not count. `None` until every core has published what it holds.
+    /// Returns a function that tells whether the node holds neither keys nor hints, or `None` until every worker has
+    /// published its status. Deleted data that is still in LSM files does not count.
     pub fn emptiness_reader(&self) -> impl Fn() -> Option<bool> + Send + Sync + use<> {
         let holdings = Arc::clone(&self.status);
         move || holdings.is_empty()
     }
 
-    /// What is known of the LSM tree, and the way to order a scrub of it.
+    /// Returns the health of the LSM tree, and the channel for requesting a scrub.
     pub fn maintenance(&self) -> (watch::Receiver<StoreHealth>, flume::Sender<MaintenanceCommand>) {
         (self.maintenance.health.clone(), self.maintenance.commands.clone())
     }
@@ -287,11 +292,14 @@ impl Node {
         self.lsm.clone()
     }
 
-    /// Stops the node: accepts no more requests, finishes those in flight, and records a clean stop if all have ended.
-    /// Fails if the stop was not clean. No acknowledged write is lost.
+    /// Shuts the node down gracefully: rejects new requests, drains those in flight, and records a clean shutdown if
+    /// all of them completed.
+    ///
+    /// # Errors
+    /// If a worker hangs or has panicked, or the data directory cannot be written. No acknowledged write is lost.
     pub fn stop(mut self) -> Result<(), StartError> {
         for inbox in &self.inboxes {
-            // A core that has ended has no requests in flight.
+            // A worker that has exited has no requests in flight.
             let _ = inbox.send(WorkerMessage::Drain);
         }
         let rests = self.wait_for_drain();
@@ -302,7 +310,7 @@ impl Node {
         for (core, executor) in (0..).map(CoreId).zip(self.workers.drain(..)) {
             let failed = |reason: String| StartError::Executor { core, reason };
             if !rests.contains_key(&core) {
-                // Waiting for the core would hang too. Its acknowledged writes are in its log.
+                // Joining the worker would hang too. Its acknowledged writes are in its WAL.
                 return Err(failed("it hangs".to_owned()));
             }
             let ended = executor.join().map_err(|_| failed("it has panicked".to_owned()))?;
@@ -312,7 +320,7 @@ impl Node {
             let _ = jobs.send(IoJob::Exit);
         }
         for storekeeper in self.io_threads.drain(..) {
-            // A panic has ended the process already.
+            // A panic would already have aborted the process.
             let _ = storekeeper.join();
         }
         self.maintenance.stop();
@@ -331,7 +339,7 @@ impl Node {
         Ok(())
     }
 
-    /// How each core has finished. A core that hangs is missing.
+    /// Collects the result of each worker's drain. A worker that hangs is left out.
     fn wait_for_drain(&self) -> BTreeMap<CoreId, DrainResult> {
         let mut rests = BTreeMap::new();
         while rests.len() < usize::from(self.cores.count) {
@@ -351,7 +359,7 @@ impl Node {
         let (sender, jobs) = flume::unbounded();
         let (ring, lsm) = (self.ring, self.lsm.clone());
         let inbox = self.inboxes[core.index()].clone();
-        // If the core has ended, nobody needs the result.
+        // If the worker has exited, nobody needs the result.
         let on_finished = Box::new(move |finished| drop(inbox.send(WorkerMessage::IoCompleted(finished))));
         let maintenance = self.maintenance.commands.clone();
         let storekeeper = IoThread { core, clock, ring, lsm, jobs, maintenance, on_completion: on_finished };

@@ -1,4 +1,4 @@
-//! Opens a data directory: before the node serves, recovery flushes the logs of earlier starts into the LSM tree.
+//! Crash recovery: opens the data directory, and replays the WALs of earlier starts into the LSM tree.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -27,24 +27,28 @@ use crate::storage::data_dir::corruption::{Corruption, remove_corrupt_tree};
 use crate::storage::data_dir::{Boot, DataDir, NewIdentity};
 use crate::storage::lsm::{Ballast, Lsm, LsmError};
 
+/// The state of a node after recovery.
 pub struct Recovered {
-    /// The directory, locked.
+    /// The data directory, locked.
     pub data_dir: DataDir,
     /// The LSM tree, with all acknowledged writes.
     pub lsm: Lsm,
-    /// Partitions whose data was lost to damage, and whether the LSM tree is still damaged.
+    /// The partitions that were lost to corruption, and whether the LSM tree is still corrupt.
     pub corruption: Corruption,
     pub metadata: Metadata,
     pub ring: Ring,
-    /// By core: its actor, and the last counter of the actor.
+    /// Each worker's actor, and the last counter that the actor has used.
     pub actors: Vec<(ActorId, u64)>,
-    /// Segments that can be reused.
+    /// WAL segments that can be reused.
     pub spares: Vec<SpareSegment>,
-    /// The last segment number in use.
+    /// The highest segment number in use.
     pub last_segment: u32,
 }
 
-/// Opens the data directory, and flushes its logs into the LSM tree.
+/// Opens the data directory, replays its WALs into the LSM tree, and salvages the tree if it is corrupt.
+///
+/// # Errors
+/// If the directory is locked or unreadable, its files are inconsistent, or it is corrupt beyond repair.
 pub fn open(config: &NodeConfig, memory: &MemoryBudget) -> Result<Recovered, StartError> {
     let mut home = DataDir::open(&config.data_dir, config.bootstrap)?;
     home.mark_first_boot()?;
@@ -64,10 +68,10 @@ pub fn open(config: &NodeConfig, memory: &MemoryBudget) -> Result<Recovered, Sta
     if let Some(cause) = find_truncated_log(&home, &reach) {
         return Err(StartError::Inconsistent { folder: config.data_dir.clone(), cause });
     }
-    // Nothing was changed until here.
+    // Up to here, recovery has not modified any data.
     let mut damage = Corruption::read(home.path())?;
     if damage == Corruption::default() {
-        // A crash may have come before the old tree was removed.
+        // The node may have crashed before it removed the old tree.
         remove_corrupt_tree(home.path())?;
     }
     let is_repairable = has_other_replicas(&home)?;
@@ -79,10 +83,10 @@ pub fn open(config: &NodeConfig, memory: &MemoryBudget) -> Result<Recovered, Sta
     let needs_repair =
         is_repairable && (damaged.corruption_detected || entries.as_ref().is_err_and(LsmError::is_corruption));
     if needs_repair {
-        // The node forgets versions with the damaged partitions.
+        // The discarded partitions may contain this node's versions, so it cannot continue as the same actors.
         home.renew_actors();
     }
-    // The logs of earlier starts are closed, and this start was counted.
+    // Count this start, and close the WALs of earlier ones.
     let fresh =
         (0..config.cores).map(|_| ActorId::new(NodeId::from_name(&config.name), entropy::random_u64())).collect();
     let actors = home.record_boot(Boot { boot_id: entropy::random_u64(), new_actors: fresh })?;
@@ -109,12 +113,12 @@ pub fn open(config: &NodeConfig, memory: &MemoryBudget) -> Result<Recovered, Sta
     })
 }
 
-/// The entries of the LSM tree beside the sets. No start is possible without them.
+/// The entries of the LSM tree other than user data. The node cannot start without them.
 pub struct Metadata {
     pub merkle_trees: MerkleTrees,
     pub operations: LoadedOperations,
     pub hints: Vec<(Key, Hint)>,
-    /// The time of the garbage collection clockd before this start.
+    /// The garbage collection clock that was saved before this start.
     pub clock: Option<WallTime>,
 }
 
@@ -129,18 +133,18 @@ impl Metadata {
     }
 }
 
-/// The logs of the last start that are not in the LSM tree yet.
+/// Replays the WAL records of the last start that have not been flushed.
 struct Logs<'a> {
     data_dir: &'a DataDir,
     lsm: &'a Lsm,
     ring: Ring,
     segments: &'a [ReplaySegment],
-    /// A part takes about this much memory.
+    /// Approximate memory limit for one batch of records, in bytes.
     batch_bytes: u64,
 }
 
 impl Logs<'_> {
-    /// Reads all logs after the `known` positions, and reports incomplete writes. Returns the last records.
+    /// Validates all records after the `flushed` positions, and logs torn writes. Returns where each WAL ends.
     fn check(&self, mut known: FlushedPositions) -> Result<FlushedPositions, StartError> {
         for portion in self.segments {
             for tail in self.replay(portion, &mut known)?.torn_tails {
@@ -150,7 +154,7 @@ impl Logs<'_> {
         Ok(known)
     }
 
-    /// Flushes the logs into the LSM tree, in parts. Damaged sets in it end the start, unless the tree is repairable.
+    /// Flushes the records to the LSM tree in batches. Corruption in the tree is an error unless `can_salvage` is set.
     fn flush(
         &self,
         mut known: FlushedPositions,
@@ -172,12 +176,12 @@ impl Logs<'_> {
                 let failed = |cause| StartError::Recovery { folder: home.path().to_owned(), cause };
                 let flush = part.recover(ring, entropy::random_u64(), damaged, base, tree).map_err(failed)?;
                 if *damaged != before {
-                    // A crash must not make the next start trust what is incomplete.
+                    // Persist this first, so that after a crash the next start does not trust incomplete partitions.
                     let Corruption { mut missing, .. } = Corruption::read(home.path())?;
                     missing.extend(&damaged.partitions);
                     Corruption { needs_salvage: true, missing }.write(home.path())?;
                 }
-                // A step that fails again and again would fill the disk.
+                // Retrying a compaction that keeps failing would fill the disk.
                 if can_compact && let Err(error) = lsm.compact_level_0() {
                     tracing::warn!(%error, "compaction fails, and reads get slower");
                     can_compact = false;
@@ -200,7 +204,7 @@ impl Logs<'_> {
     }
 }
 
-/// A clean stop recorded the end of each log. A shorter log has lost its end.
+/// Finds a WAL that ends before the position that the last clean shutdown has recorded.
 fn find_truncated_log(home: &DataDir, reach: &FlushedPositions) -> Option<Mismatch> {
     let start = home.identity.boot_count;
     (0..).map(CoreId).zip(home.shutdown_state()?).find_map(|(core, left)| {
@@ -214,7 +218,7 @@ fn find_truncated_log(home: &DataDir, reach: &FlushedPositions) -> Option<Mismat
     })
 }
 
-/// The founding of a new cluster, with random numbers.
+/// Generates the random identity of a new cluster.
 pub fn new_cluster() -> NewIdentity {
     NewIdentity {
         cluster: ClusterId(entropy::random_u128()),
@@ -226,9 +230,9 @@ pub fn new_cluster() -> NewIdentity {
 }
 
 struct Segments {
-    /// The first blocks of the segments of open logs.
+    /// The first block of each segment that belongs to an open WAL.
     open: Vec<SegmentFile>,
-    /// All segments. After the open logs were flushed, all of them are free.
+    /// All segments. They are all reusable once the open WALs have been flushed.
     spares: Vec<SpareSegment>,
     last: u32,
     mismatch: Option<Mismatch>,
@@ -277,7 +281,7 @@ fn read_first_block(path: &Path) -> io::Result<Bytes> {
     Ok(block.into())
 }
 
-/// Checks whether a segment belongs to this data directory.
+/// Checks that a segment is consistent with the LSM tree, and is not truncated.
 fn check_segment(segment: SegmentId, bytes: u64, header: &SegmentHeader, known: &FlushedPositions) -> Option<Mismatch> {
     let (start, stated) = (header.log.start, header.bytes);
     if known.closed_below < start {
@@ -286,7 +290,7 @@ fn check_segment(segment: SegmentId, bytes: u64, header: &SegmentHeader, known: 
     (bytes < stated && !known.is_closed(header.log)).then_some(Mismatch::TruncatedSegment { segment, bytes, stated })
 }
 
-/// Whether a segment holds nothing that is needed: it was never used, or its log is closed.
+/// Returns whether a segment needs no replay, because it was never used or its WAL is closed.
 fn is_idle(header: Result<SegmentHeader, HeaderError>, known: &FlushedPositions) -> bool {
     match header {
         Ok(header) => known.is_closed(header.log),
@@ -295,9 +299,9 @@ fn is_idle(header: Result<SegmentHeader, HeaderError>, known: &FlushedPositions)
     }
 }
 
-/// Keeps the largest segments of at most `bytes_max`, a few for each core, and deletes the others. A start reads whole
-/// segments, and those of a node that had more memory would not fit. At least one stays: without any, the next start
-/// would take the log for lost.
+/// Keeps a few of the largest segments of at most `max_bytes` for each worker, and deletes the others. Recovery reads
+/// whole segments, so those of a node that had more memory would not fit. At least one segment stays, because otherwise
+/// the next start would consider the WAL lost.
 fn trim_spares(wal: &Path, spares: &mut Vec<SpareSegment>, cores: u16, bytes_max: u64) -> Result<(), StartError> {
     const SPARES_A_CORE: usize = 3;
     spares.sort_by_key(|spare| (bytes_max < spare.bytes, bytes_max.abs_diff(spare.bytes), spare.id));

@@ -1,4 +1,4 @@
-//! Opens the LSM tree, and repairs a damaged one, before anything is served.
+//! Salvages a corrupt LSM tree during startup, by copying its readable partitions into a new tree.
 
 use std::collections::BTreeSet;
 
@@ -12,18 +12,18 @@ use crate::storage::data_dir::corruption::{
 use crate::storage::data_dir::{DataDir, DataDirError};
 use crate::storage::lsm::{Lsm, LsmError};
 
-/// A repair reads each block once, so a cache is of no use.
+/// A salvage reads each block once, so a larger cache would not help.
 const SALVAGE_CACHE_BYTES: u64 = 16 * 1024 * 1024;
 
-/// Whether other nodes have copies of this node's data, so that damaged partitions can be left out.
+/// Returns whether other nodes replicate this node's data, so that corrupt partitions can be discarded.
 pub(super) fn has_other_replicas(home: &DataDir) -> Result<bool, DataDirError> {
     let layout = cluster_file::read(home.path())?.and_then(|known| known.layout);
     Ok(layout.is_some_and(|layout| 1 < layout.replica_count()))
 }
 
-/// Copies everything that can be read into a new tree, and returns that tree, with the partitions that are missing now.
-/// The partitions in `lost` are left out in any case, and those in `missing` stay incomplete. If there is no room for a
-/// second tree, the damaged one stays.
+/// Copies everything readable into a new tree, and returns that tree and the partitions that are now missing. The
+/// partitions in `lost` are discarded in any case, and those in `missing` stay incomplete. If the disk has no space for
+/// a second tree, the corrupt one stays.
 pub(super) fn salvage(
     home: &DataDir,
     lsm: Lsm,
@@ -44,7 +44,7 @@ pub(super) fn salvage(
             return Ok((lsm, damage));
         }
     };
-    // If a crash comes before the end of the exchange, the next start repeats the repair, and leaves out the same.
+    // If the node crashes before the swap is complete, the next start repeats the salvage and discards the same data.
     Corruption { needs_salvage: true, missing: missing.clone() }.write(folder)?;
     lsm.close()?;
     finish_salvage(folder)?;

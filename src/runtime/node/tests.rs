@@ -1,4 +1,4 @@
-//! Whole nodes in this process, on real files.
+//! Tests of whole nodes in this process, on real files.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -54,7 +54,7 @@ fn block_on<T>(future: impl Future<Output = T>) -> T {
     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(future)
 }
 
-/// Gives a request the longest deadline, because an fsync on a busy disk can exceed the default.
+/// Gives a request the maximum timeout, because an fsync on a busy disk can exceed the default.
 fn with_max_deadline(mut request: Request) -> Request {
     if let Some(terms) = request.options_mut() {
         terms.timeout_ms = u32::try_from(MAX_TIMEOUT.as_millis()).unwrap();
@@ -178,7 +178,7 @@ impl Client {
     }
 }
 
-/// Ends the node like a crash: requests are not finished, and no clean stop is recorded. What the kernel has got stays.
+/// Stops the node as if its process had crashed: no clean shutdown is recorded, but the page cache survives.
 fn crash(node: Node) {
     for inbox in &node.inboxes {
         inbox.send(WorkerMessage::Drain).unwrap();
@@ -317,7 +317,7 @@ fn concurrent_cache_misses_respect_response_memory() {
     let node = small();
     for name in &names {
         put(&node, name, &value);
-        // Otherwise a slow disk has no room for the next value.
+        // Otherwise, on a slow disk, the memtable has no space for the next value.
         block_on(node.handle().checkpoint()).unwrap();
     }
     node.stop().unwrap();
@@ -328,8 +328,8 @@ fn concurrent_cache_misses_respect_response_memory() {
     client.send((1..).zip(names.iter().map(get)).chain([(100, ClientRequest::Ping)]));
     assert_eq!(client.receive(), Some((100, ClientResponse::Pong)), "all are asked, and nothing was read yet");
 
-    // Values are read in the order of the requests. So when the other client has its response, all values were read,
-    // and none was taken.
+    // Cache misses are served in order. So once the other client has its response, all values have been read from disk
+    // while the first client has consumed none.
     other.send([(1, get(&names[7]))]);
     assert!(other.receive().is_some());
     let answers: Vec<ClientResponse> = names.iter().map_while(|_| Some(client.receive()?.1)).collect();

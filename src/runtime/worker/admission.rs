@@ -1,7 +1,7 @@
-//! Admission control by tenant.
+//! Per-tenant admission control, which sheds load when a worker is overloaded.
 //!
-//! The shard and the store limit the requests, write bytes and listing pages in flight, but know nothing about tokens.
-//! The shares here are below those limits, so a tenant that floods a core reaches its own limit first.
+//! The shard and the storage engine limit the requests, write bytes and listing pages in flight, but know nothing about
+//! tokens. The shares here are below those limits, so a tenant that floods a worker reaches its own limit first.
 
 use std::mem;
 use std::time::Duration;
@@ -17,30 +17,30 @@ use super::in_flight::Charge;
 use super::mailbox::WorkerMessage;
 use crate::fair::{FairQueue, FairShare, Tenant};
 
-/// What a request in flight costs in addition to its value, in bytes.
+/// Bytes charged for a request in flight, in addition to its value.
 const REQUEST_OVERHEAD_BYTES: usize = 1_024;
 
-/// Listing pages that a core reads concurrently. The replicas also read pages for other coordinators.
+/// Maximum number of listing pages that a worker coordinates at once. Replicas also read pages for other coordinators.
 const MAX_PAGES: usize = 16;
 
-/// The same under contention. The store thread works in FIFO order, so each page in flight delays other tenants.
+/// The limit on pages under contention. The I/O thread works in FIFO order, so each page delays other tenants.
 const MAX_PAGES_CONTENDED: usize = 2;
 
-/// Queued requests of other cores that a turn starts: with contention, and while the queue drains afterwards.
+/// Maximum number of queued forwarded requests to start per iteration: under contention, and once it has passed.
 pub(super) const MAX_FORWARDED_CONTENDED: usize = 64;
 const MAX_FORWARDED: usize = 1_024;
 
-/// A core counts as contended for this long after it has switched from one tenant to another.
+/// A worker counts as contended for this long after it has switched from one tenant to another.
 const CONTENTION_PERIOD: Duration = Duration::from_secs(1);
 
-/// The requests in flight of each tenant on one core.
+/// Each tenant's usage of one worker.
 pub(super) struct Admission {
     bytes: FairShare,
-    /// The most that one request is charged. A value may exceed the whole share of a small core, and would otherwise
-    /// exclude, and be excluded by, every other request of its tenant.
+    /// Maximum charge for one request, in bytes. A value may exceed a tenant's whole share on a small node, and would
+    /// otherwise block, and be blocked by, every other request of that tenant.
     max_charge: usize,
     pages: FairShare<WaitingPage>,
-    /// Requests of other cores that wait for their tenant's turn. The forwarding core has charged them.
+    /// Requests from other workers, queued by tenant. The forwarding worker has already charged them.
     forwarded: FairQueue<WorkerMessage>,
     last_tenant: Option<Tenant>,
     contended_until: Instant,
@@ -53,7 +53,7 @@ struct WaitingPage {
 }
 
 impl Admission {
-    /// Creates the shares. `bytes_max` must be below the size of the log's queue.
+    /// Creates the shares. `max_bytes` must be below the capacity of the WAL queue.
     pub(super) fn new(bytes_max: usize) -> Admission {
         let capacity = bytes_max.min(MAX_PENDING_WRITE_BYTES);
         Admission {
@@ -68,20 +68,20 @@ impl Admission {
 }
 
 impl Worker {
-    /// Records that the core is working for this tenant.
+    /// Records that the worker is serving this tenant, in order to detect contention.
     pub(super) fn record_tenant(&mut self, tenant: Tenant) {
         if self.admission.last_tenant.replace(tenant).is_some_and(|last| last != tenant) {
             self.admission.contended_until = self.now.instant + CONTENTION_PERIOD;
         }
     }
 
-    /// Returns whether several tenants have used the core recently. It then trades some throughput for latency.
+    /// Returns whether several tenants have used the worker recently. If so, it trades some throughput for latency.
     pub(super) fn is_contended(&self) -> bool {
         self.now.instant < self.admission.contended_until
     }
 
-    /// Under contention, moves the forwarded requests in `messages` to a fair queue, and appends those whose turn it
-    /// is. In the inbox, a tenant would wait behind all the thousands of requests that another may have in flight.
+    /// Under contention, moves the forwarded requests in `messages` to a fair queue, and appends the next few from that
+    /// queue. In the FIFO inbox, a tenant would wait behind the thousands of requests that another may have in flight.
     pub(super) fn schedule_forwarded(&mut self, messages: &mut Vec<WorkerMessage>) {
         if !self.is_contended() && !self.has_queued_forwards() {
             return;
@@ -105,15 +105,15 @@ impl Worker {
         }
     }
 
-    /// Returns whether forwarded requests wait for the next call of [`Core::on_messages`].
+    /// Returns whether forwarded requests are waiting for the next call of [`Worker::on_messages`].
     pub(super) fn has_queued_forwards(&self) -> bool {
         !self.admission.forwarded.is_empty()
     }
 
-    /// Charges a pending request to its tenant until it ends. Returns false if the tenant has used up its share.
+    /// Charges a request to its tenant until it completes. Returns false if the tenant has used up its share.
     #[inline(always)]
     pub(super) fn try_charge(&mut self, id: RequestId, tenant: Tenant, request: &Request) -> bool {
-        // Even a sole tenant's listing pages wait for their turn, so that concurrent listings are not rejected.
+        // Listing pages are queued even for a sole tenant, so that concurrent listings are not rejected.
         (tenant == Tenant::SOLE && !matches!(request, Request::ListKeys(_)))
             || self.try_charge_share(id, tenant, request)
     }
@@ -131,7 +131,7 @@ impl Worker {
         is_admitted
     }
 
-    /// Releases the charge of a request that has ended.
+    /// Releases the charge of a completed request.
     #[inline]
     pub(super) fn release(&mut self, charge: Charge) {
         self.admission.bytes.release(charge.tenant, charge.bytes);
@@ -141,7 +141,7 @@ impl Worker {
         }
     }
 
-    /// Starts a charged request for a listing page as soon as it is the tenant's turn.
+    /// Queues a charged request for a listing page, and starts it as soon as the tenant's share allows.
     pub(super) fn enqueue_page(&mut self, id: RequestId, tenant: Tenant, request: Request, deadline: Instant) {
         let capacity = if self.is_contended() { MAX_PAGES_CONTENDED } else { MAX_PAGES };
         self.admission.pages.set_capacity(capacity);
@@ -150,7 +150,7 @@ impl Worker {
         self.drain_inputs();
     }
 
-    /// Rejects the pages that have waited until their deadline.
+    /// Rejects the page requests that have timed out in the queue.
     pub(super) fn expire_pages(&mut self) {
         let (now, mut expired) = (self.now.instant, Vec::new());
         self.admission.pages.retain_waiters(|page| {
@@ -164,7 +164,7 @@ impl Worker {
         }
     }
 
-    /// Queues the admitted pages as inputs, because the shard may be in the middle of ending another page.
+    /// Queues the admitted pages as inputs, because the shard may be in the middle of completing another page.
     fn start_pages(&mut self) {
         while let Some((_, _, WaitingPage { id, request, deadline })) = self.admission.pages.admit_next() {
             if let Some(charge) = self.requests.charge_mut(id) {

@@ -1,19 +1,18 @@
-//! Serves the connections and links of a core, turn by turn.
+//! The network part of the event loop: polls a worker's sockets, reads requests and responses, and dispatches them.
 //!
 //! ```text
-//!   poll ─▶ read all ready sockets ─▶ prefetch their keys ─▶ core ─▶ end of the turn: append to the log,
-//!                                                        fetch from the store thread, one send for each connection
+//!   poll ─▶ read ready sockets ─▶ prefetch keys ─▶ dispatch ─▶ flush: wake the WAL writer, submit cache misses
+//!                                                             to the I/O thread, send once per connection
 //! ```
-//! In a turn, each ready connection may bring a limited number of requests, and so may all together. Connections that
-//! have more take part in the next turn. Tenants alternate, and turns are shorter while several of them are active. So
-//! a tenant waits only briefly behind another one, however many connections that one has.
+//! Each iteration reads a limited number of requests, both per connection and in total. Connections that have more stay
+//! ready for the next iteration. Tenants are served round-robin, and iterations are shorter while several tenants are
+//! active, so a tenant waits only briefly behind another one, however many connections that one has.
 //!
-//! The core reads all requests of a turn before it handles the first. It can then look up all keys in memory together,
-//! and the processor waits for many cache lines at once instead of for one after the other.
+//! The worker reads all requests of an iteration before it dispatches the first. It can then prefetch all their keys,
+//! so that the CPU waits for many cache lines in parallel.
 //!
-//! The core handles the requests of a connection in their order. Responses of peers come first, because requests wait
-//! for them. Then come the requests of other nodes, and then those of clients: the core completes what others have
-//! begun before it begins anything new.
+//! Requests of one connection are dispatched in order. Peer responses come first, then peer requests and then client
+//! requests, so work in progress is completed before new work is accepted.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -33,71 +32,70 @@ use crate::net::poller::{Poller, Readiness};
 use crate::net::ready_queue::ReadyQueue;
 use crate::signal::Signal;
 
-/// Bytes that one link may bring in a turn.
+/// Maximum number of bytes to read from one link per iteration.
 const LINK_BYTES_PER_ITERATION: usize = 4 * READ_BYTES;
 
-/// Turns in which links are read before the core's time advances, so that no peer can stop the clock. They suffice for
-/// everything that a socket buffers while the core is paused: 6 MiB, with the kernel's default settings.
+/// Maximum number of times that links are read before timers fire, so that no peer can starve the timers. This covers
+/// everything that a socket buffers while the worker is paused: 6 MiB with the kernel's default settings.
 const MAX_LINK_ROUNDS: usize = 6 * 1024 * 1024 / LINK_BYTES_PER_ITERATION + 1;
 
-/// Marks the token of a link. The low half of a token is an index into a table, and no table is that large.
+/// Marks the epoll token of a link. The low half of a token is a table index, and no table is large enough to set it.
 const LINK_TOKEN_BIT: u64 = 1 << 31;
 
-/// All connections and links of one core.
+/// All inbound connections and outbound links of one worker.
 pub struct Connections {
     open: SlotMap<DefaultKey, Rc<Connection>>,
     links: SlotMap<DefaultKey, Rc<Link>>,
     poller: Poller,
-    /// The tokens of clients, from the current configuration.
+    /// The client tokens of the current configuration.
     authenticator: watch::Receiver<Authenticator>,
     events: Vec<Readiness>,
-    /// Raised for each connection or link that becomes ready.
+    /// Raised whenever a connection or link becomes ready.
     signal: Rc<Signal>,
     ready_clients: Rc<ReadyQueue<Connection>>,
-    /// The turns of connections from other nodes.
     ready_peers: Rc<ReadyQueue<Connection>>,
     ready_links: Rc<ReadyQueue<Link>>,
-    /// The buffer for all reads.
+    /// The read buffer, shared by all sockets.
     scratch: Vec<u8>,
     intake: Intake,
 }
 
-/// The result of a turn.
+/// What one event loop iteration has done.
 #[derive(Clone, Copy, Debug)]
 pub struct IterationStats {
-    /// Connections that brought something.
+    /// Number of connections and links that were read.
     pub served: usize,
-    /// Requests that they brought.
+    /// Number of requests that were read.
     requests: usize,
-    /// Connections that got responses.
+    /// Number of connections that were sent responses.
     responded: usize,
-    /// The turn has woken the log task, because there is something to write.
+    /// Whether the iteration has woken the WAL writer.
     pub woke_log: bool,
 }
 
 impl IterationStats {
-    /// Whether the core may sleep without another look at its sockets.
+    /// Returns whether the worker may sleep without polling its sockets again.
     pub fn allows_sleep(self) -> bool {
-        // After a single write, the core waits for the log and for new requests together. That saves a pass of the
-        // executor. After responses to several connections, the first clients have already sent new requests. A
-        // sleep would return at once, and the busy core would count as idle.
+        // After a single write, the worker waits for the WAL and for new requests together, which saves a pass of the
+        // executor. After responses to several connections, the first clients have already sent new requests, so a
+        // sleep would return immediately and the busy worker would count as idle.
         let is_single_write = self.woke_log && self.served == 1 && self.requests == 1;
         (self.served == 0 || is_single_write) && self.responded <= 1
     }
 }
 
-/// Why the turn of a connection has ended.
+/// Why the worker has stopped reading from a socket.
 enum ReadStatus {
-    /// Everything was read.
+    /// The socket is empty.
     Drained,
-    /// There may be more, but no memory for it, or for its response.
+    /// Backpressure: there is no memory for the next request or for its response.
     Blocked,
-    /// There is more, but the connection has used its share.
+    /// The socket has more data, but has used up its quota for this iteration.
     More,
 }
 
 impl Connections {
-    /// No connections. Large requests of clients may reserve `calls_bytes_max`, and those of peers as much.
+    /// Creates an empty set. Large requests may reserve `max_request_bytes` for clients, and as much again for peers.
     pub fn new(poller: Poller, guard: watch::Receiver<Authenticator>, calls_bytes_max: usize) -> Connections {
         let (scratch, signal) = (vec![0; READ_BYTES], Rc::<Signal>::default());
         Connections {
@@ -115,12 +113,12 @@ impl Connections {
         }
     }
 
-    /// Blocks this thread until something happens. The next turn handles it.
+    /// Blocks this thread in `epoll_wait`. The next iteration handles the events.
     pub fn wait(&mut self) {
         self.poller.wait();
     }
 
-    /// Ends a wait after this time.
+    /// Arms the timer that interrupts [`Connections::wait`].
     pub fn set_timer(&self, after: Duration) {
         self.poller.set_timer(after);
     }
@@ -130,20 +128,20 @@ impl Connections {
         Rc::clone(&self.signal)
     }
 
-    /// Whether no connection and no link is ready.
+    /// Returns whether no connection or link is ready.
     pub fn are_idle(&self) -> bool {
         self.ready_clients.is_empty() && self.ready_peers.is_empty() && self.ready_links.is_empty()
     }
 
-    /// All open connections.
+    /// Iterates over the open inbound connections.
     pub fn iter(&self) -> impl Iterator<Item = &Rc<Connection>> {
         self.open.values()
     }
 
-    /// Adds a connection after its handshake. It takes part in the next turn.
+    /// Adds a connection after its handshake, and schedules it for the next iteration.
     ///
     /// # Errors
-    /// The error of the operating system, or the client's token was revoked meanwhile. The socket is closed then.
+    /// If a system call fails, or the client's token has been revoked since the handshake. The socket is closed.
     pub fn register(&mut self, now: Instant, arrival: Accepted) -> std::io::Result<()> {
         let turns = match arrival.caller {
             Caller::Client(_) => &self.ready_clients,
@@ -160,7 +158,7 @@ impl Connections {
         added.map(|_| ())
     }
 
-    /// The dialer returns a connection to a peer, or none. Late results are dropped.
+    /// Handles the result of a dial request, which is `None` if it failed. Drops the results of stale attempts.
     pub fn on_dialed(&mut self, core: &mut Worker, to: link::LinkId, attempt: u64, line: Option<Dialed>) {
         if !core.is_dialing(to, attempt) {
             return;
@@ -182,9 +180,9 @@ impl Connections {
         core.on_dialed(to, link.as_ref());
     }
 
-    /// Serves ready connections. Those that did not fit into this turn stay ready.
+    /// Runs one iteration: polls, reads, dispatches and flushes. Connections that exceed the quota stay ready.
     pub fn run_iteration(&mut self, core: &mut Worker) -> IterationStats {
-        // An error says that the control thread has ended: nothing is reloaded any more.
+        // An error means that the control thread has exited, so there will be no more reloads.
         if self.authenticator.has_changed().unwrap_or(false) {
             self.renew_access(core);
         }
@@ -198,7 +196,7 @@ impl Connections {
         IterationStats { served, requests, responded: core.dirty.len(), woke_log: core.flush() }
     }
 
-    /// The tokens were reloaded. A client whose token was revoked is told so, and its connection ends.
+    /// Re-authenticates all clients after a reload. A client whose token was revoked gets an error and is disconnected.
     fn renew_access(&mut self, core: &mut Worker) {
         let guard = self.authenticator.borrow_and_update();
         for connection in self.open.values().filter(|connection| !connection.is_closed()) {
@@ -210,14 +208,14 @@ impl Connections {
         }
     }
 
-    /// Advances the core's time, after it has read everything that its peers have sent. Otherwise a core that was
-    /// paused would consider its peers silent, although their responses are in its sockets.
+    /// Ticks the worker after reading everything that its peers have sent. Otherwise a worker that was paused would
+    /// time out peers whose responses are already in its sockets.
     pub fn tick(&mut self, core: &mut Worker) {
         self.read_links(core);
         core.on_tick();
     }
 
-    /// Checks requests that wait for slow peers, after the core has read everything that its peers have sent.
+    /// Fires the shard's hedge and fallback timers after reading everything that the peers have sent.
     pub fn check_timers(&mut self, core: &mut Worker) {
         self.read_links(core);
         core.on_timers();
@@ -233,7 +231,7 @@ impl Connections {
         }
     }
 
-    /// Closes connections that were slow or silent for too long.
+    /// Closes connections that have hit the idle timeout, or the timeout for slow reads or writes.
     pub fn sweep(&mut self, core: &mut Worker, now: Instant, idle_max: Duration) {
         for connection in self.open.values() {
             if !connection.has_timed_out(now, idle_max, core.is_response_memory_full(connection.account())) {
@@ -315,7 +313,7 @@ impl Connections {
         self.links.remove(key(link.token() & !LINK_TOKEN_BIT));
     }
 
-    /// Reads ready connections until their part of this turn is full, and returns their number.
+    /// Reads ready connections until `quota` is used up, and returns their number.
     fn serve_ready(&mut self, core: &mut Worker, turns: &ReadyQueue<Connection>, quota: ReadQuota) -> usize {
         self.intake.quota = quota;
         let wanting = turns.len();

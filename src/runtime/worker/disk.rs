@@ -1,4 +1,4 @@
-//! The disk side of a core: group commits and segments of its log, and reads and flushes of the store thread.
+//! The worker's side of disk I/O: completions of group commits, WAL segments, LSM reads and memtable flushes.
 
 use std::time::Duration;
 
@@ -27,7 +27,7 @@ impl Worker {
         self.parts.driver.engine.is_writing()
     }
 
-    /// A group commit is durable.
+    /// Completes a group commit after its fsync, which lets the shard acknowledge the writes in it.
     pub fn on_written(&mut self, write: WalWrite, took: Duration) {
         let metrics = &self.parts.metrics;
         metrics.wal_syncs.increment(1);
@@ -41,7 +41,8 @@ impl Worker {
         self.request_segment();
     }
 
-    /// A group commit failed. This core accepts no more writes, and continues as an actor with these random bits.
+    /// Handles a failed group commit. The shard accepts no more writes, and switches to a new actor id made from
+    /// `random`.
     pub fn on_write_failed(&mut self, random: u64) {
         self.parts.metrics.wal_failures.increment(1);
         let actor = ActorId::new(self.parts.driver.shard.view().me, random);
@@ -49,7 +50,7 @@ impl Worker {
         self.drain_inputs();
     }
 
-    /// Wakes the task that creates segments, if the log needs one.
+    /// Wakes the segment allocator if the WAL needs a new segment.
     pub fn request_segment(&self) {
         if self.parts.driver.engine.needs_segment(self.now.instant) {
             self.segment_signal.raise();
@@ -60,7 +61,7 @@ impl Worker {
         self.parts.driver.engine.next_segment(self.now.instant)
     }
 
-    /// A spare segment is ready, or could not be created.
+    /// Handles the result of a segment allocation. An error says whether the disk is full.
     pub fn on_segment(&mut self, made: Result<SpareSegment, DiskError>) {
         match made {
             Ok(spare) => self.parts.driver.engine.on_segment_ready(spare),
@@ -69,12 +70,12 @@ impl Worker {
         self.wal_signal.raise();
     }
 
-    /// Tells the engine its share of the disk space that is left.
+    /// Tells the engine its share of the free disk space.
     pub(super) fn update_headroom(&mut self) {
         self.parts.driver.engine.set_headroom(self.parts.space.headroom().div_ceil(self.parts.cores.count.into()));
     }
 
-    /// Whether puts are refused because the disk is full.
+    /// Returns whether puts are rejected because the disk is full.
     pub fn is_disk_full(&self) -> bool {
         self.parts.driver.engine.admit() == Err(AdmissionError::DiskFull)
     }
@@ -95,13 +96,14 @@ impl Worker {
         }
     }
 
+    /// Starts a memtable flush if one is due, and completes the checkpoints that earlier flushes have reached.
     pub(super) fn start_flush(&mut self) {
         if let Some(flush) = self.parts.driver.engine.next_flush(self.now.instant) {
             self.submit_io(IoJob::Flush(flush));
         }
         let position = self.parts.driver.engine.flushed_lsn();
         for (_, done) in self.checkpoints.extract_if(.., |(goal, _)| *goal <= position) {
-            // The requester may have given up.
+            // The requester may have timed out.
             let _ = done.send(Ok(()));
         }
     }
@@ -125,7 +127,7 @@ impl Worker {
                     }
                 };
                 for (_, done) in self.checkpoints.drain(..) {
-                    // The requester may have given up.
+                    // The requester may have timed out.
                     let _ = done.send(Err(failure.clone()));
                 }
             }

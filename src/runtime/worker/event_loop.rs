@@ -1,10 +1,10 @@
-//! The executor of a core: the tasks that drive its [`Core`].
+//! The event loop of a [`Worker`], and its group commit loop.
 //!
-//! One task serves everything that arrives: requests, responses of peers, messages of other threads, and the time. Two
-//! others write the log and create its segments.
+//! Each worker thread runs three tasks. The event loop handles requests, peer responses, messages from other threads
+//! and timers. The WAL writer performs group commits, and the segment allocator preallocates WAL segments.
 //!
-//! While the other two have nothing to do, the first one blocks the thread until something arrives. That takes one
-//! system call; glommio needs a dozen. Meanwhile, the executor handles no completions and no timers.
+//! While the other two tasks are idle, the event loop blocks the thread in `epoll_wait`. That takes one system call,
+//! where glommio needs a dozen. The executor handles no completions or timers in the meantime.
 
 use std::cell::{Cell, RefCell, RefMut};
 use std::fs;
@@ -36,88 +36,83 @@ use crate::signal::Signal;
 use crate::storage::data_dir::ShutdownState;
 use crate::storage::wal_writer::{WalWriter, create_segment};
 
-/// Time between two checks for slow or silent connections.
+/// Interval between two checks for connections that have timed out.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
-/// When the node stops, requests in flight have this much time to end.
+/// Time that a graceful shutdown gives requests in flight to complete.
 pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Turns may follow each other for this long before the executor looks whether a write to the disk has ended. That
-/// takes three system calls.
+/// Maximum time that the event loop runs before it lets the executor poll for disk completions, which takes three
+/// system calls.
 const YIELD_INTERVAL: Duration = Duration::from_micros(200);
 
-/// The same while no other task has anything to do. glommio counts the wake-ups by other threads
+/// The yield interval while the other tasks are idle. glommio counts wake-ups from other threads
 /// ([`Heartbeats::wake_stalled`]) until the executor runs, and panics at 32,767.
 const IDLE_YIELD_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Mails that are taken in one turn, and as many messages, so that connections get their share.
+/// Maximum number of messages to receive from each channel per iteration, so that connections are not starved.
 const MESSAGES_PER_ITERATION: usize = 256;
 
-/// Everything that the executor of a core needs.
+/// Everything that a worker thread needs to start serving.
 pub struct WorkerSetup {
-    /// The parts of the core.
     pub parts: WorkerParts,
-    /// What other threads send.
     pub inbox: Inbox,
-    /// The directory of the log segments.
+    /// The directory of the WAL segments.
     pub wal: PathBuf,
-    /// A file with the milliseconds that each write to the log takes longer, for experiments with slow disks.
+    /// A file that holds an artificial delay for each WAL write, in milliseconds, for experiments with slow disks.
     pub disk_delay: Option<PathBuf>,
-    /// The last segment number that any core has used.
+    /// The highest segment number that any worker has used.
     pub last_segment: Arc<AtomicU32>,
-    /// The heartbeats of all cores.
     pub heartbeats: Arc<Heartbeats>,
-    /// The tokens of clients, from the current configuration.
+    /// The client tokens of the current configuration.
     pub authenticator: watch::Receiver<Authenticator>,
-    /// Connections that are silent for longer are closed.
+    /// Client connections that are idle for longer are closed.
     pub idle_timeout: Duration,
-    /// Receives one message, when no request is in flight any more.
+    /// Receives one result when the worker has drained during a graceful shutdown.
     pub drain_results: flume::Sender<DrainResult>,
 }
 
-/// Everything that other threads send to a core.
+/// The receiving ends of a worker's channels.
 #[derive(Debug)]
 pub struct Inbox {
-    /// Mail of the acceptor and the control thread.
+    /// Messages from the control thread.
     pub control: flume::Receiver<ControlMessage>,
-    /// Messages of other cores and the store thread.
+    /// Messages from other workers, the I/O thread and the maintenance thread.
     pub messages: flume::Receiver<WorkerMessage>,
-    /// The notifier of both queues.
+    /// Wakes the worker for either channel.
     pub notifier: Arc<Notifier>,
 }
 
-/// How a core has ended.
+/// The outcome of draining a worker during a graceful shutdown.
 #[derive(Clone, Copy, Debug)]
 pub struct DrainResult {
-    /// The core.
     pub core: CoreId,
-    /// Whether all requests in flight have ended.
+    /// Whether all requests in flight completed within [`DRAIN_TIMEOUT`].
     pub drained: bool,
-    /// The time of the garbage collection clock of the core.
+    /// The worker's garbage collection clock, which is saved for the next start.
     pub gc_clock: Option<WallTime>,
 }
 
-/// What the tasks of a core share.
+/// The state that the tasks of a worker thread share.
 #[derive(Clone)]
 struct EventLoop<B> {
     backend: B,
     id: CoreId,
     worker: Rc<RefCell<Worker>>,
     connections: Rc<RefCell<Connections>>,
-    /// Raised when a connection is ready or has responses to send, and when the log has nothing more to write.
+    /// Raised when a connection is ready or has responses to send, and when the WAL writer becomes idle.
     ready: Rc<Signal>,
-    /// Raised when there may be something to write to the log.
+    /// Raised when there may be records to write to the WAL.
     wal_signal: Rc<Signal>,
-    /// A write to the log has ended, and the next one follows at once.
+    /// Set when a WAL write has completed and the next one follows immediately.
     has_next_write: Rc<Cell<bool>>,
     /// Raised when a segment is needed.
     segment_signal: Rc<Signal>,
-    /// Raised when the core stops, and when it ends.
+    /// Raised when the worker starts draining, and again when it must exit.
     stop: Rc<Signal>,
 }
 
-/// Runs until the node has stopped. Returns the core's actor, the last counter of the actor, and the last record of its
-/// log.
+/// Runs a worker until the node shuts down. Returns the state that the next start needs to continue as the same actor.
 pub(crate) async fn run<B: Backend>(backend: B, setup: WorkerSetup, poller: Poller, watch: B::Watch) -> ShutdownState {
     let WorkerSetup {
         parts,
@@ -167,25 +162,24 @@ pub(crate) async fn run<B: Backend>(backend: B, setup: WorkerSetup, poller: Poll
     shared.worker.borrow().shutdown_state()
 }
 
-/// What a core does from time to time.
+/// The state of the event loop's periodic work.
 struct Timers {
     heartbeats: Arc<Heartbeats>,
     schedule: TickSchedule,
-    /// When the core last looked for slow and silent connections.
+    /// When connections were last checked for timeouts.
     swept_at: Instant,
     idle_timeout: Duration,
 }
 
 impl<B: Backend> EventLoop<B> {
-    /// Turns follow each other while connections are ready. In between, the executor must submit and complete disk
-    /// I/O, which it does only if no task is ready. The core yields at once after it has woken the log task, and
-    /// otherwise after [`YIELD_INTERVAL`].
+    /// Runs the event loop. The executor submits and completes disk I/O only if no task is ready, so the loop yields
+    /// immediately after it has woken the WAL writer, and otherwise every [`YIELD_INTERVAL`].
     ///
-    /// Under load, the clients form two groups, often of unequal size. The disk writes the records of one group, while
-    /// the core responds to the other group and reads its next requests. The core must read before it completes the
-    /// write. Otherwise both groups join one write, and the core is idle while the disk works.
+    /// Under load, the clients form two groups, often of unequal size. The disk writes the records of one group while
+    /// the worker responds to the other group and reads its next requests. The worker must read before it completes the
+    /// write; otherwise both groups join one group commit, and the worker is idle while the disk is busy.
     async fn serve(self, mut watch: B::Watch, inbox: Inbox, mut beats: Timers) {
-        // When the first turn after the last pass of the executor began.
+        // The time of the first iteration since the executor last ran.
         let mut first_turn = None;
         let mut was_idle = true;
         loop {
@@ -215,8 +209,8 @@ impl<B: Backend> EventLoop<B> {
         }
     }
 
-    /// Lets the log task handle a write that has just ended. If the log task begins the next write, the kernel gets
-    /// that write before the core sends the responses to the previous one.
+    /// Lets the WAL writer handle a completed write. If it starts the next write, the kernel gets that write before the
+    /// worker sends the responses for the previous one.
     async fn submit_next_write(&self) {
         yield_now().await;
         if self.has_next_write.take() {
@@ -224,7 +218,7 @@ impl<B: Backend> EventLoop<B> {
         }
     }
 
-    /// Waits until something arrives, or another task has something to send.
+    /// Waits until a socket is ready, a message arrives, or another task has something to send.
     async fn sleep(&self, watch: &mut B::Watch) {
         while !self.other_tasks_are_idle() {
             match watch.ready(&self.ready).await {
@@ -240,19 +234,19 @@ impl<B: Backend> EventLoop<B> {
         self.connections.borrow_mut().wait();
     }
 
-    /// Whether all other tasks of this executor wait for a signal, which only a turn of this core can give.
+    /// Returns whether all other tasks are waiting for a signal, which only the event loop can raise.
     fn other_tasks_are_idle(&self) -> bool {
         [&self.wal_signal, &self.segment_signal, &self.stop].iter().all(|signal| signal.is_awaited())
     }
 
-    /// The core, at the beginning of a new turn.
+    /// Borrows the worker and refreshes its cached time.
     fn worker(&self) -> RefMut<'_, Worker> {
         let mut core = self.worker.borrow_mut();
         core.refresh_clock();
         core
     }
 
-    /// Handles what other threads have sent. The end of the turn sends the responses.
+    /// Handles messages from other threads. The responses are sent at the end of the iteration.
     fn receive_messages(&self, core: &mut Worker, connections: &mut Connections, inbox: &Inbox) {
         if !inbox.notifier.take() {
             return;
@@ -275,8 +269,7 @@ impl<B: Backend> EventLoop<B> {
         }
     }
 
-    /// Checks requests that wait for slow peers, and has a heartbeat if it is time. Sets the timer that ends the next
-    /// wait.
+    /// Fires the timers and the tick that are due, and arms the timer that interrupts the next sleep.
     fn run_timers(&self, core: &mut Worker, connections: &mut Connections, beats: &mut Timers) {
         let mut wakes_at = core.wakes_at();
         if wakes_at.is_some_and(|at| at <= core.instant()) {
@@ -304,13 +297,14 @@ impl<B: Backend> EventLoop<B> {
         }
     }
 
-    /// Group commit without a timer: the next write begins when the last one has ended, and takes everything that
-    /// waits. The responses to the last write are sent after that, while the disk is busy.
+    /// Runs group commit without a timer: each write starts when the previous one has completed, and takes all queued
+    /// records. Segments are opened with `O_DSYNC`, so a write includes its fsync. The responses for one write are sent
+    /// while the disk is busy with the next.
     async fn run_wal_writer(self, mut writer: WalWriter<B>, disk_delay: Option<PathBuf>, heartbeats: Arc<Heartbeats>) {
         loop {
             let strain = self.worker.borrow().write_delay();
             if !strain.is_zero() {
-                // Responses to durable writes do not wait for the next write.
+                // The disk is behind, so apply backpressure, but do not delay the responses for durable writes.
                 self.worker.borrow_mut().flush();
                 B::sleep(strain).await;
             }
@@ -372,7 +366,7 @@ impl<B: Backend> EventLoop<B> {
         }
     }
 
-    /// Ends the requests in flight, and reports the result.
+    /// Waits up to [`DRAIN_TIMEOUT`] for requests in flight to complete, and then closes all connections.
     async fn drain(&self) -> DrainResult {
         let begun = self.worker().instant();
         let overdue = || self.worker().instant().since(begun) > DRAIN_TIMEOUT;
@@ -400,7 +394,7 @@ fn register_connection(core: &mut Worker, connections: &mut Connections, arrival
     }
 }
 
-/// The time in a file, as a number of milliseconds. Without the file, there is none.
+/// Reads a number of milliseconds from a file. Returns zero if the file is missing or invalid.
 fn read_delay(file: &Path) -> Duration {
     let millis = fs::read_to_string(file).ok().and_then(|text| text.trim().parse().ok());
     Duration::from_millis(millis.unwrap_or(0))

@@ -1,8 +1,8 @@
-//! The only way for the control thread to send requests to shards.
+//! The control thread's interface to the workers, which HTTP requests go through.
 //!
-//! HTTP requests must not slow down the binary protocol. So the number of requests in flight is limited, further ones
-//! wait for their tenant's turn, and each ends at its deadline, even if its core is slow or gone. Only the tokio
-//! runtime of the control thread polls these futures.
+//! HTTP requests must not slow down the binary protocol, so their concurrency is limited and the excess is queued by
+//! tenant. Each request times out at its deadline, even if its worker is stuck or has exited. Only the control thread's
+//! tokio runtime polls these futures.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,16 +21,16 @@ use crate::metrics::hotspots::Hotspots;
 use crate::net::dial::{DialRequest, Dialed};
 use crate::net::inbound::Accepted;
 
-/// Requests in flight, at most. The control thread is a single thread, so a higher limit gains nothing.
+/// Maximum number of requests in flight. There is only one control thread, so a higher limit gains nothing.
 pub const MAX_CONTROL_REQUESTS: usize = 1_024;
 
-/// Time after a request's deadline in which the core can still report the outcome.
+/// Time after a request's deadline during which its worker can still report the outcome.
 pub const RESPONSE_GRACE: Duration = Duration::from_millis(250);
 
-/// A checkpoint flushes the memtables of all cores. If it takes longer than this, the disk will not recover soon.
+/// Timeout for flushing the memtables of all workers. A disk that takes longer will not recover soon.
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The door. All clones share its limits.
+/// Sends requests to the workers of a node. Clones share the concurrency limit.
 #[derive(Clone, Debug)]
 pub struct WorkerHandle {
     ring: Ring,
@@ -41,7 +41,7 @@ pub struct WorkerHandle {
 }
 
 impl WorkerHandle {
-    /// A door to the cores with these mailboxes, in the order of the cores.
+    /// Creates a handle from one mailbox per worker, in the order of their core ids.
     pub fn new(ring: Ring, cores: ShardMap, boxes: Vec<Mailbox<ControlMessage>>) -> WorkerHandle {
         assert_eq!(boxes.len(), usize::from(cores.count), "one mailbox a core");
         WorkerHandle {
@@ -59,12 +59,12 @@ impl WorkerHandle {
         WorkerHandle { tenant, ..self.clone() }
     }
 
-    /// Sends a request to the core that owns its partition.
+    /// Sends a client request to the worker that serves its partition, and waits for the outcome.
     ///
     /// # Errors
-    /// The failure of the core; [`Failure::Overloaded`] if the tenant has too many requests in flight until the
-    /// deadline; [`Failure::QuorumNotMet`] if the core does not respond by the deadline, in which case a write may
-    /// still become visible.
+    /// The error from the worker; [`ServerError::Overloaded`] if the request times out in its tenant's queue; or
+    /// [`ServerError::QuorumNotMet`] if the worker does not respond by the deadline, in which case a write may still
+    /// become visible.
     pub async fn request(&self, mut request: Request) -> Outcome {
         let arrived = Instant::now();
         let permit = timeout(request.timeout(), self.permits.acquire(self.tenant, 1)).await;
@@ -72,7 +72,7 @@ impl WorkerHandle {
         let millis = |time: Duration| u32::try_from(time.as_millis()).unwrap_or(u32::MAX);
         let left_ms = millis(request.timeout()).saturating_sub(millis(arrived.elapsed()));
         if let Some(terms) = request.options_mut() {
-            // Zero would mean the default deadline.
+            // Zero would mean the default timeout.
             terms.timeout_ms = left_ms.max(1);
         }
         let core = self.cores.core_of(request.partition(self.ring));
@@ -82,7 +82,7 @@ impl WorkerHandle {
         receive_within(patience, reply).await?
     }
 
-    /// Flushes all that is durable now into the LSM tree of every core. Fails if a core fails, or a mailbox is full.
+    /// Flushes all durable writes to the LSM tree. Fails if a flush fails or a mailbox is full.
     pub async fn checkpoint(&self) -> Result<(), ServerError> {
         for end in self.request_all(|done| ControlRequest::Checkpoint { done })? {
             receive_within(CHECKPOINT_TIMEOUT, end).await??;
@@ -90,7 +90,7 @@ impl WorkerHandle {
         Ok(())
     }
 
-    /// All partitions that are out of sync with another owner. Fails if a mailbox is full, or a core does not respond.
+    /// Lists the partitions that differ from another replica. Fails if a mailbox is full or a worker times out.
     pub async fn out_of_sync(&self) -> Result<Vec<OutOfSync>, ServerError> {
         let mut differences = Vec::new();
         for response in self.request_all(|answer| ControlRequest::OutOfSync { answer })? {
@@ -99,7 +99,7 @@ impl WorkerHandle {
         Ok(differences)
     }
 
-    /// Collects the hotspots of all cores. Fails if a mailbox is full, or a core does not respond.
+    /// Collects the hotspots of all workers. Fails if a mailbox is full or a worker times out.
     pub async fn hotspots(&self) -> Result<Hotspots, ServerError> {
         let mut all = Hotspots::default();
         for response in self.request_all(|answer| ControlRequest::Hotspots { answer })? {
@@ -111,25 +111,25 @@ impl WorkerHandle {
         Ok(all)
     }
 
-    /// Gives every core the new view of the cluster. If a mailbox is full, this fails: try again.
+    /// Sends a new cluster view to every worker. Fails if a mailbox is full, in which case the caller should retry.
     pub fn publish_view(&self, view: &Arc<View>) -> Result<(), ServerError> {
         (0..self.cores.count)
             .map(CoreId)
             .try_for_each(|core| self.send_request(core, ControlRequest::View(Arc::clone(view))))
     }
 
-    /// Hands a connection to the core of its slot. If the mailbox is full, this fails, and closes the connection.
+    /// Passes a connection to the worker of its slot. If the mailbox is full, closes the connection and fails.
     pub fn register_connection(&self, arrival: Accepted) -> Result<(), ServerError> {
         self.send(arrival.slot.core(), ControlMessage::Connection(arrival))
     }
 
-    /// Answers a dial request, with a connection or without. If the mailbox is full, this fails, and closes the line.
+    /// Reports the result of a dial request. If the mailbox is full, closes the connection and fails.
     pub fn complete_dial(&self, dial_request: &DialRequest, line: Option<Dialed>) -> Result<(), ServerError> {
         let DialRequest { from, attempt, node, core, .. } = *dial_request;
         self.send(from, ControlMessage::Dialed { node, core, attempt, line })
     }
 
-    /// Sends a request to every core, and returns where the answers arrive.
+    /// Sends a request to every worker, and returns the receivers of their responses.
     fn request_all<T>(
         &self,
         request: impl Fn(oneshot::Sender<T>) -> ControlRequest,
@@ -150,7 +150,7 @@ impl WorkerHandle {
     }
 }
 
-/// A core that does not respond may still have done the write. An unmet quorum says exactly that.
+/// Waits for a response. A timeout is reported as an unmet quorum, because the worker may still have done the write.
 async fn receive_within<T>(patience: Duration, answer: Receiver<T>) -> Result<T, ServerError> {
     match timeout(patience, answer).await {
         Ok(Ok(answer)) => Ok(answer),

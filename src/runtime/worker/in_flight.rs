@@ -1,4 +1,4 @@
-//! Requests in flight on one core: where each came from, and when a forwarded request is given up.
+//! The client requests in flight on one worker, and the timeouts of those that it has forwarded to another worker.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -14,15 +14,16 @@ use crate::fair::Tenant;
 use crate::metrics::worker::{DeadlineClass, OperationKind};
 use crate::net::inbound::Connection;
 
-/// Where a request came from.
+/// The source of a request, which is where its response goes.
 #[derive(Debug)]
 pub enum Origin {
-    /// A client, with the id of the request.
+    /// A client connection.
     Connection(Rc<Connection>, CorrelationId),
-    /// Part of a batch, with its index.
+    /// An item of a batch, with its index.
     Batch(DefaultKey, usize),
-    /// Another core, with the id that it uses.
+    /// Another worker, with that worker's id for the request.
     Worker(CoreId, RequestId),
+    /// The control thread, which serves HTTP.
     Control(oneshot::Sender<Outcome>),
 }
 
@@ -30,15 +31,14 @@ pub enum Origin {
 pub struct InFlight {
     pub origin: Origin,
     pub kind: OperationKind,
-    /// How much time the client gives the request.
     pub class: DeadlineClass,
     pub started_at: Instant,
-    /// When this core gives up waiting for the core that the request was forwarded to.
+    /// The timeout of a request that was forwarded to another worker.
     pub forward_deadline: Option<Instant>,
     pub charge: Option<Charge>,
 }
 
-/// What a request holds of its tenant's shares.
+/// The part of its tenant's shares that a request holds.
 #[derive(Clone, Copy, Debug)]
 pub struct Charge {
     pub tenant: Tenant,
@@ -46,11 +46,11 @@ pub struct Charge {
     pub is_reading_page: bool,
 }
 
-/// All requests in flight on one core.
+/// All requests in flight on one worker.
 #[derive(Debug, Default)]
 pub struct InFlightRequests {
     all: SlotMap<DefaultKey, InFlight>,
-    /// Forwarded requests, by the time at which they are given up.
+    /// Forwarded requests, ordered by deadline.
     forwarded: BTreeSet<(Instant, RequestId)>,
 }
 
@@ -81,7 +81,7 @@ impl InFlightRequests {
         self.all.contains_key(KeyData::from_ffi(id.0).into())
     }
 
-    /// A forwarded request whose time is over.
+    /// Returns the oldest forwarded request that has timed out.
     pub fn next_expired(&self, now: Instant) -> Option<RequestId> {
         self.forwarded.first().filter(|(until, _)| *until <= now).map(|(_, id)| *id)
     }

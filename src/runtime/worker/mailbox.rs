@@ -1,4 +1,4 @@
-//! Messages that a core gets from other threads, and notices that it sends to the control thread.
+//! Messages from other threads to a worker, and notices from a worker to the control thread.
 
 use std::sync::Arc;
 
@@ -18,11 +18,11 @@ use crate::net::dial::Dialed;
 use crate::net::inbound::Accepted;
 use crate::net::notifier::Notifier;
 
-/// The size of a mailbox. A core empties its mailbox in every turn, so a full one belongs to a core that hangs. Senders
-/// then get an error at once instead of waiting.
+/// Capacity of the channel from the control thread to a worker. It is read in every iteration, so it fills up only if
+/// the worker is stuck. Senders then fail immediately instead of blocking.
 pub const MAILBOX_CAPACITY: usize = 4_096;
 
-/// Sends messages to a core, and wakes it. Clones send to the same core.
+/// Sends messages to a worker and wakes it. Clones send to the same worker.
 #[derive(Debug)]
 pub struct Mailbox<T> {
     queue: flume::Sender<T>,
@@ -36,13 +36,15 @@ impl<T> Clone for Mailbox<T> {
 }
 
 impl<T> Mailbox<T> {
-    /// The queue must belong to the core of the notifier.
+    /// Creates a mailbox. The queue and the notifier must belong to the same worker.
     pub fn new(queue: flume::Sender<T>, notifier: Arc<Notifier>) -> Mailbox<T> {
         Mailbox { queue, notifier }
     }
 
-    /// Queues a message. Returns [`Failure::Overloaded`] if the queue is full, and [`Failure::ShuttingDown`] if the core
-    /// has ended.
+    /// Queues a message without blocking.
+    ///
+    /// # Errors
+    /// [`ServerError::Overloaded`] if the queue is full, or [`ServerError::ShuttingDown`] if the worker has exited.
     pub fn send(&self, message: T) -> Result<(), ServerError> {
         self.queue.try_send(message).map_err(|refused| match refused {
             flume::TrySendError::Full(_) => ServerError::overloaded(),
@@ -53,7 +55,7 @@ impl<T> Mailbox<T> {
     }
 }
 
-/// For a test that reads the queue itself.
+/// Creates a mailbox for a test that reads the queue itself.
 #[cfg(any(test, feature = "test-util"))]
 impl<T> From<flume::Sender<T>> for Mailbox<T> {
     fn from(queue: flume::Sender<T>) -> Mailbox<T> {
@@ -61,65 +63,65 @@ impl<T> From<flume::Sender<T>> for Mailbox<T> {
     }
 }
 
-/// Notices that may wait for the control thread.
+/// Capacity of the channel of notices to the control thread.
 pub const NOTICE_CAPACITY: usize = 64;
 
+/// A message from the control thread.
 #[derive(Debug)]
 pub enum ControlMessage {
-    /// A request of the control thread, through its [`Control`](super::handle::Door).
+    /// A request sent through a [`WorkerHandle`](super::handle::WorkerHandle).
     Request(ControlRequest),
-    /// The acceptor hands over a connection after its handshake.
+    /// An inbound connection that has completed its handshake.
     Connection(Accepted),
-    /// The result of a [`DialRequest`](crate::net::dial::DialRequest): a connection after its handshake, or
-    /// none if the dialer failed.
+    /// The result of a [`DialRequest`](crate::net::dial::DialRequest). `dialed` is `None` if the attempt failed.
     Dialed { node: NodeId, core: CoreId, attempt: u64, line: Option<Dialed> },
 }
 
-/// A notice of a core for the control thread.
+/// A notification from a worker to the control thread.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Notice {
-    /// A peer uses this layout. Compare it with this node's own.
+    /// A peer uses this layout, which differs from the local one.
     LayoutMismatch(LayoutId),
-    /// The core has reached a step of the change to this layout. It repeats this until the view changes.
+    /// The shard has completed a step of the change to this layout. It repeats the notice until the view changes.
     StepCompleted { core: CoreId, stamp: LayoutId, step: ChangeStep },
 }
 
-/// A request of the control thread. If `answer` or `done` is dropped without a result, the core has ended.
+/// A request from the control thread. If `reply` or `done` is dropped without a result, the worker has exited.
 #[derive(Debug)]
 pub enum ControlRequest {
-    /// A client's request for the shard of this core. Its deadline counts from now.
+    /// A client request for this worker's shard. Its timeout starts now.
     Request { tenant: Tenant, request: Request, answer: oneshot::Sender<Outcome> },
-    /// Flush everything that is durable now into the LSM tree, which a Merkle tree is built from.
+    /// Flush all durable writes to the LSM tree, from which Merkle snapshots are built.
     Checkpoint { done: oneshot::Sender<Result<(), ServerError>> },
-    /// List the partitions that are out of sync with another owner.
+    /// List the partitions that differ from another replica.
     OutOfSync { answer: oneshot::Sender<Vec<OutOfSync>> },
     /// Report the hottest keys and the sizes of the partitions.
     Hotspots { answer: oneshot::Sender<Hotspots> },
-    /// The view of the cluster has changed.
+    /// The cluster view has changed.
     View(Arc<View>),
 }
 
-/// Messages of other cores and of the store thread. The inbox is unbounded: each message belongs to a request, and the
-/// number of requests is limited.
+/// A message from another worker or a background thread. This channel is unbounded, because each message belongs to a
+/// request and the number of requests is limited.
 #[derive(Debug)]
 pub enum WorkerMessage {
-    /// A request for a key of this core. `ticket` is the id that the sender uses. The deadline is valid here, because
-    /// all cores use the same clock.
+    /// A request for a key of this worker, under the sender's `id`. All workers use the same clock, so the deadline
+    /// needs no conversion.
     Forward { from: CoreId, ticket: RequestId, tenant: Tenant, request: Request, deadline: Instant },
-    /// The outcome of a request that this core has forwarded under this id.
+    /// The outcome of a request that this worker has forwarded.
     Response { ticket: RequestId, outcome: Outcome },
-    /// The store thread has finished a job.
+    /// The I/O thread has completed a job.
     IoCompleted(IoCompletion),
-    /// The maintenance has found a fault in a partition.
+    /// The maintenance thread has found corruption in a partition.
     PartitionFault(Partition, PartitionFault),
-    /// Accept no more requests, and finish those in flight.
+    /// First phase of a graceful shutdown: reject new requests, and complete those in flight.
     Drain,
-    /// All cores have finished: end.
+    /// Second phase of a graceful shutdown: all workers have drained, so exit.
     Exit,
 }
 
 impl WorkerMessage {
-    /// The key of a forwarded request.
+    /// Returns the key of a forwarded request.
     pub(super) fn key(&self) -> Option<&Key> {
         match self {
             WorkerMessage::Forward { request, .. } => request.key(),

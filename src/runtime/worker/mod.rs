@@ -1,12 +1,12 @@
-//! One data core: its shard, its store, and who waits for responses.
+//! A worker: the thread that runs one shard and its storage engine, and performs their effects.
 //!
-//! There are no locks and no `await` here. Tasks call into the core, which carries out effects at once. Slow work goes
-//! to a task or a thread.
+//! [`Worker`] is synchronous and takes no locks. The tasks in [`event_loop`] call it, and it hands anything slow to
+//! another task or thread.
 //!
 //! ```text
-//! connection, door, other core ──request──▶ shard ──effects──▶ engine ──▶ log task (group commit)
-//!             ▲                               ▲                  └──────▶ store thread (fetch, flush, scan)
-//!             └────────── responses ──────────┴── completions ◀──────────┘
+//! connection, HTTP, other worker ──request──▶ shard ──effects──▶ engine ──▶ WAL writer (group commit)
+//!               ▲                               ▲                  └──────▶ I/O thread (cache miss, flush, scan)
+//!               └────────── responses ──────────┴── completions ◀──────────┘
 //! ```
 
 use std::rc::Rc;
@@ -45,17 +45,18 @@ use crate::signal::Signal;
 use crate::storage::data_dir::ShutdownState;
 use crate::storage::lsm::DiskSpace;
 
-/// A core serves, then finishes the requests in flight, then ends together with all others. Until it ends, it still
-/// refuses new requests of other cores.
+/// The phases of a graceful shutdown. All workers exit together, so one that has drained still rejects the requests
+/// that others forward to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
     Serving,
-    /// The core accepts no requests, and finishes those in flight.
+    /// The worker rejects new requests, and completes those in flight.
     Draining,
-    /// The core does nothing any more.
+    /// The worker is about to exit.
     Stopped,
 }
 
+/// The state and the channels that a [`Worker`] is created from.
 pub struct WorkerParts {
     pub id: CoreId,
     pub clock: Clock,
@@ -64,54 +65,56 @@ pub struct WorkerParts {
     pub cores: ShardMap,
     /// The response to an info request.
     pub info: NodeInfo,
-    /// The inboxes of all cores.
+    /// The inboxes of all workers, by core id.
     pub inboxes: Vec<Mailbox<WorkerMessage>>,
     pub io_jobs: flume::Sender<IoJob>,
-    /// How much disk space is left.
+    /// Tracks free disk space.
     pub space: Arc<DiskSpace>,
-    /// The thread that looks after the LSM tree.
     pub maintenance: flume::Sender<MaintenanceCommand>,
     pub metrics: WorkerMetrics,
-    /// Where the core publishes how much data it holds.
+    /// Where the worker publishes its key counts and repair progress.
     pub status: Arc<StatusBoard>,
-    /// Bytes of responses that may wait for slow clients.
+    /// Maximum bytes of responses buffered for slow clients.
     pub max_response_bytes: usize,
-    /// Bytes of requests that may wait for slow peers.
+    /// Maximum bytes of requests buffered for slow peers.
     pub max_peer_request_bytes: usize,
     pub dial_requests: flume::Sender<DialRequest>,
     /// Notices for the control thread. If the channel is full, notices are dropped.
     pub notices: flume::Sender<Notice>,
 }
 
+/// The state of one worker thread.
 pub struct Worker {
     parts: WorkerParts,
-    /// Raised when there may be something to write to the log.
+    /// Raised when there may be records to write to the WAL.
     wal_signal: Rc<Signal>,
-    /// Raised when a segment may be needed.
+    /// Raised when the WAL may need a new segment.
     segment_signal: Rc<Signal>,
-    /// The time of this turn. Reading the clocks for every request would cost as much as finding its key.
+    /// The time, cached per iteration. Reading the clocks for each request would cost as much as looking up its key.
     now: Now,
     effects: Effects,
     requests: InFlightRequests,
     admission: Admission,
-    /// Requests of peers in flight.
+    /// Inbound peer requests in flight.
     peer_requests: SlotMap<DefaultKey, (Rc<Connection>, CorrelationId)>,
     links: LinkPool,
     batches: SlotMap<DefaultKey, Batch>,
+    /// Cache misses of this iteration, which go to the I/O thread as one job.
     fetches: Vec<Key>,
+    /// Checkpoints that wait until a flush reaches their log sequence number.
     checkpoints: Vec<(Lsn, oneshot::Sender<Result<(), ServerError>>)>,
-    /// Connections with bytes to send.
+    /// Connections with responses to send at the end of this iteration.
     dirty: Vec<Rc<Connection>>,
     /// Bytes of responses that have not been sent yet.
     response_memory: FairShare,
     hot_keys: HotKeys,
     event_log: EventLog,
-    /// This turn has appended to the log.
+    /// Whether this iteration has appended to the WAL.
     has_appended: bool,
     phase: Phase,
-    /// When the core was last idle.
+    /// When the worker was last idle.
     idle_at: Instant,
-    /// Receives everything that concerns peers, in place of the shard.
+    /// If set, collects the peer-related inputs instead of passing them to the shard.
     #[cfg(test)]
     pub(crate) spy: Option<Vec<Input>>,
 }
@@ -147,12 +150,12 @@ impl Worker {
         core
     }
 
-    /// A turn begins. This advances the core's time.
+    /// Refreshes the cached time.
     pub fn refresh_clock(&mut self) {
         self.now = self.parts.clock.now();
     }
 
-    /// Finds out whether the core is saturated. `was_idle`: the core waited for its sockets before this turn.
+    /// Updates whether the worker is saturated. `was_idle` says whether it slept before this iteration.
     pub fn update_saturation(&mut self, was_idle: bool) {
         if was_idle {
             self.idle_at = self.now.instant;
@@ -177,20 +180,20 @@ impl Worker {
                 self.start_flush();
             }
             ControlRequest::OutOfSync { answer } => {
-                // The requester may have given up.
+                // The requester may have timed out.
                 let _ = answer.send(self.parts.driver.shard.out_of_sync());
             }
             ControlRequest::Hotspots { answer } => {
                 let partitions = self.parts.driver.engine.partition_summaries().collect();
-                // The requester may have given up.
+                // The requester may have timed out.
                 let _ = answer.send(Hotspots { partitions, ..self.hot_keys.report(self.now.instant) });
             }
             ControlRequest::View(view) => self.on_view(view),
         }
     }
 
-    /// Handles messages in their order, except that tenants alternate under contention. The keys of forwarded requests
-    /// are prefetched in groups.
+    /// Handles messages in order, except that tenants are served round-robin under contention. Prefetches the keys of
+    /// forwarded requests in groups.
     pub fn on_messages(&mut self, mut messages: Vec<WorkerMessage>) {
         self.schedule_forwarded(&mut messages);
         let mut messages = messages.into_iter();
@@ -205,7 +208,7 @@ impl Worker {
             WorkerMessage::Forward { from, ticket, tenant, request, deadline } => {
                 self.start_request(Origin::Worker(from, ticket), tenant, request, deadline);
             }
-            // A request that was given up already has its response.
+            // A request that has timed out already has its response.
             WorkerMessage::Response { ticket, outcome } if self.requests.contains(ticket) => {
                 self.on_outcome(ticket, outcome);
             }
@@ -218,7 +221,7 @@ impl Worker {
             }
             WorkerMessage::PartitionFault(partition, PartitionFault::Unreadable) => {
                 let view = self.parts.driver.shard.view();
-                // Without other owners, a start leaves nothing out, and nobody else can take the writes.
+                // Without another replica, a restart discards nothing, and no other node can take the writes.
                 if view.layout.replicas(partition).any(|owner| owner != view.me) {
                     self.parts.driver.engine.mark_corrupt(partition);
                 }
@@ -228,7 +231,7 @@ impl Worker {
         }
     }
 
-    /// Handles what is due: deadlines, old operations, and an old memtable.
+    /// Does the periodic work: request timeouts, reconnects, flushes of old memtables, and metrics.
     pub fn on_tick(&mut self) {
         self.update_headroom();
         self.parts.driver.on_tick();
@@ -242,7 +245,7 @@ impl Worker {
         self.publish_metrics();
     }
 
-    /// When the shard wants to check a request that waits for peers.
+    /// Returns when the shard's next hedge or fallback timer is due.
     pub fn wakes_at(&mut self) -> Option<Instant> {
         self.parts.driver.shard.next_timer()
     }
@@ -252,6 +255,7 @@ impl Worker {
         self.feed(Input::Timers);
     }
 
+    /// Returns whether any request or WAL write is in flight.
     pub fn is_busy(&self) -> bool {
         let has_requests = !self.requests.is_empty() || !self.batches.is_empty() || !self.peer_requests.is_empty();
         has_requests || self.is_writing()
@@ -261,7 +265,7 @@ impl Worker {
         self.phase
     }
 
-    /// The actor, counter and log position of the core if it stops now.
+    /// Returns the actor, counter and WAL position to record if the worker stops now.
     pub fn shutdown_state(&self) -> ShutdownState {
         let (actor, counter) = self.parts.driver.shard.actor();
         ShutdownState { actor, counter, last_lsn: self.parts.driver.engine.durable_lsn() }
@@ -272,8 +276,8 @@ impl Worker {
         self.parts.driver.engine.clock()
     }
 
-    /// Passes on what this turn has collected: fetches to the store thread, appends to the log, responses to
-    /// connections. Returns true if that woke the log task.
+    /// Ends an iteration: submits its cache misses to the I/O thread, wakes the WAL writer for its appends, and sends
+    /// its responses and peer requests. Returns true if it woke the WAL writer.
     pub fn flush(&mut self) -> bool {
         if !self.fetches.is_empty() {
             let keys = std::mem::take(&mut self.fetches);
@@ -287,17 +291,17 @@ impl Worker {
         woke_log
     }
 
-    /// Whether responses or requests to peers wait for the end of the turn.
+    /// Returns whether responses or peer requests are waiting for [`Worker::flush`].
     pub fn has_pending_output(&self) -> bool {
         !self.dirty.is_empty() || self.links.has_requests()
     }
 
-    /// Sends the waiting bytes of a connection until its socket is full.
+    /// Writes the buffered responses of a connection until its socket is full.
     pub fn send_responses(&mut self, connection: &Rc<Connection>) {
         self.response_memory.release(connection.account(), connection.send(self.now.instant));
     }
 
-    /// Whether the unread responses of a tenant fill its share of the memory.
+    /// Returns whether a tenant's unsent responses fill its share of the response memory.
     #[inline]
     pub fn is_response_memory_full(&self, tenant: Tenant) -> bool {
         !self.response_memory.admits(tenant, 1)
@@ -311,7 +315,7 @@ impl Worker {
         &self.parts.metrics
     }
 
-    /// Passes inputs to the shard and carries out its effects, until no more follow.
+    /// Passes an input to the shard and performs its effects, including those of any inputs that follow from it.
     fn feed(&mut self, input: Input) {
         self.handle(input);
         self.drain_inputs();
@@ -353,7 +357,7 @@ impl Worker {
             Effect::ReadQueue(range) => self.submit_io(IoJob::ReadQueue(self.parts.driver.engine.read_queue(range))),
             Effect::SaveClock { time, flush } => self.parts.driver.engine.save_clock(time, flush),
             Effect::StepCompleted { layout: stamp, step } => {
-                // If the channel is full, the core repeats this later.
+                // If the channel is full, the shard repeats this later.
                 let _ = self.parts.notices.try_send(Notice::StepCompleted { core: self.parts.id, stamp, step });
             }
             Effect::Append(append) => {
@@ -361,7 +365,7 @@ impl Worker {
                 self.has_appended = true;
             }
             Effect::Restored { partition } => {
-                // The maintenance ends with the node.
+                // The maintenance thread exits only when the node does.
                 let _ = self.parts.maintenance.send(MaintenanceCommand::Restored(partition));
             }
             Effect::CheckTree { partition } => {

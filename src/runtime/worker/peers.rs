@@ -1,4 +1,4 @@
-//! The peer side of a core: requests of other nodes, requests to them, and the view of the cluster.
+//! The worker's side of node-to-node RPC: inbound peer requests, outbound requests, and the cluster view.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -53,8 +53,8 @@ impl Worker {
         }
     }
 
-    /// Responds to a peer. If unread responses fill the memory, large values are refused. The result of
-    /// a write is always sent.
+    /// Responds to a peer. While the response memory is full, large values are replaced by a rejection. The result of a
+    /// write is always sent.
     pub(super) fn respond(&mut self, ticket: TicketId, response: &PeerResponse) {
         let place = KeyData::from_ffi(ticket.0).into();
         let (connection, id) = self.peer_requests.remove(place).expect("a request gets one response");
@@ -69,17 +69,17 @@ impl Worker {
         self.mark_dirty(&connection);
     }
 
-    /// Sends a request to a peer, or ends it at once.
+    /// Sends a request to a peer, or fails it immediately.
     pub(super) fn send_peer_request(&mut self, to: (NodeId, Partition), question: &OutboundRequest<'_>) {
         if let Err(no_response) = self.links.request(self.now.instant, to, question) {
             self.parts.driver.queue(Input::PeerResponse { request: question.id, response: Err(no_response) });
         }
     }
 
-    /// A peer uses another layout.
+    /// Tells membership that a peer uses another layout.
     pub(super) fn report_layout_mismatch(&mut self, stamp: LayoutId) {
         if self.parts.driver.should_report_mismatch(self.now.instant, stamp) {
-            // If the channel is full, enough notices wait already, and a later request causes another one.
+            // If the channel is full, a later request triggers another notice.
             let _ = self.parts.notices.try_send(Notice::LayoutMismatch(stamp));
         }
     }
@@ -159,7 +159,7 @@ fn value_bytes(response: &PeerResponse) -> usize {
 
 #[cfg(test)]
 impl Worker {
-    /// If there is a spy, it gets what concerns peers, in place of the shard.
+    /// Diverts a peer-related input to the test, if it intercepts them. Returns any other input.
     pub(super) fn spied(&mut self, input: Input) -> Option<Input> {
         let is_of_peers = matches!(
             input,
@@ -178,7 +178,7 @@ impl Worker {
         &self.links
     }
 
-    /// Carries out effects as if the shard had returned them, and sends the results.
+    /// Performs effects as if the shard had returned them, and flushes the results.
     pub(crate) fn perform_all(&mut self, effects: impl IntoIterator<Item = sloop_protocol::io::Effect>) {
         effects.into_iter().for_each(|effect| self.perform(effect));
         self.feed(Input::Tick);

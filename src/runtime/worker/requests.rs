@@ -1,4 +1,7 @@
-//! Distributes the requests of clients to cores, and sends back the combined responses.
+//! Routes client requests to the worker that serves their partition, and sends the responses back.
+//!
+//! A request that times out in a queue, or while another worker has it, is failed here. Once it has started, the
+//! shard's coordinator enforces its deadline.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -23,8 +26,8 @@ use crate::net::batch;
 use crate::net::batch::Batch;
 use crate::net::inbound::{Connection, ReceivedRequest};
 
-/// If unread responses fill their memory, values up to this size are still sent, except to
-/// clients that leave too many responses unread.
+/// While the response memory is full, values up to this size are still sent, except to clients that are behind on
+/// reading their responses.
 pub(super) const SMALL_RESPONSE_BYTES: usize = 64 * 1024;
 
 impl Worker {
@@ -70,20 +73,20 @@ impl Worker {
         }
     }
 
-    /// A frame is not a valid request. Only this request fails, because later frames can still be read.
+    /// Rejects a frame that is not a valid request. The connection stays open, because later frames can still be read.
     pub fn on_malformed(&mut self, connection: &Rc<Connection>, id: CorrelationId, failure: &ServerError) {
         self.parts.metrics.malformed_frames.increment(1);
         self.response_memory.charge(connection.account(), connection.reject_malformed(id, failure));
         self.mark_dirty(connection);
     }
 
-    /// Nothing more can be read from the connection. The last response says why, with the id 0.
+    /// Sends the error that closes a connection, under the correlation id 0.
     pub fn send_fatal_error(&mut self, connection: &Rc<Connection>, failure: &ServerError) {
         self.on_malformed(connection, CorrelationId::NONE, failure);
         self.flush();
     }
 
-    /// A core that does not respond may still have done the write. An unmet quorum says exactly that.
+    /// Times out forwarded requests. They fail with an unmet quorum, because the other worker may have done the write.
     pub(super) fn expire_forwarded(&mut self) {
         let now = self.now.instant;
         while let Some(ticket) = self.requests.next_expired(now) {
@@ -91,7 +94,7 @@ impl Worker {
         }
     }
 
-    /// Begins the parts of one answer. A part that the client may not ask for ends at once.
+    /// Starts the items of a batch. An item that the client's token does not permit fails immediately.
     fn start_batch(&mut self, connection: &Rc<Connection>, id: CorrelationId, requests: Vec<Request>) {
         let waited =
             requests.first().map_or(Duration::ZERO, |first| connection.queueing_delay(self.now.instant, first));
@@ -121,7 +124,7 @@ impl Worker {
         self.send(&connection, id, &answer);
     }
 
-    /// A request that was on its way for `waited`. It is not begun if nobody waits for it any more.
+    /// Starts or forwards a request that has been queued for `delay`, unless its client has already timed out.
     #[inline(always)]
     pub(super) fn route_request(&mut self, origin: Origin, tenant: Tenant, request: Request, waited: Duration) {
         if let Some(key) = request.key() {
@@ -155,7 +158,7 @@ impl Worker {
             return self.on_outcome(id, Err(ServerError::ShuttingDown));
         }
         if deadline <= self.now.instant {
-            // This core was paused, or stuck, while the request lay in its inbox.
+            // This worker was paused or stuck while the request was in its inbox.
             let waited_ms = u32::try_from(self.now.instant.since(deadline).as_millis()).unwrap_or(u32::MAX);
             return self.on_outcome(id, Err(ServerError::TooLate { waited_ms }));
         }
@@ -181,7 +184,7 @@ impl Worker {
         })
     }
 
-    /// A request has ended, on this core or on the core that it was forwarded to.
+    /// Completes a request, whether it ran on this worker or was forwarded to another.
     pub(super) fn on_outcome(&mut self, id: RequestId, outcome: Outcome) {
         let InFlight { origin, kind, class, started_at: begun, forward_deadline: given_up, charge } =
             self.requests.remove(id);
@@ -192,7 +195,7 @@ impl Worker {
         if !matches!(origin, Origin::Worker(..)) {
             self.parts.metrics.record_operation(kind, class, &outcome, took);
         }
-        // A forwarded request counts on the core that served it.
+        // A forwarded request is sampled by the worker that served it.
         if given_up.is_none() && kind.is_single_key() {
             self.parts.driver.record_reply(&outcome, took);
         }
@@ -200,11 +203,11 @@ impl Worker {
             Origin::Connection(connection, call) => self.send(&connection, call, &ClientResponse::Single(outcome)),
             Origin::Batch(number, at) => self.complete_batch_item(number, at, outcome),
             Origin::Worker(from, ticket) => {
-                // If that core has ended, the node is stopping, and nobody waits.
+                // If that worker has exited, the node is shutting down and nobody is waiting.
                 let _ = self.parts.inboxes[from.index()].send(WorkerMessage::Response { ticket, outcome });
             }
             Origin::Control(answer) => {
-                // The requester may have gone away.
+                // The HTTP client may have disconnected.
                 let _ = answer.send(outcome);
             }
         }
@@ -239,8 +242,8 @@ fn value_bytes(answer: &ClientResponse) -> usize {
     }
 }
 
-/// The response if there is no memory for values or keys. Clients can repeat reads; the result of a write is always
-/// sent.
+/// Replaces the values and keys in a response by overload errors. Clients can retry reads; the result of a write is
+/// always sent.
 fn without_values(answer: &ClientResponse) -> ClientResponse {
     let refused = |outcome: &Outcome| match outcome {
         Ok(Reply::Read(_) | Reply::Siblings(_) | Reply::Keys(_)) => Err(ServerError::overloaded()),

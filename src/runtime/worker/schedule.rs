@@ -1,41 +1,41 @@
-//! Says when a core looks at its timers.
+//! Decides when the event loop ticks, and when it must wake up.
 
 use std::time::Duration;
 
 use sloop_wire::types::Instant;
 
-/// Time between two heartbeats while requests are in flight, and while none are.
+/// Interval between two ticks while requests are in flight, and while the worker is idle.
 pub const BUSY_TICK: Duration = Duration::from_millis(10);
 const IDLE_TICK: Duration = Duration::from_millis(100);
 
-/// The shortest sleep before the core checks a late request.
+/// Minimum sleep before a shard's timer fires.
 const TIMER_RESOLUTION: Duration = Duration::from_millis(2);
 
-/// The next heartbeat, and the next time at which the core has to be awake.
+/// The next tick, and the next time at which the worker must be awake.
 #[derive(Debug, Default)]
 pub struct TickSchedule {
     next_tick: Instant,
-    /// The time for which the timer of the core is set.
+    /// When the armed timer expires.
     timer: Instant,
 }
 
 impl TickSchedule {
-    /// Whether it is time for a heartbeat.
+    /// Returns whether a tick is due.
     pub fn is_tick_due(&mut self, now: Instant, is_busy: bool) -> bool {
-        // An idle core has just begun to work.
+        // An idle worker may just have become busy.
         if is_busy {
             self.next_tick = self.next_tick.min(now + BUSY_TICK);
         }
         self.next_tick <= now
     }
 
-    /// The core has had a heartbeat.
+    /// Schedules the tick after the one that has just run.
     pub fn on_tick(&mut self, now: Instant, is_busy: bool) {
         self.next_tick = now + if is_busy { BUSY_TICK } else { IDLE_TICK };
     }
 
-    /// The time after which a sleeping core must wake up. `None` if its timer is set already. `wakes_at` is the time at
-    /// which the shard wants to check a request.
+    /// Returns the duration to arm the timer with, or `None` if it is already armed early enough. `shard_timer` is when
+    /// the shard's next timer is due.
     pub fn next_timer(&mut self, now: Instant, wakes_at: Option<Instant>) -> Option<Duration> {
         let next = wakes_at.map_or(self.next_tick, |at| self.next_tick.min(at.max(now + TIMER_RESOLUTION)));
         if now < self.timer && self.timer <= next {

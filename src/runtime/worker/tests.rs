@@ -1,4 +1,4 @@
-//! One core without an executor: the test sends messages and mail, and reads the core's channels.
+//! Tests of a worker without an event loop: they call its handlers and read its channels.
 
 use sloop_protocol::causality::{ContextKey, VersionSet};
 use sloop_protocol::ids::RequestId;
@@ -66,7 +66,7 @@ fn forwarded_requests_are_scheduled_fairly() {
     world.worker.record_tenant(greedy);
     world.worker.record_tenant(modest);
     let deadline = world.worker.instant() + Duration::from_secs(60);
-    // A get with an expiry is invalid, so it is answered without a read from the store.
+    // A get with an expiry is invalid, so it fails without a disk read.
     let terms = RequestOptions { expiry: Some(Expiry::After(1_000)), ..RequestOptions::default() };
     let forward = |ticket, tenant| {
         let request = Request::Get(Get { key: key_of(CoreId(0)), options: terms, after: None });

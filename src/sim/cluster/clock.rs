@@ -1,5 +1,5 @@
-//! The two clocks of a node. The monotonic clock never goes back, but may run fast or slow. The wall clock runs at the
-//! same speed, and may be wrong by a constant.
+//! A node's simulated clocks. The monotonic clock never goes back, but may drift. The wall clock drifts with it, and
+//! may also be skewed by a constant offset.
 
 use std::time::Duration;
 
@@ -7,14 +7,14 @@ use sloop_wire::types::{Instant, Now, WallTime};
 
 use crate::run_config::MAX_DRIFT_PPM;
 
-/// The wall clock at the beginning of a run: 2026.
+/// The wall-clock time at the start of a run: 2026.
 const WALL_MS: u64 = 1_767_225_600_000;
 
 const MILLION: u64 = 1_000_000;
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Clock {
-    /// The monotonic clock showed `shown` at `at`, and has run too fast by `drift_ppm` since.
+    /// The monotonic clock read `base` at the virtual time `base_at`, and has drifted by `drift_ppm` since.
     shown: Instant,
     at: Instant,
     drift_ppm: i64,
@@ -22,30 +22,30 @@ pub(crate) struct Clock {
 }
 
 impl Clock {
-    /// Sets the error of the wall clock.
+    /// Sets the offset of the wall clock, in milliseconds.
     pub(crate) fn jump(&mut self, off_ms: i64) {
         self.off_ms = off_ms;
     }
 
-    /// Sets how much too fast both clocks run, in parts per million.
+    /// Sets the drift of both clocks, in parts per million. A positive drift makes them run fast.
     pub(crate) fn drift(&mut self, now: Instant, ppm: i64) {
         assert!(ppm.abs() <= MAX_DRIFT_PPM, "no clock drifts by {ppm} ppm");
         (self.shown, self.at, self.drift_ppm) = (self.instant(now), now, ppm);
     }
 
-    /// The time of the monotonic clock.
+    /// Reads the monotonic clock at the virtual time `now`.
     pub(crate) fn instant(&self, now: Instant) -> Instant {
         let elapsed = now.since(self.at).as_micros() as u64;
         self.shown + Duration::from_micros(scaled(elapsed, self.rate(), MILLION))
     }
 
-    /// The time of both clocks.
+    /// Reads both clocks at the virtual time `now`.
     pub(crate) fn now(&self, now: Instant) -> Now {
         let instant = self.instant(now);
         Now { instant, wall: WallTime((WALL_MS + instant.0 / 1_000).saturating_add_signed(self.off_ms)) }
     }
 
-    /// How long it takes until the clocks have advanced by `wait`.
+    /// Returns the virtual time that passes while these clocks advance by `wait`.
     pub(crate) fn takes(&self, wait: Duration) -> Duration {
         Duration::from_micros(scaled(wait.as_micros() as u64, MILLION, self.rate()) + u64::from(self.drift_ppm != 0))
     }

@@ -1,5 +1,5 @@
-//! One simulated worker. Events replace the event loop, sockets and files of `runtime`. The [`ShardDriver`] and the
-//! encoding of every message are the production code.
+//! A simulated worker. Events replace the event loop, the sockets and the files of `runtime`. The [`ShardDriver`], with
+//! its admission control, deadlines and load sampling, and the encoding of every message are the production code.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -28,13 +28,13 @@ use crate::event::{CallId, ClientEvent, CoreAddr, CoreEvent, Event, MembersEvent
 use crate::run_config::TICK;
 use crate::trace_format;
 
-/// Time between two ticks of an idle core.
+/// Interval between two ticks of an idle worker.
 const TICK_IDLE: Duration = Duration::from_millis(100);
 
-/// Time between two scrubs of a partition whose Merkle tree is wrong.
+/// Delay before each scrub of a partition whose Merkle tree may be corrupt.
 const SCRUB_AGAIN: Duration = Duration::from_millis(300);
 
-/// The other end of a connection that brings requests.
+/// The remote end of an inbound connection.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Sender {
     Client(usize),
@@ -48,25 +48,25 @@ pub(super) struct Core {
     /// Appends that are not durable yet, in order.
     unsynced: VecDeque<Append>,
     writing: Option<WalWrite>,
-    /// The segment of the last write that began, and the segment of the last durable one.
+    /// The segment of the last write that has started, and that of the last durable write.
     begun: Option<SegmentId>,
     durable: Option<SegmentId>,
     preparing: bool,
     flushing: bool,
-    /// Calls that have no answer yet, and when each came.
+    /// Client requests in flight, with their arrival times.
     calls: BTreeMap<RequestId, (CallId, Instant)>,
-    /// Partitions that the node has copied again, but that the disk still lists as missing.
+    /// Partitions that have been restored from other replicas, but that the disk still lists as missing.
     restored: Vec<Partition>,
     requests: u64,
     tickets: BTreeMap<TicketId, (ReplyTo, PartitionAccess)>,
-    /// How long requests wait in the sockets of each sender.
+    /// Estimates how long each sender's requests have been queued.
     delays: BTreeMap<Sender, QueueingDelay>,
-    /// The number of the next tick. Ticks with other numbers are outdated.
+    /// The sequence number of the next tick. Ticks with other numbers are stale.
     tick: u64,
-    /// When [`Input::Timers`] comes next, by the node's clock.
+    /// When the next [`Input::Timers`] is due, by the node's clock.
     timer: Option<Instant>,
     is_idle: bool,
-    /// The next write to the log fails.
+    /// Injected fault: the next WAL write fails.
     pub(super) breaks: bool,
 }
 
@@ -130,7 +130,7 @@ impl Core {
         self.set_timer(env);
     }
 
-    /// Schedules the next timer of the shard, which checks requests that wait for peers.
+    /// Schedules the shard's next hedge or fallback timer, unless an earlier one is pending.
     fn set_timer(&mut self, env: &mut Env) {
         let Some(at) = self.driver.shard.next_timer().filter(|at| self.timer.is_none_or(|timer| *at < timer)) else {
             return;
@@ -140,22 +140,22 @@ impl Core {
         env.after_by_its_clock(self.place.node, wait, Event::Core(self.place, CoreEvent::Timers(at)));
     }
 
-    /// Whether a request or an append is in flight.
+    /// Returns whether a request or an append is in flight.
     pub(super) fn is_busy(&self) -> bool {
         !self.calls.is_empty() || !self.tickets.is_empty() || !self.unsynced.is_empty()
     }
 
-    /// Number of appends that are not durable.
+    /// Returns the number of appends that are not durable yet.
     pub(super) fn unsynced(&self) -> usize {
         self.unsynced.len()
     }
 
-    /// Segments whose last write no later write confirms. Damage there looks like a torn write.
+    /// Returns the segments whose last write no later write confirms. Corruption there looks like a torn write.
     pub(super) fn last_segments(&self) -> impl Iterator<Item = SegmentId> {
         self.begun.into_iter().chain(self.durable)
     }
 
-    /// Clients that wait for a reply of this core.
+    /// Returns the client requests in flight on this worker.
     pub(super) fn callers(&self) -> impl Iterator<Item = CallId> {
         self.calls.values().map(|(caller, _)| *caller)
     }
@@ -180,7 +180,7 @@ impl Core {
         env.checker.observe(env.now, &Observation::Tick { node, core, shard, engine, stats, divergences: differences });
     }
 
-    /// How long a request was in flight, if it says when it was sent.
+    /// Estimates how long a request has been queued on its way here. Returns zero if it carries no send time.
     fn delay_of(&mut self, sender: Sender, request: &Request, env: &Env) -> Duration {
         let sent = request.options().send_time;
         let now = self.instant(env);
@@ -191,12 +191,12 @@ impl Core {
         env.after_by_its_clock(self.place.node, wait, Event::Core(self.place, CoreEvent::Tick(self.tick)));
     }
 
-    /// The time of the node's monotonic clock.
+    /// Reads the node's monotonic clock.
     fn instant(&self, env: &Env) -> Instant {
         env.clocks(self.place.node).instant
     }
 
-    /// A busy core ticks more often.
+    /// Switches an idle worker to the shorter tick interval of a busy one.
     fn wake(&mut self, env: &mut Env) {
         if std::mem::take(&mut self.is_idle) {
             self.tick += 1;
@@ -285,8 +285,8 @@ impl Core {
         }
     }
 
-    /// Compares the sets of a partition with its Merkle tree, and corrects the tree. This repeats until the LSM tree
-    /// has the corrected tree, as scrubs may come sooner than the next flush.
+    /// Verifies a partition against its Merkle tree, and corrects the tree. This repeats until the corrected tree has
+    /// been flushed, since a scrub may run before the next flush.
     fn on_scrubbed(&mut self, partition: Partition, store: &mut Store, env: &mut Env) {
         let (stored, found) = store.tree.verify_partition(env.ring(), partition);
         let end = |wrong: &mut Option<Partition>| _ = wrong.take_if(|wrong| *wrong == partition);
@@ -333,13 +333,13 @@ impl Core {
         self.feed(Input::QueueRead { partition, page: Ok(store.tree.read_queue(*read)) }, env);
     }
 
-    /// Sets of a partition cannot be read. Blocks are damaged only on nodes that share their data with others.
+    /// Marks a partition as unreadable. Blocks are only corrupted on nodes whose data has other replicas.
     fn on_damage(&mut self, partition: Partition, env: &mut Env) {
         self.driver.engine.mark_corrupt(partition);
         env.checker.model.nodes[self.place.node].corrupt.insert(partition);
     }
 
-    /// Gives an input to the shard, and carries out the effects, until nothing more follows.
+    /// Passes an input to the shard and performs its effects, including those of any inputs that follow from it.
     pub(super) fn feed(&mut self, input: Input, env: &mut Env) {
         self.driver.queue(input);
         self.drain_inputs(env);
@@ -423,7 +423,7 @@ impl Core {
                 env.note(|_| {
                     format!("{} request n{node} #{}: {}", self.place, id.0, trace_format::peer_request(request))
                 });
-                // A write that was refused could succeed if it arrived twice. Real connections never deliver twice.
+                // A rejected write could succeed if it arrived twice. Real connections never duplicate messages.
                 let repeatable = !matches!(request, PeerRequest::Forward(request) if request.is_write());
                 env.send_request(self.place, (node, core), id, frame.freeze(), repeatable)
             }
@@ -466,7 +466,7 @@ impl Core {
         env.after(took, Event::Core(self.place, CoreEvent::Fetched(key)));
     }
 
-    /// Starts the next log write, the next flush and the next segment, if they are due.
+    /// Starts the next group commit, flush and segment allocation, if they are due.
     fn end_turn(&mut self, store: &mut Store, env: &mut Env) {
         for partition in self.restored.drain(..) {
             store.missing.remove(&partition);

@@ -1,4 +1,4 @@
-//! The part of a node that survives its process.
+//! A node's simulated disk, which outlives its process.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,31 +14,31 @@ use sloop_wire::types::Key;
 
 use super::env::Env;
 
-/// The log files and the LSM tree of one node.
+/// The WAL segments and the LSM tree of one node, and the disk faults that are injected into them.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Store {
-    /// The segments of the log.
+    /// The WAL segments.
     pub disk: SimDisk,
     pub tree: SimLsm,
-    /// The disk has no room for new segments and flushes.
+    /// Whether segment allocations and flushes fail for lack of space.
     pub is_full: bool,
-    /// Additional time of each sync.
+    /// Additional latency of each fsync.
     pub lag: Duration,
-    /// The store threads hang: reads, scans and flushes do not end.
+    /// Whether the I/O threads hang, so that reads, scans and flushes do not complete.
     pub hangs: bool,
-    /// Keys that cannot be read from the tree.
+    /// Keys whose blocks in the LSM tree are corrupt.
     pub damaged: BTreeSet<Key>,
-    /// Partitions that a start has dropped because of such keys. The node has not copied these partitions again yet.
+    /// Partitions that a salvage has discarded because of such keys, and that have not been restored yet.
     pub missing: BTreeSet<Partition>,
-    /// A partition with a wrong Merkle tree, because of a fault. No scrub has corrected the tree on the disk yet.
+    /// A partition whose stored Merkle tree was corrupted, and has not been corrected by a scrub yet.
     pub corrupt_tree: Option<Partition>,
-    /// A log write has ended since the membership was last told.
+    /// Whether a WAL write has completed since membership was last told.
     pub has_appended: bool,
     segments: u32,
 }
 
 impl Store {
-    /// Begins to prepare a segment; `None` if there is no room.
+    /// Starts allocating a segment. Returns `None` if the disk is full.
     pub(crate) fn prepare(&mut self, bytes: u64) -> Option<SpareSegment> {
         if self.is_full {
             return None;
@@ -63,7 +63,7 @@ impl Store {
         }
     }
 
-    /// Leaves out the partitions of damaged keys. The node will copy them from the other owners.
+    /// Discards the partitions of corrupt keys. The node will restore them from the other replicas.
     pub(super) fn leave_out_damaged(&mut self, ring: Ring) {
         let damaged = std::mem::take(&mut self.damaged);
         let partitions: BTreeSet<Partition> = damaged.iter().map(|key| ring.partition(key)).collect();
@@ -77,13 +77,13 @@ impl Store {
         env.rng.duration(sync, 2 * sync) + env.rng.duration(lag / 2, lag)
     }
 
-    /// The power fails. Only some of the writes in flight survive.
+    /// Simulates a power failure: only some of the writes in flight survive.
     pub(crate) fn crash(&mut self, env: &mut Env) {
         self.disk.crash(env.rng.inner());
         self.tree.crash(env.rng.inner());
     }
 
-    /// The process ends, but not the machine. All writes in flight are completed.
+    /// Simulates a process exit while the machine keeps running: all writes in flight complete.
     pub(crate) fn settle(&mut self) {
         self.disk.sync();
         self.tree.finish_flushes();

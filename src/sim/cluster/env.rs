@@ -1,4 +1,4 @@
-//! What all nodes share: time, random decisions, pending events, the network and the checker.
+//! The environment that all nodes share: virtual time, randomness, the event queue, the network and the checker.
 
 use core::net::SocketAddr;
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,50 +17,49 @@ use crate::rng::SimRng;
 use crate::run_config::RunConfig;
 use crate::trace::Trace;
 
-/// Clocks that differ by less count as equal, in milliseconds.
+/// Clocks that differ by less than this many milliseconds count as equal.
 const CLOCKS_EQUAL_MS: u64 = 100;
 
-/// Each node probes all others within this time. Then all nodes know how far their clocks are off after a fault.
+/// Each node probes all others within this time, so by then every node has measured the clock skew after a fault.
 const CLOCKS_KNOWN: Duration = Duration::from_secs(10);
 
-/// What other nodes can know of a node without asking it.
+/// The state of a node that the simulated network needs.
 #[derive(Clone, Debug)]
 pub(crate) struct Endpoint {
     pub id: NodeId,
     /// The running process, if any.
     pub pid: Option<Pid>,
-    /// Number of cores that know the cluster. When all do, the node accepts connections.
+    /// Number of workers that have a cluster view. When all have one, the node accepts connections.
     pub open: u16,
-    /// How its cores share the partitions.
     pub cores: ShardMap,
-    /// Additional time of every message to the node.
+    /// Additional latency of every message to the node.
     pub lag: Duration,
     pub clock: Clock,
 }
 
 impl Endpoint {
-    /// A node that does not run.
+    /// Creates the endpoint of a node that is not running.
     pub(crate) fn new(id: NodeId, cores: ShardMap) -> Endpoint {
         Endpoint { id, pid: None, open: 0, cores, lag: Duration::ZERO, clock: Clock::default() }
     }
 }
 
-/// The faults of the network, in general and in single directions.
+/// The injected network faults, both global and per direction.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Network {
     /// Lost messages per thousand.
     pub lost: u64,
-    /// Late messages per thousand.
+    /// Delayed messages per thousand.
     pub late: u64,
-    /// Messages per thousand that arrive twice.
+    /// Duplicated messages per thousand.
     pub doubled: u64,
-    /// Longest additional time of late messages.
+    /// Maximum additional latency of a delayed message.
     pub lateness: Duration,
-    /// Directions in which no message arrives.
+    /// Partitioned directions, in which no message arrives.
     pub cut: BTreeSet<(NodeIndex, NodeIndex)>,
-    /// Directions in which the connection is full.
+    /// Congested directions, in which the send buffer is full.
     pub clogged: BTreeSet<(NodeIndex, NodeIndex)>,
-    /// Directions in which messages take longer.
+    /// Additional latency per direction.
     pub slow: BTreeMap<(NodeIndex, NodeIndex), Duration>,
 }
 
@@ -69,23 +68,23 @@ pub(super) fn address(at: NodeIndex) -> SocketAddr {
     SocketAddr::from(([127, 0, 0, last], 7_600))
 }
 
-/// What all nodes share.
+/// The environment that all nodes share.
 pub(crate) struct Env {
     /// Virtual time.
     pub now: Instant,
     pub rng: SimRng,
     pub config: RunConfig,
-    /// By index of the node.
+    /// Indexed by node.
     pub endpoints: Vec<Endpoint>,
     pub network: Network,
     pub checker: Checker,
     pub coverage: Coverage,
     pub trace: Trace,
-    /// Requests between nodes without a response, by receiver.
+    /// Peer requests without a response, by receiver.
     pub in_flight: BTreeMap<NodeIndex, BTreeMap<TicketId, ReplyTo>>,
-    /// The outcome of each order of an operator.
+    /// The result of each admin command.
     pub ordered: BTreeMap<CommandId, Result<(), CommandError>>,
-    /// Pending events, by their time and number.
+    /// Pending events, ordered by time and then by sequence number.
     queue: BTreeMap<(Instant, u64), Event>,
     scheduled: u64,
     tickets: u64,
@@ -115,19 +114,20 @@ impl Env {
         Ring::new(self.config.partitions)
     }
 
+    /// Schedules an event after `wait` of virtual time.
     pub(crate) fn after(&mut self, wait: Duration, event: Event) {
         self.scheduled += 1;
         self.queue.insert((self.now + wait, self.scheduled), event);
     }
 
-    /// The next event, if it is due before `until`. Time advances to it.
+    /// Pops the next event if it is due by `until`, and advances the time to it.
     pub(crate) fn next(&mut self, until: Instant) -> Option<Event> {
         let next = self.queue.first_entry().filter(|next| next.key().0 <= until)?;
         self.now = self.now.max(next.key().0);
         Some(next.remove())
     }
 
-    /// The next id of a request between nodes.
+    /// Allocates the id of a peer request.
     pub(crate) fn ticket(&mut self) -> TicketId {
         self.tickets += 1;
         TicketId(self.tickets)
@@ -137,9 +137,9 @@ impl Env {
         self.endpoints[at].clock.now(self.now)
     }
 
-    /// The median of the clocks of all members. `None` if a fault or a layout change was so recent that some node may
-    /// not know it yet, or if the clocks of members that are down can change the median. Only nodes that have not
-    /// restarted since still know these.
+    /// Returns the median of all members' wall clocks. Returns `None` if a fault or a layout change was so recent that
+    /// some node may not know of it yet, or if the clocks of members that are down could change the median, since only
+    /// nodes that have not restarted remember those.
     pub(crate) fn cluster_time(&self) -> Option<WallTime> {
         let model = &self.checker.model;
         let is_past = |at: Instant| at + CLOCKS_KNOWN < self.now;
@@ -157,17 +157,17 @@ impl Env {
         (latest.0 - earliest.0 < CLOCKS_EQUAL_MS).then_some(earliest)
     }
 
-    /// Schedules an event for the time at which the clock of a node has advanced by `wait`.
+    /// Schedules an event for the time at which a node's own clock has advanced by `wait`.
     pub(crate) fn after_by_its_clock(&mut self, at: NodeIndex, wait: Duration, event: Event) {
         self.after(self.endpoints[at].clock.takes(wait), event);
     }
 
-    /// The index of a node.
+    /// Returns the index of a node.
     pub(crate) fn at(&self, id: NodeId) -> Option<NodeIndex> {
         self.endpoints.iter().position(|endpoint| endpoint.id == id)
     }
 
-    /// Whether a node accepts connections.
+    /// Returns whether a node accepts connections.
     pub(crate) fn serves(&self, at: NodeIndex) -> bool {
         let endpoint = &self.endpoints[at];
         endpoint.pid.is_some() && endpoint.open == endpoint.cores.count
@@ -177,7 +177,7 @@ impl Env {
         (0..self.endpoints.len()).filter(|at| self.serves(*at)).collect()
     }
 
-    /// A core knows the cluster for the first time.
+    /// Records that a worker has received its first view. Once all have, connects the node to the others.
     pub(crate) fn open(&mut self, at: NodeIndex) {
         self.endpoints[at].open += 1;
         if self.serves(at) {
@@ -189,14 +189,14 @@ impl Env {
         (0..self.endpoints.len()).filter(|at| self.endpoints[*at].pid.is_some()).collect()
     }
 
-    /// The connection of a client ends without a reply.
+    /// Closes a client's connection without a reply.
     pub(crate) fn hang_up(&mut self, caller: CallId) {
         let hop = self.config.network_latency;
         let delay = self.rng.duration(hop, 2 * hop);
         self.after(delay, Event::Client(caller.client, ClientEvent::Reply(caller.number, None)));
     }
 
-    /// Adds a line to the trace, if there is one.
+    /// Adds a line to the trace, if tracing is enabled.
     pub(crate) fn note(&mut self, line: impl FnOnce(&Env) -> String) {
         if self.trace.is_on() {
             let line = line(self);

@@ -1,4 +1,4 @@
-//! The membership of a simulated node. Events replace the sockets and the file that `control` uses.
+//! The control thread of a simulated node, which runs membership. Events replace the sockets and files of `control`.
 
 use core::net::SocketAddr;
 use std::collections::BTreeMap;
@@ -21,10 +21,10 @@ use crate::coverage::CoveragePoint;
 use crate::event::{CoreAddr, CoreEvent, Event, MembersEvent, NodeIndex, Pid};
 use crate::trace_format;
 
-/// How long a node waits for the answer to a request.
+/// Timeout of a membership request.
 const PATIENCE: Duration = Duration::from_secs(3);
 
-/// Time between two counts of the node's data.
+/// Interval at which the node reports whether it holds data.
 const COUNT: Duration = Duration::from_secs(1);
 
 pub(super) struct Members {
@@ -37,12 +37,12 @@ pub(super) struct Members {
     requests: BTreeMap<MemberRequestId, (NodeIndex, Pid, ExchangeId)>,
     requests_begun: u64,
     pub(super) view: Option<Arc<View>>,
-    /// When the last core gets the newest view.
+    /// When the last worker receives the newest view.
     shown: Instant,
 }
 
 impl Members {
-    /// Starts the membership with the state on the node's disk.
+    /// Starts membership from the state on the node's disk.
     pub(super) fn begin(at: NodeIndex, config: MembershipConfig, env: &mut Env) -> Members {
         let mut effects = Vec::new();
         let membership = Membership::new(env.clocks(at), config, &mut effects);
@@ -65,17 +65,17 @@ impl Members {
         members
     }
 
-    /// The state that is being written to the disk.
+    /// Returns the state that is being written to disk, if any.
     pub(super) fn into_written(self) -> Option<PersistedState> {
         self.writing
     }
 
-    /// What it tells other nodes.
+    /// Returns the cluster state that this node gossips.
     pub(super) fn knowledge(&self) -> ClusterState {
         self.membership.cluster_state()
     }
 
-    /// An event for the membership. True if the node must end.
+    /// Handles an event. Returns true if the node must stop.
     pub(super) fn on_event(
         &mut self,
         event: MembersEvent,
@@ -119,12 +119,12 @@ impl Members {
         is_refused
     }
 
-    /// A core has written to its log.
+    /// Tells membership that a worker has written to its WAL.
     pub(super) fn on_appended(&mut self, env: &mut Env) {
         self.handle(Input::Appended, env);
     }
 
-    /// Tells a few members that the node stops. This must be the last call.
+    /// Tells a few members that the node is shutting down. This must be the last call.
     pub(super) fn leave(&mut self, env: &mut Env) {
         self.handle(Input::Leave, env);
     }
@@ -233,7 +233,7 @@ impl Members {
         env.checker.viewed(env.now, self.at, &view);
         for core in (0..env.endpoints[self.at].cores.count).map(CoreId) {
             let place = CoreAddr { node: self.at, pid: self.pid, core };
-            // Views must arrive in order: a core never goes back to an older one.
+            // Views must arrive in order, because a shard never goes back to an older one.
             let took = env.rng.duration(Duration::from_micros(20), Duration::from_micros(500));
             self.shown = self.shown.max(env.now + took);
             env.after(self.shown.since(env.now), Event::Core(place, CoreEvent::View(Arc::clone(&view))));

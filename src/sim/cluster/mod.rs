@@ -1,15 +1,15 @@
-//! Nodes, their disks and the network between them, as one queue of events on virtual time.
+//! The simulated cluster: nodes, their disks and the network between them, driven by one event queue on virtual time.
 //!
 //! ```text
-//!   stage      what all nodes share: time, random decisions, pending events, faults of the network, checker, trace
-//!   delivery   messages between nodes
+//!   env        virtual time, randomness, the event queue, the checker and the trace
+//!   network    message latency, loss, duplication and partitions
 //!   clock      the clocks of a node, which drift and jump
-//!   node       a disk, and a process while the node runs
-//!     core       shard and engine of one core, with events in place of `runtime`
-//!     members    the membership, with events in place of `control`
-//!     disk       the part of a node that survives its process
+//!   node       a disk, and a process while the node is running
+//!     worker     one shard and its storage engine, with events in place of `runtime`
+//!     control    membership, with events in place of `control`
+//!     disk       the WAL and the LSM tree, which outlive the process
 //! ```
-//! The daemon's own code encodes and decodes every byte that goes between nodes, to a log or into the LSM tree.
+//! Production code encodes and decodes every byte that goes over the network, to the WAL or into the LSM tree.
 
 mod clock;
 mod env;
@@ -37,14 +37,14 @@ use crate::rng::SimRng;
 use crate::run_config::RunConfig;
 use crate::trace::Trace;
 
-/// All nodes of a run, and what they share.
+/// All nodes of a run, and their environment.
 pub(super) struct Cluster {
     pub env: Env,
-    /// All nodes, including those that are gone.
+    /// All nodes, including those that have been removed.
     pub nodes: Vec<Node>,
-    /// New faults begin.
+    /// Whether new faults are still being injected.
     pub has_schedule: bool,
-    /// Faults that have not ended.
+    /// Number of active faults.
     pub faults: usize,
 }
 
@@ -53,7 +53,7 @@ impl Cluster {
         Cluster { env: Env::new(rng, config, trace), nodes: Vec::new(), has_schedule: false, faults: 0 }
     }
 
-    /// Adds a machine without a process.
+    /// Adds a node that is not running yet.
     pub(super) fn add(&mut self) -> NodeIndex {
         let at = self.nodes.len();
         let name = format!("n{at}");
@@ -67,8 +67,8 @@ impl Cluster {
         at
     }
 
-    /// Starts a node that does not run. False if its disk is damaged: the disk is lost then, and an operator must
-    /// replace the node.
+    /// Starts a node unless it is running or removed. Returns false if its WAL is corrupt, in which case the disk
+    /// counts as lost and an operator must replace the node.
     #[must_use]
     pub(super) fn start(&mut self, at: NodeIndex) -> bool {
         let Cluster { env, nodes, .. } = self;
@@ -88,23 +88,24 @@ impl Cluster {
         false
     }
 
+    /// Kills a node's process. If it `loses_power`, some writes in flight do not survive.
     pub(super) fn end(&mut self, at: NodeIndex, loses_power: bool) {
         self.nodes[at].end(loses_power, &mut self.env);
     }
 
-    /// Stops a node cleanly: it tells the others.
+    /// Shuts a node down gracefully.
     pub(super) fn stop(&mut self, at: NodeIndex) {
         self.nodes[at].stop(&mut self.env);
     }
 
-    /// A node loses its disk, and its process with it.
+    /// Kills a node and destroys its disk.
     pub(super) fn lose_disk(&mut self, at: NodeIndex) {
         self.end(at, true);
         self.nodes[at].lose_disk(&mut self.env);
         self.env.checker.model.lose_disk(self.env.now, at);
     }
 
-    /// A node, or a part of it, is paused: its events wait.
+    /// Pauses a node or one of its threads. Its events are queued until it resumes.
     pub(super) fn pause(&mut self, at: NodeIndex, part: Part) {
         let fault = match part {
             Part::All => CoveragePoint::Pause,
@@ -130,13 +131,13 @@ impl Cluster {
         self.env.note(|_| format!("-- n{at}: continues{was_removed}"));
         let is_timer = |event: &Event| matches!(event, Event::Core(_, CoreEvent::Tick(_) | CoreEvent::Timers(_)));
         let (timers, others): (Vec<Event>, Vec<Event>) = paused.waiting.into_iter().partition(is_timer);
-        // A core reads all responses in its sockets before it looks for late ones.
+        // Like a real worker, read all responses in the sockets before firing timers.
         for event in others.into_iter().chain(timers) {
             self.env.after(Duration::ZERO, event);
         }
     }
 
-    /// Delays every message to a node by this time. Zero ends the fault.
+    /// Delays every message to a node by `lag`. Zero ends the fault.
     pub(super) fn slow_down(&mut self, at: NodeIndex, lag: Duration) {
         self.env.endpoints[at].lag = lag;
         self.record_fault(at);
@@ -150,7 +151,7 @@ impl Cluster {
         self.env.note(|_| format!("-- n{at}: {}", fault.name()));
     }
 
-    /// A fault affects this node, too.
+    /// Records that a fault affects this node.
     pub(super) fn record_fault(&mut self, at: NodeIndex) {
         let now = self.env.now;
         self.env.checker.model.record_fault(now, at);
@@ -162,7 +163,7 @@ impl Cluster {
         self.env.after(wait, Event::World(WorldEvent::EndFault(end)));
     }
 
-    /// Hands an event to a node. The event waits while the node is paused.
+    /// Delivers an event to a node, or queues it while the node is paused.
     pub(super) fn on_event(&mut self, at: NodeIndex, event: Event) {
         let node = &mut self.nodes[at];
         match &mut node.paused {
@@ -171,19 +172,19 @@ impl Cluster {
         }
     }
 
-    /// Nodes in the layout that run, or may come back.
+    /// Returns the nodes in the layout that are running or may restart.
     pub(super) fn members(&self) -> Vec<NodeIndex> {
         let Some(newest) = self.newest() else { return vec![] };
         let is_member = |at: &NodeIndex| !self.nodes[*at].is_gone && newest.layout.contains(self.env.endpoints[*at].id);
         (0..self.nodes.len()).filter(is_member).collect()
     }
 
-    /// Whether a removed node is still in a layout.
+    /// Returns whether a removed node is still in a layout or a member table.
     pub(super) fn has_removed(&self) -> bool {
         self.removed().next().is_some()
     }
 
-    /// Whether the layout still contains a node that has come back on an empty disk since.
+    /// Returns whether the layout still has the old data directory of a node that has rejoined with an empty disk.
     pub(super) fn has_lost_data(&self) -> bool {
         let Some(layout) = self.newest().and_then(|view| view.write_layouts().last()) else { return false };
         let comes_back = |at: &NodeIndex| !self.nodes[*at].is_gone && self.nodes[*at].has_joined();
@@ -193,12 +194,12 @@ impl Cluster {
         })
     }
 
-    /// Removed nodes that are still in a layout, also in that of a change in flight, or that members still know.
+    /// Returns the removed nodes that are still in a current or pending layout, or in another node's member table.
     pub(super) fn removed(&self) -> impl Iterator<Item = NodeIndex> {
         (0..self.nodes.len()).filter(|at| self.nodes[*at].is_gone && (self.is_placed(*at) || self.is_known(*at)))
     }
 
-    /// Whether another node counts this one as a member.
+    /// Returns whether another node counts this one as a member.
     fn is_known(&self, at: NodeIndex) -> bool {
         let id = self.env.endpoints[at].id;
         let mut views = self.nodes.iter().filter(|node| node.is_alive()).filter_map(|node| node.view());
@@ -206,12 +207,12 @@ impl Cluster {
         views.any(|view| view.me != id && has_it(view))
     }
 
-    /// Whether a node is in the layout, or in one of the two layouts of a change.
+    /// Returns whether a node is in the layout, or in either layout of a change.
     pub(super) fn is_placed(&self, at: NodeIndex) -> bool {
         self.newest().is_some_and(|view| view.write_layouts().any(|layout| layout.contains(self.env.endpoints[at].id)))
     }
 
-    /// The newest view that any node has.
+    /// Returns the newest view that any node has.
     fn newest(&self) -> Option<&View> {
         let views = self.env.checker.model.nodes.iter().filter_map(|node| node.view.as_deref());
         // A node that was lost during a change still knows the change, and never learns that it has ended.

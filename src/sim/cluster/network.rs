@@ -1,4 +1,4 @@
-//! Messages between nodes: how long they take, whether they are lost, and when the sender notices the loss.
+//! The simulated network: latency, loss and duplication of messages, and when a sender detects a loss.
 
 use std::time::Duration;
 
@@ -12,12 +12,12 @@ use super::env::Env;
 use crate::coverage::CoveragePoint;
 use crate::event::{CoreAddr, CoreEvent, Event, MembersEvent, NodeIndex, ReplyTo, WorldEvent};
 
-/// Shortest and longest time until a node notices a dead connection.
+/// Minimum and maximum time until a node detects a dead connection.
 const FOUND_DEAD: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(4));
 
 impl Env {
-    /// Sends a request to a peer. It fails at once if the peer is down or the connection is full. Only a `repeatable`
-    /// request may arrive twice.
+    /// Sends a request to a peer. Returns an error if the peer is down or the connection is congested. Only a
+    /// `repeatable` request may be duplicated.
     pub(crate) fn send_request(
         &mut self,
         from: CoreAddr,
@@ -38,7 +38,7 @@ impl Env {
         let reply_to = ReplyTo { addr: from, ticket, request };
         let place = CoreAddr { node, pid, core };
         if self.is_lost(from.node, node) {
-            // The sender notices the dead connection later.
+            // The sender detects the dead connection later.
             self.find_lost(from, node, request);
             return None;
         }
@@ -55,7 +55,7 @@ impl Env {
         None
     }
 
-    /// Sends a response to a peer. It is dropped if the peer does not wait for it.
+    /// Sends a response to a peer, unless the peer is no longer waiting for it.
     pub(crate) fn send_response(&mut self, from: NodeIndex, reply_to: ReplyTo, frame: Bytes) {
         let waits = self.in_flight.get_mut(&from).and_then(|requests| requests.remove(&reply_to.ticket)).is_some();
         if !waits || self.endpoints[reply_to.addr.node].pid != Some(reply_to.addr.pid) {
@@ -71,7 +71,7 @@ impl Env {
         );
     }
 
-    /// Ends all connections to a node. The node may have carried out the requests on them, or not.
+    /// Breaks all connections to a node. It may or may not have executed the requests on them.
     pub(crate) fn break_connections(&mut self, to: NodeIndex) {
         for reply_to in self.in_flight.remove(&to).unwrap_or_default().into_values() {
             let delay = self.delay(to, reply_to.addr.node);
@@ -79,13 +79,13 @@ impl Env {
         }
     }
 
-    /// A node notices the end of a connection after this time, and connects again.
+    /// Fails a request after `wait`, when its sender detects the broken connection, and then reconnects.
     fn lose(&mut self, reply_to: CoreAddr, peer: NodeIndex, request: PeerRequestId, wait: Duration) {
         self.after(wait, Event::Core(reply_to, CoreEvent::PeerResponse { request, response: Err(RpcError::Lost) }));
         self.after(wait + Duration::from_millis(1), Event::World(WorldEvent::Reconnect(reply_to.node, peer)));
     }
 
-    /// Connects two nodes in each direction in which that is possible.
+    /// Connects two nodes in each direction that is not partitioned.
     pub(crate) fn link(&mut self, one: NodeIndex, other: NodeIndex) {
         for (from, to) in [(one, other), (other, one)] {
             let (Some(pid), id) = (self.endpoints[from].pid, self.endpoints[to].id) else { continue };
@@ -99,7 +99,7 @@ impl Env {
         }
     }
 
-    /// Sends a datagram. It can be lost, late or doubled.
+    /// Sends a UDP datagram, which may be lost, delayed or duplicated.
     pub(crate) fn send_packet(&mut self, from: NodeIndex, to: NodeIndex, bytes: Bytes) {
         let Some(pid) = self.endpoints[to].pid else { return };
         if self.is_lost(from, to) {
@@ -114,7 +114,7 @@ impl Env {
         self.after(delay, Event::Members(to, pid, MembersEvent::Packet(from, Transport::Udp, bytes)));
     }
 
-    /// The time that a message takes on a separate TCP connection. `None` if it does not arrive.
+    /// Draws the latency of a message on a separate TCP connection. Returns `None` if the message is lost.
     pub(crate) fn stream_delay(&mut self, from: NodeIndex, to: NodeIndex) -> Option<Duration> {
         self.endpoints[to].pid?;
         (!self.is_lost(from, to)).then(|| self.delay(from, to))

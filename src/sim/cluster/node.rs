@@ -1,4 +1,4 @@
-//! One simulated node: a disk, and a process while the node runs.
+//! A simulated node: a disk, and a process while the node is running.
 
 use core::net::SocketAddr;
 use std::collections::BTreeMap;
@@ -35,25 +35,26 @@ use crate::checker::RecoveredState;
 use crate::event::{CoreAddr, CoreEvent, Event, MembersEvent, NodeIndex, Pid};
 use crate::run_config::DEDUP_CAPACITY;
 
-/// One node, whether it runs or not.
+/// One node, whether or not it is running.
 pub(crate) struct Node {
     pub(super) at: NodeIndex,
     pub name: String,
     pub cores: ShardMap,
-    /// The identity of its data directory.
+    /// The id of its data directory.
     pub incarnation: u128,
     starts: u64,
     stamp: u64,
-    /// What survives its process.
+    /// The disk, which outlives the process.
     pub store: Store,
+    /// The membership state on disk.
     pub(super) known: Option<PersistedState>,
     pub(super) process: Option<Process>,
     pid: Pid,
     pub paused: Option<Paused>,
-    /// The node never comes back.
+    /// Whether the node has been removed for good.
     pub is_gone: bool,
     pub has_bit_flip: bool,
-    /// The actors of the last process, if it stopped cleanly. The next process keeps these actors.
+    /// The actors of the last process if it shut down cleanly, which the next process continues as.
     kept_actors: Vec<(ActorId, u64)>,
 }
 
@@ -61,7 +62,7 @@ pub(crate) struct Node {
 pub(crate) struct Image {
     store: Store,
     known: PersistedState,
-    /// What the image says about itself before a start.
+    /// The last boot that the image has recorded.
     pub past: LastBoot,
 }
 
@@ -71,7 +72,7 @@ pub(super) struct Process {
 }
 
 impl Node {
-    /// A node that was never started.
+    /// Creates a node with an empty disk.
     pub(crate) fn new(at: NodeIndex, name: &str, cores: ShardMap, env: &mut Env) -> Node {
         Node {
             at,
@@ -99,17 +100,17 @@ impl Node {
         self.process.is_some()
     }
 
-    /// Whether its disk knows a cluster.
+    /// Returns whether its disk belongs to a cluster.
     pub(crate) fn has_joined(&self) -> bool {
         self.known.is_some()
     }
 
-    /// The node before it has a cluster.
+    /// Returns the node as a candidate for bootstrapping a cluster.
     pub(crate) fn candidate(&self) -> Candidate {
         Candidate::new(MemberRecord::staged(self.name.as_str().into(), 0, self.incarnation, self.row_start(0)))
     }
 
-    /// Asks a member to let the node join. `None` if another node has the same name.
+    /// Joins the cluster that a member has described. Returns `None` if another node has the same name.
     pub(crate) fn join(&mut self, known: ClusterState) -> Option<()> {
         let durable = admit(&self.name, self.incarnation, self.row_start(0), known).ok()?;
         self.incarnation = durable.members.get(durable.me)?.data_dir_id;
@@ -117,7 +118,7 @@ impl Node {
         Some(())
     }
 
-    /// Takes a snapshot of the disk. Only some of the writes in flight are part of it.
+    /// Takes a crash-consistent snapshot of the disk, which includes only some of the writes in flight.
     pub(crate) fn take_image(&self, env: &mut Env) -> Image {
         let mut store = self.store.clone();
         store.crash(env);
@@ -133,7 +134,7 @@ impl Node {
         Image { store, known, past }
     }
 
-    /// Overwrites the disk with an image of the last run. The process must have ended.
+    /// Overwrites the disk with an image of the last run. The process must have exited.
     pub(crate) fn restore(&mut self, image: Image, env: &mut Env) {
         self.store = image.store;
         self.known = Some(image.known);
@@ -141,7 +142,7 @@ impl Node {
         env.checker.model.nodes[self.at].is_restored = true;
     }
 
-    /// Loses the disk. The next process starts with an empty data directory.
+    /// Destroys the disk, so that the next process starts with an empty data directory.
     pub(crate) fn lose_disk(&mut self, env: &mut Env) {
         let fresh = Node::new(self.at, &self.name, self.cores, env);
         *self = Node { pid: self.pid, is_gone: self.is_gone, ..fresh };
@@ -153,10 +154,10 @@ impl Node {
         BootInfo { count, id: self.stamp, address_version: 0, address, http, shard_map: self.cores }
     }
 
-    /// Starts the process with what is on the disk.
+    /// Runs crash recovery and starts the process.
     ///
     /// # Errors
-    /// If the disk is damaged; nothing was changed.
+    /// If the disk is corrupt, in which case nothing has been changed.
     pub(crate) fn start(&mut self, env: &mut Env) -> Result<(), String> {
         let (files, known) = (self.store.disk.files(), self.store.tree.flushed_positions());
         let replayed = replay(&files, &known).map_err(|error| error.to_string())?;
@@ -185,7 +186,7 @@ impl Node {
         env.checker.model.nodes[at].corrupt_tree = self.store.corrupt_tree;
         env.checker.restarted(env.now, at, &found);
         if !self.store.damaged.is_empty() && self.has_other_owners() {
-            // A real node does the same when it starts.
+            // A real node salvages its LSM tree in the same way.
             self.store.leave_out_damaged(env.ring());
             self.kept_actors.clear();
             found = self.found();
@@ -215,7 +216,8 @@ impl Node {
             engine.inherit_dedup_blocks(env.clocks(at).instant, std::mem::take(&mut operations.blocks));
             cores.push(Core::new(CoreAddr { node: at, pid, core: id }, shard, engine, env));
         }
-        // A scrub may take a week to reach the partition. Until then, only repairs that find nothing to copy reveal it.
+        // A scrub may take a week to reach the partition. Until then, only repairs that find nothing to copy reveal the
+        // corrupt tree.
         if let Some(partition) = self.store.corrupt_tree
             && (!self.has_other_owners() || env.rng.per_mille(500))
         {
@@ -260,7 +262,7 @@ impl Node {
         layout.is_some_and(|layout| 1 < layout.replica_count())
     }
 
-    /// Everything in the tree, except for the replaced operations.
+    /// Reads everything in the LSM tree except the deduplication table.
     fn found(&self) -> RecoveredState {
         let tree = &self.store.tree;
         let read = |place: StorePlace| {
@@ -277,7 +279,7 @@ impl Node {
         }
     }
 
-    /// The decoded entries of the tree whose keys have this prefix.
+    /// Decodes the entries of the LSM tree whose keys have this prefix.
     fn kept<T>(&self, prefix: [u8; 1], decode: impl Fn(&[u8], &[u8]) -> Result<T, KeyspaceError>) -> Vec<T> {
         self.store.tree.entries(prefix).map(|(key, value)| decode(key, value).expect("a flush encoded it")).collect()
     }
@@ -300,7 +302,7 @@ impl Node {
         }
     }
 
-    /// Stops the process cleanly: it tells the others. Its cores keep their actors if all their appends are durable.
+    /// Shuts the process down gracefully. Its shards keep their actors if all their appends are durable.
     pub(super) fn stop(&mut self, env: &mut Env) {
         let Some(process) = &mut self.process else { return };
         process.members.leave(env);
@@ -332,7 +334,7 @@ impl Node {
         env.break_connections(self.at);
     }
 
-    /// An event for a process of the node.
+    /// Delivers an event to the node's process, unless it is addressed to an earlier one.
     pub(crate) fn on_event(&mut self, event: Event, env: &mut Env) {
         let (Event::Core(CoreAddr { pid, .. }, _) | Event::Members(_, pid, _)) = event else { return };
         let Some(Process { cores, members }) = self.process.as_mut().filter(|_| pid == self.pid) else {
@@ -360,25 +362,25 @@ impl Node {
     }
 }
 
-/// What a pause affects.
+/// The threads that a pause affects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Part {
     All,
-    /// The control thread. The cores continue with what they know.
+    /// The control thread. The workers continue with their current view.
     Control,
     Core(CoreId),
 }
 
-/// A process that is paused, or a part of it.
+/// A pause of a process or of one of its threads.
 #[derive(Debug)]
 pub(crate) struct Paused {
     pub part: Part,
-    /// The events that have come since.
+    /// The events that have arrived during the pause.
     pub waiting: Vec<Event>,
 }
 
 impl Paused {
-    /// Whether an event has to wait.
+    /// Returns whether an event has to wait for the end of the pause.
     pub(crate) fn delays(&self, event: &Event) -> bool {
         match (self.part, event) {
             (Part::All, _) => true,
@@ -390,22 +392,22 @@ impl Paused {
 }
 
 impl Node {
-    /// Its cores; none while it does not run.
+    /// Iterates over the workers, of which there are none while the node is down.
     fn running(&self) -> impl Iterator<Item = &Core> {
         self.process.iter().flat_map(|process| &process.cores)
     }
 
-    /// Whether the process runs, and no part of it is paused.
+    /// Returns whether the process is running, with no thread paused.
     pub(crate) fn is_healthy(&self) -> bool {
         self.process.is_some() && self.paused.is_none()
     }
 
-    /// What a node that joins learns from this one. `None` while it does not run.
+    /// Returns the cluster state that a joining node gets from this one, or `None` while it is down.
     pub(crate) fn knowledge(&self) -> Option<ClusterState> {
         Some(self.process.as_ref()?.members.knowledge())
     }
 
-    /// The next write to the log of a core fails.
+    /// Makes the next WAL write of a worker fail.
     pub(crate) fn break_log(&mut self, core: CoreId) {
         if let Some(process) = &mut self.process {
             process.cores[core.index()].breaks = true;
@@ -417,13 +419,13 @@ impl Node {
         self.process.iter_mut().flat_map(|process| &mut process.cores).for_each(|core| core.breaks = false);
     }
 
-    /// Whether a core has stopped its writes.
+    /// Returns whether the WAL of any worker has failed.
     pub(crate) fn has_failed(&self) -> bool {
         self.running().any(|core| core.driver.engine.wal_failed())
     }
 
-    /// Flips a bit of the log, but not in the last write: no later write confirms it, so the damage would look like a
-    /// torn write. False if there is no other write.
+    /// Flips a bit in the WAL, but not in the last write, where it would look like a torn write. Returns false if there
+    /// is no earlier write.
     pub(crate) fn flip_bit(&mut self, env: &mut Env) -> bool {
         let Some(process) = &self.process else { return false };
         let newest: Vec<_> = process.cores.iter().flat_map(Core::last_segments).collect();
@@ -447,7 +449,7 @@ impl Node {
         false
     }
 
-    /// Damages the block of a set in the LSM tree. False if there is none.
+    /// Corrupts the block of a random key in the LSM tree. Returns false if there is no suitable key.
     pub(crate) fn damage_block(&mut self, env: &mut Env) -> bool {
         let places = self.store.tree.keys();
         if places.is_empty() || !self.has_other_owners() {
@@ -457,7 +459,7 @@ impl Node {
         self.store.damaged.insert(place.key.clone())
     }
 
-    /// Changes a leaf of a Merkle tree on the disk. The process must have ended.
+    /// Corrupts a leaf of a stored Merkle tree. The process must have exited.
     pub(crate) fn change_tree(&mut self, env: &mut Env) {
         let trees = self.store.tree.merkle_trees();
         let all: Vec<_> = trees.iter().collect();
@@ -472,7 +474,7 @@ impl Node {
         self.store.corrupt_tree = Some(partition);
     }
 
-    /// Number of entries in the tables of its cores.
+    /// Returns the number of entries in the request tables of its shards.
     pub(crate) fn in_flight(&self) -> usize {
         self.running().map(|core| core.driver.shard.table_entries()).sum()
     }
@@ -481,7 +483,7 @@ impl Node {
         self.running().map(Core::unsynced).sum()
     }
 
-    /// The shards of its cores; none while it does not run.
+    /// Iterates over the shards, of which there are none while the node is down.
     pub(crate) fn shards(&self) -> impl Iterator<Item = (CoreId, &Shard)> {
         (0..).map(CoreId).zip(self.running().map(|core| &core.driver.shard))
     }
@@ -490,14 +492,14 @@ impl Node {
         self.running().map(|core| core.driver.shard.stats())
     }
 
-    /// The root of a partition's Merkle tree, and its sums.
+    /// Returns a partition's Merkle root and key counts.
     pub(crate) fn sum(&self, partition: Partition) -> PartitionSummary {
         let process = self.process.as_ref().expect("the node runs");
         let core = &process.cores[self.cores.core_of(partition).index()];
         core.driver.engine.merkle_trees().summary(partition)
     }
 
-    /// The newest view of the node. Its cores may have an older one.
+    /// Returns the node's newest view. Its workers may still have an older one.
     pub(crate) fn view(&self) -> Option<&Arc<View>> {
         self.process.as_ref()?.members.view.as_ref()
     }

@@ -1,4 +1,4 @@
-//! A connection and the socket of its client, over loopback.
+//! Tests of a single connection over loopback.
 
 use std::io::{Read, Write};
 use std::net::Shutdown;
@@ -35,7 +35,7 @@ fn wait_for(sockets: &[(&TcpStream, PollFlags)]) {
     assert_ne!(poll(&mut sockets, Some(&limit)).unwrap(), 0, "nothing comes");
 }
 
-/// The ids of the requests that have arrived, and why no more come.
+/// Returns the ids of the requests that have arrived, and the reason if the connection has ended.
 fn receive_requests(connection: &Connection, now: Instant) -> (Vec<u64>, Option<Disconnect>) {
     let (mut ids, mut scratch) = (vec![], [0; 4_096]);
     let end = loop {

@@ -1,4 +1,4 @@
-//! Links without an executor: the test runs each turn, and the peer is the test or another core.
+//! Tests of outbound links. The test takes the place of the shard, and the peer is the test or a second worker.
 
 mod workers;
 mod reconnect;
@@ -31,10 +31,10 @@ const ONE_CORE: ShardMap = ShardMap { count: 1, salt: 5 };
 const LAYOUT: LayoutId = LayoutId { number: 3, hash: 4 };
 const SENDER: SenderState = SenderState { layout: LAYOUT, reads_use_layout: true, gc_round: 5 };
 
-/// How requests have ended, by id.
+/// The results of requests, by id.
 type Completions = Vec<(u64, Result<PeerResponse, RpcError>)>;
 
-/// Nobody listens at this address: the test answers dial requests.
+/// Returns an address that nobody listens on. The tests complete dial requests themselves.
 fn unused_address() -> SocketAddr {
     ([127, 0, 0, 1], 9).into()
 }
@@ -109,7 +109,7 @@ impl Harness {
         }
     }
 
-    /// The next dial request of the core, after its back-off.
+    /// Waits for the worker's next dial request.
     fn dial_request(&mut self) -> DialRequest {
         self.run_until("it wishes", |here| !here.world.dial_requests.is_empty());
         self.world.dial_requests.recv().unwrap()
@@ -142,7 +142,7 @@ impl Harness {
         self.request_to(node_b(), id, request, TIMEOUT);
     }
 
-    /// Sends requests until there is no room, and returns their number.
+    /// Sends requests until one is rejected. Returns the number sent, and the completions.
     fn fill(&mut self) -> (u64, Completions) {
         let (mut sent, mut ended) = (0, vec![]);
         self.run_until("there is no room", |here| {
@@ -158,7 +158,7 @@ impl Harness {
         std::mem::take(self.world.worker.spy.as_mut().unwrap())
     }
 
-    /// Requests that have ended since the last call.
+    /// Returns the requests that have completed since the last call.
     fn take_completions(&mut self) -> Completions {
         let response = |input| match input {
             Input::PeerResponse { request, response } => Some((request.0, response)),
@@ -167,7 +167,7 @@ impl Harness {
         self.take_inputs().into_iter().filter_map(response).collect()
     }
 
-    /// The next `count` ends of requests.
+    /// Runs the worker until `count` requests have completed, and returns them.
     fn receive(&mut self, count: usize) -> Completions {
         let mut received = vec![];
         self.run_until("all requests end", |here| {
@@ -248,11 +248,10 @@ fn request_carries_its_timeout_and_gets_a_response() {
     assert_eq!(here.receive(1), [(1, Ok(PeerResponse::Versions(None)))]);
 }
 
-/// What happens to a link with two requests in flight, and how those end.
+/// An event on a link with two requests in flight, and the expected results of those requests.
 type Scenario =
     (&'static str, fn(&mut Harness, Peer, [CorrelationId; 2]) -> Option<Peer>, [Result<PeerResponse, RpcError>; 2]);
 
-/// A part of a response.
 fn truncated_response(id: CorrelationId) -> BytesMut {
     let mut out = BytesMut::new();
     encode_peer_response(&mut out, id, &PeerResponse::Versions(None), false);

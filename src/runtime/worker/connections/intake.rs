@@ -1,4 +1,5 @@
-//! Reads the requests of a turn within its quota and each tenant's share of memory, and passes them to the core.
+//! Reads and dispatches requests, with backpressure: a connection is not read while the iteration's quota or its
+//! tenant's share of memory is used up.
 
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -13,41 +14,41 @@ use crate::fair::{FairShare, Tenant};
 use crate::net::inbound::{Caller, Connection, Disconnect, QueuedRequest, ReceivedRequest};
 use crate::worker::Worker;
 
-/// Requests that one connection may bring in a turn.
+/// Maximum number of requests to read from one connection per iteration.
 const REQUESTS_PER_CONNECTION: usize = 128;
 
-/// Requests of all clients in a turn; the last batch may exceed it. This takes less than a millisecond, for which
-/// the log and the timers wait. A higher limit gains no speed, and thousands of clients could fill the memory. Other
-/// nodes may bring as many.
+/// Maximum number of client requests per iteration; the last batch may exceed it. Peers have the same quota. Handling
+/// them takes under a millisecond, during which the WAL and the timers wait. A higher limit gains no throughput, and
+/// would let thousands of clients fill the memory.
 pub(super) const REQUESTS_PER_ITERATION: usize = 1_024;
 
-/// The quota of a turn. Large requests and responses reach the limit on bytes first.
+/// The quota of an iteration. Large requests and responses reach the byte limit first.
 pub(super) const READ_QUOTA: ReadQuota = ReadQuota { requests: REQUESTS_PER_ITERATION, bytes: 8 * 1024 * 1024 };
 
-/// The quota for clients while several tenants use the core: about as long as a round trip on a fast network.
+/// The quota for clients while several tenants use the worker. It takes about one round trip on a fast network.
 pub(super) const CONTENDED_READ_QUOTA: ReadQuota = ReadQuota { requests: 64, bytes: 4 * READ_BYTES };
 
-/// Bytes of one read. Larger requests need a reservation.
+/// Size of one socket read. Larger requests need a memory reservation.
 pub(super) const READ_BYTES: usize = 64 * 1024;
 
-/// The same for a tenant whose buffered input has used up its share, so that each further connection holds little.
+/// Size of one read for a tenant whose buffered input exceeds its share, so that each further connection holds little.
 const THROTTLED_READ_BYTES: usize = 4 * 1024;
 
-/// The requests between the sockets and the core, and the memory that they hold.
+/// The requests that have been read but not dispatched, and the memory that they hold.
 pub(super) struct Intake {
-    /// Memory for large requests of clients, and of peers. They are separate, so that a slow client does not delay a
-    /// peer. A request reserves its whole size before the core reads on, so two partial requests never deadlock.
+    /// Memory for large requests. Clients and peers have separate pools, so that a slow client does not delay a peer. A
+    /// request reserves its whole size before the worker continues reading, so two partial requests never deadlock.
     pub(super) reservations: FairShare<Rc<Connection>>,
     peer_reservations: FairShare<Rc<Connection>>,
-    /// Memory of all other input that outlasts a turn.
+    /// Memory for all other input that outlives an iteration.
     input: FairShare,
-    /// Requests that arrived in this turn.
+    /// Requests that were read in this iteration.
     received: VecDeque<(Rc<Connection>, Received)>,
-    /// What is left of this turn's quota.
+    /// The remaining quota of this iteration.
     pub(super) quota: ReadQuota,
 }
 
-/// How much a turn may read. Each part of a batch counts as a request, and the bytes include the expected responses.
+/// How much an iteration may read. Each batch item counts as a request, and the bytes include the expected responses.
 #[derive(Clone, Copy)]
 pub(super) struct ReadQuota {
     pub(super) requests: usize,
@@ -60,7 +61,7 @@ impl ReadQuota {
     }
 }
 
-/// Something that arrived on a connection.
+/// The result of reading one frame.
 enum Received {
     Request(QueuedRequest),
     Malformed(CorrelationId, Box<ServerError>),
@@ -68,7 +69,7 @@ enum Received {
 }
 
 impl Intake {
-    /// Creates the shares. Large requests of clients, those of peers, and all other input each get `bytes_max`.
+    /// Creates the pools. Large client requests, large peer requests and all other input each get `max_bytes`.
     pub(super) fn new(bytes_max: usize) -> Intake {
         Intake {
             reservations: FairShare::new(bytes_max),
@@ -97,7 +98,7 @@ impl Intake {
         charge_input(&mut self.input, connection);
     }
 
-    /// Passes everything that this turn has read to the core, and returns the number of requests.
+    /// Dispatches everything that this iteration has read, and returns the number of requests.
     pub(super) fn dispatch(&mut self, core: &mut Worker) -> usize {
         let requests = self.received.len();
         while !self.received.is_empty() {
@@ -136,7 +137,7 @@ impl Intake {
         let unreserved_max = if is_throttled { THROTTLED_READ_BYTES } else { READ_BYTES };
         let mut has_read = false;
         for _ in 0..REQUESTS_PER_CONNECTION {
-            // A large request that has its memory is read to its end, so that it does not time out.
+            // A large request that has its reservation is read to the end, so that it does not time out.
             if (connection.is_full() || is_overloaded(core, connection)) && !connection.has_reservation() {
                 // Other uploads must not wait in the queue until this client has read its responses.
                 self.release_reservation(connection);
@@ -167,8 +168,8 @@ impl Intake {
             };
             let received = match decoded {
                 Ok(request) => {
-                    // A client's request may be postponed, so it takes its reservation along. That of a peer does not,
-                    // because one paused peer would then hold up the large requests of all others.
+                    // A client request may be deferred, so it keeps its reservation. A peer request does not, because
+                    // one paused peer would then block the large requests of all others.
                     let reserved_bytes = if connection.is_client() { connection.set_reservation(0) } else { 0 };
                     Received::Request(QueuedRequest { id, request, reserved_bytes })
                 }
@@ -188,8 +189,8 @@ impl Intake {
         self.received.push_back((Rc::clone(connection), received));
     }
 
-    /// Reserves memory for an incoming request of more than `unreserved_max` bytes, or queues the connection for it.
-    /// Returns whether the core may read on.
+    /// Reserves memory for an incoming request of more than `max_unreserved` bytes, or queues the connection for it.
+    /// Returns whether the worker may continue reading.
     fn reserve(&mut self, connection: &Rc<Connection>, unreserved_max: usize) -> bool {
         let Some(bytes) = connection.partial_frame_bytes() else { return true };
         if connection.has_reservation() {
@@ -211,8 +212,7 @@ impl Intake {
         connection.has_reservation()
     }
 
-    /// A request has arrived completely, or never will. Its reserved memory goes to the next ones, or it leaves the
-    /// queue.
+    /// Releases a connection's reservation, or removes it from the queue, once its request is complete or abandoned.
     fn release_reservation(&mut self, connection: &Rc<Connection>) {
         let reservations = self.reservations_for(connection);
         if connection.awaits_reservation() {
@@ -231,7 +231,7 @@ impl Intake {
 }
 
 impl Received {
-    /// Returns the number of requests that this counts as.
+    /// Returns how many requests this counts as in the quota.
     fn requests(&self) -> usize {
         match self {
             Received::Request(queued) => match &*queued.request {
@@ -250,8 +250,9 @@ impl Received {
     }
 }
 
-/// Whether the next request waits until the connection's responses were read: because there are many of them, or
-/// because its tenant has used up its memory for responses. Peers then get only small responses instead of waiting.
+/// Returns whether the next request must wait until the connection's responses have been read, either because too many
+/// are buffered or because its tenant's response memory is full. In the latter case peers do not wait, but get only
+/// small responses.
 #[inline]
 fn is_overloaded(core: &Worker, connection: &Connection) -> bool {
     connection.has_unsent_responses()
@@ -284,7 +285,7 @@ fn dispatch_one(
     received: Received,
 ) {
     match received {
-        // The responses of this turn may have filled the memory.
+        // Earlier responses of this iteration may have filled the memory.
         Received::Request(request) if is_overloaded(core, connection) => {
             connection.defer(request);
             charge_input(input, connection);

@@ -1,4 +1,4 @@
-//! Connections of a core without an executor: the test runs each turn.
+//! Tests of client connections over loopback. Each test drives the event loop's iterations itself.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpStream};
@@ -26,10 +26,10 @@ use crate::worker::mailbox::WorkerMessage;
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A few of these fill everything that the network buffers.
+/// A value size of which a few fill all socket buffers.
 const LARGE: usize = 512 * 1024;
 
-/// Memory for two requests of half this size, with their keys.
+/// Memory for two requests with [`LARGE`] values, including their keys.
 const REQUEST_MEMORY: usize = 1024 * 1024 + 1024;
 
 struct Harness {
@@ -159,7 +159,7 @@ fn wait_for_requests(node: &Harness) {
     }
 }
 
-/// Fills the memory for responses, by reading none.
+/// Fills the response memory with a client that never reads.
 fn fill_response_memory(node: &mut Harness) -> Client {
     let mut deaf = node.connect();
     let mut id = 0;
@@ -234,7 +234,7 @@ fn tenants_alternate_regardless_of_connection_count() {
     modest.send(pings(1..=1));
     wait_for_requests(&node);
 
-    // The clock stands still, so the core stays contended.
+    // The clock is not refreshed, so the worker stays contended.
     let requests: usize = (0..2).map(|_| node.connections.run_iteration(&mut node.world.worker).requests).sum();
 
     assert_eq!(requests, 2 * CONTENDED_READ_QUOTA.requests);
@@ -299,7 +299,7 @@ fn reset_connection_leaks_no_requests() {
     assert!(!node.world.worker.is_busy() && !node.world.worker.is_response_memory_full(Tenant::SOLE));
 }
 
-/// The first bytes of a put of 500 KiB, which waits for memory, and the rest.
+/// Encodes a put that needs a reservation, and splits it after the first 1,000 bytes.
 fn large_put(id: u64) -> (BytesMut, BytesMut) {
     let mut out = BytesMut::new();
     let value = Value::new(vec![b'v'; LARGE]).unwrap();
@@ -310,7 +310,7 @@ fn large_put(id: u64) -> (BytesMut, BytesMut) {
     (out, rest)
 }
 
-/// Sends all bytes while the node reads.
+/// Sends all bytes while the worker reads them.
 fn send(node: &mut Harness, client: &mut Client, mut bytes: BytesMut) {
     node.run_until("all is read", |_| {
         if let Ok(sent) = client.socket.write(&bytes) {

@@ -1,4 +1,4 @@
-//! When the core connects, on a clock of the test.
+//! Tests of dialing and reconnect backoff, on a simulated clock.
 
 use metrics::NoopRecorder;
 
@@ -41,7 +41,7 @@ impl TestPool {
         self.links.on_failed(self.now, to);
     }
 
-    /// The next dial request, and the pause before it.
+    /// Advances the clock until the next dial request, and returns the elapsed time and the request.
     fn wait(&mut self) -> (Duration, DialRequest) {
         let begun = self.now;
         loop {

@@ -1,4 +1,4 @@
-//! Two cores and the link between them.
+//! Tests of a worker that serves peer requests, from the test or from a second worker.
 
 use sloop_protocol::codec::peer::{decode_peer_response, encode_peer_request};
 use sloop_protocol::ids::TicketId;
@@ -14,7 +14,7 @@ use crate::net::dial;
 use crate::net::inbound::{Accepted, Caller};
 use crate::worker::mailbox::WorkerMessage;
 
-/// A core that sends requests, and one that responds.
+/// A worker that sends requests, and one that responds to them.
 struct Pair {
     requester: Harness,
     responder: Harness,
@@ -47,7 +47,7 @@ impl Harness {
         Peer { socket, read: BytesMut::new() }
     }
 
-    /// Requests that have arrived since the last call.
+    /// Returns the peer requests that have arrived since the last call.
     fn take_requests(&mut self) -> Vec<(TicketId, SenderState, PeerRequest, Instant)> {
         let request = |input| match input {
             Input::PeerRequest { ticket, sender, request, deadline } => Some((ticket, sender, request, deadline)),
@@ -69,7 +69,7 @@ impl Peer {
         self.write(&out);
     }
 
-    /// The next response.
+    /// Runs the worker until this peer has read a response, and returns it.
     fn response(&mut self, here: &mut Harness) -> (u64, Result<PeerResponse, ServerError>) {
         let mut response = None;
         here.run_until("a response arrives", |_| {

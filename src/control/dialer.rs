@@ -186,9 +186,9 @@ mod tests {
             let expected = (request.node, request.core, request.attempt);
             self.dial_requests.send(request).unwrap();
             match timeout(Duration::from_secs(20), self.mailbox.recv_async()).await.expect("every dial gets a reply") {
-                Ok(ControlMessage::Dialed { node, core, attempt, line: connection }) => {
+                Ok(ControlMessage::Dialed { to: (node, core), attempt, dialed: connection }) => {
                     assert_eq!((node, core, attempt), expected);
-                    connection
+                    dialed
                 }
                 other => panic!("{other:?}"),
             }

@@ -112,17 +112,17 @@ fn spawn_worker(core: u16, connections: flume::Sender<Accepted>) -> flume::Sende
     tokio::spawn(async move {
         while let Ok(message) = mailbox.recv_async().await {
             match message {
-                ControlMessage::Request(ControlRequest::Request { request, answer, .. }) => {
-                    let _ = answer.send(fake.handle(request));
+                ControlMessage::Request(ControlRequest::Request { request, reply, .. }) => {
+                    let _ = reply.send(fake.handle(request));
                 }
                 ControlMessage::Request(ControlRequest::Checkpoint { done }) => {
                     let _ = done.send(Ok(()));
                 }
-                ControlMessage::Request(ControlRequest::OutOfSync { answer }) => {
-                    let _ = answer.send(fake.shard.out_of_sync());
+                ControlMessage::Request(ControlRequest::OutOfSync { reply }) => {
+                    let _ = reply.send(fake.shard.out_of_sync());
                 }
-                ControlMessage::Request(ControlRequest::Hotspots { answer }) => {
-                    let _ = answer.send(Hotspots::default());
+                ControlMessage::Request(ControlRequest::Hotspots { reply }) => {
+                    let _ = reply.send(Hotspots::default());
                 }
                 ControlMessage::Request(ControlRequest::View(_)) => {}
                 ControlMessage::Dialed { .. } => {}

@@ -1,7 +1,7 @@
 //! Random numbers from the kernel. The protocol gets all random numbers as inputs.
 
 pub fn random_u64() -> u64 {
-    getrandom::u64().expect("the kernel gives random bits once it has started")
+    getrandom::u64().expect("getrandom works after boot")
 }
 
 pub fn random_u128() -> u128 {
@@ -10,6 +10,6 @@ pub fn random_u128() -> u128 {
 
 pub fn random_bytes<const N: usize>() -> [u8; N] {
     let mut bytes = [0; N];
-    getrandom::fill(&mut bytes).expect("the kernel gives random bits once it has started");
+    getrandom::fill(&mut bytes).expect("getrandom works after boot");
     bytes
 }

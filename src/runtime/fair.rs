@@ -60,10 +60,10 @@ impl<T> FairQueue<T> {
     /// Appends an item to the lane of its tenant.
     pub fn push(&mut self, tenant: Tenant, item: T) {
         self.len += 1;
-        if let Some((_, items)) = self.lanes.iter_mut().find(|(owner, _)| *owner == tenant) {
+        if let Some((_, items)) = self.lanes.iter_mut().find(|(lane_tenant, _)| *lane_tenant == tenant) {
             items.push_back(item);
-        } else if let Some((owner, items)) = self.lanes.iter_mut().find(|(_, items)| items.is_empty()) {
-            *owner = tenant;
+        } else if let Some((lane_tenant, items)) = self.lanes.iter_mut().find(|(_, items)| items.is_empty()) {
+            *lane_tenant = tenant;
             items.push_back(item);
         } else {
             self.lanes.push((tenant, VecDeque::from([item])));
@@ -90,7 +90,7 @@ impl<T> FairQueue<T> {
     }
 
     fn contains(&self, tenant: Tenant) -> bool {
-        self.len > 0 && self.lanes.iter().any(|(owner, items)| *owner == tenant && !items.is_empty())
+        self.len > 0 && self.lanes.iter().any(|(lane_tenant, items)| *lane_tenant == tenant && !items.is_empty())
     }
 
     fn retain(&mut self, mut keep: impl FnMut(&T) -> bool) {
@@ -133,7 +133,7 @@ impl<W> FairShare<W> {
 
     /// Returns the amount that a tenant holds.
     pub fn usage(&self, tenant: Tenant) -> usize {
-        self.usage.iter().find(|(holder, _)| *holder == tenant).map_or(0, |(_, held)| *held)
+        self.usage.iter().find(|(holder, _)| *holder == tenant).map_or(0, |(_, amount)| *amount)
     }
 
     /// Returns whether `amount` more would be within the tenant's share.
@@ -157,7 +157,7 @@ impl<W> FairShare<W> {
     pub fn charge(&mut self, tenant: Tenant, amount: usize) {
         self.total += amount;
         match self.usage.iter_mut().find(|(holder, _)| *holder == tenant) {
-            Some((_, held)) => *held += amount,
+            Some((_, usage)) => *usage += amount,
             None if amount > 0 => self.usage.push((tenant, amount)),
             None => {}
         }
@@ -196,15 +196,16 @@ impl<W> FairShare<W> {
 
 // Not inlined, so that the common case of `FairShare::admits` is.
 #[inline(never)]
-fn is_within_share(capacity: usize, held: &[(Tenant, usize)], tenant: Tenant, amount: usize) -> bool {
+fn is_within_share(capacity: usize, usage: &[(Tenant, usize)], tenant: Tenant, amount: usize) -> bool {
     // Rounded up, so that the holder of a resource with one unit does exclude the others.
-    let counted_max = capacity - capacity / HEADROOM_DIVISOR;
-    let (mut own, mut available) = (0, capacity);
-    for &(holder, usage) in held {
+    let max_counted = capacity - capacity / HEADROOM_DIVISOR;
+    let mut own = 0;
+    let mut available = capacity;
+    for &(holder, held) in usage {
         if holder == tenant {
-            own = usage;
+            own = held;
         } else {
-            available = available.saturating_sub(usage.min(counted_max));
+            available = available.saturating_sub(held.min(max_counted));
         }
     }
     if own == 0 {
@@ -216,7 +217,7 @@ fn is_within_share(capacity: usize, held: &[(Tenant, usize)], tenant: Tenant, am
 
 /// A [`FairShare`] that hands out permits, like a semaphore. Clones refer to the same resource.
 #[derive(Clone, Debug)]
-#[expect(clippy::disallowed_types, reason = "a core takes this lock only to close a connection")]
+#[expect(clippy::disallowed_types, reason = "a worker takes this lock only to close a connection")]
 pub struct Limiter(Arc<std::sync::Mutex<FairShare<oneshot::Sender<Permit>>>>);
 
 /// A reservation, which is released when it is dropped.
@@ -235,8 +236,10 @@ impl Limiter {
 
     /// Reserves `amount`, or returns `None` if the tenant would have to wait.
     pub fn try_acquire(&self, tenant: Tenant, amount: usize) -> Option<Permit> {
-        let is_reserved = self.lock().try_reserve(tenant, amount);
-        is_reserved.then(|| Permit { limiter: self.clone(), tenant, amount })
+        if !self.lock().try_reserve(tenant, amount) {
+            return None;
+        }
+        Some(Permit { limiter: self.clone(), tenant, amount })
     }
 
     /// Waits until `amount` is within the tenant's share, and reserves it. Dropping the future leaves the queue.
@@ -324,14 +327,14 @@ mod tests {
     #[test]
     fn busy_tenants_converge_to_equal_shares() {
         let mut share = FairShare::new(1_500);
-        let mut held = [fill(&mut share, A), fill(&mut share, B)];
+        let mut usage = [fill(&mut share, A), fill(&mut share, B)];
         for _ in 0..2_000 {
-            for (tenant, held) in [A, B].into_iter().zip(&mut held) {
+            for (tenant, usage) in [A, B].into_iter().zip(&mut usage) {
                 share.release(tenant, 1);
-                *held = *held - 1 + fill(&mut share, tenant);
+                *usage = *usage - 1 + fill(&mut share, tenant);
             }
         }
-        assert!(held.iter().all(|held| (690..=710).contains(held)), "{held:?}");
+        assert!(usage.iter().all(|usage| (690..=710).contains(usage)), "{usage:?}");
     }
 
     #[test]

@@ -1,13 +1,16 @@
 //! Test fixtures: a worker without an event loop, sockets that talk to it, and sample requests.
 
+use std::io::{Read, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::ops::RangeInclusive;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use metrics::NoopRecorder;
-use sloop_protocol::causality::ContextKey;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use sloop_protocol::causality::{ContextKey, Supersedes, VersionSet, Write};
 use sloop_protocol::ids::LogId;
 use sloop_protocol::limits;
 use sloop_protocol::merkle::MerkleTrees;
@@ -15,10 +18,12 @@ use sloop_protocol::ring::{ClusterClock, Layout, LayoutNode, Liveness, Member, R
 use sloop_protocol::shard::{Shard, ShardConfig};
 use sloop_store::wal::log::WalConfig;
 use sloop_store::{Engine, EngineConfig, ShardDriver};
+use sloop_wire::frame::MAX_RESPONSE_FRAME_BYTES;
 use sloop_wire::handshake::SUPPORTED_VERSIONS;
-use sloop_wire::message::NodeInfo;
+use sloop_wire::message::{ClientRequest, ClientResponse, NodeInfo, Put, RequestOptions, WriteMode};
 use sloop_wire::ring::{Ring, ShardMap};
-use sloop_wire::types::{ActorId, ClusterId, CoreId, Key, NodeId};
+use sloop_wire::types::{ActorId, ClusterId, CoreId, Dot, Key, NodeId, Value, WallTime};
+use sloop_wire::{CorrelationId, Frame, decode_response, encode_request, next_frame};
 use tokio::sync::watch;
 
 use crate::clock::Clock;
@@ -26,20 +31,30 @@ use crate::disk::io_thread::IoJob;
 use crate::fair::Tenant;
 use crate::metrics::status::StatusBoard;
 use crate::metrics::worker::WorkerMetrics;
-use crate::net::auth::{Authenticator, TokenHash};
+use crate::net::auth::{Authenticator, Grant, TokenHash};
 use crate::net::dial::DialRequest;
 use crate::net::inbound::{Accepted, Caller};
+use crate::net::notifier::Notifier;
+use crate::net::poller::Poller;
 use crate::net::slots::ConnectionSlots;
+use crate::worker::connections::{Connections, IterationStats};
 use crate::worker::mailbox::{NOTICE_CAPACITY, Notice, WorkerMessage};
 use crate::worker::{Worker, WorkerParts};
 
 const MIB: u64 = 1024 * 1024;
+
+/// How long a test waits for something before it fails.
+pub(super) const TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(super) const CORES: ShardMap = ShardMap { count: 2, salt: 1 };
 
 /// Worker 0 of two, with 64 KiB of response memory. The other worker and the I/O thread never run.
 pub(super) struct TestWorker {
     pub(super) worker: Worker,
+    pub(super) connections: Connections,
+    /// Whether [`TestWorker::run_until`] also ticks the worker.
+    pub(super) is_ticking: bool,
+    /// The inbox of the other worker.
     pub(super) other: flume::Receiver<WorkerMessage>,
     pub(super) jobs: flume::Receiver<IoJob>,
     pub(super) dial_requests: flume::Receiver<DialRequest>,
@@ -49,10 +64,15 @@ pub(super) struct TestWorker {
 
 impl TestWorker {
     pub(super) fn new() -> TestWorker {
-        let (clock, id) = (Clock::start(), CoreId(0));
+        TestWorker::with_request_memory(64 * 1024 * 1024)
+    }
+
+    pub(super) fn with_request_memory(bytes: usize) -> TestWorker {
+        let clock = Clock::start();
+        let id = CoreId(0);
         let (own_inbox, own) = flume::unbounded();
         let (other_inbox, other) = flume::unbounded();
-        let (store, jobs) = flume::unbounded();
+        let (io_jobs, jobs) = flume::unbounded();
         let (dial_request, dial_requests) = flume::unbounded();
         let (notice, notices) = flume::bounded(NOTICE_CAPACITY);
         let info = NodeInfo {
@@ -65,8 +85,9 @@ impl TestWorker {
             partitions: ring().partitions(),
             uptime_ms: 0,
         };
-        let shard = Shard::new(clock.instant(), shard_config(id));
-        let engine = Engine::new(engine(id), vec![], MerkleTrees::default());
+        let view = View::standalone("node-a", CORES, 16);
+        let shard = Shard::new(clock.instant(), ShardConfig::new(ContextKey::new(7), id, ActorId(1), view));
+        let engine = Engine::new(engine_config(id), vec![], MerkleTrees::default());
         let parts = WorkerParts {
             id,
             clock,
@@ -75,7 +96,7 @@ impl TestWorker {
             cores: CORES,
             info,
             inboxes: vec![own_inbox.into(), other_inbox.into()],
-            io_jobs: store,
+            io_jobs,
             space: Arc::default(),
             maintenance: flume::unbounded().0,
             metrics: WorkerMetrics::new(Arc::new(NoopRecorder), id),
@@ -87,12 +108,83 @@ impl TestWorker {
         };
         TestWorker {
             worker: Worker::new(parts, Rc::default(), Rc::default()),
+            connections: Connections::new(Poller::new(&Notifier::new().unwrap()).unwrap(), no_auth(), bytes),
+            is_ticking: false,
             other,
             jobs,
             dial_requests,
             notices,
             _own: own,
         }
+    }
+
+    /// Registers a new inbound connection, and returns its other end in non-blocking mode.
+    pub(super) fn accept(&mut self, caller: Caller) -> TestSocket {
+        let (remote, accepted) = accepted();
+        remote.socket.set_nonblocking(true).unwrap();
+        self.connections.register(self.worker.instant(), Accepted { caller, ..accepted }).unwrap();
+        remote
+    }
+
+    pub(super) fn run_once(&mut self) -> IterationStats {
+        self.worker.refresh_clock();
+        self.connections.run_iteration(&mut self.worker)
+    }
+
+    /// Runs iterations until `condition` holds. Returns the largest number of connections read in one iteration.
+    pub(super) fn run_until(&mut self, expected: &str, mut condition: impl FnMut(&mut TestWorker) -> bool) -> usize {
+        self.worker.refresh_clock();
+        let deadline = self.worker.instant() + TIMEOUT;
+        let mut max_served = 0;
+        while !condition(self) {
+            max_served = max_served.max(self.run_once().served);
+            if self.is_ticking {
+                self.worker.on_tick();
+            }
+            assert!(self.worker.instant() < deadline, "timed out waiting until {expected}");
+        }
+        max_served
+    }
+}
+
+/// The test's end of a connection to a worker, in the role of a client or a peer.
+pub(super) struct TestSocket {
+    pub(super) socket: TcpStream,
+    buffer: BytesMut,
+}
+
+impl TestSocket {
+    pub(super) fn write(&mut self, bytes: &[u8]) {
+        self.socket.write_all(bytes).unwrap();
+    }
+
+    /// Sends client requests under the given correlation ids, in one write.
+    pub(super) fn send(&mut self, requests: impl IntoIterator<Item = (u64, ClientRequest)>) {
+        self.write(&encode(requests));
+    }
+
+    /// Decodes the next frame. Returns `None` if the connection is closed, or a read would block or times out.
+    pub(super) fn read_frame<T>(&mut self, max_bytes: usize, decode: impl Fn(Frame<'_>) -> T) -> Option<T> {
+        loop {
+            if let Some(frame) = next_frame(&mut self.buffer, max_bytes, &decode).unwrap() {
+                return Some(frame);
+            }
+            let mut bytes = [0; 64 * 1024];
+            let Ok(length @ 1..) = self.socket.read(&mut bytes) else { return None };
+            self.buffer.extend_from_slice(&bytes[..length]);
+        }
+    }
+
+    pub(super) fn read_response(&mut self) -> Option<(u64, ClientResponse)> {
+        self.read_frame(MAX_RESPONSE_FRAME_BYTES, |frame| (frame.id.0, decode_response(frame).unwrap()))
+    }
+
+    pub(super) fn read_responses(&mut self) -> Vec<(u64, ClientResponse)> {
+        std::iter::from_fn(|| self.read_response()).collect()
+    }
+
+    pub(super) fn is_closed(&self) -> bool {
+        matches!(self.socket.peek(&mut [0]), Ok(0))
     }
 }
 
@@ -108,12 +200,12 @@ pub(super) fn view(others: &[(&str, SocketAddr, ShardMap)]) -> Arc<View> {
         cores,
         liveness: Liveness::Up,
     };
-    let here = member("node-a", ([127, 0, 0, 1], 1).into(), CORES);
+    let local = member("node-a", ([127, 0, 0, 1], 1).into(), CORES);
     let mut members: Vec<Member> = others.iter().map(|(name, address, cores)| member(name, *address, *cores)).collect();
-    members.push(here);
+    members.push(local);
     members.sort_unstable_by_key(|member| member.node);
-    let row = LayoutNode { id: NodeId::from_name("node-a"), data_dir_id: 1, zone: "a".into(), weight: 1 };
-    let layout = Arc::new(Layout::bootstrap(ring().partitions(), ReplicationConfig { n: 3, r: 2, w: 2 }, row));
+    let layout_node = LayoutNode { id: NodeId::from_name("node-a"), data_dir_id: 1, zone: "a".into(), weight: 1 };
+    let layout = Arc::new(Layout::bootstrap(ring().partitions(), ReplicationConfig { n: 3, r: 2, w: 2 }, layout_node));
     Arc::new(View {
         me: NodeId::from_name("node-a"),
         epoch: 1,
@@ -134,11 +226,7 @@ pub(super) fn key_of(core: CoreId) -> Key {
     keys.find(|key| CORES.core_of(ring().partition(key)) == core).unwrap()
 }
 
-fn shard_config(core: CoreId) -> ShardConfig {
-    ShardConfig::new(ContextKey::new(7), core, ActorId(1), View::standalone("node-a", CORES, 16))
-}
-
-fn engine(core: CoreId) -> EngineConfig {
+fn engine_config(core: CoreId) -> EngineConfig {
     let log = WalConfig {
         id: LogId { start: 1, core },
         max_write_bytes: 65_536,
@@ -167,17 +255,65 @@ pub(super) fn no_auth() -> watch::Receiver<Authenticator> {
 }
 
 /// Connects over loopback, and returns the client's blocking socket and the connection as a worker receives it.
-pub(super) fn accepted() -> (TcpStream, Accepted) {
+pub(super) fn accepted() -> (TestSocket, Accepted) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
-    // Longer than any response takes, so that a test without a response ends.
-    client.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
+    client.set_read_timeout(Some(TIMEOUT)).unwrap();
     client.set_nodelay(true).unwrap();
     let (socket, peer) = listener.accept().unwrap();
     let slot = ConnectionSlots::new(1, 1).take(Tenant::SOLE, None).unwrap();
     let caller = Caller::Client(TokenHash::default());
-    (
-        client,
-        Accepted { socket, tls: None, leftover: Bytes::new(), peer, slot, caller, version: SUPPORTED_VERSIONS.max },
-    )
+    let version = SUPPORTED_VERSIONS.max;
+    let accepted = Accepted { socket, tls: None, leftover: Bytes::new(), peer, slot, caller, version };
+    (TestSocket { socket: client, buffer: BytesMut::new() }, accepted)
+}
+
+/// Blocks until one of the sockets has one of its events.
+pub(super) fn wait_for(sockets: &[(&TcpStream, PollFlags)]) {
+    let mut sockets: Vec<_> = sockets.iter().map(|(socket, flags)| PollFd::new(*socket, *flags)).collect();
+    assert_ne!(poll(&mut sockets, Some(&Timespec::try_from(TIMEOUT).unwrap())).unwrap(), 0, "poll timed out");
+}
+
+/// Builds a grant whose token is its name.
+pub(super) fn grant(name: &str, permissions: &str, prefixes: &[&str]) -> Grant {
+    Grant {
+        name: name.to_owned(),
+        token: TokenHash::of(name.as_bytes()),
+        permissions: permissions.parse().unwrap(),
+        prefixes: prefixes.iter().map(|prefix| prefix.as_bytes().to_vec()).collect(),
+    }
+}
+
+pub(super) fn encode(requests: impl IntoIterator<Item = (u64, ClientRequest)>) -> BytesMut {
+    let mut out = BytesMut::new();
+    for (id, request) in requests {
+        encode_request(&mut out, CorrelationId(id), &request).unwrap();
+    }
+    out
+}
+
+pub(super) fn pings(ids: RangeInclusive<u64>) -> impl Iterator<Item = (u64, ClientRequest)> {
+    ids.map(|id| (id, ClientRequest::Ping))
+}
+
+pub(super) fn pongs(ids: RangeInclusive<u64>) -> Vec<(u64, ClientResponse)> {
+    ids.map(|id| (id, ClientResponse::Pong)).collect()
+}
+
+pub(super) fn put(key: Key, value: impl Into<Bytes>) -> Put {
+    let value = Value::new(value.into()).unwrap();
+    Put { key, value, mode: WriteMode::Blind, operation: None, options: RequestOptions::default() }
+}
+
+/// Builds the versions of a key that has one value of `bytes` bytes.
+pub(super) fn versions(counter: u64, bytes: usize) -> VersionSet {
+    let write = Write {
+        value: Some(Value::new(vec![b'v'; bytes]).unwrap()),
+        supersedes: Supersedes::All,
+        operation: None,
+        is_retry: false,
+        written_at: WallTime(1),
+        expires_at: None,
+    };
+    VersionSet::default().create(Dot { actor: ActorId(1), counter }, write).unwrap().versions
 }

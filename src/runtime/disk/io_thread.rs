@@ -44,13 +44,13 @@ pub type Fetched = (Key, Result<Option<Arc<VersionSet>>, Unreadable>);
 #[derive(Debug)]
 pub enum IoCompletion {
     /// Some or all keys of one fetch, in order.
-    Fetched { fetched: Vec<Fetched>, took: Duration },
+    Fetched { fetched: Vec<Fetched>, elapsed: Duration },
     /// A page of keys.
     Scanned { scan: ScanId, page: Result<ScanPage, Unreadable> },
     /// A page of a garbage collection queue.
     QueueRead { partition: Partition, page: Result<QueuePage, Unreadable> },
-    /// A flush has completed. An error says whether the disk is full.
-    Flushed { outcome: Result<(), DiskError>, took: Duration },
+    /// A flush has completed.
+    Flushed { outcome: Result<(), DiskError>, elapsed: Duration },
 }
 
 /// The I/O thread of one worker.
@@ -82,41 +82,41 @@ impl IoThread {
 
     /// Runs jobs until the worker has exited.
     fn run(self) {
-        let mut later = VecDeque::new();
-        while let Some(job) = later.pop_front().or_else(|| self.jobs.recv().ok()) {
+        let mut deferred = VecDeque::new();
+        while let Some(job) = deferred.pop_front().or_else(|| self.jobs.recv().ok()) {
             match job {
                 IoJob::Fetch(keys) => self.fetch(keys),
-                IoJob::Scan { scan, of, newer } => self.scan(scan, of, newer, &mut later),
+                IoJob::Scan { scan, of, newer } => self.scan(scan, of, newer, &mut deferred),
                 IoJob::ReadQueue(read) => self.read_queue(read),
-                IoJob::Flush(flush) => self.write_flush(flush, &mut later),
+                IoJob::Flush(flush) => self.write_flush(flush, &mut deferred),
                 IoJob::Exit => return,
             }
         }
     }
 
     /// Interrupts a long job: serves point reads, defers other jobs, and yields the CPU in case a worker needs it.
-    fn serve_reads(&self, later: &mut VecDeque<IoJob>) {
+    fn serve_reads(&self, deferred: &mut VecDeque<IoJob>) {
         std::thread::yield_now();
         for job in self.jobs.try_iter() {
             match job {
                 IoJob::Fetch(keys) => self.fetch(keys),
                 IoJob::ReadQueue(read) => self.read_queue(read),
-                long => later.push_back(long),
+                other => deferred.push_back(other),
             }
         }
     }
 
     /// Reads one page. The limit on a page ([`Lsm::scan`]) bounds how long a flush can wait behind a scan.
-    fn scan(&self, scan: ScanId, of: Scan, newer: Vec<UnflushedKey>, later: &mut VecDeque<IoJob>) {
-        let go_on = || {
-            self.serve_reads(later);
-            !later.iter().any(|job| matches!(job, IoJob::Exit))
+    fn scan(&self, scan: ScanId, of: Scan, newer: Vec<UnflushedKey>, deferred: &mut VecDeque<IoJob>) {
+        let should_continue = || {
+            self.serve_reads(deferred);
+            !deferred.iter().any(|job| matches!(job, IoJob::Exit))
         };
         let partition = of.partition;
-        let page = match self.lsm.scan(self.ring, of, newer, go_on) {
+        let page = match self.lsm.scan(self.ring, of, newer, should_continue) {
             Ok(Some(page)) => Ok(page),
             Ok(None) => {
-                Err(Unreadable { reason: "the core has ended".to_owned(), is_corrupt: false, is_undecodable: false })
+                Err(Unreadable { reason: "the worker has exited".to_owned(), is_corrupt: false, is_undecodable: false })
             }
             Err(error) => Err(self.unreadable(partition, &error)),
         };
@@ -130,20 +130,20 @@ impl IoThread {
     }
 
     fn fetch(&self, keys: Vec<Key>) {
-        let begun = self.clock.instant();
-        let read = |key: Key| {
-            let place = PartitionKey { partition: self.ring.partition(&key), key };
-            let found = self.lsm.get(&place).map_err(|error| self.unreadable(place.partition, &error));
-            (place.key, found.map(|set| set.map(Arc::new)))
-        };
-        let mut keys = keys.into_iter().map(read);
-        let (mut fetched, mut bytes) = (Vec::new(), 0);
-        while let Some((key, found)) = keys.next() {
-            bytes += found.as_ref().map_or(0, |set| set.as_ref().map_or(0, |set| set.bytes()));
-            fetched.push((key, found));
+        let started_at = self.clock.instant();
+        let mut fetched = Vec::new();
+        let mut bytes = 0;
+        let mut keys = keys.into_iter();
+        while let Some(key) = keys.next() {
+            let stored_key = PartitionKey { partition: self.ring.partition(&key), key };
+            let found = self.lsm.get(&stored_key).map_err(|error| self.unreadable(stored_key.partition, &error));
+            if let Ok(Some(versions)) = &found {
+                bytes += versions.bytes();
+            }
+            fetched.push((stored_key.key, found.map(|versions| versions.map(Arc::new))));
             if keys.len() == 0 || bytes >= FETCH_BATCH_BYTES {
-                let took = self.clock.instant().since(begun);
-                (self.on_completion)(IoCompletion::Fetched { fetched: std::mem::take(&mut fetched), took });
+                let elapsed = self.clock.instant().since(started_at);
+                (self.on_completion)(IoCompletion::Fetched { fetched: std::mem::take(&mut fetched), elapsed });
                 bytes = 0;
             }
         }
@@ -151,54 +151,55 @@ impl IoThread {
 
     /// Reports a failed read, and converts its error. Corruption is logged only once, by the maintenance thread.
     fn unreadable(&self, partition: Partition, error: &LsmError) -> Unreadable {
-        let is_damage = error.is_corruption();
-        match is_damage {
-            true => self.report(MaintenanceCommand::Unreadable(partition)),
-            false => tracing::error!(%error, "cannot read the store"),
+        let is_corrupt = error.is_corruption();
+        if is_corrupt {
+            self.report(MaintenanceCommand::Unreadable(partition));
+        } else {
+            tracing::error!(%error, "cannot read the store");
         }
-        Unreadable { reason: error.to_string(), is_corrupt: is_damage, is_undecodable: error.is_undecodable() }
+        Unreadable { reason: error.to_string(), is_corrupt, is_undecodable: error.is_undecodable() }
     }
 
-    fn report(&self, order: MaintenanceCommand) {
+    fn report(&self, command: MaintenanceCommand) {
         // The maintenance thread exits only when the node does.
-        let _ = self.maintenance.send(order);
+        let _ = self.maintenance.send(command);
     }
 
-    fn write_flush(&self, flush: Arc<Flush>, later: &mut VecDeque<IoJob>) {
-        let begun = self.clock.instant();
+    fn write_flush(&self, flush: Arc<Flush>, deferred: &mut VecDeque<IoJob>) {
+        let started_at = self.clock.instant();
         // If the worker has exited, its WAL still has everything in the flush.
-        if !self.wait_while(|| self.lsm.should_stall_flushes(), later) {
+        if !self.wait_while(|| self.lsm.should_stall_flushes(), deferred) {
             return;
         }
-        let outcome = self.lsm.write_flush(&flush, || self.serve_reads(later));
-        if let Err(failed) = &outcome {
-            tracing::error!(core = %self.core, error = %failed, "a flush failed; it is kept and tried again");
+        let outcome = self.lsm.write_flush(&flush, || self.serve_reads(deferred));
+        if let Err(error) = &outcome {
+            tracing::error!(core = %self.core, %error, "a flush failed: retrying");
         }
         let outcome = outcome.map_err(|error| error.kind());
-        (self.on_completion)(IoCompletion::Flushed { outcome, took: self.clock.instant().since(begun) });
+        (self.on_completion)(IoCompletion::Flushed { outcome, elapsed: self.clock.instant().since(started_at) });
         if outcome.is_ok() {
             self.report(MaintenanceCommand::Flushed);
             // Wait to drop the last reference here. The hints of a flush are many small allocations, and freeing them
             // on the worker would delay requests.
-            self.wait_while(|| Arc::strong_count(&flush) > 1, later);
+            self.wait_while(|| Arc::strong_count(&flush) > 1, deferred);
         }
     }
 
     /// Serves point reads and defers other jobs while `condition` holds. Returns false if the worker has exited, in
     /// which case the condition may hold forever. The `Exit` job may already be in `deferred`.
-    fn wait_while(&self, mut goes_on: impl FnMut() -> bool, later: &mut VecDeque<IoJob>) -> bool {
-        while goes_on() {
-            if later.iter().any(|job| matches!(job, IoJob::Exit)) {
+    fn wait_while(&self, mut condition: impl FnMut() -> bool, deferred: &mut VecDeque<IoJob>) -> bool {
+        while condition() {
+            if deferred.iter().any(|job| matches!(job, IoJob::Exit)) {
                 return false;
             }
             match self.jobs.recv_timeout(POLL_INTERVAL) {
                 Ok(IoJob::Fetch(keys)) => self.fetch(keys),
                 Ok(IoJob::ReadQueue(read)) => self.read_queue(read),
                 Ok(IoJob::Exit) | Err(flume::RecvTimeoutError::Disconnected) => {
-                    later.push_front(IoJob::Exit);
+                    deferred.push_front(IoJob::Exit);
                     return false;
                 }
-                Ok(long) => later.push_back(long),
+                Ok(other) => deferred.push_back(other),
                 Err(flume::RecvTimeoutError::Timeout) => {}
             }
         }
@@ -214,32 +215,27 @@ mod tests {
 
     use super::*;
 
-    fn io_thread(folder: &std::path::Path) -> (IoThread, flume::Sender<IoJob>, flume::Receiver<IoCompletion>) {
-        let lsm = Lsm::open(folder, 1024 * 1024).unwrap();
+    fn io_thread(dir: &std::path::Path) -> (IoThread, flume::Sender<IoJob>, flume::Receiver<IoCompletion>) {
+        let lsm = Lsm::open(dir, 1024 * 1024).unwrap();
         let (sender, jobs) = flume::unbounded();
-        let (done, finished) = flume::unbounded();
-        let on_finished = Box::new(move |job| drop(done.send(job)));
-        let (core, clock) = (CoreId(0), Clock::start());
+        let (done, completions) = flume::unbounded();
+        let on_completion = Box::new(move |completion| drop(done.send(completion)));
         let (maintenance, _) = flume::unbounded();
-        (
-            IoThread { core, clock, ring: Ring::new(16), lsm, jobs, maintenance, on_completion: on_finished },
-            sender,
-            finished,
-        )
+        let (clock, ring) = (Clock::start(), Ring::new(16));
+        (IoThread { core: CoreId(0), clock, ring, lsm, jobs, maintenance, on_completion }, sender, completions)
     }
 
     #[test]
     fn scans_complete_in_order_with_unflushed_keys() {
-        let folder = tempfile::tempdir().unwrap();
-        let (storekeeper, sender, finished) = io_thread(folder.path());
+        let dir = tempfile::tempdir().unwrap();
+        let (thread, sender, completions) = io_thread(dir.path());
         let (one, other) = (Key::new("a").unwrap(), Key::new("b").unwrap());
-        let want = || ScanMode::Digests { max: 10 };
         let of = || Scan {
             partition: Partition(3),
             prefix: bytes::Bytes::new(),
             leaves: LeafSet::ALL,
             after: None,
-            mode: want(),
+            mode: ScanMode::Digests { max: 10 },
         };
         let newer = vec![
             UnflushedKey { key: one.clone(), versions: Some(Arc::default()) },
@@ -249,9 +245,9 @@ mod tests {
             sender.send(IoJob::Scan { scan, of: of(), newer: newer.clone() }).unwrap();
         }
         sender.send(IoJob::Exit).unwrap();
-        storekeeper.run();
+        thread.run();
         for scan in [1, 2].map(ScanId) {
-            match finished.recv().unwrap() {
+            match completions.recv().unwrap() {
                 IoCompletion::Scanned { scan: found, page: Ok(page) } => {
                     assert_eq!((found, page.digests.len(), &page.digests[0].key), (scan, 1, &one));
                 }
@@ -262,19 +258,19 @@ mod tests {
 
     #[test]
     fn thread_exits_despite_unreleased_flush() {
-        let folder = tempfile::tempdir().unwrap();
-        let (storekeeper, sender, _finished) = io_thread(folder.path());
+        let dir = tempfile::tempdir().unwrap();
+        let (thread, sender, _finished) = io_thread(dir.path());
         let mut flush = Flush::default();
         flush.set_position(LogId { start: 1, core: CoreId(0) }, Lsn(1));
-        let held = Arc::new(flush);
+        let flush = Arc::new(flush);
 
         // The worker exits during the flush, and never releases it.
-        let mut later = VecDeque::from([IoJob::Exit]);
-        storekeeper.write_flush(Arc::clone(&held), &mut later);
-        assert!(later.iter().any(|job| matches!(job, IoJob::Exit)));
+        let mut deferred = VecDeque::from([IoJob::Exit]);
+        thread.write_flush(Arc::clone(&flush), &mut deferred);
+        assert!(deferred.iter().any(|job| matches!(job, IoJob::Exit)));
 
-        sender.send(IoJob::Flush(Arc::clone(&held))).unwrap();
+        sender.send(IoJob::Flush(Arc::clone(&flush))).unwrap();
         sender.send(IoJob::Exit).unwrap();
-        storekeeper.run();
+        thread.run();
     }
 }

@@ -98,37 +98,34 @@ pub struct Maintenance {
 }
 
 impl Maintenance {
-    pub fn start(parts: MaintenanceConfig) -> std::io::Result<Maintenance> {
-        let (orders, ordered) = flume::unbounded();
-        let (end, ended) = flume::bounded(1);
-        let known = StoreHealth {
-            is_corrupt: parts.corruption.needs_salvage,
-            missing: parts.corruption.missing.clone(),
+    pub fn start(config: MaintenanceConfig) -> std::io::Result<Maintenance> {
+        let (commands, receiver) = flume::unbounded();
+        let (exit_guard, exited) = flume::bounded(1);
+        let (health_sender, health) = watch::channel(StoreHealth {
+            is_corrupt: config.corruption.needs_salvage,
+            missing: config.corruption.missing.clone(),
             ..StoreHealth::default()
+        });
+        let now = config.clock.instant();
+        let thread = MaintenanceThread {
+            scrub: Scrub::new(now, config.scrub_interval, entropy::random_u64()),
+            config,
+            health: health.borrow().clone(),
+            health_sender,
+            major_compaction_at: now + MAJOR_COMPACTION_INTERVAL,
+            poll_at: now,
+            compact_at: now,
+            free_space_at: now,
+            may_have_garbage: true,
+            is_full: false,
+            corrupt_file: None,
         };
-        let (shown, health) = watch::channel(known.clone());
-        let work = move || {
+        Builder::new().name("maintenance".to_owned()).spawn(move || {
             lower_priority(MAINTENANCE_NICE);
-            let now = parts.clock.instant();
-            let scrub = Scrub::new(now, parts.scrub_interval, entropy::random_u64());
-            let keeper = MaintenanceThread {
-                config: parts,
-                scrub,
-                health: known,
-                health_sender: shown,
-                major_compaction_at: now + MAJOR_COMPACTION_INTERVAL,
-                poll_at: now,
-                compact_at: now,
-                free_space_at: now,
-                may_have_garbage: true,
-                is_full: false,
-                corrupt_file: None,
-            };
-            keeper.run(&ordered);
-            drop(end);
-        };
-        Builder::new().name("maintenance".to_owned()).spawn(work)?;
-        Ok(Maintenance { commands: orders, health, exited: ended })
+            thread.run(&receiver);
+            drop(exit_guard);
+        })?;
+        Ok(Maintenance { commands, health, exited })
     }
 
     /// Stops the thread, and waits up to 5 s for its current job.
@@ -136,7 +133,7 @@ impl Maintenance {
         // The thread may have exited already.
         let _ = self.commands.send(MaintenanceCommand::Stop);
         if self.exited.recv_timeout(STOP_TIMEOUT) == Err(flume::RecvTimeoutError::Timeout) {
-            tracing::warn!("the store is still being read or rewritten: the process does not wait for that");
+            tracing::warn!("a scrub or compaction is still running: exiting without waiting for it");
         }
     }
 }
@@ -162,29 +159,29 @@ struct MaintenanceThread {
 }
 
 impl MaintenanceThread {
-    fn run(mut self, orders: &flume::Receiver<MaintenanceCommand>) {
+    fn run(mut self, commands: &flume::Receiver<MaintenanceCommand>) {
         loop {
             let next = self.scrub.next_at.map_or(self.major_compaction_at, |next| next.min(self.major_compaction_at));
             let next = next.min(self.poll_at);
-            match orders.recv_timeout(next.since(self.config.clock.instant())) {
+            match commands.recv_timeout(next.since(self.config.clock.instant())) {
                 Ok(MaintenanceCommand::Stop) | Err(flume::RecvTimeoutError::Disconnected) => return,
-                Ok(order) => {
-                    self.on_command(order);
+                Ok(command) => {
+                    self.on_command(command);
                     self.poll();
                 }
                 Err(flume::RecvTimeoutError::Timeout) => self.on_timeout(),
             }
-            self.health_sender.send_if_modified(|shown| {
-                let is_new = *shown != self.health;
-                shown.clone_from(&self.health);
-                is_new
+            self.health_sender.send_if_modified(|published| {
+                let has_changed = *published != self.health;
+                published.clone_from(&self.health);
+                has_changed
             });
         }
     }
 
-    fn on_command(&mut self, order: MaintenanceCommand) {
+    fn on_command(&mut self, command: MaintenanceCommand) {
         let MaintenanceConfig { lsm, ring, clock, .. } = &self.config;
-        match order {
+        match command {
             MaintenanceCommand::Flushed => {
                 self.may_have_garbage = true;
                 self.poll_at = clock.instant();
@@ -194,8 +191,8 @@ impl MaintenanceThread {
                 self.health.scrub = self.scrub.progress.clone();
             }
             MaintenanceCommand::CheckTree(partition) => {
-                let found = self.scrub.check(partition, lsm, *ring);
-                self.on_scrub_result(found);
+                let result = self.scrub.check(partition, lsm, *ring);
+                self.on_scrub_result(result);
             }
             MaintenanceCommand::Unreadable(partition) => self.on_unreadable(partition),
             MaintenanceCommand::Restored(partition) => self.on_restored(partition),
@@ -228,48 +225,48 @@ impl MaintenanceThread {
             {
                 tracing::error!(%error, "cannot free the disk space of deleted keys: retrying later");
             }
-            let took = self.config.clock.instant().since(now);
-            self.major_compaction_at = now + MAJOR_COMPACTION_INTERVAL.max(took * MAJOR_COMPACTION_PAUSE_FACTOR);
+            let elapsed = self.config.clock.instant().since(now);
+            self.major_compaction_at = now + MAJOR_COMPACTION_INTERVAL.max(elapsed * MAJOR_COMPACTION_PAUSE_FACTOR);
         }
     }
 
     fn log_disk_full(&mut self) {
-        let (directory, is_full) = (self.config.data_dir.display(), self.config.lsm.space().headroom() == 0);
-        match (std::mem::replace(&mut self.is_full, is_full), is_full) {
-            (false, true) => {
-                self.free_space_at = self.config.clock.instant();
-                tracing::error!(%directory, "the disk is full except for the reserve: the node rejects puts until you \
-                                             delete keys or free some space");
-            }
-            (true, false) => tracing::info!(%directory, "the disk has room again: the node accepts puts"),
-            _ => {}
+        let directory = self.config.data_dir.display();
+        let is_full = self.config.lsm.space().headroom() == 0;
+        if is_full && !self.is_full {
+            self.free_space_at = self.config.clock.instant();
+            tracing::error!(%directory, "the disk is full except for the reserve: the node rejects puts until you \
+                delete keys or free some space");
+        } else if !is_full && self.is_full {
+            tracing::info!(%directory, "the disk has room again: the node accepts puts");
         }
+        self.is_full = is_full;
     }
 
     /// Runs a major compaction if disk space is low. On an almost full disk, this takes priority over request latency.
     fn free_space(&mut self) {
-        let MaintenanceConfig { lsm, clock, has_spare_capacity: is_calm, .. } = &self.config;
-        let begun = clock.instant();
-        if !self.may_have_garbage || begun < self.free_space_at || !lsm.is_short_of_space() {
+        let MaintenanceConfig { lsm, clock, has_spare_capacity, .. } = &self.config;
+        let started_at = clock.instant();
+        if !self.may_have_garbage || started_at < self.free_space_at || !lsm.is_short_of_space() {
             return;
         }
         // Garbage also enlarges the reserve, so waiting any longer for spare capacity would soon stop puts.
         let is_urgent = lsm.space().headroom() <= lsm.size().bytes_on_disk / 16;
-        let is_cheap = (is_urgent || is_calm())
+        let is_cheap = (is_urgent || has_spare_capacity())
             && !lsm.should_stall_flushes()
             && lsm.size().bytes_on_disk <= MAX_MAJOR_COMPACTION_BYTES;
         if !self.is_full && (self.health.is_corrupt || !is_cheap) {
             return;
         }
         let result = self.major_compact();
-        let ended = clock.instant();
+        let finished_at = clock.instant();
         self.may_have_garbage = result.is_err();
         let pause = match result {
-            Ok(()) if self.is_full => ended.since(begun),
-            Ok(()) => ended.since(begun) * MAJOR_COMPACTION_PAUSE_FACTOR,
+            Ok(()) if self.is_full => finished_at.since(started_at),
+            Ok(()) => finished_at.since(started_at) * MAJOR_COMPACTION_PAUSE_FACTOR,
             Err(error) => self.on_compaction_failed(&error),
         };
-        self.free_space_at = ended + pause;
+        self.free_space_at = finished_at + pause;
     }
 
     /// Runs one compaction step if one is due, and returns whether it did. In a corrupt tree, only the steps that read
@@ -303,7 +300,7 @@ impl MaintenanceThread {
         let lsm = &self.config.lsm;
         // Stalled flushes wait for regular compaction, which would have to wait for the major one.
         if lsm.should_stall_flushes()
-            || MAX_MAJOR_COMPACTION_BYTES < lsm.size().bytes_on_disk
+            || lsm.size().bytes_on_disk > MAX_MAJOR_COMPACTION_BYTES
             || !lsm.needs_major_compaction()?
         {
             return Ok(());
@@ -324,23 +321,23 @@ impl MaintenanceThread {
 
     /// Verifies the next file or partition of the scrub.
     fn scrub_step(&mut self) {
-        let MaintenanceConfig { lsm, ring, clock, has_spare_capacity: is_calm, .. } = &self.config;
-        let found = self.scrub.step(clock.now(), lsm, *ring);
-        self.scrub.schedule_next(clock.now(), is_calm());
-        self.on_scrub_result(found);
+        let MaintenanceConfig { lsm, ring, clock, has_spare_capacity, .. } = &self.config;
+        let result = self.scrub.step(clock.now(), lsm, *ring);
+        self.scrub.schedule_next(clock.now(), has_spare_capacity());
+        self.on_scrub_result(result);
     }
 
-    fn on_scrub_result(&mut self, found: ScrubResult) {
-        self.health.scrubbed_bytes += found.bytes();
-        match found {
+    fn on_scrub_result(&mut self, result: ScrubResult) {
+        self.health.scrubbed_bytes += result.bytes();
+        match result {
             ScrubResult::CorruptFile { path, .. } => {
                 tracing::error!(path = %path.display(), "a file of the store is damaged");
                 self.corrupt_file = Some(path);
                 self.rewrite_corrupt_file();
             }
             ScrubResult::Unreadable(partition) => self.on_unreadable(partition),
-            ScrubResult::MerkleMismatch(partition, checked) => {
-                (self.config.on_fault)(partition, PartitionFault::MerkleMismatch(checked));
+            ScrubResult::MerkleMismatch(partition, trees) => {
+                (self.config.on_fault)(partition, PartitionFault::MerkleMismatch(trees));
             }
             ScrubResult::Healthy(_) => {}
         }
@@ -351,12 +348,12 @@ impl MaintenanceThread {
     /// compaction has to wait for this, and flushes wait for that once level 0 is deep, so it starts only while there
     /// is spare capacity.
     fn rewrite_corrupt_file(&mut self) {
-        let MaintenanceConfig { lsm, has_spare_capacity: is_calm, .. } = &self.config;
-        if self.health.is_corrupt || !is_calm() || lsm.should_stall_flushes() {
+        let MaintenanceConfig { lsm, has_spare_capacity, .. } = &self.config;
+        if self.health.is_corrupt || !has_spare_capacity() || lsm.should_stall_flushes() {
             return;
         }
         let Some(path) = self.corrupt_file.take() else { return };
-        if MAX_MAJOR_COMPACTION_BYTES < lsm.size().bytes_on_disk {
+        if lsm.size().bytes_on_disk > MAX_MAJOR_COMPACTION_BYTES {
             return self.on_corruption();
         }
         match lsm.major_compact() {
@@ -407,9 +404,9 @@ impl MaintenanceThread {
     }
 
     fn persist_corruption(&self) {
-        let StoreHealth { is_corrupt: is_damaged, missing, .. } = &self.health;
-        let damage = Corruption { needs_salvage: *is_damaged, missing: missing.clone() };
-        if let Err(error) = damage.write(&self.config.data_dir) {
+        let StoreHealth { is_corrupt, missing, .. } = &self.health;
+        let corruption = Corruption { needs_salvage: *is_corrupt, missing: missing.clone() };
+        if let Err(error) = corruption.write(&self.config.data_dir) {
             tracing::error!(%error, "cannot note the damage: the next start does not know of it");
         }
     }
@@ -417,36 +414,36 @@ impl MaintenanceThread {
 
 #[cfg(test)]
 mod tests {
-    use sloop_store::memtable::flush::Flush;
+    use sloop_store::Flush;
 
     use super::*;
 
-    const LIMIT: Duration = Duration::from_secs(60);
+    const TIMEOUT: Duration = Duration::from_secs(60);
 
     #[test]
     fn deep_level_0_triggers_compaction() {
-        let folder = tempfile::tempdir().unwrap();
-        let lsm = Lsm::open(folder.path(), 1024 * 1024).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let lsm = Lsm::open(dir.path(), 1024 * 1024).unwrap();
         while !lsm.should_stall_flushes() {
             let mut flush = Flush::default();
             flush.close_logs_before(1);
             lsm.write_flush(&flush, || {}).unwrap();
         }
         let clock = Clock::start();
-        let parts = MaintenanceConfig {
+        let config = MaintenanceConfig {
             lsm: lsm.clone(),
             ring: Ring::new(16),
             clock,
-            data_dir: folder.path().to_owned(),
+            data_dir: dir.path().to_owned(),
             corruption: Corruption::default(),
             scrub_interval: None,
             has_spare_capacity: Box::new(|| true),
             on_fault: Box::new(|_, _| {}),
         };
-        let maintenance = Maintenance::start(parts).unwrap();
-        let end = clock.instant() + LIMIT;
+        let maintenance = Maintenance::start(config).unwrap();
+        let deadline = clock.instant() + TIMEOUT;
         while lsm.should_stall_flushes() {
-            assert!(clock.instant() < end, "nobody compacts");
+            assert!(clock.instant() < deadline, "compaction did not run");
             std::thread::yield_now();
         }
         maintenance.stop();

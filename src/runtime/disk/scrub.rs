@@ -80,18 +80,20 @@ impl Scrub {
     /// Schedules the first periodic scrub to start immediately.
     pub(super) fn new(now: Instant, interval: Option<Duration>, seed: u64) -> Scrub {
         let next_at = interval.map(|_| now);
-        let (steps, scrubbed) = (VecDeque::new(), ScrubProgress::default());
-        Scrub { interval, seed, steps, is_manual: false, next_at, started_at: now, progress: scrubbed }
+        let progress = ScrubProgress::default();
+        Scrub { interval, seed, steps: VecDeque::new(), is_manual: false, next_at, started_at: now, progress }
     }
 
-    pub(super) fn start(&mut self, now: Now, files: Vec<TreeFile>, ring: Ring, is_ordered: bool) {
+    pub(super) fn start(&mut self, now: Now, files: Vec<TreeFile>, ring: Ring, is_manual: bool) {
         let partitions = (0..ring.partitions()).map(Partition);
         self.steps = files.into_iter().map(Step::File).chain(partitions.map(Step::Partition)).collect();
-        if !is_ordered {
+        if !is_manual {
             let first = self.seed % self.steps.len() as u64;
             self.steps.rotate_left(usize::try_from(first).expect("an index of the steps"));
         }
-        (self.is_manual, self.started_at, self.next_at) = (is_ordered, now.instant, Some(now.instant));
+        self.is_manual = is_manual;
+        self.started_at = now.instant;
+        self.next_at = Some(now.instant);
         self.progress =
             ScrubProgress { started_at: Some(now.wall), total: self.steps.len(), ..ScrubProgress::default() };
     }
@@ -114,32 +116,33 @@ impl Scrub {
         self.record(check_partition(lsm, ring, partition))
     }
 
-    fn record(&mut self, found: ScrubResult) -> ScrubResult {
-        let scrubbed = &mut self.progress;
-        scrubbed.bytes += found.bytes();
-        match &found {
+    fn record(&mut self, result: ScrubResult) -> ScrubResult {
+        let progress = &mut self.progress;
+        progress.bytes += result.bytes();
+        match &result {
             ScrubResult::Healthy(_) => {}
-            ScrubResult::CorruptFile { .. } => scrubbed.corrupt_files += 1,
-            ScrubResult::Unreadable(_) => scrubbed.unreadable_partitions += 1,
-            ScrubResult::MerkleMismatch(partition, _) => _ = scrubbed.merkle_mismatches.insert(*partition),
+            ScrubResult::CorruptFile { .. } => progress.corrupt_files += 1,
+            ScrubResult::Unreadable(_) => progress.unreadable_partitions += 1,
+            ScrubResult::MerkleMismatch(partition, _) => _ = progress.merkle_mismatches.insert(*partition),
         }
-        found
+        result
     }
 
     /// Schedules the next step, after the one that was due at [`Scrub::next_at`] has finished.
-    pub(super) fn schedule_next(&mut self, Now { instant: now, wall }: Now, is_calm: bool) {
-        let took = now.since(self.next_at.unwrap_or(now));
+    pub(super) fn schedule_next(&mut self, Now { instant: now, wall }: Now, has_spare_capacity: bool) {
+        let elapsed = now.since(self.next_at.unwrap_or(now));
         if self.steps.is_empty() {
             self.progress.finished_at = Some(wall);
             self.is_manual = false;
             self.next_at = self.interval.map(|interval| (self.started_at + interval).max(now));
             return;
         }
-        let rest = match self.interval {
-            _ if self.is_manual => took * if is_calm { 1 } else { BUSY_PAUSE_FACTOR },
-            interval => interval.unwrap_or_default() / u32::try_from(self.progress.total).unwrap_or(u32::MAX).max(1),
+        let pause = if self.is_manual {
+            elapsed * if has_spare_capacity { 1 } else { BUSY_PAUSE_FACTOR }
+        } else {
+            self.interval.unwrap_or_default() / u32::try_from(self.progress.total).unwrap_or(u32::MAX).max(1)
         };
-        self.next_at = Some(now + rest);
+        self.next_at = Some(now + pause);
     }
 }
 
@@ -165,8 +168,8 @@ fn check_partition(lsm: &Lsm, ring: Ring, partition: Partition) -> ScrubResult {
         }
     };
     match lsm.verify_partition(ring, partition, compact) {
-        Ok(checked) if checked.stored == checked.computed => ScrubResult::Healthy(0),
-        Ok(checked) => ScrubResult::MerkleMismatch(partition, Box::new(checked)),
+        Ok(trees) if trees.stored == trees.computed => ScrubResult::Healthy(0),
+        Ok(trees) => ScrubResult::MerkleMismatch(partition, Box::new(trees)),
         Err(error) if error.is_corruption() => ScrubResult::Unreadable(partition),
         Err(error) => {
             tracing::error!(%partition, %error, "cannot check a partition: retrying in the next scrub");
@@ -181,26 +184,26 @@ mod tests {
 
     const WEEK: Duration = Duration::from_secs(7 * 24 * 3_600);
 
-    fn at(instant: Instant) -> Now {
+    fn now_at(instant: Instant) -> Now {
         Now { instant, wall: WallTime(instant.0 / 1_000) }
     }
 
     /// Runs a scrub in which each step takes a second, and returns the start times of the steps.
-    fn steps(scrub: &mut Scrub, lsm: &Lsm, is_calm: bool) -> Vec<Instant> {
+    fn steps(scrub: &mut Scrub, lsm: &Lsm, has_spare_capacity: bool) -> Vec<Instant> {
         let mut times = Vec::new();
         while scrub.progress.finished_at.is_none() {
             let now = scrub.next_at.unwrap();
             times.push(now);
-            assert!(matches!(scrub.step(at(now), lsm, Ring::new(16)), ScrubResult::Healthy(_)));
-            scrub.schedule_next(at(now + Duration::from_secs(1)), is_calm);
+            assert!(matches!(scrub.step(now_at(now), lsm, Ring::new(16)), ScrubResult::Healthy(_)));
+            scrub.schedule_next(now_at(now + Duration::from_secs(1)), has_spare_capacity);
         }
         times
     }
 
     #[test]
     fn periodic_scrub_is_paced_and_manual_is_not() {
-        let folder = tempfile::tempdir().unwrap();
-        let lsm = Lsm::open(folder.path(), 1024 * 1024).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let lsm = Lsm::open(dir.path(), 1024 * 1024).unwrap();
         let mut scrub = Scrub::new(Instant(0), Some(WEEK), 7);
         let times = steps(&mut scrub, &lsm, true);
         let last = times.last().unwrap().since(Instant(0));
@@ -208,10 +211,10 @@ mod tests {
         assert_eq!(scrub.next_at, Some(Instant(0) + WEEK.max(last + Duration::from_secs(1))));
 
         let now = scrub.next_at.unwrap();
-        for (is_calm, rest) in [(true, 1), (false, 20)] {
-            scrub.start(at(now), lsm.files(), Ring::new(16), true);
-            let times = steps(&mut scrub, &lsm, is_calm);
-            assert_eq!(times[1].since(times[0]), Duration::from_secs(1 + rest));
+        for (has_spare_capacity, pause) in [(true, 1), (false, 20)] {
+            scrub.start(now_at(now), lsm.files(), Ring::new(16), true);
+            let times = steps(&mut scrub, &lsm, has_spare_capacity);
+            assert_eq!(times[1].since(times[0]), Duration::from_secs(1 + pause));
         }
         assert_eq!(Scrub::new(now, None, 7).next_at, None);
     }

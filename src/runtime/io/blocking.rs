@@ -27,7 +27,7 @@ use crate::signal::Signal;
 #[derive(Clone, Debug)]
 pub(crate) struct Blocking {
     /// Performs group commits.
-    log: BlockingThread,
+    wal: BlockingThread,
     /// Preallocates segments.
     segments: BlockingThread,
 }
@@ -45,10 +45,10 @@ impl Backend for Blocking {
     type Error = io::Error;
 
     fn run<T>(core: CoreId, main: impl AsyncFnOnce(Blocking) -> T) -> io::Result<T> {
-        let log = BlockingThread::start(format!("log-{core}"))?;
+        let wal = BlockingThread::start(format!("log-{core}"))?;
         let segments = BlockingThread::start(format!("segments-{core}"))?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        Ok(LocalSet::new().block_on(&runtime, main(Blocking { log, segments })))
+        Ok(LocalSet::new().block_on(&runtime, main(Blocking { wal, segments })))
     }
 
     fn spawn(task: impl Future<Output = ()> + 'static) {
@@ -69,13 +69,13 @@ impl Backend for Blocking {
     }
 
     #[expect(deprecated, reason = "it is sound for an `OwnedFd`, and its replacement is `unsafe`")]
-    fn watch(set: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
-        AsyncFd::with_interest(set, Interest::READABLE)
+    fn watch(epoll: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
+        AsyncFd::with_interest(epoll, Interest::READABLE)
     }
 
     async fn open(&self, path: &Path, mode: OpenMode) -> io::Result<BlockingFile> {
         let thread = match mode {
-            OpenMode::Durable => self.log.clone(),
+            OpenMode::Durable => self.wal.clone(),
             OpenMode::CreateNew => self.segments.clone(),
         };
         let path = path.to_owned();
@@ -133,23 +133,23 @@ fn open(path: &Path, mode: OpenMode) -> io::Result<File> {
 }
 
 impl Watch for AsyncFd<OwnedFd> {
-    async fn ready(&mut self, nudge: &Signal) -> io::Result<bool> {
+    async fn ready(&mut self, interrupt: &Signal) -> io::Result<bool> {
         // Under load the epoll set is rarely empty. Without this yield, a completed write could wait for many
         // iterations.
         Blocking::yield_to_io().await;
-        let nudged = async {
-            nudge.wait().await;
+        let interrupted = async {
+            interrupt.wait().await;
             Ok(false)
         };
         // tokio is edge-triggered, so it has to be told when the epoll set is empty.
-        let events = self.async_io(Interest::READABLE, |set| {
-            match poll(&mut [PollFd::new(set, PollFlags::IN)], Some(&Timespec::default())) {
+        let events = self.async_io(Interest::READABLE, |epoll| {
+            match poll(&mut [PollFd::new(epoll, PollFlags::IN)], Some(&Timespec::default())) {
                 Ok(0) => Err(io::ErrorKind::WouldBlock.into()),
                 Ok(_) | Err(Errno::INTR) => Ok(true),
                 Err(error) => Err(error.into()),
             }
         });
-        or(nudged, events).await
+        or(interrupted, events).await
     }
 }
 

@@ -72,7 +72,7 @@ pub(crate) trait Backend: Clone + 'static {
     async fn yield_to_io();
 
     /// Registers an epoll set with the executor.
-    fn watch(set: OwnedFd) -> io::Result<Self::Watch>;
+    fn watch(epoll: OwnedFd) -> io::Result<Self::Watch>;
 
     async fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Self::File>;
 
@@ -96,7 +96,7 @@ pub(crate) trait Backend: Clone + 'static {
 /// Waits for a worker's epoll set while the executor keeps running the other tasks.
 pub(crate) trait Watch: 'static {
     /// Waits until the set has events or `interrupt` is raised. Returns true for events.
-    async fn ready(&mut self, nudge: &Signal) -> io::Result<bool>;
+    async fn ready(&mut self, interrupt: &Signal) -> io::Result<bool>;
 
     /// Tells the executor that the worker is about to block in `epoll_wait` itself.
     fn mute(&mut self) {}

@@ -77,8 +77,8 @@ mod tests {
 
     #[test]
     fn low_memlock_error_names_the_limit() {
-        let refused = check_memlock(Some(64 * 1024)).unwrap_err().to_string();
-        assert!(refused.contains("64 KiB") && refused.contains("ulimit -l"), "{refused}");
+        let message = check_memlock(Some(64 * 1024)).unwrap_err().to_string();
+        assert!(message.contains("64 KiB") && message.contains("ulimit -l"), "{message}");
         assert!(check_memlock(Some(8 * 1024 * 1024)).is_ok());
         assert!(check_memlock(None).is_ok());
     }

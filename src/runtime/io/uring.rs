@@ -53,7 +53,8 @@ impl Backend for Uring {
     async fn yield_to_io() {
         // The timer has its own task, because a signal could wake the caller before the executor has polled its I/O.
         glommio::spawn_local(async {
-            let (mut pause, mut has_yielded) = (Duration::from_micros(1), false);
+            let mut pause = Duration::from_micros(1);
+            let mut has_yielded = false;
             // A timer that has expired by its first poll does not yield, and reading a slow clock takes over 1 µs.
             while !has_yielded {
                 let mut timer = Timer::new(pause);
@@ -69,10 +70,10 @@ impl Backend for Uring {
         .await;
     }
 
-    fn watch(set: OwnedFd) -> io::Result<RingWatch> {
+    fn watch(inner: OwnedFd) -> io::Result<RingWatch> {
         let outer = epoll::create(CreateFlags::CLOEXEC)?;
-        epoll::add(&outer, &set, EventData::new_u64(0), EventFlags::empty())?;
-        Ok(RingWatch { set, outer, is_muted: true, armed: None })
+        epoll::add(&outer, &inner, EventData::new_u64(0), EventFlags::empty())?;
+        Ok(RingWatch { inner, outer, is_muted: true, armed: None })
     }
 
     async fn open(&self, path: &Path, mode: OpenMode) -> io::Result<DmaFile> {
@@ -134,14 +135,14 @@ fn to_io_error(error: GlommioError<()>) -> io::Error {
 /// the inner set and leaves the poll in the ring, because cancelling it would take three more system calls.
 #[derive(Debug)]
 pub(crate) struct RingWatch {
-    set: OwnedFd,
+    inner: OwnedFd,
     outer: OwnedFd,
     is_muted: bool,
     armed: Option<TcpStream>,
 }
 
 impl Watch for RingWatch {
-    async fn ready(&mut self, nudge: &Signal) -> io::Result<bool> {
+    async fn ready(&mut self, interrupt: &Signal) -> io::Result<bool> {
         self.set_muted(false);
         // A leftover poll that has completed would return immediately, and no other task would run.
         poll_fn(|context| {
@@ -153,12 +154,16 @@ impl Watch for RingWatch {
             Some(armed) => armed,
             None => as_pollable(&self.outer)?,
         };
-        let has_events = poll_fn(|context| match nudge.poll_raised(context) {
-            true => Poll::Ready(false),
-            false if has_completed(&mut armed, context) => Poll::Ready(true),
-            false => Poll::Pending,
-        });
-        let has_events = has_events.await;
+        let has_events = poll_fn(|context| {
+            if interrupt.poll_raised(context) {
+                Poll::Ready(false)
+            } else if has_completed(&mut armed, context) {
+                Poll::Ready(true)
+            } else {
+                Poll::Pending
+            }
+        })
+        .await;
         if !has_events {
             self.armed = Some(armed);
         }
@@ -175,7 +180,7 @@ impl RingWatch {
     fn set_muted(&mut self, is_muted: bool) {
         if std::mem::replace(&mut self.is_muted, is_muted) != is_muted {
             let events = if is_muted { EventFlags::empty() } else { EventFlags::IN };
-            let changed = epoll::modify(&self.outer, &self.set, EventData::new_u64(0), events);
+            let changed = epoll::modify(&self.outer, &self.inner, EventData::new_u64(0), events);
             changed.expect("the outer set contains the inner one");
         }
     }
@@ -227,7 +232,7 @@ mod tests {
                         std::hint::spin_loop();
                     }
                 };
-                std::thread::Builder::new().name("rival".to_owned()).spawn(spin).unwrap()
+                std::thread::Builder::new().name("cpu-hog".to_owned()).spawn(spin).unwrap()
             });
             CpuHogs { cpu, threads: threads.collect(), done }
         }
@@ -236,16 +241,18 @@ mod tests {
     impl Drop for CpuHogs {
         fn drop(&mut self) {
             self.done.store(true, Ordering::Relaxed);
-            self.threads.drain(..).for_each(|thread| thread.join().unwrap());
+            for thread in self.threads.drain(..) {
+                thread.join().unwrap();
+            }
         }
     }
 
     #[test]
     #[ignore = "needs io_uring"]
     fn executor_makes_progress_on_a_contended_cpu() {
-        let rivals = CpuHogs::start();
+        let hogs = CpuHogs::start();
         let (step, steps) = flume::unbounded();
-        let cpu = rivals.cpu;
+        let cpu = hogs.cpu;
         let work = move || async move {
             sched_setaffinity(None, &cpu).unwrap();
             for _ in 0..20 {
@@ -257,7 +264,7 @@ mod tests {
         };
         let executor = builder().spawn(work).unwrap();
         let taken = (0..20).take_while(|_| steps.recv_timeout(Duration::from_secs(5)).is_ok()).count();
-        drop(rivals);
+        drop(hogs);
         assert_eq!(taken, 20, "the executor sleeps with work to do");
         executor.join().unwrap();
     }
@@ -265,29 +272,29 @@ mod tests {
     #[test]
     #[ignore = "needs io_uring"]
     fn watchdog_wakes_a_stalled_executor() {
-        let rivals = CpuHogs::start();
+        let hogs = CpuHogs::start();
         let (heartbeats, stalls) = (Arc::new(Heartbeats::new(1)), Arc::<AtomicU64>::default());
-        let (ended, has_ended) = flume::bounded(1);
-        let (beating, counted) = (Arc::clone(&heartbeats), Arc::clone(&stalls));
-        let cpu = rivals.cpu;
+        let (exited, has_exited) = flume::bounded(1);
+        let (worker_heartbeats, worker_stalls) = (Arc::clone(&heartbeats), Arc::clone(&stalls));
+        let cpu = hogs.cpu;
         let work = move || async move {
             sched_setaffinity(None, &cpu).unwrap();
             let waker = poll_fn(|context| Poll::Ready(context.waker().clone())).await;
-            beating.register_waker(CORE, waker, Counter::from_arc(Arc::clone(&counted)));
-            while counted.load(Ordering::Relaxed) == 0 {
-                beating.beat(CORE);
+            worker_heartbeats.register_waker(CORE, waker, Counter::from_arc(Arc::clone(&worker_stalls)));
+            while worker_stalls.load(Ordering::Relaxed) == 0 {
+                worker_heartbeats.beat(CORE);
                 Uring::yield_to_io().await;
             }
-            ended.send(()).unwrap();
+            exited.send(()).unwrap();
         };
         // With this preemption timer, an executor on a contended CPU stalls within seconds.
         let executor = builder().preempt_timer(Duration::from_millis(5)).spawn(work).unwrap();
         let is_woken = (0..1_000).any(|_| {
             heartbeats.wake_stalled();
-            has_ended.recv_timeout(Duration::from_millis(20)).is_ok()
+            has_exited.recv_timeout(Duration::from_millis(20)).is_ok()
         });
-        drop(rivals);
-        assert!(is_woken, "it sleeps, or never did: {stalls:?} stalls");
+        drop(hogs);
+        assert!(is_woken, "the executor was not woken, or never stalled: {stalls:?} stalls");
         executor.join().unwrap();
     }
 

@@ -65,15 +65,15 @@ pub enum LinkState {
 
 /// A worker has failed the liveness check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("core {core} has been unresponsive for {silent_ms} ms")]
+#[error("core {core} has been unresponsive for {elapsed_ms} ms")]
 pub struct Unresponsive {
     core: CoreId,
-    silent_ms: u64,
+    elapsed_ms: u64,
 }
 
 impl Heartbeats {
     /// Creates the heartbeats, as if every worker had just sent one.
-    #[expect(clippy::disallowed_methods, reason = "the clock of liveness itself")]
+    #[expect(clippy::disallowed_methods, reason = "liveness checks need their own clock")]
     pub fn new(cores: u16) -> Heartbeats {
         Heartbeats { started: Instant::now(), heartbeats: (0..cores).map(|_| Heartbeat::default()).collect() }
     }
@@ -84,8 +84,8 @@ impl Heartbeats {
 
     /// Registers a worker with the watchdog. The waker may belong to any task of its executor.
     pub fn register_waker(&self, core: CoreId, waker: Waker, stalls: Counter) {
-        let alarm = Watchdog { waker, stalls, woken_at_ms: AtomicU64::new(0) };
-        self.heartbeats[core.index()].watchdog.get_or_init(|| alarm);
+        let watchdog = Watchdog { waker, stalls, woken_at_ms: AtomicU64::new(0) };
+        self.heartbeats[core.index()].watchdog.get_or_init(|| watchdog);
     }
 
     /// Wakes every stalled worker. glommio 0.9 can put an executor with runnable tasks to sleep, and then only another
@@ -100,8 +100,8 @@ impl Heartbeats {
     }
 
     /// Records whether the worker rejects writes because the disk is full.
-    pub fn set_disk_full(&self, core: CoreId, full: bool) {
-        self.heartbeats[core.index()].disk_full.store(full, Ordering::Relaxed);
+    pub fn set_disk_full(&self, core: CoreId, is_full: bool) {
+        self.heartbeats[core.index()].disk_full.store(is_full, Ordering::Relaxed);
     }
 
     /// Records the state of the worker's links to each peer, sorted by node.
@@ -157,29 +157,28 @@ impl Heartbeats {
     }
 
     fn check_liveness_at(&self, now_ms: u64) -> Result<(), Unresponsive> {
-        let silence = |heartbeat: &Heartbeat| now_ms.saturating_sub(heartbeat.last_beat_ms.load(Ordering::Relaxed));
-        match self.by_core().max_by_key(|(_, heartbeat)| silence(heartbeat)) {
-            Some((core, heartbeat)) if u128::from(silence(heartbeat)) > LIVENESS_TIMEOUT.as_millis() => {
-                Err(Unresponsive { core, silent_ms: silence(heartbeat) })
-            }
-            _ => Ok(()),
+        let beats = self.by_core().map(|(core, heartbeat)| (heartbeat.last_beat_ms.load(Ordering::Relaxed), core));
+        let Some((oldest_ms, core)) = beats.min() else { return Ok(()) };
+        let elapsed_ms = now_ms.saturating_sub(oldest_ms);
+        if Duration::from_millis(elapsed_ms) > LIVENESS_TIMEOUT {
+            return Err(Unresponsive { core, elapsed_ms });
         }
+        Ok(())
     }
 
     fn wake_stalled_at(&self, now_ms: u64) {
         for heartbeat in &self.heartbeats {
-            let Some(alarm) = heartbeat.watchdog.get() else { continue };
-            let beaten_at = heartbeat.last_beat_ms.load(Ordering::Relaxed);
-            let silence = now_ms.saturating_sub(beaten_at);
-            // How long the core had been silent when it was last woken.
-            let before = alarm.woken_at_ms.load(Ordering::Relaxed).saturating_sub(beaten_at);
-            if silence <= STALL_THRESHOLD_MS || silence < 2 * before {
-                // glommio counts wake-ups until the core handles them, and panics at 32,767. So the pauses double.
+            let Some(watchdog) = heartbeat.watchdog.get() else { continue };
+            let last_beat_ms = heartbeat.last_beat_ms.load(Ordering::Relaxed);
+            let stalled_ms = now_ms.saturating_sub(last_beat_ms);
+            let stalled_ms_at_last_wake = watchdog.woken_at_ms.load(Ordering::Relaxed).saturating_sub(last_beat_ms);
+            // Back off exponentially: glommio counts wake-ups until the worker handles them, and panics at 32,767.
+            if stalled_ms <= STALL_THRESHOLD_MS || stalled_ms < 2 * stalled_ms_at_last_wake {
                 continue;
             }
-            alarm.stalls.increment(u64::from(before == 0));
-            alarm.woken_at_ms.store(now_ms, Ordering::Relaxed);
-            alarm.waker.wake_by_ref();
+            watchdog.stalls.increment(u64::from(stalled_ms_at_last_wake == 0));
+            watchdog.woken_at_ms.store(now_ms, Ordering::Relaxed);
+            watchdog.waker.wake_by_ref();
         }
     }
 
@@ -197,9 +196,9 @@ mod tests {
 
     /// A waker that counts its wake-ups.
     #[derive(Default)]
-    struct Sleeper(AtomicU64);
+    struct CountingWaker(AtomicU64);
 
-    impl Wake for Sleeper {
+    impl Wake for CountingWaker {
         fn wake(self: Arc<Self>) {
             self.0.fetch_add(1, Ordering::Relaxed);
         }
@@ -208,18 +207,22 @@ mod tests {
     #[test]
     fn stall_is_counted_once_and_woken_with_backoff() {
         let heartbeats = Heartbeats::new(2);
-        let (sleeper, stalls) = (Arc::<Sleeper>::default(), Arc::<AtomicU64>::default());
-        heartbeats.register_waker(CoreId(1), Arc::clone(&sleeper).into(), Counter::from_arc(Arc::clone(&stalls)));
-        let beat = |at| heartbeats.heartbeats[1].last_beat_ms.store(at, Ordering::Relaxed);
-        let counts = || (stalls.load(Ordering::Relaxed), sleeper.0.load(Ordering::Relaxed));
+        let (waker, stalls) = (Arc::<CountingWaker>::default(), Arc::<AtomicU64>::default());
+        heartbeats.register_waker(CoreId(1), Arc::clone(&waker).into(), Counter::from_arc(Arc::clone(&stalls)));
+        let beat = |now_ms| heartbeats.heartbeats[1].last_beat_ms.store(now_ms, Ordering::Relaxed);
+        let counts = || (stalls.load(Ordering::Relaxed), waker.0.load(Ordering::Relaxed));
 
         beat(1_000);
         heartbeats.wake_stalled_at(1_200);
         assert_eq!(counts(), (0, 0));
-        (1_201..2_000).for_each(|now| heartbeats.wake_stalled_at(now));
+        for now_ms in 1_201..2_000 {
+            heartbeats.wake_stalled_at(now_ms);
+        }
         assert_eq!(counts(), (1, 3), "after 201, 402 and 804 ms");
         let an_hour = 3_600_000;
-        (2_000..an_hour).step_by(100).for_each(|now| heartbeats.wake_stalled_at(now));
+        for now_ms in (2_000..an_hour).step_by(100) {
+            heartbeats.wake_stalled_at(now_ms);
+        }
         assert!(counts().0 == 1 && counts().1 < 20, "{:?}", counts());
 
         beat(an_hour);
@@ -235,6 +238,6 @@ mod tests {
         heartbeats.heartbeats[1].last_beat_ms.store(7_500, Ordering::Relaxed);
 
         assert_eq!(heartbeats.check_liveness_at(9_000), Ok(()));
-        assert_eq!(heartbeats.check_liveness_at(10_000), Err(Unresponsive { core: CoreId(1), silent_ms: 2_500 }));
+        assert_eq!(heartbeats.check_liveness_at(10_000), Err(Unresponsive { core: CoreId(1), elapsed_ms: 2_500 }));
     }
 }

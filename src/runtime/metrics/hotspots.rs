@@ -99,8 +99,8 @@ impl HotKeys {
     fn advance(&mut self, now: Instant) {
         let window = u32::try_from(now.since(Instant(0)).as_secs() / WINDOW.as_secs()).unwrap_or(u32::MAX);
         if window > self.window {
-            let ended = std::mem::take(&mut self.current);
-            self.previous = if window == self.window + 1 { ended } else { Sketch::default() };
+            let finished = std::mem::take(&mut self.current);
+            self.previous = if window == self.window + 1 { finished } else { Sketch::default() };
             self.window = window;
         }
     }

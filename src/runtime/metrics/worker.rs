@@ -56,7 +56,7 @@ pub struct WorkerMetrics {
     operation_seconds: [Histogram; KINDS.len()],
     deadlines: [[Counter; DEADLINES.len()]; CLASSES.len()],
     staleness_seconds: Histogram,
-    reads_unproven: Counter,
+    unbounded_reads: Counter,
     pub wal_syncs: Counter,
     pub wal_records: Counter,
     pub wal_bytes: Counter,
@@ -100,7 +100,7 @@ pub struct PeerMetrics {
     pub queued_bytes: Gauge,
     pub requests_not_sent: Counter,
     pub round_trip_seconds: Histogram,
-    late_seconds: Gauge,
+    read_p99_seconds: Gauge,
     health: Gauge,
     traffic: [TrafficMetrics; TRAFFIC.len()],
 }
@@ -134,8 +134,8 @@ impl TrafficMetrics {
 
 impl PeerMetrics {
     /// Publishes the peer's health and its p99 read latency.
-    pub fn set_health(&self, (health, late): (Health, Duration)) {
-        self.late_seconds.set(late.as_secs_f64());
+    pub fn set_health(&self, (health, p99): (Health, Duration)) {
+        self.read_p99_seconds.set(p99.as_secs_f64());
         self.health.set(match health {
             Health::Healthy => 0.0,
             Health::Slow => 1.0,
@@ -144,8 +144,8 @@ impl PeerMetrics {
     }
 
     pub fn traffic(&self, traffic: Traffic) -> &TrafficMetrics {
-        let at = TRAFFIC.iter().position(|(kind, _)| *kind == traffic);
-        &self.traffic[at.expect("every kind has a label")]
+        let index = TRAFFIC.iter().position(|(kind, _)| *kind == traffic);
+        &self.traffic[index.expect("every kind has a label")]
     }
 }
 
@@ -162,9 +162,9 @@ impl WorkerMetrics {
             let traffic = |(_, kind): (Traffic, &str)| {
                 let labels = &[("core", self.core.clone()), ("peer", name.to_owned()), ("kind", kind.to_owned())];
                 TrafficMetrics {
-                    requests: counter(PEER_REQUESTS, "Requests to the peer, by what they are for.", labels),
-                    sent_bytes: counter(PEER_SENT_BYTES, "Bytes of these requests.", labels),
-                    received_bytes: counter(PEER_RECEIVED_BYTES, "Bytes of the responses to them.", labels),
+                    requests: counter(PEER_REQUESTS, "Requests sent to the peer, by purpose.", labels),
+                    sent_bytes: counter(PEER_SENT_BYTES, "Request bytes sent to the peer.", labels),
+                    received_bytes: counter(PEER_RECEIVED_BYTES, "Response bytes received from the peer.", labels),
                 }
             };
             let counter = |name, help| counter(name, help, labels);
@@ -172,89 +172,79 @@ impl WorkerMetrics {
             PeerMetrics {
                 traffic: TRAFFIC.map(traffic),
                 links: gauge("sloop_peer_connections", "Open connections to the cores of the peer."),
-                links_lost: counter("sloop_peer_connections_lost_total", "Connections to the peer that ended."),
-                requests_in_flight: gauge(
-                    "sloop_peer_requests_in_flight",
-                    "Requests to the peer without a response yet.",
-                ),
-                queued_bytes: gauge("sloop_peer_queued_bytes", "Bytes of requests that wait to be sent to the peer."),
+                links_lost: counter("sloop_peer_connections_lost_total", "Connections to the peer that were lost."),
+                requests_in_flight: gauge("sloop_peer_requests_in_flight", "Requests awaiting the peer's response."),
+                queued_bytes: gauge("sloop_peer_queued_bytes", "Request bytes buffered for the peer."),
                 requests_not_sent: counter(
                     "sloop_peer_requests_dropped_total",
-                    "Requests to the peer dropped for lack of a connection or of room.",
+                    "Requests to the peer dropped because the connection was down or full.",
                 ),
-                late_seconds: gauge(
-                    "sloop_peer_late_seconds",
-                    "99 of 100 reads of the peer's slowest core take no longer.",
-                ),
-                health: gauge("sloop_peer_health", "0 while the peer responds, 1 if it is slow, 2 if silent."),
-                round_trip_seconds: histogram(
-                    "sloop_peer_round_trip_seconds",
-                    "Time from a request to the peer's response.",
-                    labels,
-                ),
+                read_p99_seconds: gauge("sloop_peer_late_seconds", "p99 read latency of the peer's slowest core."),
+                health: gauge("sloop_peer_health", "0 if the peer is healthy, 1 if slow, 2 if unresponsive."),
+                round_trip_seconds: histogram("sloop_peer_round_trip_seconds", "Latency of peer requests.", labels),
             }
         })
     }
 
     fn register(core: &str, recorder: SharedRecorder) -> WorkerMetrics {
-        let own = &[("core", core.to_owned())];
+        let labels = &[("core", core.to_owned())];
         let operation = |kind: &str, outcome: &str| {
             let labels = [("core", core.to_owned()), ("kind", kind.to_owned()), ("outcome", outcome.to_owned())];
-            counter(OPERATIONS, "Requests that ended, by kind and outcome.", &labels)
+            counter(OPERATIONS, "Completed requests, by kind and outcome.", &labels)
         };
         let seconds = |kind: &str| {
-            let help = "Time from a request's arrival at its core to its reply, by kind.";
+            let help = "Latency of successful requests, by kind.";
             let labels = [("core", core.to_owned()), ("kind", kind.to_owned())];
             histogram(OPERATION_SECONDS, help, &labels)
         };
         let deadline = |class: &str, outcome: &str| {
             let labels = [("core", core.to_owned()), ("class", class.to_owned()), ("outcome", outcome.to_owned())];
-            counter("sloop_deadlines_total", "Requests by the time that clients give them, and its outcome.", &labels)
+            counter("sloop_deadlines_total", "Requests by timeout class, and whether they met the deadline.", &labels)
         };
-        let counter = |name, help| counter(name, help, own);
-        let gauge = |name, help| gauge(name, help, own);
-        let histogram = |name, help| histogram(name, help, own);
+        let counter = |name, help| counter(name, help, labels);
+        let gauge = |name, help| gauge(name, help, labels);
+        let histogram = |name, help| histogram(name, help, labels);
         WorkerMetrics {
             staleness_seconds: histogram(
                 "sloop_read_staleness_seconds",
-                "Proven bounds on the staleness of reads that too few owners answered for R + W > N.",
+                "Proven staleness bounds of reads with too few responses for R + W > N.",
             ),
-            reads_unproven: counter("sloop_reads_unproven_total", "Reads without a proven bound on their staleness."),
+            unbounded_reads: counter("sloop_reads_unproven_total", "Reads without a proven staleness bound."),
             deadlines: CLASSES.map(|class| DEADLINES.map(|outcome| deadline(class, outcome))),
             operations: KINDS.map(|kind| OUTCOMES.map(|outcome| operation(kind, outcome))),
             operation_seconds: KINDS.map(seconds),
-            wal_syncs: counter("sloop_wal_syncs_total", "Group commits: synced writes to the log."),
-            wal_records: counter("sloop_wal_records_total", "Records written to the log."),
-            wal_bytes: counter("sloop_wal_written_bytes_total", "Bytes written to the log, padding included."),
-            wal_batch_records: histogram("sloop_wal_batch_records", "Records in a group commit."),
-            wal_sync_seconds: histogram("sloop_wal_sync_duration_seconds", "Time of a group commit."),
-            wal_failures: counter("sloop_wal_failures_total", "Failed writes to the log."),
-            wal_replay_bytes: gauge("sloop_wal_replay_bytes", "Bytes of log that a restart would replay."),
-            wal_segments: gauge("sloop_wal_segments", "Segment files of the log."),
-            memtable_bytes: gauge("sloop_memtable_bytes", "Memory of the data that the LSM tree does not have yet."),
-            memtable_keys: gauge("sloop_memtable_keys", "Keys and other entries in the active memtable."),
-            cache_bytes: gauge("sloop_cache_bytes", "Memory of cached keys."),
-            cache_keys: gauge("sloop_cache_keys", "Cached keys, including keys known to be absent."),
-            cache_hits: counter("sloop_cache_hits_total", "Lookups answered from memory."),
-            cache_misses: counter("sloop_cache_misses_total", "Lookups that needed the LSM tree."),
-            lsm_reads: counter("sloop_lsm_reads_total", "Reads of the LSM tree."),
-            lsm_read_seconds: histogram(
-                "sloop_lsm_read_duration_seconds",
-                "Time of a read of the LSM tree, waiting included.",
+            wal_syncs: counter("sloop_wal_syncs_total", "Group commits, each of which is one fsync of the WAL."),
+            wal_records: counter("sloop_wal_records_total", "Records written to the WAL."),
+            wal_bytes: counter("sloop_wal_written_bytes_total", "Bytes written to the WAL, including padding."),
+            wal_batch_records: histogram("sloop_wal_batch_records", "Records per group commit."),
+            wal_sync_seconds: histogram(
+                "sloop_wal_sync_duration_seconds",
+                "Group commit latency, including the fsync.",
             ),
+            wal_failures: counter("sloop_wal_failures_total", "Failed WAL writes."),
+            wal_replay_bytes: gauge("sloop_wal_replay_bytes", "Bytes of WAL that a restart would replay."),
+            wal_segments: gauge("sloop_wal_segments", "WAL segment files."),
+            memtable_bytes: gauge("sloop_memtable_bytes", "Memory used by unflushed data."),
+            memtable_keys: gauge("sloop_memtable_keys", "Keys and other entries in the active memtable."),
+            cache_bytes: gauge("sloop_cache_bytes", "Memory used by cached keys."),
+            cache_keys: gauge("sloop_cache_keys", "Cached keys, including keys known to be absent."),
+            cache_hits: counter("sloop_cache_hits_total", "Lookups served from memory."),
+            cache_misses: counter("sloop_cache_misses_total", "Cache misses, which read the LSM tree."),
+            lsm_reads: counter("sloop_lsm_reads_total", "Reads of the LSM tree."),
+            lsm_read_seconds: histogram("sloop_lsm_read_duration_seconds", "LSM read latency."),
             flushes: counter("sloop_flushes_total", "Memtables flushed to the LSM tree."),
             flush_failures: counter("sloop_flush_failures_total", "Flushes that failed."),
-            flush_seconds: histogram("sloop_flush_duration_seconds", "Time of a flush."),
-            wal_queued_records: gauge("sloop_wal_queued_records", "Records that wait for the next group commit."),
+            flush_seconds: histogram("sloop_flush_duration_seconds", "Duration of a memtable flush."),
+            wal_queued_records: gauge("sloop_wal_queued_records", "Records queued for the next group commit."),
             requests_in_flight: gauge("sloop_requests_in_flight", "Requests in flight."),
             lsm_reads_in_flight: gauge("sloop_lsm_reads_in_flight", "Reads of the LSM tree in flight."),
             saturated: gauge("sloop_core_saturated", "1 while the core gets more work than it can do."),
-            stalls: counter("sloop_core_stalls_total", "Times that the core did not run for 200 ms or longer."),
+            stalls: counter("sloop_core_stalls_total", "Event loop stalls of 200 ms or longer."),
             connections: gauge("sloop_connections", "Open connections of the binary protocol."),
-            connections_opened: counter("sloop_connections_opened_total", "Connections that the core has taken over."),
+            connections_opened: counter("sloop_connections_opened_total", "Inbound connections accepted."),
             connections_dropped: counter(
                 "sloop_connections_dropped_total",
-                "Connections closed because the client was too slow or silent.",
+                "Slow or idle connections closed by a timeout.",
             ),
             malformed_frames: counter("sloop_malformed_frames_total", "Frames that could not be decoded."),
             shard: ShardMetrics::register(core),
@@ -265,20 +255,20 @@ impl WorkerMetrics {
 
     /// Records a completed request. The latency of failures is left out, because they must not look like fast
     /// successes.
-    pub fn record_operation(&self, kind: OperationKind, class: DeadlineClass, outcome: &Outcome, took: Duration) {
+    pub fn record_operation(&self, kind: OperationKind, class: DeadlineClass, outcome: &Outcome, latency: Duration) {
         let label = outcome_label(outcome);
         self.operations[kind.0][label].increment(1);
         if let Some(deadline) = deadline_label(outcome, label) {
             self.deadlines[class.0][deadline].increment(1);
         }
         if outcome.is_ok() {
-            self.operation_seconds[kind.0].record(took);
+            self.operation_seconds[kind.0].record(latency);
         }
-        if let Ok(Reply::Read(found)) = outcome {
-            match found.quorum.staleness_ms {
+        if let Ok(Reply::Read(read)) = outcome {
+            match read.quorum.staleness_ms {
                 Some(0) => {}
                 Some(stale_ms) => self.staleness_seconds.record(Duration::from_millis(stale_ms.into())),
-                None => self.reads_unproven.increment(1),
+                None => self.unbounded_reads.increment(1),
             }
         }
     }
@@ -309,8 +299,8 @@ impl OperationKind {
 pub struct DeadlineClass(usize);
 
 impl DeadlineClass {
-    pub fn of(patience: Duration) -> DeadlineClass {
-        DeadlineClass(match patience.as_millis() {
+    pub fn of(timeout: Duration) -> DeadlineClass {
+        DeadlineClass(match timeout.as_millis() {
             0..50 => 0,
             50..500 => 1,
             _ => 2,
@@ -322,7 +312,7 @@ impl DeadlineClass {
 fn deadline_label(outcome: &Outcome, label: usize) -> Option<usize> {
     match (outcome, label) {
         (_, CLIENT_ERROR) => None,
-        (Ok(Reply::Read(found)), _) if found.quorum.degraded => Some(1),
+        (Ok(Reply::Read(read)), _) if read.quorum.degraded => Some(1),
         (Ok(_), _) => Some(0),
         (Err(_), _) => Some(2),
     }

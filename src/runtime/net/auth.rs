@@ -70,7 +70,8 @@ impl Permission {
 
 impl fmt::Display for Permission {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (_, name) = Permission::ALL.iter().find(|(right, _)| right == self).expect("every right has a name");
+        let (_, name) =
+            Permission::ALL.iter().find(|(permission, _)| permission == self).expect("every permission has a name");
         f.write_str(name)
     }
 }
@@ -81,35 +82,35 @@ pub struct Permissions(u8);
 impl Permissions {
     pub const ALL: Permissions = Permissions(0b1111);
 
-    pub fn of(rights: &[Permission]) -> Permissions {
-        Permissions(rights.iter().fold(0, |bits, right| bits | *right as u8))
+    pub fn of(permissions: &[Permission]) -> Permissions {
+        Permissions(permissions.iter().fold(0, |bits, permission| bits | *permission as u8))
     }
 
-    pub fn has(self, right: Permission) -> bool {
-        self.0 & right as u8 == right as u8
+    pub fn has(self, permission: Permission) -> bool {
+        self.0 & permission as u8 == permission as u8
     }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("\"{0}\" is no right: use read, write, metrics or admin, with commas between them")]
+#[error("\"{0}\" is not a permission: use a comma-separated list of read, write, metrics and admin")]
 pub struct UnknownPermission(String);
 
 impl FromStr for Permissions {
     type Err = UnknownPermission;
 
     fn from_str(text: &str) -> Result<Permissions, UnknownPermission> {
-        let right = |word: &str| {
+        let permission = |word: &str| {
             let found = Permission::ALL.iter().find(|(_, name)| *name == word);
-            found.map(|(right, _)| *right).ok_or_else(|| UnknownPermission(word.to_owned()))
+            found.map(|(permission, _)| *permission).ok_or_else(|| UnknownPermission(word.to_owned()))
         };
-        Ok(Permissions::of(&text.split(',').map(right).collect::<Result<Vec<Permission>, UnknownPermission>>()?))
+        Ok(Permissions::of(&text.split(',').map(permission).collect::<Result<Vec<Permission>, UnknownPermission>>()?))
     }
 }
 
 impl fmt::Display for Permissions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let is_included = |right: Permission| right == Permission::Metrics && self.has(Permission::Admin);
-        let named = Permission::ALL.iter().filter(|(right, _)| self.has(*right) && !is_included(*right));
+        let is_included = |permission: Permission| permission == Permission::Metrics && self.has(Permission::Admin);
+        let named = Permission::ALL.iter().filter(|(permission, _)| self.has(*permission) && !is_included(*permission));
         f.write_str(&named.map(|(_, name)| *name).collect::<Vec<_>>().join(","))
     }
 }
@@ -136,9 +137,10 @@ pub struct Access {
 
 impl Access {
     fn new(grant: Grant, tenant: Tenant, denied: Counter) -> Arc<Access> {
-        let Grant { permissions: rights, prefixes, .. } = &grant;
-        let reads_and_writes_all = prefixes.is_empty() && rights.has(Permission::Read) && rights.has(Permission::Write);
-        Arc::new(Access { grant, tenant, is_unrestricted: reads_and_writes_all, denied })
+        let Grant { permissions, prefixes, .. } = &grant;
+        let is_unrestricted =
+            prefixes.is_empty() && permissions.has(Permission::Read) && permissions.has(Permission::Write);
+        Arc::new(Access { grant, tenant, is_unrestricted, denied })
     }
 
     pub fn name(&self) -> &str {
@@ -163,11 +165,11 @@ impl Access {
     }
 
     /// Checks that the token has a permission.
-    pub fn require(&self, right: Permission) -> Result<(), ServerError> {
-        match self.grant.permissions.has(right) {
-            true => Ok(()),
-            false => Err(self.deny(format!("the token \"{}\" does not have the right \"{right}\"", self.name()))),
+    pub fn require(&self, permission: Permission) -> Result<(), ServerError> {
+        if self.grant.permissions.has(permission) {
+            return Ok(());
         }
+        Err(self.deny(format!("the token \"{}\" does not have the permission \"{permission}\"", self.name())))
     }
 
     /// Checks that the token is not restricted to key prefixes.
@@ -176,12 +178,12 @@ impl Access {
     }
 
     /// Returns whether reports may reveal to this token the keys that start with `prefix_or_key`.
-    pub fn may_see(&self, beginning: &[u8]) -> bool {
-        let Grant { permissions: rights, prefixes, .. } = &self.grant;
+    pub fn may_see(&self, prefix_or_key: &[u8]) -> bool {
+        let Grant { permissions, prefixes, .. } = &self.grant;
         if prefixes.is_empty() {
-            return rights.has(Permission::Read) || rights.has(Permission::Admin);
+            return permissions.has(Permission::Read) || permissions.has(Permission::Admin);
         }
-        rights.has(Permission::Read) && prefixes.iter().any(|prefix| beginning.starts_with(prefix))
+        permissions.has(Permission::Read) && prefixes.iter().any(|prefix| prefix_or_key.starts_with(prefix))
     }
 
     fn check_restricted(&self, request: &Request) -> Result<(), ServerError> {
@@ -193,9 +195,9 @@ impl Access {
     }
 
     /// Checks that the token allows all keys that start with `prefix_or_key`.
-    fn require_prefix(&self, beginning: &[u8]) -> Result<(), ServerError> {
+    fn require_prefix(&self, prefix_or_key: &[u8]) -> Result<(), ServerError> {
         let prefixes = &self.grant.prefixes;
-        if prefixes.is_empty() || prefixes.iter().any(|prefix| beginning.starts_with(prefix)) {
+        if prefixes.is_empty() || prefixes.iter().any(|prefix| prefix_or_key.starts_with(prefix)) {
             return Ok(());
         }
         let quoted = |prefix: &Vec<u8>| format!("\"{}\"", prefix.escape_ascii());
@@ -238,11 +240,8 @@ impl Authenticator {
             let denied = denied(&grant.name);
             Access::new(grant, tenant, denied)
         };
-        let without_token = |name: &str, rights, tenant| {
-            access(
-                Grant { name: name.to_owned(), token: TokenHash::default(), permissions: rights, prefixes: vec![] },
-                tenant,
-            )
+        let without_token = |name: &str, permissions, tenant| {
+            access(Grant { name: name.to_owned(), token: TokenHash::default(), permissions, prefixes: vec![] }, tenant)
         };
         let grants: Vec<Grant> = grants.into_iter().collect();
         let names = grants.iter().map(|grant| &grant.name).collect::<BTreeSet<_>>().len();
@@ -277,7 +276,7 @@ impl Authenticator {
     /// Authenticates an HTTP request like [`Authenticator::authenticate`], but also accepts a node token for `path`.
     pub fn authenticate_http(&self, token: &[u8], path: &str) -> Result<Arc<Access>, ServerError> {
         match &self.0.anonymous {
-            Some(everybody) => Ok(Arc::clone(everybody)),
+            Some(anonymous) => Ok(Arc::clone(anonymous)),
             None if self.is_node_token(token, path) => Ok(Arc::clone(&self.0.node)),
             None => self.authenticate(&TokenHash::of(token)),
         }
@@ -286,14 +285,14 @@ impl Authenticator {
     /// Returns the token with which this node requests `path` from another node: a MAC of the path under the cluster
     /// secret. Returns `None` if there is no secret.
     pub fn node_token(&self, path: &str) -> Option<String> {
-        let proof = self.0.node_secret.as_ref()?.sign(NODE_TOKEN_PURPOSE, &[path.as_bytes()]);
-        Some(format!("{NODE_TOKEN_PREFIX}{}", hex::encode(proof)))
+        let mac = self.0.node_secret.as_ref()?.sign(NODE_TOKEN_PURPOSE, &[path.as_bytes()]);
+        Some(format!("{NODE_TOKEN_PREFIX}{}", hex::encode(mac)))
     }
 
     fn is_node_token(&self, token: &[u8], path: &str) -> bool {
-        let proof = token.strip_prefix(NODE_TOKEN_PREFIX.as_bytes()).and_then(|digits| hex::decode(digits).ok());
-        let Some((secret, proof)) = self.0.node_secret.as_ref().zip(proof) else { return false };
-        secret.verify(NODE_TOKEN_PURPOSE, &[path.as_bytes()], &proof)
+        let mac = token.strip_prefix(NODE_TOKEN_PREFIX.as_bytes()).and_then(|digits| hex::decode(digits).ok());
+        let Some((secret, mac)) = self.0.node_secret.as_ref().zip(mac) else { return false };
+        secret.verify(NODE_TOKEN_PURPOSE, &[path.as_bytes()], &mac)
     }
 }
 
@@ -320,6 +319,7 @@ mod tests {
     use sloop_wire::ring::Partition;
 
     use super::*;
+    use crate::fixtures::grant;
 
     fn get(key: &'static str) -> Request {
         Request::Get(Get::new(Key::new(key).unwrap()))
@@ -331,21 +331,18 @@ mod tests {
     }
 
     fn list(prefix: &'static str) -> Request {
-        let (partition, terms) = (Partition(0), RequestOptions::default());
-        Request::ListKeys(ListKeys { partition, prefix: Bytes::from(prefix), after: None, limit: 1, options: terms })
+        let options = RequestOptions::default();
+        Request::ListKeys(ListKeys {
+            partition: Partition(0),
+            prefix: Bytes::from(prefix),
+            after: None,
+            limit: 1,
+            options,
+        })
     }
 
-    fn grant(name: &str, rights: &str, prefixes: &[&str]) -> Grant {
-        Grant {
-            name: name.to_owned(),
-            token: TokenHash::of(name.as_bytes()),
-            permissions: rights.parse().unwrap(),
-            prefixes: prefixes.iter().map(|prefix| prefix.as_bytes().to_vec()).collect(),
-        }
-    }
-
-    fn reason(refused: Result<(), ServerError>) -> String {
-        let Err(ServerError::Forbidden { reason }) = refused else { panic!("{refused:?}") };
+    fn reason(result: Result<(), ServerError>) -> String {
+        let Err(ServerError::Forbidden { reason }) = result else { panic!("{result:?}") };
         reason
     }
 
@@ -356,7 +353,7 @@ mod tests {
         }
         assert_eq!("read,write,admin".parse(), Ok(Permissions::ALL), "admin includes metrics");
         assert!(!Permissions::of(&[Permission::Metrics]).has(Permission::Admin));
-        assert!("read,fly".parse::<Permissions>().unwrap_err().to_string().starts_with("\"fly\" is no right"));
+        assert!("read,fly".parse::<Permissions>().unwrap_err().to_string().starts_with("\"fly\" is not a permission"));
         assert!("".parse::<Permissions>().is_err());
     }
 
@@ -367,15 +364,18 @@ mod tests {
             "shop" => Counter::from_arc(Arc::clone(&denied)),
             _ => Counter::noop(),
         };
-        let guard = Authenticator::new([grant("shop", "read", &["cart:", "user:"])], None, count);
-        let access = guard.authenticate(&TokenHash::of(b"shop")).unwrap();
+        let authenticator = Authenticator::new([grant("shop", "read", &["cart:", "user:"])], None, count);
+        let access = authenticator.authenticate(&TokenHash::of(b"shop")).unwrap();
         for allowed in [get("cart:1"), get("user:"), list("cart:"), list("user:7")] {
             assert_eq!(access.check(&allowed), Ok(()));
         }
-        assert_eq!(reason(access.check(&delete("cart:1"))), "the token \"shop\" does not have the right \"write\"");
+        assert_eq!(
+            reason(access.check(&delete("cart:1"))),
+            "the token \"shop\" does not have the permission \"write\""
+        );
         let keys = "the token \"shop\" allows only keys that begin with \"cart:\" or \"user:\"";
-        for refused in [get("cart"), get("x"), list(""), list("car")] {
-            assert_eq!(reason(access.check(&refused)), keys);
+        for request in [get("cart"), get("x"), list(""), list("car")] {
+            assert_eq!(reason(access.check(&request)), keys);
         }
         assert!(access.require(Permission::Metrics).is_err() && access.require(Permission::Admin).is_err());
         assert_eq!(denied.load(Ordering::Relaxed), 7);
@@ -383,10 +383,10 @@ mod tests {
 
     #[test]
     fn tokens_must_match_exactly_unless_none_exist() {
-        let guard = Authenticator::simple(Some("secret"));
-        assert!(guard.authenticate(&TokenHash::of(b"secret")).is_ok());
+        let authenticator = Authenticator::simple(Some("secret"));
+        assert!(authenticator.authenticate(&TokenHash::of(b"secret")).is_ok());
         for other in [&b""[..], b"secre", b"secret2", b"Secret", b"secret\0"] {
-            assert_eq!(guard.authenticate(&TokenHash::of(other)).unwrap_err(), ServerError::Unauthorized);
+            assert_eq!(authenticator.authenticate(&TokenHash::of(other)).unwrap_err(), ServerError::Unauthorized);
         }
         let open = Authenticator::simple(None);
         assert!(open.is_open() && open.authenticate(&TokenHash::of(b"anything")).unwrap().check(&delete("k")).is_ok());
@@ -394,15 +394,15 @@ mod tests {
 
     #[test]
     fn node_token_is_valid_for_one_path() {
-        let guard = Authenticator::simple(Some("secret"));
-        let token = guard.node_token("/admin/node").unwrap();
-        let node = guard.authenticate_http(token.as_bytes(), "/admin/node").unwrap();
+        let authenticator = Authenticator::simple(Some("secret"));
+        let token = authenticator.node_token("/admin/node").unwrap();
+        let node = authenticator.authenticate_http(token.as_bytes(), "/admin/node").unwrap();
         assert_eq!((node.name(), node.check(&get("k"))), (NODE, Ok(())));
         assert!(node.check(&delete("k")).is_err() && node.require(Permission::Admin).is_err());
-        assert!(guard.authenticate_http(token.as_bytes(), "/admin/live").is_err(), "valid for one path");
-        let stranger = Authenticator::new([], Some(Secret::new(b"other")), |_| Counter::noop());
-        let token = stranger.node_token("/admin/node").unwrap();
-        assert!(guard.authenticate_http(token.as_bytes(), "/admin/node").is_err());
+        assert!(authenticator.authenticate_http(token.as_bytes(), "/admin/live").is_err(), "valid for one path");
+        let outsider = Authenticator::new([], Some(Secret::new(b"other")), |_| Counter::noop());
+        let token = outsider.node_token("/admin/node").unwrap();
+        assert!(authenticator.authenticate_http(token.as_bytes(), "/admin/node").is_err());
         let closed = Authenticator::new([grant("a", "read", &[])], None, |_| Counter::noop());
         assert_eq!(closed.node_token("/admin/node"), None);
         assert!(closed.authenticate_http(b"node-", "/admin/node").is_err());

@@ -24,10 +24,10 @@ impl Batch {
     }
 
     /// Stores the outcome of one item, and returns true if the batch is now complete.
-    pub fn on_outcome(&mut self, at: usize, outcome: Outcome) -> bool {
+    pub fn on_outcome(&mut self, index: usize, outcome: Outcome) -> bool {
         self.total_value_bytes += value_bytes(&outcome);
-        let before = self.outcomes[at].replace(outcome);
-        assert!(before.is_none(), "part {at} ended twice");
+        let previous = self.outcomes[index].replace(outcome);
+        assert!(previous.is_none(), "item {index} completed twice");
         self.enforce_size_limit();
         self.missing -= 1;
         self.missing == 0
@@ -49,7 +49,7 @@ impl Batch {
     }
 
     pub fn into_response(self) -> (Rc<Connection>, CorrelationId, ClientResponse) {
-        let outcomes = self.outcomes.into_iter().map(|outcome| outcome.expect("every part has ended"));
+        let outcomes = self.outcomes.into_iter().map(|outcome| outcome.expect("every item has completed"));
         (self.connection, self.id, ClientResponse::Batch(outcomes.collect()))
     }
 }
@@ -57,9 +57,9 @@ impl Batch {
 /// Returns the total size of the values in an outcome, in bytes.
 pub fn value_bytes(outcome: &Outcome) -> usize {
     match outcome {
-        Ok(Reply::Read(found)) => found.siblings.iter().map(|sibling| sibling.value.len()).sum(),
-        Ok(Reply::Siblings(copies)) => {
-            copies.versions.iter().filter_map(|copy| copy.value.as_ref()).map(|value| value.len()).sum()
+        Ok(Reply::Read(read)) => read.siblings.iter().map(|sibling| sibling.value.len()).sum(),
+        Ok(Reply::Siblings(list)) => {
+            list.versions.iter().filter_map(|version| version.value.as_ref()).map(|value| value.len()).sum()
         }
         Ok(Reply::Write(_) | Reply::Keys(_)) | Err(_) => 0,
     }

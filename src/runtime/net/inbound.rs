@@ -21,7 +21,6 @@ use sloop_protocol::peer::PeerResponse;
 use sloop_protocol::queueing_delay::QueueingDelay;
 use sloop_tls::Session;
 use sloop_wire::frame::{CorrelationId, MAX_REQUEST_FRAME_BYTES};
-use sloop_wire::handshake::kind_mask;
 use sloop_wire::message::{ClientRequest, ClientResponse, Request, ServerError};
 use sloop_wire::request::decode_request;
 use sloop_wire::response::encode_response;
@@ -86,6 +85,7 @@ pub enum Caller {
 pub struct Connection {
     /// Identifies the socket in the epoll set.
     token: u64,
+    peer: SocketAddr,
     caller: Caller,
     /// The client's authorization. `None` for a peer, and after the token was revoked.
     access: RefCell<Option<Arc<Access>>>,
@@ -110,7 +110,7 @@ pub struct Connection {
     is_draining: Cell<bool>,
     delay: Cell<QueueingDelay>,
     /// Backpressure: the connection is not read until memory is available.
-    stalled: Cell<bool>,
+    is_paused: Cell<bool>,
     is_scheduled: Cell<bool>,
     ready_queue: Rc<ReadyQueue<Connection>>,
     /// When the first bytes of an incomplete frame arrived.
@@ -157,30 +157,33 @@ impl ReceivedRequest {
         match self {
             ReceivedRequest::Client(ClientRequest::Single(request)) => request.key(),
             ReceivedRequest::Client(_) | ReceivedRequest::Probe => None,
-            ReceivedRequest::Peer(question) => question.request.key(),
+            ReceivedRequest::Peer(envelope) => envelope.request.key(),
         }
     }
 }
 
 impl Connection {
     /// Wraps an accepted socket. `token` identifies it in the epoll set, and `ready_queue` schedules it.
-    pub fn new(token: u64, now: Instant, arrival: Accepted, turns: Rc<ReadyQueue<Self>>) -> io::Result<Rc<Connection>> {
-        let Accepted { socket, tls, leftover, peer, slot, caller, version } = arrival;
-        let (frame_bytes_max, answers_bytes_max, in_flight_max) = match caller {
+    pub fn new(
+        token: u64,
+        now: Instant,
+        accepted: Accepted,
+        ready_queue: Rc<ReadyQueue<Self>>,
+    ) -> io::Result<Rc<Connection>> {
+        let Accepted { socket, tls, leftover, peer, slot, caller, version } = accepted;
+        let (max_frame_bytes, max_unsent_bytes, max_in_flight) = match caller {
             Caller::Client(_) => (MAX_REQUEST_FRAME_BYTES, MAX_UNSENT_CLIENT_BYTES, MAX_CLIENT_REQUESTS),
             Caller::Peer(_) => (MAX_PEER_FRAME_BYTES, MAX_UNSENT_PEER_BYTES, MAX_PEER_REQUESTS),
         };
-        let mut stream = Stream::new(now, (socket, tls, &leftover, peer), frame_bytes_max, IDLE_BUFFER_BYTES)?;
+        let mut stream = Stream::new(now, socket, tls, &leftover, max_frame_bytes, IDLE_BUFFER_BYTES)?;
+        let mut tenant = slot.tenant();
         if let Caller::Peer(_) = caller {
-            stream.keep_alive()?;
-            stream.set_kind_mask(kind_mask(version));
+            stream.configure_for_peer(version)?;
+            tenant = Tenant::PEERS;
         }
-        let tenant = match caller {
-            Caller::Client(_) => slot.tenant(),
-            Caller::Peer(_) => Tenant::PEERS,
-        };
         Ok(Rc::new(Connection {
             token,
+            peer,
             caller,
             access: RefCell::default(),
             tenant: Cell::new(tenant),
@@ -192,15 +195,15 @@ impl Connection {
             input_charge: Cell::new(0),
             deferred: RefCell::default(),
             in_flight: Cell::new(0),
-            max_in_flight: in_flight_max,
-            max_unsent_bytes: answers_bytes_max,
+            max_in_flight,
+            max_unsent_bytes,
             response_bytes: Cell::new(0),
             dirty: Cell::new(false),
             is_draining: Cell::new(false),
             delay: Cell::default(),
-            stalled: Cell::new(false),
+            is_paused: Cell::new(false),
             is_scheduled: Cell::new(false),
-            ready_queue: turns,
+            ready_queue,
             partial_frame_since: Cell::new(None),
             unsent_since: Cell::new(None),
             _slot: slot,
@@ -216,7 +219,7 @@ impl Connection {
     }
 
     pub fn peer(&self) -> SocketAddr {
-        self.stream.peer()
+        self.peer
     }
 
     pub fn caller(&self) -> Caller {
@@ -239,10 +242,10 @@ impl Connection {
     }
 
     /// Re-authenticates the client against the current tokens. Fails if its token has been revoked.
-    pub fn renew_access(&self, guard: &Authenticator) -> Result<(), ServerError> {
+    pub fn renew_access(&self, authenticator: &Authenticator) -> Result<(), ServerError> {
         let Caller::Client(token) = &self.caller else { return Ok(()) };
         self.access.replace(None);
-        let access = guard.authenticate(token)?;
+        let access = authenticator.authenticate(token)?;
         self.tenant.set(access.tenant());
         self.access.replace(Some(access));
         Ok(())
@@ -268,7 +271,7 @@ impl Connection {
 
     pub fn on_readable(self: &Rc<Self>, hung_up: bool) {
         self.stream.on_readable(hung_up);
-        if !self.stalled.get() {
+        if !self.is_paused.get() {
             self.schedule();
         }
     }
@@ -278,7 +281,7 @@ impl Connection {
         if self.is_draining.get() {
             return Ok(0);
         }
-        let bytes = self.stream.receive(now, scratch).map_err(|ended| match ended {
+        let bytes = self.stream.receive(now, scratch).map_err(|error| match error {
             ReadError::Closed => Disconnect::Closed,
             ReadError::Io(error) => Disconnect::Io(error),
         })?;
@@ -298,8 +301,9 @@ impl Connection {
 
     /// Estimates the memory of the input that no reservation covers, and returns the previous and the new estimate in
     /// bytes. `max_read_bytes` is the size of one read.
-    pub fn update_input_charge(&self, read_bytes_max: usize) -> (usize, usize) {
-        let (previous, buffered) = (self.input_charge.get(), self.stream.buffered_bytes());
+    pub fn update_input_charge(&self, max_read_bytes: usize) -> (usize, usize) {
+        let previous = self.input_charge.get();
+        let buffered = self.stream.buffered_bytes();
         let charge = if self.is_closed() {
             0
         } else if self.has_deferred() {
@@ -308,7 +312,7 @@ impl Connection {
             0
         } else {
             // A few leftover bytes pin the allocation of the largest read since the buffer was last empty.
-            previous.max(self.read_bytes.get()).min(read_bytes_max).max(buffered)
+            previous.max(self.read_bytes.get()).min(max_read_bytes).max(buffered)
         };
         self.input_charge.set(charge);
         (previous, charge)
@@ -336,7 +340,7 @@ impl Connection {
     /// Queues a request until there is memory for its response, and pauses the connection.
     pub fn defer(&self, request: QueuedRequest) {
         self.deferred.borrow_mut().push_back(request);
-        self.stall();
+        self.pause();
     }
 
     /// Returns whether any request is deferred. Later requests wait behind it.
@@ -356,15 +360,18 @@ impl Connection {
         let decoded = self.stream.next_frame(|frame| {
             let id = frame.id;
             let request = match self.caller {
-                Caller::Client(_) => decode_request(frame).map(|call| Box::new(ReceivedRequest::Client(call))),
+                Caller::Client(_) => decode_request(frame).map(|request| Box::new(ReceivedRequest::Client(request))),
                 Caller::Peer(_) if is_probe(&frame) => Ok(Box::new(ReceivedRequest::Probe)),
-                Caller::Peer(_) => decode_peer_request(frame).map(|one| Box::new(ReceivedRequest::Peer(one))),
+                Caller::Peer(_) => decode_peer_request(frame).map(|envelope| Box::new(ReceivedRequest::Peer(envelope))),
             };
             (id, request.map_err(|error| Box::new(error.into())))
         });
         let Some((id, request)) = decoded.map_err(|error| Disconnect::Malformed(error.into()))? else {
-            let since = (self.stream.buffered_bytes() > 0).then(|| self.partial_frame_since.get().unwrap_or(now));
-            self.partial_frame_since.set(since);
+            if self.stream.buffered_bytes() == 0 {
+                self.partial_frame_since.set(None);
+            } else if self.partial_frame_since.get().is_none() {
+                self.partial_frame_since.set(Some(now));
+            }
             return Ok(None);
         };
         self.partial_frame_since.set(None);
@@ -378,16 +385,16 @@ impl Connection {
     /// Estimates how long a request has been queued on its way here. Returns zero if it carries no send time.
     pub fn queueing_delay(&self, now: Instant, request: &Request) -> Duration {
         let Some(sent) = request.options().send_time else { return Duration::ZERO };
-        let mut delay = self.delay.get();
-        let waited = delay.measure(now, sent.sent_at_ms);
-        self.delay.set(delay);
-        waited
+        let mut estimator = self.delay.get();
+        let delay = estimator.measure(now, sent.sent_at_ms);
+        self.delay.set(estimator);
+        delay
     }
 
     /// Appends a response to the send buffer, and returns its size in bytes, or 0 if the connection is closed.
     #[inline]
-    pub fn respond_to_client(&self, id: CorrelationId, answer: &ClientResponse) -> usize {
-        let bytes = self.complete_request(id, |out| encode_response(out, id, answer));
+    pub fn respond_to_client(&self, id: CorrelationId, response: &ClientResponse) -> usize {
+        let bytes = self.complete_request(id, |out| encode_response(out, id, response));
         let previous = self.response_bytes.get();
         self.response_bytes.set(bytes.max(previous - previous / RESPONSE_DECAY_DIVISOR));
         bytes
@@ -409,10 +416,10 @@ impl Connection {
     }
 
     /// Buffers the error for an invalid frame like [`Connection::respond_to_client`].
-    pub fn reject_malformed(&self, id: CorrelationId, failure: &ServerError) -> usize {
+    pub fn reject_malformed(&self, id: CorrelationId, error: &ServerError) -> usize {
         match self.caller {
-            Caller::Client(_) => self.respond_to_client(id, &ClientResponse::Single(Err(failure.clone()))),
-            Caller::Peer(_) => self.complete_request(id, |out| encode_peer_error(out, id, failure)),
+            Caller::Client(_) => self.respond_to_client(id, &ClientResponse::Single(Err(error.clone()))),
+            Caller::Peer(_) => self.complete_request(id, |out| encode_peer_error(out, id, error)),
         }
     }
 
@@ -431,9 +438,9 @@ impl Connection {
     /// Writes buffered bytes until the socket is full, or discards them if it is closed. Returns the bytes freed.
     pub fn send(self: &Rc<Self>, now: Instant) -> usize {
         self.dirty.set(false);
-        let waited = self.stream.unsent_bytes();
+        let before = self.stream.unsent_bytes();
         if let Err(error) = self.stream.send() {
-            tracing::debug!(peer = %self.peer(), %error, "a connection broke");
+            tracing::debug!(peer = %self.peer(), %error, "connection failed");
             self.close();
         }
         if self.is_draining.get() && self.is_idle() {
@@ -443,13 +450,13 @@ impl Connection {
             // This only discards the buffer, so it cannot fail.
             let _ = self.stream.send();
         }
-        let left = self.stream.unsent_bytes();
+        let unsent = self.stream.unsent_bytes();
         // A client that reads a large response slowly but steadily does not time out.
-        if left < waited || self.unsent_since.get().is_none() {
-            self.unsent_since.set((left != 0).then_some(now));
+        if unsent < before || self.unsent_since.get().is_none() {
+            self.unsent_since.set((unsent != 0).then_some(now));
         }
         self.resume();
-        waited - left
+        before - unsent
     }
 
     /// Closes the socket, and schedules the connection so that the event loop removes it.
@@ -480,29 +487,30 @@ impl Connection {
 
     /// Returns whether the connection has hit its idle, read or write timeout. The write timeout is shorter while the
     /// worker is `overloaded`, meaning short of response memory.
-    pub fn has_timed_out(&self, now: Instant, idle_max: Duration, overloaded: bool) -> bool {
-        let stalled = |since: &Cell<Option<Instant>>, max| since.get().is_some_and(|since| now.since(since) > max);
-        let unread_max = if overloaded { OVERLOADED_WRITE_TIMEOUT } else { CLIENT_STALL_TIMEOUT };
-        let silent = |max| now.since(self.stream.read_at()) > max;
-        let is_late = match self.caller {
+    pub fn has_timed_out(&self, now: Instant, idle_timeout: Duration, overloaded: bool) -> bool {
+        let exceeds = |since: Option<Instant>, timeout| since.is_some_and(|since| now.since(since) > timeout);
+        let idle_for = now.since(self.stream.read_at());
+        let partial_frame_since = self.partial_frame_since.get();
+        let read_timed_out = match self.caller {
             Caller::Client(_) => {
-                stalled(&self.partial_frame_since, CLIENT_STALL_TIMEOUT) || (self.is_idle() && silent(idle_max))
+                exceeds(partial_frame_since, CLIENT_STALL_TIMEOUT) || (self.is_idle() && idle_for > idle_timeout)
             }
-            // The kernel finds out whether a silent peer still exists.
-            Caller::Peer(_) => self.partial_frame_since.get().is_some() && silent(PEER_STALL_TIMEOUT),
+            // Peers have no idle timeout, because TCP keepalive detects those that are gone.
+            Caller::Peer(_) => partial_frame_since.is_some() && idle_for > PEER_STALL_TIMEOUT,
         };
-        is_late || stalled(&self.unsent_since, unread_max)
+        let write_timeout = if overloaded { OVERLOADED_WRITE_TIMEOUT } else { CLIENT_STALL_TIMEOUT };
+        read_timed_out || exceeds(self.unsent_since.get(), write_timeout)
     }
 
     /// Stops reading until [`Connection::resume`]. A partial frame does not time out in the meantime.
-    pub fn stall(&self) {
-        self.stalled.set(true);
+    pub fn pause(&self) {
+        self.is_paused.set(true);
         self.partial_frame_since.set(None);
     }
 
     /// Schedules the connection if it was paused.
     pub fn resume(self: &Rc<Self>) {
-        if self.stalled.replace(false) {
+        if self.is_paused.replace(false) {
             self.schedule();
         }
     }

@@ -17,7 +17,6 @@ use sloop_protocol::io::SenderState;
 use sloop_protocol::peer::{PeerRequest, PeerResponse, RpcError, Traffic};
 use sloop_wire::codec::DecodeError;
 use sloop_wire::frame::{CorrelationId, Frame};
-use sloop_wire::handshake::kind_mask;
 use sloop_wire::message::ServerError;
 use sloop_wire::types::{CoreId, Instant, NodeId};
 use slotmap::{DefaultKey, Key, KeyData, SlotMap};
@@ -100,15 +99,13 @@ pub enum Received {
 /// Why a link was closed, for the log.
 #[derive(Debug, thiserror::Error)]
 pub enum LinkError {
-    #[error("the peer closed the connection")]
-    Closed,
-    #[error("{0}")]
-    Io(std::io::Error),
+    #[error(transparent)]
+    Read(#[from] ReadError),
     #[error("invalid response from the peer: {0}")]
     Wire(#[from] DecodeError),
-    #[error("the peer responded to no request: id {}", .0.0)]
+    #[error("response with unknown id {}", .0.0)]
     UnknownId(CorrelationId),
-    #[error("refused: {0}")]
+    #[error("rejected by the peer: {0}")]
     Rejected(ServerError),
 }
 
@@ -118,24 +115,22 @@ impl Link {
         token: u64,
         now: Instant,
         to: LinkId,
-        line: Dialed,
-        turns: Rc<ReadyQueue<Link>>,
+        dialed: Dialed,
+        ready_queue: Rc<ReadyQueue<Link>>,
     ) -> std::io::Result<Rc<Link>> {
-        let Dialed { socket, tls, leftover, max_in_flight: in_flight_max, version } = line;
-        let peer = socket.peer_addr()?;
-        let mut stream = Stream::new(now, (socket, tls, &leftover, peer), MAX_PEER_FRAME_BYTES, IDLE_BUFFER_BYTES)?;
-        stream.keep_alive()?;
-        stream.set_kind_mask(kind_mask(version));
+        let Dialed { socket, tls, leftover, max_in_flight, version } = dialed;
+        let mut stream = Stream::new(now, socket, tls, &leftover, MAX_PEER_FRAME_BYTES, IDLE_BUFFER_BYTES)?;
+        stream.configure_for_peer(version)?;
         Ok(Rc::new(Link {
             token,
             to,
             stream,
             in_flight: RefCell::default(),
-            max_in_flight: MAX_PEER_REQUESTS.min(usize::try_from(in_flight_max).unwrap_or(MAX_PEER_REQUESTS)),
+            max_in_flight: MAX_PEER_REQUESTS.min(usize::try_from(max_in_flight).unwrap_or(MAX_PEER_REQUESTS)),
             connected_at: now,
             dirty: Cell::new(false),
             is_scheduled: Cell::new(false),
-            ready_queue: turns,
+            ready_queue,
         }))
     }
 
@@ -169,45 +164,33 @@ impl Link {
 
     /// Reads from the socket like [`Stream::receive`]. Fails on EOF or a network error.
     pub fn receive(&self, now: Instant, scratch: &mut [u8]) -> Result<usize, LinkError> {
-        self.stream.receive(now, scratch).map_err(|ended| match ended {
-            ReadError::Closed => LinkError::Closed,
-            ReadError::Io(error) => LinkError::Io(error),
-        })
+        Ok(self.stream.receive(now, scratch)?)
     }
 
     /// Decodes the next complete response. Fails if the peer violates the protocol.
     pub fn next_response(&self, now: Instant) -> Result<Option<Received>, LinkError> {
-        let read = |frame: Frame<'_>| {
-            (!is_probe(&frame)).then(|| (frame.id, frame.bytes(), is_saturated(&frame), decode_peer_response(frame)))
-        };
-        let Some(frame) = self.stream.next_frame(read)? else { return Ok(None) };
-        let Some((id, bytes, is_saturated, response)) = frame else { return Ok(Some(Received::Probe)) };
-        match (response?, id) {
-            (Err(failure), CorrelationId::NONE) => Err(LinkError::Rejected(failure)),
-            (response, id) => {
-                let sent = self
-                    .in_flight
-                    .borrow_mut()
-                    .remove(KeyData::from_ffi(id.0).into())
-                    .ok_or(LinkError::UnknownId(id))?;
-                let response = response.map_err(|failure| {
-                    // The peer did not execute an invalid request, so another peer may be asked.
-                    tracing::debug!(node = %self.to.0, core = %self.to.1, %failure, "a peer refused a request as \
-                                                                                     malformed");
-                    RpcError::NotAccepted
-                });
-                let SentRequest { id: request, sent_at: at, traffic, .. } = sent;
-                let took = now.since(at);
-                Ok(Some(Received::Response(ReceivedResponse {
-                    request,
-                    response,
-                    latency: took,
-                    traffic,
-                    bytes,
-                    is_saturated,
-                })))
-            }
+        let Some(received) = self.stream.next_frame(|frame| self.decode(now, frame))? else { return Ok(None) };
+        received.map(Some)
+    }
+
+    fn decode(&self, now: Instant, frame: Frame<'_>) -> Result<Received, LinkError> {
+        if is_probe(&frame) {
+            return Ok(Received::Probe);
         }
+        let (id, bytes, is_saturated) = (frame.id, frame.bytes(), is_saturated(&frame));
+        let response = match decode_peer_response(frame)? {
+            Ok(response) => Ok(response),
+            Err(error) if id == CorrelationId::NONE => return Err(LinkError::Rejected(error)),
+            Err(error) => {
+                // The peer has not executed the request, so it is safe to try another peer.
+                tracing::debug!(node = %self.to.0, core = %self.to.1, %error, "a peer rejected a malformed request");
+                Err(RpcError::NotAccepted)
+            }
+        };
+        let sent = self.in_flight.borrow_mut().remove(KeyData::from_ffi(id.0).into());
+        let SentRequest { id: request, sent_at, traffic, .. } = sent.ok_or(LinkError::UnknownId(id))?;
+        let latency = now.since(sent_at);
+        Ok(Received::Response(ReceivedResponse { request, response, latency, traffic, bytes, is_saturated }))
     }
 
     /// Returns whether the link has reached the peer's or this node's limit of requests in flight.
@@ -216,17 +199,17 @@ impl Link {
     }
 
     /// Appends a request to the send buffer, and returns its size in bytes. Fails if it exceeds the frame limit.
-    pub fn enqueue(&self, now: Instant, question: &OutboundRequest<'_>) -> Result<usize, PeerRequestTooLarge> {
-        let OutboundRequest { id, sender, deadline, request, traffic } = *question;
-        let place = self.in_flight.borrow_mut().insert(SentRequest { id, sent_at: now, deadline, traffic });
+    pub fn enqueue(&self, now: Instant, outbound: &OutboundRequest<'_>) -> Result<usize, PeerRequestTooLarge> {
+        let OutboundRequest { id, sender, deadline, request, traffic } = *outbound;
+        let key = self.in_flight.borrow_mut().insert(SentRequest { id, sent_at: now, deadline, traffic });
         // The remaining time, at least 1 ms: rounding must not end a request.
-        let left = u32::try_from(deadline.since(now).as_millis()).unwrap_or(u32::MAX).max(1);
+        let timeout_ms = u32::try_from(deadline.since(now).as_millis()).unwrap_or(u32::MAX).max(1);
         let mut encoded = Ok(());
         let bytes = self.stream.enqueue(|out| {
-            encoded = encode_peer_request(out, CorrelationId(place.data().as_ffi()), sender, left, request)
+            encoded = encode_peer_request(out, CorrelationId(key.data().as_ffi()), sender, timeout_ms, request)
         });
         if let Err(too_large) = encoded {
-            self.in_flight.borrow_mut().remove(place);
+            self.in_flight.borrow_mut().remove(key);
             return Err(too_large);
         }
         Ok(bytes)
@@ -250,16 +233,16 @@ impl Link {
     /// Writes buffered bytes until the socket is full, or discards them if it is closed. Returns the bytes freed.
     pub fn send(self: &Rc<Self>) -> usize {
         self.dirty.set(false);
-        let waited = self.stream.unsent_bytes();
+        let before = self.stream.unsent_bytes();
         if let Err(error) = self.stream.send() {
-            tracing::debug!(node = %self.to.0, core = %self.to.1, %error, "a connection to a peer broke");
+            tracing::debug!(node = %self.to.0, core = %self.to.1, %error, "peer connection failed");
             self.close();
         }
         if self.is_closed() {
             // This only discards the buffer, so it cannot fail.
             let _ = self.stream.send();
         }
-        waited - self.stream.unsent_bytes()
+        before - self.stream.unsent_bytes()
     }
 
     pub fn unsent_bytes(&self) -> usize {
@@ -278,9 +261,9 @@ impl Link {
     /// Returns whether responses are so overdue that the link counts as dead.
     pub fn has_timed_out(&self, now: Instant) -> bool {
         let in_flight = self.in_flight.borrow();
-        let late = in_flight.values().map(|sent| now.since(sent.deadline)).max().unwrap_or_default();
-        let quiet = now.since(self.stream.read_at());
-        RESPONSE_TIMEOUT < late || (SILENCE_TIMEOUT < late && SILENCE_TIMEOUT < quiet)
+        let overdue = in_flight.values().map(|sent| now.since(sent.deadline)).max().unwrap_or_default();
+        let idle_for = now.since(self.stream.read_at());
+        overdue > RESPONSE_TIMEOUT || (overdue > SILENCE_TIMEOUT && idle_for > SILENCE_TIMEOUT)
     }
 
     /// Closes the socket, and schedules the link so that the event loop removes it and fails its requests.

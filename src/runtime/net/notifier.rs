@@ -68,22 +68,21 @@ impl AsFd for Notifier {
 #[cfg(test)]
 mod tests {
     use std::thread;
-    use std::time::Duration;
 
     use super::*;
     use crate::clock::Clock;
+    use crate::fixtures::TIMEOUT;
     use crate::net::poller::Poller;
 
     #[test]
     fn every_message_wakes_a_sleeping_worker() {
-        const LIMIT: Duration = Duration::from_secs(30);
         let clock = Clock::start();
         let notifier = Notifier::new().expect("a descriptor is free");
         let mut poller = Poller::new(&notifier).expect("descriptors are free");
         for _ in 0..3 {
             assert!(notifier.begin_sleep());
-            let deadline = clock.instant() + LIMIT;
-            poller.set_timer(LIMIT);
+            let deadline = clock.instant() + TIMEOUT;
+            poller.set_timer(TIMEOUT);
             thread::scope(|threads| {
                 threads.spawn(|| notifier.notify());
                 poller.wait();

@@ -98,7 +98,7 @@ enum SlotState {
 
 impl LinkPool {
     /// Creates an empty pool. All links together may buffer `max_queued_bytes`, plus a small guaranteed amount each.
-    pub fn new(me: CoreId, dial_requests: flume::Sender<DialRequest>, queued_bytes_max: usize, seed: u64) -> LinkPool {
+    pub fn new(me: CoreId, dial_requests: flume::Sender<DialRequest>, max_queued_bytes: usize, seed: u64) -> LinkPool {
         LinkPool {
             me,
             peers: BTreeMap::new(),
@@ -108,7 +108,7 @@ impl LinkPool {
             seed,
             backoffs: 0,
             queued_bytes: 0,
-            max_queued_bytes: queued_bytes_max,
+            max_queued_bytes,
             dirty: Vec::new(),
             checked_at: Instant::default(),
             metrics_by_name: BTreeMap::new(),
@@ -117,18 +117,19 @@ impl LinkPool {
 
     /// Applies a new cluster view. Returns the requests that are lost because members have left or changed.
     pub fn on_view(&mut self, now: Instant, view: &View, metrics: &WorkerMetrics) -> Vec<PeerRequestId> {
-        let stays = |peer: &Peer| {
+        let is_unchanged = |peer: &Peer| {
             let member = view.member(peer.member.node);
             member.is_some_and(|member| member.address == peer.member.address && member.cores == peer.member.cores)
         };
-        let gone: Vec<Peer> = self.peers.extract_if(.., |_, peer| !stays(peer)).map(|(_, peer)| peer).collect();
-        let lost = gone.into_iter().flat_map(|peer| self.remove_peer(peer)).collect();
+        let removed: Vec<Peer> =
+            self.peers.extract_if(.., |_, peer| !is_unchanged(peer)).map(|(_, peer)| peer).collect();
+        let lost = removed.into_iter().flat_map(|peer| self.remove_peer(peer)).collect();
         for member in view.members.iter().filter(|member| member.node != view.me) {
             match self.peers.get_mut(&member.node) {
                 Some(peer) => {
-                    let is_back = peer.member.liveness == Liveness::Down && member.liveness != Liveness::Down;
+                    let has_recovered = peer.member.liveness == Liveness::Down && member.liveness != Liveness::Down;
                     peer.member = member.clone();
-                    if is_back {
+                    if has_recovered {
                         self.dial_now(now, member.node);
                     }
                 }
@@ -146,24 +147,24 @@ impl LinkPool {
         &mut self,
         now: Instant,
         (to, partition): (NodeId, Partition),
-        question: &OutboundRequest<'_>,
+        outbound: &OutboundRequest<'_>,
     ) -> Result<(), RpcError> {
         let peer = self.peers.get(&to).ok_or(RpcError::NotConnected)?;
         let sent = match &peer.slots[peer.member.cores.core_of(partition).index()].state {
-            SlotState::Up(link) => self.enqueue(now, &Rc::clone(link), question),
+            SlotState::Up(link) => self.enqueue(now, &Rc::clone(link), outbound),
             SlotState::Down | SlotState::Dialing { .. } => Err(RpcError::NotConnected),
         };
         let metrics = &self.peers[&to].metrics;
         match sent {
-            Ok(bytes) => metrics.traffic(question.traffic).on_sent(bytes),
+            Ok(bytes) => metrics.traffic(outbound.traffic).on_sent(bytes),
             Err(_) => metrics.requests_not_sent.increment(1),
         }
         sent.map(drop)
     }
 
     /// Buffers a request on a link, and returns its size in bytes.
-    fn enqueue(&mut self, now: Instant, link: &Rc<Link>, question: &OutboundRequest<'_>) -> Result<usize, RpcError> {
-        let bytes = peer_request_bytes(question.request);
+    fn enqueue(&mut self, now: Instant, link: &Rc<Link>, outbound: &OutboundRequest<'_>) -> Result<usize, RpcError> {
+        let bytes = peer_request_bytes(outbound.request);
         if link.is_closed() {
             return Err(RpcError::NotConnected);
         }
@@ -180,7 +181,7 @@ impl LinkPool {
                 return Err(RpcError::NotAccepted);
             }
         }
-        let bytes = link.enqueue(now, question).map_err(|error| {
+        let bytes = link.enqueue(now, outbound).map_err(|error| {
             tracing::warn!(node = %link.to().0, %error, "cannot send a request to a peer");
             RpcError::NotAccepted
         })?;
@@ -192,9 +193,10 @@ impl LinkPool {
     }
 
     fn has_capacity(&self, link: &Link, bytes: usize) -> bool {
-        let (own, all) = (link.unsent_bytes(), self.queued_bytes);
-        let fits = |waiting: usize, max: usize| waiting == 0 || waiting + bytes <= max;
-        own + bytes <= GUARANTEED_QUEUED_BYTES || (fits(own, MAX_QUEUED_BYTES) && fits(all, self.max_queued_bytes))
+        let unsent = link.unsent_bytes();
+        let fits = |queued: usize, max: usize| queued == 0 || queued + bytes <= max;
+        unsent + bytes <= GUARANTEED_QUEUED_BYTES
+            || (fits(unsent, MAX_QUEUED_BYTES) && fits(self.queued_bytes, self.max_queued_bytes))
     }
 
     /// Records a response in the metrics. Forwarded requests depend on other nodes, so their latency is left out.
@@ -208,15 +210,15 @@ impl LinkPool {
 
     /// Returns whether the pool is still waiting for the result of this attempt.
     pub fn is_dialing(&self, (node, core): LinkId, attempt: u64) -> bool {
-        let line = self.peers.get(&node).and_then(|peer| peer.slots.get(core.index()));
-        line.is_some_and(|line| matches!(line.state, SlotState::Dialing { attempt: ours } if ours == attempt))
+        let slot = self.peers.get(&node).and_then(|peer| peer.slots.get(core.index()));
+        slot.is_some_and(|slot| matches!(slot.state, SlotState::Dialing { attempt: current } if current == attempt))
     }
 
     /// Installs a link for which [`LinkPool::is_dialing`] holds.
     pub fn on_up(&mut self, link: &Rc<Link>) {
         let (node, core) = link.to();
         self.set_due(link.to(), None);
-        let peer = self.peers.get_mut(&node).expect("it was waited for");
+        let peer = self.peers.get_mut(&node).expect("the peer was being dialed");
         peer.slots[core.index()].state = SlotState::Up(Rc::clone(link));
         peer.metrics.links.increment(1);
     }
@@ -238,9 +240,9 @@ impl LinkPool {
         let Some(peer) = self.peers.get(&node) else { return };
         let soon = now + MIN_BACKOFF;
         let is_waiting =
-            |line: &LinkSlot| matches!(line.state, SlotState::Down) && line.due.is_some_and(|due| due > soon);
-        let lines = (0..).map(CoreId).zip(&peer.slots);
-        let waiting: Vec<CoreId> = lines.filter(|(_, line)| is_waiting(line)).map(|(core, _)| core).collect();
+            |slot: &LinkSlot| matches!(slot.state, SlotState::Down) && slot.due.is_some_and(|due| due > soon);
+        let slots = (0..).map(CoreId).zip(&peer.slots);
+        let waiting: Vec<CoreId> = slots.filter(|(_, slot)| is_waiting(slot)).map(|(core, _)| core).collect();
         for core in waiting {
             self.set_due((node, core), Some(soon));
         }
@@ -251,14 +253,14 @@ impl LinkPool {
         self.send(link);
         let (node, core) = link.to();
         if let Some(peer) = self.peers.get_mut(&node)
-            && let Some(line) = peer.slots.get_mut(core.index())
-            && matches!(&line.state, SlotState::Up(up) if Rc::ptr_eq(up, link))
+            && let Some(slot) = peer.slots.get_mut(core.index())
+            && matches!(&slot.state, SlotState::Up(up) if Rc::ptr_eq(up, link))
         {
             peer.metrics.links.decrement(1);
             peer.metrics.links_lost.increment(1);
             peer.prober.on_lost(core.index());
             if now.since(link.connected_at) > STABLE_LINK_AGE {
-                line.failures = 0;
+                slot.failures = 0;
             }
             self.on_failed(now, (node, core));
         }
@@ -272,7 +274,7 @@ impl LinkPool {
             match self.slot(to).state {
                 SlotState::Down => self.dial(now, to),
                 SlotState::Dialing { .. } => self.on_failed(now, to),
-                SlotState::Up(_) => unreachable!("a line that is up is not due"),
+                SlotState::Up(_) => unreachable!("a link that is up has no timer"),
             }
         }
         self.probe(now);
@@ -324,47 +326,44 @@ impl LinkPool {
     }
 
     fn add_peer(&mut self, now: Instant, member: &Member, metrics: &WorkerMetrics) {
-        let lines =
+        let slots =
             (0..member.cores.count).map(|_| LinkSlot { state: SlotState::Down, failures: 0, due: None }).collect();
         let metrics = self.metrics_of(&member.name, metrics);
         // Local workers start probing at different links, so that together they cover the peer's workers sooner.
         let prober = Prober::new(self.me.index() % usize::from(member.cores.count));
-        self.peers.insert(member.node, Peer { member: member.clone(), slots: lines, prober, metrics });
+        self.peers.insert(member.node, Peer { member: member.clone(), slots, prober, metrics });
         self.dial_now(now, member.node);
     }
 
     fn metrics_of(&mut self, name: &Arc<str>, metrics: &WorkerMetrics) -> Rc<PeerMetrics> {
-        let is_new = !self.metrics_by_name.contains_key(name);
-        let name = if is_new && MAX_PEER_LABELS <= self.metrics_by_name.len() {
-            OVERFLOW_LABEL.into()
-        } else {
-            Arc::clone(name)
-        };
-        let made = |name: &str| Rc::new(metrics.peer(name));
-        Rc::clone(self.metrics_by_name.entry(name).or_insert_with_key(|name| made(name)))
+        let has_label = self.metrics_by_name.len() < MAX_PEER_LABELS || self.metrics_by_name.contains_key(name);
+        let label = if has_label { Arc::clone(name) } else { OVERFLOW_LABEL.into() };
+        Rc::clone(self.metrics_by_name.entry(label).or_insert_with_key(|label| Rc::new(metrics.peer(label))))
     }
 
     /// Dials all links to a peer that are down, ignoring their backoff.
     fn dial_now(&mut self, now: Instant, node: NodeId) {
-        let peer = self.peers.get_mut(&node).expect("it is in the view");
+        let peer = self.peers.get_mut(&node).expect("the peer is in the view");
         let mut down = vec![];
-        for (core, line) in (0..).map(CoreId).zip(&mut peer.slots) {
-            if matches!(line.state, SlotState::Down) {
-                line.failures = 0;
+        for (core, slot) in (0..).map(CoreId).zip(&mut peer.slots) {
+            if matches!(slot.state, SlotState::Down) {
+                slot.failures = 0;
                 down.push((node, core));
             }
         }
-        down.into_iter().for_each(|to| self.dial(now, to));
+        for to in down {
+            self.dial(now, to);
+        }
     }
 
     /// Closes a peer's links, and returns their requests in flight. Pending dial results will be dropped as stale.
     fn remove_peer(&mut self, peer: Peer) -> Vec<PeerRequestId> {
         let mut lost = vec![];
-        for (core, line) in (0..).map(CoreId).zip(peer.slots) {
-            if let Some(due) = line.due {
+        for (core, slot) in (0..).map(CoreId).zip(peer.slots) {
+            if let Some(due) = slot.due {
                 self.due.remove(&(due, (peer.member.node, core)));
             }
-            if let SlotState::Up(link) = line.state {
+            if let SlotState::Up(link) = slot.state {
                 lost.extend(link.take_in_flight());
                 link.close();
                 self.send(&link);
@@ -379,14 +378,14 @@ impl LinkPool {
 
     fn dial(&mut self, now: Instant, to: LinkId) {
         self.attempts += 1;
-        let (from, attempt) = (self.me, self.attempts);
-        let peer = self.peers.get_mut(&to.0).expect("a line that is due is one of a peer");
-        let line = &mut peer.slots[to.1.index()];
-        line.state = SlotState::Dialing { attempt };
-        let (address, cores, failures) = (peer.member.address, peer.member.cores, line.failures);
-        // If the dialer is gone, this request times out like any other.
-        let _ =
-            self.dial_requests.send(DialRequest { from, attempt, node: to.0, address, cores, core: to.1, failures });
+        let peer = self.peers.get_mut(&to.0).expect("only links to known peers are dialed");
+        let slot = &mut peer.slots[to.1.index()];
+        slot.state = SlotState::Dialing { attempt: self.attempts };
+        let Member { node, address, cores, .. } = peer.member;
+        let (attempt, failures) = (self.attempts, slot.failures);
+        let request = DialRequest { from: self.me, attempt, node, address, cores, core: to.1, failures };
+        // If the dialer has exited, this request times out like any other.
+        let _ = self.dial_requests.send(request);
         self.set_due(to, Some(now + DIAL_TIMEOUT));
     }
 
@@ -394,15 +393,15 @@ impl LinkPool {
     pub fn on_failed(&mut self, now: Instant, to: LinkId) {
         self.backoffs += 1;
         let jitter = seahash::hash(&[self.seed, self.backoffs].map(u64::to_le_bytes).concat());
-        let line = self.slot(to);
-        line.state = SlotState::Down;
-        let wait = backoff(line.failures, jitter);
-        line.failures = line.failures.saturating_add(1);
+        let slot = self.slot(to);
+        slot.state = SlotState::Down;
+        let wait = backoff(slot.failures, jitter);
+        slot.failures = slot.failures.saturating_add(1);
         self.set_due(to, Some(now + wait));
     }
 
     fn slot(&mut self, (node, core): LinkId) -> &mut LinkSlot {
-        &mut self.peers.get_mut(&node).expect("it is a peer's").slots[core.index()]
+        &mut self.peers.get_mut(&node).expect("the link belongs to a known peer").slots[core.index()]
     }
 
     fn set_due(&mut self, to: LinkId, due: Option<Instant>) {
@@ -410,28 +409,31 @@ impl LinkPool {
         if let Some(before) = before {
             self.due.remove(&(before, to));
         }
-        self.due.extend(due.map(|due| (due, to)));
+        if let Some(due) = due {
+            self.due.insert((due, to));
+        }
     }
 }
 
 impl Peer {
     fn state(&self) -> LinkState {
-        let state = |line: &LinkSlot| match line.state {
+        let state = |slot: &LinkSlot| match slot.state {
             SlotState::Up(_) => self.prober.state(),
-            _ if line.failures == 0 => LinkState::Connecting,
+            _ if slot.failures == 0 => LinkState::Connecting,
             _ => LinkState::Disconnected,
         };
         self.slots.iter().map(state).max().unwrap_or(LinkState::Connecting)
     }
 
     fn check_links(&self, now: Instant) {
-        let (mut requests_in_flight, mut bytes) = (0, 0);
-        for line in &self.slots {
-            let SlotState::Up(link) = &line.state else { continue };
+        let mut requests_in_flight = 0;
+        let mut bytes = 0;
+        for slot in &self.slots {
+            let SlotState::Up(link) = &slot.state else { continue };
             requests_in_flight += link.in_flight();
             bytes += link.unsent_bytes();
             if link.has_timed_out(now) {
-                tracing::info!(node = %self.member.name, core = %link.to().1, "closed the connection to a silent peer");
+                tracing::info!(node = %self.member.name, core = %link.to().1, "peer connection timed out");
                 link.close();
             }
         }
@@ -442,8 +444,8 @@ impl Peer {
 
 /// Returns the backoff after a failed attempt that followed `failures` others. Half of it is jitter.
 fn backoff(failures: u32, jitter: u64) -> Duration {
-    let longest = (2 * MIN_BACKOFF).saturating_mul(1 << failures.min(16)).min(MAX_BACKOFF);
-    let half = longest / 2;
+    let max_backoff = (2 * MIN_BACKOFF).saturating_mul(1 << failures.min(16)).min(MAX_BACKOFF);
+    let half = max_backoff / 2;
     half + Duration::from_nanos(jitter % u64::try_from(half.as_nanos()).expect("a second or less").max(1))
 }
 

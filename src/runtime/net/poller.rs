@@ -40,7 +40,7 @@ pub struct Readiness {
 
 /// The epoll set of one worker. Closing a socket removes it from the set.
 pub struct Poller {
-    set: OwnedFd,
+    epoll: OwnedFd,
     timer: OwnedFd,
     events: Vec<epoll::Event>,
     /// Whether `events` come from a wait, and have not been reported yet.
@@ -53,23 +53,21 @@ impl Poller {
     /// # Errors
     /// If a system call fails, usually because of the limit on open files.
     pub fn new(notifier: &Notifier) -> io::Result<Poller> {
-        let set = epoll::create(CreateFlags::CLOEXEC)?;
+        let epoll = epoll::create(CreateFlags::CLOEXEC)?;
         let timer = timerfd_create(TimerfdClockId::Monotonic, TimerfdFlags::CLOEXEC | TimerfdFlags::NONBLOCK)?;
         // These descriptors are never read. The timer is level-triggered, so no wait misses an expiry until it is armed
         // again. The notifier stays readable after its first write, so it is edge-triggered.
-        epoll::add(&set, &timer, EventData::new_u64(NO_SOCKET), EventFlags::IN)?;
-        epoll::add(&set, notifier, EventData::new_u64(NO_SOCKET), EventFlags::IN | EventFlags::ET)?;
-        Ok(Poller { set, timer, events: Vec::with_capacity(MAX_EVENTS), has_waited: false })
+        epoll::add(&epoll, &timer, EventData::new_u64(NO_SOCKET), EventFlags::IN)?;
+        epoll::add(&epoll, notifier, EventData::new_u64(NO_SOCKET), EventFlags::IN | EventFlags::ET)?;
+        Ok(Poller { epoll, timer, events: Vec::with_capacity(MAX_EVENTS), has_waited: false })
     }
 
     /// Arms the timer that interrupts a wait, replacing the previous expiry.
     pub fn set_timer(&self, after: Duration) {
-        let zero = Timespec { tv_sec: 0, tv_nsec: 0 };
-        // A time of zero would stop the timer.
-        let it_value =
-            Timespec::try_from(after.max(Duration::from_micros(1))).expect("a core looks at its timers soon");
-        let set = timerfd_settime(&self.timer, TimerfdTimerFlags::empty(), &Itimerspec { it_interval: zero, it_value });
-        set.expect("the time is valid");
+        // A duration of zero would disarm the timer.
+        let it_value = Timespec::try_from(after.max(Duration::from_micros(1))).expect("ticks are short");
+        let expiry = Itimerspec { it_interval: Timespec::default(), it_value };
+        timerfd_settime(&self.timer, TimerfdTimerFlags::empty(), &expiry).expect("the duration is valid");
     }
 
     /// Blocks this thread until there are events, which the next [`Poller::poll`] reports.
@@ -83,8 +81,8 @@ impl Poller {
     /// # Errors
     /// If the system call fails, usually because of the limit on epoll watches.
     pub fn add(&self, socket: impl AsFd, token: u64) -> io::Result<()> {
-        let wanted = EventFlags::IN | EventFlags::OUT | EventFlags::RDHUP | EventFlags::ET;
-        Ok(epoll::add(&self.set, socket, EventData::new_u64(token), wanted)?)
+        let interest = EventFlags::IN | EventFlags::OUT | EventFlags::RDHUP | EventFlags::ET;
+        Ok(epoll::add(&self.epoll, socket, EventData::new_u64(token), interest)?)
     }
 
     /// Returns the events since the last call, without blocking.
@@ -104,9 +102,9 @@ impl Poller {
         })
     }
 
-    fn epoll_wait(&mut self, patience: Option<&Timespec>) {
+    fn epoll_wait(&mut self, timeout: Option<&Timespec>) {
         self.events.clear();
-        if let Err(error) = epoll::wait(&self.set, rustix::buffer::spare_capacity(&mut self.events), patience) {
+        if let Err(error) = epoll::wait(&self.epoll, rustix::buffer::spare_capacity(&mut self.events), timeout) {
             // A signal interrupted the call. The next call reports the events.
             tracing::trace!(%error, "epoll");
         }
@@ -115,6 +113,6 @@ impl Poller {
 
 impl AsFd for Poller {
     fn as_fd(&self) -> BorrowedFd<'_> {
-        self.set.as_fd()
+        self.epoll.as_fd()
     }
 }

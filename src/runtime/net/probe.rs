@@ -42,8 +42,8 @@ pub(super) struct Prober {
 
 impl Prober {
     /// Creates a prober that starts with the link at index `link`.
-    pub(super) fn new(line: usize) -> Prober {
-        Prober { link: line, sent_at: None, returned_at: None, has_timed_out: false }
+    pub(super) fn new(link: usize) -> Prober {
+        Prober { link, sent_at: None, returned_at: None, has_timed_out: false }
     }
 
     /// Returns what to do now. `read_at` is when bytes last arrived on the probed link, and `peers` is the number of
@@ -64,14 +64,14 @@ impl Prober {
     }
 
     /// Records that the probe has returned, and moves on to the peer's next link.
-    pub(super) fn on_returned(&mut self, now: Instant, lines: usize) {
-        *self = Prober { returned_at: Some(now), ..Prober::new((self.link + 1) % lines) };
+    pub(super) fn on_returned(&mut self, now: Instant, link_count: usize) {
+        *self = Prober { returned_at: Some(now), ..Prober::new((self.link + 1) % link_count) };
     }
 
     /// Records that a link was lost. The next connection may be no better, so it has to pass a probe first.
-    pub(super) fn on_lost(&mut self, line: usize) {
+    pub(super) fn on_lost(&mut self, link: usize) {
         self.returned_at = None;
-        if line == self.link {
+        if link == self.link {
             self.sent_at = None;
         }
     }

@@ -30,9 +30,9 @@ impl ConnectionSlots {
 
     /// Takes a slot on the `preferred` worker if it exists, otherwise on the one with the fewest connections. If the
     /// tenant has used up its share of the slots, fails with the number of open connections.
-    pub fn take(&self, tenant: Tenant, wanted: Option<CoreId>) -> Result<Slot, u32> {
+    pub fn take(&self, tenant: Tenant, preferred: Option<CoreId>) -> Result<Slot, u32> {
         let permit = self.limiter.try_acquire(tenant, 1).ok_or_else(|| self.open())?;
-        let core = wanted.filter(|core| core.index() < self.open.len()).unwrap_or_else(|| self.least_loaded());
+        let core = preferred.filter(|core| core.index() < self.open.len()).unwrap_or_else(|| self.least_loaded());
         self.open[core.index()].fetch_add(1, Ordering::Relaxed);
         Ok(Slot { open: self.open.clone(), core, permit })
     }
@@ -71,7 +71,7 @@ mod tests {
     #[test]
     fn slot_prefers_requested_then_least_loaded_core() {
         let slots = ConnectionSlots::new(3, 10);
-        let _wanted = slots.take(Tenant::SOLE, Some(CoreId(0))).unwrap();
+        let _preferred = slots.take(Tenant::SOLE, Some(CoreId(0))).unwrap();
         let unknown = slots.take(Tenant::SOLE, Some(CoreId(9))).unwrap();
         let any = slots.take(Tenant::SOLE, None).unwrap();
         assert_eq!([unknown.core(), any.core()], [CoreId(1), CoreId(2)]);

@@ -2,7 +2,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::io::{ErrorKind, Read, Write};
-use std::net::{Shutdown, SocketAddr, TcpStream};
+use std::net::{Shutdown, TcpStream};
 use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
@@ -10,6 +10,7 @@ use rustix::net::sockopt;
 use sloop_tls::Session;
 use sloop_wire::codec::DecodeError;
 use sloop_wire::frame::{Frame, frame_bytes, next_frame, reserve_frame, xor_kind};
+use sloop_wire::handshake::kind_mask;
 use sloop_wire::types::Instant;
 
 /// TCP keepalive settings, which detect within about 20 seconds that an idle peer's machine or network has failed.
@@ -21,7 +22,6 @@ const KEEPALIVE_COUNT: u32 = 3;
 #[derive(Debug)]
 pub struct Stream {
     socket: TcpStream,
-    peer: SocketAddr,
     /// Maximum size of an incoming frame.
     max_frame_bytes: usize,
     /// The capacity that an empty buffer shrinks to.
@@ -32,7 +32,7 @@ pub struct Stream {
     outgoing: RefCell<BytesMut>,
     /// Bytes that were sent from the allocation of `outgoing` since it was last empty.
     consumed: Cell<usize>,
-    tls: Option<RefCell<Encryption>>,
+    tls: Option<RefCell<Tls>>,
     /// Whether the socket may have more bytes to read.
     readable: Cell<bool>,
     /// Whether the remote end has shut down its side.
@@ -46,18 +46,18 @@ pub struct Stream {
 
 /// The TLS state of a connection.
 #[derive(Debug)]
-struct Encryption {
+struct Tls {
     session: Box<Session>,
     /// Number of plaintext bytes that have been encrypted, but not yet written to the socket.
     pending_bytes: usize,
 }
 
-/// Why nothing more arrives.
-#[derive(Debug)]
+/// Why a socket delivers no more bytes.
+#[derive(Debug, thiserror::Error)]
 pub enum ReadError {
-    /// The remote side closed the connection.
+    #[error("the remote end closed the connection")]
     Closed,
-    /// The network failed.
+    #[error(transparent)]
     Io(std::io::Error),
 }
 
@@ -68,26 +68,27 @@ impl Stream {
     /// If a socket option cannot be set, or buffered TLS records cannot be decrypted.
     pub fn new(
         now: Instant,
-        (socket, tls, leftover, peer): (TcpStream, Option<Box<Session>>, &Bytes, SocketAddr),
-        frame_bytes_max: usize,
-        kept_bytes: usize,
+        socket: TcpStream,
+        tls: Option<Box<Session>>,
+        leftover: &Bytes,
+        max_frame_bytes: usize,
+        idle_capacity: usize,
     ) -> std::io::Result<Stream> {
         socket.set_nonblocking(true)?;
         socket.set_nodelay(true)?;
         let mut incoming = BytesMut::from(&leftover[..]);
-        let mut encryption = tls.map(|session| Encryption { session, pending_bytes: 0 });
-        if let Some(encryption) = &mut encryption {
-            encryption.session.decrypt(&[], &mut incoming)?;
+        let mut tls = tls.map(|session| Tls { session, pending_bytes: 0 });
+        if let Some(tls) = &mut tls {
+            tls.session.decrypt(&[], &mut incoming)?;
         }
         Ok(Stream {
             socket,
-            peer,
-            max_frame_bytes: frame_bytes_max,
-            idle_capacity: kept_bytes,
+            max_frame_bytes,
+            idle_capacity,
             incoming: RefCell::new(incoming),
             outgoing: RefCell::default(),
             consumed: Cell::new(0),
-            tls: encryption.map(RefCell::new),
+            tls: tls.map(RefCell::new),
             readable: Cell::new(true),
             hung_up: Cell::new(false),
             closed: Cell::new(false),
@@ -96,29 +97,20 @@ impl Stream {
         })
     }
 
-    /// Enables TCP keepalive.
+    /// Enables TCP keepalive, and the frame encoding of the negotiated protocol `version`.
     ///
     /// # Errors
-    /// The error of the operating system.
-    pub fn keep_alive(&self) -> std::io::Result<()> {
+    /// If a socket option cannot be set.
+    pub fn configure_for_peer(&mut self, version: u16) -> std::io::Result<()> {
+        self.kind_mask = kind_mask(version);
         sockopt::set_socket_keepalive(&self.socket, true)?;
         sockopt::set_tcp_keepidle(&self.socket, KEEPALIVE_IDLE)?;
         sockopt::set_tcp_keepintvl(&self.socket, KEEPALIVE_INTERVAL)?;
         Ok(sockopt::set_tcp_keepcnt(&self.socket, KEEPALIVE_COUNT)?)
     }
 
-    /// Turns these bits over in the kind of each frame, in both directions.
-    pub fn set_kind_mask(&mut self, bits: u8) {
-        self.kind_mask = bits;
-    }
-
     pub fn socket(&self) -> &TcpStream {
         &self.socket
-    }
-
-    /// The remote address.
-    pub fn peer(&self) -> SocketAddr {
-        self.peer
     }
 
     /// Returns when bytes last arrived.
@@ -151,7 +143,7 @@ impl Stream {
                     self.readable.set(bytes == scratch.len() || self.hung_up.get());
                     self.read_at.set(now);
                     let mut incoming = self.incoming.borrow_mut();
-                    reserve_frame(&mut incoming, self.max_frame_bytes).expect("a length that cannot be has ended it");
+                    reserve_frame(&mut incoming, self.max_frame_bytes).expect("an invalid length closes the stream");
                     match &self.tls {
                         Some(tls) => self.decrypt(&mut tls.borrow_mut(), &scratch[..bytes], &mut incoming)?,
                         None => incoming.extend_from_slice(&scratch[..bytes]),
@@ -167,8 +159,8 @@ impl Stream {
     }
 
     /// Decrypts what was read, and appends it to `incoming`.
-    fn decrypt(&self, tls: &mut Encryption, sealed: &[u8], incoming: &mut BytesMut) -> Result<(), ReadError> {
-        if let Err(error) = tls.session.decrypt(sealed, incoming) {
+    fn decrypt(&self, tls: &mut Tls, ciphertext: &[u8], incoming: &mut BytesMut) -> Result<(), ReadError> {
+        if let Err(error) = tls.session.decrypt(ciphertext, incoming) {
             // Send the TLS alert if the socket accepts it.
             let _ = tls.session.flush(&mut &self.socket);
             return Err(ReadError::Io(error));
@@ -265,7 +257,7 @@ impl Stream {
     }
 
     /// Encrypts and sends one chunk at a time, so that as much unsent data as possible stays in `outgoing`.
-    fn send_encrypted(&self, tls: &mut Encryption, outgoing: &mut BytesMut) -> std::io::Result<()> {
+    fn send_encrypted(&self, tls: &mut Tls, outgoing: &mut BytesMut) -> std::io::Result<()> {
         if self.closed.get() {
             tls.pending_bytes = 0;
             return Ok(());
@@ -324,11 +316,10 @@ mod tests {
 
     #[test]
     fn partly_sent_buffer_is_compacted() {
-        const KEPT_BYTES: usize = 4_096;
-        let (mut client, arrival) = accepted();
-        sockopt::set_socket_send_buffer_size(&arrival.socket, 64 * 1_024).unwrap();
-        let parts = (arrival.socket, None, &arrival.leftover, arrival.peer);
-        let stream = Stream::new(Instant::default(), parts, 0, KEPT_BYTES).unwrap();
+        const IDLE_CAPACITY: usize = 4_096;
+        let (mut client, accepted) = accepted();
+        sockopt::set_socket_send_buffer_size(&accepted.socket, 64 * 1_024).unwrap();
+        let stream = Stream::new(Instant::default(), accepted.socket, None, &Bytes::new(), 0, IDLE_CAPACITY).unwrap();
         let sent: Vec<u8> = (0..=250).collect::<Vec<u8>>().repeat(32 * 1_024);
         stream.enqueue(|out| out.extend_from_slice(&sent));
 
@@ -336,9 +327,9 @@ mod tests {
         let mut length = 0;
         while length < sent.len() {
             stream.send().unwrap();
-            let spare_max = stream.unsent_bytes().max(KEPT_BYTES);
-            assert!(!stream.outgoing.borrow_mut().try_reclaim(spare_max + 1), "after {length} bytes");
-            length += client.read(&mut received[length..]).unwrap();
+            let max_spare = stream.unsent_bytes().max(IDLE_CAPACITY);
+            assert!(!stream.outgoing.borrow_mut().try_reclaim(max_spare + 1), "after {length} bytes");
+            length += client.socket.read(&mut received[length..]).unwrap();
         }
         assert!(received == sent);
     }

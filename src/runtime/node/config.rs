@@ -62,13 +62,13 @@ pub enum StartError {
     Lsm(#[from] LsmError),
     #[error("cannot read {path}: {cause}")]
     Segment { path: PathBuf, cause: io::Error },
-    #[error("{folder}: {cause}. Put the named file back, or treat the disk as lost (docs/OPERATING.md)")]
-    Replay { folder: PathBuf, cause: ReplayError },
+    #[error("{dir}: {cause}. Put the named file back, or treat the disk as lost (docs/OPERATING.md)")]
+    Replay { dir: PathBuf, cause: ReplayError },
     /// Part of the data directory is missing, or older than the rest.
-    #[error("{folder}: {cause}. Put the original files back, or treat the disk as lost (docs/OPERATING.md)")]
-    Inconsistent { folder: PathBuf, cause: Mismatch },
-    #[error("{folder}: {cause}. Treat the disk as lost (docs/OPERATING.md)")]
-    Recovery { folder: PathBuf, cause: RecoveryError },
+    #[error("{dir}: {cause}. Put the original files back, or treat the disk as lost (docs/OPERATING.md)")]
+    Inconsistent { dir: PathBuf, cause: Mismatch },
+    #[error("{dir}: {cause}. Treat the disk as lost (docs/OPERATING.md)")]
+    Recovery { dir: PathBuf, cause: RecoveryError },
     #[error(transparent)]
     Memory(#[from] InsufficientMemory),
     #[error("{0}. To run without io_uring, set io_backend = \"auto\"")]

@@ -52,10 +52,10 @@ impl Executor {
 /// Starts one executor for each inbox, on the configured backend or else on the best one that works.
 pub(super) fn start_executors(
     config: &NodeConfig,
-    wal: &Path,
+    wal_dir: &Path,
     inboxes: &[Inbox],
 ) -> Result<(IoBackend, Vec<Executor>), StartError> {
-    let launcher = Launcher { pin: config.pin, wal, inboxes };
+    let launcher = Launcher { pin: config.pin, wal_dir, inboxes };
     let backend = config.io_backend.unwrap_or(IoBackend::Uring);
     match launcher.start(backend) {
         Ok(executors) => {
@@ -72,7 +72,7 @@ pub(super) fn start_executors(
 
 struct Launcher<'a> {
     pin: bool,
-    wal: &'a Path,
+    wal_dir: &'a Path,
     inboxes: &'a [Inbox],
 }
 
@@ -95,10 +95,10 @@ impl Launcher<'_> {
     }
 
     fn start_uring(&self, core: CoreId) -> Result<Executor, StartError> {
-        let mut tries = 1;
+        let mut attempts = 1;
         loop {
             match self.start_executor::<Uring>(core, StartError::Uring) {
-                Err(StartError::Uring(UringError::Memlock { .. })) if tries < URING_ATTEMPTS => tries += 1,
+                Err(StartError::Uring(UringError::Memlock { .. })) if attempts < URING_ATTEMPTS => attempts += 1,
                 result => return result,
             }
             #[expect(clippy::disallowed_methods, reason = "the kernel does not report when it has freed the memory")]
@@ -113,13 +113,14 @@ impl Launcher<'_> {
     ) -> Result<Executor, StartError> {
         let (report, started) = flume::bounded(1);
         let (setup, setups) = flume::bounded(1);
-        let (pin, wal, notifier) = (self.pin, self.wal.to_owned(), Arc::clone(&self.inboxes[core.index()].notifier));
+        let (pin, wal_dir) = (self.pin, self.wal_dir.to_owned());
+        let notifier = Arc::clone(&self.inboxes[core.index()].notifier);
         let run = move || {
             let main = async |backend: B| {
                 if pin {
                     pin_to_cpu(core);
                 }
-                let (poller, watch) = with_timer::<B, _>(prepare(&backend, &wal, core, &notifier)).await?;
+                let (poller, watch) = with_timer::<B, _>(prepare(&backend, &wal_dir, core, &notifier)).await?;
                 // After a timeout the receiver is gone, and no setup will arrive.
                 let _ = report.send(Ok(()));
                 match with_timer::<B, _>(setups.recv_async()).await {
@@ -127,8 +128,8 @@ impl Launcher<'_> {
                     Err(flume::RecvError::Disconnected) => Ok(None),
                 }
             };
-            let ended = B::run(core, main).unwrap_or_else(|error| Err(start_error(error)));
-            ended.unwrap_or_else(|error| {
+            let result = B::run(core, main).unwrap_or_else(|error| Err(start_error(error)));
+            result.unwrap_or_else(|error| {
                 let _ = report.send(Err(error));
                 None
             })
@@ -150,11 +151,11 @@ impl Launcher<'_> {
 /// Tests the disk the way the WAL will use it, and creates the poller.
 async fn prepare<B: Backend>(
     backend: &B,
-    wal: &Path,
+    wal_dir: &Path,
     core: CoreId,
     notifier: &Notifier,
 ) -> Result<(Poller, B::Watch), StartError> {
-    wal_writer::probe_direct_io(backend, wal, core).await.map_err(StartError::Wal)?;
+    wal_writer::probe_direct_io(backend, wal_dir, core).await.map_err(StartError::Wal)?;
     let failed = |error: io::Error| StartError::Executor { core, reason: format!("cannot poll sockets: {error}") };
     let poller = Poller::new(notifier).map_err(failed)?;
     let watch = poller.as_fd().try_clone_to_owned().and_then(B::watch).map_err(failed)?;
@@ -164,12 +165,12 @@ async fn prepare<B: Backend>(
 /// Runs `work` alongside a periodic timer. glommio 0.9 can sleep with runnable tasks (docs/ARCHITECTURE.md, threads),
 /// and the watchdog only covers workers that are serving.
 async fn with_timer<B: Backend, T>(work: impl Future<Output = T>) -> T {
-    let beat = async {
+    let ticker = async {
         loop {
             B::sleep(BUSY_TICK).await;
         }
     };
-    or(work, beat).await
+    or(work, ticker).await
 }
 
 /// Pins the current thread. Workers are assigned round-robin to the CPUs that this process may use.

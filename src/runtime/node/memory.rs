@@ -79,20 +79,20 @@ impl MemoryBudget {
         if bytes < needed {
             return Err(InsufficientMemory { given: bytes, needed, cores });
         }
-        let core = bytes / u64::from(cores);
-        let memtable_bytes_max = core * 2 / 5;
-        let flush_bytes = (memtable_bytes_max * 3 / 8).clamp(MIN_FLUSH_BYTES, MAX_FLUSH_BYTES);
+        let per_core = bytes / u64::from(cores);
+        let max_memtable_bytes = per_core * 2 / 5;
+        let flush_bytes = (max_memtable_bytes * 3 / 8).clamp(MIN_FLUSH_BYTES, MAX_FLUSH_BYTES);
         Ok(MemoryBudget {
             flush_bytes,
-            max_memtable_bytes: memtable_bytes_max,
+            max_memtable_bytes,
             max_queue_bytes: flush_bytes.min(MAX_QUEUE_BYTES),
             max_log_bytes: LOG_BYTES,
             max_segment_bytes: (2 * flush_bytes / MIB * MIB).min(MAX_SEGMENT_BYTES),
-            cache_bytes: core * 55 / 100,
+            cache_bytes: per_core * 55 / 100,
             block_cache_bytes: bytes / 4,
-            max_response_bytes: core / 10,
-            max_operations: (core / 20 / OPERATION_BYTES).min(MAX_DEDUP_OPERATIONS) as u32,
-            max_hint_bytes: usize::try_from(core / 5).unwrap_or(usize::MAX).max(MIN_HINT_BYTES),
+            max_response_bytes: per_core / 10,
+            max_operations: (per_core / 20 / OPERATION_BYTES).min(MAX_DEDUP_OPERATIONS) as u32,
+            max_hint_bytes: usize::try_from(per_core / 5).unwrap_or(usize::MAX).max(MIN_HINT_BYTES),
         })
     }
 }
@@ -106,12 +106,15 @@ mod tests {
         for (bytes, cores) in [(192 * MIB, 2), (2 << 30, 2), (64 << 30, 32)] {
             let memory = MemoryBudget::divide(bytes, cores).unwrap();
             let operations = u64::from(memory.max_operations) * OPERATION_BYTES;
-            let core = memory.cache_bytes + memory.max_response_bytes + operations;
-            assert!(core * u64::from(cores) + memory.block_cache_bytes < bytes);
-            assert!(memory.max_memtable_bytes <= memory.cache_bytes * 3 / 4, "hot keys have room in any case");
+            let per_core = memory.cache_bytes + memory.max_response_bytes + operations;
+            assert!(per_core * u64::from(cores) + memory.block_cache_bytes < bytes);
+            assert!(
+                memory.max_memtable_bytes <= memory.cache_bytes * 3 / 4,
+                "some of the cache is always left for hot keys"
+            );
             assert!(memory.flush_bytes <= memory.max_memtable_bytes / 2, "one flush fills while another is written");
             let replay = memory.max_segment_bytes + 2 * memory.flush_bytes + memory.block_cache_bytes;
-            assert!(replay < bytes, "a start holds a segment, and a part of it as records and as a flush");
+            assert!(replay < bytes, "recovery holds a segment, plus one batch as records and as a flush");
         }
     }
 
@@ -122,9 +125,9 @@ mod tests {
 
     #[test]
     fn insufficient_memory_error_gives_numbers() {
-        let refused = MemoryBudget::divide(64 * MIB, 2).unwrap_err();
+        let error = MemoryBudget::divide(64 * MIB, 2).unwrap_err();
         assert_eq!(
-            refused.to_string(),
+            error.to_string(),
             "memory = 64 MiB is too little for 2 cores: set at least 192 MiB, or fewer cores (--cores)"
         );
     }

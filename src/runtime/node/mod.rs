@@ -25,7 +25,7 @@ use sloop_store::wal::log::WalConfig;
 use sloop_store::{Engine, EngineConfig, Flush, ShardDriver};
 use sloop_wire::message::NodeInfo;
 use sloop_wire::ring::{Ring, ShardMap};
-use sloop_wire::types::{ActorId, CoreId, Key, NodeId};
+use sloop_wire::types::{ActorId, CoreId, NodeId};
 use tokio::sync::watch;
 
 use self::config::{NodeConfig, StartError};
@@ -34,8 +34,7 @@ use self::memory::{MAX_FLUSH_AGE, MemoryBudget};
 use self::recovery::{Recovered, open};
 use crate::clock::Clock;
 use crate::disk::io_thread::{IoJob, IoThread};
-use crate::disk::maintenance;
-use crate::disk::maintenance::{Maintenance, MaintenanceCommand, StoreHealth};
+use crate::disk::maintenance::{Maintenance, MaintenanceCommand, MaintenanceConfig, StoreHealth};
 use crate::entropy;
 use crate::io::IoBackend;
 use crate::metrics::heartbeat::Heartbeats;
@@ -80,17 +79,9 @@ impl Node {
     pub fn start(config: &NodeConfig, metrics: impl Fn(CoreId) -> WorkerMetrics) -> Result<Node, StartError> {
         let clock = Clock::start();
         let memory = MemoryBudget::divide(config.memory, config.cores)?;
-        let Recovered {
-            data_dir: home,
-            lsm,
-            corruption: damage,
-            metadata: mut entries,
-            ring,
-            actors,
-            spares,
-            last_segment: segment_last,
-        } = open(config, &memory)?;
-        let identity = &home.identity;
+        let Recovered { data_dir, lsm, corruption, mut metadata, ring, actors, spares, last_segment } =
+            open(config, &memory)?;
+        let identity = &data_dir.identity;
         let cores = ShardMap { count: config.cores, salt: identity.salt };
         let info = NodeInfo {
             name: config.name.clone(),
@@ -103,35 +94,37 @@ impl Node {
             uptime_ms: 0,
         };
         let heartbeats = Arc::new(Heartbeats::new(config.cores));
-        let (mut mailboxes, mut inboxes, mut queues) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut mailboxes, mut inboxes, mut receivers) = (Vec::new(), Vec::new(), Vec::new());
         for core in (0..config.cores).map(CoreId) {
             let failed = |error: io::Error| StartError::Executor { core, reason: error.to_string() };
             let notifier = Arc::new(Notifier::new().map_err(failed)?);
-            let ((mailbox, mail), (inbox, messages)) = (flume::bounded(MAILBOX_CAPACITY), flume::unbounded());
-            mailboxes.push(Mailbox::new(mailbox, Arc::clone(&notifier)));
-            inboxes.push(Mailbox::new(inbox, Arc::clone(&notifier)));
-            queues.push(Inbox { control: mail, messages, notifier });
+            let (control_sender, control) = flume::bounded(MAILBOX_CAPACITY);
+            let (message_sender, messages) = flume::unbounded();
+            mailboxes.push(Mailbox::new(control_sender, Arc::clone(&notifier)));
+            inboxes.push(Mailbox::new(message_sender, Arc::clone(&notifier)));
+            receivers.push(Inbox { control, messages, notifier });
         }
-        let numbers = Arc::new(AtomicU32::new(segment_last));
-        let start = identity.boot_count;
-        let (rest, rests) = flume::unbounded();
+        let segment_counter = Arc::new(AtomicU32::new(last_segment));
+        let boot_count = identity.boot_count;
+        let (drain_sender, drain_results) = flume::unbounded();
         // This holds at most one request per missing link, plus the retries of those that have timed out.
         let (dial_request, dial_requests) = flume::unbounded();
         let (notice, notices) = flume::bounded(NOTICE_CAPACITY);
-        let wal = home.wal_dir();
-        let (io_backend, executors) = start_executors(config, &wal, &queues)?;
+        let wal_dir = data_dir.wal_dir();
+        let (io_backend, executors) = start_executors(config, &wal_dir, &receivers)?;
         lsm.clean_up();
-        let holdings = Arc::new(StatusBoard::new(config.cores));
-        let (shown, full_rate) = (Arc::clone(&holdings), config.background_rate);
+        let status = Arc::new(StatusBoard::new(config.cores));
+        let board = Arc::clone(&status);
+        let full_rate = config.background_rate;
         let core_inboxes = inboxes.clone();
-        let maintenance = maintenance::MaintenanceConfig {
+        let maintenance = MaintenanceConfig {
             lsm: lsm.clone(),
             ring,
             clock,
-            data_dir: home.path().to_owned(),
-            corruption: damage.clone(),
+            data_dir: data_dir.path().to_owned(),
+            corruption: corruption.clone(),
             scrub_interval: config.scrub_interval,
-            has_spare_capacity: Box::new(move || full_rate / 10 * 9 <= shown.sum().background_rate),
+            has_spare_capacity: Box::new(move || board.sum().background_rate >= full_rate / 10 * 9),
             on_fault: Box::new(move |partition, fault| {
                 // If the worker has exited, the next start finds the corruption again.
                 let _ = core_inboxes[cores.core_of(partition).index()]
@@ -146,24 +139,24 @@ impl Node {
             cores,
             info,
             heartbeats,
-            status: holdings,
+            status,
             mailboxes,
             inboxes,
             workers: Vec::new(),
             io_backend,
-            drain_results: rests,
+            drain_results,
             jobs: Vec::new(),
             io_threads: Vec::new(),
             maintenance,
             dial_requests,
             notices,
-            data_dir: home,
+            data_dir,
         };
-        for (((id, inbox), (actor, counter)), executor) in (0..).map(CoreId).zip(queues).zip(actors).zip(executors) {
-            let mine = |key: &Key| cores.core_of(ring.partition(key)) == id;
+        for (((id, inbox), (actor, counter)), executor) in (0..).map(CoreId).zip(receivers).zip(actors).zip(executors) {
+            let is_local = |partition| cores.core_of(partition) == id;
             let spares: Vec<SpareSegment> =
                 spares.iter().skip(id.index()).step_by(usize::from(config.cores)).copied().collect();
-            let trees = entries.merkle_trees.filtered(|partition| cores.core_of(partition) == id);
+            let trees = metadata.merkle_trees.filtered(is_local);
             let shard_config = ShardConfig {
                 context_key: node.identity().context_key,
                 core: id,
@@ -171,10 +164,10 @@ impl Node {
                 counter,
                 spare_actor: ActorId::new(NodeId::from_name(&config.name), entropy::random_u64()),
                 view: Arc::new(View::standalone(&config.name, cores, ring.partitions())),
-                replaced: std::mem::take(&mut entries.operations.by_core[id.index()]),
+                replaced: std::mem::take(&mut metadata.operations.by_core[id.index()]),
                 dedup_capacity: memory.max_operations,
-                hints: entries.hints.iter().filter(|(key, _)| mine(key)).cloned().collect(),
-                missing: damage.missing.iter().copied().filter(|partition| cores.core_of(*partition) == id).collect(),
+                hints: metadata.hints.iter().filter(|(key, _)| is_local(ring.partition(key))).cloned().collect(),
+                missing: corruption.missing.iter().copied().filter(|partition| is_local(*partition)).collect(),
                 seed: entropy::random_u64(),
                 background_rate: (config.background_rate / u64::from(config.cores)).max(1),
                 anti_entropy_interval: config.anti_entropy_interval,
@@ -183,11 +176,12 @@ impl Node {
                 max_hint_bytes: memory.max_hint_bytes,
                 hedge_percent: config.hedge_percent,
                 tombstone_grace: config.tombstone_grace,
-                saved_clock: entries.clock,
+                saved_clock: metadata.clock,
             };
-            let mut engine = Engine::new(engine_config(&memory, ring, LogId { start, core: id }), spares, trees);
+            let mut engine =
+                Engine::new(engine_config(&memory, ring, LogId { start: boot_count, core: id }), spares, trees);
             // The first worker inherits all blocks.
-            engine.inherit_dedup_blocks(clock.instant(), std::mem::take(&mut entries.operations.blocks));
+            engine.inherit_dedup_blocks(clock.instant(), std::mem::take(&mut metadata.operations.blocks));
             let jobs = node.start_io_thread(id, clock)?;
             let parts = WorkerParts {
                 id,
@@ -210,13 +204,13 @@ impl Node {
             let setup = WorkerSetup {
                 parts,
                 inbox,
-                wal: wal.clone(),
+                wal_dir: wal_dir.clone(),
                 disk_delay: config.disk_delay.clone(),
-                last_segment: Arc::clone(&numbers),
+                last_segment: Arc::clone(&segment_counter),
                 heartbeats: Arc::clone(&node.heartbeats),
                 authenticator: config.authenticator.clone(),
                 idle_timeout: config.idle_timeout,
-                drain_results: rest.clone(),
+                drain_results: drain_sender.clone(),
             };
             node.workers.push(executor.serve(setup));
         }
@@ -272,15 +266,15 @@ impl Node {
 
     /// Returns a function that reads the node's status, including the size of the LSM tree on disk.
     pub fn status_reader(&self) -> impl Fn() -> NodeStatus + Send + Sync + use<> {
-        let (lsm, holdings) = (self.lsm.clone(), Arc::clone(&self.status));
-        move || NodeStatus { disk_bytes: lsm.size().bytes_on_disk, ..holdings.sum() }
+        let (lsm, status) = (self.lsm.clone(), Arc::clone(&self.status));
+        move || NodeStatus { disk_bytes: lsm.size().bytes_on_disk, ..status.sum() }
     }
 
     /// Returns a function that tells whether the node holds neither keys nor hints, or `None` until every worker has
     /// published its status. Deleted data that is still in LSM files does not count.
     pub fn emptiness_reader(&self) -> impl Fn() -> Option<bool> + Send + Sync + use<> {
-        let holdings = Arc::clone(&self.status);
-        move || holdings.is_empty()
+        let status = Arc::clone(&self.status);
+        move || status.is_empty()
     }
 
     /// Returns the health of the LSM tree, and the channel for requesting a scrub.
@@ -302,29 +296,29 @@ impl Node {
             // A worker that has exited has no requests in flight.
             let _ = inbox.send(WorkerMessage::Drain);
         }
-        let rests = self.wait_for_drain();
+        let drain_results = self.wait_for_drain();
         for inbox in &self.inboxes {
             let _ = inbox.send(WorkerMessage::Exit);
         }
-        let mut left = Vec::new();
-        for (core, executor) in (0..).map(CoreId).zip(self.workers.drain(..)) {
+        let mut shutdown_states = Vec::new();
+        for (core, thread) in (0..).map(CoreId).zip(self.workers.drain(..)) {
             let failed = |reason: String| StartError::Executor { core, reason };
-            if !rests.contains_key(&core) {
+            if !drain_results.contains_key(&core) {
                 // Joining the worker would hang too. Its acknowledged writes are in its WAL.
                 return Err(failed("it hangs".to_owned()));
             }
-            let ended = executor.join().map_err(|_| failed("it has panicked".to_owned()))?;
-            left.push(ended.expect("every core has got its setup"));
+            let state = thread.join().map_err(|_| failed("it has panicked".to_owned()))?;
+            shutdown_states.push(state.expect("every worker has received its setup"));
         }
         for jobs in &self.jobs {
             let _ = jobs.send(IoJob::Exit);
         }
-        for storekeeper in self.io_threads.drain(..) {
+        for thread in self.io_threads.drain(..) {
             // A panic would already have aborted the process.
-            let _ = storekeeper.join();
+            let _ = thread.join();
         }
         self.maintenance.stop();
-        if let Some(time) = rests.values().filter_map(|rest| rest.gc_clock).min() {
+        if let Some(time) = drain_results.values().filter_map(|result| result.gc_clock).min() {
             let mut flush = Flush::default();
             flush.set_clock(time);
             if let Err(error) = self.lsm.write_flush(&flush, || {}) {
@@ -333,26 +327,26 @@ impl Node {
         }
         self.lsm.ensure_space_for_shutdown();
         self.lsm.close()?;
-        if rests.into_values().all(|rest| rest.drained) {
-            self.data_dir.record_clean_shutdown(left)?;
+        if drain_results.into_values().all(|result| result.drained) {
+            self.data_dir.record_clean_shutdown(shutdown_states)?;
         }
         Ok(())
     }
 
     /// Collects the result of each worker's drain. A worker that hangs is left out.
     fn wait_for_drain(&self) -> BTreeMap<CoreId, DrainResult> {
-        let mut rests = BTreeMap::new();
-        while rests.len() < usize::from(self.cores.count) {
-            let Ok(rest) = self.drain_results.recv_timeout(2 * DRAIN_TIMEOUT) else {
-                tracing::warn!("a core is unresponsive: the stop is not clean");
+        let mut drain_results = BTreeMap::new();
+        while drain_results.len() < usize::from(self.cores.count) {
+            let Ok(result) = self.drain_results.recv_timeout(2 * DRAIN_TIMEOUT) else {
+                tracing::warn!("a core is unresponsive: the shutdown is not clean");
                 break;
             };
-            if !rest.drained {
-                tracing::warn!(core = %rest.core, "some requests in flight have not ended: the stop is not clean");
+            if !result.drained {
+                tracing::warn!(core = %result.core, "requests in flight timed out: the shutdown is not clean");
             }
-            rests.insert(rest.core, rest);
+            drain_results.insert(result.core, result);
         }
-        rests
+        drain_results
     }
 
     fn start_io_thread(&mut self, core: CoreId, clock: Clock) -> Result<flume::Sender<IoJob>, StartError> {
@@ -360,10 +354,10 @@ impl Node {
         let (ring, lsm) = (self.ring, self.lsm.clone());
         let inbox = self.inboxes[core.index()].clone();
         // If the worker has exited, nobody needs the result.
-        let on_finished = Box::new(move |finished| drop(inbox.send(WorkerMessage::IoCompleted(finished))));
+        let on_completion = Box::new(move |completion| drop(inbox.send(WorkerMessage::IoCompleted(completion))));
         let maintenance = self.maintenance.commands.clone();
-        let storekeeper = IoThread { core, clock, ring, lsm, jobs, maintenance, on_completion: on_finished };
-        self.io_threads.push(storekeeper.start().map_err(StartError::Thread)?);
+        let thread = IoThread { core, clock, ring, lsm, jobs, maintenance, on_completion };
+        self.io_threads.push(thread.start().map_err(StartError::Thread)?);
         self.jobs.push(sender.clone());
         Ok(sender)
     }

@@ -50,67 +50,61 @@ pub struct Recovered {
 /// # Errors
 /// If the directory is locked or unreadable, its files are inconsistent, or it is corrupt beyond repair.
 pub fn open(config: &NodeConfig, memory: &MemoryBudget) -> Result<Recovered, StartError> {
-    let mut home = DataDir::open(&config.data_dir, config.bootstrap)?;
-    home.mark_first_boot()?;
-    let ballast = Ballast::new(home.ballast_path(), home.wal_dir(), config.cores);
+    let mut data_dir = DataDir::open(&config.data_dir, config.bootstrap)?;
+    data_dir.mark_first_boot()?;
+    let ballast = Ballast::new(data_dir.ballast_path(), data_dir.wal_dir(), config.cores);
     ballast.release_for_recovery();
-    let mut lsm = Lsm::open(&home.lsm_dir(), memory.block_cache_bytes)?;
-    let ring = Ring::new(home.identity.partitions);
-    let known = lsm.flushed_positions()?;
-    let mut found = find_segments(&home.wal_dir(), &known)?;
-    if let Some(cause) = found.mismatch {
-        return Err(StartError::Inconsistent { folder: config.data_dir.clone(), cause });
+    let mut lsm = Lsm::open(&data_dir.lsm_dir(), memory.block_cache_bytes)?;
+    let ring = Ring::new(data_dir.identity.partitions);
+    let flushed = lsm.flushed_positions()?;
+    let mut scan = find_segments(&data_dir.wal_dir(), &flushed)?;
+    if let Some(cause) = scan.mismatch {
+        return Err(StartError::Inconsistent { dir: config.data_dir.clone(), cause });
     }
 
-    let portions = ReplaySegment::plan(found.open);
-    let logs = Logs { data_dir: &home, lsm: &lsm, ring, segments: &portions, batch_bytes: memory.flush_bytes };
-    let reach = logs.check(known.clone())?;
-    if let Some(cause) = find_truncated_log(&home, &reach) {
-        return Err(StartError::Inconsistent { folder: config.data_dir.clone(), cause });
+    let segments = ReplaySegment::plan(scan.open);
+    let wals =
+        WalReplayer { data_dir: &data_dir, lsm: &lsm, ring, segments: &segments, batch_bytes: memory.flush_bytes };
+    let log_ends = wals.check(flushed.clone())?;
+    if let Some(cause) = find_truncated_log(&data_dir, &log_ends) {
+        return Err(StartError::Inconsistent { dir: config.data_dir.clone(), cause });
     }
     // Up to here, recovery has not modified any data.
-    let mut damage = Corruption::read(home.path())?;
-    if damage == Corruption::default() {
+    let mut corruption = Corruption::read(data_dir.path())?;
+    if corruption == Corruption::default() {
         // The node may have crashed before it removed the old tree.
-        remove_corrupt_tree(home.path())?;
+        remove_corrupt_tree(data_dir.path())?;
     }
-    let is_repairable = has_other_replicas(&home)?;
-    damage.needs_salvage &= is_repairable;
-    let mut damaged = CorruptPartitions { corruption_detected: damage.needs_salvage, ..CorruptPartitions::default() };
-    logs.flush(known, &mut damaged, is_repairable)?;
-    let cores = ShardMap { count: config.cores, salt: home.identity.salt };
-    let mut entries = Metadata::read(&lsm, cores, memory);
-    let needs_repair =
-        is_repairable && (damaged.corruption_detected || entries.as_ref().is_err_and(LsmError::is_corruption));
-    if needs_repair {
+    let can_salvage = has_other_replicas(&data_dir)?;
+    corruption.needs_salvage &= can_salvage;
+    let mut corrupt =
+        CorruptPartitions { corruption_detected: corruption.needs_salvage, ..CorruptPartitions::default() };
+    wals.flush(flushed, &mut corrupt, can_salvage)?;
+    let cores = ShardMap { count: config.cores, salt: data_dir.identity.salt };
+    let mut metadata = Metadata::read(&lsm, cores, memory);
+    let needs_salvage =
+        can_salvage && (corrupt.corruption_detected || metadata.as_ref().is_err_and(LsmError::is_corruption));
+    if needs_salvage {
         // The discarded partitions may contain this node's versions, so it cannot continue as the same actors.
-        home.renew_actors();
+        data_dir.renew_actors();
     }
     // Count this start, and close the WALs of earlier ones.
-    let fresh =
+    let new_actors =
         (0..config.cores).map(|_| ActorId::new(NodeId::from_name(&config.name), entropy::random_u64())).collect();
-    let actors = home.record_boot(Boot { boot_id: entropy::random_u64(), new_actors: fresh })?;
+    let actors = data_dir.record_boot(Boot { boot_id: entropy::random_u64(), new_actors })?;
     let mut closing = Flush::default();
-    closing.close_logs_before(home.identity.boot_count);
+    closing.close_logs_before(data_dir.identity.boot_count);
     lsm.write_flush(&closing, || {})?;
-    if needs_repair {
-        (lsm, damage) = salvage(&home, lsm, ring, &damage.missing, damaged.partitions, memory.block_cache_bytes)?;
-        entries = Metadata::read(&lsm, cores, memory);
+    if needs_salvage {
+        (lsm, corruption) =
+            salvage(&data_dir, lsm, ring, &corruption.missing, corrupt.partitions, memory.block_cache_bytes)?;
+        metadata = Metadata::read(&lsm, cores, memory);
     }
 
-    let entries = entries?;
-    trim_spares(&home.wal_dir(), &mut found.spares, config.cores, memory.max_segment_bytes)?;
+    let metadata = metadata?;
+    trim_spares(&data_dir.wal_dir(), &mut scan.spares, config.cores, memory.max_segment_bytes)?;
     let lsm = lsm.with_reserve(ballast);
-    Ok(Recovered {
-        data_dir: home,
-        lsm,
-        corruption: damage,
-        metadata: entries,
-        ring,
-        actors,
-        spares: found.spares,
-        last_segment: found.last,
-    })
+    Ok(Recovered { data_dir, lsm, corruption, metadata, ring, actors, spares: scan.spares, last_segment: scan.last })
 }
 
 /// The entries of the LSM tree other than user data. The node cannot start without them.
@@ -127,14 +121,14 @@ impl Metadata {
         Ok(Metadata {
             merkle_trees: lsm.merkle_trees()?,
             operations: lsm.load_dedup_blocks(cores, memory.max_operations)?,
-            hints: lsm.hints()?.into_iter().map(|(place, hint)| (place.key, hint)).collect(),
+            hints: lsm.hints()?.into_iter().map(|(stored_key, hint)| (stored_key.key, hint)).collect(),
             clock: lsm.flushed_positions()?.clock,
         })
     }
 }
 
 /// Replays the WAL records of the last start that have not been flushed.
-struct Logs<'a> {
+struct WalReplayer<'a> {
     data_dir: &'a DataDir,
     lsm: &'a Lsm,
     ring: Ring,
@@ -143,43 +137,45 @@ struct Logs<'a> {
     batch_bytes: u64,
 }
 
-impl Logs<'_> {
+impl WalReplayer<'_> {
     /// Validates all records after the `flushed` positions, and logs torn writes. Returns where each WAL ends.
-    fn check(&self, mut known: FlushedPositions) -> Result<FlushedPositions, StartError> {
-        for portion in self.segments {
-            for tail in self.replay(portion, &mut known)?.torn_tails {
+    fn check(&self, mut flushed: FlushedPositions) -> Result<FlushedPositions, StartError> {
+        for segment in self.segments {
+            for tail in self.replay(segment, &mut flushed)?.torn_tails {
                 tracing::warn!(%tail, "the last stop was not clean");
             }
         }
-        Ok(known)
+        Ok(flushed)
     }
 
     /// Flushes the records to the LSM tree in batches. Corruption in the tree is an error unless `can_salvage` is set.
     fn flush(
         &self,
-        mut known: FlushedPositions,
-        damaged: &mut CorruptPartitions,
-        is_repairable: bool,
+        mut flushed: FlushedPositions,
+        corrupt: &mut CorruptPartitions,
+        can_salvage: bool,
     ) -> Result<(), StartError> {
-        let Logs { data_dir: home, lsm, ring, batch_bytes: part_bytes, .. } = *self;
-        let (mut keys, mut bytes, mut can_compact) = (0, 0, true);
-        for portion in self.segments {
-            for part in ReplayBatch::split(self.replay(portion, &mut known)?, part_bytes) {
+        let WalReplayer { data_dir, lsm, ring, batch_bytes, .. } = *self;
+        let mut keys = 0;
+        let mut bytes = 0;
+        let mut can_compact = true;
+        for segment in self.segments {
+            for batch in ReplayBatch::split(self.replay(segment, &mut flushed)?, batch_bytes) {
                 let unreadable = |error: LsmError| Unreadable {
                     reason: error.to_string(),
-                    is_corrupt: is_repairable && error.is_corruption(),
+                    is_corrupt: can_salvage && error.is_corruption(),
                     is_undecodable: error.is_undecodable(),
                 };
-                let before = damaged.clone();
+                let before = corrupt.clone();
                 let base = |key: &Key| Ok(lsm.get(&PartitionKey::of(ring, key)).map_err(unreadable)?.map(Arc::new));
                 let tree = |partition| lsm.merkle_tree(partition).map_err(unreadable);
-                let failed = |cause| StartError::Recovery { folder: home.path().to_owned(), cause };
-                let flush = part.recover(ring, entropy::random_u64(), damaged, base, tree).map_err(failed)?;
-                if *damaged != before {
+                let failed = |cause| StartError::Recovery { dir: data_dir.path().to_owned(), cause };
+                let flush = batch.recover(ring, entropy::random_u64(), corrupt, base, tree).map_err(failed)?;
+                if *corrupt != before {
                     // Persist this first, so that after a crash the next start does not trust incomplete partitions.
-                    let Corruption { mut missing, .. } = Corruption::read(home.path())?;
-                    missing.extend(&damaged.partitions);
-                    Corruption { needs_salvage: true, missing }.write(home.path())?;
+                    let Corruption { mut missing, .. } = Corruption::read(data_dir.path())?;
+                    missing.extend(&corrupt.partitions);
+                    Corruption { needs_salvage: true, missing }.write(data_dir.path())?;
                 }
                 // Retrying a compaction that keeps failing would fill the disk.
                 if can_compact && let Err(error) = lsm.compact_level_0() {
@@ -187,7 +183,8 @@ impl Logs<'_> {
                     can_compact = false;
                 }
                 lsm.write_flush(&flush, || {})?;
-                (keys, bytes) = (keys + flush.keys(), bytes + flush.bytes());
+                keys += flush.keys();
+                bytes += flush.bytes();
             }
         }
         if keys != 0 {
@@ -196,26 +193,25 @@ impl Logs<'_> {
         Ok(())
     }
 
-    fn replay(&self, portion: &ReplaySegment, known: &mut FlushedPositions) -> Result<Replay, StartError> {
-        let path = self.data_dir.wal_dir().join(portion.segment.to_string());
+    fn replay(&self, segment: &ReplaySegment, flushed: &mut FlushedPositions) -> Result<Replay, StartError> {
+        let path = self.data_dir.wal_dir().join(segment.segment.to_string());
         let bytes = fs::read(&path).map_err(|cause| StartError::Segment { path, cause })?;
-        let failed = |cause| StartError::Replay { folder: self.data_dir.wal_dir(), cause };
-        portion.replay(bytes.into(), known).map_err(failed)
+        let failed = |cause| StartError::Replay { dir: self.data_dir.wal_dir(), cause };
+        segment.replay(bytes.into(), flushed).map_err(failed)
     }
 }
 
 /// Finds a WAL that ends before the position that the last clean shutdown has recorded.
-fn find_truncated_log(home: &DataDir, reach: &FlushedPositions) -> Option<Mismatch> {
-    let start = home.identity.boot_count;
-    (0..).map(CoreId).zip(home.shutdown_state()?).find_map(|(core, left)| {
+fn find_truncated_log(data_dir: &DataDir, log_ends: &FlushedPositions) -> Option<Mismatch> {
+    let start = data_dir.identity.boot_count;
+    for (core, state) in (0..).map(CoreId).zip(data_dir.shutdown_state()?) {
         let log = LogId { start, core };
-        let found = reach.position(log);
-        (found < left.last_lsn && !reach.is_closed(log)).then_some(Mismatch::TruncatedLog {
-            log,
-            found,
-            last: left.last_lsn,
-        })
-    })
+        let found = log_ends.position(log);
+        if found < state.last_lsn && !log_ends.is_closed(log) {
+            return Some(Mismatch::TruncatedLog { log, found, last: state.last_lsn });
+        }
+    }
+    None
 }
 
 /// Generates the random identity of a new cluster.
@@ -229,7 +225,7 @@ pub fn new_cluster() -> NewIdentity {
     }
 }
 
-struct Segments {
+struct SegmentScan {
     /// The first block of each segment that belongs to an open WAL.
     open: Vec<SegmentFile>,
     /// All segments. They are all reusable once the open WALs have been flushed.
@@ -238,14 +234,14 @@ struct Segments {
     mismatch: Option<Mismatch>,
 }
 
-fn find_segments(wal: &Path, known: &FlushedPositions) -> Result<Segments, StartError> {
+fn find_segments(wal_dir: &Path, flushed: &FlushedPositions) -> Result<SegmentScan, StartError> {
     let failed = |path: &Path| {
         let path = path.to_owned();
         move |cause| StartError::Segment { path, cause }
     };
-    let mut found = Segments { open: Vec::new(), spares: Vec::new(), last: 0, mismatch: None };
-    for entry in fs::read_dir(wal).map_err(failed(wal))? {
-        let path = entry.map_err(failed(wal))?.path();
+    let mut scan = SegmentScan { open: Vec::new(), spares: Vec::new(), last: 0, mismatch: None };
+    for entry in fs::read_dir(wal_dir).map_err(failed(wal_dir))? {
+        let path = entry.map_err(failed(wal_dir))?.path();
         let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
         let Some(id) = SegmentId::from_file_name(name) else {
             if name.starts_with("probe-") {
@@ -253,25 +249,25 @@ fn find_segments(wal: &Path, known: &FlushedPositions) -> Result<Segments, Start
             }
             continue;
         };
-        found.last = found.last.max(id.0);
+        scan.last = scan.last.max(id.0);
         let bytes = fs::metadata(&path).map_err(failed(&path))?.len();
-        let head = read_first_block(&path).map_err(failed(&path))?;
-        let header = SegmentHeader::read(&head);
+        let first_block = read_first_block(&path).map_err(failed(&path))?;
+        let header = SegmentHeader::read(&first_block);
         if let Ok(header) = header {
-            found.mismatch = found.mismatch.or_else(|| check_segment(id, bytes, &header, known));
+            scan.mismatch = scan.mismatch.or_else(|| check_segment(id, bytes, &header, flushed));
         }
-        if !is_idle(header, known) {
-            found.open.push(SegmentFile { id, bytes: head });
+        if !is_idle(header, flushed) {
+            scan.open.push(SegmentFile { id, bytes: first_block });
         }
         match SpareSegment::new(id, bytes) {
-            Some(spare) => found.spares.push(spare),
+            Some(spare) => scan.spares.push(spare),
             None => fs::remove_file(&path).map_err(failed(&path))?,
         }
     }
-    if found.last == 0 && !known.by_shard.is_empty() {
-        found.mismatch = Some(Mismatch::MissingLog);
+    if scan.last == 0 && !flushed.by_shard.is_empty() {
+        scan.mismatch = Some(Mismatch::MissingLog);
     }
-    Ok(found)
+    Ok(scan)
 }
 
 fn read_first_block(path: &Path) -> io::Result<Bytes> {
@@ -282,18 +278,26 @@ fn read_first_block(path: &Path) -> io::Result<Bytes> {
 }
 
 /// Checks that a segment is consistent with the LSM tree, and is not truncated.
-fn check_segment(segment: SegmentId, bytes: u64, header: &SegmentHeader, known: &FlushedPositions) -> Option<Mismatch> {
+fn check_segment(
+    segment: SegmentId,
+    bytes: u64,
+    header: &SegmentHeader,
+    flushed: &FlushedPositions,
+) -> Option<Mismatch> {
     let (start, stated) = (header.log.start, header.bytes);
-    if known.closed_below < start {
-        return Some(Mismatch::StaleLsm { segment, start, known: known.closed_below });
+    if flushed.closed_below < start {
+        return Some(Mismatch::StaleLsm { segment, start, known: flushed.closed_below });
     }
-    (bytes < stated && !known.is_closed(header.log)).then_some(Mismatch::TruncatedSegment { segment, bytes, stated })
+    if bytes < stated && !flushed.is_closed(header.log) {
+        return Some(Mismatch::TruncatedSegment { segment, bytes, stated });
+    }
+    None
 }
 
 /// Returns whether a segment needs no replay, because it was never used or its WAL is closed.
-fn is_idle(header: Result<SegmentHeader, HeaderError>, known: &FlushedPositions) -> bool {
+fn is_idle(header: Result<SegmentHeader, HeaderError>, flushed: &FlushedPositions) -> bool {
     match header {
-        Ok(header) => known.is_closed(header.log),
+        Ok(header) => flushed.is_closed(header.log),
         Err(HeaderError::Blank) => true,
         Err(HeaderError::Format(_) | HeaderError::Corrupt) => false,
     }
@@ -302,13 +306,13 @@ fn is_idle(header: Result<SegmentHeader, HeaderError>, known: &FlushedPositions)
 /// Keeps a few of the largest segments of at most `max_bytes` for each worker, and deletes the others. Recovery reads
 /// whole segments, so those of a node that had more memory would not fit. At least one segment stays, because otherwise
 /// the next start would consider the WAL lost.
-fn trim_spares(wal: &Path, spares: &mut Vec<SpareSegment>, cores: u16, bytes_max: u64) -> Result<(), StartError> {
-    const SPARES_A_CORE: usize = 3;
-    spares.sort_by_key(|spare| (bytes_max < spare.bytes, bytes_max.abs_diff(spare.bytes), spare.id));
-    let fitting = spares.partition_point(|spare| spare.bytes <= bytes_max);
-    let kept = (SPARES_A_CORE * usize::from(cores)).min(fitting).max(1).min(spares.len());
+fn trim_spares(wal_dir: &Path, spares: &mut Vec<SpareSegment>, cores: u16, max_bytes: u64) -> Result<(), StartError> {
+    const SPARES_PER_CORE: usize = 3;
+    spares.sort_by_key(|spare| (spare.bytes > max_bytes, max_bytes.abs_diff(spare.bytes), spare.id));
+    let fitting = spares.partition_point(|spare| spare.bytes <= max_bytes);
+    let kept = (SPARES_PER_CORE * usize::from(cores)).min(fitting).max(1).min(spares.len());
     for spare in spares.drain(kept..) {
-        let path = wal.join(spare.id.to_string());
+        let path = wal_dir.join(spare.id.to_string());
         fs::remove_file(&path).map_err(|cause| StartError::Segment { path, cause })?;
     }
     Ok(())

@@ -16,62 +16,62 @@ use crate::storage::lsm::{Lsm, LsmError};
 const SALVAGE_CACHE_BYTES: u64 = 16 * 1024 * 1024;
 
 /// Returns whether other nodes replicate this node's data, so that corrupt partitions can be discarded.
-pub(super) fn has_other_replicas(home: &DataDir) -> Result<bool, DataDirError> {
-    let layout = cluster_file::read(home.path())?.and_then(|known| known.layout);
-    Ok(layout.is_some_and(|layout| 1 < layout.replica_count()))
+pub(super) fn has_other_replicas(data_dir: &DataDir) -> Result<bool, DataDirError> {
+    let layout = cluster_file::read(data_dir.path())?.and_then(|state| state.layout);
+    Ok(layout.is_some_and(|layout| layout.replica_count() > 1))
 }
 
 /// Copies everything readable into a new tree, and returns that tree and the partitions that are now missing. The
 /// partitions in `lost` are discarded in any case, and those in `missing` stay incomplete. If the disk has no space for
 /// a second tree, the corrupt one stays.
 pub(super) fn salvage(
-    home: &DataDir,
+    data_dir: &DataDir,
     lsm: Lsm,
     ring: Ring,
     missing: &BTreeSet<Partition>,
     lost: BTreeSet<Partition>,
-    blocks_bytes: u64,
+    block_cache_bytes: u64,
 ) -> Result<(Lsm, Corruption), StartError> {
-    let folder = home.path();
+    let dir = data_dir.path();
     tracing::warn!(bytes = lsm.size().bytes_on_disk, "the store is damaged: copying what can be read");
-    let missing = match copy(home, &lsm, ring, lost.clone())? {
+    let missing = match copy(data_dir, &lsm, ring, lost.clone())? {
         Ok(lost) => missing | &lost,
         Err(error) => {
             tracing::error!(%error, "cannot repair the store. A repair needs as much free space as the store takes: \
                                      make room, and restart the node");
-            let damage = Corruption { needs_salvage: true, missing: missing | &lost };
-            damage.write(folder)?;
-            return Ok((lsm, damage));
+            let corruption = Corruption { needs_salvage: true, missing: missing | &lost };
+            corruption.write(dir)?;
+            return Ok((lsm, corruption));
         }
     };
     // If the node crashes before the swap is complete, the next start repeats the salvage and discards the same data.
-    Corruption { needs_salvage: true, missing: missing.clone() }.write(folder)?;
+    Corruption { needs_salvage: true, missing: missing.clone() }.write(dir)?;
     lsm.close()?;
-    finish_salvage(folder)?;
-    let damage = Corruption { needs_salvage: false, missing };
-    damage.write(folder)?;
-    let partitions = damage.missing.len();
+    finish_salvage(dir)?;
+    let corruption = Corruption { needs_salvage: false, missing };
+    corruption.write(dir)?;
+    let partitions = corruption.missing.len();
     tracing::warn!(partitions, "repaired the store. The damaged partitions are copied from the other owners");
     if partitions == 0 {
-        remove_corrupt_tree(folder)?;
+        remove_corrupt_tree(dir)?;
     }
-    Ok((Lsm::open(&home.lsm_dir(), blocks_bytes)?, damage))
+    Ok((Lsm::open(&data_dir.lsm_dir(), block_cache_bytes)?, corruption))
 }
 
 fn copy(
-    home: &DataDir,
+    data_dir: &DataDir,
     lsm: &Lsm,
     ring: Ring,
     lost: BTreeSet<Partition>,
 ) -> Result<Result<BTreeSet<Partition>, LsmError>, StartError> {
-    let path = start_salvage(home.path())?;
-    let copied = Lsm::open(&path, SALVAGE_CACHE_BYTES).and_then(|to| {
-        let missing = lsm.salvage_into(&to, ring, lost)?;
-        to.close()?;
+    let path = start_salvage(data_dir.path())?;
+    let copied = Lsm::open(&path, SALVAGE_CACHE_BYTES).and_then(|target| {
+        let missing = lsm.salvage_into(&target, ring, lost)?;
+        target.close()?;
         Ok(missing)
     });
     if copied.is_err() {
-        cancel_salvage(home.path())?;
+        cancel_salvage(data_dir.path())?;
     }
     Ok(copied)
 }

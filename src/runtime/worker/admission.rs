@@ -54,8 +54,8 @@ struct WaitingPage {
 
 impl Admission {
     /// Creates the shares. `max_bytes` must be below the capacity of the WAL queue.
-    pub(super) fn new(bytes_max: usize) -> Admission {
-        let capacity = bytes_max.min(MAX_PENDING_WRITE_BYTES);
+    pub(super) fn new(max_bytes: usize) -> Admission {
+        let capacity = max_bytes.min(MAX_PENDING_WRITE_BYTES);
         Admission {
             bytes: FairShare::new(capacity),
             max_charge: capacity / 2,
@@ -86,7 +86,7 @@ impl Worker {
         if !self.is_contended() && !self.has_queued_forwards() {
             return;
         }
-        let started_max = if self.is_contended() { MAX_FORWARDED_CONTENDED } else { MAX_FORWARDED };
+        let max_started = if self.is_contended() { MAX_FORWARDED_CONTENDED } else { MAX_FORWARDED };
         let queue = &mut self.admission.forwarded;
         for message in mem::replace(messages, Vec::with_capacity(messages.len())) {
             match message {
@@ -95,7 +95,7 @@ impl Worker {
             }
         }
         let mut started = 0;
-        while started < started_max
+        while started < max_started
             && let Some(message) = queue.pop()
         {
             // An expired request is only rejected, and may no longer be charged, so it must not wait for a slot.
@@ -152,7 +152,8 @@ impl Worker {
 
     /// Rejects the page requests that have timed out in the queue.
     pub(super) fn expire_pages(&mut self) {
-        let (now, mut expired) = (self.now.instant, Vec::new());
+        let now = self.now.instant;
+        let mut expired = Vec::new();
         self.admission.pages.retain_waiters(|page| {
             if page.deadline <= now {
                 expired.push(page.id);

@@ -17,6 +17,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use sloop_protocol::io::Input;
 use sloop_wire::types::Instant;
 use slotmap::{DefaultKey, Key as _, KeyData, SlotMap};
 use tokio::sync::watch;
@@ -26,8 +27,7 @@ use super::Worker;
 use crate::net::auth::Authenticator;
 use crate::net::dial::Dialed;
 use crate::net::inbound::{Accepted, Caller, Connection};
-use crate::net::link;
-use crate::net::link::{Link, LinkError};
+use crate::net::link::{Link, LinkError, LinkId};
 use crate::net::poller::{Poller, Readiness};
 use crate::net::ready_queue::ReadyQueue;
 use crate::signal::Signal;
@@ -51,7 +51,7 @@ pub struct Connections {
     authenticator: watch::Receiver<Authenticator>,
     events: Vec<Readiness>,
     /// Raised whenever a connection or link becomes ready.
-    signal: Rc<Signal>,
+    pub(super) signal: Rc<Signal>,
     ready_clients: Rc<ReadyQueue<Connection>>,
     ready_peers: Rc<ReadyQueue<Connection>>,
     ready_links: Rc<ReadyQueue<Link>>,
@@ -70,7 +70,7 @@ pub struct IterationStats {
     /// Number of connections that were sent responses.
     responded: usize,
     /// Whether the iteration has woken the WAL writer.
-    pub woke_log: bool,
+    pub woke_wal_writer: bool,
 }
 
 impl IterationStats {
@@ -79,7 +79,7 @@ impl IterationStats {
         // After a single write, the worker waits for the WAL and for new requests together, which saves a pass of the
         // executor. After responses to several connections, the first clients have already sent new requests, so a
         // sleep would return immediately and the busy worker would count as idle.
-        let is_single_write = self.woke_log && self.served == 1 && self.requests == 1;
+        let is_single_write = self.woke_wal_writer && self.served == 1 && self.requests == 1;
         (self.served == 0 || is_single_write) && self.responded <= 1
     }
 }
@@ -96,20 +96,20 @@ enum ReadStatus {
 
 impl Connections {
     /// Creates an empty set. Large requests may reserve `max_request_bytes` for clients, and as much again for peers.
-    pub fn new(poller: Poller, guard: watch::Receiver<Authenticator>, calls_bytes_max: usize) -> Connections {
-        let (scratch, signal) = (vec![0; READ_BYTES], Rc::<Signal>::default());
+    pub fn new(poller: Poller, authenticator: watch::Receiver<Authenticator>, max_request_bytes: usize) -> Connections {
+        let signal = Rc::<Signal>::default();
         Connections {
             open: SlotMap::new(),
             links: SlotMap::new(),
             poller,
-            authenticator: guard,
+            authenticator,
             events: Vec::new(),
             ready_clients: Rc::new(ReadyQueue::new(Rc::clone(&signal))),
             ready_peers: Rc::new(ReadyQueue::new(Rc::clone(&signal))),
             ready_links: Rc::new(ReadyQueue::new(Rc::clone(&signal))),
             signal,
-            scratch,
-            intake: Intake::new(calls_bytes_max),
+            scratch: vec![0; READ_BYTES],
+            intake: Intake::new(max_request_bytes),
         }
     }
 
@@ -121,11 +121,6 @@ impl Connections {
     /// Arms the timer that interrupts [`Connections::wait`].
     pub fn set_timer(&self, after: Duration) {
         self.poller.set_timer(after);
-    }
-
-    /// Raised when a connection or link becomes ready.
-    pub fn signal(&self) -> Rc<Signal> {
-        Rc::clone(&self.signal)
     }
 
     /// Returns whether no connection or link is ready.
@@ -142,16 +137,16 @@ impl Connections {
     ///
     /// # Errors
     /// If a system call fails, or the client's token has been revoked since the handshake. The socket is closed.
-    pub fn register(&mut self, now: Instant, arrival: Accepted) -> std::io::Result<()> {
-        let turns = match arrival.caller {
+    pub fn register(&mut self, now: Instant, accepted: Accepted) -> std::io::Result<()> {
+        let ready_queue = match accepted.caller {
             Caller::Client(_) => &self.ready_clients,
             Caller::Peer(_) => &self.ready_peers,
         };
-        let (poller, guard) = (&self.poller, self.authenticator.borrow());
+        let authenticator = self.authenticator.borrow();
         let added = self.open.try_insert_with_key(|key| {
-            let connection = Connection::new(key.data().as_ffi(), now, arrival, Rc::clone(turns))?;
-            connection.renew_access(&guard).map_err(std::io::Error::other)?;
-            poller.add(connection.socket(), connection.token())?;
+            let connection = Connection::new(key.data().as_ffi(), now, accepted, Rc::clone(ready_queue))?;
+            connection.renew_access(&authenticator).map_err(std::io::Error::other)?;
+            self.poller.add(connection.socket(), connection.token())?;
             connection.schedule();
             Ok(connection)
         });
@@ -159,50 +154,55 @@ impl Connections {
     }
 
     /// Handles the result of a dial request, which is `None` if it failed. Drops the results of stale attempts.
-    pub fn on_dialed(&mut self, core: &mut Worker, to: link::LinkId, attempt: u64, line: Option<Dialed>) {
-        if !core.is_dialing(to, attempt) {
+    pub fn on_dialed(&mut self, worker: &mut Worker, to: LinkId, attempt: u64, dialed: Option<Dialed>) {
+        if !worker.links.is_dialing(to, attempt) {
             return;
         }
-        let (now, poller, turns) = (core.instant(), &self.poller, &self.ready_links);
-        let link = line.and_then(|line| {
-            let added = self.links.try_insert_with_key(|key| {
-                let link = Link::new(key.data().as_ffi() | LINK_TOKEN_BIT, now, to, line, Rc::clone(turns))?;
-                poller.add(link.socket(), link.token())?;
-                link.schedule();
-                Ok::<_, std::io::Error>(link)
-            });
-            let lost = |error| {
-                tracing::warn!(node = %to.0, core = %to.1, %error, "a connection to a peer broke before its \
-                                                                            first request")
-            };
-            added.map(|key| Rc::clone(&self.links[key])).map_err(lost).ok()
-        });
-        core.on_dialed(to, link.as_ref());
+        let now = worker.instant();
+        match dialed.map(|dialed| self.add_link(now, to, dialed)) {
+            Some(Ok(link)) => return worker.on_link_up(&link),
+            Some(Err(error)) => {
+                tracing::warn!(node = %to.0, core = %to.1, %error, "peer connection failed before its first request");
+            }
+            None => {}
+        }
+        worker.links.on_failed(now, to);
+    }
+
+    fn add_link(&mut self, now: Instant, to: LinkId, dialed: Dialed) -> std::io::Result<Rc<Link>> {
+        let key = self.links.try_insert_with_key(|key| {
+            let token = key.data().as_ffi() | LINK_TOKEN_BIT;
+            let link = Link::new(token, now, to, dialed, Rc::clone(&self.ready_links))?;
+            self.poller.add(link.socket(), token)?;
+            link.schedule();
+            Ok::<_, std::io::Error>(link)
+        })?;
+        Ok(Rc::clone(&self.links[key]))
     }
 
     /// Runs one iteration: polls, reads, dispatches and flushes. Connections that exceed the quota stay ready.
-    pub fn run_iteration(&mut self, core: &mut Worker) -> IterationStats {
+    pub fn run_iteration(&mut self, worker: &mut Worker) -> IterationStats {
         // An error means that the control thread has exited, so there will be no more reloads.
         if self.authenticator.has_changed().unwrap_or(false) {
-            self.renew_access(core);
+            self.renew_access(worker);
         }
-        self.poll(core);
-        let links = self.serve_links(core);
-        let (peer_turns, turns) = (Rc::clone(&self.ready_peers), Rc::clone(&self.ready_clients));
-        let quota = if core.is_contended() { CONTENDED_READ_QUOTA } else { READ_QUOTA };
-        let served = links + self.serve_ready(core, &peer_turns, READ_QUOTA) + self.serve_ready(core, &turns, quota);
-        let requests = self.intake.dispatch(core);
+        self.poll(worker);
+        let client_quota = if worker.is_contended() { CONTENDED_READ_QUOTA } else { READ_QUOTA };
+        let mut served = self.serve_links(worker);
+        served += self.serve_ready(worker, &Rc::clone(&self.ready_peers), READ_QUOTA);
+        served += self.serve_ready(worker, &Rc::clone(&self.ready_clients), client_quota);
+        let requests = self.intake.dispatch(worker);
         self.signal.lower();
-        IterationStats { served, requests, responded: core.dirty.len(), woke_log: core.flush() }
+        IterationStats { served, requests, responded: worker.dirty.len(), woke_wal_writer: worker.flush() }
     }
 
     /// Re-authenticates all clients after a reload. A client whose token was revoked gets an error and is disconnected.
-    fn renew_access(&mut self, core: &mut Worker) {
-        let guard = self.authenticator.borrow_and_update();
+    fn renew_access(&mut self, worker: &mut Worker) {
+        let authenticator = self.authenticator.borrow_and_update();
         for connection in self.open.values().filter(|connection| !connection.is_closed()) {
-            if let Err(revoked) = connection.renew_access(&guard) {
+            if let Err(revoked) = connection.renew_access(&authenticator) {
                 tracing::info!(peer = %connection.peer(), "closed a connection: its token was revoked");
-                core.send_fatal_error(connection, &revoked);
+                worker.send_fatal_error(connection, &revoked);
                 connection.drain();
             }
         }
@@ -210,41 +210,41 @@ impl Connections {
 
     /// Ticks the worker after reading everything that its peers have sent. Otherwise a worker that was paused would
     /// time out peers whose responses are already in its sockets.
-    pub fn tick(&mut self, core: &mut Worker) {
-        self.read_links(core);
-        core.on_tick();
+    pub fn tick(&mut self, worker: &mut Worker) {
+        self.read_links(worker);
+        worker.on_tick();
     }
 
     /// Fires the shard's hedge and fallback timers after reading everything that the peers have sent.
-    pub fn check_timers(&mut self, core: &mut Worker) {
-        self.read_links(core);
-        core.on_timers();
+    pub fn check_timers(&mut self, worker: &mut Worker) {
+        self.read_links(worker);
+        worker.feed(Input::Timers);
     }
 
-    fn read_links(&mut self, core: &mut Worker) {
-        core.refresh_clock();
+    fn read_links(&mut self, worker: &mut Worker) {
+        worker.refresh_clock();
         for _ in 0..MAX_LINK_ROUNDS {
-            self.poll(core);
-            if self.serve_links(core) == 0 {
+            self.poll(worker);
+            if self.serve_links(worker) == 0 {
                 break;
             }
         }
     }
 
     /// Closes connections that have hit the idle timeout, or the timeout for slow reads or writes.
-    pub fn sweep(&mut self, core: &mut Worker, now: Instant, idle_max: Duration) {
+    pub fn sweep(&mut self, worker: &mut Worker, now: Instant, idle_timeout: Duration) {
         for connection in self.open.values() {
-            if !connection.has_timed_out(now, idle_max, core.is_response_memory_full(connection.account())) {
+            if !connection.has_timed_out(now, idle_timeout, worker.is_response_memory_full(connection.account())) {
                 continue;
             }
-            tracing::debug!(peer = %connection.peer(), "closed a slow or silent connection");
-            core.metrics().connections_dropped.increment(1);
+            tracing::debug!(peer = %connection.peer(), "closed a slow or idle connection");
+            worker.metrics().connections_dropped.increment(1);
             connection.close();
         }
-        core.metrics().connections.set(self.open.len() as f64);
+        worker.metrics().connections.set(self.open.len() as f64);
     }
 
-    fn poll(&mut self, core: &mut Worker) {
+    fn poll(&mut self, worker: &mut Worker) {
         self.events.extend(self.poller.poll());
         for Readiness { token, readable, writable, hung_up } in self.events.drain(..) {
             // The kernel may still report a removed connection.
@@ -254,7 +254,7 @@ impl Connections {
                     link.on_readable(hung_up);
                 }
                 if writable && link.unsent_bytes() != 0 {
-                    core.send_requests(link);
+                    worker.links.send(link);
                 }
                 continue;
             }
@@ -263,41 +263,41 @@ impl Connections {
                 connection.on_readable(hung_up);
             }
             if writable && connection.has_unsent_responses() {
-                core.send_responses(connection);
+                worker.send_responses(connection);
             }
         }
     }
 
     /// Reads the ready links, and returns their number.
-    fn serve_links(&mut self, core: &mut Worker) -> usize {
-        let wanting = self.ready_links.len();
-        for _ in 0..wanting {
-            let link = self.ready_links.pop().expect("nobody else takes turns");
+    fn serve_links(&mut self, worker: &mut Worker) -> usize {
+        let ready_count = self.ready_links.len();
+        for _ in 0..ready_count {
+            let link = self.ready_links.pop().expect("only this loop pops the queue");
             link.on_scheduled();
             if link.is_closed() {
-                self.remove_link(core, &link);
+                self.remove_link(worker, &link);
                 continue;
             }
-            match self.read_responses(core, &link) {
+            match self.read_responses(worker, &link) {
                 Ok(ReadStatus::More) => link.schedule(),
                 Ok(ReadStatus::Drained | ReadStatus::Blocked) => {}
-                Err(broken) => {
-                    tracing::debug!(node = %link.to().0, core = %link.to().1, %broken, "a connection to a peer has \
-                                                                                        ended");
+                Err(error) => {
+                    let (node, core) = link.to();
+                    tracing::debug!(%node, %core, %error, "peer connection closed");
                     link.close();
-                    self.remove_link(core, &link);
+                    self.remove_link(worker, &link);
                 }
             }
         }
-        wanting
+        ready_count
     }
 
-    fn read_responses(&mut self, core: &mut Worker, link: &Rc<Link>) -> Result<ReadStatus, LinkError> {
-        let now = core.instant();
+    fn read_responses(&mut self, worker: &mut Worker, link: &Rc<Link>) -> Result<ReadStatus, LinkError> {
+        let now = worker.instant();
         let mut read_bytes = 0;
         while read_bytes < LINK_BYTES_PER_ITERATION {
             if let Some(response) = link.next_response(now)? {
-                core.on_peer_response(link, response);
+                worker.on_peer_response(link, response);
                 continue;
             }
             match link.receive(now, &mut self.scratch)? {
@@ -308,30 +308,30 @@ impl Connections {
         Ok(ReadStatus::More)
     }
 
-    fn remove_link(&mut self, core: &mut Worker, link: &Rc<Link>) {
-        core.on_link_lost(link);
+    fn remove_link(&mut self, worker: &mut Worker, link: &Rc<Link>) {
+        worker.on_link_lost(link);
         self.links.remove(key(link.token() & !LINK_TOKEN_BIT));
     }
 
     /// Reads ready connections until `quota` is used up, and returns their number.
-    fn serve_ready(&mut self, core: &mut Worker, turns: &ReadyQueue<Connection>, quota: ReadQuota) -> usize {
+    fn serve_ready(&mut self, worker: &mut Worker, ready_queue: &ReadyQueue<Connection>, quota: ReadQuota) -> usize {
         self.intake.quota = quota;
-        let wanting = turns.len();
-        for served in 0..wanting {
+        let ready_count = ready_queue.len();
+        for served in 0..ready_count {
             if self.intake.quota.is_spent() {
                 return served;
             }
-            let connection = turns.pop().expect("nobody else takes turns");
+            let connection = ready_queue.pop().expect("only this loop pops the queue");
             connection.on_scheduled();
             if connection.is_closed() {
-                core.send_responses(&connection);
+                worker.send_responses(&connection);
                 self.open.remove(key(connection.token()));
                 self.intake.release_all(&connection);
             } else {
-                self.intake.read(core, &connection, &mut self.scratch);
+                self.intake.read(worker, &connection, &mut self.scratch);
             }
         }
-        wanting
+        ready_count
     }
 }
 

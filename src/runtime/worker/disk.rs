@@ -5,7 +5,7 @@ use std::time::Duration;
 use sloop_protocol::io::Input;
 use sloop_protocol::store::AdmissionError;
 use sloop_store::DiskError;
-use sloop_store::wal::{SegmentRequest, SegmentSalt, SpareSegment, WalWrite};
+use sloop_store::wal::{SpareSegment, WalWrite};
 use sloop_wire::message::ServerError;
 use sloop_wire::types::ActorId;
 
@@ -13,25 +13,11 @@ use super::Worker;
 use crate::disk::io_thread::{IoCompletion, IoJob};
 
 impl Worker {
-    /// How long the next group commit should wait, because the disk is behind.
-    pub fn write_delay(&self) -> Duration {
-        self.parts.driver.engine.write_delay()
-    }
-
-    pub fn next_write(&mut self, life: impl FnOnce() -> SegmentSalt) -> Option<WalWrite> {
-        self.parts.driver.engine.next_write(life)
-    }
-
-    /// Whether records wait for the log, or are being written.
-    pub fn is_writing(&self) -> bool {
-        self.parts.driver.engine.is_writing()
-    }
-
     /// Completes a group commit after its fsync, which lets the shard acknowledge the writes in it.
-    pub fn on_written(&mut self, write: WalWrite, took: Duration) {
+    pub fn on_written(&mut self, write: WalWrite, elapsed: Duration) {
         let metrics = &self.parts.metrics;
         metrics.wal_syncs.increment(1);
-        metrics.wal_sync_seconds.record(took);
+        metrics.wal_sync_seconds.record(elapsed);
         metrics.wal_records.increment(write.records as u64);
         metrics.wal_batch_records.record(write.records as f64);
         metrics.wal_bytes.increment(write.bytes.len() as u64);
@@ -57,13 +43,9 @@ impl Worker {
         }
     }
 
-    pub fn next_segment(&mut self) -> Option<SegmentRequest> {
-        self.parts.driver.engine.next_segment(self.now.instant)
-    }
-
-    /// Handles the result of a segment allocation. An error says whether the disk is full.
-    pub fn on_segment(&mut self, made: Result<SpareSegment, DiskError>) {
-        match made {
+    /// Handles the result of a segment allocation.
+    pub fn on_segment(&mut self, result: Result<SpareSegment, DiskError>) {
+        match result {
             Ok(spare) => self.parts.driver.engine.on_segment_ready(spare),
             Err(error) => self.parts.driver.engine.on_segment_failed(self.now.instant, error),
         }
@@ -80,11 +62,11 @@ impl Worker {
         self.parts.driver.engine.admit() == Err(AdmissionError::DiskFull)
     }
 
-    pub(super) fn on_io_completion(&mut self, finished: IoCompletion) {
-        match finished {
-            IoCompletion::Fetched { fetched, took } => {
+    pub(super) fn on_io_completion(&mut self, completion: IoCompletion) {
+        match completion {
+            IoCompletion::Fetched { fetched, elapsed } => {
                 self.parts.metrics.lsm_reads.increment(fetched.len() as u64);
-                self.parts.metrics.lsm_read_seconds.record(took);
+                self.parts.metrics.lsm_read_seconds.record(elapsed);
                 for (key, found) in fetched {
                     self.fetches.extend(self.parts.driver.on_fetched(key, found));
                     self.drain_inputs();
@@ -92,7 +74,7 @@ impl Worker {
             }
             IoCompletion::Scanned { scan, page } => self.feed(Input::Scanned { scan, page }),
             IoCompletion::QueueRead { partition, page } => self.feed(Input::QueueRead { partition, page }),
-            IoCompletion::Flushed { outcome, took } => self.on_flushed(outcome, took),
+            IoCompletion::Flushed { outcome, elapsed } => self.on_flushed(outcome, elapsed),
         }
     }
 
@@ -101,34 +83,34 @@ impl Worker {
         if let Some(flush) = self.parts.driver.engine.next_flush(self.now.instant) {
             self.submit_io(IoJob::Flush(flush));
         }
-        let position = self.parts.driver.engine.flushed_lsn();
-        for (_, done) in self.checkpoints.extract_if(.., |(goal, _)| *goal <= position) {
+        let flushed_lsn = self.parts.driver.engine.flushed_lsn();
+        for (_, done) in self.checkpoints.extract_if(.., |(target, _)| *target <= flushed_lsn) {
             // The requester may have timed out.
             let _ = done.send(Ok(()));
         }
     }
 
-    fn on_flushed(&mut self, outcome: Result<(), DiskError>, took: Duration) {
+    fn on_flushed(&mut self, outcome: Result<(), DiskError>, elapsed: Duration) {
         self.update_headroom();
         match outcome {
             Ok(()) => {
                 self.parts.metrics.flushes.increment(1);
-                self.parts.metrics.flush_seconds.record(took);
+                self.parts.metrics.flush_seconds.record(elapsed);
                 self.parts.driver.engine.on_flushed();
                 self.start_flush();
             }
             Err(error) => {
                 self.parts.metrics.flush_failures.increment(1);
                 self.parts.driver.engine.on_flush_failed(self.now.instant, error);
-                let failure = match error {
+                let error = match error {
                     DiskError::Full => ServerError::DiskFull,
                     DiskError::Io => {
-                        ServerError::Unreadable { reason: "the flush has failed: see the log of the node".to_owned() }
+                        ServerError::Unreadable { reason: "the flush failed: see the node's log".to_owned() }
                     }
                 };
                 for (_, done) in self.checkpoints.drain(..) {
                     // The requester may have timed out.
-                    let _ = done.send(Err(failure.clone()));
+                    let _ = done.send(Err(error.clone()));
                 }
             }
         }
@@ -137,6 +119,6 @@ impl Worker {
     }
 
     pub(super) fn submit_io(&mut self, job: IoJob) {
-        self.parts.io_jobs.send(job).expect("the store thread lives as long as its core");
+        self.parts.io_jobs.send(job).expect("the I/O thread outlives its worker");
     }
 }

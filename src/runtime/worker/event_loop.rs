@@ -29,7 +29,7 @@ use crate::entropy;
 use crate::io::{Backend, Watch};
 use crate::metrics::heartbeat::Heartbeats;
 use crate::net::auth::Authenticator;
-use crate::net::inbound::{Accepted, Caller, Connection};
+use crate::net::inbound::{Accepted, Caller};
 use crate::net::notifier::Notifier;
 use crate::net::poller::Poller;
 use crate::signal::Signal;
@@ -58,7 +58,7 @@ pub struct WorkerSetup {
     pub parts: WorkerParts,
     pub inbox: Inbox,
     /// The directory of the WAL segments.
-    pub wal: PathBuf,
+    pub wal_dir: PathBuf,
     /// A file that holds an artificial delay for each WAL write, in milliseconds, for experiments with slow disks.
     pub disk_delay: Option<PathBuf>,
     /// The highest segment number that any worker has used.
@@ -100,6 +100,7 @@ struct EventLoop<B> {
     id: CoreId,
     worker: Rc<RefCell<Worker>>,
     connections: Rc<RefCell<Connections>>,
+    heartbeats: Arc<Heartbeats>,
     /// Raised when a connection is ready or has responses to send, and when the WAL writer becomes idle.
     ready: Rc<Signal>,
     /// Raised when there may be records to write to the WAL.
@@ -114,57 +115,42 @@ struct EventLoop<B> {
 
 /// Runs a worker until the node shuts down. Returns the state that the next start needs to continue as the same actor.
 pub(crate) async fn run<B: Backend>(backend: B, setup: WorkerSetup, poller: Poller, watch: B::Watch) -> ShutdownState {
-    let WorkerSetup {
-        parts,
-        inbox,
-        wal,
-        disk_delay,
-        last_segment: numbers,
-        heartbeats,
-        authenticator: guard,
-        idle_timeout: idle_max,
-        drain_results: rest,
-    } = setup;
-    let (log, segments) = (Rc::new(Signal::default()), Rc::new(Signal::default()));
+    let wal_signal = Rc::new(Signal::default());
+    let segment_signal = Rc::new(Signal::default());
     // Incoming requests may use as much memory as outgoing responses.
-    let connections = Connections::new(poller, guard, parts.max_response_bytes);
-    let shared = EventLoop {
+    let connections = Connections::new(poller, setup.authenticator, setup.parts.max_response_bytes);
+    let this = EventLoop {
         backend,
-        id: parts.id,
-        worker: Rc::new(RefCell::new(Worker::new(parts, Rc::clone(&log), Rc::clone(&segments)))),
-        ready: connections.signal(),
+        id: setup.parts.id,
+        worker: Rc::new(RefCell::new(Worker::new(setup.parts, Rc::clone(&wal_signal), Rc::clone(&segment_signal)))),
+        ready: Rc::clone(&connections.signal),
         connections: Rc::new(RefCell::new(connections)),
-        wal_signal: log,
+        heartbeats: setup.heartbeats,
+        wal_signal,
         has_next_write: Rc::default(),
-        segment_signal: segments,
-        stop: Rc::new(Signal::default()),
+        segment_signal,
+        stop: Rc::default(),
     };
-    heartbeats.beat(shared.id);
+    this.heartbeats.beat(this.id);
     let waker = poll_fn(|context| Poll::Ready(context.waker().clone())).await;
-    heartbeats.register_waker(shared.id, waker, shared.worker.borrow().metrics().stalls.clone());
-    let beats = Timers {
-        heartbeats: Arc::clone(&heartbeats),
-        schedule: TickSchedule::default(),
-        swept_at: Instant(0),
-        idle_timeout: idle_max,
-    };
-    B::spawn(shared.clone().serve(watch, inbox, beats));
-    let writer = WalWriter::new(shared.backend.clone(), &wal);
-    B::spawn(shared.clone().run_wal_writer(writer, disk_delay, heartbeats));
-    B::spawn(shared.clone().run_segment_allocator(wal, numbers));
-    shared.stop.wait().await;
-    // If the node no longer waits, it ends without the mark of a clean stop.
-    let _ = rest.send(shared.drain().await);
-    while shared.worker.borrow().phase() != Phase::Stopped {
-        shared.stop.wait().await;
+    this.heartbeats.register_waker(this.id, waker, this.worker.borrow().metrics().stalls.clone());
+    let timers = Timers { schedule: TickSchedule::default(), swept_at: Instant(0), idle_timeout: setup.idle_timeout };
+    B::spawn(this.clone().serve(watch, setup.inbox, timers));
+    let writer = WalWriter::new(this.backend.clone(), &setup.wal_dir);
+    B::spawn(this.clone().run_wal_writer(writer, setup.disk_delay));
+    B::spawn(this.clone().run_segment_allocator(setup.wal_dir, setup.last_segment));
+    this.stop.wait().await;
+    // If the node has stopped waiting, it exits without recording a clean shutdown.
+    let _ = setup.drain_results.send(this.drain().await);
+    while this.worker.borrow().phase != Phase::Stopped {
+        this.stop.wait().await;
     }
-    // Read only now: until all cores have drained, even a core without requests takes part in repairs and cleanup.
-    shared.worker.borrow().shutdown_state()
+    // Until all workers have drained, even one without requests takes part in repair and cleanup, so read this last.
+    this.worker.borrow().shutdown_state()
 }
 
 /// The state of the event loop's periodic work.
 struct Timers {
-    heartbeats: Arc<Heartbeats>,
     schedule: TickSchedule,
     /// When connections were last checked for timeouts.
     swept_at: Instant,
@@ -178,34 +164,38 @@ impl<B: Backend> EventLoop<B> {
     /// Under load, the clients form two groups, often of unequal size. The disk writes the records of one group while
     /// the worker responds to the other group and reads its next requests. The worker must read before it completes the
     /// write; otherwise both groups join one group commit, and the worker is idle while the disk is busy.
-    async fn serve(self, mut watch: B::Watch, inbox: Inbox, mut beats: Timers) {
+    async fn serve(self, mut watch: B::Watch, inbox: Inbox, mut timers: Timers) {
         // The time of the first iteration since the executor last ran.
-        let mut first_turn = None;
+        let mut running_since = None;
         let mut was_idle = true;
         loop {
-            let (turned, is_idle, now) = {
-                let (mut core, mut connections) = (self.worker(), self.connections.borrow_mut());
-                core.update_saturation(was_idle);
-                self.receive_messages(&mut core, &mut connections, &inbox);
-                let turned = connections.run_iteration(&mut core);
-                self.run_timers(&mut core, &mut connections, &mut beats);
-                (turned, turned.allows_sleep() && connections.are_idle(), core.instant())
+            let (stats, is_idle, now) = {
+                let mut worker = self.worker();
+                let mut connections = self.connections.borrow_mut();
+                worker.update_saturation(was_idle);
+                self.receive_messages(&mut worker, &mut connections, &inbox);
+                let stats = connections.run_iteration(&mut worker);
+                self.run_timers(&mut worker, &mut connections, &mut timers);
+                (stats, stats.allows_sleep() && connections.are_idle(), worker.instant())
             };
-            let is_alone = self.other_tasks_are_idle();
+            let others_are_idle = self.other_tasks_are_idle();
             was_idle = is_idle && inbox.notifier.begin_sleep();
             if was_idle {
                 self.sleep(&mut watch).await;
                 inbox.notifier.end_sleep();
             }
-            let yields_after = if is_alone { IDLE_YIELD_INTERVAL } else { YIELD_INTERVAL };
-            let is_due = turned.woke_log || yields_after < now.since(*first_turn.get_or_insert(now));
-            match was_idle && !is_alone {
-                true => {}
-                false if is_due => B::yield_to_io().await,
-                false => continue,
+            let yield_interval = if others_are_idle { IDLE_YIELD_INTERVAL } else { YIELD_INTERVAL };
+            let running_for = now.since(*running_since.get_or_insert(now));
+            // A sleep alongside busy tasks has already let the executor run.
+            let has_yielded = was_idle && !others_are_idle;
+            if !has_yielded {
+                if !stats.woke_wal_writer && running_for <= yield_interval {
+                    continue;
+                }
+                B::yield_to_io().await;
             }
             self.submit_next_write().await;
-            first_turn = None;
+            running_since = None;
         }
     }
 
@@ -241,58 +231,58 @@ impl<B: Backend> EventLoop<B> {
 
     /// Borrows the worker and refreshes its cached time.
     fn worker(&self) -> RefMut<'_, Worker> {
-        let mut core = self.worker.borrow_mut();
-        core.refresh_clock();
-        core
+        let mut worker = self.worker.borrow_mut();
+        worker.refresh_clock();
+        worker
     }
 
     /// Handles messages from other threads. The responses are sent at the end of the iteration.
-    fn receive_messages(&self, core: &mut Worker, connections: &mut Connections, inbox: &Inbox) {
+    fn receive_messages(&self, worker: &mut Worker, connections: &mut Connections, inbox: &Inbox) {
         if !inbox.notifier.take() {
             return;
         }
-        for mail in inbox.control.try_iter().take(MESSAGES_PER_ITERATION) {
-            match mail {
-                ControlMessage::Request(request) => core.on_control_request(request),
-                ControlMessage::Connection(arrival) => register_connection(core, connections, arrival),
-                ControlMessage::Dialed { node, core: of, attempt, line } => {
-                    connections.on_dialed(core, (node, of), attempt, line);
-                }
+        for message in inbox.control.try_iter().take(MESSAGES_PER_ITERATION) {
+            match message {
+                ControlMessage::Request(request) => worker.on_control_request(request),
+                ControlMessage::Connection(accepted) => register_connection(worker, connections, accepted),
+                ControlMessage::Dialed { to, attempt, dialed } => connections.on_dialed(worker, to, attempt, dialed),
             }
         }
-        core.on_messages(inbox.messages.try_iter().take(MESSAGES_PER_ITERATION).collect());
-        if !inbox.control.is_empty() || !inbox.messages.is_empty() || core.has_queued_forwards() {
+        worker.on_messages(inbox.messages.try_iter().take(MESSAGES_PER_ITERATION).collect());
+        if !inbox.control.is_empty() || !inbox.messages.is_empty() || worker.has_queued_forwards() {
             inbox.notifier.notify();
         }
-        if core.phase() != Phase::Serving {
+        if worker.phase != Phase::Serving {
             self.stop.raise();
         }
     }
 
     /// Fires the timers and the tick that are due, and arms the timer that interrupts the next sleep.
-    fn run_timers(&self, core: &mut Worker, connections: &mut Connections, beats: &mut Timers) {
-        let mut wakes_at = core.wakes_at();
-        if wakes_at.is_some_and(|at| at <= core.instant()) {
-            connections.check_timers(core);
-            core.flush();
-            wakes_at = core.wakes_at();
+    fn run_timers(&self, worker: &mut Worker, connections: &mut Connections, timers: &mut Timers) {
+        let mut next_timer = worker.next_timer();
+        if next_timer.is_some_and(|due| due <= worker.instant()) {
+            connections.check_timers(worker);
+            worker.flush();
+            next_timer = worker.next_timer();
         }
-        let Timers { heartbeats, schedule, swept_at, idle_timeout: idle_max } = beats;
-        if schedule.is_tick_due(core.instant(), core.is_busy()) {
-            heartbeats.beat(self.id);
-            connections.tick(core);
-            core.flush();
-            heartbeats.set_disk_full(self.id, core.is_disk_full());
-            heartbeats.set_links(self.id, core.link_states());
-            connections.iter().for_each(Connection::resume);
-            if SWEEP_INTERVAL <= core.instant().since(*swept_at) {
-                *swept_at = core.instant();
-                connections.sweep(core, *swept_at, *idle_max);
+        let Timers { schedule, swept_at, idle_timeout } = timers;
+        if schedule.is_tick_due(worker.instant(), worker.is_busy()) {
+            self.heartbeats.beat(self.id);
+            connections.tick(worker);
+            worker.flush();
+            self.heartbeats.set_disk_full(self.id, worker.is_disk_full());
+            self.heartbeats.set_links(self.id, worker.links.states());
+            for connection in connections.iter() {
+                connection.resume();
             }
-            schedule.on_tick(core.instant(), core.is_busy());
-            wakes_at = core.wakes_at();
+            if worker.instant().since(*swept_at) >= SWEEP_INTERVAL {
+                *swept_at = worker.instant();
+                connections.sweep(worker, *swept_at, *idle_timeout);
+            }
+            schedule.on_tick(worker.instant(), worker.is_busy());
+            next_timer = worker.next_timer();
         }
-        if let Some(after) = schedule.next_timer(core.instant(), wakes_at) {
+        if let Some(after) = schedule.next_timer(worker.instant(), next_timer) {
             connections.set_timer(after);
         }
     }
@@ -300,20 +290,20 @@ impl<B: Backend> EventLoop<B> {
     /// Runs group commit without a timer: each write starts when the previous one has completed, and takes all queued
     /// records. Segments are opened with `O_DSYNC`, so a write includes its fsync. The responses for one write are sent
     /// while the disk is busy with the next.
-    async fn run_wal_writer(self, mut writer: WalWriter<B>, disk_delay: Option<PathBuf>, heartbeats: Arc<Heartbeats>) {
+    async fn run_wal_writer(self, mut writer: WalWriter<B>, disk_delay: Option<PathBuf>) {
         loop {
-            let strain = self.worker.borrow().write_delay();
-            if !strain.is_zero() {
+            let delay = self.worker.borrow_mut().engine().write_delay();
+            if !delay.is_zero() {
                 // The disk is behind, so apply backpressure, but do not delay the responses for durable writes.
                 self.worker.borrow_mut().flush();
-                B::sleep(strain).await;
+                B::sleep(delay).await;
             }
-            let next = self.worker.borrow_mut().next_write(|| SegmentSalt(entropy::random_u64()));
+            let next = self.worker.borrow_mut().engine().next_write(|| SegmentSalt(entropy::random_u64()));
             let Some(write) = next else {
                 {
-                    let mut core = self.worker.borrow_mut();
-                    core.flush();
-                    core.request_segment();
+                    let mut worker = self.worker.borrow_mut();
+                    worker.flush();
+                    worker.request_segment();
                 }
                 self.ready.raise();
                 self.wal_signal.wait().await;
@@ -322,75 +312,77 @@ impl<B: Backend> EventLoop<B> {
             if self.worker.borrow().has_pending_output() {
                 self.ready.raise();
             }
-            let begun = self.worker().instant();
+            let started_at = self.worker().instant();
             let written = writer.write(&write).await;
             if let Some(file) = &disk_delay {
                 B::sleep(read_delay(file)).await;
             }
-            let mut core = self.worker();
+            let mut worker = self.worker();
             match written {
                 Ok(()) => {
-                    let took = core.instant().since(begun);
-                    core.on_written(write, took);
-                    heartbeats.record_append(self.id);
-                    self.has_next_write.set(core.is_writing());
+                    let elapsed = worker.instant().since(started_at);
+                    worker.on_written(write, elapsed);
+                    self.heartbeats.record_append(self.id);
+                    self.has_next_write.set(worker.engine().is_writing());
                 }
                 Err(error) => {
                     tracing::error!(core = %self.id, %error, "a write to the log failed: this core accepts no writes \
                                                               until the node restarts");
-                    heartbeats.set_wal_failed(self.id);
-                    core.on_write_failed(entropy::random_u64());
-                    core.flush();
+                    self.heartbeats.set_wal_failed(self.id);
+                    worker.on_write_failed(entropy::random_u64());
+                    worker.flush();
                     return;
                 }
             }
         }
     }
 
-    async fn run_segment_allocator(self, wal: PathBuf, numbers: Arc<AtomicU32>) {
+    async fn run_segment_allocator(self, wal_dir: PathBuf, last_segment: Arc<AtomicU32>) {
         loop {
-            let wanted = self.worker().next_segment();
-            let Some(wanted) = wanted else {
+            let now = self.worker().instant();
+            let request = self.worker.borrow_mut().engine().next_segment(now);
+            let Some(request) = request else {
                 self.ready.raise();
                 self.segment_signal.wait().await;
                 continue;
             };
-            let id = SegmentId(numbers.fetch_add(1, Ordering::Relaxed) + 1);
-            let made = create_segment(&self.backend, &wal, id, wanted.bytes).await;
-            if let Err(error) = &made {
+            let id = SegmentId(last_segment.fetch_add(1, Ordering::Relaxed) + 1);
+            let result = create_segment(&self.backend, &wal_dir, id, request.bytes).await;
+            if let Err(error) = &result {
                 tracing::error!(core = %self.id, %error, "cannot create a log segment: retrying");
             }
-            let mut core = self.worker();
-            core.on_segment(made.map_err(|error| error.kind()));
-            core.flush();
+            let mut worker = self.worker();
+            worker.on_segment(result.map_err(|error| error.kind()));
+            worker.flush();
         }
     }
 
     /// Waits up to [`DRAIN_TIMEOUT`] for requests in flight to complete, and then closes all connections.
     async fn drain(&self) -> DrainResult {
-        let begun = self.worker().instant();
-        let overdue = || self.worker().instant().since(begun) > DRAIN_TIMEOUT;
-        let at_rest = || {
-            let answered = self.connections.borrow().iter().all(|connection| connection.is_idle());
-            answered && !self.worker.borrow().is_busy()
-        };
-        while !at_rest() && !overdue() {
+        let started_at = self.worker().instant();
+        while !self.is_drained() && self.worker().instant().since(started_at) <= DRAIN_TIMEOUT {
             B::sleep(BUSY_TICK / 2).await;
         }
         let drained = !self.worker.borrow().is_busy();
-        self.connections.borrow().iter().for_each(Connection::close);
-        DrainResult { core: self.id, drained, gc_clock: self.worker.borrow().gc_clock() }
+        for connection in self.connections.borrow().iter() {
+            connection.close();
+        }
+        DrainResult { core: self.id, drained, gc_clock: self.worker.borrow_mut().engine().clock() }
+    }
+
+    fn is_drained(&self) -> bool {
+        self.connections.borrow().iter().all(|connection| connection.is_idle()) && !self.worker.borrow().is_busy()
     }
 }
 
-fn register_connection(core: &mut Worker, connections: &mut Connections, arrival: Accepted) {
-    let peer = arrival.peer;
-    if let Caller::Peer(node) = arrival.caller {
-        core.on_peer_accepted(node);
+fn register_connection(worker: &mut Worker, connections: &mut Connections, accepted: Accepted) {
+    let peer = accepted.peer;
+    if let Caller::Peer(node) = accepted.caller {
+        worker.links.on_accepted(worker.instant(), node);
     }
-    match connections.register(core.instant(), arrival) {
-        Ok(()) => core.metrics().connections_opened.increment(1),
-        Err(error) => tracing::warn!(%peer, %error, "a connection broke before its first request"),
+    match connections.register(worker.instant(), accepted) {
+        Ok(()) => worker.metrics().connections_opened.increment(1),
+        Err(error) => tracing::warn!(%peer, %error, "connection failed before its first request"),
     }
 }
 

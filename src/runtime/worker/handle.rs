@@ -42,12 +42,12 @@ pub struct WorkerHandle {
 
 impl WorkerHandle {
     /// Creates a handle from one mailbox per worker, in the order of their core ids.
-    pub fn new(ring: Ring, cores: ShardMap, boxes: Vec<Mailbox<ControlMessage>>) -> WorkerHandle {
-        assert_eq!(boxes.len(), usize::from(cores.count), "one mailbox a core");
+    pub fn new(ring: Ring, cores: ShardMap, mailboxes: Vec<Mailbox<ControlMessage>>) -> WorkerHandle {
+        assert_eq!(mailboxes.len(), usize::from(cores.count), "one mailbox per worker");
         WorkerHandle {
             ring,
             cores,
-            mailboxes: boxes.into(),
+            mailboxes: mailboxes.into(),
             permits: Limiter::new(MAX_CONTROL_REQUESTS),
             tenant: Tenant::SOLE,
         }
@@ -70,63 +70,64 @@ impl WorkerHandle {
         let permit = timeout(request.timeout(), self.permits.acquire(self.tenant, 1)).await;
         let _permit = permit.map_err(|_elapsed| ServerError::overloaded())?;
         let millis = |time: Duration| u32::try_from(time.as_millis()).unwrap_or(u32::MAX);
-        let left_ms = millis(request.timeout()).saturating_sub(millis(arrived.elapsed()));
-        if let Some(terms) = request.options_mut() {
+        let remaining_ms = millis(request.timeout()).saturating_sub(millis(arrived.elapsed()));
+        if let Some(options) = request.options_mut() {
             // Zero would mean the default timeout.
-            terms.timeout_ms = left_ms.max(1);
+            options.timeout_ms = remaining_ms.max(1);
         }
         let core = self.cores.core_of(request.partition(self.ring));
-        let patience = request.timeout() + RESPONSE_GRACE;
-        let (answer, reply) = oneshot::channel();
-        self.send_request(core, ControlRequest::Request { tenant: self.tenant, request, answer })?;
-        receive_within(patience, reply).await?
+        let limit = request.timeout() + RESPONSE_GRACE;
+        let (reply, response) = oneshot::channel();
+        self.send_request(core, ControlRequest::Request { tenant: self.tenant, request, reply })?;
+        receive_within(limit, response).await?
     }
 
     /// Flushes all durable writes to the LSM tree. Fails if a flush fails or a mailbox is full.
     pub async fn checkpoint(&self) -> Result<(), ServerError> {
-        for end in self.request_all(|done| ControlRequest::Checkpoint { done })? {
-            receive_within(CHECKPOINT_TIMEOUT, end).await??;
+        for response in self.request_all(|done| ControlRequest::Checkpoint { done })? {
+            receive_within(CHECKPOINT_TIMEOUT, response).await??;
         }
         Ok(())
     }
 
     /// Lists the partitions that differ from another replica. Fails if a mailbox is full or a worker times out.
     pub async fn out_of_sync(&self) -> Result<Vec<OutOfSync>, ServerError> {
-        let mut differences = Vec::new();
-        for response in self.request_all(|answer| ControlRequest::OutOfSync { answer })? {
-            differences.extend(receive_within(RESPONSE_GRACE, response).await?);
+        let mut partitions = Vec::new();
+        for response in self.request_all(|reply| ControlRequest::OutOfSync { reply })? {
+            partitions.extend(receive_within(RESPONSE_GRACE, response).await?);
         }
-        Ok(differences)
+        Ok(partitions)
     }
 
     /// Collects the hotspots of all workers. Fails if a mailbox is full or a worker times out.
     pub async fn hotspots(&self) -> Result<Hotspots, ServerError> {
-        let mut all = Hotspots::default();
-        for response in self.request_all(|answer| ControlRequest::Hotspots { answer })? {
+        let mut total = Hotspots::default();
+        for response in self.request_all(|reply| ControlRequest::Hotspots { reply })? {
             let Hotspots { rate, keys, partitions } = receive_within(RESPONSE_GRACE, response).await?;
-            all.rate += rate;
-            all.keys.extend(keys);
-            all.partitions.extend(partitions);
+            total.rate += rate;
+            total.keys.extend(keys);
+            total.partitions.extend(partitions);
         }
-        Ok(all)
+        Ok(total)
     }
 
     /// Sends a new cluster view to every worker. Fails if a mailbox is full, in which case the caller should retry.
     pub fn publish_view(&self, view: &Arc<View>) -> Result<(), ServerError> {
-        (0..self.cores.count)
-            .map(CoreId)
-            .try_for_each(|core| self.send_request(core, ControlRequest::View(Arc::clone(view))))
+        for core in (0..self.cores.count).map(CoreId) {
+            self.send_request(core, ControlRequest::View(Arc::clone(view)))?;
+        }
+        Ok(())
     }
 
     /// Passes a connection to the worker of its slot. If the mailbox is full, closes the connection and fails.
-    pub fn register_connection(&self, arrival: Accepted) -> Result<(), ServerError> {
-        self.send(arrival.slot.core(), ControlMessage::Connection(arrival))
+    pub fn register_connection(&self, accepted: Accepted) -> Result<(), ServerError> {
+        self.send(accepted.slot.core(), ControlMessage::Connection(accepted))
     }
 
     /// Reports the result of a dial request. If the mailbox is full, closes the connection and fails.
-    pub fn complete_dial(&self, dial_request: &DialRequest, line: Option<Dialed>) -> Result<(), ServerError> {
-        let DialRequest { from, attempt, node, core, .. } = *dial_request;
-        self.send(from, ControlMessage::Dialed { node, core, attempt, line })
+    pub fn complete_dial(&self, request: &DialRequest, dialed: Option<Dialed>) -> Result<(), ServerError> {
+        let DialRequest { from, attempt, node, core, .. } = *request;
+        self.send(from, ControlMessage::Dialed { to: (node, core), attempt, dialed })
     }
 
     /// Sends a request to every worker, and returns the receivers of their responses.
@@ -134,26 +135,28 @@ impl WorkerHandle {
         &self,
         request: impl Fn(oneshot::Sender<T>) -> ControlRequest,
     ) -> Result<Vec<Receiver<T>>, ServerError> {
-        let send = |core| {
-            let (answer, response) = oneshot::channel();
-            self.send_request(core, request(answer)).map(|()| response)
-        };
-        (0..self.cores.count).map(CoreId).map(send).collect()
+        let mut responses = Vec::new();
+        for core in (0..self.cores.count).map(CoreId) {
+            let (reply, response) = oneshot::channel();
+            self.send_request(core, request(reply))?;
+            responses.push(response);
+        }
+        Ok(responses)
     }
 
     fn send_request(&self, core: CoreId, request: ControlRequest) -> Result<(), ServerError> {
         self.send(core, ControlMessage::Request(request))
     }
 
-    fn send(&self, core: CoreId, mail: ControlMessage) -> Result<(), ServerError> {
-        self.mailboxes[core.index()].send(mail)
+    fn send(&self, core: CoreId, message: ControlMessage) -> Result<(), ServerError> {
+        self.mailboxes[core.index()].send(message)
     }
 }
 
 /// Waits for a response. A timeout is reported as an unmet quorum, because the worker may still have done the write.
-async fn receive_within<T>(patience: Duration, answer: Receiver<T>) -> Result<T, ServerError> {
-    match timeout(patience, answer).await {
-        Ok(Ok(answer)) => Ok(answer),
+async fn receive_within<T>(limit: Duration, response: Receiver<T>) -> Result<T, ServerError> {
+    match timeout(limit, response).await {
+        Ok(Ok(response)) => Ok(response),
         Ok(Err(_)) | Err(_) => Err(ServerError::QuorumNotMet { needed: 1, got: 0 }),
     }
 }
@@ -166,24 +169,24 @@ mod tests {
 
     use super::*;
 
-    fn get(deadline_ms: u32) -> Request {
-        let terms = RequestOptions { timeout_ms: deadline_ms, ..RequestOptions::default() };
-        Request::Get(Get { key: Key::new("a").unwrap(), options: terms, after: None })
+    fn get(timeout_ms: u32) -> Request {
+        let options = RequestOptions { timeout_ms, ..RequestOptions::default() };
+        Request::Get(Get { key: Key::new("a").unwrap(), options, after: None })
     }
 
-    fn door(cores: u16, box_max: usize) -> (WorkerHandle, Vec<flume::Receiver<ControlMessage>>) {
-        let (senders, receivers): (Vec<_>, _) = (0..cores).map(|_| flume::bounded(box_max)).unzip();
-        let boxes = senders.into_iter().map(Mailbox::from).collect();
-        let door = WorkerHandle::new(Ring::new(16), ShardMap { count: cores, salt: 1 }, boxes);
-        (door, receivers)
+    fn handle(cores: u16, capacity: usize) -> (WorkerHandle, Vec<flume::Receiver<ControlMessage>>) {
+        let (senders, receivers): (Vec<_>, _) = (0..cores).map(|_| flume::bounded(capacity)).unzip();
+        let mailboxes = senders.into_iter().map(Mailbox::from).collect();
+        let handle = WorkerHandle::new(Ring::new(16), ShardMap { count: cores, salt: 1 }, mailboxes);
+        (handle, receivers)
     }
 
     #[tokio::test(start_paused = true)]
     async fn request_to_stuck_worker_times_out() {
-        let (door, _never_read) = door(1, 8);
+        let (handle, _never_read) = handle(1, 8);
         let before = tokio::time::Instant::now();
 
-        let outcome = door.request(get(20)).await;
+        let outcome = handle.request(get(20)).await;
 
         assert_eq!(outcome, Err(ServerError::QuorumNotMet { needed: 1, got: 0 }));
         assert!(before.elapsed() < DEFAULT_TIMEOUT);
@@ -191,17 +194,17 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn request_to_stopped_worker_fails() {
-        let (door, boxes) = door(1, 8);
-        drop(boxes);
-        assert_eq!(door.request(get(20)).await, Err(ServerError::ShuttingDown));
+        let (handle, mailboxes) = handle(1, 8);
+        drop(mailboxes);
+        assert_eq!(handle.request(get(20)).await, Err(ServerError::ShuttingDown));
     }
 
     #[tokio::test(start_paused = true)]
     async fn full_mailbox_rejects_immediately() {
-        let (door, _never_read) = door(1, 1);
-        let first = door.request(get(20)).await;
-        assert!(matches!(first, Err(ServerError::QuorumNotMet { .. })), "it lies in the box");
+        let (handle, _never_read) = handle(1, 1);
+        let first = handle.request(get(20)).await;
+        assert!(matches!(first, Err(ServerError::QuorumNotMet { .. })), "the first request stays in the mailbox");
 
-        assert!(matches!(door.request(get(20)).await, Err(ServerError::Overloaded { .. })));
+        assert!(matches!(handle.request(get(20)).await, Err(ServerError::Overloaded { .. })));
     }
 }

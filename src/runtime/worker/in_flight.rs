@@ -57,17 +57,19 @@ pub struct InFlightRequests {
 impl InFlightRequests {
     #[inline(always)]
     pub fn insert(&mut self, request: InFlight) -> RequestId {
-        let given_up = request.forward_deadline;
+        let forward_deadline = request.forward_deadline;
         let id = RequestId(self.all.insert(request).data().as_ffi());
-        self.forwarded.extend(given_up.map(|until| (until, id)));
+        if let Some(deadline) = forward_deadline {
+            self.forwarded.insert((deadline, id));
+        }
         id
     }
 
     #[inline(always)]
     pub fn remove(&mut self, id: RequestId) -> InFlight {
-        let request = self.all.remove(KeyData::from_ffi(id.0).into()).expect("a request ends once");
-        if let Some(until) = request.forward_deadline {
-            self.forwarded.remove(&(until, id));
+        let request = self.all.remove(KeyData::from_ffi(id.0).into()).expect("a request completes once");
+        if let Some(deadline) = request.forward_deadline {
+            self.forwarded.remove(&(deadline, id));
         }
         request
     }
@@ -83,7 +85,7 @@ impl InFlightRequests {
 
     /// Returns the oldest forwarded request that has timed out.
     pub fn next_expired(&self, now: Instant) -> Option<RequestId> {
-        self.forwarded.first().filter(|(until, _)| *until <= now).map(|(_, id)| *id)
+        self.forwarded.first().filter(|(deadline, _)| *deadline <= now).map(|(_, id)| *id)
     }
 
     pub fn len(&self) -> usize {
@@ -104,16 +106,13 @@ mod tests {
 
     use super::*;
 
-    fn request(given_up: Option<u64>) -> InFlight {
-        let given_up = given_up.map(Instant);
-        let kind = OperationKind::of(&Request::Siblings(Key::new("a").unwrap()));
-        let class = DeadlineClass::of(Duration::ZERO);
+    fn request(forward_deadline: Option<u64>) -> InFlight {
         InFlight {
             origin: Origin::Batch(DefaultKey::default(), 0),
-            kind,
-            class,
+            kind: OperationKind::of(&Request::Siblings(Key::new("a").unwrap())),
+            class: DeadlineClass::of(Duration::ZERO),
             started_at: Instant(0),
-            forward_deadline: given_up,
+            forward_deadline: forward_deadline.map(Instant),
             charge: None,
         }
     }

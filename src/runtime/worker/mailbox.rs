@@ -7,7 +7,7 @@ use sloop_protocol::repair::OutOfSync;
 use sloop_protocol::ring::{ChangeStep, View};
 use sloop_wire::message::{Outcome, Request, ServerError};
 use sloop_wire::ring::{LayoutId, Partition};
-use sloop_wire::types::{CoreId, Instant, Key, NodeId};
+use sloop_wire::types::{CoreId, Instant, Key};
 use tokio::sync::oneshot;
 
 use crate::disk::io_thread::IoCompletion;
@@ -16,6 +16,7 @@ use crate::fair::Tenant;
 use crate::metrics::hotspots::Hotspots;
 use crate::net::dial::Dialed;
 use crate::net::inbound::Accepted;
+use crate::net::link::LinkId;
 use crate::net::notifier::Notifier;
 
 /// Capacity of the channel from the control thread to a worker. It is read in every iteration, so it fills up only if
@@ -46,7 +47,7 @@ impl<T> Mailbox<T> {
     /// # Errors
     /// [`ServerError::Overloaded`] if the queue is full, or [`ServerError::ShuttingDown`] if the worker has exited.
     pub fn send(&self, message: T) -> Result<(), ServerError> {
-        self.queue.try_send(message).map_err(|refused| match refused {
+        self.queue.try_send(message).map_err(|error| match error {
             flume::TrySendError::Full(_) => ServerError::overloaded(),
             flume::TrySendError::Disconnected(_) => ServerError::ShuttingDown,
         })?;
@@ -74,7 +75,7 @@ pub enum ControlMessage {
     /// An inbound connection that has completed its handshake.
     Connection(Accepted),
     /// The result of a [`DialRequest`](crate::net::dial::DialRequest). `dialed` is `None` if the attempt failed.
-    Dialed { node: NodeId, core: CoreId, attempt: u64, line: Option<Dialed> },
+    Dialed { to: LinkId, attempt: u64, dialed: Option<Dialed> },
 }
 
 /// A notification from a worker to the control thread.
@@ -90,13 +91,13 @@ pub enum Notice {
 #[derive(Debug)]
 pub enum ControlRequest {
     /// A client request for this worker's shard. Its timeout starts now.
-    Request { tenant: Tenant, request: Request, answer: oneshot::Sender<Outcome> },
+    Request { tenant: Tenant, request: Request, reply: oneshot::Sender<Outcome> },
     /// Flush all durable writes to the LSM tree, from which Merkle snapshots are built.
     Checkpoint { done: oneshot::Sender<Result<(), ServerError>> },
     /// List the partitions that differ from another replica.
-    OutOfSync { answer: oneshot::Sender<Vec<OutOfSync>> },
+    OutOfSync { reply: oneshot::Sender<Vec<OutOfSync>> },
     /// Report the hottest keys and the sizes of the partitions.
-    Hotspots { answer: oneshot::Sender<Hotspots> },
+    Hotspots { reply: oneshot::Sender<Hotspots> },
     /// The cluster view has changed.
     View(Arc<View>),
 }
@@ -107,9 +108,9 @@ pub enum ControlRequest {
 pub enum WorkerMessage {
     /// A request for a key of this worker, under the sender's `id`. All workers use the same clock, so the deadline
     /// needs no conversion.
-    Forward { from: CoreId, ticket: RequestId, tenant: Tenant, request: Request, deadline: Instant },
+    Forward { from: CoreId, id: RequestId, tenant: Tenant, request: Request, deadline: Instant },
     /// The outcome of a request that this worker has forwarded.
-    Response { ticket: RequestId, outcome: Outcome },
+    Response { id: RequestId, outcome: Outcome },
     /// The I/O thread has completed a job.
     IoCompleted(IoCompletion),
     /// The maintenance thread has found corruption in a partition.

@@ -16,11 +16,11 @@ use std::time::Duration;
 use sloop_protocol::ids::Lsn;
 use sloop_protocol::io::{Effect, Effects, Input};
 use sloop_protocol::limits::SATURATION_THRESHOLD;
-use sloop_store::{MAX_PREFETCH, ShardDriver};
+use sloop_store::{Engine, MAX_PREFETCH, ShardDriver};
 use sloop_wire::frame::CorrelationId;
 use sloop_wire::message::{NodeInfo, ServerError};
 use sloop_wire::ring::{Ring, ShardMap};
-use sloop_wire::types::{CoreId, Instant, Key, Now, WallTime};
+use sloop_wire::types::{CoreId, Instant, Key, Now};
 use slotmap::{DefaultKey, SlotMap};
 use tokio::sync::oneshot;
 
@@ -97,7 +97,7 @@ pub struct Worker {
     admission: Admission,
     /// Inbound peer requests in flight.
     peer_requests: SlotMap<DefaultKey, (Rc<Connection>, CorrelationId)>,
-    links: LinkPool,
+    pub(crate) links: LinkPool,
     batches: SlotMap<DefaultKey, Batch>,
     /// Cache misses of this iteration, which go to the I/O thread as one job.
     fetches: Vec<Key>,
@@ -116,20 +116,20 @@ pub struct Worker {
     idle_at: Instant,
     /// If set, collects the peer-related inputs instead of passing them to the shard.
     #[cfg(test)]
-    pub(crate) spy: Option<Vec<Input>>,
+    pub(crate) intercepted: Option<Vec<Input>>,
 }
 
 impl Worker {
-    pub fn new(parts: WorkerParts, log: Rc<Signal>, segments: Rc<Signal>) -> Worker {
+    pub fn new(parts: WorkerParts, wal_signal: Rc<Signal>, segment_signal: Rc<Signal>) -> Worker {
         let links =
             LinkPool::new(parts.id, parts.dial_requests.clone(), parts.max_peer_request_bytes, entropy::random_u64());
-        let mut core = Worker {
+        let mut worker = Worker {
             now: parts.clock.now(),
             admission: Admission::new(parts.max_response_bytes),
             response_memory: FairShare::new(parts.max_response_bytes),
             parts,
-            wal_signal: log,
-            segment_signal: segments,
+            wal_signal,
+            segment_signal,
             effects: Effects::new(),
             requests: InFlightRequests::default(),
             peer_requests: SlotMap::new(),
@@ -144,10 +144,10 @@ impl Worker {
             phase: Phase::Serving,
             idle_at: Instant::default(),
             #[cfg(test)]
-            spy: None,
+            intercepted: None,
         };
-        core.update_headroom();
-        core
+        worker.update_headroom();
+        worker
     }
 
     /// Refreshes the cached time.
@@ -171,22 +171,22 @@ impl Worker {
 
     pub fn on_control_request(&mut self, request: ControlRequest) {
         match request {
-            ControlRequest::Request { tenant, request, answer } => {
-                self.route_request(Origin::Control(answer), tenant, request, Duration::ZERO);
+            ControlRequest::Request { tenant, request, reply } => {
+                self.route_request(Origin::Control(reply), tenant, request, Duration::ZERO);
             }
             ControlRequest::Checkpoint { done } => {
-                let goal = self.parts.driver.engine.checkpoint();
-                self.checkpoints.push((goal, done));
+                let target = self.parts.driver.engine.checkpoint();
+                self.checkpoints.push((target, done));
                 self.start_flush();
             }
-            ControlRequest::OutOfSync { answer } => {
+            ControlRequest::OutOfSync { reply } => {
                 // The requester may have timed out.
-                let _ = answer.send(self.parts.driver.shard.out_of_sync());
+                let _ = reply.send(self.parts.driver.shard.out_of_sync());
             }
-            ControlRequest::Hotspots { answer } => {
+            ControlRequest::Hotspots { reply } => {
                 let partitions = self.parts.driver.engine.partition_summaries().collect();
                 // The requester may have timed out.
-                let _ = answer.send(Hotspots { partitions, ..self.hot_keys.report(self.now.instant) });
+                let _ = reply.send(Hotspots { partitions, ..self.hot_keys.report(self.now.instant) });
             }
             ControlRequest::View(view) => self.on_view(view),
         }
@@ -199,30 +199,32 @@ impl Worker {
         let mut messages = messages.into_iter();
         while messages.len() != 0 {
             self.prefetch(messages.as_slice().iter().take(MAX_PREFETCH).filter_map(WorkerMessage::key));
-            messages.by_ref().take(MAX_PREFETCH).for_each(|message| self.on_message(message));
+            for message in messages.by_ref().take(MAX_PREFETCH) {
+                self.on_message(message);
+            }
         }
     }
 
     pub fn on_message(&mut self, message: WorkerMessage) {
         match message {
-            WorkerMessage::Forward { from, ticket, tenant, request, deadline } => {
-                self.start_request(Origin::Worker(from, ticket), tenant, request, deadline);
+            WorkerMessage::Forward { from, id, tenant, request, deadline } => {
+                self.start_request(Origin::Worker(from, id), tenant, request, deadline);
             }
             // A request that has timed out already has its response.
-            WorkerMessage::Response { ticket, outcome } if self.requests.contains(ticket) => {
-                self.on_outcome(ticket, outcome);
+            WorkerMessage::Response { id, outcome } if self.requests.contains(id) => {
+                self.on_outcome(id, outcome);
             }
             WorkerMessage::Response { .. } => {}
-            WorkerMessage::IoCompleted(finished) => self.on_io_completion(finished),
-            WorkerMessage::PartitionFault(partition, PartitionFault::MerkleMismatch(checked)) => {
-                if self.parts.driver.engine.correct_merkle_tree(partition, &checked.stored, &checked.computed) {
+            WorkerMessage::IoCompleted(completion) => self.on_io_completion(completion),
+            WorkerMessage::PartitionFault(partition, PartitionFault::MerkleMismatch(trees)) => {
+                if self.parts.driver.engine.correct_merkle_tree(partition, &trees.stored, &trees.computed) {
                     tracing::error!(%partition, "the Merkle tree of a partition was wrong, and is corrected");
                 }
             }
             WorkerMessage::PartitionFault(partition, PartitionFault::Unreadable) => {
                 let view = self.parts.driver.shard.view();
                 // Without another replica, a restart discards nothing, and no other node can take the writes.
-                if view.layout.replicas(partition).any(|owner| owner != view.me) {
+                if view.layout.replicas(partition).any(|replica| replica != view.me) {
                     self.parts.driver.engine.mark_corrupt(partition);
                 }
             }
@@ -246,34 +248,24 @@ impl Worker {
     }
 
     /// Returns when the shard's next hedge or fallback timer is due.
-    pub fn wakes_at(&mut self) -> Option<Instant> {
+    pub fn next_timer(&mut self) -> Option<Instant> {
         self.parts.driver.shard.next_timer()
-    }
-
-    /// Checks requests that have waited long for peers.
-    pub fn on_timers(&mut self) {
-        self.feed(Input::Timers);
     }
 
     /// Returns whether any request or WAL write is in flight.
     pub fn is_busy(&self) -> bool {
         let has_requests = !self.requests.is_empty() || !self.batches.is_empty() || !self.peer_requests.is_empty();
-        has_requests || self.is_writing()
+        has_requests || self.parts.driver.engine.is_writing()
     }
 
-    pub fn phase(&self) -> Phase {
-        self.phase
+    fn engine(&mut self) -> &mut Engine {
+        &mut self.parts.driver.engine
     }
 
     /// Returns the actor, counter and WAL position to record if the worker stops now.
     pub fn shutdown_state(&self) -> ShutdownState {
         let (actor, counter) = self.parts.driver.shard.actor();
         ShutdownState { actor, counter, last_lsn: self.parts.driver.engine.durable_lsn() }
-    }
-
-    /// The time of the garbage collection clock of this core.
-    pub fn gc_clock(&self) -> Option<WallTime> {
-        self.parts.driver.engine.clock()
     }
 
     /// Ends an iteration: submits its cache misses to the I/O thread, wakes the WAL writer for its appends, and sends
@@ -283,12 +275,12 @@ impl Worker {
             let keys = std::mem::take(&mut self.fetches);
             self.submit_io(IoJob::Fetch(keys));
         }
-        let woke_log = std::mem::take(&mut self.has_appended) && self.wal_signal.raise();
+        let woke_wal_writer = std::mem::take(&mut self.has_appended) && self.wal_signal.raise();
         for connection in self.dirty.drain(..) {
             self.response_memory.release(connection.account(), connection.send(self.now.instant));
         }
         self.links.flush();
-        woke_log
+        woke_wal_writer
     }
 
     /// Returns whether responses or peer requests are waiting for [`Worker::flush`].
@@ -331,7 +323,7 @@ impl Worker {
 
     fn handle(&mut self, input: Input) {
         #[cfg(test)]
-        let Some(input) = self.spied(input) else { return };
+        let Some(input) = self.intercept(input) else { return };
         let mut effects = std::mem::take(&mut self.effects);
         self.parts.driver.handle(self.now, input, &mut effects);
         for effect in effects.drain(..) {
@@ -343,8 +335,8 @@ impl Worker {
     fn perform(&mut self, effect: Effect) {
         match effect {
             Effect::PeerRequest { to, partition, id, sender, request, traffic, deadline } => {
-                let question = OutboundRequest { id, sender, deadline, request: &request, traffic };
-                self.send_peer_request((to, partition), &question);
+                let outbound = OutboundRequest { id, sender, deadline, request: &request, traffic };
+                self.send_peer_request((to, partition), &outbound);
             }
             Effect::PeerResponse { ticket, response } => self.respond(ticket, &response),
             Effect::SyncLayout(stamp) => self.report_layout_mismatch(stamp),
@@ -377,7 +369,8 @@ impl Worker {
     }
 
     fn publish_metrics(&mut self) {
-        let (metrics, stats) = (&self.parts.metrics, self.parts.driver.engine.stats());
+        let metrics = &self.parts.metrics;
+        let stats = self.parts.driver.engine.stats();
         metrics.wal_replay_bytes.set(stats.log_bytes as f64);
         metrics.wal_segments.set((stats.segments_used + stats.segments_spare) as f64);
         metrics.memtable_bytes.set((stats.memtable_bytes + stats.frozen_bytes) as f64);
@@ -391,9 +384,10 @@ impl Worker {
         metrics.lsm_reads_in_flight.set(stats.fetches as f64);
         metrics.saturated.set(f64::from(u8::from(self.parts.driver.is_saturated())));
         let shard = self.parts.driver.shard.stats();
-        let (now, held) = (self.now.instant, self.parts.driver.engine.summary());
-        let holding = self.parts.status.publish(now, self.parts.id, NodeStatus::of(now, held, &shard));
-        metrics.shard.publish(now, &held, &shard, holding.repair_left());
+        let now = self.now.instant;
+        let summary = self.parts.driver.engine.summary();
+        let status = self.parts.status.publish(now, self.parts.id, NodeStatus::of(now, summary, &shard));
+        metrics.shard.publish(now, &summary, &shard, status.repair_left());
     }
 }
 

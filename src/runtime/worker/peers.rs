@@ -3,7 +3,7 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
-use sloop_protocol::codec::peer as wire;
+use sloop_protocol::codec::peer::PeerEnvelope;
 use sloop_protocol::ids::{PeerRequestId, TicketId};
 use sloop_protocol::io::Input;
 use sloop_protocol::peer::{PeerResponse, Rejection, RpcError};
@@ -19,27 +19,21 @@ use super::mailbox::Notice;
 use super::requests::SMALL_RESPONSE_BYTES;
 use super::{Phase, Worker};
 use crate::fair::Tenant;
-use crate::metrics::heartbeat::LinkState;
 use crate::net::batch;
 use crate::net::inbound::Connection;
-use crate::net::link::{Link, LinkId, OutboundRequest, Received};
+use crate::net::link::{Link, OutboundRequest, Received};
 
 impl Worker {
-    pub(super) fn on_peer_request(
-        &mut self,
-        connection: &Rc<Connection>,
-        id: CorrelationId,
-        question: wire::PeerEnvelope,
-    ) {
-        let wire::PeerEnvelope { sender, timeout_ms: deadline_ms, request } = question;
+    pub(super) fn on_peer_request(&mut self, connection: &Rc<Connection>, id: CorrelationId, envelope: PeerEnvelope) {
+        let PeerEnvelope { sender, timeout_ms, request } = envelope;
         let partition = request.partition(self.parts.ring);
         if !self.parts.ring.contains(partition) {
             let reason = format!("there is no partition {partition}");
             return self.on_malformed(connection, id, &ServerError::Malformed { reason });
         }
-        let owner = self.parts.cores.core_of(partition);
-        if owner != self.parts.id {
-            let reason = format!("the partition belongs to core {owner}, not to core {}", self.parts.id);
+        let core = self.parts.cores.core_of(partition);
+        if core != self.parts.id {
+            let reason = format!("the partition belongs to core {core}, not to core {}", self.parts.id);
             return self.on_malformed(connection, id, &ServerError::Malformed { reason });
         }
         let ticket = TicketId(self.peer_requests.insert((Rc::clone(connection), id)).data().as_ffi());
@@ -47,40 +41,40 @@ impl Worker {
             return self.respond(ticket, &PeerResponse::Rejected(Rejection::ShuttingDown));
         }
         let now = self.now.instant;
-        match peer_request_deadline(now, &request, deadline_ms, |request| connection.queueing_delay(now, request)) {
+        match peer_request_deadline(now, &request, timeout_ms, |request| connection.queueing_delay(now, request)) {
             Ok(deadline) => self.feed(Input::PeerRequest { ticket, sender, request, deadline }),
-            Err(refused) => self.respond(ticket, &PeerResponse::Rejected(refused)),
+            Err(rejection) => self.respond(ticket, &PeerResponse::Rejected(rejection)),
         }
     }
 
     /// Responds to a peer. While the response memory is full, large values are replaced by a rejection. The result of a
     /// write is always sent.
     pub(super) fn respond(&mut self, ticket: TicketId, response: &PeerResponse) {
-        let place = KeyData::from_ffi(ticket.0).into();
-        let (connection, id) = self.peer_requests.remove(place).expect("a request gets one response");
-        let is_large = SMALL_RESPONSE_BYTES < value_bytes(response);
+        let key = KeyData::from_ffi(ticket.0).into();
+        let (connection, id) = self.peer_requests.remove(key).expect("a request gets one response");
+        let is_large = value_bytes(response) > SMALL_RESPONSE_BYTES;
         let response = if is_large && self.is_response_memory_full(Tenant::PEERS) {
             &PeerResponse::Rejected(Rejection::Overloaded)
         } else {
             response
         };
-        self.response_memory
-            .charge(connection.account(), connection.respond_to_peer(id, response, self.parts.driver.is_saturated()));
+        let bytes = connection.respond_to_peer(id, response, self.parts.driver.is_saturated());
+        self.response_memory.charge(connection.account(), bytes);
         self.mark_dirty(&connection);
     }
 
     /// Sends a request to a peer, or fails it immediately.
-    pub(super) fn send_peer_request(&mut self, to: (NodeId, Partition), question: &OutboundRequest<'_>) {
-        if let Err(no_response) = self.links.request(self.now.instant, to, question) {
-            self.parts.driver.queue(Input::PeerResponse { request: question.id, response: Err(no_response) });
+    pub(super) fn send_peer_request(&mut self, to: (NodeId, Partition), outbound: &OutboundRequest<'_>) {
+        if let Err(error) = self.links.request(self.now.instant, to, outbound) {
+            self.parts.driver.queue(Input::PeerResponse { request: outbound.id, response: Err(error) });
         }
     }
 
     /// Tells membership that a peer uses another layout.
-    pub(super) fn report_layout_mismatch(&mut self, stamp: LayoutId) {
-        if self.parts.driver.should_report_mismatch(self.now.instant, stamp) {
+    pub(super) fn report_layout_mismatch(&mut self, layout_id: LayoutId) {
+        if self.parts.driver.should_report_mismatch(self.now.instant, layout_id) {
             // If the channel is full, a later request triggers another notice.
-            let _ = self.parts.notices.try_send(Notice::LayoutMismatch(stamp));
+            let _ = self.parts.notices.try_send(Notice::LayoutMismatch(layout_id));
         }
     }
 
@@ -90,34 +84,15 @@ impl Worker {
         self.fail_lost_requests(lost);
     }
 
-    /// The state of the links to each peer, sorted by node.
-    pub fn link_states(&self) -> impl Iterator<Item = (NodeId, LinkState)> + Clone {
-        self.links.states()
-    }
-
-    /// A core of another node has connected to this one.
-    pub fn on_peer_accepted(&mut self, node: NodeId) {
-        self.links.on_accepted(self.now.instant, node);
-    }
-
     /// Echoes the probe of a peer.
     pub(super) fn on_probe(&mut self, connection: &Rc<Connection>, id: CorrelationId) {
         self.response_memory.charge(connection.account(), connection.echo_probe(id));
         self.mark_dirty(connection);
     }
 
-    pub fn is_dialing(&self, to: LinkId, attempt: u64) -> bool {
-        self.links.is_dialing(to, attempt)
-    }
-
-    pub fn on_dialed(&mut self, to: LinkId, link: Option<&Rc<Link>>) {
-        match link {
-            Some(link) => {
-                self.links.on_up(link);
-                self.feed(Input::Connected(to.0));
-            }
-            None => self.links.on_failed(self.now.instant, to),
-        }
+    pub(super) fn on_link_up(&mut self, link: &Rc<Link>) {
+        self.links.on_up(link);
+        self.feed(Input::Connected(link.to().0));
     }
 
     pub fn on_peer_response(&mut self, link: &Link, received: Received) {
@@ -134,11 +109,6 @@ impl Worker {
         self.fail_lost_requests(lost);
     }
 
-    /// Sends the waiting requests of a link until its socket is full.
-    pub fn send_requests(&mut self, link: &Rc<Link>) {
-        self.links.send(link);
-    }
-
     fn fail_lost_requests(&mut self, requests: Vec<PeerRequestId>) {
         for request in requests {
             self.feed(Input::PeerResponse { request, response: Err(RpcError::Lost) });
@@ -150,8 +120,10 @@ fn value_bytes(response: &PeerResponse) -> usize {
     match response {
         PeerResponse::Stored | PeerResponse::DigestMatch | PeerResponse::Rejected(_) => 0,
         PeerResponse::Digests(_) | PeerResponse::Gc(_) => 0,
-        PeerResponse::Page(page) => page.entries.iter().map(|(_, set)| set.bytes()).sum(),
-        PeerResponse::Versions(set) | PeerResponse::Report(set) => set.as_ref().map_or(0, |set| set.bytes()),
+        PeerResponse::Page(page) => page.entries.iter().map(|(_, versions)| versions.bytes()).sum(),
+        PeerResponse::Versions(versions) | PeerResponse::Report(versions) => {
+            versions.as_ref().map_or(0, |versions| versions.bytes())
+        }
         PeerResponse::Replaced { versions: set, .. } => set.bytes(),
         PeerResponse::Outcome(outcome) => batch::value_bytes(outcome),
     }
@@ -160,27 +132,25 @@ fn value_bytes(response: &PeerResponse) -> usize {
 #[cfg(test)]
 impl Worker {
     /// Diverts a peer-related input to the test, if it intercepts them. Returns any other input.
-    pub(super) fn spied(&mut self, input: Input) -> Option<Input> {
-        let is_of_peers = matches!(
+    pub(super) fn intercept(&mut self, input: Input) -> Option<Input> {
+        let is_peer_input = matches!(
             input,
             Input::PeerRequest { .. } | Input::PeerResponse { .. } | Input::View(_) | Input::Connected(_)
         );
-        match &mut self.spy {
-            Some(spy) if is_of_peers => {
-                spy.push(input);
+        match &mut self.intercepted {
+            Some(intercepted) if is_peer_input => {
+                intercepted.push(input);
                 None
             }
             _ => Some(input),
         }
     }
 
-    pub(crate) fn links(&self) -> &crate::net::outbound::LinkPool {
-        &self.links
-    }
-
     /// Performs effects as if the shard had returned them, and flushes the results.
     pub(crate) fn perform_all(&mut self, effects: impl IntoIterator<Item = sloop_protocol::io::Effect>) {
-        effects.into_iter().for_each(|effect| self.perform(effect));
+        for effect in effects {
+            self.perform(effect);
+        }
         self.feed(Input::Tick);
         self.flush();
     }

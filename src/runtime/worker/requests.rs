@@ -41,21 +41,17 @@ impl Worker {
     ) {
         match *request {
             ReceivedRequest::Client(ClientRequest::Single(request)) => match connection.check(&request) {
-                Err(refused) => self.send(connection, id, &ClientResponse::Single(Err(refused))),
+                Err(error) => self.send(connection, id, &ClientResponse::Single(Err(error))),
                 Ok(()) => {
-                    let waited = connection.queueing_delay(self.now.instant, &request);
-                    self.route_request(
-                        Origin::Connection(Rc::clone(connection), id),
-                        connection.tenant(),
-                        request,
-                        waited,
-                    );
+                    let delay = connection.queueing_delay(self.now.instant, &request);
+                    let origin = Origin::Connection(Rc::clone(connection), id);
+                    self.route_request(origin, connection.tenant(), request, delay);
                 }
             },
             ReceivedRequest::Client(ClientRequest::Batch(requests)) => {
                 match validate_batch(&requests, self.parts.driver.shard.cluster_time()) {
                     Ok(()) => self.start_batch(connection, id, requests),
-                    Err(invalid) => self.send(connection, id, &ClientResponse::Single(Err(invalid))),
+                    Err(error) => self.send(connection, id, &ClientResponse::Single(Err(error))),
                 }
             }
             ReceivedRequest::Client(ClientRequest::Ping) => self.send(connection, id, &ClientResponse::Pong),
@@ -68,86 +64,85 @@ impl Worker {
                 let map = self.parts.driver.shard.view().ring_map(known);
                 self.send(connection, id, &ClientResponse::Ring(map));
             }
-            ReceivedRequest::Peer(question) => self.on_peer_request(connection, id, question),
+            ReceivedRequest::Peer(envelope) => self.on_peer_request(connection, id, envelope),
             ReceivedRequest::Probe => self.on_probe(connection, id),
         }
     }
 
     /// Rejects a frame that is not a valid request. The connection stays open, because later frames can still be read.
-    pub fn on_malformed(&mut self, connection: &Rc<Connection>, id: CorrelationId, failure: &ServerError) {
+    pub fn on_malformed(&mut self, connection: &Rc<Connection>, id: CorrelationId, error: &ServerError) {
         self.parts.metrics.malformed_frames.increment(1);
-        self.response_memory.charge(connection.account(), connection.reject_malformed(id, failure));
+        self.response_memory.charge(connection.account(), connection.reject_malformed(id, error));
         self.mark_dirty(connection);
     }
 
     /// Sends the error that closes a connection, under the correlation id 0.
-    pub fn send_fatal_error(&mut self, connection: &Rc<Connection>, failure: &ServerError) {
-        self.on_malformed(connection, CorrelationId::NONE, failure);
+    pub fn send_fatal_error(&mut self, connection: &Rc<Connection>, error: &ServerError) {
+        self.on_malformed(connection, CorrelationId::NONE, error);
         self.flush();
     }
 
     /// Times out forwarded requests. They fail with an unmet quorum, because the other worker may have done the write.
     pub(super) fn expire_forwarded(&mut self) {
         let now = self.now.instant;
-        while let Some(ticket) = self.requests.next_expired(now) {
-            self.on_outcome(ticket, Err(ServerError::QuorumNotMet { needed: 1, got: 0 }));
+        while let Some(id) = self.requests.next_expired(now) {
+            self.on_outcome(id, Err(ServerError::QuorumNotMet { needed: 1, got: 0 }));
         }
     }
 
     /// Starts the items of a batch. An item that the client's token does not permit fails immediately.
     fn start_batch(&mut self, connection: &Rc<Connection>, id: CorrelationId, requests: Vec<Request>) {
-        let waited =
-            requests.first().map_or(Duration::ZERO, |first| connection.queueing_delay(self.now.instant, first));
-        let number = self.batches.insert(Batch::new(Rc::clone(connection), id, requests.len()));
+        let delay = requests.first().map_or(Duration::ZERO, |first| connection.queueing_delay(self.now.instant, first));
+        let batch_key = self.batches.insert(Batch::new(Rc::clone(connection), id, requests.len()));
         if requests.is_empty() {
-            self.complete_batch(number);
+            self.complete_batch(batch_key);
         }
         self.prefetch(requests.iter().filter_map(Request::key));
-        for (at, request) in requests.into_iter().enumerate() {
+        for (index, request) in requests.into_iter().enumerate() {
             match connection.check(&request) {
-                Ok(()) => self.route_request(Origin::Batch(number, at), connection.tenant(), request, waited),
-                Err(refused) => self.complete_batch_item(number, at, Err(refused)),
+                Ok(()) => self.route_request(Origin::Batch(batch_key, index), connection.tenant(), request, delay),
+                Err(error) => self.complete_batch_item(batch_key, index, Err(error)),
             }
         }
     }
 
-    fn complete_batch_item(&mut self, number: DefaultKey, at: usize, outcome: Outcome) {
-        let gather = self.batches.get_mut(number).expect("a gather lasts until its last part");
-        if gather.on_outcome(at, outcome) {
-            self.complete_batch(number);
+    fn complete_batch_item(&mut self, batch_key: DefaultKey, index: usize, outcome: Outcome) {
+        let batch = self.batches.get_mut(batch_key).expect("a batch outlives its items");
+        if batch.on_outcome(index, outcome) {
+            self.complete_batch(batch_key);
         }
     }
 
-    fn complete_batch(&mut self, number: DefaultKey) {
-        let gather = self.batches.remove(number).expect("a gather ends once");
-        let (connection, id, answer) = gather.into_response();
-        self.send(&connection, id, &answer);
+    fn complete_batch(&mut self, batch_key: DefaultKey) {
+        let batch = self.batches.remove(batch_key).expect("a batch completes once");
+        let (connection, id, response) = batch.into_response();
+        self.send(&connection, id, &response);
     }
 
     /// Starts or forwards a request that has been queued for `delay`, unless its client has already timed out.
     #[inline(always)]
-    pub(super) fn route_request(&mut self, origin: Origin, tenant: Tenant, request: Request, waited: Duration) {
+    pub(super) fn route_request(&mut self, origin: Origin, tenant: Tenant, request: Request, delay: Duration) {
         if let Some(key) = request.key() {
             self.hot_keys.record(self.now.instant, key);
         }
-        let deadline = match request_deadline(self.now.instant, &request, waited) {
+        let deadline = match request_deadline(self.now.instant, &request, delay) {
             Ok(deadline) => deadline,
-            Err(too_late) => {
+            Err(error) => {
                 let id = self.track(origin, &request, None);
-                return self.on_outcome(id, Err(too_late));
+                return self.on_outcome(id, Err(error));
             }
         };
         let core = self.parts.cores.core_of(request.partition(self.parts.ring));
         if core == self.parts.id {
             return self.start_request(origin, tenant, request, deadline);
         }
-        let ticket = self.track(origin, &request, Some(deadline + RESPONSE_GRACE));
-        if !self.try_charge(ticket, tenant, &request) {
-            return self.on_outcome(ticket, Err(ServerError::overloaded()));
+        let id = self.track(origin, &request, Some(deadline + RESPONSE_GRACE));
+        if !self.try_charge(id, tenant, &request) {
+            return self.on_outcome(id, Err(ServerError::overloaded()));
         }
-        let message = WorkerMessage::Forward { from: self.parts.id, ticket, tenant, request, deadline };
-        if let Err(failure) = self.parts.inboxes[core.index()].send(message) {
-            self.on_outcome(ticket, Err(failure));
+        let message = WorkerMessage::Forward { from: self.parts.id, id, tenant, request, deadline };
+        if let Err(error) = self.parts.inboxes[core.index()].send(message) {
+            self.on_outcome(id, Err(error));
         }
     }
 
@@ -172,55 +167,56 @@ impl Worker {
     }
 
     #[inline(always)]
-    fn track(&mut self, origin: Origin, request: &Request, given_up: Option<Instant>) -> RequestId {
+    fn track(&mut self, origin: Origin, request: &Request, forward_deadline: Option<Instant>) -> RequestId {
         let (kind, class) = (OperationKind::of(request), DeadlineClass::of(request.timeout()));
         self.requests.insert(InFlight {
             origin,
             kind,
             class,
             started_at: self.now.instant,
-            forward_deadline: given_up,
+            forward_deadline,
             charge: None,
         })
     }
 
     /// Completes a request, whether it ran on this worker or was forwarded to another.
     pub(super) fn on_outcome(&mut self, id: RequestId, outcome: Outcome) {
-        let InFlight { origin, kind, class, started_at: begun, forward_deadline: given_up, charge } =
-            self.requests.remove(id);
+        let InFlight { origin, kind, class, started_at, forward_deadline, charge } = self.requests.remove(id);
         if let Some(charge) = charge {
             self.release(charge);
         }
-        let took = self.now.instant.since(begun);
+        let latency = self.now.instant.since(started_at);
         if !matches!(origin, Origin::Worker(..)) {
-            self.parts.metrics.record_operation(kind, class, &outcome, took);
+            self.parts.metrics.record_operation(kind, class, &outcome, latency);
         }
         // A forwarded request is sampled by the worker that served it.
-        if given_up.is_none() && kind.is_single_key() {
-            self.parts.driver.record_reply(&outcome, took);
+        if forward_deadline.is_none() && kind.is_single_key() {
+            self.parts.driver.record_reply(&outcome, latency);
         }
         match origin {
-            Origin::Connection(connection, call) => self.send(&connection, call, &ClientResponse::Single(outcome)),
-            Origin::Batch(number, at) => self.complete_batch_item(number, at, outcome),
-            Origin::Worker(from, ticket) => {
-                // If that worker has exited, the node is shutting down and nobody is waiting.
-                let _ = self.parts.inboxes[from.index()].send(WorkerMessage::Response { ticket, outcome });
+            Origin::Connection(connection, correlation_id) => {
+                self.send(&connection, correlation_id, &ClientResponse::Single(outcome))
             }
-            Origin::Control(answer) => {
+            Origin::Batch(batch_key, index) => self.complete_batch_item(batch_key, index, outcome),
+            Origin::Worker(from, id) => {
+                // If that worker has exited, the node is shutting down and nobody is waiting.
+                let _ = self.parts.inboxes[from.index()].send(WorkerMessage::Response { id, outcome });
+            }
+            Origin::Control(reply) => {
                 // The HTTP client may have disconnected.
-                let _ = answer.send(outcome);
+                let _ = reply.send(outcome);
             }
         }
     }
 
-    fn send(&mut self, connection: &Rc<Connection>, id: CorrelationId, answer: &ClientResponse) {
+    fn send(&mut self, connection: &Rc<Connection>, id: CorrelationId, response: &ClientResponse) {
         let account = connection.account();
-        let cramped = self.is_response_memory_full(account)
-            && (connection.is_behind() || SMALL_RESPONSE_BYTES < value_bytes(answer));
-        let bytes = if cramped {
-            connection.respond_to_client(id, &without_values(answer))
+        let must_shed = self.is_response_memory_full(account)
+            && (connection.is_behind() || value_bytes(response) > SMALL_RESPONSE_BYTES);
+        let bytes = if must_shed {
+            connection.respond_to_client(id, &without_values(response))
         } else {
-            connection.respond_to_client(id, answer)
+            connection.respond_to_client(id, response)
         };
         self.response_memory.charge(account, bytes);
         self.mark_dirty(connection);
@@ -233,8 +229,8 @@ impl Worker {
     }
 }
 
-fn value_bytes(answer: &ClientResponse) -> usize {
-    match answer {
+fn value_bytes(response: &ClientResponse) -> usize {
+    match response {
         ClientResponse::Single(Ok(Reply::Keys(page))) => page.keys.iter().map(|key| key.as_bytes().len()).sum(),
         ClientResponse::Single(outcome) => batch::value_bytes(outcome),
         ClientResponse::Batch(outcomes) => outcomes.iter().map(batch::value_bytes).sum(),
@@ -244,14 +240,14 @@ fn value_bytes(answer: &ClientResponse) -> usize {
 
 /// Replaces the values and keys in a response by overload errors. Clients can retry reads; the result of a write is
 /// always sent.
-fn without_values(answer: &ClientResponse) -> ClientResponse {
-    let refused = |outcome: &Outcome| match outcome {
+fn without_values(response: &ClientResponse) -> ClientResponse {
+    let shed = |outcome: &Outcome| match outcome {
         Ok(Reply::Read(_) | Reply::Siblings(_) | Reply::Keys(_)) => Err(ServerError::overloaded()),
         other => other.clone(),
     };
-    match answer {
-        ClientResponse::Single(outcome) => ClientResponse::Single(refused(outcome)),
-        ClientResponse::Batch(outcomes) => ClientResponse::Batch(outcomes.iter().map(refused).collect()),
+    match response {
+        ClientResponse::Single(outcome) => ClientResponse::Single(shed(outcome)),
+        ClientResponse::Batch(outcomes) => ClientResponse::Batch(outcomes.iter().map(shed).collect()),
         other => other.clone(),
     }
 }

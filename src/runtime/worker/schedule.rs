@@ -36,8 +36,8 @@ impl TickSchedule {
 
     /// Returns the duration to arm the timer with, or `None` if it is already armed early enough. `shard_timer` is when
     /// the shard's next timer is due.
-    pub fn next_timer(&mut self, now: Instant, wakes_at: Option<Instant>) -> Option<Duration> {
-        let next = wakes_at.map_or(self.next_tick, |at| self.next_tick.min(at.max(now + TIMER_RESOLUTION)));
+    pub fn next_timer(&mut self, now: Instant, shard_timer: Option<Instant>) -> Option<Duration> {
+        let next = shard_timer.map_or(self.next_tick, |due| self.next_tick.min(due.max(now + TIMER_RESOLUTION)));
         if now < self.timer && self.timer <= next {
             return None;
         }
@@ -59,10 +59,10 @@ mod tests {
         schedule.on_tick(now, false);
         assert_eq!(schedule.next_timer(now, None), Some(IDLE_TICK));
 
-        let begun = now + MS;
-        assert!(!schedule.is_tick_due(begun, true));
-        assert_eq!(schedule.next_timer(begun, None), Some(BUSY_TICK));
-        assert!(schedule.is_tick_due(begun + BUSY_TICK, true));
+        let started_at = now + MS;
+        assert!(!schedule.is_tick_due(started_at, true));
+        assert_eq!(schedule.next_timer(started_at, None), Some(BUSY_TICK));
+        assert!(schedule.is_tick_due(started_at + BUSY_TICK, true));
     }
 
     #[test]
@@ -78,14 +78,14 @@ mod tests {
     #[test]
     fn timer_is_armed_once_for_many_iterations() {
         let (mut schedule, mut now) = (TickSchedule::default(), Instant(1_000_000));
-        let mut sets = 0;
+        let mut armed = 0;
         for _ in 0..1_000 {
             if schedule.is_tick_due(now, true) {
                 schedule.on_tick(now, true);
             }
-            sets += schedule.next_timer(now, Some(now + MS)).iter().count();
+            armed += schedule.next_timer(now, Some(now + MS)).iter().count();
             now = now + MS / 10;
         }
-        assert!((45..=60).contains(&sets), "{sets} in 100 ms");
+        assert!((45..=60).contains(&armed), "{armed} in 100 ms");
     }
 }

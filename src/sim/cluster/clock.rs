@@ -15,38 +15,40 @@ const MILLION: u64 = 1_000_000;
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Clock {
     /// The monotonic clock read `base` at the virtual time `base_at`, and has drifted by `drift_ppm` since.
-    shown: Instant,
-    at: Instant,
+    base: Instant,
+    base_at: Instant,
     drift_ppm: i64,
-    off_ms: i64,
+    offset_ms: i64,
 }
 
 impl Clock {
     /// Sets the offset of the wall clock, in milliseconds.
-    pub(crate) fn jump(&mut self, off_ms: i64) {
-        self.off_ms = off_ms;
+    pub(crate) fn jump(&mut self, offset_ms: i64) {
+        self.offset_ms = offset_ms;
     }
 
     /// Sets the drift of both clocks, in parts per million. A positive drift makes them run fast.
     pub(crate) fn drift(&mut self, now: Instant, ppm: i64) {
         assert!(ppm.abs() <= MAX_DRIFT_PPM, "no clock drifts by {ppm} ppm");
-        (self.shown, self.at, self.drift_ppm) = (self.instant(now), now, ppm);
+        self.base = self.instant(now);
+        self.base_at = now;
+        self.drift_ppm = ppm;
     }
 
     /// Reads the monotonic clock at the virtual time `now`.
     pub(crate) fn instant(&self, now: Instant) -> Instant {
-        let elapsed = now.since(self.at).as_micros() as u64;
-        self.shown + Duration::from_micros(scaled(elapsed, self.rate(), MILLION))
+        let elapsed = now.since(self.base_at).as_micros() as u64;
+        self.base + Duration::from_micros(scaled(elapsed, self.rate(), MILLION))
     }
 
     /// Reads both clocks at the virtual time `now`.
     pub(crate) fn now(&self, now: Instant) -> Now {
         let instant = self.instant(now);
-        Now { instant, wall: WallTime((WALL_MS + instant.0 / 1_000).saturating_add_signed(self.off_ms)) }
+        Now { instant, wall: WallTime((WALL_MS + instant.0 / 1_000).saturating_add_signed(self.offset_ms)) }
     }
 
     /// Returns the virtual time that passes while these clocks advance by `wait`.
-    pub(crate) fn takes(&self, wait: Duration) -> Duration {
+    pub(crate) fn to_virtual(&self, wait: Duration) -> Duration {
         Duration::from_micros(scaled(wait.as_micros() as u64, MILLION, self.rate()) + u64::from(self.drift_ppm != 0))
     }
 
@@ -55,8 +57,8 @@ impl Clock {
     }
 }
 
-fn scaled(micros: u64, times: u64, over: u64) -> u64 {
-    u64::try_from(u128::from(micros) * u128::from(times) / u128::from(over)).unwrap_or(u64::MAX)
+fn scaled(micros: u64, numerator: u64, denominator: u64) -> u64 {
+    u64::try_from(u128::from(micros) * u128::from(numerator) / u128::from(denominator)).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]
@@ -66,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_clock_drifts_and_never_goes_back() {
+    fn drifting_clock_is_monotonic() {
         let second = Instant(1_000_000);
         let mut clock = Clock::default();
         assert_eq!((clock.instant(second), clock.now(second).wall), (second, WallTime(WALL_MS + 1_000)));
@@ -80,11 +82,11 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_wait_ends_when_the_clock_has_advanced_by_it(ppm in -MAX_DRIFT_PPM..=MAX_DRIFT_PPM, at: u32, wait: u32) {
-            let (at, wait) = (Instant(at.into()), Duration::from_micros(wait.into()));
+        fn timers_follow_the_drifting_clock(ppm in -MAX_DRIFT_PPM..=MAX_DRIFT_PPM, start: u32, wait: u32) {
+            let (start, wait) = (Instant(start.into()), Duration::from_micros(wait.into()));
             let mut clock = Clock::default();
-            clock.drift(at, ppm);
-            let (due, woken) = (clock.instant(at) + wait, clock.instant(at + clock.takes(wait)));
+            clock.drift(start, ppm);
+            let (due, woken) = (clock.instant(start) + wait, clock.instant(start + clock.to_virtual(wait)));
             prop_assert!(due <= woken && woken.since(due) <= Duration::from_micros(2), "{due:?} {woken:?}");
         }
     }

@@ -13,8 +13,8 @@ use sloop_protocol::peer::{PeerRequest, PeerResponse, RpcError};
 use sloop_protocol::queueing_delay::QueueingDelay;
 use sloop_protocol::shard::Shard;
 use sloop_store::driver::{peer_request_deadline, request_deadline};
-use sloop_store::wal::{SegmentId, SegmentSalt as LogLife, WalWrite};
-use sloop_store::{DiskError, Engine, PartitionKey as StorePlace, QueueRead, ShardDriver, UnflushedKey};
+use sloop_store::wal::{SegmentId, SegmentSalt, WalWrite};
+use sloop_store::{DiskError, Engine, PartitionKey, QueueRead, ShardDriver, UnflushedKey};
 use sloop_wire::frame::{CorrelationId, Frame};
 use sloop_wire::message::{ClientRequest, ClientResponse, Outcome, Request};
 use sloop_wire::ring::Partition;
@@ -32,7 +32,7 @@ use crate::trace_format;
 const TICK_IDLE: Duration = Duration::from_millis(100);
 
 /// Delay before each scrub of a partition whose Merkle tree may be corrupt.
-const SCRUB_AGAIN: Duration = Duration::from_millis(300);
+const SCRUB_DELAY: Duration = Duration::from_millis(300);
 
 /// The remote end of an inbound connection.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -42,23 +42,23 @@ enum Sender {
 }
 
 pub(super) struct Core {
-    place: CoreAddr,
+    addr: CoreAddr,
     pub(super) driver: ShardDriver,
     effects: Effects,
     /// Appends that are not durable yet, in order.
     unsynced: VecDeque<Append>,
     writing: Option<WalWrite>,
     /// The segment of the last write that has started, and that of the last durable write.
-    begun: Option<SegmentId>,
-    durable: Option<SegmentId>,
-    preparing: bool,
-    flushing: bool,
+    last_segment: Option<SegmentId>,
+    last_durable_segment: Option<SegmentId>,
+    is_allocating_segment: bool,
+    is_flushing: bool,
     /// Client requests in flight, with their arrival times.
-    calls: BTreeMap<RequestId, (CallId, Instant)>,
+    client_requests: BTreeMap<RequestId, (CallId, Instant)>,
     /// Partitions that have been restored from other replicas, but that the disk still lists as missing.
     restored: Vec<Partition>,
-    requests: u64,
-    tickets: BTreeMap<TicketId, (ReplyTo, PartitionAccess)>,
+    last_request_id: u64,
+    peer_requests: BTreeMap<TicketId, (ReplyTo, PartitionAccess)>,
     /// Estimates how long each sender's requests have been queued.
     delays: BTreeMap<Sender, QueueingDelay>,
     /// The sequence number of the next tick. Ticks with other numbers are stale.
@@ -71,22 +71,22 @@ pub(super) struct Core {
 }
 
 impl Core {
-    pub(super) fn new(place: CoreAddr, shard: Shard, engine: Engine, env: &mut Env) -> Core {
-        env.after_by_its_clock(place.node, TICK, Event::Core(place, CoreEvent::Tick(0)));
+    pub(super) fn new(addr: CoreAddr, shard: Shard, engine: Engine, env: &mut Env) -> Core {
+        env.after_by_its_clock(addr.node, TICK, Event::Core(addr, CoreEvent::Tick(0)));
         Core {
-            place,
+            addr,
             driver: ShardDriver::new(shard, engine, LATENCY_OBJECTIVE),
             effects: Effects::new(),
             unsynced: VecDeque::new(),
             writing: None,
-            begun: None,
-            durable: None,
-            preparing: false,
-            flushing: false,
-            calls: BTreeMap::new(),
+            last_segment: None,
+            last_durable_segment: None,
+            is_allocating_segment: false,
+            is_flushing: false,
+            client_requests: BTreeMap::new(),
             restored: Vec::new(),
-            requests: 0,
-            tickets: BTreeMap::new(),
+            last_request_id: 0,
+            peer_requests: BTreeMap::new(),
             delays: BTreeMap::new(),
             tick: 0,
             timer: None,
@@ -98,7 +98,7 @@ impl Core {
     pub(super) fn on_event(&mut self, event: CoreEvent, store: &mut Store, env: &mut Env) {
         match event {
             CoreEvent::Tick(number) => self.on_tick(number, env),
-            CoreEvent::Timers(at) if self.timer == Some(at) => {
+            CoreEvent::Timers(due) if self.timer == Some(due) => {
                 self.timer = None;
                 self.feed(Input::Timers, env);
             }
@@ -106,7 +106,7 @@ impl Core {
             CoreEvent::Written { is_durable } => self.on_written(is_durable, store, env),
             CoreEvent::Prepared(spare) => {
                 store.disk.sync_segment(spare.id);
-                self.preparing = false;
+                self.is_allocating_segment = false;
                 self.driver.engine.on_segment_ready(spare);
             }
             CoreEvent::Flushed => self.on_flushed(store, env),
@@ -118,31 +118,31 @@ impl Core {
                 let is_first = self.driver.shard.view().epoch == 0;
                 self.feed(Input::View(view), env);
                 if is_first {
-                    env.open(self.place.node);
+                    env.open(self.addr.node);
                 }
             }
             CoreEvent::Linked(node) => self.feed(Input::Connected(node), env),
-            CoreEvent::ClientRequest { caller, frame } => self.on_called(caller, &frame, env),
+            CoreEvent::ClientRequest { caller, frame } => self.on_client_request(caller, &frame, env),
             CoreEvent::PeerRequest { reply_to, frame } => self.on_peer_request(reply_to, &frame, env),
             CoreEvent::PeerResponse { request, response } => self.on_peer_response(request, response, env),
         }
-        self.end_turn(store, env);
+        self.start_disk_io(store, env);
         self.set_timer(env);
     }
 
     /// Schedules the shard's next hedge or fallback timer, unless an earlier one is pending.
     fn set_timer(&mut self, env: &mut Env) {
-        let Some(at) = self.driver.shard.next_timer().filter(|at| self.timer.is_none_or(|timer| *at < timer)) else {
-            return;
-        };
-        self.timer = Some(at);
-        let wait = at.since(self.instant(env)).max(Duration::from_micros(1));
-        env.after_by_its_clock(self.place.node, wait, Event::Core(self.place, CoreEvent::Timers(at)));
+        let Some(due) = self.driver.shard.next_timer() else { return };
+        if self.timer.is_none_or(|pending| due < pending) {
+            self.timer = Some(due);
+            let wait = due.since(self.instant(env)).max(Duration::from_micros(1));
+            env.after_by_its_clock(self.addr.node, wait, Event::Core(self.addr, CoreEvent::Timers(due)));
+        }
     }
 
     /// Returns whether a request or an append is in flight.
     pub(super) fn is_busy(&self) -> bool {
-        !self.calls.is_empty() || !self.tickets.is_empty() || !self.unsynced.is_empty()
+        !self.client_requests.is_empty() || !self.peer_requests.is_empty() || !self.unsynced.is_empty()
     }
 
     /// Returns the number of appends that are not durable yet.
@@ -152,12 +152,12 @@ impl Core {
 
     /// Returns the segments whose last write no later write confirms. Corruption there looks like a torn write.
     pub(super) fn last_segments(&self) -> impl Iterator<Item = SegmentId> {
-        self.begun.into_iter().chain(self.durable)
+        self.last_segment.into_iter().chain(self.last_durable_segment)
     }
 
     /// Returns the client requests in flight on this worker.
     pub(super) fn callers(&self) -> impl Iterator<Item = CallId> {
-        self.calls.values().map(|(caller, _)| *caller)
+        self.client_requests.values().map(|(caller, _)| *caller)
     }
 
     fn on_tick(&mut self, number: u64, env: &mut Env) {
@@ -165,74 +165,75 @@ impl Core {
             return;
         }
         // A slow node counts as saturated.
-        self.driver.set_saturated(env.endpoints[self.place.node].lag != Duration::ZERO);
+        self.driver.set_saturated(env.endpoints[self.addr.node].lag != Duration::ZERO);
         self.driver.on_tick();
         self.drain_inputs(env);
         self.tick += 1;
         self.is_idle = !self.is_busy();
         let wait = if self.is_idle { TICK_IDLE } else { TICK };
-        self.tick_after(wait, env);
+        self.schedule_tick(wait, env);
         env.checker.model.cluster_time = env.cluster_time();
-        let latest = &mut env.checker.model.nodes[self.place.node].latest_time;
+        let latest = &mut env.checker.model.nodes[self.addr.node].latest_time;
         *latest = self.driver.shard.cluster_time().max(*latest);
-        let (CoreAddr { node, core, .. }, shard, engine) = (self.place, &self.driver.shard, &self.driver.engine);
-        let (stats, differences) = (&shard.stats(), &shard.out_of_sync());
-        env.checker.observe(env.now, &Observation::Tick { node, core, shard, engine, stats, divergences: differences });
+        let (CoreAddr { node, core, .. }, shard, engine) = (self.addr, &self.driver.shard, &self.driver.engine);
+        let (stats, divergences) = (&shard.stats(), &shard.out_of_sync());
+        env.checker.observe(env.now, &Observation::Tick { node, core, shard, engine, stats, divergences });
     }
 
     /// Estimates how long a request has been queued on its way here. Returns zero if it carries no send time.
-    fn delay_of(&mut self, sender: Sender, request: &Request, env: &Env) -> Duration {
-        let sent = request.options().send_time;
+    fn queueing_delay(&mut self, sender: Sender, request: &Request, env: &Env) -> Duration {
+        let Some(sent) = request.options().send_time else { return Duration::ZERO };
         let now = self.instant(env);
-        sent.map_or(Duration::ZERO, |sent| self.delays.entry(sender).or_default().measure(now, sent.sent_at_ms))
+        self.delays.entry(sender).or_default().measure(now, sent.sent_at_ms)
     }
 
-    fn tick_after(&self, wait: Duration, env: &mut Env) {
-        env.after_by_its_clock(self.place.node, wait, Event::Core(self.place, CoreEvent::Tick(self.tick)));
+    fn schedule_tick(&self, wait: Duration, env: &mut Env) {
+        env.after_by_its_clock(self.addr.node, wait, Event::Core(self.addr, CoreEvent::Tick(self.tick)));
     }
 
     /// Reads the node's monotonic clock.
     fn instant(&self, env: &Env) -> Instant {
-        env.clocks(self.place.node).instant
+        env.clocks(self.addr.node).instant
     }
 
     /// Switches an idle worker to the shorter tick interval of a busy one.
     fn wake(&mut self, env: &mut Env) {
         if std::mem::take(&mut self.is_idle) {
             self.tick += 1;
-            self.tick_after(TICK, env);
+            self.schedule_tick(TICK, env);
         }
     }
 
-    fn on_called(&mut self, caller: CallId, frame: &Bytes, env: &mut Env) {
+    fn on_client_request(&mut self, caller: CallId, frame: &Bytes, env: &mut Env) {
         self.wake(env);
         let call = decode_request(Frame::owned(frame)).expect("clients encode valid requests");
         let ClientRequest::Single(request) = call else { unreachable!("simulated clients send no batches") };
-        self.requests += 1;
-        let id = RequestId(self.requests);
-        self.calls.insert(id, (caller, self.instant(env)));
-        let (now, delay) = (self.instant(env), self.delay_of(Sender::Client(caller.client), &request, env));
+        self.last_request_id += 1;
+        let id = RequestId(self.last_request_id);
+        let now = self.instant(env);
+        self.client_requests.insert(id, (caller, now));
+        let delay = self.queueing_delay(Sender::Client(caller.client), &request, env);
         let deadline = request_deadline(now, &request, delay);
         let timeout = deadline.as_ref().ok().map(|deadline| deadline.since(now));
-        env.checker.arrived(env.now, caller, (self.place.node, self.place.core), timeout);
+        env.checker.arrived(env.now, caller, (self.addr.node, self.addr.core), timeout);
         match deadline {
             Ok(deadline) => self.feed(Input::Request { id, request, deadline }, env),
-            Err(too_late) => self.reply(id, Err(too_late), env),
+            Err(error) => self.reply(id, Err(error), env),
         }
     }
 
     fn on_peer_request(&mut self, reply_to: ReplyTo, frame: &Bytes, env: &mut Env) {
         self.wake(env);
-        let peer::PeerEnvelope { sender, timeout_ms: deadline_ms, request } =
+        let peer::PeerEnvelope { sender, timeout_ms, request } =
             peer::decode_peer_request(Frame::owned(frame)).expect("nodes encode valid requests");
-        let about = env.checker.model.access_of(self.place.node, &request);
-        self.tickets.insert(reply_to.ticket, (reply_to, about));
+        let access = env.checker.model.access_of(self.addr.node, &request);
+        self.peer_requests.insert(reply_to.ticket, (reply_to, access));
         env.coverage.peer_request(&request);
         let (now, ticket) = (self.instant(env), reply_to.ticket);
-        let delay = |request: &Request| self.delay_of(Sender::Peer(reply_to.addr), request, env);
-        match peer_request_deadline(now, &request, deadline_ms, delay) {
+        let delay = |request: &Request| self.queueing_delay(Sender::Peer(reply_to.addr), request, env);
+        match peer_request_deadline(now, &request, timeout_ms, delay) {
             Ok(deadline) => self.feed(Input::PeerRequest { ticket, sender, request, deadline }, env),
-            Err(refused) => self.respond(ticket, &PeerResponse::Rejected(refused), env),
+            Err(rejection) => self.respond(ticket, &PeerResponse::Rejected(rejection), env),
         }
     }
 
@@ -249,7 +250,7 @@ impl Core {
     }
 
     fn on_written(&mut self, is_durable: bool, store: &mut Store, env: &mut Env) {
-        let write = self.writing.take().expect("a write ends once");
+        let write = self.writing.take().expect("a write completes once");
         if !is_durable {
             store.disk.fail(write.segment, env.rng.inner());
             self.unsynced.clear();
@@ -258,25 +259,25 @@ impl Core {
         }
         store.disk.sync_segment(write.segment);
         store.has_appended = true;
-        self.durable = Some(write.segment);
+        self.last_durable_segment = Some(write.segment);
         self.driver.on_written(write);
         let through = self.driver.engine.durable_lsn();
         while let Some(append) = self.unsynced.pop_front_if(|append| append.lsn <= through) {
-            self.note_durable(&append, env);
+            self.record_durable(&append, env);
         }
         self.drain_inputs(env);
     }
 
-    fn note_durable(&mut self, append: &Append, env: &mut Env) {
-        env.note(|_| format!("{} {}", self.place, trace_format::append(append)));
-        env.checker.durable(env.now, self.place.node, append);
+    fn record_durable(&mut self, append: &Append, env: &mut Env) {
+        env.note(|_| format!("{} {}", self.addr, trace_format::append(append)));
+        env.checker.durable(env.now, self.addr.node, append);
     }
 
     fn on_flushed(&mut self, store: &mut Store, env: &mut Env) {
         if store.hangs {
-            return env.after(TICK_IDLE, Event::Core(self.place, CoreEvent::Flushed));
+            return env.after(TICK_IDLE, Event::Core(self.addr, CoreEvent::Flushed));
         }
-        self.flushing = false;
+        self.is_flushing = false;
         if store.is_full {
             self.driver.engine.on_flush_failed(self.instant(env), DiskError::Full);
         } else {
@@ -288,23 +289,23 @@ impl Core {
     /// Verifies a partition against its Merkle tree, and corrects the tree. This repeats until the corrected tree has
     /// been flushed, since a scrub may run before the next flush.
     fn on_scrubbed(&mut self, partition: Partition, store: &mut Store, env: &mut Env) {
-        let (stored, found) = store.tree.verify_partition(env.ring(), partition);
-        let end = |wrong: &mut Option<Partition>| _ = wrong.take_if(|wrong| *wrong == partition);
-        end(&mut env.checker.model.nodes[self.place.node].corrupt_tree);
-        if stored == found {
-            return end(&mut store.corrupt_tree);
+        let (stored, computed) = store.tree.verify_partition(env.ring(), partition);
+        env.checker.model.nodes[self.addr.node].corrupt_tree.take_if(|corrupt| *corrupt == partition);
+        if stored == computed {
+            store.corrupt_tree.take_if(|corrupt| *corrupt == partition);
+            return;
         }
-        self.driver.engine.correct_merkle_tree(partition, &stored, &found);
-        env.after(SCRUB_AGAIN, Event::Core(self.place, CoreEvent::Scrubbed(partition)));
+        self.driver.engine.correct_merkle_tree(partition, &stored, &computed);
+        env.after(SCRUB_DELAY, Event::Core(self.addr, CoreEvent::Scrubbed(partition)));
     }
 
     fn on_fetched(&mut self, key: Key, store: &Store, env: &mut Env) {
         if store.hangs {
-            return env.after(TICK_IDLE, Event::Core(self.place, CoreEvent::Fetched(key)));
+            return env.after(TICK_IDLE, Event::Core(self.addr, CoreEvent::Fetched(key)));
         }
-        let stored = store.get(&StorePlace::of(env.ring(), &key));
+        let stored = store.get(&PartitionKey::of(env.ring(), &key));
         if stored.is_err() {
-            self.on_damage(env.ring().partition(&key), env);
+            self.on_corruption(env.ring().partition(&key), env);
         }
         if let Some(key) = self.driver.on_fetched(key, stored) {
             self.fetch(key, env);
@@ -315,28 +316,28 @@ impl Core {
     fn on_scanned(&mut self, scan: ScanId, of: Scan, newer: Vec<UnflushedKey>, store: &Store, env: &mut Env) {
         if store.hangs {
             let event = CoreEvent::Scanned(scan, Box::new(of), newer);
-            return env.after(TICK_IDLE, Event::Core(self.place, event));
+            return env.after(TICK_IDLE, Event::Core(self.addr, event));
         }
         let partition = of.partition;
         let page = store.scan(env.ring(), of, newer);
         if page.is_err() {
-            self.on_damage(partition, env);
+            self.on_corruption(partition, env);
         }
         self.feed(Input::Scanned { scan, page }, env);
     }
 
     fn on_queue_read(&mut self, read: Box<QueueRead>, store: &Store, env: &mut Env) {
         if store.hangs {
-            return env.after(TICK_IDLE, Event::Core(self.place, CoreEvent::QueueRead(read)));
+            return env.after(TICK_IDLE, Event::Core(self.addr, CoreEvent::QueueRead(read)));
         }
         let partition = read.partition();
         self.feed(Input::QueueRead { partition, page: Ok(store.tree.read_queue(*read)) }, env);
     }
 
     /// Marks a partition as unreadable. Blocks are only corrupted on nodes whose data has other replicas.
-    fn on_damage(&mut self, partition: Partition, env: &mut Env) {
+    fn on_corruption(&mut self, partition: Partition, env: &mut Env) {
         self.driver.engine.mark_corrupt(partition);
-        env.checker.model.nodes[self.place.node].corrupt.insert(partition);
+        env.checker.model.nodes[self.addr.node].corrupt.insert(partition);
     }
 
     /// Passes an input to the shard and performs its effects, including those of any inputs that follow from it.
@@ -347,7 +348,7 @@ impl Core {
 
     fn drain_inputs(&mut self, env: &mut Env) {
         while let Some(input) = self.driver.next_input() {
-            let now = env.clocks(self.place.node);
+            let now = env.clocks(self.addr.node);
             let mut effects = std::mem::take(&mut self.effects);
             self.driver.handle(now, input, &mut effects);
             for effect in effects.drain(..) {
@@ -363,9 +364,9 @@ impl Core {
                 self.request((to, partition), (id, sender, deadline), &request, env);
             }
             Effect::PeerResponse { ticket, response } => self.respond(ticket, &response, env),
-            Effect::SyncLayout(stamp) => {
-                if self.driver.should_report_mismatch(self.instant(env), stamp) {
-                    self.notify_members(MembersEvent::Differs(stamp), env);
+            Effect::SyncLayout(layout_id) => {
+                if self.driver.should_report_mismatch(self.instant(env), layout_id) {
+                    self.notify_members(MembersEvent::Differs(layout_id), env);
                 }
             }
             Effect::Load { load, key } => {
@@ -375,31 +376,31 @@ impl Core {
             }
             Effect::Scan { id: scan, scan: of } => {
                 if let Some(newer) = self.driver.scan(scan, &of) {
-                    let took = env.config.read_time(&mut env.rng);
-                    env.after(took, Event::Core(self.place, CoreEvent::Scanned(scan, Box::new(of), newer)));
+                    let latency = env.config.read_time(&mut env.rng);
+                    env.after(latency, Event::Core(self.addr, CoreEvent::Scanned(scan, Box::new(of), newer)));
                 }
             }
             Effect::ReadQueue(range) => {
                 let read = Box::new(self.driver.engine.read_queue(range));
-                let took = env.config.read_time(&mut env.rng);
-                env.after(took, Event::Core(self.place, CoreEvent::QueueRead(read)));
+                let latency = env.config.read_time(&mut env.rng);
+                env.after(latency, Event::Core(self.addr, CoreEvent::QueueRead(read)));
             }
             Effect::SaveClock { time, flush } => self.driver.engine.save_clock(time, flush),
-            Effect::StepCompleted { layout: stamp, step } => {
+            Effect::StepCompleted { layout: layout_id, step } => {
                 env.coverage.reached(step);
-                self.notify_members(MembersEvent::Reached(self.place.core, stamp, step), env);
+                self.notify_members(MembersEvent::Reached(self.addr.core, layout_id, step), env);
             }
             Effect::Append(append) => {
-                env.checker.appended(env.now, self.place.node, self.driver.shard.view(), &append);
+                env.checker.appended(env.now, self.addr.node, self.driver.shard.view(), &append);
                 env.coverage.appended(&append);
                 self.unsynced.push_back(append.clone());
                 self.driver.engine.append(append);
             }
             Effect::Restored { partition } => self.restored.push(partition),
             Effect::CheckTree { partition } => {
-                env.after(SCRUB_AGAIN, Event::Core(self.place, CoreEvent::Scrubbed(partition)))
+                env.after(SCRUB_DELAY, Event::Core(self.addr, CoreEvent::Scrubbed(partition)))
             }
-            Effect::Event(event) => env.note(|_| format!("{} logs: {event}", self.place)),
+            Effect::Event(event) => env.note(|_| format!("{} logs: {event}", self.addr)),
             Effect::Reply { id, outcome } => self.reply(id, outcome, env),
         }
     }
@@ -411,93 +412,92 @@ impl Core {
         request: &PeerRequest,
         env: &mut Env,
     ) {
-        env.checker.observe(env.now, &Observation::PeerRequest { node: self.place.node, request });
-        let left = u32::try_from(deadline.since(self.instant(env)).as_millis()).unwrap_or(u32::MAX).max(1);
+        env.checker.observe(env.now, &Observation::PeerRequest { node: self.addr.node, request });
+        let timeout_ms = u32::try_from(deadline.since(self.instant(env)).as_millis()).unwrap_or(u32::MAX).max(1);
         let mut frame = BytesMut::new();
-        let encoded = peer::encode_peer_request(&mut frame, CorrelationId(id.0 + 1), sender, left, request);
-        let no_response = match (encoded, env.at(to)) {
+        let encoded = peer::encode_peer_request(&mut frame, CorrelationId(id.0 + 1), sender, timeout_ms, request);
+        let error = match (encoded, env.at(to)) {
             (Err(_), _) => Some(RpcError::NotAccepted),
             (Ok(()), None) => Some(RpcError::NotConnected),
             (Ok(()), Some(node)) => {
                 let core = env.endpoints[node].cores.core_of(partition);
                 env.note(|_| {
-                    format!("{} request n{node} #{}: {}", self.place, id.0, trace_format::peer_request(request))
+                    format!("{} request n{node} #{}: {}", self.addr, id.0, trace_format::peer_request(request))
                 });
                 // A rejected write could succeed if it arrived twice. Real connections never duplicate messages.
                 let repeatable = !matches!(request, PeerRequest::Forward(request) if request.is_write());
-                env.send_request(self.place, (node, core), id, frame.freeze(), repeatable)
+                env.send_request(self.addr, (node, core), id, frame.freeze(), repeatable)
             }
         };
-        if let Some(no_response) = no_response {
-            env.note(|_| format!(".. {}", trace_format::rpc_error(no_response)));
-            env.coverage.response(&Err(no_response));
-            self.driver.queue(Input::PeerResponse { request: id, response: Err(no_response) });
+        if let Some(error) = error {
+            env.note(|_| format!(".. {}", trace_format::no_response(error)));
+            env.coverage.response(&Err(error));
+            self.driver.queue(Input::PeerResponse { request: id, response: Err(error) });
         }
     }
 
     fn respond(&mut self, ticket: TicketId, response: &PeerResponse, env: &mut Env) {
-        let (reply_to, about) = self.tickets.remove(&ticket).expect("a request gets one response");
-        env.checker.observe(env.now, &Observation::PeerResponse { node: self.place.node, access: about, response });
-        let (place, number) = (reply_to.addr, reply_to.request.0);
-        env.note(|_| format!("{} response {place} #{number}: {}", self.place, trace_format::peer_response(response)));
+        let (reply_to, access) = self.peer_requests.remove(&ticket).expect("a request gets one response");
+        env.checker.observe(env.now, &Observation::PeerResponse { node: self.addr.node, access, response });
+        let (addr, number) = (reply_to.addr, reply_to.request.0);
+        env.note(|_| format!("{} response {addr} #{number}: {}", self.addr, trace_format::peer_response(response)));
         let mut frame = BytesMut::new();
         peer::encode_peer_response(&mut frame, CorrelationId(number + 1), response, self.driver.is_saturated());
-        env.send_response(self.place.node, reply_to, frame.freeze());
+        env.send_response(self.addr.node, reply_to, frame.freeze());
     }
 
     fn reply(&mut self, id: RequestId, outcome: Outcome, env: &mut Env) {
-        let (caller, begun) = self.calls.remove(&id).expect("a request is answered once");
-        self.driver.record_reply(&outcome, self.instant(env).since(begun));
+        let (caller, started_at) = self.client_requests.remove(&id).expect("a request completes once");
+        self.driver.record_reply(&outcome, self.instant(env).since(started_at));
         env.checker.answered(env.now, caller, &outcome);
         let mut frame = BytesMut::new();
         encode_response(&mut frame, CorrelationId(caller.number), &ClientResponse::Single(outcome));
-        let hop = env.config.network_latency;
-        let delay = env.rng.duration(hop, 2 * hop);
+        let delay = env.network_latency();
         env.after(delay, Event::Client(caller.client, ClientEvent::Reply(caller.number, Some(frame.freeze()))));
     }
 
     fn notify_members(&self, event: MembersEvent, env: &mut Env) {
-        let took = env.rng.duration(Duration::from_micros(20), Duration::from_micros(500));
-        env.after(took, Event::Members(self.place.node, self.place.pid, event));
+        let latency = env.rng.duration(Duration::from_micros(20), Duration::from_micros(500));
+        env.after(latency, Event::Members(self.addr.node, self.addr.pid, event));
     }
 
     fn fetch(&self, key: Key, env: &mut Env) {
-        let took = env.config.read_time(&mut env.rng);
-        env.after(took, Event::Core(self.place, CoreEvent::Fetched(key)));
+        let latency = env.config.read_time(&mut env.rng);
+        env.after(latency, Event::Core(self.addr, CoreEvent::Fetched(key)));
     }
 
     /// Starts the next group commit, flush and segment allocation, if they are due.
-    fn end_turn(&mut self, store: &mut Store, env: &mut Env) {
+    fn start_disk_io(&mut self, store: &mut Store, env: &mut Env) {
         for partition in self.restored.drain(..) {
             store.missing.remove(&partition);
-            env.checker.model.nodes[self.place.node].missing.remove(&partition);
+            env.checker.model.nodes[self.addr.node].missing.remove(&partition);
         }
         if self.writing.is_none()
-            && let Some(write) = self.driver.engine.next_write(|| LogLife(env.rng.next_u64()))
+            && let Some(write) = self.driver.engine.next_write(|| SegmentSalt(env.rng.next_u64()))
         {
             store.disk.write(&write);
-            self.begun = Some(write.segment);
+            self.last_segment = Some(write.segment);
             let is_durable = !std::mem::take(&mut self.breaks);
-            let took = store.sync_time(env);
-            env.after(took, Event::Core(self.place, CoreEvent::Written { is_durable }));
+            let latency = store.sync_time(env);
+            env.after(latency, Event::Core(self.addr, CoreEvent::Written { is_durable }));
             self.writing = Some(write);
         }
-        if !self.flushing
+        if !self.is_flushing
             && let Some(flush) = self.driver.engine.next_flush(self.instant(env))
         {
             store.tree.start_flush(flush);
-            self.flushing = true;
-            let took = env.config.flush_time(&mut env.rng);
-            env.after(took, Event::Core(self.place, CoreEvent::Flushed));
+            self.is_flushing = true;
+            let latency = env.config.flush_time(&mut env.rng);
+            env.after(latency, Event::Core(self.addr, CoreEvent::Flushed));
         }
-        if !self.preparing
-            && let Some(wish) = self.driver.engine.next_segment(self.instant(env))
+        if !self.is_allocating_segment
+            && let Some(request) = self.driver.engine.next_segment(self.instant(env))
         {
-            match store.prepare(wish.bytes) {
+            match store.prepare(request.bytes) {
                 Some(spare) => {
-                    self.preparing = true;
-                    let took = store.sync_time(env);
-                    env.after(took, Event::Core(self.place, CoreEvent::Prepared(spare)));
+                    self.is_allocating_segment = true;
+                    let latency = store.sync_time(env);
+                    env.after(latency, Event::Core(self.addr, CoreEvent::Prepared(spare)));
                 }
                 None => self.driver.engine.on_segment_failed(self.instant(env), DiskError::Full),
             }

@@ -8,7 +8,7 @@ use sloop_protocol::causality::VersionSet;
 use sloop_protocol::io::{Scan, ScanPage, Unreadable};
 use sloop_store::sim_disk::{SimDisk, SimLsm};
 use sloop_store::wal::{SegmentId, SpareSegment};
-use sloop_store::{PartitionKey as StorePlace, UnflushedKey};
+use sloop_store::{PartitionKey, UnflushedKey};
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::Key;
 
@@ -49,32 +49,31 @@ impl Store {
         Some(spare)
     }
 
-    pub(crate) fn get(&self, place: &StorePlace) -> Result<Option<Arc<VersionSet>>, Unreadable> {
-        match self.damaged.contains(&place.key) {
-            true => Err(damage()),
-            false => self.tree.get(place),
+    pub(crate) fn get(&self, stored_key: &PartitionKey) -> Result<Option<Arc<VersionSet>>, Unreadable> {
+        if self.damaged.contains(&stored_key.key) {
+            return Err(corruption_error());
         }
+        self.tree.get(stored_key)
     }
 
-    pub(crate) fn scan(&self, ring: Ring, of: Scan, newer: Vec<UnflushedKey>) -> Result<ScanPage, Unreadable> {
-        match self.damaged.iter().any(|key| ring.partition(key) == of.partition) {
-            true => Err(damage()),
-            false => self.tree.scan(ring, of, newer),
+    pub(crate) fn scan(&self, ring: Ring, scan: Scan, unflushed: Vec<UnflushedKey>) -> Result<ScanPage, Unreadable> {
+        if self.damaged.iter().any(|key| ring.partition(key) == scan.partition) {
+            return Err(corruption_error());
         }
+        self.tree.scan(ring, scan, unflushed)
     }
 
     /// Discards the partitions of corrupt keys. The node will restore them from the other replicas.
     pub(super) fn leave_out_damaged(&mut self, ring: Ring) {
-        let damaged = std::mem::take(&mut self.damaged);
-        let partitions: BTreeSet<Partition> = damaged.iter().map(|key| ring.partition(key)).collect();
-        self.tree.drop_partitions(ring, &partitions, &damaged);
+        let corrupt = std::mem::take(&mut self.damaged);
+        let partitions: BTreeSet<Partition> = corrupt.iter().map(|key| ring.partition(key)).collect();
+        self.tree.drop_partitions(ring, &partitions, &corrupt);
         self.missing.extend(partitions);
     }
 
     pub(crate) fn sync_time(&self, env: &mut Env) -> Duration {
-        let sync = env.config.fsync_latency;
-        let lag = self.lag;
-        env.rng.duration(sync, 2 * sync) + env.rng.duration(lag / 2, lag)
+        let latency = env.config.fsync_latency;
+        env.rng.duration(latency, 2 * latency) + env.rng.duration(self.lag / 2, self.lag)
     }
 
     /// Simulates a power failure: only some of the writes in flight survive.
@@ -90,6 +89,6 @@ impl Store {
     }
 }
 
-fn damage() -> Unreadable {
-    Unreadable { reason: "a block is damaged".to_owned(), is_corrupt: true, is_undecodable: false }
+fn corruption_error() -> Unreadable {
+    Unreadable { reason: "a block is corrupt".to_owned(), is_corrupt: true, is_undecodable: false }
 }

@@ -18,10 +18,10 @@ use crate::run_config::RunConfig;
 use crate::trace::Trace;
 
 /// Clocks that differ by less than this many milliseconds count as equal.
-const CLOCKS_EQUAL_MS: u64 = 100;
+const CLOCK_TOLERANCE_MS: u64 = 100;
 
 /// Each node probes all others within this time, so by then every node has measured the clock skew after a fault.
-const CLOCKS_KNOWN: Duration = Duration::from_secs(10);
+const CLOCK_SYNC_TIME: Duration = Duration::from_secs(10);
 
 /// The state of a node that the simulated network needs.
 #[derive(Clone, Debug)]
@@ -63,8 +63,8 @@ pub(crate) struct Network {
     pub slow: BTreeMap<(NodeIndex, NodeIndex), Duration>,
 }
 
-pub(super) fn address(at: NodeIndex) -> SocketAddr {
-    let last = u8::try_from(at + 1).expect("fewer nodes than addresses");
+pub(super) fn address(node: NodeIndex) -> SocketAddr {
+    let last = u8::try_from(node + 1).expect("fewer nodes than addresses");
     SocketAddr::from(([127, 0, 0, last], 7_600))
 }
 
@@ -127,14 +127,19 @@ impl Env {
         Some(next.remove())
     }
 
+    /// Draws the latency of one network hop, without any injected faults.
+    pub(crate) fn network_latency(&mut self) -> Duration {
+        self.rng.duration(self.config.network_latency, 2 * self.config.network_latency)
+    }
+
     /// Allocates the id of a peer request.
     pub(crate) fn ticket(&mut self) -> TicketId {
         self.tickets += 1;
         TicketId(self.tickets)
     }
 
-    pub(crate) fn clocks(&self, at: NodeIndex) -> Now {
-        self.endpoints[at].clock.now(self.now)
+    pub(crate) fn clocks(&self, node: NodeIndex) -> Now {
+        self.endpoints[node].clock.now(self.now)
     }
 
     /// Returns the median of all members' wall clocks. Returns `None` if a fault or a layout change was so recent that
@@ -142,24 +147,26 @@ impl Env {
     /// nodes that have not restarted remember those.
     pub(crate) fn cluster_time(&self) -> Option<WallTime> {
         let model = &self.checker.model;
-        let is_past = |at: Instant| at + CLOCKS_KNOWN < self.now;
+        let is_past = |time: Instant| time + CLOCK_SYNC_TIME < self.now;
         if !is_past(model.changed_at) || !model.nodes.iter().all(|node| is_past(node.last_fault_at) && !node.is_paused)
         {
             return None;
         }
-        let members = (0..self.endpoints.len()).filter(|at| !model.nodes[*at].is_removed);
-        let (up, down): (Vec<NodeIndex>, Vec<NodeIndex>) = members.partition(|at| self.endpoints[*at].pid.is_some());
-        let mut clocks: Vec<WallTime> = up.into_iter().map(|at| self.clocks(at).wall).collect();
+        let members = (0..self.endpoints.len()).filter(|node| !model.nodes[*node].is_removed);
+        let (up, down): (Vec<NodeIndex>, Vec<NodeIndex>) =
+            members.partition(|node| self.endpoints[*node].pid.is_some());
+        let mut clocks: Vec<WallTime> = up.into_iter().map(|node| self.clocks(node).wall).collect();
         clocks.sort_unstable();
-        let (last, down) = (clocks.len().checked_sub(1)?, if clocks.len() == 1 { 0 } else { down.len() });
+        let last = clocks.len().checked_sub(1)?;
+        let down = if clocks.len() == 1 { 0 } else { down.len() };
         let middle = (last + down) / 2;
         let (earliest, latest) = (clocks[middle.saturating_sub(down)], clocks[middle.min(last)]);
-        (latest.0 - earliest.0 < CLOCKS_EQUAL_MS).then_some(earliest)
+        (latest.0 - earliest.0 < CLOCK_TOLERANCE_MS).then_some(earliest)
     }
 
     /// Schedules an event for the time at which a node's own clock has advanced by `wait`.
-    pub(crate) fn after_by_its_clock(&mut self, at: NodeIndex, wait: Duration, event: Event) {
-        self.after(self.endpoints[at].clock.takes(wait), event);
+    pub(crate) fn after_by_its_clock(&mut self, node: NodeIndex, wait: Duration, event: Event) {
+        self.after(self.endpoints[node].clock.to_virtual(wait), event);
     }
 
     /// Returns the index of a node.
@@ -168,31 +175,34 @@ impl Env {
     }
 
     /// Returns whether a node accepts connections.
-    pub(crate) fn serves(&self, at: NodeIndex) -> bool {
-        let endpoint = &self.endpoints[at];
+    pub(crate) fn serves(&self, node: NodeIndex) -> bool {
+        let endpoint = &self.endpoints[node];
         endpoint.pid.is_some() && endpoint.open == endpoint.cores.count
     }
 
     pub(crate) fn serving(&self) -> Vec<NodeIndex> {
-        (0..self.endpoints.len()).filter(|at| self.serves(*at)).collect()
+        (0..self.endpoints.len()).filter(|node| self.serves(*node)).collect()
     }
 
     /// Records that a worker has received its first view. Once all have, connects the node to the others.
-    pub(crate) fn open(&mut self, at: NodeIndex) {
-        self.endpoints[at].open += 1;
-        if self.serves(at) {
-            self.serving().into_iter().filter(|other| *other != at).for_each(|other| self.link(at, other));
+    pub(crate) fn open(&mut self, node: NodeIndex) {
+        self.endpoints[node].open += 1;
+        if self.serves(node) {
+            for other in self.serving() {
+                if other != node {
+                    self.link(node, other);
+                }
+            }
         }
     }
 
     pub(crate) fn alive(&self) -> Vec<NodeIndex> {
-        (0..self.endpoints.len()).filter(|at| self.endpoints[*at].pid.is_some()).collect()
+        (0..self.endpoints.len()).filter(|node| self.endpoints[*node].pid.is_some()).collect()
     }
 
     /// Closes a client's connection without a reply.
     pub(crate) fn hang_up(&mut self, caller: CallId) {
-        let hop = self.config.network_latency;
-        let delay = self.rng.duration(hop, 2 * hop);
+        let delay = self.network_latency();
         self.after(delay, Event::Client(caller.client, ClientEvent::Reply(caller.number, None)));
     }
 

@@ -55,80 +55,85 @@ impl Cluster {
 
     /// Adds a node that is not running yet.
     pub(super) fn add(&mut self) -> NodeIndex {
-        let at = self.nodes.len();
-        let name = format!("n{at}");
-        let most = self.env.config.cores;
-        let count = u16::try_from(self.env.rng.between(1, most.into())).expect("a few cores");
+        let index = self.nodes.len();
+        let name = format!("n{index}");
+        let max_cores = self.env.config.cores;
+        let count = u16::try_from(self.env.rng.between(1, max_cores.into())).expect("a few cores");
         let cores = ShardMap { count, salt: self.env.rng.next_u64() };
-        let node = Node::new(at, &name, cores, &mut self.env);
+        let node = Node::new(index, &name, cores, &mut self.env);
         self.env.endpoints.push(Endpoint::new(node.id(), cores));
         self.env.checker.model.nodes.push(NodeModel::new(node.id(), cores));
         self.nodes.push(node);
-        at
+        index
     }
 
     /// Starts a node unless it is running or removed. Returns false if its WAL is corrupt, in which case the disk
     /// counts as lost and an operator must replace the node.
     #[must_use]
-    pub(super) fn start(&mut self, at: NodeIndex) -> bool {
+    pub(super) fn start(&mut self, index: NodeIndex) -> bool {
         let Cluster { env, nodes, .. } = self;
-        let node = &mut nodes[at];
+        let node = &mut nodes[index];
         if node.is_alive() || node.is_gone {
             return true;
         }
-        env.note(|_| format!("n{at} starts"));
-        let Err(what) = node.start(env) else { return true };
-        env.note(|_| format!("n{at} does not start: {what}"));
+        env.note(|_| format!("n{index} starts"));
+        let Err(error) = node.start(env) else { return true };
+        env.note(|_| format!("n{index} does not start: {error}"));
         if !node.has_bit_flip {
-            env.checker.report(env.now, "restart", format!("n{at} reports damage that does not exist: {what}"));
+            env.checker.report(
+                env.now,
+                "restart",
+                format!("n{index} reports corruption that was not injected: {error}"),
+            );
             return true;
         }
         env.coverage.hit(CoveragePoint::Corruption);
-        self.lose_disk(at);
+        self.lose_disk(index);
         false
     }
 
     /// Kills a node's process. If it `loses_power`, some writes in flight do not survive.
-    pub(super) fn end(&mut self, at: NodeIndex, loses_power: bool) {
-        self.nodes[at].end(loses_power, &mut self.env);
+    pub(super) fn end(&mut self, index: NodeIndex, loses_power: bool) {
+        self.nodes[index].end(loses_power, &mut self.env);
     }
 
     /// Shuts a node down gracefully.
-    pub(super) fn stop(&mut self, at: NodeIndex) {
-        self.nodes[at].stop(&mut self.env);
+    pub(super) fn stop(&mut self, index: NodeIndex) {
+        self.nodes[index].stop(&mut self.env);
     }
 
     /// Kills a node and destroys its disk.
-    pub(super) fn lose_disk(&mut self, at: NodeIndex) {
-        self.end(at, true);
-        self.nodes[at].lose_disk(&mut self.env);
-        self.env.checker.model.lose_disk(self.env.now, at);
+    pub(super) fn lose_disk(&mut self, index: NodeIndex) {
+        self.end(index, true);
+        self.nodes[index].lose_disk(&mut self.env);
+        self.env.checker.model.lose_disk(self.env.now, index);
     }
 
     /// Pauses a node or one of its threads. Its events are queued until it resumes.
-    pub(super) fn pause(&mut self, at: NodeIndex, part: Part) {
+    pub(super) fn pause(&mut self, index: NodeIndex, part: Part) {
         let fault = match part {
             Part::All => CoveragePoint::Pause,
             Part::Control => CoveragePoint::ControlPause,
             Part::Core(_) => CoveragePoint::CorePause,
         };
-        self.begin_fault(at, fault);
-        self.nodes[at].paused = Some(Paused { part, waiting: Vec::new() });
-        self.env.checker.model.nodes[at].is_paused = true;
+        self.begin_fault(index, fault);
+        self.nodes[index].paused = Some(Paused { part, waiting: Vec::new() });
+        self.env.checker.model.nodes[index].is_paused = true;
     }
 
-    pub(super) fn resume(&mut self, at: NodeIndex) {
-        if self.nodes[at].paused.as_ref().is_some_and(|paused| paused.part != Part::Control) {
-            for (core, shard) in self.nodes[at].shards() {
-                self.env.checker.observe(self.env.now, &Observation::Resuming { node: at, core, shard });
+    pub(super) fn resume(&mut self, index: NodeIndex) {
+        if self.nodes[index].paused.as_ref().is_some_and(|paused| paused.part != Part::Control) {
+            for (core, shard) in self.nodes[index].shards() {
+                self.env.checker.observe(self.env.now, &Observation::Resuming { node: index, core, shard });
             }
         }
-        self.record_fault(at);
-        let of_node = &mut self.env.checker.model.nodes[at];
-        (of_node.is_paused, of_node.resumed_at) = (false, self.env.now);
-        let Some(paused) = self.nodes[at].paused.take() else { return };
-        let was_removed = if self.nodes[at].is_gone { ", and was removed" } else { "" };
-        self.env.note(|_| format!("-- n{at}: continues{was_removed}"));
+        self.record_fault(index);
+        let model = &mut self.env.checker.model.nodes[index];
+        model.is_paused = false;
+        model.resumed_at = self.env.now;
+        let Some(paused) = self.nodes[index].paused.take() else { return };
+        let was_removed = if self.nodes[index].is_gone { ", and was removed" } else { "" };
+        self.env.note(|_| format!("-- n{index}: continues{was_removed}"));
         let is_timer = |event: &Event| matches!(event, Event::Core(_, CoreEvent::Tick(_) | CoreEvent::Timers(_)));
         let (timers, others): (Vec<Event>, Vec<Event>) = paused.waiting.into_iter().partition(is_timer);
         // Like a real worker, read all responses in the sockets before firing timers.
@@ -138,34 +143,34 @@ impl Cluster {
     }
 
     /// Delays every message to a node by `lag`. Zero ends the fault.
-    pub(super) fn slow_down(&mut self, at: NodeIndex, lag: Duration) {
-        self.env.endpoints[at].lag = lag;
-        self.record_fault(at);
+    pub(super) fn slow_down(&mut self, index: NodeIndex, lag: Duration) {
+        self.env.endpoints[index].lag = lag;
+        self.record_fault(index);
         let now = self.env.now;
-        self.env.checker.model.slow = (lag != Duration::ZERO).then_some((at, now));
+        self.env.checker.model.slow = if lag.is_zero() { None } else { Some((index, now)) };
     }
 
-    pub(super) fn begin_fault(&mut self, at: NodeIndex, fault: CoveragePoint) {
+    pub(super) fn begin_fault(&mut self, index: NodeIndex, fault: CoveragePoint) {
         self.env.coverage.hit(fault);
-        self.record_fault(at);
-        self.env.note(|_| format!("-- n{at}: {}", fault.name()));
+        self.record_fault(index);
+        self.env.note(|_| format!("-- n{index}: {}", fault.name()));
     }
 
     /// Records that a fault affects this node.
-    pub(super) fn record_fault(&mut self, at: NodeIndex) {
+    pub(super) fn record_fault(&mut self, index: NodeIndex) {
         let now = self.env.now;
-        self.env.checker.model.record_fault(now, at);
+        self.env.checker.model.record_fault(now, index);
     }
 
-    pub(super) fn end_fault_after(&mut self, least_ms: u64, most_ms: u64, end: FaultEnd) {
-        let wait = self.env.rng.duration(Duration::from_millis(least_ms), Duration::from_millis(most_ms));
+    pub(super) fn end_fault_after(&mut self, min_ms: u64, max_ms: u64, end: FaultEnd) {
+        let wait = self.env.rng.duration(Duration::from_millis(min_ms), Duration::from_millis(max_ms));
         self.faults += 1;
         self.env.after(wait, Event::World(WorldEvent::EndFault(end)));
     }
 
     /// Delivers an event to a node, or queues it while the node is paused.
-    pub(super) fn on_event(&mut self, at: NodeIndex, event: Event) {
-        let node = &mut self.nodes[at];
+    pub(super) fn on_event(&mut self, index: NodeIndex, event: Event) {
+        let node = &mut self.nodes[index];
         match &mut node.paused {
             Some(paused) if paused.delays(&event) => paused.waiting.push(event),
             _ => node.on_event(event, &mut self.env),
@@ -175,7 +180,8 @@ impl Cluster {
     /// Returns the nodes in the layout that are running or may restart.
     pub(super) fn members(&self) -> Vec<NodeIndex> {
         let Some(newest) = self.newest() else { return vec![] };
-        let is_member = |at: &NodeIndex| !self.nodes[*at].is_gone && newest.layout.contains(self.env.endpoints[*at].id);
+        let is_member =
+            |index: &NodeIndex| !self.nodes[*index].is_gone && newest.layout.contains(self.env.endpoints[*index].id);
         (0..self.nodes.len()).filter(is_member).collect()
     }
 
@@ -187,29 +193,31 @@ impl Cluster {
     /// Returns whether the layout still has the old data directory of a node that has rejoined with an empty disk.
     pub(super) fn has_lost_data(&self) -> bool {
         let Some(layout) = self.newest().and_then(|view| view.write_layouts().last()) else { return false };
-        let comes_back = |at: &NodeIndex| !self.nodes[*at].is_gone && self.nodes[*at].has_joined();
-        (0..self.nodes.len()).filter(comes_back).any(|at| {
-            let (id, incarnation) = (self.env.endpoints[at].id, self.nodes[at].incarnation);
-            layout.nodes().iter().any(|row| row.id == id && row.data_dir_id != incarnation)
+        let has_rejoined = |index: &NodeIndex| !self.nodes[*index].is_gone && self.nodes[*index].has_joined();
+        (0..self.nodes.len()).filter(has_rejoined).any(|index| {
+            let (id, data_dir_id) = (self.env.endpoints[index].id, self.nodes[index].incarnation);
+            layout.nodes().iter().any(|placed| placed.id == id && placed.data_dir_id != data_dir_id)
         })
     }
 
     /// Returns the removed nodes that are still in a current or pending layout, or in another node's member table.
     pub(super) fn removed(&self) -> impl Iterator<Item = NodeIndex> {
-        (0..self.nodes.len()).filter(|at| self.nodes[*at].is_gone && (self.is_placed(*at) || self.is_known(*at)))
+        (0..self.nodes.len())
+            .filter(|index| self.nodes[*index].is_gone && (self.is_placed(*index) || self.is_known(*index)))
     }
 
     /// Returns whether another node counts this one as a member.
-    fn is_known(&self, at: NodeIndex) -> bool {
-        let id = self.env.endpoints[at].id;
+    fn is_known(&self, index: NodeIndex) -> bool {
+        let id = self.env.endpoints[index].id;
         let mut views = self.nodes.iter().filter(|node| node.is_alive()).filter_map(|node| node.view());
-        let has_it = |view: &Arc<View>| view.member(id).is_some_and(|member| !member.is_removed);
-        views.any(|view| view.me != id && has_it(view))
+        let is_member = |view: &Arc<View>| view.member(id).is_some_and(|member| !member.is_removed);
+        views.any(|view| view.me != id && is_member(view))
     }
 
     /// Returns whether a node is in the layout, or in either layout of a change.
-    pub(super) fn is_placed(&self, at: NodeIndex) -> bool {
-        self.newest().is_some_and(|view| view.write_layouts().any(|layout| layout.contains(self.env.endpoints[at].id)))
+    pub(super) fn is_placed(&self, index: NodeIndex) -> bool {
+        self.newest()
+            .is_some_and(|view| view.write_layouts().any(|layout| layout.contains(self.env.endpoints[index].id)))
     }
 
     /// Returns the newest view that any node has.

@@ -13,7 +13,7 @@ use crate::coverage::CoveragePoint;
 use crate::event::{CoreAddr, CoreEvent, Event, MembersEvent, NodeIndex, ReplyTo, WorldEvent};
 
 /// Minimum and maximum time until a node detects a dead connection.
-const FOUND_DEAD: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(4));
+const DETECTION_TIME: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(4));
 
 impl Env {
     /// Sends a request to a peer. Returns an error if the peer is down or the connection is congested. Only a
@@ -27,7 +27,7 @@ impl Env {
         repeatable: bool,
     ) -> Option<RpcError> {
         let (node, core) = to;
-        let Some(pid) = self.endpoints[node].pid.filter(|_| self.serves(node)) else {
+        let (Some(pid), true) = (self.endpoints[node].pid, self.serves(node)) else {
             return Some(RpcError::NotConnected);
         };
         if self.network.clogged.contains(&(from.node, node)) {
@@ -36,51 +36,49 @@ impl Env {
         }
         let ticket = self.ticket();
         let reply_to = ReplyTo { addr: from, ticket, request };
-        let place = CoreAddr { node, pid, core };
+        let addr = CoreAddr { node, pid, core };
         if self.is_lost(from.node, node) {
             // The sender detects the dead connection later.
-            self.find_lost(from, node, request);
+            self.detect_loss(from, node, request);
             return None;
         }
         self.in_flight.entry(node).or_default().insert(ticket, reply_to);
         let delay = self.delay(from.node, node);
         if self.rng.per_mille(self.network.doubled) && repeatable {
             self.coverage.hit(CoveragePoint::Duplicated);
-            let again = ReplyTo { ticket: self.ticket(), ..reply_to };
+            let duplicate = ReplyTo { ticket: self.ticket(), ..reply_to };
             let later = delay + self.rng.duration(Duration::ZERO, self.network.lateness);
             let frame = frame.clone();
-            self.after(later, Event::Core(place, CoreEvent::PeerRequest { reply_to: again, frame }));
+            self.after(later, Event::Core(addr, CoreEvent::PeerRequest { reply_to: duplicate, frame }));
         }
-        self.after(delay, Event::Core(place, CoreEvent::PeerRequest { reply_to, frame }));
+        self.after(delay, Event::Core(addr, CoreEvent::PeerRequest { reply_to, frame }));
         None
     }
 
     /// Sends a response to a peer, unless the peer is no longer waiting for it.
     pub(crate) fn send_response(&mut self, from: NodeIndex, reply_to: ReplyTo, frame: Bytes) {
-        let waits = self.in_flight.get_mut(&from).and_then(|requests| requests.remove(&reply_to.ticket)).is_some();
-        if !waits || self.endpoints[reply_to.addr.node].pid != Some(reply_to.addr.pid) {
+        let is_pending = self.in_flight.get_mut(&from).and_then(|requests| requests.remove(&reply_to.ticket)).is_some();
+        if !is_pending || self.endpoints[reply_to.addr.node].pid != Some(reply_to.addr.pid) {
             return;
         }
         if self.is_lost(from, reply_to.addr.node) {
-            return self.find_lost(reply_to.addr, from, reply_to.request);
+            return self.detect_loss(reply_to.addr, from, reply_to.request);
         }
         let delay = self.delay(from, reply_to.addr.node);
-        self.after(
-            delay,
-            Event::Core(reply_to.addr, CoreEvent::PeerResponse { request: reply_to.request, response: Ok(frame) }),
-        );
+        let event = CoreEvent::PeerResponse { request: reply_to.request, response: Ok(frame) };
+        self.after(delay, Event::Core(reply_to.addr, event));
     }
 
     /// Breaks all connections to a node. It may or may not have executed the requests on them.
     pub(crate) fn break_connections(&mut self, to: NodeIndex) {
         for reply_to in self.in_flight.remove(&to).unwrap_or_default().into_values() {
             let delay = self.delay(to, reply_to.addr.node);
-            self.lose(reply_to.addr, to, reply_to.request, delay);
+            self.fail_request(reply_to.addr, to, reply_to.request, delay);
         }
     }
 
     /// Fails a request after `wait`, when its sender detects the broken connection, and then reconnects.
-    fn lose(&mut self, reply_to: CoreAddr, peer: NodeIndex, request: PeerRequestId, wait: Duration) {
+    fn fail_request(&mut self, reply_to: CoreAddr, peer: NodeIndex, request: PeerRequestId, wait: Duration) {
         self.after(wait, Event::Core(reply_to, CoreEvent::PeerResponse { request, response: Err(RpcError::Lost) }));
         self.after(wait + Duration::from_millis(1), Event::World(WorldEvent::Reconnect(reply_to.node, peer)));
     }
@@ -117,7 +115,7 @@ impl Env {
     /// Draws the latency of a message on a separate TCP connection. Returns `None` if the message is lost.
     pub(crate) fn stream_delay(&mut self, from: NodeIndex, to: NodeIndex) -> Option<Duration> {
         self.endpoints[to].pid?;
-        (!self.is_lost(from, to)).then(|| self.delay(from, to))
+        if self.is_lost(from, to) { None } else { Some(self.delay(from, to)) }
     }
 
     fn is_lost(&mut self, from: NodeIndex, to: NodeIndex) -> bool {
@@ -132,15 +130,14 @@ impl Env {
         is_lost
     }
 
-    fn find_lost(&mut self, reply_to: CoreAddr, peer: NodeIndex, request: PeerRequestId) {
+    fn detect_loss(&mut self, reply_to: CoreAddr, peer: NodeIndex, request: PeerRequestId) {
         self.note(|_| ".. lost".to_owned());
-        let wait = self.rng.duration(FOUND_DEAD.0, FOUND_DEAD.1);
-        self.lose(reply_to, peer, request, wait);
+        let wait = self.rng.duration(DETECTION_TIME.0, DETECTION_TIME.1);
+        self.fail_request(reply_to, peer, request, wait);
     }
 
     fn delay(&mut self, from: NodeIndex, to: NodeIndex) -> Duration {
-        let hop = self.config.network_latency;
-        let mut delay = self.rng.duration(hop, 2 * hop) + self.endpoints[to].lag;
+        let mut delay = self.network_latency() + self.endpoints[to].lag;
         if let Some(slow) = self.network.slow.get(&(from, to)) {
             delay += *slow;
         }

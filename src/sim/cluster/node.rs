@@ -23,7 +23,7 @@ use sloop_store::engine::Engine;
 use sloop_store::keyspace::KeyspaceError;
 use sloop_store::recovery::{CorruptPartitions, recover};
 use sloop_store::wal::{SpareSegment, replay};
-use sloop_store::{PartitionKey as StorePlace, keyspace};
+use sloop_store::{PartitionKey, keyspace};
 use sloop_wire::ring::{Partition, ShardMap};
 use sloop_wire::types::{ActorId, CoreId, Key, NodeId};
 
@@ -37,17 +37,17 @@ use crate::run_config::DEDUP_CAPACITY;
 
 /// One node, whether or not it is running.
 pub(crate) struct Node {
-    pub(super) at: NodeIndex,
+    pub(super) index: NodeIndex,
     pub name: String,
     pub cores: ShardMap,
     /// The id of its data directory.
     pub incarnation: u128,
-    starts: u64,
-    stamp: u64,
+    boot_count: u64,
+    boot_id: u64,
     /// The disk, which outlives the process.
     pub store: Store,
     /// The membership state on disk.
-    pub(super) known: Option<PersistedState>,
+    pub(super) persisted: Option<PersistedState>,
     pub(super) process: Option<Process>,
     pid: Pid,
     pub paused: Option<Paused>,
@@ -55,13 +55,13 @@ pub(crate) struct Node {
     pub is_gone: bool,
     pub has_bit_flip: bool,
     /// The actors of the last process if it shut down cleanly, which the next process continues as.
-    kept_actors: Vec<(ActorId, u64)>,
+    saved_actors: Vec<(ActorId, u64)>,
 }
 
 /// A snapshot of the disk of a running node.
 pub(crate) struct Image {
     store: Store,
-    known: PersistedState,
+    persisted: PersistedState,
     /// The last boot that the image has recorded.
     pub past: LastBoot,
 }
@@ -73,22 +73,22 @@ pub(super) struct Process {
 
 impl Node {
     /// Creates a node with an empty disk.
-    pub(crate) fn new(at: NodeIndex, name: &str, cores: ShardMap, env: &mut Env) -> Node {
+    pub(crate) fn new(index: NodeIndex, name: &str, cores: ShardMap, env: &mut Env) -> Node {
         Node {
-            at,
+            index,
             name: name.to_owned(),
             cores,
             incarnation: u128::from(env.rng.next_u64()),
-            starts: 0,
-            stamp: 0,
+            boot_count: 0,
+            boot_id: 0,
             store: Store::default(),
-            known: None,
+            persisted: None,
             process: None,
             pid: 0,
             paused: None,
             is_gone: false,
             has_bit_flip: false,
-            kept_actors: Vec::new(),
+            saved_actors: Vec::new(),
         }
     }
 
@@ -102,19 +102,19 @@ impl Node {
 
     /// Returns whether its disk belongs to a cluster.
     pub(crate) fn has_joined(&self) -> bool {
-        self.known.is_some()
+        self.persisted.is_some()
     }
 
     /// Returns the node as a candidate for bootstrapping a cluster.
     pub(crate) fn candidate(&self) -> Candidate {
-        Candidate::new(MemberRecord::staged(self.name.as_str().into(), 0, self.incarnation, self.row_start(0)))
+        Candidate::new(MemberRecord::staged(self.name.as_str().into(), 0, self.incarnation, self.boot_info(0)))
     }
 
     /// Joins the cluster that a member has described. Returns `None` if another node has the same name.
-    pub(crate) fn join(&mut self, known: ClusterState) -> Option<()> {
-        let durable = admit(&self.name, self.incarnation, self.row_start(0), known).ok()?;
-        self.incarnation = durable.members.get(durable.me)?.data_dir_id;
-        self.known = Some(durable);
+    pub(crate) fn join(&mut self, cluster: ClusterState) -> Option<()> {
+        let state = admit(&self.name, self.incarnation, self.boot_info(0), cluster).ok()?;
+        self.incarnation = state.members.get(state.me)?.data_dir_id;
+        self.persisted = Some(state);
         Some(())
     }
 
@@ -122,36 +122,36 @@ impl Node {
     pub(crate) fn take_image(&self, env: &mut Env) -> Image {
         let mut store = self.store.clone();
         store.crash(env);
-        let known = self.known.clone().expect("a member has stored its cluster");
-        let past = LastBoot {
+        let persisted = self.persisted.clone().expect("a member has stored its cluster");
+        let last_boot = LastBoot {
             node: self.id(),
             data_dir_id: self.incarnation,
-            boot_count: self.starts,
-            boot_id: self.stamp,
-            watermark: known.members.get(known.me).expect("a node has a row of its own").watermark.current,
-            address: address(self.at),
+            boot_count: self.boot_count,
+            boot_id: self.boot_id,
+            watermark: persisted.members.get(persisted.me).expect("a node has its own member record").watermark.current,
+            address: address(self.index),
         };
-        Image { store, known, past }
+        Image { store, persisted, past: last_boot }
     }
 
     /// Overwrites the disk with an image of the last run. The process must have exited.
     pub(crate) fn restore(&mut self, image: Image, env: &mut Env) {
         self.store = image.store;
-        self.known = Some(image.known);
-        env.checker.model.lose_disk(env.now, self.at);
-        env.checker.model.nodes[self.at].is_restored = true;
+        self.persisted = Some(image.persisted);
+        env.checker.model.lose_disk(env.now, self.index);
+        env.checker.model.nodes[self.index].is_restored = true;
     }
 
     /// Destroys the disk, so that the next process starts with an empty data directory.
     pub(crate) fn lose_disk(&mut self, env: &mut Env) {
-        let fresh = Node::new(self.at, &self.name, self.cores, env);
-        *self = Node { pid: self.pid, is_gone: self.is_gone, ..fresh };
+        let empty = Node::new(self.index, &self.name, self.cores, env);
+        *self = Node { pid: self.pid, is_gone: self.is_gone, ..empty };
     }
 
-    fn row_start(&self, count: u64) -> BootInfo {
-        let address = address(self.at);
+    fn boot_info(&self, count: u64) -> BootInfo {
+        let address = address(self.index);
         let http = SocketAddr::new(address.ip(), address.port() + 1);
-        BootInfo { count, id: self.stamp, address_version: 0, address, http, shard_map: self.cores }
+        BootInfo { count, id: self.boot_id, address_version: 0, address, http, shard_map: self.cores }
     }
 
     /// Runs crash recovery and starts the process.
@@ -159,80 +159,82 @@ impl Node {
     /// # Errors
     /// If the disk is corrupt, in which case nothing has been changed.
     pub(crate) fn start(&mut self, env: &mut Env) -> Result<(), String> {
-        let (files, known) = (self.store.disk.files(), self.store.tree.flushed_positions());
-        let replayed = replay(&files, &known).map_err(|error| error.to_string())?;
+        let (files, flushed) = (self.store.disk.files(), self.store.tree.flushed_positions());
+        let replayed = replay(&files, &flushed).map_err(|error| error.to_string())?;
         let (ring, seed) = (env.ring(), env.rng.next_u64());
         let trees = self.store.tree.merkle_trees();
-        let set = |key: &Key| self.store.tree.get(&StorePlace::of(ring, key));
+        let versions = |key: &Key| self.store.tree.get(&PartitionKey::of(ring, key));
         let tree = |partition| Ok(trees.tree(partition).cloned());
-        let start = self.starts + 1;
-        let flush = recover(&replayed, ring, start, seed, &mut CorruptPartitions::default(), set, tree)
+        let start = self.boot_count + 1;
+        let flush = recover(&replayed, ring, start, seed, &mut CorruptPartitions::default(), versions, tree)
             .map_err(|error| error.to_string())?;
         env.coverage.replayed(&replayed);
         self.store.tree.start_flush(Arc::new(flush));
         self.store.tree.finish_flushes();
-        self.starts = start;
-        self.stamp = env.rng.next_u64();
+        self.boot_count = start;
+        self.boot_id = env.rng.next_u64();
         self.pid += 1;
-        self.begin(files.into_iter().filter_map(|file| SpareSegment::new(file.id, file.bytes.len() as u64)), env);
+        self.spawn(files.into_iter().filter_map(|file| SpareSegment::new(file.id, file.bytes.len() as u64)), env);
         Ok(())
     }
 
-    fn begin(&mut self, spares: impl Iterator<Item = SpareSegment>, env: &mut Env) {
-        let (pid, at) = (self.pid, self.at);
-        let endpoint = &mut env.endpoints[at];
-        (endpoint.pid, endpoint.open, endpoint.cores) = (Some(pid), 0, self.cores);
-        let mut found = self.found();
-        env.checker.model.nodes[at].corrupt_tree = self.store.corrupt_tree;
-        env.checker.restarted(env.now, at, &found);
-        if !self.store.damaged.is_empty() && self.has_other_owners() {
+    fn spawn(&mut self, spares: impl Iterator<Item = SpareSegment>, env: &mut Env) {
+        let (pid, index) = (self.pid, self.index);
+        let endpoint = &mut env.endpoints[index];
+        endpoint.pid = Some(pid);
+        endpoint.open = 0;
+        endpoint.cores = self.cores;
+        let mut recovered = self.read_state();
+        env.checker.model.nodes[index].corrupt_tree = self.store.corrupt_tree;
+        env.checker.restarted(env.now, index, &recovered);
+        if !self.store.damaged.is_empty() && self.has_other_replicas() {
             // A real node salvages its LSM tree in the same way.
             self.store.leave_out_damaged(env.ring());
-            self.kept_actors.clear();
-            found = self.found();
-            env.checker.model.restart(at, env.now, &found);
-            env.checker.model.nodes[at].missing.clone_from(&self.store.missing);
+            self.saved_actors.clear();
+            recovered = self.read_state();
+            env.checker.model.restart(index, env.now, &recovered);
+            env.checker.model.nodes[index].missing.clone_from(&self.store.missing);
         }
-        let mut of_core: Vec<Vec<SpareSegment>> = vec![Vec::new(); usize::from(self.cores.count)];
+        let mut spares_by_core: Vec<Vec<SpareSegment>> = vec![Vec::new(); usize::from(self.cores.count)];
         for (n, spare) in spares.enumerate() {
-            of_core[n % usize::from(self.cores.count)].push(spare);
+            spares_by_core[n % usize::from(self.cores.count)].push(spare);
         }
-        let blocks = self.kept(keyspace::DEDUP_PREFIX, keyspace::decode_dedup_block);
+        let blocks = self.decode_entries(keyspace::DEDUP_PREFIX, keyspace::decode_dedup_block);
         let mut blocks: BTreeMap<_, _> = blocks.into_iter().map(|block| (block.id, block.operations)).collect();
         let ids: Vec<_> = blocks.keys().copied().collect();
         let mut operations =
             LoadedOperations::load(&ids, self.cores, DEDUP_CAPACITY, |id| blocks.remove(&id).ok_or(id))
                 .expect("each block is read once");
         let mut cores = Vec::new();
-        for (id, spares) in (0..).map(CoreId).zip(of_core) {
-            let mine = |key: &Key| self.cores.core_of(env.ring().partition(key)) == id;
+        for (id, spares) in (0..).map(CoreId).zip(spares_by_core) {
+            let is_local = |key: &Key| self.cores.core_of(env.ring().partition(key)) == id;
             let replaced = std::mem::take(&mut operations.by_core[id.index()]);
-            let hints = found.hints.iter().filter(|(key, _)| mine(key)).cloned().collect();
-            let part = found.trees.filtered(|partition| self.cores.core_of(partition) == id);
+            let hints = recovered.hints.iter().filter(|(key, _)| is_local(key)).cloned().collect();
+            let trees = recovered.trees.filtered(|partition| self.cores.core_of(partition) == id);
             let shard = self.shard(id, replaced, hints, env);
-            let log = LogId { start: self.starts, core: id };
+            let log = LogId { start: self.boot_count, core: id };
             let config = env.config.store.engine_config(log, env.ring(), env.rng.next_u64());
-            let mut engine = Engine::new(config, spares, part);
-            engine.inherit_dedup_blocks(env.clocks(at).instant, std::mem::take(&mut operations.blocks));
-            cores.push(Core::new(CoreAddr { node: at, pid, core: id }, shard, engine, env));
+            let mut engine = Engine::new(config, spares, trees);
+            engine.inherit_dedup_blocks(env.clocks(index).instant, std::mem::take(&mut operations.blocks));
+            cores.push(Core::new(CoreAddr { node: index, pid, core: id }, shard, engine, env));
         }
         // A scrub may take a week to reach the partition. Until then, only repairs that find nothing to copy reveal the
         // corrupt tree.
         if let Some(partition) = self.store.corrupt_tree
-            && (!self.has_other_owners() || env.rng.per_mille(500))
+            && (!self.has_other_replicas() || env.rng.per_mille(500))
         {
-            let place = CoreAddr { node: at, pid, core: self.cores.core_of(partition) };
+            let addr = CoreAddr { node: index, pid, core: self.cores.core_of(partition) };
             let wait = env.rng.duration(Duration::from_millis(100), Duration::from_secs(2));
-            env.after(wait, Event::Core(place, CoreEvent::Scrubbed(partition)));
+            env.after(wait, Event::Core(addr, CoreEvent::Scrubbed(partition)));
         }
-        self.kept_actors.clear();
-        let members = Members::begin(at, self.membership_config(env), env);
+        self.saved_actors.clear();
+        let members = Members::begin(index, self.membership_config(env), env);
         self.process = Some(Process { cores, members });
     }
 
     fn shard(&self, id: CoreId, replaced: Vec<ReplacedOperation>, hints: Vec<(Key, Hint)>, env: &mut Env) -> Shard {
-        let kept = self.kept_actors.get(id.index()).copied();
-        let (actor, counter) = kept.unwrap_or_else(|| (ActorId(env.rng.next_u64()), 0));
+        let saved = self.saved_actors.get(id.index()).copied();
+        let (actor, counter) = saved.unwrap_or_else(|| (ActorId(env.rng.next_u64()), 0));
         let shard_config = ShardConfig {
             context_key: env.config.context_key,
             core: id,
@@ -254,23 +256,23 @@ impl Node {
             tombstone_grace: env.config.tombstone_grace,
             saved_clock: self.store.tree.flushed_positions().clock,
         };
-        Shard::new(env.clocks(self.at).instant, shard_config)
+        Shard::new(env.clocks(self.index).instant, shard_config)
     }
 
-    fn has_other_owners(&self) -> bool {
-        let layout = self.known.as_ref().and_then(|known| known.layout.as_ref());
-        layout.is_some_and(|layout| 1 < layout.replica_count())
+    fn has_other_replicas(&self) -> bool {
+        let layout = self.persisted.as_ref().and_then(|persisted| persisted.layout.as_ref());
+        layout.is_some_and(|layout| layout.replica_count() > 1)
     }
 
     /// Reads everything in the LSM tree except the deduplication table.
-    fn found(&self) -> RecoveredState {
+    fn read_state(&self) -> RecoveredState {
         let tree = &self.store.tree;
-        let read = |place: StorePlace| {
-            let set = tree.get(&place).expect("flushed sets can be read");
-            (place.key, set.expect("the tree has listed this key"))
+        let read = |stored_key: PartitionKey| {
+            let versions = tree.get(&stored_key).expect("flushed keys are readable");
+            (stored_key.key, versions.expect("the tree has listed this key"))
         };
-        let hints = self.kept(keyspace::HINT_PREFIX, keyspace::decode_hint);
-        let hints = hints.into_iter().map(|(place, hint)| (place.key, hint)).collect();
+        let hints = self.decode_entries(keyspace::HINT_PREFIX, keyspace::decode_hint);
+        let hints = hints.into_iter().map(|(stored_key, hint)| (stored_key.key, hint)).collect();
         RecoveredState {
             data: tree.keys().into_iter().map(read).collect(),
             trees: tree.merkle_trees(),
@@ -280,7 +282,7 @@ impl Node {
     }
 
     /// Decodes the entries of the LSM tree whose keys have this prefix.
-    fn kept<T>(&self, prefix: [u8; 1], decode: impl Fn(&[u8], &[u8]) -> Result<T, KeyspaceError>) -> Vec<T> {
+    fn decode_entries<T>(&self, prefix: [u8; 1], decode: impl Fn(&[u8], &[u8]) -> Result<T, KeyspaceError>) -> Vec<T> {
         self.store.tree.entries(prefix).map(|(key, value)| decode(key, value).expect("a flush encoded it")).collect()
     }
 
@@ -291,10 +293,10 @@ impl Node {
             partitions: env.config.partitions,
             name: self.name.as_str().into(),
             data_dir_id: self.incarnation,
-            boot: self.row_start(self.starts),
+            boot: self.boot_info(self.boot_count),
             zone: None,
             weight: None,
-            persisted: self.known.clone(),
+            persisted: self.persisted.clone(),
             replication: env.config.replication,
             auto_join: env.config.auto_join,
             seeds: vec![],
@@ -307,9 +309,9 @@ impl Node {
         let Some(process) = &mut self.process else { return };
         process.members.leave(env);
         let is_clean = !self.has_bit_flip && process.cores.iter().all(|core| core.unsynced() == 0);
-        let actors = process.cores.iter().filter(|_| is_clean).map(|core| core.driver.shard.actor()).collect();
+        let actors = process.cores.iter().map(|core| core.driver.shard.actor()).collect();
         self.end(false, env);
-        self.kept_actors = actors;
+        self.saved_actors = if is_clean { actors } else { Vec::new() };
     }
 
     /// Kills the process. If it `loses_power`, some writes in flight do not survive.
@@ -320,39 +322,41 @@ impl Node {
         } else {
             self.store.settle();
         }
-        let keeps_file = !loses_power || env.rng.per_mille(500);
-        if let Some(written) = process.members.into_written().filter(|_| keeps_file || self.known.is_none()) {
-            self.known = Some(written);
+        let is_persisted = !loses_power || env.rng.per_mille(500);
+        if let Some(written) = process.members.into_written()
+            && (is_persisted || self.persisted.is_none())
+        {
+            self.persisted = Some(written);
         }
         self.paused = None;
-        env.endpoints[self.at].pid = None;
+        env.endpoints[self.index].pid = None;
         let callers = process.cores.iter().flat_map(Core::callers).collect::<Vec<_>>();
         for caller in callers {
             env.hang_up(caller);
         }
-        env.checker.ended(env.now, self.at);
-        env.break_connections(self.at);
+        env.checker.ended(env.now, self.index);
+        env.break_connections(self.index);
     }
 
     /// Delivers an event to the node's process, unless it is addressed to an earlier one.
     pub(crate) fn on_event(&mut self, event: Event, env: &mut Env) {
         let (Event::Core(CoreAddr { pid, .. }, _) | Event::Members(_, pid, _)) = event else { return };
-        let Some(Process { cores, members }) = self.process.as_mut().filter(|_| pid == self.pid) else {
+        let (Some(Process { cores, members }), true) = (&mut self.process, pid == self.pid) else {
             if let Event::Core(_, CoreEvent::ClientRequest { caller, .. }) = event {
                 env.hang_up(caller);
             }
             return;
         };
         match event {
-            Event::Core(place, event) => cores[place.core.index()].on_event(event, &mut self.store, env),
+            Event::Core(addr, event) => cores[addr.core.index()].on_event(event, &mut self.store, env),
             Event::Members(_, _, event) => {
                 let has_data =
-                    |core: &Core| 0 < core.driver.engine.summary().keys || 0 < core.driver.shard.stats().hints_pending;
+                    |core: &Core| core.driver.engine.summary().keys > 0 || core.driver.shard.stats().hints_pending > 0;
                 if matches!(event, MembersEvent::Count) && std::mem::take(&mut self.store.has_appended) {
                     members.on_appended(env);
                 }
-                let holds = || cores.iter().any(has_data);
-                if members.on_event(event, holds, self.store.is_full, &mut self.known, env) {
+                if members.on_event(event, || cores.iter().any(has_data), self.store.is_full, &mut self.persisted, env)
+                {
                     self.is_gone = true;
                     self.end(false, env);
                 }
@@ -385,7 +389,7 @@ impl Paused {
         match (self.part, event) {
             (Part::All, _) => true,
             (Part::Control, event) => matches!(event, Event::Members(..)),
-            (Part::Core(core), Event::Core(place, _)) => place.core == core,
+            (Part::Core(core), Event::Core(addr, _)) => addr.core == core,
             (Part::Core(_), _) => false,
         }
     }
@@ -393,7 +397,7 @@ impl Paused {
 
 impl Node {
     /// Iterates over the workers, of which there are none while the node is down.
-    fn running(&self) -> impl Iterator<Item = &Core> {
+    fn workers(&self) -> impl Iterator<Item = &Core> {
         self.process.iter().flat_map(|process| &process.cores)
     }
 
@@ -416,12 +420,14 @@ impl Node {
 
     /// Cancels [`Node::break_log`].
     pub(crate) fn keep_log(&mut self) {
-        self.process.iter_mut().flat_map(|process| &mut process.cores).for_each(|core| core.breaks = false);
+        for core in self.process.iter_mut().flat_map(|process| &mut process.cores) {
+            core.breaks = false;
+        }
     }
 
     /// Returns whether the WAL of any worker has failed.
     pub(crate) fn has_failed(&self) -> bool {
-        self.running().any(|core| core.driver.engine.wal_failed())
+        self.workers().any(|core| core.driver.engine.wal_failed())
     }
 
     /// Flips a bit in the WAL, but not in the last write, where it would look like a torn write. Returns false if there
@@ -439,9 +445,9 @@ impl Node {
             if file.bytes.is_empty() {
                 continue;
             }
-            let at = env.rng.index(file.bytes.len());
-            if file.bytes[at] != 0 {
-                self.store.disk.flip_bit(file.id, at * 8 + env.rng.index(8));
+            let offset = env.rng.index(file.bytes.len());
+            if file.bytes[offset] != 0 {
+                self.store.disk.flip_bit(file.id, offset * 8 + env.rng.index(8));
                 self.has_bit_flip = true;
                 return true;
             }
@@ -451,12 +457,12 @@ impl Node {
 
     /// Corrupts the block of a random key in the LSM tree. Returns false if there is no suitable key.
     pub(crate) fn damage_block(&mut self, env: &mut Env) -> bool {
-        let places = self.store.tree.keys();
-        if places.is_empty() || !self.has_other_owners() {
+        let keys = self.store.tree.keys();
+        if keys.is_empty() || !self.has_other_replicas() {
             return false;
         }
-        let place = &places[env.rng.index(places.len())];
-        self.store.damaged.insert(place.key.clone())
+        let stored_key = &keys[env.rng.index(keys.len())];
+        self.store.damaged.insert(stored_key.key.clone())
     }
 
     /// Corrupts a leaf of a stored Merkle tree. The process must have exited.
@@ -476,20 +482,20 @@ impl Node {
 
     /// Returns the number of entries in the request tables of its shards.
     pub(crate) fn in_flight(&self) -> usize {
-        self.running().map(|core| core.driver.shard.table_entries()).sum()
+        self.workers().map(|core| core.driver.shard.table_entries()).sum()
     }
 
     pub(crate) fn unsynced(&self) -> usize {
-        self.running().map(Core::unsynced).sum()
+        self.workers().map(Core::unsynced).sum()
     }
 
     /// Iterates over the shards, of which there are none while the node is down.
     pub(crate) fn shards(&self) -> impl Iterator<Item = (CoreId, &Shard)> {
-        (0..).map(CoreId).zip(self.running().map(|core| &core.driver.shard))
+        (0..).map(CoreId).zip(self.workers().map(|core| &core.driver.shard))
     }
 
     pub(crate) fn stats(&self) -> impl Iterator<Item = Stats> {
-        self.running().map(|core| core.driver.shard.stats())
+        self.workers().map(|core| core.driver.shard.stats())
     }
 
     /// Returns a partition's Merkle root and key counts.

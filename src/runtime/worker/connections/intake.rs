@@ -70,11 +70,11 @@ enum Received {
 
 impl Intake {
     /// Creates the pools. Large client requests, large peer requests and all other input each get `max_bytes`.
-    pub(super) fn new(bytes_max: usize) -> Intake {
+    pub(super) fn new(max_bytes: usize) -> Intake {
         Intake {
-            reservations: FairShare::new(bytes_max),
-            peer_reservations: FairShare::new(bytes_max),
-            input: FairShare::new(bytes_max),
+            reservations: FairShare::new(max_bytes),
+            peer_reservations: FairShare::new(max_bytes),
+            input: FairShare::new(max_bytes),
             received: VecDeque::new(),
             quota: READ_QUOTA,
         }
@@ -82,30 +82,30 @@ impl Intake {
 
     /// Reads the requests of an open connection, and schedules it again if it has more. `scratch` must have
     /// [`READ_BYTES`] bytes.
-    pub(super) fn read(&mut self, core: &mut Worker, connection: &Rc<Connection>, scratch: &mut [u8]) {
+    pub(super) fn read(&mut self, worker: &mut Worker, connection: &Rc<Connection>, scratch: &mut [u8]) {
         if connection.is_client() {
-            core.record_tenant(connection.tenant());
+            worker.record_tenant(connection.tenant());
         }
-        match self.read_requests(core, connection, scratch) {
+        match self.read_requests(worker, connection, scratch) {
             Ok(ReadStatus::Drained) => {}
-            Ok(ReadStatus::Blocked) => connection.stall(),
+            Ok(ReadStatus::Blocked) => connection.pause(),
             Ok(ReadStatus::More) => connection.schedule(),
-            Err(end) => {
+            Err(disconnect) => {
                 self.release_reservation(connection);
-                self.received.push_back((Rc::clone(connection), Received::Disconnect(Box::new(end))));
+                self.received.push_back((Rc::clone(connection), Received::Disconnect(Box::new(disconnect))));
             }
         }
         charge_input(&mut self.input, connection);
     }
 
     /// Dispatches everything that this iteration has read, and returns the number of requests.
-    pub(super) fn dispatch(&mut self, core: &mut Worker) -> usize {
+    pub(super) fn dispatch(&mut self, worker: &mut Worker) -> usize {
         let requests = self.received.len();
         while !self.received.is_empty() {
             let group = self.received.len().min(MAX_PREFETCH);
-            core.prefetch(self.received.iter().take(group).filter_map(|(_, received)| received.key()));
+            worker.prefetch(self.received.iter().take(group).filter_map(|(_, received)| received.key()));
             for (connection, received) in self.received.drain(..group) {
-                dispatch_one(core, &mut self.input, &mut self.reservations, &connection, received);
+                dispatch_one(worker, &mut self.input, &mut self.reservations, &connection, received);
             }
         }
         requests
@@ -113,8 +113,8 @@ impl Intake {
 
     /// Releases the memory of a closed connection.
     pub(super) fn release_all(&mut self, connection: &Rc<Connection>) {
-        for postponed in connection.take_deferred() {
-            release(&mut self.reservations, connection.account(), postponed.reserved_bytes);
+        for deferred in connection.take_deferred() {
+            release(&mut self.reservations, connection.account(), deferred.reserved_bytes);
         }
         self.release_reservation(connection);
         charge_input(&mut self.input, connection);
@@ -122,23 +122,23 @@ impl Intake {
 
     fn read_requests(
         &mut self,
-        core: &Worker,
+        worker: &Worker,
         connection: &Rc<Connection>,
         scratch: &mut [u8],
     ) -> Result<ReadStatus, Disconnect> {
-        let now = core.instant();
-        if connection.has_deferred() && !is_overloaded(core, connection) {
+        let now = worker.instant();
+        if connection.has_deferred() && !is_overloaded(worker, connection) {
             for request in connection.take_deferred() {
                 self.push(connection, Received::Request(request));
             }
             return Ok(ReadStatus::More);
         }
         let is_throttled = connection.is_client() && !self.input.admits(connection.account(), READ_BYTES);
-        let unreserved_max = if is_throttled { THROTTLED_READ_BYTES } else { READ_BYTES };
+        let max_unreserved = if is_throttled { THROTTLED_READ_BYTES } else { READ_BYTES };
         let mut has_read = false;
         for _ in 0..REQUESTS_PER_CONNECTION {
             // A large request that has its reservation is read to the end, so that it does not time out.
-            if (connection.is_full() || is_overloaded(core, connection)) && !connection.has_reservation() {
+            if (connection.is_full() || is_overloaded(worker, connection)) && !connection.has_reservation() {
                 // Other uploads must not wait in the queue until this client has read its responses.
                 self.release_reservation(connection);
                 return Ok(ReadStatus::Blocked);
@@ -147,10 +147,10 @@ impl Intake {
                 break;
             }
             let Some((id, decoded)) = connection.next_request(now)? else {
-                if !self.reserve(connection, unreserved_max) {
+                if !self.reserve(connection, max_unreserved) {
                     return Ok(ReadStatus::Blocked);
                 }
-                let read_max = if !is_throttled {
+                let max_read = if !is_throttled {
                     READ_BYTES
                 } else if connection.has_reservation() {
                     connection.missing_bytes().clamp(THROTTLED_READ_BYTES, READ_BYTES)
@@ -159,7 +159,7 @@ impl Intake {
                 } else {
                     THROTTLED_READ_BYTES
                 };
-                match connection.receive(now, &mut scratch[..read_max])? {
+                match connection.receive(now, &mut scratch[..max_read])? {
                     0 => return Ok(ReadStatus::Drained),
                     bytes => self.quota.bytes = self.quota.bytes.saturating_sub(bytes),
                 }
@@ -173,7 +173,7 @@ impl Intake {
                     let reserved_bytes = if connection.is_client() { connection.set_reservation(0) } else { 0 };
                     Received::Request(QueuedRequest { id, request, reserved_bytes })
                 }
-                Err(failure) => Received::Malformed(id, failure),
+                Err(error) => Received::Malformed(id, error),
             };
             if connection.has_reservation() {
                 self.release_reservation(connection);
@@ -191,7 +191,7 @@ impl Intake {
 
     /// Reserves memory for an incoming request of more than `max_unreserved` bytes, or queues the connection for it.
     /// Returns whether the worker may continue reading.
-    fn reserve(&mut self, connection: &Rc<Connection>, unreserved_max: usize) -> bool {
+    fn reserve(&mut self, connection: &Rc<Connection>, max_unreserved: usize) -> bool {
         let Some(bytes) = connection.partial_frame_bytes() else { return true };
         if connection.has_reservation() {
             return true;
@@ -199,7 +199,7 @@ impl Intake {
         if connection.awaits_reservation() {
             return false;
         }
-        if bytes <= unreserved_max {
+        if bytes <= max_unreserved {
             return true;
         }
         let reservations = self.reservations_for(connection);
@@ -254,9 +254,9 @@ impl Received {
 /// are buffered or because its tenant's response memory is full. In the latter case peers do not wait, but get only
 /// small responses.
 #[inline]
-fn is_overloaded(core: &Worker, connection: &Connection) -> bool {
+fn is_overloaded(worker: &Worker, connection: &Connection) -> bool {
     connection.has_unsent_responses()
-        && (connection.is_behind() || (core.is_response_memory_full(connection.account()) && connection.is_client()))
+        && (connection.is_behind() || (worker.is_response_memory_full(connection.account()) && connection.is_client()))
 }
 
 /// Releases reserved bytes, and schedules the connections whose requests fit now.
@@ -278,7 +278,7 @@ fn charge_input(input: &mut FairShare, connection: &Connection) {
 }
 
 fn dispatch_one(
-    core: &mut Worker,
+    worker: &mut Worker,
     input: &mut FairShare,
     reservations: &mut FairShare<Rc<Connection>>,
     connection: &Rc<Connection>,
@@ -286,7 +286,7 @@ fn dispatch_one(
 ) {
     match received {
         // Earlier responses of this iteration may have filled the memory.
-        Received::Request(request) if is_overloaded(core, connection) => {
+        Received::Request(request) if is_overloaded(worker, connection) => {
             connection.defer(request);
             charge_input(input, connection);
         }
@@ -294,23 +294,23 @@ fn dispatch_one(
             if reserved_bytes > 0 {
                 release(reservations, connection.account(), reserved_bytes);
             }
-            core.on_received_request(connection, id, request);
+            worker.on_received_request(connection, id, request);
         }
-        Received::Malformed(id, failure) => core.on_malformed(connection, id, &failure),
-        Received::Disconnect(end) => on_disconnect(core, connection, *end),
+        Received::Malformed(id, error) => worker.on_malformed(connection, id, &error),
+        Received::Disconnect(disconnect) => on_disconnect(worker, connection, *disconnect),
     }
 }
 
-fn on_disconnect(core: &mut Worker, connection: &Rc<Connection>, end: Disconnect) {
-    match end {
+fn on_disconnect(worker: &mut Worker, connection: &Rc<Connection>, disconnect: Disconnect) {
+    match disconnect {
         Disconnect::Closed => connection.drain(),
-        Disconnect::Malformed(failure) => {
-            tracing::debug!(peer = %connection.peer(), %failure, "closed a connection: invalid data");
-            core.send_fatal_error(connection, &failure);
+        Disconnect::Malformed(error) => {
+            tracing::debug!(peer = %connection.peer(), %error, "closed a connection: invalid data");
+            worker.send_fatal_error(connection, &error);
             connection.drain();
         }
         Disconnect::Io(error) => {
-            tracing::debug!(peer = %connection.peer(), %error, "a connection broke");
+            tracing::debug!(peer = %connection.peer(), %error, "connection failed");
             connection.close();
         }
     }

@@ -29,7 +29,7 @@ use tokio::sync::watch;
 use crate::clock::Clock;
 use crate::disk::io_thread::IoJob;
 use crate::fair::Tenant;
-use crate::metrics::status::StatusBoard;
+use crate::metrics::status::{StatusBoard, StatusPublisher};
 use crate::metrics::worker::WorkerMetrics;
 use crate::net::auth::{Authenticator, Grant, TokenHash};
 use crate::net::dial::DialRequest;
@@ -100,7 +100,7 @@ impl TestWorker {
             space: Arc::default(),
             maintenance: flume::unbounded().0,
             metrics: WorkerMetrics::new(Arc::new(NoopRecorder), id),
-            status: Arc::new(StatusBoard::new(CORES.count)),
+            status: StatusPublisher::new(Arc::new(StatusBoard::new(CORES.count)), id),
             max_response_bytes: 65_536,
             max_peer_request_bytes: 1024 * 1024,
             dial_requests: dial_request,

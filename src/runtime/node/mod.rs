@@ -38,7 +38,7 @@ use crate::disk::maintenance::{Maintenance, MaintenanceCommand, MaintenanceConfi
 use crate::entropy;
 use crate::io::IoBackend;
 use crate::metrics::heartbeat::Heartbeats;
-use crate::metrics::status::{NodeStatus, StatusBoard};
+use crate::metrics::status::{NodeStatus, StatusBoard, StatusPublisher};
 use crate::metrics::worker::WorkerMetrics;
 use crate::net::dial::DialRequest;
 use crate::net::notifier::Notifier;
@@ -195,7 +195,7 @@ impl Node {
                 space: node.lsm.space(),
                 maintenance: node.maintenance.commands.clone(),
                 metrics: metrics(id),
-                status: Arc::clone(&node.status),
+                status: StatusPublisher::new(Arc::clone(&node.status), id),
                 max_response_bytes: usize::try_from(memory.max_response_bytes).unwrap_or(usize::MAX),
                 max_peer_request_bytes: usize::try_from(memory.max_response_bytes).unwrap_or(usize::MAX),
                 dial_requests: dial_request.clone(),

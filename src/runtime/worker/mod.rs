@@ -34,7 +34,7 @@ use crate::disk::maintenance::{MaintenanceCommand, PartitionFault};
 use crate::entropy;
 use crate::fair::{FairShare, Tenant};
 use crate::metrics::hotspots::{HotKeys, Hotspots};
-use crate::metrics::status::{NodeStatus, StatusBoard};
+use crate::metrics::status::{NodeStatus, StatusPublisher};
 use crate::metrics::worker::WorkerMetrics;
 use crate::net::batch::Batch;
 use crate::net::dial::DialRequest;
@@ -73,7 +73,7 @@ pub struct WorkerParts {
     pub maintenance: flume::Sender<MaintenanceCommand>,
     pub metrics: WorkerMetrics,
     /// Where the worker publishes its key counts and repair progress.
-    pub status: Arc<StatusBoard>,
+    pub status: StatusPublisher,
     /// Maximum bytes of responses buffered for slow clients.
     pub max_response_bytes: usize,
     /// Maximum bytes of requests buffered for slow peers.
@@ -386,7 +386,7 @@ impl Worker {
         let shard = self.parts.driver.shard.stats();
         let now = self.now.instant;
         let summary = self.parts.driver.engine.summary();
-        let status = self.parts.status.publish(now, self.parts.id, NodeStatus::of(now, summary, &shard));
+        let status = self.parts.status.publish(now, NodeStatus::of(now, summary, &shard));
         metrics.shard.publish(now, &summary, &shard, status.repair_left());
     }
 }

@@ -14,9 +14,6 @@ use sloop_wire::types::ClusterId;
 
 use crate::rng::SimRng;
 
-/// Tick interval of a busy shard.
-pub(super) const TICK: Duration = Duration::from_millis(10);
-
 /// Maximum clock drift in parts per million: twenty times the rate at which the kernel slews a clock.
 pub(super) const MAX_DRIFT_PPM: i64 = 10_000;
 

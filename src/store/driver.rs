@@ -23,6 +23,12 @@ use super::engine::{Engine, Lookup};
 use super::wal::WalWrite;
 use crate::UnflushedKey;
 
+/// Interval between two ticks while requests are in flight. Timeouts fire with this resolution.
+pub const BUSY_TICK: Duration = Duration::from_millis(10);
+
+/// Interval between two ticks of an idle shard.
+pub const IDLE_TICK: Duration = Duration::from_millis(100);
+
 /// Minimum interval between two reports of the same layout mismatch. Every request of a peer may trigger one.
 const MISMATCH_REPORT_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -51,6 +57,20 @@ pub fn peer_request_deadline(
         PeerRequest::Forward(request) => request_deadline(now, request, delay(request)).map_err(|_| Rejection::Timeout),
         _ => Ok(now + Duration::from_millis(timeout_ms.into()).min(MAX_TIMEOUT)),
     }
+}
+
+/// Returns the timeout to send with a peer request, in milliseconds. It is at least 1, so that rounding cannot expire
+/// the request.
+#[inline]
+pub fn peer_timeout_ms(now: Instant, deadline: Instant) -> u32 {
+    u32::try_from(deadline.since(now).as_millis()).unwrap_or(u32::MAX).max(1)
+}
+
+/// Returns whether a request's latency counts in the load sample. That of a listing or a debug read says little about
+/// the load.
+#[inline]
+pub fn is_load_sampled(request: &Request) -> bool {
+    matches!(request, Request::Get(_) | Request::Put(_) | Request::Delete(_))
 }
 
 /// A shard together with its storage engine.
@@ -115,7 +135,7 @@ impl ShardDriver {
         self.queue(Input::Tick);
     }
 
-    /// Adds a completed client request to the load sample.
+    /// Adds a completed client request, for which [`is_load_sampled`] holds, to the load sample.
     #[inline]
     pub fn record_reply(&mut self, outcome: &Outcome, latency: Duration) {
         let has_expired = matches!(outcome, Err(ServerError::TooLate { .. }));

@@ -288,10 +288,6 @@ impl OperationKind {
             Request::ListKeys(_) => 4,
         })
     }
-
-    pub fn is_single_key(self) -> bool {
-        self.0 < 3
-    }
 }
 
 /// A request's timeout class, as an index into `CLASSES`.

@@ -15,6 +15,7 @@ use sloop_protocol::codec::peer::{
 use sloop_protocol::ids::PeerRequestId;
 use sloop_protocol::io::SenderState;
 use sloop_protocol::peer::{PeerRequest, PeerResponse, RpcError, Traffic};
+use sloop_store::driver::peer_timeout_ms;
 use sloop_wire::codec::DecodeError;
 use sloop_wire::frame::{CorrelationId, Frame};
 use sloop_wire::message::ServerError;
@@ -202,8 +203,7 @@ impl Link {
     pub fn enqueue(&self, now: Instant, outbound: &OutboundRequest<'_>) -> Result<usize, PeerRequestTooLarge> {
         let OutboundRequest { id, sender, deadline, request, traffic } = *outbound;
         let key = self.in_flight.borrow_mut().insert(SentRequest { id, sent_at: now, deadline, traffic });
-        // The remaining time, at least 1 ms: rounding must not end a request.
-        let timeout_ms = u32::try_from(deadline.since(now).as_millis()).unwrap_or(u32::MAX).max(1);
+        let timeout_ms = peer_timeout_ms(now, deadline);
         let mut encoded = Ok(());
         let bytes = self.stream.enqueue(|out| {
             encoded = encode_peer_request(out, CorrelationId(key.data().as_ffi()), sender, timeout_ms, request)

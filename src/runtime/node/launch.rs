@@ -12,6 +12,7 @@ use std::{fmt, io};
 
 use futures_lite::future::or;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
+use sloop_store::driver::BUSY_TICK;
 use sloop_wire::types::CoreId;
 
 use super::config::{NodeConfig, StartError};
@@ -22,7 +23,6 @@ use crate::net::poller::Poller;
 use crate::storage::data_dir::ShutdownState;
 use crate::storage::wal_writer::{self, WalIoError};
 use crate::worker::event_loop::{self, Inbox, WorkerSetup};
-use crate::worker::schedule::BUSY_TICK;
 
 /// Attempts to start an executor while locked memory is exhausted. The kernel frees the locked memory of a process
 /// only some time after it has exited, so a quick restart can run into its predecessor's.

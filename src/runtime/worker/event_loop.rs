@@ -17,13 +17,14 @@ use std::task::Poll;
 use std::time::Duration;
 
 use futures_lite::future::yield_now;
+use sloop_store::driver::BUSY_TICK;
 use sloop_store::wal::{SegmentId, SegmentSalt};
 use sloop_wire::types::{CoreId, Instant, WallTime};
 use tokio::sync::watch;
 
 use super::connections::Connections;
 use super::mailbox::{ControlMessage, WorkerMessage};
-use super::schedule::{BUSY_TICK, TickSchedule};
+use super::schedule::TickSchedule;
 use super::{Phase, Worker, WorkerParts};
 use crate::entropy;
 use crate::io::{Backend, Watch};

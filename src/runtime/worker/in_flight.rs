@@ -33,6 +33,8 @@ pub struct InFlight {
     pub kind: OperationKind,
     pub class: DeadlineClass,
     pub started_at: Instant,
+    /// Whether its latency counts in this worker's load sample.
+    pub is_sampled: bool,
     /// The timeout of a request that was forwarded to another worker.
     pub forward_deadline: Option<Instant>,
     pub charge: Option<Charge>,
@@ -112,6 +114,7 @@ mod tests {
             kind: OperationKind::of(&Request::Siblings(Key::new("a").unwrap())),
             class: DeadlineClass::of(Duration::ZERO),
             started_at: Instant(0),
+            is_sampled: false,
             forward_deadline: forward_deadline.map(Instant),
             charge: None,
         }

@@ -401,6 +401,6 @@ mod disk;
 mod peers;
 pub mod connections;
 pub mod event_loop;
-pub mod schedule;
+mod schedule;
 #[cfg(test)]
 mod tests;

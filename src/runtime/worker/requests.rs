@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use sloop_protocol::ids::RequestId;
 use sloop_protocol::io::Input;
-use sloop_store::driver::request_deadline;
+use sloop_store::driver::{is_load_sampled, request_deadline};
 use sloop_wire::frame::CorrelationId;
 use sloop_wire::message::{
     ClientRequest, ClientResponse, NodeInfo, Outcome, Reply, Request, ServerError, validate_batch,
@@ -174,6 +174,8 @@ impl Worker {
             kind,
             class,
             started_at: self.now.instant,
+            // A forwarded request is sampled by the worker that serves it.
+            is_sampled: forward_deadline.is_none() && is_load_sampled(request),
             forward_deadline,
             charge: None,
         })
@@ -181,7 +183,7 @@ impl Worker {
 
     /// Completes a request, whether it ran on this worker or was forwarded to another.
     pub(super) fn on_outcome(&mut self, id: RequestId, outcome: Outcome) {
-        let InFlight { origin, kind, class, started_at, forward_deadline, charge } = self.requests.remove(id);
+        let InFlight { origin, kind, class, started_at, is_sampled, charge, .. } = self.requests.remove(id);
         if let Some(charge) = charge {
             self.release(charge);
         }
@@ -189,8 +191,7 @@ impl Worker {
         if !matches!(origin, Origin::Worker(..)) {
             self.parts.metrics.record_operation(kind, class, &outcome, latency);
         }
-        // A forwarded request is sampled by the worker that served it.
-        if forward_deadline.is_none() && kind.is_single_key() {
+        if is_sampled {
             self.parts.driver.record_reply(&outcome, latency);
         }
         match origin {

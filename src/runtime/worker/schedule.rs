@@ -2,18 +2,15 @@
 
 use std::time::Duration;
 
+use sloop_store::driver::{BUSY_TICK, IDLE_TICK};
 use sloop_wire::types::Instant;
-
-/// Interval between two ticks while requests are in flight, and while the worker is idle.
-pub const BUSY_TICK: Duration = Duration::from_millis(10);
-const IDLE_TICK: Duration = Duration::from_millis(100);
 
 /// Minimum sleep before a shard's timer fires.
 const TIMER_RESOLUTION: Duration = Duration::from_millis(2);
 
 /// The next tick, and the next time at which the worker must be awake.
 #[derive(Debug, Default)]
-pub struct TickSchedule {
+pub(super) struct TickSchedule {
     next_tick: Instant,
     /// When the armed timer expires.
     timer: Instant,
@@ -21,7 +18,7 @@ pub struct TickSchedule {
 
 impl TickSchedule {
     /// Returns whether a tick is due.
-    pub fn is_tick_due(&mut self, now: Instant, is_busy: bool) -> bool {
+    pub(super) fn is_tick_due(&mut self, now: Instant, is_busy: bool) -> bool {
         // An idle worker may just have become busy.
         if is_busy {
             self.next_tick = self.next_tick.min(now + BUSY_TICK);
@@ -30,13 +27,13 @@ impl TickSchedule {
     }
 
     /// Schedules the tick after the one that has just run.
-    pub fn on_tick(&mut self, now: Instant, is_busy: bool) {
+    pub(super) fn on_tick(&mut self, now: Instant, is_busy: bool) {
         self.next_tick = now + if is_busy { BUSY_TICK } else { IDLE_TICK };
     }
 
     /// Returns the duration to arm the timer with, or `None` if it is already armed early enough. `shard_timer` is when
     /// the shard's next timer is due.
-    pub fn next_timer(&mut self, now: Instant, shard_timer: Option<Instant>) -> Option<Duration> {
+    pub(super) fn next_timer(&mut self, now: Instant, shard_timer: Option<Instant>) -> Option<Duration> {
         let next = shard_timer.map_or(self.next_tick, |due| self.next_tick.min(due.max(now + TIMER_RESOLUTION)));
         if now < self.timer && self.timer <= next {
             return None;

@@ -12,7 +12,9 @@ use sloop_protocol::limits::LATENCY_OBJECTIVE;
 use sloop_protocol::peer::{PeerRequest, PeerResponse, RpcError};
 use sloop_protocol::queueing_delay::QueueingDelay;
 use sloop_protocol::shard::Shard;
-use sloop_store::driver::{peer_request_deadline, request_deadline};
+use sloop_store::driver::{
+    BUSY_TICK, IDLE_TICK, is_load_sampled, peer_request_deadline, peer_timeout_ms, request_deadline,
+};
 use sloop_store::wal::{SegmentId, SegmentSalt, WalWrite};
 use sloop_store::{DiskError, Engine, PartitionKey, QueueRead, ShardDriver, UnflushedKey};
 use sloop_wire::frame::{CorrelationId, Frame};
@@ -25,11 +27,7 @@ use super::disk::Store;
 use super::env::Env;
 use crate::checker::{Observation, PartitionAccess};
 use crate::event::{CallId, ClientEvent, CoreAddr, CoreEvent, Event, MembersEvent, ReplyTo};
-use crate::run_config::TICK;
 use crate::trace_format;
-
-/// Interval between two ticks of an idle worker.
-const TICK_IDLE: Duration = Duration::from_millis(100);
 
 /// Delay before each scrub of a partition whose Merkle tree may be corrupt.
 const SCRUB_DELAY: Duration = Duration::from_millis(300);
@@ -39,6 +37,13 @@ const SCRUB_DELAY: Duration = Duration::from_millis(300);
 enum Sender {
     Client(usize),
     Peer(CoreAddr),
+}
+
+/// A client request in flight.
+struct InFlight {
+    caller: CallId,
+    started_at: Instant,
+    is_sampled: bool,
 }
 
 pub(super) struct Core {
@@ -53,8 +58,7 @@ pub(super) struct Core {
     last_durable_segment: Option<SegmentId>,
     is_allocating_segment: bool,
     is_flushing: bool,
-    /// Client requests in flight, with their arrival times.
-    client_requests: BTreeMap<RequestId, (CallId, Instant)>,
+    client_requests: BTreeMap<RequestId, InFlight>,
     /// Partitions that have been restored from other replicas, but that the disk still lists as missing.
     restored: Vec<Partition>,
     last_request_id: u64,
@@ -72,7 +76,7 @@ pub(super) struct Core {
 
 impl Core {
     pub(super) fn new(addr: CoreAddr, shard: Shard, engine: Engine, env: &mut Env) -> Core {
-        env.after_by_its_clock(addr.node, TICK, Event::Core(addr, CoreEvent::Tick(0)));
+        env.after_by_its_clock(addr.node, BUSY_TICK, Event::Core(addr, CoreEvent::Tick(0)));
         Core {
             addr,
             driver: ShardDriver::new(shard, engine, LATENCY_OBJECTIVE),
@@ -157,7 +161,7 @@ impl Core {
 
     /// Returns the client requests in flight on this worker.
     pub(super) fn callers(&self) -> impl Iterator<Item = CallId> {
-        self.client_requests.values().map(|(caller, _)| *caller)
+        self.client_requests.values().map(|request| request.caller)
     }
 
     fn on_tick(&mut self, number: u64, env: &mut Env) {
@@ -170,7 +174,7 @@ impl Core {
         self.drain_inputs(env);
         self.tick += 1;
         self.is_idle = !self.is_busy();
-        let wait = if self.is_idle { TICK_IDLE } else { TICK };
+        let wait = if self.is_idle { IDLE_TICK } else { BUSY_TICK };
         self.schedule_tick(wait, env);
         env.checker.model.cluster_time = env.cluster_time();
         let latest = &mut env.checker.model.nodes[self.addr.node].latest_time;
@@ -200,7 +204,7 @@ impl Core {
     fn wake(&mut self, env: &mut Env) {
         if std::mem::take(&mut self.is_idle) {
             self.tick += 1;
-            self.schedule_tick(TICK, env);
+            self.schedule_tick(BUSY_TICK, env);
         }
     }
 
@@ -211,7 +215,7 @@ impl Core {
         self.last_request_id += 1;
         let id = RequestId(self.last_request_id);
         let now = self.instant(env);
-        self.client_requests.insert(id, (caller, now));
+        self.client_requests.insert(id, InFlight { caller, started_at: now, is_sampled: is_load_sampled(&request) });
         let delay = self.queueing_delay(Sender::Client(caller.client), &request, env);
         let deadline = request_deadline(now, &request, delay);
         let timeout = deadline.as_ref().ok().map(|deadline| deadline.since(now));
@@ -275,7 +279,7 @@ impl Core {
 
     fn on_flushed(&mut self, store: &mut Store, env: &mut Env) {
         if store.hangs {
-            return env.after(TICK_IDLE, Event::Core(self.addr, CoreEvent::Flushed));
+            return env.after(IDLE_TICK, Event::Core(self.addr, CoreEvent::Flushed));
         }
         self.is_flushing = false;
         if store.is_full {
@@ -301,7 +305,7 @@ impl Core {
 
     fn on_fetched(&mut self, key: Key, store: &Store, env: &mut Env) {
         if store.hangs {
-            return env.after(TICK_IDLE, Event::Core(self.addr, CoreEvent::Fetched(key)));
+            return env.after(IDLE_TICK, Event::Core(self.addr, CoreEvent::Fetched(key)));
         }
         let stored = store.get(&PartitionKey::of(env.ring(), &key));
         if stored.is_err() {
@@ -316,7 +320,7 @@ impl Core {
     fn on_scanned(&mut self, scan: ScanId, of: Scan, newer: Vec<UnflushedKey>, store: &Store, env: &mut Env) {
         if store.hangs {
             let event = CoreEvent::Scanned(scan, Box::new(of), newer);
-            return env.after(TICK_IDLE, Event::Core(self.addr, event));
+            return env.after(IDLE_TICK, Event::Core(self.addr, event));
         }
         let partition = of.partition;
         let page = store.scan(env.ring(), of, newer);
@@ -328,7 +332,7 @@ impl Core {
 
     fn on_queue_read(&mut self, read: Box<QueueRead>, store: &Store, env: &mut Env) {
         if store.hangs {
-            return env.after(TICK_IDLE, Event::Core(self.addr, CoreEvent::QueueRead(read)));
+            return env.after(IDLE_TICK, Event::Core(self.addr, CoreEvent::QueueRead(read)));
         }
         let partition = read.partition();
         self.feed(Input::QueueRead { partition, page: Ok(store.tree.read_queue(*read)) }, env);
@@ -413,7 +417,7 @@ impl Core {
         env: &mut Env,
     ) {
         env.checker.observe(env.now, &Observation::PeerRequest { node: self.addr.node, request });
-        let timeout_ms = u32::try_from(deadline.since(self.instant(env)).as_millis()).unwrap_or(u32::MAX).max(1);
+        let timeout_ms = peer_timeout_ms(self.instant(env), deadline);
         let mut frame = BytesMut::new();
         let encoded = peer::encode_peer_request(&mut frame, CorrelationId(id.0 + 1), sender, timeout_ms, request);
         let error = match (encoded, env.at(to)) {
@@ -430,7 +434,7 @@ impl Core {
             }
         };
         if let Some(error) = error {
-            env.note(|_| format!(".. {}", trace_format::no_response(error)));
+            env.note(|_| format!(".. {}", trace_format::rpc_error(error)));
             env.coverage.response(&Err(error));
             self.driver.queue(Input::PeerResponse { request: id, response: Err(error) });
         }
@@ -447,8 +451,11 @@ impl Core {
     }
 
     fn reply(&mut self, id: RequestId, outcome: Outcome, env: &mut Env) {
-        let (caller, started_at) = self.client_requests.remove(&id).expect("a request completes once");
-        self.driver.record_reply(&outcome, self.instant(env).since(started_at));
+        let InFlight { caller, started_at, is_sampled } =
+            self.client_requests.remove(&id).expect("a request completes once");
+        if is_sampled {
+            self.driver.record_reply(&outcome, self.instant(env).since(started_at));
+        }
         env.checker.answered(env.now, caller, &outcome);
         let mut frame = BytesMut::new();
         encode_response(&mut frame, CorrelationId(caller.number), &ClientResponse::Single(outcome));

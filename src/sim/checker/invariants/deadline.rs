@@ -4,13 +4,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use sloop_store::driver::BUSY_TICK;
 use sloop_wire::types::CoreId;
 
 use super::{Call, CheckResult, Instant, Invariant, Model, NodeIndex, Observation, fail_on_key};
-use crate::run_config::{MAX_DRIFT_PPM, TICK};
+use crate::run_config::MAX_DRIFT_PPM;
 
 /// Tolerance for a busy shard, which only reads the clock once per tick.
-const MAX_LATENESS: Duration = Duration::from_millis(2 * TICK.as_millis() as u64);
+const MAX_LATENESS: Duration = Duration::from_millis(2 * BUSY_TICK.as_millis() as u64);
 
 /// The clock of a node may run slow by one part in this many.
 const DRIFT_ONE_IN: u32 = 1_000_000 / MAX_DRIFT_PPM as u32;

@@ -212,7 +212,7 @@ mod tests {
         let hash = format!("sha256:{}", "0".repeat(64));
         for (text, why) in [
             ("\nshop\n".to_owned(), "line 2: a line has a name"),
-            (format!("a {hash} fly"), "line 1: \"fly\" is no right"),
+            (format!("a {hash} fly"), "line 1: \"fly\" is not a permission"),
             (format!("a {hash} read\nb {hash} read"), "line 2: line 1 has the same token"),
             (format!("node {hash} read"), "line 1: \"node\" is the name of other requests"),
             (format!("a/b {hash} read"), "line 1: \"a/b\" is not a name"),

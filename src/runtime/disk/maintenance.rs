@@ -238,7 +238,7 @@ impl MaintenanceThread {
             tracing::error!(%directory, "the disk is full except for the reserve: the node rejects puts until you \
                 delete keys or free some space");
         } else if !is_full && self.is_full {
-            tracing::info!(%directory, "the disk has room again: the node accepts puts");
+            tracing::info!(%directory, "the disk has free space again: the node accepts puts");
         }
         self.is_full = is_full;
     }
@@ -292,7 +292,7 @@ impl MaintenanceThread {
             return MAJOR_COMPACTION_INTERVAL;
         }
         let backoff = if error.is_disk_full() { DISK_FULL_BACKOFF } else { MAJOR_COMPACTION_INTERVAL };
-        tracing::error!(%error, ?backoff, "compaction fails, so deletes free no space and reads get slower: retrying");
+        tracing::error!(%error, ?backoff, "compaction failed, so deletes free no space and reads slow down: retrying");
         backoff
     }
 
@@ -331,7 +331,7 @@ impl MaintenanceThread {
         self.health.scrubbed_bytes += result.bytes();
         match result {
             ScrubResult::CorruptFile { path, .. } => {
-                tracing::error!(path = %path.display(), "a file of the store is damaged");
+                tracing::error!(path = %path.display(), "an LSM file is corrupt");
                 self.corrupt_file = Some(path);
                 self.rewrite_corrupt_file();
             }
@@ -357,10 +357,10 @@ impl MaintenanceThread {
             return self.on_corruption();
         }
         match lsm.major_compact() {
-            Ok(()) if !path.exists() => tracing::info!("rewrote the store without the damaged file: no data is lost"),
+            Ok(()) if !path.exists() => tracing::info!("rewrote the store without the corrupt file: no data was lost"),
             Ok(()) => self.on_corruption(),
             Err(error) if error.is_disk_full() => {
-                tracing::error!(%error, "cannot rewrite the store without the damaged file: retrying later");
+                tracing::error!(%error, "cannot rewrite the store without the corrupt file: retrying later");
                 self.corrupt_file = Some(path);
             }
             Err(error) => {
@@ -372,8 +372,7 @@ impl MaintenanceThread {
 
     fn on_unreadable(&mut self, partition: Partition) {
         if self.health.unreadable.insert(partition) {
-            tracing::error!(%partition, "some keys of a partition cannot be read: other owners serve them, and take \
-                                         all writes of the partition");
+            tracing::error!(%partition, "a partition has unreadable keys: other replicas serve them, and take all its writes");
             (self.config.on_fault)(partition, PartitionFault::Unreadable);
             self.on_corruption();
         }
@@ -384,8 +383,7 @@ impl MaintenanceThread {
             return;
         }
         tracing::error!(
-            "the store is damaged: restart the node. It then leaves out what is damaged, and copies that from the \
-             other owners"
+            "the store is corrupt: restart the node to discard the corrupt partitions and restore them from replicas"
         );
         self.persist_corruption();
     }
@@ -396,9 +394,9 @@ impl MaintenanceThread {
         }
         self.persist_corruption();
         if self.health.missing.is_empty() {
-            tracing::info!("all partitions that were damaged are copied from the other owners");
+            tracing::info!("restored all corrupt partitions from other replicas");
             if let Err(error) = remove_corrupt_tree(&self.config.data_dir) {
-                tracing::warn!(%error, "the damaged store takes disk space: remove it by hand");
+                tracing::warn!(%error, "cannot remove the corrupt store: delete it manually to free its space");
             }
         }
     }
@@ -407,7 +405,7 @@ impl MaintenanceThread {
         let StoreHealth { is_corrupt, missing, .. } = &self.health;
         let corruption = Corruption { needs_salvage: *is_corrupt, missing: missing.clone() };
         if let Err(error) = corruption.write(&self.config.data_dir) {
-            tracing::error!(%error, "cannot note the damage: the next start does not know of it");
+            tracing::error!(%error, "cannot record the corruption: the next start will not salvage the store");
         }
     }
 }

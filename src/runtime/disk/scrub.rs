@@ -152,7 +152,7 @@ fn check_file(file: TreeFile) -> ScrubResult {
         Ok(FileStatus::Deleted) => ScrubResult::Healthy(0),
         Ok(FileStatus::Corrupt(bytes)) => ScrubResult::CorruptFile { path: file.path, bytes },
         Err(error) => {
-            tracing::error!(path = %file.path.display(), %error, "cannot read a file of the store");
+            tracing::error!(path = %file.path.display(), %error, "cannot read an LSM file");
             ScrubResult::CorruptFile { path: file.path, bytes: 0 }
         }
     }
@@ -172,7 +172,7 @@ fn check_partition(lsm: &Lsm, ring: Ring, partition: Partition) -> ScrubResult {
         Ok(trees) => ScrubResult::MerkleMismatch(partition, Box::new(trees)),
         Err(error) if error.is_corruption() => ScrubResult::Unreadable(partition),
         Err(error) => {
-            tracing::error!(%partition, %error, "cannot check a partition: retrying in the next scrub");
+            tracing::error!(%partition, %error, "cannot verify a partition: retrying in the next scrub");
             ScrubResult::Healthy(0)
         }
     }

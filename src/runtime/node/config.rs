@@ -97,7 +97,7 @@ pub enum Mismatch {
     TruncatedSegment { segment: SegmentId, bytes: u64, stated: u64 },
     /// A WAL ends before the last record that a clean shutdown has recorded.
     #[error(
-        "log of {log} ends at record {}, but the last stop left it at record {}: a segment in wal is missing or empty",
+        "log of {log} ends at record {}, but it had reached record {} at shutdown: a WAL segment is missing or empty",
         .found.0, .last.0
     )]
     TruncatedLog { log: LogId, found: Lsn, last: Lsn },

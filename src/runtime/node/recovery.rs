@@ -142,7 +142,7 @@ impl WalReplayer<'_> {
     fn check(&self, mut flushed: FlushedPositions) -> Result<FlushedPositions, StartError> {
         for segment in self.segments {
             for tail in self.replay(segment, &mut flushed)?.torn_tails {
-                tracing::warn!(%tail, "the last stop was not clean");
+                tracing::warn!(%tail, "discarded a torn write: the last shutdown was not clean");
             }
         }
         Ok(flushed)
@@ -179,7 +179,7 @@ impl WalReplayer<'_> {
                 }
                 // Retrying a compaction that keeps failing would fill the disk.
                 if can_compact && let Err(error) = lsm.compact_level_0() {
-                    tracing::warn!(%error, "compaction fails, and reads get slower");
+                    tracing::warn!(%error, "compaction failed, so reads will slow down");
                     can_compact = false;
                 }
                 lsm.write_flush(&flush, || {})?;
@@ -188,7 +188,7 @@ impl WalReplayer<'_> {
             }
         }
         if keys != 0 {
-            tracing::info!(keys, bytes, "replayed the log");
+            tracing::info!(keys, bytes, "replayed the WAL");
         }
         Ok(())
     }

@@ -33,12 +33,12 @@ pub(super) fn salvage(
     block_cache_bytes: u64,
 ) -> Result<(Lsm, Corruption), StartError> {
     let dir = data_dir.path();
-    tracing::warn!(bytes = lsm.size().bytes_on_disk, "the store is damaged: copying what can be read");
+    tracing::warn!(bytes = lsm.size().bytes_on_disk, "the store is corrupt: salvaging the readable data");
     let missing = match copy(data_dir, &lsm, ring, lost.clone())? {
         Ok(lost) => missing | &lost,
         Err(error) => {
-            tracing::error!(%error, "cannot repair the store. A repair needs as much free space as the store takes: \
-                                     make room, and restart the node");
+            tracing::error!(%error, "cannot salvage the store, which needs as much free space as the store takes: \
+                free some space, and restart the node");
             let corruption = Corruption { needs_salvage: true, missing: missing | &lost };
             corruption.write(dir)?;
             return Ok((lsm, corruption));
@@ -51,7 +51,7 @@ pub(super) fn salvage(
     let corruption = Corruption { needs_salvage: false, missing };
     corruption.write(dir)?;
     let partitions = corruption.missing.len();
-    tracing::warn!(partitions, "repaired the store. The damaged partitions are copied from the other owners");
+    tracing::warn!(partitions, "salvaged the store: restoring the corrupt partitions from other replicas");
     if partitions == 0 {
         remove_corrupt_tree(dir)?;
     }

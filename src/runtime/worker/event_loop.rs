@@ -327,7 +327,7 @@ impl<B: Backend> EventLoop<B> {
                     self.has_next_write.set(worker.engine().is_writing());
                 }
                 Err(error) => {
-                    tracing::error!(core = %self.id, %error, "a write to the log failed: this core accepts no writes \
+                    tracing::error!(core = %self.id, %error, "a WAL write failed: this core accepts no writes \
                                                               until the node restarts");
                     self.heartbeats.set_wal_failed(self.id);
                     worker.on_write_failed(entropy::random_u64());
@@ -350,7 +350,7 @@ impl<B: Backend> EventLoop<B> {
             let id = SegmentId(last_segment.fetch_add(1, Ordering::Relaxed) + 1);
             let result = create_segment(&self.backend, &wal_dir, id, request.bytes).await;
             if let Err(error) = &result {
-                tracing::error!(core = %self.id, %error, "cannot create a log segment: retrying");
+                tracing::error!(core = %self.id, %error, "cannot create a WAL segment: retrying");
             }
             let mut worker = self.worker();
             worker.on_segment(result.map_err(|error| error.kind()));

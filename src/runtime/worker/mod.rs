@@ -218,7 +218,7 @@ impl Worker {
             WorkerMessage::IoCompleted(completion) => self.on_io_completion(completion),
             WorkerMessage::PartitionFault(partition, PartitionFault::MerkleMismatch(trees)) => {
                 if self.parts.driver.engine.correct_merkle_tree(partition, &trees.stored, &trees.computed) {
-                    tracing::error!(%partition, "the Merkle tree of a partition was wrong, and is corrected");
+                    tracing::error!(%partition, "corrected a Merkle tree that did not match its partition");
                 }
             }
             WorkerMessage::PartitionFault(partition, PartitionFault::Unreadable) => {

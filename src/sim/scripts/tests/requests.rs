@@ -210,7 +210,7 @@ fn write_fails_over_from_a_corrupt_coordinator() {
          > corrupt k at replica3
          > corrupt k at replica1
          > wait 1s
-         > put k 3 at replica1 -> a block is damaged",
+         > put k 3 at replica1 -> a block is corrupt",
     );
 }
 

@@ -31,7 +31,7 @@ fn flip_bits(fleet: &Fleet) {
 
 /// The number of partitions that a start has left out of the store, from the log.
 fn left_out(stderr: &str) -> u64 {
-    let line = stderr.lines().find(|line| line.contains("repaired the store")).expect("the node repairs its store");
+    let line = stderr.lines().find(|line| line.contains("salvaged the store")).expect("the node repairs its store");
     let number = line.split("partitions=").nth(1).and_then(|rest| rest.split_whitespace().next());
     number.and_then(|number| number.parse().ok()).expect("a number of partitions")
 }
@@ -66,7 +66,7 @@ fn a_damaged_node_keeps_serving_and_a_restart_repairs_it() {
     record.add(clients);
 
     let ended = fleet.end(VICTIM);
-    assert!(ended.stderr.contains("the store is damaged: restart the node"), "{}", ended.stderr);
+    assert!(ended.stderr.contains("the store is corrupt: restart the node"), "{}", ended.stderr);
     fleet.start(VICTIM);
     let metrics = || scrape(fleet.node(VICTIM).http).expect("the node runs");
     eventually("the node has copied its partitions", || metrics().sum("sloop_partitions_missing") == 0.0);

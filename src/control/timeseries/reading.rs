@@ -23,7 +23,7 @@ pub(super) const COUNTERS: [SeriesSelector; 13] = [
     by_label("inTime", "sloop_deadlines_total", "outcome", &["met"]),
     by_label("degraded", "sloop_deadlines_total", "outcome", &["reduced"]),
     by_label("missed", "sloop_deadlines_total", "outcome", &["missed"]),
-    by_label("hedgesOfUnresponsive", "sloop_hedges_total", "cause", &["silent"]),
+    by_label("hedgesOfUnresponsive", "sloop_hedges_total", "cause", &["unresponsive"]),
     by_label("hedgesOfSlow", "sloop_hedges_total", "cause", &["slow"]),
     all("readsDegraded", "sloop_reads_reduced_total"),
 ];

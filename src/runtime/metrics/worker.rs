@@ -179,7 +179,7 @@ impl WorkerMetrics {
                     "sloop_peer_requests_dropped_total",
                     "Requests to the peer dropped because the connection was down or full.",
                 ),
-                read_p99_seconds: gauge("sloop_peer_late_seconds", "p99 read latency of the peer's slowest core."),
+                read_p99_seconds: gauge("sloop_peer_read_p99_seconds", "p99 read latency of the peer's slowest core."),
                 health: gauge("sloop_peer_health", "0 if the peer is healthy, 1 if slow, 2 if unresponsive."),
                 round_trip_seconds: histogram("sloop_peer_round_trip_seconds", "Latency of peer requests.", labels),
             }
@@ -209,7 +209,10 @@ impl WorkerMetrics {
                 "sloop_read_staleness_seconds",
                 "Proven staleness bounds of reads with too few responses for R + W > N.",
             ),
-            unbounded_reads: counter("sloop_reads_unproven_total", "Reads without a proven staleness bound."),
+            unbounded_reads: counter(
+                "sloop_reads_unbounded_staleness_total",
+                "Reads without a proven staleness bound.",
+            ),
             deadlines: CLASSES.map(|class| DEADLINES.map(|outcome| deadline(class, outcome))),
             operations: KINDS.map(|kind| OUTCOMES.map(|outcome| operation(kind, outcome))),
             operation_seconds: KINDS.map(seconds),

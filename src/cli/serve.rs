@@ -118,11 +118,11 @@ async fn run_control_thread(
             return Ok(CommandOutput::default());
         }
     };
-    tokio::spawn(wake_late_cores(node.heartbeats()));
+    tokio::spawn(wake_late_cores(Arc::clone(&node.heartbeats)));
     let data_dir = absolute(&config.data_dir)?;
     let ready = ready(&config, addresses, &data_dir);
     let acceptor = Acceptor::new(context.clone(), ConnectionSlots::new(config.cores, limits.clients));
-    let (dialer, dial_requests) = (Dialer::new(&context), node.dial_requests());
+    let (dialer, dial_requests) = (Dialer::new(&context), node.dial_requests.clone());
     let notify = Notifier::from_env();
     let mut membership = Gossip::start(gossip, membership_config)?;
     let binary = Listener::new(binary, limits.binary)?;
@@ -144,7 +144,7 @@ async fn run_control_thread(
         tokio::join!(
             acceptor.serve(binary),
             opening,
-            metrics.watch_disk(data_dir, node.lsm().space()),
+            metrics.watch_disk(data_dir, node.lsm.space()),
             metrics.watch_store(context.store_health.clone()),
             timeseries::record(context.snapshot.clone(), Arc::clone(context.metrics.recorder()), time_series),
             notify.run_watchdog(Arc::clone(&context.heartbeats)),
@@ -248,7 +248,7 @@ async fn start(
     let node =
         on_thread("start", move || Node::start(&node_config, |core| node_metrics.worker(core)).map_err(CliError::from))
             .await??;
-    metrics.set_io_backend(node.io_backend());
+    metrics.set_io_backend(node.io_backend);
     gate.close(Phase::Connecting);
 
     // Admin commands and messages reach the membership task through these channels, and it publishes the members.
@@ -256,20 +256,20 @@ async fn start(
     let (orders, admin_requests) = member_rpc::command_channel();
     let (publish, members) = watch::channel(ClusterSnapshot::default());
     let (time_series, history) = watch::channel(TimeSeries::default());
-    let (cluster, data_dir) = (node.info().cluster, node.data_dir().to_owned());
+    let (cluster, data_dir) = (node.info.cluster, node.data_dir().to_owned());
     let identity = startup::local_identity(&startup, Some(cluster));
-    let (lsm, ring) = (node.lsm(), node.ring());
-    let (store, scrubs) = node.maintenance();
+    let (lsm, ring) = (node.lsm.clone(), node.ring);
+    let (store, scrubs) = (node.maintenance.health.clone(), node.maintenance.commands.clone());
     let context = NodeContext {
         name: config.name.as_str().into(),
         cluster,
         ring,
-        cores: node.cores(),
+        cores: node.cores,
         hosts: config.hosts.as_slice().into(),
         listen,
         workers: node.handle(),
-        clock: node.clock(),
-        heartbeats: node.heartbeats(),
+        clock: node.clock,
+        heartbeats: Arc::clone(&node.heartbeats),
         phase: gate.phase.subscribe(),
         metrics: Arc::clone(metrics),
         authenticator: reload.guard.subscribe(),
@@ -293,10 +293,10 @@ async fn start(
         join,
         advertise,
         cluster,
-        clock: node.clock(),
+        clock: node.clock,
         workers: node.handle(),
-        heartbeats: node.heartbeats(),
-        notices: node.notices(),
+        heartbeats: Arc::clone(&node.heartbeats),
+        notices: node.notices.clone(),
         messages: received,
         persist: Arc::new(move |durable| cluster_file::write(&data_dir, durable).map_err(|error| error.to_string())),
         admin_commands: admin_requests,
@@ -354,7 +354,7 @@ async fn stop(node: Node, mut signals: StopSignals) -> Result<(), CliError> {
     tracing::info!("stopping after the requests in flight; another signal stops the node at once");
     // Dropping the last handle makes fjall wait for its compaction, which can take minutes. Exiting in the middle of
     // one is safe, so leak a handle.
-    std::mem::forget(node.lsm());
+    std::mem::forget(node.lsm.clone());
     tokio::select! {
         stopped = on_thread("stop", move || node.stop().map_err(CliError::from)) => stopped?,
         () = signals.second() => Err(CliError::failure("stopped at once by a second signal")),
@@ -453,7 +453,7 @@ fn membership_config(
             address_version: 0,
             address: startup.address,
             http: startup.http,
-            shard_map: node.cores(),
+            shard_map: node.cores,
         },
         zone: config.zone.as_deref().map(Arc::from),
         weight: config.weight,

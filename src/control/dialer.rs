@@ -270,15 +270,15 @@ mod tests {
             let context = NodeContext {
                 name: name.into(),
                 cluster,
-                ring: node.ring(),
-                cores: node.cores(),
+                ring: node.ring,
+                cores: node.cores,
                 workers: node.handle(),
                 metrics: Arc::clone(&metrics),
                 identity,
                 ..testing::node(None).0
             };
             let acceptor = Acceptor::new(context.clone(), ConnectionSlots::new(2, 8));
-            let (dialer, dial_requests) = (Dialer::new(&context), node.dial_requests());
+            let (dialer, dial_requests) = (Dialer::new(&context), node.dial_requests.clone());
             let serving = tokio::spawn(async move {
                 tokio::join!(acceptor.serve(Listener::unlimited(listener)), dialer.serve(dial_requests));
             });
@@ -315,7 +315,7 @@ mod tests {
         let a = FullNode::start("node-a", dir_a.path(), listener_a, testing::CLUSTER);
         // The port stays bound during the restart, so that no other test can take it.
         let b = FullNode::start("node-b", dir_b.path(), listener_b.try_clone().unwrap(), testing::CLUSTER);
-        let (cores_a, cores_b) = (a.node.cores(), b.node.cores());
+        let (cores_a, cores_b) = (a.node.cores, b.node.cores);
         let view = |me: &str| {
             let member = |(name, cores): (&str, ShardMap), address: SocketAddr| Member {
                 node: NodeId::from_name(name),
@@ -328,7 +328,7 @@ mod tests {
                 liveness: Liveness::Up,
             };
             let node = LayoutNode { id: NodeId::from_name("node-a"), data_dir_id: 1, zone: "a".into(), weight: 1 };
-            let layout = Layout::bootstrap(a.node.ring().partitions(), ReplicationConfig { n: 3, r: 2, w: 2 }, node);
+            let layout = Layout::bootstrap(a.node.ring.partitions(), ReplicationConfig { n: 3, r: 2, w: 2 }, node);
             let mut members =
                 vec![member(("node-a", cores_a), addresses[0]), member(("node-b", cores_b), addresses[1])];
             members.sort_unstable_by_key(|member| member.node);

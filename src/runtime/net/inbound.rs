@@ -84,13 +84,15 @@ pub enum Caller {
 #[derive(Debug)]
 pub struct Connection {
     /// Identifies the socket in the epoll set.
-    token: u64,
-    peer: SocketAddr,
-    caller: Caller,
+    pub token: u64,
+    pub peer: SocketAddr,
+    pub caller: Caller,
     /// The client's authorization. `None` for a peer, and after the token was revoked.
     access: RefCell<Option<Arc<Access>>>,
     tenant: Cell<Tenant>,
-    account: Tenant,
+    /// The tenant that is charged for the buffers. Unlike `tenant`, it does not change with a reload, so memory is
+    /// released from the account that it was charged to.
+    pub account: Tenant,
     stream: Stream,
     /// Bytes of memory that are reserved for the incoming request.
     reserved_bytes: Cell<usize>,
@@ -210,20 +212,8 @@ impl Connection {
         }))
     }
 
-    pub fn token(&self) -> u64 {
-        self.token
-    }
-
     pub fn socket(&self) -> &TcpStream {
         self.stream.socket()
-    }
-
-    pub fn peer(&self) -> SocketAddr {
-        self.peer
-    }
-
-    pub fn caller(&self) -> Caller {
-        self.caller
     }
 
     pub fn is_client(&self) -> bool {
@@ -233,12 +223,6 @@ impl Connection {
     /// Returns the tenant of the connection's requests.
     pub fn tenant(&self) -> Tenant {
         self.tenant.get()
-    }
-
-    /// Returns the tenant that is charged for the connection's buffers. Unlike [`Connection::tenant`], it does not
-    /// change with a reload, so memory is released from the account that it was charged to.
-    pub fn account(&self) -> Tenant {
-        self.account
     }
 
     /// Re-authenticates the client against the current tokens. Fails if its token has been revoked.
@@ -440,7 +424,7 @@ impl Connection {
         self.dirty.set(false);
         let before = self.stream.unsent_bytes();
         if let Err(error) = self.stream.send() {
-            tracing::debug!(peer = %self.peer(), %error, "connection failed");
+            tracing::debug!(peer = %self.peer, %error, "connection failed");
             self.close();
         }
         if self.is_draining.get() && self.is_idle() {

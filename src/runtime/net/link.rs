@@ -46,9 +46,9 @@ pub type LinkId = (NodeId, CoreId);
 /// An outbound connection and the requests in flight on it.
 #[derive(Debug)]
 pub struct Link {
-    token: u64,
-    to: LinkId,
-    stream: Stream,
+    pub token: u64,
+    pub to: LinkId,
+    pub stream: Stream,
     /// Indexed by correlation id.
     in_flight: RefCell<SlotMap<DefaultKey, SentRequest>>,
     max_in_flight: usize,
@@ -135,18 +135,6 @@ impl Link {
         }))
     }
 
-    pub fn token(&self) -> u64 {
-        self.token
-    }
-
-    pub fn to(&self) -> LinkId {
-        self.to
-    }
-
-    pub fn socket(&self) -> &TcpStream {
-        self.stream.socket()
-    }
-
     pub fn schedule(self: &Rc<Self>) {
         if !self.is_scheduled.replace(true) {
             self.ready_queue.push(Tenant::PEERS, self);
@@ -161,11 +149,6 @@ impl Link {
     pub fn on_readable(self: &Rc<Self>, hung_up: bool) {
         self.stream.on_readable(hung_up);
         self.schedule();
-    }
-
-    /// Reads from the socket like [`Stream::receive`]. Fails on EOF or a network error.
-    pub fn receive(&self, now: Instant, scratch: &mut [u8]) -> Result<usize, LinkError> {
-        Ok(self.stream.receive(now, scratch)?)
     }
 
     /// Decodes the next complete response. Fails if the peer violates the protocol.
@@ -220,11 +203,6 @@ impl Link {
         self.stream.enqueue(|out| encode_probe(out, PROBE_ID))
     }
 
-    /// Returns when bytes last arrived.
-    pub(super) fn read_at(&self) -> Instant {
-        self.stream.read_at()
-    }
-
     /// Marks the link as having requests to send. Returns true if it was not marked yet.
     pub fn mark_dirty(&self) -> bool {
         !self.dirty.replace(true)
@@ -238,15 +216,11 @@ impl Link {
             tracing::debug!(node = %self.to.0, core = %self.to.1, %error, "peer connection failed");
             self.close();
         }
-        if self.is_closed() {
+        if self.stream.is_closed() {
             // This only discards the buffer, so it cannot fail.
             let _ = self.stream.send();
         }
         before - self.stream.unsent_bytes()
-    }
-
-    pub fn unsent_bytes(&self) -> usize {
-        self.stream.unsent_bytes()
     }
 
     pub fn in_flight(&self) -> usize {
@@ -271,9 +245,5 @@ impl Link {
         if self.stream.close() {
             self.schedule();
         }
-    }
-
-    pub fn is_closed(&self) -> bool {
-        self.stream.is_closed()
     }
 }

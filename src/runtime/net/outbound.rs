@@ -165,7 +165,7 @@ impl LinkPool {
     /// Buffers a request on a link, and returns its size in bytes.
     fn enqueue(&mut self, now: Instant, link: &Rc<Link>, outbound: &OutboundRequest<'_>) -> Result<usize, RpcError> {
         let bytes = peer_request_bytes(outbound.request);
-        if link.is_closed() {
+        if link.stream.is_closed() {
             return Err(RpcError::NotConnected);
         }
         if link.is_full() {
@@ -174,7 +174,7 @@ impl LinkPool {
         if !self.has_capacity(link, bytes) {
             // Requests are normally sent at the end of the iteration, but sending now may free enough space.
             self.send(link);
-            if link.is_closed() {
+            if link.stream.is_closed() {
                 return Err(RpcError::NotConnected);
             }
             if !self.has_capacity(link, bytes) {
@@ -182,7 +182,7 @@ impl LinkPool {
             }
         }
         let bytes = link.enqueue(now, outbound).map_err(|error| {
-            tracing::warn!(node = %link.to().0, %error, "cannot send a request to a peer");
+            tracing::warn!(node = %link.to.0, %error, "cannot send a request to a peer");
             RpcError::NotAccepted
         })?;
         self.queued_bytes += bytes;
@@ -193,7 +193,7 @@ impl LinkPool {
     }
 
     fn has_capacity(&self, link: &Link, bytes: usize) -> bool {
-        let unsent = link.unsent_bytes();
+        let unsent = link.stream.unsent_bytes();
         let fits = |queued: usize, max: usize| queued == 0 || queued + bytes <= max;
         unsent + bytes <= GUARANTEED_QUEUED_BYTES
             || (fits(unsent, MAX_QUEUED_BYTES) && fits(self.queued_bytes, self.max_queued_bytes))
@@ -201,7 +201,7 @@ impl LinkPool {
 
     /// Records a response in the metrics. Forwarded requests depend on other nodes, so their latency is left out.
     pub fn on_response(&self, link: &Link, received: &ReceivedResponse) {
-        let Some(peer) = self.peers.get(&link.to().0) else { return };
+        let Some(peer) = self.peers.get(&link.to.0) else { return };
         peer.metrics.traffic(received.traffic).on_received(received.bytes);
         if !matches!(received.response, Ok(PeerResponse::Outcome(_)) | Err(_)) {
             peer.metrics.round_trip_seconds.record(received.latency);
@@ -216,8 +216,8 @@ impl LinkPool {
 
     /// Installs a link for which [`LinkPool::is_dialing`] holds.
     pub fn on_up(&mut self, link: &Rc<Link>) {
-        let (node, core) = link.to();
-        self.set_due(link.to(), None);
+        let (node, core) = link.to;
+        self.set_due(link.to, None);
         let peer = self.peers.get_mut(&node).expect("the peer was being dialed");
         peer.slots[core.index()].state = SlotState::Up(Rc::clone(link));
         peer.metrics.links.increment(1);
@@ -230,7 +230,7 @@ impl LinkPool {
 
     /// Records that a probe has returned on this link.
     pub fn on_probe(&mut self, now: Instant, link: &Link) {
-        if let Some(peer) = self.peers.get_mut(&link.to().0) {
+        if let Some(peer) = self.peers.get_mut(&link.to.0) {
             peer.prober.on_returned(now, peer.slots.len());
         }
     }
@@ -251,7 +251,7 @@ impl LinkPool {
     /// Schedules a reconnect for a closed link, and returns the requests that are lost with it.
     pub fn on_lost(&mut self, now: Instant, link: &Rc<Link>) -> Vec<PeerRequestId> {
         self.send(link);
-        let (node, core) = link.to();
+        let (node, core) = link.to;
         if let Some(peer) = self.peers.get_mut(&node)
             && let Some(slot) = peer.slots.get_mut(core.index())
             && matches!(&slot.state, SlotState::Up(up) if Rc::ptr_eq(up, link))
@@ -292,7 +292,7 @@ impl LinkPool {
         let peers = self.peers.len();
         for peer in self.peers.values_mut() {
             let SlotState::Up(link) = &peer.slots[peer.prober.link].state else { continue };
-            match peer.prober.poll(now, link.read_at(), peers) {
+            match peer.prober.poll(now, link.stream.read_at(), peers) {
                 Action::Send => {
                     self.queued_bytes += link.enqueue_probe();
                     if link.mark_dirty() {
@@ -431,9 +431,9 @@ impl Peer {
         for slot in &self.slots {
             let SlotState::Up(link) = &slot.state else { continue };
             requests_in_flight += link.in_flight();
-            bytes += link.unsent_bytes();
+            bytes += link.stream.unsent_bytes();
             if link.has_timed_out(now) {
-                tracing::info!(node = %self.member.name, core = %link.to().1, "peer connection timed out");
+                tracing::info!(node = %self.member.name, core = %link.to.1, "peer connection timed out");
                 link.close();
             }
         }

@@ -52,23 +52,24 @@ use crate::worker::mailbox::{ControlMessage, MAILBOX_CAPACITY, Mailbox, NOTICE_C
 /// A running node: its data directory, its workers and their background threads.
 pub struct Node {
     data_dir: DataDir,
-    clock: Clock,
-    lsm: Lsm,
-    ring: Ring,
-    cores: ShardMap,
-    info: NodeInfo,
-    heartbeats: Arc<Heartbeats>,
+    pub clock: Clock,
+    pub lsm: Lsm,
+    pub ring: Ring,
+    pub cores: ShardMap,
+    /// The node's identity as clients see it on core 0.
+    pub info: NodeInfo,
+    pub heartbeats: Arc<Heartbeats>,
     status: Arc<StatusBoard>,
     mailboxes: Vec<Mailbox<ControlMessage>>,
     inboxes: Vec<Mailbox<WorkerMessage>>,
     workers: Vec<WorkerThread>,
-    io_backend: IoBackend,
+    pub io_backend: IoBackend,
     drain_results: flume::Receiver<DrainResult>,
     jobs: Vec<flume::Sender<IoJob>>,
     io_threads: Vec<std::thread::JoinHandle<()>>,
-    maintenance: Maintenance,
-    dial_requests: flume::Receiver<DialRequest>,
-    notices: flume::Receiver<Notice>,
+    pub maintenance: Maintenance,
+    pub dial_requests: flume::Receiver<DialRequest>,
+    pub notices: flume::Receiver<Notice>,
 }
 
 impl Node {
@@ -221,19 +222,6 @@ impl Node {
         WorkerHandle::new(self.ring, self.cores, self.mailboxes.clone())
     }
 
-    pub fn dial_requests(&self) -> flume::Receiver<DialRequest> {
-        self.dial_requests.clone()
-    }
-
-    pub fn notices(&self) -> flume::Receiver<Notice> {
-        self.notices.clone()
-    }
-
-    /// Returns the node's identity as clients see it on core 0.
-    pub fn info(&self) -> &NodeInfo {
-        &self.info
-    }
-
     /// Returns the id of the data directory and the boot count.
     pub fn identity(&self) -> &NodeIdentity {
         &self.data_dir.identity
@@ -241,27 +229,6 @@ impl Node {
 
     pub fn data_dir(&self) -> &Path {
         self.data_dir.path()
-    }
-
-    /// Returns the I/O backend that the workers run on.
-    pub fn io_backend(&self) -> IoBackend {
-        self.io_backend
-    }
-
-    pub fn ring(&self) -> Ring {
-        self.ring
-    }
-
-    pub fn cores(&self) -> ShardMap {
-        self.cores
-    }
-
-    pub fn clock(&self) -> Clock {
-        self.clock
-    }
-
-    pub fn heartbeats(&self) -> Arc<Heartbeats> {
-        Arc::clone(&self.heartbeats)
     }
 
     /// Returns a function that reads the node's status, including the size of the LSM tree on disk.
@@ -275,15 +242,6 @@ impl Node {
     pub fn emptiness_reader(&self) -> impl Fn() -> Option<bool> + Send + Sync + use<> {
         let status = Arc::clone(&self.status);
         move || status.is_empty()
-    }
-
-    /// Returns the health of the LSM tree, and the channel for requesting a scrub.
-    pub fn maintenance(&self) -> (watch::Receiver<StoreHealth>, flume::Sender<MaintenanceCommand>) {
-        (self.maintenance.health.clone(), self.maintenance.commands.clone())
-    }
-
-    pub fn lsm(&self) -> Lsm {
-        self.lsm.clone()
     }
 
     /// Shuts the node down gracefully: rejects new requests, drains those in flight, and records a clean shutdown if

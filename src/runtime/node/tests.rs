@@ -253,7 +253,7 @@ fn checkpoint_flushes_to_the_lsm_tree() {
     let node = start(dir.path(), 1);
     put(&node, "a", "1");
     block_on(node.handle().checkpoint()).unwrap();
-    assert!(node.lsm().get(&PartitionKey::of(node.ring(), &key("a"))).unwrap().is_some());
+    assert!(node.lsm.get(&PartitionKey::of(node.ring, &key("a"))).unwrap().is_some());
     node.stop().unwrap();
 
     let node = start(dir.path(), 1);
@@ -334,7 +334,7 @@ fn slow_readers_do_not_block_other_clients() {
     let response = other.read_response();
     assert!(matches!(response, Some((2, ClientResponse::Single(Err(ServerError::Overloaded { .. }))))));
 
-    let heartbeats = node.heartbeats();
+    let heartbeats = Arc::clone(&node.heartbeats);
     let begun_ms = heartbeats.uptime_ms();
     let mut found = false;
     while !found && heartbeats.uptime_ms() - begun_ms < 20_000 {

@@ -146,7 +146,7 @@ impl Connections {
         let added = self.open.try_insert_with_key(|key| {
             let connection = Connection::new(key.data().as_ffi(), now, accepted, Rc::clone(ready_queue))?;
             connection.renew_access(&authenticator).map_err(std::io::Error::other)?;
-            self.poller.add(connection.socket(), connection.token())?;
+            self.poller.add(connection.socket(), connection.token)?;
             connection.schedule();
             Ok(connection)
         });
@@ -173,7 +173,7 @@ impl Connections {
         let key = self.links.try_insert_with_key(|key| {
             let token = key.data().as_ffi() | LINK_TOKEN_BIT;
             let link = Link::new(token, now, to, dialed, Rc::clone(&self.ready_links))?;
-            self.poller.add(link.socket(), token)?;
+            self.poller.add(link.stream.socket(), token)?;
             link.schedule();
             Ok::<_, std::io::Error>(link)
         })?;
@@ -201,7 +201,7 @@ impl Connections {
         let authenticator = self.authenticator.borrow_and_update();
         for connection in self.open.values().filter(|connection| !connection.is_closed()) {
             if let Err(revoked) = connection.renew_access(&authenticator) {
-                tracing::info!(peer = %connection.peer(), "closed a connection: its token was revoked");
+                tracing::info!(peer = %connection.peer, "closed a connection: its token was revoked");
                 worker.send_fatal_error(connection, &revoked);
                 connection.drain();
             }
@@ -234,10 +234,10 @@ impl Connections {
     /// Closes connections that have hit the idle timeout, or the timeout for slow reads or writes.
     pub fn sweep(&mut self, worker: &mut Worker, now: Instant, idle_timeout: Duration) {
         for connection in self.open.values() {
-            if !connection.has_timed_out(now, idle_timeout, worker.is_response_memory_full(connection.account())) {
+            if !connection.has_timed_out(now, idle_timeout, worker.is_response_memory_full(connection.account)) {
                 continue;
             }
-            tracing::debug!(peer = %connection.peer(), "closed a slow or idle connection");
+            tracing::debug!(peer = %connection.peer, "closed a slow or idle connection");
             worker.metrics().connections_dropped.increment(1);
             connection.close();
         }
@@ -253,7 +253,7 @@ impl Connections {
                 if readable {
                     link.on_readable(hung_up);
                 }
-                if writable && link.unsent_bytes() != 0 {
+                if writable && link.stream.unsent_bytes() != 0 {
                     worker.links.send(link);
                 }
                 continue;
@@ -274,7 +274,7 @@ impl Connections {
         for _ in 0..ready_count {
             let link = self.ready_links.pop().expect("only this loop pops the queue");
             link.on_scheduled();
-            if link.is_closed() {
+            if link.stream.is_closed() {
                 self.remove_link(worker, &link);
                 continue;
             }
@@ -282,7 +282,7 @@ impl Connections {
                 Ok(ReadStatus::More) => link.schedule(),
                 Ok(ReadStatus::Drained | ReadStatus::Blocked) => {}
                 Err(error) => {
-                    let (node, core) = link.to();
+                    let (node, core) = link.to;
                     tracing::debug!(%node, %core, %error, "peer connection closed");
                     link.close();
                     self.remove_link(worker, &link);
@@ -300,7 +300,7 @@ impl Connections {
                 worker.on_peer_response(link, response);
                 continue;
             }
-            match link.receive(now, &mut self.scratch)? {
+            match link.stream.receive(now, &mut self.scratch)? {
                 0 => return Ok(ReadStatus::Drained),
                 bytes => read_bytes += bytes,
             }
@@ -310,7 +310,7 @@ impl Connections {
 
     fn remove_link(&mut self, worker: &mut Worker, link: &Rc<Link>) {
         worker.on_link_lost(link);
-        self.links.remove(key(link.token() & !LINK_TOKEN_BIT));
+        self.links.remove(key(link.token & !LINK_TOKEN_BIT));
     }
 
     /// Reads ready connections until `quota` is used up, and returns their number.
@@ -325,7 +325,7 @@ impl Connections {
             connection.on_scheduled();
             if connection.is_closed() {
                 worker.send_responses(&connection);
-                self.open.remove(key(connection.token()));
+                self.open.remove(key(connection.token));
                 self.intake.release_all(&connection);
             } else {
                 self.intake.read(worker, &connection, &mut self.scratch);

@@ -277,7 +277,7 @@ impl Worker {
         }
         let woke_wal_writer = std::mem::take(&mut self.has_appended) && self.wal_signal.raise();
         for connection in self.dirty.drain(..) {
-            self.response_memory.release(connection.account(), connection.send(self.now.instant));
+            self.response_memory.release(connection.account, connection.send(self.now.instant));
         }
         self.links.flush();
         woke_wal_writer
@@ -290,7 +290,7 @@ impl Worker {
 
     /// Writes the buffered responses of a connection until its socket is full.
     pub fn send_responses(&mut self, connection: &Rc<Connection>) {
-        self.response_memory.release(connection.account(), connection.send(self.now.instant));
+        self.response_memory.release(connection.account, connection.send(self.now.instant));
     }
 
     /// Returns whether a tenant's unsent responses fill its share of the response memory.

@@ -59,7 +59,7 @@ impl Worker {
             response
         };
         let bytes = connection.respond_to_peer(id, response, self.parts.driver.is_saturated());
-        self.response_memory.charge(connection.account(), bytes);
+        self.response_memory.charge(connection.account, bytes);
         self.mark_dirty(&connection);
     }
 
@@ -86,13 +86,13 @@ impl Worker {
 
     /// Echoes the probe of a peer.
     pub(super) fn on_probe(&mut self, connection: &Rc<Connection>, id: CorrelationId) {
-        self.response_memory.charge(connection.account(), connection.echo_probe(id));
+        self.response_memory.charge(connection.account, connection.echo_probe(id));
         self.mark_dirty(connection);
     }
 
     pub(super) fn on_link_up(&mut self, link: &Rc<Link>) {
         self.links.on_up(link);
-        self.feed(Input::Connected(link.to().0));
+        self.feed(Input::Connected(link.to.0));
     }
 
     pub fn on_peer_response(&mut self, link: &Link, received: Received) {

@@ -72,7 +72,7 @@ impl Worker {
     /// Rejects a frame that is not a valid request. The connection stays open, because later frames can still be read.
     pub fn on_malformed(&mut self, connection: &Rc<Connection>, id: CorrelationId, error: &ServerError) {
         self.parts.metrics.malformed_frames.increment(1);
-        self.response_memory.charge(connection.account(), connection.reject_malformed(id, error));
+        self.response_memory.charge(connection.account, connection.reject_malformed(id, error));
         self.mark_dirty(connection);
     }
 
@@ -211,7 +211,7 @@ impl Worker {
     }
 
     fn send(&mut self, connection: &Rc<Connection>, id: CorrelationId, response: &ClientResponse) {
-        let account = connection.account();
+        let account = connection.account;
         let must_shed = self.is_response_memory_full(account)
             && (connection.is_behind() || value_bytes(response) > SMALL_RESPONSE_BYTES);
         let bytes = if must_shed {

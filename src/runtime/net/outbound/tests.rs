@@ -334,7 +334,7 @@ fn paused_worker_reads_responses_before_timeouts_fire() {
     peer.write(&responses);
     let SlotState::Up(link) = &node.worker.links.peers[&node_b()].slots[0].state else { panic!("the link is up") };
     let (link, started_at) = (Rc::clone(link), node.worker.instant());
-    while link.socket().peek(&mut vec![0; responses.len()]).ok() != Some(responses.len()) {
+    while link.stream.socket().peek(&mut vec![0; responses.len()]).ok() != Some(responses.len()) {
         node.worker.refresh_clock();
         assert!(node.worker.instant().since(started_at) < TIMEOUT, "the responses arrive");
     }

@@ -114,7 +114,7 @@ impl Intake {
     /// Releases the memory of a closed connection.
     pub(super) fn release_all(&mut self, connection: &Rc<Connection>) {
         for deferred in connection.take_deferred() {
-            release(&mut self.reservations, connection.account(), deferred.reserved_bytes);
+            release(&mut self.reservations, connection.account, deferred.reserved_bytes);
         }
         self.release_reservation(connection);
         charge_input(&mut self.input, connection);
@@ -133,7 +133,7 @@ impl Intake {
             }
             return Ok(ReadStatus::More);
         }
-        let is_throttled = connection.is_client() && !self.input.admits(connection.account(), READ_BYTES);
+        let is_throttled = connection.is_client() && !self.input.admits(connection.account, READ_BYTES);
         let max_unreserved = if is_throttled { THROTTLED_READ_BYTES } else { READ_BYTES };
         let mut has_read = false;
         for _ in 0..REQUESTS_PER_CONNECTION {
@@ -203,10 +203,10 @@ impl Intake {
             return true;
         }
         let reservations = self.reservations_for(connection);
-        if reservations.try_reserve(connection.account(), bytes) {
+        if reservations.try_reserve(connection.account, bytes) {
             connection.set_reservation(bytes);
         } else {
-            reservations.enqueue(connection.account(), bytes, Rc::clone(connection));
+            reservations.enqueue(connection.account, bytes, Rc::clone(connection));
             connection.set_awaits_reservation(true);
         }
         connection.has_reservation()
@@ -219,11 +219,11 @@ impl Intake {
             connection.set_awaits_reservation(false);
             reservations.retain_waiters(|waiter| !Rc::ptr_eq(waiter, connection));
         }
-        release(reservations, connection.account(), connection.set_reservation(0));
+        release(reservations, connection.account, connection.set_reservation(0));
     }
 
     fn reservations_for(&mut self, connection: &Connection) -> &mut FairShare<Rc<Connection>> {
-        match connection.caller() {
+        match connection.caller {
             Caller::Client(_) => &mut self.reservations,
             Caller::Peer(_) => &mut self.peer_reservations,
         }
@@ -256,7 +256,7 @@ impl Received {
 #[inline]
 fn is_overloaded(worker: &Worker, connection: &Connection) -> bool {
     connection.has_unsent_responses()
-        && (connection.is_behind() || (worker.is_response_memory_full(connection.account()) && connection.is_client()))
+        && (connection.is_behind() || (worker.is_response_memory_full(connection.account) && connection.is_client()))
 }
 
 /// Releases reserved bytes, and schedules the connections whose requests fit now.
@@ -272,8 +272,8 @@ fn release(reservations: &mut FairShare<Rc<Connection>>, account: Tenant, bytes:
 fn charge_input(input: &mut FairShare, connection: &Connection) {
     let (previous, charge) = connection.update_input_charge(READ_BYTES);
     if charge != previous {
-        input.release(connection.account(), previous);
-        input.charge(connection.account(), charge);
+        input.release(connection.account, previous);
+        input.charge(connection.account, charge);
     }
 }
 
@@ -292,7 +292,7 @@ fn dispatch_one(
         }
         Received::Request(QueuedRequest { id, request, reserved_bytes }) => {
             if reserved_bytes > 0 {
-                release(reservations, connection.account(), reserved_bytes);
+                release(reservations, connection.account, reserved_bytes);
             }
             worker.on_received_request(connection, id, request);
         }
@@ -305,12 +305,12 @@ fn on_disconnect(worker: &mut Worker, connection: &Rc<Connection>, disconnect: D
     match disconnect {
         Disconnect::Closed => connection.drain(),
         Disconnect::Malformed(error) => {
-            tracing::debug!(peer = %connection.peer(), %error, "closed a connection: invalid data");
+            tracing::debug!(peer = %connection.peer, %error, "closed a connection: invalid data");
             worker.send_fatal_error(connection, &error);
             connection.drain();
         }
         Disconnect::Io(error) => {
-            tracing::debug!(peer = %connection.peer(), %error, "connection failed");
+            tracing::debug!(peer = %connection.peer, %error, "connection failed");
             connection.close();
         }
     }

@@ -186,7 +186,7 @@ mod tests {
             let expected = (request.node, request.core, request.attempt);
             self.dial_requests.send(request).unwrap();
             match timeout(Duration::from_secs(20), self.mailbox.recv_async()).await.expect("every dial gets a reply") {
-                Ok(ControlMessage::Dialed { to: (node, core), attempt, dialed: connection }) => {
+                Ok(ControlMessage::Dialed { to: (node, core), attempt, dialed }) => {
                     assert_eq!((node, core, attempt), expected);
                     dialed
                 }

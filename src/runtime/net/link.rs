@@ -4,7 +4,6 @@
 //! requests in flight and the buffered bytes are bounded.
 
 use std::cell::{Cell, RefCell};
-use std::net::TcpStream;
 use std::rc::Rc;
 use std::time::Duration;
 

@@ -26,7 +26,6 @@ use sloop_store::{Engine, EngineConfig, Flush, ShardDriver};
 use sloop_wire::message::NodeInfo;
 use sloop_wire::ring::{Ring, ShardMap};
 use sloop_wire::types::{ActorId, CoreId, NodeId};
-use tokio::sync::watch;
 
 use self::config::{NodeConfig, StartError};
 use self::launch::{WorkerThread, start_executors};
@@ -34,7 +33,7 @@ use self::memory::{MAX_FLUSH_AGE, MemoryBudget};
 use self::recovery::{Recovered, open};
 use crate::clock::Clock;
 use crate::disk::io_thread::{IoJob, IoThread};
-use crate::disk::maintenance::{Maintenance, MaintenanceCommand, MaintenanceConfig, StoreHealth};
+use crate::disk::maintenance::{Maintenance, MaintenanceConfig};
 use crate::entropy;
 use crate::io::IoBackend;
 use crate::metrics::heartbeat::Heartbeats;

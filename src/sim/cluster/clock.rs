@@ -48,7 +48,7 @@ impl Clock {
     }
 
     /// Returns the virtual time that passes while these clocks advance by `wait`.
-    pub(crate) fn to_virtual(&self, wait: Duration) -> Duration {
+    pub(crate) fn virtual_time(&self, wait: Duration) -> Duration {
         Duration::from_micros(scaled(wait.as_micros() as u64, MILLION, self.rate()) + u64::from(self.drift_ppm != 0))
     }
 
@@ -86,7 +86,7 @@ mod tests {
             let (start, wait) = (Instant(start.into()), Duration::from_micros(wait.into()));
             let mut clock = Clock::default();
             clock.drift(start, ppm);
-            let (due, woken) = (clock.instant(start) + wait, clock.instant(start + clock.to_virtual(wait)));
+            let (due, woken) = (clock.instant(start) + wait, clock.instant(start + clock.virtual_time(wait)));
             prop_assert!(due <= woken && woken.since(due) <= Duration::from_micros(2), "{due:?} {woken:?}");
         }
     }

@@ -166,7 +166,7 @@ impl Env {
 
     /// Schedules an event for the time at which a node's own clock has advanced by `wait`.
     pub(crate) fn after_by_its_clock(&mut self, node: NodeIndex, wait: Duration, event: Event) {
-        self.after(self.endpoints[node].clock.to_virtual(wait), event);
+        self.after(self.endpoints[node].clock.virtual_time(wait), event);
     }
 
     /// Returns the index of a node.

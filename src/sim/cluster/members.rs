@@ -100,7 +100,8 @@ impl Members {
             MembersEvent::Request { to: Some(to), .. } if to != env.endpoints[self.node].id => None,
             MembersEvent::Request { from, exchange, bytes, .. } => Some(self.on_request(from, exchange, &bytes, env)),
             MembersEvent::Answered(exchange, bytes) => {
-                let response = bytes.map(|bytes| decode_cluster_state(&bytes[4..]).expect("nodes encode valid responses"));
+                let response =
+                    bytes.map(|bytes| decode_cluster_state(&bytes[4..]).expect("nodes encode valid responses"));
                 Some(Input::Response { exchange, result: response.ok_or(ExchangeError::Timeout) })
             }
             MembersEvent::Persisted => {

@@ -225,7 +225,7 @@ fn missing_segment_prevents_startup_until_restored() {
     fs::rename(&segment, &moved).unwrap();
 
     for _ in 0..2 {
-        assert_startup_fails(&builder, &["--cores", "1"], &["a segment in wal is missing"]);
+        assert_startup_fails(&builder, &["--cores", "1"], &["a WAL segment is missing"]);
     }
     fs::rename(&moved, &segment).unwrap();
     assert_eq!(builder.start_with(&["--cores", "1"]).values("a"), ["1"]);

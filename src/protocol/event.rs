@@ -106,3 +106,93 @@ impl FailureReason {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::collections::VecDeque;
+    use std::sync::Arc;
+    use std::time::Duration;
+
+    use sloop_wire::ring::ShardMap;
+    use sloop_wire::types::{ActorId, CoreId, Instant, Key, Now, WallTime};
+
+    use super::*;
+    use crate::causality::ContextKey;
+    use crate::gc_queue::{QueuePage, QueuePosition};
+    use crate::io::{Effect, Input, ScanPage};
+    use crate::peer::{GcStep, PeerRequest};
+    use crate::ring::{ClusterClock, ReplicationConfig, View};
+    use crate::shard::{Shard, ShardConfig};
+    use crate::store::Uncached;
+
+    /// Runs one shard of a three-node cluster whose peers answer with `respond`, and returns its first event. Every
+    /// garbage collection queue has a key that is due.
+    fn first_event(respond: impl Fn(PeerRequest) -> PeerResult) -> Event {
+        let views =
+            ["node-a", "node-b", "node-c"].map(|name| View::standalone(name, ShardMap { count: 1, salt: 0 }, 16));
+        let mut nodes: Vec<_> = views.iter().map(|view| view.layout.nodes()[0].clone()).collect();
+        nodes.sort_by_key(|node| node.id);
+        let mut members: Vec<_> = views.iter().map(|view| view.members[0].clone()).collect();
+        members.sort_by_key(|member| member.node);
+        let layout = Arc::new(views[0].layout.next(nodes, ReplicationConfig { n: 2, r: 1, w: 1 }));
+        let clock = ClusterClock { offset_ms: None, is_reliable: true };
+        let view = View { layout, members, clock, epoch: 1, ..views[0].clone() };
+        let config = ShardConfig::new(ContextKey::new(7), CoreId(0), ActorId(1), view);
+        let mut shard = Shard::new(Instant(0), ShardConfig { tombstone_grace: Duration::from_secs(4), ..config });
+
+        for millis in (0..60_000).step_by(100) {
+            let now = Now { instant: Instant(millis * 1_000), wall: WallTime(millis) };
+            let mut inputs = VecDeque::from([Input::Tick]);
+            while let Some(input) = inputs.pop_front() {
+                let mut effects = Vec::new();
+                shard.handle(now, input, &mut Uncached::default(), &mut effects);
+                for effect in effects {
+                    inputs.push_back(match effect {
+                        Effect::Event(event) => return event,
+                        Effect::PeerRequest { id, request, .. } => {
+                            Input::PeerResponse { request: id, response: respond(request) }
+                        }
+                        Effect::Load { load, .. } => Input::Loaded { load, result: Ok(None) },
+                        Effect::Scan { id, .. } => Input::Scanned { scan: id, page: Ok(ScanPage::default()) },
+                        Effect::ReadQueue(range) => {
+                            let position = QueuePosition { time: WallTime(1), key: Key::new("k").unwrap() };
+                            let page = QueuePage { entries: vec![(position, 1)], next: None };
+                            Input::QueueRead { partition: range.partition, page: Ok(page) }
+                        }
+                        _ => continue,
+                    });
+                }
+            }
+        }
+        panic!("no event was reported");
+    }
+
+    #[test]
+    fn failed_repair_reports_its_reason() {
+        let event = first_event(|request| match request {
+            PeerRequest::Compare(compare) => {
+                Ok(PeerResponse::Digests(vec![1; compare.partitions.len() * compare.level.digests()]))
+            }
+            PeerRequest::Pull(_) => Ok(PeerResponse::Rejected(Rejection::Overloaded)),
+            _ => Ok(PeerResponse::Gc(vec![false])),
+        });
+        let Event::SessionFailed { kind: SessionKind::Repair, partition, reason } = &event else { panic!("{event}") };
+        let FailureReason::Rejected(node, Rejection::Overloaded) = reason else { panic!("{event}") };
+        assert_eq!(
+            event.to_string(),
+            format!(
+                "repair of partition {partition} failed and will be retried: node {node} rejected the request (Overloaded)"
+            )
+        );
+    }
+
+    #[test]
+    fn failed_gc_round_reports_its_reason() {
+        let event = first_event(|request| match request {
+            PeerRequest::Gc(request) if matches!(request.step, GcStep::Agree(_)) => Err(RpcError::NotAccepted),
+            _ => Ok(PeerResponse::DigestMatch),
+        });
+        let Event::GcRoundFailed { reason, .. } = &event else { panic!("{event}") };
+        assert!(matches!(reason, FailureReason::NoResponse(_, RpcError::NotAccepted)), "{event}");
+    }
+}

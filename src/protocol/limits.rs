@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use sloop_wire::backoff::Backoff;
 use sloop_wire::limits::{DEFAULT_TIMEOUT, MAX_REPLICATION_FACTOR};
 
 /// Default replication factor (N). The default R and W are majorities of N.
@@ -119,12 +120,10 @@ pub const MAX_CONCURRENT_SESSIONS: usize = 8;
 /// replica. A node that leaves the cluster waits for its cleanup.
 pub const MAX_CONCURRENT_CLEANUPS: usize = 4;
 
-/// Initial backoff after a repair session that left a partition out of sync; it doubles with each further one. It also
-/// applies to a peer core that is too busy for a session.
-pub const MIN_SESSION_BACKOFF: Duration = Duration::from_secs(1);
-/// Maximum backoff between the repair sessions of a partition. An alert fires when replicas differ for a minute, and
-/// the age of a difference is derived from the last two sessions, so two backoffs must take less than a minute.
-pub const MAX_SESSION_BACKOFF: Duration = Duration::from_secs(16);
+/// Backoff after a repair session that left a partition divergent, and from a peer core that is overloaded. An alert
+/// fires when replicas differ for a minute, and the age of a divergence is known from the last two sessions, so twice
+/// the maximum must be less than a minute.
+pub const SESSION_BACKOFF: Backoff = Backoff { min: Duration::from_secs(1), max: Duration::from_secs(16) };
 
 /// Number of consecutive repair sessions that find the same tree difference but nothing to copy, after which a node
 /// verifies its Merkle tree of the partition.
@@ -196,10 +195,8 @@ pub const ROUND_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum delay before the leader of a round polls a member that has not drained yet.
 pub const MAX_DRAIN_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Initial backoff of a partition after a failed garbage collection round; it doubles with each further failure.
-pub const MIN_ROUND_BACKOFF: Duration = Duration::from_secs(1);
-/// Maximum backoff of a partition after failed garbage collection rounds.
-pub const MAX_ROUND_BACKOFF: Duration = Duration::from_secs(60);
+/// Backoff of a partition after a failed garbage collection round.
+pub const ROUND_BACKOFF: Backoff = Backoff { min: Duration::from_secs(1), max: Duration::from_secs(60) };
 
 /// How long replicas hide the keys of a round. If the round has not purged them by then, they become visible again.
 pub const HIDE_TIMEOUT: Duration = Duration::from_secs(60);

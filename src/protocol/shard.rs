@@ -28,13 +28,14 @@ use sloop_wire::types::{ActorId, Instant, Key, NodeId, Now, WallTime};
 use super::background_work::BackgroundWork;
 use super::coordinator::staleness::local_bound;
 use super::coordinator::{Coordinator, fanout};
-use super::gc::GarbageCollector;
+use super::event::SessionKind;
+use super::gc::{GarbageCollector, StepInput};
 use super::hints::delivery;
 use super::io::{Cached, Effect, Effects, Input, LoadResult, ScanResult, SenderState, Unreadable};
 use super::limits::MAX_CONCURRENT_SESSIONS;
 use super::merkle::MerkleTrees;
 use super::peer::{GcRequest, GcStep, PeerRequest, PeerResponse, PeerResult, Rejection, RpcError};
-use super::repair::{OutOfSync, Purpose, Repair};
+use super::repair::{OutOfSync, Repair, SessionInput, serve};
 use super::replica;
 use super::ring::View;
 use super::state::ShardState;
@@ -79,7 +80,7 @@ impl Shard {
         std::mem::swap(&mut self.state.effects, effects);
         self.dispatch(input, store);
         if self.repair.has_free_slot {
-            self.repair.start_jobs(&mut self.state, store.merkle_trees());
+            self.repair.start_sessions(&mut self.state, store.merkle_trees());
         }
         self.run_local_gc_steps(store.merkle_trees());
         std::mem::swap(&mut self.state.effects, effects);
@@ -107,7 +108,7 @@ impl Shard {
             Input::View(view) => self.on_view(view),
             Input::Connected(node) => {
                 state.peers.on_connected(node);
-                repair.on_linked(state, node);
+                repair.anti_entropy.on_connected(state, node);
                 delivery::deliver(state);
             }
             Input::Saturated(is_saturated) => state.is_saturated = is_saturated,
@@ -196,7 +197,7 @@ impl Shard {
         request: PeerRequest,
         store: &mut impl LocalStore,
     ) {
-        let Shard { state, coordinator, repair, .. } = self;
+        let Shard { state, coordinator, .. } = self;
         if request.is_write()
             && let Err(rejection) = store.admit_to(|| request.partition(state.ring), || request.is_delete())
         {
@@ -213,8 +214,11 @@ impl Shard {
             PeerRequest::FindOperation { key, operation } => {
                 replica::serve_when_loaded(state, reply_to, ReplicaRequest::FindOperation(key, operation), cached);
             }
-            PeerRequest::Compare(compare) => repair.on_compare_request(state, reply_to, &compare, store.merkle_trees()),
-            PeerRequest::Pull(pull) => repair.on_pull_request(state, reply_to, pull),
+            PeerRequest::Compare(compare) => {
+                let response = serve::compare(state, &compare, store.merkle_trees());
+                state.respond(reply_to.requester, response);
+            }
+            PeerRequest::Pull(pull) => serve::on_pull(state, reply_to, pull),
             PeerRequest::List(list) => replica::on_list(state, reply_to, *list),
             // Garbage collection requires that both nodes use the same layout and that no layout change is in progress.
             PeerRequest::Gc(_) if sender.layout != state.view.newest_layout_id() || state.view.change.is_some() => {
@@ -236,7 +240,7 @@ impl Shard {
     fn run_gc_step(&mut self, reply_to: Option<ReplyTo>, request: GcRequest, trees: &MerkleTrees) {
         let is_drain = request.step == GcStep::Drain;
         let in_flight = if is_drain { self.in_flight(request.partition) } else { BTreeSet::new() };
-        self.gc.take_part(&mut self.state, reply_to, request, in_flight, trees);
+        self.gc.on_request(&mut self.state, reply_to, request, &in_flight, trees);
     }
 
     /// Routes the response or failure of an RPC to its continuation.
@@ -247,10 +251,12 @@ impl Shard {
             RpcPurpose::Coordinator(requester, rpc) => coordinator.on_response(state, requester, rpc, to, response),
             RpcPurpose::Hint(hint) => delivery::on_response(state, &hint, &response),
             RpcPurpose::ReadRepair => {}
-            RpcPurpose::Compare(id) => repair.on_compared(state, id, response),
-            RpcPurpose::TransferCheck(id) => repair.on_gains_compared(state, id, response),
-            RpcPurpose::Session(session, _) => repair.on_synced(state, session, response),
-            RpcPurpose::Push(session) => repair.on_lacking_response(state, session, response),
+            RpcPurpose::Compare(id) => repair.anti_entropy.on_compared(state, id, response),
+            RpcPurpose::TransferCheck(layout) => {
+                repair.transfers.on_checked(state.now.instant, layout, (partition, to), response)
+            }
+            RpcPurpose::Session(id, _) => repair.on_session_input(state, id, SessionInput::Response(response)),
+            RpcPurpose::Push(id) => repair.on_session_input(state, id, SessionInput::PushResponse(response)),
             RpcPurpose::Gc(round) => gc.on_round_response(state, partition, round, to, response),
         }
     }
@@ -265,8 +271,10 @@ impl Shard {
             LoadPurpose::Read(requester, attempt) => coordinator.on_local_read(state, requester, attempt, result),
             LoadPurpose::KeyTasks(key) => self.on_key_loaded(&key, result),
             LoadPurpose::Hint(hint) => delivery::on_loaded(state, hint, result),
-            LoadPurpose::Push(session, key) => repair.on_lacking_read(state, session, key, result),
-            LoadPurpose::Agree(partition, round, index) => gc.on_agree_read(state, partition, round, index, result),
+            LoadPurpose::Push(id, key) => repair.on_session_input(state, id, SessionInput::Loaded(key, result)),
+            LoadPurpose::Agree(partition, round, index) => {
+                gc.on_step_input(state, partition, round, StepInput::Loaded(index, result))
+            }
         }
     }
 
@@ -292,15 +300,26 @@ impl Shard {
         }
     }
 
-    fn run_task(&mut self, key: &Key, task: KeyTask, newest: KeyVersions) -> KeyVersions {
+    fn run_task(&mut self, key: &Key, task: KeyTask, mut newest: KeyVersions) -> KeyVersions {
         let Shard { state, coordinator, repair, gc, .. } = self;
         match task {
             KeyTask::Write(requester) => coordinator.on_key_loaded(state, requester, newest),
             KeyTask::Serve(requester) => replica::on_key_loaded(state, requester, newest),
             KeyTask::Merge(versions) => state.merge(key, &versions, newest).0,
-            KeyTask::Pulled(session, versions) => repair.merge_pulled(state, session, key, &versions, newest),
-            KeyTask::Cleanup(session, digest) => repair.drop_proven(state, session, key, digest, newest),
-            KeyTask::Purge(round, digest) => gc.on_state(state, key, round, digest, newest),
+            KeyTask::Pulled(id, pulled) => {
+                let (merged, lsn) = state.merge(key, &pulled, newest);
+                repair.on_session_input(state, id, SessionInput::Merged { key, pulled: &pulled, merged: &merged, lsn });
+                merged
+            }
+            KeyTask::Cleanup(id, digest) => {
+                repair.on_session_input(state, id, SessionInput::Delete { key, digest, current: &mut newest });
+                newest
+            }
+            KeyTask::Purge(round, digest) => {
+                let input = StepInput::Purge { key, digest, current: &mut newest };
+                gc.on_step_input(state, state.ring.partition(key), round, input);
+                newest
+            }
             KeyTask::DropValues => gc.drop_values(state, key, newest),
         }
     }
@@ -314,8 +333,12 @@ impl Shard {
             }
             KeyTask::Merge(_) => {}
             KeyTask::DropValues => gc.on_drop_finished(state, key),
-            KeyTask::Pulled(session, _) | KeyTask::Cleanup(session, _) => repair.fail_job(state, *session),
-            KeyTask::Purge(round, _) => gc.on_key_handled(state, state.ring.partition(key), *round),
+            KeyTask::Pulled(id, _) | KeyTask::Cleanup(id, _) => {
+                repair.on_session_input(state, *id, SessionInput::ReadFailed(unreadable.clone()))
+            }
+            KeyTask::Purge(round, _) => {
+                gc.on_step_input(state, state.ring.partition(key), *round, StepInput::ReadFailed)
+            }
         }
     }
 
@@ -325,8 +348,8 @@ impl Shard {
         match state.store_reads.on_scanned(scan) {
             ScanPurpose::List(requester, attempt) => coordinator.on_local_page(state, requester, attempt, page),
             ScanPurpose::ServeList(requester) => replica::on_list_scanned(state, requester, page),
-            ScanPurpose::Pull(requester, pull) => repair.respond_with_page(state, requester, &pull, page),
-            ScanPurpose::Session(session) => repair.on_job_scanned(state, session, page),
+            ScanPurpose::Pull(requester, pull) => serve::on_scanned(state, requester, &pull, page),
+            ScanPurpose::Session(id) => repair.on_session_input(state, id, SessionInput::Scanned(page)),
         }
     }
 
@@ -341,7 +364,7 @@ impl Shard {
                 None => coordinator.on_durable(state, requester),
             }
         }
-        repair.settle_jobs(state);
+        repair.on_durable(state);
     }
 
     /// Stops accepting writes after a WAL failure, and fails those in flight. Their records may or may not be on disk,
@@ -363,7 +386,7 @@ impl Shard {
     fn on_view(&mut self, view: Arc<View>) {
         let Shard { state, coordinator, repair, gc, progress } = self;
         if view.newest_layout_id() != state.view.newest_layout_id() || view.change.is_some() {
-            gc.end_rounds(state);
+            gc.abort_rounds(state);
         }
         let previous = state.set_view(view);
         repair.on_view(state);
@@ -372,9 +395,8 @@ impl Shard {
         }
         coordinator.on_view(state, &previous);
         delivery::deliver(state);
-        repair.on_view(state);
         progress.enter_step(state);
-        progress.report(state, repair.has_transferred_all(state));
+        progress.report(state, repair.transfers.is_complete(state));
     }
 
     fn on_tick(&mut self, trees: &MerkleTrees) {
@@ -387,7 +409,7 @@ impl Shard {
         delivery::deliver(state);
         repair.on_tick(state, trees);
         state.finish_restores();
-        progress.report(state, repair.has_transferred_all(state));
+        progress.report(state, repair.transfers.is_complete(state));
         gc.on_tick(state);
         self.time_out_requests();
     }
@@ -429,13 +451,14 @@ impl Shard {
 impl Shard {
     /// Returns the number of repairs that this shard has started with the shard of `node` that serves a partition.
     pub fn repairs_with(&self, partition: Partition, node: NodeId) -> u64 {
-        let group = self.state.peer_core((partition, node)).and_then(|peer| self.repair.comparisons.groups.get(&peer));
+        let group =
+            self.state.peer_core((partition, node)).and_then(|peer| self.repair.anti_entropy.groups.get(&peer));
         group.map_or(0, |group| group.repairs)
     }
 
     /// Returns the longest run of repairs that skipped an older difference with the same peer core.
     pub fn max_repairs_skipped(&self) -> u64 {
-        self.repair.comparisons.groups.values().map(|group| group.passed_over).max().unwrap_or(0)
+        self.repair.anti_entropy.groups.values().map(|group| group.oldest_skipped).max().unwrap_or(0)
     }
 
     /// Returns whether the next read of a key with R + W ≤ N must wait for an extra replica, and one is available.
@@ -475,7 +498,7 @@ impl Shard {
     /// Returns the partition and peers of each repair session, or `None` if no further repair may start now.
     pub fn sessions(&self) -> Option<Vec<(Partition, &[NodeId])>> {
         let Shard { state, repair, .. } = self;
-        let repairs = repair.sessions.values().filter(|session| session.purpose == Purpose::Repair).count();
+        let repairs = repair.sessions.values().filter(|session| session.kind == SessionKind::Repair).count();
         let is_allowed = state.throttle.allows(state.now.instant, BackgroundWork::Repair);
         let may_start = repairs < MAX_CONCURRENT_SESSIONS && is_allowed && state.has_capacity() && !state.wal_failed;
         if !may_start {
@@ -486,7 +509,8 @@ impl Shard {
 
     /// Returns whether this shard has compared Merkle trees with the shard of `node` that serves a partition.
     pub fn has_compared(&self, partition: Partition, node: NodeId) -> bool {
-        let group = self.state.peer_core((partition, node)).and_then(|peer| self.repair.comparisons.groups.get(&peer));
+        let group =
+            self.state.peer_core((partition, node)).and_then(|peer| self.repair.anti_entropy.groups.get(&peer));
         group.is_some_and(|group| group.compared_at.is_some())
     }
 

@@ -7,6 +7,7 @@
 //! before they allocate, and reject invalid input with a [`DecodeError`].
 
 pub mod limits;
+pub mod backoff;
 pub mod duration;
 pub mod types;
 pub mod ring;

@@ -54,7 +54,9 @@ impl Fences {
 
     /// From now on, refuses copies that do not name this round.
     pub(crate) fn fence(&mut self, partition: Partition, round: u32) {
-        self.rounds.entry(partition).or_default().fenced = round;
+        let rounds = self.rounds.entry(partition).or_default();
+        assert_eq!(rounds.drained, round, "partition {partition} is fenced before it has drained");
+        rounds.fenced = round;
     }
 
     /// Begins to watch whether anything is appended in the partition.

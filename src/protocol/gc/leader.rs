@@ -1,6 +1,7 @@
-//! Leads a round. Each step starts once all members have confirmed the step before.
+//! The leader's side of a round. Each step starts once all members have confirmed the previous one.
 
-use std::collections::BTreeSet;
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use sloop_wire::ring::Partition;
@@ -14,16 +15,17 @@ use crate::peer::{GcRequest, GcStep, PeerRequest, PeerResponse, PeerResult, Reje
 use crate::state::ShardState;
 use crate::state::continuations::RpcPurpose;
 
-/// A round that this core leads.
+/// A round that this shard leads.
 #[derive(Debug)]
 pub(super) struct Round {
+    partition: Partition,
     number: u32,
     stage: Stage,
-    /// The keys with their digests.
+    /// The keys to collect, with their digests.
     keys: Vec<(Key, u64)>,
-    /// For each key, whether all owners that have responded hold it with this digest.
+    /// For each key, whether all replicas that have responded hold it with that digest.
     agreed: Vec<bool>,
-    /// Members that have not confirmed this step yet.
+    /// Members that have not confirmed the current step.
     unconfirmed: BTreeSet<NodeId>,
     /// Members that have not drained yet, and are asked again at `retry_at`.
     retry: Vec<NodeId>,
@@ -36,37 +38,123 @@ enum Stage {
     Agree,
     Drain,
     Fence,
-    Retire,
-    Forget,
-    /// All other owners have dropped the keys. The leader drops them last.
-    ForgetHere,
+    Hide,
+    Purge,
+    /// The leader purges the keys after all other replicas.
+    PurgeLocally,
+    Complete,
 }
 
-impl GarbageCollector {
-    /// Asks members again that had not drained, and ends rounds that take too long.
-    pub(super) fn advance_rounds(&mut self, state: &mut ShardState) {
-        let led: Vec<Partition> = self.rounds.keys().copied().collect();
-        for partition in led {
-            let Some(round) = self.rounds.get_mut(&partition) else { continue };
-            if state.now.instant.since(round.started_at) >= ROUND_TIMEOUT {
-                let reason = FailureReason::Timeout(round.unconfirmed.first().copied().unwrap_or(state.view.me));
-                self.fail_round(state, partition, reason);
-            } else if !round.retry.is_empty() && round.retry_at <= state.now.instant {
-                let retry = std::mem::take(&mut round.retry);
-                self.request_step(state, partition, retry);
+impl Round {
+    /// Sends the requests for a step. Requests to this shard go to `local`, and run at the end of the current input.
+    fn enter(&mut self, state: &mut ShardState, local: &mut VecDeque<GcRequest>, stage: Stage) {
+        let view = Arc::clone(&state.view);
+        assert!(view.change.is_none(), "a garbage collection round is running during a layout change");
+        let members = view.members.iter().filter(|member| !member.is_removed).map(|member| member.node);
+        let replicas = view.layout.replicas(self.partition);
+        let nodes: Vec<NodeId> = match stage {
+            Stage::Agree | Stage::Drain | Stage::Fence => members.collect(),
+            Stage::Hide => replicas.collect(),
+            Stage::Purge => replicas.filter(|node| *node != view.me).collect(),
+            Stage::PurgeLocally => vec![view.me],
+            Stage::Complete => Vec::new(),
+        };
+        if nodes.is_empty() && stage == Stage::Purge {
+            return self.enter(state, local, Stage::PurgeLocally);
+        }
+        self.stage = stage;
+        self.unconfirmed = nodes.iter().copied().collect();
+        self.send_step(state, local, nodes);
+    }
+
+    fn send_step(&self, state: &mut ShardState, local: &mut VecDeque<GcRequest>, nodes: Vec<NodeId>) {
+        for node in nodes {
+            let step = match self.stage {
+                Stage::Agree if state.view.layout.is_replica(node, self.partition) => GcStep::Agree(self.keys.clone()),
+                Stage::Agree => GcStep::Agree(Vec::new()),
+                Stage::Drain => GcStep::Drain,
+                Stage::Fence => GcStep::Fence,
+                Stage::Hide => GcStep::Hide(self.agreed.clone()),
+                Stage::Purge | Stage::PurgeLocally => GcStep::Purge(self.agreed.clone()),
+                Stage::Complete => unreachable!("a complete round has no participants"),
+            };
+            let request = GcRequest { partition: self.partition, round: self.number, step };
+            if node == state.view.me {
+                local.push_back(request);
+            } else {
+                state.send(node, self.partition, PeerRequest::Gc(Box::new(request)), RpcPurpose::Gc(self.number));
             }
         }
     }
 
-    /// Announces a round to all members, and its keys with their digests to the owners.
+    /// Repeats the drain request when it is due, or times the round out.
+    fn on_tick(&mut self, state: &mut ShardState, local: &mut VecDeque<GcRequest>) -> Result<(), FailureReason> {
+        if state.now.instant.since(self.started_at) >= ROUND_TIMEOUT {
+            let slowest = self.unconfirmed.first().expect("a running round is waiting for a member");
+            return Err(FailureReason::Timeout(*slowest));
+        }
+        if state.now.instant >= self.retry_at {
+            let nodes = std::mem::take(&mut self.retry);
+            self.send_step(state, local, nodes);
+        }
+        Ok(())
+    }
+
+    /// Counts a member's confirmation, and starts the next step once all have confirmed. A member that has not drained
+    /// yet is asked again later. Any other response fails the round.
+    fn on_response(
+        &mut self,
+        state: &mut ShardState,
+        local: &mut VecDeque<GcRequest>,
+        from: NodeId,
+        response: PeerResult,
+    ) -> Result<(), FailureReason> {
+        let Ok(PeerResponse::Gc(flags)) = response else { return Err(FailureReason::unexpected(from, &response)) };
+        match (self.stage, &flags[..]) {
+            (Stage::Agree, _) if flags.len() == self.keys.len() => {
+                for (agreed, has_key) in self.agreed.iter_mut().zip(&flags) {
+                    *agreed &= has_key;
+                }
+            }
+            (Stage::Agree, _) if !state.view.layout.is_replica(from, self.partition) => {}
+            (Stage::Drain, [false]) => {
+                // Most members are only waiting for one WAL write. The longer it takes, the less often they are asked.
+                let now = state.now.instant;
+                self.retry.push(from);
+                self.retry_at = now + (now.since(self.started_at) / 2).min(MAX_DRAIN_RETRY_DELAY);
+                return Ok(());
+            }
+            (Stage::Fence, [false]) => return Err(FailureReason::ConcurrentWrite(from)),
+            (stage, [true]) if stage != Stage::Agree => {}
+            _ => return Err(FailureReason::InvalidResponse(from)),
+        }
+        self.unconfirmed.remove(&from);
+        if self.unconfirmed.is_empty() {
+            let next = match self.stage {
+                Stage::Agree if self.agreed.contains(&true) => Stage::Drain,
+                Stage::Drain => Stage::Fence,
+                Stage::Fence => Stage::Hide,
+                Stage::Hide => Stage::Purge,
+                Stage::Purge => Stage::PurgeLocally,
+                Stage::Agree | Stage::PurgeLocally | Stage::Complete => Stage::Complete,
+            };
+            self.enter(state, local, next);
+        }
+        Ok(())
+    }
+}
+
+impl GarbageCollector {
+    /// Starts a round for these keys and their digests.
     pub(super) fn start_round(&mut self, state: &mut ShardState, partition: Partition, keys: Vec<(Key, u64)>) {
         state.stats.rounds += 1;
-        let highest_known = self.backlogs.get(&partition).map_or(0, |backlog| backlog.highest_round);
-        let known = self.latest_round(state, partition);
-        // A leader that has restarted must not use a number twice, even if all members have forgotten the number.
+        let highest_rejected = self.backlogs.get(&partition).map_or(0, |backlog| backlog.highest_round);
+        let latest = self.latest_round(state, partition).max(highest_rejected);
+        // The wall clock keeps a restarted leader from reusing a number that all members have forgotten.
         let seconds = u32::try_from(state.now.wall.0 / 1_000).unwrap_or_default();
-        let round = Round {
-            number: highest_known.max(known).saturating_add(1).max(seconds),
+        let mut round = Round {
+            partition,
+            number: latest.saturating_add(1).max(seconds),
             stage: Stage::Agree,
             agreed: vec![true; keys.len()],
             keys,
@@ -75,59 +163,22 @@ impl GarbageCollector {
             retry_at: state.now.instant,
             started_at: state.now.instant,
         };
-        self.rounds.insert(partition, round);
-        self.enter_stage(state, partition, Stage::Agree);
+        round.enter(state, &mut self.own_steps, Stage::Agree);
+        let previous = self.rounds.insert(partition, round);
+        assert!(previous.is_none(), "partition {partition} is already in a garbage collection round");
     }
 
-    fn enter_stage(&mut self, state: &mut ShardState, partition: Partition, stage: Stage) {
-        let view = Arc::clone(&state.view);
-        let members = view.members.iter().filter(|member| !member.is_removed).map(|member| member.node);
-        let owners = view.layout.replicas(partition);
-        let asked: Vec<NodeId> = match stage {
-            Stage::Agree | Stage::Drain | Stage::Fence => members.collect(),
-            Stage::Retire => owners.collect(),
-            Stage::Forget => owners.filter(|owner| *owner != view.me).collect(),
-            Stage::ForgetHere => vec![view.me],
-        };
-        let Some(round) = self.rounds.get_mut(&partition) else { return };
-        round.stage = stage;
-        round.unconfirmed = asked.iter().copied().collect();
-        if asked.is_empty() {
-            return self.enter_stage(state, partition, Stage::ForgetHere);
-        }
-        self.request_step(state, partition, asked);
-    }
-
-    /// Asks these nodes to take the step. This core takes its own step at the end of the current input.
-    fn request_step(&mut self, state: &mut ShardState, partition: Partition, nodes: Vec<NodeId>) {
-        let me = state.view.me;
-        for node in nodes.iter().copied().filter(|node| *node != me) {
-            let Some(collect) = self.step_for(state, partition, node) else { return };
-            let (round, request) = (collect.round, PeerRequest::Gc(Box::new(collect)));
-            state.send(node, partition, request, RpcPurpose::Gc(round));
-        }
-        if nodes.contains(&me)
-            && let Some(collect) = self.step_for(state, partition, me)
-        {
-            self.own_steps.push_back(collect);
+    /// Runs the timers of all rounds that this shard leads.
+    pub(super) fn advance_rounds(&mut self, state: &mut ShardState) {
+        for (partition, mut round) in std::mem::take(&mut self.rounds) {
+            match round.on_tick(state, &mut self.own_steps) {
+                Ok(()) => _ = self.rounds.insert(partition, round),
+                Err(reason) => self.end_round(state, &round, Err(reason)),
+            }
         }
     }
 
-    fn step_for(&self, state: &ShardState, partition: Partition, node: NodeId) -> Option<GcRequest> {
-        let round = self.rounds.get(&partition)?;
-        let step = match round.stage {
-            Stage::Agree if state.view.layout.is_replica(node, partition) => GcStep::Agree(round.keys.clone()),
-            Stage::Agree => GcStep::Agree(Vec::new()),
-            Stage::Drain => GcStep::Drain,
-            Stage::Fence => GcStep::Fence,
-            Stage::Retire => GcStep::Hide(round.agreed.clone()),
-            Stage::Forget | Stage::ForgetHere => GcStep::Purge(round.agreed.clone()),
-        };
-        Some(GcRequest { partition, round: round.number, step })
-    }
-
-    /// A member has responded to a step, or has not in time. A member that has not drained yet is asked again. Any
-    /// response other than a confirmation ends the round.
+    /// Passes a member's response to its round, unless that has already ended.
     pub(crate) fn on_round_response(
         &mut self,
         state: &mut ShardState,
@@ -136,76 +187,46 @@ impl GarbageCollector {
         from: NodeId,
         response: PeerResult,
     ) {
-        let is_owner = state.view.layout.is_replica(from, partition);
-        let Some(round) = self.rounds.get_mut(&partition) else { return };
+        let Entry::Occupied(mut entry) = self.rounds.entry(partition) else { return };
+        let round = entry.get_mut();
         if round.number != number || !round.unconfirmed.contains(&from) {
             return;
         }
-        match response {
-            Ok(PeerResponse::Gc(confirmed)) if round.stage == Stage::Agree => {
-                match confirmed.len() == round.keys.len() {
-                    true => round.agreed.iter_mut().zip(confirmed).for_each(|(agreed, confirmed)| *agreed &= confirmed),
-                    false if is_owner => {
-                        return self.fail_round(state, partition, FailureReason::InvalidResponse(from));
-                    }
-                    false => {}
-                }
-            }
-            Ok(PeerResponse::Gc(confirmed)) if confirmed == [true] => {}
-            Ok(PeerResponse::Gc(confirmed)) if confirmed == [false] && round.stage == Stage::Drain => {
-                round.retry.push(from);
-                // Most members only wait for one write to the log. The longer it takes, the less often they are asked.
-                round.retry_at =
-                    state.now.instant + (state.now.instant.since(round.started_at) / 2).min(MAX_DRAIN_RETRY_DELAY);
-                return;
-            }
-            response => {
-                if let Ok(PeerResponse::Rejected(Rejection::StaleRound(known))) = response {
-                    let backlog = self.backlogs.entry(partition).or_default();
-                    backlog.highest_round = backlog.highest_round.max(known);
-                }
-                return self.fail_round(state, partition, FailureReason::unexpected(from, &response));
-            }
-        }
-        round.unconfirmed.remove(&from);
-        if round.unconfirmed.is_empty() {
-            self.on_step_done(state, partition);
+        let result = round.on_response(state, &mut self.own_steps, from, response);
+        if result.is_err() || round.stage == Stage::Complete {
+            let round = entry.remove();
+            self.end_round(state, &round, result);
         }
     }
 
-    fn on_step_done(&mut self, state: &mut ShardState, partition: Partition) {
-        let Some(round) = self.rounds.get(&partition) else { return };
-        let next = match round.stage {
-            Stage::Agree if !round.agreed.contains(&true) => return self.close_round(state, partition),
-            Stage::Agree => Stage::Drain,
-            Stage::Drain => Stage::Fence,
-            Stage::Fence => Stage::Retire,
-            Stage::Retire => Stage::Forget,
-            Stage::Forget => Stage::ForgetHere,
-            Stage::ForgetHere => return self.close_round(state, partition),
-        };
-        self.enter_stage(state, partition, next);
-    }
-
-    /// Ends a complete round. Keys without agreement stay in the queue for a later sweep.
-    fn close_round(&mut self, state: &mut ShardState, partition: Partition) {
-        let Some(round) = self.rounds.remove(&partition) else { return };
-        self.round_size = (self.round_size + ROUND_KEYS_STEP).min(MAX_ROUND_KEYS);
-        self.backlogs.entry(partition).or_default().has_failed |= round.agreed.contains(&false);
-        self.on_page_done(state, partition);
-    }
-
-    /// Ends a failed round, and with it the sweeps of its partition.
-    pub(super) fn fail_round(&mut self, state: &mut ShardState, partition: Partition, reason: FailureReason) {
-        let Some(round) = self.rounds.remove(&partition) else { return };
-        state.stats.rounds_failed += 1;
-        state.effects.push(Effect::Event(Event::GcRoundFailed { partition, round: round.number, reason }));
-        if round.stage == Stage::Agree || round.stage == Stage::Forget {
-            self.round_size = (self.round_size / 2).max(ROUND_KEYS_STEP);
+    /// Aborts all rounds that this shard leads or takes part in, because the layout is changing.
+    pub(crate) fn abort_rounds(&mut self, state: &mut ShardState) {
+        for round in std::mem::take(&mut self.rounds).into_values() {
+            self.end_round(state, &round, Err(FailureReason::LayoutChanged));
         }
+        for (partition, participant) in &mut self.participants {
+            participant.release(state, *partition);
+        }
+    }
+
+    /// Records the result of a round. Keys that were not collected stay in the queue for a later sweep.
+    fn end_round(&mut self, state: &mut ShardState, round: &Round, result: Result<(), FailureReason>) {
+        let Round { partition, number, .. } = *round;
         let backlog = self.backlogs.entry(partition).or_default();
-        backlog.has_failed = true;
-        backlog.cancel_sweeps();
+        backlog.has_failed |= result.is_err() || round.agreed.contains(&false);
+        if let Err(reason) = result {
+            backlog.cancel_sweeps();
+            if let FailureReason::Rejected(_, Rejection::StaleRound(latest)) = reason {
+                backlog.highest_round = backlog.highest_round.max(latest);
+            }
+            if matches!(round.stage, Stage::Agree | Stage::Purge) {
+                self.round_size = (self.round_size / 2).max(ROUND_KEYS_STEP);
+            }
+            state.stats.rounds_failed += 1;
+            state.effects.push(Effect::Event(Event::GcRoundFailed { partition, round: number, reason }));
+        } else {
+            self.round_size = (self.round_size + ROUND_KEYS_STEP).min(MAX_ROUND_KEYS);
+        }
         self.on_page_done(state, partition);
     }
 }

@@ -53,7 +53,8 @@ use std::time::Duration;
 
 use clock::{GcClock, millis};
 use leader::Round;
-use participant::KnownRound;
+use participant::Participant;
+pub(crate) use participant::StepInput;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Instant, WallTime};
 use sweep::Backlog;
@@ -75,7 +76,7 @@ pub(super) struct GarbageCollector {
     clock: GcClock,
     started_at: Instant,
     /// The latest round of each partition in which this core has taken part since its start.
-    known_rounds: BTreeMap<Partition, KnownRound>,
+    participants: BTreeMap<Partition, Participant>,
     /// Number of keys that this core is loading for these rounds.
     loads: usize,
     backlogs: BTreeMap<Partition, Backlog>,
@@ -130,8 +131,8 @@ impl GarbageCollector {
         if state.now.instant >= self.next_housekeeping {
             self.next_housekeeping = state.now.instant + HOUSEKEEPING_PERIOD;
             state.fences.unhide_expired(state.now.instant);
-            for known_round in self.known_rounds.values_mut() {
-                known_round.forget_keys_after(state.now.instant);
+            for participant in self.participants.values_mut() {
+                participant.expire_keys(state.now.instant);
             }
             self.earliest_deletion = self.find_earliest_deletion(state);
             self.save_clock(state);
@@ -140,7 +141,7 @@ impl GarbageCollector {
 
     /// Number of pages in progress, and of keys that this core has made a promise about.
     pub(super) fn in_flight(&self) -> usize {
-        self.pages + self.known_rounds.values().map(|known| known.keys.len()).sum::<usize>()
+        self.pages + self.participants.values().map(|participant| participant.keys.len()).sum::<usize>()
     }
 
     /// Returns for how long the oldest dead key of the partitions that this core leads has been due.
@@ -189,6 +190,9 @@ impl GarbageCollector {
     /// The latest round of a partition that this core knows of, from a leader, or from a peer that refused an older
     /// one. No new round may have a lower number, whatever the clock of its leader says.
     fn latest_round(&self, state: &ShardState, partition: Partition) -> u32 {
-        self.known_rounds.get(&partition).map_or(0, |known| known.number).max(state.fences.drained_round(partition))
+        self.participants
+            .get(&partition)
+            .map_or(0, |participant| participant.round)
+            .max(state.fences.drained_round(partition))
     }
 }

@@ -18,8 +18,7 @@ use crate::background_work::BackgroundWork;
 use crate::gc_queue::{GcQueue, QueuePage, QueuePosition, QueueRange};
 use crate::io::{Effect, Unreadable};
 use crate::limits::{
-    MAX_CLOCK_SKEW, MAX_CONCURRENT_SWEEPS, MAX_ROUND_BACKOFF, MAX_SWEEP_INTERVAL, MAX_VALUE_DROPS_IN_FLIGHT,
-    MIN_ROUND_BACKOFF,
+    MAX_CLOCK_SKEW, MAX_CONCURRENT_SWEEPS, MAX_SWEEP_INTERVAL, MAX_VALUE_DROPS_IN_FLIGHT, ROUND_BACKOFF,
 };
 use crate::state::ShardState;
 use crate::throttle::LOOKUP_COST;
@@ -43,8 +42,8 @@ pub(super) struct Backlog {
     pub(super) has_failed: bool,
     /// No round starts before this time.
     backoff_until: Instant,
-    /// The pause after the next failure.
-    backoff: Duration,
+    /// Number of consecutive visits that have left a key behind.
+    failures: u32,
     /// The highest round number that a member has refused with.
     pub(super) highest_round: u32,
     /// When to look for tombstones that are dated in the future, and whether the last probe found any.
@@ -82,7 +81,7 @@ impl Default for Backlog {
             page_keys: 0,
             has_failed: false,
             backoff_until: Instant::default(),
-            backoff: MIN_ROUND_BACKOFF,
+            failures: 0,
             highest_round: 0,
             probe_at: Instant::default(),
             has_future_tombstones: false,
@@ -165,10 +164,10 @@ impl Backlog {
     fn finish(&mut self, now: Instant, grace: Duration) {
         self.is_sweeping = false;
         if std::mem::take(&mut self.has_failed) {
-            self.backoff_until = now + self.backoff;
-            self.backoff = (2 * self.backoff).min(grace / 2).clamp(MIN_ROUND_BACKOFF, MAX_ROUND_BACKOFF);
+            self.failures = self.failures.saturating_add(1);
+            self.backoff_until = now + ROUND_BACKOFF.delay(self.failures).min(grace / 2).max(ROUND_BACKOFF.min);
         } else {
-            self.backoff = MIN_ROUND_BACKOFF;
+            self.failures = 0;
         }
     }
 }
@@ -265,6 +264,7 @@ impl GarbageCollector {
             state.effects.push(Effect::ReadQueue(range));
             self.pages += 1;
             self.page_keys += max;
+            assert_eq!(backlog.page_keys, 0, "partition {partition} already has a page in progress");
             backlog.page_keys = max;
         }
     }

@@ -1,44 +1,37 @@
-//! A partition that is out of sync with another owner: since when, and by how much.
+//! Tracks how long, and by how much, a partition has diverged from another replica.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use sloop_wire::ring::Partition;
-use sloop_wire::types::{Instant, NodeId};
+use sloop_wire::types::Instant;
 
-use super::backoff::backoff;
-use crate::limits::{LEAF_MISMATCH_TIMEOUT, MAX_EMPTY_SESSIONS, RECOMPARE_DELAY};
+use crate::limits::{LEAF_MISMATCH_TIMEOUT, MAX_EMPTY_SESSIONS, RECOMPARE_DELAY, SESSION_BACKOFF};
 use crate::merkle::{LeafIndex, LeafSet};
 
-/// A partition, and another owner of it.
-pub(super) type Pair = (Partition, NodeId);
-
-/// A partition that is out of sync with another owner, as far as this core knows. Only a comparison that finds both
-/// copies equal ends this.
+/// A known or suspected difference between the local replica of a partition and another one.
 ///
-/// Copies that are written all the time differ in every comparison, each time in other keys. So the age that operators
-/// see is that of the oldest difference that is still there.
+/// Under constant writes, two replicas differ in every comparison, but in different keys each time. The age that
+/// operators see is therefore that of the oldest difference that still exists.
 #[derive(Debug)]
 pub(super) struct Divergence {
     found_at: Instant,
-    /// Everything that either owner held at this time has reached both; `None` if no such time is known.
+    /// Everything that either replica had at this time has reached both. `None` if no such time is known.
     pub(super) in_sync_at: Option<Instant>,
     pub(super) certainty: Certainty,
-    /// A hint was lost, and no sync has repaired the partition since.
+    /// Whether a hint was lost and the partition has not been repaired since.
     pub(super) lost_hint: bool,
-    /// XOR of the two roots. The number stays the same while the same keys differ in the same way. 0 if no comparison
-    /// has found a difference.
+    /// XOR of the two roots, which is constant while the same keys differ in the same way. 0 until a difference is seen.
     pub(super) xor: u64,
     /// When a comparison first found that XOR.
     xor_since: Instant,
-    /// Syncs so far that did not make the copies equal.
-    pub(super) syncs: u32,
-    /// How many syncs in a row found nothing to copy, and the `xor` at that time.
-    vain_syncs: (u32, u64),
-    /// Whether the last sync met a copy that cannot be read.
-    pub(super) is_damaged: bool,
-    /// When the next sync may start.
-    pub(super) not_before: Instant,
+    /// Number of repair sessions that have not resolved the divergence.
+    pub(super) sessions: u32,
+    /// Number of consecutive sessions that found nothing to copy while the roots differed by `empty_sessions_xor`.
+    empty_sessions: u32,
+    empty_sessions_xor: u64,
+    /// Whether the last session could not read one of the replicas.
+    pub(super) is_corrupt: bool,
+    pub(super) backoff_until: Instant,
     /// When the last comparison of leaves started.
     leaves_compared_at: Option<Instant>,
     /// The leaves that differed in that comparison.
@@ -51,18 +44,18 @@ struct LeafDifference {
     xor: u64,
     /// The last time before the leaf differed by this XOR, as in [`Divergence::in_sync_at`].
     in_sync_at: Option<Instant>,
-    /// Since when every comparison has found the leaf different, without a sync in between.
+    /// The leaf has differed in every comparison since this time, with no repair in between.
     unequal_since: Instant,
 }
 
-/// How sure this core is that two copies differ.
+/// How certain it is that two replicas differ.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Certainty {
-    /// No comparison has found a difference, but a hint was lost.
+    /// No comparison has found a difference, but a hint was lost or the partition is being restored.
     Suspected,
-    /// The copies differ, but writes in flight or the last sync may explain that.
+    /// The digests differ, but writes in flight or the last repair may explain that.
     Seen,
-    /// The same difference was found twice, or a leaf has not been equal for [`LEAF_MISMATCH_TIMEOUT`].
+    /// The same difference was found twice, or a leaf has differed for [`LEAF_MISMATCH_TIMEOUT`].
     Confirmed,
 }
 
@@ -75,104 +68,105 @@ impl Divergence {
             lost_hint: false,
             xor: 0,
             xor_since: found_at,
-            syncs: 0,
-            vain_syncs: (0, 0),
-            is_damaged: false,
-            not_before: found_at,
+            sessions: 0,
+            empty_sessions: 0,
+            empty_sessions_xor: 0,
+            is_corrupt: false,
+            backoff_until: found_at,
             leaves_compared_at: None,
             leaves: BTreeMap::new(),
         }
     }
 
-    /// The last time before the oldest difference between the copies, as far as this core knows.
+    /// Returns the time from which the age of the divergence is measured.
     pub(super) fn since(&self) -> Instant {
         self.in_sync_at.unwrap_or(self.found_at)
     }
 
-    /// Since when the difference has waited for a comparison of its leaves.
-    pub(super) fn unexamined_since(&self) -> Instant {
+    /// Returns when the leaves were last compared, or else when the divergence was found.
+    pub(super) fn last_examined(&self) -> Instant {
         self.leaves_compared_at.unwrap_or(self.found_at)
     }
 
-    /// Whether the next comparison has to show the leaves that differ.
+    /// Whether the leaves have to be compared, to confirm the divergence or to locate it.
     pub(super) fn needs_leaves(&self) -> bool {
         self.certainty == Certainty::Seen || (self.certainty == Certainty::Confirmed && !self.knows_leaves())
     }
 
-    /// How many leaves differ; 1 if that is not known yet.
+    /// Returns the number of differing leaves, or 1 if it is not known yet.
     pub(super) fn leaf_count(&self) -> u64 {
         self.leaves.len().max(1) as u64
     }
 
-    /// Whether the last comparison of leaves still explains the difference. A root is the XOR of its leaves.
-    pub(super) fn knows_leaves(&self) -> bool {
+    /// Whether the last comparison of leaves still explains the difference between the roots.
+    fn knows_leaves(&self) -> bool {
         !self.leaves.is_empty() && self.leaves.values().fold(0, |xor, leaf| xor ^ leaf.xor) == self.xor
     }
 
-    /// The leaves that differ; all if that is not known.
+    /// Returns the differing leaves, or all leaves if they are not known.
     pub(super) fn leaf_set(&self) -> LeafSet {
         if self.knows_leaves() { self.leaves.keys().copied().collect() } else { LeafSet::ALL }
     }
 
-    /// Whether more than writes in flight may be missing: the difference is confirmed, or no comparison has found the
-    /// copies, or one of their leaves, equal for two periods.
-    pub(super) fn is_lasting(&self, now: Instant, period: Duration) -> bool {
-        let is_long_ago = |time: Instant| now.since(time) > 2 * period;
+    /// Whether more than writes in flight may be missing: the divergence is suspected or confirmed, or the replicas or
+    /// one of their leaves have not been equal for two anti-entropy intervals.
+    pub(super) fn is_persistent(&self, now: Instant, interval: Duration) -> bool {
         self.certainty != Certainty::Seen
-            || self.in_sync_at.is_none_or(is_long_ago)
-            || self.leaves.values().any(|leaf| is_long_ago(leaf.unequal_since))
+            || self.in_sync_at.is_none_or(|time| now.since(time) > 2 * interval)
+            || self.leaves.values().any(|leaf| now.since(leaf.unequal_since) > 2 * interval)
     }
 
-    /// A sync has ended. The next one waits longer.
-    pub(super) fn on_synced(&mut self, now: Instant) {
-        self.syncs += 1;
-        self.not_before = now + backoff(self.syncs);
+    /// Counts a finished or failed session, and backs off before the next one.
+    pub(super) fn on_session_ended(&mut self, now: Instant) {
+        self.sessions += 1;
+        self.backoff_until = now + SESSION_BACKOFF.delay(self.sessions);
         for leaf in self.leaves.values_mut() {
             leaf.unequal_since = now;
         }
     }
 
-    /// A sync has found nothing to copy. Returns whether one of the two Merkle trees is probably wrong: several syncs
-    /// in a row found nothing to copy, and the trees differed in the same way each time.
-    pub(super) fn on_nothing_copied(&mut self) -> bool {
-        let (syncs, xor) = self.vain_syncs;
-        let syncs = if xor == self.xor { syncs + 1 } else { 1 };
-        self.vain_syncs = (syncs, self.xor);
-        syncs.is_multiple_of(MAX_EMPTY_SESSIONS)
+    /// Counts a session that found nothing to copy. Returns whether one of the Merkle trees is probably wrong, because
+    /// this has happened repeatedly while the trees differed in the same way.
+    pub(super) fn on_empty_session(&mut self) -> bool {
+        if self.empty_sessions_xor != self.xor {
+            self.empty_sessions_xor = self.xor;
+            self.empty_sessions = 0;
+        }
+        self.empty_sessions += 1;
+        self.empty_sessions.is_multiple_of(MAX_EMPTY_SESSIONS)
     }
 
-    /// A comparison that started at `begun` found that the roots differ by `xor`.
-    pub(super) fn on_roots_compared(&mut self, xor: u64, begun: Instant) {
+    /// Records that a comparison found the roots to differ by `xor`.
+    pub(super) fn on_roots_compared(&mut self, xor: u64, started: Instant) {
         if xor != self.xor {
             self.xor = xor;
-            self.xor_since = begun;
+            self.xor_since = started;
         }
     }
 
-    /// A comparison that started at `begun` found that these leaves differ, each by this XOR. Returns whether writes in
-    /// flight cannot explain that.
+    /// Records the differing leaves with their XORs. Returns whether writes in flight cannot explain them.
     ///
     /// Writes in flight give a different XOR each time, whereas a lost write gives the same one. In a leaf that always
-    /// has writes in flight the two cannot be told apart, so such a leaf is synced from time to time.
+    /// has writes in flight the two cannot be told apart, so such a leaf is repaired from time to time.
     pub(super) fn on_leaves_compared(
         &mut self,
         leaves: impl Iterator<Item = (LeafIndex, u64)>,
-        begun: Instant,
+        started: Instant,
     ) -> bool {
         // A difference that the last comparison did not find is younger than that comparison.
-        let in_sync_at = self.leaves_compared_at.replace(begun).or(self.in_sync_at);
-        let before = std::mem::take(&mut self.leaves);
-        let mut is_confirmed = begun.since(self.xor_since) >= RECOMPARE_DELAY;
+        let in_sync_at = self.leaves_compared_at.replace(started).or(self.in_sync_at);
+        let previous = std::mem::take(&mut self.leaves);
+        let mut is_confirmed = started.since(self.xor_since) >= RECOMPARE_DELAY;
         for (leaf, xor) in leaves {
-            let difference = match before.get(&leaf) {
+            let difference = match previous.get(&leaf) {
                 Some(same) if same.xor == xor => {
                     is_confirmed = true;
                     *same
                 }
                 Some(changed) => LeafDifference { xor, in_sync_at, unequal_since: changed.unequal_since },
-                None => LeafDifference { xor, in_sync_at, unequal_since: begun },
+                None => LeafDifference { xor, in_sync_at, unequal_since: started },
             };
-            is_confirmed |= begun.since(difference.unequal_since) >= LEAF_MISMATCH_TIMEOUT;
+            is_confirmed |= started.since(difference.unequal_since) >= LEAF_MISMATCH_TIMEOUT;
             self.leaves.insert(leaf, difference);
         }
         self.in_sync_at = self.leaves.values().map(|leaf| leaf.in_sync_at).min().unwrap_or(in_sync_at);

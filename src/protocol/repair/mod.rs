@@ -1,140 +1,211 @@
-//! Anti-entropy finds replicas that are out of sync, and repairs them. Replicas in sync prove that in a few bytes.
+//! Keeps replicas in sync in the background: anti-entropy repair, the transfers of a layout change, and cleanup.
 //!
 //! ```text
-//!   compare.rs    every few seconds: one digest of all shared partitions ──▶ those out of sync, twice ──┐
-//!   handoff.rs    a layout change: every partition gained, from every old owner ────────────────────────┤
-//!   cleanup.rs    keys of partitions that other nodes own ──────────────────────────────────────────────┤
-//!   schedule.rs   which sync starts next; order.rs: which repair ◀──────────────────────────────────────┘
-//!        │
+//!   anti_entropy.rs   compares Merkle trees periodically, and confirms divergence ──┐
+//!   transfer.rs       partitions gained in a layout change, from every old replica ─┤
+//!   cleanup.rs        data of partitions that this node does not replicate ─────────┤
+//!   schedule.rs       picks the next session; priority.rs orders the repairs ◀──────┘
 //!        ▼
-//!   sync.rs       leaves that differ ─▶ names of keys, in windows ─▶ pages ─▶ durable, done
-//!   exchange.rs                      what each side lacks of a window: sets received, sets sent
+//!   session.rs        exchanges the keys of one partition ◀──▶ serve.rs, on the peer
 //! ```
-//! A sync that fails starts again from the beginning. A digest of 8 bytes stands for each set that has arrived, so no
-//! set is sent twice.
+//! A partition is in at most one session of a shard at a time. A failed session restarts from the beginning, but a key
+//! that has already arrived then costs only its 8-byte digest.
 
-mod serve;
-mod schedule;
-mod backoff;
-mod session;
-mod divergence;
-mod priority;
-mod status;
-mod exchange;
 mod anti_entropy;
-mod transfer;
 mod cleanup;
+mod divergence;
 pub(crate) mod divergent_keys;
-pub(crate) mod sync_proofs;
+mod pacing;
+mod priority;
 pub(crate) mod restore;
+mod schedule;
+pub(crate) mod serve;
+mod session;
+mod status;
+pub(crate) mod sync_proofs;
+mod transfer;
 
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::collections::btree_map::Entry;
 
-use anti_entropy::Comparisons;
-use backoff::BusyPeers;
+use anti_entropy::AntiEntropy;
 use cleanup::Cleanup;
+use pacing::PeerPacing;
 pub use priority::OLDEST_ONE_IN;
 use session::Session;
-use sloop_hedging::peers::PeerCore;
-use sloop_wire::types::Instant;
+pub(crate) use session::SessionInput;
+use sloop_wire::ring::Partition;
+use sloop_wire::types::NodeId;
 pub use status::{OutOfSync, RepairState};
-use transfer::{Gains, Transfers};
+use transfer::Transfers;
 
 use super::background_work::BackgroundWork;
+use super::event::{Event, FailureReason, SessionKind};
+use super::io::Effect;
+use super::limits::SESSION_BACKOFF;
 use super::merkle::MerkleTrees;
-use super::peer::Traffic;
+use super::peer::{Rejection, RpcError};
 use super::state::ShardState;
 pub use super::state::config::RepairOrder;
 use super::state::config::ShardConfig;
-use super::state::continuations::{ComparisonId, SessionId};
+use super::state::continuations::SessionId;
 use super::stats::Stats;
 
-/// What a sync is for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Purpose {
-    /// This node gains the partition: an old owner sends its data here.
-    Transfer,
-    /// Both nodes own the partition, and are out of sync.
-    Repair,
-    /// Other nodes own the partition: they receive what is left here, and then this node drops it.
-    Cleanup,
-}
+/// Another node's replica of a partition.
+type PeerReplica = (Partition, NodeId);
 
-impl Purpose {
-    fn traffic(self) -> Traffic {
-        match self {
-            Purpose::Transfer => Traffic::Transfer,
-            Purpose::Repair | Purpose::Cleanup => Traffic::Repair,
-        }
-    }
-
-    /// The kind of background work that pays for the sync. While this core restores missing partitions, all its repairs
-    /// are urgent: a slow repair would keep the owners busy that have the missing data.
+impl SessionKind {
+    /// Returns the kind of background work that a session is charged to. While this shard is restoring lost partitions,
+    /// all of its repairs are urgent, because a slow repair would occupy the replicas that have the lost data.
     fn work(self, state: &ShardState) -> BackgroundWork {
         match self {
-            Purpose::Transfer if state.has_lost_data() => BackgroundWork::Restore,
-            Purpose::Transfer => BackgroundWork::Transfer,
-            Purpose::Repair if 0 < state.missing.len() => BackgroundWork::Restore,
-            Purpose::Repair => BackgroundWork::Repair,
-            Purpose::Cleanup => BackgroundWork::Cleanup,
+            SessionKind::Transfer if state.has_lost_data() => BackgroundWork::Restore,
+            SessionKind::Transfer => BackgroundWork::Transfer,
+            SessionKind::Repair if state.missing.len() > 0 => BackgroundWork::Restore,
+            SessionKind::Repair => BackgroundWork::Repair,
+            SessionKind::Cleanup => BackgroundWork::Cleanup,
         }
     }
 }
 
-/// Everything that one core does to keep replicas in sync.
-#[derive(Debug, Default)]
+/// The repair sessions of one shard, and the three sources of work for them.
+#[derive(Debug)]
 pub(crate) struct Repair {
-    seed: u64,
-    anti_entropy_interval: Duration,
-    repair_order: RepairOrder,
-    pub(crate) sessions: BTreeMap<SessionId, Session>,
-    /// Whether a sync has ended since the scheduler last ran.
-    pub(crate) has_free_slot: bool,
-    begun: u64,
-    busy_peers: BusyPeers,
-    /// When this core may ask each peer core for the next page, by kind of work. Most syncs need only one page, so the
-    /// pause applies to all syncs with the peer core.
-    resume_at: BTreeMap<(PeerCore, BackgroundWork), Instant>,
-    comparisons_started: u64,
-    pub(crate) comparisons: Comparisons,
-    transfers: Option<Transfers>,
-    /// Comparisons with sources that are in flight.
-    gains: BTreeMap<ComparisonId, Gains>,
+    pub(crate) anti_entropy: AntiEntropy,
+    pub(crate) transfers: Transfers,
     cleanup: Cleanup,
+    pub(crate) sessions: BTreeMap<SessionId, Session>,
+    sessions_started: u64,
+    /// Whether a session has ended since the scheduler last ran.
+    pub(crate) has_free_slot: bool,
+    pacing: PeerPacing,
 }
 
 impl Repair {
     pub(crate) fn new(config: &ShardConfig) -> Repair {
-        let ShardConfig { seed, anti_entropy_interval, repair_order, .. } = *config;
-        Repair { seed, anti_entropy_interval, repair_order, ..Repair::default() }
+        Repair {
+            anti_entropy: AntiEntropy::new(config),
+            transfers: Transfers::default(),
+            cleanup: Cleanup::default(),
+            sessions: BTreeMap::new(),
+            sessions_started: 0,
+            has_free_slot: false,
+            pacing: PeerPacing::default(),
+        }
     }
 
-    /// Adds what is known of partitions out of sync, transfers and cleanup to `stats`.
+    /// Adds the gauges of anti-entropy, transfers and cleanup to `stats`.
     pub(crate) fn add_stats(&self, stats: Stats) -> Stats {
-        let stats = self.comparisons.count(stats);
-        let (transfers, transfers_left) = self.transfers.as_ref().map_or((0, 0), Transfers::count);
-        Stats { unowned_partitions: self.cleanup.found, transfers, transfers_left, ..stats }
+        Stats {
+            unowned_partitions: self.cleanup.partitions_with_data,
+            transfers: self.transfers.total,
+            transfers_left: self.transfers.remaining.len() as u64,
+            ..self.anti_entropy.add_stats(stats)
+        }
     }
 
-    /// The view has changed: plans comparisons, transfers and cleanup anew.
+    /// Plans comparisons, transfers and cleanup for a new view, and cancels the sessions that it makes obsolete.
     pub(crate) fn on_view(&mut self, state: &mut ShardState) {
-        self.plan_comparisons(state);
-        self.plan_transfers(state);
-        self.plan_cleanup(state);
-        self.end_outdated_jobs(state);
+        self.anti_entropy.on_view(state);
+        self.transfers.on_view(state);
+        self.cleanup.on_view(state);
+        let layout = &state.view.layout;
+        self.sessions.retain(|_, session| {
+            let (partition, peer) = session.peer_replica();
+            match session.kind {
+                SessionKind::Transfer => self.transfers.remaining.contains_key(&(partition, peer)),
+                SessionKind::Repair => state.is_replica(partition) && layout.is_replica(peer, partition),
+                SessionKind::Cleanup => {
+                    state.view.change.is_none() && layout.replicas(partition).eq(session.peers.iter().copied())
+                }
+            }
+        });
     }
 
-    /// Starts everything that is due.
+    /// Starts or resumes everything that is due.
     pub(crate) fn on_tick(&mut self, state: &mut ShardState, trees: &MerkleTrees) {
         if state.wal_failed {
             self.sessions.clear();
             return;
         }
-        self.start_due_comparisons(state, trees);
-        self.find_unowned_data(state, trees);
-        self.compare_with_sources(state, trees);
-        self.resume_exchanges(state);
-        self.start_jobs(state, trees);
+        self.anti_entropy.on_tick(state, trees);
+        self.cleanup.on_tick(state, trees, &self.sessions);
+        self.transfers.on_tick(state, trees);
+        let paused = self.sessions.iter().filter(|(_, session)| session.is_paused());
+        for id in paused.map(|(id, _)| *id).collect::<Vec<_>>() {
+            self.on_session_input(state, id, SessionInput::Tick);
+        }
+        self.start_sessions(state, trees);
+    }
+
+    /// Passes an input to its session, unless that has already ended.
+    pub(crate) fn on_session_input(&mut self, state: &mut ShardState, id: SessionId, input: SessionInput) {
+        let Entry::Occupied(mut entry) = self.sessions.entry(id) else { return };
+        let result = entry.get_mut().handle(state, &mut self.pacing, input);
+        if result.is_err() || entry.get().is_complete(state) {
+            let session = entry.remove();
+            self.end_session(state, &session, result);
+        }
+    }
+
+    /// Ends the sessions that were waiting for the WAL records that are now durable.
+    pub(crate) fn on_durable(&mut self, state: &mut ShardState) {
+        if self.sessions.is_empty() {
+            return;
+        }
+        let complete: Vec<_> = self.sessions.extract_if(.., |_, session| session.is_complete(state)).collect();
+        for (_, session) in complete {
+            self.end_session(state, &session, Ok(()));
+        }
+    }
+
+    /// Records the result of a session. The shard runs the scheduler after the current input.
+    fn end_session(&mut self, state: &mut ShardState, session: &Session, mut result: Result<(), FailureReason>) {
+        if result.is_ok() && state.wal_failed {
+            result = Err(FailureReason::WalFailed);
+        }
+        let succeeded = result.is_ok();
+        let (partition, peer) = session.peer_replica();
+        if let Err(reason) = result {
+            self.on_failure(state, (partition, peer), &reason);
+            state.effects.push(Effect::Event(Event::SessionFailed { kind: session.kind, partition, reason }));
+        } else if session.kind != SessionKind::Cleanup {
+            state.missing.on_copied(partition, peer);
+        }
+        match session.kind {
+            SessionKind::Transfer if succeeded => self.transfers.complete((partition, peer)),
+            SessionKind::Transfer => {
+                self.transfers.retry_at((partition, peer), state.now.instant + SESSION_BACKOFF.min)
+            }
+            SessionKind::Repair => self.anti_entropy.on_session_ended(state, session, succeeded),
+            SessionKind::Cleanup => {
+                // The next periodic check finds any keys that are left.
+                self.cleanup.pending.retain(|other| *other != partition);
+                if succeeded && !session.has_kept_keys {
+                    state.hints.incomplete_partitions.remove(&partition);
+                }
+            }
+        }
+        self.has_free_slot = true;
+    }
+
+    /// Backs off from an overloaded peer, or records that a replica is corrupt.
+    fn on_failure(&mut self, state: &mut ShardState, replica: PeerReplica, reason: &FailureReason) {
+        match reason {
+            FailureReason::NoResponse(_, RpcError::Lost | RpcError::NotAccepted)
+            | FailureReason::Rejected(_, Rejection::Overloaded | Rejection::Timeout) => {
+                if let Some(peer) = state.peer_core(replica) {
+                    self.pacing.on_overloaded(peer, state.now.instant);
+                }
+            }
+            FailureReason::Rejected(_, Rejection::NoData) => {
+                self.anti_entropy.mark_corrupt(replica);
+                self.transfers.mark_corrupt(replica);
+                state.missing.on_source_corrupt(replica.0, replica.1);
+            }
+            FailureReason::Rejected(_, Rejection::Unreadable) => self.anti_entropy.mark_corrupt(replica),
+            FailureReason::Unreadable(error) if error.is_corrupt => self.anti_entropy.mark_corrupt(replica),
+            _ => {}
+        }
     }
 }

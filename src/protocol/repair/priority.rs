@@ -1,12 +1,12 @@
-//! The order of repairs: which of the partitions that are out of sync is repaired next.
+//! Decides which divergent partition is repaired next. In order of priority:
 //!
-//! 1. A partition of which few copies are left. This copy differs from all others, which are equal: either this copy
-//!    is behind, or it holds writes that no other owner has. A lost hint means the same.
-//! 2. A partition that this owner prefers. All owners know of the same difference. Each partition has one owner that
-//!    prefers it, so two owners seldom repair it at the same time.
-//! 3. The partition with the highest (1 + age in seconds) x leaves that differ.
+//! 1. Under-replicated partitions: a hint was lost, or the local replica differs from all others while those agree, so
+//!    it is either behind or holds writes that no other replica has.
+//! 2. Partitions that this node prefers. All replicas see the same divergence, but only one of them prefers the
+//!    partition, so two seldom repair it at the same time.
+//! 3. The highest score: (1 + age in seconds) × number of differing leaves.
 //!
-//! Every fourth repair with a peer core takes the oldest difference, so none waits forever.
+//! To prevent starvation, every fourth repair with a peer core takes the oldest divergence instead.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -15,153 +15,139 @@ use sloop_hedging::peers::PeerCore;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Instant, NodeId};
 
-use super::Purpose;
-use super::anti_entropy::Comparisons;
-use super::divergence::{Certainty, Divergence, Pair};
+use super::anti_entropy::{AntiEntropy, other_replicas};
+use super::divergence::{Certainty, Divergence};
+use super::{PeerReplica, RepairOrder};
 use crate::background_work::BackgroundWork;
+use crate::event::SessionKind;
 use crate::state::ShardState;
-use crate::state::config::RepairOrder;
-use crate::stats::RepairCounts;
 
-/// One in this many repairs with a peer core takes the oldest difference.
+/// One in this many repairs with a peer core takes the oldest divergence.
 pub const OLDEST_ONE_IN: u64 = 4;
 
 /// A repair that may start now.
 #[derive(Clone, Copy, Debug)]
 struct Candidate {
-    pair: Pair,
-    has_few_copies: bool,
-    /// Whether this node prefers the partition, and the other owners leave it for later.
+    replica: PeerReplica,
+    is_under_replicated: bool,
     is_preferred: bool,
     since: Instant,
     leaves: u64,
-    /// See [`by_age`].
-    by_age: (Instant, u16),
+    age_key: (Instant, u16),
 }
 
-/// The repair that comes next, and among how many differing leaves it was chosen.
+/// The repair to start next.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Choice {
-    pub(super) pair: Pair,
-    pub(super) has_few_copies: bool,
+    pub(super) replica: PeerReplica,
+    pub(super) is_under_replicated: bool,
     peer: PeerCore,
-    considered: u64,
-    selected: u64,
-    /// Whether an older difference could have been repaired.
-    is_younger: bool,
+    leaves_considered: u64,
+    leaves_selected: u64,
+    /// Whether an older divergence could have been repaired instead.
+    skips_oldest: bool,
 }
 
 impl Candidate {
-    /// The highest comes first.
+    /// Returns a sort key. The highest is repaired first.
     fn urgency(&self, now: Instant) -> impl Ord + use<> {
         let score = (1 + now.since(self.since).as_secs()).saturating_mul(self.leaves);
-        (self.has_few_copies, self.is_preferred, score, Reverse(self.pair))
+        (self.is_under_replicated, self.is_preferred, score, Reverse(self.replica))
     }
 }
 
-/// The place of a partition in the order of age; the lowest comes first. The two owners start at opposite ends of the
-/// ring with differences of the same age.
-pub(super) fn by_age(me: NodeId, (partition, owner): Pair, since: Instant) -> (Instant, u16) {
-    (since, if me < owner { partition.0 } else { u16::MAX - partition.0 })
+/// Returns a sort key that puts the oldest divergence first. The two replicas break ties from opposite ends of the ring.
+pub(super) fn age_key(me: NodeId, (partition, node): PeerReplica, since: Instant) -> (Instant, u16) {
+    (since, if me < node { partition.0 } else { u16::MAX - partition.0 })
 }
 
-/// The next of these repairs with a peer core that has had `begun` of them.
-fn next(order: RepairOrder, begun: u64, now: Instant, candidates: &[Candidate]) -> Option<&Candidate> {
-    let is_turn_of_oldest = begun % OLDEST_ONE_IN == OLDEST_ONE_IN - 1;
-    match order {
-        RepairOrder::Urgency if !is_turn_of_oldest => candidates.iter().max_by_key(|candidate| candidate.urgency(now)),
-        _ => candidates.iter().min_by_key(|candidate| candidate.by_age),
+/// Picks the next repair with a peer core that has had `repairs` repairs so far.
+fn pick(order: RepairOrder, repairs: u64, now: Instant, candidates: &[Candidate]) -> Option<&Candidate> {
+    if order == RepairOrder::Fifo || (repairs + 1).is_multiple_of(OLDEST_ONE_IN) {
+        candidates.iter().min_by_key(|candidate| candidate.age_key)
+    } else {
+        candidates.iter().max_by_key(|candidate| candidate.urgency(now))
     }
 }
 
-impl Comparisons {
-    /// The next repair, among the pairs that `can_sync` admits. Peer cores take turns. If the budget allows only urgent
-    /// work, only repairs of data with few copies can start.
-    pub(super) fn choose(
-        &self,
-        state: &ShardState,
-        order: RepairOrder,
-        can_sync: impl Fn(Pair) -> bool,
-    ) -> Option<Choice> {
-        let allows = |work| state.throttle.allows(state.now.instant, work);
-        let is_any_allowed = allows(Purpose::Repair.work(state));
-        if !is_any_allowed && (order == RepairOrder::Fifo || !allows(BackgroundWork::Restore)) {
+impl AntiEntropy {
+    /// Chooses the next repair among the replicas that `can_start` accepts, round-robin over the peer cores. If the
+    /// throttle allows only urgent work, only under-replicated partitions qualify.
+    pub(super) fn choose_repair(&self, state: &ShardState, can_start: impl Fn(PeerReplica) -> bool) -> Option<Choice> {
+        let now = state.now.instant;
+        let is_throttled = !state.throttle.allows(now, SessionKind::Repair.work(state));
+        if is_throttled && (self.order == RepairOrder::Fifo || !state.throttle.allows(now, BackgroundWork::Restore)) {
             return None;
         }
-        let now = state.now.instant;
-        let mut due = BTreeMap::<PeerCore, Vec<Pair>>::new();
-        for (pair, difference) in &self.differing {
-            if difference.certainty != Certainty::Seen
-                && difference.not_before <= now
-                && (is_any_allowed || self.has_few_copies(state, *pair, difference))
-                && can_sync(*pair)
-                && let Some(peer) = state.peer_core(*pair)
+        let mut due = BTreeMap::<PeerCore, Vec<(PeerReplica, &Divergence)>>::new();
+        for (&replica, divergence) in &self.divergences {
+            if divergence.certainty != Certainty::Seen
+                && now >= divergence.backoff_until
+                && (!is_throttled || self.is_under_replicated(state, replica.0, divergence))
+                && can_start(replica)
+                && let Some(peer) = state.peer_core(replica)
             {
-                due.entry(peer).or_default().push(*pair);
+                due.entry(peer).or_default().push((replica, divergence));
             }
         }
-        let turns =
-            |peer: &PeerCore| self.groups.get(peer).map_or((None, 0), |group| (group.repaired_at, group.repairs));
-        let (peer, pairs) = due.into_iter().min_by_key(|(peer, _)| turns(peer).0)?;
-        let candidate = |pair: &Pair| self.candidate(state, *pair, &self.differing[pair]);
-        let candidates: Vec<Candidate> = pairs.iter().map(candidate).collect();
-        let begun = turns(&peer).1;
-        let chosen = next(order, begun, now, &candidates)?;
-        let considered = candidates.iter().map(|candidate| candidate.leaves).sum();
-        let is_younger = candidates.iter().any(|other| other.since < chosen.since);
-        let has_few_copies = chosen.has_few_copies && order == RepairOrder::Urgency;
-        Some(Choice { pair: chosen.pair, has_few_copies, peer, considered, selected: chosen.leaves, is_younger })
+        let (peer, due) =
+            due.into_iter().min_by_key(|(peer, _)| self.groups.get(peer).and_then(|group| group.last_repair_at))?;
+        let candidates: Vec<Candidate> = due
+            .into_iter()
+            .map(|(replica, divergence)| Candidate {
+                replica,
+                is_under_replicated: self.is_under_replicated(state, replica.0, divergence),
+                is_preferred: is_preferred(state, replica.0),
+                since: divergence.since(),
+                leaves: divergence.leaf_count(),
+                age_key: age_key(state.view.me, replica, divergence.since()),
+            })
+            .collect();
+        let chosen = pick(self.order, self.groups.get(&peer).map_or(0, |group| group.repairs), now, &candidates)?;
+        Some(Choice {
+            replica: chosen.replica,
+            is_under_replicated: chosen.is_under_replicated && self.order == RepairOrder::Urgency,
+            peer,
+            leaves_considered: candidates.iter().map(|candidate| candidate.leaves).sum(),
+            leaves_selected: chosen.leaves,
+            skips_oldest: candidates.iter().any(|other| other.since < chosen.since),
+        })
     }
 
-    fn candidate(&self, state: &ShardState, pair: Pair, difference: &Divergence) -> Candidate {
-        Candidate {
-            pair,
-            has_few_copies: self.has_few_copies(state, pair, difference),
-            is_preferred: is_preferred(state, pair.0),
-            since: difference.since(),
-            leaves: difference.leaf_count(),
-            by_age: by_age(state.view.me, pair, difference.since()),
-        }
+    /// Whether this node probably has data that no other replica has. An outlier that has not been in sync since it
+    /// restarted has more likely missed writes.
+    fn is_under_replicated(&self, state: &ShardState, partition: Partition, divergence: &Divergence) -> bool {
+        divergence.lost_hint || (divergence.in_sync_at.is_some() && self.is_outlier(state, partition))
     }
 
-    /// Whether this node probably has data that no other owner has. If this copy differs from all others after a
-    /// restart, this node has probably missed writes instead.
-    fn has_few_copies(&self, state: &ShardState, pair: Pair, difference: &Divergence) -> bool {
-        difference.lost_hint || (difference.in_sync_at.is_some() && self.is_alone(state, pair.0))
-    }
-
-    /// Whether this copy differs from all others that can be reached, while those are equal: the XOR of the two roots
-    /// is the same number for each of them.
-    pub(super) fn is_alone(&self, state: &ShardState, partition: Partition) -> bool {
-        let others =
-            state.view.layout.replicas(partition).filter(|owner| *owner != state.view.me && state.is_reachable(*owner));
-        let mut xors =
-            others.map(|owner| self.differing.get(&(partition, owner)).map_or(0, |difference| difference.xor));
+    /// Whether the local replica differs from all reachable ones by the same XOR, which means that those agree.
+    pub(super) fn is_outlier(&self, state: &ShardState, partition: Partition) -> bool {
+        let mut xors = other_replicas(state, partition)
+            .filter(|node| state.is_reachable(*node))
+            .map(|node| self.divergences.get(&(partition, node)).map_or(0, |divergence| divergence.xor));
         xors.next().is_some_and(|first| first != 0 && xors.all(|xor| xor == first))
     }
 
-    /// A repair starts.
-    pub(super) fn on_begun(&mut self, state: &mut ShardState, order: RepairOrder, choice: &Choice) {
+    pub(super) fn on_repair_started(&mut self, state: &mut ShardState, choice: &Choice) {
         if let Some(group) = self.groups.get_mut(&choice.peer) {
             group.repairs += 1;
-            group.passed_over = if choice.is_younger { group.passed_over + 1 } else { 0 };
-            group.repaired_at = Some(state.now.instant);
+            group.oldest_skipped = if choice.skips_oldest { group.oldest_skipped + 1 } else { 0 };
+            group.last_repair_at = Some(state.now.instant);
         }
-        if let Some(difference) = self.differing.get_mut(&choice.pair) {
-            difference.is_damaged = false;
+        if let Some(divergence) = self.divergences.get_mut(&choice.replica) {
+            divergence.is_corrupt = false;
         }
-        let RepairCounts { sessions, considered, selected } = match order {
+        let counts = match self.order {
             RepairOrder::Urgency => &mut state.stats.repairs_by_urgency,
             RepairOrder::Fifo => &mut state.stats.repairs_by_age,
         };
-        *sessions += 1;
-        *considered += choice.considered;
-        *selected += choice.selected;
+        counts.sessions += 1;
+        counts.considered += choice.leaves_considered;
+        counts.selected += choice.leaves_selected;
     }
 }
 
-/// Whether this node is the owner that prefers to repair a partition. The partitions of a ring prefer their owners in
-/// turn.
+/// Whether this node prefers to repair a partition. The preference rotates through the replicas by partition number.
 fn is_preferred(state: &ShardState, partition: Partition) -> bool {
     let layout = &state.view.layout;
     layout.replicas(partition).nth(usize::from(partition.0) % layout.replica_count().max(1)) == Some(state.view.me)
@@ -173,41 +159,41 @@ mod tests {
 
     const NOW: Instant = Instant(100_000_000);
 
-    fn candidate(partition: u16, seconds: u64, leaves: u64) -> Candidate {
-        let (pair, since) = ((Partition(partition), NodeId(1)), Instant(NOW.0 - seconds * 1_000_000));
-        let by_age = by_age(NodeId(0), pair, since);
-        Candidate { pair, has_few_copies: false, is_preferred: false, since, leaves, by_age }
+    fn candidate(partition: u16, age_seconds: u64, leaves: u64) -> Candidate {
+        let replica = (Partition(partition), NodeId(1));
+        let since = Instant(NOW.0 - age_seconds * 1_000_000);
+        let age_key = age_key(NodeId(0), replica, since);
+        Candidate { replica, is_under_replicated: false, is_preferred: false, since, leaves, age_key }
     }
 
-    /// The partitions in the order of their repairs.
-    fn repaired(order: RepairOrder, mut candidates: Vec<Candidate>) -> Vec<u16> {
+    /// Returns the partitions in the order in which they are repaired.
+    fn repair_sequence(order: RepairOrder, mut candidates: Vec<Candidate>) -> Vec<u16> {
         let mut partitions = Vec::new();
-        while let Some(chosen) = next(order, partitions.len() as u64, NOW, &candidates) {
-            let pair = chosen.pair;
-            partitions.push(pair.0.0);
-            candidates.retain(|candidate| candidate.pair != pair);
+        while let Some(&Candidate { replica, .. }) = pick(order, partitions.len() as u64, NOW, &candidates) {
+            partitions.push(replica.0.0);
+            candidates.retain(|candidate| candidate.replica != replica);
         }
         partitions
     }
 
     #[test]
-    fn few_copies_come_first_and_then_age_times_leaves() {
-        let few = Candidate { has_few_copies: true, ..candidate(1, 0, 1) };
-        let all = vec![candidate(2, 9, 1), candidate(3, 1, 6), few];
-        assert_eq!(repaired(RepairOrder::Urgency, all), [1, 3, 2]);
+    fn under_replicated_partitions_outrank_higher_scores() {
+        let under_replicated = Candidate { is_under_replicated: true, ..candidate(1, 0, 1) };
+        let all = vec![candidate(2, 9, 1), candidate(3, 1, 6), under_replicated];
+        assert_eq!(repair_sequence(RepairOrder::Urgency, all), [1, 3, 2]);
     }
 
     #[test]
-    fn every_fourth_repair_takes_the_oldest_difference() {
+    fn every_fourth_repair_takes_the_oldest_divergence() {
         let mut all: Vec<Candidate> = (0..9).map(|n| candidate(n, 1, 64)).collect();
         all.push(candidate(9, 30, 1));
-        assert_eq!(repaired(RepairOrder::Urgency, all.clone()), [0, 1, 2, 9, 3, 4, 5, 6, 7, 8]);
-        assert_eq!(repaired(RepairOrder::Fifo, all), [9, 0, 1, 2, 3, 4, 5, 6, 7, 8]);
+        assert_eq!(repair_sequence(RepairOrder::Urgency, all.clone()), [0, 1, 2, 9, 3, 4, 5, 6, 7, 8]);
+        assert_eq!(repair_sequence(RepairOrder::Fifo, all), [9, 0, 1, 2, 3, 4, 5, 6, 7, 8]);
     }
 
     #[test]
-    fn a_node_starts_with_the_partitions_that_it_prefers() {
+    fn preferred_partitions_outrank_higher_scores() {
         let preferred = Candidate { is_preferred: true, ..candidate(7, 1, 1) };
-        assert_eq!(repaired(RepairOrder::Urgency, vec![candidate(2, 1, 5), preferred]), [7, 2]);
+        assert_eq!(repair_sequence(RepairOrder::Urgency, vec![candidate(2, 1, 5), preferred]), [7, 2]);
     }
 }

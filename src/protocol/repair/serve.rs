@@ -1,11 +1,10 @@
-//! Serves peers that read this core's Merkle trees, and the sets that the trees cover.
+//! Serves the comparisons and pulls of peers.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use sloop_wire::types::Key;
 
-use super::Repair;
 use super::anti_entropy::local_digests;
 use crate::causality::VersionSet;
 use crate::io::{Scan, ScanMode, ScanPage, ScanResult};
@@ -17,94 +16,77 @@ use crate::state::continuations::{ReplyTo, Requester, ScanPurpose};
 use crate::state::pending_responses::PendingResponse;
 use crate::throttle::{copy_cost, scan_cost};
 
-impl Repair {
-    /// Responds to a comparison with the local digests. A copy that is being restored counts as out of sync with every
-    /// other: if both lacked the same write, equal digests would prove that neither lacks any.
-    pub(crate) fn on_compare_request(
-        &self,
-        state: &mut ShardState,
-        reply_to: ReplyTo,
-        compare: &Compare,
-        trees: &MerkleTrees,
-    ) {
-        let lacks_data = match compare.level {
-            // A node that has lost its data is out of sync with all others, until the next layout change restores the
-            // data. Leaves are compared by transfers too, and they copy the writes that the node has taken since.
-            TreeLevel::Root => state.has_lost_data(),
-            // The peer wants to copy the partition, and must not take an incomplete copy for a complete one.
-            TreeLevel::Leaves => matches!(*compare.partitions, [partition] if state.missing.contains(partition)),
-        };
-        if lacks_data {
-            return state.respond(reply_to.requester, PeerResponse::Rejected(Rejection::NoData));
-        }
-        let mut mine = local_digests(trees, &compare.partitions, compare.level);
-        for (partition, digests) in compare.partitions.iter().zip(mine.chunks_mut(compare.level.digests())) {
-            if state.missing.contains(*partition) {
-                digests[0] = !digests[0];
-            }
-        }
-        let is_same = combine_digests(&mine) == compare.digest;
-        state
-            .respond(reply_to.requester, if is_same { PeerResponse::DigestMatch } else { PeerResponse::Digests(mine) });
-    }
-
-    pub(crate) fn on_pull_request(&mut self, state: &mut ShardState, reply_to: ReplyTo, pull: Box<Pull>) {
-        if state.missing.contains(pull.partition) {
-            return state.respond(reply_to.requester, PeerResponse::Rejected(Rejection::NoData));
-        }
-        if !state.admit_scan(reply_to, PendingResponse::Comparison) {
-            return;
-        }
-        let want = match pull.wants_data() {
-            true => ScanMode::Versions { known: pull.known.clone(), max_bytes: PAGE_BYTES },
-            false => ScanMode::Digests { max: DIGESTS_SERVED_PER_PAGE },
-        };
-        let Pull { partition, leaves, .. } = *pull;
-        let of = Scan { partition, prefix: Bytes::new(), leaves, after: pull.after.clone(), mode: want };
-        state.scan(ScanPurpose::Pull(reply_to.requester, pull), of);
-    }
-
-    /// The store has read the keys that a peer pulls.
-    pub(crate) fn respond_with_page(
-        &self,
-        state: &mut ShardState,
-        requester: Requester,
-        pull: &Pull,
-        found: ScanResult,
-    ) {
-        let response = match found {
-            Ok(found) => {
-                let skipped = found.skipped;
-                let page = page(state, pull, found);
-                let (now, cost) =
-                    (state.now.instant, scan_cost(page.matched.len(), skipped) + page_cost(&page.entries));
-                state.throttle.charge(now, pull.work, cost);
-                let pause_ms = u16::try_from(state.throttle.peer_pause(now, pull.work).as_millis()).unwrap_or(u16::MAX);
-                PeerResponse::Page(Box::new(Page { pause_ms, ..page }))
-            }
-            Err(unreadable) if unreadable.is_corrupt => PeerResponse::Rejected(Rejection::NoData),
-            Err(_) => PeerResponse::Rejected(Rejection::Unreadable),
-        };
-        state.respond_if_pending(requester, response);
-    }
-}
-
-fn page(state: &ShardState, pull: &Pull, found: ScanPage) -> Page {
-    let ScanPage { digests: names, entries: mut sets, matched: met, next, .. } = found;
-    let is_within = |key: &Key| pull.through.as_ref().is_none_or(|through| key <= through);
-    let met = if pull.wants_data() {
-        met
-    } else {
-        let mut held: Vec<u64> = names.iter().map(|name| name.digest).collect();
-        held.sort_unstable();
-        pull.known.iter().map(|known| held.binary_search(known).is_ok()).collect()
+/// Compares the peer's digest with the local Merkle trees, and returns the local digests if they differ.
+///
+/// A replica that is being restored never matches. If both sides lacked the same write, equal digests would wrongly
+/// prove that neither lacks any.
+pub(crate) fn compare(state: &ShardState, compare: &Compare, trees: &MerkleTrees) -> PeerResponse {
+    let lacks_data = match compare.level {
+        // A node that has lost its disk differs from all others until a layout change restores it. It still serves leaf
+        // comparisons, which transfers use to copy the writes that it has accepted since.
+        TreeLevel::Root => state.has_lost_data(),
+        // The peer is about to copy the partition, and must not mistake an incomplete replica for a complete one.
+        TreeLevel::Leaves => matches!(*compare.partitions, [partition] if state.missing.contains(partition)),
     };
-    sets.retain(|(key, set)| is_within(key) && !state.is_hidden(key, key_digest(key, set)));
-    let next = next.filter(|next| pull.through.as_ref().is_none_or(|through| next < through));
-    Page { entries: sets, matched: met, next, pause_ms: 0 }
+    if lacks_data {
+        return PeerResponse::Rejected(Rejection::NoData);
+    }
+    let mut local = local_digests(trees, &compare.partitions, compare.level);
+    for (partition, digests) in compare.partitions.iter().zip(local.chunks_mut(compare.level.digests())) {
+        if state.missing.contains(*partition) {
+            digests[0] = !digests[0];
+        }
+    }
+    if combine_digests(&local) == compare.digest { PeerResponse::DigestMatch } else { PeerResponse::Digests(local) }
 }
 
-/// What it costs to copy these sets.
-pub(super) fn page_cost(sets: &[(Key, Arc<VersionSet>)]) -> u64 {
-    sets.iter().map(|(key, set)| copy_cost(key.as_bytes().len(), set.bytes())).sum()
+/// Starts the scan for a page that a peer pulls.
+pub(crate) fn on_pull(state: &mut ShardState, reply_to: ReplyTo, pull: Box<Pull>) {
+    if state.missing.contains(pull.partition) {
+        return state.respond(reply_to.requester, PeerResponse::Rejected(Rejection::NoData));
+    }
+    if !state.admit_scan(reply_to, PendingResponse::Comparison) {
+        return;
+    }
+    let mode = if pull.wants_data() {
+        ScanMode::Versions { known: pull.known.clone(), max_bytes: PAGE_BYTES }
+    } else {
+        ScanMode::Digests { max: DIGESTS_SERVED_PER_PAGE }
+    };
+    let Pull { partition, leaves, .. } = *pull;
+    let scan = Scan { partition, prefix: Bytes::new(), leaves, after: pull.after.clone(), mode };
+    state.scan(ScanPurpose::Pull(reply_to.requester, pull), scan);
+}
+
+/// Responds to a pull with the result of its scan.
+pub(crate) fn on_scanned(state: &mut ShardState, requester: Requester, pull: &Pull, result: ScanResult) {
+    let response = match result {
+        Ok(scanned) => PeerResponse::Page(Box::new(build_page(state, pull, scanned))),
+        Err(error) if error.is_corrupt => PeerResponse::Rejected(Rejection::NoData),
+        Err(_) => PeerResponse::Rejected(Rejection::Unreadable),
+    };
+    state.respond_if_pending(requester, response);
+}
+
+/// Trims a scanned page to the pulled range, and charges it to the throttle.
+fn build_page(state: &mut ShardState, pull: &Pull, scanned: ScanPage) -> Page {
+    let ScanPage { digests, mut entries, mut matched, next, skipped } = scanned;
+    if !pull.wants_data() {
+        let mut local: Vec<u64> = digests.iter().map(|entry| entry.digest).collect();
+        local.sort_unstable();
+        matched = pull.known.iter().map(|digest| local.binary_search(digest).is_ok()).collect();
+    }
+    entries.retain(|(key, versions)| {
+        pull.through.as_ref().is_none_or(|through| key <= through) && !state.is_hidden(key, key_digest(key, versions))
+    });
+    let next = next.filter(|next| pull.through.as_ref().is_none_or(|through| next < through));
+    let now = state.now.instant;
+    state.throttle.charge(now, pull.work, scan_cost(matched.len(), skipped) + page_cost(&entries));
+    let pause_ms = u16::try_from(state.throttle.peer_pause(now, pull.work).as_millis()).unwrap_or(u16::MAX);
+    Page { entries, matched, next, pause_ms }
+}
+
+/// Returns the throttle cost of copying these entries.
+pub(super) fn page_cost(entries: &[(Key, Arc<VersionSet>)]) -> u64 {
+    entries.iter().map(|(key, versions)| copy_cost(key.as_bytes().len(), versions.bytes())).sum()
 }

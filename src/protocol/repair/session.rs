@@ -1,317 +1,461 @@
-//! One sync of a partition with a peer. The Merkle trees show which leaves differ. The keys of these leaves are then
-//! exchanged, one window at a time.
+//! A repair session synchronizes one partition with a peer (Dynamo, §4.7). The Merkle trees show which leaves differ,
+//! and the keys under those leaves are exchanged one window at a time.
 //!
-//! A transfer for a layout change only receives: what the source lacks does not matter for the change. A repair
-//! receives and sends. A cleanup only sends, to all owners, and drops each key once all owners have it.
+//! For each window, the session sends the digests of its own keys. The peer answers with pages of the keys that it has
+//! in other versions, and says which digests it matched. The session merges the pages and pushes the unmatched keys.
+//!
+//! A transfer only pulls, a repair pulls and pushes, and a cleanup only pushes: to every replica in turn, after which
+//! it deletes the window locally. A session succeeds only once all that it wrote is durable.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque, vec_deque};
+use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
-use sloop_hedging::peers::PeerCore;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Key, NodeId};
 
+use super::PeerReplica;
 use super::anti_entropy::{compare_request, differing_leaves, peer_digests};
-use super::exchange::Exchange;
-use super::{Purpose, Repair};
+use super::cleanup::may_delete;
+use super::pacing::PeerPacing;
+use super::serve::page_cost;
 use crate::background_work::BackgroundWork;
+use crate::causality::VersionSet;
+use crate::event::{FailureReason, SessionKind};
 use crate::ids::Lsn;
-use crate::io::{Cached, KeyDigest, Scan, ScanMode, ScanPage, ScanResult};
-use crate::limits::DIGESTS_PER_PAGE;
-use crate::merkle::{LeafIndex, LeafSet, MerkleTrees};
-use crate::peer::{PeerResponse, PeerResult, Rejection, RpcError, TreeLevel};
+use crate::io::{Cached, KeyDigest, Scan, ScanMode, ScanPage, ScanResult, Unreadable};
+use crate::limits::{DIGESTS_PER_PAGE, MAX_SESSION_KEYS_IN_FLIGHT};
+use crate::merkle::{LeafIndex, LeafSet, MerkleTrees, key_digest};
+use crate::peer::{Page, PeerRequest, PeerResponse, PeerResult, Pull, Traffic, TreeLevel};
 use crate::state::ShardState;
-use crate::state::continuations::{KeyTask, RpcPurpose, ScanPurpose, SessionId};
-use crate::throttle::scan_cost;
+use crate::state::continuations::{KeyTask, LoadPurpose, RpcPurpose, ScanPurpose, SessionId};
+use crate::state::key_queues::KeyVersions;
+use crate::throttle::{KEY_COST, copy_cost, scan_cost};
 
-/// One sync of a partition.
+/// A session that this shard has started.
 #[derive(Debug)]
 pub(crate) struct Session {
-    pub(crate) purpose: Purpose,
+    id: SessionId,
+    pub(crate) kind: SessionKind,
     pub(crate) partition: Partition,
-    /// One peer; all owners in a cleanup.
+    /// One peer, or all replicas for a cleanup.
     pub(crate) peers: Vec<NodeId>,
-    /// Whether the repair copies data that probably only this node has.
-    pub(super) has_few_copies: bool,
-    stage: Stage,
-    /// The leaves whose keys are exchanged.
-    pub(super) leaves: LeafSet,
-    pub(super) window: Window,
-    pub(super) exchange: Exchange,
-    /// The last append of the sync. The sync is done when this append is durable.
-    pub(super) append: Lsn,
-    /// Keys that may be missing on an owner: they changed during the exchange, or are being garbage-collected.
-    pub(super) unproven: BTreeSet<Key>,
-    /// Whether the cleanup leaves a key on this node.
-    pub(super) kept_any: bool,
-    /// Whether the sync has found a set that one of the nodes lacks.
+    /// Whether the session repairs data that probably only this node has.
+    pub(super) is_under_replicated: bool,
+    /// The leaves to exchange, or `None` until the Merkle trees have been compared.
+    pub(super) leaves: Option<LeafSet>,
+    /// Whether a cleanup has left a key on this node.
+    pub(super) has_kept_keys: bool,
+    /// Whether the session has found versions that either side lacked.
     pub(super) has_copied: bool,
-}
-
-/// A range of keys that are exchanged together.
-#[derive(Debug, Default)]
-pub(super) struct Window {
-    /// The window begins after this key.
-    pub(super) after: Option<Key>,
-    /// The last key of the window; `None` if the window ends with the partition.
-    pub(super) through: Option<Key>,
-    /// The keys that this node holds in the window, with their digests.
-    pub(super) names: Vec<KeyDigest>,
+    stage: Stage,
+    window: Window,
+    exchange: Exchange,
+    /// The session's last WAL record.
+    last_lsn: Lsn,
 }
 
 #[derive(Debug)]
 enum Stage {
-    /// The peer compares these leaves of the local Merkle tree with its own.
-    Leaves(Vec<u64>),
-    /// The store reads the names of the next window.
-    Names,
-    /// The window is exchanged with the peer at this index.
+    /// The peer is comparing these local leaf digests with its own.
+    CompareLeaves(Vec<u64>),
+    /// The store is reading the key digests of the next window.
+    Scan,
+    /// The window is being exchanged with the peer at this index.
     Exchange(usize),
-    /// Keys of the window that all owners have are dropped.
-    Drop(VecDeque<(Key, u64)>),
-    /// Everything is exchanged, but not durable yet.
-    Settle,
+    /// A cleanup is deleting the keys of the window.
+    Delete,
+    /// Everything has been exchanged, and the session is waiting for the WAL.
+    AwaitDurable,
+}
+
+/// A range of keys that are exchanged together.
+#[derive(Debug, Default)]
+struct Window {
+    /// Exclusive lower bound.
+    after: Option<Key>,
+    /// Inclusive upper bound, or `None` for the end of the partition.
+    through: Option<Key>,
+    /// The local keys in the window, in ascending order.
+    keys: VecDeque<KeyDigest>,
+    /// Keys that a replica may still lack, because they changed during the exchange or are being garbage-collected.
+    skipped: BTreeSet<Key>,
+}
+
+/// The progress of exchanging a window with one peer.
+#[derive(Debug, Default)]
+struct Exchange {
+    /// The last key of the previous page.
+    cursor: Option<Key>,
+    has_last_page: bool,
+    /// Whether the local throttle or the peer's is delaying the next step.
+    is_paused: bool,
+    to_merge: VecDeque<(Key, Arc<VersionSet>)>,
+    to_push: VecDeque<Key>,
+    /// Number of keys that are being merged, pushed or deleted.
+    in_flight: usize,
+}
+
+/// The result of something that a session is waiting for.
+#[derive(Debug)]
+pub(crate) enum SessionInput<'a> {
+    /// The peer's response to a comparison or a pull.
+    Response(PeerResult),
+    /// The peer's response to a pushed key.
+    PushResponse(PeerResult),
+    /// The local key digests of the next window.
+    Scanned(ScanResult),
+    /// The local versions of a key that the peer lacks.
+    Loaded(Key, Result<KeyVersions, Unreadable>),
+    /// The versions pulled for `key` have been merged into `merged`, which is durable at `lsn`.
+    Merged { key: &'a Key, pulled: &'a VersionSet, merged: &'a KeyVersions, lsn: Lsn },
+    /// The current versions of a key that a cleanup wants to delete. Deleting sets them to `None`.
+    Delete { key: &'a Key, digest: u64, current: &'a mut KeyVersions },
+    /// The store could not read a key to merge or delete.
+    ReadFailed(Unreadable),
+    /// Time has passed, so a paused session may be able to continue.
+    Tick,
 }
 
 impl Session {
-    pub(super) fn new(purpose: Purpose, partition: Partition, peers: Vec<NodeId>) -> Session {
+    pub(super) fn new(id: SessionId, kind: SessionKind, partition: Partition, peers: Vec<NodeId>) -> Session {
         Session {
-            purpose,
+            id,
+            kind,
             partition,
             peers,
-            has_few_copies: false,
-            stage: Stage::Leaves(Vec::new()),
-            leaves: LeafSet::ALL,
+            is_under_replicated: false,
+            leaves: None,
+            has_kept_keys: false,
+            has_copied: false,
+            stage: Stage::Scan,
             window: Window::default(),
             exchange: Exchange::default(),
-            append: Lsn::default(),
-            unproven: BTreeSet::new(),
-            kept_any: false,
-            has_copied: false,
+            last_lsn: Lsn::default(),
         }
     }
 
-    /// The peer that the sync exchanges data with.
-    pub(super) fn peer(&self) -> NodeId {
+    /// Compares the Merkle trees, or starts with the first window if a comparison would not narrow the leaves down.
+    pub(super) fn start(&mut self, state: &mut ShardState, trees: &MerkleTrees) -> Result<(), FailureReason> {
+        let digests = trees.leaves(&[self.partition]);
+        let is_empty = digests.iter().all(|digest| *digest == 0);
+        if self.kind == SessionKind::Cleanup || self.leaves.is_some() || is_empty {
+            return self.next_window(state, None);
+        }
+        self.send(state, compare_request(&[self.partition].into(), TreeLevel::Leaves, &digests));
+        self.stage = Stage::CompareLeaves(digests);
+        Ok(())
+    }
+
+    /// Handles an input and takes the next steps. An error ends the session.
+    pub(super) fn handle(
+        &mut self,
+        state: &mut ShardState,
+        pacing: &mut PeerPacing,
+        input: SessionInput,
+    ) -> Result<(), FailureReason> {
+        match input {
+            SessionInput::Response(response) => self.on_response(state, pacing, response)?,
+            SessionInput::PushResponse(Ok(PeerResponse::Stored)) => {
+                state.stats.repair_keys_pushed += 1;
+                self.exchange.in_flight -= 1;
+            }
+            SessionInput::PushResponse(response) => return Err(FailureReason::unexpected(self.peer(), &response)),
+            SessionInput::Scanned(page) => self.on_scanned(state, page.map_err(FailureReason::Unreadable)?)?,
+            SessionInput::Loaded(key, versions) => self.push(state, key, versions.map_err(FailureReason::Unreadable)?),
+            SessionInput::Merged { key, pulled, merged, lsn } => self.on_merged(key, pulled, merged, lsn),
+            SessionInput::Delete { key, digest, current } => self.delete_if_unchanged(state, key, digest, current),
+            SessionInput::ReadFailed(error) => return Err(FailureReason::Unreadable(error)),
+            SessionInput::Tick => {}
+        }
         match self.stage {
-            Stage::Exchange(at) => self.peers[at],
+            Stage::Exchange(index) => self.continue_exchange(state, pacing, index),
+            Stage::Delete => self.continue_deletes(state),
+            Stage::CompareLeaves(_) | Stage::Scan | Stage::AwaitDurable => Ok(()),
+        }
+    }
+
+    /// Whether everything has been exchanged and is durable.
+    pub(super) fn is_complete(&self, state: &ShardState) -> bool {
+        matches!(self.stage, Stage::AwaitDurable) && state.is_durable(self.last_lsn)
+    }
+
+    pub(super) fn is_paused(&self) -> bool {
+        self.exchange.is_paused
+    }
+
+    /// Returns the replica that the session is exchanging data with.
+    pub(super) fn peer_replica(&self) -> PeerReplica {
+        (self.partition, self.peer())
+    }
+
+    fn peer(&self) -> NodeId {
+        match self.stage {
+            Stage::Exchange(index) => self.peers[index],
             _ => self.peers[0],
         }
     }
 
-    /// The kind of background work that pays for the sync.
-    pub(super) fn work(&self, state: &ShardState) -> BackgroundWork {
-        if self.has_few_copies { BackgroundWork::Restore } else { self.purpose.work(state) }
+    /// Returns the kind of background work that the session is charged to.
+    fn work(&self, state: &ShardState) -> BackgroundWork {
+        if self.is_under_replicated { BackgroundWork::Restore } else { self.kind.work(state) }
     }
 
-    pub(super) fn is_exchanging(&self) -> bool {
-        matches!(self.stage, Stage::Exchange(_))
+    fn send(&self, state: &mut ShardState, request: PeerRequest) {
+        let traffic = if self.kind == SessionKind::Transfer { Traffic::Transfer } else { Traffic::Repair };
+        state.send(self.peer(), self.partition, request, RpcPurpose::Session(self.id, traffic));
+    }
+
+    fn on_response(
+        &mut self,
+        state: &mut ShardState,
+        pacing: &mut PeerPacing,
+        response: PeerResult,
+    ) -> Result<(), FailureReason> {
+        match (&self.stage, response) {
+            (Stage::CompareLeaves(local), response) => {
+                let remote = peer_digests(self.peer(), response, local)?;
+                let leaves: LeafSet = differing_leaves(local, &remote).map(|(leaf, _)| leaf).collect();
+                self.leaves = Some(leaves);
+                if leaves.is_empty() {
+                    self.stage = Stage::AwaitDurable;
+                    return Ok(());
+                }
+                self.next_window(state, None)
+            }
+            (Stage::Exchange(_), Ok(PeerResponse::Page(page))) => self.on_page(state, pacing, *page),
+            (_, response) => Err(FailureReason::unexpected(self.peer(), &response)),
+        }
+    }
+
+    fn finish_window(&mut self, state: &mut ShardState) -> Result<(), FailureReason> {
+        assert_eq!(self.exchange.in_flight, 0, "a window finished with keys in flight");
+        if self.window.through.is_some() {
+            return self.next_window(state, self.window.through.clone());
+        }
+        self.stage = Stage::AwaitDurable;
+        Ok(())
+    }
+
+    /// Starts to read the local keys of the window that follows `after`.
+    fn next_window(&mut self, state: &mut ShardState, after: Option<Key>) -> Result<(), FailureReason> {
+        if state.wal_failed {
+            return Err(FailureReason::WalFailed);
+        }
+        self.stage = Stage::Scan;
+        self.window = Window { after: after.clone(), ..Window::default() };
+        let leaves = self.leaves.unwrap_or(LeafSet::ALL);
+        let mode = ScanMode::Digests { max: DIGESTS_PER_PAGE };
+        let scan = Scan { partition: self.partition, prefix: Bytes::new(), leaves, after, mode };
+        state.scan(ScanPurpose::Session(self.id), scan);
+        Ok(())
+    }
+
+    fn on_scanned(&mut self, state: &mut ShardState, page: ScanPage) -> Result<(), FailureReason> {
+        let ScanPage { digests: mut keys, next, skipped, .. } = page;
+        let scanned = keys.len();
+        state.throttle.charge(state.now.instant, self.work(state), scan_cost(scanned, skipped));
+        let is_cleanup = self.kind == SessionKind::Cleanup;
+        keys.retain(|entry| {
+            !(state.is_hidden(&entry.key, entry.digest) || (is_cleanup && state.hints.has_hint(&entry.key)))
+        });
+        self.has_kept_keys |= keys.len() < scanned;
+        self.window.through = next;
+        if is_cleanup {
+            let Some(last) = keys.last() else { return self.finish_window(state) };
+            // The replicas need not scan beyond the last local key. The next window shows whether more keys follow.
+            self.window.through.get_or_insert_with(|| last.key.clone());
+        }
+        self.window.keys = keys.into();
+        self.start_exchange(0);
+        Ok(())
+    }
+
+    fn start_exchange(&mut self, index: usize) {
+        self.stage = Stage::Exchange(index);
+        self.exchange = Exchange { cursor: self.window.after.clone(), ..Exchange::default() };
+    }
+
+    /// Merges and pushes keys up to the concurrency limit. When the page is done, continues with the next page, the
+    /// next peer, the deletes of a cleanup or the next window.
+    fn continue_exchange(
+        &mut self,
+        state: &mut ShardState,
+        pacing: &PeerPacing,
+        index: usize,
+    ) -> Result<(), FailureReason> {
+        while self.exchange.in_flight < MAX_SESSION_KEYS_IN_FLIGHT {
+            if let Some((key, pulled)) = self.exchange.to_merge.pop_front() {
+                self.merge(state, &key, pulled);
+                continue;
+            }
+            self.exchange.is_paused =
+                !self.exchange.to_push.is_empty() && !state.throttle.allows(state.now.instant, self.work(state));
+            if self.exchange.is_paused {
+                return Ok(());
+            }
+            let Some(key) = self.exchange.to_push.pop_front() else { break };
+            self.exchange.in_flight += 1;
+            state.load(LoadPurpose::Push(self.id, key.clone()), key);
+        }
+        if self.exchange.in_flight > 0 {
+            Ok(())
+        } else if !self.exchange.has_last_page {
+            self.pull(state, pacing);
+            Ok(())
+        } else if index + 1 < self.peers.len() {
+            self.start_exchange(index + 1);
+            self.pull(state, pacing);
+            Ok(())
+        } else if self.kind == SessionKind::Cleanup {
+            self.has_kept_keys |= !self.window.skipped.is_empty();
+            self.window.keys.retain(|entry| !self.window.skipped.contains(&entry.key));
+            self.stage = Stage::Delete;
+            self.continue_deletes(state)
+        } else {
+            self.finish_window(state)
+        }
+    }
+
+    /// Requests the next page from the peer, unless either side is throttled.
+    fn pull(&mut self, state: &mut ShardState, pacing: &PeerPacing) {
+        let now = state.now.instant;
+        let work = self.work(state);
+        let is_peer_paused = state.peer_core(self.peer_replica()).is_some_and(|peer| pacing.is_paused(peer, work, now));
+        self.exchange.is_paused = is_peer_paused || !state.throttle.allows_more_data(now, work);
+        if self.exchange.is_paused {
+            return;
+        }
+        let leaves = match self.kind {
+            SessionKind::Cleanup => {
+                self.window.keys.iter().map(|entry| LeafIndex::of(state.ring, &entry.key)).collect()
+            }
+            SessionKind::Transfer | SessionKind::Repair => self.leaves.unwrap_or(LeafSet::ALL),
+        };
+        let pull = Pull {
+            partition: self.partition,
+            leaves,
+            after: self.exchange.cursor.clone(),
+            through: self.window.through.clone(),
+            known: self.window.keys_after(self.exchange.cursor.as_ref()).map(|entry| entry.digest).collect(),
+            work,
+        };
+        self.send(state, PeerRequest::Pull(Box::new(pull)));
+    }
+
+    fn on_page(&mut self, state: &mut ShardState, pacing: &mut PeerPacing, page: Page) -> Result<(), FailureReason> {
+        let Page { entries, matched, next, pause_ms } = page;
+        let offered = self.window.keys_after(self.exchange.cursor.as_ref());
+        let is_valid = matched.len() == offered.len()
+            && (next.is_none() || next > self.exchange.cursor)
+            && entries.iter().all(|(key, _)| state.ring.partition(key) == self.partition);
+        if !is_valid {
+            return Err(FailureReason::InvalidResponse(self.peer()));
+        }
+        if self.kind == SessionKind::Transfer {
+            let bytes: usize = entries.iter().map(|(key, versions)| key.as_bytes().len() + versions.bytes()).sum();
+            state.stats.transferred_keys += entries.len() as u64;
+            state.stats.transferred_bytes += bytes as u64;
+        } else {
+            state.stats.repair_keys_pulled += entries.len() as u64;
+            for (KeyDigest { key, .. }, is_matched) in offered.zip(matched) {
+                let is_covered = next.as_ref().is_none_or(|last| key <= last);
+                // For a key on the page, the merge will show whether the peer lacks anything.
+                if is_covered && !is_matched && entries.binary_search_by(|(other, _)| other.cmp(key)).is_err() {
+                    self.exchange.to_push.push_back(key.clone());
+                }
+            }
+        }
+        let work = self.work(state);
+        state.throttle.charge(state.now.instant, work, page_cost(&entries));
+        if let Some(peer) = state.peer_core(self.peer_replica()) {
+            pacing.on_page(peer, work, Duration::from_millis(pause_ms.into()), state.now.instant);
+        }
+        self.has_copied |= !entries.is_empty();
+        self.exchange.to_merge.extend(entries);
+        self.exchange.has_last_page = next.is_none();
+        self.exchange.cursor = next;
+        Ok(())
+    }
+
+    fn merge(&mut self, state: &mut ShardState, key: &Key, pulled: Arc<VersionSet>) {
+        self.exchange.in_flight += 1;
+        match state.newest(key, Cached::Miss) {
+            Cached::Hit(current) => {
+                let (merged, lsn) = state.merge(key, &pulled, current);
+                self.on_merged(key, &pulled, &merged, lsn);
+            }
+            Cached::Miss => state.enqueue(key, KeyTask::Pulled(self.id, pulled)),
+        }
+    }
+
+    fn on_merged(&mut self, key: &Key, pulled: &VersionSet, merged: &KeyVersions, lsn: Lsn) {
+        self.exchange.in_flight -= 1;
+        self.last_lsn = self.last_lsn.max(lsn);
+        if self.kind == SessionKind::Repair && merged.as_ref().is_some_and(|merged| !merged.is_in_sync(pulled)) {
+            self.exchange.to_push.push_back(key.clone());
+        }
+    }
+
+    /// Sends a key to the peer. Skips it if it is gone or hidden, or if a cleanup finds that it has changed.
+    fn push(&mut self, state: &mut ShardState, key: Key, versions: KeyVersions) {
+        if let Some(versions) = versions
+            && let digest = key_digest(&key, &versions)
+            && (self.kind != SessionKind::Cleanup || self.window.digest_of(&key) == Some(digest))
+            && !state.is_hidden(&key, digest)
+        {
+            self.has_copied = true;
+            state.throttle.charge(
+                state.now.instant,
+                self.work(state),
+                copy_cost(key.as_bytes().len(), versions.bytes()),
+            );
+            state.send(
+                self.peer(),
+                self.partition,
+                PeerRequest::merge(&key, &versions, None),
+                RpcPurpose::Push(self.id),
+            );
+        } else {
+            self.exchange.in_flight -= 1;
+            self.window.skipped.insert(key);
+        }
+    }
+
+    /// Deletes the keys that all replicas have acknowledged, up to the concurrency limit.
+    fn continue_deletes(&mut self, state: &mut ShardState) -> Result<(), FailureReason> {
+        while self.exchange.in_flight < MAX_SESSION_KEYS_IN_FLIGHT
+            && let Some(KeyDigest { key, digest }) = self.window.keys.pop_front()
+        {
+            self.exchange.in_flight += 1;
+            match state.newest(&key, Cached::Miss) {
+                Cached::Hit(mut current) => self.delete_if_unchanged(state, &key, digest, &mut current),
+                Cached::Miss => state.enqueue(&key, KeyTask::Cleanup(self.id, digest)),
+            }
+        }
+        if self.exchange.in_flight == 0 { self.finish_window(state) } else { Ok(()) }
+    }
+
+    fn delete_if_unchanged(&mut self, state: &mut ShardState, key: &Key, digest: u64, current: &mut KeyVersions) {
+        self.exchange.in_flight -= 1;
+        if may_delete(state, key)
+            && let Some(versions) = current.take_if(|versions| key_digest(key, versions) == digest)
+        {
+            state.throttle.charge(state.now.instant, BackgroundWork::Cleanup, KEY_COST);
+            state.stats.unowned_keys_removed += 1;
+            self.last_lsn = state.append_removal(key.clone(), &versions);
+        }
     }
 }
 
-impl Repair {
-    /// Starts a sync of a partition. Without known `leaves`, it first finds out which of them differ.
-    pub(super) fn start_job(
-        &mut self,
-        state: &mut ShardState,
-        mut job: Session,
-        leaves: Option<LeafSet>,
-        trees: &MerkleTrees,
-    ) {
-        self.begun += 1;
-        let (id, partition) = (SessionId(self.begun), job.partition);
-        job.leaves = leaves.unwrap_or(LeafSet::ALL);
-        let digests = trees.leaves(&[partition]);
-        // A node that holds nothing of the partition lacks all keys of the peer.
-        let is_empty = digests.iter().all(|digest| *digest == 0);
-        if job.purpose == Purpose::Cleanup || leaves.is_some() || is_empty {
-            self.sessions.insert(id, job);
-            return self.next_window(state, id, None);
-        }
-        let request = compare_request(&[partition].into(), TreeLevel::Leaves, &digests);
-        job.stage = Stage::Leaves(digests);
-        state.send(job.peer(), partition, request, RpcPurpose::Session(id, job.purpose.traffic()));
-        self.sessions.insert(id, job);
+impl Window {
+    fn keys_after(&self, cursor: Option<&Key>) -> vec_deque::Iter<'_, KeyDigest> {
+        self.keys.range(self.keys.partition_point(|entry| Some(&entry.key) <= cursor)..)
     }
 
-    /// The peer has compared the leaves, or has sent a page of keys.
-    pub(crate) fn on_synced(&mut self, state: &mut ShardState, id: SessionId, response: PeerResult) {
-        let Some(job) = self.sessions.get_mut(&id) else { return };
-        match (response, &job.stage) {
-            (Ok(response @ (PeerResponse::DigestMatch | PeerResponse::Digests(_))), Stage::Leaves(mine)) => {
-                let Some(theirs) = peer_digests(Ok(response), mine) else { return self.fail_job(state, id) };
-                job.leaves = differing_leaves(mine, &theirs).map(|(leaf, _)| leaf).collect();
-                match job.leaves.is_empty() {
-                    true => self.end_job(state, id),
-                    false => self.next_window(state, id, None),
-                }
-            }
-            (Ok(PeerResponse::Page(page)), Stage::Exchange(_)) => self.on_page(state, id, *page),
-            (response, _) => self.on_unserved(state, id, &response),
-        }
-    }
-
-    /// Reads the keys of the next window.
-    fn next_window(&mut self, state: &mut ShardState, id: SessionId, after: Option<Key>) {
-        if state.wal_failed {
-            return self.fail_job(state, id);
-        }
-        let Some(job) = self.sessions.get_mut(&id) else { return };
-        job.stage = Stage::Names;
-        if job.purpose == Purpose::Cleanup {
-            job.leaves = LeafSet::ALL;
-        }
-        job.window = Window { after: after.clone(), ..Window::default() };
-        let Session { partition, leaves, .. } = *job;
-        let want = ScanMode::Digests { max: DIGESTS_PER_PAGE };
-        let of = Scan { partition, prefix: Bytes::new(), leaves, after, mode: want };
-        state.scan(ScanPurpose::Session(id), of);
-    }
-
-    pub(crate) fn on_job_scanned(&mut self, state: &mut ShardState, id: SessionId, found: ScanResult) {
-        let Some(job) = self.sessions.get_mut(&id) else { return };
-        let (purpose, partition, work, ring) = (job.purpose, job.partition, job.work(state), state.ring);
-        let ScanPage { digests: names, next, skipped, .. } = match found {
-            Ok(page) => page,
-            Err(unreadable) => {
-                if unreadable.is_corrupt {
-                    self.comparisons.on_damaged((partition, job.peer()));
-                }
-                return self.fail_job(state, id);
-            }
-        };
-        state.throttle.charge(state.now.instant, work, scan_cost(names.len(), skipped));
-        let has_hint = |name: &KeyDigest| purpose == Purpose::Cleanup && state.hints.has_hint(&name.key);
-        let all = names.len();
-        let names: Vec<KeyDigest> =
-            names.into_iter().filter(|name| !has_hint(name) && !state.is_hidden(&name.key, name.digest)).collect();
-        job.kept_any |= names.len() < all;
-        job.window.through = next.clone();
-        if purpose == Purpose::Cleanup {
-            let Some(last) = names.last() else {
-                return match next {
-                    Some(next) => self.next_window(state, id, Some(next)),
-                    None => self.end_job(state, id),
-                };
-            };
-            // Owners scan no further than the last key here. The next window shows whether more keys follow.
-            job.leaves = names.iter().map(|name| LeafIndex::of(ring, &name.key)).collect();
-            job.window.through = next.or_else(|| Some(last.key.clone()));
-        }
-        job.window.names = names;
-        self.begin_exchange(state, id, 0);
-    }
-
-    /// Exchanges the window with the peer at this index.
-    fn begin_exchange(&mut self, state: &mut ShardState, id: SessionId, at: usize) {
-        let Some(job) = self.sessions.get_mut(&id) else { return };
-        job.stage = Stage::Exchange(at);
-        job.exchange = Exchange::after(job.window.after.clone());
-        self.pull(state, id);
-    }
-
-    /// The window is exchanged with one peer. Goes on with the next peer, then with the drops, then with the next
-    /// window.
-    pub(super) fn on_exchanged(&mut self, state: &mut ShardState, id: SessionId) {
-        let Some(job) = self.sessions.get_mut(&id) else { return };
-        match job.stage {
-            Stage::Exchange(at) if at + 1 < job.peers.len() => self.begin_exchange(state, id, at + 1),
-            _ if job.purpose == Purpose::Cleanup => {
-                let Session { window, unproven, .. } = job;
-                let proven = window.names.drain(..).filter(|name| !unproven.contains(&name.key));
-                let proven: VecDeque<_> = proven.map(|name| (name.key, name.digest)).collect();
-                job.kept_any |= !job.unproven.is_empty();
-                job.unproven.clear();
-                job.stage = Stage::Drop(proven);
-                self.drop_next_keys(state, id);
-            }
-            _ => self.on_window_done(state, id),
-        }
-    }
-
-    fn on_window_done(&mut self, state: &mut ShardState, id: SessionId) {
-        let Some(job) = self.sessions.get_mut(&id) else { return };
-        match job.window.through.take() {
-            Some(through) => self.next_window(state, id, Some(through)),
-            None => self.end_job(state, id),
-        }
-    }
-
-    /// Drops keys that all owners have, some at a time. A key that has changed since stays.
-    pub(super) fn drop_next_keys(&mut self, state: &mut ShardState, id: SessionId) {
-        loop {
-            let Some(job) = self.sessions.get_mut(&id) else { return };
-            let Stage::Drop(proven) = &mut job.stage else { return };
-            if !job.exchange.has_room() {
-                return;
-            }
-            let Some((key, digest)) = proven.pop_front() else {
-                if job.exchange.is_idle() {
-                    self.on_window_done(state, id);
-                }
-                return;
-            };
-            job.exchange.merging += 1;
-            match state.newest(&key, Cached::Miss) {
-                Cached::Hit(newest) => _ = self.drop_if_same(state, id, &key, digest, newest),
-                Cached::Miss => state.enqueue(&key, KeyTask::Cleanup(id, digest)),
-            }
-        }
-    }
-
-    /// Everything is exchanged. The sync is done when all of it is durable.
-    fn end_job(&mut self, state: &mut ShardState, id: SessionId) {
-        if let Some(job) = self.sessions.get_mut(&id) {
-            job.stage = Stage::Settle;
-            self.settle_jobs(state);
-        }
-    }
-
-    /// More of the log is durable: ends the syncs that waited for it.
-    pub(crate) fn settle_jobs(&mut self, state: &mut ShardState) {
-        let durable = state.keys.durable_lsn();
-        let is_settled = |job: &Session| matches!(job.stage, Stage::Settle) && job.append <= durable;
-        while let Some(id) = self.sessions.iter().find(|(_, job)| is_settled(job)).map(|(id, _)| *id) {
-            self.remove_job(state, id, !state.wal_failed);
-        }
-    }
-
-    /// Ends a sync without success. The scheduler tries the partition again later.
-    pub(crate) fn fail_job(&mut self, state: &mut ShardState, id: SessionId) {
-        self.remove_job(state, id, false);
-    }
-
-    /// The peer did not serve the sync, so the sync fails. A peer core that is too busy gets a pause.
-    pub(super) fn on_unserved(&mut self, state: &mut ShardState, id: SessionId, response: &PeerResult) {
-        let is_busy = matches!(
-            response,
-            Err(RpcError::Lost | RpcError::NotAccepted)
-                | Ok(PeerResponse::Rejected(Rejection::Overloaded | Rejection::Timeout))
-        );
-        if is_busy && let Some(peer) = self.peer_core_of(state, id) {
-            self.busy_peers.on_failure(peer, state.now.instant);
-        }
-        if let (Some(job), Ok(PeerResponse::Rejected(refused))) = (self.sessions.get(&id), response) {
-            let source = (job.partition, job.peer());
-            if matches!(refused, Rejection::NoData | Rejection::Unreadable) {
-                self.comparisons.on_damaged(source);
-            }
-            if *refused == Rejection::NoData {
-                state.missing.on_source_corrupt(source.0, source.1);
-                self.transfers.iter_mut().for_each(|transfers| transfers.on_damaged(source));
-            }
-        }
-        self.fail_job(state, id);
-    }
-
-    /// The peer core that a sync exchanges data with.
-    pub(super) fn peer_core_of(&self, state: &ShardState, id: SessionId) -> Option<PeerCore> {
-        self.sessions.get(&id).and_then(|job| state.peer_core((job.partition, job.peer())))
-    }
-
-    fn remove_job(&mut self, state: &mut ShardState, id: SessionId, is_done: bool) {
-        if let Some(job) = self.sessions.remove(&id) {
-            self.on_job_ended(state, &job, is_done);
-        }
+    fn digest_of(&self, key: &Key) -> Option<u64> {
+        let index = self.keys.binary_search_by(|entry| entry.key.cmp(key)).ok()?;
+        Some(self.keys[index].digest)
     }
 }

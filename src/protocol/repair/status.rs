@@ -1,93 +1,95 @@
-//! What operators see of repairs: which partitions are out of sync, with whom, since when, and what each waits for.
+//! Reports divergent partitions and the state of their repair to operators.
 
 use std::time::Duration;
 
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{CoreId, NodeId};
 
-use super::divergence::{Certainty, Divergence, Pair};
-use super::priority::by_age;
-use super::{Purpose, Repair};
+use super::divergence::{Certainty, Divergence};
+use super::priority::age_key;
+use super::{PeerReplica, Repair};
+use crate::event::SessionKind;
 use crate::state::ShardState;
 
-/// A partition that is out of sync with another owner.
+/// A partition whose local replica differs from another replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OutOfSync {
     /// The partition.
     pub partition: Partition,
-    /// The other owner, and its core that holds the partition.
+    /// The node with the other replica.
     pub replica: NodeId,
-    /// See [`OutOfSync::replica`].
+    /// The core that serves the partition on that node.
     pub core: CoreId,
-    /// Everything that either owner held this long ago has reached both.
+    /// Age of the oldest difference. All earlier writes have reached both replicas.
     pub age: Duration,
-    /// Leaves of the Merkle tree that differ, of 64.
+    /// Number of Merkle tree leaves that differ, out of 64.
     pub leaves: u64,
-    /// Whether this copy differs from those of all other owners, which are equal.
+    /// Whether the local replica differs from all others while those agree.
     pub is_outlier: bool,
-    /// Repairs that have not made the copies equal.
+    /// Number of repairs that have not resolved the divergence.
     pub repairs: u32,
-    /// What happens next.
+    /// The state of the repair.
     pub state: RepairState,
 }
 
-/// What happens next with a partition that is out of sync.
+/// Whether a divergent partition is being repaired, and if not, why.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RepairState {
-    /// The partition is being repaired.
+    /// A repair session is running.
     Running,
-    /// Other partitions come first.
+    /// Queued behind other partitions.
     Waiting,
-    /// Background work is at its limit, so that clients do not wait for it.
+    /// The background throttle is delaying the repair to protect client latency.
     Throttled,
-    /// A second comparison shows whether writes in flight explain the difference.
+    /// A second comparison will show whether writes in flight explain the difference.
     Unconfirmed,
-    /// The last repair did not make the copies equal. Clients may write to the partition all the time.
+    /// Backing off, because the replicas still differed after the last repair. Constant writes can cause this.
     Paused,
-    /// The core of the other owner was too busy for a repair. It gets a pause.
+    /// Backing off, because the other replica was overloaded.
     ReplicaBusy,
-    /// The last repair found a copy that cannot be read or is incomplete. Its node restores the copy after a restart.
+    /// The last repair found a corrupt or incomplete replica, which its node restores after a restart.
     Corrupt,
-    /// The other owner is down, or has no connection to this core.
+    /// The other replica is down or disconnected.
     ReplicaDown,
-    /// This core's log has failed, so it cannot store what it lacks. The node has to be restarted.
+    /// The local WAL has failed, so the node must be restarted before it can store the missing data.
     WritesStopped,
 }
 
 impl Repair {
-    /// All partitions that are out of sync, the oldest difference first.
+    /// Returns all divergent partitions, oldest first.
     pub(crate) fn out_of_sync(&self, state: &ShardState) -> Vec<OutOfSync> {
-        let mut all: Vec<_> = self.comparisons.differing.iter().collect();
-        all.sort_by_cached_key(|(pair, difference)| by_age(state.view.me, **pair, difference.since()));
-        let status = |(pair, difference): (&Pair, &Divergence)| {
-            Some(OutOfSync {
-                partition: pair.0,
-                replica: pair.1,
-                core: state.peer_core(*pair)?.1,
-                age: state.now.instant.since(difference.since()),
-                leaves: difference.leaf_count(),
-                is_outlier: self.comparisons.is_alone(state, pair.0),
-                repairs: difference.syncs,
-                state: self.state(state, *pair, difference),
+        let mut all: Vec<_> = self.anti_entropy.divergences.iter().collect();
+        all.sort_by_cached_key(|(replica, divergence)| age_key(state.view.me, **replica, divergence.since()));
+        all.into_iter()
+            .filter_map(|(&(partition, node), divergence)| {
+                Some(OutOfSync {
+                    partition,
+                    replica: node,
+                    core: state.peer_core((partition, node))?.1,
+                    age: state.now.instant.since(divergence.since()),
+                    leaves: divergence.leaf_count(),
+                    is_outlier: self.anti_entropy.is_outlier(state, partition),
+                    repairs: divergence.sessions,
+                    state: self.repair_state(state, (partition, node), divergence),
+                })
             })
-        };
-        all.into_iter().filter_map(status).collect()
+            .collect()
     }
 
-    fn state(&self, state: &ShardState, pair: Pair, difference: &Divergence) -> RepairState {
+    fn repair_state(&self, state: &ShardState, replica: PeerReplica, divergence: &Divergence) -> RepairState {
         let now = state.now.instant;
-        let mut repairs = self.sessions.values().filter(|job| job.purpose == Purpose::Repair);
-        let busy_until = state.peer_core(pair).and_then(|peer| self.busy_peers.not_before(peer));
-        match () {
-            () if state.wal_failed => RepairState::WritesStopped,
-            () if !state.is_reachable(pair.1) => RepairState::ReplicaDown,
-            () if repairs.any(|job| (job.partition, job.peer()) == pair) => RepairState::Running,
-            () if difference.is_damaged && now < difference.not_before => RepairState::Corrupt,
-            () if difference.certainty == Certainty::Seen => RepairState::Unconfirmed,
-            () if busy_until.is_some_and(|until| now < until) => RepairState::ReplicaBusy,
-            () if now < difference.not_before => RepairState::Paused,
-            () if !state.throttle.allows(now, Purpose::Repair.work(state)) => RepairState::Throttled,
-            () => RepairState::Waiting,
+        let mut repairs = self.sessions.values().filter(|session| session.kind == SessionKind::Repair);
+        let busy_until = state.peer_core(replica).and_then(|peer| self.pacing.backoff_until(peer));
+        match divergence.certainty {
+            _ if state.wal_failed => RepairState::WritesStopped,
+            _ if !state.is_reachable(replica.1) => RepairState::ReplicaDown,
+            _ if repairs.any(|session| session.peer_replica() == replica) => RepairState::Running,
+            _ if divergence.is_corrupt && now < divergence.backoff_until => RepairState::Corrupt,
+            Certainty::Seen => RepairState::Unconfirmed,
+            _ if busy_until.is_some_and(|until| now < until) => RepairState::ReplicaBusy,
+            _ if now < divergence.backoff_until => RepairState::Paused,
+            _ if !state.throttle.allows(now, SessionKind::Repair.work(state)) => RepairState::Throttled,
+            _ => RepairState::Waiting,
         }
     }
 }

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use sloop_hedging::peers::PeerCore;
-use sloop_wire::ring::Partition;
+use sloop_wire::ring::{LayoutId, Partition};
 use sloop_wire::types::{Instant, Key, NodeId};
 
 use crate::causality::VersionSet;
@@ -68,7 +68,7 @@ pub(crate) enum RpcPurpose {
     /// An anti-entropy comparison.
     Compare(ComparisonId),
     /// A comparison before a transfer, which finds the gained partitions that are already in sync.
-    TransferCheck(ComparisonId),
+    TransferCheck(LayoutId),
     /// A repair session's request for a page of keys or a part of a Merkle tree.
     Session(SessionId, Traffic),
     /// A repair session's push of a key that the peer lacks.

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use sloop_wire::backoff::Backoff;
 use sloop_wire::message::{ClientRequest, ClientResponse, RingMap};
 use sloop_wire::types::NodeId;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
@@ -25,9 +26,8 @@ const RING_REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// Minimum interval between ring refreshes, even if many connections are lost at once.
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Bounds of the exponential backoff before reconnecting to a failed node.
-const MIN_RECONNECT_DELAY: Duration = Duration::from_millis(100);
-const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(5);
+/// Backoff before reconnecting to a failed node.
+const RECONNECT_BACKOFF: Backoff = Backoff { min: Duration::from_millis(100), max: Duration::from_secs(5) };
 
 /// If a node assigns a different core than requested, the client does not request that core again for this long.
 const WRONG_SHARD_DELAY: Duration = Duration::from_secs(30);
@@ -45,8 +45,8 @@ pub(super) struct Pool {
     commands: mpsc::Receiver<PoolCommand>,
     published: watch::Sender<Arc<RoutingTable>>,
     table: RoutingTable,
-    /// The last backoff delay of each failed node. A successful connection resets it.
-    backoffs: BTreeMap<NodeId, Duration>,
+    /// Number of consecutive connection failures of each node.
+    failures: BTreeMap<NodeId, u32>,
     connecting: BTreeSet<Target>,
     /// Targets for which the node assigned a different core, and when they may be requested again.
     wrong_shards: BTreeMap<Target, Instant>,
@@ -78,7 +78,7 @@ impl Pool {
             commands,
             published,
             table: RoutingTable::default(),
-            backoffs: BTreeMap::new(),
+            failures: BTreeMap::new(),
             connecting: BTreeSet::new(),
             wrong_shards: BTreeMap::new(),
             waiting: Vec::new(),
@@ -239,7 +239,7 @@ impl Pool {
     fn add_connection(&mut self, connection: Connection) {
         let target = connection.target();
         self.table.backoff_until.remove(&target.node);
-        self.backoffs.remove(&target.node);
+        self.failures.remove(&target.node);
         if self.usable().all(|(open, _)| *open != target) {
             let (requests, receiver) = mpsc::channel(MAX_QUEUED_REQUESTS);
             let remote = Arc::clone(&connection.remote);
@@ -272,10 +272,10 @@ impl Pool {
     }
 
     fn back_off(&mut self, node: NodeId) {
-        let delay = self.backoffs.get(&node).map_or(MIN_RECONNECT_DELAY, |delay| (*delay * 2).min(MAX_RECONNECT_DELAY));
         if !self.table.backoff_until.contains_key(&node) {
-            self.backoffs.insert(node, delay);
-            self.table.backoff_until.insert(node, Instant::now() + delay);
+            let failures = self.failures.entry(node).or_default();
+            *failures = failures.saturating_add(1);
+            self.table.backoff_until.insert(node, Instant::now() + RECONNECT_BACKOFF.delay(*failures));
             self.publish();
         }
     }
@@ -319,7 +319,7 @@ impl Pool {
         let previous = self.table.topology.as_deref();
         let (Some(report), Some(source)) = (report, self.ring_source) else { return };
         let Some(topology) = Topology::from_report(report, source.node, previous) else { return };
-        self.backoffs.retain(|node, _| topology.node(*node).is_some());
+        self.failures.retain(|node, _| topology.node(*node).is_some());
         self.table.topology = Some(Arc::new(topology));
         self.publish();
     }

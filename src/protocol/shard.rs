@@ -451,8 +451,7 @@ impl Shard {
 impl Shard {
     /// Returns the number of repairs that this shard has started with the shard of `node` that serves a partition.
     pub fn repairs_with(&self, partition: Partition, node: NodeId) -> u64 {
-        let group =
-            self.state.peer_core((partition, node)).and_then(|peer| self.repair.anti_entropy.groups.get(&peer));
+        let group = self.state.peer_core((partition, node)).and_then(|peer| self.repair.anti_entropy.groups.get(&peer));
         group.map_or(0, |group| group.repairs)
     }
 
@@ -509,8 +508,7 @@ impl Shard {
 
     /// Returns whether this shard has compared Merkle trees with the shard of `node` that serves a partition.
     pub fn has_compared(&self, partition: Partition, node: NodeId) -> bool {
-        let group =
-            self.state.peer_core((partition, node)).and_then(|peer| self.repair.anti_entropy.groups.get(&peer));
+        let group = self.state.peer_core((partition, node)).and_then(|peer| self.repair.anti_entropy.groups.get(&peer));
         group.is_some_and(|group| group.compared_at.is_some())
     }
 

@@ -11,6 +11,7 @@ use sloop_protocol::membership::{
 use sloop_runtime::node::recovery::new_cluster;
 use sloop_runtime::storage::data_dir::cluster_file;
 use sloop_runtime::storage::data_dir::{DataDir, NewIdentity};
+use sloop_wire::backoff::Backoff;
 use sloop_wire::ring::ShardMap;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
@@ -27,9 +28,8 @@ use crate::member_rpc::{self, ExchangeError};
 /// How long a node listens before it bootstraps a cluster alone. Members contact a missing member every second.
 const LISTEN_BEFORE_BOOTSTRAP: Duration = Duration::from_millis(1_500);
 
-/// Bounds of the backoff between discovery rounds.
-const MIN_BACKOFF: Duration = Duration::from_millis(100);
-const MAX_BACKOFF: Duration = Duration::from_secs(2);
+/// Backoff between two rounds of seed discovery.
+const DISCOVERY_BACKOFF: Backoff = Backoff { min: Duration::from_millis(100), max: Duration::from_secs(2) };
 
 /// Joins or bootstraps a cluster. Waits indefinitely for the seeds, and serves other nodes in the meantime.
 pub(super) async fn first_start(
@@ -113,7 +113,7 @@ impl JoiningNode<'_> {
 
     /// Returns the state of the existing cluster, or of a new one if this node is chosen to bootstrap it.
     async fn find_cluster(&mut self, resolver: &Resolver) -> Result<ClusterState, StartupError> {
-        let mut backoff = MIN_BACKOFF;
+        let mut retries = 0;
         loop {
             self.publish.send_replace(self.candidate.cluster_state());
             let contacted_by = self.contacted_by.borrow().map(Lookup::from);
@@ -143,8 +143,8 @@ impl JoiningNode<'_> {
                 ));
             }
             // Once all seeds are up, the next round decides, so there is no need to back off.
-            backoff = if decision == Decision::Retry { (2 * backoff).min(MAX_BACKOFF) } else { MIN_BACKOFF };
-            sleep(backoff).await;
+            retries = if decision == Decision::Retry { retries + 1 } else { 0 };
+            sleep(DISCOVERY_BACKOFF.delay(retries + 1)).await;
             resolver.refresh();
         }
     }

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use mio::net::TcpStream;
 use mio::{Interest, Registry, Token};
 use sloop_tls::ClientTls;
+use sloop_wire::backoff::Backoff;
 
 use super::LoadConfig;
 use super::buffer::{InputBuffer, OutputBuffer, ReadStatus};
@@ -19,9 +20,7 @@ use crate::workload::{OpKind, Operation};
 /// Backpressure: the connection starts no new requests while this many bytes are waiting to be sent.
 const MAX_UNSENT_BYTES: usize = 256 * 1024;
 
-/// Initial delay before reconnecting, which doubles after each failed attempt.
-const BACKOFF: Duration = Duration::from_millis(50);
-const MAX_BACKOFF_DOUBLINGS: u32 = 4;
+const RECONNECT_BACKOFF: Backoff = Backoff { min: Duration::from_millis(50), max: Duration::from_millis(800) };
 
 /// The connection is closed if the server sends nothing for this long while requests are in flight.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -255,9 +254,8 @@ impl<C: Codec> Connection<C> {
     fn disconnect(&mut self, error: &RequestError, now: Instant, scheduler: &mut Scheduler) {
         scheduler.stats.errors.add(error.kind, 1, &error.message);
         self.fail_in_flight(now, scheduler);
-        let doublings = self.failures.min(MAX_BACKOFF_DOUBLINGS);
-        self.connect_at = now + BACKOFF * (1 << doublings);
         self.failures += 1;
+        self.connect_at = now + RECONNECT_BACKOFF.delay(self.failures);
         self.socket = None;
         self.is_ready = false;
         self.input.clear();

@@ -22,6 +22,7 @@ use sloop_protocol::ids::PeerRequestId;
 use sloop_protocol::peer::{PeerResponse, RpcError};
 use sloop_protocol::ring::{Liveness, Member, View};
 use sloop_protocol::shard::Health;
+use sloop_wire::backoff::Backoff;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{CoreId, Instant, NodeId};
 
@@ -444,7 +445,7 @@ impl Peer {
 
 /// Returns the backoff after a failed attempt that followed `failures` others. Half of it is jitter.
 fn backoff(failures: u32, jitter: u64) -> Duration {
-    let max_backoff = (2 * MIN_BACKOFF).saturating_mul(1 << failures.min(16)).min(MAX_BACKOFF);
+    let max_backoff = Backoff { min: 2 * MIN_BACKOFF, max: MAX_BACKOFF }.delay(failures.saturating_add(1));
     let half = max_backoff / 2;
     half + Duration::from_nanos(jitter % u64::try_from(half.as_nanos()).expect("a second or less").max(1))
 }

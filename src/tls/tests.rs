@@ -96,7 +96,8 @@ async fn client_accepts_only_names_in_the_certificate() {
     let server_tls = pki.server_tls(None);
     for address in ["n1:7600", "10.0.0.5:7600", "localhost:7600", "[::1]:7600"] {
         let (client, node) = client_handshake(&client_tls, address, &server_tls).await;
-        let (mut client, mut node) = (client.unwrap(), node.unwrap());
+        let mut client = client.unwrap();
+        let mut node = node.unwrap();
         client.write_all(b"hello").await.unwrap();
         client.flush().await.unwrap();
         let mut received = [0; 5];
@@ -112,7 +113,8 @@ async fn client_accepts_only_names_in_the_certificate() {
 
 #[tokio::test]
 async fn client_rejects_certificate_from_another_ca() {
-    let (pki, other) = (TestPki::new(&["n1"], DAY), TestPki::new(&["n1"], DAY));
+    let pki = TestPki::new(&["n1"], DAY);
+    let other = TestPki::new(&["n1"], DAY);
     let error = client_error(&other.client_tls(), "n1:7600", &pki.server_tls(None)).await;
     assert_eq!(error, format!("{ERROR_PREFIX}{UNKNOWN_ISSUER}"));
 }
@@ -183,12 +185,14 @@ fn expiry_time_matches_the_certificate() {
 
 #[test]
 fn load_errors_name_the_file_and_cause() {
-    let (pki, other) = (TestPki::new(&["n1"], DAY), TestPki::new(&["n1"], DAY));
+    let pki = TestPki::new(&["n1"], DAY);
+    let other = TestPki::new(&["n1"], DAY);
     let load = |certificate: &Path, key: &Path, ca: Option<PathBuf>| {
         let files = TlsFiles { certificate: certificate.to_owned(), key: key.to_owned(), ca };
         ServerTls::load(&files).unwrap_err()
     };
-    let (node, key) = (pki.path("node"), pki.path("key"));
+    let node = pki.path("node");
+    let key = pki.path("key");
     assert_eq!(load(&node, &other.path("key"), None).path, other.path("key"));
     assert!(load(&key, &key, None).reason.starts_with("it has no certificate in PEM format. It holds a private key"));
     assert!(load(&node, &node, None).reason.starts_with("it has no private key"));
@@ -214,7 +218,8 @@ impl TestPki {
     /// expired certificates that do not matter: an unrelated one, and an earlier one of the root.
     fn chain([leaf, middle, root]: [i64; 3]) -> TestPki {
         let [leaf_key, middle_key, root_key] = [(); 3].map(|()| KeyPair::generate().unwrap());
-        let (middle, root) = (params("middle", true, middle), params("root", true, root));
+        let middle = params("middle", true, middle);
+        let root = params("root", true, root);
         let chain = [
             params("n1", false, leaf).signed_by(&leaf_key, &Issuer::from_params(&middle, &middle_key)),
             middle.signed_by(&middle_key, &Issuer::from_params(&root, &root_key)),
@@ -344,8 +349,10 @@ async fn channel_binding_is_shared_and_unique() {
 
 #[tokio::test]
 async fn nodes_reject_certificates_from_another_ca() {
-    let (pki, other) = (TestPki::new(&["n1"], DAY), TestPki::new(&["n2"], DAY));
-    let (ours, foreign) = (pki.server_tls(Some(pki.path("ca"))), other.server_tls(None));
+    let pki = TestPki::new(&["n1"], DAY);
+    let other = TestPki::new(&["n2"], DAY);
+    let ours = pki.server_tls(Some(pki.path("ca")));
+    let foreign = other.server_tls(None);
     let (dialed, accepted) = node_handshake(&ours, &ours).await;
     assert!(dialed.is_ok() && accepted.is_ok());
 

@@ -153,7 +153,8 @@ mod tests {
     #[test]
     fn encryption_hides_the_body() {
         let payload = b"10.20.30.40:7600 is down".repeat(8);
-        let (one, other) = (encoded(payload.clone()), encoded(vec![0; payload.len()]));
+        let one = encoded(payload.clone());
+        let other = encoded(vec![0; payload.len()]);
         let contains = |bytes: &[u8], part: &[u8]| bytes.windows(part.len()).any(|window| window == part);
         assert!(payload.chunks(4).all(|part| !contains(&one, part)));
         assert!(!contains(&one, &packet(vec![]).sender.0.to_le_bytes()));

@@ -123,7 +123,8 @@ mod tests {
     use super::*;
 
     fn candidate(name: &str, data_dir_id: u128) -> Candidate {
-        let (address, shard_map) = (([127, 0, 0, 1], 7_600).into(), ShardMap { count: 1, salt: 0 });
+        let address = ([127, 0, 0, 1], 7_600).into();
+        let shard_map = ShardMap { count: 1, salt: 0 };
         let boot = BootInfo { count: 0, id: 0, address_version: 0, address, http: address, shard_map };
         Candidate::new(MemberRecord::staged(name.into(), 0, data_dir_id, boot))
     }

@@ -151,17 +151,17 @@ mod tests {
     const OTHER: NodeId = NodeId(2);
 
     /// Returns the time on a node that has run for `ms`, and whose wall clock is `ahead` by that many milliseconds.
-    fn at(ms: u64, ahead: i64) -> Now {
+    fn time(ms: u64, ahead: i64) -> Now {
         Now { instant: Instant(ms * 1_000), wall: WallTime(ms).offset_by(2 * YEAR + ahead) }
     }
 
     /// Measures a clock that is `ahead`, with a probe that takes `there` and an ack that takes `back` milliseconds.
     fn measured(ahead: i64, there: u64, back: u64) -> Option<i64> {
-        let mut local = Clocks::new(at(0, 0));
-        let mut remote = Clocks::new(at(0, ahead));
-        remote.receive(at(there, ahead), ME, local.timestamps(at(0, 0), OTHER));
+        let mut local = Clocks::new(time(0, 0));
+        let mut remote = Clocks::new(time(0, ahead));
+        remote.receive(time(there, ahead), ME, local.timestamps(time(0, 0), OTHER));
         assert_eq!(remote.offset(ME), None, "the first probe echoes nothing");
-        local.receive(at(there + 5 + back, 0), OTHER, remote.timestamps(at(there + 5, ahead), ME));
+        local.receive(time(there + 5 + back, 0), OTHER, remote.timestamps(time(there + 5, ahead), ME));
         local.offset(OTHER)
     }
 
@@ -195,7 +195,7 @@ mod tests {
 
     #[test]
     fn one_wrong_clock_does_not_affect_cluster_time() {
-        let offset = |offsets: &[i64]| cluster_offset(&mut Clocks::new(at(0, 0)), offsets);
+        let offset = |offsets: &[i64]| cluster_offset(&mut Clocks::new(time(0, 0)), offsets);
         assert_eq!((offset(&[30, HOUR]), offset(&[-20, -HOUR])), (0, 0));
         assert_eq!((offset(&[HOUR, HOUR + 9]), offset(&[-HOUR, -HOUR])), (HOUR, -HOUR));
         assert_eq!((offset(&[HOUR]), offset(&[-HOUR])), (0, -HOUR), "of two, the slower one counts");
@@ -204,14 +204,15 @@ mod tests {
 
     #[test]
     fn wrong_clock_is_outvoted_by_down_member() {
-        let mut clocks = Clocks::new(at(0, 0));
+        let mut clocks = Clocks::new(time(0, 0));
         cluster_offset(&mut clocks, &[0, -HOUR]);
         let mut offset_with = |liveness: [Option<Liveness>; 2]| {
             clocks.update_members(|node| liveness[node.0 as usize - 1]);
             clocks.update_median();
             (clocks.cluster - clocks.own, clocks.cluster_clock(3).is_reliable)
         };
-        let (up, down) = (Some(Liveness::Up), Some(Liveness::Down));
+        let up = Some(Liveness::Up);
+        let down = Some(Liveness::Down);
         assert_eq!(offset_with([up, up]), (0, true));
         assert_eq!(offset_with([down, up]), (0, true));
         assert_eq!(offset_with([None, up]), (-HOUR, true), "only two members are left");
@@ -220,7 +221,7 @@ mod tests {
 
     #[test]
     fn small_changes_are_ignored() {
-        let mut clocks = Clocks::new(at(0, 0));
+        let mut clocks = Clocks::new(time(0, 0));
         let offsets = [0, 5_000, 5_900, 4_100, 6_100, 300].map(|offset| cluster_offset(&mut clocks, &[offset; 2]));
         assert_eq!(offsets, [0, 5_000, 5_000, 5_000, 6_100, 0]);
         clocks.update_members(|_| None);
@@ -230,26 +231,26 @@ mod tests {
 
     #[test]
     fn single_node_follows_its_stepped_clock() {
-        let mut clocks = Clocks::new(at(0, HOUR));
+        let mut clocks = Clocks::new(time(0, HOUR));
         let before = clocks.cluster_clock(1).offset_ms.unwrap();
-        clocks.update(at(50, 0));
+        clocks.update(time(50, 0));
         assert_eq!(clocks.cluster_clock(1).offset_ms, Some(before - HOUR));
     }
 
     #[test]
     fn cluster_time_ignores_a_stepped_local_clock() {
-        let mut clocks = Clocks::new(at(0, 0));
+        let mut clocks = Clocks::new(time(0, 0));
         cluster_offset(&mut clocks, &[0, 0]);
         let before = clocks.cluster_clock(3);
         let new_node = NodeId(9);
         clocks.receive(
-            at(50, HOUR),
+            time(50, HOUR),
             new_node,
             Timestamps { sent_at: WallTime(7), echo: WallTime(0), echo_received_at: WallTime(0) },
         );
-        clocks.update(at(50, HOUR));
+        clocks.update(time(50, HOUR));
         assert_eq!((clocks.cluster_clock(3), clocks.offset(ME)), (before, Some(-HOUR)));
-        let Timestamps { sent_at, echo, echo_received_at } = clocks.timestamps(at(60, -HOUR), new_node);
+        let Timestamps { sent_at, echo, echo_received_at } = clocks.timestamps(time(60, -HOUR), new_node);
         assert_eq!((sent_at.0 - echo_received_at.0, echo), (10, WallTime(7)), "both timestamps use the new clock");
     }
 }

@@ -439,8 +439,11 @@ mod tests {
     }
 
     fn headers() -> Vec<Header<Identity>> {
-        let (one, two) = (identity(1, "127.0.0.1:7600"), identity(2, "[::1]:7600"));
-        let (target, origin, probe_number) = (two, one, 9);
+        let one = identity(1, "127.0.0.1:7600");
+        let two = identity(2, "[::1]:7600");
+        let target = two;
+        let origin = one;
+        let probe_number = 9;
         let messages = [
             Message::Ping(7),
             Message::Ack(7),

@@ -211,8 +211,8 @@ fn undetected_restart_still_reaches_all_members() {
 #[test]
 fn image_from_an_earlier_boot_is_rejected() {
     let mut world = World::cluster(4, 3);
-    let original = &world.nodes[2];
-    let (boot_count, boot_id, disk) = (original.boot_count, original.boot_id, original.disk.clone());
+    let TestNode { boot_count, boot_id, .. } = world.nodes[2];
+    let disk = world.nodes[2].disk.clone();
     world.kill(2);
     world.start(2);
     world.until("all agree", 5, |world| world.agree(3));
@@ -290,8 +290,8 @@ fn rollback_is_detected_despite_equal_boot_count() {
     for seed in SEEDS {
         let mut world = World::cluster(seed, 3);
         world.kill(2);
-        let original = &world.nodes[2];
-        let (boot_count, boot_id, disk) = (original.boot_count, original.boot_id, original.disk.clone());
+        let TestNode { boot_count, boot_id, .. } = world.nodes[2];
+        let disk = world.nodes[2].disk.clone();
         world.start(2);
         world.handle(2, Input::Appended);
         world.run(seconds(5));

@@ -481,7 +481,7 @@ fn node_config(config: &Config, founding: NewIdentity, guard: watch::Receiver<Au
         scrub_interval: config.scrub_interval,
         anti_entropy_interval: config.anti_entropy_interval,
         repair_order: config.test_options.repair_order,
-        keeps_hints: !config.test_options.no_hints,
+        hinted_handoff: !config.test_options.no_hints,
         disk_delay: config.test_options.disk_delay.clone(),
         hedge_percent: config.hedge_percent,
         tombstone_grace: config.tombstone_grace,

@@ -87,7 +87,7 @@ impl Acceptor {
         let acceptor = Arc::new(self);
         loop {
             let (socket, peer) = listener::accept(&listener.socket).await;
-            if pool.wait_for_capacity(|| acceptor.client_slots.open() as usize).await {
+            if pool.wait_for_capacity(|| acceptor.client_slots.count() as usize).await {
                 acceptor.node.metrics.record_handshake(false);
             }
             pool.spawn(|ticket| Arc::clone(&acceptor).handle_connection(socket, peer, ticket));
@@ -371,7 +371,7 @@ mod tests {
             let (mut socket, reply) = self.send(bytes).await;
             let error = reply.unwrap_err();
             assert_eq!(socket.read(&mut [0]).await.unwrap(), 0, "a rejection closes the connection");
-            assert_eq!(self.slots.open(), 0);
+            assert_eq!(self.slots.count(), 0);
             error
         }
     }
@@ -390,7 +390,7 @@ mod tests {
         let accepted = acceptor.accepted.recv_async().await.unwrap();
         assert_eq!(&accepted.leftover[..], b"frames");
         assert_eq!(accepted.peer, socket.local_addr().unwrap());
-        assert_eq!(acceptor.slots.open(), 1);
+        assert_eq!(acceptor.slots.count(), 1);
 
         // The worker gets the same socket, in blocking mode.
         std::io::Write::write_all(&mut &accepted.socket, b"!").unwrap();
@@ -398,7 +398,7 @@ mod tests {
         socket.read_exact(&mut received).await.unwrap();
         assert_eq!(&received, b"!");
         drop(accepted);
-        assert_eq!(acceptor.slots.open(), 0);
+        assert_eq!(acceptor.slots.count(), 0);
     }
 
     #[tokio::test]

@@ -259,7 +259,7 @@ mod tests {
                 scrub_interval: None,
                 anti_entropy_interval: limits::ANTI_ENTROPY_INTERVAL,
                 repair_order: RepairOrder::Urgency,
-                keeps_hints: true,
+                hinted_handoff: true,
                 disk_delay: None,
                 hedge_percent: limits::DEFAULT_HEDGE_PERCENT,
                 tombstone_grace: limits::TOMBSTONE_GRACE,

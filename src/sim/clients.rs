@@ -75,7 +75,7 @@ impl Clients {
         let waiting = self.clients.iter().map(|client| client.pending.is_some());
         let waiting = waiting.chain(self.lister.iter().map(|lister| lister.pending.is_some()));
         for (client, _) in waiting.enumerate().filter(|(_, is_waiting)| !is_waiting) {
-            env.after(Duration::from_micros(1), Event::Client(client, ClientEvent::Next));
+            env.schedule(Duration::from_micros(1), Event::Client(client, ClientEvent::Next));
         }
     }
 
@@ -120,7 +120,7 @@ impl Clients {
         }
         let mut serving = env.serving();
         if serving.is_empty() {
-            return env.after(RECONNECT_DELAY, Event::Client(client, ClientEvent::Next));
+            return env.schedule(RECONNECT_DELAY, Event::Client(client, ClientEvent::Next));
         }
         self.left -= 1;
         let planned = self.clients[client].planned.pop_front();
@@ -205,7 +205,7 @@ impl Clients {
         self.plan(client, node, &request, is_done, env);
         let think = env.config.think_time;
         let wait = env.rng.duration(Duration::from_micros(50), think);
-        env.after(wait, Event::Client(client, ClientEvent::Next));
+        env.schedule(wait, Event::Client(client, ClientEvent::Next));
     }
 
     fn request(&mut self, client: usize, env: &mut Env) -> Request {
@@ -304,7 +304,7 @@ impl Lister {
         }
         let serving = env.serving();
         if serving.is_empty() {
-            return env.after(RECONNECT_DELAY, Event::Client(self.client, ClientEvent::Next));
+            return env.schedule(RECONNECT_DELAY, Event::Client(self.client, ClientEvent::Next));
         }
         let node = serving[self.rng.index(serving.len())];
         let keys = self.next.take().unwrap_or_else(|| self.first_page(env));
@@ -337,14 +337,14 @@ impl Lister {
             self.next = Some(ListKeys { after, ..keys });
         }
         let think = env.config.think_time;
-        env.after(self.rng.duration(think, 4 * think), Event::Client(self.client, ClientEvent::Next));
+        env.schedule(self.rng.duration(think, 4 * think), Event::Client(self.client, ClientEvent::Next));
     }
 }
 
 /// Sends a client request to the shard of its partition, where it arrives after `delay`.
 fn send_to_node(env: &mut Env, caller: CallId, node: NodeIndex, request: &Request, delay: Duration) {
     let CallId { client, number } = caller;
-    env.note(|_| format!("c{client} request n{node}: {}", trace_format::request(request)));
+    env.log(|_| format!("c{client} request n{node}: {}", trace_format::request(request)));
     env.checker.invoked(env.now, caller, node, request);
     let mut frame = BytesMut::new();
     encode_request(&mut frame, CorrelationId(number), &ClientRequest::Single(request.clone()))
@@ -353,9 +353,9 @@ fn send_to_node(env: &mut Env, caller: CallId, node: NodeIndex, request: &Reques
     let endpoint = &env.endpoints[node];
     let pid = endpoint.pid.expect("only nodes that run are called");
     let addr = CoreAddr { node, pid, core: endpoint.cores.core_of(partition) };
-    let delay = delay + endpoint.lag;
-    env.after(delay, Event::Core(addr, CoreEvent::ClientRequest { caller, frame: frame.freeze() }));
-    env.after(request.timeout() + REPLY_GRACE, Event::Client(client, ClientEvent::Timeout(number)));
+    let delay = delay + endpoint.extra_latency;
+    env.schedule(delay, Event::Core(addr, CoreEvent::ClientRequest { caller, frame: frame.freeze() }));
+    env.schedule(request.timeout() + REPLY_GRACE, Event::Client(client, ClientEvent::Timeout(number)));
 }
 
 /// Decodes a reply. Fails if the connection was closed instead.
@@ -374,7 +374,7 @@ fn on_reply(env: &mut Env, caller: CallId, outcome: &Result<Outcome, CoveragePoi
         Ok(outcome) => env.coverage.outcome(outcome),
         Err(point) => env.coverage.hit(*point),
     }
-    env.note(|_| {
+    env.log(|_| {
         let description = outcome.as_ref().map_or_else(|point| point.name().to_owned(), trace_format::outcome);
         format!("c{} reply: {description}", caller.client)
     });

@@ -5,7 +5,7 @@ use std::time::Duration;
 use sloop_protocol::membership::Decision;
 use sloop_wire::types::CoreId;
 
-use crate::cluster::{Cluster, Network, Node, Part};
+use crate::cluster::{Cluster, NetworkFaults, PauseScope, SimNode};
 use crate::coverage::CoveragePoint;
 use crate::event::{Event, FaultEnd, NodeIndex, WorldEvent};
 use crate::operator::Operator;
@@ -31,22 +31,22 @@ type BeginFault<'a> = fn(&mut Faults<'a>);
 impl Faults<'_> {
     /// Starts the fault schedule, unless the run has no faults.
     pub(super) fn start_schedule(&mut self) {
-        let Cluster { env, has_schedule, .. } = &mut *self.cluster;
+        let Cluster { env, is_injecting_faults: has_schedule, .. } = &mut *self.cluster;
         if env.config.fault_interval != Duration::ZERO && !std::mem::replace(has_schedule, true) {
-            env.after(Duration::from_millis(1), Event::World(WorldEvent::NextFault));
+            env.schedule(Duration::from_millis(1), Event::World(WorldEvent::NextFault));
         }
     }
 
     /// Injects the next fault and schedules the one after it.
     pub(super) fn next(&mut self) {
-        if !self.cluster.has_schedule {
+        if !self.cluster.is_injecting_faults {
             return;
         }
         self.start_on_lost_disks();
         self.begin_one();
         let env = &mut self.cluster.env;
         let wait = env.rng.duration(Duration::from_millis(1), env.config.fault_interval);
-        env.after(wait, Event::World(WorldEvent::NextFault));
+        env.schedule(wait, Event::World(WorldEvent::NextFault));
     }
 
     fn begin_one(&mut self) {
@@ -60,7 +60,7 @@ impl Faults<'_> {
             (members, |faults| faults.operator.stage_random_change(faults.cluster)),
         ];
         let all: u64 = kinds.iter().map(|(weight, _)| weight).sum();
-        if all == 0 || self.cluster.env.config.max_faults <= self.cluster.faults {
+        if all == 0 || self.cluster.env.config.max_faults <= self.cluster.active_faults {
             return;
         }
         let mut drawn = self.cluster.env.rng.below(all);
@@ -82,37 +82,37 @@ impl Faults<'_> {
     /// Picks a random node that is running and not paused.
     fn random_node(&mut self) -> Option<NodeIndex> {
         let Cluster { env, nodes, .. } = &mut *self.cluster;
-        let alive: Vec<NodeIndex> = env.alive().into_iter().filter(|index| nodes[*index].paused.is_none()).collect();
+        let alive: Vec<NodeIndex> = env.running().into_iter().filter(|index| nodes[*index].paused.is_none()).collect();
         (!alive.is_empty()).then(|| alive[env.rng.index(alive.len())])
     }
 
     fn begin_process_fault(&mut self) {
         let Some(index) = self.random_node() else { return };
-        let is_down = |node: &&Node| !node.is_gone && (!node.is_alive() || node.paused.is_some());
+        let is_down = |node: &&SimNode| !node.is_removed && (!node.is_running() || node.paused.is_some());
         let down = self.cluster.nodes.iter().filter(is_down).count();
         if down >= MAX_DOWN && !self.cluster.env.rng.per_mille(100) {
             return;
         }
         match self.cluster.env.rng.below(21) {
             0..6 => {
-                self.cluster.begin_fault(index, CoveragePoint::Crash);
-                self.cluster.end(index, false);
+                self.cluster.start_fault(index, CoveragePoint::Crash);
+                self.cluster.kill(index, false);
             }
             6..12 => {
-                self.cluster.begin_fault(index, CoveragePoint::PowerLoss);
-                self.cluster.end(index, true);
+                self.cluster.start_fault(index, CoveragePoint::PowerLoss);
+                self.cluster.kill(index, true);
             }
             12..18 => {
                 let part = match self.cluster.env.rng.below(4) {
-                    0 => Part::Control,
-                    1 => Part::Core(self.random_core(index)),
-                    _ => Part::All,
+                    0 => PauseScope::Control,
+                    1 => PauseScope::Worker(self.random_core(index)),
+                    _ => PauseScope::All,
                 };
                 self.cluster.pause(index, part);
                 return self.cluster.end_fault_after(5, 4_000, FaultEnd::Resume(index));
             }
             18..20 => {
-                self.cluster.begin_fault(index, CoveragePoint::Restart);
+                self.cluster.start_fault(index, CoveragePoint::Restart);
                 self.cluster.stop(index);
             }
             _ => return self.restart_next(0),
@@ -124,8 +124,8 @@ impl Faults<'_> {
     fn restart_next(&mut self, from: NodeIndex) {
         let Cluster { env, nodes, .. } = &*self.cluster;
         let is_next = |index: &NodeIndex| from <= *index && nodes[*index].paused.is_none();
-        let Some(index) = env.alive().into_iter().find(is_next) else { return };
-        self.cluster.begin_fault(index, CoveragePoint::Rolling);
+        let Some(index) = env.running().into_iter().find(is_next) else { return };
+        self.cluster.start_fault(index, CoveragePoint::Rolling);
         self.cluster.stop(index);
         self.cluster.end_fault_after(5, 1_000, FaultEnd::RollingRestart(index));
     }
@@ -137,7 +137,7 @@ impl Faults<'_> {
 
     fn two_nodes(&mut self) -> Option<(NodeIndex, NodeIndex)> {
         let Cluster { env, nodes, .. } = &mut *self.cluster;
-        let all: Vec<NodeIndex> = (0..nodes.len()).filter(|index| !nodes[*index].is_gone).collect();
+        let all: Vec<NodeIndex> = (0..nodes.len()).filter(|index| !nodes[*index].is_removed).collect();
         if all.len() < 2 {
             return None;
         }
@@ -157,7 +157,7 @@ impl Faults<'_> {
                 self.cut(links, one, CoveragePoint::Isolated);
             }
             5 => {
-                self.cluster.begin_fault(one, CoveragePoint::SlowLink);
+                self.cluster.start_fault(one, CoveragePoint::SlowLink);
                 self.cluster.record_fault(other);
                 let env = &mut self.cluster.env;
                 let by = env.rng.duration(Duration::from_millis(1), Duration::from_millis(3_000));
@@ -165,17 +165,17 @@ impl Faults<'_> {
                 self.cluster.end_fault_after(10, 3_000, FaultEnd::Reconnect(vec![(one, other)]));
             }
             6 => {
-                self.cluster.begin_fault(one, CoveragePoint::FullLink);
+                self.cluster.start_fault(one, CoveragePoint::FullLink);
                 self.cluster.record_fault(other);
-                self.cluster.env.network.clogged.insert((one, other));
+                self.cluster.env.network.congested.insert((one, other));
                 self.cluster.end_fault_after(10, 2_000, FaultEnd::Reconnect(vec![(one, other)]));
             }
             7 => {
-                self.cluster.begin_fault(one, CoveragePoint::Reset);
+                self.cluster.start_fault(one, CoveragePoint::Reset);
                 let env = &mut self.cluster.env;
                 env.break_connections(one);
-                for at in env.alive() {
-                    env.link(one, at);
+                for at in env.running() {
+                    env.connect(one, at);
                 }
             }
             _ => self.begin_message_faults(),
@@ -183,7 +183,7 @@ impl Faults<'_> {
     }
 
     fn cut(&mut self, links: Vec<(NodeIndex, NodeIndex)>, index: NodeIndex, fault: CoveragePoint) {
-        self.cluster.begin_fault(index, fault);
+        self.cluster.start_fault(index, fault);
         for (_, other) in &links {
             self.cluster.record_fault(*other);
         }
@@ -197,10 +197,10 @@ impl Faults<'_> {
         env.coverage.hit(CoveragePoint::MessageFaults);
         env.checker.model.record_global_fault(env.now);
         let (lost, late, doubled) = env.config.message_faults;
-        env.network.lost = env.rng.below(lost + 1);
-        env.network.late = env.rng.below(late + 1);
-        env.network.doubled = env.rng.below(doubled + 1);
-        env.network.lateness = env.rng.duration(Duration::from_millis(1), Duration::from_millis(800));
+        env.network.loss_per_mille = env.rng.below(lost + 1);
+        env.network.delay_per_mille = env.rng.below(late + 1);
+        env.network.duplicate_per_mille = env.rng.below(doubled + 1);
+        env.network.max_delay = env.rng.duration(Duration::from_millis(1), Duration::from_millis(800));
         self.cluster.end_fault_after(50, 3_000, FaultEnd::HealNetwork);
     }
 
@@ -210,33 +210,34 @@ impl Faults<'_> {
             0 | 1 => self.slow_disk(index, Duration::from_millis(400)),
             2 | 3 => self.slow_all_disks(),
             4..7 => {
-                self.cluster.begin_fault(index, CoveragePoint::FullDisk);
+                self.cluster.start_fault(index, CoveragePoint::FullDisk);
                 self.cluster.nodes[index].store.is_full = true;
                 self.cluster.end_fault_after(20, 3_000, FaultEnd::FreeDisk(index));
             }
             7 | 8 => {
-                self.cluster.begin_fault(index, CoveragePoint::SlowNode);
+                self.cluster.start_fault(index, CoveragePoint::SlowNode);
                 let env = &mut self.cluster.env;
-                env.endpoints[index].lag = env.rng.duration(Duration::from_millis(1), Duration::from_millis(300));
+                env.endpoints[index].extra_latency =
+                    env.rng.duration(Duration::from_millis(1), Duration::from_millis(300));
                 self.cluster.end_fault_after(20, 2_000, FaultEnd::SpeedUp(index));
             }
             9 => {
-                self.cluster.begin_fault(index, CoveragePoint::StoreHang);
-                self.cluster.nodes[index].store.hangs = true;
+                self.cluster.start_fault(index, CoveragePoint::StoreHang);
+                self.cluster.nodes[index].store.is_hung = true;
                 self.cluster.env.checker.model.nodes[index].has_hung_store = true;
                 self.cluster.end_fault_after(2_000, 20_000, FaultEnd::SpeedUp(index));
             }
             10 => {
-                self.cluster.begin_fault(index, CoveragePoint::TreeCorruption);
-                self.cluster.end(index, false);
+                self.cluster.start_fault(index, CoveragePoint::TreeCorruption);
+                self.cluster.kill(index, false);
                 let Cluster { env, nodes, .. } = &mut *self.cluster;
-                nodes[index].change_tree(env);
+                nodes[index].corrupt_merkle_tree(env);
                 self.cluster.end_fault_after(5, 500, FaultEnd::Restart(index));
             }
             _ => {
-                self.cluster.begin_fault(index, CoveragePoint::WalFailure);
+                self.cluster.start_fault(index, CoveragePoint::WalFailure);
                 let core = self.random_core(index);
-                self.cluster.nodes[index].break_log(core);
+                self.cluster.nodes[index].fail_next_wal_write(core);
                 // The operator restarts a node that reports a failed log.
                 self.cluster.end_fault_after(500, 3_000, FaultEnd::Restart(index));
             }
@@ -244,14 +245,14 @@ impl Faults<'_> {
     }
 
     fn slow_disk(&mut self, index: NodeIndex, max: Duration) {
-        self.cluster.begin_fault(index, CoveragePoint::SlowDisk);
-        self.cluster.nodes[index].store.lag = self.cluster.env.rng.duration(Duration::from_millis(1), max);
+        self.cluster.start_fault(index, CoveragePoint::SlowDisk);
+        self.cluster.nodes[index].store.fsync_delay = self.cluster.env.rng.duration(Duration::from_millis(1), max);
         self.cluster.end_fault_after(20, 2_000, FaultEnd::SpeedUp(index));
     }
 
     /// Slows down all disks, as if they shared a storage system. The operator may change the layout meanwhile.
     fn slow_all_disks(&mut self) {
-        for at in self.cluster.env.alive() {
+        for at in self.cluster.env.running() {
             self.slow_disk(at, Duration::from_secs(1));
         }
         if self.cluster.env.config.fault_mix.members > 0 {
@@ -266,10 +267,10 @@ impl Faults<'_> {
         let (off_ms, drift_ppm) = (drawn(HOUR_MS), drawn(MAX_DRIFT_PPM));
         if env.rng.per_mille(500) {
             env.endpoints[index].clock.jump(off_ms);
-            self.cluster.begin_fault(index, CoveragePoint::ClockJump);
+            self.cluster.start_fault(index, CoveragePoint::ClockJump);
         } else {
             env.endpoints[index].clock.drift(env.now, drift_ppm);
-            self.cluster.begin_fault(index, CoveragePoint::ClockDrift);
+            self.cluster.start_fault(index, CoveragePoint::ClockDrift);
         }
     }
 
@@ -280,23 +281,23 @@ impl Faults<'_> {
             return;
         }
         let Some(index) = self.random_node() else { return };
-        if self.cluster.env.alive().len() < 3 {
+        if self.cluster.env.running().len() < 3 {
             return;
         }
         let Cluster { env, nodes, .. } = &mut *self.cluster;
         match env.rng.below(5) {
             0 if nodes[index].flip_bit(env) => {
-                self.cluster.begin_fault(index, CoveragePoint::BitFlip);
-                self.cluster.end(index, false);
+                self.cluster.start_fault(index, CoveragePoint::BitFlip);
+                self.cluster.kill(index, false);
                 self.cluster.end_fault_after(5, 500, FaultEnd::Restart(index));
             }
-            4 if nodes[index].damage_block(env) => {
-                self.cluster.begin_fault(index, CoveragePoint::BlockCorruption);
+            4 if nodes[index].corrupt_block(env) => {
+                self.cluster.start_fault(index, CoveragePoint::BlockCorruption);
                 self.cluster.end_fault_after(500, 4_000, FaultEnd::Restart(index));
             }
             0 | 4 => return,
             1 => {
-                self.cluster.begin_fault(index, CoveragePoint::DiskLost);
+                self.cluster.start_fault(index, CoveragePoint::DiskLost);
                 self.cluster.lose_disk(index);
                 self.operator.replace(index);
             }
@@ -313,11 +314,11 @@ impl Faults<'_> {
     fn make_unresponsive(&mut self, index: NodeIndex) {
         match self.cluster.env.rng.below(4) {
             0 => {
-                self.cluster.begin_fault(index, CoveragePoint::Crash);
-                self.cluster.end(index, false);
+                self.cluster.start_fault(index, CoveragePoint::Crash);
+                self.cluster.kill(index, false);
             }
-            1 => self.cluster.pause(index, Part::All),
-            _ => self.cluster.pause(index, Part::Control),
+            1 => self.cluster.pause(index, PauseScope::All),
+            _ => self.cluster.pause(index, PauseScope::Control),
         }
     }
 
@@ -328,7 +329,7 @@ impl Faults<'_> {
         for index in 0..initial_nodes {
             let Cluster { env, nodes, .. } = &mut *self.cluster;
             let node = &nodes[index];
-            if node.is_gone || node.is_alive() || node.has_joined() {
+            if node.is_removed || node.is_running() || node.has_joined() {
                 continue;
             }
             let has_network = !env.rng.per_mille(OFFLINE_PER_MILLE);
@@ -352,7 +353,7 @@ impl Faults<'_> {
             FaultEnd::Restart(index) => self.restart(index),
             FaultEnd::RollingRestart(index) => {
                 self.restart(index);
-                if self.cluster.has_schedule {
+                if self.cluster.is_injecting_faults {
                     self.restart_next(index + 1);
                 }
             }
@@ -368,17 +369,17 @@ impl Faults<'_> {
             }
             FaultEnd::SpeedUp(index) => {
                 let store = &mut self.cluster.nodes[index].store;
-                store.lag = Duration::ZERO;
-                store.hangs = false;
+                store.fsync_delay = Duration::ZERO;
+                store.is_hung = false;
                 self.cluster.env.checker.model.nodes[index].has_hung_store = false;
-                self.cluster.env.endpoints[index].lag = Duration::ZERO;
+                self.cluster.env.endpoints[index].extra_latency = Duration::ZERO;
                 self.cluster.record_fault(index);
             }
             FaultEnd::HealNetwork => {
                 let env = &mut self.cluster.env;
-                env.network.lost = 0;
-                env.network.late = 0;
-                env.network.doubled = 0;
+                env.network.loss_per_mille = 0;
+                env.network.delay_per_mille = 0;
+                env.network.duplicate_per_mille = 0;
                 env.checker.model.record_global_fault(env.now);
             }
         }
@@ -387,8 +388,8 @@ impl Faults<'_> {
     fn restart(&mut self, index: NodeIndex) {
         // An operator restarts a node that reports a failed log or corruption.
         let node = &self.cluster.nodes[index];
-        if node.has_failed() || !node.store.damaged.is_empty() {
-            self.cluster.end(index, false);
+        if node.wal_failed() || !node.store.corrupt_keys.is_empty() {
+            self.cluster.kill(index, false);
         }
         if self.cluster.nodes[index].has_joined() && !self.operator.keeps_down(index) {
             self.start(index);
@@ -396,14 +397,14 @@ impl Faults<'_> {
     }
 
     fn resume(&mut self, index: NodeIndex) {
-        if !self.cluster.nodes[index].is_gone || self.cluster.removed().all(|removed| removed != index) {
+        if !self.cluster.nodes[index].is_removed || self.cluster.removed().all(|removed| removed != index) {
             return self.cluster.resume(index);
         }
         // Operators must not let a removed node resume before it has left the layout.
-        if self.cluster.has_schedule {
+        if self.cluster.is_injecting_faults {
             return self.cluster.end_fault_after(10, 500, FaultEnd::Resume(index));
         }
-        self.cluster.end(index, false);
+        self.cluster.kill(index, false);
         let env = &mut self.cluster.env;
         env.checker.model.lose_disk(env.now, index);
     }
@@ -411,21 +412,21 @@ impl Faults<'_> {
     fn reconnect(&mut self, from: NodeIndex, to: NodeIndex) {
         let network = &mut self.cluster.env.network;
         network.cut.remove(&(from, to));
-        network.clogged.remove(&(from, to));
+        network.congested.remove(&(from, to));
         network.slow.remove(&(from, to));
-        self.cluster.env.link(from, to);
+        self.cluster.env.connect(from, to);
         self.cluster.record_fault(from);
         self.cluster.record_fault(to);
     }
 
     /// Ends all faults and stops the schedule.
     pub(super) fn end_all(&mut self) {
-        self.cluster.has_schedule = false;
+        self.cluster.is_injecting_faults = false;
         for node in &mut self.cluster.nodes {
-            node.keep_log();
+            node.cancel_wal_failure();
         }
-        self.cluster.env.note(|_| "-- all faults end".to_owned());
-        self.cluster.env.network = Network::default();
+        self.cluster.env.log(|_| "-- all faults end".to_owned());
+        self.cluster.env.network = NetworkFaults::default();
         let nodes = self.cluster.nodes.len();
         for index in 0..nodes {
             self.end_fault(FaultEnd::FreeDisk(index));
@@ -436,7 +437,7 @@ impl Faults<'_> {
             self.cluster.end_fault_after(1_000, 3_000, FaultEnd::Restart(index));
         }
         for (one, other) in (0..nodes).flat_map(|one| (0..one).map(move |other| (one, other))) {
-            self.cluster.env.link(one, other);
+            self.cluster.env.connect(one, other);
         }
     }
 }

@@ -107,14 +107,14 @@ impl Operator {
         let replication_factor = usize::from(cluster.env.config.replication.n);
         let max_nodes = cluster.env.config.nodes + cluster.env.config.spares;
         let (goal, fault) = match cluster.env.rng.below(10) {
-            0..4 if cluster.nodes.len() < max_nodes => (Goal::Join(cluster.add()), CoveragePoint::Join),
+            0..4 if cluster.nodes.len() < max_nodes => (Goal::Join(cluster.add_node()), CoveragePoint::Join),
             4 | 5 if replication_factor < members.len() => (Goal::Leave(index), CoveragePoint::Leave),
             6 | 7 => (Goal::Weight(index, cluster.env.rng.between(1, 4) as u32), CoveragePoint::Weight),
             8 => (Goal::Zone(index, cluster.env.rng.below(3) as u32), CoveragePoint::Zone),
             _ => return,
         };
         cluster.env.coverage.hit(fault);
-        cluster.env.note(|_| format!("-- operator: {goal:?}"));
+        cluster.env.log(|_| format!("-- operator: {goal:?}"));
         self.goals.push_back(goal);
         self.wake(&mut cluster.env);
     }
@@ -122,7 +122,7 @@ impl Operator {
     /// Schedules the next poll, unless one is scheduled already.
     pub(super) fn wake(&mut self, env: &mut Env) {
         if !std::mem::replace(&mut self.is_busy, true) {
-            env.after(Duration::from_millis(1), Event::World(WorldEvent::Operate));
+            env.schedule(Duration::from_millis(1), Event::World(WorldEvent::Operate));
         }
     }
 
@@ -131,19 +131,19 @@ impl Operator {
         self.is_busy = false;
         self.check_outcome(cluster);
         // A change that began earlier can win over a staged removal or replacement: then it has to be committed again.
-        self.must_commit |= !cluster.has_schedule && (cluster.has_removed() || cluster.has_lost_data());
+        self.must_commit |= !cluster.is_injecting_faults && (cluster.has_removed() || cluster.has_lost_data());
         if self.pending.is_none() {
             self.next_command(cluster);
         }
         if !self.is_done() || self.pending.is_some() {
             self.is_busy = true;
-            cluster.env.after(POLL_INTERVAL, Event::World(WorldEvent::Operate));
+            cluster.env.schedule(POLL_INTERVAL, Event::World(WorldEvent::Operate));
         }
     }
 
     fn check_outcome(&mut self, cluster: &mut Cluster) {
         let Some(PendingCommand { id, goal, checks }) = &mut self.pending else { return };
-        let (outcome, goal) = (cluster.env.ordered.remove(id), *goal);
+        let (outcome, goal) = (cluster.env.command_results.remove(id), *goal);
         *checks += 1;
         match outcome {
             None if *checks < MAX_POLLS => {}
@@ -151,7 +151,7 @@ impl Operator {
             Some(outcome) => {
                 self.pending = None;
                 if let Err(why) = &outcome {
-                    cluster.env.note(|_| format!("-- operator command rejected: {why}"));
+                    cluster.env.log(|_| format!("-- operator command rejected: {why}"));
                 }
                 self.on_outcome(goal, outcome, cluster);
             }
@@ -169,19 +169,19 @@ impl Operator {
                     | CommandError::NothingStaged
                     | CommandError::ChangeInProgress { .. },
                 ),
-            ) if !cluster.has_schedule && cluster.has_removed() => {
+            ) if !cluster.is_injecting_faults && cluster.has_removed() => {
                 self.goals.extend(cluster.removed().map(Goal::RemoveAgain));
             }
             // The node may not have heard of the staged change yet.
             (Goal::Commit, Err(CommandError::NothingStaged)) => {
                 self.attempts += 1;
                 let is_left = cluster.has_removed() || cluster.has_lost_data();
-                let is_sure = !cluster.has_schedule && self.attempts > ATTEMPTS_BEFORE_GIVING_UP && !is_left;
+                let is_sure = !cluster.is_injecting_faults && self.attempts > ATTEMPTS_BEFORE_GIVING_UP && !is_left;
                 self.must_commit = !is_sure;
             }
             // Another node must join before this one can go.
             (Goal::Commit, Err(CommandError::TooFewNodes { .. })) if cluster.has_removed() => {
-                let index = cluster.add();
+                let index = cluster.add_node();
                 self.goals.push_front(Goal::Join(index));
             }
             (Goal::Commit, Err(CommandError::TooFewNodes { .. })) => self.goals.push_front(Goal::Clear),
@@ -190,7 +190,7 @@ impl Operator {
                 self.goals.push_front(Goal::Clear);
             }
             // The node was leaving, so it needs no replacement.
-            (Goal::Replace(index), Err(CommandError::NotInLayout { .. })) if cluster.is_placed(index) => {
+            (Goal::Replace(index), Err(CommandError::NotInLayout { .. })) if cluster.is_in_layout(index) => {
                 self.goals.retain(|other| *other != goal);
                 self.goals.push_front(Goal::Remove(index));
             }
@@ -202,7 +202,7 @@ impl Operator {
             (
                 Goal::Replace(index) | Goal::Remove(index),
                 Err(CommandError::NoSuchNode | CommandError::NotInLayout { .. }),
-            ) if !cluster.is_placed(index) && self.attempts > ATTEMPTS_BEFORE_GIVING_UP => {
+            ) if !cluster.is_in_layout(index) && self.attempts > ATTEMPTS_BEFORE_GIVING_UP => {
                 self.done(goal, cluster);
             }
             (_, Ok(())) => self.done(goal, cluster),
@@ -227,13 +227,13 @@ impl Operator {
         match goal {
             Goal::Remove(index) => {
                 self.goals.retain(|other| ![Goal::Replace(index), Goal::Rejoin(index)].contains(other));
-                cluster.nodes[index].is_gone = true;
+                cluster.nodes[index].is_removed = true;
                 cluster.env.checker.model.nodes[index].is_removed = true;
                 if cluster.nodes[index].paused.is_some() {
                     cluster.end_fault_after(200, 4_000, FaultEnd::Resume(index));
                 } else {
                     // The node may have restarted meanwhile. The operator shuts it down.
-                    cluster.end(index, false);
+                    cluster.kill(index, false);
                     cluster.env.checker.model.lose_disk(cluster.env.now, index);
                 }
                 cluster.env.coverage.hit(CoveragePoint::Remove);
@@ -276,20 +276,20 @@ impl Operator {
         self.commands += 1;
         let id = CommandId(self.commands);
         let pid = cluster.env.endpoints[member].pid.expect("the member runs");
-        cluster.env.note(|_| format!("-- operator command at n{member}: {command:?}"));
-        cluster.env.after(Duration::from_millis(1), Event::Members(member, pid, MembersEvent::Order(id, command)));
+        cluster.env.log(|_| format!("-- operator command at n{member}: {command:?}"));
+        cluster.env.schedule(Duration::from_millis(1), Event::Members(member, pid, MembersEvent::Order(id, command)));
         self.pending = Some(PendingCommand { id, goal, checks: 0 });
     }
 
     /// Joins a node through a random member and starts it.
     fn join(&mut self, index: NodeIndex, goal: Goal, cluster: &mut Cluster) {
         let member = random_member(cluster, Some(index));
-        let known = member.and_then(|member| cluster.nodes[member].knowledge());
-        let Some(known) = known.filter(|_| !cluster.nodes[index].is_alive()) else {
+        let known = member.and_then(|member| cluster.nodes[member].cluster_state());
+        let Some(known) = known.filter(|_| !cluster.nodes[index].is_running()) else {
             return self.count_attempt(goal);
         };
         if cluster.nodes[index].join(known).is_none() {
-            if goal == Goal::Rejoin(index) && cluster.is_placed(index) {
+            if goal == Goal::Rejoin(index) && cluster.is_in_layout(index) {
                 // The node was not in the layout when the members accepted its replacement, but has been added since.
                 self.goals.push_front(Goal::Replace(index));
             } else if goal == Goal::Rejoin(index) && self.attempts > ATTEMPTS_BEFORE_GIVING_UP {

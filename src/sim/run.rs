@@ -14,7 +14,7 @@ use sloop_wire::ring::Partition;
 use sloop_wire::types::{Instant, Key, WallTime};
 
 use crate::checker::{QuiescentState, Violation};
-use crate::cluster::Part;
+use crate::cluster::PauseScope;
 use crate::coverage::{Coverage, CoveragePoint};
 use crate::event::NodeIndex;
 use crate::rng::SimRng;
@@ -102,7 +102,7 @@ pub fn run(options: Options) -> Report {
     let trace = if traced { Trace::on() } else { Trace::off() };
     let mut world = World::new(rng, config, trace);
     let started_at = world.cluster.env.now;
-    world.cluster.env.note(|env| format!("{:?}", env.config));
+    world.cluster.env.log(|env| format!("{:?}", env.config));
     let result = catch_unwind(AssertUnwindSafe(|| simulate(&mut world)));
     if let Err((invariant, message)) = result.unwrap_or_else(|panic| Err(("panic", message_of(&*panic)))) {
         let now = world.cluster.env.now;
@@ -231,7 +231,7 @@ fn slow_down_one(world: &mut World) -> Result<(), LivenessFailure> {
 /// Pauses one node in a healthy cluster. Only requests that need this node may fail.
 fn pause_one(world: &mut World) -> Result<(), LivenessFailure> {
     let index = random_member(world);
-    world.cluster.pause(index, Part::All);
+    world.cluster.pause(index, PauseScope::All);
     run_clients(world);
     world.cluster.resume(index);
     quiesce(world)
@@ -249,14 +249,14 @@ fn restart_from_image(world: &mut World) -> Result<(), LivenessFailure> {
     if is_old {
         world.run(IMAGE_AGE);
     }
-    world.cluster.begin_fault(index, CoveragePoint::OldImage);
-    world.cluster.end(index, false);
+    world.cluster.start_fault(index, CoveragePoint::OldImage);
+    world.cluster.kill(index, false);
     // The end of an earlier fault may start the node meanwhile.
-    if !world.run(RESTORE_TIME) || world.cluster.nodes[index].is_alive() {
+    if !world.run(RESTORE_TIME) || world.cluster.nodes[index].is_running() {
         return quiesce(world);
     }
-    let mut peers = world.cluster.nodes.iter().filter_map(|node| node.knowledge());
-    if peers.any(|known| image.past.check_restart(&known).is_err()) {
+    let mut peers = world.cluster.nodes.iter().filter_map(|node| node.cluster_state());
+    if peers.any(|known| image.last_boot.check_restart(&known).is_err()) {
         world.cluster.env.coverage.hit(CoveragePoint::ImageRejected);
     } else if is_old && has_written {
         return Err(("rollback", format!("n{index} may start from an image that lacks writes of {IMAGE_AGE:?} ago")));
@@ -285,7 +285,7 @@ fn bootstrap(world: &mut World) -> Result<(), LivenessFailure> {
     let RunConfig { nodes, cluster, context_key, partitions, replication, .. } = world.cluster.env.config;
     let mut candidates = Vec::new();
     for _ in 0..nodes {
-        let index = world.cluster.add();
+        let index = world.cluster.add_node();
         candidates.push(world.cluster.nodes[index].candidate());
     }
     let known = candidates[0].bootstrap(&candidates[1..], cluster, context_key, partitions, replication);
@@ -301,13 +301,13 @@ fn bootstrap(world: &mut World) -> Result<(), LivenessFailure> {
         }
         let seed = world.cluster.env.rng.index(index);
         if has_restarts && world.cluster.env.rng.per_mille(300) {
-            world.cluster.begin_fault(seed, CoveragePoint::PowerLoss);
-            world.cluster.end(seed, true);
+            world.cluster.start_fault(seed, CoveragePoint::PowerLoss);
+            world.cluster.kill(seed, true);
             world.start(seed);
             // A candidate keeps nothing across a restart.
             world.cluster.nodes[index].lose_disk(&mut world.cluster.env);
         }
-        let known = world.cluster.nodes[seed].knowledge().expect("it runs");
+        let known = world.cluster.nodes[seed].cluster_state().expect("it runs");
         world.cluster.nodes[index].join(known).ok_or(("liveness", format!("n{index} cannot take its place")))?;
         world.start(index);
     }
@@ -320,13 +320,13 @@ fn bootstrap(world: &mut World) -> Result<(), LivenessFailure> {
 /// Starts one node alone, and lets the others join it before any client sends a request.
 pub(super) fn form_cluster(world: &mut World) -> Result<(), LivenessFailure> {
     let nodes = world.cluster.env.config.nodes;
-    let first = world.cluster.add();
+    let first = world.cluster.add_node();
     world.start(first);
     let formed = world.wait(FORMATION_TIMEOUT, |world| world.cluster.nodes[first].view().is_some());
     formed.ok_or(("liveness", "no cluster was bootstrapped".to_owned()))?;
     for _ in 1..nodes {
-        let index = world.cluster.add();
-        let known = world.cluster.nodes[first].knowledge().expect("it runs");
+        let index = world.cluster.add_node();
+        let known = world.cluster.nodes[first].cluster_state().expect("it runs");
         world.cluster.nodes[index].join(known).expect("no other node has its name");
         world.start(index);
     }
@@ -348,7 +348,7 @@ fn require_finished(
 
 /// Whether all running nodes use the same layout and no change is in progress.
 pub(super) fn has_one_layout(world: &World) -> bool {
-    let mut views = world.cluster.nodes.iter().filter(|node| node.is_alive()).map(|node| node.view());
+    let mut views = world.cluster.nodes.iter().filter(|node| node.is_running()).map(|node| node.view());
     let Some(Some(first)) = views.next() else { return false };
     let layout_id = first.layout.id();
     let agrees =
@@ -421,7 +421,7 @@ pub(super) fn pending_work(world: &World) -> Option<String> {
     let members = world.cluster.members();
     for index in &members {
         let node = &world.cluster.nodes[*index];
-        if !node.is_alive() {
+        if !node.is_running() {
             return Some(format!("n{index} does not run"));
         }
         let sees = |other: &NodeIndex| {
@@ -456,16 +456,16 @@ pub(super) fn pending_work(world: &World) -> Option<String> {
     let mut is_disputed = false;
     for partition in (0..world.cluster.env.config.partitions).map(Partition) {
         let replicas: Vec<NodeIndex> =
-            view.layout.replicas(partition).filter_map(|replica| world.cluster.env.at(replica)).collect();
-        if let Some(index) = replicas.iter().find(|index| !world.cluster.nodes[**index].is_alive()) {
+            view.layout.replicas(partition).filter_map(|replica| world.cluster.env.index_of(replica)).collect();
+        if let Some(index) = replicas.iter().find(|index| !world.cluster.nodes[**index].is_running()) {
             return Some(format!("n{index} owns {partition:?}, and does not run"));
         }
-        let summaries: Vec<_> = replicas.iter().map(|index| world.cluster.nodes[*index].sum(partition)).collect();
+        let summaries: Vec<_> = replicas.iter().map(|index| world.cluster.nodes[*index].summary(partition)).collect();
         if summaries.windows(2).any(|pair| pair[0].root != pair[1].root) {
             return Some(format!("the replicas {replicas:?} of {partition:?} are out of sync: {summaries:?}"));
         }
         let mut others = members.iter().filter(|index| !replicas.contains(index));
-        if let Some(index) = others.find(|index| world.cluster.nodes[**index].sum(partition).keys > 0) {
+        if let Some(index) = others.find(|index| world.cluster.nodes[**index].summary(partition).keys > 0) {
             return Some(format!("n{index} holds keys of {partition:?}, which it does not own"));
         }
         is_disputed |= summaries.windows(2).any(|pair| pair[0].expiring != pair[1].expiring);
@@ -503,8 +503,9 @@ fn quiescent_state(world: &mut World) -> QuiescentState {
     let members = world.cluster.members();
     let view = world.cluster.nodes[members[0]].view().expect("it is quiescent").clone();
     let ring = world.cluster.env.ring();
-    let replicas =
-        |key| view.layout.replicas(ring.partition(key)).filter_map(|replica| world.cluster.env.at(replica)).collect();
+    let replicas = |key| {
+        view.layout.replicas(ring.partition(key)).filter_map(|replica| world.cluster.env.index_of(replica)).collect()
+    };
     let keys = world.cluster.env.checker.model.keys.keys();
     let replicas: BTreeMap<_, Vec<NodeIndex>> = keys.map(|key| (key.clone(), replicas(key))).collect();
     QuiescentState { members, replicas }

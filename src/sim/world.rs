@@ -40,7 +40,7 @@ impl World {
     pub(super) fn run(&mut self, time: Duration) -> bool {
         let until = self.cluster.env.now + time;
         while self.cluster.env.checker.violation.is_none() {
-            let Some(event) = self.cluster.env.next(until) else {
+            let Some(event) = self.cluster.env.pop_event(until) else {
                 self.cluster.env.now = until;
                 return true;
             };
@@ -68,10 +68,10 @@ impl World {
             Event::Client(client, event) => self.clients.on_event(client, event, &mut self.cluster.env),
             Event::World(WorldEvent::NextFault) => self.faults().next(),
             Event::World(WorldEvent::EndFault(end)) => {
-                self.cluster.faults -= 1;
+                self.cluster.active_faults -= 1;
                 self.faults().end_fault(end);
             }
-            Event::World(WorldEvent::Reconnect(from, to)) => self.cluster.env.link(from, to),
+            Event::World(WorldEvent::Reconnect(from, to)) => self.cluster.env.connect(from, to),
             Event::World(WorldEvent::Operate) => self.operator.operate(&mut self.cluster),
         }
     }

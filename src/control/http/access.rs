@@ -87,7 +87,7 @@ impl Requester {
 
     /// Returns whether reports may show the requester all keys with this prefix.
     pub(super) fn may_see(&self, prefix: &[u8]) -> bool {
-        self.access.may_see(prefix)
+        self.access.may_reveal(prefix)
     }
 
     /// Writes an admin command, its sender and its outcome to the audit log.

@@ -178,7 +178,7 @@ impl Access {
     }
 
     /// Returns whether reports may reveal to this token the keys that start with `prefix_or_key`.
-    pub fn may_see(&self, prefix_or_key: &[u8]) -> bool {
+    pub fn may_reveal(&self, prefix_or_key: &[u8]) -> bool {
         let Grant { permissions, prefixes, .. } = &self.grant;
         if prefixes.is_empty() {
             return permissions.has(Permission::Read) || permissions.has(Permission::Admin);

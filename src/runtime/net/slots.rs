@@ -31,13 +31,13 @@ impl ConnectionSlots {
     /// Takes a slot on the `preferred` worker if it exists, otherwise on the one with the fewest connections. If the
     /// tenant has used up its share of the slots, fails with the number of open connections.
     pub fn take(&self, tenant: Tenant, preferred: Option<CoreId>) -> Result<Slot, u32> {
-        let permit = self.limiter.try_acquire(tenant, 1).ok_or_else(|| self.open())?;
+        let permit = self.limiter.try_acquire(tenant, 1).ok_or_else(|| self.count())?;
         let core = preferred.filter(|core| core.index() < self.open.len()).unwrap_or_else(|| self.least_loaded());
         self.open[core.index()].fetch_add(1, Ordering::Relaxed);
         Ok(Slot { open: self.open.clone(), core, permit })
     }
 
-    pub fn open(&self) -> u32 {
+    pub fn count(&self) -> u32 {
         self.open.iter().map(|open| open.load(Ordering::Relaxed)).sum()
     }
 

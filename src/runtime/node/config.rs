@@ -46,7 +46,7 @@ pub struct NodeConfig {
     /// The order in which divergent partitions are repaired.
     pub repair_order: RepairOrder,
     /// Whether to store hints for every write that a replica misses, or only those that count towards W.
-    pub keeps_hints: bool,
+    pub hinted_handoff: bool,
     /// A file that holds an artificial delay for each WAL write, in milliseconds, for experiments with slow disks.
     pub disk_delay: Option<PathBuf>,
     pub hedge_percent: u8,

@@ -172,7 +172,7 @@ impl Node {
                 background_rate: (config.background_rate / u64::from(config.cores)).max(1),
                 anti_entropy_interval: config.anti_entropy_interval,
                 repair_order: config.repair_order,
-                hinted_handoff: config.keeps_hints,
+                hinted_handoff: config.hinted_handoff,
                 max_hint_bytes: memory.max_hint_bytes,
                 hedge_percent: config.hedge_percent,
                 tombstone_grace: config.tombstone_grace,

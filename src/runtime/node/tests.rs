@@ -36,7 +36,7 @@ fn config(data_dir: &Path, cores: u16) -> NodeConfig {
         scrub_interval: None,
         anti_entropy_interval: limits::ANTI_ENTROPY_INTERVAL,
         repair_order: RepairOrder::Urgency,
-        keeps_hints: true,
+        hinted_handoff: true,
         disk_delay: None,
         hedge_percent: limits::DEFAULT_HEDGE_PERCENT,
         tombstone_grace: limits::TOMBSTONE_GRACE,

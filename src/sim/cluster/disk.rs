@@ -16,76 +16,76 @@ use super::env::Env;
 
 /// The WAL segments and the LSM tree of one node, and the disk faults that are injected into them.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Store {
+pub(crate) struct SimStorage {
     /// The WAL segments.
-    pub disk: SimDisk,
-    pub tree: SimLsm,
+    pub wal: SimDisk,
+    pub lsm: SimLsm,
     /// Whether segment allocations and flushes fail for lack of space.
     pub is_full: bool,
     /// Additional latency of each fsync.
-    pub lag: Duration,
+    pub fsync_delay: Duration,
     /// Whether the I/O threads hang, so that reads, scans and flushes do not complete.
-    pub hangs: bool,
+    pub is_hung: bool,
     /// Keys whose blocks in the LSM tree are corrupt.
-    pub damaged: BTreeSet<Key>,
+    pub corrupt_keys: BTreeSet<Key>,
     /// Partitions that a salvage has discarded because of such keys, and that have not been restored yet.
     pub missing: BTreeSet<Partition>,
     /// A partition whose stored Merkle tree was corrupted, and has not been corrected by a scrub yet.
     pub corrupt_tree: Option<Partition>,
     /// Whether a WAL write has completed since membership was last told.
     pub has_appended: bool,
-    segments: u32,
+    last_segment: u32,
 }
 
-impl Store {
+impl SimStorage {
     /// Starts allocating a segment. Returns `None` if the disk is full.
-    pub(crate) fn prepare(&mut self, bytes: u64) -> Option<SpareSegment> {
+    pub(crate) fn allocate_segment(&mut self, bytes: u64) -> Option<SpareSegment> {
         if self.is_full {
             return None;
         }
-        self.segments += 1;
-        let spare = SpareSegment::new(SegmentId(self.segments), bytes)?;
-        self.disk.create_segment(spare);
+        self.last_segment += 1;
+        let spare = SpareSegment::new(SegmentId(self.last_segment), bytes)?;
+        self.wal.create_segment(spare);
         Some(spare)
     }
 
     pub(crate) fn get(&self, stored_key: &PartitionKey) -> Result<Option<Arc<VersionSet>>, Unreadable> {
-        if self.damaged.contains(&stored_key.key) {
+        if self.corrupt_keys.contains(&stored_key.key) {
             return Err(corruption_error());
         }
-        self.tree.get(stored_key)
+        self.lsm.get(stored_key)
     }
 
     pub(crate) fn scan(&self, ring: Ring, scan: Scan, unflushed: Vec<UnflushedKey>) -> Result<ScanPage, Unreadable> {
-        if self.damaged.iter().any(|key| ring.partition(key) == scan.partition) {
+        if self.corrupt_keys.iter().any(|key| ring.partition(key) == scan.partition) {
             return Err(corruption_error());
         }
-        self.tree.scan(ring, scan, unflushed)
+        self.lsm.scan(ring, scan, unflushed)
     }
 
     /// Discards the partitions of corrupt keys. The node will restore them from the other replicas.
-    pub(super) fn leave_out_damaged(&mut self, ring: Ring) {
-        let corrupt = std::mem::take(&mut self.damaged);
+    pub(super) fn discard_corrupt_partitions(&mut self, ring: Ring) {
+        let corrupt = std::mem::take(&mut self.corrupt_keys);
         let partitions: BTreeSet<Partition> = corrupt.iter().map(|key| ring.partition(key)).collect();
-        self.tree.drop_partitions(ring, &partitions, &corrupt);
+        self.lsm.drop_partitions(ring, &partitions, &corrupt);
         self.missing.extend(partitions);
     }
 
-    pub(crate) fn sync_time(&self, env: &mut Env) -> Duration {
+    pub(crate) fn fsync_latency(&self, env: &mut Env) -> Duration {
         let latency = env.config.fsync_latency;
-        env.rng.duration(latency, 2 * latency) + env.rng.duration(self.lag / 2, self.lag)
+        env.rng.duration(latency, 2 * latency) + env.rng.duration(self.fsync_delay / 2, self.fsync_delay)
     }
 
     /// Simulates a power failure: only some of the writes in flight survive.
     pub(crate) fn crash(&mut self, env: &mut Env) {
-        self.disk.crash(env.rng.inner());
-        self.tree.crash(env.rng.inner());
+        self.wal.crash(env.rng.inner());
+        self.lsm.crash(env.rng.inner());
     }
 
     /// Simulates a process exit while the machine keeps running: all writes in flight complete.
-    pub(crate) fn settle(&mut self) {
-        self.disk.sync();
-        self.tree.finish_flushes();
+    pub(crate) fn complete_writes(&mut self) {
+        self.wal.sync();
+        self.lsm.finish_flushes();
     }
 }
 

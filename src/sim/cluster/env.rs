@@ -30,35 +30,35 @@ pub(crate) struct Endpoint {
     /// The running process, if any.
     pub pid: Option<Pid>,
     /// Number of workers that have a cluster view. When all have one, the node accepts connections.
-    pub open: u16,
+    pub ready_workers: u16,
     pub cores: ShardMap,
     /// Additional latency of every message to the node.
-    pub lag: Duration,
+    pub extra_latency: Duration,
     pub clock: Clock,
 }
 
 impl Endpoint {
     /// Creates the endpoint of a node that is not running.
     pub(crate) fn new(id: NodeId, cores: ShardMap) -> Endpoint {
-        Endpoint { id, pid: None, open: 0, cores, lag: Duration::ZERO, clock: Clock::default() }
+        Endpoint { id, pid: None, ready_workers: 0, cores, extra_latency: Duration::ZERO, clock: Clock::default() }
     }
 }
 
 /// The injected network faults, both global and per direction.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Network {
+pub(crate) struct NetworkFaults {
     /// Lost messages per thousand.
-    pub lost: u64,
+    pub loss_per_mille: u64,
     /// Delayed messages per thousand.
-    pub late: u64,
+    pub delay_per_mille: u64,
     /// Duplicated messages per thousand.
-    pub doubled: u64,
+    pub duplicate_per_mille: u64,
     /// Maximum additional latency of a delayed message.
-    pub lateness: Duration,
+    pub max_delay: Duration,
     /// Partitioned directions, in which no message arrives.
     pub cut: BTreeSet<(NodeIndex, NodeIndex)>,
     /// Congested directions, in which the send buffer is full.
-    pub clogged: BTreeSet<(NodeIndex, NodeIndex)>,
+    pub congested: BTreeSet<(NodeIndex, NodeIndex)>,
     /// Additional latency per direction.
     pub slow: BTreeMap<(NodeIndex, NodeIndex), Duration>,
 }
@@ -76,18 +76,18 @@ pub(crate) struct Env {
     pub config: RunConfig,
     /// Indexed by node.
     pub endpoints: Vec<Endpoint>,
-    pub network: Network,
+    pub network: NetworkFaults,
     pub checker: Checker,
     pub coverage: Coverage,
     pub trace: Trace,
     /// Peer requests without a response, by receiver.
     pub in_flight: BTreeMap<NodeIndex, BTreeMap<TicketId, ReplyTo>>,
     /// The result of each admin command.
-    pub ordered: BTreeMap<CommandId, Result<(), CommandError>>,
+    pub command_results: BTreeMap<CommandId, Result<(), CommandError>>,
     /// Pending events, ordered by time and then by sequence number.
     queue: BTreeMap<(Instant, u64), Event>,
-    scheduled: u64,
-    tickets: u64,
+    last_sequence: u64,
+    last_ticket: u64,
 }
 
 impl Env {
@@ -98,15 +98,15 @@ impl Env {
             rng,
             config,
             endpoints: Vec::new(),
-            network: Network::default(),
+            network: NetworkFaults::default(),
             checker,
             coverage: Coverage::default(),
             trace,
             in_flight: BTreeMap::new(),
-            ordered: BTreeMap::new(),
+            command_results: BTreeMap::new(),
             queue: BTreeMap::new(),
-            scheduled: 0,
-            tickets: 0,
+            last_sequence: 0,
+            last_ticket: 0,
         }
     }
 
@@ -115,13 +115,13 @@ impl Env {
     }
 
     /// Schedules an event after `wait` of virtual time.
-    pub(crate) fn after(&mut self, wait: Duration, event: Event) {
-        self.scheduled += 1;
-        self.queue.insert((self.now + wait, self.scheduled), event);
+    pub(crate) fn schedule(&mut self, wait: Duration, event: Event) {
+        self.last_sequence += 1;
+        self.queue.insert((self.now + wait, self.last_sequence), event);
     }
 
     /// Pops the next event if it is due by `until`, and advances the time to it.
-    pub(crate) fn next(&mut self, until: Instant) -> Option<Event> {
+    pub(crate) fn pop_event(&mut self, until: Instant) -> Option<Event> {
         let next = self.queue.first_entry().filter(|next| next.key().0 <= until)?;
         self.now = self.now.max(next.key().0);
         Some(next.remove())
@@ -133,9 +133,9 @@ impl Env {
     }
 
     /// Allocates the id of a peer request.
-    pub(crate) fn ticket(&mut self) -> TicketId {
-        self.tickets += 1;
-        TicketId(self.tickets)
+    pub(crate) fn next_ticket(&mut self) -> TicketId {
+        self.last_ticket += 1;
+        TicketId(self.last_ticket)
     }
 
     pub(crate) fn clocks(&self, node: NodeIndex) -> Now {
@@ -165,49 +165,49 @@ impl Env {
     }
 
     /// Schedules an event for the time at which a node's own clock has advanced by `wait`.
-    pub(crate) fn after_by_its_clock(&mut self, node: NodeIndex, wait: Duration, event: Event) {
-        self.after(self.endpoints[node].clock.virtual_time(wait), event);
+    pub(crate) fn schedule_local(&mut self, node: NodeIndex, wait: Duration, event: Event) {
+        self.schedule(self.endpoints[node].clock.virtual_time(wait), event);
     }
 
     /// Returns the index of a node.
-    pub(crate) fn at(&self, id: NodeId) -> Option<NodeIndex> {
+    pub(crate) fn index_of(&self, id: NodeId) -> Option<NodeIndex> {
         self.endpoints.iter().position(|endpoint| endpoint.id == id)
     }
 
     /// Returns whether a node accepts connections.
-    pub(crate) fn serves(&self, node: NodeIndex) -> bool {
+    pub(crate) fn is_serving(&self, node: NodeIndex) -> bool {
         let endpoint = &self.endpoints[node];
-        endpoint.pid.is_some() && endpoint.open == endpoint.cores.count
+        endpoint.pid.is_some() && endpoint.ready_workers == endpoint.cores.count
     }
 
     pub(crate) fn serving(&self) -> Vec<NodeIndex> {
-        (0..self.endpoints.len()).filter(|node| self.serves(*node)).collect()
+        (0..self.endpoints.len()).filter(|node| self.is_serving(*node)).collect()
     }
 
     /// Records that a worker has received its first view. Once all have, connects the node to the others.
-    pub(crate) fn open(&mut self, node: NodeIndex) {
-        self.endpoints[node].open += 1;
-        if self.serves(node) {
+    pub(crate) fn on_first_view(&mut self, node: NodeIndex) {
+        self.endpoints[node].ready_workers += 1;
+        if self.is_serving(node) {
             for other in self.serving() {
                 if other != node {
-                    self.link(node, other);
+                    self.connect(node, other);
                 }
             }
         }
     }
 
-    pub(crate) fn alive(&self) -> Vec<NodeIndex> {
+    pub(crate) fn running(&self) -> Vec<NodeIndex> {
         (0..self.endpoints.len()).filter(|node| self.endpoints[*node].pid.is_some()).collect()
     }
 
     /// Closes a client's connection without a reply.
-    pub(crate) fn hang_up(&mut self, caller: CallId) {
+    pub(crate) fn disconnect_client(&mut self, caller: CallId) {
         let delay = self.network_latency();
-        self.after(delay, Event::Client(caller.client, ClientEvent::Reply(caller.number, None)));
+        self.schedule(delay, Event::Client(caller.client, ClientEvent::Reply(caller.number, None)));
     }
 
     /// Adds a line to the trace, if tracing is enabled.
-    pub(crate) fn note(&mut self, line: impl FnOnce(&Env) -> String) {
+    pub(crate) fn log(&mut self, line: impl FnOnce(&Env) -> String) {
         if self.trace.is_on() {
             let line = line(self);
             self.trace.push(self.now, &line);

@@ -15,8 +15,8 @@ mod clock;
 mod env;
 mod network;
 mod disk;
-mod core;
-mod members;
+mod worker;
+mod control;
 mod node;
 
 use std::sync::Arc;
@@ -26,9 +26,9 @@ use sloop_protocol::ring::View;
 use sloop_wire::ring::ShardMap;
 
 use self::env::Endpoint;
-pub(super) use self::env::{Env, Network};
-use self::node::Paused;
-pub(super) use self::node::{Node, Part};
+pub(super) use self::env::{Env, NetworkFaults};
+use self::node::Pause;
+pub(super) use self::node::{PauseScope, SimNode};
 use crate::checker::Observation;
 use crate::checker::model::NodeModel;
 use crate::coverage::CoveragePoint;
@@ -41,26 +41,26 @@ use crate::trace::Trace;
 pub(super) struct Cluster {
     pub env: Env,
     /// All nodes, including those that have been removed.
-    pub nodes: Vec<Node>,
+    pub nodes: Vec<SimNode>,
     /// Whether new faults are still being injected.
-    pub has_schedule: bool,
+    pub is_injecting_faults: bool,
     /// Number of active faults.
-    pub faults: usize,
+    pub active_faults: usize,
 }
 
 impl Cluster {
     pub(super) fn new(rng: SimRng, config: RunConfig, trace: Trace) -> Cluster {
-        Cluster { env: Env::new(rng, config, trace), nodes: Vec::new(), has_schedule: false, faults: 0 }
+        Cluster { env: Env::new(rng, config, trace), nodes: Vec::new(), is_injecting_faults: false, active_faults: 0 }
     }
 
     /// Adds a node that is not running yet.
-    pub(super) fn add(&mut self) -> NodeIndex {
+    pub(super) fn add_node(&mut self) -> NodeIndex {
         let index = self.nodes.len();
         let name = format!("n{index}");
         let max_cores = self.env.config.cores;
         let count = u16::try_from(self.env.rng.between(1, max_cores.into())).expect("a few cores");
         let cores = ShardMap { count, salt: self.env.rng.next_u64() };
-        let node = Node::new(index, &name, cores, &mut self.env);
+        let node = SimNode::new(index, &name, cores, &mut self.env);
         self.env.endpoints.push(Endpoint::new(node.id(), cores));
         self.env.checker.model.nodes.push(NodeModel::new(node.id(), cores));
         self.nodes.push(node);
@@ -73,12 +73,12 @@ impl Cluster {
     pub(super) fn start(&mut self, index: NodeIndex) -> bool {
         let Cluster { env, nodes, .. } = self;
         let node = &mut nodes[index];
-        if node.is_alive() || node.is_gone {
+        if node.is_running() || node.is_removed {
             return true;
         }
-        env.note(|_| format!("n{index} starts"));
+        env.log(|_| format!("n{index} starts"));
         let Err(error) = node.start(env) else { return true };
-        env.note(|_| format!("n{index} does not start: {error}"));
+        env.log(|_| format!("n{index} does not start: {error}"));
         if !node.has_bit_flip {
             env.checker.report(
                 env.now,
@@ -93,8 +93,8 @@ impl Cluster {
     }
 
     /// Kills a node's process. If it `loses_power`, some writes in flight do not survive.
-    pub(super) fn end(&mut self, index: NodeIndex, loses_power: bool) {
-        self.nodes[index].end(loses_power, &mut self.env);
+    pub(super) fn kill(&mut self, index: NodeIndex, loses_power: bool) {
+        self.nodes[index].kill(loses_power, &mut self.env);
     }
 
     /// Shuts a node down gracefully.
@@ -104,25 +104,25 @@ impl Cluster {
 
     /// Kills a node and destroys its disk.
     pub(super) fn lose_disk(&mut self, index: NodeIndex) {
-        self.end(index, true);
+        self.kill(index, true);
         self.nodes[index].lose_disk(&mut self.env);
         self.env.checker.model.lose_disk(self.env.now, index);
     }
 
     /// Pauses a node or one of its threads. Its events are queued until it resumes.
-    pub(super) fn pause(&mut self, index: NodeIndex, part: Part) {
+    pub(super) fn pause(&mut self, index: NodeIndex, part: PauseScope) {
         let fault = match part {
-            Part::All => CoveragePoint::Pause,
-            Part::Control => CoveragePoint::ControlPause,
-            Part::Core(_) => CoveragePoint::CorePause,
+            PauseScope::All => CoveragePoint::Pause,
+            PauseScope::Control => CoveragePoint::ControlPause,
+            PauseScope::Worker(_) => CoveragePoint::CorePause,
         };
-        self.begin_fault(index, fault);
-        self.nodes[index].paused = Some(Paused { part, waiting: Vec::new() });
+        self.start_fault(index, fault);
+        self.nodes[index].paused = Some(Pause { scope: part, queued: Vec::new() });
         self.env.checker.model.nodes[index].is_paused = true;
     }
 
     pub(super) fn resume(&mut self, index: NodeIndex) {
-        if self.nodes[index].paused.as_ref().is_some_and(|paused| paused.part != Part::Control) {
+        if self.nodes[index].paused.as_ref().is_some_and(|paused| paused.scope != PauseScope::Control) {
             for (core, shard) in self.nodes[index].shards() {
                 self.env.checker.observe(self.env.now, &Observation::Resuming { node: index, core, shard });
             }
@@ -132,28 +132,28 @@ impl Cluster {
         model.is_paused = false;
         model.resumed_at = self.env.now;
         let Some(paused) = self.nodes[index].paused.take() else { return };
-        let was_removed = if self.nodes[index].is_gone { ", and was removed" } else { "" };
-        self.env.note(|_| format!("-- n{index}: continues{was_removed}"));
+        let was_removed = if self.nodes[index].is_removed { ", and was removed" } else { "" };
+        self.env.log(|_| format!("-- n{index}: continues{was_removed}"));
         let is_timer = |event: &Event| matches!(event, Event::Core(_, CoreEvent::Tick(_) | CoreEvent::Timers(_)));
-        let (timers, others): (Vec<Event>, Vec<Event>) = paused.waiting.into_iter().partition(is_timer);
+        let (timers, others): (Vec<Event>, Vec<Event>) = paused.queued.into_iter().partition(is_timer);
         // Like a real worker, read all responses in the sockets before firing timers.
         for event in others.into_iter().chain(timers) {
-            self.env.after(Duration::ZERO, event);
+            self.env.schedule(Duration::ZERO, event);
         }
     }
 
     /// Delays every message to a node by `lag`. Zero ends the fault.
     pub(super) fn slow_down(&mut self, index: NodeIndex, lag: Duration) {
-        self.env.endpoints[index].lag = lag;
+        self.env.endpoints[index].extra_latency = lag;
         self.record_fault(index);
         let now = self.env.now;
         self.env.checker.model.slow = if lag.is_zero() { None } else { Some((index, now)) };
     }
 
-    pub(super) fn begin_fault(&mut self, index: NodeIndex, fault: CoveragePoint) {
+    pub(super) fn start_fault(&mut self, index: NodeIndex, fault: CoveragePoint) {
         self.env.coverage.hit(fault);
         self.record_fault(index);
-        self.env.note(|_| format!("-- n{index}: {}", fault.name()));
+        self.env.log(|_| format!("-- n{index}: {}", fault.name()));
     }
 
     /// Records that a fault affects this node.
@@ -164,24 +164,24 @@ impl Cluster {
 
     pub(super) fn end_fault_after(&mut self, min_ms: u64, max_ms: u64, end: FaultEnd) {
         let wait = self.env.rng.duration(Duration::from_millis(min_ms), Duration::from_millis(max_ms));
-        self.faults += 1;
-        self.env.after(wait, Event::World(WorldEvent::EndFault(end)));
+        self.active_faults += 1;
+        self.env.schedule(wait, Event::World(WorldEvent::EndFault(end)));
     }
 
     /// Delivers an event to a node, or queues it while the node is paused.
     pub(super) fn on_event(&mut self, index: NodeIndex, event: Event) {
         let node = &mut self.nodes[index];
         match &mut node.paused {
-            Some(paused) if paused.delays(&event) => paused.waiting.push(event),
+            Some(paused) if paused.delays(&event) => paused.queued.push(event),
             _ => node.on_event(event, &mut self.env),
         }
     }
 
     /// Returns the nodes in the layout that are running or may restart.
     pub(super) fn members(&self) -> Vec<NodeIndex> {
-        let Some(newest) = self.newest() else { return vec![] };
+        let Some(newest) = self.newest_view() else { return vec![] };
         let is_member =
-            |index: &NodeIndex| !self.nodes[*index].is_gone && newest.layout.contains(self.env.endpoints[*index].id);
+            |index: &NodeIndex| !self.nodes[*index].is_removed && newest.layout.contains(self.env.endpoints[*index].id);
         (0..self.nodes.len()).filter(is_member).collect()
     }
 
@@ -192,10 +192,10 @@ impl Cluster {
 
     /// Returns whether the layout still has the old data directory of a node that has rejoined with an empty disk.
     pub(super) fn has_lost_data(&self) -> bool {
-        let Some(layout) = self.newest().and_then(|view| view.write_layouts().last()) else { return false };
-        let has_rejoined = |index: &NodeIndex| !self.nodes[*index].is_gone && self.nodes[*index].has_joined();
+        let Some(layout) = self.newest_view().and_then(|view| view.write_layouts().last()) else { return false };
+        let has_rejoined = |index: &NodeIndex| !self.nodes[*index].is_removed && self.nodes[*index].has_joined();
         (0..self.nodes.len()).filter(has_rejoined).any(|index| {
-            let (id, data_dir_id) = (self.env.endpoints[index].id, self.nodes[index].incarnation);
+            let (id, data_dir_id) = (self.env.endpoints[index].id, self.nodes[index].data_dir_id);
             layout.nodes().iter().any(|placed| placed.id == id && placed.data_dir_id != data_dir_id)
         })
     }
@@ -203,25 +203,25 @@ impl Cluster {
     /// Returns the removed nodes that are still in a current or pending layout, or in another node's member table.
     pub(super) fn removed(&self) -> impl Iterator<Item = NodeIndex> {
         (0..self.nodes.len())
-            .filter(|index| self.nodes[*index].is_gone && (self.is_placed(*index) || self.is_known(*index)))
+            .filter(|index| self.nodes[*index].is_removed && (self.is_in_layout(*index) || self.is_known(*index)))
     }
 
     /// Returns whether another node counts this one as a member.
     fn is_known(&self, index: NodeIndex) -> bool {
         let id = self.env.endpoints[index].id;
-        let mut views = self.nodes.iter().filter(|node| node.is_alive()).filter_map(|node| node.view());
+        let mut views = self.nodes.iter().filter(|node| node.is_running()).filter_map(|node| node.view());
         let is_member = |view: &Arc<View>| view.member(id).is_some_and(|member| !member.is_removed);
         views.any(|view| view.me != id && is_member(view))
     }
 
     /// Returns whether a node is in the layout, or in either layout of a change.
-    pub(super) fn is_placed(&self, index: NodeIndex) -> bool {
-        self.newest()
+    pub(super) fn is_in_layout(&self, index: NodeIndex) -> bool {
+        self.newest_view()
             .is_some_and(|view| view.write_layouts().any(|layout| layout.contains(self.env.endpoints[index].id)))
     }
 
     /// Returns the newest view that any node has.
-    fn newest(&self) -> Option<&View> {
+    fn newest_view(&self) -> Option<&View> {
         let views = self.env.checker.model.nodes.iter().filter_map(|node| node.view.as_deref());
         // A node that was lost during a change still knows the change, and never learns that it has ended.
         views.max_by_key(|view| (view.newest_layout_id().number, view.layout.id().number, view.change.is_none()))

@@ -27,14 +27,14 @@ impl Env {
         repeatable: bool,
     ) -> Option<RpcError> {
         let (node, core) = to;
-        let (Some(pid), true) = (self.endpoints[node].pid, self.serves(node)) else {
+        let (Some(pid), true) = (self.endpoints[node].pid, self.is_serving(node)) else {
             return Some(RpcError::NotConnected);
         };
-        if self.network.clogged.contains(&(from.node, node)) {
+        if self.network.congested.contains(&(from.node, node)) {
             self.coverage.hit(CoveragePoint::Congested);
             return Some(RpcError::NotAccepted);
         }
-        let ticket = self.ticket();
+        let ticket = self.next_ticket();
         let reply_to = ReplyTo { addr: from, ticket, request };
         let addr = CoreAddr { node, pid, core };
         if self.is_lost(from.node, node) {
@@ -44,14 +44,14 @@ impl Env {
         }
         self.in_flight.entry(node).or_default().insert(ticket, reply_to);
         let delay = self.delay(from.node, node);
-        if self.rng.per_mille(self.network.doubled) && repeatable {
+        if self.rng.per_mille(self.network.duplicate_per_mille) && repeatable {
             self.coverage.hit(CoveragePoint::Duplicated);
-            let duplicate = ReplyTo { ticket: self.ticket(), ..reply_to };
-            let later = delay + self.rng.duration(Duration::ZERO, self.network.lateness);
+            let duplicate = ReplyTo { ticket: self.next_ticket(), ..reply_to };
+            let later = delay + self.rng.duration(Duration::ZERO, self.network.max_delay);
             let frame = frame.clone();
-            self.after(later, Event::Core(addr, CoreEvent::PeerRequest { reply_to: duplicate, frame }));
+            self.schedule(later, Event::Core(addr, CoreEvent::PeerRequest { reply_to: duplicate, frame }));
         }
-        self.after(delay, Event::Core(addr, CoreEvent::PeerRequest { reply_to, frame }));
+        self.schedule(delay, Event::Core(addr, CoreEvent::PeerRequest { reply_to, frame }));
         None
     }
 
@@ -66,7 +66,7 @@ impl Env {
         }
         let delay = self.delay(from, reply_to.addr.node);
         let event = CoreEvent::PeerResponse { request: reply_to.request, response: Ok(frame) };
-        self.after(delay, Event::Core(reply_to.addr, event));
+        self.schedule(delay, Event::Core(reply_to.addr, event));
     }
 
     /// Breaks all connections to a node. It may or may not have executed the requests on them.
@@ -79,20 +79,20 @@ impl Env {
 
     /// Fails a request after `wait`, when its sender detects the broken connection, and then reconnects.
     fn fail_request(&mut self, reply_to: CoreAddr, peer: NodeIndex, request: PeerRequestId, wait: Duration) {
-        self.after(wait, Event::Core(reply_to, CoreEvent::PeerResponse { request, response: Err(RpcError::Lost) }));
-        self.after(wait + Duration::from_millis(1), Event::World(WorldEvent::Reconnect(reply_to.node, peer)));
+        self.schedule(wait, Event::Core(reply_to, CoreEvent::PeerResponse { request, response: Err(RpcError::Lost) }));
+        self.schedule(wait + Duration::from_millis(1), Event::World(WorldEvent::Reconnect(reply_to.node, peer)));
     }
 
     /// Connects two nodes in each direction that is not partitioned.
-    pub(crate) fn link(&mut self, one: NodeIndex, other: NodeIndex) {
+    pub(crate) fn connect(&mut self, one: NodeIndex, other: NodeIndex) {
         for (from, to) in [(one, other), (other, one)] {
             let (Some(pid), id) = (self.endpoints[from].pid, self.endpoints[to].id) else { continue };
-            if !self.serves(to) || self.network.cut.contains(&(from, to)) {
+            if !self.is_serving(to) || self.network.cut.contains(&(from, to)) {
                 continue;
             }
             for core in (0..self.endpoints[from].cores.count).map(CoreId) {
                 let delay = self.rng.duration(Duration::from_millis(1), Duration::from_millis(60));
-                self.after(delay, Event::Core(CoreAddr { node: from, pid, core }, CoreEvent::Linked(id)));
+                self.schedule(delay, Event::Core(CoreAddr { node: from, pid, core }, CoreEvent::Linked(id)));
             }
         }
     }
@@ -103,13 +103,13 @@ impl Env {
         if self.is_lost(from, to) {
             return;
         }
-        if self.rng.per_mille(self.network.doubled) {
+        if self.rng.per_mille(self.network.duplicate_per_mille) {
             self.coverage.hit(CoveragePoint::Duplicated);
-            let delay = self.delay(from, to) + self.rng.duration(Duration::ZERO, self.network.lateness);
-            self.after(delay, Event::Members(to, pid, MembersEvent::Packet(from, Transport::Udp, bytes.clone())));
+            let delay = self.delay(from, to) + self.rng.duration(Duration::ZERO, self.network.max_delay);
+            self.schedule(delay, Event::Members(to, pid, MembersEvent::Packet(from, Transport::Udp, bytes.clone())));
         }
         let delay = self.delay(from, to);
-        self.after(delay, Event::Members(to, pid, MembersEvent::Packet(from, Transport::Udp, bytes)));
+        self.schedule(delay, Event::Members(to, pid, MembersEvent::Packet(from, Transport::Udp, bytes)));
     }
 
     /// Draws the latency of a message on a separate TCP connection. Returns `None` if the message is lost.
@@ -123,7 +123,7 @@ impl Env {
             self.coverage.hit(CoveragePoint::LostOnCutLink);
             return true;
         }
-        let is_lost = self.rng.per_mille(self.network.lost);
+        let is_lost = self.rng.per_mille(self.network.loss_per_mille);
         if is_lost {
             self.coverage.hit(CoveragePoint::Lost);
         }
@@ -131,19 +131,19 @@ impl Env {
     }
 
     fn detect_loss(&mut self, reply_to: CoreAddr, peer: NodeIndex, request: PeerRequestId) {
-        self.note(|_| ".. lost".to_owned());
+        self.log(|_| ".. lost".to_owned());
         let wait = self.rng.duration(DETECTION_TIME.0, DETECTION_TIME.1);
         self.fail_request(reply_to, peer, request, wait);
     }
 
     fn delay(&mut self, from: NodeIndex, to: NodeIndex) -> Duration {
-        let mut delay = self.network_latency() + self.endpoints[to].lag;
+        let mut delay = self.network_latency() + self.endpoints[to].extra_latency;
         if let Some(slow) = self.network.slow.get(&(from, to)) {
             delay += *slow;
         }
-        if self.rng.per_mille(self.network.late) {
+        if self.rng.per_mille(self.network.delay_per_mille) {
             self.coverage.hit(CoveragePoint::Late);
-            delay += self.rng.duration(Duration::ZERO, self.network.lateness);
+            delay += self.rng.duration(Duration::ZERO, self.network.max_delay);
         }
         delay
     }

@@ -27,66 +27,66 @@ use sloop_store::{PartitionKey, keyspace};
 use sloop_wire::ring::{Partition, ShardMap};
 use sloop_wire::types::{ActorId, CoreId, Key, NodeId};
 
-use super::core::Core;
-use super::disk::Store;
+use super::control::SimControl;
+use super::disk::SimStorage;
 use super::env::{Env, address};
-use super::members::Members;
+use super::worker::SimWorker;
 use crate::checker::RecoveredState;
 use crate::event::{CoreAddr, CoreEvent, Event, MembersEvent, NodeIndex, Pid};
 use crate::run_config::DEDUP_CAPACITY;
 
 /// One node, whether or not it is running.
-pub(crate) struct Node {
+pub(crate) struct SimNode {
     pub(super) index: NodeIndex,
     pub name: String,
     pub cores: ShardMap,
     /// The id of its data directory.
-    pub incarnation: u128,
+    pub data_dir_id: u128,
     boot_count: u64,
     boot_id: u64,
     /// The disk, which outlives the process.
-    pub store: Store,
+    pub store: SimStorage,
     /// The membership state on disk.
     pub(super) persisted: Option<PersistedState>,
     pub(super) process: Option<Process>,
     pid: Pid,
-    pub paused: Option<Paused>,
+    pub paused: Option<Pause>,
     /// Whether the node has been removed for good.
-    pub is_gone: bool,
+    pub is_removed: bool,
     pub has_bit_flip: bool,
     /// The actors of the last process if it shut down cleanly, which the next process continues as.
     saved_actors: Vec<(ActorId, u64)>,
 }
 
 /// A snapshot of the disk of a running node.
-pub(crate) struct Image {
-    store: Store,
+pub(crate) struct DiskImage {
+    store: SimStorage,
     persisted: PersistedState,
     /// The last boot that the image has recorded.
-    pub past: LastBoot,
+    pub last_boot: LastBoot,
 }
 
 pub(super) struct Process {
-    pub(super) cores: Vec<Core>,
-    pub(super) members: Members,
+    pub(super) workers: Vec<SimWorker>,
+    pub(super) control: SimControl,
 }
 
-impl Node {
+impl SimNode {
     /// Creates a node with an empty disk.
-    pub(crate) fn new(index: NodeIndex, name: &str, cores: ShardMap, env: &mut Env) -> Node {
-        Node {
+    pub(crate) fn new(index: NodeIndex, name: &str, cores: ShardMap, env: &mut Env) -> SimNode {
+        SimNode {
             index,
             name: name.to_owned(),
             cores,
-            incarnation: u128::from(env.rng.next_u64()),
+            data_dir_id: u128::from(env.rng.next_u64()),
             boot_count: 0,
             boot_id: 0,
-            store: Store::default(),
+            store: SimStorage::default(),
             persisted: None,
             process: None,
             pid: 0,
             paused: None,
-            is_gone: false,
+            is_removed: false,
             has_bit_flip: false,
             saved_actors: Vec::new(),
         }
@@ -96,7 +96,7 @@ impl Node {
         NodeId::from_name(&self.name)
     }
 
-    pub(crate) fn is_alive(&self) -> bool {
+    pub(crate) fn is_running(&self) -> bool {
         self.process.is_some()
     }
 
@@ -107,35 +107,35 @@ impl Node {
 
     /// Returns the node as a candidate for bootstrapping a cluster.
     pub(crate) fn candidate(&self) -> Candidate {
-        Candidate::new(MemberRecord::staged(self.name.as_str().into(), 0, self.incarnation, self.boot_info(0)))
+        Candidate::new(MemberRecord::staged(self.name.as_str().into(), 0, self.data_dir_id, self.boot_info(0)))
     }
 
     /// Joins the cluster that a member has described. Returns `None` if another node has the same name.
     pub(crate) fn join(&mut self, cluster: ClusterState) -> Option<()> {
-        let state = admit(&self.name, self.incarnation, self.boot_info(0), cluster).ok()?;
-        self.incarnation = state.members.get(state.me)?.data_dir_id;
+        let state = admit(&self.name, self.data_dir_id, self.boot_info(0), cluster).ok()?;
+        self.data_dir_id = state.members.get(state.me)?.data_dir_id;
         self.persisted = Some(state);
         Some(())
     }
 
     /// Takes a crash-consistent snapshot of the disk, which includes only some of the writes in flight.
-    pub(crate) fn take_image(&self, env: &mut Env) -> Image {
+    pub(crate) fn take_image(&self, env: &mut Env) -> DiskImage {
         let mut store = self.store.clone();
         store.crash(env);
         let persisted = self.persisted.clone().expect("a member has stored its cluster");
         let last_boot = LastBoot {
             node: self.id(),
-            data_dir_id: self.incarnation,
+            data_dir_id: self.data_dir_id,
             boot_count: self.boot_count,
             boot_id: self.boot_id,
             watermark: persisted.members.get(persisted.me).expect("a node has its own member record").watermark.current,
             address: address(self.index),
         };
-        Image { store, persisted, past: last_boot }
+        DiskImage { store, persisted, last_boot }
     }
 
     /// Overwrites the disk with an image of the last run. The process must have exited.
-    pub(crate) fn restore(&mut self, image: Image, env: &mut Env) {
+    pub(crate) fn restore(&mut self, image: DiskImage, env: &mut Env) {
         self.store = image.store;
         self.persisted = Some(image.persisted);
         env.checker.model.lose_disk(env.now, self.index);
@@ -144,8 +144,8 @@ impl Node {
 
     /// Destroys the disk, so that the next process starts with an empty data directory.
     pub(crate) fn lose_disk(&mut self, env: &mut Env) {
-        let empty = Node::new(self.index, &self.name, self.cores, env);
-        *self = Node { pid: self.pid, is_gone: self.is_gone, ..empty };
+        let empty = SimNode::new(self.index, &self.name, self.cores, env);
+        *self = SimNode { pid: self.pid, is_removed: self.is_removed, ..empty };
     }
 
     fn boot_info(&self, count: u64) -> BootInfo {
@@ -159,18 +159,18 @@ impl Node {
     /// # Errors
     /// If the disk is corrupt, in which case nothing has been changed.
     pub(crate) fn start(&mut self, env: &mut Env) -> Result<(), String> {
-        let (files, flushed) = (self.store.disk.files(), self.store.tree.flushed_positions());
+        let (files, flushed) = (self.store.wal.files(), self.store.lsm.flushed_positions());
         let replayed = replay(&files, &flushed).map_err(|error| error.to_string())?;
         let (ring, seed) = (env.ring(), env.rng.next_u64());
-        let trees = self.store.tree.merkle_trees();
-        let versions = |key: &Key| self.store.tree.get(&PartitionKey::of(ring, key));
+        let trees = self.store.lsm.merkle_trees();
+        let versions = |key: &Key| self.store.lsm.get(&PartitionKey::of(ring, key));
         let tree = |partition| Ok(trees.tree(partition).cloned());
         let start = self.boot_count + 1;
         let flush = recover(&replayed, ring, start, seed, &mut CorruptPartitions::default(), versions, tree)
             .map_err(|error| error.to_string())?;
         env.coverage.replayed(&replayed);
-        self.store.tree.start_flush(Arc::new(flush));
-        self.store.tree.finish_flushes();
+        self.store.lsm.start_flush(Arc::new(flush));
+        self.store.lsm.finish_flushes();
         self.boot_count = start;
         self.boot_id = env.rng.next_u64();
         self.pid += 1;
@@ -182,14 +182,14 @@ impl Node {
         let (pid, index) = (self.pid, self.index);
         let endpoint = &mut env.endpoints[index];
         endpoint.pid = Some(pid);
-        endpoint.open = 0;
+        endpoint.ready_workers = 0;
         endpoint.cores = self.cores;
         let mut recovered = self.read_state();
         env.checker.model.nodes[index].corrupt_tree = self.store.corrupt_tree;
         env.checker.restarted(env.now, index, &recovered);
-        if !self.store.damaged.is_empty() && self.has_other_replicas() {
+        if !self.store.corrupt_keys.is_empty() && self.has_other_replicas() {
             // A real node salvages its LSM tree in the same way.
-            self.store.leave_out_damaged(env.ring());
+            self.store.discard_corrupt_partitions(env.ring());
             self.saved_actors.clear();
             recovered = self.read_state();
             env.checker.model.restart(index, env.now, &recovered);
@@ -216,7 +216,7 @@ impl Node {
             let config = env.config.store.engine_config(log, env.ring(), env.rng.next_u64());
             let mut engine = Engine::new(config, spares, trees);
             engine.inherit_dedup_blocks(env.clocks(index).instant, std::mem::take(&mut operations.blocks));
-            cores.push(Core::new(CoreAddr { node: index, pid, core: id }, shard, engine, env));
+            cores.push(SimWorker::new(CoreAddr { node: index, pid, core: id }, shard, engine, env));
         }
         // A scrub may take a week to reach the partition. Until then, only repairs that find nothing to copy reveal the
         // corrupt tree.
@@ -225,11 +225,11 @@ impl Node {
         {
             let addr = CoreAddr { node: index, pid, core: self.cores.core_of(partition) };
             let wait = env.rng.duration(Duration::from_millis(100), Duration::from_secs(2));
-            env.after(wait, Event::Core(addr, CoreEvent::Scrubbed(partition)));
+            env.schedule(wait, Event::Core(addr, CoreEvent::Scrubbed(partition)));
         }
         self.saved_actors.clear();
-        let members = Members::begin(index, self.membership_config(env), env);
-        self.process = Some(Process { cores, members });
+        let members = SimControl::start(index, self.membership_config(env), env);
+        self.process = Some(Process { workers: cores, control: members });
     }
 
     fn shard(&self, id: CoreId, replaced: Vec<ReplacedOperation>, hints: Vec<(Key, Hint)>, env: &mut Env) -> Shard {
@@ -254,7 +254,7 @@ impl Node {
             max_hint_bytes: env.config.hints_bytes_max,
             hedge_percent: DEFAULT_HEDGE_PERCENT,
             tombstone_grace: env.config.tombstone_grace,
-            saved_clock: self.store.tree.flushed_positions().clock,
+            saved_clock: self.store.lsm.flushed_positions().clock,
         };
         Shard::new(env.clocks(self.index).instant, shard_config)
     }
@@ -266,7 +266,7 @@ impl Node {
 
     /// Reads everything in the LSM tree except the deduplication table.
     fn read_state(&self) -> RecoveredState {
-        let tree = &self.store.tree;
+        let tree = &self.store.lsm;
         let read = |stored_key: PartitionKey| {
             let versions = tree.get(&stored_key).expect("flushed keys are readable");
             (stored_key.key, versions.expect("the tree has listed this key"))
@@ -283,7 +283,7 @@ impl Node {
 
     /// Decodes the entries of the LSM tree whose keys have this prefix.
     fn decode_entries<T>(&self, prefix: [u8; 1], decode: impl Fn(&[u8], &[u8]) -> Result<T, KeyspaceError>) -> Vec<T> {
-        self.store.tree.entries(prefix).map(|(key, value)| decode(key, value).expect("a flush encoded it")).collect()
+        self.store.lsm.entries(prefix).map(|(key, value)| decode(key, value).expect("a flush encoded it")).collect()
     }
 
     pub(super) fn membership_config(&self, env: &mut Env) -> MembershipConfig {
@@ -292,7 +292,7 @@ impl Node {
             context_key: env.config.context_key,
             partitions: env.config.partitions,
             name: self.name.as_str().into(),
-            data_dir_id: self.incarnation,
+            data_dir_id: self.data_dir_id,
             boot: self.boot_info(self.boot_count),
             zone: None,
             weight: None,
@@ -307,32 +307,32 @@ impl Node {
     /// Shuts the process down gracefully. Its shards keep their actors if all their appends are durable.
     pub(super) fn stop(&mut self, env: &mut Env) {
         let Some(process) = &mut self.process else { return };
-        process.members.leave(env);
-        let is_clean = !self.has_bit_flip && process.cores.iter().all(|core| core.unsynced() == 0);
-        let actors = process.cores.iter().map(|core| core.driver.shard.actor()).collect();
-        self.end(false, env);
+        process.control.leave(env);
+        let is_clean = !self.has_bit_flip && process.workers.iter().all(|core| core.unsynced() == 0);
+        let actors = process.workers.iter().map(|core| core.driver.shard.actor()).collect();
+        self.kill(false, env);
         self.saved_actors = if is_clean { actors } else { Vec::new() };
     }
 
     /// Kills the process. If it `loses_power`, some writes in flight do not survive.
-    pub(crate) fn end(&mut self, loses_power: bool, env: &mut Env) {
+    pub(crate) fn kill(&mut self, loses_power: bool, env: &mut Env) {
         let Some(process) = self.process.take() else { return };
         if loses_power {
             self.store.crash(env);
         } else {
-            self.store.settle();
+            self.store.complete_writes();
         }
         let is_persisted = !loses_power || env.rng.per_mille(500);
-        if let Some(written) = process.members.into_written()
+        if let Some(written) = process.control.into_pending_write()
             && (is_persisted || self.persisted.is_none())
         {
             self.persisted = Some(written);
         }
         self.paused = None;
         env.endpoints[self.index].pid = None;
-        let callers = process.cores.iter().flat_map(Core::callers).collect::<Vec<_>>();
+        let callers = process.workers.iter().flat_map(SimWorker::callers).collect::<Vec<_>>();
         for caller in callers {
-            env.hang_up(caller);
+            env.disconnect_client(caller);
         }
         env.checker.ended(env.now, self.index);
         env.break_connections(self.index);
@@ -341,24 +341,25 @@ impl Node {
     /// Delivers an event to the node's process, unless it is addressed to an earlier one.
     pub(crate) fn on_event(&mut self, event: Event, env: &mut Env) {
         let (Event::Core(CoreAddr { pid, .. }, _) | Event::Members(_, pid, _)) = event else { return };
-        let (Some(Process { cores, members }), true) = (&mut self.process, pid == self.pid) else {
+        let (Some(Process { workers: cores, control: members }), true) = (&mut self.process, pid == self.pid) else {
             if let Event::Core(_, CoreEvent::ClientRequest { caller, .. }) = event {
-                env.hang_up(caller);
+                env.disconnect_client(caller);
             }
             return;
         };
         match event {
             Event::Core(addr, event) => cores[addr.core.index()].on_event(event, &mut self.store, env),
             Event::Members(_, _, event) => {
-                let has_data =
-                    |core: &Core| core.driver.engine.summary().keys > 0 || core.driver.shard.stats().hints_pending > 0;
+                let has_data = |core: &SimWorker| {
+                    core.driver.engine.summary().keys > 0 || core.driver.shard.stats().hints_pending > 0
+                };
                 if matches!(event, MembersEvent::Count) && std::mem::take(&mut self.store.has_appended) {
                     members.on_appended(env);
                 }
                 if members.on_event(event, || cores.iter().any(has_data), self.store.is_full, &mut self.persisted, env)
                 {
-                    self.is_gone = true;
-                    self.end(false, env);
+                    self.is_removed = true;
+                    self.kill(false, env);
                 }
             }
             _ => {}
@@ -368,37 +369,37 @@ impl Node {
 
 /// The threads that a pause affects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Part {
+pub(crate) enum PauseScope {
     All,
     /// The control thread. The workers continue with their current view.
     Control,
-    Core(CoreId),
+    Worker(CoreId),
 }
 
 /// A pause of a process or of one of its threads.
 #[derive(Debug)]
-pub(crate) struct Paused {
-    pub part: Part,
+pub(crate) struct Pause {
+    pub scope: PauseScope,
     /// The events that have arrived during the pause.
-    pub waiting: Vec<Event>,
+    pub queued: Vec<Event>,
 }
 
-impl Paused {
+impl Pause {
     /// Returns whether an event has to wait for the end of the pause.
     pub(crate) fn delays(&self, event: &Event) -> bool {
-        match (self.part, event) {
-            (Part::All, _) => true,
-            (Part::Control, event) => matches!(event, Event::Members(..)),
-            (Part::Core(core), Event::Core(addr, _)) => addr.core == core,
-            (Part::Core(_), _) => false,
+        match (self.scope, event) {
+            (PauseScope::All, _) => true,
+            (PauseScope::Control, event) => matches!(event, Event::Members(..)),
+            (PauseScope::Worker(core), Event::Core(addr, _)) => addr.core == core,
+            (PauseScope::Worker(_), _) => false,
         }
     }
 }
 
-impl Node {
+impl SimNode {
     /// Iterates over the workers, of which there are none while the node is down.
-    fn workers(&self) -> impl Iterator<Item = &Core> {
-        self.process.iter().flat_map(|process| &process.cores)
+    fn workers(&self) -> impl Iterator<Item = &SimWorker> {
+        self.process.iter().flat_map(|process| &process.workers)
     }
 
     /// Returns whether the process is running, with no thread paused.
@@ -407,26 +408,26 @@ impl Node {
     }
 
     /// Returns the cluster state that a joining node gets from this one, or `None` while it is down.
-    pub(crate) fn knowledge(&self) -> Option<ClusterState> {
-        Some(self.process.as_ref()?.members.knowledge())
+    pub(crate) fn cluster_state(&self) -> Option<ClusterState> {
+        Some(self.process.as_ref()?.control.cluster_state())
     }
 
     /// Makes the next WAL write of a worker fail.
-    pub(crate) fn break_log(&mut self, core: CoreId) {
+    pub(crate) fn fail_next_wal_write(&mut self, core: CoreId) {
         if let Some(process) = &mut self.process {
-            process.cores[core.index()].breaks = true;
+            process.workers[core.index()].fail_next_write = true;
         }
     }
 
-    /// Cancels [`Node::break_log`].
-    pub(crate) fn keep_log(&mut self) {
-        for core in self.process.iter_mut().flat_map(|process| &mut process.cores) {
-            core.breaks = false;
+    /// Cancels [`Node::fail_next_wal_write`].
+    pub(crate) fn cancel_wal_failure(&mut self) {
+        for core in self.process.iter_mut().flat_map(|process| &mut process.workers) {
+            core.fail_next_write = false;
         }
     }
 
     /// Returns whether the WAL of any worker has failed.
-    pub(crate) fn has_failed(&self) -> bool {
+    pub(crate) fn wal_failed(&self) -> bool {
         self.workers().any(|core| core.driver.engine.wal_failed())
     }
 
@@ -434,8 +435,8 @@ impl Node {
     /// is no earlier write.
     pub(crate) fn flip_bit(&mut self, env: &mut Env) -> bool {
         let Some(process) = &self.process else { return false };
-        let newest: Vec<_> = process.cores.iter().flat_map(Core::last_segments).collect();
-        let mut files = self.store.disk.files();
+        let newest: Vec<_> = process.workers.iter().flat_map(SimWorker::last_segments).collect();
+        let mut files = self.store.wal.files();
         files.retain(|file| !newest.contains(&file.id));
         for _ in 0..32 {
             if files.is_empty() {
@@ -447,7 +448,7 @@ impl Node {
             }
             let offset = env.rng.index(file.bytes.len());
             if file.bytes[offset] != 0 {
-                self.store.disk.flip_bit(file.id, offset * 8 + env.rng.index(8));
+                self.store.wal.flip_bit(file.id, offset * 8 + env.rng.index(8));
                 self.has_bit_flip = true;
                 return true;
             }
@@ -456,18 +457,18 @@ impl Node {
     }
 
     /// Corrupts the block of a random key in the LSM tree. Returns false if there is no suitable key.
-    pub(crate) fn damage_block(&mut self, env: &mut Env) -> bool {
-        let keys = self.store.tree.keys();
+    pub(crate) fn corrupt_block(&mut self, env: &mut Env) -> bool {
+        let keys = self.store.lsm.keys();
         if keys.is_empty() || !self.has_other_replicas() {
             return false;
         }
         let stored_key = &keys[env.rng.index(keys.len())];
-        self.store.damaged.insert(stored_key.key.clone())
+        self.store.corrupt_keys.insert(stored_key.key.clone())
     }
 
     /// Corrupts a leaf of a stored Merkle tree. The process must have exited.
-    pub(crate) fn change_tree(&mut self, env: &mut Env) {
-        let trees = self.store.tree.merkle_trees();
+    pub(crate) fn corrupt_merkle_tree(&mut self, env: &mut Env) {
+        let trees = self.store.lsm.merkle_trees();
         let all: Vec<_> = trees.iter().collect();
         if self.store.corrupt_tree.is_some() || all.is_empty() {
             return;
@@ -476,7 +477,7 @@ impl Node {
         let mut tree = tree.clone();
         let leaf = LeafIndex(u8::try_from(env.rng.index(LEAVES_PER_TREE)).expect("a leaf"));
         tree.apply(leaf, LeafDelta { digest: env.rng.next_u64() | 1, ..LeafDelta::default() });
-        self.store.tree.put_merkle_tree(partition, &tree);
+        self.store.lsm.put_merkle_tree(partition, &tree);
         self.store.corrupt_tree = Some(partition);
     }
 
@@ -486,7 +487,7 @@ impl Node {
     }
 
     pub(crate) fn unsynced(&self) -> usize {
-        self.workers().map(Core::unsynced).sum()
+        self.workers().map(SimWorker::unsynced).sum()
     }
 
     /// Iterates over the shards, of which there are none while the node is down.
@@ -499,14 +500,14 @@ impl Node {
     }
 
     /// Returns a partition's Merkle root and key counts.
-    pub(crate) fn sum(&self, partition: Partition) -> PartitionSummary {
+    pub(crate) fn summary(&self, partition: Partition) -> PartitionSummary {
         let process = self.process.as_ref().expect("the node runs");
-        let core = &process.cores[self.cores.core_of(partition).index()];
+        let core = &process.workers[self.cores.core_of(partition).index()];
         core.driver.engine.merkle_trees().summary(partition)
     }
 
     /// Returns the node's newest view. Its workers may still have an older one.
     pub(crate) fn view(&self) -> Option<&Arc<View>> {
-        self.process.as_ref()?.members.view.as_ref()
+        self.process.as_ref()?.control.view.as_ref()
     }
 }

@@ -10,7 +10,7 @@ use sloop_wire::ring::Ring;
 use sloop_wire::types::{Key, OperationId, Value};
 
 use super::transcript::Transcript;
-use crate::cluster::{Network, Part};
+use crate::cluster::{NetworkFaults, PauseScope};
 use crate::event::{Event, MembersEvent, NodeIndex};
 use crate::run::{form_cluster, has_one_layout, pending_work};
 use crate::run_config::{RunConfig, StoreSizes};
@@ -89,7 +89,7 @@ impl Script {
         let world = &self.world;
         let view = world.cluster.nodes.iter().find_map(|node| node.view()).expect("the cluster has been bootstrapped");
         let replicas = view.layout.replicas(world.cluster.env.ring().partition(&key(TRACED_KEY)));
-        replicas.filter_map(|replica| world.cluster.env.at(replica)).collect()
+        replicas.filter_map(|replica| world.cluster.env.index_of(replica)).collect()
     }
 
     pub(super) fn perform(&mut self, command: &[&str]) -> Output {
@@ -134,13 +134,13 @@ impl Script {
     /// Starts or ends a fault.
     fn inject_fault(&mut self, command: &[&str]) {
         match command {
-            ["kill", nodes @ ..] => self.each(nodes, |world, index| world.cluster.end(index, false)),
+            ["kill", nodes @ ..] => self.each(nodes, |world, index| world.cluster.kill(index, false)),
             ["stop", nodes @ ..] => self.each(nodes, |world, index| world.cluster.stop(index)),
             ["start", nodes @ ..] => self.each(nodes, World::start),
             ["pause", "the", "membership", "of", node] => {
-                self.each(&[node], |world, index| world.cluster.pause(index, Part::Control))
+                self.each(&[node], |world, index| world.cluster.pause(index, PauseScope::Control))
             }
-            ["pause", nodes @ ..] => self.each(nodes, |world, index| world.cluster.pause(index, Part::All)),
+            ["pause", nodes @ ..] => self.each(nodes, |world, index| world.cluster.pause(index, PauseScope::All)),
             ["resume", nodes @ ..] => self.each(nodes, |world, index| world.cluster.resume(index)),
             ["lose", "the", "disk", "of", node] => self.each(&[node], |world, index| world.cluster.lose_disk(index)),
             ["fill", "the", "disk", "of", nodes @ ..] => {
@@ -159,7 +159,7 @@ impl Script {
             }
             ["clog", node, "to", others @ ..] => {
                 let links = self.links(node, others);
-                self.world.cluster.env.network.clogged.extend(links);
+                self.world.cluster.env.network.congested.extend(links);
             }
             ["slow", node, "to", others @ .., "by", time] => {
                 let links = self.links(node, others).into_iter().map(|link| (link, duration(time)));
@@ -208,7 +208,7 @@ impl Script {
                 Request::Put(Put { key, value, mode, operation, options })
             }
         };
-        self.wait(|world| world.cluster.env.serves(node));
+        self.wait(|world| world.cluster.env.is_serving(node));
         self.world.clients.send(client, node, request, &mut self.world.cluster.env);
         client
     }
@@ -246,9 +246,9 @@ impl Script {
     }
 
     fn heal(&mut self) {
-        let Network { cut, .. } = std::mem::take(&mut self.world.cluster.env.network);
+        let NetworkFaults { cut, .. } = std::mem::take(&mut self.world.cluster.env.network);
         for (a, b) in cut.into_iter().filter(|(a, b)| a < b) {
-            self.world.cluster.env.link(a, b);
+            self.world.cluster.env.connect(a, b);
         }
     }
 
@@ -256,18 +256,18 @@ impl Script {
     /// start would discard the corrupt data.
     fn corrupt(&mut self, name: &str, node: &str) {
         let index = self.node(node);
-        self.world.cluster.end(index, false);
+        self.world.cluster.kill(index, false);
         self.world.start(index);
-        self.world.cluster.nodes[index].store.damaged.insert(key(name));
+        self.world.cluster.nodes[index].store.corrupt_keys.insert(key(name));
     }
 
     fn join(&mut self, node: &str, member: &str) {
         if node.starts_with("new") {
-            let index = self.world.cluster.add();
+            let index = self.world.cluster.add_node();
             self.name_node(index, node.to_owned());
         }
         let (index, member) = (self.node(node), self.node(member));
-        let known = self.world.cluster.nodes[member].knowledge().expect("the member runs");
+        let known = self.world.cluster.nodes[member].cluster_state().expect("the member runs");
         self.world.cluster.nodes[index].join(known).expect("its name is free");
         self.world.start(index);
     }
@@ -283,18 +283,18 @@ impl Script {
             _ => panic!("unknown admin command: {}", words.join(" ")),
         };
         if let AdminCommand::Remove(removed) = &command {
-            let index = self.world.cluster.env.at(*removed).expect("it was named");
+            let index = self.world.cluster.env.index_of(*removed).expect("it was named");
             self.world.cluster.env.checker.model.nodes[index].is_removed = true;
         }
         self.admin_commands += 1;
         let id = CommandId(self.admin_commands);
         let index = self.node(member);
         let pid = self.world.cluster.env.endpoints[index].pid.expect("the member runs");
-        self.world.cluster.env.after(Duration::ZERO, Event::Members(index, pid, MembersEvent::Order(id, command)));
-        while !self.world.cluster.env.ordered.contains_key(&id) {
+        self.world.cluster.env.schedule(Duration::ZERO, Event::Members(index, pid, MembersEvent::Order(id, command)));
+        while !self.world.cluster.env.command_results.contains_key(&id) {
             assert!(self.world.run(POLL_INTERVAL), "a guarantee is violated");
         }
-        if let Some(Err(reason)) = self.world.cluster.env.ordered.remove(&id) {
+        if let Some(Err(reason)) = self.world.cluster.env.command_results.remove(&id) {
             panic!("the admin command was rejected: {reason}");
         }
     }

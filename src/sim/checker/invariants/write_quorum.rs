@@ -36,7 +36,7 @@ mod tests {
             ..RunConfig::draw(Scenario::Calm, &mut rng)
         };
         let mut world = World::new(rng, config, Trace::off());
-        let first = world.cluster.add();
+        let first = world.cluster.add_node();
         world.start(first);
         world.clients.start(50, &mut world.cluster.env);
         world.run(std::time::Duration::from_secs(5));

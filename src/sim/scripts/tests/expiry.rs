@@ -76,9 +76,9 @@ fn expired_values_are_dropped_while_rounds_fail() {
     script.perform(&["put", "k", "1", "ttl=1s", "at", "replica1"]);
     script.perform(&["wait", "1s"]);
     // The third node stays up, but cannot read its garbage collection queue or confirm a round.
-    script.world.cluster.end(2, false);
+    script.world.cluster.kill(2, false);
     script.world.start(2);
-    script.world.cluster.nodes[2].store.hangs = true;
+    script.world.cluster.nodes[2].store.is_hung = true;
     script.perform(&["wait", "100s"]);
     for node in &script.world.cluster.env.checker.model.nodes[..2] {
         assert!(node.data.values().map(|set| set.with_values().count()).eq([0]));

@@ -84,7 +84,7 @@ fn frequent_comparisons_do_not_delay_a_repair() {
 #[test]
 fn dropped_hint_triggers_an_immediate_repair() {
     let mut script = cluster("nodes=3 hint-bytes=0");
-    script.world.cluster.end(2, false);
+    script.world.cluster.kill(2, false);
     write(&mut script, 0, 0..100, 100);
     script.world.run(SECOND);
     assert!(stats(&script, 0).hints_dropped > 0 && stats(&script, 0).partitions_with_lost_hints > 0);
@@ -107,18 +107,18 @@ fn hung_store_does_not_delay_other_repairs() {
         }
         // Let the nodes find every divergence before the first repair can start.
         for node in &mut script.world.cluster.nodes {
-            node.store.hangs = true;
+            node.store.is_hung = true;
         }
         perform(&mut script, "heal / wait 5s");
         let others: Vec<NodeIndex> = (0..3).filter(|node| *node != hung).collect();
         for node in &others {
-            script.world.cluster.nodes[*node].store.hangs = false;
+            script.world.cluster.nodes[*node].store.is_hung = false;
         }
         script.world.run(10 * SECOND);
         let lack = (0..keys).filter(|n| n % 3 != hung && !others.iter().all(|node| holds_key(&script, *node, *n)));
         assert_eq!(lack.count(), 0, "n{hung} delays the others");
 
-        script.world.cluster.nodes[hung].store.hangs = false;
+        script.world.cluster.nodes[hung].store.is_hung = false;
         perform(&mut script, "wait until quiescent");
         assert!((0..keys).all(|n| (0..3).all(|node| holds_key(&script, node, n))));
     }
@@ -130,7 +130,7 @@ fn hung_store_does_not_delay_other_transfers() {
     let mut script = cluster("nodes=2 n=2 partitions=256");
     write(&mut script, 0, 0..keys, 10);
     perform(&mut script, "join new1 by replica1 / wait 1s");
-    script.world.cluster.nodes[0].store.hangs = true;
+    script.world.cluster.nodes[0].store.is_hung = true;
     perform(&mut script, "admin commit at replica1 / wait 10s");
     let gained: Vec<usize> = (0..keys).filter(|n| owns(&script, 2, *n)).collect();
     assert!(keys / 2 < gained.len() && gained.iter().all(|n| holds_key(&script, 2, *n)));
@@ -140,9 +140,9 @@ fn hung_store_does_not_delay_other_transfers() {
 fn hung_store_does_not_delay_other_cleanups() {
     let keys = 600;
     let mut script = cluster("nodes=4 n=2 partitions=256");
-    script.world.cluster.nodes[3].store.hangs = true;
+    script.world.cluster.nodes[3].store.is_hung = true;
     // Other nodes hold hints for the dead node, and deliver them when it is back.
-    script.world.cluster.end(2, false);
+    script.world.cluster.kill(2, false);
     write(&mut script, 0, 0..keys, 10);
     let left_over = |script: &Script| {
         let of = |node: NodeIndex| (0..keys).filter(move |n| !owns(script, node, *n) && holds_key(script, node, *n));
@@ -179,7 +179,7 @@ fn interrupted_transfer_resumes() {
         write(&mut script, 0, 0..keys, 1_000);
         perform(&mut script, "join new1 by replica1 / wait 1s / admin commit at replica1 / wait 3s");
         let received = stats(&script, 2).transferred_keys;
-        script.world.cluster.end(dies, false);
+        script.world.cluster.kill(dies, false);
         script.world.run(SECOND);
         script.world.start(dies);
         script.wait(has_one_layout);
@@ -196,7 +196,7 @@ fn divergence_keeps_its_age_until_repaired() {
     let mut script = cluster("nodes=2 n=2 r=1 w=1 hints=off anti-entropy=1s");
     perform(&mut script, "cut replica1 from replica2");
     write(&mut script, 0, 7..8, 10);
-    script.world.cluster.nodes[1].store.hangs = true;
+    script.world.cluster.nodes[1].store.is_hung = true;
     perform(&mut script, "heal / wait 10s");
     let since = stats(&script, 0).differing_since;
     assert!(since.is_some());
@@ -205,7 +205,7 @@ fn divergence_keeps_its_age_until_repaired() {
         let stats = stats(&script, 0);
         assert_eq!((stats.partitions_differing, stats.differing_since), (1, since));
     }
-    script.world.cluster.nodes[1].store.hangs = false;
+    script.world.cluster.nodes[1].store.is_hung = false;
     perform(&mut script, "wait until quiescent / wait 3s");
     let stats = stats(&script, 0);
     assert_eq!((stats.partitions_differing, stats.differing_since), (0, None));

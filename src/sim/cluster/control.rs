@@ -27,7 +27,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// Interval at which the node reports whether it holds data.
 const DATA_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
-pub(super) struct Members {
+pub(super) struct SimControl {
     node: NodeIndex,
     pid: Pid,
     membership: Membership,
@@ -41,13 +41,13 @@ pub(super) struct Members {
     view_delivered_at: Instant,
 }
 
-impl Members {
+impl SimControl {
     /// Starts membership from the state on the node's disk.
-    pub(super) fn begin(node: NodeIndex, config: MembershipConfig, env: &mut Env) -> Members {
+    pub(super) fn start(node: NodeIndex, config: MembershipConfig, env: &mut Env) -> SimControl {
         let mut effects = Vec::new();
         let membership = Membership::new(env.clocks(node), config, &mut effects);
         let pid = env.endpoints[node].pid.expect("the process has just started");
-        let mut members = Members {
+        let mut members = SimControl {
             node,
             pid,
             membership,
@@ -61,17 +61,17 @@ impl Members {
         let must_stop = members.perform(effects, env);
         assert!(!must_stop, "the node has received nothing yet");
         members.set_timer(env);
-        env.after(DATA_REPORT_INTERVAL / 2, Event::Members(node, pid, MembersEvent::Count));
+        env.schedule(DATA_REPORT_INTERVAL / 2, Event::Members(node, pid, MembersEvent::Count));
         members
     }
 
     /// Returns the state that is being written to disk, if any.
-    pub(super) fn into_written(self) -> Option<PersistedState> {
+    pub(super) fn into_pending_write(self) -> Option<PersistedState> {
         self.writing
     }
 
     /// Returns the cluster state that this node gossips.
-    pub(super) fn knowledge(&self) -> ClusterState {
+    pub(super) fn cluster_state(&self) -> ClusterState {
         self.membership.cluster_state()
     }
 
@@ -90,7 +90,7 @@ impl Members {
                 Some(Input::Tick)
             }
             MembersEvent::Count => {
-                env.after(DATA_REPORT_INTERVAL, Event::Members(self.node, self.pid, MembersEvent::Count));
+                env.schedule(DATA_REPORT_INTERVAL, Event::Members(self.node, self.pid, MembersEvent::Count));
                 self.membership.needs_data_report().then(|| Input::HasData(has_data()))
             }
             MembersEvent::Packet(from, transport, bytes) => {
@@ -149,7 +149,7 @@ impl Members {
         if self.timer.is_none_or(|pending| timer < pending) {
             self.timer = Some(timer);
             let wait = timer.since(env.clocks(self.node).instant);
-            env.after_by_its_clock(self.node, wait, Event::Members(self.node, self.pid, MembersEvent::Timer));
+            env.schedule_local(self.node, wait, Event::Members(self.node, self.pid, MembersEvent::Timer));
         }
     }
 
@@ -172,17 +172,17 @@ impl Members {
                     self.writing = Some(*state);
                     let fsync = env.config.fsync_latency;
                     let latency = env.rng.duration(2 * fsync, 8 * fsync);
-                    env.after(latency, Event::Members(self.node, self.pid, MembersEvent::Persisted));
+                    env.schedule(latency, Event::Members(self.node, self.pid, MembersEvent::Persisted));
                 }
                 Effect::CommandDone { id, result } => {
                     let point =
                         if result.is_ok() { CoveragePoint::CommandDone } else { CoveragePoint::CommandRejected };
                     env.coverage.hit(point);
-                    env.ordered.insert(id, result.map(|_| ()));
+                    env.command_results.insert(id, result.map(|_| ()));
                 }
                 Effect::View(view) => self.publish_view(view, env),
                 Effect::Stop(rejection) => {
-                    env.note(|_| format!("n{} must exit: {rejection}", self.node));
+                    env.log(|_| format!("n{} must exit: {rejection}", self.node));
                     if matches!(rejection, NodeRejection::Left { .. }) {
                         env.coverage.hit(CoveragePoint::NodeLeft);
                     }
@@ -190,7 +190,7 @@ impl Members {
                 }
                 Effect::Event(note) => {
                     env.coverage.noted(&note);
-                    env.note(|_| format!("n{} membership: {}", self.node, trace_format::membership_event(&note)));
+                    env.log(|_| format!("n{} membership: {}", self.node, trace_format::membership_event(&note)));
                 }
             }
         }
@@ -205,7 +205,7 @@ impl Members {
             (Transport::Udp, _) => env.send_packet(self.node, to, bytes),
             (Transport::Tcp, Some(pid)) => {
                 if let Some(delay) = env.stream_delay(self.node, to) {
-                    env.after(delay, Event::Members(to, pid, MembersEvent::Packet(self.node, transport, bytes)));
+                    env.schedule(delay, Event::Members(to, pid, MembersEvent::Packet(self.node, transport, bytes)));
                 }
             }
             (Transport::Tcp, None) => {}
@@ -213,18 +213,18 @@ impl Members {
     }
 
     fn exchange(&self, id: ExchangeId, to: Option<NodeId>, target: SocketAddr, bytes: Bytes, env: &mut Env) {
-        env.after(REQUEST_TIMEOUT, Event::Members(self.node, self.pid, MembersEvent::Answered(id, None)));
+        env.schedule(REQUEST_TIMEOUT, Event::Members(self.node, self.pid, MembersEvent::Answered(id, None)));
         let Some(other) = (0..env.endpoints.len()).find(|i| address(*i) == target) else { return };
         if let (Some(delay), Some(pid)) = (env.stream_delay(self.node, other), env.endpoints[other].pid) {
             let from = (self.node, self.pid);
-            env.after(delay, Event::Members(other, pid, MembersEvent::Request { from, exchange: id, to, bytes }));
+            env.schedule(delay, Event::Members(other, pid, MembersEvent::Request { from, exchange: id, to, bytes }));
         }
     }
 
     fn respond(&mut self, id: MemberRequestId, bytes: Bytes, env: &mut Env) {
         let (from, pid, exchange) = self.requests.remove(&id).expect("a request gets one response");
         if let Some(delay) = env.stream_delay(self.node, from) {
-            env.after(delay, Event::Members(from, pid, MembersEvent::Answered(exchange, Some(bytes))));
+            env.schedule(delay, Event::Members(from, pid, MembersEvent::Answered(exchange, Some(bytes))));
         }
     }
 
@@ -235,7 +235,7 @@ impl Members {
             // Views must arrive in order, because a shard never goes back to an older one.
             let latency = env.rng.duration(Duration::from_micros(20), Duration::from_micros(500));
             self.view_delivered_at = self.view_delivered_at.max(env.now + latency);
-            env.after(self.view_delivered_at.since(env.now), Event::Core(addr, CoreEvent::View(Arc::clone(&view))));
+            env.schedule(self.view_delivered_at.since(env.now), Event::Core(addr, CoreEvent::View(Arc::clone(&view))));
         }
         self.view = Some(view);
     }

@@ -23,7 +23,7 @@ use sloop_wire::ring::Partition;
 use sloop_wire::types::{ActorId, Instant, Key, NodeId};
 use sloop_wire::{decode_request, encode_response};
 
-use super::disk::Store;
+use super::disk::SimStorage;
 use super::env::Env;
 use crate::checker::{Observation, PartitionAccess};
 use crate::event::{CallId, ClientEvent, CoreAddr, CoreEvent, Event, MembersEvent, ReplyTo};
@@ -34,7 +34,7 @@ const SCRUB_DELAY: Duration = Duration::from_millis(300);
 
 /// The remote end of an inbound connection.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Sender {
+enum RequestSource {
     Client(usize),
     Peer(CoreAddr),
 }
@@ -46,7 +46,7 @@ struct InFlight {
     is_sampled: bool,
 }
 
-pub(super) struct Core {
+pub(super) struct SimWorker {
     addr: CoreAddr,
     pub(super) driver: ShardDriver,
     effects: Effects,
@@ -64,20 +64,20 @@ pub(super) struct Core {
     last_request_id: u64,
     peer_requests: BTreeMap<TicketId, (ReplyTo, PartitionAccess)>,
     /// Estimates how long each sender's requests have been queued.
-    delays: BTreeMap<Sender, QueueingDelay>,
+    delays: BTreeMap<RequestSource, QueueingDelay>,
     /// The sequence number of the next tick. Ticks with other numbers are stale.
     tick: u64,
     /// When the next [`Input::Timers`] is due, by the node's clock.
     timer: Option<Instant>,
     is_idle: bool,
     /// Injected fault: the next WAL write fails.
-    pub(super) breaks: bool,
+    pub(super) fail_next_write: bool,
 }
 
-impl Core {
-    pub(super) fn new(addr: CoreAddr, shard: Shard, engine: Engine, env: &mut Env) -> Core {
-        env.after_by_its_clock(addr.node, BUSY_TICK, Event::Core(addr, CoreEvent::Tick(0)));
-        Core {
+impl SimWorker {
+    pub(super) fn new(addr: CoreAddr, shard: Shard, engine: Engine, env: &mut Env) -> SimWorker {
+        env.schedule_local(addr.node, BUSY_TICK, Event::Core(addr, CoreEvent::Tick(0)));
+        SimWorker {
             addr,
             driver: ShardDriver::new(shard, engine, LATENCY_OBJECTIVE),
             effects: Effects::new(),
@@ -95,11 +95,11 @@ impl Core {
             tick: 0,
             timer: None,
             is_idle: false,
-            breaks: false,
+            fail_next_write: false,
         }
     }
 
-    pub(super) fn on_event(&mut self, event: CoreEvent, store: &mut Store, env: &mut Env) {
+    pub(super) fn on_event(&mut self, event: CoreEvent, store: &mut SimStorage, env: &mut Env) {
         match event {
             CoreEvent::Tick(number) => self.on_tick(number, env),
             CoreEvent::Timers(due) if self.timer == Some(due) => {
@@ -109,7 +109,7 @@ impl Core {
             CoreEvent::Timers(_) => {}
             CoreEvent::Written { is_durable } => self.on_written(is_durable, store, env),
             CoreEvent::Prepared(spare) => {
-                store.disk.sync_segment(spare.id);
+                store.wal.sync_segment(spare.id);
                 self.is_allocating_segment = false;
                 self.driver.engine.on_segment_ready(spare);
             }
@@ -122,7 +122,7 @@ impl Core {
                 let is_first = self.driver.shard.view().epoch == 0;
                 self.feed(Input::View(view), env);
                 if is_first {
-                    env.open(self.addr.node);
+                    env.on_first_view(self.addr.node);
                 }
             }
             CoreEvent::Linked(node) => self.feed(Input::Connected(node), env),
@@ -140,7 +140,7 @@ impl Core {
         if self.timer.is_none_or(|pending| due < pending) {
             self.timer = Some(due);
             let wait = due.since(self.instant(env)).max(Duration::from_micros(1));
-            env.after_by_its_clock(self.addr.node, wait, Event::Core(self.addr, CoreEvent::Timers(due)));
+            env.schedule_local(self.addr.node, wait, Event::Core(self.addr, CoreEvent::Timers(due)));
         }
     }
 
@@ -169,7 +169,7 @@ impl Core {
             return;
         }
         // A slow node counts as saturated.
-        self.driver.set_saturated(env.endpoints[self.addr.node].lag != Duration::ZERO);
+        self.driver.set_saturated(env.endpoints[self.addr.node].extra_latency != Duration::ZERO);
         self.driver.on_tick();
         self.drain_inputs(env);
         self.tick += 1;
@@ -185,14 +185,14 @@ impl Core {
     }
 
     /// Estimates how long a request has been queued on its way here. Returns zero if it carries no send time.
-    fn queueing_delay(&mut self, sender: Sender, request: &Request, env: &Env) -> Duration {
+    fn queueing_delay(&mut self, sender: RequestSource, request: &Request, env: &Env) -> Duration {
         let Some(sent) = request.options().send_time else { return Duration::ZERO };
         let now = self.instant(env);
         self.delays.entry(sender).or_default().measure(now, sent.sent_at_ms)
     }
 
     fn schedule_tick(&self, wait: Duration, env: &mut Env) {
-        env.after_by_its_clock(self.addr.node, wait, Event::Core(self.addr, CoreEvent::Tick(self.tick)));
+        env.schedule_local(self.addr.node, wait, Event::Core(self.addr, CoreEvent::Tick(self.tick)));
     }
 
     /// Reads the node's monotonic clock.
@@ -216,7 +216,7 @@ impl Core {
         let id = RequestId(self.last_request_id);
         let now = self.instant(env);
         self.client_requests.insert(id, InFlight { caller, started_at: now, is_sampled: is_load_sampled(&request) });
-        let delay = self.queueing_delay(Sender::Client(caller.client), &request, env);
+        let delay = self.queueing_delay(RequestSource::Client(caller.client), &request, env);
         let deadline = request_deadline(now, &request, delay);
         let timeout = deadline.as_ref().ok().map(|deadline| deadline.since(now));
         env.checker.arrived(env.now, caller, (self.addr.node, self.addr.core), timeout);
@@ -234,7 +234,7 @@ impl Core {
         self.peer_requests.insert(reply_to.ticket, (reply_to, access));
         env.coverage.peer_request(&request);
         let (now, ticket) = (self.instant(env), reply_to.ticket);
-        let delay = |request: &Request| self.queueing_delay(Sender::Peer(reply_to.addr), request, env);
+        let delay = |request: &Request| self.queueing_delay(RequestSource::Peer(reply_to.addr), request, env);
         match peer_request_deadline(now, &request, timeout_ms, delay) {
             Ok(deadline) => self.feed(Input::PeerRequest { ticket, sender, request, deadline }, env),
             Err(rejection) => self.respond(ticket, &PeerResponse::Rejected(rejection), env),
@@ -253,15 +253,15 @@ impl Core {
         self.feed(Input::PeerResponse { request, response }, env);
     }
 
-    fn on_written(&mut self, is_durable: bool, store: &mut Store, env: &mut Env) {
+    fn on_written(&mut self, is_durable: bool, store: &mut SimStorage, env: &mut Env) {
         let write = self.writing.take().expect("a write completes once");
         if !is_durable {
-            store.disk.fail(write.segment, env.rng.inner());
+            store.wal.fail(write.segment, env.rng.inner());
             self.unsynced.clear();
             self.driver.on_write_failed(ActorId(env.rng.next_u64()));
             return self.drain_inputs(env);
         }
-        store.disk.sync_segment(write.segment);
+        store.wal.sync_segment(write.segment);
         store.has_appended = true;
         self.last_durable_segment = Some(write.segment);
         self.driver.on_written(write);
@@ -273,39 +273,39 @@ impl Core {
     }
 
     fn record_durable(&mut self, append: &Append, env: &mut Env) {
-        env.note(|_| format!("{} {}", self.addr, trace_format::append(append)));
+        env.log(|_| format!("{} {}", self.addr, trace_format::append(append)));
         env.checker.durable(env.now, self.addr.node, append);
     }
 
-    fn on_flushed(&mut self, store: &mut Store, env: &mut Env) {
-        if store.hangs {
-            return env.after(IDLE_TICK, Event::Core(self.addr, CoreEvent::Flushed));
+    fn on_flushed(&mut self, store: &mut SimStorage, env: &mut Env) {
+        if store.is_hung {
+            return env.schedule(IDLE_TICK, Event::Core(self.addr, CoreEvent::Flushed));
         }
         self.is_flushing = false;
         if store.is_full {
             self.driver.engine.on_flush_failed(self.instant(env), DiskError::Full);
         } else {
-            store.tree.finish_flushes();
+            store.lsm.finish_flushes();
             self.driver.engine.on_flushed();
         }
     }
 
     /// Verifies a partition against its Merkle tree, and corrects the tree. This repeats until the corrected tree has
     /// been flushed, since a scrub may run before the next flush.
-    fn on_scrubbed(&mut self, partition: Partition, store: &mut Store, env: &mut Env) {
-        let (stored, computed) = store.tree.verify_partition(env.ring(), partition);
+    fn on_scrubbed(&mut self, partition: Partition, store: &mut SimStorage, env: &mut Env) {
+        let (stored, computed) = store.lsm.verify_partition(env.ring(), partition);
         env.checker.model.nodes[self.addr.node].corrupt_tree.take_if(|corrupt| *corrupt == partition);
         if stored == computed {
             store.corrupt_tree.take_if(|corrupt| *corrupt == partition);
             return;
         }
         self.driver.engine.correct_merkle_tree(partition, &stored, &computed);
-        env.after(SCRUB_DELAY, Event::Core(self.addr, CoreEvent::Scrubbed(partition)));
+        env.schedule(SCRUB_DELAY, Event::Core(self.addr, CoreEvent::Scrubbed(partition)));
     }
 
-    fn on_fetched(&mut self, key: Key, store: &Store, env: &mut Env) {
-        if store.hangs {
-            return env.after(IDLE_TICK, Event::Core(self.addr, CoreEvent::Fetched(key)));
+    fn on_fetched(&mut self, key: Key, store: &SimStorage, env: &mut Env) {
+        if store.is_hung {
+            return env.schedule(IDLE_TICK, Event::Core(self.addr, CoreEvent::Fetched(key)));
         }
         let stored = store.get(&PartitionKey::of(env.ring(), &key));
         if stored.is_err() {
@@ -317,10 +317,10 @@ impl Core {
         self.drain_inputs(env);
     }
 
-    fn on_scanned(&mut self, scan: ScanId, of: Scan, newer: Vec<UnflushedKey>, store: &Store, env: &mut Env) {
-        if store.hangs {
+    fn on_scanned(&mut self, scan: ScanId, of: Scan, newer: Vec<UnflushedKey>, store: &SimStorage, env: &mut Env) {
+        if store.is_hung {
             let event = CoreEvent::Scanned(scan, Box::new(of), newer);
-            return env.after(IDLE_TICK, Event::Core(self.addr, event));
+            return env.schedule(IDLE_TICK, Event::Core(self.addr, event));
         }
         let partition = of.partition;
         let page = store.scan(env.ring(), of, newer);
@@ -330,12 +330,12 @@ impl Core {
         self.feed(Input::Scanned { scan, page }, env);
     }
 
-    fn on_queue_read(&mut self, read: Box<QueueRead>, store: &Store, env: &mut Env) {
-        if store.hangs {
-            return env.after(IDLE_TICK, Event::Core(self.addr, CoreEvent::QueueRead(read)));
+    fn on_queue_read(&mut self, read: Box<QueueRead>, store: &SimStorage, env: &mut Env) {
+        if store.is_hung {
+            return env.schedule(IDLE_TICK, Event::Core(self.addr, CoreEvent::QueueRead(read)));
         }
         let partition = read.partition();
-        self.feed(Input::QueueRead { partition, page: Ok(store.tree.read_queue(*read)) }, env);
+        self.feed(Input::QueueRead { partition, page: Ok(store.lsm.read_queue(*read)) }, env);
     }
 
     /// Marks a partition as unreadable. Blocks are only corrupted on nodes whose data has other replicas.
@@ -381,13 +381,13 @@ impl Core {
             Effect::Scan { id: scan, scan: of } => {
                 if let Some(newer) = self.driver.scan(scan, &of) {
                     let latency = env.config.read_time(&mut env.rng);
-                    env.after(latency, Event::Core(self.addr, CoreEvent::Scanned(scan, Box::new(of), newer)));
+                    env.schedule(latency, Event::Core(self.addr, CoreEvent::Scanned(scan, Box::new(of), newer)));
                 }
             }
             Effect::ReadQueue(range) => {
                 let read = Box::new(self.driver.engine.read_queue(range));
                 let latency = env.config.read_time(&mut env.rng);
-                env.after(latency, Event::Core(self.addr, CoreEvent::QueueRead(read)));
+                env.schedule(latency, Event::Core(self.addr, CoreEvent::QueueRead(read)));
             }
             Effect::SaveClock { time, flush } => self.driver.engine.save_clock(time, flush),
             Effect::StepCompleted { layout: layout_id, step } => {
@@ -402,9 +402,9 @@ impl Core {
             }
             Effect::Restored { partition } => self.restored.push(partition),
             Effect::CheckTree { partition } => {
-                env.after(SCRUB_DELAY, Event::Core(self.addr, CoreEvent::Scrubbed(partition)))
+                env.schedule(SCRUB_DELAY, Event::Core(self.addr, CoreEvent::Scrubbed(partition)))
             }
-            Effect::Event(event) => env.note(|_| format!("{} logs: {event}", self.addr)),
+            Effect::Event(event) => env.log(|_| format!("{} logs: {event}", self.addr)),
             Effect::Reply { id, outcome } => self.reply(id, outcome, env),
         }
     }
@@ -420,12 +420,12 @@ impl Core {
         let timeout_ms = peer_timeout_ms(self.instant(env), deadline);
         let mut frame = BytesMut::new();
         let encoded = peer::encode_peer_request(&mut frame, CorrelationId(id.0 + 1), sender, timeout_ms, request);
-        let error = match (encoded, env.at(to)) {
+        let error = match (encoded, env.index_of(to)) {
             (Err(_), _) => Some(RpcError::NotAccepted),
             (Ok(()), None) => Some(RpcError::NotConnected),
             (Ok(()), Some(node)) => {
                 let core = env.endpoints[node].cores.core_of(partition);
-                env.note(|_| {
+                env.log(|_| {
                     format!("{} request n{node} #{}: {}", self.addr, id.0, trace_format::peer_request(request))
                 });
                 // A rejected write could succeed if it arrived twice. Real connections never duplicate messages.
@@ -434,7 +434,7 @@ impl Core {
             }
         };
         if let Some(error) = error {
-            env.note(|_| format!(".. {}", trace_format::rpc_error(error)));
+            env.log(|_| format!(".. {}", trace_format::rpc_error(error)));
             env.coverage.response(&Err(error));
             self.driver.queue(Input::PeerResponse { request: id, response: Err(error) });
         }
@@ -444,7 +444,7 @@ impl Core {
         let (reply_to, access) = self.peer_requests.remove(&ticket).expect("a request gets one response");
         env.checker.observe(env.now, &Observation::PeerResponse { node: self.addr.node, access, response });
         let (addr, number) = (reply_to.addr, reply_to.request.0);
-        env.note(|_| format!("{} response {addr} #{number}: {}", self.addr, trace_format::peer_response(response)));
+        env.log(|_| format!("{} response {addr} #{number}: {}", self.addr, trace_format::peer_response(response)));
         let mut frame = BytesMut::new();
         peer::encode_peer_response(&mut frame, CorrelationId(number + 1), response, self.driver.is_saturated());
         env.send_response(self.addr.node, reply_to, frame.freeze());
@@ -460,21 +460,21 @@ impl Core {
         let mut frame = BytesMut::new();
         encode_response(&mut frame, CorrelationId(caller.number), &ClientResponse::Single(outcome));
         let delay = env.network_latency();
-        env.after(delay, Event::Client(caller.client, ClientEvent::Reply(caller.number, Some(frame.freeze()))));
+        env.schedule(delay, Event::Client(caller.client, ClientEvent::Reply(caller.number, Some(frame.freeze()))));
     }
 
     fn notify_members(&self, event: MembersEvent, env: &mut Env) {
         let latency = env.rng.duration(Duration::from_micros(20), Duration::from_micros(500));
-        env.after(latency, Event::Members(self.addr.node, self.addr.pid, event));
+        env.schedule(latency, Event::Members(self.addr.node, self.addr.pid, event));
     }
 
     fn fetch(&self, key: Key, env: &mut Env) {
         let latency = env.config.read_time(&mut env.rng);
-        env.after(latency, Event::Core(self.addr, CoreEvent::Fetched(key)));
+        env.schedule(latency, Event::Core(self.addr, CoreEvent::Fetched(key)));
     }
 
     /// Starts the next group commit, flush and segment allocation, if they are due.
-    fn start_disk_io(&mut self, store: &mut Store, env: &mut Env) {
+    fn start_disk_io(&mut self, store: &mut SimStorage, env: &mut Env) {
         for partition in self.restored.drain(..) {
             store.missing.remove(&partition);
             env.checker.model.nodes[self.addr.node].missing.remove(&partition);
@@ -482,29 +482,29 @@ impl Core {
         if self.writing.is_none()
             && let Some(write) = self.driver.engine.next_write(|| SegmentSalt(env.rng.next_u64()))
         {
-            store.disk.write(&write);
+            store.wal.write(&write);
             self.last_segment = Some(write.segment);
-            let is_durable = !std::mem::take(&mut self.breaks);
-            let latency = store.sync_time(env);
-            env.after(latency, Event::Core(self.addr, CoreEvent::Written { is_durable }));
+            let is_durable = !std::mem::take(&mut self.fail_next_write);
+            let latency = store.fsync_latency(env);
+            env.schedule(latency, Event::Core(self.addr, CoreEvent::Written { is_durable }));
             self.writing = Some(write);
         }
         if !self.is_flushing
             && let Some(flush) = self.driver.engine.next_flush(self.instant(env))
         {
-            store.tree.start_flush(flush);
+            store.lsm.start_flush(flush);
             self.is_flushing = true;
             let latency = env.config.flush_time(&mut env.rng);
-            env.after(latency, Event::Core(self.addr, CoreEvent::Flushed));
+            env.schedule(latency, Event::Core(self.addr, CoreEvent::Flushed));
         }
         if !self.is_allocating_segment
             && let Some(request) = self.driver.engine.next_segment(self.instant(env))
         {
-            match store.prepare(request.bytes) {
+            match store.allocate_segment(request.bytes) {
                 Some(spare) => {
                     self.is_allocating_segment = true;
-                    let latency = store.sync_time(env);
-                    env.after(latency, Event::Core(self.addr, CoreEvent::Prepared(spare)));
+                    let latency = store.fsync_latency(env);
+                    env.schedule(latency, Event::Core(self.addr, CoreEvent::Prepared(spare)));
                 }
                 None => self.driver.engine.on_segment_failed(self.instant(env), DiskError::Full),
             }

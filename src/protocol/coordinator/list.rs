@@ -1,8 +1,8 @@
 //! Key listings. Each page is a quorum read of a key range.
 //!
 //! Each replica returns its keys with their versions, but without values. The coordinator merges them key by key, and
-//! lists the keys that have a value, up to the *horizon*: the end of the shortest replica page. Beyond the horizon, that
-//! replica may have further keys, or newer versions of keys that the other replicas have returned.
+//! lists the keys that have a value, up to the *horizon*: the end of the shortest replica page. Beyond the horizon,
+//! that replica may have further keys, or newer versions of keys that the other replicas have returned.
 
 use std::sync::Arc;
 

@@ -2,7 +2,7 @@
 
 use crate::harness::{NodeBuilder, eventually};
 use crate::machine::require_root;
-use crate::settings::{Dice, seed};
+use crate::settings::seeded_rng;
 
 #[test]
 #[ignore = "needs root"]
@@ -18,9 +18,9 @@ fn metrics_report_full_data_disk() {
     eventually("the disk is measured", || free() > 0.5);
 
     let raw = [("Content-Type", "application/octet-stream")];
-    let mut dice = Dice(seed());
+    let mut rng = seeded_rng();
     let mut put = |n: u32| {
-        let value: Vec<u8> = (0..1 << 17).flat_map(|_| dice.next().to_le_bytes()).collect();
+        let value: Vec<u8> = (0..1 << 17).flat_map(|_| rng.next_u64().to_le_bytes()).collect();
         node.request("PUT", &format!("/kv/{n}"), &raw, &value).status
     };
     let mut n = 0;

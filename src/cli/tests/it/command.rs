@@ -1,20 +1,16 @@
 //! Runs `sloop` subcommands and other programs, and checks their output.
 
-use std::process::{Child, Command, Output, Stdio};
+use std::process::{Child, Command, Output};
 
 use serde_json::Value;
+use sloop_cluster::process::{self, is_host_variable};
 
 use crate::harness::{SLOOP, TestNode};
 
 /// Returns a `sloop` command that is unaffected by the settings in the test's environment, except for the I/O backend.
 pub(crate) fn sloop(arguments: &[&str]) -> Command {
-    let mut command = Command::new(SLOOP);
-    for (name, _) in std::env::vars_os() {
-        if name.to_string_lossy().starts_with("SLOOP_") && name != "SLOOP_IO_BACKEND" {
-            command.env_remove(name);
-        }
-    }
-    command.args(arguments).stdin(Stdio::null());
+    let mut command = process::command(&[], SLOOP.as_ref(), is_host_variable);
+    command.args(arguments);
     command
 }
 

@@ -8,7 +8,7 @@ use rustix::fs::{OFlags, fcntl_setfl};
 use crate::harness::{NodeBuilder, eventually, exchange};
 
 /// Returns a builder for nodes that log to this file.
-pub(crate) fn logging_to(path: &str) -> NodeBuilder {
+fn logging_to(path: &str) -> NodeBuilder {
     NodeBuilder::new().with_wrapper(&["sh", "-c", &format!("exec \"$@\" 2>{path}"), "sh"])
 }
 

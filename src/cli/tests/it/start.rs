@@ -59,7 +59,7 @@ fn killed_first_boot_can_be_repeated() {
     // A first boot takes tens of milliseconds. Kill it at different points.
     for step in 0..24 {
         let builder = NodeBuilder::new();
-        builder.kill_start(std::time::Duration::from_millis(4 * step));
+        builder.kill_during_startup(std::time::Duration::from_millis(4 * step));
         let node = builder.start_with(&["--cores", "1"]);
         node.put("k", "v");
         assert_eq!(node.values("k"), ["v"]);

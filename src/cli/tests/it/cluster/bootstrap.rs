@@ -1,30 +1,28 @@
-//! The first start of a cluster whose nodes have the same `join` list.
+//! The first start of a cluster whose nodes all have the same seeds (`--join`).
 
 use std::fs;
 use std::net::TcpStream;
 
-use sloop_cluster::addrs::NodeAddrs;
-
-use super::{agree, flags, secret};
+use super::test_cluster::{TestCluster, is_stable};
 use crate::harness::{NodeBuilder, TestNode, eventually};
 
 #[test]
-fn a_new_cluster_serves_only_after_all_nodes_of_the_join_list_have_started() {
+fn new_cluster_waits_for_all_seed_nodes() {
     bootstrap_with_restarts(3, 3);
 }
 
 #[test]
 #[ignore = "slow"]
-fn join_lists_of_other_lengths_bootstrap_with_other_replication_factors() {
+fn bootstrap_works_with_other_replication_factors() {
     for (nodes, replicas) in [(2, 3), (4, 1), (5, 4)] {
         bootstrap_with_restarts(nodes, replicas);
     }
 }
 
-/// Waits until the node is ready or waits for the others, and asserts the latter.
-fn assert_waits(node: &TestNode) {
+/// Asserts that a node waits for the other seed nodes instead of becoming ready.
+fn assert_waiting(node: &TestNode) {
     eventually("the node accepts HTTP connections", || TcpStream::connect(node.http).is_ok());
-    eventually("the node has its cluster", || {
+    eventually("the node has a cluster", || {
         let ready = node.get("/health/ready");
         assert_eq!(ready.status, 503, "the node is ready although others have not started");
         ready.json()["status"].as_str().unwrap().contains("waits for all nodes in join")
@@ -32,51 +30,48 @@ fn assert_waits(node: &TestNode) {
     assert_eq!(node.request("PUT", "/kv/early", &[], br#"{"valueBase64":"aGk="}"#).status, 503);
 }
 
-/// Every node fails once during the bootstrap, and they come back one after the other.
+/// Bootstraps a cluster in which every node fails once, and the nodes then restart one after the other.
 fn bootstrap_with_restarts(count: usize, replicas: usize) {
-    let builders: Vec<NodeBuilder> = (0..count).map(|_| NodeBuilder::new()).collect();
-    let places: Vec<NodeAddrs> = (0..count).map(|_| NodeAddrs::find().unwrap()).collect();
-    let join = places.iter().map(|place| place.node().to_string()).collect::<Vec<_>>().join(",");
-    let begin = |i: usize| {
-        let (name, listen, secret) = (format!("n{i}"), places[i].node().to_string(), secret());
-        let replicas = replicas.to_string();
-        builders[i]
-            .spawn(places[i].http(), &[&flags(&name, &listen, &join, &secret)[..], &["--replicas", &replicas]].concat())
-    };
-
-    // A directory in place of the file `cluster` makes the others exit at the moment when they would join n0.
-    let mut others: Vec<TestNode> = (1..count).map(begin).collect();
-    for (node, builder) in others.iter().zip(&builders[1..]) {
-        node.wait_for_log("waiting for");
-        fs::create_dir(builder.data_dir().join("cluster")).unwrap();
+    let mut cluster = TestCluster::empty(&["--replicas", &replicas.to_string()]);
+    for _ in 0..count {
+        cluster.add_stopped();
     }
-    let first = begin(0);
-    eventually("the others exit", || others.iter_mut().all(|node| !node.is_running()));
-    assert_waits(&first);
+
+    // A directory in place of the file `cluster` makes the others exit just when they would join n0.
+    let others: Vec<TestNode> = (1..count).map(|index| cluster.spawn(index)).collect();
+    for (index, node) in (1..).zip(&others) {
+        node.wait_for_log("waiting for");
+        fs::create_dir(cluster.data_dir(index).join("cluster")).unwrap();
+    }
+    let first = cluster.spawn(0);
+    for node in others {
+        node.wait();
+    }
+    assert_waiting(&first);
     first.kill();
 
-    let mut nodes = vec![begin(0)];
-    for (i, builder) in builders.iter().enumerate().skip(1) {
-        nodes.iter().for_each(assert_waits);
-        fs::remove_dir_all(builder.data_dir()).unwrap();
-        nodes.push(begin(i));
+    let mut nodes = vec![cluster.spawn(0)];
+    for index in 1..count {
+        for node in &nodes {
+            assert_waiting(node);
+        }
+        fs::remove_dir_all(cluster.data_dir(index)).unwrap();
+        nodes.push(cluster.spawn(index));
     }
     for node in &nodes {
-        eventually("the node is ready", || {
-            TcpStream::connect(node.http).is_ok() && node.get("/health/ready").status == 200
-        });
+        eventually("the node is ready", || TcpStream::connect(node.http).is_ok() && node.is_ready());
         let level = &node.put("k", "v")["level"];
         let n = replicas.min(count);
         assert!(level["n"] == n && level["quorum"] == n / 2 + 1, "{level}");
     }
-    eventually("all are members", || agree(&nodes.iter().collect::<Vec<_>>(), count as f64));
+    eventually("all nodes are members", || is_stable(nodes.iter()));
 }
 
 #[test]
-fn a_member_that_has_lost_its_cluster_file_does_not_serve_alone() {
+fn member_without_cluster_file_fails_to_start() {
     let builder = NodeBuilder::new();
     builder.start().terminate();
     fs::remove_file(builder.data_dir().join("cluster")).unwrap();
-    let ended = builder.expect_failure(&["--join", "127.0.0.1:1"]);
-    assert!(ended.stderr.contains("the file \"cluster\" is missing"), "{}", ended.stderr);
+    let exit = builder.expect_failure(&["--join", "127.0.0.1:1"]);
+    assert!(exit.stderr.contains("the file \"cluster\" is missing"), "{}", exit.stderr);
 }

@@ -1,4 +1,4 @@
-/* Sets the wall clock of one process off by CLOCK_OFF seconds. Loaded with LD_PRELOAD. */
+/* Skews the wall clock of one process by CLOCK_SKEW seconds. Loaded with LD_PRELOAD. */
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <stdlib.h>
@@ -10,9 +10,9 @@ int clock_gettime(clockid_t clock, struct timespec *now) {
         real = dlsym(RTLD_NEXT, "clock_gettime");
     }
     int result = real(clock, now);
-    const char *off = getenv("CLOCK_OFF");
-    if (clock == CLOCK_REALTIME && result == 0 && off) {
-        now->tv_sec += atol(off);
+    const char *skew = getenv("CLOCK_SKEW");
+    if (clock == CLOCK_REALTIME && result == 0 && skew) {
+        now->tv_sec += atol(skew);
     }
     return result;
 }

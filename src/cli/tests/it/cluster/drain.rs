@@ -7,24 +7,24 @@ use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use rustix::process::Signal;
-use sloop_cluster::addrs::NodeAddrs;
+use sloop_cluster::local::LocalNode;
 
-use super::clients::{Record, runtime};
-use super::{agree, flags, secret, together};
-use crate::harness::{NodeBuilder, eventually, exchange, try_exchange};
-use crate::machine::private_address;
+use super::test_cluster::TestCluster;
+use crate::harness::{NodeBuilder, TestNode, eventually, exchange, strings, try_exchange};
+use crate::machine::{private_address, runtime};
+use crate::recorder::Recorder;
 
 /// A drain period that outlasts every test.
 const LONG_DRAIN: [&str; 2] = ["env", "SLOOP_DRAIN_PERIOD=1h"];
 
-/// A PUT, with these additional header lines.
+/// Encodes a PUT request with these additional header lines.
 fn put(key: u64, headers: &str) -> Vec<u8> {
     let head = "Host: 127.0.0.1\r\nContent-Type: application/octet-stream\r\nContent-Length: 1";
     format!("PUT /kv/http-{key} HTTP/1.1\r\n{head}\r\n{headers}\r\nv").into_bytes()
 }
 
 #[test]
-fn after_sigterm_a_node_is_unready_but_serves_until_a_second_signal() {
+fn draining_node_is_unready_but_keeps_serving() {
     let builder = NodeBuilder::new().with_wrapper(&LONG_DRAIN);
     let node = builder.start();
     node.signal(Signal::TERM);
@@ -38,12 +38,12 @@ fn after_sigterm_a_node_is_unready_but_serves_until_a_second_signal() {
         client.get("http-0").await.unwrap();
     });
 
-    let ended = node.terminate();
-    assert_eq!(ended.status.code(), Some(0), "{}", ended.stderr);
+    let exit = node.terminate();
+    assert_eq!(exit.status.code(), Some(0), "{}", exit.stderr);
 }
 
 #[test]
-fn a_request_that_began_before_sigterm_may_finish_after_the_drain_period() {
+fn open_request_may_outlast_the_drain_period() {
     let builder = NodeBuilder::new().with_wrapper(&["env", "SLOOP_DRAIN_PERIOD=1ms"]);
     let node = builder.start();
     let request = put(0, "Expect: 100-continue\r\nConnection: close\r\n");
@@ -55,7 +55,9 @@ fn a_request_that_began_before_sigterm_may_finish_after_the_drain_period() {
     node.signal(Signal::TERM);
     eventually("the node is not ready", || node.get("/health/ready").status == 503);
     // The node keeps serving for as long as the first request is open.
-    (1..=20).for_each(|key| assert_eq!(exchange(node.http, &put(key, "")).status, 200));
+    for key in 1..=20 {
+        assert_eq!(exchange(node.http, &put(key, "")).status, 200);
+    }
 
     socket.write_all(body).unwrap();
     let mut response = String::new();
@@ -66,37 +68,37 @@ fn a_request_that_began_before_sigterm_may_finish_after_the_drain_period() {
 #[test]
 fn ctrl_c_skips_the_drain_period() {
     let builder = NodeBuilder::new().with_wrapper(&LONG_DRAIN);
-    let mut node = builder.start();
+    let node = builder.start();
     node.signal(Signal::INT);
-    eventually("the node stops", || !node.is_running());
+    node.wait();
 }
 
 /// HAProxy in front of some nodes. Dropping it kills the process.
-struct Balancer(Child);
+struct LoadBalancer(Child);
 
-impl Balancer {
-    /// Checks the nodes every second, and otherwise keeps the defaults: a failed request is not sent to another node.
-    fn start(builder: &NodeBuilder, front: SocketAddr, nodes: &[NodeAddrs]) -> Balancer {
+impl LoadBalancer {
+    /// Starts HAProxy with a health check every second. By default, it does not retry a failed request on another node.
+    fn start(cluster: &TestCluster, front: SocketAddr) -> LoadBalancer {
         let mut config = format!(
             "global\n maxconn 64\nlisten sloop\n mode http\n bind {front}\n timeout connect 30s\n timeout client 60s\n \
              timeout server 60s\n timeout check 30s\n option httpchk GET /health/ready\n"
         );
-        for (i, place) in nodes.iter().enumerate() {
-            config.push_str(&format!(" server n{i} {} check inter 1s\n", place.http()));
+        for LocalNode { name, addrs, .. } in &cluster.local.nodes {
+            config.push_str(&format!(" server {name} {} check inter 1s\n", addrs.http));
         }
-        let file = builder.data_dir().with_extension("cfg");
+        let file = cluster.path("haproxy.cfg");
         fs::write(&file, config).unwrap();
         let mut command = Command::new("/usr/sbin/haproxy");
         command.arg("-db").arg("-f").arg(file).stdin(Stdio::null()).stderr(Stdio::null());
-        let balancer = Balancer(command.spawn().expect("this test needs haproxy"));
+        let balancer = LoadBalancer(command.spawn().expect("this test needs haproxy"));
         eventually("HAProxy accepts connections", || TcpStream::connect(front).is_ok());
         balancer
     }
 }
 
-impl Drop for Balancer {
+impl Drop for LoadBalancer {
     fn drop(&mut self) {
-        // HAProxy may have ended already.
+        // HAProxy may have exited already.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
@@ -113,24 +115,17 @@ impl Drop for SetOnDrop<'_> {
 
 #[test]
 #[ignore = "needs haproxy"]
-fn a_rolling_restart_behind_haproxy_fails_no_request() {
-    let builders = [(); 3].map(|()| NodeBuilder::new().with_wrapper(&["env", "-u", "SLOOP_DRAIN_PERIOD"]));
-    let places = [(); 3].map(|()| NodeAddrs::find().unwrap());
-    let (join, secret) = (places.map(|place| place.node().to_string()).join(","), secret());
-    let start = |i: usize| {
-        let (name, listen, http) = (format!("n{i}"), places[i].node().to_string(), places[i].http().to_string());
-        builders[i].start_with(&[&flags(&name, &listen, &join, &secret)[..], &["--http", &http]].concat())
-    };
-    let mut nodes = together(start);
-    eventually("all are ready", || {
-        agree(&nodes.each_ref(), 3.0) && nodes.iter().all(|node| node.get("/health/ready").status == 200)
-    });
+fn rolling_restart_behind_haproxy_fails_no_request() {
+    let default_drain = strings(&["env", "-u", "SLOOP_DRAIN_PERIOD"]);
+    let mut cluster = TestCluster::empty(&[]).with_nodes(3, |node| node.wrapper.clone_from(&default_drain));
+    eventually("all nodes are ready", || cluster.nodes().all(TestNode::is_ready));
     let front = private_address();
-    let _balancer = Balancer::start(&builders[0], front, &places);
-    let (mut record, addresses) = (Record::default(), places.map(|place| place.node()));
-    let clients = record.start_clients(&addresses);
+    let _balancer = LoadBalancer::start(&cluster, front);
+    let mut recorder = Recorder::new();
+    let clients = recorder.start_clients(&cluster.addresses());
 
-    let (is_over, sent) = (AtomicBool::new(false), AtomicU64::new(0));
+    let is_over = AtomicBool::new(false);
+    let sent = AtomicU64::new(0);
     let send_puts = || {
         let mut failures = Vec::new();
         while !is_over.load(Ordering::Relaxed) {
@@ -144,11 +139,10 @@ fn a_rolling_restart_behind_haproxy_fails_no_request() {
     let failures: Vec<_> = std::thread::scope(|scope| {
         let end = SetOnDrop(&is_over);
         let senders = [scope.spawn(send_puts), scope.spawn(send_puts)];
-        for (i, node) in nodes.iter_mut().enumerate() {
-            node.signal(Signal::TERM);
-            eventually("the node stops", || !node.is_running());
-            *node = start(i);
-            eventually("the node is ready", || node.get("/health/ready").status == 200);
+        for index in 0..3 {
+            cluster.stop(index);
+            cluster.start(index);
+            eventually("the node is ready", || cluster.node(index).is_ready());
         }
         drop(end);
         senders.into_iter().flat_map(|sender| sender.join().unwrap()).collect()
@@ -156,6 +150,6 @@ fn a_rolling_restart_behind_haproxy_fails_no_request() {
     let sent = sent.into_inner();
     println!("{sent} HTTP requests");
     assert!(failures.is_empty(), "{} of {sent} requests failed, the first with {:?}", failures.len(), failures[0]);
-    record.add(clients);
-    record.assert_none_failed();
+    recorder.stop(clients);
+    recorder.assert_no_failures();
 }

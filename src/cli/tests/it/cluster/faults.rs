@@ -1,156 +1,181 @@
-//! One of three nodes is killed or paused under load. Clients of the other nodes do not notice, and the node gets the
-//! writes that it missed.
+//! One of three nodes is killed, paused or partitioned under load. The clients of the other nodes do not notice, and
+//! the node receives the writes that it missed through hinted handoff.
 
-use std::net::SocketAddr;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rustix::process::Signal;
+use sloop_loadgen::now;
 
-use super::steady_load::{Load, Record};
-use super::{agree, drain, fault_time, now, seen, start, three};
-use crate::harness::{NodeBuilder, TestNode, eventually, eventually_within};
+use super::steady_load::{SteadyLoad, client_count};
+use super::test_cluster::{ClusterView, TestCluster};
+use crate::harness::{eventually, eventually_within};
+use crate::settings::setting;
 use crate::timing::Timing;
 
-/// Limit for the p99 latency during a fault.
-const P99_MAX: Duration = Duration::from_secs(2);
+/// Maximum p99 latency during a fault.
+const MAX_P99: Duration = Duration::from_secs(2);
 
-/// The node with the fault.
 const VICTIM: usize = 1;
 
-/// When a fault began and ended.
-pub(super) struct Fault {
-    pub(super) begun: Instant,
-    pub(super) over: Instant,
-    /// Time from the end of the fault until all hints were delivered.
-    pub(super) drained: Duration,
+#[derive(Clone, Copy, Debug)]
+enum Fault {
+    Kill,
+    Pause,
+    /// Cuts all links of the victim.
+    Isolate,
+    /// Cuts the link between n0 and the victim. Both can still reach a quorum.
+    CutLink,
+    /// Cuts only the direction from n0 to the victim.
+    CutOneWay,
 }
 
-/// Checks that only the victim's own clients saw failures, and in timing tests, that the others were not delayed.
-pub(super) fn check(what: &str, record: &Record, fault: &Fault, victim: Option<usize>, timing: Timing) {
-    let (own, others) = record.failures(victim);
-    println!("{what}, {} clients, {:?}:", record.clients(), fault_time());
-    println!("  hints delivered {:.1?} after its end", fault.drained);
-    println!("  failed on the victim's own connections: {own:?}");
-    assert!(others.is_empty(), "{what}: {others:?}");
-    assert!(own.len() <= record.clients(), "{what}: more requests failed than were in flight: {own:?}");
+impl Fault {
+    fn inject(self, cluster: &mut TestCluster) {
+        match self {
+            Fault::Kill => cluster.kill(VICTIM),
+            Fault::Pause => cluster.node(VICTIM).signal(Signal::STOP),
+            Fault::Isolate => {
+                cluster.cut(0, VICTIM);
+                cluster.cut(2, VICTIM);
+            }
+            Fault::CutLink => cluster.cut(0, VICTIM),
+            Fault::CutOneWay => cluster.cut_one_way(0, VICTIM),
+        }
+    }
+
+    /// Waits until the other nodes have reacted to the fault, and ends it.
+    fn recover(self, cluster: &mut TestCluster, timing: Timing) {
+        let others = [cluster.node(0), cluster.node(2)];
+        if matches!(self, Fault::Kill | Fault::Pause) {
+            eventually("hints are stored", || others.iter().any(|node| node.metric("sloop_hints_stored_total") > 0.0));
+        }
+        match self {
+            Fault::Kill => cluster.start(VICTIM),
+            Fault::Pause => {
+                eventually_within(timing.timeout(Duration::ZERO), "the others detect the pause", || {
+                    others.iter().all(|node| ClusterView::of(node).up <= 2.0)
+                });
+                cluster.node(VICTIM).signal(Signal::CONT);
+            }
+            Fault::Isolate | Fault::CutLink | Fault::CutOneWay => {
+                cluster.heal(0, VICTIM);
+                cluster.heal(2, VICTIM);
+            }
+        }
+    }
+
+    /// Returns whether the fault may affect the clients of this node.
+    fn affects(self, node: u16) -> bool {
+        usize::from(node) == VICTIM && !matches!(self, Fault::CutLink | Fault::CutOneWay)
+    }
+}
+
+/// Injects a fault under load, and checks failures, hinted handoff, the final values and, in timing tests, latency.
+fn run(fault: Fault, timing: Timing) {
+    let duration = Duration::from_secs(setting("SLOOP_TEST_FAULT_SECONDS", 3));
+    let mut cluster = match fault {
+        Fault::Kill | Fault::Pause => TestCluster::new(3, &[]).without_seeds(),
+        _ => TestCluster::with_proxies(3, &[]),
+    };
+    let load = SteadyLoad::start(&cluster.addresses());
+    load.run_for(duration + Duration::from_secs(1));
+
+    let start = now();
+    fault.inject(&mut cluster);
+    load.run_for(duration);
+    let end = now();
+    fault.recover(&mut cluster, timing);
+    cluster.wait_until_stable();
+    cluster.wait_for_hint_delivery();
+    println!("{fault:?}: {} hints delivered after {:.1?}", cluster.sum("sloop_hints_stored_total"), end.elapsed());
+    load.run_for(duration.saturating_sub(end.elapsed()));
+    let result = load.stop();
+
+    let failures = result.recorder.samples().iter().filter(|(_, sample)| !sample.result.is_success());
+    let (expected, unexpected): (Vec<_>, Vec<_>) = failures.copied().partition(|(node, _)| fault.affects(*node));
+    assert!(unexpected.is_empty(), "requests to other nodes failed: {unexpected:?}");
+    assert!(expected.len() <= client_count(), "more requests failed than were in flight: {expected:?}");
     if timing == Timing::Checked {
-        check_latencies(what, record, fault, victim);
+        let [before, during, after] = [start - duration, start, end].map(|from| {
+            let window = result.recorder.micros_at(from)..result.recorder.micros_at(from + duration);
+            result.recorder.latencies(|node, sample| window.contains(&sample.start_us) && !fault.affects(node))
+        });
+        println!("  before: {before}\n  during: {during}\n  after: {after}");
+        println!("  p99 during / before: {:.2}", during.p99.div_duration_f64(before.p99));
+        assert!(during.p99 < MAX_P99, "{during}");
     }
-}
-
-fn check_latencies(what: &str, record: &Record, fault: &Fault, victim: Option<usize>) {
-    let time = fault_time();
-    let before = record.times(fault.begun - time, fault.begun, victim);
-    let during = record.times(fault.begun, fault.begun + time, victim);
-    let after = record.times(fault.over, fault.over + time, victim);
-    for (when, times) in [("before", &before), ("during", &during), ("after", &after)] {
-        println!("  {when}: {times}");
-    }
-    println!("  p99 during / before {:.2}", during.p99.as_secs_f64() / before.p99.as_secs_f64());
-    assert!(during.p99 < P99_MAX, "{what}: {during}");
-}
-
-/// Waits until these nodes have stored hints for writes that the victim missed. Returns their number.
-fn wait_for_hints(nodes: [&TestNode; 2]) -> f64 {
-    let stored = || nodes.iter().map(|node| node.metric("sloop_hints_stored_total")).sum::<f64>();
-    eventually("the node misses writes", || stored() > 0.0);
-    stored()
-}
-
-pub(super) fn addresses(nodes: &[TestNode; 3]) -> [SocketAddr; 3] {
-    nodes.each_ref().map(|node| node.addr)
+    eventually("no request is in flight", || cluster.sum("sloop_peer_requests_in_flight") == 0.0);
+    cluster.wait_for_hint_delivery();
+    result.verify(&cluster.addresses());
 }
 
 #[test]
-fn a_killed_node_disturbs_no_other_client_and_catches_up() {
-    kill_under_load(Timing::Unchecked);
+fn killed_node_fails_only_its_own_clients() {
+    run(Fault::Kill, Timing::Unchecked);
 }
 
 #[test]
 #[ignore = "timing"]
-fn a_killed_node_delays_no_other_client() {
-    kill_under_load(Timing::Checked);
-}
-
-fn kill_under_load(timing: Timing) {
-    let builders = [NodeBuilder::new(), NodeBuilder::new(), NodeBuilder::new()];
-    let [first, victim, third] = three(&builders);
-    let addresses = [first.addr, victim.addr, third.addr];
-    let load = Load::begin(&addresses);
-    load.run_for(fault_time() + Duration::from_secs(1));
-
-    let begun = now();
-    victim.kill();
-    load.run_for(fault_time());
-    let stored = wait_for_hints([&first, &third]);
-    let over = now();
-    let nodes = [first, start(&builders[VICTIM], "n1", &addresses[VICTIM].to_string(), ""), third];
-    let ready = over.elapsed();
-    eventually("all agree again", || agree(&nodes.each_ref(), 3.0));
-    drain(&nodes.each_ref());
-    let drained = over.elapsed();
-    load.run_for(fault_time().saturating_sub(drained));
-    let record = load.end();
-
-    println!("{stored} hints; ready after {ready:.1?}");
-    check("kill -9", &record, &Fault { begun, over, drained }, Some(VICTIM), timing);
-    drain(&nodes.each_ref());
-    record.check(&addresses);
+fn killed_node_delays_only_its_own_clients() {
+    run(Fault::Kill, Timing::Checked);
 }
 
 #[test]
 #[ignore = "slow"]
-fn a_paused_node_disturbs_no_other_client_and_catches_up() {
-    pause_under_load(Timing::Unchecked);
+fn paused_node_fails_only_its_own_clients() {
+    run(Fault::Pause, Timing::Unchecked);
 }
 
 #[test]
 #[ignore = "timing"]
-fn a_paused_node_delays_no_other_client() {
-    pause_under_load(Timing::Checked);
+fn paused_node_delays_only_its_own_clients() {
+    run(Fault::Pause, Timing::Checked);
 }
 
-fn pause_under_load(timing: Timing) {
-    let builders = [NodeBuilder::new(), NodeBuilder::new(), NodeBuilder::new()];
-    let nodes = three(&builders);
-    let load = Load::begin(&addresses(&nodes));
-    load.run_for(fault_time() + Duration::from_secs(1));
-
-    let begun = now();
-    nodes[VICTIM].signal(Signal::STOP);
-    load.run_for(fault_time());
-    let others = [&nodes[0], &nodes[2]];
-    let stored = wait_for_hints(others);
-    let detection_limit = timing.timeout(Duration::ZERO);
-    eventually_within(detection_limit, "the others detect the pause", || {
-        others.iter().all(|node| seen(node).up <= 2.0)
-    });
-    let over = now();
-    nodes[VICTIM].signal(Signal::CONT);
-    eventually("all agree again", || agree(&nodes.each_ref(), 3.0));
-    drain(&nodes.each_ref());
-    let drained = over.elapsed();
-    load.run_for(fault_time().saturating_sub(drained));
-    let record = load.end();
-
-    println!("{stored} hints");
-    check("SIGSTOP", &record, &Fault { begun, over, drained }, Some(VICTIM), timing);
-    drain(&nodes.each_ref());
-    record.check(&addresses(&nodes));
+#[test]
+#[ignore = "slow"]
+fn isolated_node_fails_only_its_own_clients() {
+    run(Fault::Isolate, Timing::Unchecked);
 }
 
-/// Shows that the check can fail.
+#[test]
+#[ignore = "timing"]
+fn isolated_node_delays_only_its_own_clients() {
+    run(Fault::Isolate, Timing::Checked);
+}
+
+#[test]
+#[ignore = "slow"]
+fn cut_link_fails_no_request() {
+    run(Fault::CutLink, Timing::Unchecked);
+}
+
+#[test]
+#[ignore = "timing"]
+fn cut_link_delays_no_request() {
+    run(Fault::CutLink, Timing::Checked);
+}
+
+#[test]
+#[ignore = "slow"]
+fn one_way_partition_fails_no_request() {
+    run(Fault::CutOneWay, Timing::Unchecked);
+}
+
+#[test]
+#[ignore = "timing"]
+fn one_way_partition_delays_no_request() {
+    run(Fault::CutOneWay, Timing::Checked);
+}
+
 #[test]
 #[should_panic(expected = "not one of")]
-fn the_check_finds_a_lost_write() {
-    let builders = [NodeBuilder::new(), NodeBuilder::new(), NodeBuilder::new()];
-    let nodes = three(&builders);
-    let load = Load::begin(&addresses(&nodes));
+fn verification_detects_a_lost_write() {
+    let cluster = TestCluster::new(3, &[]);
+    let load = SteadyLoad::start(&cluster.addresses());
     // This is the first key that a client writes. Its next 39 requests write other keys.
-    eventually("the key is written", || !nodes[0].local_versions("c0-0").is_empty());
-    let record = load.end();
-
-    nodes[0].delete("/kv/c0-0").ok();
-
-    record.check(&addresses(&nodes));
+    eventually("the key is written", || !cluster.node(0).local_versions("c0-0").is_empty());
+    let result = load.stop();
+    cluster.node(0).delete("/kv/c0-0").ok();
+    result.verify(&cluster.addresses());
 }

@@ -3,82 +3,76 @@
 use std::time::Duration;
 
 use sloop_client::{Client, Error, ServerError};
+use sloop_loadgen::workload::Rng;
 use tokio::runtime::Runtime;
 
-use super::clients::runtime;
-use super::test_cluster::{Fleet, Kind};
-use crate::harness::{NodeBuilder, SLOOP, eventually, eventually_within};
-use crate::settings::{Dice, seed};
+use super::test_cluster::TestCluster;
+use crate::harness::{TestNode, eventually, eventually_within, strings, unprivileged_wrapper};
+use crate::machine::runtime;
+use crate::settings::seeded_rng;
 use crate::torture::mount::Mount;
 
-/// Limit for filling the disks.
-const FILL_MAX: Duration = Duration::from_secs(600);
+/// Maximum time to fill the disks.
+const FILL_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Bytes of the values in one batch.
+/// Total size of the values in one batch.
 const BATCH_BYTES: usize = 1_000_000;
 
 /// A cluster with one small disk per node.
-struct Cluster {
-    fleet: Fleet,
+struct Scenario {
+    cluster: TestCluster,
     runtime: Runtime,
-    dice: Dice,
+    rng: Rng,
     /// Keys whose put was acknowledged. A third of them start with `0/`.
     keys: Vec<String>,
     puts: usize,
     _disks: Vec<Mount>,
 }
 
-impl Cluster {
-    fn on(disks: Vec<Mount>, builder: fn(NodeBuilder) -> NodeBuilder) -> Cluster {
-        let builders = disks.iter().map(|disk| builder(NodeBuilder::at(disk.path().join("data")))).collect();
-        let fleet = Fleet::in_homes(SLOOP, builders, Kind::Plain, &[]);
-        Cluster { fleet, runtime: runtime(), dice: Dice(seed()), keys: vec![], puts: 0, _disks: disks }
+impl Scenario {
+    /// Starts one node on each disk, under the command `wrapper`.
+    fn new(disks: Vec<Mount>, wrapper: &[&str]) -> Scenario {
+        let mut paths = disks.iter().map(|disk| disk.path().join("data"));
+        let cluster = TestCluster::empty(&[]).with_nodes(disks.len(), |node| {
+            node.data_dir = paths.next().unwrap();
+            node.wrapper = strings(wrapper);
+        });
+        Scenario { cluster, runtime: runtime(), rng: seeded_rng(), keys: vec![], puts: 0, _disks: disks }
     }
 
     fn client(&self) -> Client {
-        self.runtime.block_on(Client::connect(self.fleet.address(0).to_string())).unwrap()
+        self.runtime.block_on(Client::connect(self.cluster.node(0).addr.to_string())).unwrap()
     }
 
-    /// Puts incompressible values of this size until every node has stopped taking them.
+    /// Puts incompressible values of this size until every node rejects writes.
     fn fill(&mut self, value_bytes: usize) {
         let client = self.client();
-        eventually_within(FILL_MAX, "all disks are full", || {
-            let batch: Vec<(String, Vec<u8>)> =
-                (0..BATCH_BYTES / value_bytes).map(|_| self.next(value_bytes)).collect();
+        eventually_within(FILL_TIMEOUT, "all disks are full", || {
+            let batch: Vec<_> = (0..BATCH_BYTES / value_bytes).map(|_| self.next_entry(value_bytes)).collect();
             let results = self.runtime.block_on(client.put_many(batch.clone()));
             let is_rejected = results.contains(&Err(Error::Server(ServerError::DiskFull)));
             let acknowledged = batch.into_iter().zip(results).filter(|(_, result)| result.is_ok());
             self.keys.extend(acknowledged.map(|((key, _), _)| key));
-            is_rejected && self.ready_nodes() == 0
+            is_rejected && !self.cluster.nodes().any(TestNode::is_ready)
         });
     }
 
-    fn next(&mut self, value_bytes: usize) -> (String, Vec<u8>) {
+    fn next_entry(&mut self, value_bytes: usize) -> (String, Vec<u8>) {
         self.puts += 1;
         let mut value = Vec::with_capacity(value_bytes);
         while value.len() < value_bytes {
-            value.extend_from_slice(&self.dice.next().to_le_bytes());
+            value.extend_from_slice(&self.rng.next_u64().to_le_bytes());
         }
         (format!("{}/{}", self.puts % 3, self.puts), value)
     }
 
-    fn ready_nodes(&self) -> usize {
-        self.fleet.nodes().iter().filter(|node| node.get("/health/ready").status == 200).count()
-    }
-
-    fn sloop(&self, arguments: &[&str]) -> String {
-        let output = self.fleet.sloop(0, arguments);
-        assert!(output.status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
-        String::from_utf8(output.stdout).unwrap()
-    }
-
     /// Deletes a third of the keys, and checks that the cluster is writable again and has all the others.
     fn recover_by_deleting(&mut self, value_bytes: usize) {
-        self.sloop(&["del", "--prefix", "0/", "--yes", "--deadline", "30s"]);
-        eventually("all nodes are ready", || self.ready_nodes() == self.fleet.nodes().len());
+        self.cluster.sloop(0, &["del", "--prefix", "0/", "--yes", "--deadline", "30s"]).ok();
+        eventually("all nodes are ready", || self.cluster.nodes().all(TestNode::is_ready));
         let client = self.client();
         for _ in 0..10 {
-            let (key, value) = self.next(value_bytes);
+            let (key, value) = self.next_entry(value_bytes);
             self.runtime.block_on(client.put(format!("new/{key}"), value).into_future()).unwrap();
         }
         for keys in self.keys.chunks(BATCH_BYTES / value_bytes) {
@@ -91,48 +85,48 @@ impl Cluster {
 
 #[test]
 #[ignore = "needs root"]
-fn three_full_nodes_restart_and_recover_through_deletes() {
-    let mut cluster = Cluster::on([330; 3].map(Mount::small).into(), |builder| builder);
-    cluster.fill(100_000);
-    println!("full after {} values", cluster.keys.len());
-    assert!(cluster.keys.len() > 1_650, "at least half of the volume holds values");
+fn full_cluster_restarts_and_recovers_through_deletes() {
+    let mut scenario = Scenario::new([330; 3].map(Mount::small).into(), &[]);
+    scenario.fill(100_000);
+    assert!(scenario.keys.len() > 1_650, "{} values fill less than half of the volume", scenario.keys.len());
 
-    cluster.fleet.stop(0);
-    cluster.fleet.kill(1);
-    cluster.fleet.start(0);
-    cluster.fleet.start(1);
-    eventually("the restarted nodes have joined", || cluster.fleet.is_settled(&[0, 1, 2]));
-    cluster.recover_by_deleting(100_000);
+    scenario.cluster.stop(0);
+    scenario.cluster.kill(1);
+    scenario.cluster.start(0);
+    scenario.cluster.start(1);
+    scenario.cluster.wait_until_stable();
+    scenario.recover_by_deleting(100_000);
 }
 
 #[test]
 #[ignore = "needs root"]
-fn a_node_full_of_small_values_is_backed_up_and_recovers_through_deletes() {
-    let mut cluster = Cluster::on(vec![Mount::tmpfs(128)], NodeBuilder::unprivileged);
-    cluster.fill(1_000);
-    println!("full after {} values", cluster.keys.len());
-    cluster.fleet.kill(0);
-    cluster.fleet.start(0);
+fn full_node_allows_backup_and_deletes() {
+    let mut scenario = Scenario::new(vec![Mount::tmpfs(128)], &unprivileged_wrapper());
+    scenario.fill(1_000);
+    scenario.cluster.kill(0);
+    scenario.cluster.start(0);
 
-    let backup = tempfile::tempdir().unwrap();
-    let output = cluster.sloop(&["backup", "create", backup.path().to_str().unwrap(), "--prefix", "1/1"]);
-    let keys = cluster.keys.iter().filter(|key| key.starts_with("1/1")).count();
+    let backup = scenario.cluster.path("backup");
+    let output = scenario.cluster.sloop(0, &["backup", "create", backup.to_str().unwrap(), "--prefix", "1/1"]).ok();
+    let keys = scenario.keys.iter().filter(|key| key.starts_with("1/1")).count();
     assert!(output.contains(&format!("is complete: {keys} keys")), "{output}");
-    cluster.recover_by_deleting(1_000);
+    scenario.recover_by_deleting(1_000);
 }
 
 #[test]
 #[ignore = "needs root"]
-fn a_node_full_of_expired_values_recovers_by_itself() {
-    let mut cluster = Cluster::on(vec![Mount::tmpfs(96)], |builder| builder);
-    let client = cluster.client();
-    let put = |cluster: &mut Cluster| {
-        let (key, value) = cluster.next(100_000);
-        cluster.runtime.block_on(client.put(key, value).ttl(Duration::from_secs(1)).into_future()).map(drop)
+fn full_node_recovers_when_values_expire() {
+    let mut scenario = Scenario::new(vec![Mount::tmpfs(96)], &[]);
+    let client = scenario.client();
+    let put = |scenario: &mut Scenario| {
+        let (key, value) = scenario.next_entry(100_000);
+        scenario.runtime.block_on(client.put(key, value).ttl(Duration::from_secs(1)).into_future()).map(drop)
     };
-    eventually_within(FILL_MAX, "the disk is full", || put(&mut cluster) == Err(Error::Server(ServerError::DiskFull)));
-    let bytes = |cluster: &Cluster| cluster.fleet.node(0).get("/admin/node").ok()["diskBytes"].as_u64().unwrap();
-    let full = bytes(&cluster);
-    eventually("the space of expired values is free", || bytes(&cluster) + 2_000_000 < full);
-    eventually("the node accepts puts", || put(&mut cluster).is_ok());
+    eventually_within(FILL_TIMEOUT, "the disk is full", || {
+        put(&mut scenario) == Err(Error::Server(ServerError::DiskFull))
+    });
+    let disk_bytes = || scenario.cluster.node(0).get("/admin/node").ok()["diskBytes"].as_u64().unwrap();
+    let full = disk_bytes();
+    eventually("the space of expired values is reclaimed", || disk_bytes() + 2_000_000 < full);
+    eventually("the node accepts puts", || put(&mut scenario).is_ok());
 }

@@ -1,41 +1,38 @@
-//! Skewed data and hot keys are named, but only to tokens that may see them.
+//! Skewed partitions and hot keys are reported, but only to tokens that may read them.
 
 use sloop_client::ClientConfig;
 
-use super::clients::runtime;
-use super::test_cluster::{Fleet, Kind};
-use crate::harness::{SLOOP, eventually};
+use super::test_cluster::TestCluster;
+use crate::command::{Run, sloop};
+use crate::harness::eventually;
+use crate::machine::runtime;
 
 const TAG: &str = r#"{"filter":{"type":"js"}"#;
 
 #[test]
-fn the_largest_partition_and_the_hottest_keys_are_named() {
-    let dir = tempfile::tempdir().unwrap();
-    let acl = dir.path().join("acl");
-    let add_token = |options: &[&str]| {
-        let mut command = std::process::Command::new(SLOOP);
-        let output = command.args(["token", "add"]).args(options).arg("--file").arg(&acl).output().unwrap();
-        String::from_utf8(output.stdout).unwrap().trim().to_owned()
-    };
+fn hotspots_are_reported_according_to_permissions() {
+    let mut cluster = TestCluster::new(2, &[]);
+    let acl = cluster.path("acl");
+    let add_token =
+        |options: &[&str]| sloop(&["token", "add"]).args(options).arg("--file").arg(&acl).run().ok().trim().to_owned();
     let admin = add_token(&["admin", "--rights", "admin,read,write"]);
     let monitor = add_token(&["monitor", "--rights", "metrics"]);
     let shop = add_token(&["shop", "--rights", "metrics,read", "--prefix", "cart:"]);
-    let mut fleet = Fleet::of(2, Kind::Plain, &[]);
-    fleet.set(&["--acl-file", acl.to_str().unwrap()]);
-    for at in 0..2 {
-        fleet.stop(at);
-        fleet.start(at);
+    cluster.set_flags(&["--acl-file", acl.to_str().unwrap()]);
+    for index in 0..2 {
+        cluster.stop(index);
+        cluster.start(index);
     }
-    let cluster = |command: &str, token: &str| {
-        let output = fleet.sloop(0, &["cluster", "--token", token, command]);
-        String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
+    let run = |command: &str, token: &str| {
+        let output = cluster.sloop(0, &["cluster", "--token", token, command]);
+        output.stdout + &output.stderr
     };
 
     runtime().block_on(async {
-        // The commands ask the other node.
-        let mut options = ClientConfig::new(fleet.address(1).to_string());
-        options.set_token(&admin).unwrap();
-        let client = options.connect().await.unwrap();
+        // The commands below query the other node.
+        let mut config = ClientConfig::new(cluster.node(1).addr.to_string());
+        config.set_token(&admin).unwrap();
+        let client = config.connect().await.unwrap();
         for written in client.put_many((0..200).map(|id| (format!("cache:{TAG},\"id\":{id}}}"), "v"))).await {
             written.unwrap();
         }
@@ -44,12 +41,12 @@ fn the_largest_partition_and_the_hottest_keys_are_named() {
         }
     });
 
-    eventually("the status names the tag", || cluster("status", &admin).contains(&format!("share the tag {TAG}.")));
-    let all = cluster("hotspots", &admin);
+    eventually("the status names the tag", || run("status", &admin).contains(&format!("share the tag {TAG}.")));
+    let all = run("hotspots", &admin);
     assert!(all.lines().nth(1).unwrap().ends_with("  secret:1") && all.contains("  cart:1\n"), "{all}");
-    let some = cluster("hotspots", &shop);
+    let some = run("hotspots", &shop);
     assert!(some.contains("  cart:1\n") && !some.contains("secret") && !some.contains("filter"), "{some}");
-    let none = cluster("hotspots", &monitor) + &cluster("status", &monitor);
+    let none = run("hotspots", &monitor) + &run("status", &monitor);
     assert!(none.contains("with 200 keys") && none.contains("(hidden"), "{none}");
     assert!(!["secret", "cart", "filter"].iter().any(|name| none.contains(name)), "{none}");
 }

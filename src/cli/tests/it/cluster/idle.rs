@@ -1,32 +1,29 @@
-//! The CPU time of an idle cluster.
+//! The CPU usage of an idle cluster.
 
 use std::time::Duration;
 
-use super::{now, pass, three};
-use crate::harness::NodeBuilder;
+use sloop_loadgen::now;
+
+use super::test_cluster::TestCluster;
+use crate::harness::{TestNode, sleep};
 use crate::settings::setting;
 
-/// Share of one core: ten times the documented one, because tests run without optimisation.
-const SHARE_MAX: f64 = 0.2;
+/// Maximum share of one CPU core: ten times the documented one, because the tests use a debug build.
+const MAX_CPU_SHARE: f64 = 0.2;
 
 #[test]
 #[ignore = "timing"]
-fn three_idle_nodes_use_little_cpu_time() {
-    let builders = [NodeBuilder::new(), NodeBuilder::new(), NodeBuilder::new()];
-    let nodes = three(&builders);
-    let time = Duration::from_secs(setting("SLOOP_TEST_IDLE_SECONDS", 3));
-    // Wait until the gossip about the joins has ended.
-    pass(Duration::from_secs(1));
+fn idle_nodes_use_little_cpu() {
+    let cluster = TestCluster::new(3, &[]);
+    // Wait until the gossip about the joins has died down.
+    sleep(Duration::from_secs(1));
 
-    let (begun, before) = (now(), nodes.each_ref().map(|node| node.cpu()));
-    pass(time);
-    let took = begun.elapsed();
-    let shares: Vec<f64> = nodes
-        .iter()
-        .zip(before)
-        .map(|(node, before)| (node.cpu() - before).as_secs_f64() / took.as_secs_f64())
-        .collect();
-
-    println!("idle for {took:.1?}: shares of one core {shares:.4?}");
-    assert!(shares.iter().all(|share| *share < SHARE_MAX), "{shares:?}");
+    let started = now();
+    let before: Vec<Duration> = cluster.nodes().map(TestNode::cpu).collect();
+    sleep(Duration::from_secs(setting("SLOOP_TEST_IDLE_SECONDS", 3)));
+    for (node, before) in cluster.nodes().zip(before) {
+        let share = (node.cpu() - before).div_duration_f64(started.elapsed());
+        println!("{share:.4} of one core");
+        assert!(share < MAX_CPU_SHARE);
+    }
 }

@@ -1,135 +1,98 @@
-//! Nodes that form a cluster, and nodes that it refuses.
+//! Nodes that form a cluster, and nodes that it rejects.
 
-use std::fs;
-
+use rustix::process::Signal;
 use sloop_cluster::addrs::NodeAddrs;
 
-use super::{agree, flags, secret, seen, start, start_new, three, together};
-use crate::harness::{NodeBuilder, TestNode, eventually, scrape};
+use super::test_cluster::{ClusterView, SECRET, TestCluster};
+use crate::harness::{Exit, NodeBuilder, copy_dir, eventually};
+
+#[track_caller]
+pub(super) fn assert_rejected(exit: &Exit, message: &str) {
+    assert_eq!(exit.status.code(), Some(1), "{}", exit.stderr);
+    assert!(exit.stderr.contains(message), "{}", exit.stderr);
+}
 
 #[test]
-fn three_nodes_form_one_cluster_again_after_all_were_stopped() {
-    let builders = [NodeBuilder::new(), NodeBuilder::new(), NodeBuilder::new()];
-    let nodes = three(&builders);
-    let layout = seen(&nodes[0]).layout;
-
-    let addresses = nodes.each_ref().map(|node| node.addr.to_string());
-    for node in nodes {
-        assert_eq!(node.terminate().status.code(), Some(0));
+fn cluster_reforms_after_a_full_shutdown() {
+    let mut cluster = TestCluster::new(3, &[]).without_seeds();
+    let layout = ClusterView::of(cluster.node(0)).layout_number;
+    for index in 0..3 {
+        cluster.stop(index);
     }
-    let names = ["n0", "n1", "n2"];
-    let again =
-        builders.iter().zip(names).zip(&addresses).map(|((builder, name), address)| start(builder, name, address, ""));
-    let nodes: Vec<TestNode> = again.collect();
-
-    eventually("all agree again", || agree(&nodes.iter().collect::<Vec<_>>(), 3.0));
-    assert_eq!(seen(&nodes[1]).layout, layout, "the layout is the same");
+    for index in 0..3 {
+        cluster.start(index);
+    }
+    cluster.wait_until_stable();
+    assert_eq!(ClusterView::of(cluster.node(1)).layout_number, layout);
 }
 
 #[test]
-fn nodes_with_the_same_join_list_form_one_cluster() {
-    let (builders, secret) = ([NodeBuilder::new(), NodeBuilder::new(), NodeBuilder::new()], secret());
-    let places = [(); 3].map(|()| NodeAddrs::find().unwrap());
-    let join = places.map(|place| place.node().to_string()).join(",");
-    let nodes = together(|at| {
-        let (name, listen, http) = (format!("n{at}"), places[at].node().to_string(), places[at].http().to_string());
-        builders[at].start_with(&[&flags(&name, &listen, &join, &secret)[..], &["--http", &http]].concat())
-    });
-    eventually("all agree", || agree(&nodes.each_ref(), 3.0));
+fn nodes_with_identical_seeds_form_one_cluster() {
+    let mut cluster = TestCluster::empty(&[]);
+    for _ in 0..3 {
+        cluster.add_stopped();
+    }
+    cluster.start_all();
+    cluster.wait_until_stable();
 }
 
 #[test]
-fn a_paused_node_counts_as_down_until_it_continues() {
-    let builders = [NodeBuilder::new(), NodeBuilder::new(), NodeBuilder::new()];
-    let nodes = three(&builders);
-
-    nodes[2].signal(rustix::process::Signal::STOP);
-    eventually("the others see the node as down", || nodes[..2].iter().all(|node| seen(node).up == 2.0));
-    nodes[2].signal(rustix::process::Signal::CONT);
-    eventually("all agree again", || agree(&nodes.each_ref(), 3.0));
+fn paused_node_is_down_until_it_resumes() {
+    let cluster = TestCluster::new(3, &[]);
+    cluster.node(2).signal(Signal::STOP);
+    eventually("the others see it as down", || cluster.nodes().take(2).all(|node| ClusterView::of(node).up == 2.0));
+    cluster.node(2).signal(Signal::CONT);
+    cluster.wait_until_stable();
 }
 
 #[test]
-fn a_node_with_another_secret_is_refused_and_counted() {
-    let (builder, other) = (NodeBuilder::new(), NodeBuilder::new());
-    let node = start_new(&builder, "n0", "");
-    let refused = |node: &TestNode| {
-        let metrics = scrape(node.http).expect("the node answers");
-        metrics.sum_where("sloop_handshakes_total", "outcome=\"refused\"")
-    };
-    let before = refused(&node);
-    let join = node.addr.to_string();
-
-    let ended = other.expect_failure(&["--name", "n1", "--join", &join, "--cluster-secret", "another"]);
-
-    assert_eq!(ended.status.code(), Some(1));
-    assert!(ended.stderr.contains("cluster_secret"), "{}", ended.stderr);
-    eventually("the refusal is counted", || refused(&node) > before);
+fn wrong_secret_is_rejected_and_counted() {
+    let cluster = TestCluster::new(1, &[]);
+    let rejections = || cluster.node(0).metrics().sum_where("sloop_handshakes_total", "outcome=\"refused\"");
+    let before = rejections();
+    let seed = cluster.node(0).addr.to_string();
+    let exit = NodeBuilder::new().expect_failure(&["--name", "n1", "--join", &seed, "--cluster-secret", "another"]);
+    assert_rejected(&exit, "cluster_secret");
+    eventually("the rejection is counted", || rejections() > before);
 }
 
 #[test]
-fn a_data_directory_keeps_the_name_of_its_node() {
+fn data_directory_remembers_the_node_name() {
     let builder = NodeBuilder::new();
-    start_new(&builder, "n0", "").terminate();
+    builder.start_with(&["--name", "n0", "--cluster-secret", SECRET]).terminate();
+    assert_rejected(&builder.expect_failure(&["--name", "n1", "--cluster-secret", SECRET]), "--name n0");
 
-    let secret = secret();
-    let ended = builder.expect_failure(&["--name", "n1", "--cluster-secret", &secret]);
-    assert_eq!(ended.status.code(), Some(1));
-    assert!(ended.stderr.contains("--name n0"), "{}", ended.stderr);
-
-    let node = builder.start_with(&["--cores", "1", "--cluster-secret", &secret]);
-    let named = crate::harness::request(node.http, "GET", "/admin/health", &[], b"");
-    assert_eq!(named.status, 200, "without --name the node keeps its name");
+    let node = builder.start_with(&["--cluster-secret", SECRET]);
+    assert_eq!(node.get("/admin/health").status, 200, "without --name the node keeps its name");
 }
 
 #[test]
-fn a_node_of_another_cluster_cannot_join() {
-    let (builder, other) = (NodeBuilder::new(), NodeBuilder::new());
-    let node = start_new(&builder, "n0", "");
-    start_new(&other, "n1", "").terminate();
+fn node_of_another_cluster_cannot_join() {
+    let cluster = TestCluster::new(1, &[]);
+    let other = NodeBuilder::new();
+    other.start_with(&["--name", "n1", "--cluster-secret", SECRET]).terminate();
 
-    let (secret, join) = (secret(), node.addr.to_string());
-    let ended = other.expect_failure(&["--name", "n1", "--cluster-secret", &secret, "--join", &join]);
-
-    assert_eq!(ended.status.code(), Some(1));
-    assert!(ended.stderr.contains("belongs to cluster"), "{}", ended.stderr);
+    let seed = cluster.node(0).addr.to_string();
+    let exit = other.expect_failure(&["--name", "n1", "--cluster-secret", SECRET, "--join", &seed]);
+    assert_rejected(&exit, "belongs to cluster");
 }
 
 #[test]
 #[ignore = "slow"]
-fn an_old_image_and_a_taken_name_are_refused_and_left_alone() {
-    let (builder, joined, image) = (NodeBuilder::new(), NodeBuilder::new(), NodeBuilder::new());
-    let node = start_new(&builder, "n0", "");
-    let join = node.addr.to_string();
-    let member = start_new(&joined, "n1", &join);
-    eventually("both agree", || agree(&[&node, &member], 2.0));
+fn duplicate_name_and_old_image_are_rejected() {
+    let mut cluster = TestCluster::new(2, &[]).without_seeds();
+    let seed = cluster.node(0).addr.to_string();
+    let exit = NodeBuilder::new().expect_failure(&["--name", "n1", "--join", &seed, "--cluster-secret", SECRET]);
+    assert_rejected(&exit, "belongs to another node");
 
-    let secret = secret();
-    let taken = image.expect_failure(&["--name", "n1", "--join", &join, "--cluster-secret", &secret]);
-    assert_eq!(taken.status.code(), Some(1));
-    assert!(taken.stderr.contains("belongs to another node"), "{}", taken.stderr);
-    fs::remove_dir_all(image.data_dir()).unwrap();
-
-    member.terminate();
-    copy(&joined.data_dir(), &image.data_dir());
-    let member = start_new(&joined, "n1", "");
-    eventually("both agree", || agree(&[&node, &member], 2.0));
-    member.terminate();
-    eventually("the other node sees it as down", || seen(&node).up == 1.0);
-
-    let refused = image.expect_failure(&["--name", "n1", "--cluster-secret", &secret]);
-    assert_eq!(refused.status.code(), Some(1));
-    assert!(refused.stderr.contains("old image"), "{}", refused.stderr);
-}
-
-pub(super) fn copy(from: &std::path::Path, to: &std::path::Path) {
-    fs::create_dir_all(to).unwrap();
-    for entry in fs::read_dir(from).unwrap() {
-        let entry = entry.unwrap();
-        let target = to.join(entry.file_name());
-        match entry.path().is_dir() {
-            true => copy(&entry.path(), &target),
-            false => fs::copy(entry.path(), target).map(|_bytes| ()).unwrap(),
-        }
-    }
+    let image = NodeBuilder::new();
+    cluster.stop(1);
+    copy_dir(&cluster.data_dir(1), &image.data_dir());
+    // The node also moves to another address.
+    cluster.local.nodes[1].addrs = NodeAddrs::allocate().unwrap();
+    cluster.start(1);
+    cluster.wait_until_stable();
+    cluster.stop(1);
+    cluster.wait_for_liveness();
+    assert_rejected(&image.expect_failure(&["--name", "n1", "--cluster-secret", SECRET]), "old image");
 }

@@ -1,160 +1,110 @@
-//! Many nodes on one machine: eight that all own every key, and twenty that an ordinary user starts.
+//! Many nodes on one machine: eight that all replicate every key, and twenty that an unprivileged user starts.
 #![expect(clippy::disallowed_types, reason = "the two tests run one after the other")]
 
 use std::fs;
+use std::ops::Range;
+use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use rustix::process::Signal;
 use sloop_client::Client;
-use sloop_cluster::addrs::NodeAddrs;
-use tokio::runtime::Builder;
+use sloop_loadgen::now;
 use tokio::task::JoinSet;
 
-use super::{agree, flags, now, secret};
-use crate::harness::{NodeBuilder, TestNode, eventually, eventually_within, list_files};
-use crate::machine::require_root;
+use super::test_cluster::{SECRET, TestCluster};
+use crate::harness::{NodeBuilder, TestNode, list_files};
+use crate::machine::{self, require_root, runtime};
+use crate::recorder::{Latencies, values};
 use crate::settings::setting;
 
-const NODES: usize = 8;
-
-/// Nodes that an ordinary user starts. Each is a separate cluster.
-const SINGLE_NODES: usize = 20;
-
-/// Longest time until eight nodes form a cluster, in a debug build while other tests run.
-const GROWN: Duration = Duration::from_secs(120);
-
-/// Clients at the same time, each with its own node.
+/// Number of concurrent clients. They use the nodes with even indexes.
 const CLIENTS: usize = 4;
 
-/// The node that is paused after half of the keys. No client uses it.
-const PAUSED: usize = NODES - 1;
+/// Waits until the other test with many processes has finished.
+fn run_exclusively() -> MutexGuard<'static, ()> {
+    static LOCK: Mutex<()> = Mutex::new(());
+    machine::reserve();
+    LOCK.lock().unwrap_or_else(PoisonError::into_inner)
+}
 
-/// Starts all nodes at the same time, with the same list of addresses.
-fn start_all(builders: &[NodeBuilder]) -> Vec<TestNode> {
-    let (secret, places) = (secret(), builders.iter().map(|_| NodeAddrs::find().unwrap()).collect::<Vec<_>>());
-    let join = places.iter().map(|place| place.node().to_string()).collect::<Vec<_>>().join(",");
-    let quorums = ["--replicas", "8", "--read-quorum", "4", "--write-quorum", "4"];
-    let start = |number: usize| {
-        let (name, place) = (format!("n{number}"), places[number]);
-        let (listen, http) = (place.node().to_string(), place.http().to_string());
-        builders[number]
-            .start_with(&[&flags(&name, &listen, &join, &secret)[..], &["--http", &http], &quorums].concat())
-    };
-    let start = &start;
-    std::thread::scope(|scope| {
-        let starts: Vec<_> = (0..builders.len()).map(|number| scope.spawn(move || start(number))).collect();
-        starts.into_iter().map(|started| started.join().expect("the node starts")).collect()
-    })
+/// The nodes run as "nobody", because all processes of a user share the limit on locked memory.
+#[test]
+#[ignore = "needs root"]
+fn twenty_nodes_start_as_an_unprivileged_user() {
+    require_root();
+    let _guard = run_exclusively();
+    let limits = ["env", "SLOOP_IO_BACKEND=io_uring", "prlimit", "--memlock=8388608", "--nofile=1024:"];
+    let builders: Vec<NodeBuilder> = (0..20).map(|_| NodeBuilder::new().with_wrapper(&limits).unprivileged()).collect();
+    // These limits matter only at startup, so the nodes need not form one cluster.
+    let flags = ["--cores", "1", "--memory", "96MiB", "--cluster-secret", SECRET];
+    let nodes: Vec<TestNode> = builders.iter().map(|builder| builder.start_with(&flags)).collect();
+    print_usage(nodes.iter(), builders.iter().map(NodeBuilder::data_dir));
 }
 
 #[test]
 #[ignore = "slow"]
 fn eight_nodes_serve_while_one_is_paused() {
-    let builders: Vec<NodeBuilder> = (0..NODES).map(|_| NodeBuilder::new()).collect();
-    serve_while_one_is_paused(&builders, setting("SLOOP_TEST_CLUSTER_KEYS", 300));
-}
-
-/// The nodes run as "nobody", because the limit on locked memory is shared with all other processes of their user.
-#[test]
-#[ignore = "needs root"]
-fn twenty_nodes_start_as_an_ordinary_user() {
-    require_root();
-    let limits = ["env", "SLOOP_IO_BACKEND=io_uring", "prlimit", "--memlock=8388608", "--nofile=1024:"];
-    let limited = |_| NodeBuilder::new().with_wrapper(&limits).unprivileged();
-    let builders: Vec<NodeBuilder> = (0..SINGLE_NODES).map(limited).collect();
-    let _guard = run_alone();
-    // The limits for locked memory and open files matter only at the start. So the nodes need not form one cluster.
-    let start = |builder: &NodeBuilder| builder.start_with(&flags("alone", "127.0.0.1:0", "", &secret()));
-    show(&builders.iter().map(start).collect::<Vec<_>>(), &builders);
-}
-
-/// Waits until the other test with many processes has ended.
-fn run_alone() -> MutexGuard<'static, ()> {
-    static ALONE: Mutex<()> = Mutex::new(());
-    ALONE.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-fn serve_while_one_is_paused(builders: &[NodeBuilder], keys: u64) {
-    let _guard = run_alone();
-    let begun = now();
-    let nodes = start_all(builders);
-    let started = begun.elapsed();
-    eventually_within(GROWN, "all agree", || agree(&nodes.iter().collect::<Vec<_>>(), 8.0));
-    println!("{NODES} nodes: started in {started:.1?}, in agreement after {:.1?}", begun.elapsed());
-    show(&nodes, builders);
-
-    let runtime = Builder::new_current_thread().enable_all().build().unwrap();
-    let half = keys / 2;
-    let put = |from, to| runtime.block_on(call_all(&nodes, from, to, Kind::Put));
-    let get = |from, to| runtime.block_on(call_all(&nodes, from, to, Kind::Get));
-    println!("puts, all up: {}", put(0, half));
-    println!("gets, all up: {}", get(0, half));
-    nodes[PAUSED].signal(rustix::process::Signal::STOP);
-    println!("puts, one paused: {}", put(half, keys));
-    println!("gets, one paused: {}", get(half, keys));
-    nodes[PAUSED].signal(rustix::process::Signal::CONT);
-
-    let begun = now();
-    eventually("all agree again", || agree(&nodes.iter().collect::<Vec<_>>(), 8.0));
-    eventually("the hints are delivered", || nodes.iter().all(|node| node.metric("sloop_hints") == 0.0));
-    println!("in agreement and without hints {:.1?} after the pause", begun.elapsed());
-    show(&nodes, builders);
-}
-
-/// Prints the memory and the disk space of all nodes.
-fn show(nodes: &[TestNode], builders: &[NodeBuilder]) {
-    let mib = |bytes: u64| bytes / 1_048_576;
-    let memory: Vec<u64> = nodes.iter().map(|node| mib(node.rss())).collect();
-    let bytes = |builder: &NodeBuilder| {
-        list_files(&builder.data_dir()).iter().map(|file| fs::metadata(file).map_or(0, |is| is.len())).sum()
-    };
-    let disk: Vec<u64> = builders.iter().map(|builder| mib(bytes(builder))).collect();
-    let (memory_all, disk_all): (u64, u64) = (memory.iter().sum(), disk.iter().sum());
-    println!("RSS {memory_all} MiB ({:?} to {:?} each)", memory.iter().min(), memory.iter().max());
-    println!("disk {disk_all} MiB ({:?} to {:?} each)", disk.iter().min(), disk.iter().max());
-}
-
-#[derive(Clone, Copy)]
-enum Kind {
-    Put,
-    Get,
-}
-
-/// Sends requests for these keys, by all clients at the same time. Returns a description of the latencies.
-async fn call_all(nodes: &[TestNode], from: u64, to: u64, kind: Kind) -> String {
-    let (begun, mut tasks) = (now(), JoinSet::new());
-    for number in 0..CLIENTS {
-        let address = nodes[number * 2].addr.to_string();
-        let keys = (from..to).skip(number).step_by(CLIENTS);
-        tasks.spawn(async move {
-            let client = Client::connect(address).await.expect("the node accepts connections");
-            let mut took = vec![];
-            for key in keys {
-                let sent = now();
-                call(&client, key, kind).await;
-                took.push(sent.elapsed());
-            }
-            took
-        });
+    let _guard = run_exclusively();
+    let keys = setting("SLOOP_TEST_CLUSTER_KEYS", 300);
+    let mut cluster = TestCluster::empty(&["--replicas", "8", "--read-quorum", "4", "--write-quorum", "4"]);
+    for _ in 0..8 {
+        cluster.add_stopped();
     }
-    let mut took = tasks.join_all().await.concat();
-    took.sort_unstable();
-    let at = |percent: usize| took[took.len() * percent / 100];
-    let (all, slowest) = (begun.elapsed(), took[took.len() - 1]);
-    format!("{} in {all:.1?}, p50 {:.1?}, p99 {:.1?}, slowest {slowest:.1?}", took.len(), at(50), at(99))
+    let started = now();
+    cluster.start_all();
+    cluster.wait_until_stable();
+    println!("the cluster has formed after {:.1?}", started.elapsed());
+    print_usage(cluster.nodes(), (0..8).map(|index| cluster.data_dir(index)));
+
+    put_and_get(&cluster, 0..keys / 2, "all up");
+    cluster.node(7).signal(Signal::STOP);
+    put_and_get(&cluster, keys / 2..keys, "one paused");
+    cluster.node(7).signal(Signal::CONT);
+
+    let resumed = now();
+    cluster.wait_until_stable();
+    cluster.wait_for_hint_delivery();
+    println!("all hints are delivered {:.1?} after the pause", resumed.elapsed());
+    print_usage(cluster.nodes(), (0..8).map(|index| cluster.data_dir(index)));
 }
 
-async fn call(client: &Client, key: u64, kind: Kind) {
-    let (name, value) = (format!("key-{key}"), format!("value-{key}"));
-    match kind {
-        Kind::Put => {
-            let written = client.put(&name, value).await.unwrap_or_else(|error| panic!("{name}: {error}"));
+/// Prints the memory and disk usage of each node.
+fn print_usage<'a>(nodes: impl Iterator<Item = &'a TestNode>, data_dirs: impl Iterator<Item = PathBuf>) {
+    for (node, data_dir) in nodes.zip(data_dirs) {
+        let disk: u64 = list_files(&data_dir).iter().flat_map(fs::metadata).map(|metadata| metadata.len()).sum();
+        println!("  RSS {} MiB, disk {} MiB", node.rss() >> 20, disk >> 20);
+    }
+}
+
+/// Puts these keys, then gets them, and prints the latencies.
+fn put_and_get(cluster: &TestCluster, keys: Range<u64>, label: &str) {
+    let runtime = runtime();
+    for is_put in [true, false] {
+        let mut clients = JoinSet::new();
+        for i in 0..CLIENTS {
+            let keys = keys.clone().skip(i).step_by(CLIENTS);
+            clients.spawn_on(run_client(cluster.node(2 * i).addr.to_string(), keys, is_put), runtime.handle());
+        }
+        let latencies = Latencies::new(runtime.block_on(clients.join_all()).concat());
+        println!("{}, {label}: {latencies}", if is_put { "puts" } else { "gets" });
+    }
+}
+
+async fn run_client(address: String, keys: impl Iterator<Item = u64>, is_put: bool) -> Vec<Duration> {
+    let client = Client::connect(address).await.unwrap();
+    let mut latencies = vec![];
+    for i in keys {
+        let key = format!("key-{i}");
+        let value = format!("value-{i}");
+        let started = now();
+        if is_put {
+            let written = client.put(&key, value).await.unwrap();
             assert_eq!((written.quorum.n, written.quorum.required), (8, 4));
+        } else {
+            assert_eq!(values(&client.get(&key).await.unwrap()), [value], "{key}");
         }
-        Kind::Get => {
-            let entry = client.get(&name).await.unwrap_or_else(|error| panic!("{name}: {error}"));
-            let values: Vec<&[u8]> = entry.siblings().iter().map(|sibling| sibling.value.as_bytes()).collect();
-            assert_eq!(values, [value.as_bytes()], "{name}");
-        }
+        latencies.push(started.elapsed());
     }
+    latencies
 }

@@ -1,14 +1,14 @@
-//! Deleted and replaced values do not return, even if a try of their write reaches another node much later.
+//! Deleted and replaced values are not resurrected, even if an attempt to write them reaches another node much later.
 
-use std::io::{Read, Write};
+use std::io::{self, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use super::test_cluster::{Fleet, Kind};
-use crate::harness::{TIMEOUT, TestNode, base64, eventually, scrape};
+use super::test_cluster::TestCluster;
+use crate::harness::{TIMEOUT, TestNode, base64, eventually};
 
 const KEYS: usize = 60;
 
@@ -16,52 +16,48 @@ const KEYS: usize = 60;
 const SHORT_DEADLINE: Duration = Duration::from_secs(1);
 const LONG_DEADLINE: Duration = Duration::from_secs(30);
 
-const COMPARE: [&str; 2] = ["--anti-entropy-interval", "500ms"];
+const FLAGS: [&str; 2] = ["--anti-entropy-interval", "500ms"];
 
-/// The node that is paused or cut off.
+/// The node that is paused or isolated.
 const VICTIM: usize = 2;
 
 fn keys(prefix: &str) -> Vec<String> {
-    (0..KEYS).map(|number| format!("{prefix}-{number}")).collect()
+    (0..KEYS).map(|i| format!("{prefix}-{i}")).collect()
 }
 
-/// A PUT of the value `tried` whose operation id is the key.
-fn named_put(key: &str) -> Value {
-    json!({"valueBase64": base64("tried"), "opId": key})
+/// Returns the body of a PUT whose operation id is the key.
+fn put_body(key: &str) -> Value {
+    json!({"valueBase64": base64("value"), "opId": key})
 }
 
-/// Sends all writes at the same time, and does not wait for the replies.
-fn send_first_tries(to: &TestNode, keys: &[String], deadline: Duration) -> Vec<TcpStream> {
+/// Sends all writes without waiting for the responses. The HTTP client cannot do that, so this uses raw sockets.
+fn send_first_attempts(to: &TestNode, keys: &[String], deadline: Duration) -> Vec<TcpStream> {
     let ms = deadline.as_millis();
     let send = |key: &String| {
-        let body = named_put(key).to_string();
+        let body = put_body(key).to_string();
         let head = format!("PUT /kv/{key}?deadline_ms={ms} HTTP/1.1\r\nHost: {}\r\nConnection: close\r\n", to.http);
         let mut stream = TcpStream::connect_timeout(&to.http, TIMEOUT).expect("the kernel accepts connections");
-        stream.set_read_timeout(Some(TIMEOUT)).expect("a limit above zero");
-        stream.write_all(format!("{head}Content-Length: {}\r\n\r\n{body}", body.len()).as_bytes()).expect("it is read");
+        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+        stream.write_all(format!("{head}Content-Length: {}\r\n\r\n{body}", body.len()).as_bytes()).unwrap();
         stream
     };
     keys.iter().map(send).collect()
 }
 
-/// Waits for all replies. Returns how many of these writes have created a version and were acknowledged.
-fn count_created(tries: Vec<TcpStream>) -> usize {
-    let has_created = |mut stream: TcpStream| {
-        let mut reply = String::new();
-        stream.read_to_string(&mut reply).expect("every request gets a reply");
-        reply.starts_with("HTTP/1.1 200") && reply.contains(r#""deduplicated":false"#)
-    };
-    tries.into_iter().map(has_created).filter(|has_created| *has_created).count()
+/// Waits for all responses. Returns how many of these writes have created a version and were acknowledged.
+fn count_created(attempts: Vec<TcpStream>) -> usize {
+    let responses = attempts.into_iter().map(|stream| io::read_to_string(stream).expect("the node responds"));
+    responses.filter(|text| text.starts_with("HTTP/1.1 200") && text.contains(r#""deduplicated":false"#)).count()
 }
 
 fn retry(node: &TestNode, key: &str, deadline: Duration) -> u16 {
-    node.put_json(&format!("{key}?retry=true&deadline_ms={}", deadline.as_millis()), &named_put(key)).status
+    node.put_json(&format!("{key}?retry=true&deadline_ms={}", deadline.as_millis()), &put_body(key)).status
 }
 
 /// Reads the key on one node and deletes what it read there.
 fn read_and_delete(node: &TestNode, key: &str) {
     let found = node.get(&format!("/kv/{key}")).ok();
-    assert_eq!(found["valueBase64"], base64("tried"), "{key}");
+    assert_eq!(found["valueBase64"], base64("value"), "{key}");
     delete(node, key, &found["context"]);
 }
 
@@ -70,60 +66,53 @@ fn delete(node: &TestNode, key: &str, context: &Value) {
     node.request("DELETE", &format!("/kv/{key}"), &[], body.as_bytes()).ok();
 }
 
-/// Whether a node has a connection to the victim.
-fn has_link(node: &TestNode) -> bool {
-    let metrics = scrape(node.http).expect("the node answers");
-    metrics.sum_where("sloop_peer_connections", &format!("peer=\"n{VICTIM}\"")) != 0.0
+fn is_connected_to_victim(node: &TestNode) -> bool {
+    node.metrics().sum_where("sloop_peer_connections", &format!("peer=\"n{VICTIM}\"")) != 0.0
 }
 
-fn isolate(fleet: &Fleet) {
-    [0, 1].iter().for_each(|&other| fleet.cut(VICTIM, other));
-}
-
-fn rejoin(fleet: &Fleet) {
-    [0, 1].iter().for_each(|&other| fleet.heal(VICTIM, other));
-    fleet.see(3);
-}
-
-/// Keys that do not hold these values on every node once all copies are equal.
-fn count_wrong(fleet: &Fleet, keys: &[String], expected: &[&str]) -> usize {
-    fleet.converge(0);
-    keys.iter().filter(|key| fleet.nodes().iter().any(|node| node.values(key) != expected)).count()
+/// Waits for convergence, and counts the keys that do not have the expected values on every node.
+fn count_wrong(cluster: &TestCluster, keys: &[String], expected: &[&str]) -> usize {
+    cluster.wait_for_convergence(0);
+    keys.iter().filter(|key| cluster.nodes().any(|node| node.values(key) != expected)).count()
 }
 
 #[test]
 #[ignore = "slow"]
-fn a_deleted_value_does_not_return_when_a_try_of_its_write_arrives_late() {
-    let fleet = Fleet::of_three(Kind::Counted, &COMPARE);
-    let (first, second, victim) = (fleet.node(0), fleet.node(1), fleet.node(VICTIM));
+fn late_attempt_does_not_resurrect_deleted_value() {
+    let cluster = TestCluster::with_proxies(3, &FLAGS);
+    let [first, second, victim] = [0, 1, VICTIM].map(|index| cluster.node(index));
 
     let paused = keys("paused");
-    fleet.signal(VICTIM, Signal::STOP);
-    let tries = send_first_tries(victim, &paused, LONG_DEADLINE);
-    // Otherwise later writes of the other nodes would wait in the victim's sockets, and arrive before the first tries.
-    eventually("the others drop their links to the victim", || [first, second].iter().all(|node| !has_link(node)));
+    victim.signal(Signal::STOP);
+    let attempts = send_first_attempts(victim, &paused, LONG_DEADLINE);
+    // Otherwise later writes would wait in the victim's sockets, and arrive before the first attempts.
+    eventually("the others disconnect from the victim", || {
+        [first, second].iter().all(|node| !is_connected_to_victim(node))
+    });
     for key in &paused {
         assert_eq!(retry(first, key, LONG_DEADLINE), 200, "{key}");
         read_and_delete(first, key);
     }
-    fleet.signal(VICTIM, Signal::CONT);
-    assert!(0 < count_created(tries), "the paused node refused all first tries, so no value could return");
-    fleet.see(3);
-    let after_pause = count_wrong(&fleet, &paused, &[]);
+    victim.signal(Signal::CONT);
+    assert!(count_created(attempts) > 0, "the paused node rejected all attempts, so the test proves nothing");
+    cluster.wait_for_liveness();
+    assert_eq!(count_wrong(&cluster, &paused, &[]), 0, "resurrected by a first attempt at a paused node");
 
-    let (cut_off, late) = (keys("cut-off"), keys("late"));
-    isolate(&fleet);
+    let isolated = keys("isolated");
+    let late = keys("late");
+    cluster.cut(VICTIM, 0);
+    cluster.cut(VICTIM, 1);
     assert_eq!(
-        count_created(send_first_tries(victim, &cut_off, SHORT_DEADLINE)),
+        count_created(send_first_attempts(victim, &isolated, SHORT_DEADLINE)),
         0,
         "an isolated node acknowledges no write"
     );
-    for key in &cut_off {
+    for key in &isolated {
         assert_eq!(retry(first, key, LONG_DEADLINE), 200, "{key}");
         read_and_delete(second, key);
     }
     for key in &late {
-        first.put_json(key, &named_put(key)).ok();
+        first.put_json(key, &put_body(key)).ok();
         read_and_delete(second, key);
     }
     std::thread::scope(|scope| {
@@ -131,31 +120,29 @@ fn a_deleted_value_does_not_return_when_a_try_of_its_write_arrives_late() {
             scope.spawn(move || retry(victim, key, SHORT_DEADLINE));
         }
     });
-    rejoin(&fleet);
-    let after_cut = count_wrong(&fleet, &cut_off, &[]);
-    let after_late_retry = count_wrong(&fleet, &late, &[]);
-
-    let returned = [after_pause, after_cut, after_late_retry];
-    let cases = "first try at a paused node, first try at an isolated node, late retry at an isolated node";
-    assert_eq!(returned, [0; 3], "deleted values of {KEYS} that returned in each case: {cases}");
+    cluster.heal(VICTIM, 0);
+    cluster.heal(VICTIM, 1);
+    cluster.wait_for_liveness();
+    assert_eq!(count_wrong(&cluster, &isolated, &[]), 0, "resurrected by a first attempt at an isolated node");
+    assert_eq!(count_wrong(&cluster, &late, &[]), 0, "resurrected by a late retry at an isolated node");
 }
 
 #[test]
 #[ignore = "slow"]
-fn a_delete_with_the_context_of_a_write_deletes_only_that_write() {
-    let fleet = Fleet::of_three(Kind::Counted, &COMPARE);
-    let (first, second) = (fleet.node(0), fleet.node(1));
+fn write_context_deletes_only_that_write() {
+    let cluster = TestCluster::with_proxies(3, &FLAGS);
+    let [first, second] = [0, 1].map(|index| cluster.node(index));
     let keys = keys("answer");
-    // The third node reaches both nodes.
-    fleet.cut(0, 1);
+    // Both nodes can still reach the third one.
+    cluster.cut(0, 1);
     for key in &keys {
         let absent = first.get(&format!("/kv/{key}")).headers["x-sloop-context"].clone();
         let put = |value| first.put_json(key, &json!({"valueBase64": base64(value), "context": absent})).ok();
-        let (_bob, ann) = (put("bob"), put("ann"));
-        delete(second, key, &ann["context"]);
+        put("bob");
+        delete(second, key, &put("ann")["context"]);
     }
-    fleet.heal(0, 1);
-    fleet.see(3);
-    let wrong = count_wrong(&fleet, &keys, &["bob"]);
+    cluster.heal(0, 1);
+    cluster.wait_for_liveness();
+    let wrong = count_wrong(&cluster, &keys, &["bob"]);
     assert_eq!(wrong, 0, "keys of {KEYS} whose only value is not bob's");
 }

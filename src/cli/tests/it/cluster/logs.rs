@@ -1,17 +1,16 @@
 //! Nodes keep running when the disk for their logs is full.
 
-use super::{seen, three};
-use crate::harness::eventually;
-use crate::logs::logging_to;
+use super::test_cluster::{ClusterView, TestCluster};
+use crate::harness::{eventually, strings};
 
 #[test]
-fn nodes_that_cannot_log_keep_serving_when_another_is_killed() {
-    let builders = [(); 3].map(|()| logging_to("/dev/full"));
-    let [first, second, third] = three(&builders);
-    first.put("k", "v");
-    third.kill();
-    eventually("the others see that it is down", || [&first, &second].iter().all(|node| seen(node).up == 2.0));
-    for node in [&first, &second] {
+fn nodes_with_full_logs_survive_peer_failure() {
+    let full_log = strings(&["sh", "-c", "exec \"$@\" 2>/dev/full", "sh"]);
+    let mut cluster = TestCluster::empty(&[]).with_nodes(3, |node| node.wrapper.clone_from(&full_log));
+    cluster.node(0).put("k", "v");
+    cluster.kill(2);
+    eventually("the others see it as down", || cluster.nodes().all(|node| ClusterView::of(node).up == 2.0));
+    for node in cluster.nodes() {
         node.put("k", "w");
         assert_eq!(node.values("k"), ["w"]);
     }

@@ -1,127 +1,84 @@
-//! A separate network for three nodes: each has a network namespace, and a bridge connects them. Needs root.
+//! A network for faults that only the kernel can inject. Each node has a network namespace. Needs root.
 //!
 //! ```text
 //!   n0 eth0 ─┐
 //!   n1 eth0 ─┼─ bridge, 198.18.x.254: the address of the tests
 //!   n2 eth0 ─┘
 //! ```
-//! To cut a link in one direction, the sender gets a wrong link-layer address for the receiver. Its packets are lost
-//! without an error.
 
+use std::net::{IpAddr, Ipv4Addr};
 use std::process::{Command, Stdio};
 
-use crate::harness::{NodeBuilder, run_as_root};
+use crate::harness::run_as_root;
 
-/// An unused link-layer address.
-const NOBODY: &str = "02:00:00:00:00:fe";
-
-/// The network. Dropping it deletes the network.
-pub(super) struct Net {
-    mark: String,
-    /// The third part of the addresses, 198.18.x.y. This range is for network tests (RFC 2544).
-    subnet: u32,
+/// Three network namespaces and a bridge. Dropping it deletes them.
+pub(super) struct Namespaces {
+    /// The prefix of all interface and namespace names.
+    prefix: String,
+    /// The x in 198.18.x.y. This range is reserved for network tests (RFC 2544).
+    subnet: u8,
 }
 
-impl Net {
-    /// Creates a network for three nodes. `number` distinguishes the tests of one run.
-    pub(super) fn for_three(number: u32) -> Net {
-        let process = std::process::id();
-        let net = Net { mark: format!("sl{}{number}", process % 1_000_000), subnet: (process * 8 + number) % 256 };
-        net.build();
-        net
+impl Namespaces {
+    /// Creates the network. `id` distinguishes the tests of one process.
+    pub(super) fn new(id: u32) -> Namespaces {
+        let pid = std::process::id();
+        let network = Namespaces { prefix: format!("sl{}{id}", pid % 1_000_000), subnet: (pid * 8 + id) as u8 };
+        let prefix = &network.prefix;
+        ip(&format!("link add {prefix}b type bridge"));
+        ip(&format!("addr add 198.18.{}.254/24 dev {prefix}b", network.subnet));
+        ip(&format!("link set {prefix}b up"));
+        for node in 0..3 {
+            let namespace = network.namespace(node);
+            ip(&format!("netns add {namespace}"));
+            ip(&format!("link add {prefix}v{node} type veth peer name eth0 netns {namespace}"));
+            ip(&format!("link set {prefix}v{node} master {prefix}b up"));
+            ip(&format!("-n {namespace} addr add {}/24 dev eth0", network.address(node)));
+            // With segmentation offload, a veth pair would pass large packets regardless of its MTU.
+            ip(&format!("-n {namespace} link set eth0 gso_max_segs 1 up"));
+            ip(&format!("-n {namespace} link set lo up"));
+        }
+        network
     }
 
-    fn build(&self) {
-        let bridge = self.bridge();
-        let here = format!("198.18.{}.254/24", self.subnet);
-        run_as_root(&["ip", "link", "add", &bridge, "type", "bridge"]);
-        run_as_root(&["ip", "addr", "add", &here, "dev", &bridge]);
-        run_as_root(&["ip", "link", "set", &bridge, "up"]);
-        (0..3).for_each(|node| self.add(node));
+    pub(super) fn namespace(&self, node: u8) -> String {
+        format!("{}n{node}", self.prefix)
     }
 
-    fn add(&self, node: usize) {
-        let (space, bridge, end) = (self.space(node), self.bridge(), self.end(node));
-        let address = format!("{}/24", self.address(node));
-        run_as_root(&["ip", "netns", "add", &space]);
-        run_as_root(&["ip", "link", "add", &end, "type", "veth", "peer", "name", "eth0", "netns", &space]);
-        run_as_root(&["ip", "link", "set", &end, "master", &bridge, "up"]);
-        run_as_root(&["ip", "-n", &space, "addr", "add", &address, "dev", "eth0"]);
-        // With segmentation offload, a veth pair would pass large packets whatever its MTU.
-        run_as_root(&["ip", "-n", &space, "link", "set", "eth0", "gso_max_segs", "1", "up"]);
-        run_as_root(&["ip", "-n", &space, "link", "set", "lo", "up"]);
+    pub(super) fn address(&self, node: u8) -> IpAddr {
+        Ipv4Addr::new(198, 18, self.subnet, node + 1).into()
     }
 
-    fn bridge(&self) -> String {
-        format!("{}b", self.mark)
+    /// Sets the MTU of a node's port on the bridge. The node still assumes 1,500, so larger packets are silently lost.
+    pub(super) fn set_mtu(&self, node: u8, mtu: u16) {
+        ip(&format!("link set {}v{node} mtu {mtu}", self.prefix));
     }
 
-    fn space(&self, node: usize) -> String {
-        format!("{}n{node}", self.mark)
-    }
-
-    fn end(&self, node: usize) -> String {
-        format!("{}v{node}", self.mark)
-    }
-
-    pub(super) fn address(&self, node: usize) -> String {
-        format!("198.18.{}.{}", self.subnet, node + 1)
-    }
-
-    /// A data directory whose nodes run on this network.
-    pub(super) fn builder(&self, node: usize) -> NodeBuilder {
-        NodeBuilder::new().with_wrapper(&["ip", "netns", "exec", &self.space(node)])
-    }
-
-    /// Drops everything that one node sends to another.
-    pub(super) fn cut(&self, from: usize, to: usize) {
-        let (space, to) = (self.space(from), self.address(to));
-        run_as_root(&[
-            "ip",
-            "-n",
-            &space,
-            "neigh",
-            "replace",
-            &to,
-            "lladdr",
-            NOBODY,
-            "nud",
-            "permanent",
-            "dev",
-            "eth0",
-        ]);
-    }
-
-    /// Sets the MTU of a node's port on the bridge. The node still assumes 1,500, so larger packets are lost silently.
-    pub(super) fn set_mtu(&self, node: usize, mtu: u16) {
-        run_as_root(&["ip", "link", "set", &self.end(node), "mtu", &mtu.to_string()]);
-    }
-
-    /// Adds (`"add"`) or deletes (`"del"`) rules that drop a node's TCP packets from and to port 7600. UDP passes.
-    pub(super) fn block_tcp(&self, node: usize, verb: &str) {
+    /// Adds or deletes rules that drop a node's TCP packets from and to port 7600. UDP is not affected.
+    pub(super) fn set_tcp_blocked(&self, node: u8, is_blocked: bool) {
+        let verb = if is_blocked { "add" } else { "del" };
         for port in ["sport", "dport"] {
-            run_as_root(&["ip", "-n", &self.space(node), "rule", verb, "ipproto", "tcp", port, "7600", "blackhole"]);
+            ip(&format!("-n {} rule {verb} ipproto tcp {port} 7600 blackhole", self.namespace(node)));
         }
     }
-
-    /// Ends [`Net::cut`].
-    pub(super) fn heal(&self, from: usize, to: usize) {
-        run_as_root(&["ip", "-n", &self.space(from), "neigh", "del", &self.address(to), "dev", "eth0"]);
-    }
 }
 
-impl Drop for Net {
+impl Drop for Namespaces {
     fn drop(&mut self) {
         for node in 0..3 {
             // After a failed test, a running node keeps its namespace alive, but loses its link.
-            ip(&["link", "del", &self.end(node)]);
-            ip(&["netns", "del", &self.space(node)]);
+            delete("link", &format!("{}v{node}", self.prefix));
+            delete("netns", &self.namespace(node));
         }
-        ip(&["link", "del", &self.bridge()]);
+        delete("link", &format!("{}b", self.prefix));
     }
 }
 
-fn ip(arguments: &[&str]) {
-    // The command fails if the network was not created completely.
-    let _ = Command::new("ip").args(arguments).stdout(Stdio::null()).stderr(Stdio::null()).status();
+fn ip(args: &str) {
+    run_as_root(&["ip"].into_iter().chain(args.split(' ')).collect::<Vec<_>>());
+}
+
+fn delete(kind: &str, name: &str) {
+    // This fails if the network was not created completely.
+    let _ = Command::new("ip").args([kind, "del", name]).stdout(Stdio::null()).stderr(Stdio::null()).status();
 }

@@ -1,98 +1,85 @@
 //! Commands and metrics for operators, in a cluster in which no node has all keys.
 
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
 
 use serde_json::Value;
+use sloop_cluster::clients::preloaded_key;
 
-use super::clients::{self, Record};
-use super::test_cluster::{Fleet, Kind};
+use super::test_cluster::TestCluster;
 use crate::harness::eventually;
+use crate::recorder::Recorder;
 
 const KEYS: u64 = 1_000;
 
-/// Five nodes with three copies of each key.
-fn five() -> Fleet {
-    let fleet = Fleet::of(5, Kind::Plain, &[]);
-    let addresses: Vec<SocketAddr> = (0..5).map(|at| fleet.address(at)).collect();
-    Record::default().fill(&addresses, KEYS, 10);
-    fleet
+/// Starts five nodes with data and a replication factor of 3.
+fn five_nodes() -> TestCluster {
+    let cluster = TestCluster::new(5, &[]);
+    Recorder::new().preload(&cluster.addresses(), KEYS, 10);
+    cluster
 }
 
-fn still_key(number: u64) -> String {
-    String::from_utf8(clients::still_key(number).as_bytes().to_vec()).unwrap()
-}
-
-/// The output of a command, which must succeed.
-fn stdout_of(fleet: &Fleet, at: usize, arguments: &[&str]) -> String {
-    let output = fleet.sloop(at, arguments);
-    assert!(output.status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
-    String::from_utf8(output.stdout).unwrap()
+fn key(index: u64) -> String {
+    String::from_utf8(preloaded_key(index).as_bytes().to_vec()).unwrap()
 }
 
 #[test]
 #[ignore = "slow"]
-fn every_node_lists_all_keys_and_shows_the_same_versions() {
-    let fleet = five();
-    for at in [0, 4] {
-        let keys: BTreeSet<String> = stdout_of(&fleet, at, &["keys"]).lines().map(str::to_owned).collect();
-        assert_eq!(keys, (0..KEYS).map(still_key).collect());
-        assert!(stdout_of(&fleet, at, &["dump"]).ends_with("{\"keys\":1000}\n"));
+fn all_nodes_report_same_keys_and_versions() {
+    let cluster = five_nodes();
+    for index in [0, 4] {
+        let keys: BTreeSet<String> = cluster.sloop(index, &["keys"]).ok().lines().map(str::to_owned).collect();
+        assert_eq!(keys, (0..KEYS).map(key).collect());
+        assert!(cluster.sloop(index, &["dump"]).ok().ends_with("{\"keys\":1000}\n"));
     }
 
-    let key = still_key(7);
+    let key = key(7);
     // The write was acknowledged by two of its three replicas.
     eventually("all replicas have the key", || {
-        fleet.nodes().iter().filter(|node| !node.local_versions(&key).is_empty()).count() >= 3
+        cluster.nodes().filter(|node| !node.local_versions(&key).is_empty()).count() >= 3
     });
-    let versions: BTreeSet<String> = (0..5).map(|at| stdout_of(&fleet, at, &["siblings", &key])).collect();
-    let clocks = fleet.nodes().into_iter().map(|node| node.get(&format!("/kv/{key}")).ok()["vectorClock"].to_string());
+    let versions: BTreeSet<String> = (0..5).map(|index| cluster.sloop(index, &["siblings", &key]).ok()).collect();
+    let clocks = cluster.nodes().map(|node| node.get(&format!("/kv/{key}")).ok()["vectorClock"].to_string());
     let clocks: BTreeSet<String> = clocks.collect();
     assert!(versions.len() == 1 && clocks.len() == 1, "{versions:?} {clocks:?}");
     let clock: Value = serde_json::from_str(clocks.first().unwrap()).unwrap();
-    assert!(clock.as_object().unwrap().keys().all(|name| name.len() == 2), "the clock has names of nodes: {clock}");
+    assert!(clock.as_object().unwrap().keys().all(|name| name.len() == 2), "the clock uses node names: {clock}");
 }
 
 #[test]
 #[ignore = "slow"]
-fn nodes_that_are_down_raise_alarms_and_listings_have_no_gaps() {
-    let mut fleet = five();
-    let offsets = |fleet: &Fleet| -> Vec<Option<i64>> {
-        let nodes = fleet.status(0)["nodes"].as_array().unwrap().clone();
-        nodes.iter().map(|node| node["clockOffsetMs"].as_i64()).collect()
+fn node_failures_show_in_metrics_and_listings() {
+    let mut cluster = five_nodes();
+    let offsets = || -> Vec<Option<i64>> {
+        cluster.status(0)["nodes"].as_array().unwrap().iter().map(|node| node["clockOffsetMs"].as_i64()).collect()
     };
-    eventually("the clocks are compared", || offsets(&fleet).iter().all(Option::is_some));
-    assert!(offsets(&fleet).iter().flatten().all(|offset| offset.abs() < 1_000), "{:?}", offsets(&fleet));
+    eventually("the clocks are compared", || offsets().iter().all(Option::is_some));
+    assert!(offsets().iter().flatten().all(|offset| offset.abs() < 1_000), "{:?}", offsets());
 
-    fleet.kill(4);
-    fleet.see(4);
+    cluster.kill(4);
+    cluster.wait_for_liveness();
     for n in 0..20 {
-        fleet.node(0).put(&format!("missed/{n}"), "1");
+        cluster.node(0).put(&format!("missed/{n}"), "1");
     }
-    eventually("nodes store hints", || 0.0 < fleet.sum("sloop_hints"));
-    eventually("the missed writes have an age", || 1.0 < fleet.sum("sloop_out_of_sync_seconds"));
-    assert_eq!(stdout_of(&fleet, 0, &["keys", "--prefix", "missed/"]).lines().count(), 20);
+    eventually("nodes store hints", || cluster.sum("sloop_hints") > 0.0);
+    eventually("the missed writes have an age", || cluster.sum("sloop_out_of_sync_seconds") > 1.0);
+    assert_eq!(cluster.sloop(0, &["keys", "--prefix", "missed/"]).ok().lines().count(), 20);
 
-    fleet.kill(3);
-    fleet.see(3);
-    let short = fleet.sloop(0, &["keys"]);
-    let error = String::from_utf8_lossy(&short.stderr);
-    assert!(short.status.code() == Some(1) && error.contains("quorum not met"), "{error}");
-    let cursor = error.trim_end().rsplit(' ').next().unwrap();
-    let failures = |fleet: &Fleet| fleet.sum("sloop_quorum_failures_total");
-    let before = failures(&fleet);
-    let refused = (0..100).filter(|n| fleet.node(0).get(&format!("/kv/{}", still_key(*n))).status != 200).count();
-    assert!(refused > 0, "no read was refused");
-    eventually("the failures are counted", || before < failures(&fleet));
+    cluster.kill(3);
+    cluster.wait_for_liveness();
+    let partial = cluster.sloop(0, &["keys"]);
+    assert!(partial.code == Some(1) && partial.stderr.contains("quorum not met"), "{}", partial.stderr);
+    let cursor = partial.stderr.trim_end().rsplit(' ').next().unwrap();
+    let before = cluster.sum("sloop_quorum_failures_total");
+    assert!((0..100).any(|i| cluster.node(0).get(&format!("/kv/{}", key(i))).status != 200), "no read has failed");
+    eventually("the failures are counted", || cluster.sum("sloop_quorum_failures_total") > before);
 
-    fleet.start(3);
-    let mut rest = vec![];
-    eventually("the owners that are up reach each other, and list the other keys", || {
-        let output = fleet.sloop(0, &["keys", "--after", cursor]);
-        rest = output.stdout;
-        output.status.success()
+    cluster.start(3);
+    let mut listed = String::new();
+    eventually("the live replicas list the remaining keys", || {
+        let rest = cluster.sloop(0, &["keys", "--after", cursor]);
+        listed = format!("{}{}", partial.stdout, rest.stdout);
+        rest.code == Some(0)
     });
-    let listed = [short.stdout, rest].map(|keys| String::from_utf8(keys).unwrap()).concat();
     assert_eq!(listed.lines().count(), 1_020, "the listing continues where it was interrupted");
     assert_eq!(listed.lines().collect::<BTreeSet<_>>().len(), 1_020);
 }

@@ -1,90 +1,82 @@
-//! The order of repairs between real nodes.
-
-use std::time::Duration;
+//! Anti-entropy first repairs the writes that are stored on only one replica.
 
 use sloop_client::{Client, Key};
 use sloop_wire::limits::DEFAULT_PARTITIONS;
 use sloop_wire::ring::Ring;
 
-use super::clients::{put_all, runtime};
-use super::test_cluster::{Fleet, Kind};
-use crate::harness::eventually_within;
+use super::bulk::put_all;
+use super::test_cluster::TestCluster;
+use crate::harness::{TIMEOUT, eventually_within};
+use crate::machine::runtime;
 use crate::timing::Timing;
 
-/// Keys that each of two nodes has missed.
-const MISSED: u16 = 3_000;
+/// Number of keys that n1 has missed, and of keys that n2 has missed.
+const MISSED_KEYS: usize = 3_000;
 
-/// Writes that the third node alone holds.
-const LONE: usize = 20;
+/// Number of keys that only n0 has.
+const URGENT_KEYS: usize = 20;
 
-const TIMEOUT: Duration = Duration::from_secs(120);
-
-fn lone(number: usize) -> String {
-    format!("lone-{number}")
-}
+/// One in this many missed keys is checked for its repair.
+const SAMPLE_INTERVAL: usize = 30;
 
 #[test]
 #[ignore = "slow"]
-fn writes_that_one_node_holds_get_a_second_copy_before_a_large_repair_is_done() {
-    repair_lone_and_missed_writes(Timing::Unchecked);
+fn single_replica_writes_are_repaired_first() {
+    repair_urgent_and_missed_writes(Timing::Unchecked);
 }
 
 #[test]
 #[ignore = "timing"]
-fn writes_that_one_node_holds_get_a_second_copy_within_a_tenth_of_a_large_repair() {
-    repair_lone_and_missed_writes(Timing::Checked);
+fn single_replica_writes_are_repaired_promptly() {
+    repair_urgent_and_missed_writes(Timing::Checked);
 }
 
-fn repair_lone_and_missed_writes(timing: Timing) {
+fn repair_urgent_and_missed_writes(timing: Timing) {
     // The repair of all missed keys takes about 20 s.
-    let settings = ["--no-hints", "--anti-entropy-interval", "1s", "--background-rate", "200KiB"];
-    let mut fleet = Fleet::of_three(Kind::Plain, &settings);
+    let flags = ["--no-hints", "--anti-entropy-interval", "1s", "--background-rate", "200KiB"];
+    let mut cluster = TestCluster::new(3, &flags);
     let ring = Ring::new(DEFAULT_PARTITIONS);
     let partition = |key: &str| ring.partition(&Key::new(key).unwrap());
-    let lone_partitions: Vec<_> = (0..LONE).map(|number| partition(&lone(number))).collect();
-    // Each partition is missed by one node.
-    let missed_by = |node: u16| -> Vec<String> {
-        let is_of_node = |key: &String| partition(key).0 % 2 == node - 1 && !lone_partitions.contains(&partition(key));
-        (0..).map(|number| format!("missed-{number}")).filter(is_of_node).take(MISSED.into()).collect()
-    };
-    let missed = [missed_by(1), missed_by(2)];
-    let write = |fleet: &Fleet, through: [usize; 2], keys: &[String]| {
-        let addresses = through.map(|at| fleet.address(at));
-        let name = |number| keys[usize::try_from(number).unwrap()].clone();
-        runtime().block_on(put_all(&addresses, 0..MISSED.into(), name, 100));
-    };
+    let urgent: Vec<String> = (0..URGENT_KEYS).map(|i| format!("urgent-{i}")).collect();
+    let urgent_partitions: Vec<_> = urgent.iter().map(|key| partition(key)).collect();
+    // n1 misses writes to the even partitions, and n2 to the odd ones.
+    let missed: [Vec<String>; 2] = [0, 1].map(|parity| {
+        let keys = (0..).map(|i| format!("missed-{i}"));
+        keys.filter(|key| partition(key).0 % 2 == parity && !urgent_partitions.contains(&partition(key)))
+            .take(MISSED_KEYS)
+            .collect()
+    });
 
-    fleet.kill(1);
-    fleet.see(2);
-    write(&fleet, [0, 2], &missed[0]);
-    fleet.start(1);
-    fleet.see(3);
-    fleet.kill(2);
-    fleet.see(2);
-    write(&fleet, [0, 1], &missed[1]);
-    fleet.kill(1);
+    cluster.kill(1);
+    cluster.wait_for_liveness();
+    put_all(&cluster.addresses(), missed[0].iter().cloned(), 100);
+    cluster.start(1);
+    cluster.wait_for_liveness();
+    cluster.kill(2);
+    cluster.wait_for_liveness();
+    put_all(&cluster.addresses(), missed[1].iter().cloned(), 100);
+    cluster.kill(1);
     runtime().block_on(async {
-        let client = Client::connect(fleet.address(0).to_string()).await.unwrap();
-        for number in 0..LONE {
-            client.put(lone(number), "x").quorum(1).await.unwrap();
+        let client = Client::connect(cluster.node(0).addr.to_string()).await.unwrap();
+        for key in &urgent {
+            client.put(key, "x").quorum(1).await.unwrap();
         }
     });
-    fleet.start(1);
-    fleet.start(2);
+    cluster.start(1);
+    cluster.start(2);
 
-    let has = |at: usize, key: &str| !fleet.node(at).local_versions(key).is_empty();
-    let repaired = || {
-        let sample = |at: usize| missed[at - 1].iter().step_by(30).filter(|key| has(at, key)).count();
-        sample(1) + sample(2)
-    };
-    let before = repaired();
-    eventually_within(TIMEOUT, "each write has a second copy", || {
-        (0..LONE).all(|number| has(1, &lone(number)) || has(2, &lone(number)))
+    let has = |index: usize, key: &str| !cluster.node(index).local_versions(key).is_empty();
+    let repaired_on =
+        |index: usize| missed[index - 1].iter().step_by(SAMPLE_INTERVAL).filter(|key| has(index, key)).count();
+    let before = repaired_on(1) + repaired_on(2);
+    eventually_within(2 * TIMEOUT, "each key is on two replicas", || {
+        urgent.iter().all(|key| has(1, key) || has(2, key))
     });
-    let (after, all) = (repaired(), 2 * usize::from(MISSED) / 30);
-    println!("of {all} missed keys, {before} are repaired at first, and {after} when all others have a second copy");
+    let after = repaired_on(1) + repaired_on(2);
+    let total = 2 * MISSED_KEYS / SAMPLE_INTERVAL;
+    println!("while the urgent keys were repaired, the other repairs went from {before} to {after} of {total}");
     // The large repair continues while the test polls, so it gets further on a busy machine. Without priorities, the
-    // lone writes would come last.
-    let percent_max = if timing == Timing::Checked { 10 } else { 75 };
-    assert!(100 * (after - before) <= percent_max * (all - before), "{before} to {after} of {all}");
+    // urgent keys would come last.
+    let max_percent = if timing == Timing::Checked { 10 } else { 75 };
+    assert!(100 * (after - before) <= max_percent * (total - before));
 }

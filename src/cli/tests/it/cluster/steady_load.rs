@@ -1,336 +1,229 @@
-//! Clients that read and write their own keys at a steady rate, and record all replies.
+//! Clients that read and write their own keys at a fixed rate, and know exactly which value each key must have.
 //!
-//! The latency of a request counts from the time at which it was due, so that a slow request does not hide the delay of
-//! the next ones. Each key has one writer, which uses the context of its last write. So the key never has siblings. A
-//! write without an acknowledgement may still take effect at any time, so no client writes its key again. The same
-//! holds for a write that may have been sent twice: its first try could become a sibling of later writes.
+//! Latency is measured from the scheduled start of a request, which avoids coordinated omission. Each key has a single
+//! writer, which uses the context of its last write, so it never has siblings. A key is retired after a write that is
+//! unacknowledged or may have been sent twice, because that write could become a sibling of later ones.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::net::SocketAddr;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::thread::JoinHandle;
+use std::ops::ControlFlow;
+use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
-use sloop_client::{Client, ClientConfig, Entry, Error, Value, VersionList, WriteMode, WriteResult};
-use tokio::runtime::{Builder, Runtime};
-use tokio::task::JoinSet;
+use sloop_client::{Client, Error, Key, Value};
+use sloop_cluster::clients::{ClientGroup, Workload};
+use sloop_cluster::worker::{Worker, WriteContext};
+use sloop_loadgen::now;
 use tokio::time::sleep_until;
 
-use super::now;
 use crate::harness::{TIMEOUT, eventually, eventually_within};
-use crate::settings::{Dice, seed, setting};
+use crate::machine::runtime;
+use crate::recorder::{Recorder, values};
+use crate::settings::{seed, setting};
 
-/// Time between two requests of a client.
-const PAUSE: Duration = Duration::from_millis(20);
+/// The time between two requests of a client.
+const REQUEST_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Deadline of a request, retries included. A busy machine must not exceed it.
-const DEADLINE: Duration = Duration::from_secs(10);
+/// A write that takes longer than this may have been sent to a second node.
+const POSSIBLE_RETRY_AFTER: Duration = Duration::from_millis(400);
 
-/// A write that took longer may have been sent to a second node.
-const TRIED_ONCE: Duration = Duration::from_millis(400);
+const KEYS_PER_CLIENT: usize = 40;
 
-/// Number of keys that a client writes in turn.
-const KEYS: usize = 40;
+/// The results that a read of a key may have. Each is a list of at most one value.
+type AllowedValues = Vec<Vec<String>>;
 
-/// Clients that work on a separate thread.
-pub(super) struct Load {
-    is_over: Arc<AtomicBool>,
-    /// Number of requests that the fastest client has completed.
-    progress: Arc<AtomicUsize>,
-    thread: JoinHandle<Vec<Worker>>,
+/// Running clients. The label of each sample is the index of the node that the client was using.
+pub(super) struct SteadyLoad {
+    recorder: Recorder,
+    group: ClientGroup,
+    /// The index of a client, for each request that it completes.
+    completions: Receiver<usize>,
+    expectations: Receiver<(Key, AllowedValues)>,
 }
 
-impl Load {
-    /// Starts clients, spread over the nodes. A client whose request fails continues with the next node.
-    #[expect(clippy::disallowed_methods, reason = "clients work during the test")]
-    pub(super) fn begin(nodes: &[SocketAddr]) -> Load {
-        let clients = usize::try_from(setting("SLOOP_TEST_CLIENTS", 6)).unwrap();
-        let (is_over, mut dice) = (Arc::new(AtomicBool::new(false)), Dice(seed()));
-        let workers: Vec<_> = (0..clients).map(|number| (number, dice.split())).collect();
-        let (until, nodes) = (Arc::clone(&is_over), nodes.to_vec());
-        let progress = Arc::new(AtomicUsize::new(0));
-        let shared_progress = Arc::clone(&progress);
-        let thread = std::thread::spawn(move || {
-            runtime().block_on(async {
-                let mut tasks = JoinSet::new();
-                for (number, dice) in workers {
-                    let (nodes, until) = (nodes.clone(), Arc::clone(&until));
-                    let progress = Arc::clone(&shared_progress);
-                    tasks.spawn(async move { Worker::new(number, nodes, dice).await.work(&until, &progress).await });
-                }
-                tasks.join_all().await
-            })
+/// The outcome of a [`SteadyLoad`].
+pub(super) struct LoadResult {
+    pub(super) recorder: Recorder,
+    expected: BTreeMap<Key, AllowedValues>,
+}
+
+pub(super) fn client_count() -> usize {
+    usize::try_from(setting("SLOOP_TEST_CLIENTS", 6)).unwrap()
+}
+
+impl SteadyLoad {
+    /// Starts clients, spread over the nodes. After a failed request, a client moves on to the next node.
+    pub(super) fn start(nodes: &[SocketAddr]) -> SteadyLoad {
+        let mut recorder = Recorder::new();
+        let (completion_sender, completions) = channel();
+        let (expectation_sender, expectations) = channel();
+        let mut clients = vec![];
+        for index in 0..client_count() {
+            let mut worker = recorder.worker(nodes);
+            // A routed or hedged request would be exposed to the faults of other nodes.
+            worker.config.routing = false;
+            worker.config.hedge_percent = 0;
+            // This disables retries of writes, whose first attempt could become a sibling.
+            worker.config.operation_ids = false;
+            let mut client = SteadyClient {
+                index,
+                nodes: nodes.to_vec(),
+                due: now(),
+                keys: vec![],
+                created_keys: 0,
+                completions: completion_sender.clone(),
+                expectations: expectation_sender.clone(),
+            };
+            client.switch_to(&mut worker, index);
+            clients.push((worker, client));
+        }
+        SteadyLoad { recorder, group: ClientGroup::spawn(nodes, clients, None).unwrap(), completions, expectations }
+    }
+
+    /// Waits until some client has completed as many requests as are scheduled in `duration`. A busy machine takes
+    /// longer, but does the same work.
+    pub(super) fn run_for(&self, duration: Duration) {
+        let requests = duration.as_millis() / REQUEST_INTERVAL.as_millis();
+        while self.completions.try_recv().is_ok() {}
+        let mut completed = vec![0; client_count()];
+        eventually_within(duration + TIMEOUT, "the clients make progress", || {
+            for client in self.completions.try_iter() {
+                completed[client] += 1;
+            }
+            completed.iter().any(|&count| count >= requests)
         });
-        Load { is_over, progress, thread }
     }
 
-    /// Waits until a client has completed as many requests as fall due in `time`. A busy machine takes longer, but does
-    /// the same work.
-    pub(super) fn run_for(&self, time: Duration) {
-        let requests = usize::try_from(time.as_millis() / PAUSE.as_millis()).unwrap();
-        let goal = self.progress.load(Ordering::Relaxed) + requests;
-        eventually_within(time + TIMEOUT, "the clients make progress", || {
-            self.progress.load(Ordering::Relaxed) >= goal
-        });
-    }
-
-    /// Stops the clients after their present requests.
-    pub(super) fn end(self) -> Record {
-        self.is_over.store(true, Ordering::Relaxed);
-        Record { workers: self.thread.join().unwrap() }
+    /// Stops the clients after their current requests.
+    pub(super) fn stop(mut self) -> LoadResult {
+        self.recorder.stop(self.group);
+        // Later entries for a key replace earlier ones.
+        let mut expected = BTreeMap::new();
+        expected.extend(self.expectations.try_iter());
+        LoadResult { recorder: self.recorder, expected }
     }
 }
 
-fn runtime() -> Runtime {
-    Builder::new_current_thread().enable_all().build().unwrap()
-}
-
-/// A request that has ended.
-struct Request {
-    due: Instant,
-    took: Duration,
-    /// The node of the client.
-    node: usize,
-    /// Description of the request.
-    what: String,
-    failed: Option<String>,
-}
-
-/// The expected state of a key.
-#[derive(Default)]
-struct KeyState {
-    context: Option<Bytes>,
-    /// The value of the last acknowledged write; `None` after a delete.
-    acked: Option<String>,
-    /// Whether W owners have acknowledged that write, so that every read must show it.
-    must_be_shown: bool,
-    /// The value of a later write whose outcome is unknown; `Some(None)` for a delete.
-    unknown: Option<Option<String>>,
-}
-
-/// The next request.
-struct Choice {
-    kind: Kind,
-    name: String,
-}
-
-#[derive(Clone, Copy, Debug)]
-enum Kind {
-    Get,
-    Put,
-    Delete,
-}
-
-struct Worker {
-    number: usize,
-    nodes: Vec<SocketAddr>,
-    node: usize,
-    client: Client,
-    dice: Dice,
-    keys: BTreeMap<String, KeyState>,
-    /// Keys that the client still writes.
-    live: Vec<String>,
-    writes: u32,
-    calls: Vec<Request>,
-    broken: Vec<String>,
-}
-
-impl Worker {
-    async fn new(number: usize, nodes: Vec<SocketAddr>, dice: Dice) -> Worker {
-        let node = number % nodes.len();
-        let client = connect(&nodes, node).await;
-        let (keys, live, calls, broken) = (BTreeMap::new(), vec![], vec![], vec![]);
-        Worker { number, nodes, node, client, dice, keys, live, writes: 0, calls, broken }
-    }
-
-    async fn work(mut self, until: &AtomicBool, progress: &AtomicUsize) -> Worker {
-        let mut due = now();
-        while !until.load(Ordering::Relaxed) {
-            sleep_until(due.into()).await;
-            let (node, choice) = (self.node, self.choose());
-            let what = format!("{:?} {} by n{node}", choice.kind, choice.name);
-            let failed = self.call(choice).await.err().map(|error| error.to_string());
-            let is_over = failed.is_some();
-            self.calls.push(Request { due, took: due.elapsed(), node, what, failed });
-            progress.fetch_max(self.calls.len(), Ordering::Relaxed);
-            due += PAUSE;
-            if is_over {
-                self.node = (self.node + 1) % self.nodes.len();
-                self.client = connect(&self.nodes, self.node).await;
-                due = now();
-            }
-        }
-        self
-    }
-
-    fn choose(&mut self) -> Choice {
-        if self.live.len() < KEYS {
-            let name = format!("c{}-{}", self.number, self.keys.len());
-            self.keys.insert(name.clone(), KeyState::default());
-            self.live.push(name.clone());
-            return Choice { kind: Kind::Put, name };
-        }
-        let name = self.live[self.dice.index(KEYS)].clone();
-        let kind = match self.dice.below(20) {
-            0..10 => Kind::Get,
-            10..19 => Kind::Put,
-            _ => Kind::Delete,
-        };
-        Choice { kind, name }
-    }
-
-    async fn call(&mut self, Choice { kind, name }: Choice) -> Result<(), Error> {
-        match kind {
-            Kind::Get => self.read(name).await,
-            Kind::Put => self.write(name, false).await,
-            Kind::Delete => self.write(name, true).await,
-        }
-    }
-
-    async fn read(&mut self, name: String) -> Result<(), Error> {
-        let values = values(&self.client.get(&name).await?);
-        let state = &self.keys[&name];
-        if state.must_be_shown && values != Vec::from_iter(state.acked.clone()) {
-            self.broken.push(format!("{name} has the value {:?}, and a read showed {values:?}", state.acked));
-        }
-        Ok(())
-    }
-
-    async fn write(&mut self, name: String, deletes: bool) -> Result<(), Error> {
-        self.writes += 1;
-        let text = (!deletes).then(|| format!("{name}={}", self.writes));
-        let state = self.keys.get_mut(&name).unwrap();
-        let causality = state.context.clone().map_or(WriteMode::Blind, WriteMode::Context);
-        let write = match &text {
-            Some(text) => self.client.put(&name, text.clone()),
-            None => self.client.delete(&name),
-        };
-        let sent = now();
-        let outcome = write.context(causality).await;
-        if TRIED_ONCE < sent.elapsed() {
-            self.live.retain(|live| *live != name);
-        }
-        match outcome {
-            Ok(WriteResult { context, quorum: level, .. }) => {
-                let must_be_shown = level.required <= level.replicas;
-                *state = KeyState { context: Some(context), acked: text, must_be_shown, unknown: None };
-                Ok(())
-            }
-            Err(error) => {
-                if error.may_have_written() {
-                    (state.unknown, state.must_be_shown) = (Some(text), false);
-                    self.live.retain(|live| *live != name);
-                }
-                Err(error)
-            }
-        }
-    }
-}
-
-/// Connects to a node, or to the next one if this node does not respond.
-async fn connect(nodes: &[SocketAddr], first: usize) -> Client {
-    let order = nodes.iter().cycle().skip(first).take(nodes.len());
-    let order: Vec<String> = order.map(SocketAddr::to_string).collect();
-    let mut options = ClientConfig::new(order.join(","));
-    options.deadline = DEADLINE;
-    // All requests of a client go to the node that it has chosen.
-    options.routing = false;
-    // A hedge would go to another node, and notice the faults of that node.
-    options.hedge_percent = 0;
-    // Without operation ids the client does not retry writes. The first try of a retried write could become a sibling.
-    options.operation_ids = false;
-    options.connect().await.expect("some node responds")
-}
-
-fn values(entry: &Entry) -> Vec<String> {
-    entry.siblings().iter().map(|sibling| String::from_utf8_lossy(sibling.value.as_bytes()).into_owned()).collect()
-}
-
-/// The versions of a key on one node: their dots and values.
-fn versions(copies: VersionList) -> Vec<(String, Option<Value>)> {
-    copies.versions.into_iter().map(|copy| (copy.dot.to_string(), copy.value)).collect()
-}
-
-/// The requests and keys of all clients.
-pub(super) struct Record {
-    workers: Vec<Worker>,
-}
-
-/// Latencies of requests.
-pub(super) struct Times {
-    calls: usize,
-    p50: Duration,
-    pub(super) p99: Duration,
-    slowest: Duration,
-    /// Description of the slowest request.
-    what: String,
-}
-
-impl fmt::Display for Times {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Times { calls, p50, p99, slowest, what } = self;
-        write!(f, "{calls} calls, p50 {p50:.1?}, p99 {p99:.1?}, slowest {slowest:.1?} ({what})")
-    }
-}
-
-impl Record {
-    fn calls(&self) -> impl Iterator<Item = &Request> {
-        self.workers.iter().flat_map(|worker| &worker.calls)
-    }
-
-    /// Latencies of all requests that were due in this time, without those of the victim's own clients. Failed requests
-    /// count, too.
-    pub(super) fn times(&self, from: Instant, to: Instant, victim: Option<usize>) -> Times {
-        let is_it = |call: &&Request| from <= call.due && call.due < to && Some(call.node) != victim;
-        let mut calls: Vec<&Request> = self.calls().filter(is_it).collect();
-        calls.sort_unstable_by_key(|call| call.took);
-        let at = |percent: usize| calls[calls.len() * percent / 100].took;
-        let slowest = *calls.last().expect("calls were due in this time");
-        Times { calls: calls.len(), p50: at(50), p99: at(99), slowest: slowest.took, what: slowest.what.clone() }
-    }
-
-    /// Failed requests of the victim's own clients, and of all other clients.
-    pub(super) fn failures(&self, victim: Option<usize>) -> (Vec<String>, Vec<String>) {
-        let failed = |own: bool| {
-            let is_it = self.calls().filter(move |call| (Some(call.node) == victim) == own);
-            is_it.filter_map(|call| Some(format!("{}: {}", call.what, call.failed.as_ref()?))).collect()
-        };
-        (failed(true), failed(false))
-    }
-
-    pub(super) fn clients(&self) -> usize {
-        self.workers.len()
-    }
-
-    /// Asserts that a read with R 2 through each node shows the last value of every key, and that all copies are equal
-    /// after a read of all owners.
-    pub(super) fn check(&self, nodes: &[SocketAddr]) {
-        let broken: Vec<&String> = self.workers.iter().flat_map(|worker| &worker.broken).collect();
-        assert!(broken.is_empty(), "{broken:#?}");
+impl LoadResult {
+    /// Asserts that all reads so far were correct, that a read with R = 2 through each node returns the last value of
+    /// every key, and that read repair makes all replicas equal.
+    pub(super) fn verify(&self, nodes: &[SocketAddr]) {
+        assert_eq!(self.recorder.counts().invalid_responses, [""; 0]);
         let runtime = runtime();
-        let client = |node: &SocketAddr| runtime.block_on(Client::connect(node.to_string())).unwrap();
-        let clients: Vec<Client> = nodes.iter().map(client).collect();
-        let (mut keys, mut unknown) = (0, 0);
-        for (name, state) in self.workers.iter().flat_map(|worker| &worker.keys) {
-            (keys, unknown) = (keys + 1, unknown + usize::from(state.unknown.is_some()));
-            let allowed = [Some(state.acked.clone()), state.unknown.clone()];
-            let allowed: Vec<Vec<String>> = allowed.into_iter().flatten().map(Vec::from_iter).collect();
+        let clients: Vec<Client> =
+            nodes.iter().map(|node| runtime.block_on(Client::connect(node.to_string())).unwrap()).collect();
+        for (key, allowed) in &self.expected {
             for client in &clients {
-                let shown = values(&runtime.block_on(client.get(name).quorum(2).into_future()).unwrap());
-                assert!(allowed.contains(&shown), "seed {}: {name} holds {shown:?}, not one of {allowed:?}", seed());
+                let found = values(&runtime.block_on(client.get(key).quorum(2).into_future()).unwrap());
+                assert!(allowed.contains(&found), "seed {}: {key} has {found:?}, not one of {allowed:?}", seed());
             }
-            runtime.block_on(clients[0].get(name).quorum(3).into_future()).unwrap();
+            runtime.block_on(clients[0].get(key).quorum(3).into_future()).unwrap();
         }
-        for name in self.workers.iter().flat_map(|worker| worker.keys.keys()) {
-            eventually("the copies are equal", || {
-                let copies = clients.iter().map(|client| runtime.block_on(client.local_versions(name)).unwrap());
-                let copies: Vec<Vec<_>> = copies.map(versions).collect();
-                copies.iter().all(|copy| *copy == copies[0])
+        for key in self.expected.keys() {
+            eventually("the replicas are equal", || {
+                let replicas = clients.iter().map(|client| runtime.block_on(client.local_versions(key)).unwrap());
+                let replicas: Vec<Vec<_>> = replicas
+                    .map(|replica| replica.versions.into_iter().map(|version| (version.dot, version.value)).collect())
+                    .collect();
+                replicas.iter().all(|versions| *versions == replicas[0])
             });
         }
-        println!("  {keys} keys have their last value ({unknown} of them had a write with an unknown outcome)");
     }
+}
+
+struct KeyState {
+    key: Key,
+    context: WriteContext,
+    /// The value of the last acknowledged write; empty after a delete.
+    acknowledged: Vec<String>,
+    /// Whether W replicas, rather than fallbacks, have acknowledged that write, so that every read must return it.
+    is_visible: bool,
+}
+
+struct SteadyClient {
+    index: usize,
+    nodes: Vec<SocketAddr>,
+    /// The scheduled start of the next request.
+    due: Instant,
+    /// The keys that have not been retired.
+    keys: Vec<KeyState>,
+    created_keys: usize,
+    completions: Sender<usize>,
+    expectations: Sender<(Key, AllowedValues)>,
+}
+
+impl Workload for SteadyClient {
+    async fn step(&mut self, worker: &mut Worker) -> ControlFlow<()> {
+        sleep_until(self.due.into()).await;
+        worker.next.due = Some(self.due);
+        self.due += REQUEST_INTERVAL;
+        if let Err(error) = self.send_request(worker).await {
+            println!("  client {} on n{}: {error}", self.index, worker.label);
+            let next_node = usize::from(worker.label) + 1;
+            self.switch_to(worker, next_node);
+        }
+        // The receivers are gone if the test has failed.
+        let _ = self.completions.send(self.index);
+        ControlFlow::Continue(())
+    }
+}
+
+impl SteadyClient {
+    fn switch_to(&mut self, worker: &mut Worker, node: usize) {
+        worker.label = u16::try_from(node % self.nodes.len()).unwrap();
+        worker.reconnect(&self.nodes, node);
+        self.due = now();
+    }
+
+    async fn send_request(&mut self, worker: &mut Worker) -> Result<(), Error> {
+        let value = Some(worker.unique_id());
+        if self.keys.len() < KEYS_PER_CLIENT {
+            let key = Key::new(format!("c{}-{}", self.index, self.created_keys)).unwrap();
+            self.created_keys += 1;
+            self.keys.push(KeyState { key, context: WriteContext::BLIND, acknowledged: vec![], is_visible: false });
+            return self.write(worker, self.keys.len() - 1, value).await;
+        }
+        let index = worker.rng.index(KEYS_PER_CLIENT);
+        match worker.rng.below(20) {
+            0..10 => read(worker, &self.keys[index]).await,
+            10..19 => self.write(worker, index, value).await,
+            _ => self.write(worker, index, None).await,
+        }
+    }
+
+    async fn write(&mut self, worker: &mut Worker, index: usize, text: Option<String>) -> Result<(), Error> {
+        let state = &mut self.keys[index];
+        let value = text.clone().map(|text| Value::new(text).unwrap());
+        let started = now();
+        let result = worker.write(&state.key, value, state.context.clone()).await;
+        let mut is_retired = started.elapsed() > POSSIBLE_RETRY_AFTER;
+        let mut allowed = vec![];
+        match &result {
+            Ok((written, context)) => {
+                state.context = context.clone();
+                state.acknowledged = Vec::from_iter(text);
+                state.is_visible = written.quorum.replicas >= written.quorum.required;
+            }
+            Err(error) if error.may_have_written() => {
+                allowed.push(Vec::from_iter(text));
+                is_retired = true;
+            }
+            Err(_) => {}
+        }
+        allowed.push(state.acknowledged.clone());
+        let _ = self.expectations.send((state.key.clone(), allowed));
+        if is_retired {
+            self.keys.swap_remove(index);
+        }
+        result.map(drop)
+    }
+}
+
+async fn read(worker: &mut Worker, state: &KeyState) -> Result<(), Error> {
+    let KeyState { key, acknowledged, is_visible, .. } = state;
+    let found = values(&worker.read(key).await?.0);
+    if *is_visible && found != *acknowledged {
+        worker.report_invalid_response(format!("{key} has the value {acknowledged:?}, but a read returned {found:?}"));
+    }
+    Ok(())
 }

@@ -1,418 +1,381 @@
-//! Starts clusters for tests. Nodes can be added, stopped, killed and replaced, with or without proxies between them.
+//! [`TestCluster`] is a blocking interface to a [`LocalCluster`] for tests. Its nodes are called `n0`, `n1` and so on.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::path::PathBuf;
-use std::process::{Command, Output, Stdio};
+use std::ops::RangeInclusive;
+use std::path::{Path, PathBuf};
 
-use rustix::process::Signal;
 use serde_json::Value;
 use sloop_cluster::addrs::NodeAddrs;
-use sloop_cluster::network::{Cut, Network};
-use sloop_cluster::proxy::{Delays, Proxy, Traffic};
-use sloop_loadgen::workload::Rng;
+use sloop_cluster::local::{ClusterConfig, LocalCluster, LocalNode};
+use sloop_cluster::network::Cut;
+use sloop_cluster::proxy::{Delays, Traffic};
+use tempfile::TempDir;
 
-use super::{flags, secret, seen};
-use crate::harness::{Exit, NodeBuilder, SLOOP, TIMEOUT, TestNode, eventually, eventually_within, scrape};
-use crate::settings::{Dice, seed};
+use crate::command::{Finished, Run};
+use crate::harness::{Exit, SLOOP, TIMEOUT, TestNode, eventually, eventually_within, scrape, strings};
+use crate::machine::{self, temp_dir};
+use crate::settings::seed;
 
-/// Bytes that layout changes have transferred to a node since its start.
-pub(super) const TRANSFER_BYTES: &str = "sloop_transfer_bytes_total";
-/// Tombstones that a node holds.
-pub(super) const TOMBSTONES: &str = "sloop_tombstones";
+pub(super) const SECRET: &str = "open-sesame-for-all-nodes";
 
-/// How nodes reach each other.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
-    /// Directly.
-    Plain,
-    /// Through proxies that count frames.
-    Counted,
-    /// Through proxies that also delay every twentieth frame, after [`Fleet::delay_frames`].
-    Delayed,
+/// The options that let many nodes share a small machine.
+pub(super) const SMALL_NODE: [&str; 5] = ["--cores", "1", "--no-pin", "--memory", "96MiB"];
+
+pub(super) struct TestCluster {
+    /// The process of each node, or `None` while it is down.
+    processes: Vec<Option<TestNode>>,
+    /// The configuration of the nodes. A change takes effect when a node starts.
+    pub(super) local: LocalCluster,
+    dir: TempDir,
 }
 
-/// All nodes of one cluster, running or not.
-pub(super) struct Fleet {
-    kind: Kind,
-    /// The binary of all nodes.
-    program: String,
-    /// Additional settings of all nodes.
-    settings: Vec<String>,
-    network: Network,
-    slots: Vec<NodeSlot>,
-    /// Whether proxies delay frames now.
-    delays_frames: bool,
-    dice: Dice,
-}
-
-/// A node, whether it is running or not.
-struct NodeSlot {
-    name: String,
-    place: NodeAddrs,
-    builder: NodeBuilder,
-    proxy: Option<Proxy>,
-    /// `None` while the node is down.
-    node: Option<TestNode>,
-    /// How often the node was started.
-    starts: u32,
-}
-
-impl Fleet {
-    /// Starts three nodes with additional settings, `n0` to `n2`, and waits until they are one cluster.
-    pub(super) fn of_three(kind: Kind, settings: &[&str]) -> Fleet {
-        Fleet::of(3, kind, settings)
+impl TestCluster {
+    /// Creates a cluster without nodes. `flags` are additional options of all nodes.
+    pub(super) fn empty(flags: &[&str]) -> TestCluster {
+        machine::reserve();
+        let dir = temp_dir();
+        let config = ClusterConfig { seed: seed(), ..ClusterConfig::new(SLOOP.into(), dir.path().to_owned(), vec![]) };
+        let mut cluster = TestCluster { processes: vec![], local: LocalCluster::new(config), dir };
+        cluster.set_flags(flags);
+        cluster
     }
 
-    /// Starts this many nodes.
-    pub(super) fn of(nodes: usize, kind: Kind, settings: &[&str]) -> Fleet {
-        Fleet::of_binary(SLOOP, nodes, kind, settings)
+    /// Starts `count` nodes, and waits until they have formed a cluster.
+    pub(super) fn new(count: usize, flags: &[&str]) -> TestCluster {
+        TestCluster::empty(flags).with_nodes(count, |_| {})
     }
 
-    /// Starts nodes of another binary.
-    pub(super) fn of_binary(binary: &str, nodes: usize, kind: Kind, settings: &[&str]) -> Fleet {
-        Fleet::in_homes(binary, (0..nodes).map(|_| NodeBuilder::new()).collect(), kind, settings)
+    /// Like [`TestCluster::new`], but with proxies that count frames, and can cut links and delay frames.
+    pub(super) fn with_proxies(count: usize, flags: &[&str]) -> TestCluster {
+        let mut cluster = TestCluster::empty(flags);
+        cluster.set_delays(Delays::NONE);
+        cluster.with_nodes(count, |_| {})
     }
 
-    /// Starts one node in each of these data directories.
-    pub(super) fn in_homes(binary: &str, builders: Vec<NodeBuilder>, kind: Kind, settings: &[&str]) -> Fleet {
-        let settings = settings.iter().map(|&setting| setting.to_owned()).collect();
-        let mut fleet = Fleet {
-            kind,
-            program: binary.to_owned(),
-            settings,
-            network: Network::default(),
-            slots: vec![],
-            delays_frames: false,
-            dice: Dice(seed()),
-        };
-        let nodes: Vec<usize> = builders.into_iter().map(|builder| fleet.add_in(builder)).collect();
-        eventually("all agree", || fleet.is_settled(&nodes));
-        fleet
+    /// Configures and starts `count` nodes one after the other, and waits until they have formed a cluster.
+    pub(super) fn with_nodes(mut self, count: usize, mut configure: impl FnMut(&mut LocalNode)) -> TestCluster {
+        for index in 0..count {
+            configure(self.add_stopped());
+            self.start(index);
+        }
+        self.wait_until_stable();
+        self
+    }
+
+    /// Makes nodes start without `--join`, so that they depend on the members that they have stored.
+    pub(super) fn without_seeds(mut self) -> TestCluster {
+        self.local.config.seeds = Some(vec![]);
+        self
+    }
+
+    /// Sets the additional options of the nodes that start from now on.
+    pub(super) fn set_flags(&mut self, flags: &[&str]) {
+        self.local.config.flags = strings(&[&SMALL_NODE[..], &["--cluster-secret", SECRET], flags].concat());
+    }
+
+    /// Adds a node without starting it.
+    pub(super) fn add_stopped(&mut self) -> &mut LocalNode {
+        let index = self.local.add(format!("n{}", self.processes.len()), NodeAddrs::allocate().unwrap()).unwrap();
+        self.processes.push(None);
+        &mut self.local.nodes[index]
     }
 
     /// Starts a new node, which joins the others. Returns its index.
     pub(super) fn add(&mut self) -> usize {
-        self.add_in(NodeBuilder::new())
+        let index = self.processes.len();
+        self.add_stopped();
+        self.start(index);
+        index
     }
 
-    /// Starts a new node with this data directory. Returns its index.
-    fn add_in(&mut self, builder: NodeBuilder) -> usize {
-        let (at, place) = (self.slots.len(), NodeAddrs::find().unwrap());
-        let (name, random) = (format!("n{at}"), Rng::new(self.dice.next()));
-        let proxy = |delays| Some(Proxy::begin(place, &name, &self.network, delays, random).unwrap());
-        let proxy = match self.kind {
-            Kind::Plain => None,
-            Kind::Counted => proxy(Delays::NONE),
-            Kind::Delayed => proxy(Delays::SOME),
-        };
-        proxy.iter().for_each(|proxy: &Proxy| proxy.delay_frames(self.delays_frames));
-        self.slots.push(NodeSlot { name, place, builder, proxy, node: None, starts: 0 });
-        self.start(at);
-        at
+    /// Starts a node that is down, and waits until it serves clients.
+    pub(super) fn start(&mut self, index: usize) {
+        self.processes[index] = Some(self.spawn(index).wait_for_startup());
     }
 
-    /// Starts a node that is down. It keeps its data.
-    pub(super) fn start(&mut self, at: usize) {
-        let flags = self.flags(at);
-        let slot = &mut self.slots[at];
-        slot.builder.program.clone_from(&self.program);
-        slot.node = Some(slot.builder.start_with(&flags.iter().map(String::as_str).collect::<Vec<_>>()));
-        slot.starts += 1;
+    /// Starts all nodes concurrently, because each may wait for the others.
+    pub(super) fn start_all(&mut self) {
+        let starting: Vec<TestNode> = (0..self.processes.len()).map(|index| self.spawn(index)).collect();
+        self.processes = starting.into_iter().map(|node| Some(node.wait_for_startup())).collect();
     }
 
-    /// Tries to start a node with another data directory, which must fail. Returns the error message.
-    pub(super) fn refused(&self, at: usize, builder: &NodeBuilder) -> String {
-        let flags = self.flags(at);
-        let ended = builder.expect_failure(&flags.iter().map(String::as_str).collect::<Vec<_>>());
-        assert!(matches!(ended.status.code(), Some(1 | 3)), "{}", ended.stderr);
-        ended.stderr
+    /// Starts a node without waiting for it. The cluster does not track the process.
+    pub(super) fn spawn(&self, index: usize) -> TestNode {
+        assert!(self.processes[index].is_none(), "n{index} is running");
+        TestNode::spawn(&self.local.node_command(index), self.local.nodes[index].addrs)
     }
 
-    fn flags(&self, at: usize) -> Vec<String> {
-        let slot = &self.slots[at];
-        let (secret, listen, http) = (secret(), slot.place.node().to_string(), slot.place.http().to_string());
-        // The first node has no others to join, so it founds the cluster.
-        let others = self.slots.iter().enumerate().filter(|(other, _)| *other != at);
-        let join: Vec<String> = others.map(|(_, other)| other.advertises().to_string()).collect();
-        let mut all: Vec<String> =
-            flags(&slot.name, &listen, &join.join(","), &secret).into_iter().map(str::to_owned).collect();
-        all.extend(["--http".to_owned(), http, "--advertise".to_owned(), slot.advertises().to_string()]);
-        all.extend(self.settings.iter().cloned());
-        all
-    }
-
-    /// Makes a command start this node, which is down, from now on; see [`NodeBuilder::with_wrapper`].
-    pub(super) fn with_wrapper(&mut self, at: usize, wrapper: &[&str]) {
-        let slot = &mut self.slots[at];
-        assert!(slot.node.is_none(), "its node is down");
-        slot.builder = std::mem::replace(&mut slot.builder, NodeBuilder::new()).with_wrapper(wrapper);
-    }
-
-    /// Nodes that start from now on use the tested binary, and these additional settings.
-    pub(super) fn set(&mut self, settings: &[&str]) {
-        SLOOP.clone_into(&mut self.program);
-        self.settings = settings.iter().map(|&setting| setting.to_owned()).collect();
+    /// Starts a node on this data directory, which must fail.
+    pub(super) fn expect_failure_on(&mut self, index: usize, data_dir: &Path) -> Exit {
+        let own = std::mem::replace(&mut self.local.nodes[index].data_dir, data_dir.to_owned());
+        let exit = self.spawn(index).wait();
+        self.local.nodes[index].data_dir = own;
+        assert!(matches!(exit.status.code(), Some(1 | 3)), "{}", exit.stderr);
+        exit
     }
 
     /// Kills a node with SIGKILL.
-    pub(super) fn kill(&mut self, at: usize) {
-        self.slots[at].node.take().expect("it runs").kill();
+    pub(super) fn kill(&mut self, index: usize) {
+        self.take(index).kill();
     }
 
-    /// Stops a node with SIGTERM. The stop must be clean.
-    pub(super) fn stop(&mut self, at: usize) {
-        self.end(at);
+    /// Stops a node with SIGTERM, and asserts that it shuts down cleanly.
+    pub(super) fn stop(&mut self, index: usize) -> Exit {
+        let exit = self.take(index).terminate();
+        assert_eq!(exit.status.code(), Some(0), "n{index}: {}", exit.stderr);
+        exit
     }
 
-    /// Stops a node like [`Fleet::stop`], and returns its output.
-    pub(super) fn end(&mut self, at: usize) -> Exit {
-        let ended = self.slots[at].node.take().expect("it runs").terminate();
-        // A node that has left its cluster exits by itself, with code 3.
-        assert!(matches!(ended.status.code(), Some(0 | 3)), "{}: {}", self.name(at), ended.stderr);
-        ended
+    /// Hands the process of a node to the caller. The cluster then considers the node down.
+    pub(super) fn take(&mut self, index: usize) -> TestNode {
+        self.processes[index].take().expect("the node is running")
     }
 
-    /// Deletes the data of a node that is down.
-    pub(super) fn wipe(&mut self, at: usize) {
-        assert!(self.slots[at].node.is_none(), "its node is down");
-        std::fs::remove_dir_all(self.data_dir(at)).unwrap();
+    /// Kills a node, and deletes its data.
+    pub(super) fn wipe(&mut self, index: usize) {
+        self.kill(index);
+        self.local.nodes[index].wipe().unwrap();
     }
 
-    /// Returns the directory of a node that is down, and gives the node an empty one.
-    pub(super) fn take_home(&mut self, at: usize) -> NodeBuilder {
-        assert!(self.slots[at].node.is_none(), "its node is down");
-        std::mem::replace(&mut self.slots[at].builder, NodeBuilder::new())
+    pub(super) fn node(&self, index: usize) -> &TestNode {
+        self.processes[index].as_ref().expect("the node is running")
     }
 
-    pub(super) fn signal(&self, at: usize, signal: Signal) {
-        self.node(at).signal(signal);
+    /// Iterates over the running nodes.
+    pub(super) fn nodes(&self) -> impl Iterator<Item = &TestNode> {
+        self.processes.iter().flatten()
     }
 
-    pub(super) fn data_dir(&self, at: usize) -> PathBuf {
-        self.slots[at].builder.data_dir()
-    }
-
-    pub(super) fn name(&self, at: usize) -> &str {
-        &self.slots[at].name
-    }
-
-    /// Indexes of the running nodes.
+    /// Returns the indexes of the running nodes.
     pub(super) fn running(&self) -> Vec<usize> {
-        (0..self.slots.len()).filter(|at| self.slots[*at].node.is_some()).collect()
+        (0..self.processes.len()).filter(|&index| self.processes[index].is_some()).collect()
     }
 
-    /// Whether this node sees a layout change in progress.
-    pub(super) fn is_changing(&self, at: usize) -> bool {
-        let output = self.sloop(at, &["wait", "--for", "no-transfers", "--timeout", "1ms"]);
-        assert_ne!(output.status.code(), Some(2), "{}", text(&output.stderr));
-        !output.status.success()
+    /// Returns the client addresses of the running nodes.
+    pub(super) fn addresses(&self) -> Vec<SocketAddr> {
+        self.nodes().map(|node| node.addr).collect()
     }
 
-    pub(super) fn node(&self, at: usize) -> &TestNode {
-        self.slots[at].node.as_ref().expect("it runs")
+    pub(super) fn name(&self, index: usize) -> &str {
+        &self.local.nodes[index].name
     }
 
-    /// The running nodes.
-    pub(super) fn nodes(&self) -> Vec<&TestNode> {
-        self.slots.iter().filter_map(|slot| slot.node.as_ref()).collect()
+    pub(super) fn data_dir(&self, index: usize) -> PathBuf {
+        self.local.nodes[index].data_dir.clone()
     }
 
-    /// The client address of a node.
-    pub(super) fn address(&self, at: usize) -> SocketAddr {
-        self.slots[at].place.node()
+    /// Returns a path in the cluster's temporary directory.
+    pub(super) fn path(&self, name: &str) -> PathBuf {
+        self.dir.path().join(name)
     }
 
-    /// Cuts the links between two nodes in both directions. This needs proxies.
-    pub(super) fn cut(&self, one: usize, other: usize) {
-        assert_ne!(self.kind, Kind::Plain, "proxies cut links");
-        let (one, other) = (self.name(one), self.name(other));
-        [(one, other), (other, one)].iter().for_each(|(from, to)| self.network.cut(from, to, Cut::Stall));
+    /// Stalls the link from one node to another.
+    pub(super) fn cut_one_way(&self, from: usize, to: usize) {
+        assert!(self.local.nodes[to].proxy.is_some(), "only proxies can cut links");
+        self.local.network.cut(self.name(from), self.name(to), Cut::Stall);
     }
 
-    /// Heals the links between two nodes. Messages that were sent meanwhile then arrive.
-    pub(super) fn heal(&self, one: usize, other: usize) {
-        let (one, other) = (self.name(one), self.name(other));
-        [(one, other), (other, one)].iter().for_each(|(from, to)| self.network.heal(from, to, Cut::Stall));
+    /// Stalls the link between two nodes in both directions.
+    pub(super) fn cut(&self, a: usize, b: usize) {
+        self.cut_one_way(a, b);
+        self.cut_one_way(b, a);
     }
 
-    /// Turns the delays of all proxies on or off.
-    pub(super) fn delay_frames(&mut self, delays_frames: bool) {
-        self.delays_frames = delays_frames;
-        self.proxies().for_each(|proxy| proxy.delay_frames(delays_frames));
+    /// Heals the link between two nodes, which delivers the messages that were stalled.
+    pub(super) fn heal(&self, a: usize, b: usize) {
+        self.local.network.heal(self.name(a), self.name(b), Cut::Stall);
+        self.local.network.heal(self.name(b), self.name(a), Cut::Stall);
     }
 
-    /// Number of frames that all proxies have delayed.
-    pub(super) fn delayed(&self) -> u64 {
-        self.proxies().map(Proxy::delayed).sum()
+    /// Sets the delays of all proxies. Nodes that are added from now on get a proxy too.
+    pub(super) fn set_delays(&mut self, delays: Delays) {
+        self.local.config.link_delays = Some(delays);
+        for proxy in self.local.proxies() {
+            proxy.set_delays(delays);
+        }
     }
 
-    /// Frames of these kinds that all proxies have forwarded.
-    pub(super) fn traffic(&self, kinds: &[std::ops::RangeInclusive<u8>]) -> Traffic {
-        self.proxies().map(|proxy| proxy.traffic(kinds)).fold(Traffic::default(), Traffic::plus)
+    /// Returns the traffic of these frame kinds through all proxies.
+    pub(super) fn traffic(&self, kinds: &[RangeInclusive<u8>]) -> Traffic {
+        let mut total = Traffic::default();
+        for traffic in self.local.proxies().map(|proxy| proxy.traffic(kinds)) {
+            total.frames += traffic.frames;
+            total.bytes += traffic.bytes;
+        }
+        total
     }
 
-    fn proxies(&self) -> impl Iterator<Item = &Proxy> {
-        self.slots.iter().filter_map(|slot| slot.proxy.as_ref())
-    }
-
-    /// The sum of a metric over all running nodes.
+    /// Sums a metric over all running nodes.
     pub(super) fn sum(&self, metric: &str) -> f64 {
-        self.nodes().iter().map(|node| node.metric(metric)).sum()
+        self.nodes().map(|node| node.metric(metric)).sum()
     }
 
-    /// Waits until the layout has exactly these nodes, they see each other up, and no layout change is in progress. The
-    /// meter counts meanwhile.
-    pub(super) fn settle(&self, members: &[usize], meter: &mut Meter) {
-        eventually_within(2 * TIMEOUT, "the layout is in force on all of its nodes", || {
-            meter.look(self);
-            self.is_settled(members)
+    /// Returns whether the cluster consists of exactly the running nodes; see [`is_stable`].
+    pub(super) fn is_stable(&self) -> bool {
+        is_stable(self.nodes())
+    }
+
+    pub(super) fn wait_until_stable(&self) {
+        eventually_within(2 * TIMEOUT, "all nodes agree on the layout, and are connected", || self.is_stable());
+    }
+
+    /// Waits until a layout change to the running nodes has completed, including its transfers.
+    pub(super) fn wait_for_layout(&self) {
+        TransferTracker::new(self).wait_for_layout(self, &self.running());
+    }
+
+    /// Waits until each running node sees exactly the running nodes as up, and is connected to them.
+    pub(super) fn wait_for_liveness(&self) {
+        let running = self.nodes().count() as f64;
+        eventually("each node knows which nodes are up", || {
+            self.nodes().map(ClusterView::of).all(|view| view.up == running && view.peer_connections >= running - 1.0)
         });
-        for &at in members {
-            self.wait(at, "no-transfers");
-        }
-        meter.look(self);
     }
 
-    /// Waits until all running nodes see this number of nodes up, and are connected to them.
-    pub(super) fn see(&self, up: usize) {
-        let sees = |node: &&TestNode| {
-            let seen = seen(node);
-            seen.up == up as f64 && seen.is_connected
-        };
-        eventually("who is up is known", || self.nodes().iter().all(sees));
+    pub(super) fn wait_for_hint_delivery(&self) {
+        eventually("all hints are delivered", || self.sum("sloop_hints") == 0.0);
     }
 
-    pub(super) fn is_settled(&self, members: &[usize]) -> bool {
-        let mut numbers = vec![];
-        for &at in members {
-            let metrics = scrape(self.node(at).http).expect("a node that runs answers");
-            let down = ["down", "suspect"].map(|how| metrics.sum_where("sloop_members", &format!("\"{how}\"")));
-            let is_changing = metrics.sum("sloop_layout_change_step") != 0.0;
-            let is_connected = metrics.sum("sloop_peer_connections") >= (members.len() - 1) as f64;
-            if is_changing
-                || !is_connected
-                || metrics.sum("sloop_layout_nodes") != members.len() as f64
-                || down != [0.0, 0.0]
-            {
-                return false;
-            }
-            numbers.push(metrics.sum("sloop_layout_number"));
-        }
-        numbers.iter().all(|number| *number == numbers[0])
+    /// Waits until this node reports that all replicas are in sync.
+    pub(super) fn wait_for_convergence(&self, index: usize) {
+        self.sloop(index, &["wait", "--for", "converged", "--timeout", "120s"]).ok();
     }
 
-    /// Waits until this node sees all copies in sync.
-    pub(super) fn converge(&self, at: usize) {
-        self.wait(at, "converged");
+    /// Runs a `sloop` command against a node.
+    pub(super) fn sloop(&self, index: usize, args: &[&str]) -> Finished {
+        self.local.cli(index, args).run()
     }
 
-    fn wait(&self, at: usize, goal: &str) {
-        done(&self.sloop(at, &["wait", "--for", goal, "--timeout", "120s"]));
-    }
-
-    /// Runs a `sloop cluster` command through this node. Retries while the node refuses it or is too slow.
-    pub(super) fn order(&self, at: usize, arguments: &[&str]) -> String {
-        let (mut stdout, mut last_message, mut has_timed_out) = (String::new(), String::new(), false);
-        eventually(&format!("{arguments:?}"), || {
-            let output = self.sloop(at, &[&["cluster"], arguments].concat());
-            let message = text(&output.stderr);
-            assert_ne!(output.status.code(), Some(2), "{message}");
-            if message != last_message && !message.is_empty() {
-                println!("  {arguments:?}: {}", message.trim());
+    /// Runs a `sloop cluster` command against a node, retries until it succeeds, and returns its output.
+    pub(super) fn admin(&self, index: usize, args: &[&str]) -> String {
+        let mut stdout = String::new();
+        let mut last_error = String::new();
+        let mut has_timed_out = false;
+        eventually(&format!("{args:?} succeeds"), || {
+            let output = self.sloop(index, &[&["cluster"], args].concat());
+            let error = output.stderr;
+            assert_ne!(output.code, Some(2), "{error}");
+            if error != last_error && !error.is_empty() {
+                println!("  {args:?}: {}", error.trim());
             }
             // A commit that timed out may have taken effect.
-            let is_committed = has_timed_out && message.contains("nothing is staged");
-            has_timed_out |= message.contains("no response");
-            stdout = text(&output.stdout);
-            last_message = message;
-            output.status.success() || is_committed
+            let is_committed = has_timed_out && error.contains("nothing is staged");
+            has_timed_out |= error.contains("no response");
+            stdout = output.stdout;
+            last_error = error;
+            output.code == Some(0) || is_committed
         });
         stdout
     }
 
-    /// The output of `sloop cluster status` on this node.
-    pub(super) fn status(&self, at: usize) -> Value {
-        serde_json::from_str(&self.order(at, &["status", "--json"])).expect("JSON")
+    /// Returns the output of `sloop cluster status --json`.
+    pub(super) fn status(&self, index: usize) -> Value {
+        serde_json::from_str(&self.admin(index, &["status", "--json"])).unwrap()
+    }
+
+    /// Returns the human-readable output of `sloop cluster status`, even if the command fails.
+    pub(super) fn status_text(&self, index: usize) -> String {
+        self.sloop(index, &["cluster", "status"]).stdout
     }
 
     /// Sums a field of `sloop cluster status` over all nodes, which must be running.
-    pub(super) fn total(&self, field: &str) -> f64 {
+    pub(super) fn status_total(&self, field: &str) -> f64 {
         let mut total = None;
-        // The status leaves out the numbers of a node that is slow to respond.
-        eventually("every node reports its numbers", || {
-            let status = self.status(0);
-            total = status["nodes"].as_array().expect("nodes").iter().map(|node| node[field].as_f64()).sum();
+        // The status omits the statistics of a node that is slow to respond.
+        eventually("every node reports its statistics", || {
+            total = self.status(0)["nodes"].as_array().unwrap().iter().map(|node| node[field].as_f64()).sum();
             total.is_some()
         });
-        total.expect("every node has responded")
-    }
-
-    /// The share of all partitions that each node owns.
-    pub(super) fn loads(&self, at: usize) -> Vec<f64> {
-        let status = self.status(at);
-        let nodes = status["nodes"].as_array().expect("a list of nodes");
-        let load = |slot: &NodeSlot| {
-            let row = nodes.iter().find(|node| node["name"] == *slot.name);
-            row.map_or(0.0, |row| row["partitions"].as_f64().expect("a number"))
-        };
-        let partitions = status["layout"]["partitions"].as_f64().expect("a number");
-        self.slots.iter().map(|slot| load(slot) / partitions).collect()
-    }
-
-    /// Runs a `sloop` command against this node.
-    pub(super) fn sloop(&self, at: usize, arguments: &[&str]) -> Output {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_sloop"));
-        command.args(arguments).env("SLOOP_HTTP_ADDR", self.node(at).http.to_string()).env_remove("SLOOP_TOKEN");
-        command.env("SLOOP_ADDR", self.address(at).to_string());
-        command.stdin(Stdio::null()).output().expect("the binary starts")
+        total.unwrap()
     }
 }
 
-/// Sums a counter over all nodes, although a restart sets it to zero. Only changes between the last look and a kill are
-/// missing.
-pub(super) struct Meter {
-    metric: &'static str,
-    /// Last values by node and start.
-    last: BTreeMap<(usize, u32), f64>,
-    sum: f64,
+/// One node's view of its cluster, according to its metrics.
+pub(super) struct ClusterView {
+    pub(super) layout_number: f64,
+    layout_nodes: f64,
+    /// The numbers of nodes by liveness.
+    pub(super) up: f64,
+    suspect: f64,
+    pub(super) down: f64,
+    /// Gossip can report a node as up before there is a connection to it. Until then, requests may lack a quorum.
+    peer_connections: f64,
+    /// Whether a layout change is in progress. Its last step already shows the new layout.
+    is_changing: bool,
 }
 
-impl Meter {
-    /// Counts the transferred bytes from now on.
-    pub(super) fn of_transfers(fleet: &Fleet) -> Meter {
-        let mut meter = Meter { metric: TRANSFER_BYTES, last: BTreeMap::new(), sum: 0.0 };
-        meter.look(fleet);
-        meter.sum = 0.0;
-        meter
-    }
-
-    /// Adds the changes since the last look.
-    pub(super) fn look(&mut self, fleet: &Fleet) {
-        for (at, slot) in fleet.slots.iter().enumerate() {
-            let Some(metrics) = slot.node.as_ref().and_then(|node| scrape(node.http)) else { continue };
-            let (now, last) = (metrics.sum(self.metric), self.last.entry((at, slot.starts)).or_default());
-            self.sum += now - *last;
-            *last = now;
+impl ClusterView {
+    pub(super) fn of(node: &TestNode) -> ClusterView {
+        let metrics = node.metrics();
+        let [up, suspect, down] = ["up", "suspect", "down"]
+            .map(|liveness| metrics.sum_where("sloop_members", &format!("liveness=\"{liveness}\"")));
+        ClusterView {
+            layout_number: metrics.sum("sloop_layout_number"),
+            layout_nodes: metrics.sum("sloop_layout_nodes"),
+            up,
+            suspect,
+            down,
+            peer_connections: metrics.sum("sloop_peer_connections"),
+            is_changing: metrics.sum("sloop_layout_change_step") != 0.0,
         }
     }
+}
 
-    pub(super) fn sum(&self) -> f64 {
-        self.sum
+/// Returns whether some nodes all use one layout that consists of them, are connected, and suspect no node.
+fn agree_on_layout(views: &[ClusterView]) -> bool {
+    let count = views.len() as f64;
+    views.iter().all(|view| {
+        view.layout_number == views[0].layout_number
+            && view.layout_nodes == count
+            && !view.is_changing
+            && view.peer_connections >= count - 1.0
+            && view.suspect + view.down == 0.0
+    })
+}
+
+/// Returns whether these nodes [agree on their layout](agree_on_layout), and see exactly each other as up.
+pub(super) fn is_stable<'a>(nodes: impl Iterator<Item = &'a TestNode>) -> bool {
+    let views: Vec<ClusterView> = nodes.map(ClusterView::of).collect();
+    agree_on_layout(&views) && views.iter().all(|view| view.up == views.len() as f64)
+}
+
+/// Counts the bytes that layout changes transfer, across restarts, which reset the counters of the nodes. It misses
+/// only the bytes between the last poll and a kill.
+pub(super) struct TransferTracker {
+    /// The last value of each process's counter, by process id.
+    counters: BTreeMap<u32, f64>,
+    initial_bytes: f64,
+}
+
+impl TransferTracker {
+    /// Starts counting now.
+    pub(super) fn new(cluster: &TestCluster) -> TransferTracker {
+        let mut tracker = TransferTracker { counters: BTreeMap::new(), initial_bytes: 0.0 };
+        tracker.initial_bytes = tracker.poll(cluster);
+        tracker
     }
-}
 
-impl NodeSlot {
-    fn advertises(&self) -> SocketAddr {
-        self.proxy.as_ref().map_or(self.place.node(), |proxy| proxy.address)
+    /// Reads the counters, and returns the bytes that have been transferred so far.
+    pub(super) fn poll(&mut self, cluster: &TestCluster) -> f64 {
+        for node in cluster.nodes() {
+            // A node that has left the cluster exits by itself.
+            if let Some(metrics) = scrape(node.http) {
+                self.counters.insert(node.pid(), metrics.sum("sloop_transfer_bytes_total"));
+            }
+        }
+        self.counters.values().sum::<f64>() - self.initial_bytes
     }
-}
 
-fn text(bytes: &[u8]) -> String {
-    String::from_utf8_lossy(bytes).into_owned()
-}
-
-fn done(output: &Output) -> String {
-    assert_eq!(output.status.code(), Some(0), "seed {}: {}", seed(), text(&output.stderr));
-    text(&output.stdout)
+    /// Waits until a layout change to these members has completed, and returns the transferred bytes.
+    pub(super) fn wait_for_layout(&mut self, cluster: &TestCluster, members: &[usize]) -> f64 {
+        eventually_within(2 * TIMEOUT, "all members use the new layout", || {
+            self.poll(cluster);
+            agree_on_layout(&members.iter().map(|&index| ClusterView::of(cluster.node(index))).collect::<Vec<_>>())
+        });
+        for &index in members {
+            cluster.sloop(index, &["wait", "--for", "no-transfers", "--timeout", "120s"]).ok();
+        }
+        self.poll(cluster)
+    }
 }

@@ -1,190 +1,222 @@
-//! Layout changes of a cluster with data, while clients read and write, every twentieth message between nodes is late,
-//! and nodes are killed and paused. No write is lost, and no read misses an acknowledged write.
+//! Layout changes under load, while 5% of the messages between nodes are delayed, and nodes are killed and paused. No
+//! write is lost, and no read misses an acknowledged write.
 
-use std::net::SocketAddr;
 use std::time::Duration;
 
 use rustix::process::Signal;
+use sloop_cluster::proxy::Delays;
+use sloop_loadgen::now;
+use sloop_loadgen::workload::Rng;
 
-use super::clients::Record;
-use super::test_cluster::{Fleet, Kind, Meter};
-use super::{now, pass};
-use crate::harness::eventually;
-use crate::settings::{Dice, seed, setting};
+use super::test_cluster::{TestCluster, TransferTracker};
+use crate::harness::{eventually, sleep};
+use crate::recorder::Recorder;
+use crate::settings::{seed, seeded_rng, setting};
 
-/// Bytes of a value.
-const VALUE: u64 = 1_000;
+const VALUE_BYTES: u64 = 1_000;
 
-/// Bytes that a transfer needs for a key in addition to its value: the key, a dot, a version vector, and lengths.
-const OVERHEAD: u64 = 80;
+/// The bytes that a transfer needs in addition to each value: the key, a dot, a version vector, and lengths.
+const OVERHEAD_BYTES: u64 = 80;
 
-/// Largest ratio of the transferred bytes to the bytes that the nodes gain.
-const RATIO_MAX: f64 = 1.2;
+/// Maximum ratio of the transferred bytes to the bytes that have to move.
+const MAX_TRANSFER_RATIO: f64 = 1.2;
 
-/// How long a node is paused.
-const PAUSE: Duration = Duration::from_secs(2);
-
-/// A cluster under load, and the history of its clients.
-struct Trial {
-    fleet: Fleet,
-    record: Record,
-    keys: u64,
-    /// The nodes of the layout.
-    members: Vec<usize>,
-    dice: Dice,
+/// Returns the number of keys in tests of layout changes.
+pub(super) fn key_count() -> u64 {
+    setting("SLOOP_TEST_CHANGE_KEYS", 600)
 }
 
-impl Trial {
-    /// Three nodes with data.
-    fn begin() -> Trial {
-        let keys = setting("SLOOP_TEST_CHANGE_KEYS", 600);
-        // At this rate, a node needs three seconds to copy three of four partitions.
-        let rate = (keys * VALUE / 4).to_string();
-        // Without this latency objective, late messages would slow down the transfers.
-        let settings = ["--background-rate", &rate, "--latency-objective", "10s"];
-        let fleet = Fleet::of_three(Kind::Delayed, &settings);
-        let (members, mut record) = (vec![0, 1, 2], Record::default());
-        record.fill(&members.iter().map(|at| fleet.address(*at)).collect::<Vec<_>>(), keys, VALUE);
-        Trial { fleet, record, keys, members, dice: Dice(seed()) }
+/// Returns the size of a transfer of all keys.
+pub(super) fn dataset_bytes() -> f64 {
+    (key_count() * (VALUE_BYTES + OVERHEAD_BYTES)) as f64
+}
+
+/// Starts three nodes with data. Transfers are throttled, so that copying all keys to one node takes four seconds.
+pub(super) fn preloaded_cluster(new: fn(usize, &[&str]) -> TestCluster) -> (TestCluster, Recorder) {
+    let rate = (key_count() * VALUE_BYTES / 4).to_string();
+    // With the default latency objective, delayed messages would slow the transfers down further.
+    let cluster = new(3, &["--background-rate", &rate, "--latency-objective", "10s"]);
+    let mut recorder = Recorder::new();
+    recorder.preload(&cluster.addresses(), key_count(), VALUE_BYTES);
+    (cluster, recorder)
+}
+
+/// Asserts that not much more than the `needed` bytes were transferred.
+#[track_caller]
+pub(super) fn assert_efficient_transfer(transferred: f64, needed: f64) {
+    let ratio = transferred / needed;
+    println!("transferred {transferred:.0} bytes for {needed:.0}, ratio {ratio:.3}");
+    assert!(ratio < MAX_TRANSFER_RATIO, "seed {}: transferred {ratio:.2} times the needed bytes", seed());
+}
+
+/// A cluster that grows and shrinks, and the history of its clients. Between changes, all running nodes are members.
+struct Scenario {
+    cluster: TestCluster,
+    recorder: Recorder,
+    rng: Rng,
+}
+
+impl Scenario {
+    fn new() -> Scenario {
+        let (cluster, recorder) = preloaded_cluster(TestCluster::with_proxies);
+        Scenario { cluster, recorder, rng: seeded_rng() }
     }
 
-    fn addresses(&self) -> Vec<SocketAddr> {
-        self.members.iter().map(|at| self.fleet.address(*at)).collect()
-    }
-
-    /// Adds this number of nodes in one layout change.
-    fn grow(&mut self, joining: usize) {
-        let joined: Vec<usize> = (0..joining).map(|_| self.fleet.add()).collect();
-        let after = [&self.members[..], &joined].concat();
-        self.change(&after);
-    }
-
-    /// Removes this number of nodes in one layout change.
-    fn shrink(&mut self, leaving: usize) {
-        let mut after = self.members.clone();
-        let left: Vec<usize> = (0..leaving).map(|_| after.remove(self.dice.index(after.len()))).collect();
-        for &at in &left {
-            self.fleet.order(after[0], &["leave", self.fleet.name(at), "--yes"]);
+    /// Adds `count` nodes in one layout change.
+    fn grow(&mut self, count: usize) {
+        let before = self.cluster.running();
+        for _ in 0..count {
+            self.cluster.add();
         }
-        self.change(&after);
-        self.fleet.converge(after[0]);
-        left.into_iter().for_each(|at| self.fleet.stop(at));
+        self.commit(&before, &self.cluster.running());
     }
 
-    /// Commits the staged change under load and with faults, and waits until the layout has these nodes.
-    fn change(&mut self, after: &[usize]) {
-        let what = format!("{} nodes to {}", self.members.len(), after.len());
-        let via = *self.members.iter().find(|at| after.contains(at)).expect("some node stays");
-        let (before, mut meter) = (self.fleet.loads(via), Meter::of_transfers(&self.fleet));
-        let clients = self.record.start_clients(&self.addresses());
-        pass(Duration::from_millis(300));
-        println!("{}", self.fleet.order(via, &["plan"]));
-
-        let begun = now();
-        self.fleet.delay_frames(true);
-        self.fleet.order(via, &["commit", "--yes"]);
-        let faults = self.inject_faults(&mut meter);
-        self.fleet.settle(after, &mut meter);
-        let took = begun.elapsed();
-        pass(Duration::from_millis(300));
-        self.fleet.delay_frames(false);
-        self.record.add(clients);
-
-        let gains = self.fleet.loads(via).into_iter().zip(before).map(|(after, before)| (after - before).max(0.0));
-        let gained: f64 = gains.sum();
-        let due = gained * (self.keys * (VALUE + OVERHEAD)) as f64;
-        let ratio = meter.sum() / due;
-        println!("{what}: {took:.1?}, {faults}; transferred {:.0} bytes of {due:.0}, ratio {ratio:.3}", meter.sum());
-        assert!(ratio < RATIO_MAX, "{what}, seed {}: the transfers took {ratio:.2} times the gained bytes", seed());
-        self.members = after.to_vec();
-    }
-
-    /// Kills and restarts one node, then pauses another one. Describes the faults, and whether the layout change was
-    /// still in progress.
-    fn inject_faults(&mut self, meter: &mut Meter) -> String {
-        let running = self.fleet.running();
-        let killed = running[self.dice.index(running.len())];
-        let paused = running[self.dice.index(running.len())];
-        meter.look(&self.fleet);
-        let first = self.fleet.is_changing(running[0]);
-        self.fleet.kill(killed);
-        self.fleet.start(killed);
-        let second = self.fleet.is_changing(running[0]);
-        self.fleet.signal(paused, Signal::STOP);
-        pass(PAUSE);
-        self.fleet.signal(paused, Signal::CONT);
-        let when = |is_changing| if is_changing { "during it" } else { "after it" };
-        let names = (self.fleet.name(killed), self.fleet.name(paused));
-        format!("{} killed {}, {} paused {}", names.0, when(first), names.1, when(second))
-    }
-
-    fn end(self, what: &str) {
-        for at in &self.members {
-            self.fleet.converge(*at);
+    /// Decommissions `count` random nodes in one layout change.
+    fn shrink(&mut self, count: usize) {
+        let before = self.cluster.running();
+        let mut after = before.clone();
+        let leaving: Vec<usize> = (0..count).map(|_| after.remove(self.rng.index(after.len()))).collect();
+        for &index in &leaving {
+            self.cluster.admin(after[0], &["leave", self.cluster.name(index), "--yes"]);
         }
-        assert!(0 < self.fleet.delayed(), "seed {}: no message was late", seed());
-        println!("{what}: {} messages were late", self.fleet.delayed());
-        let addresses = self.addresses();
-        self.record.check(what, &addresses);
+        self.commit(&before, &after);
+        self.cluster.wait_for_convergence(after[0]);
+        for index in leaving {
+            let exit = self.cluster.take(index).terminate();
+            // A node that has left its cluster exits by itself, with code 3.
+            assert!(matches!(exit.status.code(), Some(0 | 3)), "n{index}: {}", exit.stderr);
+        }
+    }
+
+    /// Commits the staged change under load and with faults, and waits until the members are those of `after`.
+    fn commit(&mut self, before: &[usize], after: &[usize]) {
+        let via = *before.iter().find(|index| after.contains(index)).expect("some node stays");
+        let old_shares = self.partition_shares(via);
+        let mut transfers = TransferTracker::new(&self.cluster);
+        let addresses: Vec<_> = before.iter().map(|&index| self.cluster.node(index).addr).collect();
+        let clients = self.recorder.start_clients(&addresses);
+        sleep(Duration::from_millis(300));
+        println!("{}", self.cluster.admin(via, &["plan"]));
+
+        let started = now();
+        self.cluster.set_delays(Delays::OCCASIONAL);
+        self.cluster.admin(via, &["commit", "--yes"]);
+        transfers.poll(&self.cluster);
+        self.kill_and_pause();
+        let transferred = transfers.wait_for_layout(&self.cluster, after);
+        println!("{} nodes to {} in {:.1?}", before.len(), after.len(), started.elapsed());
+        sleep(Duration::from_millis(300));
+        self.cluster.set_delays(Delays::NONE);
+        self.recorder.stop(clients);
+
+        let shares = self.partition_shares(via).into_iter().zip(old_shares);
+        let gained: f64 = shares.map(|(new, old)| (new - old).max(0.0)).sum();
+        assert_efficient_transfer(transferred, gained * dataset_bytes());
+    }
+
+    /// Returns the share of all partitions that each node replicates.
+    fn partition_shares(&self, via: usize) -> Vec<f64> {
+        let status = self.cluster.status(via);
+        let partitions = status["layout"]["partitions"].as_f64().unwrap();
+        let mut shares = vec![];
+        for node in &self.cluster.local.nodes {
+            let member = status["nodes"].as_array().unwrap().iter().find(|member| member["name"] == *node.name);
+            shares.push(member.map_or(0.0, |member| member["partitions"].as_f64().unwrap() / partitions));
+        }
+        shares
+    }
+
+    /// Kills and restarts one random node, then pauses another one for two seconds.
+    fn kill_and_pause(&mut self) {
+        let running = self.cluster.running();
+        let killed = running[self.rng.index(running.len())];
+        let paused = running[self.rng.index(running.len())];
+        println!("killing n{killed} at step {}", self.cluster.node(killed).metric("sloop_layout_change_step"));
+        self.cluster.kill(killed);
+        self.cluster.start(killed);
+        self.cluster.node(paused).signal(Signal::STOP);
+        sleep(Duration::from_secs(2));
+        self.cluster.node(paused).signal(Signal::CONT);
+    }
+
+    fn verify(self) {
+        for index in self.cluster.running() {
+            self.cluster.wait_for_convergence(index);
+        }
+        assert!(self.cluster.local.delayed_messages() > 0, "seed {}: no message was delayed", seed());
+        self.recorder.verify(&self.cluster.addresses());
     }
 }
 
-/// The same load and faults without a layout change.
 #[test]
 #[ignore = "slow"]
-fn late_messages_a_kill_and_a_pause_lose_no_write() {
-    let fleet = Fleet::of_three(Kind::Delayed, &[]);
-    let addresses = [0, 1, 2].map(|at| fleet.address(at));
-    let mut trial = Trial { fleet, record: Record::default(), keys: 0, members: vec![0, 1, 2], dice: Dice(seed()) };
-    trial.record.fill(&addresses, 200, VALUE);
-    trial.fleet.delay_frames(true);
-    let clients = trial.record.start_clients(&addresses);
-    pass(Duration::from_secs(1));
-    let (killed, paused) = (trial.dice.index(3), trial.dice.index(3));
-    trial.fleet.kill(killed);
-    trial.fleet.start(killed);
-    trial.fleet.signal(paused, Signal::STOP);
-    pass(PAUSE);
-    trial.fleet.signal(paused, Signal::CONT);
-    pass(Duration::from_secs(1));
-    trial.record.add(clients);
-
-    trial.fleet.see(3);
-    super::drain(&trial.fleet.nodes());
-    trial.record.check("nodes that stay", &addresses);
+fn reads_see_writes_despite_delayed_messages() {
+    let mut cluster = TestCluster::with_proxies(3, &[]);
+    cluster.set_delays(Delays::OCCASIONAL);
+    for i in 0..60 {
+        let key = format!("key-{i}");
+        cluster.node(i % 3).put(&key, &i.to_string());
+        for node in cluster.nodes() {
+            assert_eq!(node.values(&key), [i.to_string()], "seed {}: {key}", seed());
+        }
+    }
+    assert!(cluster.local.delayed_messages() > 0, "seed {}: no message was delayed", seed());
 }
 
-/// Shows that the check can fail.
+/// The same load and faults as below, without a layout change.
+#[test]
+#[ignore = "slow"]
+fn delays_kill_and_pause_lose_no_write() {
+    let cluster = TestCluster::with_proxies(3, &[]);
+    let addresses = cluster.addresses();
+    let mut scenario = Scenario { cluster, recorder: Recorder::new(), rng: seeded_rng() };
+    scenario.recorder.preload(&addresses, 200, VALUE_BYTES);
+    scenario.cluster.set_delays(Delays::OCCASIONAL);
+    let clients = scenario.recorder.start_clients(&addresses);
+    sleep(Duration::from_secs(1));
+    scenario.kill_and_pause();
+    sleep(Duration::from_secs(1));
+    scenario.recorder.stop(clients);
+
+    scenario.cluster.wait_for_liveness();
+    scenario.cluster.wait_for_hint_delivery();
+    scenario.recorder.verify(&addresses);
+}
+
 #[test]
 #[should_panic(expected = "misses")]
-fn the_check_finds_a_lost_key() {
-    let fleet = Fleet::of_three(Kind::Plain, &[]);
-    let addresses = [0, 1, 2].map(|at| fleet.address(at));
-    let mut record = Record::default();
-    record.fill(&addresses, 5, VALUE);
-    eventually("the node has the key", || !fleet.node(0).local_versions("still-3").is_empty());
-    fleet.node(0).delete("/kv/still-3").ok();
-    record.check("a delete that is not in the history", &addresses);
+fn checker_detects_an_unrecorded_delete() {
+    let cluster = TestCluster::new(3, &[]);
+    let mut recorder = Recorder::new();
+    recorder.preload(&cluster.addresses(), 5, VALUE_BYTES);
+    eventually("the node has the key", || !cluster.node(0).local_versions("preloaded-3").is_empty());
+    cluster.node(0).delete("/kv/preloaded-3").ok();
+    recorder.verify(&cluster.addresses());
 }
 
 #[test]
 #[ignore = "slow"]
-fn a_cluster_grows_and_shrinks_by_three_under_load_and_loses_nothing() {
-    let mut trial = Trial::begin();
+fn resizing_by_three_nodes_loses_no_write() {
+    let mut scenario = Scenario::new();
     for _ in 0..setting("SLOOP_TEST_CHANGE_ROUNDS", 1) {
-        trial.grow(3);
-        trial.shrink(3);
+        scenario.grow(3);
+        scenario.shrink(3);
     }
-    trial.end("3 to 6 and back at once");
+    scenario.verify();
 }
 
 #[test]
 #[ignore = "slow"]
-fn a_cluster_grows_and_shrinks_one_by_one_under_load_and_loses_nothing() {
-    let (mut trial, steps) = (Trial::begin(), setting("SLOOP_TEST_CHANGE_STEPS", 1));
+fn resizing_node_by_node_loses_no_write() {
+    let mut scenario = Scenario::new();
+    let steps = setting("SLOOP_TEST_CHANGE_STEPS", 1);
     for _ in 0..setting("SLOOP_TEST_CHANGE_ROUNDS", 1) {
-        (0..steps).for_each(|_| trial.grow(1));
-        (0..steps).for_each(|_| trial.shrink(1));
+        for _ in 0..steps {
+            scenario.grow(1);
+        }
+        for _ in 0..steps {
+            scenario.shrink(1);
+        }
     }
-    trial.end("one by one and back");
+    scenario.verify();
 }

@@ -1,51 +1,48 @@
-//! A rolling upgrade to a new version of the protocol, while clients work.
+//! A rolling upgrade to a new protocol version under load.
 
 use std::time::Duration;
 
-use super::clients::Record;
-use super::pass;
-use super::test_cluster::{Fleet, Kind};
-use crate::harness::eventually;
+use super::test_cluster::TestCluster;
+use crate::harness::{SLOOP, sleep};
+use crate::recorder::Recorder;
 
-const NODES: [usize; 3] = [0, 1, 2];
-
-/// How long clients work with each mixture of versions.
-const MIXED: Duration = Duration::from_millis(500);
-
-/// Restarts all nodes with these versions, one after the other.
-fn restart(fleet: &mut Fleet, versions: &str) {
-    fleet.set(&["--protocol", versions]);
-    for at in NODES {
-        fleet.stop(at);
-        fleet.start(at);
-        eventually("all agree", || fleet.is_settled(&NODES));
-        pass(MIXED);
+/// Restarts the nodes one after the other with this binary and this range of protocol versions.
+fn rolling_restart(cluster: &mut TestCluster, versions: &str) {
+    cluster.local.config.program = SLOOP.into();
+    cluster.set_flags(&["--protocol", versions]);
+    for index in 0..3 {
+        cluster.stop(index);
+        cluster.start(index);
+        cluster.wait_until_stable();
+        // Let the clients use each mix of versions.
+        sleep(Duration::from_millis(500));
     }
 }
 
-/// The new version numbers requests between nodes differently. So no request succeeds on a connection that uses the
-/// wrong version. The old version is this binary without the new protocol, or the binary that `SLOOP_TEST_OLD_BINARY`
-/// names, for example the last release. Only builds with debug assertions have the `--protocol` option.
+/// The new version numbers the requests between nodes differently, so no request succeeds on a connection that uses the
+/// wrong version. The old version is this binary without the new protocol, or else `SLOOP_TEST_OLD_BINARY`, for example
+/// the last release. Only builds with debug assertions have the `--protocol` option.
 #[test]
 #[ignore = "slow"]
-fn a_cluster_is_upgraded_node_by_node_and_no_request_fails() {
-    let mut fleet = match std::env::var("SLOOP_TEST_OLD_BINARY") {
-        Ok(old) => Fleet::of_binary(&old, NODES.len(), Kind::Plain, &[]),
-        Err(_) => Fleet::of_three(Kind::Plain, &["--protocol", "1-1"]),
-    };
-    let addresses = NODES.map(|at| fleet.address(at));
-    let mut record = Record::default();
-    record.fill(&addresses, 300, 100);
-    let clients = record.start_clients(&addresses);
-    restart(&mut fleet, "1-2");
-    record.add(clients);
-    record.assert_none_failed();
-    record.check("upgrade", &addresses);
+fn rolling_upgrade_fails_no_request() {
+    let mut cluster = TestCluster::empty(&[]);
+    match std::env::var_os("SLOOP_TEST_OLD_BINARY") {
+        Some(old) => cluster.local.config.program = old.into(),
+        None => cluster.set_flags(&["--protocol", "1-1"]),
+    }
+    cluster = cluster.with_nodes(3, |_| {});
+    let addresses = cluster.addresses();
+    let mut recorder = Recorder::new();
+    recorder.preload(&addresses, 300, 100);
+    let clients = recorder.start_clients(&addresses);
+    rolling_restart(&mut cluster, "1-2");
+    recorder.stop(clients);
+    recorder.assert_no_failures();
+    recorder.verify(&addresses);
 
     // Now no node needs the old version.
-    restart(&mut fleet, "2-2");
-    for at in NODES {
-        let put = fleet.node(at).request("PUT", "/kv/k?w=3&consistency=strict", &[], b"v");
-        assert_eq!(put.status, 200, "{put:?}");
+    rolling_restart(&mut cluster, "2-2");
+    for node in cluster.nodes() {
+        node.request("PUT", "/kv/k?w=3&consistency=strict", &[], b"v").ok();
     }
 }

@@ -8,8 +8,10 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use sloop_loadgen::workload::Rng;
+
 use crate::harness::{Exit, NodeBuilder, TestNode, list_files};
-use crate::settings::{Dice, seed, setting};
+use crate::settings::{seed, seeded_rng, setting};
 
 const FLAGS: [&str; 4] = ["--cores", "1", "--memory", "96MiB"];
 
@@ -17,14 +19,14 @@ const FLAGS: [&str; 4] = ["--cores", "1", "--memory", "96MiB"];
 struct Dataset {
     builder: NodeBuilder,
     expected: BTreeMap<String, Option<String>>,
-    dice: Dice,
+    rng: Rng,
 }
 
 impl Dataset {
     /// Writes values of various sizes and deletes some keys. Two flushes move most data to the LSM tree, and the rest
     /// is only in the WAL.
     fn new() -> Dataset {
-        let mut data = Dataset { builder: NodeBuilder::new(), expected: BTreeMap::new(), dice: Dice(seed()) };
+        let mut data = Dataset { builder: NodeBuilder::new(), expected: BTreeMap::new(), rng: seeded_rng() };
         for boot in 0..3 {
             let node = data.builder.start_with(&FLAGS);
             for n in 0..40 {
@@ -44,7 +46,7 @@ impl Dataset {
 
     fn put(&mut self, node: &TestNode, key: String, bytes: usize) {
         // Use random digits, so that compression does not shrink the files.
-        let value: String = (0..=bytes / 16).map(|_| format!("{:016x}", self.dice.next())).collect();
+        let value: String = (0..=bytes / 16).map(|_| format!("{:016x}", self.rng.next_u64())).collect();
         node.put(&key, &value);
         self.expected.insert(key, Some(value));
     }
@@ -160,7 +162,7 @@ fn flips() -> u64 {
 #[ignore = "slow"]
 fn wal_bit_flip_is_harmless_or_reported() {
     let data = Dataset::new();
-    let mut dice = Dice(seed());
+    let mut rng = seeded_rng();
     let used = |path: &PathBuf| {
         let used = fs::read(path).unwrap().iter().rposition(|&byte| byte != 0)?;
         Some((path.strip_prefix(data.builder.data_dir()).unwrap().to_owned(), used + 1))
@@ -168,8 +170,8 @@ fn wal_bit_flip_is_harmless_or_reported() {
     let segments: Vec<(PathBuf, usize)> =
         list_files(&data.builder.data_dir().join("wal")).iter().filter_map(used).collect();
     let flips = (0..flips()).map(|_| {
-        let (file, used) = &segments[dice.index(segments.len())];
-        Flip { file: file.clone(), offset: dice.index(*used), bit: dice.index(8) as u8 }
+        let (file, used) = &segments[rng.index(segments.len())];
+        Flip { file: file.clone(), offset: rng.index(*used), bit: rng.index(8) as u8 }
     });
     check_flips(&data, flips, &["wal", ".seg", "byte", "corrupt", "reat the disk as lost"]);
 }
@@ -178,7 +180,7 @@ fn wal_bit_flip_is_harmless_or_reported() {
 #[ignore = "slow"]
 fn lsm_bit_flip_is_harmless_or_reported() {
     let data = Dataset::new();
-    let mut dice = Dice(seed());
+    let mut rng = seeded_rng();
     let lengths = |path: &PathBuf| {
         let length = fs::metadata(path).unwrap().len() as usize;
         (length > 0).then(|| (path.strip_prefix(data.builder.data_dir()).unwrap().to_owned(), length))
@@ -186,10 +188,10 @@ fn lsm_bit_flip_is_harmless_or_reported() {
     let tree: Vec<(PathBuf, usize)> =
         list_files(&data.builder.data_dir().join("lsm")).iter().filter_map(lengths).collect();
     let flips = (0..2 * flips()).map(|flip| {
-        let (file, length) = &tree[dice.index(tree.len())];
+        let (file, length) = &tree[rng.index(tree.len())];
         // Half of the bits are near the end of the file, where a table has its small index, filter and trailer.
         let from = if flip % 2 == 0 { 0 } else { length.saturating_sub(2_000) };
-        Flip { file: file.clone(), offset: from + dice.index(length - from), bit: dice.index(8) as u8 }
+        Flip { file: file.clone(), offset: from + rng.index(length - from), bit: rng.index(8) as u8 }
     });
     check_flips(&data, flips, &["/lsm", "reat the disk as lost"]);
 }

@@ -1,73 +1,67 @@
-//! A well-behaved client that runs while other clients misbehave. It writes and reads its own keys, one request after
-//! the other, and measures the latencies.
+//! A well-behaved client that runs while others misbehave. It writes and reads its own keys in a closed loop.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::ops::ControlFlow;
+use std::time::Duration;
 
-use sloop_client::{Client, ClientConfig, Error};
-use tokio::runtime::Builder;
+use sloop_client::{Key, Value};
+use sloop_cluster::clients::{ClientGroup, Workload};
+use sloop_cluster::worker::{Worker, WriteContext};
 
 use crate::harness::TIMEOUT;
+use crate::recorder::{Recorder, values};
 use crate::timing::Timing;
 
-/// Longest time of a request. A core that does not respond for this long counts as hung (docs/HTTP.md).
-const STALL_MAX: Duration = Duration::from_secs(2);
+/// Maximum latency. A worker thread that does not respond for this long counts as hung (docs/HTTP.md).
+const MAX_LATENCY: Duration = Duration::from_secs(2);
 
-/// Limit for the p99 latency. The node is built without optimisation, and shares two cores with the misbehaving clients
-/// and another test.
-const P99_MAX: Duration = Duration::from_millis(500);
+/// Maximum p99 latency. The node is a debug build, and shares two cores with the other clients and another test.
+const MAX_P99: Duration = Duration::from_millis(500);
 
-/// The client, which works on a separate thread.
-pub(crate) struct Bystander {
-    is_over: Arc<AtomicBool>,
-    thread: JoinHandle<Result<Vec<Duration>, Error>>,
+pub(crate) struct Canary {
+    recorder: Recorder,
+    client: ClientGroup,
 }
 
-impl Bystander {
-    /// Connects, and starts to send requests.
-    #[expect(clippy::disallowed_methods, reason = "its runtime must not wait for the misbehaving clients")]
-    pub(crate) fn begin(to: SocketAddr) -> Bystander {
-        let runtime = Builder::new_current_thread().enable_all().build().unwrap();
-        let mut options = ClientConfig::new(to.to_string());
-        // With a single connection, the test can count those of the other clients.
-        options.routing = false;
-        options.deadline = TIMEOUT;
-        options.connect_timeout = TIMEOUT;
-        let client = runtime.block_on(options.connect()).unwrap();
-        let is_over = Arc::new(AtomicBool::new(false));
-        let until = Arc::clone(&is_over);
-        let thread = std::thread::spawn(move || runtime.block_on(work(client, &until)));
-        Bystander { is_over, thread }
+impl Canary {
+    /// Starts the client, and waits for its first response.
+    pub(crate) fn start(node: SocketAddr) -> Canary {
+        let mut recorder = Recorder::new();
+        let mut worker = recorder.worker(&[node]);
+        // Without routing the client has a single connection, so tests can count those of the other clients.
+        worker.config.routing = false;
+        worker.config.deadline = TIMEOUT;
+        worker.config.connect_timeout = TIMEOUT;
+        let client = ClientGroup::spawn(&[node], vec![(worker, PutThenGet { steps: 0 })], None).unwrap();
+        recorder.wait_until(&client, "the canary has connected", |counts| counts.total() > 0);
+        Canary { recorder, client }
     }
 
-    /// Stops the client, and checks that all its requests succeeded. `others` describes the other clients.
-    pub(crate) fn end(self, others: &str, timing: Timing) {
-        self.is_over.store(true, Ordering::Relaxed);
-        let mut took = self.thread.join().unwrap().unwrap_or_else(|error| panic!("with {others}: {error}"));
-        took.sort_unstable();
-        let (p99, slowest) = (took[took.len() * 99 / 100], *took.last().unwrap());
-        println!("with {others}: {} calls, p99 {p99:.1?}, slowest {slowest:.1?}", took.len());
-        timing.assert_below(&format!("p99 with {others}"), p99, P99_MAX);
-        timing.assert_below(&format!("slowest request with {others}"), slowest, STALL_MAX);
+    /// Stops the client, and asserts that all its requests succeeded. `others` describes the other clients.
+    pub(crate) fn finish(mut self, others: &str, timing: Timing) {
+        self.recorder.stop(self.client);
+        let latencies = self.recorder.latencies(|_, _| true);
+        println!("with {others}: {latencies}");
+        self.recorder.assert_no_failures();
+        timing.assert_below(&format!("p99 with {others}"), latencies.p99, MAX_P99);
+        timing.assert_below(&format!("maximum latency with {others}"), latencies.max, MAX_LATENCY);
     }
 }
 
-#[expect(clippy::disallowed_methods, reason = "the client measures latencies")]
-async fn work(client: Client, is_over: &AtomicBool) -> Result<Vec<Duration>, Error> {
-    let mut took = vec![];
-    while took.is_empty() || !is_over.load(Ordering::Relaxed) {
-        let (key, value) = (format!("bystander-{}", took.len() % 500), format!("{}", took.len()));
-        let begun = Instant::now();
-        client.put(&key, value.clone()).await?;
-        took.push(begun.elapsed());
-        let begun = Instant::now();
-        let entry = client.get(&key).await?;
-        took.push(begun.elapsed());
-        let values: Vec<&[u8]> = entry.siblings().iter().map(|sibling| sibling.value.as_bytes()).collect();
-        assert_eq!(values, [value.as_bytes()], "{key}");
+struct PutThenGet {
+    steps: u64,
+}
+
+impl Workload for PutThenGet {
+    async fn step(&mut self, worker: &mut Worker) -> ControlFlow<()> {
+        self.steps += 1;
+        let key = Key::new(format!("canary-{}", self.steps % 500)).unwrap();
+        let value = self.steps.to_string();
+        if worker.write(&key, Some(Value::new(value.clone()).unwrap()), WriteContext::BLIND).await.is_ok()
+            && let Ok((entry, _)) = worker.read(&key).await
+        {
+            assert_eq!(values(&entry), [value], "{key}");
+        }
+        ControlFlow::Continue(())
     }
-    Ok(took)
 }

@@ -91,7 +91,7 @@ fn full_disk_rejects_writes_and_serves_reads() {
         assert_eq!(node.get("/health/live").status, 200, "a restart would not help");
         assert!(node.is_running());
         eventually("a segment that could not be created releases its space", || {
-            !node.descriptors().any(|target| target.ends_with(".seg (deleted)"))
+            !node.open_files().any(|target| target.ends_with(".seg (deleted)"))
         });
 
         fs::remove_file(filler).unwrap();

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use sloop_loadgen::workload::Rng;
 use sloop_protocol::codec::auth::{NONCE_BYTES, Secret};
 use sloop_protocol::codec::gossip::encode_packet;
 use sloop_protocol::membership::{Packet, Timestamps};
@@ -20,12 +21,12 @@ use tokio::net::{TcpStream, UdpSocket};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::canary::Bystander;
+use super::canary::Canary;
 use super::garbage_input::{CONNECTIONS, MAX_MEMORY_GROWTH, mutate_message, valid_http_requests};
 use super::raw::handshake;
 use crate::harness::{NodeBuilder, TIMEOUT, TestNode, eventually};
 use crate::machine::{private_address, runtime};
-use crate::settings::{Dice, seed, setting};
+use crate::settings::{seed, seeded_rng, setting};
 use crate::timing::Timing;
 use crate::tls::{Certificates, as_strs};
 
@@ -54,18 +55,18 @@ fn send_random_first_bytes(timing: Timing) {
     let files = certificates.flags("n1");
     let with_tls = [&plain[..], &as_strs(&files)].concat();
     let nodes = [builders[0].start_with(&plain), builders[1].start_with(&with_tls)];
-    let clients = nodes.each_ref().map(|node| Bystander::begin(node.addr));
+    let clients = nodes.each_ref().map(|node| Canary::start(node.addr));
     let open = nodes.each_ref().map(TestNode::sockets);
     let fuzzer = Fuzzer::new(&nodes, Path::new(&certificates.file("ca.pem")));
 
-    let mut dice = Dice(seed());
-    fuzzer.run(half, &mut dice);
+    let mut rng = seeded_rng();
+    fuzzer.run(half, &mut rng);
     let memory = nodes.each_ref().map(TestNode::rss);
-    fuzzer.run(half, &mut dice);
+    fuzzer.run(half, &mut rng);
     println!("{} connections, seed {}", fuzzer.connections.load(Ordering::Relaxed), seed());
 
     for ((mut node, client), (open, half)) in nodes.into_iter().zip(clients).zip(open.into_iter().zip(memory)) {
-        client.end("first bytes", timing);
+        client.finish("first bytes", timing);
         eventually("all connections are closed", || node.sockets() <= open);
         let at_end = node.rss();
         println!("memory: {} KiB halfway, {} KiB at the end", half / 1_024, at_end / 1_024);
@@ -101,7 +102,7 @@ impl Fuzzer {
     }
 
     /// Sends mutated messages on several connections for `duration`, and then closes any that are still open.
-    fn run(&self, duration: Duration, dice: &mut Dice) {
+    fn run(&self, duration: Duration, rng: &mut Rng) {
         // On 127.0.0.1, a socket could take the UDP port that a starting node needs for gossip.
         let source = private_address().ip();
         runtime().block_on(async {
@@ -112,18 +113,18 @@ impl Fuzzer {
                 let messages = self.messages.clone();
                 let packets = self.packets.clone();
                 let connections = Arc::clone(&self.connections);
-                let mut dice = dice.split();
+                let mut rng = rng.split();
                 tasks.spawn(async move {
                     let udp = UdpSocket::bind((source, 0)).await.unwrap();
                     loop {
                         for _ in 0..PACKETS {
-                            let packet = mutate_message(&packets, &mut dice);
+                            let packet = mutate_message(&packets, &mut rng);
                             // The kernel rejects packets that are too large.
-                            let _ = udp.send_to(&packet, gossip[dice.index(gossip.len())]).await;
+                            let _ = udp.send_to(&packet, gossip[rng.index(gossip.len())]).await;
                         }
-                        let address = ports[dice.index(ports.len())];
-                        let message = mutate_message(&messages, &mut dice);
-                        let closed = timeout(TIMEOUT, connect(address, &message, dice.below(4) == 0)).await;
+                        let address = ports[rng.index(ports.len())];
+                        let message = mutate_message(&messages, &mut rng);
+                        let closed = timeout(TIMEOUT, connect(address, &message, rng.below(4) == 0)).await;
                         closed.unwrap_or_else(|_| panic!("{address} stays open after {}", message.escape_ascii()));
                         connections.fetch_add(1, Ordering::Relaxed);
                     }

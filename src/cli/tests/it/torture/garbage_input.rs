@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 
 use bytes::{Bytes, BytesMut};
 use sloop_client::{Client, WriteMode};
+use sloop_loadgen::workload::Rng;
 use sloop_wire::frame::MAX_RESPONSE_FRAME_BYTES;
 use sloop_wire::handshake::decode_handshake_reply;
 use sloop_wire::message::{ClientRequest, Delete, Get, ListKeys, Put, Request, RequestOptions};
@@ -16,11 +17,11 @@ use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::canary::Bystander;
+use super::canary::Canary;
 use super::raw::{self, client_handshake};
 use crate::harness::{NodeBuilder, TIMEOUT, TestNode};
 use crate::machine::runtime;
-use crate::settings::{Dice, seed, setting};
+use crate::settings::{seed, seeded_rng, setting};
 use crate::timing::Timing;
 
 pub(super) const CONNECTIONS: u64 = 8;
@@ -51,16 +52,16 @@ fn send_random_frames(timing: Timing) {
     let builder = NodeBuilder::new();
     let node = builder.start_with(&["--cores", "2", "--memory", MEMORY]);
     let valid = valid_frames(node.addr);
-    let bystander = Bystander::begin(node.addr);
-    let mut dice = Dice(seed());
+    let canary = Canary::start(node.addr);
+    let mut rng = seeded_rng();
 
     let initial = node.rss();
-    let first = fuzz_frames(node.addr, &valid, frames / 2, &mut dice);
+    let first = fuzz_frames(node.addr, &valid, frames / 2, &mut rng);
     let halfway = node.rss();
-    let second = fuzz_frames(node.addr, &valid, frames - frames / 2, &mut dice);
+    let second = fuzz_frames(node.addr, &valid, frames - frames / 2, &mut rng);
     let at_end = node.rss();
 
-    bystander.end("noise on the binary port", timing);
+    canary.finish("noise on the binary port", timing);
     println!("{frames} frames, {} responses, seed {}", first + second, seed());
     assert_healthy(node, initial, halfway, at_end);
 }
@@ -81,16 +82,16 @@ fn send_random_http_requests(timing: Timing) {
     let builder = NodeBuilder::new();
     let node = builder.start_with(&["--cores", "2", "--memory", MEMORY]);
     node.put("k", "v");
-    let bystander = Bystander::begin(node.addr);
-    let mut dice = Dice(seed());
+    let canary = Canary::start(node.addr);
+    let mut rng = seeded_rng();
 
     let initial = node.rss();
-    let first = fuzz_http(node.http, requests / 2, &mut dice);
+    let first = fuzz_http(node.http, requests / 2, &mut rng);
     let halfway = node.rss();
-    let second = fuzz_http(node.http, requests - requests / 2, &mut dice);
+    let second = fuzz_http(node.http, requests - requests / 2, &mut rng);
     let at_end = node.rss();
 
-    bystander.end("noise on the HTTP port", timing);
+    canary.finish("noise on the HTTP port", timing);
     println!("{requests} requests, {} replies, seed {}", first + second, seed());
     assert_eq!(node.values("k").len(), 1);
     assert_healthy(node, initial, halfway, at_end);
@@ -149,33 +150,29 @@ fn valid_frames(address: SocketAddr) -> Vec<Vec<u8>> {
 }
 
 /// Sends this many frames, and returns the number of replies.
-fn fuzz_frames(address: SocketAddr, valid: &[Vec<u8>], frames: u64, dice: &mut Dice) -> u64 {
+fn fuzz_frames(address: SocketAddr, valid: &[Vec<u8>], frames: u64, rng: &mut Rng) -> u64 {
     runtime().block_on(async {
         let mut tasks = JoinSet::new();
         for _ in 0..CONNECTIONS {
-            tasks.spawn(fuzz_one_connection(address, valid.to_vec(), frames / CONNECTIONS, dice.split()));
+            tasks.spawn(fuzz_one_connection(address, valid.to_vec(), frames / CONNECTIONS, rng.split()));
         }
         tasks.join_all().await.into_iter().sum()
     })
 }
 
-async fn fuzz_one_connection(address: SocketAddr, valid: Vec<Vec<u8>>, frames: u64, mut dice: Dice) -> u64 {
+async fn fuzz_one_connection(address: SocketAddr, valid: Vec<Vec<u8>>, frames: u64, mut rng: Rng) -> u64 {
     let mut sent = 0;
     let mut responses = 0;
     while sent < frames {
-        let burst = (1 + dice.below(MAX_BURST_FRAMES)).min(frames - sent);
+        let burst = (1 + rng.below(MAX_BURST_FRAMES)).min(frames - sent);
         sent += burst;
         let mut handshake = client_handshake("");
-        if dice.below(10) == 0 {
-            flip_bits(&mut handshake, &mut dice);
+        if rng.below(10) == 0 {
+            flip_bits(&mut handshake, &mut rng);
         }
-        let mut bytes: Vec<u8> = (1..burst).flat_map(|_| mutate_frame(&valid, &mut dice)).collect();
+        let mut bytes: Vec<u8> = (1..burst).flat_map(|_| mutate_frame(&valid, &mut rng)).collect();
         // Only the last frame may make the rest of the stream unreadable.
-        bytes.extend(if dice.below(2) == 0 {
-            mutate_frame(&valid, &mut dice)
-        } else {
-            break_framing(&valid, &mut dice)
-        });
+        bytes.extend(if rng.below(2) == 0 { mutate_frame(&valid, &mut rng) } else { break_framing(&valid, &mut rng) });
         let closed = timeout(TIMEOUT, exchange_frames(address, &handshake, &bytes));
         responses += closed.await.expect("the node responds and closes the connection");
     }
@@ -212,35 +209,35 @@ async fn exchange_frames(address: SocketAddr, handshake: &[u8], frames: &[u8]) -
 }
 
 /// Returns a frame with a correct length and mutated contents.
-fn mutate_frame(valid: &[Vec<u8>], dice: &mut Dice) -> Vec<u8> {
-    let mut frame = valid[dice.index(valid.len())].clone();
-    match dice.below(7) {
+fn mutate_frame(valid: &[Vec<u8>], rng: &mut Rng) -> Vec<u8> {
+    let mut frame = valid[rng.index(valid.len())].clone();
+    match rng.below(7) {
         0 => {
-            frame = vec![0; HEADER_BYTES + dice.index(200)];
-            frame.fill_with(|| dice.next() as u8);
+            frame = vec![0; HEADER_BYTES + rng.index(200)];
+            frame.fill_with(|| rng.next_u64() as u8);
         }
-        1 => flip_bits(&mut frame[4..], dice),
-        2 => frame.truncate(HEADER_BYTES + dice.index(frame.len() - HEADER_BYTES + 1)),
+        1 => flip_bits(&mut frame[4..], rng),
+        2 => frame.truncate(HEADER_BYTES + rng.index(frame.len() - HEADER_BYTES + 1)),
         3 => {
             // Splice the start of one frame with the end of another.
-            let other = &valid[dice.index(valid.len())];
-            frame.truncate(HEADER_BYTES + dice.index(frame.len() - HEADER_BYTES + 1));
-            frame.extend(&other[dice.index(other.len())..]);
+            let other = &valid[rng.index(valid.len())];
+            frame.truncate(HEADER_BYTES + rng.index(frame.len() - HEADER_BYTES + 1));
+            frame.extend(&other[rng.index(other.len())..]);
         }
         4 => {
-            let from = dice.index(frame.len());
-            let to = dice.index(frame.len());
+            let from = rng.index(frame.len());
+            let to = rng.index(frame.len());
             let part = frame[from.min(to)..from.max(to)].to_vec();
-            let offset = HEADER_BYTES + dice.index(frame.len() - HEADER_BYTES + 1);
+            let offset = HEADER_BYTES + rng.index(frame.len() - HEADER_BYTES + 1);
             frame.splice(offset..offset, part);
         }
         5 if frame.len() > HEADER_BYTES => {
             // Write a boundary value, in the hope of hitting a length field.
-            let offset = HEADER_BYTES + dice.index(frame.len() - HEADER_BYTES);
-            let end = frame.len().min(offset + 1 + dice.index(4));
-            frame[offset..end].fill([0x00, 0x7f, 0x80, 0xff][dice.index(4)]);
+            let offset = HEADER_BYTES + rng.index(frame.len() - HEADER_BYTES);
+            let end = frame.len().min(offset + 1 + rng.index(4));
+            frame[offset..end].fill([0x00, 0x7f, 0x80, 0xff][rng.index(4)]);
         }
-        _ => frame[12] = dice.next() as u8,
+        _ => frame[12] = rng.next_u64() as u8,
     }
     let length = u32::try_from(frame.len() - 4).unwrap();
     frame[..4].copy_from_slice(&length.to_le_bytes());
@@ -248,19 +245,19 @@ fn mutate_frame(valid: &[Vec<u8>], dice: &mut Dice) -> Vec<u8> {
 }
 
 /// Returns a frame with a wrong length, or random bytes, after which the node cannot find the next frame.
-fn break_framing(valid: &[Vec<u8>], dice: &mut Dice) -> Vec<u8> {
-    let mut frame = mutate_frame(valid, dice);
-    match dice.below(3) {
-        0 => frame[..4].copy_from_slice(&(dice.next() as u32).to_le_bytes()),
-        1 => frame.truncate(dice.index(frame.len())),
-        _ => frame.fill_with(|| dice.next() as u8),
+fn break_framing(valid: &[Vec<u8>], rng: &mut Rng) -> Vec<u8> {
+    let mut frame = mutate_frame(valid, rng);
+    match rng.below(3) {
+        0 => frame[..4].copy_from_slice(&(rng.next_u64() as u32).to_le_bytes()),
+        1 => frame.truncate(rng.index(frame.len())),
+        _ => frame.fill_with(|| rng.next_u64() as u8),
     }
     frame
 }
 
-fn flip_bits(bytes: &mut [u8], dice: &mut Dice) {
-    for _ in 0..=dice.below(8) {
-        bytes[dice.index(bytes.len())] ^= 1 << dice.below(8);
+fn flip_bits(bytes: &mut [u8], rng: &mut Rng) {
+    for _ in 0..=rng.below(8) {
+        bytes[rng.index(bytes.len())] ^= 1 << rng.below(8);
     }
 }
 
@@ -288,17 +285,17 @@ pub(super) fn valid_http_requests() -> Vec<Vec<u8>> {
 }
 
 /// Sends this many requests, each on a new connection, and returns the number of replies.
-fn fuzz_http(address: SocketAddr, requests: u64, dice: &mut Dice) -> u64 {
+fn fuzz_http(address: SocketAddr, requests: u64, rng: &mut Rng) -> u64 {
     let valid = valid_http_requests();
     runtime().block_on(async {
         let mut tasks = JoinSet::new();
         for _ in 0..CONNECTIONS {
             let valid = valid.clone();
-            let mut dice = dice.split();
+            let mut rng = rng.split();
             tasks.spawn(async move {
                 let mut replies = 0;
                 for _ in 0..requests / CONNECTIONS {
-                    let request = mutate_message(&valid, &mut dice);
+                    let request = mutate_message(&valid, &mut rng);
                     let closed = timeout(TIMEOUT, exchange_http(address, &request));
                     replies += closed.await.expect("the node closes the connection");
                 }
@@ -309,25 +306,25 @@ fn fuzz_http(address: SocketAddr, requests: u64, dice: &mut Dice) -> u64 {
     })
 }
 
-pub(super) fn mutate_message(valid: &[Vec<u8>], dice: &mut Dice) -> Vec<u8> {
-    let mut request = valid[dice.index(valid.len())].clone();
-    match dice.below(5) {
-        0 => flip_bits(&mut request, dice),
-        1 => request.truncate(dice.index(request.len())),
+pub(super) fn mutate_message(valid: &[Vec<u8>], rng: &mut Rng) -> Vec<u8> {
+    let mut request = valid[rng.index(valid.len())].clone();
+    match rng.below(5) {
+        0 => flip_bits(&mut request, rng),
+        1 => request.truncate(rng.index(request.len())),
         2 => {
-            let other = &valid[dice.index(valid.len())];
-            request.truncate(dice.index(request.len()));
-            request.extend(&other[dice.index(other.len())..]);
+            let other = &valid[rng.index(valid.len())];
+            request.truncate(rng.index(request.len()));
+            request.extend(&other[rng.index(other.len())..]);
         }
         3 => {
-            let offset = dice.index(request.len());
-            let part = vec![b"\r\n :%{}\0A9/"[dice.index(11)]; 1 + dice.index(2_000)];
+            let offset = rng.index(request.len());
+            let part = vec![b"\r\n :%{}\0A9/"[rng.index(11)]; 1 + rng.index(2_000)];
             request.splice(offset..offset, part);
         }
         _ => {
-            let offset = dice.index(request.len());
-            let end = request.len().min(offset + 1 + dice.index(20));
-            request[offset..end].fill_with(|| dice.next() as u8);
+            let offset = rng.index(request.len());
+            let end = request.len().min(offset + 1 + rng.index(20));
+            request[offset..end].fill_with(|| rng.next_u64() as u8);
         }
     }
     request

@@ -14,7 +14,7 @@ use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::{interval, timeout};
 
-use super::canary::Bystander;
+use super::canary::Canary;
 use super::raw::{self, client_handshake, frames};
 use crate::harness::{NodeBuilder, TIMEOUT, TestNode, eventually};
 use crate::machine::{require_descriptors, runtime};
@@ -129,7 +129,7 @@ fn hold_idle_connections(timing: Timing) {
     require_descriptors(count);
     let builder = NodeBuilder::new();
     let node = builder.start_with(&["--memory", "192MiB", "--max-connections", &(count + 100).to_string()]);
-    let bystander = Bystander::begin(node.addr);
+    let canary = Canary::start(node.addr);
     let before = node.rss();
 
     let runtime = runtime();
@@ -141,7 +141,7 @@ fn hold_idle_connections(timing: Timing) {
 
     drop((idle, runtime));
     wait_for_cleanup(&node, 1, before);
-    bystander.end("ten thousand idle clients", timing);
+    canary.finish("ten thousand idle clients", timing);
 }
 
 /// Connections without a handshake never reach a worker, and do not block later clients.
@@ -161,7 +161,7 @@ fn connect_without_handshakes(timing: Timing) {
     require_descriptors(PENDING_CONNECTIONS);
     let builder = NodeBuilder::new();
     let node = builder.start_with(&["--memory", "192MiB"]);
-    let bystander = Bystander::begin(node.addr);
+    let canary = Canary::start(node.addr);
     let before = node.rss();
 
     runtime().block_on(async {
@@ -189,7 +189,7 @@ fn connect_without_handshakes(timing: Timing) {
         timing.assert_below("a connection with a handshake timeout of 5 s", longest, Duration::from_secs(5 + 3));
     });
     wait_for_cleanup(&node, 1, before);
-    bystander.end("connections without a handshake", timing);
+    canary.finish("connections without a handshake", timing);
 }
 
 #[test]
@@ -207,7 +207,7 @@ fn run_idle_clients(timing: Timing) {
     require_descriptors(500);
     let builder = NodeBuilder::new();
     let node = builder.start_with(&["--memory", "192MiB", "--idle-timeout", "2s"]);
-    let bystander = Bystander::begin(node.addr);
+    let canary = Canary::start(node.addr);
     let before = node.rss();
     runtime().block_on(async {
         let idle: JoinSet<Duration> = connect_many(node.addr, 500).await.into_iter().map(time_until_closed).collect();
@@ -217,7 +217,7 @@ fn run_idle_clients(timing: Timing) {
     });
     assert_eq!(node.metric("sloop_connections_dropped_total"), 500.0);
     wait_for_cleanup(&node, 1, before);
-    bystander.end("idle clients", timing);
+    canary.finish("idle clients", timing);
 }
 
 /// Requests a large value many times, and never reads the replies.
@@ -255,7 +255,7 @@ fn incomplete_requests_add_no_latency() {
 fn send_incomplete_requests(timing: Timing) {
     let builder = NodeBuilder::new();
     let node = builder.start_with(&["--memory", "192MiB"]);
-    let bystander = Bystander::begin(node.addr);
+    let canary = Canary::start(node.addr);
     let before = node.rss();
     runtime().block_on(async {
         let incomplete: JoinSet<TcpStream> = (0..60).map(|_| send_incomplete_put(node.addr)).collect();
@@ -265,7 +265,7 @@ fn send_incomplete_requests(timing: Timing) {
         assert!(peak < before + MEMORY / 2, "{} MiB", peak / MIB);
     });
     wait_for_cleanup(&node, 1, before);
-    bystander.end("incomplete requests", timing);
+    canary.finish("incomplete requests", timing);
 }
 
 /// 200 clients request 200 MB each, far more than the memory for responses. The node disconnects some of them early,
@@ -286,7 +286,7 @@ fn run_clients_that_never_read(timing: Timing) {
     require_descriptors(200);
     let builder = NodeBuilder::new();
     let node = builder.start_with(&["--memory", "192MiB"]);
-    let bystander = Bystander::begin(node.addr);
+    let canary = Canary::start(node.addr);
     let runtime = runtime();
     runtime.block_on(put_large(node.addr));
     let before = node.rss();
@@ -322,5 +322,5 @@ fn run_clients_that_never_read(timing: Timing) {
     println!("{dropped} dropped; memory: {} MiB before, {} MiB at most", before / MIB, peak / MIB);
     assert!(peak < before + MEMORY, "{} MiB at most", peak / MIB);
     wait_for_cleanup(&node, 1, before);
-    bystander.end("clients that never read", timing);
+    canary.finish("clients that never read", timing);
 }

@@ -1,67 +1,48 @@
 //! Pauses a node with SIGSTOP for longer than any timeout, like a debugger, a frozen container or a machine that swaps.
 //!
-//! During the pause, each client notices its own deadline. Afterwards the process continues with the same connections.
-//! Its watchdog, heartbeats and deadlines see a jump in time, and must not lose an acknowledged write.
+//! The clients time out during the pause. Afterwards the node continues with the same connections. Its watchdog,
+//! heartbeats and deadlines see a jump in time, which must not cause the loss of an acknowledged write.
 
-use std::time::{Duration, Instant};
+use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use rustix::process::Signal;
-use tokio::runtime::Builder;
-use tokio::time::timeout;
 
-use super::workload::{CLIENTS, Clients, Record, check, eras};
-use crate::harness::{NodeBuilder, TIMEOUT, TestNode, eventually};
-use crate::settings::{Dice, seed};
+use super::workload::{CLIENTS, read_all, start_clients, verify};
+use crate::harness::{NodeBuilder, eventually, sleep};
+use crate::recorder::Recorder;
 
-/// Timeout of the clients, retries included.
-const DEADLINE: Duration = Duration::from_millis(500);
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Length of a pause. It is longer than the deadline of the clients, and than the time after which a core counts as
-/// hung (2 s).
+/// Longer than the request timeout, and than the 2 s after which a worker thread counts as hung.
 const PAUSE: Duration = Duration::from_millis(2_500);
-
-const PAUSES: u32 = 2;
 
 #[test]
 #[ignore = "slow"]
-fn a_paused_node_continues_and_has_lost_no_write() {
-    let (builder, mut dice, mut record) = (NodeBuilder::new(), Dice(seed()), Record::default());
-    let runtime = Builder::new_current_thread().enable_all().build().unwrap();
+fn paused_node_resumes_without_losing_writes() {
+    let builder = NodeBuilder::new();
+    let mut recorder = Recorder::new();
     let mut node = builder.start();
+    let (clients, timeouts) = start_clients(&mut recorder, node.addr, 0, REQUEST_TIMEOUT);
+    for _ in 0..2 {
+        let writes = recorder.counts().writes + 300;
+        recorder.wait_until(&clients, "enough writes are acknowledged", |counts| counts.writes >= writes);
 
-    runtime.block_on(async {
-        let mut clients = Clients::begin(node.addr, 1, DEADLINE, &mut dice);
-        for _ in 0..PAUSES {
-            let enough = record.acknowledged() + 300;
-            clients.until(&mut record, |record| record.acknowledged() >= enough).await;
-            let (before, late) = (record.acknowledged(), record.overdue());
-            pause(&node, &mut clients, &mut record).await;
-            println!("{} writes, then {} calls overdue", record.acknowledged(), record.overdue() - late);
+        node.signal(Signal::STOP);
+        let before = timeouts.load(Ordering::Relaxed);
+        sleep(PAUSE);
+        eventually("the clients time out", || timeouts.load(Ordering::Relaxed) >= before + CLIENTS);
+        node.signal(Signal::CONT);
 
-            let enough = before + 600;
-            let continues = clients.until(&mut record, |record| record.acknowledged() >= enough);
-            timeout(TIMEOUT, continues).await.expect("the clients are served again");
-        }
-        assert!(node.is_running(), "a jump in time does not stop the node");
-        eventually("the node is ready again", || node.get("/health/ready").status == 200);
-        node.kill();
-        clients.end(&mut record).await;
-    });
+        let writes = recorder.counts().writes + 600;
+        recorder.wait_until(&clients, "the clients are served again", |counts| counts.writes >= writes);
+    }
+    assert!(node.is_running(), "a jump in time does not stop the node");
+    eventually("the node is ready again", || node.is_ready());
+    node.kill();
+    recorder.abort(clients).unwrap();
 
     let node = builder.start();
-    runtime.block_on(check(node.addr, 2, eras(1), &mut record));
-    println!("{:?} operations and acknowledged writes, seed {}", record.totals(), seed());
-    let violations = record.violations();
-    assert!(violations.is_empty(), "seed {}:\n{}", seed(), violations.join("\n"));
-}
-
-/// Pauses and continues the node, while the clients work and reach their deadlines.
-#[expect(clippy::disallowed_methods, reason = "the test measures the length of the pause")]
-async fn pause(node: &TestNode, clients: &mut Clients, record: &mut Record) {
-    node.signal(Signal::STOP);
-    let begun = Instant::now();
-    let enough = record.overdue() + u64::from(CLIENTS);
-    let paused = clients.until(record, |record| begun.elapsed() > PAUSE && record.overdue() >= enough);
-    timeout(TIMEOUT, paused).await.expect("clients notice their deadlines while the node is paused");
-    node.signal(Signal::CONT);
+    read_all(&mut recorder, node.addr, 0);
+    verify(&recorder);
 }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use tokio::io::AsyncWriteExt;
 
-use super::canary::Bystander;
+use super::canary::Canary;
 use super::idle_clients::{
     connect, put_large, send_and_never_read, time_until_closed, trickle_until_closed, wait_for_cleanup,
 };
@@ -31,7 +31,7 @@ fn slow_clients_are_disconnected_on_time() {
 fn run_slow_clients(timing: Timing) {
     let builder = NodeBuilder::new();
     let node = builder.start_with(&["--memory", "192MiB"]);
-    let bystander = Bystander::begin(node.addr);
+    let canary = Canary::start(node.addr);
     let runtime = runtime();
     runtime.block_on(put_large(node.addr));
     let before = node.rss();
@@ -60,5 +60,5 @@ fn run_slow_clients(timing: Timing) {
         drop(never_reads);
     });
     wait_for_cleanup(&node, 1, before);
-    bystander.end("slow clients", timing);
+    canary.finish("slow clients", timing);
 }

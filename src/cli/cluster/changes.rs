@@ -297,7 +297,7 @@ mod tests {
              NODE  PARTITIONS  AFTER  GAINS  BYTES      TIME\n\
              n1    16          14     0      -          -\n\
              n4    0           12     12     ~12.0 MiB  ~0.1 s\n\
-             ~12.0 MiB to copy, in ~0.1 s or more at 64.0 MiB a second for each node. Every key will have 3 replicas.\n\
+             ~12.0 MiB to copy, in ~0.1 s or more at 64.0 MiB per second and node. Every key will have 3 replicas.\n\
              Start the change with `sloop cluster commit`, or drop it with `sloop cluster clear`.\n"
         );
     }

@@ -6,58 +6,31 @@ use crate::limits::{MAX_CONTEXT_BYTES, MAX_KEY_BYTES, MAX_PARTITIONS};
 use crate::ring::Partition;
 use crate::types::{ActorId, Dot, Key, LengthError, OperationId, Value};
 
-/// Why input cannot be decoded.
+/// Why input cannot be decoded. `what` names the field.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the error messages describe the fields")]
 pub enum DecodeError {
     /// The input ends too early.
     #[error("{what}: {needed} bytes expected, {left} found")]
-    Truncated {
-        /// Name of the field.
-        what: &'static str,
-        /// Bytes that the field needs.
-        needed: usize,
-        /// Bytes that are left.
-        left: usize,
-    },
+    Truncated { what: &'static str, needed: usize, left: usize },
     /// The input continues after the end of the message.
     #[error("{left} extra bytes at the end")]
-    Trailing {
-        /// Number of extra bytes.
-        left: usize,
-    },
+    Trailing { left: usize },
     /// A length or count exceeds its limit.
     #[error("{what}: {found} is more than the allowed {max}")]
-    TooLong {
-        /// Name of the field.
-        what: &'static str,
-        /// Length or count in the message.
-        found: usize,
-        /// Limit.
-        max: usize,
-    },
+    TooLong { what: &'static str, found: usize, max: usize },
     /// A tag that this version does not know.
     #[error("{what}: unknown tag {tag}")]
-    UnknownTag {
-        /// Name of the field.
-        what: &'static str,
-        /// Tag in the message.
-        tag: u64,
-    },
-    /// The other side does not speak sloop's protocol.
+    UnknownTag { what: &'static str, tag: u64 },
+    /// The other side does not speak sloop's protocol. `found` has its first four bytes, padded with zeros.
     #[error("not a sloop handshake: it begins with \"{}\" where \"SLOP\" was expected", found.escape_ascii())]
-    BadMagic {
-        /// First four bytes; zeros for those that have not arrived.
-        found: [u8; 4],
-    },
+    BadMagic { found: [u8; 4] },
     /// A key, value or operation id is too short or too long.
     #[error(transparent)]
     Length(#[from] LengthError),
     /// Text is not UTF-8.
     #[error("{what} is not UTF-8")]
-    InvalidUtf8 {
-        /// Name of the field.
-        what: &'static str,
-    },
+    InvalidUtf8 { what: &'static str },
     /// The versions of a key are inconsistent.
     #[error("versions of a key: {0}")]
     InvalidVersionSet(#[from] InvalidVersionSet),

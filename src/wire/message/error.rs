@@ -165,19 +165,14 @@ fn precondition_message(precondition: Precondition, is_retry: bool) -> String {
 
 /// Why a context cannot be used. Nothing was written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the error messages describe the fields")]
 pub enum ContextError {
     /// The context is malformed, or its MAC is invalid.
     #[error("the context is corrupt or forged ({bytes} bytes): send it exactly as you received it")]
-    Corrupt {
-        /// Length of the token in bytes.
-        bytes: usize,
-    },
+    Corrupt { bytes: usize },
     /// The context comes from a newer or older version of sloop.
     #[error("the context has format {format}, this node reads format 3: read the key again")]
-    Format {
-        /// The format number of the context.
-        format: u8,
-    },
+    Format { format: u8 },
     /// The context comes from another cluster.
     #[error("the context comes from another cluster, or from before a restore into a new one: read the key again")]
     WrongCluster,
@@ -189,39 +184,25 @@ pub enum ContextError {
 /// A write would exceed a limit on the versions of its key, so no version was created. The client should read the key
 /// and write with the context of that read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the error messages describe the fields")]
 pub enum VersionLimit {
-    /// The key would have too many siblings.
+    /// The key would have more than [`MAX_SIBLINGS`](crate::limits::MAX_SIBLINGS) siblings.
     #[error(
         "the write would leave {siblings} siblings, but the limit is {max}: read the key and write with its context"
     )]
-    Siblings {
-        /// Siblings after the write.
-        siblings: usize,
-        /// [`MAX_SIBLINGS`](crate::limits::MAX_SIBLINGS).
-        max: usize,
-    },
-    /// The key's versions would take too many bytes.
+    Siblings { siblings: usize, max: usize },
+    /// The key's versions would exceed [`MAX_VERSION_SET_BYTES`](crate::limits::MAX_VERSION_SET_BYTES).
     #[error(
         "the write would leave {bytes} bytes of versions, but the limit is {max}: read the key and write with its \
          context"
     )]
-    Bytes {
-        /// Bytes after the write.
-        bytes: usize,
-        /// [`MAX_VERSION_SET_BYTES`](crate::limits::MAX_VERSION_SET_BYTES).
-        max: usize,
-    },
-    /// The key's causal history would have too many ranges.
+    Bytes { bytes: usize, max: usize },
+    /// The key's causal history would exceed [`MAX_CLOCK_ENTRIES`](crate::limits::MAX_CLOCK_ENTRIES) ranges.
     #[error(
         "the write would leave {entries} entries in the causal history, but the limit is {max}: write without a \
          context"
     )]
-    Clock {
-        /// Ranges after the write.
-        entries: usize,
-        /// [`MAX_CLOCK_ENTRIES`](crate::limits::MAX_CLOCK_ENTRIES).
-        max: usize,
-    },
+    Clock { entries: usize, max: usize },
 }
 
 /// The condition under which the coordinator accepts a conditional write.

@@ -1,9 +1,12 @@
-//! Strategies that generate random messages. They are all boxed, because nested ones overflow the stack of a test.
+//! Strategies that generate random messages. Most are boxed, because deeply nested ones overflow the stack.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
+use proptest::collection::vec;
+use proptest::option;
 use proptest::prelude::*;
+use proptest::sample::select;
 use sloop_wire::handshake::{
     ConnectionKind, Features, Handshake, HandshakeReply, Limits, Token, VersionRange, Welcome,
 };
@@ -28,7 +31,7 @@ use crate::merkle::LeafSet;
 use crate::peer::{Compare, GcRequest, GcStep, List, Merge, PeerRequest, PeerResponse, Pull, Rejection, TreeLevel};
 
 fn bytes(length: impl Into<prop::collection::SizeRange>) -> BoxedStrategy<Bytes> {
-    prop::collection::vec(any::<u8>(), length).prop_map(Bytes::from).boxed()
+    vec(any::<u8>(), length).prop_map(Bytes::from).boxed()
 }
 
 fn key() -> BoxedStrategy<Key> {
@@ -51,7 +54,7 @@ fn dot() -> BoxedStrategy<Dot> {
 }
 
 fn dots() -> BoxedStrategy<SmallVec<[Dot; 1]>> {
-    prop::collection::vec(dot(), 0..4).prop_map(SmallVec::from).boxed()
+    vec(dot(), 0..4).prop_map(SmallVec::from).boxed()
 }
 
 fn wall_time() -> BoxedStrategy<WallTime> {
@@ -60,7 +63,7 @@ fn wall_time() -> BoxedStrategy<WallTime> {
 
 /// Generates an expiry time. It is never 0, which responses use for "no expiry".
 fn expires_at() -> BoxedStrategy<Option<WallTime>> {
-    prop::option::of((1..=u64::MAX).prop_map(WallTime)).boxed()
+    option::of((1..=u64::MAX).prop_map(WallTime)).boxed()
 }
 
 fn operation_hash() -> BoxedStrategy<OperationHash> {
@@ -70,7 +73,7 @@ fn operation_hash() -> BoxedStrategy<OperationHash> {
 fn history() -> BoxedStrategy<CausalHistory> {
     let replaced = (operation_hash(), any::<u64>())
         .prop_map(|(operation, logical_time)| ReplacedRetry { operation, logical_time });
-    (dots(), dots(), prop::collection::vec(replaced, 0..3))
+    (dots(), dots(), vec(replaced, 0..3))
         .prop_map(|(through, singles, replaced)| {
             let mut history: CausalHistory = through.into_iter().collect();
             for dot in singles {
@@ -86,20 +89,19 @@ fn operation() -> BoxedStrategy<Operation> {
     (operation_id(), any::<u64>()).prop_map(|(id, digest)| Operation::new(id, digest)).boxed()
 }
 
-fn extras() -> BoxedStrategy<VersionExtras> {
-    let replaced = prop::collection::vec(operation_hash(), 0..3).prop_map(SmallVec::from);
-    (prop::option::of(wall_time()), prop::option::of(operation()), any::<bool>(), replaced)
-        .prop_map(|(expires_at, operation, is_retry, replaced)| VersionExtras {
-            expires_at,
-            operation,
-            is_retry,
-            replaced,
-        })
-        .boxed()
+prop_compose! {
+    fn extras()(
+        expires_at in option::of(wall_time()),
+        operation in option::of(operation()),
+        is_retry in any::<bool>(),
+        replaced in vec(operation_hash(), 0..3),
+    ) -> VersionExtras {
+        VersionExtras { expires_at, operation, is_retry, replaced: replaced.into() }
+    }
 }
 
 fn version() -> BoxedStrategy<Version> {
-    (dot(), prop::option::of(value()), wall_time(), any::<u64>(), extras())
+    (dot(), option::of(value()), wall_time(), any::<u64>(), extras())
         .prop_map(|(dot, value, written_at, logical_time, extras)| Version {
             dot,
             value,
@@ -111,7 +113,7 @@ fn version() -> BoxedStrategy<Version> {
 }
 
 pub(super) fn versions() -> BoxedStrategy<VersionSet> {
-    (history(), prop::collection::vec(version(), 0..4))
+    (history(), vec(version(), 0..4))
         .prop_map(|(mut history, mut versions)| {
             versions.sort_by_key(|version| version.dot);
             versions.dedup_by_key(|version| version.dot);
@@ -124,13 +126,9 @@ pub(super) fn versions() -> BoxedStrategy<VersionSet> {
 }
 
 pub(super) fn handshake() -> BoxedStrategy<Handshake> {
-    let kind = prop_oneof![
-        Just(ConnectionKind::Client),
-        Just(ConnectionKind::Peer),
-        Just(ConnectionKind::Membership),
-        Just(ConnectionKind::Gossip)
-    ];
-    let core = prop::option::of((0..u16::MAX).prop_map(CoreId));
+    let kind =
+        select(&[ConnectionKind::Client, ConnectionKind::Peer, ConnectionKind::Membership, ConnectionKind::Gossip]);
+    let core = option::of((0..u16::MAX).prop_map(CoreId));
     (any::<(u16, u16, u64)>(), kind, core, bytes(0..=256))
         .prop_map(|((min, max, features), kind, core, token)| Handshake {
             versions: VersionRange { min, max },
@@ -160,23 +158,16 @@ pub(super) fn handshake_reply() -> BoxedStrategy<HandshakeReply> {
     prop_oneof![welcome.prop_map(Ok), server_error().prop_map(Err)].boxed()
 }
 
-fn options() -> BoxedStrategy<RequestOptions> {
-    let expiry = prop_oneof![any::<u64>().prop_map(Expiry::After), wall_time().prop_map(Expiry::At)];
-    let fields = any::<(u8, [bool; 3], u32, Option<u32>, Option<(u32, u16)>)>();
-    (fields, prop::option::of(expiry))
-        .prop_map(|((quorum, [strict, retry, replica_names], timeout_ms, max_staleness_ms, send_time), expiry)| {
-            RequestOptions {
-                quorum,
-                strict,
-                retry,
-                timeout_ms,
-                max_staleness_ms,
-                send_time: send_time.map(|(sent_at_ms, max_delay_ms)| SendTime { sent_at_ms, max_delay_ms }),
-                expiry,
-                replica_names,
-            }
-        })
-        .boxed()
+prop_compose! {
+    fn options()(
+        (quorum, timeout_ms, max_staleness_ms) in any::<(u8, u32, Option<u32>)>(),
+        [strict, retry, replica_names] in any::<[bool; 3]>(),
+        send_time in any::<Option<(u32, u16)>>(),
+        expiry in option::of(prop_oneof![any::<u64>().prop_map(Expiry::After), wall_time().prop_map(Expiry::At)]),
+    ) -> RequestOptions {
+        let send_time = send_time.map(|(sent_at_ms, max_delay_ms)| SendTime { sent_at_ms, max_delay_ms });
+        RequestOptions { quorum, strict, retry, timeout_ms, max_staleness_ms, send_time, expiry, replica_names }
+    }
 }
 
 fn write_mode() -> BoxedStrategy<WriteMode> {
@@ -191,19 +182,19 @@ fn write_mode() -> BoxedStrategy<WriteMode> {
 }
 
 fn get() -> BoxedStrategy<Request> {
-    (key(), options(), prop::option::of(bytes(0..90)))
+    (key(), options(), option::of(bytes(0..90)))
         .prop_map(|(key, options, after)| Request::Get(Get { key, options, after }))
         .boxed()
 }
 
 fn put() -> BoxedStrategy<Request> {
-    (key(), value(), write_mode(), prop::option::of(operation_id()), options())
+    (key(), value(), write_mode(), option::of(operation_id()), options())
         .prop_map(|(key, value, mode, operation, options)| Request::Put(Put { key, value, mode, operation, options }))
         .boxed()
 }
 
 fn delete() -> BoxedStrategy<Request> {
-    (key(), write_mode(), prop::option::of(operation_id()), options())
+    (key(), write_mode(), option::of(operation_id()), options())
         .prop_map(|(key, mode, operation, options)| Request::Delete(Delete { key, mode, operation, options }))
         .boxed()
 }
@@ -217,122 +208,84 @@ fn list_keys() -> BoxedStrategy<Request> {
 }
 
 fn list() -> BoxedStrategy<List> {
-    (partition(), bytes(0..20), prop::option::of(key()), 1..=MAX_PAGE_LIMIT)
+    (partition(), bytes(0..20), option::of(key()), 1..=MAX_PAGE_LIMIT)
         .prop_map(|(partition, prefix, after, limit)| List { partition, prefix, after, limit })
         .boxed()
 }
 
+fn request() -> BoxedStrategy<Request> {
+    prop_oneof![get(), put(), delete(), list_keys(), key().prop_map(Request::Siblings)].boxed()
+}
+
 pub(super) fn client_request() -> BoxedStrategy<ClientRequest> {
     prop_oneof![
-        get().prop_map(ClientRequest::Single),
-        put().prop_map(ClientRequest::Single),
-        delete().prop_map(ClientRequest::Single),
-        key().prop_map(Request::Siblings).prop_map(ClientRequest::Single),
-        list_keys().prop_map(ClientRequest::Single),
-        prop::collection::vec(prop_oneof![get(), put()], 0..5).prop_map(ClientRequest::Batch),
-        Just(ClientRequest::Ping),
-        Just(ClientRequest::Info),
-        layout_id().prop_map(|known| ClientRequest::Ring { known }),
+        5 => request().prop_map(ClientRequest::Single),
+        1 => vec(prop_oneof![get(), put()], 0..5).prop_map(ClientRequest::Batch),
+        2 => select(vec![ClientRequest::Ping, ClientRequest::Info]),
+        1 => layout_id().prop_map(|known| ClientRequest::Ring { known }),
     ]
     .boxed()
 }
 
-fn quorum_report() -> BoxedStrategy<QuorumReport> {
-    let fields = any::<([u8; 4], [bool; 4], Option<u32>)>();
-    fields
-        .prop_map(
-            |([n, required, replicas, fallbacks], [hedged, degraded, behind_context, saturated], staleness_ms)| {
-                QuorumReport {
-                    n,
-                    required,
-                    replicas,
-                    fallbacks,
-                    hedged,
-                    degraded,
-                    staleness_ms: staleness_ms.filter(|staleness_ms| *staleness_ms != u32::MAX),
-                    behind_context,
-                    saturated,
-                }
-            },
-        )
-        .boxed()
+prop_compose! {
+    fn quorum_report()(
+        [n, required, replicas, fallbacks] in any::<[u8; 4]>(),
+        [hedged, degraded, behind_context, saturated] in any::<[bool; 4]>(),
+        staleness_ms in option::of(0..u32::MAX),
+    ) -> QuorumReport {
+        QuorumReport { n, required, replicas, fallbacks, hedged, degraded, staleness_ms, behind_context, saturated }
+    }
 }
 
 fn read_reply() -> BoxedStrategy<Reply> {
     let sibling = (dot(), value(), wall_time(), expires_at())
         .prop_map(|(dot, value, written_at, expires_at)| Sibling { dot, value, written_at, expires_at });
-    (prop::collection::vec(sibling, 0..4), bytes(0..90), quorum_report(), prop::collection::vec("[a-z]{0,9}", 0..4))
+    (vec(sibling, 0..4), bytes(0..90), quorum_report(), vec("[a-z]{0,9}", 0..4))
         .prop_map(|(siblings, context, quorum, replica_names)| {
             Reply::Read(ReadResult { siblings, context, quorum, replica_names })
         })
         .boxed()
 }
 
-fn write_reply() -> BoxedStrategy<Reply> {
-    (dot(), bytes(0..90), dots(), wall_time(), expires_at(), any::<(bool, bool)>(), quorum_report())
-        .prop_map(|(dot, context, mut superseded, written_at, expires_at, (deduplicated, incomplete), quorum)| {
-            superseded.retain(|dot| *dot != Dot::NONE);
-            Reply::Write(WriteResult {
-                dot,
-                context,
-                superseded,
-                written_at,
-                expires_at,
-                deduplicated,
-                incomplete,
-                quorum,
-            })
-        })
-        .boxed()
+prop_compose! {
+    fn write_result()(
+        (dot, context, superseded) in (dot(), bytes(0..90), dots()),
+        (written_at, expires_at) in (wall_time(), expires_at()),
+        [deduplicated, incomplete] in any::<[bool; 2]>(),
+        quorum in quorum_report(),
+    ) -> WriteResult {
+        WriteResult { dot, context, superseded, written_at, expires_at, deduplicated, incomplete, quorum }
+    }
 }
 
-fn siblings_reply() -> BoxedStrategy<Reply> {
-    let operation = prop::option::of(operation_id());
-    let version = (dot(), "[a-zü]{0,20}", prop::option::of(value()), wall_time(), expires_at(), operation).prop_map(
-        |(dot, node, value, written_at, expires_at, operation)| VersionInfo {
-            dot,
-            node,
-            value,
-            written_at,
-            expires_at,
-            operation,
-        },
-    );
-    (prop::collection::vec(version, 0..4), bytes(0..90))
-        .prop_map(|(versions, context)| Reply::Siblings(VersionList { versions, context }))
-        .boxed()
+prop_compose! {
+    fn version_info()(
+        (dot, node, value) in (dot(), "[a-zü]{0,20}", option::of(value())),
+        (written_at, expires_at) in (wall_time(), expires_at()),
+        operation in option::of(operation_id()),
+    ) -> VersionInfo {
+        VersionInfo { dot, node, value, written_at, expires_at, operation }
+    }
 }
 
 fn page() -> BoxedStrategy<Reply> {
-    (prop::collection::vec(key(), 0..5), prop::option::of(key()), quorum_report())
+    (vec(key(), 0..5), option::of(key()), quorum_report())
         .prop_map(|(keys, next, quorum)| Reply::Keys(Page { keys, next, quorum }))
         .boxed()
 }
 
 fn outcome() -> BoxedStrategy<Outcome> {
-    prop_oneof![
-        read_reply().prop_map(Ok),
-        write_reply().prop_map(Ok),
-        page().prop_map(Ok),
-        server_error().prop_map(Err)
-    ]
-    .boxed()
+    let reply = prop_oneof![read_reply(), write_result().prop_map(Reply::Write), page()];
+    prop_oneof![3 => reply.prop_map(Ok), 1 => server_error().prop_map(Err)].boxed()
 }
 
-fn info() -> BoxedStrategy<NodeInfo> {
-    let fields = any::<(u128, u16, u16, u64, u16, u64)>();
-    ("[a-z]{0,9}", "[0-9.]{0,9}", fields)
-        .prop_map(|(name, version, (cluster, cores, core, salt, partitions, uptime_ms))| NodeInfo {
-            name,
-            version,
-            cluster: ClusterId(cluster),
-            cores,
-            core: CoreId(core),
-            salt,
-            partitions,
-            uptime_ms,
-        })
-        .boxed()
+prop_compose! {
+    fn info()(
+        (name, version) in ("[a-z]{0,9}", "[0-9.]{0,9}"),
+        (cluster, cores, core, salt, partitions, uptime_ms) in any::<(u128, u16, u16, u64, u16, u64)>(),
+    ) -> NodeInfo {
+        NodeInfo { name, version, cluster: ClusterId(cluster), cores, core: CoreId(core), salt, partitions, uptime_ms }
+    }
 }
 
 fn ring_map() -> BoxedStrategy<RingMap> {
@@ -347,7 +300,7 @@ fn ring_map() -> BoxedStrategy<RingMap> {
         },
     );
     let numbers = (layout_id(), 0..=6_u32, any::<usize>(), any::<bool>());
-    (prop::collection::vec(node, 1..6), numbers)
+    (vec(node, 1..6), numbers)
         .prop_map(|(nodes, (layout_id, partition_bits, seed, is_known))| {
             let partitions = 1_u16 << partition_bits;
             let n = seed % nodes.len() + 1;
@@ -359,11 +312,13 @@ fn ring_map() -> BoxedStrategy<RingMap> {
 }
 
 pub(super) fn client_response() -> BoxedStrategy<ClientResponse> {
+    let siblings = (vec(version_info(), 0..4), bytes(0..90))
+        .prop_map(|(versions, context)| Reply::Siblings(VersionList { versions, context }));
     prop_oneof![
         outcome().prop_map(ClientResponse::Single),
-        siblings_reply().prop_map(Ok).prop_map(ClientResponse::Single),
+        siblings.prop_map(Ok).prop_map(ClientResponse::Single),
         page().prop_map(Ok).prop_map(ClientResponse::Single),
-        prop::collection::vec(outcome(), 0..5).prop_map(ClientResponse::Batch),
+        vec(outcome(), 0..5).prop_map(ClientResponse::Batch),
         Just(ClientResponse::Pong),
         info().prop_map(ClientResponse::Info),
         ring_map().prop_map(ClientResponse::Ring),
@@ -393,14 +348,8 @@ pub(super) fn server_error() -> BoxedStrategy<ServerError> {
 }
 
 fn precondition_failed() -> BoxedStrategy<ServerError> {
-    let precondition = prop_oneof![Just(Precondition::Absent), Just(Precondition::Unchanged)];
-    (precondition, any::<bool>(), bytes(0..90))
-        .prop_map(|(precondition, is_retry, context)| ServerError::PreconditionFailed {
-            precondition,
-            is_retry,
-            context,
-        })
-        .boxed()
+    let error = |(precondition, is_retry, context)| ServerError::PreconditionFailed { precondition, is_retry, context };
+    (select(&[Precondition::Absent, Precondition::Unchanged]), any::<bool>(), bytes(0..90)).prop_map(error).boxed()
 }
 
 fn simple_error() -> BoxedStrategy<ServerError> {
@@ -442,7 +391,7 @@ fn layout_id() -> BoxedStrategy<LayoutId> {
 }
 
 fn hint_for() -> BoxedStrategy<Option<NodeId>> {
-    prop::option::of(any::<u64>().prop_map(NodeId)).boxed()
+    option::of(any::<u64>().prop_map(NodeId)).boxed()
 }
 
 fn partition() -> BoxedStrategy<Partition> {
@@ -450,11 +399,11 @@ fn partition() -> BoxedStrategy<Partition> {
 }
 
 fn bits() -> BoxedStrategy<Vec<bool>> {
-    prop::collection::vec(any::<bool>(), 0..20).boxed()
+    vec(any::<bool>(), 0..20).boxed()
 }
 
 fn digests() -> BoxedStrategy<Vec<u64>> {
-    prop::collection::vec(any::<u64>(), 0..20).boxed()
+    vec(any::<u64>(), 0..20).boxed()
 }
 
 fn repair_request() -> BoxedStrategy<PeerRequest> {
@@ -462,13 +411,9 @@ fn repair_request() -> BoxedStrategy<PeerRequest> {
     let compare = (prop::collection::btree_set(partition(), 1..20), level, any::<u64>()).prop_map(
         |(partitions, level, digest)| Compare { partitions: partitions.into_iter().collect(), level, digest },
     );
-    let bounds = (prop::option::of(key()), prop::option::of(key()));
-    let work = prop::sample::select(&[
-        BackgroundWork::Repair,
-        BackgroundWork::Transfer,
-        BackgroundWork::Restore,
-        BackgroundWork::Cleanup,
-    ]);
+    let bounds = (option::of(key()), option::of(key()));
+    let work =
+        select(&[BackgroundWork::Repair, BackgroundWork::Transfer, BackgroundWork::Restore, BackgroundWork::Cleanup]);
     let pull = (partition(), any::<u64>(), bounds, digests(), work).prop_map(
         |(partition, leaves, (after, through), known, work)| Pull {
             partition,
@@ -480,7 +425,7 @@ fn repair_request() -> BoxedStrategy<PeerRequest> {
         },
     );
     let step = prop_oneof![
-        prop::collection::vec((key(), any::<u64>()), 0..5).prop_map(GcStep::Agree),
+        vec((key(), any::<u64>()), 0..5).prop_map(GcStep::Agree),
         Just(GcStep::Drain),
         bits().prop_map(GcStep::Hide),
         bits().prop_map(GcStep::Purge),
@@ -497,7 +442,7 @@ fn repair_request() -> BoxedStrategy<PeerRequest> {
 
 fn repair_response() -> BoxedStrategy<PeerResponse> {
     let entry = (key(), versions().prop_map(Arc::new));
-    let page = (prop::collection::vec(entry, 0..4), bits(), prop::option::of(key()), any::<u16>())
+    let page = (vec(entry, 0..4), bits(), option::of(key()), any::<u16>())
         .prop_map(|(entries, matched, next, pause_ms)| crate::peer::Page { entries, matched, next, pause_ms });
     prop_oneof![
         digests().prop_map(PeerResponse::Digests),
@@ -510,7 +455,7 @@ fn repair_response() -> BoxedStrategy<PeerResponse> {
 fn replacements() -> BoxedStrategy<Box<[Replacement]>> {
     let replacement = (operation_hash(), any::<u64>(), dot());
     let replacement = replacement.prop_map(|(operation, logical_time, by)| Replacement { operation, logical_time, by });
-    prop::collection::vec(replacement, 0..3).prop_map(Box::from).boxed()
+    vec(replacement, 0..3).prop_map(Box::from).boxed()
 }
 
 fn peer_request() -> BoxedStrategy<PeerRequest> {
@@ -522,13 +467,12 @@ fn peer_request() -> BoxedStrategy<PeerRequest> {
         replaced,
         wants_report,
     });
-    let forwarded = prop_oneof![get(), put(), delete(), list_keys(), key().prop_map(Request::Siblings)];
     prop_oneof![
         repair_request(),
         merge.prop_map(PeerRequest::Merge),
         (key(), any::<Option<u64>>()).prop_map(|(key, known)| PeerRequest::Fetch { key, known }),
         (key(), operation_hash()).prop_map(|(key, operation)| PeerRequest::FindOperation { key, operation }),
-        forwarded.prop_map(|request| PeerRequest::Forward(Box::new(request))),
+        request().prop_map(|request| PeerRequest::Forward(Box::new(request))),
         list().prop_map(|list| PeerRequest::List(Box::new(list))),
     ]
     .boxed()
@@ -565,8 +509,8 @@ pub(super) fn peer_response() -> BoxedStrategy<PeerResponse> {
         repair_response(),
         Just(PeerResponse::Stored),
         Just(PeerResponse::DigestMatch),
-        prop::option::of(versions().prop_map(Arc::new)).prop_map(PeerResponse::Versions),
-        prop::option::of(versions().prop_map(Arc::new)).prop_map(PeerResponse::Report),
+        option::of(versions().prop_map(Arc::new)).prop_map(PeerResponse::Versions),
+        option::of(versions().prop_map(Arc::new)).prop_map(PeerResponse::Report),
         (versions(), replacements())
             .prop_map(|(versions, replaced)| PeerResponse::Replaced { versions: Arc::new(versions), replaced }),
         outcome().prop_map(|outcome| PeerResponse::Outcome(Box::new(outcome))),

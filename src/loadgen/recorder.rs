@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use sloop_checker::{Action, Event, OpId, Outcome, Replaces, RequestedLevel, Timestamp};
 use sloop_wire::types::{Key, Value};
 
-use super::workload::KEY_BYTES;
+use crate::codec::KeyRequest;
 
 /// A write that takes longer than this may have been forwarded to a second node, and is recorded as retried.
 const POSSIBLE_RETRY_AFTER: Duration = Duration::from_millis(300);
@@ -64,29 +64,14 @@ impl Recorder {
 }
 
 impl ClientRecorder {
-    /// Records a read before it is sent.
-    pub(super) fn begin_read(&mut self, key: &[u8; KEY_BYTES], now: Instant) -> PendingOp {
-        self.begin(key, Action::Read, now)
-    }
-
-    /// Records a put before it is sent. `read` is the request that returned its context, if it has one.
-    pub(super) fn begin_put(
-        &mut self,
-        key: &[u8; KEY_BYTES],
-        value: &[u8],
-        read: Option<PendingOp>,
-        now: Instant,
-    ) -> PendingOp {
+    /// Records a request before it is sent. For a put with a context, `read` is the request that returned it.
+    pub(super) fn begin(&mut self, request: KeyRequest<'_>, read: Option<PendingOp>, now: Instant) -> PendingOp {
         let replaces = read.map_or(Replaces::Current, |read| Replaces::Context(read.id));
-        self.begin(key, Action::Write { value: Some(fingerprint(value)), replaces }, now)
-    }
-
-    /// Records a delete before it is sent.
-    pub(super) fn begin_delete(&mut self, key: &[u8; KEY_BYTES], now: Instant) -> PendingOp {
-        self.begin(key, Action::Write { value: None, replaces: Replaces::Current }, now)
-    }
-
-    fn begin(&mut self, key: &[u8; KEY_BYTES], action: Action, now: Instant) -> PendingOp {
+        let (key, action) = match request {
+            KeyRequest::Get { key } => (key, Action::Read),
+            KeyRequest::Put { key, value, .. } => (key, Action::Write { value: Some(fingerprint(value)), replaces }),
+            KeyRequest::Delete { key } => (key, Action::Write { value: None, replaces }),
+        };
         self.operations += 1;
         let id = OpId { client: self.client, number: self.operations };
         let key = Key::new(key).expect("the key length is valid");

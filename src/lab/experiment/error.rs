@@ -35,24 +35,9 @@ fn with_suggestion(message: &str) -> String {
     }
 }
 
-/// Returns the Levenshtein distance between two strings.
-fn edit_distance(from: &str, to: &str) -> usize {
-    let mut row: Vec<usize> = (0..=to.chars().count()).collect();
-    for (i, left) in from.chars().enumerate() {
-        let mut diagonal = row[0];
-        row[0] = i + 1;
-        for (j, right) in to.chars().enumerate() {
-            let replaced = diagonal + usize::from(left != right);
-            diagonal = row[j + 1];
-            row[j + 1] = replaced.min(row[j] + 1).min(diagonal + 1);
-        }
-    }
-    *row.last().expect("the row is not empty")
-}
-
-/// Returns the name that is most similar to `name`.
+/// Returns the name that is most similar to `name`, by edit distance.
 pub fn nearest<'a>(name: &str, names: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
-    names.into_iter().min_by_key(|valid| edit_distance(name, valid))
+    names.into_iter().min_by_key(|valid| strsim::levenshtein(name, valid))
 }
 
 #[cfg(test)]

@@ -184,14 +184,13 @@ impl<C: Codec> Connection<C> {
                     if state.on_response(outcome, now, scheduler) {
                         self.free.push(slot);
                     } else {
-                        let key =
-                            scheduler.generator.key(state.operation.expect("the operation is still in flight").key);
-                        let value = scheduler.generator.value();
+                        let operation = state.operation.expect("the operation is still in flight");
+                        let key = scheduler.generator.key(operation.key);
                         let context = state.context.as_deref();
+                        let put = KeyRequest::Put { key: &key, value: scheduler.generator.value(), context };
                         let context_source = if context.is_some() { read } else { None };
                         state.recorded =
-                            self.recorder.as_mut().map(|recorder| recorder.begin_put(&key, value, context_source, now));
-                        let put = KeyRequest::Put { key: &key, value, context };
+                            self.recorder.as_mut().map(|recorder| recorder.begin(put, context_source, now));
                         self.codec.encode(slot, put, now, &mut self.output.bytes);
                     }
                 }
@@ -231,11 +230,7 @@ impl<C: Codec> Connection<C> {
             }
             OpKind::Delete => KeyRequest::Delete { key: &key },
         };
-        state.recorded = self.recorder.as_mut().map(|recorder| match request {
-            KeyRequest::Get { key } => recorder.begin_read(key, now),
-            KeyRequest::Put { key, value, .. } => recorder.begin_put(key, value, None, now),
-            KeyRequest::Delete { key } => recorder.begin_delete(key, now),
-        });
+        state.recorded = self.recorder.as_mut().map(|recorder| recorder.begin(request, None, now));
         self.codec.encode(slot, request, now, &mut self.output.bytes);
         true
     }

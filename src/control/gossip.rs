@@ -164,7 +164,7 @@ impl Gossip {
                 }
                 Ok(notice) = self.context.notices.recv_async() => self.handle(match notice {
                     Notice::LayoutMismatch(layout_id) => Input::PeerLayout(layout_id),
-                    Notice::StepCompleted { core, stamp: layout_id, step } => {
+                    Notice::StepCompleted { core, layout_id, step } => {
                         Input::StepCompleted { core, layout_id, step }
                     }
                 }),

@@ -27,8 +27,8 @@ use crate::storage::lsm::{Lsm, LsmError};
 pub enum IoJob {
     /// Read keys that missed the cache.
     Fetch(Vec<Key>),
-    /// Read a page of keys. `newer` holds the unflushed entries to merge with the LSM tree, sorted by key.
-    Scan { scan: ScanId, of: Scan, newer: Vec<UnflushedKey> },
+    /// Read a page of keys. `unflushed` holds the unflushed entries to merge with the LSM tree, sorted by key.
+    Scan { id: ScanId, scan: Scan, unflushed: Vec<UnflushedKey> },
     /// Read a page of a garbage collection queue.
     ReadQueue(QueueRead),
     /// Write a frozen memtable to the LSM tree.
@@ -46,7 +46,7 @@ pub enum IoCompletion {
     /// Some or all keys of one fetch, in order.
     Fetched { fetched: Vec<Fetched>, elapsed: Duration },
     /// A page of keys.
-    Scanned { scan: ScanId, page: Result<ScanPage, Unreadable> },
+    Scanned { id: ScanId, page: Result<ScanPage, Unreadable> },
     /// A page of a garbage collection queue.
     QueueRead { partition: Partition, page: Result<QueuePage, Unreadable> },
     /// A flush has completed.
@@ -86,7 +86,7 @@ impl IoThread {
         while let Some(job) = deferred.pop_front().or_else(|| self.jobs.recv().ok()) {
             match job {
                 IoJob::Fetch(keys) => self.fetch(keys),
-                IoJob::Scan { scan, of, newer } => self.scan(scan, of, newer, &mut deferred),
+                IoJob::Scan { id, scan, unflushed } => self.scan(id, scan, unflushed, &mut deferred),
                 IoJob::ReadQueue(read) => self.read_queue(read),
                 IoJob::Flush(flush) => self.write_flush(flush, &mut deferred),
                 IoJob::Exit => return,
@@ -107,20 +107,20 @@ impl IoThread {
     }
 
     /// Reads one page. The limit on a page ([`Lsm::scan`]) bounds how long a flush can wait behind a scan.
-    fn scan(&self, scan: ScanId, of: Scan, newer: Vec<UnflushedKey>, deferred: &mut VecDeque<IoJob>) {
+    fn scan(&self, id: ScanId, scan: Scan, unflushed: Vec<UnflushedKey>, deferred: &mut VecDeque<IoJob>) {
         let should_continue = || {
             self.serve_reads(deferred);
             !deferred.iter().any(|job| matches!(job, IoJob::Exit))
         };
-        let partition = of.partition;
-        let page = match self.lsm.scan(self.ring, of, newer, should_continue) {
+        let partition = scan.partition;
+        let page = match self.lsm.scan(self.ring, scan, unflushed, should_continue) {
             Ok(Some(page)) => Ok(page),
             Ok(None) => {
                 Err(Unreadable { reason: "the worker has exited".to_owned(), is_corrupt: false, is_undecodable: false })
             }
             Err(error) => Err(self.unreadable(partition, &error)),
         };
-        (self.on_completion)(IoCompletion::Scanned { scan, page });
+        (self.on_completion)(IoCompletion::Scanned { id, page });
     }
 
     fn read_queue(&self, read: QueueRead) {
@@ -230,26 +230,26 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (thread, sender, completions) = io_thread(dir.path());
         let (one, other) = (Key::new("a").unwrap(), Key::new("b").unwrap());
-        let of = || Scan {
+        let scan = || Scan {
             partition: Partition(3),
             prefix: bytes::Bytes::new(),
             leaves: LeafSet::ALL,
             after: None,
             mode: ScanMode::Digests { max: 10 },
         };
-        let newer = vec![
+        let unflushed = vec![
             UnflushedKey { key: one.clone(), versions: Some(Arc::default()) },
             UnflushedKey { key: other, versions: None },
         ];
-        for scan in [1, 2].map(ScanId) {
-            sender.send(IoJob::Scan { scan, of: of(), newer: newer.clone() }).unwrap();
+        for id in [1, 2].map(ScanId) {
+            sender.send(IoJob::Scan { id, scan: scan(), unflushed: unflushed.clone() }).unwrap();
         }
         sender.send(IoJob::Exit).unwrap();
         thread.run();
-        for scan in [1, 2].map(ScanId) {
+        for id in [1, 2].map(ScanId) {
             match completions.recv().unwrap() {
-                IoCompletion::Scanned { scan: found, page: Ok(page) } => {
-                    assert_eq!((found, page.digests.len(), &page.digests[0].key), (scan, 1, &one));
+                IoCompletion::Scanned { id: found, page: Ok(page) } => {
+                    assert_eq!((found, page.digests.len(), &page.digests[0].key), (id, 1, &one));
                 }
                 other => panic!("{other:?}"),
             }

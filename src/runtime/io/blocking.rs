@@ -183,7 +183,7 @@ impl BlockingThread {
             let _ = sender.send(outcome);
         };
         self.calls.send(Box::new(run)).expect("the thread runs as long as it has a handle");
-        result.await.expect("the thread answers every call")
+        result.await.expect("the thread completes every call")
     }
 }
 

@@ -94,7 +94,9 @@ impl Node {
             uptime_ms: 0,
         };
         let heartbeats = Arc::new(Heartbeats::new(config.cores));
-        let (mut mailboxes, mut inboxes, mut receivers) = (Vec::new(), Vec::new(), Vec::new());
+        let mut mailboxes = Vec::new();
+        let mut inboxes = Vec::new();
+        let mut receivers = Vec::new();
         for core in (0..config.cores).map(CoreId) {
             let failed = |error: io::Error| StartError::Executor { core, reason: error.to_string() };
             let notifier = Arc::new(Notifier::new().map_err(failed)?);

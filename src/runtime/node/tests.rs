@@ -307,7 +307,7 @@ fn concurrent_cache_misses_respect_response_memory() {
         .iter()
         .filter(|response| matches!(response, ClientResponse::Single(Err(ServerError::Overloaded { .. }))))
         .count();
-    assert!(found >= 1 && rejected >= 1 && found + rejected == names.len(), "{found} found, {rejected} refused");
+    assert!(found >= 1 && rejected >= 1 && found + rejected == names.len(), "{found} found, {rejected} rejected");
 
     client.send([(9, get(&names[7]))]);
     assert!(matches!(client.read_response(), Some((9, ClientResponse::Single(Ok(_))))), "the memory is free again");

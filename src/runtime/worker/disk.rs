@@ -72,7 +72,7 @@ impl Worker {
                     self.drain_inputs();
                 }
             }
-            IoCompletion::Scanned { scan, page } => self.feed(Input::Scanned { scan, page }),
+            IoCompletion::Scanned { id, page } => self.feed(Input::Scanned { scan: id, page }),
             IoCompletion::QueueRead { partition, page } => self.feed(Input::QueueRead { partition, page }),
             IoCompletion::Flushed { outcome, elapsed } => self.on_flushed(outcome, elapsed),
         }

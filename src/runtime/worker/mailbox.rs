@@ -84,7 +84,7 @@ pub enum Notice {
     /// A peer uses this layout, which differs from the local one.
     LayoutMismatch(LayoutId),
     /// The shard has completed a step of the change to this layout. It repeats the notice until the view changes.
-    StepCompleted { core: CoreId, stamp: LayoutId, step: ChangeStep },
+    StepCompleted { core: CoreId, layout_id: LayoutId, step: ChangeStep },
 }
 
 /// A request from the control thread. If `reply` or `done` is dropped without a result, the worker has exited.

@@ -339,18 +339,18 @@ impl Worker {
                 self.send_peer_request((to, partition), &outbound);
             }
             Effect::PeerResponse { ticket, response } => self.respond(ticket, &response),
-            Effect::SyncLayout(stamp) => self.report_layout_mismatch(stamp),
+            Effect::SyncLayout(layout_id) => self.report_layout_mismatch(layout_id),
             Effect::Load { load, key } => self.fetches.extend(self.parts.driver.load(load, key)),
-            Effect::Scan { id: scan, scan: of } => {
-                if let Some(newer) = self.parts.driver.scan(scan, &of) {
-                    self.submit_io(IoJob::Scan { scan, of, newer });
+            Effect::Scan { id, scan } => {
+                if let Some(unflushed) = self.parts.driver.scan(id, &scan) {
+                    self.submit_io(IoJob::Scan { id, scan, unflushed });
                 }
             }
             Effect::ReadQueue(range) => self.submit_io(IoJob::ReadQueue(self.parts.driver.engine.read_queue(range))),
             Effect::SaveClock { time, flush } => self.parts.driver.engine.save_clock(time, flush),
-            Effect::StepCompleted { layout: stamp, step } => {
+            Effect::StepCompleted { layout: layout_id, step } => {
                 // If the channel is full, the shard repeats this later.
-                let _ = self.parts.notices.try_send(Notice::StepCompleted { core: self.parts.id, stamp, step });
+                let _ = self.parts.notices.try_send(Notice::StepCompleted { core: self.parts.id, layout_id, step });
             }
             Effect::Append(append) => {
                 self.parts.driver.engine.append(append);

@@ -47,7 +47,7 @@ impl SimControl {
         let mut effects = Vec::new();
         let membership = Membership::new(env.clocks(node), config, &mut effects);
         let pid = env.endpoints[node].pid.expect("the process has just started");
-        let mut members = SimControl {
+        let mut control = SimControl {
             node,
             pid,
             membership,
@@ -58,11 +58,11 @@ impl SimControl {
             view: None,
             view_delivered_at: env.now,
         };
-        let must_stop = members.perform(effects, env);
+        let must_stop = control.perform(effects, env);
         assert!(!must_stop, "the node has received nothing yet");
-        members.set_timer(env);
+        control.set_timer(env);
         env.schedule(DATA_REPORT_INTERVAL / 2, Event::Members(node, pid, MembersEvent::Count));
-        members
+        control
     }
 
     /// Returns the state that is being written to disk, if any.
@@ -91,7 +91,7 @@ impl SimControl {
             }
             MembersEvent::Count => {
                 env.schedule(DATA_REPORT_INTERVAL, Event::Members(self.node, self.pid, MembersEvent::Count));
-                self.membership.needs_data_report().then(|| Input::HasData(has_data()))
+                if self.membership.needs_data_report() { Some(Input::HasData(has_data())) } else { None }
             }
             MembersEvent::Packet(from, transport, bytes) => {
                 let packet = decode_packet(env.config.cluster, &bytes, &env.config.secret).ok();
@@ -188,9 +188,9 @@ impl SimControl {
                     }
                     must_stop = true;
                 }
-                Effect::Event(note) => {
-                    env.coverage.noted(&note);
-                    env.log(|_| format!("n{} membership: {}", self.node, trace_format::membership_event(&note)));
+                Effect::Event(event) => {
+                    env.coverage.noted(&event);
+                    env.log(|_| format!("n{} membership: {}", self.node, trace_format::membership_event(&event)));
                 }
             }
         }

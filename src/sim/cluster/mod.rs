@@ -110,14 +110,14 @@ impl Cluster {
     }
 
     /// Pauses a node or one of its threads. Its events are queued until it resumes.
-    pub(super) fn pause(&mut self, index: NodeIndex, part: PauseScope) {
-        let fault = match part {
+    pub(super) fn pause(&mut self, index: NodeIndex, scope: PauseScope) {
+        let fault = match scope {
             PauseScope::All => CoveragePoint::Pause,
             PauseScope::Control => CoveragePoint::ControlPause,
             PauseScope::Worker(_) => CoveragePoint::CorePause,
         };
         self.start_fault(index, fault);
-        self.nodes[index].paused = Some(Pause { scope: part, queued: Vec::new() });
+        self.nodes[index].paused = Some(Pause { scope, queued: Vec::new() });
         self.env.checker.model.nodes[index].is_paused = true;
     }
 

@@ -205,7 +205,7 @@ impl SimNode {
         let mut operations =
             LoadedOperations::load(&ids, self.cores, DEDUP_CAPACITY, |id| blocks.remove(&id).ok_or(id))
                 .expect("each block is read once");
-        let mut cores = Vec::new();
+        let mut workers = Vec::new();
         for (id, spares) in (0..).map(CoreId).zip(spares_by_core) {
             let is_local = |key: &Key| self.cores.core_of(env.ring().partition(key)) == id;
             let replaced = std::mem::take(&mut operations.by_core[id.index()]);
@@ -216,10 +216,10 @@ impl SimNode {
             let config = env.config.store.engine_config(log, env.ring(), env.rng.next_u64());
             let mut engine = Engine::new(config, spares, trees);
             engine.inherit_dedup_blocks(env.clocks(index).instant, std::mem::take(&mut operations.blocks));
-            cores.push(SimWorker::new(CoreAddr { node: index, pid, core: id }, shard, engine, env));
+            workers.push(SimWorker::new(CoreAddr { node: index, pid, core: id }, shard, engine, env));
         }
-        // A scrub may take a week to reach the partition. Until then, only repairs that find nothing to copy reveal the
-        // corrupt tree.
+        // A scrub may take a week to reach the partition. Until then, only repairs that find nothing to copy
+        // reveal the corrupt tree.
         if let Some(partition) = self.store.corrupt_tree
             && (!self.has_other_replicas() || env.rng.per_mille(500))
         {
@@ -228,8 +228,8 @@ impl SimNode {
             env.schedule(wait, Event::Core(addr, CoreEvent::Scrubbed(partition)));
         }
         self.saved_actors.clear();
-        let members = SimControl::start(index, self.membership_config(env), env);
-        self.process = Some(Process { workers: cores, control: members });
+        let control = SimControl::start(index, self.membership_config(env), env);
+        self.process = Some(Process { workers, control });
     }
 
     fn shard(&self, id: CoreId, replaced: Vec<ReplacedOperation>, hints: Vec<(Key, Hint)>, env: &mut Env) -> Shard {
@@ -308,8 +308,8 @@ impl SimNode {
     pub(super) fn stop(&mut self, env: &mut Env) {
         let Some(process) = &mut self.process else { return };
         process.control.leave(env);
-        let is_clean = !self.has_bit_flip && process.workers.iter().all(|core| core.unsynced() == 0);
-        let actors = process.workers.iter().map(|core| core.driver.shard.actor()).collect();
+        let is_clean = !self.has_bit_flip && process.workers.iter().all(|worker| worker.unsynced() == 0);
+        let actors = process.workers.iter().map(|worker| worker.driver.shard.actor()).collect();
         self.kill(false, env);
         self.saved_actors = if is_clean { actors } else { Vec::new() };
     }
@@ -341,23 +341,28 @@ impl SimNode {
     /// Delivers an event to the node's process, unless it is addressed to an earlier one.
     pub(crate) fn on_event(&mut self, event: Event, env: &mut Env) {
         let (Event::Core(CoreAddr { pid, .. }, _) | Event::Members(_, pid, _)) = event else { return };
-        let (Some(Process { workers: cores, control: members }), true) = (&mut self.process, pid == self.pid) else {
+        let (Some(Process { workers, control }), true) = (&mut self.process, pid == self.pid) else {
             if let Event::Core(_, CoreEvent::ClientRequest { caller, .. }) = event {
                 env.disconnect_client(caller);
             }
             return;
         };
         match event {
-            Event::Core(addr, event) => cores[addr.core.index()].on_event(event, &mut self.store, env),
+            Event::Core(addr, event) => workers[addr.core.index()].on_event(event, &mut self.store, env),
             Event::Members(_, _, event) => {
-                let has_data = |core: &SimWorker| {
-                    core.driver.engine.summary().keys > 0 || core.driver.shard.stats().hints_pending > 0
+                let has_data = |worker: &SimWorker| {
+                    worker.driver.engine.summary().keys > 0 || worker.driver.shard.stats().hints_pending > 0
                 };
                 if matches!(event, MembersEvent::Count) && std::mem::take(&mut self.store.has_appended) {
-                    members.on_appended(env);
+                    control.on_appended(env);
                 }
-                if members.on_event(event, || cores.iter().any(has_data), self.store.is_full, &mut self.persisted, env)
-                {
+                if control.on_event(
+                    event,
+                    || workers.iter().any(has_data),
+                    self.store.is_full,
+                    &mut self.persisted,
+                    env,
+                ) {
                     self.is_removed = true;
                     self.kill(false, env);
                 }
@@ -421,14 +426,14 @@ impl SimNode {
 
     /// Cancels [`Node::fail_next_wal_write`].
     pub(crate) fn cancel_wal_failure(&mut self) {
-        for core in self.process.iter_mut().flat_map(|process| &mut process.workers) {
-            core.fail_next_write = false;
+        for worker in self.process.iter_mut().flat_map(|process| &mut process.workers) {
+            worker.fail_next_write = false;
         }
     }
 
     /// Returns whether the WAL of any worker has failed.
     pub(crate) fn wal_failed(&self) -> bool {
-        self.workers().any(|core| core.driver.engine.wal_failed())
+        self.workers().any(|worker| worker.driver.engine.wal_failed())
     }
 
     /// Flips a bit in the WAL, but not in the last write, where it would look like a torn write. Returns false if there
@@ -483,7 +488,7 @@ impl SimNode {
 
     /// Returns the number of entries in the request tables of its shards.
     pub(crate) fn in_flight(&self) -> usize {
-        self.workers().map(|core| core.driver.shard.table_entries()).sum()
+        self.workers().map(|worker| worker.driver.shard.table_entries()).sum()
     }
 
     pub(crate) fn unsynced(&self) -> usize {
@@ -492,18 +497,18 @@ impl SimNode {
 
     /// Iterates over the shards, of which there are none while the node is down.
     pub(crate) fn shards(&self) -> impl Iterator<Item = (CoreId, &Shard)> {
-        (0..).map(CoreId).zip(self.workers().map(|core| &core.driver.shard))
+        (0..).map(CoreId).zip(self.workers().map(|worker| &worker.driver.shard))
     }
 
     pub(crate) fn stats(&self) -> impl Iterator<Item = Stats> {
-        self.workers().map(|core| core.driver.shard.stats())
+        self.workers().map(|worker| worker.driver.shard.stats())
     }
 
     /// Returns a partition's Merkle root and key counts.
     pub(crate) fn summary(&self, partition: Partition) -> PartitionSummary {
         let process = self.process.as_ref().expect("the node runs");
-        let core = &process.workers[self.cores.core_of(partition).index()];
-        core.driver.engine.merkle_trees().summary(partition)
+        let worker = &process.workers[self.cores.core_of(partition).index()];
+        worker.driver.engine.merkle_trees().summary(partition)
     }
 
     /// Returns the node's newest view. Its workers may still have an older one.

@@ -116,7 +116,7 @@ impl SimWorker {
             CoreEvent::Flushed => self.on_flushed(store, env),
             CoreEvent::Fetched(key) => self.on_fetched(key, store, env),
             CoreEvent::Scrubbed(partition) => self.on_scrubbed(partition, store, env),
-            CoreEvent::Scanned(scan, of, newer) => self.on_scanned(scan, *of, newer, store, env),
+            CoreEvent::Scanned(id, scan, unflushed) => self.on_scanned(id, *scan, unflushed, store, env),
             CoreEvent::QueueRead(read) => self.on_queue_read(read, store, env),
             CoreEvent::View(view) => {
                 let is_first = self.driver.shard.view().epoch == 0;
@@ -317,17 +317,17 @@ impl SimWorker {
         self.drain_inputs(env);
     }
 
-    fn on_scanned(&mut self, scan: ScanId, of: Scan, newer: Vec<UnflushedKey>, store: &SimStorage, env: &mut Env) {
+    fn on_scanned(&mut self, id: ScanId, scan: Scan, unflushed: Vec<UnflushedKey>, store: &SimStorage, env: &mut Env) {
         if store.is_hung {
-            let event = CoreEvent::Scanned(scan, Box::new(of), newer);
+            let event = CoreEvent::Scanned(id, Box::new(scan), unflushed);
             return env.schedule(IDLE_TICK, Event::Core(self.addr, event));
         }
-        let partition = of.partition;
-        let page = store.scan(env.ring(), of, newer);
+        let partition = scan.partition;
+        let page = store.scan(env.ring(), scan, unflushed);
         if page.is_err() {
             self.on_corruption(partition, env);
         }
-        self.feed(Input::Scanned { scan, page }, env);
+        self.feed(Input::Scanned { scan: id, page }, env);
     }
 
     fn on_queue_read(&mut self, read: Box<QueueRead>, store: &SimStorage, env: &mut Env) {
@@ -378,10 +378,10 @@ impl SimWorker {
                     self.fetch(key, env);
                 }
             }
-            Effect::Scan { id: scan, scan: of } => {
-                if let Some(newer) = self.driver.scan(scan, &of) {
+            Effect::Scan { id, scan } => {
+                if let Some(unflushed) = self.driver.scan(id, &scan) {
                     let latency = env.config.read_time(&mut env.rng);
-                    env.schedule(latency, Event::Core(self.addr, CoreEvent::Scanned(scan, Box::new(of), newer)));
+                    env.schedule(latency, Event::Core(self.addr, CoreEvent::Scanned(id, Box::new(scan), unflushed)));
                 }
             }
             Effect::ReadQueue(range) => {

@@ -123,14 +123,12 @@ mod tests {
     use std::net::SocketAddr;
     use std::path::Path;
 
-    use sloop_protocol::limits;
-    use sloop_protocol::repair::RepairOrder;
     use sloop_protocol::ring::{ClusterClock, Layout, LayoutNode, Liveness, Member, ReplicationConfig, View};
     use sloop_runtime::net::MAX_PEER_REQUESTS;
     use sloop_runtime::net::inbound::{Accepted, Caller};
     use sloop_runtime::net::slots::ConnectionSlots;
+    use sloop_runtime::node as runtime;
     use sloop_runtime::node::config::NodeConfig;
-    use sloop_runtime::node::{self as runtime, recovery};
     use sloop_runtime::worker::mailbox::ControlMessage;
     use sloop_wire::ring::Ring;
     use sloop_wire::types::ClusterId;
@@ -244,26 +242,7 @@ mod tests {
 
     impl FullNode {
         fn start(name: &str, dir: &Path, listener: std::net::TcpListener, cluster: ClusterId) -> FullNode {
-            let config = NodeConfig {
-                name: name.to_owned(),
-                data_dir: dir.to_owned(),
-                bootstrap: recovery::new_cluster(),
-                cores: 2,
-                pin: false,
-                io_backend: None,
-                memory: 512 * 1024 * 1024,
-                authenticator: testing::node(None).0.authenticator,
-                idle_timeout: Duration::from_secs(60),
-                background_rate: limits::BACKGROUND_BYTES_PER_SECOND,
-                latency_objective: limits::LATENCY_OBJECTIVE,
-                scrub_interval: None,
-                anti_entropy_interval: limits::ANTI_ENTROPY_INTERVAL,
-                repair_order: RepairOrder::Urgency,
-                hinted_handoff: true,
-                disk_delay: None,
-                hedge_percent: limits::DEFAULT_HEDGE_PERCENT,
-                tombstone_grace: limits::TOMBSTONE_GRACE,
-            };
+            let config = NodeConfig::for_test(name, dir, 2);
             let metrics = Arc::new(Metrics::new("test"));
             let node = runtime::Node::start(&config, |core| metrics.worker(core)).unwrap();
             let identity = LocalIdentity { cluster: Some(cluster), ..testing::identity(name, testing::SECRET) };

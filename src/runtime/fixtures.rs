@@ -16,8 +16,7 @@ use sloop_protocol::limits;
 use sloop_protocol::merkle::MerkleTrees;
 use sloop_protocol::ring::{ClusterClock, Layout, LayoutNode, Liveness, Member, ReplicationConfig, View};
 use sloop_protocol::shard::{Shard, ShardConfig};
-use sloop_store::wal::log::WalConfig;
-use sloop_store::{Engine, EngineConfig, ShardDriver};
+use sloop_store::{Engine, ShardDriver};
 use sloop_wire::frame::MAX_RESPONSE_FRAME_BYTES;
 use sloop_wire::handshake::SUPPORTED_VERSIONS;
 use sloop_wire::message::{ClientRequest, ClientResponse, NodeInfo, Put, RequestOptions, WriteMode};
@@ -37,11 +36,10 @@ use crate::net::inbound::{Accepted, Caller};
 use crate::net::notifier::Notifier;
 use crate::net::poller::Poller;
 use crate::net::slots::ConnectionSlots;
+use crate::node::memory::{MIN_BYTES_PER_CORE, MemoryBudget};
 use crate::worker::connections::{Connections, IterationStats};
 use crate::worker::mailbox::{NOTICE_CAPACITY, Notice, WorkerMessage};
 use crate::worker::{Worker, WorkerParts};
-
-const MIB: u64 = 1024 * 1024;
 
 /// How long a test waits for something before it fails.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(20);
@@ -75,6 +73,7 @@ impl TestWorker {
         let (io_jobs, jobs) = flume::unbounded();
         let (dial_request, dial_requests) = flume::unbounded();
         let (notice, notices) = flume::bounded(NOTICE_CAPACITY);
+        let (_, authenticator) = watch::channel(Authenticator::simple(None));
         let info = NodeInfo {
             name: "node-a".to_owned(),
             version: String::new(),
@@ -87,7 +86,9 @@ impl TestWorker {
         };
         let view = View::standalone("node-a", CORES, 16);
         let shard = Shard::new(clock.instant(), ShardConfig::new(ContextKey::new(7), id, ActorId(1), view));
-        let engine = Engine::new(engine_config(id), vec![], MerkleTrees::default());
+        let memory = MemoryBudget::divide(MIN_BYTES_PER_CORE, 1).unwrap();
+        let engine =
+            Engine::new(memory.engine_config(ring(), LogId { start: 1, core: id }), vec![], MerkleTrees::default());
         let parts = WorkerParts {
             id,
             clock,
@@ -108,7 +109,7 @@ impl TestWorker {
         };
         TestWorker {
             worker: Worker::new(parts, Rc::default(), Rc::default()),
-            connections: Connections::new(Poller::new(&Notifier::new().unwrap()).unwrap(), no_auth(), bytes),
+            connections: Connections::new(Poller::new(&Notifier::new().unwrap()).unwrap(), authenticator, bytes),
             is_ticking: false,
             other,
             jobs,
@@ -224,34 +225,6 @@ pub(super) fn ring() -> Ring {
 pub(super) fn key_of(core: CoreId) -> Key {
     let mut keys = (0..).map(|n: u32| Key::new(n.to_string()).unwrap());
     keys.find(|key| CORES.core_of(ring().partition(key)) == core).unwrap()
-}
-
-fn engine_config(core: CoreId) -> EngineConfig {
-    let log = WalConfig {
-        id: LogId { start: 1, core },
-        max_write_bytes: 65_536,
-        min_segment_bytes: MIB,
-        max_segment_bytes: MIB,
-        retry_delay: Duration::ZERO,
-    };
-    EngineConfig {
-        max_memtable_bytes: 8 * MIB,
-        max_queue_bytes: MIB,
-        cache_bytes: MIB,
-        flush_bytes: MIB,
-        flush_age: Duration::from_secs(60),
-        max_log_bytes: 8 * MIB,
-        dedup_capacity: 65_536,
-        retry_delay: Duration::ZERO,
-        ring: ring(),
-        seed: 7,
-        log,
-    }
-}
-
-/// Returns an authenticator that admits every client.
-pub(super) fn no_auth() -> watch::Receiver<Authenticator> {
-    watch::channel(Authenticator::simple(None)).1
 }
 
 /// Connects over loopback, and returns the client's blocking socket and the connection as a worker receives it.

@@ -13,7 +13,7 @@ use super::register::{counter, gauge};
 type Getter<T> = fn(&T) -> u64;
 
 /// The name, help text and value of a metric.
-type Metric<T> = (&'static str, &'static str, Getter<T>);
+pub(super) type Metric<T> = (&'static str, &'static str, Getter<T>);
 
 /// The name, help text and label name of a metric that has one label besides `core`.
 type Family = (&'static str, &'static str, &'static str);

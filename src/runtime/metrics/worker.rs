@@ -8,11 +8,12 @@ use std::time::Duration;
 use metrics::{Counter, Gauge, Histogram, Recorder, with_local_recorder};
 use sloop_protocol::peer::Traffic;
 use sloop_protocol::shard::Health;
+use sloop_store::EngineStats;
 use sloop_wire::message::{Outcome, Reply, Request, ServerError};
 use sloop_wire::types::CoreId;
 
 use super::register::{counter, gauge, histogram};
-use super::shard::ShardMetrics;
+use super::shard::{Metric, ShardMetrics};
 
 /// Upper bounds of the latency buckets, in seconds: doubling from 20 µs to 10 s.
 pub const SECONDS_BUCKETS: [f64; 20] = [
@@ -51,7 +52,19 @@ const CLASSES: [&str; 3] = ["tight", "short", "long"];
 /// Values of the `outcome` label of deadlines.
 const DEADLINES: [&str; 3] = ["met", "reduced", "missed"];
 
+const ENGINE_GAUGES: [Metric<EngineStats>; 8] = [
+    ("sloop_wal_replay_bytes", "Bytes of WAL that a restart would replay.", |stats| stats.log_bytes),
+    ("sloop_wal_segments", "WAL segment files.", |stats| (stats.segments_used + stats.segments_spare) as u64),
+    ("sloop_memtable_bytes", "Memory used by unflushed data.", |stats| stats.memtable_bytes + stats.frozen_bytes),
+    ("sloop_memtable_keys", "Keys and other entries in the active memtable.", |stats| stats.memtable_keys as u64),
+    ("sloop_cache_bytes", "Memory used by cached keys.", |stats| stats.cache_bytes),
+    ("sloop_cache_keys", "Cached keys, including keys known to be absent.", |stats| stats.cache_keys as u64),
+    ("sloop_wal_queued_records", "Records queued for the next group commit.", |stats| stats.queue_records as u64),
+    ("sloop_lsm_reads_in_flight", "Reads of the LSM tree in flight.", |stats| stats.fetches as u64),
+];
+
 pub struct WorkerMetrics {
+    engine_gauges: [Gauge; ENGINE_GAUGES.len()],
     operations: [[Counter; OUTCOMES.len()]; KINDS.len()],
     operation_seconds: [Histogram; KINDS.len()],
     deadlines: [[Counter; DEADLINES.len()]; CLASSES.len()],
@@ -63,22 +76,14 @@ pub struct WorkerMetrics {
     pub wal_batch_records: Histogram,
     pub wal_sync_seconds: Histogram,
     pub wal_failures: Counter,
-    pub wal_replay_bytes: Gauge,
-    pub wal_segments: Gauge,
-    pub memtable_bytes: Gauge,
-    pub memtable_keys: Gauge,
-    pub cache_bytes: Gauge,
-    pub cache_keys: Gauge,
-    pub cache_hits: Counter,
-    pub cache_misses: Counter,
+    cache_hits: Counter,
+    cache_misses: Counter,
     pub lsm_reads: Counter,
     pub lsm_read_seconds: Histogram,
     pub flushes: Counter,
     pub flush_failures: Counter,
     pub flush_seconds: Histogram,
-    pub wal_queued_records: Gauge,
     pub requests_in_flight: Gauge,
-    pub lsm_reads_in_flight: Gauge,
     pub stalls: Counter,
     pub saturated: Gauge,
     pub connections: Gauge,
@@ -225,12 +230,6 @@ impl WorkerMetrics {
                 "Group commit latency, including the fsync.",
             ),
             wal_failures: counter("sloop_wal_failures_total", "Failed WAL writes."),
-            wal_replay_bytes: gauge("sloop_wal_replay_bytes", "Bytes of WAL that a restart would replay."),
-            wal_segments: gauge("sloop_wal_segments", "WAL segment files."),
-            memtable_bytes: gauge("sloop_memtable_bytes", "Memory used by unflushed data."),
-            memtable_keys: gauge("sloop_memtable_keys", "Keys and other entries in the active memtable."),
-            cache_bytes: gauge("sloop_cache_bytes", "Memory used by cached keys."),
-            cache_keys: gauge("sloop_cache_keys", "Cached keys, including keys known to be absent."),
             cache_hits: counter("sloop_cache_hits_total", "Lookups served from memory."),
             cache_misses: counter("sloop_cache_misses_total", "Cache misses, which read the LSM tree."),
             lsm_reads: counter("sloop_lsm_reads_total", "Reads of the LSM tree."),
@@ -238,9 +237,7 @@ impl WorkerMetrics {
             flushes: counter("sloop_flushes_total", "Memtables flushed to the LSM tree."),
             flush_failures: counter("sloop_flush_failures_total", "Flushes that failed."),
             flush_seconds: histogram("sloop_flush_duration_seconds", "Duration of a memtable flush."),
-            wal_queued_records: gauge("sloop_wal_queued_records", "Records queued for the next group commit."),
             requests_in_flight: gauge("sloop_requests_in_flight", "Requests in flight."),
-            lsm_reads_in_flight: gauge("sloop_lsm_reads_in_flight", "Reads of the LSM tree in flight."),
             saturated: gauge("sloop_core_saturated", "1 while the core gets more work than it can do."),
             stalls: counter("sloop_core_stalls_total", "Event loop stalls of 200 ms or longer."),
             connections: gauge("sloop_connections", "Open connections of the binary protocol."),
@@ -250,10 +247,20 @@ impl WorkerMetrics {
                 "Slow or idle connections closed by a timeout.",
             ),
             malformed_frames: counter("sloop_malformed_frames_total", "Frames that could not be decoded."),
+            engine_gauges: ENGINE_GAUGES.map(|(name, help, _)| gauge(name, help)),
             shard: ShardMetrics::register(core),
             core: core.to_owned(),
             recorder,
         }
+    }
+
+    /// Publishes the statistics of the storage engine.
+    pub fn publish_engine(&self, stats: &EngineStats) {
+        for (gauge, (.., read)) in self.engine_gauges.iter().zip(ENGINE_GAUGES) {
+            gauge.set(read(stats) as f64);
+        }
+        self.cache_hits.absolute(stats.cache_hits);
+        self.cache_misses.absolute(stats.cache_misses);
     }
 
     /// Records a completed request. The latency of failures is left out, because they must not look like fast

@@ -53,6 +53,35 @@ pub struct NodeConfig {
     pub tombstone_grace: Duration,
 }
 
+#[cfg(any(test, feature = "test-util"))]
+impl NodeConfig {
+    /// Returns a configuration with default settings and no authentication.
+    pub fn for_test(name: &str, data_dir: &std::path::Path, cores: u16) -> NodeConfig {
+        use sloop_protocol::limits;
+
+        NodeConfig {
+            name: name.to_owned(),
+            data_dir: data_dir.to_owned(),
+            bootstrap: super::recovery::new_cluster(),
+            cores,
+            pin: false,
+            io_backend: None,
+            memory: 512 * 1024 * 1024,
+            authenticator: watch::channel(Authenticator::simple(None)).1,
+            idle_timeout: Duration::from_secs(60),
+            background_rate: limits::BACKGROUND_BYTES_PER_SECOND,
+            latency_objective: limits::LATENCY_OBJECTIVE,
+            scrub_interval: None,
+            anti_entropy_interval: limits::ANTI_ENTROPY_INTERVAL,
+            repair_order: RepairOrder::Urgency,
+            hinted_handoff: true,
+            disk_delay: None,
+            hedge_percent: limits::DEFAULT_HEDGE_PERCENT,
+            tombstone_grace: limits::TOMBSTONE_GRACE,
+        }
+    }
+}
+
 /// Why a node failed to start or to shut down cleanly. No stored data is lost.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {

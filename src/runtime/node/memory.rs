@@ -3,7 +3,13 @@
 use std::time::Duration;
 
 use sloop_protocol::OPERATION_BYTES;
+use sloop_protocol::ids::LogId;
 use sloop_protocol::limits::MIN_HINT_BYTES;
+use sloop_store::EngineConfig;
+use sloop_store::wal::log::WalConfig;
+use sloop_wire::ring::Ring;
+
+use crate::entropy;
 
 /// Minimum memory per worker, in bytes. The largest value fits three times: as a request, stored, and as a response.
 pub const MIN_BYTES_PER_CORE: u64 = 96 * MIB;
@@ -29,7 +35,7 @@ const MAX_SEGMENT_BYTES: u64 = 64 * MIB;
 const MAX_DEDUP_OPERATIONS: u64 = 16_000_000;
 
 /// A memtable is flushed at this age whatever its size, so that its WAL segments can be reused.
-pub const MAX_FLUSH_AGE: Duration = Duration::from_secs(300);
+const MAX_FLUSH_AGE: Duration = Duration::from_secs(300);
 
 /// How a node divides its memory. All sizes are in bytes, and per worker unless stated otherwise.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -94,6 +100,29 @@ impl MemoryBudget {
             max_operations: (per_core / 20 / OPERATION_BYTES).min(MAX_DEDUP_OPERATIONS) as u32,
             max_hint_bytes: usize::try_from(per_core / 5).unwrap_or(usize::MAX).max(MIN_HINT_BYTES),
         })
+    }
+
+    /// Returns the configuration of the storage engine that writes the WAL `log`.
+    pub fn engine_config(&self, ring: Ring, log: LogId) -> EngineConfig {
+        EngineConfig {
+            max_memtable_bytes: self.max_memtable_bytes,
+            max_queue_bytes: self.max_queue_bytes,
+            cache_bytes: self.cache_bytes,
+            flush_bytes: self.flush_bytes,
+            flush_age: MAX_FLUSH_AGE,
+            max_log_bytes: self.max_log_bytes,
+            dedup_capacity: self.max_operations,
+            retry_delay: Duration::from_secs(1),
+            ring,
+            seed: entropy::random_u64(),
+            log: WalConfig {
+                id: log,
+                max_write_bytes: 1024 * 1024,
+                min_segment_bytes: 4 * MIB,
+                max_segment_bytes: self.max_segment_bytes,
+                retry_delay: Duration::from_secs(1),
+            },
+        }
     }
 }
 

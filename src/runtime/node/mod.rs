@@ -15,21 +15,19 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
-use std::time::Duration;
 
 use sloop_protocol::ids::LogId;
 use sloop_protocol::ring::View;
 use sloop_protocol::shard::{Shard, ShardConfig};
 use sloop_store::wal::SpareSegment;
-use sloop_store::wal::log::WalConfig;
-use sloop_store::{Engine, EngineConfig, Flush, ShardDriver};
+use sloop_store::{Engine, Flush, ShardDriver};
 use sloop_wire::message::NodeInfo;
 use sloop_wire::ring::{Ring, ShardMap};
 use sloop_wire::types::{ActorId, CoreId, NodeId};
 
 use self::config::{NodeConfig, StartError};
 use self::launch::{WorkerThread, start_executors};
-use self::memory::{MAX_FLUSH_AGE, MemoryBudget};
+use self::memory::MemoryBudget;
 use self::recovery::{Recovered, open};
 use crate::clock::Clock;
 use crate::disk::io_thread::{IoJob, IoThread};
@@ -181,7 +179,7 @@ impl Node {
                 saved_clock: metadata.clock,
             };
             let mut engine =
-                Engine::new(engine_config(&memory, ring, LogId { start: boot_count, core: id }), spares, trees);
+                Engine::new(memory.engine_config(ring, LogId { start: boot_count, core: id }), spares, trees);
             // The first worker inherits all blocks.
             engine.inherit_dedup_blocks(clock.instant(), std::mem::take(&mut metadata.operations.blocks));
             let jobs = node.start_io_thread(id, clock)?;
@@ -319,29 +317,6 @@ impl Node {
         self.io_threads.push(thread.start().map_err(StartError::Thread)?);
         self.jobs.push(sender.clone());
         Ok(sender)
-    }
-}
-
-fn engine_config(memory: &MemoryBudget, ring: Ring, log: LogId) -> EngineConfig {
-    const MIB: u64 = 1024 * 1024;
-    EngineConfig {
-        max_memtable_bytes: memory.max_memtable_bytes,
-        max_queue_bytes: memory.max_queue_bytes,
-        cache_bytes: memory.cache_bytes,
-        flush_bytes: memory.flush_bytes,
-        flush_age: MAX_FLUSH_AGE,
-        max_log_bytes: memory.max_log_bytes,
-        dedup_capacity: memory.max_operations,
-        retry_delay: Duration::from_secs(1),
-        ring,
-        seed: entropy::random_u64(),
-        log: WalConfig {
-            id: log,
-            max_write_bytes: 1024 * 1024,
-            min_segment_bytes: 4 * MIB,
-            max_segment_bytes: memory.max_segment_bytes,
-            retry_delay: Duration::from_secs(1),
-        },
     }
 }
 

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
+use std::time::Duration;
 
 use bytes::Bytes;
 use metrics::NoopRecorder;
 use sloop_protocol::limits;
-use sloop_protocol::repair::RepairOrder;
 use sloop_store::PartitionKey;
 use sloop_wire::limits::{DEFAULT_PARTITIONS, MAX_TIMEOUT};
 use sloop_wire::message::{
@@ -17,30 +17,10 @@ use sloop_wire::pager::{Cursor, Pager};
 use sloop_wire::types::{Key, OperationId};
 
 use super::*;
-use crate::fixtures::{self, TestSocket, accepted, no_auth};
-use crate::node::recovery::new_cluster;
+use crate::fixtures::{self, TestSocket, accepted};
 
 fn config(data_dir: &Path, cores: u16) -> NodeConfig {
-    NodeConfig {
-        name: "node-a".to_owned(),
-        data_dir: data_dir.to_owned(),
-        bootstrap: new_cluster(),
-        cores,
-        pin: false,
-        io_backend: None,
-        memory: 512 * 1024 * 1024,
-        authenticator: no_auth(),
-        idle_timeout: Duration::from_secs(60),
-        background_rate: limits::BACKGROUND_BYTES_PER_SECOND,
-        latency_objective: limits::LATENCY_OBJECTIVE,
-        scrub_interval: None,
-        anti_entropy_interval: limits::ANTI_ENTROPY_INTERVAL,
-        repair_order: RepairOrder::Urgency,
-        hinted_handoff: true,
-        disk_delay: None,
-        hedge_percent: limits::DEFAULT_HEDGE_PERCENT,
-        tombstone_grace: limits::TOMBSTONE_GRACE,
-    }
+    NodeConfig::for_test("node-a", data_dir, cores)
 }
 
 fn start(data_dir: &Path, cores: u16) -> Node {

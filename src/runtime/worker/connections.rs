@@ -46,7 +46,7 @@ const LINK_TOKEN_BIT: u64 = 1 << 31;
 pub struct Connections {
     open: SlotMap<DefaultKey, Rc<Connection>>,
     links: SlotMap<DefaultKey, Rc<Link>>,
-    poller: Poller,
+    pub(super) poller: Poller,
     /// The client tokens of the current configuration.
     authenticator: watch::Receiver<Authenticator>,
     events: Vec<Readiness>,
@@ -111,16 +111,6 @@ impl Connections {
             scratch: vec![0; READ_BYTES],
             intake: Intake::new(max_request_bytes),
         }
-    }
-
-    /// Blocks this thread in `epoll_wait`. The next iteration handles the events.
-    pub fn wait(&mut self) {
-        self.poller.wait();
-    }
-
-    /// Arms the timer that interrupts [`Connections::wait`].
-    pub fn set_timer(&self, after: Duration) {
-        self.poller.set_timer(after);
     }
 
     /// Returns whether no connection or link is ready.

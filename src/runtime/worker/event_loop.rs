@@ -222,7 +222,7 @@ impl<B: Backend> EventLoop<B> {
             }
         }
         watch.mute();
-        self.connections.borrow_mut().wait();
+        self.connections.borrow_mut().poller.wait();
     }
 
     /// Returns whether all other tasks are waiting for a signal, which only the event loop can raise.
@@ -284,7 +284,7 @@ impl<B: Backend> EventLoop<B> {
             next_timer = worker.next_timer();
         }
         if let Some(after) = schedule.next_timer(worker.instant(), next_timer) {
-            connections.set_timer(after);
+            connections.poller.set_timer(after);
         }
     }
 

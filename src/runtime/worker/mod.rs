@@ -370,18 +370,8 @@ impl Worker {
 
     fn publish_metrics(&mut self) {
         let metrics = &self.parts.metrics;
-        let stats = self.parts.driver.engine.stats();
-        metrics.wal_replay_bytes.set(stats.log_bytes as f64);
-        metrics.wal_segments.set((stats.segments_used + stats.segments_spare) as f64);
-        metrics.memtable_bytes.set((stats.memtable_bytes + stats.frozen_bytes) as f64);
-        metrics.memtable_keys.set(stats.memtable_keys as f64);
-        metrics.cache_bytes.set(stats.cache_bytes as f64);
-        metrics.cache_keys.set(stats.cache_keys as f64);
-        metrics.cache_hits.absolute(stats.cache_hits);
-        metrics.cache_misses.absolute(stats.cache_misses);
-        metrics.wal_queued_records.set(stats.queue_records as f64);
+        metrics.publish_engine(&self.parts.driver.engine.stats());
         metrics.requests_in_flight.set(self.requests.len() as f64);
-        metrics.lsm_reads_in_flight.set(stats.fetches as f64);
         metrics.saturated.set(f64::from(u8::from(self.parts.driver.is_saturated())));
         let shard = self.parts.driver.shard.stats();
         let now = self.now.instant;

@@ -113,11 +113,16 @@ impl SimWorker {
                 self.is_allocating_segment = false;
                 self.driver.engine.on_segment_ready(spare);
             }
+            CoreEvent::Flushed | CoreEvent::Fetched(_) | CoreEvent::Scanned(..) | CoreEvent::QueueRead(_)
+                if store.is_hung =>
+            {
+                env.schedule(IDLE_TICK, Event::Core(self.addr, event));
+            }
             CoreEvent::Flushed => self.on_flushed(store, env),
             CoreEvent::Fetched(key) => self.on_fetched(key, store, env),
             CoreEvent::Scrubbed(partition) => self.on_scrubbed(partition, store, env),
             CoreEvent::Scanned(id, scan, unflushed) => self.on_scanned(id, *scan, unflushed, store, env),
-            CoreEvent::QueueRead(read) => self.on_queue_read(read, store, env),
+            CoreEvent::QueueRead(read) => self.on_queue_read(*read, store, env),
             CoreEvent::View(view) => {
                 let is_first = self.driver.shard.view().epoch == 0;
                 self.feed(Input::View(view), env);
@@ -278,9 +283,6 @@ impl SimWorker {
     }
 
     fn on_flushed(&mut self, store: &mut SimStorage, env: &mut Env) {
-        if store.is_hung {
-            return env.schedule(IDLE_TICK, Event::Core(self.addr, CoreEvent::Flushed));
-        }
         self.is_flushing = false;
         if store.is_full {
             self.driver.engine.on_flush_failed(self.instant(env), DiskError::Full);
@@ -304,9 +306,6 @@ impl SimWorker {
     }
 
     fn on_fetched(&mut self, key: Key, store: &SimStorage, env: &mut Env) {
-        if store.is_hung {
-            return env.schedule(IDLE_TICK, Event::Core(self.addr, CoreEvent::Fetched(key)));
-        }
         let stored = store.get(&PartitionKey::of(env.ring(), &key));
         if stored.is_err() {
             self.on_corruption(env.ring().partition(&key), env);
@@ -318,10 +317,6 @@ impl SimWorker {
     }
 
     fn on_scanned(&mut self, id: ScanId, scan: Scan, unflushed: Vec<UnflushedKey>, store: &SimStorage, env: &mut Env) {
-        if store.is_hung {
-            let event = CoreEvent::Scanned(id, Box::new(scan), unflushed);
-            return env.schedule(IDLE_TICK, Event::Core(self.addr, event));
-        }
         let partition = scan.partition;
         let page = store.scan(env.ring(), scan, unflushed);
         if page.is_err() {
@@ -330,12 +325,9 @@ impl SimWorker {
         self.feed(Input::Scanned { scan: id, page }, env);
     }
 
-    fn on_queue_read(&mut self, read: Box<QueueRead>, store: &SimStorage, env: &mut Env) {
-        if store.is_hung {
-            return env.schedule(IDLE_TICK, Event::Core(self.addr, CoreEvent::QueueRead(read)));
-        }
+    fn on_queue_read(&mut self, read: QueueRead, store: &SimStorage, env: &mut Env) {
         let partition = read.partition();
-        self.feed(Input::QueueRead { partition, page: Ok(store.lsm.read_queue(*read)) }, env);
+        self.feed(Input::QueueRead { partition, page: Ok(store.lsm.read_queue(read)) }, env);
     }
 
     /// Marks a partition as unreadable. Blocks are only corrupted on nodes whose data has other replicas.

@@ -372,7 +372,7 @@ impl MaintenanceThread {
 
     fn on_unreadable(&mut self, partition: Partition) {
         if self.health.unreadable.insert(partition) {
-            tracing::error!(%partition, "a partition has unreadable keys: other replicas serve them, and take all its writes");
+            tracing::error!(%partition, "unreadable keys: other replicas serve them, and take the partition's writes");
             (self.config.on_fault)(partition, PartitionFault::Unreadable);
             self.on_corruption();
         }

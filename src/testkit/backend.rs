@@ -1,8 +1,9 @@
-//! The in-memory backend that all nodes of a test share. A single task owns it, executes requests and applies faults.
+//! The in-memory backend that all nodes of a test share. It executes requests and applies injected faults.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
+use std::{fmt, io};
 
 use sloop_protocol::causality::{ContextKey, VersionSet};
 use sloop_protocol::gc_queue::QueuePage;
@@ -18,7 +19,7 @@ use sloop_wire::limits::{DEFAULT_PARTITIONS, DEFAULT_TIMEOUT};
 use sloop_wire::message::{ClientRequest, ClientResponse, NodeInfo, Outcome, Request, RingMap, validate_batch};
 use sloop_wire::ring::{LayoutId, Ring, ShardMap};
 use sloop_wire::types::{ActorId, ClusterId, CoreId, Instant, Key, NodeId, Now, WallTime};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::Mutex;
 
 use super::Fault;
 
@@ -32,16 +33,7 @@ pub(super) struct Target {
 /// The name of a standalone test node, and the prefix of the node names in a test cluster.
 pub(super) const NAME: &str = "test-node";
 
-/// A message to the backend task from a connection or a test.
-pub(super) enum Command {
-    Request { target: Target, request: ClientRequest, responder: oneshot::Sender<Action> },
-    Inject(Fault, oneshot::Sender<()>),
-    SetView { members: Vec<Member>, layout: Option<Layout>, done: oneshot::Sender<()> },
-    PendingFaults(oneshot::Sender<usize>),
-    RingMap(oneshot::Sender<RingMap>),
-    SetUnresponsive(NodeId, bool, oneshot::Sender<()>),
-    TakeReceived(oneshot::Sender<Vec<(Target, Key, bool)>>),
-}
+pub(super) type SharedBackend = Arc<Mutex<Backend>>;
 
 /// What a connection does after a request.
 pub(super) enum Action {
@@ -50,94 +42,48 @@ pub(super) enum Action {
     Close,
 }
 
-/// Sends a command to the backend and waits for its result.
-pub(super) async fn send_command<T>(
-    commands: &mpsc::Sender<Command>,
-    command: impl FnOnce(oneshot::Sender<T>) -> Command,
-) -> T {
-    let (done, result) = oneshot::channel();
-    drop(commands.send(command(done)).await);
-    result.await.expect("the backend outlives its nodes")
-}
-
-/// Runs the backend until the last node is dropped.
-pub(super) async fn run(mut backend: Backend, mut queue: mpsc::Receiver<Command>) {
-    let mut faults = VecDeque::new();
-    let mut unresponsive = BTreeSet::new();
-    while let Some(command) = queue.recv().await {
-        match command {
-            Command::Inject(fault, done) => {
-                faults.push_back(fault);
-                let _ = done.send(());
-            }
-            Command::SetUnresponsive(node, is_unresponsive, done) => {
-                if is_unresponsive {
-                    unresponsive.insert(node);
-                } else {
-                    unresponsive.remove(&node);
-                }
-                let _ = done.send(());
-            }
-            Command::SetView { members, layout, done } => {
-                backend.members = members;
-                backend.layout = layout.map(Arc::new).or(backend.layout);
-                let _ = done.send(());
-            }
-            Command::PendingFaults(done) => drop(done.send(faults.len())),
-            Command::RingMap(done) => drop(done.send(backend.ring_map(NodeId::from_name(NAME), LayoutId::default()))),
-            Command::TakeReceived(done) => drop(done.send(std::mem::take(&mut backend.received))),
-            Command::Request { target, responder, .. } if unresponsive.contains(&target.node) => {
-                drop(responder.send(Action::Ignore))
-            }
-            Command::Request { target, request: ClientRequest::Ring { known }, responder } => {
-                drop(responder.send(Action::Respond(ClientResponse::Ring(backend.ring_map(target.node, known)))));
-            }
-            Command::Request { target, request, responder } => {
-                backend.record(target, &request);
-                drop(responder.send(backend.handle(request, faults.pop_front())));
-            }
-        }
-    }
-}
-
 /// A single shard that stores its data in a map.
 pub(super) struct Backend {
     shard: Shard,
     cluster: ClusterId,
-    ring: Ring,
     data: BTreeMap<Key, Arc<VersionSet>>,
     requests: u64,
     started: tokio::time::Instant,
     /// `None` for a standalone node.
-    layout: Option<Arc<Layout>>,
-    members: Vec<Member>,
+    pub layout: Option<Arc<Layout>>,
+    pub members: Vec<Member>,
     /// The requests that a cluster has received: target, key and whether it was batched.
-    received: Vec<(Target, Key, bool)>,
+    pub received: Vec<(Target, Key, bool)>,
+    /// The faults for the next requests.
+    pub faults: VecDeque<Fault>,
+    pub unresponsive: BTreeMap<NodeId, bool>,
 }
 
 impl Backend {
-    pub(super) fn new(actor: u64) -> Backend {
+    pub(super) fn shared() -> io::Result<SharedBackend> {
+    let actor = getrandom::u64().map_err(io::Error::other)?;
         let cluster = ClusterId(u128::from(actor).rotate_left(64) | 1);
         let shard_config = {
             let actor = ActorId::new(NodeId::from_name(NAME), actor);
             let view = View::standalone(NAME, ShardMap { count: 1, salt: 0 }, DEFAULT_PARTITIONS);
             ShardConfig::new(ContextKey::new(cluster.0), CoreId(0), actor, view)
         };
-        Backend {
+        Ok(Arc::new(Mutex::new(Backend {
             shard: Shard::new(Instant(0), shard_config),
             cluster,
-            ring: Ring::new(DEFAULT_PARTITIONS),
             data: BTreeMap::new(),
             requests: 0,
             started: tokio::time::Instant::now(),
             layout: None,
             members: Vec::new(),
             received: Vec::new(),
-        }
+        faults: VecDeque::new(),
+        unresponsive: BTreeMap::new(),
+        })))
     }
 
     /// Returns the ring as node `me` reports it.
-    fn ring_map(&self, me: NodeId, known: LayoutId) -> RingMap {
+    pub(super) fn ring_map(&self, me: NodeId, known: LayoutId) -> RingMap {
         match &self.layout {
             None => self.shard.view().ring_map(known),
             Some(layout) => {
@@ -148,18 +94,22 @@ impl Backend {
         }
     }
 
-    fn record(&mut self, target: Target, request: &ClientRequest) {
-        if self.layout.is_some() {
-            let batched = matches!(request, ClientRequest::Batch(_));
-            self.received.extend(request.keys().map(|key| (target, key.clone(), batched)));
-        }
+    /// Handles a request that arrived at `target`. Ring requests are not recorded and do not trigger faults.
+    pub(super) fn handle(&mut self, target: Target, request: ClientRequest) -> Action {
+    if self.unresponsive.get(&target.node) == Some(&true) {
+    return Action::Ignore;
     }
-
-    fn handle(&mut self, request: ClientRequest, fault: Option<Fault>) -> Action {
-        match fault {
-            None => Action::Respond(self.respond(request)),
+    if let ClientRequest::Ring { .. } = request {
+    return Action::Respond(self.respond(target, request));
+    }
+    if self.layout.is_some() {
+    let batched = matches!(request, ClientRequest::Batch(_));
+    self.received.extend(request.keys().map(|key| (target, key.clone(), batched)));
+    }
+    match self.faults.pop_front() {
+            None => Action::Respond(self.respond(target, request)),
             Some(Fault::DropResponse) => {
-                self.respond(request);
+                self.respond(target, request);
                 Action::Close
             }
             Some(Fault::DropRequest) => Action::Close,
@@ -168,7 +118,7 @@ impl Backend {
         }
     }
 
-    fn respond(&mut self, request: ClientRequest) -> ClientResponse {
+    fn respond(&mut self, target: Target, request: ClientRequest) -> ClientResponse {
         match request {
             ClientRequest::Single(request) => ClientResponse::Single(self.execute(request)),
             ClientRequest::Batch(requests) => match validate_batch(&requests, self.now().wall) {
@@ -177,7 +127,7 @@ impl Backend {
             },
             ClientRequest::Ping => ClientResponse::Pong,
             ClientRequest::Info => ClientResponse::Info(self.info()),
-            ClientRequest::Ring { known } => ClientResponse::Ring(self.ring_map(NodeId::from_name(NAME), known)),
+            ClientRequest::Ring { known } => ClientResponse::Ring(self.ring_map(target.node, known)),
         }
     }
 
@@ -214,13 +164,13 @@ impl Backend {
                     }
                     // Without garbage collection queues, no key is ever due.
                     Effect::ReadQueue(range) => {
-                        inputs
-                            .push_back(Input::QueueRead { partition: range.partition, page: Ok(QueuePage::default()) });
+                        let page = Ok(QueuePage::default());
+                        inputs.push_back(Input::QueueRead { partition: range.partition, page });
                     }
                     Effect::SaveClock { .. } | Effect::Event(_) => {}
-                    Effect::Scan { id: scan, scan: of } => {
-                        let page = Scanner::read(self.ring, &of, &self.data);
-                        inputs.push_back(Input::Scanned { scan, page: Ok(page) });
+                    Effect::Scan { id, scan } => {
+                    let page = Scanner::read(Ring::new(DEFAULT_PARTITIONS), &scan, &self.data);
+                    inputs.push_back(Input::Scanned { scan: id, page: Ok(page) });
                     }
                     Effect::Reply { outcome: reply, .. } => outcome = Some(reply),
                 }
@@ -249,21 +199,27 @@ impl Backend {
         }
     }
 
-    pub(super) fn welcome(&self) -> Welcome {
+    pub(super) fn welcome(&self, name: &str, cores: ShardMap) -> Welcome {
         Welcome {
             version: SUPPORTED_VERSIONS.max,
             features: Features::default(),
             cluster: self.cluster,
             core: CoreId(0),
-            cores: 1,
-            salt: 0,
+            cores: cores.count,
+            salt: cores.salt,
             partitions: DEFAULT_PARTITIONS,
             limits: Limits {
                 request_bytes: MAX_REQUEST_FRAME_BYTES as u32,
                 response_bytes: MAX_RESPONSE_FRAME_BYTES as u32,
                 in_flight: 64,
             },
-            node: NAME.to_owned(),
+            node: name.to_owned(),
         }
     }
+}
+
+impl fmt::Debug for Backend {
+fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+f.debug_struct("Backend").field("faults", &self.faults).finish_non_exhaustive()
+}
 }

@@ -12,19 +12,17 @@ use sloop_wire::types::{CoreId, Instant, NodeId};
 use sloop_wire::{CorrelationId, decode_request, encode_response, next_frame};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 
-use super::backend::{Action, Command};
-use crate::backend::Target;
+use crate::backend::{Action, SharedBackend, Target};
 
 /// Accepts and serves connections. Aborting this task closes them all.
-pub(super) async fn accept(listener: TcpListener, token: Token, welcome: Welcome, commands: mpsc::Sender<Command>) {
+pub(super) async fn accept(listener: TcpListener, token: Token, welcome: Welcome, backend: SharedBackend) {
     let mut connections = JoinSet::new();
     loop {
         tokio::select! {
             Ok((stream, _)) = listener.accept() => {
-                connections.spawn(serve(stream, token.clone(), welcome.clone(), commands.clone()));
+                connections.spawn(serve(stream, token.clone(), welcome.clone(), backend.clone()));
             }
             Some(_) = connections.join_next() => {}
         }
@@ -32,12 +30,7 @@ pub(super) async fn accept(listener: TcpListener, token: Token, welcome: Welcome
 }
 
 /// Serves one connection until the client disconnects or an error occurs.
-async fn serve(
-    mut stream: TcpStream,
-    token: Token,
-    welcome: Welcome,
-    commands: mpsc::Sender<Command>,
-) -> io::Result<()> {
+async fn serve(mut stream: TcpStream, token: Token, welcome: Welcome, backend: SharedBackend) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let mut buffer = BytesMut::new();
     let handshake_reply = loop {
@@ -71,20 +64,16 @@ async fn serve(
         };
         let mut responses = Vec::new();
         for (id, request) in requests {
-            let (responder, received) = oneshot::channel();
             let request = request
                 .map_err(ServerError::from)
                 .and_then(|request| check_queueing_delay(request, connected_at.elapsed(), &mut delay));
             let response = match request {
                 Err(error) => ClientResponse::Single(Err(error)),
-                Ok(request) => {
-                    commands.send(Command::Request { target, request, responder }).await.map_err(io::Error::other)?;
-                    match received.await.map_err(io::Error::other)? {
-                        Action::Respond(response) => response,
-                        Action::Ignore => continue,
-                        Action::Close => return Ok(()),
-                    }
-                }
+                Ok(request) => match backend.lock().await.handle(target, request) {
+                Action::Respond(response) => response,
+                Action::Ignore => continue,
+                Action::Close => return Ok(()),
+                },
             };
             responses.push((id, response));
         }

@@ -30,26 +30,26 @@ mod connections;
 mod backend;
 
 use std::io;
+use std::sync::Arc;
 
-use backend::{Backend, Command, NAME, run, send_command};
+use backend::{Backend, NAME, SharedBackend};
 #[cfg(feature = "test-clock")]
 pub use clock::ignore_stalls;
 use connections::accept;
 use sloop_protocol::ring::{Layout, LayoutNode, Liveness, Member, ReplicationConfig};
-use sloop_wire::handshake::{Token, Welcome};
+use sloop_wire::handshake::Token;
 use sloop_wire::limits::DEFAULT_PARTITIONS;
 use sloop_wire::message::ServerError;
-use sloop_wire::ring::{Ring, ShardMap};
+use sloop_wire::ring::{LayoutId, Ring, ShardMap};
 use sloop_wire::types::{CoreId, Key, NodeId};
 use tokio::net::{TcpListener, TcpSocket};
-use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
 /// A running in-memory node. Dropping it closes all its connections.
 #[derive(Debug)]
 pub struct TestNode {
     addr: String,
-    commands: mpsc::Sender<Command>,
+    backend: SharedBackend,
     task: JoinHandle<()>,
 }
 
@@ -61,8 +61,7 @@ pub struct TestCluster {
     /// Bound sockets that never listen. They prevent the kernel from reassigning the port of a stopped node.
     reserved_ports: Vec<TcpSocket>,
     members: Vec<Member>,
-    welcome: Welcome,
-    commands: mpsc::Sender<Command>,
+    backend: SharedBackend,
 }
 
 /// A request that a node of a [`TestCluster`] has received.
@@ -106,22 +105,15 @@ impl TestNode {
     /// Fails if the port cannot be bound, or with [`io::ErrorKind::InvalidInput`] if the token exceeds 256 bytes.
     pub async fn start_with_token(token: &str) -> io::Result<TestNode> {
         let token = Token::new(token.to_owned()).map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
-        let (welcome, commands) = spawn_backend()?;
-        TestNode::listen("127.0.0.1:0", token, welcome, ShardMap { count: 1, salt: 0 }, commands).await
-    }
+        TestNode::listen("127.0.0.1:0", token, NAME, ShardMap { count: 1, salt: 0 }, Backend::shared()?).await
+        }
 
-    async fn listen(
-        addr: &str,
-        token: Token,
-        welcome: Welcome,
-        cores: ShardMap,
-        commands: mpsc::Sender<Command>,
-    ) -> io::Result<TestNode> {
+        async fn listen(addr: &str, token: Token, name: &str, cores: ShardMap, backend: SharedBackend) -> io::Result<TestNode> {
         let listener = TcpListener::bind(addr).await?;
         let addr = listener.local_addr()?.to_string();
-        let welcome = Welcome { cores: cores.count, salt: cores.salt, ..welcome };
-        let task = tokio::spawn(accept(listener, token, welcome, commands.clone()));
-        Ok(TestNode { addr, commands, task })
+        let welcome = backend.lock().await.welcome(name, cores);
+        let task = tokio::spawn(accept(listener, token, welcome, Arc::clone(&backend)));
+        Ok(TestNode { addr, backend, task })
     }
 
     /// Returns the node's address, as `host:port`.
@@ -131,7 +123,7 @@ impl TestNode {
 
     /// Injects a fault into the next request.
     pub async fn inject(&self, fault: Fault) {
-        send_command(&self.commands, |done| Command::Inject(fault, done)).await;
+        self.backend.lock().await.faults.push_back(fault);
     }
 }
 
@@ -142,9 +134,8 @@ impl TestCluster {
     /// # Errors
     /// Fails if a port cannot be bound.
     pub async fn start(nodes: usize, cores: u16) -> io::Result<TestCluster> {
-        let (welcome, commands) = spawn_backend()?;
-        let mut cluster =
-            TestCluster { nodes: Vec::new(), reserved_ports: Vec::new(), members: Vec::new(), welcome, commands };
+        let backend = Backend::shared()?;
+        let mut cluster = TestCluster { nodes: Vec::new(), reserved_ports: Vec::new(), members: Vec::new(), backend };
         for index in 0..nodes {
             let name = format!("{NAME}-{index}");
             let reserved = TcpSocket::new_v4()?;
@@ -176,7 +167,7 @@ impl TestCluster {
 
     /// Returns the index of a key's first replica, and the core that serves the key there.
     pub async fn primary(&self, key: &Key) -> (usize, CoreId) {
-        let map = send_command(&self.commands, Command::RingMap).await;
+        let map = self.backend.lock().await.ring_map(NodeId::from_name(NAME), LayoutId::default());
         let partition = Ring::new(map.partitions).partition(key);
         let replicas = map.replicas.expect("a full ring report includes the replicas");
         let primary = &map.nodes[usize::from(replicas[usize::from(partition.0) * usize::from(map.replication_factor)])];
@@ -195,14 +186,13 @@ impl TestCluster {
         let layout_nodes: Vec<LayoutNode> = nodes.iter().map(layout_node).collect();
         let layout =
             Layout::bootstrap(DEFAULT_PARTITIONS, replication, layout_nodes[0].clone()).next(layout_nodes, replication);
-        self.publish_view(Some(layout)).await;
+        self.backend.lock().await.layout = Some(Arc::new(layout));
     }
 
     /// Stops a node: its connections close, and the other nodes report it as down.
     pub async fn stop(&mut self, node: usize) {
         self.nodes[node] = None;
-        self.members[node].liveness = Liveness::Down;
-        self.publish_view(None).await;
+        self.set_liveness(node, Liveness::Down).await;
     }
 
     /// Starts a stopped node again, at its old address.
@@ -211,34 +201,30 @@ impl TestCluster {
     /// Fails if the port cannot be bound.
     pub async fn restart(&mut self, node: usize) -> io::Result<()> {
         let Member { name, cores, .. } = self.members[node].clone();
-        let welcome = Welcome { node: name.to_string(), ..self.welcome.clone() };
-        let addr = self.addr(node);
-        let commands = self.commands.clone();
-        self.nodes[node] = Some(TestNode::listen(&addr, Token::default(), welcome, cores, commands).await?);
-        self.members[node].liveness = Liveness::Up;
-        self.publish_view(None).await;
+        let backend = Arc::clone(&self.backend);
+        self.nodes[node] = Some(TestNode::listen(&self.addr(node), Token::default(), &name, cores, backend).await?);
+        self.set_liveness(node, Liveness::Up).await;
         Ok(())
     }
 
     /// Makes a node stop or resume responding. It still accepts connections, and the other nodes report it as up.
     pub async fn set_unresponsive(&self, node: usize, is_unresponsive: bool) {
-        let node = self.members[node].node;
-        send_command(&self.commands, |done| Command::SetUnresponsive(node, is_unresponsive, done)).await;
+        self.backend.lock().await.unresponsive.insert(self.members[node].node, is_unresponsive);
     }
 
     /// Injects a fault into the next request to any node.
     pub async fn inject(&self, fault: Fault) {
-        send_command(&self.commands, |done| Command::Inject(fault, done)).await;
+        self.backend.lock().await.faults.push_back(fault);
     }
 
     /// Returns the number of injected faults that have not been triggered yet.
     pub async fn pending_faults(&self) -> usize {
-        send_command(&self.commands, Command::PendingFaults).await
+        self.backend.lock().await.faults.len()
     }
 
     /// Returns the key requests received since the previous call.
     pub async fn take_received(&self) -> Vec<ReceivedRequest> {
-        let received = send_command(&self.commands, Command::TakeReceived).await;
+        let received = std::mem::take(&mut self.backend.lock().await.received);
         let requests = received.into_iter().map(|(target, key, batched)| ReceivedRequest {
             node: self.index_of(target.node),
             core: target.core,
@@ -252,20 +238,12 @@ impl TestCluster {
         self.members.iter().position(|member| member.node == node).expect("the node belongs to this cluster")
     }
 
-    async fn publish_view(&self, layout: Option<Layout>) {
+    async fn set_liveness(&mut self, node: usize, liveness: Liveness) {
+    self.members[node].liveness = liveness;
         let mut members = self.members.clone();
         members.sort_by_key(|member| member.node);
-        send_command(&self.commands, |done| Command::SetView { members, layout, done }).await;
+        self.backend.lock().await.members = members;
     }
-}
-
-/// Starts a backend task. Returns the handshake reply for its nodes and the sender for its commands.
-fn spawn_backend() -> io::Result<(Welcome, mpsc::Sender<Command>)> {
-    let backend = Backend::new(getrandom::u64().map_err(io::Error::other)?);
-    let welcome = backend.welcome();
-    let (commands, receiver) = mpsc::channel(1);
-    tokio::spawn(run(backend, receiver));
-    Ok((welcome, commands))
 }
 
 impl Drop for TestNode {

@@ -3,7 +3,9 @@
 #![allow(missing_docs, clippy::unwrap_used, clippy::new_without_default, reason = "only tests use this module")]
 
 use std::convert::Infallible;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
+use std::time::Duration;
 
 use sloop_protocol::causality::{Operation, Supersedes, VersionSet, Write};
 use sloop_protocol::ids::{LogId, Lsn};
@@ -14,6 +16,8 @@ use sloop_wire::types::{ActorId, CoreId, Dot, Key, OperationId, Value, WallTime}
 
 use crate::memtable::flush::StoredVersions;
 use crate::memtable::slab::{self, Age, Slab};
+use crate::wal::log::WalConfig;
+use crate::wal::segment::BLOCK;
 use crate::{Flush, PartitionKey, UnflushedKey};
 
 pub fn ring() -> Ring {
@@ -22,6 +26,22 @@ pub fn ring() -> Ring {
 
 pub fn log_id(start: u64) -> LogId {
     LogId { start, core: CoreId(0) }
+}
+
+/// Returns the settings of a WAL, with all sizes in blocks.
+pub fn wal_config(max_write: usize, segment: RangeInclusive<usize>) -> WalConfig {
+    WalConfig {
+        id: log_id(1),
+        max_write_bytes: max_write * BLOCK,
+        min_segment_bytes: (segment.start() * BLOCK) as u64,
+        max_segment_bytes: (segment.end() * BLOCK) as u64,
+        retry_delay: Duration::from_secs(1),
+    }
+}
+
+/// Returns a write that replaces all versions of a key. `None` is a delete.
+pub fn blind_write(value: Option<Value>, written_at: WallTime) -> Write {
+    Write { value, supersedes: Supersedes::All, operation: None, is_retry: false, written_at, expires_at: None }
 }
 
 pub fn key(name: &str) -> Key {
@@ -140,7 +160,7 @@ impl TestShard {
     ) -> Append {
         let dot = Dot { actor: ActorId(1), counter: self.appended + 1 };
         let value = Some(Value::new(value.to_vec()).unwrap());
-        let write = Write { value, supersedes, operation, is_retry: false, written_at: WallTime(9), expires_at: None };
+        let write = Write { supersedes, operation, ..blind_write(value, WallTime(9)) };
         let created = before.create(dot, write).unwrap();
         let current = if *before == VersionSet::default() { None } else { Some(before) };
         let merged = Arc::new(created.versions);

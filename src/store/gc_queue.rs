@@ -168,27 +168,21 @@ mod tests {
     use std::sync::Arc;
 
     use proptest::prelude::*;
-    use sloop_protocol::causality::{Supersedes, VersionSet, Write};
+    use sloop_protocol::causality::{VersionSet, Write};
     use sloop_protocol::ids::Lsn;
     use sloop_protocol::merkle::{LeafDelta, key_digest};
     use sloop_wire::ring::Ring;
     use sloop_wire::types::{ActorId, Dot, Value, WallTime};
 
     use super::*;
-    use crate::fixtures::{key, log_id};
+    use crate::fixtures::{blind_write, key, log_id};
     use crate::memtable::Memtable;
     use crate::sim_disk::SimLsm;
 
     /// Returns a permanent value, an expiring value, a tombstone or nothing, depending on `kind`.
     fn versions(kind: u8, time: u64, counter: u64) -> Option<Arc<VersionSet>> {
-        let write = Write {
-            value: (kind < 2).then(Value::default),
-            supersedes: Supersedes::All,
-            operation: None,
-            is_retry: false,
-            written_at: WallTime(time),
-            expires_at: (kind == 1).then_some(WallTime(time)),
-        };
+        let expires_at = (kind == 1).then_some(WallTime(time));
+        let write = Write { expires_at, ..blind_write((kind < 2).then(Value::default), WallTime(time)) };
         let created = VersionSet::default().create(Dot { actor: ActorId(1), counter }, write).unwrap();
         (kind < 3).then(|| Arc::new(created.versions))
     }
@@ -232,7 +226,8 @@ mod tests {
                 let mut expected = Vec::new();
                 for (key, versions) in &model {
                     if let Some(deletion) = Deletion::of(versions).filter(|deletion| deletion.queue == queue) {
-                        expected.push((QueuePosition { time: deletion.time, key: key.clone() }, key_digest(key, versions)));
+                        let position = QueuePosition { time: deletion.time, key: key.clone() };
+                        expected.push((position, key_digest(key, versions)));
                     }
                 }
                 expected.sort();

@@ -61,7 +61,7 @@ pub(super) struct Backend {
 
 impl Backend {
     pub(super) fn shared() -> io::Result<SharedBackend> {
-    let actor = getrandom::u64().map_err(io::Error::other)?;
+        let actor = getrandom::u64().map_err(io::Error::other)?;
         let cluster = ClusterId(u128::from(actor).rotate_left(64) | 1);
         let shard_config = {
             let actor = ActorId::new(NodeId::from_name(NAME), actor);
@@ -77,8 +77,8 @@ impl Backend {
             layout: None,
             members: Vec::new(),
             received: Vec::new(),
-        faults: VecDeque::new(),
-        unresponsive: BTreeMap::new(),
+            faults: VecDeque::new(),
+            unresponsive: BTreeMap::new(),
         })))
     }
 
@@ -96,17 +96,17 @@ impl Backend {
 
     /// Handles a request that arrived at `target`. Ring requests are not recorded and do not trigger faults.
     pub(super) fn handle(&mut self, target: Target, request: ClientRequest) -> Action {
-    if self.unresponsive.get(&target.node) == Some(&true) {
-    return Action::Ignore;
-    }
-    if let ClientRequest::Ring { .. } = request {
-    return Action::Respond(self.respond(target, request));
-    }
-    if self.layout.is_some() {
-    let batched = matches!(request, ClientRequest::Batch(_));
-    self.received.extend(request.keys().map(|key| (target, key.clone(), batched)));
-    }
-    match self.faults.pop_front() {
+        if self.unresponsive.get(&target.node) == Some(&true) {
+            return Action::Ignore;
+        }
+        if let ClientRequest::Ring { .. } = request {
+            return Action::Respond(self.respond(target, request));
+        }
+        if self.layout.is_some() {
+            let batched = matches!(request, ClientRequest::Batch(_));
+            self.received.extend(request.keys().map(|key| (target, key.clone(), batched)));
+        }
+        match self.faults.pop_front() {
             None => Action::Respond(self.respond(target, request)),
             Some(Fault::DropResponse) => {
                 self.respond(target, request);
@@ -169,8 +169,8 @@ impl Backend {
                     }
                     Effect::SaveClock { .. } | Effect::Event(_) => {}
                     Effect::Scan { id, scan } => {
-                    let page = Scanner::read(Ring::new(DEFAULT_PARTITIONS), &scan, &self.data);
-                    inputs.push_back(Input::Scanned { scan: id, page: Ok(page) });
+                        let page = Scanner::read(Ring::new(DEFAULT_PARTITIONS), &scan, &self.data);
+                        inputs.push_back(Input::Scanned { scan: id, page: Ok(page) });
                     }
                     Effect::Reply { outcome: reply, .. } => outcome = Some(reply),
                 }
@@ -219,7 +219,7 @@ impl Backend {
 }
 
 impl fmt::Debug for Backend {
-fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-f.debug_struct("Backend").field("faults", &self.faults).finish_non_exhaustive()
-}
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Backend").field("faults", &self.faults).finish_non_exhaustive()
+    }
 }

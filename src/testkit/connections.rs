@@ -70,9 +70,9 @@ async fn serve(mut stream: TcpStream, token: Token, welcome: Welcome, backend: S
             let response = match request {
                 Err(error) => ClientResponse::Single(Err(error)),
                 Ok(request) => match backend.lock().await.handle(target, request) {
-                Action::Respond(response) => response,
-                Action::Ignore => continue,
-                Action::Close => return Ok(()),
+                    Action::Respond(response) => response,
+                    Action::Ignore => continue,
+                    Action::Close => return Ok(()),
                 },
             };
             responses.push((id, response));

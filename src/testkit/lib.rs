@@ -106,9 +106,15 @@ impl TestNode {
     pub async fn start_with_token(token: &str) -> io::Result<TestNode> {
         let token = Token::new(token.to_owned()).map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
         TestNode::listen("127.0.0.1:0", token, NAME, ShardMap { count: 1, salt: 0 }, Backend::shared()?).await
-        }
+    }
 
-        async fn listen(addr: &str, token: Token, name: &str, cores: ShardMap, backend: SharedBackend) -> io::Result<TestNode> {
+    async fn listen(
+        addr: &str,
+        token: Token,
+        name: &str,
+        cores: ShardMap,
+        backend: SharedBackend,
+    ) -> io::Result<TestNode> {
         let listener = TcpListener::bind(addr).await?;
         let addr = listener.local_addr()?.to_string();
         let welcome = backend.lock().await.welcome(name, cores);
@@ -239,7 +245,7 @@ impl TestCluster {
     }
 
     async fn set_liveness(&mut self, node: usize, liveness: Liveness) {
-    self.members[node].liveness = liveness;
+        self.members[node].liveness = liveness;
         let mut members = self.members.clone();
         members.sort_by_key(|member| member.node);
         self.backend.lock().await.members = members;

@@ -199,12 +199,10 @@ async fn write_all<B: Backend>(backend: &B, file: &B::File, path: &Path, bytes: 
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use sloop_protocol::ids::Lsn;
-    use sloop_store::fixtures::{TestShard, log_id};
+    use sloop_store::fixtures::{TestShard, log_id, wal_config};
     use sloop_store::keyspace::FlushedPositions;
-    use sloop_store::wal::log::{Wal, WalConfig};
+    use sloop_store::wal::log::Wal;
     use sloop_store::wal::{SegmentFile, SegmentSalt, replay};
 
     use super::*;
@@ -247,14 +245,7 @@ mod tests {
     }
 
     async fn written_records_are_replayed(backend: impl Backend, directory: &Path) {
-        let config = WalConfig {
-            id: log_id(1),
-            max_write_bytes: 64 * 1024,
-            min_segment_bytes: 2 * 1024 * 1024,
-            max_segment_bytes: 4 * 1024 * 1024,
-            retry_delay: Duration::ZERO,
-        };
-        let mut log = Wal::new(config, vec![]);
+        let mut log = Wal::new(wal_config(16, 512..=1_024), vec![]);
         let mut writer = WalWriter::new(backend.clone(), directory);
         let mut shard = TestShard::new();
         for round in 0..300 {

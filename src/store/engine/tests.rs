@@ -6,7 +6,7 @@ use sloop_wire::types::NodeId;
 use super::admission::MAX_WRITE_DELAY;
 use super::*;
 use crate::fixtures::{
-    TestShard, entries, entries_under, key, log_id, merge, ring, unflushed_key, versions_of, with_value,
+    TestShard, entries, entries_under, key, log_id, merge, ring, unflushed_key, versions_of, wal_config, with_value,
 };
 use crate::keyspace::{DEDUP_PREFIX, HINT_PREFIX};
 use crate::wal::SegmentId;
@@ -20,14 +20,12 @@ fn engine() -> Engine {
     engine_with_cache(1024 * 1024)
 }
 
+/// Returns an empty engine, and a source of records for it.
+fn setup() -> (Engine, TestShard) {
+    (engine(), TestShard::new())
+}
+
 fn engine_with_cache(cache_bytes: u64) -> Engine {
-    let log = WalConfig {
-        id: log_id(1),
-        max_write_bytes: 64 * 1024,
-        min_segment_bytes: 16 * 1024,
-        max_segment_bytes: 64 * 1024,
-        retry_delay: SECOND,
-    };
     let config = EngineConfig {
         max_memtable_bytes: 8 * 1024,
         max_queue_bytes: 4 * 1024,
@@ -39,7 +37,7 @@ fn engine_with_cache(cache_bytes: u64) -> Engine {
         retry_delay: SECOND,
         ring: ring(),
         seed: 7,
-        log,
+        log: wal_config(16, 4..=16),
     };
     let spare = |id| SpareSegment { id: SegmentId(id), bytes: 64 * 1024 };
     Engine::new(config, vec![spare(0), spare(1)], MerkleTrees::default())
@@ -64,8 +62,7 @@ fn flush_all(engine: &mut Engine) {
 
 #[test]
 fn write_is_readable_only_once_durable() {
-    let mut engine = engine();
-    let mut shard = TestShard::new();
+    let (mut engine, mut shard) = setup();
     let append = shard.insert("a", b"1");
     engine.append(append.clone());
     assert_eq!(engine.lookup(&append.key), Lookup::Fetch);
@@ -78,8 +75,7 @@ fn write_is_readable_only_once_durable() {
 
 #[test]
 fn key_stays_readable_during_flush() {
-    let mut engine = engine();
-    let mut shard = TestShard::new();
+    let (mut engine, mut shard) = setup();
     let append = shard.insert("a", b"1");
     let found = Lookup::Found(versions_of(&append));
     write(&mut engine, append);
@@ -124,8 +120,7 @@ fn stale_fetch_is_neither_served_nor_cached() {
 
 #[test]
 fn absence_is_cached_until_key_is_written() {
-    let mut engine = engine();
-    let mut shard = TestShard::new();
+    let (mut engine, mut shard) = setup();
     assert!(matches!(engine.get(&key("a")), Cached::Miss), "no fetch is started");
     assert_eq!(engine.lookup(&key("a")), Lookup::Fetch);
     assert_eq!(engine.on_fetched(key("a"), None), Lookup::Absent);
@@ -148,8 +143,7 @@ fn failed_fetch_is_retried() {
 
 #[test]
 fn flush_triggers_on_size_age_wal_and_checkpoint() {
-    let mut engine = engine();
-    let mut shard = TestShard::new();
+    let (mut engine, mut shard) = setup();
     assert!(engine.next_flush(NOW).is_none(), "there is nothing to freeze");
     write(&mut engine, shard.insert("a", b"1"));
     assert!(engine.next_flush(NOW).is_none());
@@ -177,8 +171,7 @@ fn flush_triggers_on_size_age_wal_and_checkpoint() {
 
 #[test]
 fn full_disk_admits_only_deletes_and_flushes_early() {
-    let mut engine = engine();
-    let mut shard = TestShard::new();
+    let (mut engine, mut shard) = setup();
     write(&mut engine, shard.insert("a", b"1"));
     assert!(engine.next_flush(NOW).is_none() && engine.next_flush(NOW + FLUSH_AGE_WHEN_FULL).is_none());
 
@@ -193,8 +186,7 @@ fn full_disk_admits_only_deletes_and_flushes_early() {
 
 #[test]
 fn failed_flush_is_retried_and_rejects_writes() {
-    let mut engine = engine();
-    let mut shard = TestShard::new();
+    let (mut engine, mut shard) = setup();
     write(&mut engine, shard.insert("a", b"1"));
     engine.checkpoint();
     let flush = engine.next_flush(NOW).unwrap();
@@ -218,8 +210,7 @@ fn only_corrupt_partition_rejects_writes() {
 
 #[test]
 fn backlog_rejects_writes_as_overloaded() {
-    let mut engine = engine();
-    let mut shard = TestShard::new();
+    let (mut engine, mut shard) = setup();
     engine.append(shard.insert("a", &[0; 5_000]));
     let Err(AdmissionError::Overloaded { pending_bytes: held, max: 4_096 }) = engine.admit() else {
         panic!("{:?}", engine.admit());
@@ -236,8 +227,7 @@ fn backlog_rejects_writes_as_overloaded() {
 
 #[test]
 fn wal_stays_bounded_while_flushes_fail() {
-    let mut engine = engine();
-    let mut shard = TestShard::new();
+    let (mut engine, mut shard) = setup();
     write(&mut engine, shard.insert("a", b"1"));
     engine.checkpoint();
     engine.next_flush(NOW).unwrap();
@@ -260,8 +250,7 @@ fn wal_stays_bounded_while_flushes_fail() {
 
 #[test]
 fn failed_wal_rejects_writes_but_serves_reads() {
-    let mut engine = engine();
-    let mut shard = TestShard::new();
+    let (mut engine, mut shard) = setup();
     let durable = shard.insert("a", b"1");
     write(&mut engine, durable.clone());
     engine.append(shard.put("a", b"2", &versions_of(&durable)));
@@ -282,8 +271,7 @@ fn scan(partition: Partition, prefix: &'static str) -> Scan {
 
 #[test]
 fn scan_takes_one_page_of_unflushed_keys() {
-    let mut engine = engine();
-    let mut shard = TestShard::new();
+    let (mut engine, mut shard) = setup();
     let name = |n: u32| format!("{{tag}}{n:02}");
     let mode = ScanMode::WithoutValues { max_live: 3, max_bytes: usize::MAX };
     let page = Scan { after: Some(key(&name(10))), mode, ..scan(ring().partition(&key("{tag}")), "{tag}") };
@@ -302,8 +290,7 @@ fn scan_takes_one_page_of_unflushed_keys() {
 
 #[test]
 fn unflushed_scan_is_sorted_and_current() {
-    let mut engine = engine();
-    let mut shard = TestShard::new();
+    let (mut engine, mut shard) = setup();
     for name in ["a", "b", "c", "d"] {
         write(&mut engine, shard.insert(name, b"old"));
     }
@@ -327,8 +314,7 @@ fn unflushed_scan_is_sorted_and_current() {
 
 #[test]
 fn dedup_block_is_flushed_and_later_expires() {
-    let mut engine = engine();
-    let mut shard = TestShard::new();
+    let (mut engine, mut shard) = setup();
     let first = shard.put_with_id("a", b"1", &VersionSet::default(), "op");
     let overwrite = shard.put("a", b"2", &versions_of(&first));
     write(&mut engine, first);
@@ -341,8 +327,7 @@ fn dedup_block_is_flushed_and_later_expires() {
 
 #[test]
 fn dedup_block_is_deleted_at_capacity() {
-    let mut engine = engine();
-    let mut shard = TestShard::new();
+    let (mut engine, mut shard) = setup();
     let mut current = VersionSet::default();
     let mut flushes = Vec::new();
     for n in 0..7 {
@@ -366,8 +351,7 @@ fn flush_and_list(engine: &mut Engine, now: Instant, prefix: [u8; 1]) -> Vec<boo
 
 #[test]
 fn merged_versions_are_readable_once_durable() {
-    let mut engine = engine();
-    let mut shard = TestShard::new();
+    let (mut engine, mut shard) = setup();
     let current = shard.insert("a", b"1");
     write(&mut engine, current.clone());
     let mut remote = TestShard::new();
@@ -394,8 +378,7 @@ fn fetch_racing_with_write_returns_new_versions() {
 
 #[test]
 fn only_latest_hint_or_delivery_is_flushed() {
-    let mut engine = engine();
-    let mut shard = TestShard::new();
+    let (mut engine, mut shard) = setup();
     let [one, two] = [1, 2].map(NodeId);
     let hint = |target| Mutation::Hint(Hint { target, counted: true });
     let delivered = |target| Mutation::HintDelivered { target };
@@ -414,8 +397,7 @@ fn only_latest_hint_or_delivery_is_flushed() {
 
 #[test]
 fn full_disk_recycles_and_shrinks_segments() {
-    let mut engine = engine();
-    let mut shard = TestShard::new();
+    let (mut engine, mut shard) = setup();
     // Fill the first spare segment, and start the second one.
     while engine.stats().segments_spare > 0 {
         write(&mut engine, shard.insert("a", b"1"));
@@ -442,8 +424,7 @@ fn full_disk_recycles_and_shrinks_segments() {
 
 #[test]
 fn write_delay_grows_before_rejection() {
-    let mut engine = engine();
-    let mut shard = TestShard::new();
+    let (mut engine, mut shard) = setup();
     let mut delays = vec![engine.write_delay()];
     for n in 0.. {
         if engine.admit().is_err() {
@@ -462,8 +443,7 @@ fn write_delay_grows_before_rejection() {
 
 #[test]
 fn dropped_key_stays_absent_and_is_flushed() {
-    let mut engine = engine();
-    let mut shard = TestShard::new();
+    let (mut engine, mut shard) = setup();
     let put = shard.insert("a", b"1");
     write(&mut engine, put.clone());
     flush_all(&mut engine);
@@ -495,8 +475,7 @@ fn dropped_key_stays_absent_and_is_flushed() {
 
 #[test]
 fn merkle_leaves_reflect_durable_data() {
-    let mut engine = engine();
-    let mut shard = TestShard::new();
+    let (mut engine, mut shard) = setup();
     let append = shard.insert("a", b"1");
     write(&mut engine, append.clone());
     let partition = ring().partition(&key("a"));

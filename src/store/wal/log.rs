@@ -390,20 +390,13 @@ fn memory_usage(append: &Append) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fixtures::{TestShard, log_id};
+    use crate::fixtures::{TestShard, wal_config};
 
     const NOW: Instant = Instant(0);
 
     fn log(spares: &[u64]) -> Wal {
-        let config = WalConfig {
-            id: log_id(1),
-            max_write_bytes: 3 * BLOCK,
-            min_segment_bytes: 4 * BLOCK as u64,
-            max_segment_bytes: 16 * BLOCK as u64,
-            retry_delay: Duration::from_secs(1),
-        };
         let spare = |(id, blocks): (u32, &u64)| SpareSegment { id: SegmentId(id), bytes: blocks * BLOCK as u64 };
-        Wal::new(config, (0..).zip(spares).map(spare).collect())
+        Wal::new(wal_config(3, 4..=16), (0..).zip(spares).map(spare).collect())
     }
 
     fn append(log: &mut Wal, shard: &mut TestShard, bytes: usize) {

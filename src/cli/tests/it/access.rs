@@ -141,8 +141,7 @@ fn secrets_are_validated_from_every_source() {
 #[ignore = "needs script"]
 fn untrusted_text_is_escaped_only_on_terminals() {
     const HOSTILE: &str = "<\x1b]0;title\x07\u{9b}2J\x7f\u{202e}>";
-    let builder = NodeBuilder::new();
-    let node = builder.start_with(&[&ONE_CORE[..], &["--zone", HOSTILE]].concat());
+    let node = NodeBuilder::new().start_with(&[&ONE_CORE[..], &["--zone", HOSTILE]].concat());
     let address = node.addr.to_string();
     node.run(&["put", HOSTILE, HOSTILE]).ok();
     assert_eq!(node.run(&["get", HOSTILE]).ok(), HOSTILE);

@@ -51,8 +51,7 @@ fn number(value: &Value) -> f64 {
 
 #[test]
 fn reads_find_all_preloaded_keys() {
-    let builder = NodeBuilder::new();
-    let node = builder.start();
+    let node = NodeBuilder::new().start();
     let report = Bench::start(&node, &["--preload", "--operations", "0"]).report(0);
     assert_eq!(report["operations"], 0);
     assert!(number(&report["preload"]["throughput"]) > 0.0, "{report}");
@@ -79,8 +78,7 @@ fn check(history: &Path) -> Finished {
 #[test]
 fn check_accepts_history_and_finds_lost_write() {
     let dir = tempfile::tempdir().unwrap();
-    let builder = NodeBuilder::new();
-    let node = builder.start();
+    let node = NodeBuilder::new().start();
     let path = dir.path().join("a.jsonl");
     let history = ["--history", path.to_str().unwrap(), "--preload", "--operations", "2000"];
     let report = Bench::start(&node, &[&history[..], &["--workload", "f", "--pipeline", "4"]].concat()).report(0);
@@ -99,15 +97,14 @@ fn check_accepts_history_and_finds_lost_write() {
     let mut event: Value = serde_json::from_str(last).unwrap();
     event["versions"] = Value::Array(vec![]);
     std::fs::write(&path, recorded.replace(last, &event.to_string())).unwrap();
-    let checked = check(&path).expect_error(1, "broken").json();
+    let checked = check(&path).expect_error(1, "found 1 violation").json();
     assert_eq!(checked["violations"][0]["kind"], "missed-write");
 }
 
 #[test]
 fn history_with_deletes_passes_the_check() {
     let dir = tempfile::tempdir().unwrap();
-    let builder = NodeBuilder::new();
-    let node = builder.start();
+    let node = NodeBuilder::new().start();
     let path = dir.path().join("a.jsonl");
     let arguments =
         ["--history", path.to_str().unwrap(), "--preload", "--workload", "sessions", "--operations", "1000"];
@@ -120,8 +117,7 @@ fn history_with_deletes_passes_the_check() {
 #[test]
 fn invalid_histories_and_options_are_rejected() {
     let dir = tempfile::tempdir().unwrap();
-    let builder = NodeBuilder::new();
-    let node = builder.start();
+    let node = NodeBuilder::new().start();
     let path = dir.path().join("a.jsonl");
     let bench = || node.command(&["bench", "--history", path.to_str().unwrap(), "--operations", "9"]);
     bench().args(["--value-size", "15"]).run().expect_error(2, "--value-size 15");
@@ -135,8 +131,7 @@ fn invalid_histories_and_options_are_rejected() {
 
 #[test]
 fn interrupted_run_prints_its_report() {
-    let builder = NodeBuilder::new();
-    let node = builder.start();
+    let node = NodeBuilder::new().start();
     let run = Bench::start(&node, &["--duration", "600s", "--warmup", "0s"]);
     wait_for_requests(&node, 100.0);
     run.interrupt();
@@ -156,8 +151,7 @@ fn run_ends_on_time_when_node_dies() {
 }
 
 fn kill_node_during_run(timing: Timing) {
-    let builder = NodeBuilder::new();
-    let node = builder.start_with(&["--listen", &private_listen()]);
+    let node = NodeBuilder::new().start_with(&["--listen", &private_listen()]);
     // The run must still be in progress when the node dies, however long the test takes to get there.
     let duration = if timing == Timing::Checked { "3s" } else { "600s" };
     let run = Bench::start(&node, &["--duration", duration, "--warmup", "0s", "--pipeline", "4"]);
@@ -221,8 +215,7 @@ fn run_catches_up_after_a_stall() {
 }
 
 fn stall_node_during_run(timing: Timing) {
-    let builder = NodeBuilder::new();
-    let node = builder.start();
+    let node = NodeBuilder::new().start();
     let duration = if timing == Timing::Checked { "4s" } else { "600s" };
     let run = Bench::start(&node, &["--duration", duration, "--warmup", "0s", "--rate", "500"]);
     wait_for_requests(&node, 100.0);

@@ -10,8 +10,7 @@ use crate::harness::NodeBuilder;
 #[test]
 #[ignore = "needs python3"]
 fn node_passes_python_protocol_checks() {
-    let builder = NodeBuilder::new();
-    let node = builder.start();
+    let node = NodeBuilder::new().start();
     run_script("python3", "test_protocol.py", &node.addr.to_string());
 }
 
@@ -24,16 +23,14 @@ fn run_script(python: &str, script: &str, argument: &str) {
 #[test]
 #[ignore = "needs python3"]
 fn python_client_fails_over_and_reconnects() {
-    let builder = NodeBuilder::new();
-    let node = builder.start();
+    let node = NodeBuilder::new().start();
     run_script("python3", "reconnects.py", &node.addr.to_string());
 }
 
 #[test]
 #[ignore = "needs schemathesis and openapi-python-client"]
 fn openapi_tools_work_against_a_node() {
-    let builder = NodeBuilder::new();
-    let node = builder.start();
+    let node = NodeBuilder::new().start();
     run_script("/var/tmp/sloop-openapi-tools/bin/python", "openapi.py", &format!("http://{}", node.http));
 }
 
@@ -46,8 +43,7 @@ fn python_checker_finds_known_violations() {
 
 #[test]
 fn cli_puts_gets_and_deletes() {
-    let builder = NodeBuilder::new();
-    let node = builder.start();
+    let node = NodeBuilder::new().start();
     node.run(&["put", "greeting", "hello"]).ok();
     assert_eq!(node.run(&["get", "greeting"]).ok().trim_end(), "hello");
     assert_eq!(node.run(&["keys", "--prefix", "gr"]).ok().trim_end(), "greeting");

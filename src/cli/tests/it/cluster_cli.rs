@@ -17,8 +17,7 @@ fn run_without_node(arguments: &[&str]) -> Finished {
 
 #[test]
 fn single_node_reports_status_and_ring() {
-    let builder = NodeBuilder::new();
-    let node = builder.start_with(&["--cores", "2", "--name", "alder"]);
+    let node = NodeBuilder::new().start_with(&["--cores", "2", "--name", "alder"]);
     node.run(&["wait", "--for", "ready"]).ok();
     // An address can also be a URL, as nodes log it.
     sloop(&["wait", "--for", "ready"]).env("SLOOP_HTTP_ADDR", format!("http://{}", node.http)).run().ok();
@@ -41,7 +40,7 @@ fn single_node_reports_status_and_ring() {
     assert_eq!((&stats["name"], &stats["cluster"]), (&json!("alder"), &json["cluster"]));
 
     let ring = node.run(&["cluster", "ring", "cart/17"]).ok();
-    assert!(ring.contains("\nowner  alder  up  core "), "{ring}");
+    assert!(ring.contains("\nreplica  alder  up  core "), "{ring}");
     assert_eq!(node.run(&["cluster", "ring", "--hex", "636172742f3137"]).ok(), ring);
     let json = node.run(&["cluster", "ring", "--json", "cart/17"]).expect_code(0).json();
     assert_eq!((&json["key"], &json["replicas"][0]["name"]), (&json!("cart/17"), &json!("alder")));
@@ -52,8 +51,7 @@ fn single_node_reports_status_and_ring() {
 
 #[test]
 fn single_node_rejects_impossible_changes() {
-    let builder = NodeBuilder::new();
-    let node = builder.start_with(&["--cores", "1", "--name", "alder"]);
+    let node = NodeBuilder::new().start_with(&["--cores", "1", "--name", "alder"]);
     node.run(&["wait", "--for", "ready"]).ok();
     assert_eq!(node.run(&["cluster", "plan"]).ok(), "No changes are staged.\n");
     assert_eq!(node.run(&["cluster", "transfers"]).ok(), "No layout change is in progress.\n");
@@ -97,8 +95,7 @@ fn errors_explain_unreachable_node_and_missing_token() {
     assert_eq!(json["met"], json!(false));
     assert!(json["reason"].as_str().unwrap().contains("no response"), "{json}");
 
-    let builder = NodeBuilder::new();
-    let node = builder.start_with(&["--cores", "1", "--token", "secret"]);
+    let node = NodeBuilder::new().start_with(&["--cores", "1", "--token", "secret"]);
     for arguments in [&["cluster", "status"][..], &["cluster", "ring", "k"], &["wait", "--for", "ready"]] {
         node.run(arguments).expect_error(1, "401");
         node.command(arguments).args(["--token", "secret"]).run().ok();

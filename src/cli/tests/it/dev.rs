@@ -16,7 +16,7 @@ use crate::machine::{self, temp_dir};
 
 /// A running `sloop dev`. Dropping it kills the process, which also stops its nodes.
 struct Dev {
-    child: Child,
+    process: KillOnDrop,
     lines: Receiver<String>,
 }
 
@@ -63,7 +63,7 @@ impl Dev {
         let mut command = command(dir, &["dev", "--base-port", &base, "--memory", "96MiB", "--log-level", "warn"]);
         let mut child = command.stdout(Stdio::piped()).stderr(Stdio::inherit()).spawn().expect("the binary starts");
         let lines = lines(child.stdout.take().expect("piped"));
-        Dev { child, lines }
+        Dev { process: KillOnDrop(child), lines }
     }
 
     /// Waits for the next line that contains this text.
@@ -89,32 +89,17 @@ impl Dev {
         pids
     }
 
-    fn signal(&self, signal: Signal) {
-        kill_process(Pid::from_child(&self.child), signal).expect("a child can be signalled");
-    }
-
-    fn wait_for_exit(&mut self) -> Option<i32> {
-        let mut status = None;
-        eventually("sloop dev exits", || {
-            status = self.child.try_wait().expect("the state of a child can be read");
-            status.is_some()
-        });
-        status.and_then(|status| status.code())
+    /// Sends Ctrl-C, and waits until `sloop dev` and the nodes with these process IDs have exited.
+    fn stop(mut self, pids: &[Pid]) {
+        self.process.stop(Signal::INT);
+        self.wait_for_line("all nodes have stopped");
+        eventually("all nodes exit", || pids.iter().all(|pid| test_kill_process(*pid).is_err()));
     }
 }
 
-impl Drop for Dev {
-    fn drop(&mut self) {
-        // It may have exited already.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
-}
+struct KillOnDrop(Child);
 
-/// A node that runs without `sloop dev`. Dropping it kills the process.
-struct StandaloneNode(Child);
-
-impl Drop for StandaloneNode {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
         // It may have exited already.
         let _ = self.0.kill();
@@ -122,8 +107,13 @@ impl Drop for StandaloneNode {
     }
 }
 
-fn wait_for_exit_of(pids: &[Pid]) {
-    eventually("all nodes exit", || pids.iter().all(|pid| test_kill_process(*pid).is_err()));
+impl KillOnDrop {
+    /// Sends a signal, and asserts that the process exits successfully.
+    fn stop(&mut self, signal: Signal) {
+        kill_process(Pid::from_child(&self.0), signal).unwrap();
+        eventually("the process exits", || self.0.try_wait().unwrap().is_some());
+        assert_eq!(self.0.wait().unwrap().code(), Some(0));
+    }
 }
 
 #[test]
@@ -138,7 +128,7 @@ fn dev_cluster_survives_node_failure_and_restart() {
     let put = |address: &str, key: &str, value: &str| run(dir, &["put", key, value, "--addr", address]).ok();
     let get = |address: &str, key: &str| run(dir, &["get", key, "--addr", address]).ok();
     let wait = |timeout: &str| run(dir, &["wait", "--for", "ready", "--timeout", timeout, "--http", &http]);
-    let mut dev = Dev::start(dir, base);
+    let dev = Dev::start(dir, base);
     let pids = dev.wait_until_ready();
 
     put(&n1, "greeting", "hello");
@@ -146,7 +136,7 @@ fn dev_cluster_survives_node_failure_and_restart() {
 
     kill_process(pids[1], Signal::KILL).unwrap();
     let line = dev.wait_for_line("n2 has stopped");
-    assert!(line.contains("SIGKILL") && line.contains("The other nodes go on"), "{line}");
+    assert!(line.contains("SIGKILL") && line.contains("The other nodes keep running"), "{line}");
     let restart = dev.wait_for_line(" serve ");
     for n in 0..10 {
         let (writer, reader) = if n % 2 == 0 { (&n1, &n3) } else { (&n3, &n1) };
@@ -161,7 +151,7 @@ fn dev_cluster_survives_node_failure_and_restart() {
 
     // Start n2 again with the printed command.
     let arguments: Vec<&str> = restart.split_whitespace().skip(1).collect();
-    let mut restarted = StandaloneNode(command(dir, &arguments).stdout(Stdio::null()).spawn().unwrap());
+    let mut restarted = KillOnDrop(command(dir, &arguments).stdout(Stdio::null()).spawn().unwrap());
     // Even the first response must come from a quorum, because n2 has missed these writes.
     let n2_http = SocketAddr::from(([127, 0, 0, 1], base + 11));
     let mut first = None;
@@ -179,35 +169,27 @@ fn dev_cluster_survives_node_failure_and_restart() {
     });
     let n2 = format!("127.0.0.1:{}", base + 10);
     assert_eq!(get(&n2, "k3"), "3");
-    kill_process(Pid::from_child(&restarted.0), Signal::TERM).unwrap();
-    assert!(restarted.0.wait().unwrap().success());
+    restarted.stop(Signal::TERM);
 
-    dev.signal(Signal::INT);
-    dev.wait_for_line("all nodes have stopped");
-    assert_eq!(dev.wait_for_exit(), Some(0));
-    wait_for_exit_of(&pids);
+    dev.stop(&pids);
 
     run(dir, &["dev", "--nodes", "2", "--base-port", &base.to_string()]).expect_error(1, "has the data of 3 nodes");
 
-    let mut dev = Dev::start(dir, base);
+    let dev = Dev::start(dir, base);
     let pids = dev.wait_until_ready();
     assert_eq!(get(&n3, "greeting"), "hello");
     assert_eq!(get(&n1, "k9"), "9");
-    dev.signal(Signal::INT);
-    assert_eq!(dev.wait_for_exit(), Some(0));
-    wait_for_exit_of(&pids);
+    dev.stop(&pids);
 
     // A node that has lost its data restores it from the other replicas.
     for lost in ["n3", "n1"] {
         std::fs::remove_dir_all(dir.join("sloop-dev").join(lost)).unwrap();
-        let mut dev = Dev::start(dir, base);
+        let dev = Dev::start(dir, base);
         dev.wait_for_line(&format!("the data directory of {lost} is gone"));
         let pids = dev.wait_until_ready();
         assert_eq!(get(&n3, "greeting"), "hello");
         run(dir, &["wait", "--for", "converged", "--timeout", "60s", "--http", &http]).ok();
-        dev.signal(Signal::INT);
-        assert_eq!(dev.wait_for_exit(), Some(0));
-        wait_for_exit_of(&pids);
+        dev.stop(&pids);
     }
 }
 
@@ -219,7 +201,7 @@ fn errors_are_reported_before_any_node_starts() {
     let listener = TcpListener::bind(("127.0.0.1", base + 11)).unwrap();
     let stderr = run(dir, &["dev", "--base-port", &base.to_string()]).expect_code(1).stderr;
     let port = listener.local_addr().unwrap().port();
-    assert!(stderr.contains(&format!("n2 needs port {port} for HTTP, and it is taken")), "{stderr}");
+    assert!(stderr.contains(&format!("n2 needs port {port} for HTTP, but it is in use")), "{stderr}");
     assert!(stderr.contains("--base-port") && !dir.join("sloop-dev").exists(), "{stderr}");
 
     for (arguments, message) in [

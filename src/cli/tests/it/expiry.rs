@@ -11,8 +11,7 @@ fn expires_at(node: &TestNode) -> Value {
 
 #[test]
 fn ambiguous_durations_are_rejected_on_every_interface() {
-    let builder = NodeBuilder::new();
-    let node = builder.start();
+    let node = NodeBuilder::new().start();
     for text in ["30M", "30", "1 5s", "1m 1m", "18446744073709551615s 1000000000ns"] {
         assert_eq!(node.request("PUT", "/kv/k", &[("X-Sloop-Ttl", text)], b"v").status, 400, "{text}");
         let setting = sloop(&["config", "show"]).env("SLOOP_TOMBSTONE_GRACE", text).run();
@@ -33,8 +32,7 @@ fn ambiguous_durations_are_rejected_on_every_interface() {
 
 #[test]
 fn http_client_can_preserve_expiry() {
-    let builder = NodeBuilder::new();
-    let node = builder.start();
+    let node = NodeBuilder::new().start();
     let first = node.request("PUT", "/kv/k", &[("X-Sloop-Ttl", "1h")], b"one").ok();
     let read = node.request("GET", "/kv/k", &[("Accept", "application/octet-stream")], b"");
     node.request("PUT", "/kv/k", &[("X-Sloop-Expires-At", &read.headers["x-sloop-expires-at"])], b"two").ok();
@@ -43,8 +41,7 @@ fn http_client_can_preserve_expiry() {
 
 #[test]
 fn put_with_context_preserves_expiry() {
-    let builder = NodeBuilder::new();
-    let node = builder.start();
+    let node = NodeBuilder::new().start();
     node.run(&["put", "k", "one", "--ttl", "2h"]).ok();
     let later = expires_at(&node);
     node.run(&["put", "k", "two", "--ttl", "1h", "--context", "none"]).ok();
@@ -59,8 +56,7 @@ fn put_with_context_preserves_expiry() {
 
 #[test]
 fn expired_values_are_shown_as_expired() {
-    let builder = NodeBuilder::new();
-    let node = builder.start();
+    let node = NodeBuilder::new().start();
     node.run(&["put", "brief", "v", "--ttl", "1s"]).ok();
     node.run(&["put", "lasting", "v", "--ttl", "1h"]).ok();
     eventually("the value expires", || node.values("brief").is_empty());

@@ -22,8 +22,7 @@ pub(crate) fn assert_error(reply: &Reply, status: u16, text: &str) {
 
 #[test]
 fn node_applies_its_name_token_and_clock() {
-    let builder = NodeBuilder::new();
-    let node = builder.start_with(&["--cores", "2", "--name", "node-a", "--token", "secret"]);
+    let node = NodeBuilder::new().start_with(&["--cores", "2", "--name", "node-a", "--token", "secret"]);
     assert_eq!(node.get("/health/ready").ok()["status"], "ok");
     assert_error(&node.get("/kv/k"), 401, "token");
 
@@ -36,8 +35,7 @@ fn node_applies_its_name_token_and_clock() {
 
 #[test]
 fn values_are_limited_to_10_mib() {
-    let builder = NodeBuilder::new();
-    let node = builder.start();
+    let node = NodeBuilder::new().start();
     let raw = [("Content-Type", "application/octet-stream")];
     let largest = vec![b'x'; 10 << 20];
     node.request("PUT", "/kv/large", &raw, &largest).ok();
@@ -55,8 +53,7 @@ fn values_are_limited_to_10_mib() {
 
 #[test]
 fn non_http_input_returns_400() {
-    let builder = NodeBuilder::new();
-    let node = builder.start();
+    let node = NodeBuilder::new().start();
     for garbage in ["\r\n\r\n\0\0\0\0", "GET\r\n\r\n", "GET /kv/k HTTP/9.9\r\n\r\n", "SLOP\x17\0\x01\0\x01\0\r\n\r\n"] {
         assert_eq!(exchange(node.http, garbage.as_bytes()).status, 400, "{garbage:?}");
     }
@@ -65,8 +62,7 @@ fn non_http_input_returns_400() {
 
 #[test]
 fn metrics_count_requests_and_log_records() {
-    let builder = NodeBuilder::new();
-    let node = builder.start();
+    let node = NodeBuilder::new().start();
     for n in 0..10 {
         node.put(&format!("k{n}"), "v");
     }
@@ -80,8 +76,7 @@ fn metrics_count_requests_and_log_records() {
 /// enough to forge one.
 #[test]
 fn forged_context_is_rejected() {
-    let builder = NodeBuilder::new();
-    let mut node = builder.start_with(&["--cores", "1"]);
+    let mut node = NodeBuilder::new().start_with(&["--cores", "1"]);
     let cluster = node.get("/admin/info").ok()["cluster"].as_str().map(|hex| u128::from_str_radix(hex, 16));
     let guessed = ContextKey::new(cluster.unwrap().unwrap());
     let dot = node.put("k", "v")["dot"].as_str().unwrap().to_owned();
@@ -100,8 +95,7 @@ fn forged_context_is_rejected() {
 #[test]
 #[ignore = "needs promtool"]
 fn promtool_accepts_the_metrics() {
-    let builder = NodeBuilder::new();
-    let node = builder.start();
+    let node = NodeBuilder::new().start();
     node.put("k", "v");
     let tool = Command::new("promtool").args(["check", "metrics"]).stdin(Stdio::piped()).stderr(Stdio::piped()).spawn();
     let mut tool = tool.expect("promtool is installed (Debian: prometheus)");
@@ -111,8 +105,7 @@ fn promtool_accepts_the_metrics() {
 
 #[test]
 fn merkle_snapshots_show_which_leaves_differ() {
-    let builder = NodeBuilder::new();
-    let node = builder.start_with(&["--cores", "2"]);
+    let node = NodeBuilder::new().start_with(&["--cores", "2"]);
     let empty = node.get(MERKLE_TREE).ok();
     assert_eq!((&empty["leafCount"], &empty["digests"]), (&json!(1_024), &json!([])));
     assert!(empty["rootHashBase64"].is_string(), "{empty}");
@@ -140,7 +133,7 @@ fn merkle_snapshots_show_which_leaves_differ() {
         ("leafCount=0", "leafCount"),
         ("leafCount=1048576", "power of two"),
         ("startToken=x", "startToken"),
-        ("startToken=9223372036854775808", "64 bits"),
+        ("startToken=9223372036854775808", "64-bit"),
         ("startToken=5&endToken=4", "before it starts"),
         ("leaves=4", "unknown parameter"),
     ] {

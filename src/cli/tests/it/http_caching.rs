@@ -10,8 +10,7 @@ fn get(node: &TestNode, headers: &[(&str, &str)]) -> Reply {
 
 #[test]
 fn reads_are_revalidated_with_their_etag() {
-    let builder = NodeBuilder::new();
-    let node = builder.start();
+    let node = NodeBuilder::new().start();
     assert_eq!(get(&node, &[("If-None-Match", "*")]).status, 404);
     let written = node.request("PUT", "/kv/k", &[], b"one");
     let json = get(&node, &[]);
@@ -46,8 +45,7 @@ fn reads_are_revalidated_with_their_etag() {
 
 #[test]
 fn cache_headers_prevent_stale_responses() {
-    let builder = NodeBuilder::new();
-    let node = builder.start();
+    let node = NodeBuilder::new().start();
     node.put("k", "one");
     let found = get(&node, &[]);
     assert_eq!((found.headers["cache-control"].as_str(), found.headers["vary"].as_str()), ("no-cache", "Accept"));
@@ -58,8 +56,7 @@ fn cache_headers_prevent_stale_responses() {
 
 #[test]
 fn any_etag_works_as_write_precondition() {
-    let builder = NodeBuilder::new();
-    let node = builder.start();
+    let node = NodeBuilder::new().start();
     let put = |tag: &str| node.request("PUT", "/kv/k", &[("If-Match", tag)], b"new");
     let other_tag = node.request("PUT", "/kv/other", &[], b"one").headers["etag"].clone();
     node.put("k", "one");
@@ -76,8 +73,7 @@ fn any_etag_works_as_write_precondition() {
 
 #[test]
 fn etag_changes_when_sibling_expires() {
-    let builder = NodeBuilder::new();
-    let node = builder.start();
+    let node = NodeBuilder::new().start();
     node.put("k", "lasting");
     node.request("PUT", "/kv/k", &[("X-Sloop-Context", "none"), ("X-Sloop-Ttl", "1s")], b"brief").ok();
     let cached = get(&node, &[RAW]);

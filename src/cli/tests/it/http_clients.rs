@@ -46,8 +46,7 @@ fn value(node: &TestNode) -> Vec<u8> {
 
 #[test]
 fn unsupported_precondition_is_rejected() {
-    let builder = NodeBuilder::new();
-    let node = builder.start();
+    let node = NodeBuilder::new().start();
     node.put("k", "kept");
     let conditions = [
         ("If-None-Match", "\"another\""),
@@ -67,8 +66,7 @@ fn unsupported_precondition_is_rejected() {
 
 #[test]
 fn conditional_write_requires_unchanged_key() {
-    let builder = NodeBuilder::new();
-    let node = builder.start();
+    let node = NodeBuilder::new().start();
     let write = |method, condition: (&str, &str), value: &[u8]| node.request(method, "/kv/k", &[RAW, condition], value);
     let context = || format!("\"{}\"", node.request("GET", "/kv/k", &[], b"").headers["x-sloop-context"]);
 
@@ -86,8 +84,7 @@ fn conditional_write_requires_unchanged_key() {
 
 #[test]
 fn cross_origin_requests_are_rejected() {
-    let builder = NodeBuilder::new();
-    let node = builder.start_with(&["--cores", "1", "--name", "n1.example.com"]);
+    let node = NodeBuilder::new().start_with(&["--cores", "1", "--name", "n1.example.com"]);
     let port = node.http.port();
     let admin_request = |headers: &str| {
         let path = "/admin/cluster/clear";
@@ -121,8 +118,7 @@ fn idle_connections_do_not_block_requests() {
 
 fn request_beside_idle_connections(timing: Timing) {
     require_descriptors(900);
-    let builder = NodeBuilder::new();
-    let node = builder.start();
+    let node = NodeBuilder::new().start();
     let unused: Vec<TcpStream> = (0..300).map(|_| connect(node.http, timing)).collect();
     let used = (0..600).map(|_| {
         let mut socket = connect(node.http, timing);
@@ -145,8 +141,7 @@ fn thousand_concurrent_clients_are_served() {
 
 fn serve_a_thousand_clients(timing: Timing) {
     require_descriptors(1_000);
-    let builder = NodeBuilder::new();
-    let node = builder.start();
+    let node = NodeBuilder::new().start();
     let mut clients: Vec<TcpStream> = (0..1_000).map(|_| connect(node.http, timing)).collect();
     let put = b"PUT /kv/k HTTP/1.1\r\nHost: a\r\nConnection: close\r\nContent-Length: 5\r\n\r\nhello";
     for client in &mut clients {
@@ -164,8 +159,7 @@ fn health_check_succeeds_at_connection_limit() {
 
 fn check_health_while_busy(timing: Timing) {
     require_descriptors(520);
-    let builder = NodeBuilder::new();
-    let node = builder.start();
+    let node = NodeBuilder::new().start();
     let uploads: Vec<TcpStream> =
         (0..520).map(|_| stalled_upload(node.http, "Content-Length: 9", b"", timing)).collect();
     assert_eq!(status_of(node.http, "GET /health/ready HTTP/1.1\r\nHost: a\r\n\r\n", timing), "HTTP/1.1 200");
@@ -186,8 +180,7 @@ fn stalled_uploads_do_not_block_others() {
 }
 
 fn upload_beside_stalled_uploads(timing: Timing) {
-    let builder = NodeBuilder::new();
-    let node = builder.start();
+    let node = NodeBuilder::new().start();
     let chunked = "Transfer-Encoding: chunked";
     let chunk = [b"8000\r\n".as_slice(), &[7; 0x8000], b"\r\n"].concat();
     for (length, sent) in
@@ -206,8 +199,7 @@ fn half_closed_connection_gets_a_response() {
 }
 
 fn request_and_half_close(timing: Timing) {
-    let builder = NodeBuilder::new();
-    let node = builder.start();
+    let node = NodeBuilder::new().start();
     let put = b"PUT /kv/k HTTP/1.1\r\nHost: a\r\nContent-Length: 5\r\n\r\nhello";
     for request in [put.as_slice(), b"GET /health/live HTTP/1.1\r\nHost: a\r\n\r\n"] {
         let mut socket = connect(node.http, timing);
@@ -231,8 +223,7 @@ fn idle_connection_is_closed_on_time() {
 
 #[expect(clippy::disallowed_methods, reason = "the test measures how long a connection lasts")]
 fn wait_for_idle_timeout(timing: Timing) {
-    let builder = NodeBuilder::new();
-    let node = builder.start_with(&["--cores", "1", "--http-idle-timeout", "700ms"]);
+    let node = NodeBuilder::new().start_with(&["--cores", "1", "--http-idle-timeout", "700ms"]);
     for request in ["", "GET /admin/info HTTP/1.1\r\nHost: a\r\n\r\n"] {
         let started = Instant::now();
         let mut socket = connect(node.http, timing);
@@ -253,8 +244,7 @@ fn oversized_body_is_drained_before_error() {
 }
 
 fn send_oversized_bodies(timing: Timing) {
-    let builder = NodeBuilder::new();
-    let node = builder.start_with(&["--cores", "1", "--token", "secret"]);
+    let node = NodeBuilder::new().start_with(&["--cores", "1", "--token", "secret"]);
     let body = vec![7; 20 << 20];
     for (token, expected) in [("secret", "HTTP/1.1 413"), ("wrong", "HTTP/1.1 401")] {
         let mut socket = connect(node.http, timing);
@@ -281,8 +271,7 @@ fn responses_never_wait_for_connection_timeouts() {
 
 #[test]
 fn curl_can_put_without_content_type() {
-    let builder = NodeBuilder::new();
-    let node = builder.start();
+    let node = NodeBuilder::new().start();
     let form = "application/x-www-form-urlencoded";
     let json_type = "application/json";
     let put = |content_type: Option<&str>, body: &[u8]| {
@@ -323,8 +312,7 @@ fn curl_can_put_without_content_type() {
 
 #[test]
 fn expect_100_continue_precedes_chunked_body() {
-    let builder = NodeBuilder::new();
-    let node = builder.start();
+    let node = NodeBuilder::new().start();
     let head =
         |path| format!("PUT {path} HTTP/1.1\r\nHost: a\r\nExpect: 100-continue\r\nTransfer-Encoding: chunked\r\n\r\n");
     assert_eq!(status_of(node.http, &head("/kv/k?w=0"), Timing::Unchecked), "HTTP/1.1 400");
@@ -341,8 +329,7 @@ fn expect_100_continue_precedes_chunked_body() {
 
 #[test]
 fn accept_weights_and_form_encoding_are_parsed() {
-    let builder = NodeBuilder::new();
-    let node = builder.start();
+    let node = NodeBuilder::new().start();
     node.put("a%20b", "v");
     for (accept, expected) in [
         ("application/octet-stream, */*", RAW.1),
@@ -358,8 +345,7 @@ fn accept_weights_and_form_encoding_are_parsed() {
 
 #[test]
 fn content_encoding_is_rejected() {
-    let builder = NodeBuilder::new();
-    let node = builder.start();
+    let node = NodeBuilder::new().start();
     for method in ["PUT", "DELETE"] {
         let rejected = node.request(method, "/kv/k", &[RAW, ("Content-Encoding", "gzip")], b"\x1f\x8b");
         assert_error(&rejected, 415, "gzip");
@@ -374,8 +360,7 @@ fn content_encoding_is_rejected() {
 
 #[test]
 fn options_and_head_work_on_every_path() {
-    let builder = NodeBuilder::new();
-    let node = builder.start();
+    let node = NodeBuilder::new().start();
     node.put("k", "v");
     for path in ["/", "/kv/k", "/health/live", "/health/ready", "/admin/info", "/admin/cluster", "/metrics"] {
         let options = node.request("OPTIONS", path, &[], b"");
@@ -392,10 +377,9 @@ fn options_and_head_work_on_every_path() {
 
 #[test]
 fn joining_node_is_live_but_not_ready() {
-    let builder = NodeBuilder::new();
     let unreachable = private_address();
     let http = private_address();
-    let node = builder.spawn(http, &["--cores", "1", "--join", &unreachable.to_string()]);
+    let node = NodeBuilder::new().spawn(http, &["--cores", "1", "--join", &unreachable.to_string()]);
     eventually("the node accepts HTTP connections", || TcpStream::connect(http).is_ok());
     assert_eq!(request(http, "GET", "/health/live", &[], b"").ok(), json!({"status": "ok"}));
     let ready = request(http, "GET", "/health/ready", &[], b"");
@@ -442,7 +426,7 @@ fn node_without_quorum_is_not_ready() {
         let is_member = |node: &TestNode| node.metric("sloop_layout_nodes") == 2.0;
         [&first, &second].iter().all(|node| is_member(node) && node.metric("sloop_layout_change_step") == 0.0)
     });
-    eventually("it is ready", || first.get("/health/ready").status == 200);
+    eventually("it is ready", || first.is_ready());
     second.kill();
     eventually("it is not ready, because only 1 of 2 nodes is up", || {
         let ready = first.get("/health/ready");
@@ -450,7 +434,7 @@ fn node_without_quorum_is_not_ready() {
     });
     assert_eq!(first.get("/health/live").status, 200);
     let _second = builders[1].start_with(&["--cores", "1", "--name", "b"]);
-    eventually("it is ready again", || first.get("/health/ready").status == 200);
+    eventually("it is ready again", || first.is_ready());
 }
 
 #[test]

@@ -115,8 +115,7 @@ at_most = 0
 #[ignore = "slow"]
 fn experiment_can_use_existing_cluster() {
     let dir = work_dir();
-    let builder = NodeBuilder::new();
-    let node = builder.start();
+    let node = NodeBuilder::new().start();
     let experiment = "title = \"t\"\n[run]\nduration = \"500ms\"\nwarmup = \"100ms\"\n[[clients]]\nworkload = \"a\"\n\
                raw = true\nrate = \"50%\"\nkeys = 50\n[[faults]]\nkill = 1\n\
                [[assert]]\ndescription = \"all succeed\"\nmeasure = \"failed\"\nat_most = 0\n\

@@ -139,7 +139,6 @@ fn every_request_rejects_forged_context() {
 #[test]
 fn context_survives_crash_and_secret_rotation() {
     let builder = NodeBuilder::new();
-    let other_builder = NodeBuilder::new();
     let node = builder.start_with(&["--cluster-secret", "the-secret-before-the-rotation-1"]);
     let context = RawClient::connect(&node).write(plain_put("k", "old")).context;
     let replace = put("k", "new", WriteMode::Context(context), RequestOptions::default());
@@ -150,14 +149,13 @@ fn context_survives_crash_and_secret_rotation() {
     RawClient::connect(&node).write(replace.clone());
     assert_eq!(node.values("k"), ["new"]);
 
-    let other = other_builder.start_with(&secret);
+    let other = NodeBuilder::new().start_with(&secret);
     assert_eq!(RawClient::connect(&other).request(replace), Err(ServerError::Context(ContextError::WrongCluster)));
 }
 
 #[test]
 fn inapplicable_options_are_rejected() {
-    let builder = NodeBuilder::new();
-    let node = builder.start();
+    let node = NodeBuilder::new().start();
     node.put("k", "old");
     let mut client = RawClient::connect(&node);
     let none = RequestOptions::default();
@@ -186,8 +184,7 @@ fn inapplicable_options_are_rejected() {
 
 #[test]
 fn invalid_request_rejects_whole_batch() {
-    let builder = NodeBuilder::new();
-    let node = builder.start();
+    let node = NodeBuilder::new().start();
     let mut client = RawClient::connect(&node);
     let expiries =
         [Expiry::After(999), Expiry::After(u64::MAX), Expiry::At(WallTime(1)), Expiry::At(WallTime(u64::MAX))];
@@ -201,8 +198,7 @@ fn invalid_request_rejects_whole_batch() {
 
 #[test]
 fn expired_put_is_rejected_unless_duplicate() {
-    let builder = NodeBuilder::new();
-    let node = builder.start();
+    let node = NodeBuilder::new().start();
     let mut client = RawClient::connect(&node);
     let now = client.write(plain_put("k", "old")).written_at.0;
     let put_until = |time| put("k", "new", WriteMode::Blind, expiring(Expiry::At(WallTime(time))));

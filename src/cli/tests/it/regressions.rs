@@ -55,8 +55,7 @@ fn later_write_does_not_hide_earlier_one() {
 /// Bug: without causal contexts, concurrent clients silently lost updates.
 #[test]
 fn concurrent_clients_with_contexts_lose_nothing() {
-    let builder = NodeBuilder::new();
-    let node = builder.start();
+    let node = NodeBuilder::new().start();
     node.put("k", "base");
     let context = node.get("/kv/k").ok()["context"].clone();
     let address = node.http;
@@ -75,8 +74,7 @@ fn concurrent_clients_with_contexts_lose_nothing() {
 /// Bug: the vector clock was not incremented atomically, so different values had the same clock.
 #[test]
 fn concurrent_writes_get_unique_dots() {
-    let builder = NodeBuilder::new();
-    let node = builder.start();
+    let node = NodeBuilder::new().start();
     let address = node.http;
     let write = |n: usize| -> Vec<Value> {
         let body = |m: usize| json!({"valueBase64": base64(&format!("{n}/{m}"))}).to_string();

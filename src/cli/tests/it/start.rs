@@ -78,9 +78,8 @@ fn sigint_shuts_down_cleanly() {
 
 #[test]
 fn core_count_can_change_between_starts() {
-    let builder = NodeBuilder::new();
     for (round, cores) in ["1", "3", "2", "1"].into_iter().enumerate() {
-        let node = builder.start_with(&["--cores", cores]);
+        let node = NodeBuilder::new().start_with(&["--cores", cores]);
         for written in 0..round * 20 {
             assert_eq!(node.values(&format!("k{written}")), [format!("v{written}")], "on {cores} cores");
         }
@@ -108,8 +107,7 @@ fn error_names_port_in_use() {
 
 #[test]
 fn error_names_port_of_another_node() {
-    let builder = NodeBuilder::new();
-    let node = builder.start();
+    let node = NodeBuilder::new().start();
     let address = node.addr.to_string();
     assert_startup_fails(&NodeBuilder::new(), &["--listen", &address], &[&address]);
 }

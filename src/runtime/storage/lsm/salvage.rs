@@ -142,10 +142,7 @@ mod tests {
 
     use super::*;
     use crate::storage::lsm::FileStatus;
-
-    fn lsm(dir: &std::path::Path) -> Lsm {
-        Lsm::open(dir, 1024 * 1024).unwrap()
-    }
+    use crate::storage::lsm::tests::{new_lsm, open};
 
     /// Returns enough keys to fill several blocks.
     fn entries() -> Vec<(PartitionKey, VersionSet)> {
@@ -161,14 +158,12 @@ mod tests {
 
     #[test]
     fn salvage_rebuilds_gc_queues() {
-        let old = tempfile::tempdir().unwrap();
-        let new = tempfile::tempdir().unwrap();
         let mut entries = entries();
         for (_, versions) in entries.iter_mut().step_by(2) {
             *versions = versions.without_values();
         }
-        let tree = lsm(old.path());
-        let salvaged = lsm(new.path());
+        let (_dir, tree) = new_lsm();
+        let (_new_dir, salvaged) = new_lsm();
         tree.write_flush(&fixtures::flush(ring(), entries.clone()), || {}).unwrap();
         let lost = tree.salvage_into(&salvaged, ring(), [Partition(1)].into()).unwrap();
 
@@ -180,10 +175,8 @@ mod tests {
 
     #[test]
     fn salvage_drops_only_corrupt_partitions() {
-        let old = tempfile::tempdir().unwrap();
-        let new = tempfile::tempdir().unwrap();
         let entries = entries();
-        let tree = lsm(old.path());
+        let (dir, tree) = new_lsm();
         tree.write_flush(&fixtures::flush(ring(), entries.clone()), || {}).unwrap();
         let file = tree.files().remove(0);
         let bytes = fs::read(&file.path).unwrap();
@@ -196,8 +189,8 @@ mod tests {
         fs::write(&file.path, &corrupt).unwrap();
         assert_eq!(file.verify().unwrap(), FileStatus::Corrupt(bytes.len() as u64));
 
-        let tree = lsm(old.path());
-        let salvaged = lsm(new.path());
+        let tree = open(&dir).unwrap();
+        let (_new_dir, salvaged) = new_lsm();
         let lost = tree.salvage_into(&salvaged, ring(), BTreeSet::new()).unwrap();
         assert!((1..4).contains(&lost.len()), "a block spans few partitions: {lost:?}");
         for (key, versions) in &entries {

@@ -2,7 +2,6 @@ use std::{fs, io};
 
 use bytes::Bytes;
 use rustix::io::Errno;
-use sloop_protocol::causality::{Supersedes, Write};
 use sloop_protocol::ids::Lsn;
 use sloop_protocol::io::{KeyDigest, ScanMode};
 use sloop_protocol::merkle::{LeafSet, MerkleTree, key_digest};
@@ -15,12 +14,12 @@ use tempfile::TempDir;
 use super::compaction::{L0_HARD_STALL_TRIGGER, L0_STALL_TRIGGER, is_half_garbage};
 use super::*;
 
-fn open(dir: &TempDir) -> Result<Lsm, LsmError> {
+pub(super) fn open(dir: &TempDir) -> Result<Lsm, LsmError> {
     Lsm::open(dir.path(), 1024 * 1024)
 }
 
 /// Creates an empty tree, and returns it with its directory.
-fn new_lsm() -> (TempDir, Lsm) {
+pub(super) fn new_lsm() -> (TempDir, Lsm) {
     let dir = tempfile::tempdir().unwrap();
     let lsm = open(&dir).unwrap();
     (dir, lsm)
@@ -279,14 +278,7 @@ fn scan_merges_tree_with_memtable() {
 fn digest_scan_returns_only_requested_leaves() {
     let (_dir, lsm) = new_lsm();
     let mut entries = sorted_keys(60);
-    let write = Write {
-        value: None,
-        supersedes: Supersedes::All,
-        operation: None,
-        is_retry: false,
-        written_at: WallTime(77),
-        expires_at: None,
-    };
+    let write = fixtures::blind_write(None, WallTime(77));
     entries[9].1 = Arc::new(entries[9].1.create(Dot { actor: ActorId(9), counter: 9 }, write).unwrap().versions);
     write_keys(&lsm, &entries);
     let digests = |leaves, after, max| {

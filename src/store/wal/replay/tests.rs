@@ -1,9 +1,7 @@
-use std::time::Duration;
-
 use sloop_wire::types::CoreId;
 
 use super::*;
-use crate::fixtures::{TestShard, log_id};
+use crate::fixtures::{TestShard, log_id, wal_config};
 use crate::keyspace;
 use crate::sim_disk::Rng;
 use crate::wal::log::{Wal, WalConfig};
@@ -17,13 +15,7 @@ fn write_wal(log: LogId, first_file: u32, writes: &[usize]) -> Vec<SegmentFile> 
 }
 
 fn write_wal_with_salt(salt: SegmentSalt, log: LogId, first_file: u32, writes: &[usize]) -> Vec<SegmentFile> {
-    let config = WalConfig {
-        id: log,
-        max_write_bytes: 8 * BLOCK,
-        min_segment_bytes: 4 * BLOCK as u64,
-        max_segment_bytes: 4 * BLOCK as u64,
-        retry_delay: Duration::ZERO,
-    };
+    let config = WalConfig { id: log, ..wal_config(8, 4..=4) };
     let bytes = (SEGMENT_BLOCKS * BLOCK) as u64;
     let spare = |index| SpareSegment { id: SegmentId(first_file + index), bytes };
     let mut files = vec![vec![0; SEGMENT_BLOCKS * BLOCK]; 4];

@@ -9,8 +9,7 @@ use crate::harness::{NodeBuilder, eventually};
 #[test]
 fn commands_read_and_write_over_tls() {
     let certificates = Certificates::new(&["n1"]);
-    let builder = NodeBuilder::new();
-    let node = builder.start_with(&as_strs(&certificates.flags("n1")));
+    let node = NodeBuilder::new().start_with(&as_strs(&certificates.flags("n1")));
     let run = |arguments: &[&str]| certificates.run(node.addr, arguments).ok();
     run(&["put", "greeting", "hello"]);
     assert_eq!(run(&["get", "greeting"]).trim_end(), "hello");
@@ -34,9 +33,8 @@ fn commands_read_and_write_over_tls() {
 #[test]
 fn client_explains_certificate_mismatch() {
     let certificates = Certificates::new(&["n1"]);
-    let builder = NodeBuilder::new();
     let elsewhere = ["--listen", "127.0.0.2:0", "--insecure"];
-    let node = builder.start_with(&[&as_strs(&certificates.flags("n1"))[..], &elsewhere].concat());
+    let node = NodeBuilder::new().start_with(&[&as_strs(&certificates.flags("n1"))[..], &elsewhere].concat());
     let name = certificates.run(node.addr, &["get", "k"]).error();
     assert!(name.contains("its certificate is for n1, localhost") && name.contains("and not for 127.0.0.2"), "{name}");
     assert!(!name.contains("sloop dev"), "a node is running: {name}");
@@ -52,8 +50,7 @@ fn client_explains_certificate_mismatch() {
 fn expired_certificate_is_rejected() {
     let certificates = Certificates::new(&["n1"]);
     sloop(&["tls", "init", &certificates.file(""), "n1", "--valid", "1s"]).run().ok();
-    let builder = NodeBuilder::new();
-    let node = builder.start_with(&as_strs(&certificates.flags("n1")));
+    let node = NodeBuilder::new().start_with(&as_strs(&certificates.flags("n1")));
     eventually("the certificate expires", || {
         certificates.run(node.addr, &["get", "k"]).stderr.contains("its certificate expired")
     });
@@ -65,8 +62,7 @@ fn expired_certificate_is_rejected() {
 fn expired_certificate_fails_readiness_when_tls_required() {
     let certificates = Certificates::new(&["n1"]);
     sloop(&["tls", "init", &certificates.file(""), "n1", "--valid", "1s"]).run().ok();
-    let builder = NodeBuilder::new();
-    let node = builder.start_with(&[as_strs(&certificates.flags("n1")), vec!["--tls-required"]].concat());
+    let node = NodeBuilder::new().start_with(&[as_strs(&certificates.flags("n1")), vec!["--tls-required"]].concat());
     let url = format!("https://{}/health/ready", node.http);
     eventually("the readiness check fails", || {
         let arguments = ["--silent", "--insecure", "--noproxy", "*", "--write-out", "%{http_code}", &url];

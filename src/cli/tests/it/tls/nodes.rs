@@ -23,11 +23,10 @@ fn is_fully_connected(node: &TestNode, members: f64) -> bool {
 #[test]
 fn tls_and_plaintext_nodes_form_one_cluster() {
     let certificates = Certificates::new(&["n1", "n2"]);
-    let builders = [NodeBuilder::new(), NodeBuilder::new(), NodeBuilder::new()];
-    let first = builders[0].start_with(&flags("n1", "", &certificates.flags_with_ca("n1")));
+    let first = NodeBuilder::new().start_with(&flags("n1", "", &certificates.flags_with_ca("n1")));
     let join = first.addr.to_string();
-    let second = builders[1].start_with(&flags("n2", &join, &certificates.flags_with_ca("n2")));
-    let third = builders[2].start_with(&flags("n3", &join, &[]));
+    let second = NodeBuilder::new().start_with(&flags("n2", &join, &certificates.flags_with_ca("n2")));
+    let third = NodeBuilder::new().start_with(&flags("n3", &join, &[]));
     let nodes = [&first, &second, &third];
     eventually("all nodes are connected", || nodes.iter().all(|node| is_fully_connected(node, 3.0)));
     for (i, node) in nodes.iter().enumerate() {
@@ -41,12 +40,11 @@ fn tls_and_plaintext_nodes_form_one_cluster() {
 #[test]
 fn node_with_untrusted_certificate_cannot_join() {
     let certificates = Certificates::new(&["n1"]);
-    let builders = [NodeBuilder::new(), NodeBuilder::new()];
-    let member = builders[0].start_with(&flags("n1", "", &certificates.flags_with_ca("n1")));
+    let member = NodeBuilder::new().start_with(&flags("n1", "", &certificates.flags_with_ca("n1")));
     let join = member.addr.to_string();
     let other_ca = Certificates::new(&["n2"]);
     let tls = other_ca.flags_with_ca("n2");
-    let outsider = builders[1].spawn(([127, 0, 0, 1], 0).into(), &flags("n2", &join, &tls));
+    let outsider = NodeBuilder::new().spawn(([127, 0, 0, 1], 0).into(), &flags("n2", &join, &tls));
     let rejected = |name: &str| scrape(member.http).unwrap().sum_where(name, "outcome=\"refused\"");
     eventually("the outsider is rejected", || rejected("sloop_handshakes_total") > 1.0);
     outsider.wait_for_log("its certificate is not signed by the given CA");
@@ -55,11 +53,10 @@ fn node_with_untrusted_certificate_cannot_join() {
 #[test]
 fn tls_required_cluster_rejects_plaintext() {
     let certificates = Certificates::new(&["n1", "n2"]);
-    let builders = [NodeBuilder::new(), NodeBuilder::new(), NodeBuilder::new()];
     let required = |node: &str| [certificates.flags_with_ca(node), vec!["--tls-required".to_owned()]].concat();
-    let first = builders[0].start_with(&flags("n1", "", &required("n1")));
+    let first = NodeBuilder::new().start_with(&flags("n1", "", &required("n1")));
     let join = first.addr.to_string();
-    let second = builders[1].start_with(&flags("n2", &join, &required("n2")));
+    let second = NodeBuilder::new().start_with(&flags("n2", &join, &required("n2")));
     let status = |node: &TestNode| certificates.run_http(node, &["cluster", "status"]).stdout;
     let is_complete =
         |output: &str| output.contains("n2") && output.matches(" up ").count() == 2 && !output.contains("numbers");
@@ -70,7 +67,7 @@ fn tls_required_cluster_rejects_plaintext() {
     let plain = first.run(&["get", "k"]).error();
     assert!(plain.contains("accepts only TLS"), "{plain}");
     assert_eq!(exchange(first.http, b"GET /health/live HTTP/1.1\r\nHost: a\r\n\r\n").status, 426);
-    let outsider = builders[2].spawn(([127, 0, 0, 1], 0).into(), &flags("n3", &join, &[]));
+    let outsider = NodeBuilder::new().spawn(([127, 0, 0, 1], 0).into(), &flags("n3", &join, &[]));
     outsider.wait_for_log("accepts only TLS");
     let output = status(&first);
     assert!(output.contains("n2") && !output.contains("n3"), "the cluster has no third node: {output}");

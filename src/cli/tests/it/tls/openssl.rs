@@ -37,8 +37,7 @@ fn self_signed_certificates_work_as_in_curl() {
          cat bare.pem named.pem >ca.pem",
     );
     for name in ["bare", "named"] {
-        let builder = NodeBuilder::new();
-        let node = builder.start_with(&as_strs(&certificates.flags_with_ca(name)));
+        let node = NodeBuilder::new().start_with(&as_strs(&certificates.flags_with_ca(name)));
         certificates.run(node.addr, &["put", "k", "v"]).ok();
         certificates.run_http(&node, &["cluster", "status"]).ok();
         let untrusted = Certificates::new(&["n1"]).run(node.addr, &["get", "k"]).error();

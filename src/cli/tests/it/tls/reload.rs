@@ -54,8 +54,7 @@ fn certificate(certificates: &Certificates, name: &str) -> CertificateDer<'stati
 #[test]
 fn certificate_renewal_keeps_connections_open() {
     let certificates = Certificates::new(&["n1"]);
-    let builder = NodeBuilder::new();
-    let node = builder.start_with(&as_strs(&certificates.flags("n1")));
+    let node = NodeBuilder::new().start_with(&as_strs(&certificates.flags("n1")));
     let before = certificate(&certificates, "n1");
     let mut old = Connection::open(node.http, &certificates);
     assert_eq!(old.certificate(), before);
@@ -76,7 +75,6 @@ fn certificate_renewal_keeps_connections_open() {
 #[test]
 fn reload_follows_symlinks_and_waits_for_key() {
     let certificates = Certificates::new(&["n1", "n2"]);
-    let builder = NodeBuilder::new();
     let file = |name: &str| certificates.file(name);
     let publish = |version: &str, certificate: &str, key: &str| {
         fs::create_dir(file(version)).unwrap();
@@ -89,7 +87,7 @@ fn reload_follows_symlinks_and_waits_for_key() {
     for name in ["tls.pem", "tls-key.pem"] {
         symlink(format!("..data/{name}"), file(name)).unwrap();
     }
-    let node = builder.start_with(&as_strs(&certificates.flags("tls")));
+    let node = NodeBuilder::new().start_with(&as_strs(&certificates.flags("tls")));
     let served = || Connection::open(node.http, &certificates).certificate();
 
     publish("..2", "n2.pem", "n1-key.pem");
@@ -104,6 +102,7 @@ fn reload_follows_symlinks_and_waits_for_key() {
 fn expiring_certificate_logs_a_warning() {
     let certificates = Certificates::new(&["n1"]);
     sloop(&["tls", "init", &certificates.file(""), "n1", "--valid", "10days"]).run().ok();
-    let builder = NodeBuilder::new();
-    builder.start_with(&as_strs(&certificates.flags("n1"))).wait_for_log("the node's certificate \"n1\" expires in ");
+    NodeBuilder::new()
+        .start_with(&as_strs(&certificates.flags("n1")))
+        .wait_for_log("the node's certificate \"n1\" expires in ");
 }

@@ -6,11 +6,11 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use sloop_loadgen::workload::Rng;
 
-use crate::harness::{Exit, NodeBuilder, TestNode, list_files};
+use crate::harness::{Exit, NodeBuilder, TestNode, copy_dir, list_files};
 use crate::settings::{seed, seeded_rng, setting};
 
 const FLAGS: [&str; 4] = ["--cores", "1", "--memory", "96MiB"];
@@ -110,14 +110,6 @@ enum Effect {
     /// Reads failed with this message.
     Unreadable(String),
     Wrong(String),
-}
-
-fn copy_dir(from: &Path, to: &Path) {
-    for path in list_files(from) {
-        let target = to.join(path.strip_prefix(from).unwrap());
-        fs::create_dir_all(target.parent().unwrap()).unwrap();
-        fs::copy(&path, target).unwrap();
-    }
 }
 
 /// Checks the effect of each flip. Every error must contain all of `messages`.

@@ -34,7 +34,11 @@ const TOKENS: [(&str, &str); 4] =
 const HEALTH_CHECK: &[u8] = b"GET /health/live HTTP/1.1\r\nHost: a\r\n\r\n";
 
 /// Starts a node with one core, 256 MiB and [`TOKENS`].
-fn start(builder: &NodeBuilder, flags: &[&str]) -> TestNode {
+fn start(flags: &[&str]) -> TestNode {
+    start_with_builder(&NodeBuilder::new(), flags)
+}
+
+fn start_with_builder(builder: &NodeBuilder, flags: &[&str]) -> TestNode {
     let line = |(name, permissions): (&str, &str)| {
         format!("{name} sha256:{} {permissions}\n", hex::encode(TokenHash::of(name.as_bytes()).0))
     };
@@ -146,8 +150,7 @@ fn assert_growth_below(node: &TestNode, before: u64, mib: u64) {
 
 #[test]
 fn partial_frames_do_not_block_other_tokens() {
-    let builder = NodeBuilder::new();
-    let node = start(&builder, &[]);
+    let node = start(&[]);
     run(async {
         let mut attackers = vec![];
         for _ in 0..16 {
@@ -165,8 +168,7 @@ fn partial_frames_do_not_block_other_tokens() {
 #[ignore = "slow"]
 fn many_partial_frames_use_bounded_memory() {
     require_descriptors(3_000);
-    let builder = NodeBuilder::new();
-    let node = start(&builder, &[]);
+    let node = start(&[]);
     let before = node.rss();
     run(async {
         let mut attackers = vec![];
@@ -182,8 +184,7 @@ fn many_partial_frames_use_bounded_memory() {
 
 #[test]
 fn permissions_are_checked_before_reading_body() {
-    let builder = NodeBuilder::new();
-    let node = start(&builder, &[]);
+    let node = start(&[]);
     run(async {
         for request in ["PUT /kv/k", "DELETE /kv/k", "POST /admin/cluster/commit"] {
             assert_eq!(status(&mut send(node.http, &head(request, "monitor", 8 * MIB)).await).await, 403, "{request}");
@@ -193,8 +194,7 @@ fn permissions_are_checked_before_reading_body() {
 
 #[test]
 fn slow_uploads_do_not_block_other_tokens() {
-    let builder = NodeBuilder::new();
-    let node = start(&builder, &[]);
+    let node = start(&[]);
     run(async {
         let mut attackers = JoinSet::new();
         for _ in 0..16 {
@@ -215,8 +215,7 @@ fn slow_uploads_do_not_block_other_tokens() {
 
 #[test]
 fn stalled_headers_do_not_block_complete_request() {
-    let builder = NodeBuilder::new();
-    let node = start(&builder, &[]);
+    let node = start(&[]);
     let incomplete = [b"GET /health/live HTTP/1.1\r\nHost: a\r\nX: ".as_slice(), &[b'x'; 20_000]].concat();
     run(async {
         let mut attackers = JoinSet::new();
@@ -234,8 +233,7 @@ fn stalled_headers_do_not_block_complete_request() {
 
 #[test]
 fn listings_do_not_starve_other_tokens() {
-    let builder = NodeBuilder::new();
-    let node = start(&builder, &[]);
+    let node = start(&[]);
     let keys =
         ListKeys { partition: Partition(0), prefix: Bytes::new(), after: None, limit: 1_000, options: options() };
     let page = ClientRequest::Single(Request::ListKeys(keys));
@@ -250,8 +248,7 @@ fn listings_do_not_starve_other_tokens() {
 
 #[test]
 fn unread_responses_do_not_starve_other_tokens() {
-    let builder = NodeBuilder::new();
-    let node = start(&builder, &[]);
+    let node = start(&[]);
     run(async {
         let mut app = Connection::open(&node, "app").await.unwrap();
         app.succeed(&put(10 * MIB), 1).await;
@@ -269,8 +266,7 @@ fn unread_responses_do_not_starve_other_tokens() {
 #[test]
 #[ignore = "slow"]
 fn unread_http_responses_use_bounded_memory() {
-    let builder = NodeBuilder::new();
-    let node = start(&builder, &[]);
+    let node = start(&[]);
     run(async {
         Connection::open(&node, "app").await.unwrap().succeed(&put(10 * MIB), 1).await;
         let before = node.peak_rss();
@@ -288,8 +284,7 @@ fn unread_http_responses_use_bounded_memory() {
 
 #[test]
 fn one_token_cannot_take_all_connections() {
-    let builder = NodeBuilder::new();
-    let node = start(&builder, &["--max-connections", "32"]);
+    let node = start(&["--max-connections", "32"]);
     run(async {
         let mut attackers = vec![];
         while let Ok(attacker) = Connection::open(&node, "monitor").await {
@@ -304,7 +299,7 @@ fn one_token_cannot_take_all_connections() {
 fn idle_clients_cannot_exhaust_file_descriptors() {
     require_descriptors(1_500);
     let builder = NodeBuilder::new().with_wrapper(&["sh", "-c", "ulimit -n 300 && exec \"$@\"", "sh"]);
-    let node = start(&builder, &[]);
+    let node = start_with_builder(&builder, &[]);
     run(async {
         let mut clients = vec![];
         let mut idle = vec![];
@@ -355,8 +350,7 @@ fn flood_with_incomplete_requests(timing: Timing) {
     let endless_header = [b"GET /health/live HTTP/1.1\r\nX: ".as_slice(), &[b'x'; 126_000]].concat();
     let floods = [(b"G".as_slice(), 4_500, 4_500), (&[0x16], 4_500, 4_500), (&endless_header, 1_000, 24)];
     for (first_bytes, count, min_open) in floods {
-        let builder = NodeBuilder::new();
-        let node = start(&builder, &as_strs(&certificates.flags("n1")));
+        let node = start(&as_strs(&certificates.flags("n1")));
         let before = node.rss();
         run(async {
             let mut attackers = vec![];
@@ -382,8 +376,7 @@ fn flood_with_incomplete_requests(timing: Timing) {
 fn three_thousand_tls_clients_connect_concurrently() {
     require_descriptors(10_000);
     let certificates = Certificates::new(&["n1,127.0.0.1"]);
-    let builder = NodeBuilder::new();
-    let node = start(&builder, &as_strs(&certificates.flags("n1")));
+    let node = start(&as_strs(&certificates.flags("n1")));
     let tls = ClientTls::load(certificates.file("ca.pem").as_ref()).unwrap();
     let address = node.addr.to_string();
     run(async {
@@ -410,8 +403,7 @@ fn three_thousand_tls_clients_connect_concurrently() {
 #[test]
 fn wrong_tokens_are_throttled_and_logged_once() {
     for is_http in [false, true] {
-        let builder = NodeBuilder::new();
-        let node = start(&builder, &[]);
+        let node = start(&[]);
         run(async {
             let started = Instant::now();
             for _ in 0..3 {

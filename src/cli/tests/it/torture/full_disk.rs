@@ -63,10 +63,6 @@ fn put_over_binary_protocol(node: &TestNode) -> Result<(), Error> {
     runtime().block_on(async { Client::connect(node.addr.to_string()).await?.put("k", "v").await.map(drop) })
 }
 
-fn is_ready(node: &TestNode) -> bool {
-    node.get("/health/ready").status == 200
-}
-
 #[test]
 #[ignore = "needs root"]
 fn full_disk_rejects_writes_and_serves_reads() {
@@ -96,7 +92,7 @@ fn full_disk_rejects_writes_and_serves_reads() {
 
         fs::remove_file(filler).unwrap();
         eventually("the node accepts writes without a restart", || writer.write(&node) == 200);
-        eventually("the node is ready again", || is_ready(&node));
+        eventually("the node is ready again", || node.is_ready());
         writer.check(&node);
     }
     println!("{} acknowledged writes on {DISK_MIB} MiB of ext4", writer.acknowledged.len());

@@ -50,11 +50,10 @@ fn random_first_bytes_do_not_delay_clients() {
 fn send_random_first_bytes(timing: Timing) {
     let half = Duration::from_millis(500 * setting("SLOOP_TEST_NOISE_SECONDS", 1));
     let certificates = Certificates::new(&["n1"]);
-    let builders = [NodeBuilder::new(), NodeBuilder::new()];
     let plain = ["--cores", "1", "--memory", "96MiB", "--cluster-secret", "secret"];
     let files = certificates.flags("n1");
     let with_tls = [&plain[..], &as_strs(&files)].concat();
-    let nodes = [builders[0].start_with(&plain), builders[1].start_with(&with_tls)];
+    let nodes = [NodeBuilder::new().start_with(&plain), NodeBuilder::new().start_with(&with_tls)];
     let clients = nodes.each_ref().map(|node| Canary::start(node.addr));
     let open = nodes.each_ref().map(TestNode::sockets);
     let fuzzer = Fuzzer::new(&nodes, Path::new(&certificates.file("ca.pem")));

@@ -49,8 +49,7 @@ fn random_frames_do_not_delay_clients() {
 
 fn send_random_frames(timing: Timing) {
     let frames = setting("SLOOP_TEST_FRAMES", 30_000);
-    let builder = NodeBuilder::new();
-    let node = builder.start_with(&["--cores", "2", "--memory", MEMORY]);
+    let node = NodeBuilder::new().start_with(&["--cores", "2", "--memory", MEMORY]);
     let valid = valid_frames(node.addr);
     let canary = Canary::start(node.addr);
     let mut rng = seeded_rng();
@@ -79,8 +78,7 @@ fn random_http_requests_do_not_delay_clients() {
 
 fn send_random_http_requests(timing: Timing) {
     let requests = setting("SLOOP_TEST_FRAMES", 30_000) / 15;
-    let builder = NodeBuilder::new();
-    let node = builder.start_with(&["--cores", "2", "--memory", MEMORY]);
+    let node = NodeBuilder::new().start_with(&["--cores", "2", "--memory", MEMORY]);
     node.put("k", "v");
     let canary = Canary::start(node.addr);
     let mut rng = seeded_rng();

@@ -127,8 +127,7 @@ fn ten_thousand_idle_clients_add_no_latency() {
 fn hold_idle_connections(timing: Timing) {
     let count = setting("SLOOP_TEST_CONNECTIONS", 10_000);
     require_descriptors(count);
-    let builder = NodeBuilder::new();
-    let node = builder.start_with(&["--memory", "192MiB", "--max-connections", &(count + 100).to_string()]);
+    let node = NodeBuilder::new().start_with(&["--memory", "192MiB", "--max-connections", &(count + 100).to_string()]);
     let canary = Canary::start(node.addr);
     let before = node.rss();
 
@@ -159,8 +158,7 @@ fn connections_without_handshake_are_closed_on_time() {
 
 fn connect_without_handshakes(timing: Timing) {
     require_descriptors(PENDING_CONNECTIONS);
-    let builder = NodeBuilder::new();
-    let node = builder.start_with(&["--memory", "192MiB"]);
+    let node = NodeBuilder::new().start_with(&["--memory", "192MiB"]);
     let canary = Canary::start(node.addr);
     let before = node.rss();
 
@@ -205,8 +203,7 @@ fn idle_clients_are_disconnected_on_time() {
 
 fn run_idle_clients(timing: Timing) {
     require_descriptors(500);
-    let builder = NodeBuilder::new();
-    let node = builder.start_with(&["--memory", "192MiB", "--idle-timeout", "2s"]);
+    let node = NodeBuilder::new().start_with(&["--memory", "192MiB", "--idle-timeout", "2s"]);
     let canary = Canary::start(node.addr);
     let before = node.rss();
     runtime().block_on(async {
@@ -253,8 +250,7 @@ fn incomplete_requests_add_no_latency() {
 }
 
 fn send_incomplete_requests(timing: Timing) {
-    let builder = NodeBuilder::new();
-    let node = builder.start_with(&["--memory", "192MiB"]);
+    let node = NodeBuilder::new().start_with(&["--memory", "192MiB"]);
     let canary = Canary::start(node.addr);
     let before = node.rss();
     runtime().block_on(async {
@@ -284,8 +280,7 @@ fn clients_that_never_read_add_no_latency() {
 
 fn run_clients_that_never_read(timing: Timing) {
     require_descriptors(200);
-    let builder = NodeBuilder::new();
-    let node = builder.start_with(&["--memory", "192MiB"]);
+    let node = NodeBuilder::new().start_with(&["--memory", "192MiB"]);
     let canary = Canary::start(node.addr);
     let runtime = runtime();
     runtime.block_on(put_large(node.addr));

@@ -29,8 +29,7 @@ fn slow_clients_are_disconnected_on_time() {
 
 #[expect(clippy::disallowed_methods, reason = "the test measures how long connections last")]
 fn run_slow_clients(timing: Timing) {
-    let builder = NodeBuilder::new();
-    let node = builder.start_with(&["--memory", "192MiB"]);
+    let node = NodeBuilder::new().start_with(&["--memory", "192MiB"]);
     let canary = Canary::start(node.addr);
     let runtime = runtime();
     runtime.block_on(put_large(node.addr));

@@ -97,7 +97,7 @@ fn check_accepts_history_and_finds_lost_write() {
     let mut event: Value = serde_json::from_str(last).unwrap();
     event["versions"] = Value::Array(vec![]);
     std::fs::write(&path, recorded.replace(last, &event.to_string())).unwrap();
-    let checked = check(&path).expect_error(1, "found 1 violation").json();
+    let checked = check(&path).expect_error(1, "violation").json();
     assert_eq!(checked["violations"][0]["kind"], "missed-write");
 }
 

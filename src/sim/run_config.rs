@@ -67,15 +67,15 @@ impl Scenario {
 /// flushes, evicts and recycles segments.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct StoreSizes {
-    pub memtable_bytes_max: u64,
-    pub queue_bytes_max: u64,
+    pub max_memtable_bytes: u64,
+    pub max_queue_bytes: u64,
     pub cache_bytes: u64,
     pub flush_bytes: u64,
     pub flush_age: Duration,
-    pub log_bytes_max: u64,
-    pub write_bytes_max: usize,
+    pub max_log_bytes: u64,
+    pub max_write_bytes: usize,
     pub segment_bytes_min: u64,
-    pub segment_bytes_max: u64,
+    pub max_segment_bytes: u64,
 }
 
 /// Capacity of a shard's deduplication table. The invariants expect no evictions, so it exceeds what any run needs.
@@ -85,21 +85,21 @@ impl StoreSizes {
     pub(crate) fn engine_config(self, id: LogId, ring: Ring, seed: u64) -> EngineConfig {
         let retry = Duration::from_millis(50);
         EngineConfig {
-            max_memtable_bytes: self.memtable_bytes_max,
-            max_queue_bytes: self.queue_bytes_max,
+            max_memtable_bytes: self.max_memtable_bytes,
+            max_queue_bytes: self.max_queue_bytes,
             cache_bytes: self.cache_bytes,
             flush_bytes: self.flush_bytes,
             flush_age: self.flush_age,
-            max_log_bytes: self.log_bytes_max,
+            max_log_bytes: self.max_log_bytes,
             dedup_capacity: DEDUP_CAPACITY,
             retry_delay: retry,
             ring,
             seed,
             log: WalConfig {
                 id,
-                max_write_bytes: self.write_bytes_max,
+                max_write_bytes: self.max_write_bytes,
                 min_segment_bytes: self.segment_bytes_min,
-                max_segment_bytes: self.segment_bytes_max,
+                max_segment_bytes: self.max_segment_bytes,
                 retry_delay: retry,
             },
         }
@@ -150,7 +150,7 @@ pub(crate) struct RunConfig {
     pub anti_entropy_interval: Duration,
     pub keeps_hints: bool,
     /// Memory for the hints of each shard, in bytes.
-    pub hints_bytes_max: usize,
+    pub max_hints_bytes: usize,
     pub tombstone_grace: Duration,
     pub clients: usize,
     /// Maximum think time of a client between requests.
@@ -184,7 +184,7 @@ impl RunConfig {
         let nodes = usize::from(replication.n) + rng.index(3);
         // One flush fills while another is written, as on a real node.
         let flush_bytes = rng.pick(&[6, 16, 64]) * kib;
-        let memtable_bytes_max = (rng.pick(&[64, 128, 512]) * kib).max(2 * flush_bytes);
+        let max_memtable_bytes = (rng.pick(&[64, 128, 512]) * kib).max(2 * flush_bytes);
         let mut config = RunConfig {
             cluster: ClusterId(u128::from(rng.next_u64())),
             context_key: ContextKey::new(7),
@@ -199,20 +199,20 @@ impl RunConfig {
             fsync_latency: Duration::from_micros(rng.between(100, 1_500)),
             read_latency: Duration::from_micros(rng.between(20, 3_000)),
             store: StoreSizes {
-                memtable_bytes_max,
-                queue_bytes_max: rng.pick(&[32, 128]) * kib,
+                max_memtable_bytes,
+                max_queue_bytes: rng.pick(&[32, 128]) * kib,
                 cache_bytes: rng.pick(&[4, 16, 64]) * kib,
                 flush_bytes,
                 flush_age: ms(rng.pick(&[40, 300, 2_000])),
-                log_bytes_max: rng.pick(&[48, 96, 256]) * kib,
-                write_bytes_max: 8 * 1_024,
+                max_log_bytes: rng.pick(&[48, 96, 256]) * kib,
+                max_write_bytes: 8 * 1_024,
                 segment_bytes_min: 12 * kib,
-                segment_bytes_max: rng.pick(&[32, 64]) * kib,
+                max_segment_bytes: rng.pick(&[32, 64]) * kib,
             },
             background_rate: rng.pick(&[64 * kib, 1_024 * kib]),
             anti_entropy_interval: ms(rng.pick(&[1_000, 3_000, 5_000])),
             keeps_hints: !rng.per_mille(250),
-            hints_bytes_max: MIN_HINT_BYTES,
+            max_hints_bytes: MIN_HINT_BYTES,
             tombstone_grace: ms(rng.pick(&[3_000, 3_000, 10_000, 3_600_000])),
             clients: 2 + rng.index(8),
             think_time: Duration::from_micros(rng.pick(&[500, 2_000, 8_000])),

@@ -251,7 +251,7 @@ impl SimNode {
             anti_entropy_interval: env.config.anti_entropy_interval,
             repair_order: RepairOrder::Urgency,
             hinted_handoff: env.config.keeps_hints,
-            max_hint_bytes: env.config.hints_bytes_max,
+            max_hint_bytes: env.config.max_hints_bytes,
             hedge_percent: DEFAULT_HEDGE_PERCENT,
             tombstone_grace: env.config.tombstone_grace,
             saved_clock: self.store.lsm.flushed_positions().clock,

@@ -353,10 +353,10 @@ fn config(settings: &[&str]) -> RunConfig {
         read_latency: ms(1),
         anti_entropy_interval: time("anti-entropy", Duration::from_secs(3_600)),
         keeps_hints: setting("hints") != Some("off"),
-        hints_bytes_max: setting("hint-bytes").map_or(calm.hints_bytes_max, |bytes| bytes.parse().expect("a number")),
+        max_hints_bytes: setting("hint-bytes").map_or(calm.max_hints_bytes, |bytes| bytes.parse().expect("a number")),
         tombstone_grace: time("grace", TOMBSTONE_GRACE),
         background_rate: setting("rate").map_or(1024 * 1024, |number| number.parse().expect("a number")),
-        store: StoreSizes { queue_bytes_max: 2 << 20, memtable_bytes_max: 4 << 20, ..calm.store },
+        store: StoreSizes { max_queue_bytes: 2 << 20, max_memtable_bytes: 4 << 20, ..calm.store },
         clients: CLIENTS,
         ..calm
     }

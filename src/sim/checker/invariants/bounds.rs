@@ -66,7 +66,7 @@ fn check(model: &Model, node: NodeIndex, shard: &Shard, engine: &Engine) -> Chec
 fn within(model: &Model, node: NodeIndex, stats: EngineStats) -> CheckResult {
     let (EngineStats { queue_bytes, memtable_bytes, frozen_bytes, .. }, limits) = (stats, model.config.store);
     let held = queue_bytes + memtable_bytes + frozen_bytes;
-    if limits.queue_bytes_max + TOLERANCE < queue_bytes || limits.memtable_bytes_max + TOLERANCE < held {
+    if limits.max_queue_bytes + TOLERANCE < queue_bytes || limits.max_memtable_bytes + TOLERANCE < held {
         return fail(format!("n{node} holds {queue_bytes}, {memtable_bytes} and {frozen_bytes} bytes in memory"));
     }
     Ok(())
@@ -115,9 +115,9 @@ mod tests {
     fn store_memory_is_bounded() {
         let fixture = Fixture::new(1);
         let sizes = fixture.model.config.store;
-        let most = sizes.queue_bytes_max + TOLERANCE;
+        let most = sizes.max_queue_bytes + TOLERANCE;
         let stats = |queue_bytes| EngineStats { queue_bytes, ..EngineStats::default() };
         let holds = |queue_bytes| within(&fixture.model, 0, stats(queue_bytes)).is_ok();
-        assert!(holds(most.min(sizes.memtable_bytes_max)) && !holds(most + 1));
+        assert!(holds(most.min(sizes.max_memtable_bytes)) && !holds(most + 1));
     }
 }

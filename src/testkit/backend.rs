@@ -5,23 +5,18 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use std::{fmt, io};
 
-use sloop_protocol::causality::{ContextKey, VersionSet};
-use sloop_protocol::gc_queue::QueuePage;
-use sloop_protocol::ids::RequestId;
-use sloop_protocol::io::{Effect, Input};
+use sloop_protocol::causality::ContextKey;
 use sloop_protocol::ring::{ClusterClock, Layout, Member, View};
-use sloop_protocol::scan::Scanner;
-use sloop_protocol::shard::{Shard, ShardConfig};
-use sloop_protocol::store::Uncached;
+use sloop_protocol::shard::ShardConfig;
 use sloop_wire::frame::{MAX_REQUEST_FRAME_BYTES, MAX_RESPONSE_FRAME_BYTES};
 use sloop_wire::handshake::{Features, Limits, SUPPORTED_VERSIONS, Welcome};
-use sloop_wire::limits::{DEFAULT_PARTITIONS, DEFAULT_TIMEOUT};
-use sloop_wire::message::{ClientRequest, ClientResponse, NodeInfo, Outcome, Request, RingMap, validate_batch};
-use sloop_wire::ring::{LayoutId, Ring, ShardMap};
+use sloop_wire::limits::DEFAULT_PARTITIONS;
+use sloop_wire::message::{ClientRequest, ClientResponse, NodeInfo, RingMap, validate_batch};
+use sloop_wire::ring::{LayoutId, ShardMap};
 use sloop_wire::types::{ActorId, ClusterId, CoreId, Instant, Key, NodeId, Now, WallTime};
 use tokio::sync::Mutex;
 
-use super::Fault;
+use super::{Fault, InMemoryShard};
 
 /// The core that received a request.
 #[derive(Clone, Copy, Debug)]
@@ -42,12 +37,10 @@ pub(super) enum Action {
     Close,
 }
 
-/// A single shard that stores its data in a map.
+/// The data, the ring and the faults that all test nodes share.
 pub(super) struct Backend {
-    shard: Shard,
+    store: InMemoryShard,
     cluster: ClusterId,
-    data: BTreeMap<Key, Arc<VersionSet>>,
-    requests: u64,
     started: tokio::time::Instant,
     /// `None` for a standalone node.
     pub layout: Option<Arc<Layout>>,
@@ -69,10 +62,8 @@ impl Backend {
             ShardConfig::new(ContextKey::new(cluster.0), CoreId(0), actor, view)
         };
         Ok(Arc::new(Mutex::new(Backend {
-            shard: Shard::new(Instant(0), shard_config),
+            store: InMemoryShard::new(shard_config),
             cluster,
-            data: BTreeMap::new(),
-            requests: 0,
             started: tokio::time::Instant::now(),
             layout: None,
             members: Vec::new(),
@@ -85,7 +76,7 @@ impl Backend {
     /// Returns the ring as node `me` reports it.
     pub(super) fn ring_map(&self, me: NodeId, known: LayoutId) -> RingMap {
         match &self.layout {
-            None => self.shard.view().ring_map(known),
+            None => self.store.shard.view().ring_map(known),
             Some(layout) => {
                 let layout = Arc::clone(layout);
                 let members = self.members.clone();
@@ -119,64 +110,19 @@ impl Backend {
     }
 
     fn respond(&mut self, target: Target, request: ClientRequest) -> ClientResponse {
+        let now = self.now();
         match request {
-            ClientRequest::Single(request) => ClientResponse::Single(self.execute(request)),
-            ClientRequest::Batch(requests) => match validate_batch(&requests, self.now().wall) {
-                Ok(()) => ClientResponse::Batch(requests.into_iter().map(|request| self.execute(request)).collect()),
+            ClientRequest::Single(request) => ClientResponse::Single(self.store.execute(now, request)),
+            ClientRequest::Batch(requests) => match validate_batch(&requests, now.wall) {
+                Ok(()) => ClientResponse::Batch(
+                    requests.into_iter().map(|request| self.store.execute(now, request)).collect(),
+                ),
                 Err(invalid) => ClientResponse::Single(Err(invalid)),
             },
             ClientRequest::Ping => ClientResponse::Pong,
             ClientRequest::Info => ClientResponse::Info(self.info()),
             ClientRequest::Ring { known } => ClientResponse::Ring(self.ring_map(target.node, known)),
         }
-    }
-
-    /// Passes a request to the shard and executes the resulting effects until it replies. Appends complete immediately.
-    fn execute(&mut self, request: Request) -> Outcome {
-        self.requests += 1;
-        let now = self.now();
-        let deadline = now.instant + DEFAULT_TIMEOUT;
-        let request = Input::Request { id: RequestId(self.requests), request, deadline };
-        let mut inputs = VecDeque::from([Input::Tick, request]);
-        let mut outcome = None;
-        while let Some(input) = inputs.pop_front() {
-            let mut effects = Vec::new();
-            self.shard.handle(now, input, &mut Uncached::default(), &mut effects);
-            for effect in effects {
-                match effect {
-                    Effect::PeerRequest { .. }
-                    | Effect::PeerResponse { .. }
-                    | Effect::SyncLayout(_)
-                    | Effect::Restored { .. }
-                    | Effect::CheckTree { .. }
-                    | Effect::StepCompleted { .. } => {
-                        unreachable!("a standalone node has no peers")
-                    }
-                    Effect::Load { load, key } => {
-                        let found = self.data.get(&key).cloned();
-                        inputs.push_back(Input::Loaded { load, result: Ok(found) });
-                    }
-                    Effect::Append(append) => {
-                        inputs.push_back(Input::Synced { through: append.lsn });
-                        if let Some(versions) = append.versions().map(Arc::clone) {
-                            self.data.insert(append.key, versions);
-                        }
-                    }
-                    // Without garbage collection queues, no key is ever due.
-                    Effect::ReadQueue(range) => {
-                        let page = Ok(QueuePage::default());
-                        inputs.push_back(Input::QueueRead { partition: range.partition, page });
-                    }
-                    Effect::SaveClock { .. } | Effect::Event(_) => {}
-                    Effect::Scan { id, scan } => {
-                        let page = Scanner::read(Ring::new(DEFAULT_PARTITIONS), &scan, &self.data);
-                        inputs.push_back(Input::Scanned { scan: id, page: Ok(page) });
-                    }
-                    Effect::Reply { outcome: reply, .. } => outcome = Some(reply),
-                }
-            }
-        }
-        outcome.expect("the shard replies once its loads and appends have completed")
     }
 
     #[expect(clippy::disallowed_methods, reason = "the test node is the shard's runtime and supplies the time")]

@@ -28,6 +28,7 @@
 mod clock;
 mod connections;
 mod backend;
+mod shard;
 
 use std::io;
 use std::sync::Arc;
@@ -36,6 +37,7 @@ use backend::{Backend, NAME, SharedBackend};
 #[cfg(feature = "test-clock")]
 pub use clock::ignore_stalls;
 use connections::accept;
+pub use shard::InMemoryShard;
 use sloop_protocol::ring::{Layout, LayoutNode, Liveness, Member, ReplicationConfig};
 use sloop_wire::handshake::Token;
 use sloop_wire::limits::DEFAULT_PARTITIONS;

@@ -1,0 +1,77 @@
+//! A real shard on top of an in-memory store.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+use sloop_protocol::causality::VersionSet;
+use sloop_protocol::gc_queue::QueuePage;
+use sloop_protocol::ids::RequestId;
+use sloop_protocol::io::{Effect, Input};
+use sloop_protocol::scan::Scanner;
+use sloop_protocol::shard::{Shard, ShardConfig};
+use sloop_protocol::store::Uncached;
+use sloop_wire::limits::DEFAULT_TIMEOUT;
+use sloop_wire::message::{Outcome, Request};
+use sloop_wire::ring::Ring;
+use sloop_wire::types::{Instant, Key, Now};
+
+/// A shard of a standalone node that stores its data in a map. The server's own tests use it too.
+#[doc(hidden)]
+pub struct InMemoryShard {
+    pub shard: Shard,
+    data: BTreeMap<Key, Arc<VersionSet>>,
+    requests: u64,
+}
+
+impl InMemoryShard {
+    pub fn new(config: ShardConfig) -> InMemoryShard {
+        InMemoryShard { shard: Shard::new(Instant(0), config), data: BTreeMap::new(), requests: 0 }
+    }
+
+    /// Passes a request to the shard and executes the resulting effects until it replies. Appends complete immediately.
+    pub fn execute(&mut self, now: Now, request: Request) -> Outcome {
+        self.requests += 1;
+        let deadline = now.instant + DEFAULT_TIMEOUT;
+        let request = Input::Request { id: RequestId(self.requests), request, deadline };
+        let mut inputs = VecDeque::from([Input::Tick, request]);
+        let mut outcome = None;
+        while let Some(input) = inputs.pop_front() {
+            let mut effects = Vec::new();
+            self.shard.handle(now, input, &mut Uncached::default(), &mut effects);
+            for effect in effects {
+                match effect {
+                    Effect::PeerRequest { .. }
+                    | Effect::PeerResponse { .. }
+                    | Effect::SyncLayout(_)
+                    | Effect::Restored { .. }
+                    | Effect::CheckTree { .. }
+                    | Effect::StepCompleted { .. } => {
+                        unreachable!("a standalone node has no peers")
+                    }
+                    Effect::Load { load, key } => {
+                        let found = self.data.get(&key).cloned();
+                        inputs.push_back(Input::Loaded { load, result: Ok(found) });
+                    }
+                    Effect::Append(append) => {
+                        inputs.push_back(Input::Synced { through: append.lsn });
+                        if let Some(versions) = append.versions().map(Arc::clone) {
+                            self.data.insert(append.key, versions);
+                        }
+                    }
+                    // Without garbage collection queues, no key is ever due.
+                    Effect::ReadQueue(range) => {
+                        let page = Ok(QueuePage::default());
+                        inputs.push_back(Input::QueueRead { partition: range.partition, page });
+                    }
+                    Effect::SaveClock { .. } | Effect::Event(_) => {}
+                    Effect::Scan { id, scan } => {
+                        let page = Scanner::read(Ring::new(self.shard.view().layout.partitions()), &scan, &self.data);
+                        inputs.push_back(Input::Scanned { scan: id, page: Ok(page) });
+                    }
+                    Effect::Reply { outcome: reply, .. } => outcome = Some(reply),
+                }
+            }
+        }
+        outcome.expect("the shard replies once its loads and appends have completed")
+    }
+}

@@ -31,9 +31,9 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::auth_failures;
-use super::handshake::{self, HandshakeError};
+use super::handshake::{self, ConnectionError};
 use super::listener::{self, Listener, discard_input, wait_for_client_hello};
-use super::member_rpc::{self, ExchangeError};
+use super::member_rpc;
 use super::node::NodeContext;
 use super::pool::{Pool, Stage, Ticket};
 
@@ -61,9 +61,7 @@ enum AcceptError {
     #[error(transparent)]
     Rejected(#[from] ServerError),
     #[error(transparent)]
-    Handshake(#[from] HandshakeError),
-    #[error(transparent)]
-    Exchange(#[from] ExchangeError),
+    Peer(#[from] ConnectionError),
 }
 
 /// The server for the binary port.
@@ -156,7 +154,7 @@ impl Acceptor {
     ) -> Result<(Handshake, Slot), AcceptError> {
         let first = handshake::read_message(socket, buffer, Handshake::decode).await;
         let handshake = first.map_err(|error| match error {
-            HandshakeError::Wire(error) => malformed(error.to_string()).into(),
+            ConnectionError::Wire(error) => malformed(error.to_string()).into(),
             error => AcceptError::from(error),
         })?;
         let is_encrypted = matches!(socket, Transport::Tls(_));

@@ -19,9 +19,9 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::handshake::{self, LocalIdentity, read_message};
+use super::handshake::{self, ConnectionError, LocalIdentity, read_message};
 use super::listener;
-use super::member_rpc::{self, ExchangeError, MemberMessage, MessageSender};
+use super::member_rpc::{self, MemberMessage, MessageSender};
 
 /// Maximum number of concurrent connections. Further ones are closed.
 const MAX_CONNECTIONS: usize = 64;
@@ -112,7 +112,7 @@ async fn serve(
     identity: LocalIdentity,
     name: String,
     messages: MessageSender,
-) -> Result<(), ExchangeError> {
+) -> Result<(), ConnectionError> {
     let mut buffer = BytesMut::with_capacity(MAX_HANDSHAKE_BYTES);
     let handshake = read_message(&mut socket, &mut buffer, Handshake::decode).await?;
     if !matches!(handshake.kind, ConnectionKind::Membership | ConnectionKind::Gossip) {

@@ -5,21 +5,20 @@
 //! shard.
 
 use std::collections::BTreeMap;
-use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
 use sloop_runtime::net::dial::{DialRequest, Dialed};
 use sloop_runtime::worker::handle::WorkerHandle;
-use sloop_wire::handshake::{ConnectionKind, Welcome};
+use sloop_wire::handshake::ConnectionKind;
 use sloop_wire::ring::ShardMap;
-use sloop_wire::types::{CoreId, NodeId};
+use sloop_wire::types::NodeId;
 use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use super::handshake::{self, HandshakeError, LocalIdentity};
+use super::handshake::{self, ConnectionError, LocalIdentity, with_timeout};
 use super::node::NodeContext;
 
 /// Maximum number of concurrent attempts per node, so that an unresponsive node does not delay dials to others.
@@ -31,21 +30,6 @@ const QUEUE_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Timeout for connecting, and again for the handshake.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// Why a connection to a worker of another node failed.
-#[derive(Debug, thiserror::Error)]
-enum DialError {
-    #[error("cannot connect: {0}")]
-    Io(#[from] io::Error),
-    #[error("no response within {} s", DIAL_TIMEOUT.as_secs())]
-    Timeout,
-    #[error(transparent)]
-    Handshake(#[from] HandshakeError),
-    #[error("a different node is listening there: {0}")]
-    UnexpectedNode(String),
-    #[error("connected to an unexpected core: {actual} of {cores:?}")]
-    UnexpectedShard { actual: CoreId, cores: ShardMap },
-}
 
 /// Opens this node's outbound peer connections.
 #[derive(Clone)]
@@ -86,15 +70,16 @@ impl Dialer {
         let _ = self.workers.complete_dial(&request, connection);
     }
 
-    async fn dial(&self, request: &DialRequest) -> Result<Dialed, DialError> {
-        let connecting = timeout(DIAL_TIMEOUT, TcpStream::connect(request.address));
-        let socket = connecting.await.map_err(|_| DialError::Timeout)??;
-        socket.set_nodelay(true)?;
+    async fn dial(&self, request: &DialRequest) -> Result<Dialed, ConnectionError> {
+        let socket = with_timeout(DIAL_TIMEOUT, TcpStream::connect(request.address)).await?;
         let mut buffer = BytesMut::new();
         let purpose = (ConnectionKind::Peer, Some(request.core));
         let handshake = handshake::dial(socket, &mut buffer, purpose, Some(request.node), &self.identity);
-        let (socket, welcome) = timeout(DIAL_TIMEOUT, handshake).await.map_err(|_| DialError::Timeout)??;
-        verify_peer(request, &welcome)?;
+        let (socket, welcome) = with_timeout(DIAL_TIMEOUT, handshake).await?;
+        let cores = ShardMap { count: welcome.cores, salt: welcome.salt };
+        if (welcome.core, cores) != (request.core, request.cores) {
+            return Err(ConnectionError::UnexpectedShard { actual: welcome.core, cores });
+        }
         let (socket, tls) = socket.into_parts();
         let max_in_flight = welcome.limits.in_flight;
         Ok(Dialed {
@@ -105,17 +90,6 @@ impl Dialer {
             version: welcome.version,
         })
     }
-}
-
-fn verify_peer(request: &DialRequest, welcome: &Welcome) -> Result<(), DialError> {
-    if NodeId::from_name(&welcome.node) != request.node {
-        return Err(DialError::UnexpectedNode(welcome.node.clone()));
-    }
-    let cores = ShardMap { count: welcome.cores, salt: welcome.salt };
-    if (welcome.core, cores) != (request.core, request.cores) {
-        return Err(DialError::UnexpectedShard { actual: welcome.core, cores });
-    }
-    Ok(())
 }
 
 #[cfg(test)]
@@ -131,7 +105,7 @@ mod tests {
     use sloop_runtime::node::config::NodeConfig;
     use sloop_runtime::worker::mailbox::ControlMessage;
     use sloop_wire::ring::Ring;
-    use sloop_wire::types::ClusterId;
+    use sloop_wire::types::{ClusterId, CoreId};
     use tokio::net::TcpListener;
 
     use super::*;

@@ -28,7 +28,7 @@ use tokio::time::sleep;
 
 use super::cluster_snapshot::ClusterSnapshot;
 use super::dns::Resolver;
-use super::handshake::LocalIdentity;
+use super::handshake::{ConnectionError, LocalIdentity};
 use super::listener::{BindError, bind_error};
 use super::member_rpc::{CommandResult, MemberMessage, PendingCommand, TcpGossip, exchange};
 use super::metrics::Metrics;
@@ -271,9 +271,12 @@ impl Gossip {
                     self.tasks.spawn(async move {
                         let result = exchange(&identity, to, address, &request).await.map_err(|error| {
                             tracing::debug!(%address, %error, "push-pull exchange failed");
-                            let wrong_cluster =
-                                error.foreign_cluster().map(|theirs| ExchangeError::WrongCluster { theirs });
-                            wrong_cluster.unwrap_or(ExchangeError::Timeout)
+                            match error {
+                                ConnectionError::ClusterMismatch { theirs, .. } => {
+                                    ExchangeError::WrongCluster { theirs }
+                                }
+                                _ => ExchangeError::Timeout,
+                            }
                         });
                         Input::Response { exchange: id, result }
                     });

@@ -6,6 +6,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::BytesMut;
 use sloop_protocol::codec::auth::Secret;
@@ -20,6 +21,7 @@ use sloop_wire::handshake::{
     ConnectionKind, Features, Handshake, MAX_HANDSHAKE_REPLY_BYTES, Token, VersionRange, Welcome,
 };
 use sloop_wire::message::ServerError;
+use sloop_wire::ring::ShardMap;
 use sloop_wire::types::{ClusterId, CoreId, NodeId};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -50,11 +52,11 @@ impl LocalIdentity {
     }
 
     /// Returns the certificate to use given the features that both nodes support, or `None` for plaintext.
-    fn tls_for(&self, common: Features) -> Result<Option<Arc<ServerTls>>, HandshakeError> {
+    fn tls_for(&self, common: Features) -> Result<Option<Arc<ServerTls>>, ConnectionError> {
         let TlsConfig { server, is_required } = self.tls.borrow().clone();
         match server {
             Some(server) if common.contains(Features::TLS) => Ok(Some(server)),
-            _ if is_required => Err(HandshakeError::TlsRequired),
+            _ if is_required => Err(ConnectionError::TlsRequired),
             _ => Ok(None),
         }
     }
@@ -68,11 +70,13 @@ pub(crate) struct AuthenticatedPeer {
     pub cluster: Option<ClusterId>,
 }
 
-/// Why a handshake failed. The connection is unusable afterwards.
+/// Why a connection between nodes failed. It is unusable afterwards.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum HandshakeError {
+pub(crate) enum ConnectionError {
     #[error("connection error: {0}")]
     Io(#[from] io::Error),
+    #[error("no response within {0:?}")]
+    Timeout(Duration),
     #[error("the TLS handshake failed: {0}")]
     Tls(io::Error),
     #[error("it has no certificate, and this node accepts only TLS (tls_required)")]
@@ -90,6 +94,21 @@ pub(crate) enum HandshakeError {
     ClusterMismatch { ours: ClusterId, theirs: ClusterId },
     #[error("it wants to join, but this node runs with found = true")]
     Standalone,
+    #[error("a different node is listening there: \"{0}\"")]
+    UnexpectedNode(String),
+    #[error("connected to an unexpected core: {actual} of {cores:?}")]
+    UnexpectedShard { actual: CoreId, cores: ShardMap },
+    /// The gossip task is not accepting messages.
+    #[error("the node is stopping")]
+    Stopping,
+}
+
+/// Runs a step of a connection, and fails with [`ConnectionError::Timeout`] if it takes longer than `timeout`.
+pub(crate) async fn with_timeout<T, E: Into<ConnectionError>>(
+    timeout: Duration,
+    step: impl Future<Output = Result<T, E>>,
+) -> Result<T, ConnectionError> {
+    tokio::time::timeout(timeout, step).await.map_err(|_| ConnectionError::Timeout(timeout))?.map_err(Into::into)
 }
 
 /// Runs the connecting side of the handshake. `to` is the expected node, if known. Returns the connection, upgraded to
@@ -100,7 +119,8 @@ pub(crate) async fn dial(
     (kind, core): (ConnectionKind, Option<CoreId>),
     to: Option<NodeId>,
     local: &LocalIdentity,
-) -> Result<(Socket, Welcome), HandshakeError> {
+) -> Result<(Socket, Welcome), ConnectionError> {
+    socket.set_nodelay(true)?;
     let secret = local.secret.borrow().clone();
     let features = local.features();
     let handshake = Handshake { versions: local.versions, features, kind, core, token: Token::default() };
@@ -108,9 +128,9 @@ pub(crate) async fn dial(
     handshake.encode(&mut out);
     socket.write_all(&out).await?;
     buffer.reserve(MAX_HANDSHAKE_REPLY_BYTES);
-    let challenge = read_message(&mut socket, buffer, decode_challenge).await?.map_err(HandshakeError::Rejected)?;
+    let challenge = read_message(&mut socket, buffer, decode_challenge).await?.map_err(ConnectionError::Rejected)?;
     let mut socket = match local.tls_for(challenge.features)? {
-        Some(tls) => tls.connect_node(socket).await.map_err(HandshakeError::Tls)?,
+        Some(tls) => tls.connect_node(socket).await.map_err(ConnectionError::Tls)?,
         None => Transport::Plain(socket),
     };
     let channel_binding = socket.channel_binding()?;
@@ -127,13 +147,16 @@ pub(crate) async fn dial(
     let accepted = match read_message(&mut socket, buffer, decode_auth_response).await? {
         Ok(accepted) => accepted,
         // `Unauthorized` is only sent for a wrong proof.
-        Err(ServerError::Unauthorized) => return Err(HandshakeError::AuthenticationFailed),
-        Err(error) => return Err(HandshakeError::Rejected(error)),
+        Err(ServerError::Unauthorized) => return Err(ConnectionError::AuthenticationFailed),
+        Err(error) => return Err(ConnectionError::Rejected(error)),
     };
     if !accepted.verify(&secret, transcript, &request) {
-        return Err(HandshakeError::AuthenticationFailed);
+        return Err(ConnectionError::AuthenticationFailed);
     }
     check_same_cluster(local.cluster, Some(accepted.welcome.cluster).filter(|cluster| *cluster != ClusterId::NONE))?;
+    if to.is_some_and(|to| to != NodeId::from_name(&accepted.welcome.node)) {
+        return Err(ConnectionError::UnexpectedNode(accepted.welcome.node));
+    }
     Ok((socket, accepted.welcome))
 }
 
@@ -146,7 +169,7 @@ pub(crate) async fn accept(
     local: &LocalIdentity,
     welcome: Welcome,
     on_large_input: impl FnOnce() + Send + Sync + 'static,
-) -> Result<(Socket, AuthenticatedPeer), HandshakeError> {
+) -> Result<(Socket, AuthenticatedPeer), ConnectionError> {
     let secret = local.secret.borrow().clone();
     let mut out = BytesMut::new();
     let peer = socket.peer_addr()?;
@@ -164,8 +187,8 @@ pub(crate) async fn accept(
     socket.write_all(&out).await?;
     let mut socket = match tls {
         Some(tls) => {
-            wait_for_client_hello(&socket).await.map_err(HandshakeError::Tls)?;
-            tls.accept_node(socket, on_large_input).await.map_err(HandshakeError::Tls)?
+            wait_for_client_hello(&socket).await.map_err(ConnectionError::Tls)?;
+            tls.accept_node(socket, on_large_input).await.map_err(ConnectionError::Tls)?
         }
         None => Transport::Plain(socket),
     };
@@ -183,14 +206,14 @@ pub(crate) async fn accept(
         auth_failures::log_and_delay(peer, "cluster secret").await;
         encode_auth_response(&mut out, &Err(ServerError::Unauthorized));
         send(&mut socket, &out).await?;
-        return Err(HandshakeError::AuthenticationFailed);
+        return Err(ConnectionError::AuthenticationFailed);
     }
     if local.is_standalone && request.cluster.is_none() {
         let reason = "the node there runs with found = true, so no other node can join it. Replace found by join in \
                       its configuration, with the addresses of all nodes, and restart it";
         encode_auth_response(&mut out, &Err(ServerError::Forbidden { reason: reason.to_owned() }));
         send(&mut socket, &out).await?;
-        return Err(HandshakeError::Standalone);
+        return Err(ConnectionError::Standalone);
     }
     // A node of another cluster learns of the mismatch from the welcome.
     encode_auth_response(&mut out, &Ok(AuthResponse::new(&secret, transcript, &request, welcome)));
@@ -205,9 +228,9 @@ pub(super) async fn send(socket: &mut Socket, message: &[u8]) -> io::Result<()> 
     socket.flush().await
 }
 
-fn check_same_cluster(ours: Option<ClusterId>, theirs: Option<ClusterId>) -> Result<(), HandshakeError> {
+fn check_same_cluster(ours: Option<ClusterId>, theirs: Option<ClusterId>) -> Result<(), ConnectionError> {
     match (ours, theirs) {
-        (Some(ours), Some(theirs)) if ours != theirs => Err(HandshakeError::ClusterMismatch { ours, theirs }),
+        (Some(ours), Some(theirs)) if ours != theirs => Err(ConnectionError::ClusterMismatch { ours, theirs }),
         _ => Ok(()),
     }
 }
@@ -217,7 +240,7 @@ pub(super) async fn read_message<T>(
     socket: &mut (impl AsyncRead + Unpin),
     buffer: &mut BytesMut,
     decode: impl Fn(&[u8]) -> Result<Option<(T, usize)>, DecodeError>,
-) -> Result<T, HandshakeError> {
+) -> Result<T, ConnectionError> {
     loop {
         match decode(buffer)? {
             Some((message, length)) => {
@@ -263,14 +286,14 @@ mod tests {
     /// Runs both sides of a handshake with a node that accepts joins.
     async fn connect_to_member(
         dialer: LocalIdentity,
-    ) -> (Result<Welcome, HandshakeError>, Result<AuthenticatedPeer, HandshakeError>) {
+    ) -> (Result<Welcome, ConnectionError>, Result<AuthenticatedPeer, ConnectionError>) {
         run_handshake(dialer, identity("node-a", Some(OURS), "secret")).await
     }
 
     async fn run_handshake(
         dialer: LocalIdentity,
         acceptor: LocalIdentity,
-    ) -> (Result<Welcome, HandshakeError>, Result<AuthenticatedPeer, HandshakeError>) {
+    ) -> (Result<Welcome, ConnectionError>, Result<AuthenticatedPeer, ConnectionError>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let accepting = async {
@@ -303,7 +326,7 @@ mod tests {
         let (dialed, accepted) = run_handshake(identity("node-b", None, "secret"), standalone()).await;
         let error = dialed.unwrap_err().to_string();
         assert!(error.contains("Replace found by join"), "{error}");
-        assert!(matches!(accepted, Err(HandshakeError::Standalone)));
+        assert!(matches!(accepted, Err(ConnectionError::Standalone)));
 
         let (dialed, _) = run_handshake(identity("node-b", Some(OURS), "secret"), standalone()).await;
         assert!(dialed.is_ok(), "existing members can connect");
@@ -314,8 +337,8 @@ mod tests {
         let started = tokio::time::Instant::now();
         let (dialed, accepted) = connect_to_member(identity("node-b", Some(OURS), "Secret")).await;
         assert!(started.elapsed().as_millis() >= 200, "guessing is slowed down");
-        assert!(matches!(dialed, Err(HandshakeError::AuthenticationFailed)));
-        assert!(matches!(accepted, Err(HandshakeError::AuthenticationFailed)));
+        assert!(matches!(dialed, Err(ConnectionError::AuthenticationFailed)));
+        assert!(matches!(accepted, Err(ConnectionError::AuthenticationFailed)));
     }
 
     #[tokio::test]
@@ -323,6 +346,6 @@ mod tests {
         let (dialed, accepted) = connect_to_member(identity("node-b", Some(ClusterId(8)), "secret")).await;
         let expected = format!("it belongs to cluster {OURS}, but this node belongs to {}", ClusterId(8));
         assert_eq!(dialed.unwrap_err().to_string(), expected);
-        assert!(matches!(accepted, Err(HandshakeError::ClusterMismatch { ours: OURS, theirs: ClusterId(8) })));
+        assert!(matches!(accepted, Err(ConnectionError::ClusterMismatch { ours: OURS, theirs: ClusterId(8) })));
     }
 }

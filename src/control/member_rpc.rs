@@ -21,14 +21,14 @@ use sloop_protocol::membership::{AdminCommand, ClusterState, CommandError, Plan}
 use sloop_tls::Socket;
 use sloop_wire::DecodeError;
 use sloop_wire::handshake::ConnectionKind;
-use sloop_wire::types::{ClusterId, NodeId};
+use sloop_wire::types::NodeId;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::handshake::{self, HandshakeError, LocalIdentity};
+use super::handshake::{self, ConnectionError, LocalIdentity, with_timeout};
 
 /// Timeout for an exchange, including the handshake.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -73,41 +73,13 @@ pub fn command_channel() -> (CommandSender, mpsc::Receiver<PendingCommand>) {
     mpsc::channel(MAX_QUEUED_COMMANDS)
 }
 
-/// Why an exchange failed.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum ExchangeError {
-    #[error("cannot connect: {0}")]
-    Io(#[from] io::Error),
-    #[error("no response within {} s", EXCHANGE_TIMEOUT.as_secs())]
-    Timeout,
-    #[error(transparent)]
-    Handshake(#[from] HandshakeError),
-    #[error(transparent)]
-    Wire(#[from] DecodeError),
-    #[error("a different node is listening there: \"{0}\"")]
-    UnexpectedNode(String),
-    /// The gossip task is not accepting messages.
-    #[error("the node is stopping")]
-    Stopping,
-}
-
-impl ExchangeError {
-    /// Returns the other node's cluster if the error is a cluster mismatch.
-    pub(crate) fn foreign_cluster(&self) -> Option<ClusterId> {
-        match self {
-            ExchangeError::Handshake(HandshakeError::ClusterMismatch { theirs, .. }) => Some(*theirs),
-            _ => None,
-        }
-    }
-}
-
 /// Sends a request to the node at `address`, and returns its response. `to` is the expected node, if known.
 pub(crate) async fn exchange(
     identity: &LocalIdentity,
     to: Option<NodeId>,
     address: SocketAddr,
     request: &ClusterState,
-) -> Result<Box<ClusterState>, ExchangeError> {
+) -> Result<Box<ClusterState>, ConnectionError> {
     let exchange = async {
         let (mut socket, mut buffer) = connect(identity, ConnectionKind::Membership, to, address).await?;
         let mut out = BytesMut::new();
@@ -115,7 +87,7 @@ pub(crate) async fn exchange(
         handshake::send(&mut socket, &out).await?;
         Ok(decode_cluster_state(&read_message(&mut socket, &mut buffer).await?)?)
     };
-    timeout(EXCHANGE_TIMEOUT, exchange).await.unwrap_or(Err(ExchangeError::Timeout))
+    with_timeout::<_, ConnectionError>(EXCHANGE_TIMEOUT, exchange).await
 }
 
 /// Connects to the node at `address` and runs the handshake. `to` is the expected node, if known.
@@ -124,14 +96,10 @@ async fn connect(
     kind: ConnectionKind,
     to: Option<NodeId>,
     address: SocketAddr,
-) -> Result<(Socket, BytesMut), ExchangeError> {
+) -> Result<(Socket, BytesMut), ConnectionError> {
     let socket = TcpStream::connect(address).await?;
-    socket.set_nodelay(true)?;
     let mut buffer = BytesMut::new();
-    let (socket, welcome) = handshake::dial(socket, &mut buffer, (kind, None), to, identity).await?;
-    if to.is_some_and(|to| to != NodeId::from_name(&welcome.node)) {
-        return Err(ExchangeError::UnexpectedNode(welcome.node));
-    }
+    let (socket, _) = handshake::dial(socket, &mut buffer, (kind, None), to, identity).await?;
     Ok((socket, buffer))
 }
 
@@ -139,7 +107,7 @@ async fn connect(
 pub(super) fn query_nodes(
     identity: &LocalIdentity,
     addresses: impl IntoIterator<Item = SocketAddr>,
-) -> JoinSet<(SocketAddr, Result<ClusterState, ExchangeError>)> {
+) -> JoinSet<(SocketAddr, Result<ClusterState, ConnectionError>)> {
     let task = |address| {
         let identity = identity.clone();
         async move { (address, query_node(&identity, address).await) }
@@ -147,7 +115,7 @@ pub(super) fn query_nodes(
     addresses.into_iter().map(task).collect()
 }
 
-async fn query_node(identity: &LocalIdentity, address: SocketAddr) -> Result<ClusterState, ExchangeError> {
+async fn query_node(identity: &LocalIdentity, address: SocketAddr) -> Result<ClusterState, ConnectionError> {
     let request = ClusterState::default();
     let state = exchange(identity, None, address, &request).await?;
     Ok(*state)
@@ -159,11 +127,11 @@ pub(crate) async fn serve(
     buffer: &mut BytesMut,
     from: NodeId,
     messages: &MessageSender,
-) -> Result<(), ExchangeError> {
+) -> Result<(), ConnectionError> {
     let request = decode_cluster_state(&read_message(socket, buffer).await?)?;
     let (responder, receiver) = oneshot::channel();
-    messages.try_send(MemberMessage::Request { from, request, responder }).map_err(|_| ExchangeError::Stopping)?;
-    let response = receiver.await.map_err(|_| ExchangeError::Stopping)?;
+    messages.try_send(MemberMessage::Request { from, request, responder }).map_err(|_| ConnectionError::Stopping)?;
+    let response = receiver.await.map_err(|_| ConnectionError::Stopping)?;
     let mut out = BytesMut::new();
     encode_cluster_state(&mut out, &response);
     handshake::send(socket, &out).await?;
@@ -171,7 +139,7 @@ pub(crate) async fn serve(
 }
 
 /// Reads one length-prefixed message. The buffer grows only as bytes arrive, so a large prefix allocates nothing.
-async fn read_message(socket: &mut Socket, buffer: &mut BytesMut) -> Result<Bytes, ExchangeError> {
+async fn read_message(socket: &mut Socket, buffer: &mut BytesMut) -> Result<Bytes, ConnectionError> {
     loop {
         if let Some(prefix) = buffer.first_chunk() {
             let found = u32::from_le_bytes(*prefix) as usize;
@@ -230,16 +198,15 @@ async fn send_packets(
     identity: &LocalIdentity,
     to: SocketAddr,
     mut packets: mpsc::Receiver<Bytes>,
-) -> Result<(), ExchangeError> {
-    let connecting = connect(identity, ConnectionKind::Gossip, None, to);
-    let (mut socket, _) = timeout(SEND_TIMEOUT, connecting).await.unwrap_or(Err(ExchangeError::Timeout))?;
+) -> Result<(), ConnectionError> {
+    let (mut socket, _) = with_timeout(SEND_TIMEOUT, connect(identity, ConnectionKind::Gossip, None, to)).await?;
     let deadline = Instant::now() + CONNECTION_LIFETIME;
     let mut out = BytesMut::new();
     while let Ok(Some(packet)) = timeout_at(deadline, packets.recv()).await {
         out.clear();
         out.put_u16_le(u16::try_from(packet.len()).expect("a packet is small"));
         out.put_slice(&packet);
-        timeout(SEND_TIMEOUT, handshake::send(&mut socket, &out)).await.map_err(|_| ExchangeError::Timeout)??;
+        with_timeout(SEND_TIMEOUT, handshake::send(&mut socket, &out)).await?;
     }
     Ok(())
 }

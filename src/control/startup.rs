@@ -22,8 +22,8 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::dns::{Lookup, Resolver};
-use super::handshake::{HandshakeError, LocalIdentity};
-use super::member_rpc::{self, ExchangeError};
+use super::handshake::{ConnectionError, LocalIdentity};
+use super::member_rpc;
 
 /// How long a restarting node queries its cluster before it starts without a response.
 pub(super) const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -295,7 +295,7 @@ async fn report_old_image(identity: &LocalIdentity, members: &[SocketAddr], own_
 }
 
 /// Concurrent requests for the cluster state.
-type Queries = JoinSet<(SocketAddr, Result<ClusterState, ExchangeError>)>;
+type Queries = JoinSet<(SocketAddr, Result<ClusterState, ConnectionError>)>;
 
 /// Merges the responses that arrive shortly after the first one, which may be stale if its sender is partitioned.
 async fn merge_other_responses(mut state: ClusterState, mut queries: Queries) -> ClusterState {
@@ -318,9 +318,7 @@ async fn first_response(queries: &mut Queries, seeds: &[SocketAddr]) -> Result<O
         match result.expect("a panic aborts the process") {
             (_, Ok(state)) if state.cluster.is_some() => return Ok(Some(state)),
             (address, Ok(_)) => tracing::info!(%address, "a node has no cluster yet"),
-            (address, Err(ExchangeError::Handshake(HandshakeError::ClusterMismatch { ours, theirs })))
-                if seeds.contains(&address) =>
-            {
+            (address, Err(ConnectionError::ClusterMismatch { ours, theirs })) if seeds.contains(&address) => {
                 return Err(NodeRejection::WrongCluster { ours, theirs }.into());
             }
             (address, Err(error)) => tracing::info!(%address, %error, "a member does not respond"),

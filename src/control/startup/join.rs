@@ -22,8 +22,8 @@ use super::{
 };
 use crate::bootstrap::BootstrapServer;
 use crate::dns::{Lookup, Resolver};
-use crate::handshake::{HandshakeError, LocalIdentity};
-use crate::member_rpc::{self, ExchangeError};
+use crate::handshake::{ConnectionError, LocalIdentity};
+use crate::member_rpc;
 
 /// How long a node listens before it bootstraps a cluster alone. Members contact a missing member every second.
 const LISTEN_BEFORE_BOOTSTRAP: Duration = Duration::from_millis(1_500);
@@ -162,7 +162,7 @@ impl JoiningNode<'_> {
                     return Ok(Discovery::Cluster(Box::new(merge_other_responses(state, queries).await)));
                 }
                 Ok(state) => Candidate::from_state(&state).ok_or_else(|| "has no cluster yet".to_owned()),
-                Err(ExchangeError::Handshake(HandshakeError::AuthenticationFailed)) => {
+                Err(ConnectionError::AuthenticationFailed) => {
                     return Err(StartupError::SecretMismatch { address });
                 }
                 Err(error) => Err(error.to_string()),

@@ -59,7 +59,7 @@ impl Notifier {
 
     fn send(&self, message: &str) {
         if let Some(Err(error)) = self.socket.as_ref().map(|socket| socket.send(message.as_bytes())) {
-            tracing::warn!(message, %error, "cannot notify the service manager");
+            tracing::warn!(%error, "cannot send {message} to the service manager");
         }
     }
 }

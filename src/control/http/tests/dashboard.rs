@@ -12,7 +12,7 @@ use crate::timeseries::{Event, Sample, TimeSeries};
 fn with_experiment(script: &'static str) -> TestServer {
     let launcher: ExperimentLauncher = Arc::new(move |experiment, addresses, token| {
         let is_known = match experiment {
-            Experiment::Bench(launcher) => launcher.rate == 7,
+            Experiment::Bench(load) => load.rate == 7,
             Experiment::Lab(job) => job == "ycsb",
         };
         assert!(is_known && addresses.len() == 1 && token.is_none());

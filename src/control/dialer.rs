@@ -231,7 +231,8 @@ mod tests {
                 ..testing::node(None).0
             };
             let acceptor = Acceptor::new(context.clone(), ConnectionSlots::new(2, 8));
-            let (dialer, dial_requests) = (Dialer::new(&context), node.dial_requests.clone());
+            let dialer = Dialer::new(&context);
+            let dial_requests = node.dial_requests.clone();
             let serving = tokio::spawn(async move {
                 tokio::join!(acceptor.serve(Listener::unlimited(listener)), dialer.serve(dial_requests));
             });
@@ -261,14 +262,17 @@ mod tests {
 
     #[tokio::test]
     async fn workers_reconnect_after_a_peer_restarts() {
-        let (dir_a, dir_b) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let dir_a = tempfile::tempdir().unwrap();
+        let dir_b = tempfile::tempdir().unwrap();
         let bind = || std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let (listener_a, listener_b) = (bind(), bind());
+        let listener_a = bind();
+        let listener_b = bind();
         let addresses = [listener_a.local_addr().unwrap(), listener_b.local_addr().unwrap()];
         let a = FullNode::start("node-a", dir_a.path(), listener_a, testing::CLUSTER);
         // The port stays bound during the restart, so that no other test can take it.
         let b = FullNode::start("node-b", dir_b.path(), listener_b.try_clone().unwrap(), testing::CLUSTER);
-        let (cores_a, cores_b) = (a.node.cores, b.node.cores);
+        let cores_a = a.node.cores;
+        let cores_b = b.node.cores;
         let view = |me: &str| {
             let member = |(name, cores): (&str, ShardMap), address: SocketAddr| Member {
                 node: NodeId::from_name(name),

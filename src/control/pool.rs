@@ -422,7 +422,8 @@ mod tests {
     #[tokio::test]
     async fn oversized_handshakes_displace_only_each_other() {
         let pool = pool(1_000, 1);
-        let (ordinary, authenticated) = (connect(&pool), connect(&pool));
+        let ordinary = connect(&pool);
+        let authenticated = connect(&pool);
         ordinary.set_stage(Stage::Handshaking);
         authenticated.authenticate(Tenant::SOLE).unwrap();
         authenticated.on_large_input()();

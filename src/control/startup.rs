@@ -182,7 +182,7 @@ pub async fn resolve_advertised_address(
         if last_logged.is_none_or(|time: Instant| time.elapsed() >= LOG_INTERVAL) {
             last_logged = Some(Instant::now());
             for Lookup { name, error, .. } in resolver.results() {
-                let error = error.unwrap_or_else(|| "no name server has answered yet".to_owned());
+                let error = error.unwrap_or_else(|| "no name server has responded yet".to_owned());
                 tracing::warn!("waiting for the address of this node: advertise is {name}: {error}");
             }
         }

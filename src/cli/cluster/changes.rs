@@ -276,7 +276,8 @@ mod tests {
         let staged =
             json!([{"node": "n4", "change": "join"}, {"node": "n1", "change": "weight", "from": "1", "to": "2"}]);
         let load = |name: &str, before: u32, after: u32, gains: u32| {
-            let (size, time) = (u64::from(gains) << 20, gains * 10);
+            let size = u64::from(gains) << 20;
+            let time = gains * 10;
             json!({"name": name, "before": before, "after": after, "gains": gains, "estimatedBytes": size,
                    "estimatedMs": time})
         };

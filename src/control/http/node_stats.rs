@@ -152,7 +152,9 @@ pub(super) async fn fan_out<T: DeserializeOwned + Send + 'static>(
     let mut requests = JoinSet::new();
     let others = view.members.iter().filter(|member| member.node != view.me && member.liveness != Liveness::Down);
     for member in others.cloned() {
-        let (node, permits, path) = (node.clone(), Arc::clone(&permits), path(member.node));
+        let node = node.clone();
+        let permits = Arc::clone(&permits);
+        let path = path(member.node);
         requests.spawn(async move {
             let _permit = permits.acquire().await.expect("the semaphore is never closed");
             query_member(&node, &member, body, &path).await.map(|response| (member.node, response))

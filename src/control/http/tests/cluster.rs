@@ -19,9 +19,9 @@ fn member(name: &str, http: SocketAddr, liveness: Liveness) -> Member {
 /// Builds the view of "node-a". The layout contains all members except the last.
 fn view(mut members: Vec<Member>) -> Arc<View> {
     let layout_node = |member: &Member| LayoutNode { id: member.node, data_dir_id: 1, zone: "z".into(), weight: 2 };
-    let rows = members.iter().take(members.len() - 1).map(layout_node).collect();
+    let nodes = members.iter().take(members.len() - 1).map(layout_node).collect();
     let first = Layout::bootstrap(16, ReplicationConfig::default(), layout_node(&members[0]));
-    let layout = Arc::new(first.next(rows, ReplicationConfig::default()));
+    let layout = Arc::new(first.next(nodes, ReplicationConfig::default()));
     members.sort_unstable_by_key(|member| member.node);
     Arc::new(View {
         me: NodeId::from_name("node-a"),

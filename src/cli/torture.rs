@@ -116,9 +116,9 @@ fn summary(report: &TortureReport) -> String {
     let OpCounts { reads, writes, failed, unknown, slowest, .. } = counts;
     let mut text = format!("{:.0} s\n", elapsed.as_secs_f64());
     for (kind, count) in faults {
-        text += &format!("  {kind:<14} {count:>6}\n");
+        text += &format!("  {kind:<16} {count:>6}\n");
     }
-    text += &format!("  {:<14} {delayed_messages:>6}\n", "late messages");
+    text += &format!("  {:<16} {delayed_messages:>6}\n", "delayed messages");
     text += &format!(
         "{} operations: {reads} reads, {writes} writes, {failed} failed, {unknown} unknown; slowest {:.1} s\n",
         counts.total(),
@@ -141,12 +141,12 @@ fn to_json(config: &TortureConfig, report: &TortureReport, kept_dir: Option<&Pat
         "nodes": config.nodes,
         "seconds": report.elapsed.as_secs_f64(),
         "faults": report.faults,
-        "late_messages": report.delayed_messages,
-        "rests": report.quiescent_checks,
+        "delayed_messages": report.delayed_messages,
+        "quiescent_checks": report.quiescent_checks,
         "operations": {"reads": reads, "writes": writes, "failed": failed, "unknown": unknown},
         "slowest_ms": u64::try_from(slowest.as_millis()).unwrap_or(u64::MAX),
         "violations": report.failures,
-        "folder": kept_dir,
+        "directory": kept_dir,
     })
 }
 

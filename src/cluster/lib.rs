@@ -25,10 +25,10 @@ use std::cell::{Cell, RefCell};
 use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::pin::Pin;
-use std::task::Poll;
 use std::time::Duration;
 
+use futures_util::future::LocalBoxFuture;
+use futures_util::stream::{FuturesUnordered, TryStreamExt};
 use rustix::process::Signal;
 use tokio::runtime::{Builder, Runtime};
 use tokio::time::timeout;
@@ -74,7 +74,7 @@ pub enum Error {
 pub type Result<T> = std::result::Result<T, Error>;
 
 /// A future that borrows the test run.
-pub type BoxFuture<'a> = Pin<Box<dyn Future<Output = Result<()>> + 'a>>;
+pub type BoxFuture<'a> = LocalBoxFuture<'a, Result<()>>;
 
 /// A local cluster with its clients and faults.
 ///
@@ -319,17 +319,6 @@ pub fn runtime() -> io::Result<Runtime> {
 }
 
 /// Runs futures concurrently until all have completed or one has failed.
-pub async fn try_join_all(mut futures: Vec<BoxFuture<'_>>) -> Result<()> {
-    std::future::poll_fn(|context| {
-        let mut i = 0;
-        while i < futures.len() {
-            match futures[i].as_mut().poll(context) {
-                Poll::Ready(Ok(())) => drop(futures.swap_remove(i)),
-                Poll::Ready(Err(error)) => return Poll::Ready(Err(error)),
-                Poll::Pending => i += 1,
-            }
-        }
-        if futures.is_empty() { Poll::Ready(Ok(())) } else { Poll::Pending }
-    })
-    .await
+pub async fn try_join_all(futures: impl IntoIterator<Item = impl Future<Output = Result<()>>>) -> Result<()> {
+    FuturesUnordered::from_iter(futures).try_collect().await
 }

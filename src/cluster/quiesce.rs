@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
-use serde_json::Value as Json;
+use serde::de::DeserializeOwned;
+use sloop_admin::cluster::{ClusterStatus, Liveness, MemberState};
 use tokio::time::sleep;
 
 use crate::clients::{ClientGroup, Phase};
 use crate::local::LocalNode;
-use crate::{BoxFuture, Error, POLL_INTERVAL, Result, TestRun, try_join_all};
+use crate::{Error, POLL_INTERVAL, Result, TestRun, try_join_all};
 
 /// Maximum time that a cluster without load or faults may take to converge.
 pub(crate) const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(120);
@@ -64,13 +65,13 @@ impl TestRun<'_> {
         let available = self.nodes_where(LocalNode::is_available);
         for &index in &available {
             let name = self.name(index);
-            let status = self.query(index, "status").await.map_err(|error| match error {
+            let status: ClusterStatus = self.query(index, "status").await.map_err(|error| match error {
                 Error::Retryable(reason) => Error::Retryable(format!("{name}: {reason}")),
                 error => error,
             })?;
             for other in available.iter().map(|&other| self.name(other)) {
-                let member = find_member(&status, &other);
-                if member.is_none_or(|member| member["state"] != "member" || member["liveness"] != "up") {
+                let member = status.node(&other);
+                if member.is_none_or(|member| member.state != MemberState::Member || member.liveness != Liveness::Up) {
                     return Err(Error::Retryable(format!("{name} does not see {other} up")));
                 }
             }
@@ -80,8 +81,8 @@ impl TestRun<'_> {
 
     /// Waits until every node reports that all replicas are in sync.
     pub async fn wait_until_converged(&self) -> Result<()> {
-        let nodes = self.nodes_where(LocalNode::is_available).into_iter();
-        try_join_all(nodes.map(|index| Box::pin(self.wait_for_convergence_on(index)) as BoxFuture<'_>).collect()).await
+        let nodes = self.nodes_where(LocalNode::is_available);
+        try_join_all(nodes.into_iter().map(|index| self.wait_for_convergence_on(index))).await
     }
 
     async fn wait_for_convergence_on(&self, index: usize) -> Result<()> {
@@ -95,18 +96,8 @@ impl TestRun<'_> {
     }
 
     /// Runs `sloop cluster status` or `sloop cluster plan` against a node, and parses the output.
-    pub(crate) async fn query(&self, index: usize, subcommand: &str) -> Result<Json> {
+    pub(crate) async fn query<T: DeserializeOwned>(&self, index: usize, subcommand: &str) -> Result<T> {
         let output = self.run_cli(index, &["cluster", subcommand, "--json"]).await?;
         serde_json::from_str(&output).map_err(|error| Error::Retryable(format!("{error}: {output}")))
     }
-}
-
-/// Finds a node in the output of `sloop cluster status`.
-pub(crate) fn find_member<'a>(status: &'a Json, name: &str) -> Option<&'a Json> {
-    elements(&status["nodes"]).find(|node| node["name"] == name)
-}
-
-/// Iterates over a JSON array. Any other value counts as empty.
-pub(crate) fn elements(array: &Json) -> impl Iterator<Item = &Json> {
-    array.as_array().into_iter().flatten()
 }

@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
-use serde_json::Value as Json;
+use sloop_admin::cluster::{ClusterStatus, MemberState};
+use sloop_admin::topology::{ChangeKind, ChangePlan};
 use sloop_loadgen::workload::Rng;
 use tokio::time::sleep;
 
 use crate::faults::{ShuffleBag, TOPOLOGY_CHANGES, TopologyChange, random_millis};
 use crate::local::{LocalNode, Membership};
-use crate::quiesce::{CONVERGENCE_TIMEOUT, elements, find_member};
+use crate::quiesce::CONVERGENCE_TIMEOUT;
 use crate::{Error, POLL_INTERVAL, Result, TestRun};
 
 /// If a step of a topology change takes longer than this, transient faults are paused until it completes.
@@ -120,8 +121,8 @@ impl TestRun<'_> {
                 if !self.cluster.borrow().nodes[other].is_available() {
                     return Err(Error::Retryable(format!("{} is down", self.name(other))));
                 }
-                let plan = self.query(other, "plan").await?;
-                if !elements(&plan["staged"]).any(|staged| staged["change"] == "replace" && staged["node"] == name) {
+                let plan: ChangePlan = self.query(other, "plan").await?;
+                if !plan.staged.iter().any(|staged| staged.change == ChangeKind::Replace && staged.node == name) {
                     return Err(Error::Retryable(format!("{} does not know about it yet", self.name(other))));
                 }
             }
@@ -139,21 +140,20 @@ impl TestRun<'_> {
 
     /// Commits staged changes through the node `via`. Returns [`Error::Retryable`] until it sees the intended layout.
     async fn commit(&self, via: usize) -> Result<()> {
-        let plan = self.query(via, "plan").await?;
+        let plan: ChangePlan = self.query(via, "plan").await?;
         // A change in progress may be waiting for a dead node, whose removal must then be committed right away.
-        if !plan["pending"].is_null() && !elements(&plan["staged"]).any(|staged| staged["change"] == "remove") {
+        if plan.pending.is_some() && !plan.staged.iter().any(|staged| staged.change == ChangeKind::Remove) {
             return Err(Error::Retryable("a layout change is in progress".to_owned()));
         }
-        if elements(&plan["staged"]).next().is_some() {
+        if let Some(staged) = plan.staged.first() {
             self.run_cli(via, &["cluster", "commit", "--yes"]).await?;
-            return Err(Error::Retryable(format!("staged: {}", plan["staged"])));
+            return Err(Error::Retryable(format!("committed: {:?} {}", staged.change, staged.node)));
         }
-        let status = self.query(via, "status").await?;
+        let status: ClusterStatus = self.query(via, "status").await?;
         for LocalNode { name, membership, .. } in &self.cluster.borrow().nodes {
-            let is_member = find_member(&status, name).is_some_and(|node| node["state"] == "member");
-            if is_member != (*membership == Membership::Active) {
-                let states = describe_states(&status);
-                return Err(Error::Retryable(format!("{name} should be {membership:?}, but the states are {states}")));
+            let state = status.node(name).map(|node| node.state);
+            if (state == Some(MemberState::Member)) != (*membership == Membership::Active) {
+                return Err(Error::Retryable(format!("{name} should be {membership:?}, but its state is {state:?}")));
             }
         }
         Ok(())
@@ -163,8 +163,10 @@ impl TestRun<'_> {
     async fn finish_leave(&self, index: usize) -> Result<()> {
         let name = self.name(index);
         self.retry(&format!("decommissioning {name}"), async |via| {
-            match find_member(&self.query(via, "status").await?, &name) {
-                Some(node) if node["state"] != "removed" => Err(Error::Retryable(format!("it is {}", node["state"]))),
+            match self.query::<ClusterStatus>(via, "status").await?.node(&name) {
+                Some(node) if node.state != MemberState::Removed => {
+                    Err(Error::Retryable(format!("it is {}", node.state)))
+                }
                 _ => Ok(()),
             }
         })
@@ -215,10 +217,4 @@ impl TestRun<'_> {
         self.are_faults_paused.set(were_faults_paused);
         Ok(())
     }
-}
-
-fn describe_states(status: &Json) -> String {
-    let states: Vec<_> =
-        elements(&status["nodes"]).map(|node| format!("{}: {}", node["name"], node["state"])).collect();
-    states.join(", ")
 }

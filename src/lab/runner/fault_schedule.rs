@@ -26,7 +26,7 @@ impl CaseRun<'_, '_> {
     pub(super) async fn run_faults(&self) -> Result<()> {
         let mut rng = Rng::new(self.experiment.run.seed);
         let faults = self.experiment.faults.iter().map(|fault| (fault.get_ref(), rng.split()));
-        let futures = faults.map(|(fault, rng)| -> BoxFuture<'_> { Box::pin(self.repeat(fault, rng)) }).collect();
+        let futures = faults.map(|(fault, rng)| self.repeat(fault, rng));
         try_join_all(futures).await
     }
 

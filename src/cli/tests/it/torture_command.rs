@@ -41,7 +41,7 @@ fn short_run_passes_and_leaves_only_history() {
     assert!(faults.contains_key("kill") && faults.contains_key("wipe"), "all kinds of faults are listed: {report}");
     assert!(faults.values().filter_map(Value::as_u64).sum::<u64>() > 0, "{report}");
     assert!(report["operations"]["writes"].as_u64().unwrap() > 100, "{report}");
-    assert!(report["violations"].as_array().unwrap().is_empty() && report["folder"].is_null(), "{report}");
+    assert!(report["violations"].as_array().unwrap().is_empty() && report["directory"].is_null(), "{report}");
     assert!(output.stderr.contains(" reads, "), "the command shows its progress: {output:?}");
     assert_eq!(list_files(dir.path()), [history], "all other files are deleted");
     assert!(!is_used(&data));

@@ -25,7 +25,7 @@ fn assert_waiting(node: &TestNode) {
     eventually("the node has a cluster", || {
         let ready = node.get("/health/ready");
         assert_eq!(ready.status, 503, "the node is ready although others have not started");
-        ready.json()["status"].as_str().unwrap().contains("waits for all nodes in join")
+        ready.json()["status"].as_str().unwrap().contains("waiting for all nodes in join")
     });
     assert_eq!(node.request("PUT", "/kv/early", &[], br#"{"valueBase64":"aGk="}"#).status, 503);
 }

@@ -32,7 +32,7 @@ fn flip_bits(data_dir: &Path) {
 
 /// Parses from a log how many corrupt partitions the node dropped at startup.
 fn dropped_partitions(log: &str) -> u64 {
-    let line = log.lines().find(|line| line.contains("salvaged the store")).expect("the node repairs its store");
+    let line = log.lines().find(|line| line.contains("salvaged the store")).expect("the node salvages its store");
     line.split_whitespace().find_map(|field| field.strip_prefix("partitions=")).unwrap().parse().unwrap()
 }
 

@@ -17,7 +17,7 @@ use crate::codec::versions::{decode_versions, encode_versions};
 
 const REPLICAS: usize = 3;
 
-/// Maximum number of steps in a run. Each step checks a whole set, so longer runs cost much and find little.
+/// Maximum number of steps in a run. Each step checks all versions, so longer runs are slow and find little more.
 const MAX_STEPS: usize = 48;
 
 /// Invented actors start here, above the actors of the replicas.
@@ -26,7 +26,7 @@ const INVENTED_ACTORS: u64 = 1 << 32;
 /// Runs the steps that `input` encodes, four bytes each. Any input is valid.
 ///
 /// # Panics
-/// If a replica stores a set that it cannot decode, return to a client, or delete.
+/// If a replica stores versions that it cannot decode, return to a client, or delete.
 pub fn run(input: &[u8]) {
     let mut cluster = Cluster::new();
     let (steps, _) = input.as_chunks::<4>();
@@ -116,22 +116,22 @@ impl Cluster {
 
     fn check(&mut self, index: usize) {
         let dot = self.next_dot(index);
-        let set = &self.replicas[index].versions;
-        assert!(decode_versions(&encode_versions(set)).as_ref() == Ok(set), "the stored set cannot be decoded");
-        assert!(set.as_slice().len() <= REPLICAS * (MAX_SIBLINGS + 2), "{} versions", set.as_slice().len());
+        let versions = &self.replicas[index].versions;
+        assert!(decode_versions(&encode_versions(versions)).as_ref() == Ok(versions), "the versions cannot be decoded");
+        assert!(versions.as_slice().len() <= REPLICAS * (MAX_SIBLINGS + 2), "{} versions", versions.as_slice().len());
 
-        let token = set.context_token(self.context_key, &self.key);
-        let answer =
+        let token = versions.context_token(self.context_key, &self.key);
+        let response =
             ClientResponse::Single(Ok(Reply::Write(WriteResult { context: token.clone(), ..WriteResult::default() })));
         let mut frame = BytesMut::new();
-        encode_response(&mut frame, CorrelationId(1), &answer);
-        assert!(decode_response(Frame::borrowed(&frame)) == Ok(answer), "a client cannot decode the context");
+        encode_response(&mut frame, CorrelationId(1), &response);
+        assert!(decode_response(Frame::borrowed(&frame)) == Ok(response), "a client cannot decode the context");
 
         for supersedes in [Supersedes::All, self.decode(&token)] {
-            let deleted = set.create(dot, write(false, supersedes)).expect("a delete always succeeds");
+            let deleted = versions.create(dot, write(false, supersedes)).expect("a delete always succeeds");
             assert_eq!(deleted.versions.with_values().count(), 0, "values are left after a delete");
         }
-        set.create(dot, write(true, Supersedes::All)).expect("a put without a context always succeeds");
+        versions.create(dot, write(true, Supersedes::All)).expect("a put without a context always succeeds");
         self.tokens.push(token);
     }
 }
@@ -165,7 +165,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(24))]
 
         #[test]
-        fn whatever_a_replica_stores_can_be_decoded_and_deleted(input in prop::collection::vec(any::<u8>(), 0..100)) {
+        fn stored_versions_stay_decodable_and_deletable(input in prop::collection::vec(any::<u8>(), 0..100)) {
             run(&input);
         }
     }

@@ -1,26 +1,26 @@
-//! The kinds of background work.
+//! The kinds of background work that share a shard's throttle.
 
 /// A kind of background work.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum BackgroundWork {
-    /// The delivery of hints.
+    /// Hinted handoff.
     Hints,
-    /// Transfers to a node that has lost its data.
+    /// Copying data that has lost redundancy, for example to a node that has lost its disk.
     Restore,
-    /// Questions to all owners, when a key whose copies may differ is read for the first time.
+    /// Reading from all replicas on the first read of a key that may have diverged.
     ReadRepair,
-    /// The repair of owners that are out of sync.
+    /// Anti-entropy repair.
     Repair,
     /// Transfers of a layout change.
     Transfer,
-    /// Cleanup of data that other nodes own.
+    /// Cleanup of partitions that this node does not replicate.
     Cleanup,
     /// Garbage collection of tombstones.
     Gc,
 }
 
 impl BackgroundWork {
-    /// All kinds, by their number.
+    /// All kinds, in discriminant order.
     pub const ALL: [BackgroundWork; 7] = [
         BackgroundWork::Hints,
         BackgroundWork::Restore,

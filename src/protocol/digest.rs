@@ -1,4 +1,4 @@
-//! The seahash of a list of numbers, without a buffer for their bytes.
+//! Computes the seahash of a sequence of integers without buffering their bytes.
 
 /// The initial state of [`seahash::hash`].
 const INITIAL_STATE: [u64; 4] =
@@ -8,7 +8,6 @@ const INITIAL_STATE: [u64; 4] =
 pub(super) struct Digest(seahash::State);
 
 impl Digest {
-    /// The digest of no numbers.
     pub(super) fn new() -> Digest {
         let [a, b, c, d] = INITIAL_STATE;
         Digest(seahash::State::new(a, b, c, d))
@@ -16,7 +15,9 @@ impl Digest {
 
     /// Appends numbers to the hashed input.
     pub(super) fn add<const N: usize>(mut self, numbers: [u64; N]) -> Digest {
-        numbers.into_iter().for_each(|number| self.0.push(number));
+        for number in numbers {
+            self.0.push(number);
+        }
         self
     }
 
@@ -33,7 +34,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_digest_of_numbers_is_the_seahash_of_their_bytes(numbers in prop::collection::vec(any::<u64>(), 0..20)) {
+        fn digest_equals_seahash_of_bytes(numbers in prop::collection::vec(any::<u64>(), 0..20)) {
             let bytes: Vec<u8> = numbers.iter().flat_map(|number| number.to_le_bytes()).collect();
             let digest = numbers.iter().fold(Digest::new(), |digest, number| digest.add([*number]));
             prop_assert_eq!(digest.finish(), seahash::hash(&bytes));

@@ -1,9 +1,8 @@
 //! The garbage collection queues: an index, kept by the store, of the keys that are deleted or will expire.
 //!
 //! Each partition has two queues, both ordered by deletion time. A key has exactly one entry if it is deleted or all of
-//! its values expire, and none otherwise. The entry follows from the key's set alone, so every write moves or removes
-//! it, and garbage collection only ever reads the queues. They do not depend on the grace period, which may change
-//! from one start to the next.
+//! its values expire, and none otherwise. The entry is a function of the key's versions, so writes maintain the queues
+//! and garbage collection only reads them. They do not depend on the grace period, which may change across restarts.
 
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Key, WallTime};
@@ -20,11 +19,11 @@ pub enum GcQueue {
 }
 
 impl GcQueue {
-    /// Both queues, by their number.
+    /// Both queues, in discriminant order.
     pub const ALL: [GcQueue; 2] = [GcQueue::Expiring, GcQueue::Tombstones];
 }
 
-/// Where the queues list a key.
+/// The queue and deletion time of a key's entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Deletion {
     /// The queue that has the key's entry.
@@ -34,14 +33,14 @@ pub struct Deletion {
 }
 
 impl Deletion {
-    /// Returns where the queues list a key with this set; `None` if the set has a value that never expires.
-    pub fn of(set: &VersionSet) -> Option<Deletion> {
-        let expires_at = set.expires_at()?;
+    /// Returns the entry for a key with these versions, or `None` if one of its values never expires.
+    pub fn of(versions: &VersionSet) -> Option<Deletion> {
+        let expires_at = versions.expires_at()?;
         if expires_at != WallTime(0) {
             return Some(Deletion { queue: GcQueue::Expiring, time: expires_at });
         }
         // A version whose expired value was dropped keeps its expiry.
-        let times = set.as_slice().iter().map(|version| version.expires_at().unwrap_or(version.written_at));
+        let times = versions.as_slice().iter().map(|version| version.expires_at().unwrap_or(version.written_at));
         Some(Deletion { queue: GcQueue::Tombstones, time: times.max().unwrap_or_default() })
     }
 }
@@ -57,8 +56,8 @@ pub struct QueuePosition {
 
 impl QueuePosition {
     /// Returns the lowest position with this time.
-    pub fn first_at(at: WallTime) -> QueuePosition {
-        QueuePosition { time: at, key: Key::new([0]).expect("one byte is a valid key") }
+    pub fn first_at(time: WallTime) -> QueuePosition {
+        QueuePosition { time, key: Key::new([0]).expect("one byte is a valid key") }
     }
 }
 
@@ -80,8 +79,8 @@ pub struct QueueRange {
 /// The first entries of a [`QueueRange`].
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct QueuePage {
-    /// The entries in order, each with the [`digest`](super::merkle::digest) of the key's set. There may be none even
-    /// though more of the range follows.
+    /// The entries in order, each with its [`key_digest`](super::merkle::key_digest). May be empty even though more of
+    /// the range follows.
     pub entries: Vec<(QueuePosition, u64)>,
     /// The queue has no further entry before this position, which may lie beyond the range. `None` at the end of the
     /// queue.

@@ -1,4 +1,4 @@
-//! Fills one page of a [`Scan`]. Every store uses the same [`Scanner`], so equal stores give equal pages.
+//! Builds the pages of a [`Scan`]. Every store uses the same [`Scanner`], so equal data gives equal pages.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -13,7 +13,7 @@ use super::limits::PAGE_BYTES;
 use super::merkle::{LeafIndex, LeafSet, key_digest};
 use super::peer::List;
 
-/// How many bytes of a value that is read and not sent cost as much as one byte that is sent.
+/// A value byte that is read but not sent counts as this fraction of a byte towards the page size.
 const READ_COST_DIVISOR: usize = 16;
 
 impl Scan {
@@ -22,128 +22,128 @@ impl Scan {
         self.is_in_range(key) && (self.leaves == LeafSet::ALL || self.leaves.contains(LeafIndex::of(ring, key)))
     }
 
-    /// Whether a key of the partition is in the range of the scan, in whatever leaf it is.
+    /// Whether a key is in the range of the scan, regardless of its leaf.
     pub fn is_in_range(&self, key: &Key) -> bool {
         self.after.as_ref().is_none_or(|after| after < key) && key.as_bytes().starts_with(&self.prefix)
     }
 }
 
 impl List {
-    /// What an owner reads for the page. All owners read by the same rule, so equal owners give equal pages.
+    /// Converts a listing request into a scan. All replicas use the same limits, so equal data gives equal pages.
     pub(super) fn scan(self) -> Scan {
         let List { partition, prefix, after, limit } = self;
-        let want = ScanMode::WithoutValues { max_live: limit.into(), max_bytes: PAGE_BYTES };
-        Scan { partition, prefix, leaves: LeafSet::ALL, after, mode: want }
+        let mode = ScanMode::WithoutValues { max_live: limit.into(), max_bytes: PAGE_BYTES };
+        Scan { partition, prefix, leaves: LeafSet::ALL, after, mode }
     }
 }
 
-/// A page that is being filled, in the order of keys.
+/// Builds one page from keys in ascending order.
 #[derive(Debug)]
 pub struct Scanner {
-    want: ScanMode,
+    mode: ScanMode,
     /// Digests that the requester already has, ascending, each with its position in the request.
     known: Vec<(u64, usize)>,
     page: ScanPage,
     bytes: usize,
-    /// Number of sets that have a value.
+    /// Number of keys on the page that have a value.
     live: usize,
 }
 
 impl Scanner {
     /// Creates an empty page.
-    pub fn new(want: ScanMode) -> Scanner {
+    pub fn new(mode: ScanMode) -> Scanner {
         let mut page = ScanPage::default();
         let mut known = Vec::new();
-        if let ScanMode::Versions { known: digests, .. } = &want {
+        if let ScanMode::Versions { known: digests, .. } = &mode {
             page.matched = vec![false; digests.len()];
             known = digests.iter().copied().zip(0..).collect();
             known.sort_unstable();
         }
-        Scanner { want, known, page, bytes: 0, live: 0 }
+        Scanner { mode, known, page, bytes: 0, live: 0 }
     }
 
-    /// Reads a page from a store that holds all its sets in memory.
-    pub fn read(ring: Ring, of: &Scan, sets: &BTreeMap<Key, Arc<VersionSet>>) -> ScanPage {
-        let mut scanner = Scanner::new(of.mode.clone());
-        let covered = sets.iter().filter(|(key, _)| ring.partition(key) == of.partition && of.covers(ring, key));
-        for (key, set) in covered {
-            if scanner.push(key.clone(), Some(Arc::clone(set))).is_break() {
+    /// Scans a page from an in-memory map.
+    pub fn read(ring: Ring, scan: &Scan, data: &BTreeMap<Key, Arc<VersionSet>>) -> ScanPage {
+        let mut scanner = Scanner::new(scan.mode.clone());
+        let covered = data.iter().filter(|(key, _)| ring.partition(key) == scan.partition && scan.covers(ring, key));
+        for (key, versions) in covered {
+            if scanner.push(key.clone(), Some(Arc::clone(versions))).is_break() {
                 break;
             }
         }
         scanner.finish()
     }
 
-    /// Adds the next set, and says whether the page has room for more. `set` is `None` if the key is
-    /// deleted or not wanted.
-    pub fn push(&mut self, key: Key, set: Option<Arc<VersionSet>>) -> ControlFlow<()> {
-        let Some(set) = set else {
+    /// Adds the next key, and breaks if the page is full. `versions` is `None` for a key that the scan skips.
+    pub fn push(&mut self, key: Key, versions: Option<Arc<VersionSet>>) -> ControlFlow<()> {
+        let Some(versions) = versions else {
             self.page.skipped += 1;
             return ControlFlow::Continue(());
         };
-        match self.want {
-            ScanMode::Digests { max } => self.push_digest(max, key, &set),
-            ScanMode::Versions { max_bytes: bytes_max, .. } => self.push_versions(bytes_max, key, set),
-            ScanMode::WithoutValues { max_live: live_max, max_bytes: bytes_max } => {
-                self.push_without_values(live_max, bytes_max, key, &set)
+        match self.mode {
+            ScanMode::Digests { max } => self.push_digest(max, key, &versions),
+            ScanMode::Versions { max_bytes, .. } => self.push_versions(max_bytes, key, versions),
+            ScanMode::WithoutValues { max_live, max_bytes } => {
+                self.push_without_values(max_live, max_bytes, key, &versions)
             }
         }
     }
 
-    /// Returns the page, after the last set or when the page is full.
+    /// Returns the page, once it is full or the scan is exhausted.
     pub fn finish(self) -> ScanPage {
         self.page
     }
 
-    /// Returns the page if it ends after a key for another reason.
+    /// Returns the page of a scan that stopped early, after `key`.
     pub fn finish_after(mut self, key: Key) -> ScanPage {
         self.page.next.get_or_insert(key);
         self.page
     }
 
-    fn push_digest(&mut self, max: usize, key: Key, set: &VersionSet) -> ControlFlow<()> {
+    fn push_digest(&mut self, max: usize, key: Key, versions: &VersionSet) -> ControlFlow<()> {
         if self.page.digests.len() >= max {
-            self.page.next = self.page.digests.last().map(|name| name.key.clone());
+            self.page.next = self.page.digests.last().map(|entry| entry.key.clone());
             return ControlFlow::Break(());
         }
-        let digest = key_digest(&key, set);
+        let digest = key_digest(&key, versions);
         self.page.digests.push(KeyDigest { key, digest });
         ControlFlow::Continue(())
     }
 
-    fn push_versions(&mut self, bytes_max: usize, key: Key, set: Arc<VersionSet>) -> ControlFlow<()> {
-        let digest = key_digest(&key, &set);
-        let at = self.known.partition_point(|(known, _)| *known < digest);
-        if let Some((_, which)) = self.known.get(at).filter(|(known, _)| *known == digest) {
-            self.page.matched[*which] = true;
+    fn push_versions(&mut self, max_bytes: usize, key: Key, versions: Arc<VersionSet>) -> ControlFlow<()> {
+        let digest = key_digest(&key, &versions);
+        let index = self.known.partition_point(|(known, _)| *known < digest);
+        if let Some((_, position)) = self.known.get(index).filter(|(known, _)| *known == digest) {
+            self.page.matched[*position] = true;
             return ControlFlow::Continue(());
         }
-        self.bytes += set.bytes();
-        self.append(bytes_max, key, set)
+        self.bytes += versions.bytes();
+        self.append(max_bytes, key, versions)
     }
 
     fn push_without_values(
         &mut self,
-        live_max: usize,
-        bytes_max: usize,
+        max_live: usize,
+        max_bytes: usize,
         key: Key,
-        set: &VersionSet,
+        versions: &VersionSet,
     ) -> ControlFlow<()> {
-        let is_live = set.with_values().next().is_some();
-        if is_live && live_max <= self.live {
+        let is_live = versions.with_values().next().is_some();
+        if is_live && self.live >= max_live {
             self.page.next = self.page.entries.last().map(|(last, _)| last.clone());
             return ControlFlow::Break(());
         }
         self.live += usize::from(is_live);
-        let small = set.with_empty_values();
-        self.bytes += key.as_bytes().len() + small.bytes() + (set.bytes() - small.bytes()) / READ_COST_DIVISOR;
-        self.append(bytes_max, key, Arc::new(small))
+        let stripped = versions.with_empty_values();
+        self.bytes +=
+            key.as_bytes().len() + stripped.bytes() + (versions.bytes() - stripped.bytes()) / READ_COST_DIVISOR;
+        self.append(max_bytes, key, Arc::new(stripped))
     }
 
-    /// Adds a set, and ends the page with it if the page has this many bytes.
-    fn append(&mut self, bytes_max: usize, key: Key, set: Arc<VersionSet>) -> ControlFlow<()> {
-        self.page.entries.push((key.clone(), set));
-        if self.bytes < bytes_max {
+    /// Adds an entry, and ends the page if it has reached `max_bytes`.
+    fn append(&mut self, max_bytes: usize, key: Key, versions: Arc<VersionSet>) -> ControlFlow<()> {
+        self.page.entries.push((key.clone(), versions));
+        if self.bytes < max_bytes {
             return ControlFlow::Continue(());
         }
         self.page.next = Some(key);

@@ -17,20 +17,20 @@ use sloop_wire::types::{Instant, WallTime};
 #[derive(Debug, Default)]
 pub(super) struct GcClock {
     grace: Duration,
-    /// The time that the store had at startup.
+    /// The time that the store had persisted at startup.
     saved: Option<WallTime>,
     /// The sample that the clock runs from.
     base: Option<Sample>,
     /// The lowest sample since cluster time moved ahead of `base`, and when the clock may follow it.
     jump: Option<(Sample, Instant)>,
-    /// Set while the first sample is in doubt: what the clock shows meanwhile, if anything, and until when.
+    /// While the first sample is not trusted: the sample to use instead, if any, and until when.
     startup: Option<(Option<Sample>, Instant)>,
 }
 
 /// A reading of a clock, which advances with the monotonic clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Sample {
-    /// What the clock showed when the monotonic clock showed 0, in milliseconds since 1970.
+    /// The clock's time at monotonic time 0, in milliseconds since the Unix epoch.
     offset_ms: i64,
 }
 
@@ -56,7 +56,7 @@ impl GcClock {
         if self.base.is_none() && !is_plausible {
             self.startup = Some((self.saved.map(|saved| Sample::new(now, saved)), now + self.grace));
         }
-        self.startup.take_if(|(_, until)| *until <= now);
+        self.startup.take_if(|(_, until)| now >= *until);
 
         let sample = Sample::new(now, cluster_time);
         if self.base.is_none_or(|base| sample <= base) {
@@ -66,7 +66,7 @@ impl GcClock {
         }
         let (lowest, trusted_at) = self.jump.get_or_insert((sample, now + self.grace));
         *lowest = sample.min(*lowest);
-        if *trusted_at <= now {
+        if now >= *trusted_at {
             self.base = Some(*lowest);
             self.jump = None;
         }

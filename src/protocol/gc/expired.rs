@@ -1,9 +1,9 @@
 //! Frees the space of expired values while rounds cannot run.
 //!
-//! A round needs all members. So while one of them is down, expired values would fill the disks of the others. Each
-//! owner therefore drops a *value* by itself once the grace period is over, and keeps its version: the dot, and when
-//! the value expired. Digests cover neither values nor times, so copies stay in sync. Where a copy without the value
-//! meets one with it, the value is dropped there too.
+//! A round needs all members, so while one is down, expired values would fill the disks of the others. Each replica
+//! therefore drops a *value* on its own once the grace period is over, and keeps the dot and expiry time of its
+//! version. Digests cover neither values nor times, so the replicas stay in sync. Merging a version that has lost its
+//! value drops the value on the other replica too.
 //!
 //! While all members are up, rounds get a second grace period to remove the key first.
 //!
@@ -24,17 +24,17 @@ use crate::state::ShardState;
 use crate::state::continuations::KeyTask;
 use crate::state::key_queues::KeyVersions;
 
-/// Takes the place of the grace period for expired values while the disk is full.
+/// The grace period for expired values while the disk is full.
 const GRACE_WHEN_FULL: Duration = Duration::from_secs(10);
 
 impl GarbageCollector {
-    /// Returns the latest expiry of the values that this core may drop by itself.
+    /// Returns the latest expiry time of the values that this shard may drop on its own.
     pub(super) fn value_horizon(&self, state: &ShardState) -> Option<WallTime> {
         if state.throttle.is_out_of_space && state.view.clock.is_reliable {
             let time = self.clock.time_ignoring_restart(state.now.instant)?;
             return Some(time.offset_by(-millis(self.grace.min(GRACE_WHEN_FULL))));
         }
-        // Rounds can fail although all members are up, for example if the log of one has failed.
+        // Rounds can fail even though all members are up, for example if one has a failed WAL.
         let time_for_rounds = if self.is_cluster_stable(state) { self.grace } else { Duration::ZERO };
         Some(self.horizon(state)?.offset_by(-millis(time_for_rounds)))
     }
@@ -54,21 +54,21 @@ impl GarbageCollector {
         self.dropping.insert(partition, pending);
     }
 
-    /// Drops the values of a key if its newest state is still expired. Returns the state after the drop.
+    /// Drops the values of a key if they are still expired, and returns the resulting versions.
     pub(crate) fn drop_values(&mut self, state: &mut ShardState, key: &Key, mut newest: KeyVersions) -> KeyVersions {
-        let horizon = self.value_horizon(state);
-        let is_due = |deletion: Deletion| {
-            deletion.queue == GcQueue::Expiring && horizon.is_some_and(|horizon| deletion.time <= horizon)
-        };
-        if let Some(set) = newest.as_deref()
-            && Deletion::of(set).is_some_and(is_due)
+        if let Some(versions) = newest.as_deref()
+            && let Some(Deletion { queue: GcQueue::Expiring, time }) = Deletion::of(versions)
+            && self.value_horizon(state).is_some_and(|horizon| time <= horizon)
             && !state.wal_failed
         {
-            let stripped = Arc::new(set.without_values());
-            let shift = LeafDelta::between(key, Some(set), Some(&stripped));
-            let (came, replaced) = (Arc::clone(&stripped), Default::default());
-            let change = Mutation::Merge { merged: Arc::clone(&stripped), incoming: came, replaced, leaf_delta: shift };
-            state.append_versions(key.clone(), Some(Arc::clone(&stripped)), change);
+            let stripped = Arc::new(versions.without_values());
+            let mutation = Mutation::Merge {
+                merged: Arc::clone(&stripped),
+                incoming: Arc::clone(&stripped),
+                replaced: Default::default(),
+                leaf_delta: LeafDelta::between(key, Some(versions), Some(&stripped)),
+            };
+            state.append_versions(key.clone(), Some(Arc::clone(&stripped)), mutation);
             state.throttle.charge_collected_key(state.now.instant);
             newest = Some(stripped);
         }

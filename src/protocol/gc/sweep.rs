@@ -1,11 +1,11 @@
-//! Takes the keys that are due from the queues of the store ([`gc_queue`](crate::gc_queue)).
+//! Reads the keys that are due for collection from the store's queues ([`gc_queue`](crate::gc_queue)).
 //!
-//! The core visits its partitions one after the other, evenly spread over a period, so that a round covers many keys.
-//! It knows a lower bound of each queue from memory. Only if that bound is due does it *sweep* the queue: it reads the
-//! due entries page by page, and handles each page before it reads the next one. Partitions take turns between pages.
+//! A shard visits its partitions one by one, spread evenly over a period, so that each round covers many keys. It keeps
+//! a lower bound for each queue in memory, and *sweeps* the queue only if that bound is due: it reads the due entries
+//! page by page, and handles each page before it reads the next. Partitions are served round-robin between pages.
 //!
-//! A bound moves past an entry only when a later sweep finds the entry gone. So a key that was not collected, for
-//! whatever reason, is tried again, and no sweep has to skip the deleted entries of more than its predecessor.
+//! A bound advances past an entry only when a later sweep finds the entry gone. A key that was not collected for any
+//! reason is therefore retried, and a sweep only has to skip the deleted entries of its predecessor.
 
 use std::time::Duration;
 
@@ -23,28 +23,28 @@ use crate::limits::{
 use crate::state::ShardState;
 use crate::throttle::LOOKUP_COST;
 
-/// The budget does not shrink a page below this many keys, because a round has a high fixed cost.
+/// The throttle does not shrink a page below this many keys, because a round has a high fixed cost.
 const MIN_PAGE_KEYS: usize = 64;
 
-/// What a core knows of the queues of one partition.
+/// The sweep state of one partition's queues.
 #[derive(Debug)]
 pub(super) struct Backlog {
-    /// For each queue, no entry is older than this, apart from those that `sweeps` have yet to read. `None` if there
-    /// are no other entries, and time 0 until the queue was read.
+    /// For each queue, a lower bound on the deletion times that `sweeps` do not cover. `None` if there are no such
+    /// entries, and time 0 until the queue has been read.
     oldest: [Option<WallTime>; GcQueue::ALL.len()],
     /// Sweeps that have pages left to read. The last one runs first.
     sweeps: Vec<Sweep>,
-    /// Whether the partition waits for its turn, or has a page in progress.
+    /// Whether the partition is waiting to read a page, or has one in progress.
     is_sweeping: bool,
     /// The number of keys on that page, or its limit while it is being read.
     page_keys: usize,
-    /// Whether the current sweeps have left a key behind.
+    /// Whether the current sweeps have left a key uncollected.
     pub(super) has_failed: bool,
     /// No round starts before this time.
     backoff_until: Instant,
     /// Number of consecutive visits that have left a key behind.
     failures: u32,
-    /// The highest round number that a member has refused with.
+    /// The highest round number that a member has reported in a rejection.
     pub(super) highest_round: u32,
     /// When to look for tombstones that are dated in the future, and whether the last probe found any.
     probe_at: Instant,
@@ -64,11 +64,11 @@ struct Sweep {
 /// What a sweep does with the keys that it finds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Action {
-    /// Leads a round that removes them from all owners.
+    /// Leads a round that removes them from all replicas.
     Collect,
     /// Drops their expired values on this node.
     DropValues,
-    /// Only notes that there are some.
+    /// Only checks whether there are any.
     Probe,
 }
 
@@ -91,15 +91,15 @@ impl Default for Backlog {
 
 impl Backlog {
     /// Notes that a queue may have an entry with this time.
-    fn record_entry(&mut self, queue: GcQueue, at: WallTime) {
+    fn record_entry(&mut self, queue: GcQueue, time: WallTime) {
         let oldest = &mut self.oldest[queue as usize];
-        *oldest = Some(oldest.map_or(at, |oldest| oldest.min(at)));
+        *oldest = Some(oldest.map_or(time, |oldest| oldest.min(time)));
     }
 
     /// Returns the earliest deletion time that the queues are known to hold.
     fn earliest_deletion(&self) -> Option<WallTime> {
         let unread = self.sweeps.iter().map(|sweep| sweep.from.time);
-        self.oldest.into_iter().flatten().chain(unread).filter(|at| *at != WallTime(0)).min()
+        self.oldest.into_iter().flatten().chain(unread).filter(|time| *time != WallTime(0)).min()
     }
 
     /// Plans a sweep if the queue may have entries up to `horizon`.
@@ -109,8 +109,8 @@ impl Backlog {
         }
     }
 
-    /// Plans to find the first entry of each queue that was never read, so that the lag is known while rounds cannot
-    /// run.
+    /// Plans a probe for the first entry of each queue that has never been read, so that the lag is known even while
+    /// rounds cannot run.
     fn plan_unread(&mut self) {
         for queue in GcQueue::ALL {
             if let Some(start) = self.oldest[queue as usize].take_if(|oldest| *oldest == WallTime(0)) {
@@ -132,7 +132,7 @@ impl Backlog {
         self.sweeps.push(Sweep { action, queue: GcQueue::Tombstones, from, until: Some(WallTime(u64::MAX)) });
     }
 
-    /// Gives up the sweeps. What they have not read is left to later ones.
+    /// Cancels the sweeps, and leaves their unread entries to later ones.
     pub(super) fn cancel_sweeps(&mut self) {
         while let Some(sweep) = self.sweeps.pop() {
             self.record_entry(sweep.queue, sweep.from.time);
@@ -159,8 +159,8 @@ impl Backlog {
         }
     }
 
-    /// Ends the sweeps of one visit. The pause doubles with each visit in a row that leaves a key behind, up to
-    /// half the grace period.
+    /// Finishes a visit. The backoff doubles with each consecutive visit that leaves a key uncollected, up to half the
+    /// grace period.
     fn finish(&mut self, now: Instant, grace: Duration) {
         self.is_sweeping = false;
         if std::mem::take(&mut self.has_failed) {
@@ -180,13 +180,13 @@ impl GarbageCollector {
         }
     }
 
-    /// Returns the earliest known deletion time in the partitions that this core leads.
+    /// Returns the earliest known deletion time in the partitions that this shard leads.
     pub(super) fn find_earliest_deletion(&self, state: &ShardState) -> Option<WallTime> {
         let led = self.backlogs.iter().filter(|(partition, _)| leads(state, **partition));
         led.filter_map(|(_, backlog)| backlog.earliest_deletion()).min()
     }
 
-    /// Visits the partitions whose turn has come.
+    /// Visits the partitions that are due.
     pub(super) fn visit_partitions(&mut self, state: &ShardState) {
         let now = state.now.instant;
         if now < self.next_visit {
@@ -197,32 +197,33 @@ impl GarbageCollector {
             let period = MAX_SWEEP_INTERVAL.min(self.grace / 4).min(now.since(self.started_at) / 2);
             self.unvisited = state.partitions().collect();
             self.visit_interval = period / u32::try_from(self.unvisited.len().max(1)).unwrap_or(u32::MAX);
-            // A core that was paused does not make up for the visits that it has missed.
+            // After a pause, do not catch up on the missed visits.
             if now.since(self.next_visit) > period {
                 self.next_visit = now;
             }
         }
-        let is_settled = self.is_cluster_stable(state);
-        while self.next_visit <= now
+        let is_stable = self.is_cluster_stable(state);
+        while now >= self.next_visit
             && let Some(partition) = self.unvisited.pop()
         {
             self.next_visit = self.next_visit + self.visit_interval;
-            self.visit(state, partition, is_settled);
+            self.visit(state, partition, is_stable);
         }
     }
 
     /// Plans the sweeps that are due in a partition.
-    fn visit(&mut self, state: &ShardState, partition: Partition, is_settled: bool) {
-        let (horizon, value_horizon) = (self.horizon(state), self.value_horizon(state));
+    fn visit(&mut self, state: &ShardState, partition: Partition, is_stable: bool) {
+        let horizon = self.horizon(state);
+        let value_horizon = self.value_horizon(state);
         let backlog = self.backlogs.entry(partition).or_default();
         if backlog.is_sweeping {
             return;
         }
         let may_collect =
-            Action::Collect.is_possible(state, partition, is_settled) && backlog.backoff_until <= state.now.instant;
+            Action::Collect.is_possible(state, partition, is_stable) && backlog.backoff_until <= state.now.instant;
         // Only the first action that is planned for a queue takes place. A full disk cannot wait for a round.
         if let Some(horizon) = value_horizon
-            && Action::DropValues.is_possible(state, partition, is_settled)
+            && Action::DropValues.is_possible(state, partition, is_stable)
             && (!may_collect || state.throttle.is_out_of_space)
         {
             backlog.plan(Action::DropValues, GcQueue::Expiring, horizon);
@@ -250,7 +251,8 @@ impl GarbageCollector {
             && let quota @ 1.. = state.throttle.gc_quota(state.now.instant, self.page_keys)
             && let Some(partition) = self.waiting.pop_front()
         {
-            let (horizon, value_horizon) = (self.horizon(state), self.value_horizon(state));
+            let horizon = self.horizon(state);
+            let value_horizon = self.value_horizon(state);
             let backlog = self.backlogs.entry(partition).or_default();
             let Some(sweep) = backlog.sweeps.last_mut() else { continue };
             let (horizon, max) = match sweep.action {
@@ -277,10 +279,10 @@ impl GarbageCollector {
         page: Result<QueuePage, Unreadable>,
     ) {
         state.throttle.charge(state.now.instant, BackgroundWork::Gc, LOOKUP_COST);
-        let is_settled = self.is_cluster_stable(state);
+        let is_stable = self.is_cluster_stable(state);
         let backlog = self.backlogs.entry(partition).or_default();
         let action = backlog.sweeps.last().map(|sweep| sweep.action);
-        let action = action.filter(|action| action.is_possible(state, partition, is_settled));
+        let action = action.filter(|action| action.is_possible(state, partition, is_stable));
         let (Some(action), Ok(page)) = (action, page) else {
             backlog.cancel_sweeps();
             return self.on_page_done(state, partition);
@@ -296,7 +298,7 @@ impl GarbageCollector {
         }
     }
 
-    /// Ends the work on a page, and gives the next partition its turn.
+    /// Finishes a page, and continues with the next waiting partition.
     pub(super) fn on_page_done(&mut self, state: &mut ShardState, partition: Partition) {
         self.pages -= 1;
         let backlog = self.backlogs.entry(partition).or_default();
@@ -311,17 +313,17 @@ impl GarbageCollector {
 }
 
 impl Action {
-    /// Whether this core is the one to take the action in a partition now.
-    fn is_possible(self, state: &ShardState, partition: Partition, is_settled: bool) -> bool {
+    /// Whether this shard can take the action in a partition now.
+    fn is_possible(self, state: &ShardState, partition: Partition, is_stable: bool) -> bool {
         match self {
-            Action::Collect => is_settled && leads(state, partition),
+            Action::Collect => is_stable && leads(state, partition),
             Action::Probe => leads(state, partition),
             Action::DropValues => state.is_replica(partition) && !state.wal_failed,
         }
     }
 }
 
-/// Whether this node leads the rounds of a partition: it is the first owner, and has the partition's data.
+/// Whether this node leads the rounds of a partition: it is the primary replica, and has the data.
 fn leads(state: &ShardState, partition: Partition) -> bool {
     state.view.layout.replicas(partition).next() == Some(state.view.me) && !state.missing.contains(partition)
 }

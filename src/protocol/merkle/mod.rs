@@ -1,4 +1,4 @@
-//! Merkle trees: what a node knows of its contents without reading them.
+//! Merkle trees for anti-entropy (Dynamo, §4.7), and snapshots of them for the admin API.
 
 mod partition_tree;
 mod snapshot;
@@ -8,3 +8,27 @@ pub use partition_tree::{
     combine_digests, key_digest,
 };
 pub use snapshot::{Digest, MAX_SNAPSHOT_LEAVES, MerkleSnapshot, SnapshotLeaf, TokenRange, TokenRangeError};
+
+#[cfg(test)]
+mod fixtures {
+    use sloop_wire::types::{ActorId, Dot, Key, Value, WallTime};
+
+    use crate::causality::{Supersedes, VersionSet, Write};
+
+    pub(super) fn key(n: u64) -> Key {
+        Key::new(format!("key {n}")).unwrap()
+    }
+
+    /// Returns a single version, which is a tombstone if `value` is `None`.
+    pub(super) fn versions(counter: u64, value: Option<&'static str>) -> VersionSet {
+        let write = Write {
+            value: value.map(|value| Value::new(value).unwrap()),
+            supersedes: Supersedes::All,
+            operation: None,
+            is_retry: false,
+            written_at: WallTime(0),
+            expires_at: None,
+        };
+        VersionSet::default().create(Dot { actor: ActorId(1), counter }, write).unwrap().versions
+    }
+}

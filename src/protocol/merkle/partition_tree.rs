@@ -1,12 +1,11 @@
-//! The Merkle trees of a node, one for each partition. A leaf is the XOR of the digests of its keys. Each tree also
-//! counts how much its partition holds.
+//! One Merkle tree per partition, updated incrementally. A leaf is the XOR of the digests of its keys, and the root is
+//! the XOR of the leaves. Each tree also counts the keys and bytes of its partition.
 //!
 //! ```text
 //!   root ── 64 leaves           a key's leaf: the 6 bits of its hash below those of its partition
 //! ```
-//! Each write changes one leaf by the XOR of the key's digests before and after it ([`LeafDelta`]). So a node reads no
-//! data to maintain a tree, and deltas may arrive in any order. A root is the XOR of its leaves. Peers first compare
-//! one digest of many roots, and then the leaves of the partitions that differ.
+//! A write changes one leaf by the XOR of the key's old and new digests ([`LeafDelta`]). Maintaining a tree therefore
+//! needs no disk reads, and deltas can be applied in any order.
 
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{Key, WallTime};
@@ -15,18 +14,18 @@ use crate::causality::VersionSet;
 use crate::digest::Digest;
 use crate::gc_queue::{Deletion, GcQueue};
 
-/// Leaves of one partition's tree. 1,024 such trees take 512 KiB, which fit into the cache of a core, and are a small
-/// part of a flush. With 10,000,000 keys, a leaf covers 150.
+/// Number of leaves per tree. 1,024 trees take 512 KiB, which fits in a CPU cache and adds little to a flush. With 10
+/// million keys, a leaf covers about 150.
 pub const LEAVES_PER_TREE: usize = 64;
 
-/// Bits of a hash below those of the leaf, once the bits of the partition are shifted out.
+/// Number of hash bits below the leaf index, once the partition bits have been shifted out.
 const BITS_BELOW_LEAF: u32 = u64::BITS - LEAVES_PER_TREE.trailing_zeros();
 
-/// One leaf of a partition's tree, below [`LEAVES_PER_TREE`].
+/// The index of a leaf in a partition's tree, less than [`LEAVES_PER_TREE`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LeafIndex(pub u8);
 
-/// A set of leaves of one partition's tree, one bit for each.
+/// A bitmap of the leaves of one tree.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct LeafSet(pub u64);
 
@@ -39,16 +38,16 @@ pub struct LeafDelta {
     pub before: KeyContent,
     /// What the key holds after the write.
     pub after: KeyContent,
-    /// Change in bytes of keys and sets.
+    /// Change in the size of keys and versions, in bytes.
     pub bytes: i64,
-    /// The time under which a garbage collection queue listed the key before the write; 0 if none did.
+    /// The deletion time of the key's garbage collection queue entry before the write, or 0 if it had none.
     pub queued_at: WallTime,
 }
 
 /// What a key holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum KeyContent {
-    /// No set.
+    /// No versions.
     #[default]
     Absent,
     /// A value that never expires.
@@ -59,7 +58,7 @@ pub enum KeyContent {
     Tombstones,
 }
 
-/// The root of a partition's tree, and how much the partition holds.
+/// The root of a partition's tree, and the size of the partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct PartitionSummary {
     /// Root of the tree.
@@ -70,7 +69,7 @@ pub struct PartitionSummary {
     pub tombstones: u64,
     /// Number of keys whose values all expire, or have expired.
     pub expiring: u64,
-    /// Bytes of keys and sets.
+    /// Total size of keys and versions, in bytes.
     pub bytes: u64,
 }
 
@@ -99,7 +98,7 @@ impl PartitionSummary {
         self.bytes = self.bytes.wrapping_add_signed(delta.bytes);
     }
 
-    /// The summary after the part `before` was replaced by `after`.
+    /// Returns the summary with its part `before` replaced by `after`.
     fn replace(self, before: PartitionSummary, after: PartitionSummary) -> PartitionSummary {
         let count = |of: fn(&PartitionSummary) -> u64| of(&self).wrapping_sub(of(&before)).wrapping_add(of(&after));
         PartitionSummary {
@@ -113,7 +112,7 @@ impl PartitionSummary {
 }
 
 impl LeafIndex {
-    /// The leaf of a key: the bits of its hash below those of its partition.
+    /// Returns the leaf of a key, given by the hash bits below those of its partition.
     pub fn of(ring: Ring, key: &Key) -> LeafIndex {
         LeafIndex::from_hash(ring, key.ring_hash())
     }
@@ -123,11 +122,11 @@ impl LeafIndex {
         LeafIndex((below >> BITS_BELOW_LEAF) as u8)
     }
 
-    /// The lowest hash in this leaf of a partition.
+    /// Returns the lowest hash in this leaf of a partition.
     pub fn first_hash(self, ring: Ring, partition: Partition) -> u64 {
         let bits = ring.partitions().trailing_zeros();
-        let begins = u64::from(partition.0).checked_shl(u64::BITS - bits).unwrap_or(0);
-        begins | (u64::from(self.0) << BITS_BELOW_LEAF) >> bits
+        let partition_start = u64::from(partition.0).checked_shl(u64::BITS - bits).unwrap_or(0);
+        partition_start | (u64::from(self.0) << BITS_BELOW_LEAF) >> bits
     }
 }
 
@@ -152,26 +151,26 @@ impl FromIterator<LeafIndex> for LeafSet {
     }
 }
 
-/// Digest of a key and its set. Equal sets of one key have equal digests.
-pub fn key_digest(key: &Key, set: &VersionSet) -> u64 {
-    key_digest_from_hash(key.ring_hash(), set)
+/// Returns the digest of a key and its versions.
+pub fn key_digest(key: &Key, versions: &VersionSet) -> u64 {
+    key_digest_from_hash(key.ring_hash(), versions)
 }
 
-/// The same as [`key_digest`], by the hash of the key.
-fn key_digest_from_hash(hash: u64, set: &VersionSet) -> u64 {
-    Digest::new().add([hash, set.digest()]).finish()
+/// Computes [`key_digest`] from the hash of the key.
+fn key_digest_from_hash(hash: u64, versions: &VersionSet) -> u64 {
+    Digest::new().add([hash, versions.digest()]).finish()
 }
 
-/// One digest of the roots, or of all leaves, of several partitions.
+/// Combines the roots or leaves of several trees into one digest.
 pub fn combine_digests(digests: &[u64]) -> u64 {
     let bytes: Vec<u8> = digests.iter().copied().flat_map(u64::to_le_bytes).collect();
     seahash::hash(&bytes)
 }
 
 impl KeyContent {
-    /// What a key with this state holds; `None` is a key without a state.
-    pub fn of(set: Option<&VersionSet>) -> KeyContent {
-        match set.map(VersionSet::expires_at) {
+    /// Classifies the versions of a key. `None` is an absent key.
+    pub fn of(versions: Option<&VersionSet>) -> KeyContent {
+        match versions.map(VersionSet::expires_at) {
             None => KeyContent::Absent,
             Some(None) => KeyContent::Permanent,
             Some(Some(WallTime(0))) => KeyContent::Tombstones,
@@ -179,7 +178,7 @@ impl KeyContent {
         }
     }
 
-    /// The garbage collection queue that lists a key with this content.
+    /// Returns the garbage collection queue for a key with this content.
     pub fn queue(self) -> Option<GcQueue> {
         match self {
             KeyContent::Absent | KeyContent::Permanent => None,
@@ -190,19 +189,20 @@ impl KeyContent {
 }
 
 impl LeafDelta {
-    /// The change from the state `before` a write to the state `after` it; `None` is a key without a state.
+    /// Computes the delta between the versions `before` and `after` a write. `None` is an absent key.
     pub fn between(key: &Key, before: Option<&VersionSet>, after: Option<&VersionSet>) -> LeafDelta {
         let hash = key.ring_hash();
-        let measured = |set: &VersionSet| {
-            let bytes = i64::try_from(key.as_bytes().len() + set.bytes()).expect("a set fits in memory");
-            (key_digest_from_hash(hash, set), bytes)
+        let measured = |versions: &VersionSet| {
+            let bytes = i64::try_from(key.as_bytes().len() + versions.bytes()).expect("the versions fit in memory");
+            (key_digest_from_hash(hash, versions), bytes)
         };
-        let (was, is) = (before.map_or((0, 0), measured), after.map_or((0, 0), measured));
+        let (old_digest, old_bytes) = before.map_or((0, 0), measured);
+        let (new_digest, new_bytes) = after.map_or((0, 0), measured);
         let mut delta = LeafDelta {
-            digest: was.0 ^ is.0,
+            digest: old_digest ^ new_digest,
             before: KeyContent::of(before),
             after: KeyContent::of(after),
-            bytes: is.1 - was.1,
+            bytes: new_bytes - old_bytes,
             queued_at: WallTime(0),
         };
         if delta.before.queue().is_some()
@@ -221,10 +221,10 @@ impl Default for MerkleTree {
 }
 
 impl MerkleTree {
-    /// A tree from its stored parts. The root of the summary follows from the leaves.
-    pub fn from_parts(sum: PartitionSummary, leaves: [u64; LEAVES_PER_TREE]) -> MerkleTree {
+    /// Rebuilds a tree from its stored parts. The root is recomputed from the leaves.
+    pub fn from_parts(summary: PartitionSummary, leaves: [u64; LEAVES_PER_TREE]) -> MerkleTree {
         let root = leaves.iter().fold(0, |root, leaf| root ^ leaf);
-        MerkleTree { summary: PartitionSummary { root, ..sum }, leaves }
+        MerkleTree { summary: PartitionSummary { root, ..summary }, leaves }
     }
 
     /// Applies the change that a write makes to its leaf.
@@ -233,40 +233,40 @@ impl MerkleTree {
         self.summary.apply(delta);
     }
 
-    /// Root, and how much the partition holds.
+    /// Returns the root and the size of the partition.
     pub fn summary(&self) -> PartitionSummary {
         self.summary
     }
 
-    /// Whether the partition of the tree holds nothing.
+    /// Whether the partition holds no keys.
     pub fn is_empty(&self) -> bool {
         self.summary == PartitionSummary::default() && self.leaves == [0; LEAVES_PER_TREE]
     }
 
-    /// All leaves in order.
+    /// Returns all leaves in order.
     pub fn leaves(&self) -> &[u64; LEAVES_PER_TREE] {
         &self.leaves
     }
 }
 
 impl MerkleTrees {
-    /// The tree of a partition; `None` if the partition never held a key.
+    /// Returns the tree of a partition, or `None` if it has never held a key.
     pub fn tree(&self, partition: Partition) -> Option<&MerkleTree> {
         self.trees.get(usize::from(partition.0))?.as_deref()
     }
 
-    /// All leaves of these partitions, in their order.
+    /// Returns the leaves of these partitions, concatenated.
     pub fn leaves(&self, partitions: &[Partition]) -> Vec<u64> {
         let leaves = |partition: &Partition| self.tree(*partition).map_or([0; LEAVES_PER_TREE], |tree| *tree.leaves());
         partitions.iter().flat_map(leaves).collect()
     }
 
-    /// The root of a partition, and how much the partition holds.
+    /// Returns the root and the size of a partition.
     pub fn summary(&self, partition: Partition) -> PartitionSummary {
         self.tree(partition).map_or(PartitionSummary::default(), MerkleTree::summary)
     }
 
-    /// How much all partitions hold together. The root is the XOR of all roots.
+    /// Returns the total size of all partitions, with the XOR of their roots.
     pub fn total(&self) -> PartitionSummary {
         self.total
     }
@@ -294,93 +294,78 @@ impl MerkleTrees {
         *self.slot(partition) = Some(Box::new(tree));
     }
 
-    /// Corrects a tree that has grown from `stored` instead of `right`. All changes since then stay.
-    pub fn correct(&mut self, partition: Partition, stored: &MerkleTree, right: &MerkleTree) {
+    /// Corrects a tree that was built on `stored` but should have been built on `actual`, keeping all later changes.
+    pub fn correct(&mut self, partition: Partition, stored: &MerkleTree, actual: &MerkleTree) {
         let mut tree = self.tree(partition).cloned().unwrap_or_default();
-        for (leaf, (stored, right)) in tree.leaves.iter_mut().zip(stored.leaves.iter().zip(right.leaves)) {
-            *leaf ^= stored ^ right;
+        for (leaf, (stored, actual)) in tree.leaves.iter_mut().zip(stored.leaves.iter().zip(actual.leaves)) {
+            *leaf ^= stored ^ actual;
         }
-        tree.summary = tree.summary.replace(stored.summary, right.summary);
+        tree.summary = tree.summary.replace(stored.summary, actual.summary);
         self.insert(partition, tree);
     }
 
-    /// All trees, by partition.
+    /// Iterates over the trees in partition order.
     pub fn iter(&self) -> impl Iterator<Item = (Partition, &MerkleTree)> {
         (0..).map(Partition).zip(&self.trees).filter_map(|(partition, tree)| Some((partition, tree.as_deref()?)))
     }
 
-    /// The trees of the partitions that are `wanted`.
-    pub fn filtered(&self, wanted: impl Fn(Partition) -> bool) -> MerkleTrees {
-        let mut part = MerkleTrees::default();
-        let wanted = self.iter().filter(|(partition, _)| wanted(*partition));
-        wanted.for_each(|(partition, tree)| part.insert(partition, tree.clone()));
-        part
+    /// Returns a copy of the trees whose partitions match `predicate`.
+    pub fn filtered(&self, predicate: impl Fn(Partition) -> bool) -> MerkleTrees {
+        let mut filtered = MerkleTrees::default();
+        for (partition, tree) in self.iter().filter(|(partition, _)| predicate(*partition)) {
+            filtered.insert(partition, tree.clone());
+        }
+        filtered
     }
 
     fn slot(&mut self, partition: Partition) -> &mut Option<Box<MerkleTree>> {
-        let at = usize::from(partition.0);
-        if self.trees.len() <= at {
-            self.trees.resize_with(at + 1, || None);
+        let index = usize::from(partition.0);
+        if self.trees.len() <= index {
+            self.trees.resize_with(index + 1, || None);
         }
-        &mut self.trees[at]
+        &mut self.trees[index]
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use sloop_wire::types::{ActorId, Dot, Value};
-
     use super::*;
-    use crate::causality::{Supersedes, Write};
-
-    fn versions(counter: u64, value: Option<&'static str>) -> VersionSet {
-        let value = value.map(|value| Value::new(value).unwrap());
-        let write = Write {
-            value,
-            supersedes: Supersedes::All,
-            operation: None,
-            is_retry: false,
-            written_at: WallTime(0),
-            expires_at: None,
-        };
-        VersionSet::default().create(Dot { actor: ActorId(1), counter }, write).unwrap().versions
-    }
-
-    fn key(n: u64) -> Key {
-        Key::new(format!("key {n}")).unwrap()
-    }
+    use crate::merkle::fixtures::{key, versions};
 
     #[test]
     fn deltas_commute_and_are_reversible() {
         let ring = Ring::new(16);
         let steps: Vec<(Key, LeafDelta)> = (1..50)
             .flat_map(|n| {
-                let (first, second) = (versions(n, Some("v")), versions(n + 100, None));
+                let first = versions(n, Some("v"));
+                let second = versions(n + 100, None);
                 [
                     (key(n), LeafDelta::between(&key(n), None, Some(&first))),
                     (key(n), LeafDelta::between(&key(n), Some(&first), Some(&second))),
                 ]
             })
             .collect();
-        let grown = |steps: &mut dyn Iterator<Item = &(Key, LeafDelta)>| {
-            let mut merkle = MerkleTrees::default();
-            steps.for_each(|(key, delta)| merkle.apply_delta(ring, key, *delta));
-            merkle
+        let build = |steps: &mut dyn Iterator<Item = &(Key, LeafDelta)>| {
+            let mut trees = MerkleTrees::default();
+            for (key, delta) in steps {
+                trees.apply_delta(ring, key, *delta);
+            }
+            trees
         };
-        let merkle = grown(&mut steps.iter());
+        let trees = build(&mut steps.iter());
         let total =
-            |what: fn(PartitionSummary) -> u64| (0..16).map(|n| what(merkle.summary(Partition(n)))).sum::<u64>();
+            |field: fn(PartitionSummary) -> u64| (0..16).map(|n| field(trees.summary(Partition(n)))).sum::<u64>();
         assert_eq!((total(|sum| sum.keys), total(|sum| sum.tombstones)), (49, 49));
-        assert_eq!((merkle.total().keys, merkle.total().bytes), (49, total(|sum| sum.bytes)));
-        assert_eq!(merkle.filtered(|_| true).total(), merkle.total());
-        assert_eq!(merkle, grown(&mut steps.iter().rev()));
+        assert_eq!((trees.total().keys, trees.total().bytes), (49, total(|sum| sum.bytes)));
+        assert_eq!(trees.filtered(|_| true).total(), trees.total());
+        assert_eq!(trees, build(&mut steps.iter().rev()));
         for partition in (0..16).map(Partition) {
-            let Some(tree) = merkle.tree(partition) else { continue };
-            assert_eq!(merkle.leaves(&[partition]).iter().fold(0, |all, leaf| all ^ leaf), tree.summary().root);
+            let Some(tree) = trees.tree(partition) else { continue };
+            assert_eq!(trees.leaves(&[partition]).iter().fold(0, |all, leaf| all ^ leaf), tree.summary().root);
             assert_eq!(MerkleTree::from_parts(PartitionSummary { root: 0, ..tree.summary() }, *tree.leaves()), *tree);
         }
 
-        let mut emptied = merkle;
+        let mut emptied = trees;
         for n in 1..50 {
             let gone = LeafDelta::between(&key(n), Some(&versions(n + 100, None)), None);
             emptied.apply_to_leaf(ring.partition(&key(n)), LeafIndex::of(ring, &key(n)), gone);

@@ -1,8 +1,8 @@
-//! A hash tree over a range of tokens. Replicas with equal contents have equal roots, in whatever order the contents
-//! arrived.
+//! A Merkle tree over an arbitrary token range, for the `merkle-snapshot` endpoint. Replicas with equal data have equal
+//! roots, regardless of the order of their writes.
 //!
-//! A leaf is the XOR of the digests of its keys ([`digest`]). So a key can be removed from a leaf without reading the
-//! others. For the same reason, leaves of the [`MerkleTrees`] that a node maintains combine into larger leaves.
+//! A leaf is the XOR of its [`key_digest`]s, so the leaves of the [`MerkleTrees`] that a node maintains can be combined
+//! into a snapshot of the whole ring. Any other range needs a scan.
 
 use sloop_wire::ring::Ring;
 use sloop_wire::types::Key;
@@ -10,15 +10,14 @@ use sloop_wire::types::Key;
 use super::partition_tree::{LeafIndex, MerkleTrees, combine_digests, key_digest};
 use crate::causality::VersionSet;
 
-/// Most leaves of one tree: a quarter of a megabyte of digests.
+/// Maximum number of leaves in a snapshot: 256 KiB of digests.
 pub const MAX_SNAPSHOT_LEAVES: usize = 32_768;
 
-/// A digest of 64 bits. Different contents have different digests, but for a rare collision.
+/// A 64-bit digest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct Digest(pub u64);
 
-/// The tokens from `start` to `end`, both included, divided into equal leaves. A token is a key's place on the ring,
-/// read as a signed number.
+/// An inclusive token range, divided into equal leaves. A token is a key's ring hash as a signed integer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TokenRange {
     start: i64,
@@ -26,7 +25,7 @@ pub struct TokenRange {
     leaves: usize,
 }
 
-/// Why a range cannot be divided into leaves.
+/// Why a token range is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages say it")]
 pub enum TokenRangeError {
@@ -42,14 +41,16 @@ impl TokenRange {
     /// # Errors
     /// [`TokenRangeError`] if the range ends before it starts, or cannot have this number of leaves.
     pub fn new(start: i64, end: i64, leaves: usize) -> Result<TokenRange, TokenRangeError> {
-        match () {
-            () if end < start => Err(TokenRangeError::Backwards { start, end }),
-            () if !leaves.is_power_of_two() || leaves > MAX_SNAPSHOT_LEAVES => Err(TokenRangeError::Leaves { leaves }),
-            () => Ok(TokenRange { start, end, leaves }),
+        if end < start {
+            return Err(TokenRangeError::Backwards { start, end });
         }
+        if !leaves.is_power_of_two() || leaves > MAX_SNAPSHOT_LEAVES {
+            return Err(TokenRangeError::Leaves { leaves });
+        }
+        Ok(TokenRange { start, end, leaves })
     }
 
-    /// Number of tokens in the range: up to 2^64.
+    /// Returns the number of tokens in the range, up to 2^64.
     fn width(self) -> u128 {
         u128::from(self.end.abs_diff(self.start)) + 1
     }
@@ -60,7 +61,7 @@ impl TokenRange {
         within.then(|| usize::try_from(leaf).expect("less than the number of leaves"))
     }
 
-    /// The first token of a leaf.
+    /// Returns the first token of a leaf.
     fn first_of(self, leaf: usize) -> i64 {
         let from_start = (leaf as u128 * self.width()).div_ceil(self.leaves as u128);
         let first = i128::from(self.start) + i128::try_from(from_start).expect("at most 2^64");
@@ -77,7 +78,7 @@ pub struct SnapshotLeaf {
     pub digest: Digest,
 }
 
-/// The hash tree of a range.
+/// The Merkle tree of a token range.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MerkleSnapshot {
     range: TokenRange,
@@ -85,30 +86,30 @@ pub struct MerkleSnapshot {
 }
 
 impl MerkleSnapshot {
-    /// A tree without keys.
+    /// Creates an empty snapshot.
     pub fn new(range: TokenRange) -> MerkleSnapshot {
         MerkleSnapshot { range, leaves: vec![Digest::default(); range.leaves] }
     }
 
-    /// The hash tree of all keys that `merkle` covers. `None` unless the range is the whole ring, and has no more
-    /// leaves than all partitions together.
-    pub fn from_merkle(range: TokenRange, ring: Ring, merkle: &MerkleTrees) -> Option<MerkleSnapshot> {
-        let finest = usize::from(ring.partitions()) * super::LEAVES_PER_TREE;
-        if (range.start, range.end) != (i64::MIN, i64::MAX) || range.leaves > finest {
+    /// Builds a snapshot from the maintained trees. Returns `None` unless the range is the whole ring and has no more
+    /// leaves than all trees together.
+    pub fn from_merkle(range: TokenRange, ring: Ring, trees: &MerkleTrees) -> Option<MerkleSnapshot> {
+        let total_leaves = usize::from(ring.partitions()) * super::LEAVES_PER_TREE;
+        if (range.start, range.end) != (i64::MIN, i64::MAX) || range.leaves > total_leaves {
             return None;
         }
-        let mut tree = MerkleSnapshot::new(range);
-        for (partition, of_partition) in merkle.iter() {
-            for (leaf, digest) in (0..=u8::MAX).map(LeafIndex).zip(of_partition.leaves()) {
-                tree.toggle_digest(leaf.first_hash(ring, partition), *digest);
+        let mut snapshot = MerkleSnapshot::new(range);
+        for (partition, tree) in trees.iter() {
+            for (leaf, digest) in (0..=u8::MAX).map(LeafIndex).zip(tree.leaves()) {
+                snapshot.toggle_digest(leaf.first_hash(ring, partition), *digest);
             }
         }
-        Some(tree)
+        Some(snapshot)
     }
 
-    /// Adds a key; or removes the key if it was added before. A key outside of the range changes nothing.
-    pub fn toggle(&mut self, key: &Key, set: &VersionSet) {
-        self.toggle_digest(key.ring_hash(), key_digest(key, set));
+    /// Adds a key, or removes it if it was added before. Keys outside the range are ignored.
+    pub fn toggle(&mut self, key: &Key, versions: &VersionSet) {
+        self.toggle_digest(key.ring_hash(), key_digest(key, versions));
     }
 
     fn toggle_digest(&mut self, hash: u64, digest: u64) {
@@ -117,7 +118,7 @@ impl MerkleSnapshot {
         }
     }
 
-    /// Digest of all leaves, combined pair by pair up to the root.
+    /// Returns the root, which hashes the leaves pairwise.
     pub fn root(&self) -> Digest {
         let mut level = self.leaves.clone();
         while level.len() > 1 {
@@ -127,41 +128,33 @@ impl MerkleSnapshot {
         level[0]
     }
 
-    /// Number of leaves that the range is divided into.
+    /// Returns the number of leaves.
     pub fn leaf_count(&self) -> usize {
         self.leaves.len()
     }
 
-    /// The leaves that cover at least one key, by token.
+    /// Returns the non-empty leaves in token order.
     pub fn leaves(&self) -> impl Iterator<Item = SnapshotLeaf> {
-        let held = self.leaves.iter().enumerate().filter(|(_, digest)| **digest != Digest::default());
-        held.map(|(at, digest)| SnapshotLeaf { token: self.range.first_of(at), digest: *digest })
+        let non_empty = self.leaves.iter().enumerate().filter(|(_, digest)| **digest != Digest::default());
+        non_empty.map(|(i, digest)| SnapshotLeaf { token: self.range.first_of(i), digest: *digest })
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use sloop_wire::types::{ActorId, Dot, Value, WallTime};
-
     use super::*;
-    use crate::causality::{Supersedes, Write};
+    use crate::merkle::LeafDelta;
+    use crate::merkle::fixtures::{key, versions};
 
     fn entry(n: u64) -> (Key, VersionSet) {
-        let write = Write {
-            value: Some(Value::new("x").unwrap()),
-            supersedes: Supersedes::All,
-            operation: None,
-            is_retry: false,
-            written_at: WallTime(0),
-            expires_at: None,
-        };
-        let dot = Dot { actor: ActorId(1), counter: n + 1 };
-        (Key::new(format!("key {n}")).unwrap(), VersionSet::default().create(dot, write).unwrap().versions)
+        (key(n), versions(n + 1, Some("x")))
     }
 
-    fn tree(range: TokenRange, entries: &[(Key, VersionSet)]) -> MerkleSnapshot {
+    fn tree<'a>(range: TokenRange, entries: impl IntoIterator<Item = &'a (Key, VersionSet)>) -> MerkleSnapshot {
         let mut tree = MerkleSnapshot::new(range);
-        entries.iter().for_each(|(key, set)| tree.toggle(key, set));
+        for (key, versions) in entries {
+            tree.toggle(key, versions);
+        }
         tree
     }
 
@@ -170,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn equal_contents_give_equal_roots_in_any_order_and_any_difference_shows() {
+    fn root_depends_on_data_but_not_order() {
         let mut entries: Vec<_> = (0..100).map(entry).collect();
         let all = tree(whole(64), &entries);
         entries.reverse();
@@ -179,22 +172,20 @@ mod tests {
         let without_one = tree(whole(64), &entries[1..]);
         assert_ne!(without_one.root(), all.root());
         let differing = all.leaves().zip(without_one.leaves()).filter(|(one, other)| one != other).count();
-        assert_eq!(differing, 1, "one leaf tells where");
+        assert_eq!(differing, 1, "one leaf locates the difference");
 
         entries[0].1 = entry(1_000).1;
-        assert_ne!(tree(whole(64), &entries).root(), all.root(), "the same value under another dot is another set");
+        assert_ne!(tree(whole(64), &entries).root(), all.root(), "the digest covers the dot");
     }
 
     #[test]
-    fn a_key_that_is_taken_out_leaves_no_trace() {
+    fn toggling_twice_removes_a_key() {
         let entries: Vec<_> = (0..10).map(entry).collect();
-        let mut all = tree(whole(8), &entries);
-        entries.iter().for_each(|(key, set)| all.toggle(key, set));
-        assert_eq!(all, MerkleSnapshot::new(whole(8)));
+        assert_eq!(tree(whole(8), entries.iter().chain(&entries)), MerkleSnapshot::new(whole(8)));
     }
 
     #[test]
-    fn every_token_of_a_range_has_its_leaf_and_none_beyond() {
+    fn leaves_cover_exactly_the_range() {
         for (start, end, leaves) in [(-8, 7, 4), (0, 0, 1), (0, 2, 4), (i64::MIN, i64::MAX, 1_024), (-3, 9, 8)] {
             let range = TokenRange::new(start, end, leaves).unwrap();
             assert_eq!(range.leaf_of(start), Some(0));
@@ -209,29 +200,28 @@ mod tests {
     }
 
     #[test]
-    fn merkle_trees_combine_into_the_hash_tree_of_their_keys() {
+    fn snapshot_from_trees_equals_snapshot_from_keys() {
         let entries: Vec<_> = (0..500).map(entry).collect();
         for partitions in [1, 16, 1_024] {
             let ring = Ring::new(partitions);
-            let mut merkle = MerkleTrees::default();
-            for (key, set) in &entries {
-                let shift = super::super::LeafDelta::between(key, None, Some(set));
-                merkle.apply_delta(ring, key, shift);
+            let mut trees = MerkleTrees::default();
+            for (key, versions) in &entries {
+                trees.apply_delta(ring, key, LeafDelta::between(key, None, Some(versions)));
             }
             for leaves in [1, 2, 16, 64] {
-                let grown = MerkleSnapshot::from_merkle(whole(leaves), ring, &merkle);
-                assert_eq!(grown, Some(tree(whole(leaves), &entries)), "{partitions} partitions, {leaves} leaves");
+                let combined = MerkleSnapshot::from_merkle(whole(leaves), ring, &trees);
+                assert_eq!(combined, Some(tree(whole(leaves), &entries)), "{partitions} partitions, {leaves} leaves");
             }
             let finest = tree(whole(MAX_SNAPSHOT_LEAVES), &entries);
-            let grown = MerkleSnapshot::from_merkle(whole(MAX_SNAPSHOT_LEAVES), ring, &merkle);
-            assert_eq!(grown, (partitions == 1_024).then_some(finest));
+            let combined = MerkleSnapshot::from_merkle(whole(MAX_SNAPSHOT_LEAVES), ring, &trees);
+            assert_eq!(combined, (partitions == 1_024).then_some(finest));
             let half = TokenRange::new(0, i64::MAX, 2).unwrap();
-            assert_eq!(MerkleSnapshot::from_merkle(half, ring, &merkle), None);
+            assert_eq!(MerkleSnapshot::from_merkle(half, ring, &trees), None);
         }
     }
 
     #[test]
-    fn ranges_that_cannot_be_divided_are_refused() {
+    fn rejects_invalid_ranges() {
         assert_eq!(TokenRange::new(1, 0, 2), Err(TokenRangeError::Backwards { start: 1, end: 0 }));
         for leaves in [0, 3, 65_536] {
             assert_eq!(TokenRange::new(0, 9, leaves), Err(TokenRangeError::Leaves { leaves }));
@@ -239,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn the_digests_never_change() {
+    fn digests_are_stable() {
         let root = tree(whole(16), &[entry(1), entry(2)]).root();
         assert_eq!(format!("{:016x}", root.0), "5ade719927bb9b68");
     }

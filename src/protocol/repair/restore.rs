@@ -1,6 +1,5 @@
-//! Partitions whose data this node has lost, because blocks of its disk were damaged. The node copies them from the
-//! other owners. Until then, it takes writes of these partitions, and nobody reads its copies. The same holds for a
-//! node that has lost its whole disk.
+//! Tracks the partitions that this node has lost to disk corruption, while repair copies them from the other replicas.
+//! Until then the node accepts writes for them but serves no reads, like a node that has lost its whole disk.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,21 +9,20 @@ use sloop_wire::types::NodeId;
 use crate::io::Effect;
 use crate::state::ShardState;
 
-/// All partitions that are not complete yet.
+/// The partitions that are being restored.
 #[derive(Debug, Default)]
 pub(crate) struct MissingPartitions(BTreeMap<Partition, Sources>);
 
-/// How far the copying from the other owners has come.
+/// The progress of restoring one partition.
 #[derive(Debug, Default)]
 struct Sources {
-    /// Owners of which everything is here.
+    /// Replicas that have been copied completely.
     copied: BTreeSet<NodeId>,
-    /// Owners that are restoring their own copy.
+    /// Replicas that are being restored themselves.
     corrupt: BTreeSet<NodeId>,
 }
 
 impl MissingPartitions {
-    /// Nothing is copied yet.
     pub(crate) fn new(partitions: BTreeSet<Partition>) -> MissingPartitions {
         MissingPartitions(partitions.into_iter().map(|partition| (partition, Sources::default())).collect())
     }
@@ -37,45 +35,45 @@ impl MissingPartitions {
         !self.0.is_empty() && self.0.contains_key(&partition)
     }
 
-    /// Whether the partition still has to be copied from this owner.
-    pub(crate) fn needs_copy_from(&self, partition: Partition, owner: NodeId) -> bool {
-        !self.0.is_empty() && self.0.get(&partition).is_some_and(|sources| !sources.copied.contains(&owner))
+    /// Whether the partition still has to be copied from this replica.
+    pub(crate) fn needs_copy_from(&self, partition: Partition, node: NodeId) -> bool {
+        !self.0.is_empty() && self.0.get(&partition).is_some_and(|sources| !sources.copied.contains(&node))
     }
 
-    /// Everything that the owner holds of the partition is here, and durable.
-    pub(crate) fn on_copied(&mut self, partition: Partition, owner: NodeId) {
+    /// Records that all data of this replica is durable locally.
+    pub(crate) fn on_copied(&mut self, partition: Partition, node: NodeId) {
         if let Some(sources) = self.0.get_mut(&partition) {
-            sources.corrupt.remove(&owner);
-            sources.copied.insert(owner);
+            sources.corrupt.remove(&node);
+            sources.copied.insert(node);
         }
     }
 
-    /// The owner is restoring its own copy.
-    pub(crate) fn on_source_corrupt(&mut self, partition: Partition, owner: NodeId) {
+    /// Records that this replica is being restored itself.
+    pub(crate) fn on_source_corrupt(&mut self, partition: Partition, node: NodeId) {
         if let Some(sources) = self.0.get_mut(&partition) {
-            sources.corrupt.insert(owner);
+            sources.corrupt.insert(node);
         }
     }
 }
 
 impl ShardState {
-    /// Ends the restoring of partitions that are complete. An owner whose copy is damaged too is not waited for, since
-    /// that owner may be waiting for this one. Repair then copies what both can still read.
+    /// Finishes the restores that are complete. A replica that is corrupt too is skipped, since it may be waiting for
+    /// this one. Anti-entropy then reconciles what both can still read.
     pub(crate) fn finish_restores(&mut self) {
         if self.missing.0.is_empty() || self.view.epoch == 0 {
             return;
         }
         let view = &self.view;
-        let is_waited_for = |owner: &NodeId| view.member(*owner).is_some_and(|member| !member.is_removed);
-        let is_restored = |partition: Partition, sources: &Sources| {
-            let mut others = view.layout.replicas(partition).filter(|owner| *owner != view.me && is_waited_for(owner));
-            let is_done = |owner: NodeId| sources.copied.contains(&owner) || sources.corrupt.contains(&owner);
-            !view.is_write_replica(view.me, partition) || others.all(is_done)
-        };
-        let restored = self.missing.0.iter().filter(|(partition, sources)| is_restored(**partition, sources));
-        let restored: Vec<Partition> = restored.map(|(partition, _)| *partition).collect();
-        for partition in restored {
-            self.missing.0.remove(&partition);
+        let restored = self.missing.0.extract_if(.., |&partition, sources| {
+            !view.is_write_replica(view.me, partition)
+                || view.layout.replicas(partition).all(|node| {
+                    node == view.me
+                        || view.member(node).is_none_or(|member| member.is_removed)
+                        || sources.copied.contains(&node)
+                        || sources.corrupt.contains(&node)
+                })
+        });
+        for (partition, _) in restored {
             self.effects.push(Effect::Restored { partition });
         }
     }

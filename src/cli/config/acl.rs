@@ -1,13 +1,13 @@
-//! The ACL file: the tokens of clients, and what each of them allows. One token a line:
+//! The ACL file, which lists client tokens and their permissions, one token per line:
 //!
 //! ```text
-//! # name  token          rights      prefixes of keys (none: all keys)
-//! shop    sha256:9f86..  read,write  cart: user:
+//! # name  token          permissions  key prefixes (none: all keys)
+//! shop    sha256:9f86..  read,write   cart: user:
 //! ```
-//! The file has only hashes, so it is not secret. A word that starts with `#` starts a comment. Special characters in
-//! prefixes are percent-encoded.
+//! The file contains only hashes, so it is not secret. A word that starts with `#` starts a comment. Special characters
+//! in prefixes are percent-encoded.
 //!
-//! Every word after the rights grants access to more keys, so a word that was probably not meant as a prefix is an
+//! Every word after the permissions grants access to more keys, so a word that was probably not meant as a prefix is an
 //! error.
 
 use std::collections::BTreeMap;
@@ -22,16 +22,15 @@ use crate::secret::{BYTE_ORDER_MARK, read_text};
 /// The name of the token from the settings `token` and `token_file`.
 pub(crate) const DEFAULT_TOKEN_NAME: &str = "default";
 
-/// Most bytes of an ACL file: tens of thousands of tokens.
+/// Maximum size of an ACL file, enough for tens of thousands of tokens.
 const MAX_FILE_BYTES: u64 = 4 * 1_024 * 1_024;
 
-/// Bytes of a prefix that must be encoded: those that are syntax here, or in a shell.
+/// Bytes that must be percent-encoded in a prefix, because they are syntax here or in a shell.
 const ESCAPED_BYTES: &AsciiSet = &CONTROLS.add(b' ').add(b'%').add(b'#').add(b'"').add(b'\'').add(b'\\');
 
-/// The prefix of a hash.
 const HASH_PREFIX: &str = "sha256:";
 
-/// Reads the ACL file at a path. A file without tokens is an error, too: it would admit everybody.
+/// Reads an ACL file. A file without tokens is an error, because it would turn authentication off.
 pub(super) fn read(path: &str) -> Result<Vec<Grant>, String> {
     let text = read_text(Path::new(path), MAX_FILE_BYTES).map_err(|error| format!("{path}: {error}"))?;
     match parse(&text) {
@@ -41,9 +40,10 @@ pub(super) fn read(path: &str) -> Result<Vec<Grant>, String> {
     }
 }
 
-/// Reads the text of an ACL file. The error names the first wrong line.
+/// Parses an ACL file. The error names the first invalid line.
 pub(crate) fn parse(text: &str) -> Result<Vec<Grant>, String> {
-    let (mut grants, mut lines) = (vec![], BTreeMap::new());
+    let mut grants = vec![];
+    let mut lines = BTreeMap::new();
     for (line, text) in (1..).zip(text.trim_start_matches(BYTE_ORDER_MARK).lines()) {
         let Some(grant) = parse_line(text).map_err(|reason| format!("line {line}: {reason}"))? else { continue };
         if let Some(first) = lines.insert(grant.token, line) {
@@ -61,22 +61,22 @@ fn parse_line(line: &str) -> Result<Option<Grant>, String> {
     }
     let words: Vec<&str> = line.split_ascii_whitespace().collect();
     let (words, comment) = words.split_at(words.iter().position(|word| word.starts_with('#')).unwrap_or(words.len()));
-    let (name, token, rights, prefixes) = match words {
+    let (name, token, permissions, prefixes) = match words {
         [] => return Ok(None),
-        [name, token, rights, prefixes @ ..] => (name, token, rights, prefixes),
-        _ => return Err("a line has a name, the hash of a token, and rights".to_owned()),
+        [name, token, permissions, prefixes @ ..] => (name, token, permissions, prefixes),
+        _ => return Err("expected a name, a token hash and permissions".to_owned()),
     };
-    let digits = token.strip_prefix(HASH_PREFIX).ok_or_else(|| format!("a hash begins with {HASH_PREFIX}"))?;
+    let digits = token.strip_prefix(HASH_PREFIX).ok_or_else(|| format!("the hash must start with {HASH_PREFIX}"))?;
     let mut hash = [0; 32];
     hex::decode_to_slice(digits, &mut hash)
         .map_err(|error| format!("{HASH_PREFIX} needs 64 hexadecimal digits: {error}"))?;
     if TokenHash(hash) == TokenHash::of(b"") {
         return Err("this is the hash of the empty string, which would admit clients without a token".to_owned());
     }
-    let rights: Permissions = rights.parse().map_err(|error| format!("{error}"))?;
+    let permissions: Permissions = permissions.parse().map_err(|error| format!("{error}"))?;
     if let ([], [word, ..]) = (prefixes, comment)
         && !word.trim_start_matches('#').is_empty()
-        && (rights.has(Permission::Read) || rights.has(Permission::Write))
+        && (permissions.has(Permission::Read) || permissions.has(Permission::Write))
     {
         return Err(format!(
             "{word:?} could be a prefix, but as a comment it would allow all keys: write # as %23 in a prefix, or put \
@@ -84,7 +84,7 @@ fn parse_line(line: &str) -> Result<Option<Grant>, String> {
         ));
     }
     let prefixes = prefixes.iter().map(|word| parse_prefix(word)).collect::<Result<_, _>>()?;
-    Ok(Some(Grant { name: token_name(name)?, token: TokenHash(hash), permissions: rights, prefixes }))
+    Ok(Some(Grant { name: token_name(name)?, token: TokenHash(hash), permissions, prefixes }))
 }
 
 /// Decodes a prefix, unless the word was probably meant as something else.
@@ -99,7 +99,7 @@ fn parse_prefix(word: &str) -> Result<Vec<u8>, String> {
     } else if word.starts_with(';') || word.starts_with("//") || word.starts_with("/*") || word == "--" {
         "looks like the start of a comment: use #, or percent-encode its first character if it is a prefix"
     } else if word == "," || word.trim_matches(',').parse::<Permissions>().is_ok() {
-        "looks like part of the rights: remove the space, or percent-encode its first character if it is a prefix"
+        "looks like a permission: remove the space, or percent-encode its first character if it is a prefix"
     } else if word.strip_prefix(HASH_PREFIX).is_some_and(|digits| digits.len() == 64) {
         "looks like the hash of another token: give each token a line of its own"
     } else {
@@ -119,17 +119,15 @@ fn encode_prefix(bytes: &[u8]) -> String {
     }
 }
 
-/// Checks the name of a token.
+/// Validates the name of a token.
 pub(crate) fn token_name(text: &str) -> Result<String, String> {
     match text {
-        ANONYMOUS | NODE | DEFAULT_TOKEN_NAME => {
-            Err(format!("\"{text}\" is the name of other requests: choose another one"))
-        }
+        ANONYMOUS | NODE | DEFAULT_TOKEN_NAME => Err(format!("\"{text}\" is a reserved name: choose another one")),
         _ => name(text),
     }
 }
 
-/// Writes a line of the file.
+/// Formats a grant as a line of the file.
 pub(crate) fn format_line(grant: &Grant) -> String {
     let prefixes: String = grant.prefixes.iter().map(|prefix| format!(" {}", encode_prefix(prefix))).collect();
     format!("{} {HASH_PREFIX}{} {}{prefixes}\n", grant.name, hex::encode(grant.token.0), grant.permissions)
@@ -175,7 +173,7 @@ mod tests {
     #[test]
     fn rejects_words_that_accidentally_widen_access() {
         let joined = format!(" cart:ops sha256:{} admin", "1".repeat(64));
-        for (rest, why) in [
+        for (rest, expected) in [
             (" tenant#1", "contains #"),
             (" #tag:", "would allow all keys"),
             (" #a: #b:", "would allow all keys"),
@@ -187,13 +185,13 @@ mod tests {
             (" a\u{a0}b", "invisible"),
             (" cart: // a shop", "start of a comment"),
             (" cart: ; a shop", "start of a comment"),
-            (" write cart:", "part of the rights"),
-            (" ,write cart:", "part of the rights"),
+            (" write cart:", "looks like a permission"),
+            (" ,write cart:", "looks like a permission"),
             (" cart:\ra b", "carriage return"),
             (&joined, "another token"),
         ] {
-            let refused = prefixes(rest).unwrap_err();
-            assert!(refused.starts_with("line 1: ") && refused.contains(why), "{rest:?}: {refused}");
+            let error = prefixes(rest).unwrap_err();
+            assert!(error.starts_with("line 1: ") && error.contains(expected), "{rest:?}: {error}");
         }
         let empty = format!("a {HASH_PREFIX}{} read", hex::encode(TokenHash::of(b"").0));
         assert!(parse(&empty).unwrap_err().contains("without a token"));
@@ -210,16 +208,16 @@ mod tests {
     #[test]
     fn errors_include_line_number() {
         let hash = format!("sha256:{}", "0".repeat(64));
-        for (text, why) in [
-            ("\nshop\n".to_owned(), "line 2: a line has a name"),
+        for (text, expected) in [
+            ("\nshop\n".to_owned(), "line 2: expected a name"),
             (format!("a {hash} fly"), "line 1: \"fly\" is not a permission"),
             (format!("a {hash} read\nb {hash} read"), "line 2: line 1 has the same token"),
-            (format!("node {hash} read"), "line 1: \"node\" is the name of other requests"),
+            (format!("node {hash} read"), "line 1: \"node\" is a reserved name"),
             (format!("a/b {hash} read"), "line 1: \"a/b\" is not a name"),
-            ("a secret read".to_owned(), "line 1: a hash begins with sha256:"),
+            ("a secret read".to_owned(), "line 1: the hash must start with sha256:"),
             ("a sha256:12 read".to_owned(), "line 1: sha256: needs 64 hexadecimal digits"),
         ] {
-            let refused = parse(&text).unwrap_err();
+            let error = parse(&text).unwrap_err();
             assert!(refused.starts_with(why), "{text:?}: {refused}");
         }
     }

@@ -1,61 +1,61 @@
-//! Finds the memory limit of the control groups around this process: those of systemd, of containers, and manual ones.
+//! Finds the cgroup memory limit of this process, as set by systemd or a container runtime.
 //!
-//! `/proc/self/cgroup` names the control group of the process, and `/proc/self/mountinfo` tells where the hierarchy is
-//! mounted. Every group from there to the root may have a limit, and the lowest one counts.
+//! `/proc/self/cgroup` names the cgroup of the process, and `/proc/self/mountinfo` says where the hierarchy is mounted.
+//! Every cgroup up to the root may have a limit, and the lowest one applies.
 
 use std::fs::read_to_string;
 use std::path::{Path, PathBuf};
 
-/// Files with the memory limit of a group, in versions 2 and 1. Above `memory.high` the kernel throttles the process
-/// until it hardly runs.
+/// The memory limit files of cgroup v2 and v1. Above `memory.high`, the kernel throttles the process almost to a halt.
 const LIMIT_FILES: [&str; 3] = ["memory.max", "memory.high", "memory.limit_in_bytes"];
 
-/// The lowest memory limit around this process, in bytes; `None` without a limit.
+/// Returns the lowest memory limit that applies to this process in bytes, if there is one.
 pub(super) fn memory_limit() -> Option<u64> {
-    let (groups, mounts) = (read_to_string("/proc/self/cgroup").ok()?, read_to_string("/proc/self/mountinfo").ok()?);
+    let groups = read_to_string("/proc/self/cgroup").ok()?;
+    let mounts = read_to_string("/proc/self/mountinfo").ok()?;
     lowest_limit(&groups, &mounts, |file| read_to_string(file).ok())
 }
 
 fn lowest_limit(groups: &str, mounts: &str, read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
-    let around = groups.lines().filter_map(Cgroup::parse).flat_map(|group| group.directories(mounts));
-    let limits = around.flat_map(|folder| LIMIT_FILES.map(|name| read(&folder.join(name))?.trim().parse().ok()));
+    let directories = groups.lines().filter_map(Cgroup::parse).flat_map(|group| group.directories(mounts));
+    let limits =
+        directories.flat_map(|directory| LIMIT_FILES.map(|name| read(&directory.join(name))?.trim().parse().ok()));
     limits.flatten().min()
 }
 
-/// The control group of a process in one hierarchy.
+/// The cgroup of a process in one hierarchy.
 struct Cgroup<'a> {
-    /// Version 1 has a hierarchy for each resource, and this is the one for memory. Version 2 has one hierarchy for
-    /// everything.
+    /// Whether this is the memory hierarchy of cgroup v1, rather than the unified hierarchy of v2.
     is_version_1: bool,
     path: &'a Path,
 }
 
 impl Cgroup<'_> {
-    /// Reads a line such as `0::/system.slice/sloop.service` or `4:memory:/docker/cafe`.
+    /// Parses a line such as `0::/system.slice/sloop.service` or `4:memory:/docker/cafe`.
     fn parse(line: &str) -> Option<Cgroup<'_>> {
-        let mut parts = line.splitn(3, ':').skip(1);
-        let (controllers, path) = (parts.next()?, parts.next()?);
+        let (_id, rest) = line.split_once(':')?;
+        let (controllers, path) = rest.split_once(':')?;
         let is_version_1 = controllers.split(',').any(|controller| controller == "memory");
         (is_version_1 || controllers.is_empty()).then_some(Cgroup { is_version_1, path: Path::new(path) })
     }
 
-    /// The directories of the group and its ancestors, as far as this process sees them.
+    /// Returns the directories of the cgroup and of those ancestors that are visible to this process.
     fn directories(&self, mounts: &str) -> Vec<PathBuf> {
-        let Some((root, mounted)) = mounts.lines().find_map(|line| self.parse_mount(line)) else {
+        let Some((root, mount_point)) = mounts.lines().find_map(|line| self.parse_mount(line)) else {
             return Vec::new();
         };
         // A container may see its own group as the root.
         let inner = self.path.strip_prefix(root).unwrap_or(Path::new(""));
-        inner.ancestors().map(|group| Path::new(mounted).join(group)).collect()
+        inner.ancestors().map(|group| Path::new(mount_point).join(group)).collect()
     }
 
-    /// The mount point of the hierarchy, and the group at its root, if this line of `mountinfo` describes it.
+    /// Returns the root cgroup and the mount point, if this line of `mountinfo` describes the hierarchy.
     fn parse_mount<'a>(&self, line: &'a str) -> Option<(&'a str, &'a str)> {
-        let (mount, system) = line.split_once(" - ")?;
-        let mut system = system.split(' ');
-        let is_ours = match system.next()? {
+        let (mount, filesystem) = line.split_once(" - ")?;
+        let mut filesystem = filesystem.split(' ');
+        let is_ours = match filesystem.next()? {
             "cgroup2" => !self.is_version_1,
-            "cgroup" => self.is_version_1 && system.nth(1)?.split(',').any(|option| option == "memory"),
+            "cgroup" => self.is_version_1 && filesystem.nth(1)?.split(',').any(|option| option == "memory"),
             _ => false,
         };
         let mut fields = mount.split(' ').skip(3);

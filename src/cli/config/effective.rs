@@ -1,4 +1,4 @@
-//! The configuration of a node.
+//! The effective configuration of a node, after all layers and defaults are applied.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -16,21 +16,21 @@ use sloop_wire::handshake::VersionRange;
 use super::snapshot::FileSnapshot;
 use crate::secret::Token;
 
-/// The configuration of a node. `SETTINGS` explains the fields without a comment.
+/// The configuration of a node. The fields without a comment are documented in `SETTINGS`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Config {
     pub(crate) name: String,
     pub(crate) data_dir: PathBuf,
     pub(crate) listen: SocketAddr,
     pub(crate) http: SocketAddr,
-    /// Names of this machine: its host name, and the one in `advertise`.
+    /// The host name of this machine, and the one in `advertise`.
     pub(crate) hosts: Vec<String>,
     pub(crate) advertise: Option<String>,
     pub(crate) join: Vec<String>,
     pub(crate) found: bool,
     pub(crate) zone: Option<String>,
     pub(crate) weight: Option<u32>,
-    /// Copies and quorums of a cluster that the node founds.
+    /// The replication factor and quorums, if this node bootstraps the cluster.
     pub(crate) replication: ReplicationConfig,
     pub(crate) cluster_secret: Option<Token>,
     pub(crate) accepted_secret: Option<Token>,
@@ -48,14 +48,14 @@ pub(crate) struct Config {
     pub(crate) io_backend: Option<IoBackend>,
     pub(crate) memory: u64,
     pub(crate) token: Option<Token>,
-    /// Where the node's certificate is, if it has one.
+    /// Paths of the node's certificate, key and CA.
     pub(crate) tls_files: Option<TlsFiles>,
-    /// The content of these files, and `tls_required`.
+    /// The contents of those files, and `tls_required`.
     pub(crate) tls: TlsConfig,
     pub(crate) acl_file: Option<PathBuf>,
-    /// The tokens in this file.
+    /// The grants in that file.
     pub(crate) acl: Vec<Grant>,
-    /// The files with secrets, tokens and certificates, as they were just before they were read.
+    /// The state of the secret, ACL and certificate files just before they were read.
     pub(crate) watched_files: FileSnapshot,
     pub(crate) insecure: bool,
     pub(crate) experiments: bool,
@@ -67,33 +67,33 @@ pub(crate) struct Config {
     pub(crate) log_format: LogFormat,
     pub(crate) log_level: String,
     pub(crate) test_options: TestOptions,
-    /// The origin of each setting that was given. The others have their defaults.
+    /// The origin of each setting that does not have its default.
     pub(crate) origins: BTreeMap<&'static str, Origin>,
-    /// Probable mistakes, for the log.
+    /// Likely misconfigurations, to be logged.
     pub(crate) warnings: Vec<String>,
 }
 
-/// Options of `sloop serve` for experiments and tests. They are no settings, and are not shown.
+/// Hidden options of `sloop serve`, for experiments and tests.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct TestOptions {
-    /// `--no-hints`: the node stores only hints that count towards W, and no others.
+    /// `--no-hints`: stores only the hints that count towards W.
     pub(crate) no_hints: bool,
-    /// `--fifo-repairs` changes the order of repairs, for comparisons.
+    /// `--fifo-repairs`: repairs the oldest divergence first, as a baseline for experiments.
     pub(crate) repair_order: RepairOrder,
-    /// `--disk-delay`: a file with the milliseconds that each write to the log takes longer.
+    /// `--disk-delay`: a file that contains the latency to add to each WAL write, in milliseconds.
     pub(crate) disk_delay: Option<PathBuf>,
-    /// `--protocol` of debug builds: versions in place of the real ones, to test upgrades.
+    /// `--protocol`, in debug builds: overrides the supported protocol versions, to test upgrades.
     pub(crate) versions: Option<VersionRange>,
 }
 
-/// How log lines look: for people, or as one JSON object a line.
+/// The log format: human-readable text, or one JSON object per line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LogFormat {
     Text,
     Json,
 }
 
-/// Where a value came from. The later ones override the earlier ones.
+/// The source of a setting. Later variants override earlier ones.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Origin {
     Default,
@@ -103,7 +103,7 @@ pub(crate) enum Origin {
 }
 
 impl Origin {
-    /// A higher rank overrides a lower one.
+    /// Returns the precedence. A higher one overrides a lower one.
     pub(super) fn precedence(&self) -> u8 {
         match self {
             Origin::Default => 0,

@@ -1,4 +1,4 @@
-//! The command line of `sloop serve`: an option for each setting.
+//! Parses the command line of `sloop serve`, which has an option for each setting.
 
 use std::path::PathBuf;
 
@@ -15,13 +15,13 @@ use crate::command::CliError;
 const ABOUT: &str = "Run a node. You can set each option in a file (data_dir = \"..\") or in the environment \
                      (SLOOP_DATA_DIR), too. `sloop config show` prints the result.";
 
-/// The command line of a node.
+/// The arguments of `sloop serve`.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Serve {
     file: Option<PathBuf>,
     flags: Vec<(&'static str, String)>,
-    /// Whether the node stops when its standard input ends, as after SIGTERM. `sloop dev` keeps the other end open, so
-    /// its nodes always end with it. This is not a setting, and is not shown.
+    /// Hidden option: shut down gracefully when standard input is closed. `sloop dev` holds the other end of the pipe,
+    /// so its nodes never outlive it.
     pub(crate) exit_on_stdin_eof: bool,
     test_options: TestOptions,
 }
@@ -60,16 +60,19 @@ impl SubCommand for Serve {
     const COMMAND: &'static CommandInfo = &CommandInfo { name: "serve", short: &'\0', description: ABOUT };
 }
 
-/// Reads versions such as `1-2`.
+/// Parses a version range such as `1-2`.
 fn parse_versions(text: &str) -> Result<VersionRange, String> {
-    let versions = text
-        .split_once('-')
-        .and_then(|(min, max)| Some(VersionRange { min: min.parse().ok()?, max: max.parse().ok()? }));
-    let is_known = |versions: &VersionRange| SUPPORTED_VERSIONS.min <= versions.min && versions.max <= TEST_VERSION;
-    versions.filter(is_known).ok_or_else(|| format!("--protocol {text}: give two versions up to {TEST_VERSION}\n"))
+    if let Some((min, max)) = text.split_once('-')
+        && let (Ok(min), Ok(max)) = (min.parse(), max.parse())
+        && min >= SUPPORTED_VERSIONS.min
+        && max <= TEST_VERSION
+    {
+        return Ok(VersionRange { min, max });
+    }
+    Err(format!("--protocol {text}: give two versions up to {TEST_VERSION}\n"))
 }
 
-/// The setting that an option names, and its value if the option is a flag.
+/// Returns the setting that an option names, and its value if the option is a switch.
 fn parse_option(option: &str) -> Result<(&'static Setting, Option<bool>), String> {
     let name = option.strip_prefix("--").unwrap_or_default().replace('-', "_");
     let is_flag = |setting: &&Setting| matches!(setting.value, Value::Flag(_));
@@ -85,7 +88,7 @@ fn parse_option(option: &str) -> Result<(&'static Setting, Option<bool>), String
 fn help(name: &[&str]) -> String {
     let all = SETTINGS.iter().map(|setting| (setting.option(), setting.help));
     let file = ("--config".to_owned(), "a TOML file with settings (SLOOP_CONFIG, or none)");
-    // argh needs static text. This process ends after it has printed the help.
+    // argh needs `'static` strings. Leaking is fine, since the process exits after printing the help.
     let row = |(name, description): (String, _)| CommandInfo { name: name.leak(), short: &'\0', description };
     let rows: Vec<CommandInfo> = std::iter::once(file).chain(all).map(row).collect();
     format!(
@@ -97,10 +100,12 @@ fn help(name: &[&str]) -> String {
 }
 
 impl Serve {
-    /// Computes the configuration.
+    /// Resolves the configuration from these arguments, the environment and the configuration file.
     pub(crate) fn config(self) -> Result<Config, CliError> {
         let mut layers = Layers::load(self.file)?;
-        self.flags.into_iter().for_each(|(setting, text)| layers.add_flag(setting, text));
+        for (setting, text) in self.flags {
+            layers.add_flag(setting, text);
+        }
         Ok(Config { test_options: self.test_options, ..Config::resolve(&layers, &Host::detect())? })
     }
 }

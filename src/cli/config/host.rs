@@ -1,4 +1,4 @@
-//! The resources of the machine, which determine some defaults.
+//! Detects the host's resources, which determine some defaults.
 
 use std::fs::read_to_string;
 use std::io;
@@ -13,18 +13,17 @@ use super::values::{MAX_NAME_BYTES, name};
 /// The resources that this process may use.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Host {
-    /// The host name.
     pub(crate) hostname: String,
-    /// The number of CPUs that this process may run on.
+    /// Number of CPUs in the affinity mask of this process.
     pub(crate) cpus: u16,
-    /// The number of CPUs that this process may use fully. A control group with a quota reduces it.
+    /// Number of CPUs that this process may use fully. A cgroup CPU quota reduces it.
     pub(crate) cores: u16,
     /// Bytes of memory that this process may use.
     pub(crate) memory: u64,
 }
 
 impl Host {
-    /// Reads the resources of this machine, and the limits of the control groups around this process.
+    /// Reads the resources of this machine, taking cgroup limits into account.
     pub(crate) fn detect() -> Host {
         let cores = std::thread::available_parallelism().map_or(1, |cores| cores.get().min(1_024));
         let allowed = sched_getaffinity(None).map_or(cores, |cpus| (cpus.count() as usize).min(1_024));
@@ -37,21 +36,21 @@ impl Host {
         }
     }
 
-    /// The default name of a node: the host name, if it is a valid name.
+    /// Returns the host name if it is a valid node name, and "node" otherwise.
     pub(super) fn default_node_name(&self) -> String {
         let host: String = self.hostname.chars().take(MAX_NAME_BYTES).collect();
         name(&host).unwrap_or_else(|_| "node".to_owned())
     }
 }
 
-/// Lets only one node of a machine keep its cores on the CPUs. If two did, some CPUs would have two busy cores, and
-/// others none. Returns false if another process has them.
+/// Claims the right to pin threads to CPUs, or returns false if another node on this machine has it. If two nodes
+/// pinned their threads, some CPUs would run two workers and others none.
 pub(crate) fn try_claim_cpus() -> bool {
-    // Containers with a network of their own have their own names.
+    // Abstract socket names are scoped to the network namespace, so containers do not share this lock.
     try_lock_name("sloop-cpus")
 }
 
-/// Takes the name of a socket for this process, until it ends. Returns false if another process has it.
+/// Binds an abstract socket name for the lifetime of this process. Returns false if it is already bound.
 fn try_lock_name(name: &str) -> bool {
     let bound = SocketAddr::from_abstract_name(name).and_then(|address| UnixDatagram::bind_addr(&address));
     !bound.map(std::mem::forget).is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse)
@@ -82,7 +81,7 @@ mod tests {
 
     #[test]
     fn detects_cores_and_memory() {
-        let here = Host::detect();
-        assert!(0 < here.cores && here.cores <= here.cpus && 0 < here.memory, "{here:?}");
+        let host = Host::detect();
+        assert!(host.cores > 0 && host.cores <= host.cpus && host.memory > 0, "{host:?}");
     }
 }

@@ -1,4 +1,4 @@
-//! The settings as text, before they are parsed, each with its origin.
+//! Collects unparsed settings from the configuration file, the environment and the command line.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -11,27 +11,27 @@ use super::settings::{SETTINGS, Setting};
 use crate::command::CliError;
 use crate::secret::read_text;
 
-/// The largest configuration file, in bytes: a thousand times what one needs.
+/// Maximum size of a configuration file.
 const MAX_FILE_BYTES: u64 = 1_024 * 1_024;
 
 /// The prefix of all environment variables that are settings.
 const VARIABLE_PREFIX: &str = "SLOOP_";
 
-/// Variables with the prefix that are not settings of a node. Client commands, tests and this module read them.
+/// Variables that have the prefix but are not node settings.
 const NON_SETTING_VARIABLES: [&str; 3] = ["SLOOP_ADDR", "SLOOP_HTTP_ADDR", "SLOOP_CONFIG"];
 
-/// Settings whose value is a list: text with commas, or an array in the file.
+/// Settings whose value is a comma-separated list, or an array in the file.
 const LIST_SETTINGS: [&str; 2] = ["join", "log_level"];
 
-/// All given settings. Stronger layers override weaker ones.
+/// The settings that were given explicitly, each from the layer with the highest precedence.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Layers {
     pub(super) settings: BTreeMap<&'static str, RawSetting>,
-    /// Probable mistakes.
+    /// Likely misconfigurations.
     pub(super) warnings: Vec<String>,
 }
 
-/// A value as text, and its origin.
+/// An unparsed value and its origin.
 #[derive(Clone, Debug)]
 pub(crate) struct RawSetting {
     pub(crate) text: String,
@@ -39,7 +39,7 @@ pub(crate) struct RawSetting {
 }
 
 impl Layers {
-    /// Loads this file, or the one that `SLOOP_CONFIG` names, and the environment of this process.
+    /// Loads the environment and a configuration file, which defaults to `SLOOP_CONFIG`.
     pub(crate) fn load(file: Option<PathBuf>) -> Result<Layers, CliError> {
         let mut layers = Layers::default();
         if let Some(path) = file.or_else(|| std::env::var_os("SLOOP_CONFIG").map(PathBuf::from)) {
@@ -49,7 +49,7 @@ impl Layers {
             let name = name.to_string_lossy().into_owned();
             match value.into_string() {
                 Ok(text) => layers.add_environment([(name, text)]),
-                // Ignoring a token of random bytes would leave the node open.
+                // Silently ignoring a binary token would leave the node unauthenticated.
                 Err(_) if name.starts_with(VARIABLE_PREFIX) => {
                     return Err(CliError::usage(format!("{name} holds binary data, not UTF-8 text")));
                 }
@@ -65,15 +65,17 @@ impl Layers {
         self.add_toml(path, &text)
     }
 
-    /// Reads the text of a configuration file. Fails if it is not TOML, or has an unknown setting.
+    /// Adds the contents of a configuration file. Fails on invalid TOML or an unknown setting.
     pub(super) fn add_toml(&mut self, path: &Path, text: &str) -> Result<(), CliError> {
-        let origin = |at: usize| Origin::File { path: path.to_owned(), line: 1 + text[..at].matches('\n').count() };
+        let origin =
+            |offset: usize| Origin::File { path: path.to_owned(), line: 1 + text[..offset].matches('\n').count() };
         let table = DeTable::parse(text).map_err(|error| {
             let origin = origin(error.span().map_or(0, |span| span.start));
             CliError::usage(format!("{origin}: {}", error.message()))
         })?;
         for (key, value) in table.get_ref() {
-            let (name, origin) = (key.get_ref(), origin(key.span().start));
+            let name = key.get_ref();
+            let origin = origin(key.span().start);
             let Some(Setting { name: setting, .. }) = Setting::named(name) else {
                 let nearest = closest_setting(name);
                 let reason = format!("unknown setting \"{name}\": did you mean \"{nearest}\"?");
@@ -86,8 +88,7 @@ impl Layers {
         Ok(())
     }
 
-    /// Reads environment variables. An unknown variable with our prefix causes only a warning, because programs share
-    /// the environment.
+    /// Adds environment variables. An unknown `SLOOP_` variable is only a warning, since other programs may set it.
     pub(crate) fn add_environment(&mut self, variables: impl IntoIterator<Item = (String, String)>) {
         for (variable, text) in variables {
             let Some(name) = variable.strip_prefix(VARIABLE_PREFIX).map(str::to_ascii_lowercase) else {
@@ -97,25 +98,24 @@ impl Layers {
                 Some(Setting { name: setting, .. }) => self.set(setting, text, Origin::Environment { variable }),
                 None if NON_SETTING_VARIABLES.contains(&variable.as_str()) || is_kubernetes_variable(&name, &text) => {}
                 None => self.warnings.push(format!(
-                    "the environment variable {variable} is no setting: did you mean {VARIABLE_PREFIX}{}?",
+                    "the environment variable {variable} is not a setting: did you mean {VARIABLE_PREFIX}{}?",
                     closest_setting(&name).to_ascii_uppercase()
                 )),
             }
         }
     }
 
-    /// Adds an option of the command line, which must be a setting.
+    /// Adds a command-line option, which must name a setting.
     pub(crate) fn add_flag(&mut self, setting: &'static str, text: String) {
-        let known = Setting::named(setting).expect("a setting");
+        let known = Setting::named(setting).expect("the option names a setting");
         self.set(known.name, text, Origin::Flag { flag: known.option() });
     }
 
-    /// The given value of a setting.
     pub(crate) fn get(&self, setting: &str) -> Option<&RawSetting> {
         self.settings.get(setting)
     }
 
-    /// Parses the given value of a setting.
+    /// Parses the value of a setting, if it was given.
     pub(super) fn parse<T>(
         &self,
         setting: &'static str,
@@ -125,35 +125,32 @@ impl Layers {
         value.map_err(|reason| self.invalid(setting, &reason))
     }
 
-    /// The error for a value that cannot be used.
+    /// Builds the error for an invalid value, which names the setting and its origin.
     pub(super) fn invalid(&self, setting: &str, reason: &str) -> CliError {
         let origin = self.get(setting).map_or(&Origin::Default, |given| &given.origin);
         CliError::usage(format!("{setting}: {reason} ({origin})"))
     }
 
     fn set(&mut self, setting: &'static str, text: String, origin: Origin) {
-        match self.settings.get(setting) {
-            Some(stronger) if stronger.origin.precedence() > origin.precedence() => {}
-            _ => {
-                self.settings.insert(setting, RawSetting { text, origin });
-            }
+        if self.get(setting).is_none_or(|existing| origin.precedence() >= existing.origin.precedence()) {
+            self.settings.insert(setting, RawSetting { text, origin });
         }
     }
 }
 
-/// Whether Kubernetes has set the variable. It tells all containers of a namespace the address of a service called
-/// `sloop`: `SLOOP_SERVICE_HOST`, `SLOOP_PORT_7600_TCP_ADDR`, `SLOOP_PORT=tcp://10.0.0.11:7600`.
+/// Whether this is one of the variables that Kubernetes injects for a service called `sloop`, such as
+/// `SLOOP_SERVICE_HOST`, `SLOOP_PORT_7600_TCP_ADDR` or `SLOOP_PORT=tcp://10.0.0.11:7600`.
 fn is_kubernetes_variable(name: &str, text: &str) -> bool {
     let words: Vec<&str> = name.split('_').collect();
-    let is_of_service = |pair: &[&str]| match pair {
+    let is_service_link = |pair: &[&str]| match pair {
         ["service", "host" | "port"] => true,
         ["port", number] => number.parse::<u16>().is_ok(),
         _ => false,
     };
-    words.windows(2).any(is_of_service) || (words.ends_with(&["port"]) && text.contains("://"))
+    words.windows(2).any(is_service_link) || (words.ends_with(&["port"]) && text.contains("://"))
 }
 
-/// Converts a TOML value to the text that an option would have. The items of a list are separated by commas.
+/// Converts a TOML value to its command-line form, with commas between the items of a list.
 fn toml_to_text(value: &DeValue<'_>, is_list: bool) -> Result<String, String> {
     match value {
         DeValue::String(text) => Ok(text.to_string()),
@@ -170,7 +167,7 @@ fn toml_to_text(value: &DeValue<'_>, is_list: bool) -> Result<String, String> {
     }
 }
 
-/// The setting with the most similar name.
+/// Returns the setting with the most similar name.
 pub(super) fn closest_setting(name: &str) -> &'static str {
     experiment::nearest(name, SETTINGS.iter().map(|setting| setting.name)).expect("there are settings")
 }

@@ -1,9 +1,9 @@
 //! The configuration of a node. Options on the command line override the environment, the environment overrides the
 //! configuration file, and the file overrides defaults.
 //!
-//! A setting has the same name everywhere: `data_dir`, `SLOOP_DATA_DIR`, `--data-dir`. Each layer keeps its values as
-//! text, with their origin, and [`Config::resolve`] parses them. So the error for an invalid value always names its
-//! origin. An unknown name is an error in the file, and a warning in the environment, which programs share.
+//! A setting has the same name everywhere: `data_dir`, `SLOOP_DATA_DIR`, `--data-dir`. Values stay unparsed, together
+//! with their origin, until [`Config::resolve`], so an error always says where the value came from. An unknown name is
+//! an error in the file, but only a warning in the environment.
 
 pub(super) mod acl;
 mod cgroup;
@@ -45,7 +45,7 @@ enum Subcommand {
     Show(Show),
 }
 
-/// Say whether the configuration is valid.
+/// Validate the configuration.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "check")]
 struct Check {
@@ -75,19 +75,19 @@ impl Command {
 
 fn render_check(config: &Config) -> CommandOutput {
     let mut output = CommandOutput::default();
-    config.warnings.iter().for_each(|warning| output.line(&format!("warning: {warning}")));
-    if let Some(warning) = config.tls.server.as_ref().and_then(|identity| identity.warning()) {
+    let tls_warning = config.tls.server.as_ref().and_then(|server| server.warning());
+    for warning in config.warnings.iter().chain(&tls_warning) {
         output.line(&format!("warning: {warning}"));
     }
     output.line("the configuration is valid");
     output
 }
 
-/// Formats the configuration as a valid file, with an explanation of each setting.
+/// Formats the configuration as a valid TOML file, with a comment on each setting.
 fn render(config: &Config) -> CommandOutput {
     let mut output = CommandOutput::default();
-    for (Setting { name, help: about, .. }, value, origin) in config.effective_settings() {
-        output.line(&format!("# {about}"));
+    for (Setting { name, help, .. }, value, origin) in config.effective_settings() {
+        output.line(&format!("# {help}"));
         match value {
             Some(value) => output.line(&format!("{:<40} # {origin}", format!("{name} = {value}"))),
             None if config.origins.contains_key(name) => {

@@ -28,13 +28,12 @@ use super::values::{
 use crate::command::CliError;
 use crate::secret::{GENERATE_HINT, Token, parse_secret, read_secret};
 
-/// What to do about a missing certificate.
-const TLS_INIT_ADVICE: &str = "`sloop tls init` makes all files";
+const TLS_INIT_ADVICE: &str = "`sloop tls init` creates all files";
 
-/// The default memory limit, unless the cores need more.
+/// Upper bound of the default memory limit, unless the number of cores requires more.
 const MAX_DEFAULT_MEMORY: u64 = 2 << 30;
 
-/// Settings that name a file which a running node watches.
+/// Settings that name a file that a running node reloads when it changes.
 const WATCHED_SETTINGS: [&str; 7] =
     ["token_file", "acl_file", "cluster_secret_file", "accepted_secret_file", "tls_cert", "tls_key", "tls_ca"];
 
@@ -45,26 +44,26 @@ const MIN_SECRET_CHARS: usize = 16;
 const MIN_SECRET_DISTINCT_CHARS: usize = 5;
 
 impl Config {
-    /// Parses all layers, and fills in the defaults. Fails if a value is invalid, or if a listener would be open to
-    /// everybody.
-    pub(crate) fn resolve(layers: &Layers, machine: &Host) -> Result<Config, CliError> {
-        // Missing values follow from the given ones: less memory means fewer cores, and more cores mean more memory.
+    /// Parses all layers and fills in the defaults. Fails if a value is invalid, or if the node would be exposed
+    /// without authentication.
+    pub(crate) fn resolve(layers: &Layers, host: &Host) -> Result<Config, CliError> {
+        // Each default depends on the other setting: less memory means fewer cores, and more cores need more memory.
         let memory = layers.parse("memory", byte_size)?;
-        let room = memory.unwrap_or(machine.memory / 2) / MIN_BYTES_PER_CORE;
+        let affordable_cores = memory.unwrap_or(host.memory / 2) / MIN_BYTES_PER_CORE;
         let cores = layers.parse("cores", |text| integer(text, 1..=1_024))?;
-        let cores = cores.unwrap_or_else(|| u16::try_from(room).unwrap_or(u16::MAX).clamp(1, machine.cores));
-        let least = MIN_BYTES_PER_CORE * u64::from(cores);
-        let memory = memory.unwrap_or((machine.memory / 2).min(MAX_DEFAULT_MEMORY.max(2 * least)).max(least));
+        let cores = cores.unwrap_or_else(|| u16::try_from(affordable_cores).unwrap_or(u16::MAX).clamp(1, host.cores));
+        let min_memory = MIN_BYTES_PER_CORE * u64::from(cores);
+        let memory = memory.unwrap_or((host.memory / 2).min(MAX_DEFAULT_MEMORY.max(2 * min_memory)).max(min_memory));
         let files = FileSnapshot::capture(
             WATCHED_SETTINGS.iter().filter_map(|name| Some(PathBuf::from(&layers.get(name)?.text))),
         );
         let tls_files = tls_files(layers)?;
         let mut config = Config {
-            name: layers.parse("name", name)?.unwrap_or_else(|| machine.default_node_name()),
+            name: layers.parse("name", name)?.unwrap_or_else(|| host.default_node_name()),
             data_dir: layers.parse("data_dir", path)?.unwrap_or_else(|| "./sloop-data".into()),
             listen: layers.parse("listen", listen_address)?.unwrap_or(([127, 0, 0, 1], 7600).into()),
             http: layers.parse("http", listen_address)?.unwrap_or(([127, 0, 0, 1], 7601).into()),
-            hosts: hosts(layers, machine),
+            hosts: hosts(layers, host),
             advertise: layers.parse("advertise", host_and_port)?,
             join: layers.parse("join", addresses)?.unwrap_or_default(),
             found: layers.parse("found", boolean)?.unwrap_or(false),
@@ -83,8 +82,8 @@ impl Config {
                 .unwrap_or(DEFAULT_HEDGE_PERCENT),
             tombstone_grace: layers.parse("tombstone_grace", duration)?.unwrap_or(TOMBSTONE_GRACE),
             cores,
-            // If other processes share the CPUs, the scheduler must be free to move a core.
-            pin: layers.parse("pin", boolean)?.unwrap_or([cores, machine.cores] == [machine.cpus; 2]),
+            // If other processes share the CPUs, the scheduler must be free to move the workers.
+            pin: layers.parse("pin", boolean)?.unwrap_or([cores, host.cores] == [host.cpus; 2]),
             io_backend: layers.parse("io_backend", io_backend)?.flatten(),
             memory,
             token: resolve_secret(layers, "token", "token_file")?,
@@ -110,51 +109,52 @@ impl Config {
             warnings: layers.warnings.clone(),
         };
         config.check_join_or_found(layers)?;
-        config.check_memory(layers, machine)?;
+        config.check_memory(layers, host)?;
         config.check_ports(layers)?;
         config.check_authentication(config.listen, config.http)?;
         config.check_advertised_address(layers)?;
         let has_no_secret = config.token.is_none() && config.cluster_secret.is_none();
         if has_no_secret && !config.acl.is_empty() {
-            let warning = "without cluster_secret_file, everybody who can reach this node can start one that joins \
-                           the cluster and reads all data, whatever the acl_file allows. Nodes also do not tell each \
-                           other their numbers: `sloop cluster status` shows dashes";
+            let warning = "without cluster_secret_file, anyone who can reach this node can join the cluster and read all \
+               data, regardless of acl_file. Nodes also do not share their statistics, so `sloop cluster \
+               status` shows dashes";
             config.warnings.push(warning.to_owned());
         }
         Ok(config)
     }
 
-    /// An option without a name, from an empty variable in a script, would found a second cluster. A configuration file
-    /// may have an empty value, because `config show` prints one. With both settings, the outcome would be unclear.
+    /// Rejects an empty `--join`, which usually comes from an unset shell variable and would bootstrap a second
+    /// cluster. An empty value in a file is allowed, because `config show` prints one. Also rejects `join` together
+    /// with `found`.
     fn check_join_or_found(&self, layers: &Layers) -> Result<(), CliError> {
         match self.origins.get("join") {
             Some(Origin::Flag { .. }) if self.join.is_empty() => {
-                let reason = "it is empty: give the addresses of other nodes, or leave it out to found a cluster";
+                let reason = "it is empty: give the addresses of other nodes, or omit it to bootstrap a cluster";
                 Err(layers.invalid("join", reason))
             }
             _ if self.found && !self.join.is_empty() => {
-                let reason = "join is set, too: a node either joins a cluster or founds one alone";
+                let reason = "join is also set: a node either joins a cluster or bootstraps one alone";
                 Err(layers.invalid("found", reason))
             }
             _ => Ok(()),
         }
     }
 
-    fn check_memory(&self, layers: &Layers, machine: &Host) -> Result<(), CliError> {
-        let least = MIN_BYTES_PER_CORE * u64::from(self.cores);
+    fn check_memory(&self, layers: &Layers, host: &Host) -> Result<(), CliError> {
+        let min_memory = MIN_BYTES_PER_CORE * u64::from(self.cores);
         let (given, cores) = (format_bytes(self.memory), self.cores);
-        let reason = if self.memory < least {
-            let least = format_bytes(least);
-            format!("{given} is too little for cores = {cores}: set at least {least}, or fewer cores")
-        } else if self.memory > machine.memory.max(least) {
-            format!("{given} is more than this process may use: {}", format_bytes(machine.memory))
+        let reason = if self.memory < min_memory {
+            let min_memory = format_bytes(min_memory);
+            format!("{given} is too little for cores = {cores}: set at least {min_memory}, or fewer cores")
+        } else if self.memory > host.memory.max(min_memory) {
+            format!("{given} is more than this process may use: {}", format_bytes(host.memory))
         } else {
             return Ok(());
         };
         Err(layers.invalid("memory", &reason))
     }
 
-    /// Without this check, the error would say that another program uses the port.
+    /// Rejects equal listen addresses, which would otherwise fail with a misleading "address in use".
     fn check_ports(&self, layers: &Layers) -> Result<(), CliError> {
         if self.listen != self.http || self.listen.port() == 0 {
             return Ok(());
@@ -162,10 +162,10 @@ impl Config {
         Err(layers.invalid("http", &format!("{} is also the address of the binary protocol", self.http)))
     }
 
-    /// Other nodes cannot connect to a wildcard address such as 0.0.0.0.
+    /// Rejects a wildcard address such as 0.0.0.0, which other nodes cannot connect to.
     fn check_advertised_address(&self, layers: &Layers) -> Result<(), CliError> {
         let (setting, address) = match &self.advertise {
-            // The address of a name is not known yet.
+            // A host name is not resolved yet.
             Some(advertise) => ("advertise", advertise.parse().ok()),
             None => ("listen", Some(self.listen)),
         };
@@ -176,13 +176,13 @@ impl Config {
         Err(layers.invalid(setting, &reason))
     }
 
-    /// Checks that clients need a token at these addresses, and other nodes the cluster secret, if other machines can
-    /// reach them. A running node keeps its addresses when it reads a new configuration.
+    /// Requires a client token and a cluster secret if other machines can reach these addresses. They are parameters
+    /// because a running node keeps its addresses when it reloads its configuration.
     pub(crate) fn check_authentication(&self, listen: SocketAddr, http: SocketAddr) -> Result<(), CliError> {
         let listeners = [("listen", listen), ("http", http)];
         let exposed = listeners.into_iter().find(|(_, address)| !address.ip().is_loopback());
         self.check_secrets(exposed.is_some()).map_err(CliError::usage)?;
-        let ((setting, address), lacks, files) = match exposed {
+        let ((setting, address), missing, files) = match exposed {
             _ if self.insecure => return Ok(()),
             Some(listener) if self.token.is_none() && self.acl.is_empty() => {
                 (listener, "authentication token", "token_file or acl_file")
@@ -193,7 +193,7 @@ impl Config {
             _ => return Ok(()),
         };
         Err(CliError::usage(format!(
-            "other machines can reach {setting} = \"{address}\", and there is no {lacks}: set {files}, listen on \
+            "other machines can reach {setting} = \"{address}\", and there is no {missing}: set {files}, listen on \
              127.0.0.1, or add --insecure if you trust the network"
         )))
     }
@@ -238,14 +238,14 @@ impl Config {
     }
 }
 
-/// Host names under which operators know this machine.
-fn hosts(layers: &Layers, machine: &Host) -> Vec<String> {
+/// Returns the host names of this machine.
+fn hosts(layers: &Layers, host: &Host) -> Vec<String> {
     let advertised = layers.get("advertise").and_then(|given| given.text.rsplit_once(':')).map(|(host, _port)| host);
     let is_name = |host: &&str| host.trim_matches(['[', ']']).parse::<IpAddr>().is_err();
-    advertised.filter(is_name).into_iter().chain([&*machine.hostname]).map(str::to_owned).collect()
+    advertised.filter(is_name).into_iter().chain([&*host.hostname]).map(str::to_owned).collect()
 }
 
-/// The copies and quorums. The default of a quorum is a majority, which is the smallest one that sees every write.
+/// Resolves N, R and W. Both quorums default to a majority, so that R + W > N.
 fn replication(layers: &Layers) -> Result<ReplicationConfig, CliError> {
     let n = layers
         .parse("replicas", |text| integer(text, 1..=MAX_REPLICATION_FACTOR))?
@@ -255,7 +255,7 @@ fn replication(layers: &Layers) -> Result<ReplicationConfig, CliError> {
     Ok(ReplicationConfig { n, r, w })
 }
 
-/// The files of the node's certificate. The settings have no meaning without each other.
+/// Resolves the TLS file paths. The certificate and the key require each other, and the CA requires both.
 fn tls_files(layers: &Layers) -> Result<Option<TlsFiles>, CliError> {
     let [certificate, key, ca] = ["tls_cert", "tls_key", "tls_ca"];
     let missing =
@@ -269,36 +269,37 @@ fn tls_files(layers: &Layers) -> Result<Option<TlsFiles>, CliError> {
     }
 }
 
-/// Loads the files now, so that the node does not start if one of them is invalid.
+/// Loads the TLS files now, so that an invalid one prevents startup.
 fn tls(layers: &Layers, files: Option<&TlsFiles>) -> Result<TlsConfig, CliError> {
     let is_required = layers.parse("tls_required", boolean)?.unwrap_or(false);
-    let Some(files) = files else {
-        return match is_required {
-            true => Err(layers.invalid("tls_required", &format!("tls_cert is missing: {TLS_INIT_ADVICE}"))),
-            false => Ok(TlsConfig::default()),
-        };
+    let files = match files {
+        Some(files) => files,
+        None if is_required => {
+            return Err(layers.invalid("tls_required", &format!("tls_cert is missing: {TLS_INIT_ADVICE}")));
+        }
+        None => return Ok(TlsConfig::default()),
     };
-    let identity = ServerTls::load(files).map_err(|error| {
+    let server = ServerTls::load(files).map_err(|error| {
         let others = [("tls_cert", &files.certificate), ("tls_key", &files.key)];
-        let wrong = others.into_iter().find(|(_, path)| **path == error.path);
-        layers.invalid(wrong.map_or("tls_ca", |(setting, _)| setting), &error.to_string())
+        let invalid = others.into_iter().find(|(_, path)| **path == error.path);
+        layers.invalid(invalid.map_or("tls_ca", |(setting, _)| setting), &error.to_string())
     })?;
-    Ok(TlsConfig { server: Some(Arc::new(identity)), is_required })
+    Ok(TlsConfig { server: Some(Arc::new(server)), is_required })
 }
 
-/// Reads a secret from the stronger one of its two settings.
+/// Reads a secret from its inline setting or its file setting, whichever has the higher precedence.
 fn resolve_secret(
     layers: &Layers,
     setting: &'static str,
     setting_file: &'static str,
 ) -> Result<Option<Token>, CliError> {
-    let rank = |setting| layers.get(setting).map(|given| given.origin.precedence());
-    match (rank(setting), rank(setting_file)) {
+    let precedence = |setting| layers.get(setting).map(|given| given.origin.precedence());
+    match (precedence(setting), precedence(setting_file)) {
         (Some(text), Some(file)) if text == file => {
             Err(layers.invalid(setting, &format!("{setting} and {setting_file} are both set: keep one")))
         }
         (text, file) if text > file => layers.parse(setting, |text| {
-            // The name of the file would be an easy secret to guess.
+            // A file name used as the secret by mistake would be easy to guess.
             if text.contains('/') && Path::new(text).is_file() {
                 return Err(format!("it is the name of a file: to read the secret from there, set {setting_file}"));
             }

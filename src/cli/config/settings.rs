@@ -1,4 +1,4 @@
-//! All settings: their names, their meaning, and how a configuration file shows their values.
+//! The table of all settings, with their help texts and TOML representation.
 
 use std::fmt;
 use std::time::Duration;
@@ -11,19 +11,18 @@ use super::values::{NEVER, format_bytes};
 /// of `sloop serve` (`--data-dir`).
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Setting {
-    /// Its name in the file.
     pub(crate) name: &'static str,
-    /// Its meaning, with the default in brackets.
+    /// The help text, with the default in parentheses.
     pub(crate) help: &'static str,
     pub(super) value: Value,
 }
 
-/// The type of a setting, and how to read it from a configuration.
+/// The type of a setting, with a function that reads it from a configuration.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Value {
     Text(fn(&Config) -> Option<String>),
     Number(fn(&Config) -> Option<u64>),
-    /// An option without a value: `--pin`, or `--no-pin`.
+    /// A switch, such as `--pin` or `--no-pin`.
     Flag(fn(&Config) -> bool),
     /// Never shown.
     Secret,
@@ -31,80 +30,80 @@ pub(super) enum Value {
 
 /// All settings, in the order of the documentation.
 pub(crate) const SETTINGS: [Setting; 42] = [
-    setting("name", Text(|node| Some(node.name.clone()))).help("name of the node in the cluster (the host name)"),
-    setting("data_dir", Text(|node| text(node.data_dir.display())))
+    setting("name", Text(|config| Some(config.name.clone()))).help("name of the node in the cluster (the host name)"),
+    setting("data_dir", Text(|config| text(config.data_dir.display())))
         .help("directory for the node's data (./sloop-data)"),
-    setting("listen", Text(|node| text(node.listen))).help("address of the binary protocol (127.0.0.1:7600)"),
-    setting("http", Text(|node| text(node.http))).help("address of the HTTP API (127.0.0.1:7601)"),
-    setting("advertise", Text(|node| node.advertise.clone()))
+    setting("listen", Text(|config| text(config.listen))).help("address of the binary protocol (127.0.0.1:7600)"),
+    setting("http", Text(|config| text(config.http))).help("address of the HTTP API (127.0.0.1:7601)"),
+    setting("advertise", Text(|config| config.advertise.clone()))
         .help("address at which other nodes reach this node (the address of listen)"),
-    setting("join", Text(|node| Some(node.join.join(","))))
+    setting("join", Text(|config| Some(config.join.join(","))))
         .help("addresses of all nodes of the cluster, separated by commas: the same list on each node"),
-    setting("found", Flag(|node| node.found))
-        .help("found a cluster with this node alone, if the data directory is empty"),
-    setting("zone", Text(|node| node.zone.clone()))
-        .help("what fails together with the node, such as a rack: copies of a key are in different zones"),
-    setting("weight", Number(|node| node.weight.map(u64::from)))
+    setting("found", Flag(|config| config.found))
+        .help("bootstrap a single-node cluster if the data directory is empty"),
+    setting("zone", Text(|config| config.zone.clone()))
+        .help("failure domain, such as a rack or an availability zone: replicas are spread across zones"),
+    setting("weight", Number(|config| config.weight.map(u64::from)))
         .help("the node's share of the data, relative to the other nodes (1)"),
-    setting("replicas", Number(|node| number(node.replication.n)))
-        .help("copies of each key, if this node founds the cluster (3)"),
-    setting("read_quorum", Number(|node| number(node.replication.r)))
-        .help("copies that a read waits for, if this node founds the cluster (a majority)"),
-    setting("write_quorum", Number(|node| number(node.replication.w)))
-        .help("copies that a write waits for, if this node founds the cluster (a majority)"),
-    setting("cluster_secret", Secret).help("secret of all nodes of the cluster; prefer cluster_secret_file"),
+    setting("replicas", Number(|config| number(config.replication.n)))
+        .help("replication factor, if this node bootstraps the cluster (3)"),
+    setting("read_quorum", Number(|config| number(config.replication.r)))
+        .help("replicas that a read waits for, if this node bootstraps the cluster (a majority)"),
+    setting("write_quorum", Number(|config| number(config.replication.w)))
+        .help("replicas that a write waits for, if this node bootstraps the cluster (a majority)"),
+    setting("cluster_secret", Secret).help("secret shared by all nodes of the cluster; prefer cluster_secret_file"),
     setting("cluster_secret_file", Secret).help("file with the cluster secret"),
     setting("accepted_secret", Secret)
-        .help("second cluster secret that is accepted, while the cluster changes its secret"),
+        .help("second cluster secret to accept during a secret rotation"),
     setting("accepted_secret_file", Secret).help("file with the second secret"),
-    setting("auto_join", Flag(|node| node.auto_join))
-        .help("nodes that join get their data without `sloop cluster commit`"),
-    setting("background_rate", Text(|node| text(format_bytes(node.background_rate))))
-        .help("bytes a second that repairs, transfers and other background work cost at most (64MiB)"),
-    setting("latency_objective", Text(|node| duration(node.latency_objective)))
-        .help("background work gets slower while requests take nearly this long (20ms)"),
-    setting("scrub_interval", Text(|node| node.scrub_interval.map_or(text(NEVER), duration)))
-        .help("how often the node reads its whole store to find damage, or never (7days)"),
-    setting("anti_entropy_interval", Text(|node| duration(node.anti_entropy_interval)))
-        .help("how often the node compares its data with the other owners (5s)"),
-    setting("hedge_percent", Number(|node| number(node.hedge_percent)))
-        .help("of 100 reads, how many may ask one more owner because another is slow; 0 for none (5)"),
-    setting("tombstone_grace", Text(|node| duration(node.tombstone_grace)))
-        .help("how long deleted keys leave a tombstone (1h)"),
-    setting("cores", Number(|node| number(node.cores))).help("threads that serve requests (all CPUs)"),
-    setting("pin", Flag(|node| node.pin)).help("keep each core on one CPU (if the node uses all CPUs)"),
-    setting("io_backend", Text(|node| node.io_backend.map_or(text("auto"), text)))
+    setting("auto_join", Flag(|config| config.auto_join))
+        .help("rebalance onto new nodes without `sloop cluster commit`"),
+    setting("background_rate", Text(|config| text(format_bytes(config.background_rate))))
+        .help("rate limit for repairs, transfers and other background work, in bytes per second (64MiB)"),
+    setting("latency_objective", Text(|config| duration(config.latency_objective)))
+        .help("background work is throttled while request latency approaches this (20ms)"),
+    setting("scrub_interval", Text(|config| config.scrub_interval.map_or(text(NEVER), duration)))
+        .help("how often the node reads its whole store to detect corruption, or never (7days)"),
+    setting("anti_entropy_interval", Text(|config| duration(config.anti_entropy_interval)))
+        .help("how often the node compares its Merkle trees with the other replicas (5s)"),
+    setting("hedge_percent", Number(|config| number(config.hedge_percent)))
+        .help("maximum percentage of reads that are hedged to another replica; 0 disables hedging (5)"),
+    setting("tombstone_grace", Text(|config| duration(config.tombstone_grace)))
+        .help("grace period before tombstones are garbage-collected (1h)"),
+    setting("cores", Number(|config| number(config.cores))).help("threads that serve requests (all CPUs)"),
+    setting("pin", Flag(|config| config.pin)).help("pin each worker thread to a CPU (if the node uses all CPUs)"),
+    setting("io_backend", Text(|config| config.io_backend.map_or(text("auto"), text)))
         .help("io_uring, blocking, or auto to use io_uring wherever it is available (auto)"),
-    setting("memory", Text(|node| text(format_bytes(node.memory))))
+    setting("memory", Text(|config| text(format_bytes(config.memory))))
         .help("memory for caches, memtables, LSM tree and queues together (2GiB, or half of the machine's)"),
     setting("token", Secret)
-        .help("authentication token that allows everything; prefer token_file: others can see command lines"),
+        .help("authentication token with all permissions; prefer token_file, since command lines are visible"),
     setting("token_file", Secret).help("file with this token"),
-    setting("acl_file", Text(|node| node.acl_file.as_ref().and_then(|path| text(path.display()))))
-        .help("file with the tokens of clients, their rights and key prefixes; `sloop token add` writes it"),
-    setting("tls_cert", Text(|node| node.tls_files.as_ref().and_then(|files| text(files.certificate.display()))))
-        .help("file with the node's certificate: clients, nodes and browsers can use TLS then"),
-    setting("tls_key", Text(|node| node.tls_files.as_ref().and_then(|files| text(files.key.display()))))
+    setting("acl_file", Text(|config| config.acl_file.as_ref().and_then(|path| text(path.display()))))
+        .help("file with client tokens, their permissions and key prefixes; `sloop token add` writes it"),
+    setting("tls_cert", Text(|config| config.tls_files.as_ref().and_then(|files| text(files.certificate.display()))))
+        .help("file with the node's certificate, which enables TLS for clients, nodes and browsers"),
+    setting("tls_key", Text(|config| config.tls_files.as_ref().and_then(|files| text(files.key.display()))))
         .help("file with the private key of tls_cert"),
-    setting("tls_ca", Text(|node| node.tls_files.as_ref().and_then(|files| text(files.ca.as_ref()?.display())))).help(
+    setting("tls_ca", Text(|config| config.tls_files.as_ref().and_then(|files| text(files.ca.as_ref()?.display())))).help(
         "file with the CA that signs the certificates of all nodes; without it, nodes trust the cluster secret alone",
     ),
-    setting("tls_required", Flag(|node| node.tls.is_required)).help("refuse connections without TLS"),
-    setting("insecure", Flag(|node| node.insecure))
+    setting("tls_required", Flag(|config| config.tls.is_required)).help("reject connections without TLS"),
+    setting("insecure", Flag(|config| config.insecure))
         .help("let other machines connect without a token or a cluster secret"),
-    setting("experiments", Flag(|node| node.experiments))
-        .help("let the dashboard put a load on the cluster, also in production"),
-    setting("max_connections", Number(|node| number(node.max_connections)))
-        .help("client connections at the same time (4096)"),
-    setting("idle_timeout", Text(|node| duration(node.idle_timeout)))
-        .help("close client connections that are silent for this long (10m)"),
-    setting("http_idle_timeout", Text(|node| duration(node.http_idle_timeout)))
-        .help("close HTTP connections that have no request for this long (75s)"),
-    setting("drain_period", Text(|node| duration(node.drain_period)))
+    setting("experiments", Flag(|config| config.experiments))
+        .help("allow the dashboard to generate load on the cluster, even in production"),
+    setting("max_connections", Number(|config| number(config.max_connections)))
+        .help("maximum number of client connections (4096)"),
+    setting("idle_timeout", Text(|config| duration(config.idle_timeout)))
+        .help("close client connections that are idle for this long (10m)"),
+    setting("http_idle_timeout", Text(|config| duration(config.http_idle_timeout)))
+        .help("close HTTP connections that are idle for this long (75s)"),
+    setting("drain_period", Text(|config| duration(config.drain_period)))
         .help("after SIGTERM, report not ready but keep serving for this long; 0s to stop at once (5s)"),
-    setting("log_format", Text(|node| text(if node.log_format == LogFormat::Json { "json" } else { "text" })))
+    setting("log_format", Text(|config| text(if config.log_format == LogFormat::Json { "json" } else { "text" })))
         .help("format of the log: text or json (text)"),
-    setting("log_level", Text(|node| Some(node.log_level.clone())))
+    setting("log_level", Text(|config| Some(config.log_level.clone())))
         .help("error, warn, info, debug or trace; also for a module: \"info,sloop_runtime=debug\" (info)"),
 ];
 
@@ -125,21 +124,21 @@ fn number(value: impl Into<u64>) -> Option<u64> {
 }
 
 impl Setting {
-    const fn help(self, about: &'static str) -> Setting {
-        Setting { help: about, ..self }
+    const fn help(self, help: &'static str) -> Setting {
+        Setting { help, ..self }
     }
 
-    /// The setting with this name.
+    /// Looks up a setting by name.
     pub(crate) fn named(name: &str) -> Option<&'static Setting> {
         SETTINGS.iter().find(|setting| setting.name == name)
     }
 
-    /// Its option on the command line.
+    /// Returns the command-line option, such as `--data-dir`.
     pub(super) fn option(&self) -> String {
         format!("--{}", self.name.replace('_', "-"))
     }
 
-    /// The command-line arguments that set this value.
+    /// Returns the command-line arguments that set this value.
     pub(crate) fn to_args(&self, text: &str) -> Vec<String> {
         match (self.value, text) {
             (Flag(_), "false") => vec![format!("--no-{}", self.name.replace('_', "-"))],
@@ -148,19 +147,19 @@ impl Setting {
         }
     }
 
-    /// Its value in the syntax of the configuration file; `None` for secrets and for unset values.
-    pub(super) fn toml_value(&self, node: &Config) -> Option<String> {
+    /// Returns the value in TOML syntax, or `None` if it is secret or unset.
+    pub(super) fn toml_value(&self, config: &Config) -> Option<String> {
         match self.value {
-            Text(of) => of(node).map(|text| toml::Value::String(text).to_string()),
-            Number(of) => of(node).map(|number| number.to_string()),
-            Flag(of) => Some(of(node).to_string()),
+            Text(get) => get(config).map(|text| toml::Value::String(text).to_string()),
+            Number(get) => get(config).map(|number| number.to_string()),
+            Flag(get) => Some(get(config).to_string()),
             Secret => None,
         }
     }
 }
 
 impl Config {
-    /// Each setting with its value in the syntax of the configuration file, and its origin. Secrets are not shown.
+    /// Returns each setting with its value in TOML syntax and its origin. The values of secrets are omitted.
     pub(crate) fn effective_settings(&self) -> impl Iterator<Item = (&'static Setting, Option<String>, Origin)> {
         let origin = |name| self.origins.get(name).cloned().unwrap_or(Origin::Default);
         SETTINGS.iter().map(move |setting| (setting, setting.toml_value(self), origin(setting.name)))

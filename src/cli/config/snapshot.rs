@@ -7,17 +7,16 @@ use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-/// The state of some files at one moment.
+/// The metadata of a list of files at one point in time.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct FileSnapshot(Vec<(PathBuf, Option<FileState>)>);
 
-/// The state of a regular file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct FileState {
     /// The device and the inode.
     identity: (u64, u64),
     bytes: u64,
-    /// The time of the last change to the content or the permissions, in seconds and nanoseconds.
+    /// The ctime, in seconds and nanoseconds.
     changed_at: (i64, i64),
     ends_with_line_break: bool,
 }
@@ -64,6 +63,6 @@ impl FileSnapshot {
 
     /// Whether this file ends in the middle of a line.
     pub(crate) fn is_unterminated(&self, path: &Path) -> bool {
-        self.0.iter().any(|(known, stamp)| known == path && stamp.is_some_and(|stamp| !stamp.ends_with_line_break))
+        self.0.iter().any(|(known, state)| known == path && state.is_some_and(|state| !state.ends_with_line_break))
     }
 }

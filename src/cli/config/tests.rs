@@ -13,19 +13,29 @@ fn host() -> Host {
     Host { hostname: "alder".to_owned(), cpus: 8, cores: 8, memory: 16 << 30 }
 }
 
-fn from_file(text: &str) -> Result<Config, CliError> {
+fn from_file_on(host: &Host, text: &str) -> Result<Config, CliError> {
     let mut layers = Layers::default();
     layers.add_toml("s.toml".as_ref(), text)?;
-    Config::resolve(&layers, &host())
+    Config::resolve(&layers, host)
+}
+
+fn from_file(text: &str) -> Result<Config, CliError> {
+    from_file_on(&host(), text)
 }
 
 fn error_message(text: &str) -> String {
     from_file(text).unwrap_err().message
 }
 
+fn flag_error(setting: &'static str, text: &str) -> String {
+    let mut layers = Layers::default();
+    layers.add_flag(setting, text.to_owned());
+    Config::resolve(&layers, &host()).unwrap_err().message
+}
+
 #[test]
 fn defaults_listen_on_loopback() {
-    let config = Config::resolve(&Layers::default(), &host()).unwrap();
+    let config = from_file("").unwrap();
     assert_eq!(config.name, "alder");
     assert_eq!(config.data_dir, PathBuf::from("./sloop-data"));
     assert_eq!(config.listen.to_string(), "127.0.0.1:7600");
@@ -37,18 +47,12 @@ fn defaults_listen_on_loopback() {
 
 #[test]
 fn default_memory_is_capped_at_half() {
-    let small = Host { memory: 1 << 30, ..host() };
-    assert_eq!(Config::resolve(&Layers::default(), &small).unwrap().memory, 512 << 20);
+    assert_eq!(from_file_on(&Host { memory: 1 << 30, ..host() }, "").unwrap().memory, 512 << 20);
 }
 
 #[test]
 fn cores_and_memory_derive_from_each_other() {
-    let on = |machine: &Host, text: &str| {
-        let mut layers = Layers::default();
-        layers.add_toml("s.toml".as_ref(), text).unwrap();
-        let config = Config::resolve(&layers, machine).unwrap();
-        (config.cores, config.memory)
-    };
+    let on = |host: &Host, text: &str| from_file_on(host, text).map(|config| (config.cores, config.memory)).unwrap();
     assert_eq!(on(&host(), "memory = '200MiB'"), (2, 200 << 20), "the memory limits the number of cores");
     assert_eq!(on(&Host { cores: 32, memory: 256 << 30, ..host() }, ""), (32, 6 << 30), "as much as they need");
     assert_eq!(on(&Host { memory: 512 << 20, ..host() }, ""), (2, 256 << 20));
@@ -57,13 +61,9 @@ fn cores_and_memory_derive_from_each_other() {
 
 #[test]
 fn pins_only_when_using_all_cpus() {
-    let pins = |machine: &Host, text: &str| {
-        let mut layers = Layers::default();
-        layers.add_toml("s.toml".as_ref(), text).unwrap();
-        Config::resolve(&layers, machine).unwrap().pin
-    };
+    let pins = |host: &Host, text: &str| from_file_on(host, text).unwrap().pin;
     assert!(pins(&host(), ""));
-    assert!(!pins(&host(), "cores = 7"), "others use the eighth CPU, and perhaps more");
+    assert!(!pins(&host(), "cores = 7"), "other processes may use any CPU");
     let half_a_core = Host { cores: 1, ..host() };
     assert!(!pins(&half_a_core, "") && !pins(&half_a_core, "cores = 8"));
     assert!(pins(&half_a_core, "pin = true"));
@@ -71,8 +71,8 @@ fn pins_only_when_using_all_cpus() {
 
 #[test]
 fn invalid_hostname_falls_back_to_node() {
-    let odd = Host { hostname: "böse kiste".to_owned(), ..host() };
-    assert_eq!(Config::resolve(&Layers::default(), &odd).unwrap().name, "node");
+    let host = Host { hostname: "böse kiste".to_owned(), ..host() };
+    assert_eq!(from_file_on(&host, "").unwrap().name, "node");
 }
 
 #[test]
@@ -124,13 +124,13 @@ fn variables_of_a_kubernetes_service_are_ignored() {
         ("PEERS_PORT", "udp://10.0.0.12:7600"),
     ];
     assert_eq!(warnings(&service), [""; 0]);
-    assert_eq!(warnings(&[("PORT", "7600"), ("HOST", "alder")]).len(), 2, "people meant these");
+    assert_eq!(warnings(&[("PORT", "7600"), ("HOST", "alder")]).len(), 2, "these were set by hand");
 }
 
 #[test]
 fn join_and_found_are_mutually_exclusive() {
-    let refusal = error_message("found = true\njoin = '10.0.0.5:7600'");
-    assert!(refusal.contains("found") && refusal.contains("join is set, too"), "{refusal}");
+    let error = error_message("found = true\njoin = '10.0.0.5:7600'");
+    assert!(error.contains("found") && error.contains("join is also set"), "{error}");
     assert!(from_file("found = true\njoin = ''").unwrap().found, "`config show` prints an empty join");
 }
 
@@ -164,7 +164,7 @@ fn parses_background_intervals_and_rates() {
     );
     assert_eq!(
         error_message("background_rate = '1KiB'"),
-        "background_rate: 1KiB a second is too little: set at least 64KiB (s.toml line 1)"
+        "background_rate: 1KiB per second is too low: set at least 64KiB (s.toml line 1)"
     );
 }
 
@@ -190,7 +190,7 @@ fn invalid_value_reports_its_origin() {
     assert_eq!(error_message("pin = 'yes'"), "pin: \"yes\" is neither true nor false (s.toml line 1)");
     assert_eq!(error_message("listen = [1]"), "listen: it takes one value, not an array (s.toml line 1)");
     assert!(error_message("listen = 'here'").starts_with("listen: \"here\" is not an IP address with a port"));
-    assert!(error_message("idle_timeout = '0s'").contains("the time must be more than 0"));
+    assert!(error_message("idle_timeout = '0s'").contains("the duration must be greater than 0"));
     assert!(error_message("log_level = 'infoo'").contains("is not one of error, warn"));
     assert!(error_message("name = 'a b'").contains("is not a name"));
 }
@@ -211,13 +211,13 @@ fn invalid_toml_reports_line_number() {
 
 #[test]
 fn exposed_node_needs_token_or_insecure() {
-    let refused = error_message("http = '0.0.0.0:7601'");
-    assert!(refused.contains("--insecure") && refused.contains("token_file"), "{refused}");
+    let error = error_message("http = '0.0.0.0:7601'");
+    assert!(error.contains("--insecure") && error.contains("token_file"), "{error}");
     assert!(from_file("http = '0.0.0.0:7601'\ninsecure = true").is_ok());
-    let reached = "listen = '[::]:7600'\nadvertise = '10.0.0.5:7600'";
-    let refused = error_message(&format!("{reached}\ntoken = 'secret'"));
-    assert!(refused.contains("--insecure") && refused.contains("cluster_secret_file"), "{refused}");
-    assert!(from_file(&format!("{reached}\ntoken = 'secret'\ncluster_secret = '0123456789abcdef'")).is_ok());
+    let exposed = "listen = '[::]:7600'\nadvertise = '10.0.0.5:7600'";
+    let error = error_message(&format!("{exposed}\ntoken = 'secret'"));
+    assert!(error.contains("--insecure") && error.contains("cluster_secret_file"), "{error}");
+    assert!(from_file(&format!("{exposed}\ntoken = 'secret'\ncluster_secret = '0123456789abcdef'")).is_ok());
 }
 
 #[test]
@@ -239,8 +239,8 @@ fn rejects_weak_or_reused_cluster_secret() {
     let acl = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(acl.path(), format!("shop sha256:{} read cart:", hex::encode(TokenHash::of(b"a").0))).unwrap();
     for setting in ["token", "cluster_secret", "accepted_secret"] {
-        let refused = error_message(&format!("acl_file = {:?}\n{setting} = 'a'", acl.path()));
-        assert!(refused.starts_with(&format!("{setting} is the same as the token \"shop\"")), "{refused}");
+        let error = error_message(&format!("acl_file = {:?}\n{setting} = 'a'", acl.path()));
+        assert!(error.starts_with(&format!("{setting} is the same as the token \"shop\"")), "{error}");
     }
 }
 
@@ -257,14 +257,14 @@ fn lists_can_be_arrays() {
 fn reload_cannot_disable_authentication_when_exposed() {
     let local = from_file("listen = '127.0.0.1:7600'").unwrap();
     assert!(local.check_authentication(local.listen, local.http).is_ok());
-    let refused = local.check_authentication("10.0.0.5:7600".parse().unwrap(), local.http).unwrap_err().message;
-    assert!(refused.contains("10.0.0.5:7600"), "{refused}");
+    let error = local.check_authentication("10.0.0.5:7600".parse().unwrap(), local.http).unwrap_err().message;
+    assert!(error.contains("10.0.0.5:7600"), "{error}");
 }
 
 #[test]
 fn the_advertised_address_must_be_reachable() {
-    let refused = error_message("listen = '0.0.0.0:7600'\ninsecure = true");
-    assert!(refused.contains("advertise"), "{refused}");
+    let error = error_message("listen = '0.0.0.0:7600'\ninsecure = true");
+    assert!(error.contains("advertise"), "{error}");
     assert!(error_message("advertise = '0.0.0.0:7600'").contains("other nodes cannot reach"));
     assert!(from_file("listen = '0.0.0.0:7600'\nadvertise = '10.0.0.5:7600'\ninsecure = true").is_ok());
 }
@@ -275,13 +275,10 @@ fn join_takes_comma_separated_addresses() {
     assert_eq!(config.join, ["a:7600", "10.0.0.5:7600"]);
     assert!(error_message("join = 'a'").contains("is not an address"));
     assert!(from_file("join = ''").unwrap().join.is_empty());
-    for nobody in ["", ","] {
-        let mut layers = Layers::default();
-        layers.add_flag("join", nobody.to_owned());
-        let refused = Config::resolve(&layers, &host()).unwrap_err().message;
+    for empty in ["", ","] {
         assert_eq!(
-            refused,
-            "join: it is empty: give the addresses of other nodes, or leave it out to found a cluster (flag --join)"
+            flag_error("join", empty),
+            "join: it is empty: give the addresses of other nodes, or omit it to bootstrap a cluster (flag --join)"
         );
     }
 }
@@ -310,44 +307,39 @@ fn token_file_is_read_but_never_printed() {
 }
 
 #[test]
-fn an_unknown_variable_causes_a_warning() {
+fn unknown_variable_causes_a_warning() {
     let mut layers = Layers::default();
     layers.add_environment([
         ("SLOOP_CORE".to_owned(), "2".to_owned()),
         ("SLOOP_ADDR".to_owned(), "127.0.0.1:1".to_owned()),
         ("HOME".to_owned(), "/".to_owned()),
     ]);
-    assert_eq!(layers.warnings, ["the environment variable SLOOP_CORE is no setting: did you mean SLOOP_CORES?"]);
+    assert_eq!(layers.warnings, ["the environment variable SLOOP_CORE is not a setting: did you mean SLOOP_CORES?"]);
 }
 
 #[test]
 fn printed_configuration_round_trips() {
     let config = from_file("cores = 3\nmemory = '650MiB'\nlog_format = 'json'\nname = 'x'\n").unwrap();
-    let shown: String = config
+    let printed: String = config
         .effective_settings()
         .filter_map(|(setting, value, _)| Some(format!("{} = {}\n", setting.name, value?)))
         .collect();
-    let again = from_file(&shown).unwrap();
+    let again = from_file(&printed).unwrap();
     assert_eq!(Config { origins: config.origins.clone(), ..again }, config);
 }
 
 #[test]
 fn rejects_more_memory_than_available() {
-    let mut layers = Layers::default();
-    layers.add_flag("memory", "17GiB".to_owned());
-    let refused = Config::resolve(&layers, &host()).unwrap_err().message;
-    assert!(refused.contains("17GiB is more than this process may use: 16GiB"), "{refused}");
+    let error = flag_error("memory", "17GiB");
+    assert!(error.contains("17GiB is more than this process may use: 16GiB"), "{error}");
 }
 
 #[test]
 fn rejects_endless_file() {
-    let mut layers = Layers::default();
-    let endless = layers.add_file(Path::new("/dev/zero")).unwrap_err().message;
-    assert!(endless.contains("more than 1048576 bytes"), "{endless}");
-
-    layers.add_flag("token_file", "/dev/zero".to_owned());
-    let endless = Config::resolve(&layers, &host()).unwrap_err().message;
-    assert!(endless.contains("more than 4096 bytes"), "{endless}");
+    let error = Layers::default().add_file(Path::new("/dev/zero")).unwrap_err().message;
+    assert!(error.contains("more than 1048576 bytes"), "{error}");
+    let error = flag_error("token_file", "/dev/zero");
+    assert!(error.contains("more than 4096 bytes"), "{error}");
 }
 
 fn serve(words: &[&str]) -> Result<Serve, argh::EarlyExit> {
@@ -375,13 +367,13 @@ fn parses_options_and_switches() {
 
 #[test]
 fn unknown_option_suggests_closest() {
-    let refusal = |words: &[&str]| serve(words).unwrap_err().output;
-    assert_eq!(refusal(&["--memroy", "1GiB"]), "unknown option --memroy: did you mean --memory?\n");
-    assert_eq!(refusal(&["--name"]), "--name needs a value\n");
-    assert_eq!(refusal(&["--pin", "--no-pin"]), "pin is given twice\n");
+    let error = |words: &[&str]| serve(words).unwrap_err().output;
+    assert_eq!(error(&["--memroy", "1GiB"]), "unknown option --memroy: did you mean --memory?\n");
+    assert_eq!(error(&["--name"]), "--name needs a value\n");
+    assert_eq!(error(&["--pin", "--no-pin"]), "pin is given twice\n");
 }
 
-/// A value of a setting, in one of the ways that a file can have it.
+/// Generates TOML values of all the types that settings have.
 fn any_value() -> impl Strategy<Value = String> {
     prop_oneof![
         (0_u64..70_000).prop_map(|number| number.to_string()),
@@ -400,21 +392,21 @@ fn default_memory_is_valid_when_explicit() {
 }
 
 proptest! {
-    /// Paths of secrets are left out, because each would be read.
+    /// Secrets are left out, because their files would be read.
     #[test]
-    fn any_file_is_refused_or_shown_as_a_file_with_the_same_meaning(
+    fn any_valid_file_round_trips(
         lines in proptest::collection::btree_map(0..SETTINGS.len(), any_value(), 0..5)
     ) {
-        let is_secret = |at: &usize| matches!(SETTINGS[*at].value, super::settings::Value::Secret);
-        let lines = lines.iter().filter(|(at, _)| !is_secret(at));
-        let text: String = lines.map(|(at, value)| format!("{} = {value}\n", SETTINGS[*at].name)).collect();
+        let is_secret = |i: &usize| matches!(SETTINGS[*i].value, super::settings::Value::Secret);
+        let lines = lines.iter().filter(|(i, _)| !is_secret(i));
+        let text: String = lines.map(|(i, value)| format!("{} = {value}\n", SETTINGS[*i].name)).collect();
         if let Ok(config) = from_file(&text) {
-            let shown = |config: &Config| -> Vec<(&str, String)> {
+            let printed = |config: &Config| -> Vec<(&str, String)> {
                 config.effective_settings().filter_map(|(setting, value, _)| Some((setting.name, value?))).collect()
             };
-            let file: String = shown(&config).iter().map(|(name, value)| format!("{name} = {value}\n")).collect();
+            let file: String = printed(&config).iter().map(|(name, value)| format!("{name} = {value}\n")).collect();
             let again = from_file(&file).expect("what is shown can be used as a file");
-            prop_assert_eq!(shown(&again), shown(&config), "{}", file);
+            prop_assert_eq!(printed(&again), printed(&config), "{}", file);
         }
     }
 }

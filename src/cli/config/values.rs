@@ -13,11 +13,10 @@ use tracing_subscriber::filter::Targets;
 use super::effective::LogFormat;
 use crate::options::is_address;
 
-/// The longest name, in bytes. Every welcome contains the name, and so does each version that the node has written, for
-/// people.
+/// Maximum length of a name in bytes. A node's name is sent in every handshake and shown with each of its versions.
 pub(super) const MAX_NAME_BYTES: usize = 64;
 
-/// The lowest rate of background work. With a lower one, a layout change would take weeks.
+/// Minimum background rate in bytes per second. Below it, a layout change would take weeks.
 const MIN_BACKGROUND_RATE: u64 = 64 << 10;
 
 pub(super) fn name(text: &str) -> Result<String, String> {
@@ -36,15 +35,17 @@ pub(super) fn path(text: &str) -> Result<PathBuf, String> {
     }
 }
 
-/// An address of this machine. A host name would need a name server, which may be down when the node starts.
+/// Parses a local address. Host names are rejected, because DNS may be down when the node starts.
 pub(super) fn listen_address(text: &str) -> Result<SocketAddr, String> {
-    let port = text.strip_prefix("localhost:").and_then(|port| port.parse().ok());
-    port.map_or_else(|| text.parse(), |port: u16| Ok(([127, 0, 0, 1], port).into())).map_err(|_| {
+    if let Some(Ok(port)) = text.strip_prefix("localhost:").map(str::parse) {
+        return Ok(SocketAddr::from(([127, 0, 0, 1], port)));
+    }
+    text.parse().map_err(|_| {
         format!("\"{text}\" is not an IP address with a port, such as 10.0.0.5:7600. Set host names in advertise")
     })
 }
 
-/// An address that is resolved later, because its name may not exist yet.
+/// Validates an address without resolving it, because its DNS name may not exist yet.
 pub(super) fn host_and_port(text: &str) -> Result<String, String> {
     if is_address(text) {
         Ok(text.to_owned())
@@ -68,9 +69,10 @@ pub(super) fn integer<T>(text: &str, allowed: std::ops::RangeInclusive<T>) -> Re
 where
     T: std::str::FromStr + PartialOrd + fmt::Display,
 {
-    let refused = || format!("\"{text}\" is not a whole number from {} to {}", allowed.start(), allowed.end());
-    let number = text.parse().map_err(|_| refused())?;
-    if allowed.contains(&number) { Ok(number) } else { Err(refused()) }
+    match text.parse() {
+        Ok(number) if allowed.contains(&number) => Ok(number),
+        _ => Err(format!("\"{text}\" is not a whole number from {} to {}", allowed.start(), allowed.end())),
+    }
 }
 
 pub(super) fn boolean(text: &str) -> Result<bool, String> {
@@ -82,31 +84,28 @@ pub(super) fn boolean(text: &str) -> Result<bool, String> {
 }
 
 pub(super) fn byte_size(text: &str) -> Result<u64, String> {
-    let found: bytesize::ByteSize =
-        text.parse().map_err(|_| format!("\"{text}\" is not a size such as \"64MiB\" or \"2GiB\""))?;
-    Ok(found.0)
+    text.parse::<bytesize::ByteSize>()
+        .map(|size| size.0)
+        .map_err(|_| format!("\"{text}\" is not a size such as \"64MiB\" or \"2GiB\""))
 }
 
-/// Stands for no time at all.
+/// The interval that disables a periodic task.
 pub(super) const NEVER: &str = "never";
 
 pub(super) fn rate(text: &str) -> Result<u64, String> {
-    match byte_size(text)? {
-        found @ MIN_BACKGROUND_RATE.. => Ok(found),
-        found => Err(format!(
-            "{} a second is too little: set at least {}",
-            format_bytes(found),
-            format_bytes(MIN_BACKGROUND_RATE)
-        )),
+    let rate = byte_size(text)?;
+    if rate < MIN_BACKGROUND_RATE {
+        let minimum = format_bytes(MIN_BACKGROUND_RATE);
+        return Err(format!("{} per second is too low: set at least {minimum}", format_bytes(rate)));
     }
+    Ok(rate)
 }
 
 pub(super) fn duration(text: &str) -> Result<Duration, String> {
-    let found = duration_or_zero(text)?;
-    if found.is_zero() {
-        return Err("the time must be more than 0".to_owned());
+    match duration_or_zero(text)? {
+        Duration::ZERO => Err("the duration must be greater than 0".to_owned()),
+        duration => Ok(duration),
     }
-    Ok(found)
 }
 
 pub(super) fn duration_or_zero(text: &str) -> Result<Duration, String> {
@@ -134,7 +133,7 @@ pub(super) fn log_format(text: &str) -> Result<LogFormat, String> {
     }
 }
 
-/// `Targets` considers a misspelt level the name of a module, and logs nothing. So levels are checked here.
+/// Validates a log filter. `Targets` alone would take a misspelled level for a module name, and log nothing.
 pub(super) fn log_level(text: &str) -> Result<String, String> {
     let levels = ["error", "warn", "info", "debug", "trace"];
     let known = |directive: &str| {

@@ -18,7 +18,7 @@ use crate::options::ClientArgs;
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "dump", help_triggers("-h", "--help"))]
 pub(crate) struct Dump {
-    /// only keys that begin with this text
+    /// dump only keys with this prefix
     #[argh(option, default = "String::new()")]
     prefix: String,
     /// the prefix is in hexadecimal digits
@@ -43,8 +43,10 @@ impl Dump {
     pub(super) async fn execute(&self, client: Client, out: Output<impl Write>) -> Result<CommandResult, CliError> {
         let mut entries = Entries::new(&client, client.list(prefix(&self.prefix, self.hex)?));
         let mut dump = DumpWriter::new(out)?;
-        while let Some(some) = entries.next().await? {
-            some.iter().try_for_each(|entry| dump.write(entry))?;
+        while let Some(batch) = entries.next().await? {
+            for entry in &batch {
+                dump.write(entry)?;
+            }
             if dump.out.is_pipe_closed {
                 return Ok(CommandResult::default());
             }
@@ -54,10 +56,10 @@ impl Dump {
     }
 }
 
-/// Writes a dump from its first to its last line.
+/// Writes a dump: the header, the keys and the trailer.
 pub(super) struct DumpWriter<W: Write> {
     out: Output<W>,
-    /// What was written so far.
+    /// Number of keys written so far.
     pub(super) keys: u64,
     pub(super) bytes: u64,
 }
@@ -74,7 +76,7 @@ impl<W: Write> DumpWriter<W> {
         self.line(&dump_format::entry(entry))
     }
 
-    /// Writes the last line.
+    /// Writes the trailer and flushes.
     pub(super) fn finish(&mut self) -> Result<(), CliError> {
         self.line(&dump_format::trailer(self.keys))?;
         self.out.flush()

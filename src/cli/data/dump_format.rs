@@ -1,13 +1,12 @@
-//! The format of a dump: one JSON object on each line.
+//! The dump format: JSON Lines.
 //!
 //! ```text
-//! {"sloop":"dump","format":1}                                            the first line
-//! {"key":"cart:17","siblings":[{"value":"apples","expiresAtMillis":7}]}  one line for each key, in any order
-//! {"keyBase64":"/w==","siblings":[{"valueBase64":"AAEC"}]}               data that is not readable text is in base64
-//! {"keys":2}                                                             the last line: without it, data is missing
+//! {"sloop":"dump","format":1}                                            header
+//! {"key":"cart:17","siblings":[{"value":"apples","expiresAtMillis":7}]}  one line per key, in any order
+//! {"keyBase64":"/w==","siblings":[{"valueBase64":"AAEC"}]}               binary data is in base64
+//! {"keys":2}                                                             trailer, which detects truncation
 //! ```
-//! Equal data gives equal lines on every cluster. So a line has no dots and no times of writes, and the siblings are
-//! sorted.
+//! Siblings are sorted and have no dots or write timestamps, so that equal data gives equal lines on every cluster.
 
 use base64::Engine as _;
 use bytes::Bytes;
@@ -27,7 +26,7 @@ pub(super) enum Line {
     Trailer { keys: u64 },
 }
 
-/// A value, and the time at which it expires.
+/// A value and its expiry time.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct SavedValue {
     pub(super) value: Value,
@@ -72,7 +71,7 @@ struct SiblingJson {
     value_base64: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     expires_at_millis: Option<u64>,
-    /// The time of the write. Dumps of earlier versions have it, and a load ignores it.
+    /// The write timestamp, which older dumps contain. It is ignored.
     #[serde(default, skip_serializing, rename = "lwwMillis")]
     _written_at: Option<u64>,
 }
@@ -90,7 +89,7 @@ pub(super) fn entry(entry: &Entry) -> String {
     encode(&KeyJson { key, key_base64, siblings: values(entry).iter().map(sibling).collect() })
 }
 
-/// The live values of a key, sorted.
+/// Returns the live values of a key, sorted.
 pub(super) fn values(entry: &Entry) -> Vec<SavedValue> {
     let value = |sibling: &Sibling| SavedValue { value: sibling.value.clone(), expires_at: sibling.expires_at };
     let mut values: Vec<SavedValue> = entry.siblings().iter().map(value).collect();
@@ -104,11 +103,11 @@ fn sibling(saved: &SavedValue) -> SiblingJson {
 }
 
 fn encode(line: &impl Serialize) -> String {
-    serde_json::to_string(line).expect("names are text and numbers are whole")
+    serde_json::to_string(line).expect("dump lines contain only strings and integers")
 }
 
-/// Returns text as text, and anything else in base64. In text with many control characters, base64 is shorter: JSON
-/// writes most of them with six characters.
+/// Encodes readable text as text, and anything else as base64. Text with many control characters is shorter in base64,
+/// since JSON escapes most of them with six characters.
 fn encode_text_or_base64(bytes: &[u8]) -> (Option<String>, Option<String>) {
     let controls = bytes.iter().filter(|byte| byte.is_ascii_control() && !byte.is_ascii_whitespace()).count();
     match std::str::from_utf8(bytes) {
@@ -117,11 +116,11 @@ fn encode_text_or_base64(bytes: &[u8]) -> (Option<String>, Option<String>) {
     }
 }
 
-/// Reads one line. The error says why it is invalid.
+/// Parses one line of a dump.
 pub(super) fn parse(line: &[u8]) -> Result<Line, String> {
     if let Ok(HeaderJson { format, .. }) = serde_json::from_slice(line) {
-        let wrong = format!("the dump has format {format}, and this version of sloop reads format {FORMAT}");
-        return if format == FORMAT { Ok(Line::Header) } else { Err(wrong) };
+        let error = format!("the dump has format {format}, and this version of sloop reads format {FORMAT}");
+        return if format == FORMAT { Ok(Line::Header) } else { Err(error) };
     }
     if let Ok(TrailerJson { keys }) = serde_json::from_slice(line) {
         return Ok(Line::Trailer { keys });

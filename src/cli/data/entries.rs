@@ -7,20 +7,20 @@ use sloop_wire::ring::Partition;
 
 use super::retry::Retries;
 
-/// Most keys that are read in one batch.
+/// Maximum number of keys in a batch.
 const MAX_BATCH_KEYS: usize = 100;
 
-/// Bytes of the values that one batch should have.
+/// Target size of the values in a batch.
 const TARGET_BATCH_BYTES: usize = 4 * 1024 * 1024;
 
-/// The keys of a listing with their values, in the order of their hashes. This order is the same on every cluster,
-/// however many partitions and nodes it has.
+/// Iterates over the keys of a listing with their values, in hash order. That order is the same on every cluster,
+/// regardless of its partitions and nodes.
 pub(super) struct Entries {
     client: Client,
     listing: Listing,
     /// The first page of the next partition.
     page: Vec<Key>,
-    /// The other keys of this partition. The next key is the last one.
+    /// The remaining keys of the current partition, in reverse order.
     keys: Vec<Key>,
     /// Size of the next batch.
     batch_size: usize,
@@ -31,11 +31,11 @@ impl Entries {
         Entries { client: client.clone(), listing, page: vec![], keys: vec![], batch_size: 1 }
     }
 
-    /// The next keys that have a value; `None` after the last key.
+    /// Returns the next batch of live keys, or `None` at the end.
     pub(super) async fn next(&mut self) -> Result<Option<Vec<Entry>>> {
         if self.keys.is_empty() {
             self.keys = self.next_partition().await?;
-            // A stable sort: keys with the same hash stay in the order of the listing.
+            // The sort is stable, so keys with the same hash stay in listing order.
             self.keys.sort_by_key(Key::ring_hash);
             self.keys.reverse();
         }
@@ -46,14 +46,14 @@ impl Entries {
         batch.reverse();
         let mut entries = self.read(&batch).await?;
         let bytes: usize = entries.iter().flat_map(Entry::siblings).map(|sibling| sibling.value.len()).sum();
-        // Batches grow slowly, and shrink at once, so that large values fit into memory.
+        // Batches grow gradually but shrink immediately, so that large values fit in memory.
         self.batch_size =
             (batch.len() * TARGET_BATCH_BYTES / bytes.max(1)).clamp(1, MAX_BATCH_KEYS.min(2 * self.batch_size));
         entries.retain(|entry| !entry.is_absent());
         Ok(Some(entries))
     }
 
-    /// All keys of the next partition that has any, in the order of their bytes.
+    /// Returns all keys of the next non-empty partition, in byte order.
     async fn next_partition(&mut self) -> Result<Vec<Key>> {
         let mut keys = mem::take(&mut self.page);
         while let Some(page) = self.next_page().await? {

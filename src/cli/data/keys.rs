@@ -17,7 +17,7 @@ use crate::terminal::escape;
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "keys", help_triggers("-h", "--help"))]
 pub(crate) struct Keys {
-    /// only keys that begin with this text
+    /// list only keys with this prefix
     #[argh(option, default = "String::new()")]
     prefix: String,
     /// print the number of keys, not the keys
@@ -26,7 +26,7 @@ pub(crate) struct Keys {
     /// continue an interrupted listing: its error message has this option
     #[argh(option)]
     after: Option<Cursor>,
-    /// copies to wait for (R of the cluster); with 1, keys can be missing
+    /// replicas to wait for (the cluster's R); with 1, keys may be missed
     #[argh(option)]
     quorum: Option<u8>,
     /// prefix and output are in hexadecimal digits
@@ -37,7 +37,7 @@ pub(crate) struct Keys {
     json: bool,
 }
 
-/// What a listing has found so far.
+/// The keys listed so far.
 #[derive(Debug, Default)]
 struct KeyCounts {
     keys: u64,
@@ -71,7 +71,10 @@ impl Keys {
 
     fn print(&self, page: &[Key], listed: &mut KeyCounts, out: &mut Output<impl Write>) -> Result<(), CliError> {
         listed.keys += page.len() as u64;
-        for key in page.iter().filter(|_| !self.count) {
+        if self.count {
+            return Ok(());
+        }
+        for key in page {
             let plain = escape(key.as_bytes());
             listed.escaped += u64::from(plain.as_bytes() != key.as_bytes());
             out.line(&match (self.json, self.hex) {
@@ -103,15 +106,16 @@ impl Keys {
         Ok(result)
     }
 
-    /// The message has the command that lists the rest.
+    /// Builds an error whose hint is the command that resumes the listing.
     fn interrupted(&self, error: Error, listed: &KeyCounts, cursor: Option<&Cursor>) -> CliError {
         let Some(cursor) = cursor else { return error.into() };
-        let (done, rest) = (if self.count { "counted" } else { "listed" }, resume_command(env::args(), cursor));
-        CliError::from(error).with_hint(format!("{} keys were {done}. For the rest, run: {rest}", listed.keys))
+        let verb = if self.count { "counted" } else { "listed" };
+        let command = resume_command(env::args(), cursor);
+        CliError::from(error).with_hint(format!("{} keys were {verb}. For the rest, run: {command}", listed.keys))
     }
 }
 
-/// The same command, continued at the cursor. It has no token, because others may see the message.
+/// Returns the same command, resumed at the cursor. The token is omitted, because others may see the message.
 fn resume_command(mut words: impl Iterator<Item = String>, cursor: &Cursor) -> String {
     let mut rest = vec![];
     while let Some(word) = words.next() {

@@ -1,8 +1,8 @@
 //! `sloop load`.
 //!
-//! After a load, each key of the dump has exactly the values in the dump that have not expired, and is absent if all
-//! of them have. Other keys do not change. The load skips keys that have these values already, so an interrupted load
-//! can simply be repeated. Values that other clients write meanwhile stay as siblings.
+//! After a load, each key in the dump has exactly the dump's unexpired values, and is absent if there are none. Other
+//! keys are untouched. Keys that already match are skipped, so an interrupted load can simply be repeated. Concurrent
+//! writes by other clients survive as siblings.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -23,14 +23,14 @@ use crate::command::{CliError, CommandOutput};
 use crate::format::required_prefix;
 use crate::options::ClientArgs;
 
-/// Keys that are written at the same time, and the bytes of their values.
+/// Limits on the number of concurrent writes and on the total size of their values.
 const MAX_IN_FLIGHT_KEYS: usize = 64;
 const MAX_IN_FLIGHT_BYTES: usize = 32 * 1024 * 1024;
 
-/// Keys with too many values that the error names.
+/// Maximum number of keys that the error about too many siblings lists.
 const MAX_REPORTED_KEYS: usize = 20;
 
-/// The longest line. The largest sets take less.
+/// Maximum length of a line, which fits the largest possible key with all its siblings.
 pub(super) const MAX_LINE_BYTES: u64 = 128 * 1024 * 1024;
 
 /// Write the keys of a dump. Each key then has exactly the values in the dump.
@@ -40,7 +40,7 @@ pub(crate) struct Load {
     /// file to read (standard input)
     #[argh(option)]
     file: Option<PathBuf>,
-    /// load only keys that begin with this text
+    /// load only keys with this prefix
     #[argh(option)]
     prefix: Option<String>,
     /// the prefix is in hexadecimal digits
@@ -59,12 +59,12 @@ impl Load {
         run(node, async |client| self.execute(client, input(self.file.as_deref())?).await)
     }
 
-    pub(super) async fn execute(&self, client: Client, from: impl Read) -> Result<CommandResult, CliError> {
+    pub(super) async fn execute(&self, client: Client, input: impl Read) -> Result<CommandResult, CliError> {
         let prefix = required_prefix(self.prefix.as_deref(), self.hex, "leave it out to load all keys")?;
         let mut loader = Loader::new(client, prefix, self.keep);
-        let ended = loader.load(from).await;
+        let result = loader.load(input).await;
         let loaded = loader.stats;
-        if let Err(CliError { message, code }) = ended {
+        if let Err(CliError { message, code }) = result {
             return Err(CliError { message: format!("{message} ({} keys were loaded)", loaded.keys), code });
         }
         loaded.check()?;
@@ -81,20 +81,19 @@ impl Load {
 pub(super) struct LoadStats {
     keys: u64,
     written: u64,
-    /// Values that had expired, and were not written.
+    /// Number of values that were skipped because they had expired.
     expired: u64,
-    /// Keys with more values in the dump than a write may leave. Writes on different nodes can exceed the limit.
+    /// Keys with more siblings than a write may create. Concurrent writes on different nodes can exceed that limit.
     oversized_keys: Vec<String>,
 }
 
 impl LoadStats {
-    pub(super) fn merge(self, other: LoadStats) -> LoadStats {
-        LoadStats {
-            keys: self.keys + other.keys,
-            written: self.written + other.written,
-            expired: self.expired + other.expired,
-            oversized_keys: [self.oversized_keys, other.oversized_keys].concat(),
-        }
+    pub(super) fn merge(mut self, other: LoadStats) -> LoadStats {
+        self.keys += other.keys;
+        self.written += other.written;
+        self.expired += other.expired;
+        self.oversized_keys.extend(other.oversized_keys);
+        self
     }
 
     /// Fails if some values could not be written.
@@ -125,16 +124,16 @@ impl fmt::Display for LoadStats {
     }
 }
 
-/// Writes the keys of dumps, some at the same time.
+/// Writes the keys of a dump concurrently.
 pub(super) struct Loader {
     client: Client,
     /// Keys without this prefix are skipped.
     prefix: Vec<u8>,
-    /// Whether keys that have other values stay as they are.
+    /// Whether to skip keys that have different values.
     keep: bool,
     pub(super) stats: LoadStats,
     writes: JoinSet<(Key, sloop_client::Result<KeyOutcome>)>,
-    /// The keys that are being written, with the bytes of their values.
+    /// The keys that are being written, with the total size of their values.
     in_flight: BTreeMap<Key, usize>,
 }
 
@@ -143,13 +142,13 @@ impl Loader {
         Loader { client, prefix, keep, stats: LoadStats::default(), writes: JoinSet::new(), in_flight: BTreeMap::new() }
     }
 
-    /// Writes all keys of a dump. Also after an error, no write is in flight any more.
+    /// Writes all keys of a dump. When it returns, even with an error, no write is in flight.
     pub(super) async fn load(&mut self, from: impl Read) -> Result<(), CliError> {
-        let mut ended = self.write_all(DumpReader::new(from)).await;
+        let mut result = self.write_all(DumpReader::new(from)).await;
         while !self.writes.is_empty() {
-            ended = ended.and(self.finish_one().await);
+            result = result.and(self.finish_one().await);
         }
-        ended
+        result
     }
 
     async fn write_all(&mut self, mut dump: DumpReader<impl Read>) -> Result<(), CliError> {
@@ -161,16 +160,17 @@ impl Loader {
         Ok(())
     }
 
-    /// Begins to write a key, as soon as there is room for it.
+    /// Starts to write a key once the concurrency limits allow it.
     async fn write(&mut self, key: Key, values: Vec<SavedValue>) -> Result<(), CliError> {
-        let is_full = |loader: &Loader| {
-            MAX_IN_FLIGHT_KEYS <= loader.in_flight.len() || MAX_IN_FLIGHT_BYTES <= loader.in_flight.values().sum()
-        };
-        while is_full(self) || self.in_flight.contains_key(&key) {
+        while self.in_flight.len() >= MAX_IN_FLIGHT_KEYS
+            || self.in_flight.values().sum::<usize>() >= MAX_IN_FLIGHT_BYTES
+            || self.in_flight.contains_key(&key)
+        {
             self.finish_one().await?;
         }
         self.in_flight.insert(key.clone(), values.iter().map(|saved| saved.value.len()).sum());
-        let (client, keep) = (self.client.clone(), self.keep);
+        let client = self.client.clone();
+        let keep = self.keep;
         self.writes.spawn(async move {
             let written = load_key(&client, &key, values, keep).await;
             (key, written)
@@ -203,12 +203,12 @@ impl Loader {
 /// The result of loading one key.
 struct KeyOutcome {
     is_written: bool,
-    /// Values that the cluster rejected because they had expired.
+    /// Number of values that the cluster rejected because they had expired.
     expired: u64,
 }
 
-/// Makes a key have exactly those of these values that have not expired. The cluster decides which have, because this
-/// machine's clock may be wrong. With `keep`, a key stays as it is if it has any other value.
+/// Replaces the values of a key with the unexpired ones among `values`. The cluster decides which have expired, because
+/// the local clock may be wrong. With `keep`, a key that has any other value is left alone.
 async fn load_key(
     client: &Client,
     key: &Key,
@@ -216,26 +216,27 @@ async fn load_key(
     keep: bool,
 ) -> sloop_client::Result<KeyOutcome> {
     let entry = with_retries(|| client.get(key)).await?;
-    let mut held = dump_format::values(&entry);
-    if keep && held.iter().any(|value| !values.contains(value)) {
+    let mut current = dump_format::values(&entry);
+    if keep && current.iter().any(|value| !values.contains(value)) {
         return Ok(KeyOutcome { is_written: false, expired: 0 });
     }
     // Expired values come first, so that a key that has all the others needs no write.
-    for list in [&mut held, &mut values] {
+    for list in [&mut current, &mut values] {
         list.sort();
         list.sort_by_key(|saved| (saved.expires_at.is_none(), saved.expires_at));
     }
-    let seen = WriteMode::from(&entry);
-    let (mut is_replaced, mut expired) = (false, 0);
-    for (at, saved) in values.iter().enumerate() {
-        if !is_replaced && held == values[at..] {
+    let context = WriteMode::from(&entry);
+    let mut is_replaced = false;
+    let mut expired = 0;
+    for (i, saved) in values.iter().enumerate() {
+        if !is_replaced && current == values[i..] {
             return Ok(KeyOutcome { is_written: false, expired });
         }
-        let (value, expires_at) = (saved.value.clone(), saved.expires_at);
-        let id = operation_id(at, write_digest(Some(&value), &seen, expires_at.map(Expiry::At)));
-        let causality = if is_replaced { WriteMode::Sibling } else { seen.clone() };
+        let SavedValue { value, expires_at } = saved.clone();
+        let id = operation_id(i, write_digest(Some(&value), &context, expires_at.map(Expiry::At)));
+        let mode = if is_replaced { WriteMode::Sibling } else { context.clone() };
         let put = || {
-            let put = client.put(key, value.clone()).context(causality.clone()).operation_id(id.clone());
+            let put = client.put(key, value.clone()).context(mode.clone()).operation_id(id.clone());
             match expires_at {
                 Some(time) => put.expires_at(UNIX_EPOCH + Duration::from_millis(time.0)),
                 None => put,
@@ -247,25 +248,25 @@ async fn load_key(
             Err(error) => return Err(error),
         }
     }
-    if !is_replaced && !held.is_empty() {
-        let id = operation_id(0, write_digest(None, &seen, None));
-        with_retries(|| client.delete(key).context(seen.clone()).operation_id(id.clone())).await?;
+    if !is_replaced && !current.is_empty() {
+        let id = operation_id(0, write_digest(None, &context, None));
+        with_retries(|| client.delete(key).context(context.clone()).operation_id(id.clone())).await?;
     }
-    Ok(KeyOutcome { is_written: is_replaced || !held.is_empty(), expired })
+    Ok(KeyOutcome { is_written: is_replaced || !current.is_empty(), expired })
 }
 
-/// The same write on the same state of the key has the same id, also in another process. So a load that was killed can
-/// be repeated at once: a write of the first load that arrives late does not add a value.
-fn operation_id(at: usize, digest: u64) -> OperationId {
-    OperationId::new(format!("load-{digest:016x}-{at}")).expect("it has fewer than 64 bytes")
+/// Derives an operation id from a write and the state that it replaces. A load that was killed can thus be repeated
+/// immediately: a late write from the first run is deduplicated.
+fn operation_id(index: usize, digest: u64) -> OperationId {
+    OperationId::new(format!("load-{digest:016x}-{index}")).expect("it has fewer than 64 bytes")
 }
 
-/// Reads the keys of a dump, and checks its structure.
+/// Reads the keys of a dump and validates its structure.
 pub(super) struct DumpReader<R> {
     reader: BufReader<R>,
     line_number: u64,
     line: Vec<u8>,
-    /// Keys that were read so far.
+    /// Number of keys read so far.
     pub(super) keys: u64,
 }
 
@@ -277,7 +278,7 @@ impl<R: Read> DumpReader<R> {
     /// Returns the next key with its values, or `None` at the end of a complete dump.
     pub(super) fn next_key(&mut self) -> Result<Option<(Key, Vec<SavedValue>)>, CliError> {
         if self.line_number == 0 && self.parse_line()? != Line::Header {
-            return Err(self.error("this is no dump: the first line must be {\"sloop\":\"dump\",\"format\":1}"));
+            return Err(self.error("this is not a dump: the first line must be {\"sloop\":\"dump\",\"format\":1}"));
         }
         match self.parse_line()? {
             Line::Header => Err(self.error("another dump begins here")),
@@ -319,8 +320,8 @@ impl<R: Read> DumpReader<R> {
         }
     }
 
-    fn error(&self, what: &str) -> CliError {
-        CliError::failure(format!("line {}: {what}", self.line_number))
+    fn error(&self, reason: &str) -> CliError {
+        CliError::failure(format!("line {}: {reason}", self.line_number))
     }
 }
 
@@ -337,11 +338,12 @@ mod tests {
         let client = Client::connect(node.addr()).await.unwrap();
         let key = Key::new("k").unwrap();
         let saved = |value, expires_at| SavedValue { value: Value::new(value).unwrap(), expires_at };
-        let (expired, lasting) = (saved("a", Some(WallTime(7))), saved("b", None));
+        let expired = saved("a", Some(WallTime(7)));
+        let permanent = saved("b", None);
         client.put(&key, "old").await.unwrap();
 
-        load_key(&client, &key, vec![expired.clone(), lasting.clone()], false).await.unwrap();
-        assert_eq!(dump_format::values(&client.get(&key).await.unwrap()), [lasting]);
+        load_key(&client, &key, vec![expired.clone(), permanent.clone()], false).await.unwrap();
+        assert_eq!(dump_format::values(&client.get(&key).await.unwrap()), [permanent]);
         let again = load_key(&client, &key, vec![saved("b", None), expired.clone()], false).await.unwrap();
         assert_eq!((again.is_written, again.expired), (false, 1));
         load_key(&client, &key, vec![expired], false).await.unwrap();
@@ -350,12 +352,12 @@ mod tests {
 
     #[test]
     fn error_lists_first_oversized_keys() {
-        let loaded = |overfull: u32| {
-            let overfull = (0..overfull).map(|key| format!("k{key}")).collect();
-            LoadStats { keys: 30, written: 30, expired: 0, oversized_keys: overfull }
+        let loaded = |count: u32| {
+            let oversized_keys = (0..count).map(|key| format!("k{key}")).collect();
+            LoadStats { keys: 30, written: 30, expired: 0, oversized_keys }
         };
         assert!(loaded(0).check().is_ok());
-        let message = |overfull| loaded(overfull).check().unwrap_err().message;
+        let message = |count| loaded(count).check().unwrap_err().message;
         assert!(message(2).ends_with("too many: k0, k1"), "{}", message(2));
         assert!(message(23).ends_with("k18, k19 and 3 more"), "{}", message(23));
     }

@@ -1,7 +1,7 @@
-//! The commands that read and write keys. They use the client library.
+//! The commands that read and write keys, built on the client library.
 //!
-//! Standard output has exactly the value, so `sloop get KEY > FILE` is exact. Notes for people go to standard error,
-//! above all that a key has several values. `--json` prints everything, with the field names of the HTTP API.
+//! Standard output carries only the value, so `sloop get KEY > FILE` is byte-exact. Notes, such as that a key has
+//! siblings, go to standard error. `--json` prints everything, with the field names of the HTTP API.
 
 mod run;
 mod dump_format;

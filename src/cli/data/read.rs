@@ -17,10 +17,10 @@ use crate::options;
 use crate::options::ClientArgs;
 use crate::terminal::escape;
 
-/// The longest preview of a value in the output of `sloop siblings`.
+/// Maximum length of a value preview in `sloop siblings`.
 const PREVIEW_BYTES: usize = 60;
 
-/// Print the value of a key. If clients have written several values at the same time, print the latest.
+/// Print the value of a key. If concurrent writes have left siblings, print the latest.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "get", help_triggers("-h", "--help"))]
 pub(crate) struct Get {
@@ -33,16 +33,16 @@ pub(crate) struct Get {
     /// print the context instead of the value: with it, put and del replace exactly what you have read
     #[argh(switch)]
     context: bool,
-    /// copies to wait for (R of the cluster)
+    /// replicas to wait for (the cluster's R)
     #[argh(option)]
     quorum: Option<u8>,
     /// accept a value that is at most this old (500ms), or `any`, if the quorum does not respond in time
     #[argh(option)]
     stale: Option<String>,
-    /// show everything that this context has seen: one that `sloop get --context` has printed, or `sloop put --json`
+    /// read at least the writes covered by this context, from `sloop get --context` or `sloop put --json`
     #[argh(option)]
     after: Option<String>,
-    /// say on standard error which owners answered, and how old the value can be
+    /// report on standard error which replicas responded, and how stale the value may be
     #[argh(switch)]
     verbose: bool,
     /// print all values and the context as JSON
@@ -55,7 +55,7 @@ impl Get {
         let raw = !self.json;
         let mut output = run(node, |client| self.execute(client))?;
         if raw && io::stdout().is_terminal() {
-            // For people, the prompt must begin on a new line. Files and pipes get the value exactly.
+            // On a terminal, the prompt should start on a new line. Files and pipes get the exact value.
             output.line("");
         }
         Ok(output)
@@ -98,8 +98,8 @@ impl Get {
             1 => {}
             _ if self.json => {}
             n => result.notes.push(format!(
-                "{} has {n} values, because clients wrote them at the same time. This is the latest. `sloop \
-                 siblings` shows all, and a put replaces all.",
+                "{} has {n} values from concurrent writes, and this is the latest. `sloop siblings` shows them all, \
+ and a put replaces them all.",
                 entry.key()
             )),
         }
@@ -109,24 +109,16 @@ impl Get {
 
 /// Describes how a read was served.
 fn describe_quorum(entry: &Entry) -> String {
-    let QuorumReport {
-        n,
-        required: quorum,
-        replicas: owners,
-        hedged,
-        staleness_ms: stale_ms,
-        behind_context: unseen,
-        ..
-    } = entry.quorum_report();
+    let QuorumReport { n, required, replicas, hedged, staleness_ms, behind_context, .. } = entry.quorum_report();
     let names = entry.replica_names().join(", ");
-    let hedged = if hedged { ", one of them because others were late" } else { "" };
-    let stale = match stale_ms {
-        Some(0) => "every acknowledged write is in it".to_owned(),
-        Some(stale_ms) => format!("every write is in it that was acknowledged more than {stale_ms} ms before"),
-        None => "nothing is known of writes that other owners hold".to_owned(),
+    let hedged = if hedged { ", one of them to a hedged request" } else { "" };
+    let staleness = match staleness_ms {
+        Some(0) => "includes every acknowledged write".to_owned(),
+        Some(ms) => format!("includes every write acknowledged more than {ms} ms earlier"),
+        None => "may miss writes that other replicas have".to_owned(),
     };
-    let unseen = if unseen { "; no owner that answered has all that the context has seen" } else { "" };
-    format!("{names} answered ({owners} of {n} owners, R {quorum}){hedged}: {stale}{unseen}")
+    let behind = if behind_context { "; the replicas that responded are behind the context" } else { "" };
+    format!("{names} responded ({replicas} of {n} replicas, R {required}){hedged}: {staleness}{behind}")
 }
 
 fn entry_json(entry: &Entry) -> Json {
@@ -148,7 +140,7 @@ fn entry_json(entry: &Entry) -> Json {
     merge_json(fields, key_fields(entry.key()))
 }
 
-/// List all versions of a key on all owners: time, node, id, size, and the beginning of the value.
+/// List all versions of a key on all replicas: time, node, id, size, and a preview of the value.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "siblings", help_triggers("-h", "--help"))]
 pub(crate) struct Siblings {
@@ -166,84 +158,87 @@ pub(crate) struct Siblings {
 impl Siblings {
     pub(crate) async fn execute(self, client: Client) -> Result<CommandResult, CliError> {
         let key = key(&self.key, self.hex)?;
-        let owners = client.replica_states(key.as_bytes()).await?;
+        let replicas = client.replica_states(key.as_bytes()).await?;
         let mut result = CommandResult::default();
-        let versions = versions(&owners);
+        let versions = versions(&replicas);
         let now = Clock::start().now().wall;
         if self.json {
             let fields = json!({
-                "siblings": versions.iter().map(|copy| version_json(copy, now)).collect::<Vec<_>>(),
+                "siblings": versions.iter().map(|version| version_json(version, now)).collect::<Vec<_>>(),
                 "context": BASE64.encode(client.get(key.as_bytes()).await?.context()),
             });
             result.output.line(&merge_json(fields, key_fields(&key)).to_string());
         } else {
-            versions.iter().for_each(|copy| result.output.line(&version_line(copy, now)));
+            for version in &versions {
+                result.output.line(&version_line(version, now));
+            }
         }
-        for ReplicaState { name, versions: copies } in &owners {
-            match copies {
-                Ok(held) if held.versions.len() == versions.len() => {}
-                Ok(held) => result.notes.push(format!(
+        for ReplicaState { name, versions: response } in &replicas {
+            match response {
+                Ok(list) if list.versions.len() == versions.len() => {}
+                Ok(list) => result.notes.push(format!(
                     "{name} has {} of these {} versions, until it is repaired",
-                    held.versions.len(),
+                    list.versions.len(),
                     versions.len()
                 )),
-                Err(error) => result.notes.push(format!("{name} owns the key, but does not respond: {error}")),
+                Err(error) => result.notes.push(format!("{name} is a replica, but does not respond: {error}")),
             }
         }
         if versions.is_empty() {
-            let responds = owners.iter().any(|owner| owner.versions.is_ok());
-            let missing = if responds { "not found" } else { "no owner responds, so nobody knows about" };
+            let responds = replicas.iter().any(|replica| replica.versions.is_ok());
+            let missing = if responds { "not found" } else { "no replica responds for" };
             result.error = Some(CliError::failure(format!("{missing}: {key}")));
         }
         Ok(result)
     }
 }
 
-/// All versions of the owners, each one once.
-fn versions(owners: &[ReplicaState]) -> Vec<&VersionInfo> {
+/// Returns the distinct versions of all replicas.
+fn versions(replicas: &[ReplicaState]) -> Vec<&VersionInfo> {
     let mut versions: Vec<&VersionInfo> = vec![];
-    for copy in owners.iter().filter_map(|owner| owner.versions.as_ref().ok()).flat_map(|held| &held.versions) {
-        if versions.iter().all(|known| known.dot != copy.dot) {
-            versions.push(copy);
+    for version in replicas.iter().filter_map(|replica| replica.versions.as_ref().ok()).flat_map(|list| &list.versions)
+    {
+        if versions.iter().all(|known| known.dot != version.dot) {
+            versions.push(version);
         }
     }
     versions
 }
 
-fn version_json(copy: &VersionInfo, now: WallTime) -> Json {
+fn version_json(version: &VersionInfo, now: WallTime) -> Json {
     json!({
-        "tombstone": copy.value.is_none(),
-        "valueBase64": copy.value.as_ref().map(|value| BASE64.encode(value.as_bytes())),
-        "lwwMillis": copy.written_at.0,
-        "expiresAtMillis": copy.expires_at.map(|expires_at| expires_at.0),
-        "expired": copy.expires_at.is_some_and(|expires_at| expires_at <= now),
-        "node": copy.node,
-        "dot": copy.dot.to_string(),
-        "opId": copy.operation.as_ref().map(|id| escape(id.as_bytes())),
+        "tombstone": version.value.is_none(),
+        "valueBase64": version.value.as_ref().map(|value| BASE64.encode(value.as_bytes())),
+        "lwwMillis": version.written_at.0,
+        "expiresAtMillis": version.expires_at.map(|expires_at| expires_at.0),
+        "expired": version.expires_at.is_some_and(|expires_at| expires_at <= now),
+        "node": version.node,
+        "dot": version.dot.to_string(),
+        "opId": version.operation.as_ref().map(|id| escape(id.as_bytes())),
     })
 }
 
-fn version_line(copy: &VersionInfo, now: WallTime) -> String {
-    let expires = match copy.expires_at {
+fn version_line(version: &VersionInfo, now: WallTime) -> String {
+    let expires = match version.expires_at {
         None => String::new(),
-        Some(at) if at <= now => format!("\texpired {}", format_time(at)),
-        Some(at) => format!("\texpires {}", format_time(at)),
+        Some(time) if time <= now => format!("\texpired {}", format_time(time)),
+        Some(time) => format!("\texpires {}", format_time(time)),
     };
-    let value = match &copy.value {
+    let value = match &version.value {
         // Garbage collection has dropped the bytes of an expired value.
-        None if copy.expires_at.is_some() => format!("-\t-{expires}"),
+        None if version.expires_at.is_some() => format!("-\t-{expires}"),
         None => "-\tdeleted".to_owned(),
         Some(value) => {
             let bytes = value.as_bytes();
-            let begin = escape(&bytes[..bytes.len().min(PREVIEW_BYTES)]);
+            let preview = escape(&bytes[..bytes.len().min(PREVIEW_BYTES)]);
             let more = if bytes.len() <= PREVIEW_BYTES { "" } else { ".." };
-            format!("{} B\t{begin}{more}{expires}", bytes.len())
+            format!("{} B\t{preview}{more}{expires}", bytes.len())
         }
     };
-    format!("{}\t{}\t{}\t{value}", format_time(copy.written_at), copy.node, copy.dot)
+    format!("{}\t{}\t{}\t{value}", format_time(version.written_at), version.node, version.dot)
 }
 
-fn format_time(at: WallTime) -> String {
-    let time = SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(at.0));
-    time.map_or_else(|| at.0.to_string(), |time| humantime::format_rfc3339_millis(time).to_string())
+fn format_time(time: WallTime) -> String {
+    let time = SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(time.0));
+    time.map_or_else(|| time.0.to_string(), |time| humantime::format_rfc3339_millis(time).to_string())
 }

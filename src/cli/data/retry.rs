@@ -1,11 +1,11 @@
-//! Retries requests of long jobs, so that they survive a restart of some nodes.
+//! Retries the requests of long-running commands, so that they survive node restarts.
 
 use std::time::Duration;
 
 use sloop_client::{Error, Operation, Result, ServerError};
 use tokio::time::{Instant, sleep};
 
-/// How long a job waits for the cluster before it fails.
+/// How long a command waits for the cluster before it fails.
 const MAX_OUTAGE: Duration = Duration::from_secs(60);
 
 const RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -17,10 +17,10 @@ pub(super) struct Retries {
 }
 
 impl Retries {
-    /// Pauses before the next try. Returns the error if a retry cannot help, or if the outage lasts too long.
+    /// Sleeps before the next attempt. Returns the error if it is permanent, or if the outage has lasted too long.
     pub(super) async fn wait(&mut self, error: Error) -> Result<()> {
-        let ends = *self.deadline.get_or_insert_with(|| Instant::now() + MAX_OUTAGE);
-        if !is_transient(&error) || ends <= Instant::now() {
+        let deadline = *self.deadline.get_or_insert_with(|| Instant::now() + MAX_OUTAGE);
+        if !is_transient(&error) || Instant::now() >= deadline {
             return Err(error);
         }
         sleep(RETRY_DELAY).await;
@@ -28,7 +28,7 @@ impl Retries {
     }
 }
 
-/// Repeats an operation until it succeeds. A write needs an operation id, so that it happens only once.
+/// Retries an operation until it succeeds. A write needs an operation id to make that idempotent.
 pub(super) async fn with_retries<T: 'static>(operation: impl Fn() -> Operation<T>) -> Result<T> {
     let mut retries = Retries::default();
     loop {

@@ -1,4 +1,4 @@
-//! Runs a command against a node, with its input and output.
+//! Connects to a node and runs a command, with helpers for input and output.
 
 use std::fs::File;
 use std::io::{self, BufWriter, Read, Write};
@@ -16,9 +16,9 @@ use crate::terminal;
 pub(crate) struct CommandResult {
     /// For standard output.
     pub(super) output: CommandOutput,
-    /// For standard error, a line each.
+    /// Lines for standard error.
     pub(super) notes: Vec<String>,
-    /// Why the exit code is not 0, although there is output.
+    /// An error to report after the output.
     pub(super) error: Option<CliError>,
 }
 
@@ -34,24 +34,26 @@ pub(crate) fn run<F: Future<Output = Result<CommandResult, CliError>>>(
     command: impl FnOnce(Client) -> F,
 ) -> Result<CommandOutput, CliError> {
     let result = block_on(async { command(connect(&node).await?).await })?;
-    result.notes.iter().for_each(|text| print_stderr(&format!("sloop: note: {text}")));
+    for note in &result.notes {
+        print_stderr(&format!("sloop: note: {note}"));
+    }
     result.output.or_fail(result.error)
 }
 
 async fn connect(node: &ClientArgs) -> Result<Client, CliError> {
-    let mut options = ClientConfig::new(node.addresses()?);
+    let mut config = ClientConfig::new(node.addresses()?);
     if let Some(token) = token(node.token.clone())? {
-        options.set_token(&token).map_err(CliError::usage)?;
+        config.set_token(&token).map_err(CliError::usage)?;
     }
-    if let Some(trust) = node.client_tls()? {
-        options.set_tls(trust);
+    if let Some(tls) = node.client_tls()? {
+        config.set_tls(tls);
     }
     if let Some(deadline) = &node.deadline {
-        options.deadline = parse_duration_arg("--deadline", deadline)?;
+        config.deadline = parse_duration_arg("--deadline", deadline)?;
     }
-    options.connect().await.map_err(|error| match error {
+    config.connect().await.map_err(|error| match error {
         Error::Connection { node, reason, .. } => connect_error(&node, reason),
-        refused @ Error::Server(ServerError::Unauthorized) => CliError::failure(format!("{refused}; {TOKEN_HINT}")),
+        error @ Error::Server(ServerError::Unauthorized) => CliError::failure(format!("{error}; {TOKEN_HINT}")),
         other => other.into(),
     })
 }
@@ -84,8 +86,8 @@ impl Output<Box<dyn Write>> {
 }
 
 impl<W: Write> Output<W> {
-    pub(super) fn new(name: &str, to: W) -> Output<W> {
-        Output { writer: to, name: name.to_owned(), is_pipe_closed: false }
+    pub(super) fn new(name: &str, writer: W) -> Output<W> {
+        Output { writer, name: name.to_owned(), is_pipe_closed: false }
     }
 
     pub(super) fn line(&mut self, text: &str) -> Result<(), CliError> {

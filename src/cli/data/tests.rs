@@ -14,13 +14,13 @@ use super::*;
 use crate::command::CliError;
 use crate::options::{ClientArgs, WithGlobalArgs};
 
-/// A node, a client, and commands split into words as a shell does.
+/// An in-memory node, with methods that run commands against it.
 struct Shell {
     _node: TestNode,
     client: Client,
 }
 
-type Ran = Result<CommandResult, CliError>;
+type RunResult = Result<CommandResult, CliError>;
 
 impl Shell {
     async fn start() -> Shell {
@@ -29,23 +29,23 @@ impl Shell {
         Shell { _node: node, client }
     }
 
-    async fn put(&self, words: &[&str]) -> Ran {
+    async fn put(&self, words: &[&str]) -> RunResult {
         Put::from_args(&["put"], words).unwrap().execute(self.client.clone()).await
     }
 
-    async fn get(&self, words: &[&str]) -> Ran {
+    async fn get(&self, words: &[&str]) -> RunResult {
         Get::from_args(&["get"], words).unwrap().execute(self.client.clone()).await
     }
 
-    async fn del(&self, words: &[&str]) -> Ran {
+    async fn del(&self, words: &[&str]) -> RunResult {
         Del::from_args(&["del"], words).unwrap().execute(self.client.clone()).await
     }
 
-    async fn siblings(&self, words: &[&str]) -> Ran {
+    async fn siblings(&self, words: &[&str]) -> RunResult {
         Siblings::from_args(&["siblings"], words).unwrap().execute(self.client.clone()).await
     }
 
-    async fn keys(&self, words: &[&str]) -> (String, Ran) {
+    async fn keys(&self, words: &[&str]) -> (String, RunResult) {
         let mut out = Vec::new();
         let keys = Keys::from_args(&["keys"], words).unwrap();
         let result = keys.execute(self.client.clone(), Output::new("test", &mut out)).await;
@@ -62,21 +62,21 @@ impl Shell {
     async fn load(&self, words: &[&str], text: &str) -> Result<String, String> {
         let load = Load::from_args(&["load"], words).unwrap();
         let result = load.execute(self.client.clone(), text.as_bytes()).await;
-        result.map(|result| result.notes.join("\n")).map_err(|failed| {
-            assert_eq!(failed.code, 1);
-            failed.message
+        result.map(|result| result.notes.join("\n")).map_err(|error| {
+            assert_eq!(error.code, 1);
+            error.message
         })
     }
 }
 
-fn stdout(ran: Ran) -> String {
-    let result = ran.unwrap();
+fn stdout(result: RunResult) -> String {
+    let result = result.unwrap();
     assert_eq!((&result.notes, &result.error), (&vec![], &None));
     String::from_utf8(result.output.0).unwrap()
 }
 
-fn json(ran: Ran) -> Json {
-    serde_json::from_slice(&ran.unwrap().output.0).unwrap()
+fn json(result: RunResult) -> Json {
+    serde_json::from_slice(&result.unwrap().output.0).unwrap()
 }
 
 #[tokio::test]
@@ -94,7 +94,7 @@ async fn verbose_get_reports_replicas_and_staleness() {
     shell.put(&["a", "1"]).await.unwrap();
     let result = shell.get(&["a", "--verbose"]).await.unwrap();
     let name = &shell.client.info().await.unwrap().name;
-    assert_eq!(result.notes, [format!("{name} answered (1 of 1 owners, R 1): every acknowledged write is in it")]);
+    assert_eq!(result.notes, [format!("{name} responded (1 of 1 replicas, R 1): includes every acknowledged write")]);
 }
 
 #[tokio::test]
@@ -102,8 +102,11 @@ async fn absent_key_prints_json_and_exits_1() {
     let shell = Shell::start().await;
     let result = shell.get(&["a", "--json"]).await.unwrap();
     assert_eq!(result.error.as_ref().unwrap().code, 1);
-    let shown: Json = serde_json::from_slice(&result.output.0).unwrap();
-    assert_eq!((&shown["found"], &shown["key"], &shown["keyBase64"]), (&false.into(), &"a".into(), &"YQ==".into()));
+    let printed: Json = serde_json::from_slice(&result.output.0).unwrap();
+    assert_eq!(
+        (&printed["found"], &printed["key"], &printed["keyBase64"]),
+        (&false.into(), &"a".into(), &"YQ==".into())
+    );
 }
 
 #[tokio::test]
@@ -122,7 +125,7 @@ async fn put_with_context_resolves_siblings() {
     assert_eq!(all["context"], context.trim());
     shell.put(&["a", "unseen", "--context", "none"]).await.unwrap();
     let result = shell.put(&["a", "both", "--context", context.trim()]).await.unwrap();
-    assert_eq!(result.notes, ["replaced 2 values that clients had written at the same time"]);
+    assert_eq!(result.notes, ["replaced 2 values from concurrent writes"]);
     let left = json(shell.get(&["a", "--json"]).await);
     assert_eq!(left["siblings"].as_array().unwrap().len(), 2, "what was not seen is still there");
 }
@@ -165,7 +168,7 @@ async fn value_comes_from_argument_or_file() {
 }
 
 #[tokio::test]
-async fn a_key_may_be_called_help() {
+async fn key_may_be_named_help() {
     let shell = Shell::start().await;
     shell.put(&["help", "me"]).await.unwrap();
     assert_eq!(stdout(shell.get(&["help"]).await), "me");
@@ -184,9 +187,9 @@ async fn siblings_show_time_node_and_value() {
 
     shell.del(&["a"]).await.unwrap();
     assert!(stdout(shell.siblings(&["a"]).await).ends_with("\t-\tdeleted\n"));
-    let copies = json(shell.siblings(&["a", "--json"]).await);
+    let printed = json(shell.siblings(&["a", "--json"]).await);
     assert_eq!(
-        (&copies["siblings"][0]["tombstone"], &copies["siblings"][0]["valueBase64"]),
+        (&printed["siblings"][0]["tombstone"], &printed["siblings"][0]["valueBase64"]),
         (&true.into(), &Json::Null)
     );
     assert_eq!(shell.siblings(&["b"]).await.unwrap().error.unwrap().code, 1);
@@ -224,8 +227,8 @@ async fn keys_are_counted_and_deleted_by_prefix() {
     assert_eq!(result.notes, ["150 keys were deleted"]);
     assert_eq!(shell.keys(&[]).await.0, "user:1\n");
     assert_eq!(json(shell.del(&["--prefix", "cart:", "--json"]).await)["keys"], 0, "there is nothing to confirm");
-    for wrong in [&[][..], &["a", "--prefix", "b"], &["--prefix", "b", "--context", "none"]] {
-        assert_eq!(shell.del(wrong).await.unwrap_err().code, 2, "{wrong:?}");
+    for args in [&[][..], &["a", "--prefix", "b"], &["--prefix", "b", "--context", "none"]] {
+        assert_eq!(shell.del(args).await.unwrap_err().code, 2, "{args:?}");
     }
 }
 
@@ -233,9 +236,9 @@ async fn keys_are_counted_and_deleted_by_prefix() {
 async fn interrupted_listing_prints_resume_command() {
     let shell = Shell::start().await;
     shell.put(&["{a}", "1"]).await.unwrap();
-    let failed = shell.keys(&["--prefix", "{a}", "--quorum", "2"]).await.1.unwrap_err();
-    assert!(failed.message.contains("\n0 keys were listed. For the rest, run: "), "{}", failed.message);
-    let (_, cursor) = failed.message.split_once(" --after ").unwrap();
+    let error = shell.keys(&["--prefix", "{a}", "--quorum", "2"]).await.1.unwrap_err();
+    assert!(error.message.contains("\n0 keys were listed. For the rest, run: "), "{}", error.message);
+    let (_, cursor) = error.message.split_once(" --after ").unwrap();
     assert_eq!(shell.keys(&["--prefix", "{a}", "--after", cursor]).await.0, "{a}\n");
     assert!(Keys::from_args(&["keys"], &["--after", "yesterday"]).unwrap_err().output.contains("invalid cursor"));
 }
@@ -278,7 +281,8 @@ async fn loading_a_dump_twice_changes_nothing() {
 
 #[tokio::test]
 async fn load_preserves_expiry_and_skips_expired_values() {
-    let (from, to) = (Shell::start().await, Shell::start().await);
+    let from = Shell::start().await;
+    let to = Shell::start().await;
     from.put(&["session", "1", "--ttl", "1h"]).await.unwrap();
     let dump = from.dump(&[]).await;
     assert_eq!(to.load(&[], &dump).await.unwrap(), "1 keys: 1 written, 0 unchanged");
@@ -312,7 +316,7 @@ async fn invalid_dump_reports_line_number() {
             "{\"sloop\":\"dump\",\"format\":2}\n".to_owned(),
             "line 1: the dump has format 2, and this version of sloop reads format 1",
         ),
-        ("{\"keys\":0}\n".to_owned(), "line 1: this is no dump: "),
+        ("{\"keys\":0}\n".to_owned(), "line 1: this is not a dump: "),
         (format!("{head}{head}"), "line 2: another dump begins here"),
         (format!("{head}{{\"siblings\":[]}}\n"), "line 2: give the key either as text or in base64"),
         (format!("{head}{{\"keyBase64\":\"!\",\"siblings\":[]}}\n"), "line 2: the key is not base64: "),
@@ -323,8 +327,8 @@ async fn invalid_dump_reports_line_number() {
         ),
         (format!("{head}{{\"keys\":3}}\n"), "line 2: the dump has 0 keys, but should have 3"),
     ] {
-        let failed = shell.load(&[], &text).await.unwrap_err();
-        assert!(failed.starts_with(reason), "{failed}");
+        let error = shell.load(&[], &text).await.unwrap_err();
+        assert!(error.starts_with(reason), "{error}");
     }
 }
 
@@ -337,27 +341,32 @@ async fn duplicate_keys_load_in_order() {
     assert_eq!(stdout(shell.get(&["a"]).await), "2");
 }
 
+/// Builds an entry from the value and the expiry time of each sibling.
+pub(super) fn entry(key: &[u8], siblings: &[(&[u8], Option<u64>)]) -> Entry {
+    let sibling = |&(value, expires_at): &(&[u8], Option<u64>)| Sibling {
+        dot: Dot { actor: ActorId(1), counter: 1 },
+        value: Value::new(value.to_vec()).unwrap(),
+        written_at: WallTime(7),
+        expires_at: expires_at.map(WallTime),
+    };
+    let result = ReadResult {
+        siblings: siblings.iter().map(sibling).collect(),
+        context: bytes::Bytes::new(),
+        quorum: QuorumReport::default(),
+        replica_names: vec![],
+    };
+    Entry::new(Key::new(key.to_vec()).unwrap(), result)
+}
+
 /// Old dumps must stay readable.
 #[test]
 fn dump_format_is_stable() {
     assert_eq!(dump_format::header(), "{\"sloop\":\"dump\",\"format\":1}");
     assert_eq!(dump_format::trailer(2), "{\"keys\":2}");
-    let sibling = |bytes: &'static [u8], expires_at: Option<u64>| Sibling {
-        dot: Dot { actor: ActorId(1), counter: 1 },
-        value: Value::new(bytes).unwrap(),
-        written_at: WallTime(7),
-        expires_at: expires_at.map(WallTime),
-    };
-    let found = ReadResult {
-        siblings: vec![sibling("zwei Äpfel\n".as_bytes(), None), sibling(&[0, 1, 2, 0xff], Some(1_728_000_000_000))],
-        context: bytes::Bytes::new(),
-        quorum: QuorumReport::default(),
-        replica_names: vec![],
-    };
-    let encoded = dump_format::entry(&Entry::new(Key::new(&b"\xff"[..]).unwrap(), found));
+    let entry = entry(b"\xff", &[("zwei Äpfel\n".as_bytes(), None), (&[0, 1, 2, 0xff], Some(1_728_000_000_000))]);
     let golden = "{\"keyBase64\":\"/w==\",\"siblings\":[{\"valueBase64\":\"AAEC/w==\",\
                   \"expiresAtMillis\":1728000000000},{\"value\":\"zwei Äpfel\\n\"}]}";
-    assert_eq!(encoded, golden);
+    assert_eq!(dump_format::entry(&entry), golden);
     let value = |bytes: &'static [u8], expires_at: Option<u64>| dump_format::SavedValue {
         value: Value::new(bytes).unwrap(),
         expires_at: expires_at.map(WallTime),
@@ -371,8 +380,8 @@ fn dump_format_is_stable() {
 
 #[tokio::test]
 async fn closed_pipe_is_not_an_error() {
-    struct Gone;
-    impl Write for Gone {
+    struct ClosedPipe;
+    impl Write for ClosedPipe {
         fn write(&mut self, _: &[u8]) -> io::Result<usize> {
             Err(io::ErrorKind::BrokenPipe.into())
         }
@@ -382,9 +391,9 @@ async fn closed_pipe_is_not_an_error() {
     }
     let shell = populated().await;
     let keys = Keys::from_args(&["keys"], &[]).unwrap();
-    assert!(keys.execute(shell.client.clone(), Output::new("test", Gone)).await.unwrap().error.is_none());
+    assert!(keys.execute(shell.client.clone(), Output::new("test", ClosedPipe)).await.unwrap().error.is_none());
     let dump = Dump::from_args(&["dump"], &[]).unwrap();
-    assert!(dump.execute(shell.client.clone(), Output::new("test", Gone)).await.unwrap().error.is_none());
+    assert!(dump.execute(shell.client.clone(), Output::new("test", ClosedPipe)).await.unwrap().error.is_none());
 }
 
 #[test]
@@ -394,8 +403,8 @@ fn unreachable_node_reports_address() {
             WithGlobalArgs::<ClientArgs, Get>::from_args(&["get"], words).unwrap();
         command.run(options).unwrap_err()
     };
-    let failed = get(&["a", "--addr", "127.0.0.1:1", "--deadline", "1s"]);
-    assert_eq!(failed.code, 1);
-    assert!(failed.message.starts_with("no node responds at 127.0.0.1:1: "), "{}", failed.message);
+    let error = get(&["a", "--addr", "127.0.0.1:1", "--deadline", "1s"]);
+    assert_eq!(error.code, 1);
+    assert!(error.message.starts_with("no node responds at 127.0.0.1:1: "), "{}", error.message);
     assert_eq!(get(&["a", "--deadline", "soon"]).code, 2);
 }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use argh::FromArgs;
 use base64::Engine as _;
 use serde_json::{Value as Json, json};
-use sloop_client::{Client, Key, Operation, Result as Done, Value, WriteMode, WriteResult};
+use sloop_client::{Client, Error, Key, Operation, Value, WriteMode, WriteResult};
 use sloop_wire::limits::MAX_VALUE_BYTES;
 use sloop_wire::types::Dot;
 use tokio::task::JoinSet;
@@ -17,7 +17,7 @@ use crate::format::{BASE64, context, key, key_fields, merge_json, quorum_fields,
 use crate::options;
 use crate::terminal::escape;
 
-/// Keys that are read, and then deleted, at the same time.
+/// Number of keys that are read and deleted concurrently.
 const DELETE_BATCH_KEYS: usize = 64;
 
 /// Write the value of a key. It replaces all values of the key; with --context, only those that you have read.
@@ -46,10 +46,10 @@ pub(crate) struct Put {
     /// write only if the key has no value
     #[argh(switch)]
     if_absent: bool,
-    /// write only if nobody has written the key since `sloop get --context` printed this context
+    /// write only if the key is unchanged since `sloop get --context` printed this context
     #[argh(option)]
     if_unchanged: Option<String>,
-    /// copies to wait for (W of the cluster)
+    /// replicas to wait for (the cluster's W)
     #[argh(option)]
     quorum: Option<u8>,
     /// print what was written and replaced as JSON
@@ -60,9 +60,9 @@ pub(crate) struct Put {
 impl Put {
     pub(crate) async fn execute(self, client: Client) -> Result<CommandResult, CliError> {
         let key = key(&self.key, self.hex)?;
-        let causality = write_mode(self.context, self.if_unchanged, self.if_absent)?;
-        let has_read = matches!(causality, WriteMode::Context(_) | WriteMode::Unchanged(_));
-        let mut put = client.put(&key, value(self.value, self.file.as_deref())?).context(causality);
+        let mode = write_mode(self.context, self.if_unchanged, self.if_absent)?;
+        let has_read = matches!(mode, WriteMode::Context(_) | WriteMode::Unchanged(_));
+        let mut put = client.put(&key, value(self.value, self.file.as_deref())?).context(mode);
         match self.ttl.as_deref() {
             Some("never") => {}
             Some(ttl) => put = put.ttl(options::parse_duration_arg("--ttl", ttl)?),
@@ -84,9 +84,9 @@ fn value(text: Option<String>, file: Option<&Path>) -> Result<Value, CliError> {
         (Some(text), None) => text.into_bytes(),
         (None, Some(path)) => {
             let mut bytes = Vec::new();
-            // One byte more than the limit is enough for the error.
-            let mut from = input(file)?.take(MAX_VALUE_BYTES as u64 + 1);
-            from.read_to_end(&mut bytes).map_err(CliError::for_path(path))?;
+            // One byte beyond the limit is enough to report the error.
+            let mut reader = input(file)?.take(MAX_VALUE_BYTES as u64 + 1);
+            reader.read_to_end(&mut bytes).map_err(CliError::for_path(path))?;
             bytes
         }
         (None, None) => {
@@ -99,9 +99,13 @@ fn value(text: Option<String>, file: Option<&Path>) -> Result<Value, CliError> {
     Value::new(bytes).map_err(CliError::failure)
 }
 
-/// What a write replaces, by its options.
-fn write_mode(given: Option<String>, if_unchanged: Option<String>, if_absent: bool) -> Result<WriteMode, CliError> {
-    match (given.as_deref(), if_unchanged.as_deref(), if_absent) {
+/// Derives the write mode from the command-line options.
+fn write_mode(
+    context_arg: Option<String>,
+    if_unchanged: Option<String>,
+    if_absent: bool,
+) -> Result<WriteMode, CliError> {
+    match (context_arg.as_deref(), if_unchanged.as_deref(), if_absent) {
         (None, None, false) => Ok(WriteMode::Blind),
         (None, None, true) => Ok(WriteMode::Absent),
         (None, Some(text), false) => context("--if-unchanged", text).map(WriteMode::Unchanged),
@@ -111,7 +115,7 @@ fn write_mode(given: Option<String>, if_unchanged: Option<String>, if_absent: bo
     }
 }
 
-/// Writes a key, and tells what was replaced.
+/// Executes a write and reports what it replaced.
 async fn write(
     key: &Key,
     tombstone: bool,
@@ -125,7 +129,7 @@ async fn write(
     }
     let mut result = CommandResult::default();
     if replaced > 1 {
-        result.notes.push(format!("replaced {replaced} values that clients had written at the same time"));
+        result.notes.push(format!("replaced {replaced} values from concurrent writes"));
     }
     Ok(result)
 }
@@ -146,15 +150,15 @@ fn written_json(key: &Key, tombstone: bool, written: &WriteResult) -> Json {
     merge_json(fields, key_fields(key))
 }
 
-/// Delete a key: all its values, or with --context, only those that you have read. With --prefix, delete all keys that
-/// begin with a text.
+/// Delete a key: all its values, or with --context, only those that you have read. With --prefix, delete all keys with
+/// that prefix.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "del", help_triggers("-h", "--help"))]
 pub(crate) struct Del {
     /// the key
     #[argh(positional)]
     key: Option<String>,
-    /// delete all keys that begin with this text; values that others write meanwhile stay
+    /// delete all keys with this prefix; concurrent writes survive
     #[argh(option)]
     prefix: Option<String>,
     /// delete every key of the cluster
@@ -166,10 +170,10 @@ pub(crate) struct Del {
     /// what to delete: a context that `sloop get --context` has printed
     #[argh(option)]
     context: Option<String>,
-    /// delete only if nobody has written the key since `sloop get --context` printed this context
+    /// delete only if the key is unchanged since `sloop get --context` printed this context
     #[argh(option)]
     if_unchanged: Option<String>,
-    /// copies to wait for (W of the cluster)
+    /// replicas to wait for (the cluster's W)
     #[argh(option)]
     quorum: Option<u8>,
     /// delete the keys of --prefix or --all without asking
@@ -202,7 +206,8 @@ impl Del {
 
     async fn delete_all(&self, client: &Client, prefix: Vec<u8>) -> Result<CommandResult, CliError> {
         if !self.yes {
-            let (mut found, mut listing) = (0, client.list(prefix.clone()));
+            let mut found = 0;
+            let mut listing = client.list(prefix.clone());
             while let Some(page) = listing.next_page().await? {
                 found += page.len();
             }
@@ -226,7 +231,7 @@ impl Del {
         Ok(CommandResult { notes: vec![format!("{deleted} keys were deleted")], ..CommandResult::default() })
     }
 
-    async fn delete_listed(&self, client: &Client, prefix: Vec<u8>, deleted: &mut u64) -> Done<()> {
+    async fn delete_listed(&self, client: &Client, prefix: Vec<u8>, deleted: &mut u64) -> Result<(), Error> {
         let mut listing = client.list(prefix);
         while let Some(page) = listing.next_page().await? {
             for keys in page.chunks(DELETE_BATCH_KEYS) {
@@ -236,8 +241,8 @@ impl Del {
         Ok(())
     }
 
-    /// Deletes exactly the values that a read shows.
-    async fn delete_batch(&self, client: &Client, keys: &[Key], deleted: &mut u64) -> Done<()> {
+    /// Reads the keys and deletes exactly the values that it has read.
+    async fn delete_batch(&self, client: &Client, keys: &[Key], deleted: &mut u64) -> Result<(), Error> {
         let mut deletes = JoinSet::new();
         for entry in client.get_many(keys).await {
             let entry = entry?;
@@ -246,8 +251,8 @@ impl Del {
                 deletes.spawn(delete.into_future());
             }
         }
-        let done = deletes.join_all().await;
-        *deleted += done.iter().filter(|done| done.is_ok()).count() as u64;
-        done.into_iter().try_for_each(|done| done.map(drop))
+        let results = deletes.join_all().await;
+        *deleted += results.iter().filter(|result| result.is_ok()).count() as u64;
+        results.into_iter().find_map(Result::err).map_or(Ok(()), Err)
     }
 }

@@ -1,7 +1,7 @@
 //! Writes the files of a backup.
 //!
-//! The name of a file begins with the first hexadecimal digit of the hashes of its keys. A new file begins for each
-//! digit, and when a file is full. So the files of equal data are equal, however many tasks write them.
+//! Keys are split into files by the first hexadecimal digit of their hash, and then by size. Equal data therefore gives
+//! equal files, regardless of how many tasks write them.
 
 use std::fs::File;
 use std::io::BufWriter;
@@ -15,10 +15,10 @@ use crate::command::CliError;
 use crate::data::dump::DumpWriter;
 use crate::data::run::Output;
 
-/// Writes keys, which must arrive in the order of their hashes.
+/// Writes keys, which must arrive in hash order.
 pub(super) struct BackupWriter {
     dir: PathBuf,
-    /// A file with this many bytes is full.
+    /// The size at which the next file is started.
     max_file_bytes: u64,
     current: Option<OpenFile>,
     finished: Vec<BackupFile>,
@@ -31,24 +31,24 @@ struct OpenFile {
 }
 
 impl BackupWriter {
-    pub(super) fn new(dir: &Path, full: u64) -> BackupWriter {
-        BackupWriter { dir: dir.to_owned(), max_file_bytes: full, current: None, finished: vec![] }
+    pub(super) fn new(dir: &Path, max_file_bytes: u64) -> BackupWriter {
+        BackupWriter { dir: dir.to_owned(), max_file_bytes, current: None, finished: vec![] }
     }
 
     pub(super) async fn write(&mut self, entry: &Entry) -> Result<(), CliError> {
         let digit = entry.key().ring_hash() >> 60;
         let last = self.current.as_ref().filter(|open| open.digit == digit);
-        let number = last.map_or(0, |open| open.number + u32::from(self.max_file_bytes <= open.dump.bytes));
+        let number = last.map_or(0, |open| open.number + u32::from(open.dump.bytes >= self.max_file_bytes));
         if last.is_none_or(|open| open.number < number) {
             self.close().await?;
             let name = file_name(digit, number);
             let file = BufWriter::new(HashingWriter::new(create(&self.dir, &name)?));
             self.current = Some(OpenFile { digit, number, dump: DumpWriter::new(Output::new(&name, file))? });
         }
-        self.current.as_mut().expect("it is open now").dump.write(entry)
+        self.current.as_mut().expect("a file is open").dump.write(entry)
     }
 
-    /// Ends the last file. Returns all files.
+    /// Closes the last file, and returns all files.
     pub(super) async fn finish(mut self) -> Result<Vec<BackupFile>, CliError> {
         self.close().await?;
         Ok(self.finished)
@@ -57,7 +57,8 @@ impl BackupWriter {
     async fn close(&mut self) -> Result<(), CliError> {
         let Some(OpenFile { digit, number, mut dump }) = self.current.take() else { return Ok(()) };
         dump.finish()?;
-        let (name, keys, bytes) = (file_name(digit, number), dump.keys, dump.bytes);
+        let name = file_name(digit, number);
+        let DumpWriter { keys, bytes, .. } = dump;
         let file = dump.into_inner().into_inner().map_err(CliError::for_path(&self.dir.join(&name)))?;
         let (file, sha256) = file.finish();
         publish(file, &self.dir, &name).await?;

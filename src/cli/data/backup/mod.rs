@@ -1,7 +1,7 @@
 //! `sloop backup`.
 //!
-//! A backup is a listing of the cluster with all values, and a restore is ordinary writes. So neither depends on the
-//! number of nodes. The files are dumps: `sloop load` reads each of them.
+//! A backup is a scan of the cluster, and a restore consists of ordinary writes, so neither depends on the number of
+//! nodes. Each file is a dump that `sloop load` can read.
 
 mod directory;
 mod files;
@@ -25,10 +25,10 @@ use crate::format;
 use crate::options::{ClientArgs, WithGlobalArgs};
 use crate::terminal::escape;
 
-/// Parts of the keys that tasks read. Each part has whole files, because it has whole digits of hashes.
+/// Number of hash ranges that are scanned independently: one per leading hexadecimal digit, so they share no file.
 const PARTS: usize = 16;
 
-/// A file with this many bytes is full. So a file is at most one line longer.
+/// The size at which the next file is started. A file exceeds it by at most one line.
 const TARGET_FILE_BYTES: u64 = 64 * 1024 * 1024;
 
 /// Back up all keys of a cluster, and restore them into any cluster.
@@ -54,18 +54,18 @@ struct Create {
     /// new or empty directory for the backup
     #[argh(positional, from_str_fn(parse_directory))]
     dir: PathBuf,
-    /// back up only keys that begin with this text
+    /// back up only keys with this prefix
     #[argh(option)]
     prefix: Option<String>,
     /// the prefix is in hexadecimal digits
     #[argh(switch)]
     hex: bool,
-    /// how many parts of the keys to read at the same time, up to 16 (4)
+    /// number of key ranges to read concurrently, up to 16 (4)
     #[argh(option, default = "4")]
     jobs: usize,
 }
 
-/// Check that a backup is complete and undamaged.
+/// Check that a backup is complete and not corrupt.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "verify")]
 struct Verify {
@@ -82,7 +82,7 @@ struct Restore {
     /// directory of the backup
     #[argh(positional, from_str_fn(parse_directory))]
     dir: PathBuf,
-    /// restore only keys that begin with this text
+    /// restore only keys with this prefix
     #[argh(option)]
     prefix: Option<String>,
     /// the prefix is in hexadecimal digits
@@ -94,7 +94,7 @@ struct Restore {
     /// replace the values of existing keys without asking
     #[argh(switch)]
     yes: bool,
-    /// how many files to load at the same time (4)
+    /// number of files to load concurrently (4)
     #[argh(option, default = "4")]
     jobs: usize,
 }
@@ -118,8 +118,8 @@ impl Create {
     async fn execute(self, client: Client) -> Result<CommandResult, CliError> {
         let prefix = format::required_prefix(self.prefix.as_deref(), self.hex, "leave it out to back up all keys")?;
         directory::create_empty(&self.dir)?;
-        let manifest = self.write(&client, prefix).await.map_err(|failed| {
-            failed.with_hint(format!("The backup is incomplete: empty {}, and run this again", self.dir.display()))
+        let manifest = self.write(&client, prefix).await.map_err(|error| {
+            error.with_hint(format!("The backup is incomplete: empty {}, and run this again", self.dir.display()))
         })?;
         Ok(CommandResult { output: render_summary(&self.dir, &manifest), ..CommandResult::default() })
     }
@@ -136,19 +136,18 @@ impl Create {
 
 impl Restore {
     async fn execute(self, client: Client) -> Result<CommandResult, CliError> {
-        let wanted = format::required_prefix(self.prefix.as_deref(), self.hex, "leave it out to restore all keys")?;
+        let requested = format::required_prefix(self.prefix.as_deref(), self.hex, "leave it out to restore all keys")?;
         let manifest = Manifest::verify(&self.dir)?;
-        let prefix = manifest.intersect_prefix(wanted)?;
+        let prefix = manifest.intersect_prefix(requested)?;
         if !self.keep && !self.yes && client.list(prefix.clone()).next_page().await?.is_some() {
-            let what = "The cluster has keys already. If the backup has the same keys, their values are replaced by \
+            let warning = "The cluster has keys already. If the backup has the same keys, their values are replaced by \
                         those in the backup. To skip such keys, use --keep.";
-            confirm(what, false)?;
+            confirm(warning, false)?;
         }
         let loader = || Loader::new(client.clone(), prefix.clone(), self.keep);
         let load = |file: &BackupFile| load_file(loader(), self.dir.join(&file.name));
         let loaded = run_concurrently(self.jobs, manifest.files.iter().map(load)).await;
-        let loaded =
-            loaded.map_err(|failed| failed.with_hint("The restore is incomplete: run it again for the rest"))?;
+        let loaded = loaded.map_err(|error| error.with_hint("The restore is incomplete: run it again for the rest"))?;
         let total = loaded.into_iter().fold(LoadStats::default(), LoadStats::merge);
         total.check()?;
         Ok(CommandResult { output: CommandOutput::from(format!("{total}\n")), ..CommandResult::default() })
@@ -157,8 +156,8 @@ impl Restore {
 
 async fn write_part(client: Client, part: Listing, mut files: BackupWriter) -> Result<Vec<BackupFile>, CliError> {
     let mut entries = Entries::new(&client, part);
-    while let Some(some) = entries.next().await? {
-        for entry in &some {
+    while let Some(batch) = entries.next().await? {
+        for entry in &batch {
             files.write(entry).await?;
         }
     }
@@ -167,18 +166,19 @@ async fn write_part(client: Client, part: Listing, mut files: BackupWriter) -> R
 
 async fn load_file(mut loader: Loader, path: PathBuf) -> Result<LoadStats, CliError> {
     let file = directory::open(&path).map_err(CliError::for_path(&path))?;
-    loader.load(file).await.map_err(|failed| failed.message).map_err(CliError::for_path(&path))?;
+    loader.load(file).await.map_err(|error| error.message).map_err(CliError::for_path(&path))?;
     Ok(loader.stats)
 }
 
-/// Runs tasks, at most `jobs` of them at the same time. After an error, the others are cancelled.
+/// Runs at most `jobs` tasks at a time. The first error cancels the others.
 async fn run_concurrently<T: Send + 'static>(
     jobs: usize,
     tasks: impl Iterator<Item = impl Future<Output = Result<T, CliError>> + Send + 'static>,
 ) -> Result<Vec<T>, CliError> {
-    let (mut running, mut results) = (JoinSet::new(), vec![]);
+    let mut running = JoinSet::new();
+    let mut results = vec![];
     for task in tasks {
-        if jobs.max(1) <= running.len() {
+        if running.len() >= jobs.max(1) {
             results.extend(running.join_next().await.transpose()?.transpose()?);
         }
         running.spawn(task);

@@ -1,36 +1,20 @@
-//! Backups of in-memory nodes.
+//! Tests of backup and restore against in-memory nodes.
 
 use std::fs;
 
-use sloop_client::{Entry, Key, ServerError, Sibling, Value, WriteMode};
+use sloop_client::{ServerError, WriteMode};
 use sloop_testkit::{Fault, TestNode};
-use sloop_wire::message::{QuorumReport, ReadResult};
-use sloop_wire::types::{ActorId, Dot, WallTime};
 
 use super::*;
-
-fn entry(key: &str, value: &'static str) -> Entry {
-    let sibling = Sibling {
-        dot: Dot { actor: ActorId(1), counter: 1 },
-        value: Value::new(value).unwrap(),
-        written_at: WallTime(7),
-        expires_at: None,
-    };
-    let found = ReadResult {
-        siblings: vec![sibling],
-        context: bytes::Bytes::new(),
-        quorum: QuorumReport::default(),
-        replica_names: vec![],
-    };
-    Entry::new(Key::new(key).unwrap(), found)
-}
+use crate::data::tests::entry;
 
 /// Old backups must stay readable, and equal data must give equal bytes in every version.
 #[tokio::test]
 async fn backup_format_is_stable() {
     let dir = tempfile::tempdir().unwrap();
     let mut files = BackupWriter::new(dir.path(), 80);
-    let mut entries = [("{t}a", "1"), ("{t}b", "2"), ("{t}c", "3"), ("d", "4")].map(|(key, value)| entry(key, value));
+    let mut entries = [("{t}a", "1"), ("{t}b", "2"), ("{t}c", "3"), ("d", "4")]
+        .map(|(key, value)| entry(key.as_bytes(), &[(value.as_bytes(), None)]));
     entries.sort_by_key(|entry| entry.key().ring_hash());
     for entry in &entries {
         files.write(entry).await.unwrap();
@@ -39,15 +23,17 @@ async fn backup_format_is_stable() {
     let mut names: Vec<_> = fs::read_dir(dir.path()).unwrap().map(|file| file.unwrap().file_name()).collect();
     names.sort();
     let text: String = names.iter().map(|name| fs::read_to_string(dir.path().join(name)).unwrap()).collect();
-    if std::env::var("SLOOP_GOLDEN").is_ok_and(|wish| wish == "write") {
+    if std::env::var("SLOOP_GOLDEN").is_ok_and(|mode| mode == "write") {
         fs::write(concat!(env!("CARGO_MANIFEST_DIR"), "/data/backup/golden.txt"), &text).unwrap();
     }
     assert_eq!(text, include_str!("golden.txt"));
     assert_eq!(Manifest::verify(dir.path()).unwrap().keys, 4);
 }
 
-async fn connect(node: &TestNode) -> Client {
-    Client::connect(node.addr()).await.unwrap()
+async fn start_node() -> (TestNode, Client) {
+    let node = TestNode::start().await.unwrap();
+    let client = Client::connect(node.addr()).await.unwrap();
+    (node, client)
 }
 
 async fn create(client: &Client, dir: &Path) -> Result<CommandResult, CliError> {
@@ -60,16 +46,17 @@ async fn restore(client: &Client, dir: &Path, options: &[&str]) -> Result<String
 }
 
 #[tokio::test]
-async fn a_restored_cluster_gives_the_same_backup() {
-    let (nodes, dir) =
-        ([TestNode::start().await.unwrap(), TestNode::start().await.unwrap()], tempfile::tempdir().unwrap());
-    let (from, to) = (connect(&nodes[0]).await, connect(&nodes[1]).await);
+async fn restored_cluster_gives_identical_backup() {
+    let (_source, from) = start_node().await;
+    let (target, to) = start_node().await;
+    let dir = tempfile::tempdir().unwrap();
     from.put_many((0..500).map(|n| (format!("key {n}"), format!("value {n}")))).await;
     from.put("key 7", "another").context(WriteMode::Sibling).await.unwrap();
-    let (first, second) = (dir.path().join("first"), dir.path().join("second"));
+    let first = dir.path().join("first");
+    let second = dir.path().join("second");
     create(&from, &first).await.unwrap();
 
-    nodes[1].inject(Fault::Reject(ServerError::DiskFull)).await;
+    target.inject(Fault::Reject(ServerError::DiskFull)).await;
     assert_eq!(restore(&to, &first, &["--yes"]).await.unwrap(), "500 keys: 500 written, 0 unchanged\n");
     create(&to, &second).await.unwrap();
     assert_eq!(Manifest::verify(&second).unwrap(), Manifest::verify(&first).unwrap());
@@ -81,8 +68,7 @@ async fn a_restored_cluster_gives_the_same_backup() {
 
 #[tokio::test]
 async fn listing_resumes_after_outage() {
-    let node = TestNode::start().await.unwrap();
-    let client = connect(&node).await;
+    let (node, client) = start_node().await;
     client.put("a", "1").await.unwrap();
     let mut entries = Entries::new(&client, client.list(""));
     node.inject(Fault::Reject(ServerError::DiskFull)).await;
@@ -92,32 +78,32 @@ async fn listing_resumes_after_outage() {
 
 #[tokio::test]
 async fn rejects_corrupt_or_incomplete_backup() {
-    let (node, dir) = (TestNode::start().await.unwrap(), tempfile::tempdir().unwrap());
-    let client = connect(&node).await;
+    let (_node, client) = start_node().await;
+    let dir = tempfile::tempdir().unwrap();
     client.put("a", "1").await.unwrap();
     create(&client, dir.path()).await.unwrap();
-    let refused = create(&client, dir.path()).await.unwrap_err().message;
-    assert!(refused.contains("is not empty: choose a new directory"), "{refused}");
+    let error = create(&client, dir.path()).await.unwrap_err().message;
+    assert!(error.contains("is not empty: choose a new directory"), "{error}");
 
-    let refused = || Manifest::verify(dir.path()).unwrap_err().message;
+    let error = || Manifest::verify(dir.path()).unwrap_err().message;
     let manifest = dir.path().join("manifest.json");
     let text = fs::read_to_string(&manifest).unwrap();
-    for (from, to, why) in [
-        ("\"keys\": 1", "\"keys\": 2", "numbers of keys do not match"),
+    for (from, to, expected) in [
+        ("\"keys\": 1", "\"keys\": 2", "key counts do not match"),
         ("\"format\": 1", "\"format\": 2", "has format 2"),
-        ("backup", "dump", "this is no manifest"),
-        ("}", "", "it is damaged"),
+        ("backup", "dump", "not a backup manifest"),
+        ("}", "", "it is corrupt"),
     ] {
         fs::write(&manifest, text.replacen(from, to, 1)).unwrap();
-        assert!(refused().contains(why), "{}", refused());
+        assert!(error().contains(expected), "{}", error());
     }
     fs::write(&manifest, &text).unwrap();
     let file = dir.path().join(&Manifest::verify(dir.path()).unwrap().files[0].name);
     let data = fs::read_to_string(&file).unwrap();
     fs::write(&file, data.replace("\"1\"", "\"2\"")).unwrap();
-    assert!(refused().contains("its SHA-256 is wrong"), "{}", refused());
+    assert!(error().contains("its SHA-256 is wrong"), "{}", error());
     fs::write(&file, &data[1..]).unwrap();
-    assert!(refused().contains("bytes, but should have"), "{}", refused());
+    assert!(error().contains("bytes, but should have"), "{}", error());
     fs::remove_file(&manifest).unwrap();
     assert!(restore(&client, dir.path(), &["--yes"]).await.unwrap_err().message.contains("an interrupted one"));
 }

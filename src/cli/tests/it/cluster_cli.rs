@@ -139,7 +139,7 @@ fn invalid_arguments_are_explained() {
         (&["wait", "--for", "ready", "--timeout", "soon"], "--timeout soon"),
         (&["wait", "--for", "ready", "--http", "node-a"], "HOST:PORT, such as"),
         (&["cluster", "status", "--http", "node-a"], "HOST:PORT, such as"),
-        (&["serve", "--join", ""], "leave it out to found a cluster"),
+        (&["serve", "--join", ""], "omit it to bootstrap a cluster"),
     ] {
         run_without_node(arguments).expect_error(2, message);
     }

@@ -169,9 +169,9 @@ fn restore_reads_only_regular_files_in_backup() {
     symlink("/dev/zero", path("endless/manifest.json")).unwrap();
 
     for (backup, reason) in [
-        ("relative", "not the name of a file of a backup"),
-        ("absolute", "not the name of a file of a backup"),
-        ("device", "not the name of a file of a backup"),
+        ("relative", "not the name of a backup file"),
+        ("absolute", "not the name of a backup file"),
+        ("device", "not the name of a backup file"),
         ("link", "symbolic link"),
         ("fifo", "not a regular file"),
         ("sparse", "but should have"),

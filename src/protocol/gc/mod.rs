@@ -80,7 +80,7 @@ pub(super) struct GarbageCollector {
     grace: Duration,
     clock: GcClock,
     started_at: Instant,
-    /// The latest round of each partition in which this core has taken part since its start.
+    /// This shard's part in the latest round of each partition.
     participants: BTreeMap<Partition, Participant>,
     /// Number of loads in flight for all participants.
     loads: usize,

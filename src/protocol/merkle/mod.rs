@@ -11,7 +11,7 @@ pub use snapshot::{Digest, MAX_SNAPSHOT_LEAVES, MerkleSnapshot, SnapshotLeaf, To
 
 #[cfg(test)]
 mod fixtures {
-    use sloop_wire::types::{ActorId, Dot, Key, Value, WallTime};
+    use sloop_wire::types::{ActorId, Dot, Key, Value};
 
     use crate::causality::{Supersedes, VersionSet, Write};
 
@@ -21,14 +21,7 @@ mod fixtures {
 
     /// Returns a single version, which is a tombstone if `value` is `None`.
     pub(super) fn versions(counter: u64, value: Option<&'static str>) -> VersionSet {
-        let write = Write {
-            value: value.map(|value| Value::new(value).unwrap()),
-            supersedes: Supersedes::All,
-            operation: None,
-            is_retry: false,
-            written_at: WallTime(0),
-            expires_at: None,
-        };
+        let write = Write::for_test(value.map(|value| Value::new(value).unwrap()), Supersedes::All);
         VersionSet::default().create(Dot { actor: ActorId(1), counter }, write).unwrap().versions
     }
 }

@@ -1,6 +1,7 @@
 //! Layouts, which map each partition to its replicas, and the change from one layout to the next.
 //!
-//! The ring is divided into a fixed number of equal partitions that are placed explicitly (strategy 3 of Dynamo, §6.2).
+//! This is consistent hashing (Karger et al., 1997) with a fixed number of equal partitions that are placed explicitly,
+//! as in strategy 3 of Dynamo (§6.2).
 
 use std::sync::Arc;
 

@@ -218,7 +218,7 @@ mod tests {
             ("a sha256:12 read".to_owned(), "line 1: sha256: needs 64 hexadecimal digits"),
         ] {
             let error = parse(&text).unwrap_err();
-            assert!(refused.starts_with(why), "{text:?}: {refused}");
+            assert!(error.starts_with(expected), "{text:?}: {error}");
         }
     }
 }

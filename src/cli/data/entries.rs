@@ -5,7 +5,7 @@ use std::mem;
 use sloop_client::{Client, Entry, Key, Listing, Result};
 use sloop_wire::ring::Partition;
 
-use super::retry::Retries;
+use super::retry::{Retries, with_retries};
 
 /// Maximum number of keys in a batch.
 const MAX_BATCH_KEYS: usize = 100;
@@ -44,7 +44,8 @@ impl Entries {
             return Ok(None);
         }
         batch.reverse();
-        let mut entries = self.read(&batch).await?;
+        let mut entries: Vec<Entry> =
+            with_retries(|| async { self.client.get_many(&batch).await.into_iter().collect() }).await?;
         let bytes: usize = entries.iter().flat_map(Entry::siblings).map(|sibling| sibling.value.len()).sum();
         // Batches grow gradually but shrink immediately, so that large values fit in memory.
         self.batch_size =
@@ -76,16 +77,6 @@ impl Entries {
             match self.listing.next_page().await {
                 Err(error) => retries.wait(error).await?,
                 page => return page,
-            }
-        }
-    }
-
-    async fn read(&self, keys: &[Key]) -> Result<Vec<Entry>> {
-        let mut retries = Retries::default();
-        loop {
-            match self.client.get_many(keys).await.into_iter().collect() {
-                Err(error) => retries.wait(error).await?,
-                entries => return entries,
             }
         }
     }

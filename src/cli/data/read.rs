@@ -239,6 +239,6 @@ fn version_line(version: &VersionInfo, now: WallTime) -> String {
 }
 
 fn format_time(time: WallTime) -> String {
-    let time = SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(time.0));
-    time.map_or_else(|| time.0.to_string(), |time| humantime::format_rfc3339_millis(time).to_string())
+    let system_time = SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(time.0));
+    system_time.map_or_else(|| time.0.to_string(), |time| humantime::format_rfc3339_millis(time).to_string())
 }

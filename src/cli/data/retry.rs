@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use sloop_client::{Error, Operation, Result, ServerError};
+use sloop_client::{Error, Result, ServerError};
 use tokio::time::{Instant, sleep};
 
 /// How long a command waits for the cluster before it fails.
@@ -29,7 +29,7 @@ impl Retries {
 }
 
 /// Retries an operation until it succeeds. A write needs an operation id to make that idempotent.
-pub(super) async fn with_retries<T: 'static>(operation: impl Fn() -> Operation<T>) -> Result<T> {
+pub(super) async fn with_retries<T, F: IntoFuture<Output = Result<T>>>(operation: impl Fn() -> F) -> Result<T> {
     let mut retries = Retries::default();
     loop {
         match operation().await {

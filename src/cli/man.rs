@@ -171,7 +171,10 @@ mod tests {
         let help = Help::of::<Sloop>(&["serve"]).unwrap();
         let row = |name: &str| help.options.iter().find(|row| row.name == name).unwrap().about.clone();
         assert_eq!(row("--data-dir"), "directory for the node's data (./sloop-data)");
-        assert_eq!(row("--anti-entropy-interval"), "how often the node compares its Merkle trees with the other replicas (5s)");
+        assert_eq!(
+            row("--anti-entropy-interval"),
+            "how often the node compares its Merkle trees with the other replicas (5s)"
+        );
         assert!(row("--accepted-secret").starts_with("second cluster secret that is accepted"));
         assert!(help.about.starts_with("Run a node.") && help.usage.starts_with("sloop serve "));
         assert_eq!(Help::of::<Sloop>(&["fly"]), None);

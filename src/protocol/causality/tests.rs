@@ -42,6 +42,11 @@ fn put_with_id(id: &str, text: &str) -> Write {
     Write { operation: Some(operation), ..put(text, Supersedes::Nothing) }
 }
 
+/// Returns the versions of a key after its first write.
+fn singleton(dot: Dot, write: Write) -> VersionSet {
+    VersionSet::default().create(dot, write).unwrap().versions
+}
+
 fn dots(versions: &VersionSet) -> Vec<Dot> {
     versions.as_slice().iter().map(|version| version.dot).collect()
 }
@@ -90,7 +95,8 @@ proptest! {
     /// Compares each state with every earlier state of any replica.
     #[test]
     fn fast_paths_match_join_and_digest(operations in any::<bool>(), steps in steps(30)) {
-        let (mut world, mut earlier) = (World::new(3, 4, operations), vec![]);
+        let mut world = World::new(3, 4, operations);
+        let mut earlier = vec![];
         for step in steps {
             world.step(step);
             for versions in world.version_sets() {
@@ -151,7 +157,7 @@ fn context_supersedes_exactly_the_versions_read() {
 /// Plain version vectors lose writes here: if all writers use one coordinator, its counter covers all earlier writes.
 #[test]
 fn no_interleaved_write_is_lost() {
-    let base = VersionSet::default().create(dot(1, 1), put("base", Supersedes::All)).unwrap().versions;
+    let base = singleton(dot(1, 1), put("base", Supersedes::All));
     let context = base.context();
 
     let mut versions = base;
@@ -184,7 +190,7 @@ fn only_concurrent_writes_become_siblings() {
 
 #[test]
 fn delete_leaves_only_a_tombstone() {
-    let versions = VersionSet::default().create(dot(1, 1), put("1", Supersedes::All)).unwrap().versions;
+    let versions = singleton(dot(1, 1), put("1", Supersedes::All));
 
     let deleted = versions.create(dot(1, 2), delete(Supersedes::All)).unwrap();
 
@@ -237,9 +243,9 @@ fn writer_replaces_own_write_through_any_coordinator() {
 /// The first attempt arrives after a write has replaced the version of the retry.
 #[test]
 fn replacing_a_retry_replaces_the_first_attempt() {
-    let late = VersionSet::default().create(dot(1, 1), put_with_id("op", "v")).unwrap().versions;
+    let late = singleton(dot(1, 1), put_with_id("op", "v"));
     let retry = Write { is_retry: true, ..put_with_id("op", "v") };
-    let done = VersionSet::default().create(dot(2, 1), retry).unwrap().versions;
+    let done = singleton(dot(2, 1), retry);
     let deleted = done.create(dot(2, 2), delete(Supersedes::Seen(done.context()))).unwrap().versions;
 
     let joined = late.join(&deleted);
@@ -256,13 +262,13 @@ fn forged_context_cannot_break_invariants() {
     let mut history = CausalHistory::default();
     history.mark_replaced([ReplacedRetry { operation, logical_time: u64::MAX }]);
     write.supersedes = Supersedes::Seen(Context::from_history(history));
-    let versions = VersionSet::default().create(dot(1, 1), write).unwrap().versions;
+    let versions = singleton(dot(1, 1), write);
     assert_eq!(VersionSet::new(versions.history().clone(), versions.as_slice()), Ok(versions));
 }
 
 #[test]
 fn merge_reports_replaced_operations() {
-    let first = VersionSet::default().create(dot(1, 1), put_with_id("op", "v")).unwrap().versions;
+    let first = singleton(dot(1, 1), put_with_id("op", "v"));
     let second = first.create(dot(1, 2), put("w", Supersedes::All)).unwrap().versions;
     let hash = first.as_slice()[0].operation().unwrap().hash();
     let expected = Replacement { operation: hash, logical_time: 4, by: dot(1, 2) };
@@ -276,9 +282,9 @@ fn merge_reports_replaced_operations() {
 
 #[test]
 fn without_replaced_removes_all_duplicates() {
-    let first = VersionSet::default().create(dot(1, 1), put_with_id("op", "v")).unwrap().versions;
+    let first = singleton(dot(1, 1), put_with_id("op", "v"));
     let retry = Write { is_retry: true, ..put_with_id("op", "v") };
-    let second = VersionSet::default().create(dot(2, 1), retry).unwrap().versions;
+    let second = singleton(dot(2, 1), retry);
     let both = first.join(&second);
     let duplicate = both.version(dot(2, 1)).unwrap();
 
@@ -290,7 +296,7 @@ fn without_replaced_removes_all_duplicates() {
 #[test]
 fn without_replaced_records_the_retried_operation() {
     let retried = Write { is_retry: true, ..put_with_id("o1", "again") };
-    let versions = VersionSet::default().create(dot(1, 1), put_with_id("o2", "other")).unwrap().versions;
+    let versions = singleton(dot(1, 1), put_with_id("o2", "other"));
     let versions = versions.create(dot(1, 2), retried).unwrap().versions;
     let duplicate = versions.as_slice().iter().find(|version| version.dot == dot(1, 2)).unwrap();
     let operation = duplicate.operation().unwrap().hash();
@@ -315,9 +321,9 @@ fn history_retains_most_recently_replaced_operations() {
 
 #[test]
 fn readers_see_one_version_per_operation() {
-    let first = VersionSet::default().create(dot(1, 1), put_with_id("op", "v")).unwrap().versions;
-    let second = VersionSet::default().create(dot(2, 1), put_with_id("op", "v")).unwrap().versions;
-    let unrelated = VersionSet::default().create(dot(3, 1), put_with_id("another", "v")).unwrap().versions;
+    let first = singleton(dot(1, 1), put_with_id("op", "v"));
+    let second = singleton(dot(2, 1), put_with_id("op", "v"));
+    let unrelated = singleton(dot(3, 1), put_with_id("another", "v"));
 
     let joined = second.join(&first).join(&unrelated);
 
@@ -330,9 +336,9 @@ fn readers_see_one_version_per_operation() {
 /// Each of three duplicates is superseded on a replica that has another one.
 #[test]
 fn duplicates_never_all_replace_each_other() {
-    let first = VersionSet::default().create(dot(1, 1), put_with_id("op", "v")).unwrap().versions;
+    let first = singleton(dot(1, 1), put_with_id("op", "v"));
     let later = first.create(dot(1, 2), put("w", Supersedes::All)).unwrap().versions;
-    let second = VersionSet::default().create(dot(2, 1), put_with_id("op", "v")).unwrap().versions;
+    let second = singleton(dot(2, 1), put_with_id("op", "v"));
     let blind = Write { supersedes: Supersedes::All, ..put_with_id("op", "v") };
     let third = later.create(dot(3, 1), blind).unwrap().versions;
 
@@ -351,10 +357,10 @@ fn sibling_limit_applies_to_writes_not_joins() {
             versions.create(dot(actor, n), put("v", Supersedes::Nothing)).unwrap().versions
         })
     };
-    let (one, other) = (full(1), full(2));
+    let one = full(1);
+    let other = full(2);
     let error = one.create(dot(1, 101), put("v", Supersedes::Nothing)).unwrap_err();
-    let (siblings, max) = (101, 100);
-    assert_eq!(error, VersionLimit::Siblings { siblings, max });
+    assert_eq!(error, VersionLimit::Siblings { siblings: 101, max: 100 });
 
     let joined = one.join(&other);
     assert_eq!(joined.with_values().count(), 200);
@@ -368,8 +374,8 @@ fn sibling_limit_applies_to_writes_not_joins() {
 #[test]
 fn size_limit_applies_to_writes_not_joins() {
     let large = || Write::for_test(Some(Value::new(vec![0; MAX_VALUE_BYTES]).unwrap()), Supersedes::Nothing);
-    let one = VersionSet::default().create(dot(1, 1), large()).unwrap().versions;
-    let other = VersionSet::default().create(dot(2, 1), large()).unwrap().versions;
+    let one = singleton(dot(1, 1), large());
+    let other = singleton(dot(2, 1), large());
 
     let error = one.create(dot(1, 2), large()).unwrap_err();
     assert!(matches!(error, VersionLimit::Bytes { bytes, max: MAX_VERSION_SET_BYTES } if bytes > 2 * MAX_VALUE_BYTES));
@@ -384,8 +390,7 @@ fn clock_limit_applies_to_writes_not_joins() {
 
     let unknown = || Supersedes::Seen(Context::from_history(vector(&[(1 << 40, 1)])));
     let error = one.create(dot(0, 1), put("v", unknown())).unwrap_err();
-    let (entries, max) = (4_098, 4_096);
-    assert_eq!(error, VersionLimit::Clock { entries, max });
+    assert_eq!(error, VersionLimit::Clock { entries: 4_098, max: 4_096 });
     assert_eq!(one.join(&other).history().ranges().len(), 2 * MAX_CLOCK_ENTRIES);
 
     // A node that has restarted writes as a new actor.
@@ -447,8 +452,7 @@ fn fingerprint_collision_does_not_bypass_mac() {
 
 #[test]
 fn new_rejects_invariant_violations() {
-    let version =
-        |id: Dot| VersionSet::default().create(id, put("v", Supersedes::All)).unwrap().versions.as_slice()[0].clone();
+    let version = |id: Dot| singleton(id, put("v", Supersedes::All)).as_slice()[0].clone();
     let covered = || vector(&[(1, 2)]);
     assert!(VersionSet::new(covered(), vec![version(dot(1, 1)), version(dot(1, 2))]).is_ok());
     let twice = VersionSet::new(covered(), vec![version(dot(1, 1)), version(dot(1, 1))]);
@@ -461,7 +465,7 @@ fn new_rejects_invariant_violations() {
 #[test]
 #[should_panic(expected = "used a second time")]
 fn reusing_a_dot_panics() {
-    let versions = VersionSet::default().create(dot(1, 1), put("1", Supersedes::All)).unwrap().versions;
+    let versions = singleton(dot(1, 1), put("1", Supersedes::All));
     let _ = versions.create(dot(1, 1), put("2", Supersedes::All));
 }
 

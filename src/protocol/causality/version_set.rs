@@ -265,7 +265,8 @@ impl VersionSet {
 
     /// Returns the versions of both sides, sorted by dot, except those that the other side has replaced.
     fn surviving(&self, other: &VersionSet) -> SmallVec<[Version; 1]> {
-        let (mut ours, mut theirs) = (self.versions.iter().peekable(), other.versions.iter().peekable());
+        let mut ours = self.versions.iter().peekable();
+        let mut theirs = other.versions.iter().peekable();
         let mut survivors = SmallVec::new();
         loop {
             let order = match (ours.peek(), theirs.peek()) {

@@ -120,7 +120,8 @@ fn all_valid(before: &Layout, nodes: &[LayoutNode], config: ReplicationConfig) -
 
 /// An independent implementation of the rules, which finds the shares by numerical search.
 fn is_valid(layout: &Layout) -> bool {
-    let (partitions, replica_count) = (f64::from(layout.partitions()), layout.replica_count());
+    let partitions = f64::from(layout.partitions());
+    let replica_count = layout.replica_count();
     let names: BTreeSet<&str> = layout.nodes().iter().map(|node| &*node.zone).collect();
     let needed = names.len().min(replica_count);
     let spans = |partition| {
@@ -295,29 +296,21 @@ fn remaining_replicas_keep_their_order() {
 
 #[test]
 fn zones_take_precedence_over_weights() {
-    let loads = |layout: &Layout, nodes: &[LayoutNode]| -> Vec<u32> {
+    // Returns the load of each node, given by zone and weight. There are 3 * 64 = 192 replicas in each case.
+    let loads = |nodes: &[(&str, u32)]| -> Vec<u32> {
+        let nodes: Vec<_> = (0..).zip(nodes).map(|(i, (zone, weight))| layout_node(i, zone, *weight)).collect();
+        let layout = bootstrapped(64).next(nodes.clone(), REPLICATION);
         let index = |node: &LayoutNode| layout.nodes().iter().position(|other| other.id == node.id).unwrap();
         nodes.iter().map(|node| layout.partition_counts()[index(node)]).collect()
     };
-    // There are 3 * 64 = 192 replicas in each case.
-    let by_weight = [layout_node(0, "", 1), layout_node(1, "", 1), layout_node(2, "", 2), layout_node(3, "", 2)];
-    assert_eq!(loads(&bootstrapped(64).next(by_weight.to_vec(), REPLICATION), &by_weight), [32, 32, 64, 64]);
-    let oversized = [layout_node(0, "", 1), layout_node(1, "", 1), layout_node(2, "", 1), layout_node(3, "", 100)];
-    let mut capped = loads(&bootstrapped(64).next(oversized.to_vec(), REPLICATION), &oversized);
+    assert_eq!(loads(&[("", 1), ("", 1), ("", 2), ("", 2)]), [32, 32, 64, 64]);
+    let mut capped = loads(&[("", 1), ("", 1), ("", 1), ("", 100)]);
     assert_eq!(capped[3], 64, "no node holds a partition twice");
     capped.sort_unstable();
     assert_eq!(capped, [42, 43, 43, 64]);
-    let small_zone = [layout_node(0, "a", 1), layout_node(1, "b", 1), layout_node(2, "c", 1), layout_node(3, "c", 1)];
-    assert_eq!(loads(&bootstrapped(64).next(small_zone.to_vec(), REPLICATION), &small_zone), [64, 64, 32, 32]);
-    let scarce = [
-        layout_node(0, "a", 1),
-        layout_node(1, "b", 1),
-        layout_node(2, "b", 1),
-        layout_node(3, "b", 1),
-        layout_node(4, "b", 4),
-    ];
-    let scarce_loads = loads(&bootstrapped(64).next(scarce.to_vec(), REPLICATION), &scarce);
-    assert_eq!((scarce_loads[0], scarce_loads[4]), (64, 64), "the small zone has a replica of each partition");
+    assert_eq!(loads(&[("a", 1), ("b", 1), ("c", 1), ("c", 1)]), [64, 64, 32, 32]);
+    let scarce = loads(&[("a", 1), ("b", 1), ("b", 1), ("b", 1), ("b", 4)]);
+    assert_eq!((scarce[0], scarce[4]), (64, 64), "the small zone has a replica of each partition");
 }
 
 #[test]
@@ -342,14 +335,9 @@ fn computes_layouts_of_500_nodes() {
 
 #[test]
 fn layout_and_hash_are_stable() {
-    let nodes = vec![
-        layout_node(0, "a", 1),
-        layout_node(1, "b", 2),
-        layout_node(2, "b", 1),
-        layout_node(3, "c", 3),
-        layout_node(4, "d", 1),
-    ];
-    let layout = bootstrapped(16).next(nodes, REPLICATION);
+    let nodes = [(0, "a", 1), (1, "b", 2), (2, "b", 1), (3, "c", 3), (4, "d", 1)];
+    let nodes = nodes.map(|(i, zone, weight)| layout_node(i, zone, weight));
+    let layout = bootstrapped(16).next(nodes.into(), REPLICATION);
     let replicas: Vec<String> = layout.all_replica_indices().iter().map(u16::to_string).collect();
     assert_eq!(
         (replicas.concat(), layout.id().hash),
@@ -361,8 +349,9 @@ fn layout_and_hash_are_stable() {
 fn validation_reports_each_violation() {
     let good = bootstrapped(4).next(uniform_nodes(0..4, 1), REPLICATION);
     let with = |change: fn(&mut Vec<LayoutNode>, &mut Vec<u16>, &mut ReplicationConfig)| {
-        let (mut nodes, mut replicas, mut config) =
-            (good.nodes().to_vec(), good.all_replica_indices().to_vec(), REPLICATION);
+        let mut nodes = good.nodes().to_vec();
+        let mut replicas = good.all_replica_indices().to_vec();
+        let mut config = REPLICATION;
         change(&mut nodes, &mut replicas, &mut config);
         let id = Layout::new(2, config, nodes.clone(), replicas.clone()).id();
         Layout::from_parts(id, config, nodes, replicas)
@@ -482,13 +471,14 @@ fn documented_balance_table_is_current() {
             let (min, max) = (counts.iter().min().unwrap(), counts.iter().max().unwrap());
             if min == max { format!("{min}") } else { format!("{min} to {max}") }
         };
-        let primaries = primary_counts(&layout);
         let grown = layout.next(uniform_nodes(0..nodes + 1, 1), REPLICATION);
         let shrunk = layout.next(uniform_nodes(1..nodes, 1), REPLICATION);
-        let (joined, left) = (moves(&layout, &grown), moves(&layout, &shrunk));
+        let joined = moves(&layout, &grown);
+        let left = moves(&layout, &shrunk);
         assert_eq!((joined.0, left.0), (joined.1, left.1), "more moves than necessary");
         let percent = joined.0 as f64 / 30.72;
-        let (loads, primaries) = (range(&layout.partition_counts()), range(&primaries));
+        let loads = range(&layout.partition_counts());
+        let primaries = range(&primary_counts(&layout));
         let line = format!("| {nodes} | {loads} | {primaries} | {} ({percent:.1} %) | {} |", joined.0, left.0);
         if documented.lines().all(|documented| documented != line) {
             missing.push(line);

@@ -46,7 +46,7 @@ fn conditional_retry_matches_only_its_own_attempt() {
         "cluster nodes=3
          > put k 1 if-absent op x at replica1 -> written
          > put k 1 if-absent op x retry at replica2 -> deduplicated
-         > put k 2 if-absent op y retry at replica2 -> An earlier try may have",
+         > put k 2 if-absent op y retry at replica2 -> An earlier attempt may have",
     );
 }
 

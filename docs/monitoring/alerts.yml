@@ -1,8 +1,8 @@
-# Alerts for Prometheus. What each one means, and what to do: docs/OPERATING.md, "Alarms".
+# Alerts for Prometheus. What each one means, and what to do: docs/operating/recover.md, "Alarms".
 #
 #   rule_files: [alerts.yml]
 #
-# The job is called `sloop`, as in docs/METRICS.md. "page": act now. "ticket": act in the next days.
+# The job is called `sloop`, as in docs/reference/metrics.md. "page": act now. "ticket": act in the next days.
 groups:
   - name: sloop
     rules:

@@ -1,4 +1,4 @@
-//! The admin API of a node (docs/HTTP.md): its response types, an HTTP client, and a parser for `/metrics`.
+//! The admin API of a node (docs/clients/http.md): its response types, an HTTP client, and a parser for `/metrics`.
 //!
 //! The server serializes these types and its clients deserialize them. Their doc comments become the descriptions in
 //! the OpenAPI document.

@@ -1,4 +1,5 @@
-//! The history file format: JSON Lines, with a header followed by one event per line (docs/HISTORY.md).
+//! The history file format: JSON Lines, with a header followed by one event per line
+//! (docs/reference/history-format.md).
 
 #[cfg(test)]
 mod tests;

@@ -1,4 +1,4 @@
-//! A Jepsen-style checker that verifies recorded histories against the guarantees in docs/PROMISES.md.
+//! A Jepsen-style checker that verifies recorded histories against the guarantees in docs/concepts/guarantees.md.
 //!
 //! A [`History`] records the requests of clients and the responses of one or more nodes, which may crash at any time.
 //! [`check`] verifies that:

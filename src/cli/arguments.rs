@@ -24,7 +24,7 @@ pub(super) fn parse<T: FromArgs>(arguments: impl Iterator<Item = OsString>) -> R
     Err(EarlyExit { output, status: Ok(()) })
 }
 
-/// Returns the version of the binary, its protocol and its data format (docs/UPGRADING.md).
+/// Returns the version of the binary, its protocol and its data format (docs/operating/upgrade.md).
 fn version() -> String {
     let VersionRange { min, max } = SUPPORTED_VERSIONS;
     let protocol = if min == max { max.to_string() } else { format!("{min} to {max}") };

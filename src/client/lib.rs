@@ -1,6 +1,6 @@
 //! The async Rust client for sloop, built on Tokio, with pipelining, token-aware routing, hedging and safe retries.
 //!
-#![doc = include_str!("../../docs/CLIENT.md")]
+#![doc = include_str!("../../docs/clients/rust.md")]
 
 mod error;
 mod config;

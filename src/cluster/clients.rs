@@ -184,7 +184,7 @@ impl HistoryRecorder {
         }
     }
 
-    /// Creates a recorder that also writes the history to a file (docs/HISTORY.md).
+    /// Creates a recorder that also writes the history to a file (docs/reference/history-format.md).
     pub fn with_file(seed: u64, path: &Path) -> io::Result<HistoryRecorder> {
         let mut file = BufWriter::new(File::create(path)?);
         writeln!(file, "{}", jsonl::header())?;

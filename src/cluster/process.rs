@@ -1,7 +1,7 @@
 //! Runs `sloop serve` as a child process.
 //!
-//! The node shuts down when its standard input closes, so it never outlives its parent, even if the parent gets SIGKILL.
-//! It also has its own process group, so Ctrl-C reaches only the parent.
+//! The node shuts down when its standard input closes, so it never outlives its parent, even if the parent gets
+//! SIGKILL. It also has its own process group, so Ctrl-C reaches only the parent.
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom};

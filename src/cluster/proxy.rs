@@ -1,8 +1,8 @@
 //! A fault-injecting proxy in front of a node, which cuts links and delays and reorders messages.
 //!
 //! The node advertises the proxy's address, so all traffic from other nodes passes through it. Connections between
-//! replicas are forwarded frame by frame, and their frames are counted by kind. The proxy identifies the sending node by
-//! the source address of its UDP packets, and by the node id in its TCP handshake. Clients are forwarded unchanged.
+//! replicas are forwarded frame by frame, and their frames are counted by kind. The proxy identifies the sending node
+//! by the source address of its UDP packets, and by the node id in its TCP handshake. Clients are forwarded unchanged.
 
 #[cfg(test)]
 mod tests;
@@ -29,7 +29,7 @@ use tokio::time::sleep_until;
 use crate::addrs::NodeAddrs;
 use crate::network::{Links, Network};
 
-/// Size of the header of a handshake message: "SLOP" and the length (docs/PROTOCOL.md).
+/// Size of the header of a handshake message: "SLOP" and the length (docs/reference/protocol.md).
 const MESSAGE_HEADER_BYTES: usize = 6;
 /// Offset of the connection kind in the first handshake message, after the version range and the features.
 const CONNECTION_KIND_OFFSET: usize = MESSAGE_HEADER_BYTES + 2 + 2 + 8;
@@ -225,7 +225,8 @@ impl Shared {
         }
     }
 
-    /// Forwards the rest of a connection from another node, starting with the `auth_request` in which it identifies itself.
+    /// Forwards the rest of a connection from another node, starting with the `auth_request` in which it identifies
+    /// itself.
     async fn forward_peer(
         &self,
         kind: u8,

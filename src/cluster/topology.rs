@@ -114,7 +114,8 @@ impl TestRun<'_> {
         self.retry(&args.join(" "), async |via| self.run_cli(via, &command).await.map(drop)).await
     }
 
-    /// Waits until all other nodes know that a node is being replaced. Until then, they reject a new node with its name.
+    /// Waits until all other nodes know that a node is being replaced. Until then, they reject a new node with its
+    /// name.
     async fn wait_for_staged_replacement(&self, index: usize, name: &str) -> Result<()> {
         self.retry(&format!("announcing the replacement of {name}"), async |_| {
             for other in self.active_nodes().into_iter().filter(|&other| other != index) {

@@ -1,7 +1,7 @@
 //! `sloop torture`: injects random faults into a local cluster, and checks the history of its clients.
 //!
-//! Up to two transient faults and one topology change overlap. The seed determines the faults, but not the timing of the
-//! processes. At the end, the cluster recovers, all keys are read through every node, and the history is checked.
+//! Up to two transient faults and one topology change overlap. The seed determines the faults, but not the timing of
+//! the processes. At the end, the cluster recovers, all keys are read through every node, and the history is checked.
 //!
 //! A node loses its disk only after all replicas have converged, so with W = 2 every write survives on some replica.
 
@@ -64,7 +64,7 @@ pub struct TortureReport {
 }
 
 impl TortureConfig {
-    /// Returns the file that the history is written to (docs/HISTORY.md).
+    /// Returns the file that the history is written to (docs/reference/history-format.md).
     pub fn history_path(&self) -> PathBuf {
         self.dir.join("history")
     }

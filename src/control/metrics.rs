@@ -344,7 +344,7 @@ mod tests {
         let alerts = include_str!("../../docs/monitoring/alerts.yml");
         let tests = include_str!("../../docs/monitoring/alerts.test.yml");
         for name in alerts.lines().filter_map(|line| line.trim().strip_prefix("- alert: ")) {
-            assert!(include_str!("../../docs/OPERATING.md").contains(&format!("| `{name}` |")), "{name}");
+            assert!(include_str!("../../docs/operating/recover.md").contains(&format!("| `{name}` |")), "{name}");
             assert!(tests.contains(&format!("alertname=\"{name}\"")), "no test makes {name} fire");
         }
         let healthy = tests.split("\n  - ").nth(1).expect("the first test is that of a healthy cluster");
@@ -355,10 +355,10 @@ mod tests {
 
     #[test]
     fn every_metric_is_documented() {
-        let documented = include_str!("../../docs/METRICS.md");
+        let documented = include_str!("../../docs/reference/metrics.md");
         for line in render_all().lines().filter(|line| line.starts_with("# TYPE")) {
             let name = line.split(' ').nth(2).unwrap();
-            assert!(documented.contains(&format!("`{name}`")), "{name} is not in docs/METRICS.md");
+            assert!(documented.contains(&format!("`{name}`")), "{name} is not in docs/reference/metrics.md");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Connection limits and fairness for one port of the control thread (docs/LIMITS.md).
+//! Connection limits and fairness for one port of the control thread (docs/reference/limits.md).
 //!
 //! A full pool evicts an old, idle connection instead of rejecting the new one, so that stalled connections cannot
 //! keep out health checks or clients. The pool also divides the thread's CPU time between tenants.

@@ -1,4 +1,4 @@
-//! Records the requests and responses of a run in a history (docs/HISTORY.md).
+//! Records the requests and responses of a run in a history (docs/reference/history-format.md).
 
 use std::sync::mpsc::SyncSender;
 use std::time::{Duration, Instant};

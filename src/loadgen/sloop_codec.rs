@@ -1,4 +1,4 @@
-//! The [`Codec`] for sloop's binary protocol (docs/PROTOCOL.md).
+//! The [`Codec`] for sloop's binary protocol (docs/reference/protocol.md).
 //!
 //! Requests are those that the bundled clients send by default: each has a deadline and the time at which it was sent,
 //! and each write has an operation id. The generator neither retries nor hedges, so like the Python client it sets no

@@ -4,7 +4,7 @@ use std::fmt;
 
 use sloop_wire::types::CoreId;
 
-/// The id of a WAL. Each core starts a new WAL at every startup (docs/STORAGE.md).
+/// The id of a WAL. Each core starts a new WAL at every startup (docs/internals/storage.md).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LogId {
     /// The startup number, counted from 1 in each data directory.

@@ -1,4 +1,4 @@
-//! A shard's counters and gauges, from which the metrics are derived (docs/METRICS.md).
+//! A shard's counters and gauges, from which the metrics are derived (docs/reference/metrics.md).
 
 use std::time::Duration;
 

@@ -7,7 +7,7 @@
 Keys and values are bytes, and strings are encoded as UTF-8. All times are in seconds.
 
 A `Client` is thread-safe, and retries failed requests on other nodes. A `Connection` is a single connection to one
-node, without retries. This module was written from docs/PROTOCOL.md alone.
+node, without retries. This module was written from docs/reference/protocol.md alone.
 """
 
 from __future__ import annotations
@@ -90,7 +90,7 @@ class Unavailable(Error):
 
 
 class ServerError(Error):
-    """An error response from a node. docs/PROTOCOL.md lists the codes."""
+    """An error response from a node. docs/reference/protocol.md lists the codes."""
 
     def __init__(self, code, first, second, message):
         super().__init__(f"{message} (code {code})")

@@ -1,4 +1,4 @@
-//! Divides shared resources fairly between tenants (docs/LIMITS.md).
+//! Divides shared resources fairly between tenants (docs/reference/limits.md).
 //!
 //! [`FairShare`] decides how much of a resource a tenant may hold, and [`FairQueue`] decides which tenant goes next.
 //! Workers use them directly. [`Limiter`] wraps a `FairShare` for asynchronous tasks and for use across threads.

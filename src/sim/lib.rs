@@ -1,5 +1,5 @@
 //! Deterministic simulation testing in the style of FoundationDB: whole clusters run in one thread on virtual time,
-//! under random faults that are reproducible from a seed (docs/SIMULATION.md).
+//! under random faults that are reproducible from a seed (docs/internals/simulation.md).
 //!
 //! Each module uses only the modules above it:
 //! ```text

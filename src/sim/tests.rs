@@ -36,12 +36,12 @@ fn a_seed_repeats_a_run_exactly() {
 
 #[test]
 fn docs_list_every_scenario_and_fault() {
-    let text = include_str!("../../docs/SIMULATION.md");
+    let text = include_str!("../../docs/internals/simulation.md");
     let scenarios = Scenario::ALL.iter().map(|scenario| format!("| `{}` |", scenario.name()));
     let faults = Coverage::default()
         .of(CoverageKind::Fault)
         .map(|(fault, _)| format!("| {} |", fault.name()))
         .collect::<Vec<_>>();
     let missing: Vec<String> = scenarios.chain(faults).filter(|row| !text.contains(row)).collect();
-    assert!(missing.is_empty(), "docs/SIMULATION.md lacks {missing:#?}");
+    assert!(missing.is_empty(), "docs/internals/simulation.md lacks {missing:#?}");
 }

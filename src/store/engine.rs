@@ -39,7 +39,7 @@ mod admission;
 /// Age at which the memtable is flushed while the disk is full. Compaction frees space only for flushed deletes.
 const FLUSH_AGE_WHEN_FULL: Duration = Duration::from_secs(2);
 
-/// The limits of a shard's engine. The `memory` setting is divided among the first three (docs/STORAGE.md).
+/// The limits of a shard's engine. The `memory` setting is divided among the first three (docs/internals/storage.md).
 #[derive(Clone, Copy, Debug)]
 pub struct EngineConfig {
     /// Writes are rejected while the WAL queue, the dirty entries and the frozen flush together use this many bytes.

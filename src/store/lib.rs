@@ -1,4 +1,4 @@
-//! The storage engine: write-ahead log (WAL), memtable and crash recovery (docs/STORAGE.md).
+//! The storage engine: write-ahead log (WAL), memtable and crash recovery (docs/internals/storage.md).
 //!
 //! A write is appended to its shard's [`wal`], and is durable once that group commit completes. From then on the
 //! [`memtable`] serves it, until a [`Flush`] moves it to the LSM tree.

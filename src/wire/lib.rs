@@ -2,9 +2,9 @@
 //!
 //! Clients and nodes share this crate, which does no I/O. Applications use it through `sloop-client`.
 //!
-//! All integers are little-endian, and those that clients decode have a fixed width. `docs/PROTOCOL.md` specifies the
-//! format for clients in other languages. Decoders check every length against its limit and against the remaining input
-//! before they allocate, and reject invalid input with a [`DecodeError`].
+//! All integers are little-endian, and those that clients decode have a fixed width. `docs/reference/protocol.md`
+//! specifies the format for clients in other languages. Decoders check every length against its limit and against the
+//! remaining input before they allocate, and reject invalid input with a [`DecodeError`].
 
 pub mod limits;
 pub mod backoff;

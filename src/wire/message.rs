@@ -291,7 +291,8 @@ pub struct QuorumReport {
     /// Whether fewer than R replicas responded, which the read's staleness bound allowed.
     pub degraded: bool,
     /// The staleness bound of a read: it reflects every write that W replicas had acknowledged more than this many
-    /// milliseconds earlier. 0 if enough replicas responded, and `None` if no bound is known (docs/CONSISTENCY.md).
+    /// milliseconds earlier. 0 if enough replicas responded, and `None` if no bound is known
+    /// (docs/concepts/consistency.md).
     pub staleness_ms: Option<u32>,
     /// Whether the reply lacks a write that the context in [`Get::after`] includes.
     pub behind_context: bool,

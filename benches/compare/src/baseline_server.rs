@@ -37,7 +37,7 @@ const MAX_EVENTS: usize = 1_024;
 /// Buffer space for one read, in bytes.
 const READ_BYTES: usize = 64 * 1024;
 
-/// The position of the correlation id in a frame (docs/PROTOCOL.md).
+/// The position of the correlation id in a frame (docs/reference/protocol.md).
 const ID: Range<usize> = 4..12;
 
 /// The epoll token of the listener. Connections have higher ones.

@@ -25,7 +25,7 @@ fn end(outcome: Outcome) -> Event {
     Event::End { id: ID, outcome }
 }
 
-/// Any change to these bytes requires a new format version and an update of docs/HISTORY.md.
+/// Any change to these bytes requires a new format version and an update of docs/reference/history-format.md.
 #[test]
 fn encoding_matches_golden_lines() {
     let put = Action::Write { value: Some(value("v1")), replaces: Replaces::Current };
@@ -206,9 +206,9 @@ fn first_line_must_name_the_format() {
 
 #[test]
 fn documented_example_is_valid() {
-    let document = include_str!("../../../docs/HISTORY.md");
+    let document = include_str!("../../../docs/reference/history-format.md");
     let history = document.split("```").nth(1).expect("the first example").trim_start();
-    let history = read("docs/HISTORY.md", history.as_bytes()).unwrap();
+    let history = read("docs/reference/history-format.md", history.as_bytes()).unwrap();
     assert_eq!((history.totals(), history.quiescent_times().len()), ((3, 2), 1));
     assert_eq!(check(&history, Mode::Cluster), vec![]);
 }

@@ -1,4 +1,4 @@
-//! `sloop sim`: simulates whole clusters with random faults (docs/SIMULATION.md).
+//! `sloop sim`: simulates whole clusters with random faults (docs/internals/simulation.md).
 
 mod pool;
 mod options;

@@ -77,6 +77,8 @@ pub(super) fn summary(config: &SweepConfig, totals: &Totals, elapsed: Elapsed) -
 /// Returns all results as one JSON object.
 pub(super) fn json(config: &SweepConfig, totals: &Totals, elapsed: Elapsed, found: Option<&ViolationReport>) -> Json {
     let coverage = &totals.coverage;
+    let reached: Map<_, _> =
+        CoveragePoint::ALL.iter().map(|&point| (qualified_name(point), json!(coverage.hits(point)))).collect();
     json!({
         "scenario": config.sweep.scenario.name(),
         "from": config.from,
@@ -90,7 +92,7 @@ pub(super) fn json(config: &SweepConfig, totals: &Totals, elapsed: Elapsed, foun
         "operationsPerCpuSecond": totals.calls as f64 / elapsed.cpu,
         "faults": coverage.faults(),
         "faultsPerCpuSecond": coverage.faults() as f64 / elapsed.cpu,
-        "reached": CoveragePoint::ALL.iter().map(|point| (qualified_name(*point), json!(coverage.hits(*point)))).collect::<Map<_, _>>(),
+        "reached": reached,
         "never": coverage.never().map(qualified_name).collect::<Vec<_>>(),
         "violation": found.map(ViolationReport::json),
     })
@@ -165,7 +167,8 @@ impl ViolationReport {
         let key = violation.key.as_ref().map_or(String::new(), |key| format!(", key {key}"));
         let events: String = events.iter().map(|event| format!("{event}\n")).collect();
         format!(
-            "\n{} (docs/PROMISES.md) at {} s of virtual time{key}\n  {}\n\nevents before it:\n{events}\nall events: \
+            "\n{} (docs/concepts/guarantees.md) at {} s of virtual time{key}\n  {}\n\n\
+             events before it:\n{events}\nall events: \
              {repeat}\n",
             self.headline(),
             seconds(violation),

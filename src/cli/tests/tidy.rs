@@ -495,7 +495,8 @@ fn lines_are_well_formed() {
 #[test]
 fn architecture_doc_refers_to_existing_code() {
     let root = Path::new(ROOT);
-    let text = fs::read_to_string(root.join("docs/ARCHITECTURE.md")).expect("docs/ARCHITECTURE.md is there");
+    let text = fs::read_to_string(root.join("docs/internals/architecture.md"))
+        .expect("docs/internals/architecture.md is there");
     let is_path = |name: &&str| name.ends_with(".rs") || name.ends_with('/');
     let exists = |name: &&str| ["src/protocol", "src", "."].iter().any(|top| root.join(top).join(name).exists());
     let named: Vec<&str> = text.split('`').skip(1).step_by(2).filter(is_path).collect();
@@ -512,10 +513,10 @@ fn architecture_doc_refers_to_existing_code() {
 
 #[test]
 fn architecture_doc_lists_crate_dependencies() {
-    let path = Path::new(ROOT).join("docs/ARCHITECTURE.md");
-    let text = fs::read_to_string(path).expect("docs/ARCHITECTURE.md is there");
+    let path = Path::new(ROOT).join("docs/internals/architecture.md");
+    let text = fs::read_to_string(path).expect("docs/internals/architecture.md is there");
     let lines = text.lines().count();
-    assert!(lines < MAX_ARCHITECTURE_LINES, "docs/ARCHITECTURE.md has {lines} lines");
+    assert!(lines < MAX_ARCHITECTURE_LINES, "docs/internals/architecture.md has {lines} lines");
     for file in files() {
         let Some(name) = file.path.strip_prefix("src/").and_then(|path| path.strip_suffix("/Cargo.toml")) else {
             continue;
@@ -527,6 +528,6 @@ fn architecture_doc_lists_crate_dependencies() {
         let own = if own.is_empty() { "none".to_owned() } else { own.join(", ") };
         let (begin, end) = (format!("| `{name}/` | "), format!(" | {own} |"));
         let is_shown = text.lines().any(|line| line.starts_with(&begin) && line.ends_with(&end));
-        assert!(is_shown, "docs/ARCHITECTURE.md lacks the row {begin}..{end}");
+        assert!(is_shown, "docs/internals/architecture.md lacks the row {begin}..{end}");
     }
 }

@@ -11,8 +11,8 @@ async fn python(script: &str, arguments: &[&str]) {
     assert!(output.status.success(), "{}{}", text(&output.stdout), text(&output.stderr));
 }
 
-/// Shows that docs/PROTOCOL.md is sufficient: a client written from that document alone checks the in-memory node
-/// against it. The same script also runs against a real node.
+/// Shows that docs/reference/protocol.md is sufficient: a client written from that document alone checks the in-memory
+/// node against it. The same script also runs against a real node.
 #[tokio::test]
 #[ignore = "needs python3"]
 async fn test_node_passes_python_protocol_checks() {

@@ -1,6 +1,7 @@
 //! Runs a script of puts, gets and deletes. Each client performs all steps in order.
 //!
-//! A write uses the context of the client's previous operation on the same key, so it replaces what the client has seen.
+//! A write uses the context of the client's previous operation on the same key, so it replaces what the client has
+//! seen.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;

@@ -1,5 +1,5 @@
-//! Serves the dashboard's static files (docs/DASHBOARD.md), which are embedded in the binary. They need no token,
-//! unlike the data that they display.
+//! Serves the dashboard's static files (docs/operating/dashboard.md), which are embedded in the binary. They need no
+//! token, unlike the data that they display.
 
 use axum::Router;
 use axum::http::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS};

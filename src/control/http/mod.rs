@@ -1,4 +1,4 @@
-//! The HTTP API (docs/HTTP.md).
+//! The HTTP API (docs/clients/http.md).
 //!
 //! A request passes through [`server`] (connections and timeouts), `access` (authentication and authorization) and a
 //! handler, which calls the workers if it needs data. Every failure becomes an `ApiError`: a status, and `{"error":

@@ -86,7 +86,7 @@ pub(super) fn document() -> Value {
         "info": {
             "title": "sloop",
             "version": env!("CARGO_PKG_VERSION"),
-            "description": "The HTTP API of a node; see docs/HTTP.md. HEAD and OPTIONS are also supported.",
+            "description": "The HTTP API of a node; see docs/clients/http.md. HEAD and OPTIONS are also supported.",
             "license": {"name": "MIT OR Apache-2.0", "identifier": "MIT OR Apache-2.0"},
         },
         "servers": [{"url": "http://127.0.0.1:7601"}],
@@ -242,7 +242,11 @@ fn operations(responses: &mut SchemaGenerator, requests: &mut SchemaGenerator) -
             .response(200, "the tree", &json_of::<MerkleSnapshot>(responses))
             .errors(&[MALFORMED, BUSY, UNREADABLE, UNAVAILABLE, FULL]),
         node("/admin/openapi.json", "openapi", "Get this document.").response(200, "OpenAPI 3.1", &object),
-        node("/metrics", "metrics", "Scrape the Prometheus metrics.").response(200, "see docs/METRICS.md", &text),
+        node("/metrics", "metrics", "Scrape the Prometheus metrics.").response(
+            200,
+            "see docs/reference/metrics.md",
+            &text,
+        ),
         cluster("/admin/cluster", "cluster", "Show the cluster as this node sees it.")
             .response(200, "layout and nodes", &json_of::<ClusterStatus>(responses))
             .errors(&[MALFORMED, UNAVAILABLE]),

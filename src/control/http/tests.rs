@@ -1,4 +1,4 @@
-//! Tests the API in docs/HTTP.md over a socket, against real shards with an in-memory store.
+//! Tests the API in docs/clients/http.md over a socket, against real shards with an in-memory store.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! The TOML format of an experiment. docs/EXPERIMENTS.md describes every field.
+//! The TOML format of an experiment. docs/reference/experiment-format.md describes every field.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -54,7 +54,7 @@ pub struct ClusterSpec {
     pub repairs: Sweep<RepairOrder>,
     /// Whether hinted handoff is enabled.
     pub hints: Sweep<bool>,
-    /// Other settings (docs/CONFIGURATION.md).
+    /// Other settings (docs/reference/configuration.md).
     pub settings: BTreeMap<String, Sweep<Text>>,
 }
 
@@ -307,7 +307,7 @@ pub struct Plot {
     pub kind: PlotKind,
     /// One measure, or several that are drawn as lines.
     pub measure: Option<Sweep<Measure>>,
-    /// Node metrics to plot over time (docs/METRICS.md). Each metric and each measure gets its own panel.
+    /// Node metrics to plot over time (docs/reference/metrics.md). Each metric and each measure gets its own panel.
     pub metric: Option<Sweep<String>>,
     /// The horizontal axis.
     pub x: Option<Dimension>,

@@ -73,9 +73,9 @@ pub enum Step {
     Write {
         client: u8,
         replica: u8,
-        /// 0: a put with the client's context. 1: a delete with it. 2: a blind put. 3: a blind delete. 4: a put that adds a
-        /// sibling. 5 and 6 are like 0 and 4 with one of two operation ids, if enabled; they model retries that did not ask
-        /// other replicas about the first attempt.
+        /// 0: a put with the client's context. 1: a delete with it. 2: a blind put. 3: a blind delete. 4: a put that
+        /// adds a sibling. 5 and 6 are like 0 and 4 with one of two operation ids, if enabled; they model retries that
+        /// did not ask other replicas about the first attempt.
         kind: u8,
     },
     /// One replica merges all versions of another.

@@ -1,7 +1,7 @@
 //! A write whose version has been appended to the coordinator's WAL.
 //!
 //! If the coordinator is the only replica (N = 1), the write only waits for the fsync and skips all quorum bookkeeping,
-//! which speeds up pipelined writes on a single node (docs/RESULTS.md). Otherwise, or if the layout changes in the
+//! which speeds up pipelined writes on a single node (docs/benchmarks.md). Otherwise, or if the layout changes in the
 //! meantime, it is replicated (`replicate.rs`).
 
 use std::mem;

@@ -13,7 +13,7 @@ HOT_KEYS, COLD_KEYS = 50, 500
 MAX_ATTEMPTS = 4
 # The think time between two steps of a client. With it, 16 clients leave a two-core machine half idle.
 THINK_SECONDS = 0, 0.02
-# docs/PROTOCOL.md guarantees a response within this many seconds after the deadline.
+# docs/reference/protocol.md guarantees a response within this many seconds after the deadline.
 MAX_OVERRUN = 0.5
 # This process counts as stalled when a 10 ms timer takes longer than this.
 STALL_THRESHOLD = 0.03

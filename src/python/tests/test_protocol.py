@@ -1,4 +1,4 @@
-"""Tests a running node against docs/PROTOCOL.md, with valid and invalid requests.
+"""Tests a running node against docs/reference/protocol.md, with valid and invalid requests.
 
     python3 src/python/tests/test_protocol.py 127.0.0.1:7600 [TOKEN]
 

@@ -89,7 +89,7 @@ impl Heartbeats {
     }
 
     /// Wakes every stalled worker. glommio 0.9 can put an executor with runnable tasks to sleep, and then only another
-    /// thread can wake it (docs/ARCHITECTURE.md, threads).
+    /// thread can wake it (docs/internals/architecture.md, threads).
     pub fn wake_stalled(&self) {
         self.wake_stalled_at(self.uptime_ms());
     }

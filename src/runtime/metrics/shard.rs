@@ -1,4 +1,5 @@
-//! The metrics of a shard (docs/METRICS.md): quorums, hedging, hinted handoff, anti-entropy and garbage collection.
+//! The metrics of a shard (docs/reference/metrics.md): quorums, hedging, hinted handoff, anti-entropy and garbage
+//! collection.
 
 use std::time::Duration;
 

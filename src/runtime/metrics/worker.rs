@@ -1,4 +1,5 @@
-//! The metrics of a worker (docs/METRICS.md). They are registered once, so that updating one takes nanoseconds.
+//! The metrics of a worker (docs/reference/metrics.md). They are registered once, so that updating one takes
+//! nanoseconds.
 //!
 //! Labels have low cardinality: a core, an operation kind, an outcome or a peer, but never a key or a client.
 

@@ -19,7 +19,7 @@ use crate::storage::data_dir::{DataDirError, NewIdentity};
 use crate::storage::lsm::LsmError;
 use crate::storage::wal_writer::WalIoError;
 
-/// The settings that the runtime needs. docs/CONFIGURATION.md explains them.
+/// The settings that the runtime needs. docs/reference/configuration.md explains them.
 #[derive(Clone, Debug)]
 pub struct NodeConfig {
     pub name: String,
@@ -91,12 +91,12 @@ pub enum StartError {
     Lsm(#[from] LsmError),
     #[error("cannot read {path}: {cause}")]
     Segment { path: PathBuf, cause: io::Error },
-    #[error("{dir}: {cause}. Put the named file back, or treat the disk as lost (docs/OPERATING.md)")]
+    #[error("{dir}: {cause}. Put the named file back, or treat the disk as lost (docs/operating/recover.md)")]
     Replay { dir: PathBuf, cause: ReplayError },
     /// Part of the data directory is missing, or older than the rest.
-    #[error("{dir}: {cause}. Put the original files back, or treat the disk as lost (docs/OPERATING.md)")]
+    #[error("{dir}: {cause}. Put the original files back, or treat the disk as lost (docs/operating/recover.md)")]
     Inconsistent { dir: PathBuf, cause: Mismatch },
-    #[error("{dir}: {cause}. Treat the disk as lost (docs/OPERATING.md)")]
+    #[error("{dir}: {cause}. Treat the disk as lost (docs/operating/recover.md)")]
     Recovery { dir: PathBuf, cause: RecoveryError },
     #[error(transparent)]
     Memory(#[from] InsufficientMemory),

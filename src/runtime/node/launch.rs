@@ -162,8 +162,8 @@ async fn prepare<B: Backend>(
     Ok((poller, watch))
 }
 
-/// Runs `work` alongside a periodic timer. glommio 0.9 can sleep with runnable tasks (docs/ARCHITECTURE.md, threads),
-/// and the watchdog only covers workers that are serving.
+/// Runs `work` alongside a periodic timer. glommio 0.9 can sleep with runnable tasks (docs/internals/architecture.md,
+/// threads), and the watchdog only covers workers that are serving.
 async fn with_timer<B: Backend, T>(work: impl Future<Output = T>) -> T {
     let ticker = async {
         loop {

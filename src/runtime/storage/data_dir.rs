@@ -60,7 +60,7 @@ pub enum DataDirError {
     /// The file was written by an incompatible version of sloop.
     #[error(
         "{path} has format {found}, and this version of sloop reads format {known}: use the version that wrote it, \
-         or move the data with a backup or by replacing the node (docs/UPGRADING.md)"
+         or move the data with a backup or by replacing the node (docs/operating/upgrade.md)"
     )]
     Format {
         /// The file.
@@ -71,7 +71,7 @@ pub enum DataDirError {
         known: u32,
     },
     /// The file is corrupt.
-    #[error("{path} is corrupt ({reason}): treat the disk as lost (docs/OPERATING.md)")]
+    #[error("{path} is corrupt ({reason}): treat the disk as lost (docs/operating/recover.md)")]
     Corrupt {
         /// The file.
         path: PathBuf,

@@ -2,7 +2,7 @@
 //!
 //! Every function here blocks, so only I/O threads call them, plus the main thread during startup and shutdown. A flush
 //! is ingested directly as tables, bypassing fjall's journal and memtables. It is atomic, and fsynced before it returns
-//! (docs/STORAGE.md).
+//! (docs/internals/storage.md).
 
 mod compaction;
 mod error;

@@ -199,8 +199,8 @@ impl Model {
     }
 
     /// Whether the guarantees apply to a reply. A removed node that was only paused may serve stale data until it
-    /// learns of its removal (docs/PROMISES.md). Other nodes reject its requests, so replies that involve several nodes
-    /// are always covered.
+    /// learns of its removal (docs/concepts/guarantees.md). Other nodes reject its requests, so replies that involve
+    /// several nodes are always covered.
     pub(crate) fn is_guaranteed(&self, call: &Call, outcome: &Outcome) -> bool {
         let quorum = match outcome {
             Ok(Reply::Read(found)) => Some(found.quorum),

@@ -87,7 +87,7 @@ impl QuiescentState {
 /// A guarantee that was violated.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
-    /// The name of the invariant, as listed in docs/PROMISES.md.
+    /// The name of the invariant, as listed in docs/concepts/guarantees.md.
     pub invariant: &'static str,
     /// A description of the violation.
     pub message: String,

@@ -1,6 +1,6 @@
 //! Scripted cluster tests. A script is a list of commands, each followed by the messages that it causes. The messages
 //! are generated, and reviewed as a diff: `SLOOP_BLESS=1 cargo test --lib -- scripts` rewrites the files in this
-//! directory (docs/SIMULATION.md). The scripts in `tests` only check the results of commands.
+//! directory (docs/internals/simulation.md). The scripts in `tests` only check the results of commands.
 //!
 //! ```text
 //! # What the script shows.

@@ -98,7 +98,7 @@ pub enum ServerError {
     #[error("too many connections: {open} are open, and {max} are allowed")]
     TooManyConnections { open: u32, max: u32 },
     /// An error code from a newer node; this version never sends one. The range of the code says whether anything was
-    /// written (docs/PROTOCOL.md). The meaning of `first` and `second` depends on the code.
+    /// written (docs/reference/protocol.md). The meaning of `first` and `second` depends on the code.
     #[error("{text} (code {code})")]
     Other { code: u16, first: u64, second: u64, text: String },
 }

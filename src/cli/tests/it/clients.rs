@@ -1,5 +1,5 @@
-//! Runs the command-line client and the Python client, which was written from docs/PROTOCOL.md alone, against a real
-//! node.
+//! Runs the command-line client and the Python client, which was written from docs/reference/protocol.md alone, against
+//! a real node.
 
 use std::path::Path;
 use std::process::Command;

@@ -1,4 +1,4 @@
-//! Sends requests that the bundled clients never would, and checks the responses against docs/PROTOCOL.md.
+//! Sends requests that the bundled clients never would, and checks the responses against docs/reference/protocol.md.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -17,7 +17,7 @@ use sloop_wire::{CorrelationId, encode_request};
 
 use crate::harness::{NodeBuilder, TIMEOUT, TestNode, eventually};
 
-/// The handshake from the example in docs/PROTOCOL.md.
+/// The handshake from the example in docs/reference/protocol.md.
 const HANDSHAKE: &str = "534c4f50110001000100000000000000000000ffff0000";
 
 struct RawClient {

@@ -43,7 +43,7 @@ pub enum LsmError {
         path: PathBuf,
     },
     /// A file does not match its checksum.
-    #[error("{path} is corrupt. Treat the disk as lost (docs/OPERATING.md)")]
+    #[error("{path} is corrupt. Treat the disk as lost (docs/operating/recover.md)")]
     Corrupt {
         /// The file.
         path: PathBuf,
@@ -69,7 +69,7 @@ pub enum LsmError {
         cause: DecodeError,
     },
     /// An entry other than a key's versions cannot be decoded.
-    #[error("{path}: {cause}. Treat the disk as lost (docs/OPERATING.md)")]
+    #[error("{path}: {cause}. Treat the disk as lost (docs/operating/recover.md)")]
     Entry {
         /// The directory of the LSM tree.
         path: PathBuf,
@@ -154,12 +154,14 @@ fn hint(cause: &fjall::Error) -> &'static str {
         fjall::Error::Locked => " (another process uses it)",
         fjall::Error::InvalidVersion(Some(_)) => {
             " (another version of sloop wrote it: start that version. If none did, a file is corrupt: treat the disk \
-             as lost, docs/OPERATING.md)"
+             as lost, docs/operating/recover.md)"
         }
         fjall::Error::Storage(_)
         | fjall::Error::JournalRecovery(_)
         | fjall::Error::Unrecoverable
-        | fjall::Error::InvalidVersion(None) => " (a file is corrupt: treat the disk as lost, docs/OPERATING.md)",
+        | fjall::Error::InvalidVersion(None) => {
+            " (a file is corrupt: treat the disk as lost, docs/operating/recover.md)"
+        }
         _ => "",
     }
 }

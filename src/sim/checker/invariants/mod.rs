@@ -1,5 +1,5 @@
-//! The invariants. The checker passes every observation to each of them. docs/SIMULATION.md and docs/PROMISES.md
-//! explain what they guarantee.
+//! The invariants. The checker passes every observation to each of them. docs/internals/simulation.md and
+//! docs/concepts/guarantees.md explain what they guarantee.
 
 mod durability;
 mod write_quorum;
@@ -51,7 +51,7 @@ impl<F: FnMut(&Model, Instant, &Observation<'_>) -> CheckResult> Invariant for F
     }
 }
 
-/// Invariants with the names that docs/PROMISES.md uses for them.
+/// Invariants with the names that docs/concepts/guarantees.md uses for them.
 pub(super) type Invariants = Vec<(&'static str, Box<dyn Invariant>)>;
 
 /// All invariants.
@@ -102,7 +102,7 @@ mod tests {
 
     #[test]
     fn docs_list_every_invariant() {
-        let promises = include_str!("../../../../docs/PROMISES.md");
+        let promises = include_str!("../../../../docs/concepts/guarantees.md");
         let unnamed = all().iter().map(|(name, _)| *name).find(|name| {
             let name = format!("`{name}`");
             !promises.contains(&name)

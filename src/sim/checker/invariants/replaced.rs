@@ -65,7 +65,7 @@ fn is_expired(model: &Model, key: &Key, replica: NodeIndex, set: &VersionSet) ->
 
 /// Whether the key's history records the operation of a superseded version, which is the case if a retry wrote it and
 /// its tombstone still exists. If two nodes with different data applied the same blind write, one duplicate may remain
-/// (docs/ARCHITECTURE.md).
+/// (docs/internals/architecture.md).
 fn is_recorded(key_model: &KeyModel, superseded: Dot) -> bool {
     let is_retry = |created: &CreatedVersion| created.version.is_retry();
     is_checked(key_model, superseded) && key_model.history.get(superseded).is_some_and(is_retry)

@@ -73,7 +73,7 @@ fn missed(
 /// Checks a shard's local copy of each key as if a client had read it.
 fn check_copies(model: &Model, now: Instant, (node, core): (NodeIndex, CoreId), shard: &Shard) -> CheckResult {
     let (node_model, stamp) = (&model.nodes[node], shard.view().newest_layout_id());
-    // A removed node that was only paused may not know of newer writes (docs/PROMISES.md).
+    // A removed node that was only paused may not know of newer writes (docs/concepts/guarantees.md).
     if node_model.is_removed {
         return Ok(());
     }

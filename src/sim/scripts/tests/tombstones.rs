@@ -83,8 +83,8 @@ fn corrected_clock_does_not_block_collection() {
 
 #[test]
 fn write_delayed_past_collection_is_rejected() {
-    // A write from replica1 to replica3 takes 100 s. Meanwhile replica3 gets the same write through a hint, and the delete,
-    // and garbage-collects both.
+    // A write from replica1 to replica3 takes 100 s. Meanwhile replica3 gets the same write through a hint, and the
+    // delete, and garbage-collects both.
     check(
         "cluster nodes=3 grace=1s
          > slow replica1 to replica3 by 100s

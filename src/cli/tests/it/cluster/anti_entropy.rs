@@ -12,7 +12,7 @@ use crate::harness::{TIMEOUT, eventually_within, sleep};
 use crate::machine::runtime;
 use crate::settings::{seed, seeded_rng, setting};
 
-/// Kinds of frames between nodes (docs/PROTOCOL.md): Merkle tree comparisons, and all requests and responses.
+/// Kinds of frames between nodes (docs/reference/protocol.md): Merkle tree comparisons, and all requests and responses.
 const COMPARISONS: RangeInclusive<u8> = 0x25..=0x25;
 const ALL_FRAMES: [RangeInclusive<u8>; 2] = [0x20..=0x28, 0xa0..=0xff];
 

@@ -99,8 +99,8 @@ fn checker_detects_a_deleted_wal() {
 fn has_recycled_segment(builder: &NodeBuilder) -> bool {
     let mut indexes = vec![];
     for path in list_files(&builder.data_dir().join("wal")) {
-        // The index of a segment is at byte 32 of its header (docs/STORAGE.md, "Segment format"). A spare segment has
-        // no header yet, and may be renamed at any time.
+        // The index of a segment is at byte 32 of its header (docs/internals/storage.md, "Segment format"). A spare
+        // segment has no header yet, and may be renamed at any time.
         let mut header = [0; 40];
         let read = fs::File::open(path).and_then(|mut file| file.read_exact(&mut header));
         if read.is_ok() && header.starts_with(b"sloopwal") {

@@ -5,7 +5,6 @@ use std::fmt;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::NodeId;
 
-use crate::io::Unreadable;
 use crate::peer::{PeerResponse, PeerResult, Rejection, RpcError};
 
 /// Something that an operator may need to know about. `Display` gives the log message.
@@ -37,7 +36,9 @@ pub enum Event {
 impl fmt::Display for Event {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-Event::DiskRollback => f.write_str("detected a rollback: the data directory is an old image. Deleted keys may return, so replace this node"),
+Event::DiskRollback => f.write_str(
+"detected a rollback: the data directory is an old image. Deleted keys may return, so replace this node",
+),
 Event::SessionFailed { kind, partition, reason } => {
                 let kind = match kind {
                     SessionKind::Transfer => "transfer",
@@ -80,8 +81,13 @@ pub enum FailureReason {
     #[error("node {0} sent an invalid response")]
     InvalidResponse(NodeId),
     /// The local store could not read the data.
-    #[error("a local read failed: {0}")]
-    Unreadable(Unreadable),
+    #[error("a local read failed: {message}")]
+    Unreadable {
+        /// The store's error message.
+        message: String,
+        /// Whether the data is corrupt.
+        is_corrupt: bool,
+    },
     /// The local WAL has failed.
     #[error("the local WAL has failed")]
     WalFailed,
@@ -178,12 +184,8 @@ mod tests {
         });
         let Event::SessionFailed { kind: SessionKind::Repair, partition, reason } = &event else { panic!("{event}") };
         let FailureReason::Rejected(node, Rejection::Overloaded) = reason else { panic!("{event}") };
-        assert_eq!(
-            event.to_string(),
-            format!(
-                "repair of partition {partition} failed and will be retried: node {node} rejected the request (Overloaded)"
-            )
-        );
+        let expected = format!("repair of partition {partition} failed and will be retried: node {node} rejected");
+        assert_eq!(event.to_string(), expected + " the request (Overloaded)");
     }
 
     #[test]

@@ -12,7 +12,7 @@ use sloop_wire::types::{ActorId, Instant, Key, NodeId, WallTime};
 use smallvec::SmallVec;
 
 use super::causality::{Replacement, VersionSet};
-use super::event::Event;
+use super::event::{Event, FailureReason};
 use super::gc_queue::{QueuePage, QueueRange};
 use super::merkle::{LeafDelta, LeafSet};
 use super::peer::{PeerRequest, PeerResponse, RpcError, Traffic};
@@ -306,6 +306,12 @@ pub struct Unreadable {
     pub is_corrupt: bool,
     /// Whether the stored entry is not a valid version set. It stays that way until a write replaces it.
     pub is_undecodable: bool,
+}
+
+impl From<Unreadable> for FailureReason {
+    fn from(error: Unreadable) -> FailureReason {
+        FailureReason::Unreadable { message: error.reason, is_corrupt: error.is_corrupt }
+    }
 }
 
 /// The result of a load: the key's newest durable versions, or `None` if the store lacks the key.

@@ -18,7 +18,7 @@ use super::state::pending_responses::{PendingResponse, ReplicaRequest};
 pub(super) fn on_fetch(state: &mut ShardState, reply_to: ReplyTo, key: Key, known: Option<u64>, cached: Cached) {
     match cached {
         Cached::Hit(versions) => {
-            state.respond(reply_to.requester, fetch_response(state.visible(&key, versions), known))
+            state.respond(reply_to.requester, fetch_response(state.fences.visible(&key, versions), known))
         }
         Cached::Miss => {
             let request = Box::new(ReplicaRequest::Fetch(key.clone(), known));
@@ -33,7 +33,7 @@ pub(super) fn on_fetch_loaded(state: &mut ShardState, requester: Requester, resu
     let Some((_, PendingResponse::Load(request))) = state.pending_responses.remove(requester) else { return };
     let ReplicaRequest::Fetch(key, known) = *request else { unreachable!("only a fetch loads the durable versions") };
     let response = match result {
-        Ok(versions) => fetch_response(state.visible(&key, versions), known),
+        Ok(versions) => fetch_response(state.fences.visible(&key, versions), known),
         Err(unreadable) if unreadable.is_undecodable => PeerResponse::Rejected(Rejection::Undecodable),
         Err(_) => PeerResponse::Rejected(Rejection::Unreadable),
     };
@@ -49,7 +49,7 @@ pub(super) fn on_list(state: &mut ShardState, reply_to: ReplyTo, list: List) {
 
 /// Responds with the page that the store has scanned.
 pub(super) fn on_list_scanned(state: &mut ShardState, requester: Requester, page: ScanResult) {
-    let response = match page.map(|page| state.visible_page(page)) {
+    let response = match page.map(|page| state.fences.visible_page(page)) {
         Ok(ScanPage { entries, next, .. }) => {
             PeerResponse::Page(Box::new(Page { entries, matched: vec![], next, pause_ms: 0 }))
         }

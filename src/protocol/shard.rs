@@ -408,7 +408,7 @@ impl Shard {
         coordinator.on_timers(state);
         delivery::deliver(state);
         repair.on_tick(state, trees);
-        state.finish_restores();
+        state.missing.finish_restores(&state.view, &mut state.effects);
         progress.report(state, repair.transfers.is_complete(state));
         gc.on_tick(state);
         self.time_out_requests();
@@ -538,7 +538,7 @@ fn check_peer_request(state: &mut ShardState, sender: SenderState, request: &Pee
             return Some(Rejection::NoData);
         }
     }
-    state.fencing_round(sender, request).map(Rejection::StaleRound)
+    state.fences.fencing_round(state.ring, sender, request).map(Rejection::StaleRound)
 }
 
 /// Returns whether the sender still reads from the old replicas while this node reads from the new ones. A node that

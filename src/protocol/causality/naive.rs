@@ -160,7 +160,8 @@ impl World {
     /// # Panics
     /// If the implementations disagree.
     pub fn step(&mut self, step: Step) {
-        let (replicas, clients) = (self.replicas.len(), self.clients.len());
+        let replicas = self.replicas.len();
+        let clients = self.clients.len();
         let replica = |n: u8| usize::from(n) % replicas;
         let client = |n: u8| usize::from(n) % clients;
         match step {
@@ -177,14 +178,16 @@ impl World {
     }
 
     fn read(&mut self, client: usize, replica: usize) {
-        let (client, replica) = (&mut self.clients[client], &self.replicas[replica]);
+        let client = &mut self.clients[client];
+        let replica = &self.replicas[replica];
         client.context = replica.versions.context();
         client.seen = replica.history.seen();
     }
 
     fn write(&mut self, client: usize, replica: usize, kind: u8) {
         self.counter += 1 + self.counter % 3;
-        let (target, client) = (&mut self.replicas[replica], &mut self.clients[client]);
+        let target = &mut self.replicas[replica];
+        let client = &mut self.clients[client];
         let dot = Dot { actor: target.actor, counter: self.counter };
         let operation =
             (self.has_operation_ids && kind >= 5).then(|| operation(self.counter % 2, kind, &client.context));
@@ -233,7 +236,8 @@ impl World {
     }
 
     fn join(&mut self, from: usize, to: usize) {
-        let (versions, history) = (self.replicas[from].versions.clone(), self.replicas[from].history.clone());
+        let versions = self.replicas[from].versions.clone();
+        let history = self.replicas[from].history.clone();
         let target = &mut self.replicas[to];
         target.versions = target.versions.join(&versions);
         target.history.join(&history);
@@ -241,7 +245,8 @@ impl World {
     }
 
     fn arrive(&mut self, delta: usize, to: usize) {
-        let (delta, target) = (&self.deltas[delta], &mut self.replicas[to]);
+        let delta = &self.deltas[delta];
+        let target = &mut self.replicas[to];
         target.versions = target.versions.join(&delta.delta);
         target.history.join(&delta.history);
         self.compare(to);

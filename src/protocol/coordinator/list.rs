@@ -108,7 +108,7 @@ impl Listing {
     pub(super) fn on_local_page(&mut self, cx: &mut RequestContext, page: ScanResult) -> Progress {
         match page {
             Ok(page) => {
-                let ScanPage { entries, next, .. } = cx.state.visible_page(page);
+                let ScanPage { entries, next, .. } = cx.state.fences.visible_page(page);
                 self.add(ReplicaPage { entries, next });
             }
             Err(Unreadable { reason, .. }) => self.on_replica_failed(cx, Some(ServerError::Unreadable { reason })),

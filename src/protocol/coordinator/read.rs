@@ -292,7 +292,7 @@ impl Read {
     }
 
     fn add_local(&mut self, state: &ShardState, versions: KeyVersions) {
-        self.local = state.visible(&self.key, versions);
+        self.local = state.fences.visible(&self.key, versions);
         self.add_response(state, state.view.me, self.local.clone());
     }
 

@@ -38,7 +38,7 @@ impl Read {
         if self.responses.len() == usize::from(self.fanout.quorum.replication_factor()) {
             self.sample_staleness(state, &merged);
         }
-        let merged = state.visible(&self.key, merged);
+        let merged = state.fences.visible(&self.key, merged);
         if self.is_local_up_to_date(state, &merged) {
             state.mark_verified(&self.key);
         }

@@ -145,7 +145,7 @@ impl PendingWrite {
     /// Creates the write's version on top of `newest` and appends it to the WAL. `newest` is kept up to date even if
     /// the write fails.
     pub(super) fn apply(mut self, state: &mut ShardState, newest: &mut KeyVersions) -> Result<LocalWrite, ServerError> {
-        if let Some(read_versions) = state.visible(&self.spec.key, self.read_versions.take()) {
+        if let Some(read_versions) = state.fences.visible(&self.spec.key, self.read_versions.take()) {
             *newest = state.merge(&self.spec.key, &read_versions, newest.take()).0;
         }
         // The layout or the WAL may have changed since the write was admitted.

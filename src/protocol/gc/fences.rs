@@ -2,15 +2,15 @@
 //! the last round as a fencing token, writes from before that round are rejected, and keys being purged are hidden.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
-use sloop_wire::ring::Partition;
+use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{Instant, Key};
 
+use crate::causality::VersionSet;
 use crate::io::{ScanPage, SenderState};
 use crate::merkle::key_digest;
 use crate::peer::PeerRequest;
-use crate::state::ShardState;
-use crate::state::key_queues::KeyVersions;
 
 /// The fences and hidden keys of one shard.
 #[derive(Debug, Default)]
@@ -95,34 +95,32 @@ impl Fences {
     pub(crate) fn hidden_count(&self) -> usize {
         self.hidden.len()
     }
-}
 
-impl ShardState {
     /// Returns the round whose fence rejects this request, if it is a write that was sent before that round.
-    pub(crate) fn fencing_round(&self, sender: SenderState, request: &PeerRequest) -> Option<u32> {
+    pub(crate) fn fencing_round(&self, ring: Ring, sender: SenderState, request: &PeerRequest) -> Option<u32> {
         let PeerRequest::Merge(_) = request else { return None };
-        if self.fences.rounds.is_empty() {
+        if self.rounds.is_empty() {
             return None;
         }
-        let fenced = self.fences.rounds.get(&request.partition(self.ring))?.fenced;
+        let fenced = self.rounds.get(&request.partition(ring))?.fenced;
         (sender.gc_round < fenced).then_some(fenced)
     }
 
     /// Whether garbage collection is purging the key with this digest. Neither reads nor repair see such a key.
     pub(crate) fn is_hidden(&self, key: &Key, digest: u64) -> bool {
-        self.fences.hidden.get(key).is_some_and(|hidden| hidden.digest == digest)
+        self.hidden.get(key).is_some_and(|hidden| hidden.digest == digest)
     }
 
     /// Removes the hidden keys from a page.
     pub(crate) fn visible_page(&self, mut page: ScanPage) -> ScanPage {
-        if !self.fences.hidden.is_empty() {
+        if !self.hidden.is_empty() {
             page.entries.retain(|(key, versions)| !self.is_hidden(key, key_digest(key, versions)));
         }
         page
     }
 
     /// Returns the versions of a key as reads and peers see them: `None` if the key is hidden.
-    pub(crate) fn visible(&self, key: &Key, versions: KeyVersions) -> KeyVersions {
-        versions.filter(|versions| self.fences.hidden.is_empty() || !self.is_hidden(key, key_digest(key, versions)))
+    pub(crate) fn visible(&self, key: &Key, versions: Option<Arc<VersionSet>>) -> Option<Arc<VersionSet>> {
+        versions.filter(|versions| self.hidden.is_empty() || !self.is_hidden(key, key_digest(key, versions)))
     }
 }

@@ -14,7 +14,6 @@ use sloop_wire::types::{Instant, NodeId, Now};
 
 use super::divergence::{Certainty, Divergence};
 use super::divergent_keys::DivergentLeaves;
-use super::session::Session;
 use super::{PeerReplica, RepairOrder};
 use crate::event::FailureReason;
 use crate::io::Effect;
@@ -203,8 +202,13 @@ impl AntiEntropy {
     }
 
     /// Records the end of a repair. Only the next comparison shows whether the replicas are equal now.
-    pub(super) fn on_session_ended(&mut self, state: &mut ShardState, session: &Session, succeeded: bool) {
-        let replica = session.peer_replica();
+    pub(super) fn on_session_ended(
+        &mut self,
+        state: &mut ShardState,
+        replica: PeerReplica,
+        succeeded: bool,
+        has_copied: bool,
+    ) {
         let Some(divergence) = self.divergences.get_mut(&replica) else { return };
         divergence.on_session_ended(state.now.instant);
         if !succeeded {
@@ -216,8 +220,8 @@ impl AntiEntropy {
         }
         divergence.lost_hint = false;
         divergence.certainty = Certainty::Seen;
-        if !session.has_copied && divergence.on_empty_session() {
-            state.effects.push(Effect::CheckTree { partition: session.partition });
+        if !has_copied && divergence.on_empty_session() {
+            state.effects.push(Effect::CheckTree { partition: replica.0 });
         }
         if let Some(group) = group_of(&mut self.groups, state, replica) {
             group.schedule_recheck(state.now.instant);

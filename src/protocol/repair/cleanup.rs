@@ -5,16 +5,12 @@
 //! change is in progress and all replicas are reachable and have their data. A key with an undelivered hint is kept,
 //! and so is a key that is written during the session, because its digest changes.
 
-use std::collections::BTreeMap;
-
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Instant, Key};
 
-use super::session::Session;
 use crate::limits::CLEANUP_INTERVAL;
 use crate::merkle::MerkleTrees;
 use crate::state::ShardState;
-use crate::state::continuations::SessionId;
 
 /// Finds the partitions that need a cleanup session.
 #[derive(Debug, Default)]
@@ -42,7 +38,12 @@ impl Cleanup {
     }
 
     /// Checks every [`CLEANUP_INTERVAL`] which unowned partitions hold keys.
-    pub(super) fn on_tick(&mut self, state: &ShardState, trees: &MerkleTrees, sessions: &BTreeMap<SessionId, Session>) {
+    pub(super) fn on_tick(
+        &mut self,
+        state: &ShardState,
+        trees: &MerkleTrees,
+        in_session: impl Iterator<Item = Partition>,
+    ) {
         let is_stable = state.view.epoch > 0 && state.view.change.is_none();
         if !is_stable || state.now.instant < self.next_check || self.unowned.is_empty() {
             return;
@@ -50,7 +51,9 @@ impl Cleanup {
         self.next_check = state.now.instant + CLEANUP_INTERVAL;
         self.pending = self.unowned.iter().copied().filter(|partition| trees.summary(*partition).keys > 0).collect();
         self.partitions_with_data = self.pending.len() as u64;
-        self.pending.retain(|partition| sessions.values().all(|session| session.partition != *partition));
+        for busy in in_session {
+            self.pending.retain(|partition| *partition != busy);
+        }
     }
 }
 

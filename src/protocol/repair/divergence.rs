@@ -20,8 +20,7 @@ pub(super) struct Divergence {
     pub(super) certainty: Certainty,
     /// Whether a hint was lost and the partition has not been repaired since.
     pub(super) lost_hint: bool,
-    /// XOR of the two roots, which is constant while the same keys differ in the same way. 0 until a difference is
-    /// seen.
+    /// XOR of the two roots, which is constant while the same keys differ in the same way. 0 until one is seen.
     pub(super) xor: u64,
     /// When a comparison first found that XOR.
     xor_since: Instant,

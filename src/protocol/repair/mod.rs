@@ -129,7 +129,7 @@ impl Repair {
             return;
         }
         self.anti_entropy.on_tick(state, trees);
-        self.cleanup.on_tick(state, trees, &self.sessions);
+        self.cleanup.on_tick(state, trees, self.sessions.values().map(|session| session.partition));
         self.transfers.on_tick(state, trees);
         let paused = self.sessions.iter().filter(|(_, session)| session.is_paused());
         for id in paused.map(|(id, _)| *id).collect::<Vec<_>>() {
@@ -177,7 +177,9 @@ impl Repair {
             SessionKind::Transfer => {
                 self.transfers.retry_at((partition, peer), state.now.instant + SESSION_BACKOFF.min)
             }
-            SessionKind::Repair => self.anti_entropy.on_session_ended(state, session, succeeded),
+            SessionKind::Repair => {
+                self.anti_entropy.on_session_ended(state, (partition, peer), succeeded, session.has_copied)
+            }
             SessionKind::Cleanup => {
                 // The next periodic check finds any keys that are left.
                 self.cleanup.pending.retain(|other| *other != partition);
@@ -203,8 +205,9 @@ impl Repair {
                 self.transfers.mark_corrupt(replica);
                 state.missing.on_source_corrupt(replica.0, replica.1);
             }
-            FailureReason::Rejected(_, Rejection::Unreadable) => self.anti_entropy.mark_corrupt(replica),
-            FailureReason::Unreadable(error) if error.is_corrupt => self.anti_entropy.mark_corrupt(replica),
+            FailureReason::Rejected(_, Rejection::Unreadable) | FailureReason::Unreadable { is_corrupt: true, .. } => {
+                self.anti_entropy.mark_corrupt(replica);
+            }
             _ => {}
         }
     }

@@ -56,8 +56,7 @@ impl Candidate {
     }
 }
 
-/// Returns a sort key that puts the oldest divergence first. The two replicas break ties from opposite ends of the
-/// ring.
+/// Returns a sort key that puts the oldest divergence first. Replicas break ties from opposite ends of the ring.
 pub(super) fn age_key(me: NodeId, (partition, node): PeerReplica, since: Instant) -> (Instant, u16) {
     (since, if me < node { partition.0 } else { u16::MAX - partition.0 })
 }

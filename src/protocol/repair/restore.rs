@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::NodeId;
 
-use crate::io::Effect;
-use crate::state::ShardState;
+use crate::io::{Effect, Effects};
+use crate::ring::View;
 
 /// The partitions that are being restored.
 #[derive(Debug, Default)]
@@ -54,17 +54,14 @@ impl MissingPartitions {
             sources.corrupt.insert(node);
         }
     }
-}
 
-impl ShardState {
     /// Finishes the restores that are complete. A replica that is corrupt too is skipped, since it may be waiting for
     /// this one. Anti-entropy then reconciles what both can still read.
-    pub(crate) fn finish_restores(&mut self) {
-        if self.missing.0.is_empty() || self.view.epoch == 0 {
+    pub(crate) fn finish_restores(&mut self, view: &View, effects: &mut Effects) {
+        if self.0.is_empty() || view.epoch == 0 {
             return;
         }
-        let view = &self.view;
-        let restored = self.missing.0.extract_if(.., |&partition, sources| {
+        let restored = self.0.extract_if(.., |&partition, sources| {
             !view.is_write_replica(view.me, partition)
                 || view.layout.replicas(partition).all(|node| {
                     node == view.me
@@ -74,7 +71,7 @@ impl ShardState {
                 })
         });
         for (partition, _) in restored {
-            self.effects.push(Effect::Restored { partition });
+            effects.push(Effect::Restored { partition });
         }
     }
 }

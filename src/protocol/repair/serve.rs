@@ -77,7 +77,8 @@ fn build_page(state: &mut ShardState, pull: &Pull, scanned: ScanPage) -> Page {
         matched = pull.known.iter().map(|digest| local.binary_search(digest).is_ok()).collect();
     }
     entries.retain(|(key, versions)| {
-        pull.through.as_ref().is_none_or(|through| key <= through) && !state.is_hidden(key, key_digest(key, versions))
+        pull.through.as_ref().is_none_or(|through| key <= through)
+            && !state.fences.is_hidden(key, key_digest(key, versions))
     });
     let next = next.filter(|next| pull.through.as_ref().is_none_or(|through| next < through));
     let now = state.now.instant;

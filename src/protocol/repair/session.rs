@@ -162,11 +162,11 @@ impl Session {
                 self.exchange.in_flight -= 1;
             }
             SessionInput::PushResponse(response) => return Err(FailureReason::unexpected(self.peer(), &response)),
-            SessionInput::Scanned(page) => self.on_scanned(state, page.map_err(FailureReason::Unreadable)?)?,
-            SessionInput::Loaded(key, versions) => self.push(state, key, versions.map_err(FailureReason::Unreadable)?),
+            SessionInput::Scanned(page) => self.on_scanned(state, page?)?,
+            SessionInput::Loaded(key, versions) => self.push(state, key, versions?),
             SessionInput::Merged { key, pulled, merged, lsn } => self.on_merged(key, pulled, merged, lsn),
             SessionInput::Delete { key, digest, current } => self.delete_if_unchanged(state, key, digest, current),
-            SessionInput::ReadFailed(error) => return Err(FailureReason::Unreadable(error)),
+            SessionInput::ReadFailed(error) => return Err(error.into()),
             SessionInput::Tick => {}
         }
         match self.stage {
@@ -258,7 +258,7 @@ impl Session {
         state.throttle.charge(state.now.instant, self.work(state), scan_cost(scanned, skipped));
         let is_cleanup = self.kind == SessionKind::Cleanup;
         keys.retain(|entry| {
-            !(state.is_hidden(&entry.key, entry.digest) || (is_cleanup && state.hints.has_hint(&entry.key)))
+            !(state.fences.is_hidden(&entry.key, entry.digest) || (is_cleanup && state.hints.has_hint(&entry.key)))
         });
         self.has_kept_keys |= keys.len() < scanned;
         self.window.through = next;
@@ -403,7 +403,7 @@ impl Session {
         if let Some(versions) = versions
             && let digest = key_digest(&key, &versions)
             && (self.kind != SessionKind::Cleanup || self.window.digest_of(&key) == Some(digest))
-            && !state.is_hidden(&key, digest)
+            && !state.fences.is_hidden(&key, digest)
         {
             self.has_copied = true;
             state.throttle.charge(

@@ -155,7 +155,8 @@ fn is_valid(layout: &Layout) -> bool {
 /// Scales the weights by a common factor, found by bisection, so that their clamped values add up to `total`.
 fn proportional_shares(total: f64, demands: &[(f64, f64, f64)]) -> Vec<f64> {
     let scaled = |factor: f64| demands.iter().map(move |(weight, min, max)| (factor * weight).clamp(*min, *max));
-    let (mut low, mut high) = (0.0, total + 1.0);
+    let mut low = 0.0;
+    let mut high = total + 1.0;
     for _ in 0..200 {
         let factor = (low + high) / 2.0;
         if scaled(factor).sum::<f64>() < total { low = factor } else { high = factor }
@@ -468,7 +469,8 @@ fn documented_balance_table_is_current() {
     for nodes in [3, 4, 5, 10, 100] {
         let layout = cluster(nodes);
         let range = |counts: &[u32]| {
-            let (min, max) = (counts.iter().min().unwrap(), counts.iter().max().unwrap());
+            let min = counts.iter().min().unwrap();
+            let max = counts.iter().max().unwrap();
             if min == max { format!("{min}") } else { format!("{min} to {max}") }
         };
         let grown = layout.next(uniform_nodes(0..nodes + 1, 1), REPLICATION);

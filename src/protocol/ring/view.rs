@@ -222,7 +222,8 @@ mod tests {
     }
 
     fn serves_reads(current: (u128, bool), pending: (u128, bool), step: ChangeStep, local_data_dir: u128) -> bool {
-        let (current, pending) = (layout(1, current.0, current.1), layout(2, pending.0, pending.1));
+        let current = layout(1, current.0, current.1);
+        let pending = layout(2, pending.0, pending.1);
         let reads = Arc::clone(if step == ChangeStep::Read { &pending } else { &current });
         let View { members, .. } = View::standalone("", ShardMap { count: 1, salt: 0 }, 1);
         let members = vec![Member { node: ME, data_dir_id: local_data_dir, ..members[0].clone() }];
@@ -234,7 +235,8 @@ mod tests {
     #[test]
     fn actor_name_is_node_name_unless_ambiguous() {
         let named = |name: &str| View::standalone(name, ShardMap { count: 1, salt: 0 }, 1).members.remove(0);
-        let (a, b) = (named("node-a"), named("node-b"));
+        let a = named("node-a");
+        let b = named("node-b");
         let twin = Member { node: NodeId(a.node.0 ^ 1), ..named("twin") };
         let actor = ActorId::new(a.node, u64::MAX);
         let name = |members: &[&Member]| {
@@ -268,7 +270,9 @@ mod tests {
     #[test]
     fn node_with_lost_data_serves_no_reads() {
         for step in [ChangeStep::Write, ChangeStep::Transfer, ChangeStep::Read] {
-            let (gained, kept, lost) = ((1, false), (1, true), (1, true));
+            let gained = (1, false);
+            let kept = (1, true);
+            let lost = (1, true);
             assert!(serves_reads(gained, (1, true), step, 1) && !serves_reads(gained, (1, true), step, 2));
             assert!(serves_reads(kept, (1, true), step, 1) && !serves_reads(kept, (1, true), step, 2));
             assert!(serves_reads(lost, (1, false), step, 1) && !serves_reads(lost, (1, false), step, 2));

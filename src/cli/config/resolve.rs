@@ -115,9 +115,9 @@ impl Config {
         config.check_advertised_address(layers)?;
         let has_no_secret = config.token.is_none() && config.cluster_secret.is_none();
         if has_no_secret && !config.acl.is_empty() {
-            let warning = "without cluster_secret_file, anyone who can reach this node can join the cluster and read all \
-               data, regardless of acl_file. Nodes also do not share their statistics, so `sloop cluster \
-               status` shows dashes";
+            let warning = "without cluster_secret_file, anyone who can reach this node can join the cluster and read \
+                           all data, regardless of acl_file. Nodes also do not share their statistics, so `sloop \
+                           cluster status` shows dashes";
             config.warnings.push(warning.to_owned());
         }
         Ok(config)
@@ -142,7 +142,8 @@ impl Config {
 
     fn check_memory(&self, layers: &Layers, host: &Host) -> Result<(), CliError> {
         let min_memory = MIN_BYTES_PER_CORE * u64::from(self.cores);
-        let (given, cores) = (format_bytes(self.memory), self.cores);
+        let given = format_bytes(self.memory);
+        let cores = self.cores;
         let reason = if self.memory < min_memory {
             let min_memory = format_bytes(min_memory);
             format!("{given} is too little for cores = {cores}: set at least {min_memory}, or fewer cores")
@@ -223,7 +224,7 @@ impl Config {
             }
             if self.token.as_ref() == Some(secret) {
                 return Err(format!(
-                    "{setting} is the same as token, so clients could pose as nodes: use another secret. {GENERATE_HINT}"
+                    "{setting} is the same as token, so clients could pose as nodes: use another one. {GENERATE_HINT}"
                 ));
             }
             let distinct = text.bytes().collect::<BTreeSet<u8>>().len();

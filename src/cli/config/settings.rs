@@ -53,8 +53,7 @@ pub(crate) const SETTINGS: [Setting; 42] = [
         .help("replicas that a write waits for, if this node bootstraps the cluster (a majority)"),
     setting("cluster_secret", Secret).help("secret shared by all nodes of the cluster; prefer cluster_secret_file"),
     setting("cluster_secret_file", Secret).help("file with the cluster secret"),
-    setting("accepted_secret", Secret)
-        .help("second cluster secret to accept during a secret rotation"),
+    setting("accepted_secret", Secret).help("second cluster secret to accept during a secret rotation"),
     setting("accepted_secret_file", Secret).help("file with the second secret"),
     setting("auto_join", Flag(|config| config.auto_join))
         .help("rebalance onto new nodes without `sloop cluster commit`"),
@@ -81,11 +80,11 @@ pub(crate) const SETTINGS: [Setting; 42] = [
     setting("token_file", Secret).help("file with this token"),
     setting("acl_file", Text(|config| config.acl_file.as_ref().and_then(|path| text(path.display()))))
         .help("file with client tokens, their permissions and key prefixes; `sloop token add` writes it"),
-    setting("tls_cert", Text(|config| config.tls_files.as_ref().and_then(|files| text(files.certificate.display()))))
+    setting("tls_cert", Text(|config| config.tls_files.as_ref().and_then(|tls| text(tls.certificate.display()))))
         .help("file with the node's certificate, which enables TLS for clients, nodes and browsers"),
-    setting("tls_key", Text(|config| config.tls_files.as_ref().and_then(|files| text(files.key.display()))))
+    setting("tls_key", Text(|config| config.tls_files.as_ref().and_then(|tls| text(tls.key.display()))))
         .help("file with the private key of tls_cert"),
-    setting("tls_ca", Text(|config| config.tls_files.as_ref().and_then(|files| text(files.ca.as_ref()?.display())))).help(
+    setting("tls_ca", Text(|config| config.tls_files.as_ref().and_then(|tls| text(tls.ca.as_ref()?.display())))).help(
         "file with the CA that signs the certificates of all nodes; without it, nodes trust the cluster secret alone",
     ),
     setting("tls_required", Flag(|config| config.tls.is_required)).help("reject connections without TLS"),
@@ -139,7 +138,7 @@ impl Setting {
     }
 
     /// Returns the command-line arguments that set this value.
-    pub(crate) fn to_args(&self, text: &str) -> Vec<String> {
+    pub(crate) fn to_args(self, text: &str) -> Vec<String> {
         match (self.value, text) {
             (Flag(_), "false") => vec![format!("--no-{}", self.name.replace('_', "-"))],
             (Flag(_), _) => vec![self.option()],

@@ -355,7 +355,7 @@ pub(super) fn entry(key: &[u8], siblings: &[(&[u8], Option<u64>)]) -> Entry {
         quorum: QuorumReport::default(),
         replica_names: vec![],
     };
-    Entry::new(Key::new(key.to_vec()).unwrap(), result)
+    Entry::new(Key::new(key).unwrap(), result)
 }
 
 /// Old dumps must stay readable.

@@ -190,7 +190,9 @@ async fn run_concurrently<T: Send + 'static>(
 }
 
 fn render_summary(dir: &Path, manifest: &Manifest) -> CommandOutput {
-    let (keys, files, bytes) = (manifest.keys, manifest.files.len(), format::bytes(manifest.bytes()));
+    let keys = manifest.keys;
+    let files = manifest.files.len();
+    let bytes = format::bytes(manifest.bytes());
     let scope = match &manifest.prefix[..] {
         [] => String::new(),
         prefix => format!(" that begin with \"{}\"", escape(prefix)),

@@ -31,7 +31,7 @@ fn python_client_fails_over_and_reconnects() {
 #[ignore = "needs schemathesis and openapi-python-client"]
 fn openapi_tools_work_against_a_node() {
     let node = NodeBuilder::new().start();
-    run_script("/var/tmp/sloop-openapi-tools/bin/python", "openapi.py", &format!("http://{}", node.http));
+    run_script("/var/tmp/sloop-pip-tools/bin/python", "openapi.py", &format!("http://{}", node.http));
 }
 
 #[test]

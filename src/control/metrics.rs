@@ -117,7 +117,7 @@ impl Metrics {
                 scrubbed_bytes: counter!("sloop_scrubbed_bytes_total"),
                 uptime_seconds: gauge!("sloop_uptime_seconds"),
                 handshakes_accepted: handshakes("accepted"),
-                handshakes_rejected: handshakes("refused"),
+                handshakes_rejected: handshakes("rejected"),
                 view_epoch: gauge!("sloop_view_epoch"),
                 layout_number: gauge!("sloop_layout_number"),
                 layout_nodes: gauge!("sloop_layout_nodes"),

@@ -9,5 +9,5 @@ export const READ_TIME = quantile(0.99, 'sloop_operation_duration_seconds_bucket
 export const WRITE_TIME = quantile(0.99, 'sloop_operation_duration_seconds_bucket{kind=~"put|delete"}')
 export const DEADLINES = rate('outcome', 'sloop_deadlines_total')
 export const HEDGES = rate('cause', 'sloop_hedges_total')
-export const REDUCED_READS = 'sum(rate(sloop_reads_reduced_total[1m]))'
+export const DEGRADED_READS = 'sum(rate(sloop_reads_degraded_total[1m]))'
 export const STALENESS = quantile(0.99, 'sloop_read_staleness_seconds_bucket')

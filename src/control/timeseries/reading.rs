@@ -19,13 +19,13 @@ pub(super) const COUNTERS: [SeriesSelector; 13] = [
     by_label("quorum", OPERATIONS, "outcome", &["quorum"]),
     by_label("overloaded", OPERATIONS, "outcome", &["overloaded"]),
     by_label("error", OPERATIONS, "outcome", &["error"]),
-    by_label("refused", OPERATIONS, "outcome", &["refused"]),
+    by_label("rejected", OPERATIONS, "outcome", &["rejected"]),
     by_label("inTime", "sloop_deadlines_total", "outcome", &["met"]),
-    by_label("degraded", "sloop_deadlines_total", "outcome", &["reduced"]),
+    by_label("degraded", "sloop_deadlines_total", "outcome", &["degraded"]),
     by_label("missed", "sloop_deadlines_total", "outcome", &["missed"]),
     by_label("hedgesOfUnresponsive", "sloop_hedges_total", "cause", &["unresponsive"]),
     by_label("hedgesOfSlow", "sloop_hedges_total", "cause", &["slow"]),
-    all("readsDegraded", "sloop_reads_reduced_total"),
+    all("readsDegraded", "sloop_reads_degraded_total"),
 ];
 
 /// Histograms of durations.

@@ -25,7 +25,7 @@ const COUNTERS: [Metric<Stats>; 18] = [
     ("sloop_stale_reads_total", "Reads that found a stale replica.", |stats| stats.stale_reads),
     ("sloop_sibling_reads_total", "Reads that returned siblings.", |stats| stats.sibling_reads),
     ("sloop_hedges_won_total", "Hedged requests that responded before the reply.", |stats| stats.hedges_won),
-    ("sloop_reads_reduced_total", "Reads that the client allowed to complete below R.", |stats| stats.degraded_reads),
+    ("sloop_reads_degraded_total", "Reads that the client allowed to complete below R.", |stats| stats.degraded_reads),
     ("sloop_divergent_reads_total", "Reads sent to all replicas, which differ.", |stats| {
         stats.divergent_partition_reads
     }),

@@ -45,13 +45,13 @@ pub const PEER_RECEIVED_BYTES: &str = "sloop_peer_received_bytes_total";
 const KINDS: [&str; 5] = ["get", "put", "delete", "siblings", "keys"];
 
 /// Values of the `outcome` label of operations.
-const OUTCOMES: [&str; 6] = ["ok", "refused", "quorum", "overloaded", "error", "late"];
+const OUTCOMES: [&str; 6] = ["ok", "rejected", "quorum", "overloaded", "error", "expired"];
 
 /// Values of the `class` label: a timeout below 50 ms, below 500 ms, or longer.
 const CLASSES: [&str; 3] = ["tight", "short", "long"];
 
 /// Values of the `outcome` label of deadlines.
-const DEADLINES: [&str; 3] = ["met", "reduced", "missed"];
+const DEADLINES: [&str; 3] = ["met", "degraded", "missed"];
 
 const ENGINE_GAUGES: [Metric<EngineStats>; 8] = [
     ("sloop_wal_replay_bytes", "Bytes of WAL that a restart would replay.", |stats| stats.log_bytes),

@@ -270,7 +270,7 @@ function dataPoint(state, t) {
     quorum: 0,
     overloaded: 0,
     error: 0,
-    refused: 0,
+    rejected: 0,
   }
   const wave = 1 + 0.08 * noise(t / EVERY_MS)
   const scaled = Object.entries({ ...rates, ...state.rates }).map(([name, rate]) => [name, rate * wave])

@@ -36,7 +36,7 @@ const CHARTS = [
       rateLine('quorum', 'no quorum', 'bad'),
       rateLine('overloaded', 'overloaded', 'hint'),
       rateLine('error', 'errors', 'repair'),
-      rateLine('refused', 'rejected', 'transfer'),
+      rateLine('rejected', 'rejected', 'transfer'),
     ],
     always: true,
   },
@@ -61,7 +61,7 @@ const CHARTS = [
   },
   {
     title: 'Reads with fewer replicas than R',
-    query: queries.REDUCED_READS,
+    query: queries.DEGRADED_READS,
     lines: [rateLine('readsDegraded', 'allowed by the client', 'repair')],
   },
   times('staleness', 'Staleness bound of reads', queries.STALENESS),

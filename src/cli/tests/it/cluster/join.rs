@@ -48,7 +48,7 @@ fn paused_node_is_down_until_it_resumes() {
 #[test]
 fn wrong_secret_is_rejected_and_counted() {
     let cluster = TestCluster::new(1, &[]);
-    let rejections = || cluster.node(0).metrics().sum_where("sloop_handshakes_total", "outcome=\"refused\"");
+    let rejections = || cluster.node(0).metrics().sum_where("sloop_handshakes_total", "outcome=\"rejected\"");
     let before = rejections();
     let seed = cluster.node(0).addr.to_string();
     let exit = NodeBuilder::new().expect_failure(&["--name", "n1", "--join", &seed, "--cluster-secret", "another"]);

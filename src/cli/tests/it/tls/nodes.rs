@@ -45,7 +45,7 @@ fn node_with_untrusted_certificate_cannot_join() {
     let other_ca = Certificates::new(&["n2"]);
     let tls = other_ca.flags_with_ca("n2");
     let outsider = NodeBuilder::new().spawn(([127, 0, 0, 1], 0).into(), &flags("n2", &join, &tls));
-    let rejected = |name: &str| scrape(member.http).unwrap().sum_where(name, "outcome=\"refused\"");
+    let rejected = |name: &str| scrape(member.http).unwrap().sum_where(name, "outcome=\"rejected\"");
     eventually("the outsider is rejected", || rejected("sloop_handshakes_total") > 1.0);
     outsider.wait_for_log("its certificate is not signed by the given CA");
 }

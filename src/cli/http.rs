@@ -130,6 +130,6 @@ impl AdminClient {
         let url = self.url();
         let status = response.status;
         let advice = if status == StatusCode::UNAUTHORIZED { format!("; {TOKEN_HINT}") } else { String::new() };
-        CliError::failure(format!("the node at {url} refused: {reason} ({status}){advice}"))
+        CliError::failure(format!("the node at {url} rejected the request: {reason} ({status}){advice}"))
     }
 }

@@ -200,7 +200,7 @@ impl TestRun<'_> {
                     Err(error) => return Err(error),
                 };
                 // Strip the node's address, which changes with each attempt.
-                let reason = reason.split_once(" refused: ").map_or(&*reason, |(_, reason)| reason);
+                let reason = reason.split_once(" rejected the request: ").map_or(&*reason, |(_, reason)| reason);
                 if reason != last_reason {
                     self.log.event(&format!("{step}: {reason}"))?;
                     last_reason = reason.to_owned();

@@ -235,7 +235,7 @@ impl Coverage {
 
     pub(super) fn response(&mut self, response: &Result<PeerResponse, RpcError>) {
         let point = match response {
-            Ok(PeerResponse::Rejected(refused)) => match refused {
+            Ok(PeerResponse::Rejected(rejection)) => match rejection {
                 Rejection::LayoutMismatch(_) => CoveragePoint::RejectedLayout,
                 Rejection::StaleRound(_) => CoveragePoint::RejectedRound,
                 Rejection::NoData => CoveragePoint::RejectedLostData,
@@ -312,7 +312,7 @@ impl Coverage {
         }
     }
 
-    pub(super) fn noted(&mut self, note: &MembershipEvent) {
+    pub(super) fn on_membership_event(&mut self, note: &MembershipEvent) {
         let point = match note {
             MembershipEvent::Liveness { liveness: Liveness::Suspect, .. } => CoveragePoint::MemberSuspect,
             MembershipEvent::Liveness { liveness: Liveness::Down, .. } => CoveragePoint::MemberDown,

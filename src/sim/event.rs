@@ -103,7 +103,7 @@ pub(super) enum MembersEvent {
         bytes: Bytes,
     },
     /// The response to a request, or `None` after a timeout.
-    Answered(ExchangeId, Option<Bytes>),
+    Response(ExchangeId, Option<Bytes>),
     /// The membership state has been persisted.
     Persisted,
     /// A shard has completed a step of a layout change.

@@ -106,7 +106,7 @@ impl History {
     }
 
     /// Records a reply. A later write that carries its context has seen the versions that it returned.
-    pub(super) fn answered(&mut self, context_key: ContextKey, key: &Key, request: &Request, outcome: &Outcome) {
+    pub(super) fn on_reply(&mut self, context_key: ContextKey, key: &Key, request: &Request, outcome: &Outcome) {
         let (context, mut shown) = match outcome {
             Ok(Reply::Read(result)) => (
                 &result.context,

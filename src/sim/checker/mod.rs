@@ -74,7 +74,7 @@ impl Checker {
         self.observe(now, &Observation::Arrived { caller, core, call: &call, is_started: left.is_some() });
     }
 
-    pub(super) fn answered(&mut self, now: Instant, caller: CallId, outcome: &Outcome) {
+    pub(super) fn on_reply(&mut self, now: Instant, caller: CallId, outcome: &Outcome) {
         let Some(call) = self.model.calls.get(&caller).cloned() else { return };
         if is_superseded(outcome) {
             self.observe(now, &Observation::Superseded { call: &call });
@@ -88,7 +88,7 @@ impl Checker {
         let Some(call) = self.model.calls.remove(&caller) else { return };
         if let (Some(outcome), Some(key)) = (outcome, call.request.key()) {
             let context_key = self.model.config.context_key;
-            self.model.key(key).history.answered(context_key, key, &call.request, outcome);
+            self.model.key(key).history.on_reply(context_key, key, &call.request, outcome);
         }
         let outcome = outcome.filter(|outcome| !is_superseded(outcome) && self.model.is_guaranteed(&call, outcome));
         self.observe(now, &Observation::Received { call: &call, outcome });

@@ -99,7 +99,7 @@ impl SimControl {
             }
             MembersEvent::Request { to: Some(to), .. } if to != env.endpoints[self.node].id => None,
             MembersEvent::Request { from, exchange, bytes, .. } => Some(self.on_request(from, exchange, &bytes, env)),
-            MembersEvent::Answered(exchange, bytes) => {
+            MembersEvent::Response(exchange, bytes) => {
                 let response =
                     bytes.map(|bytes| decode_cluster_state(&bytes[4..]).expect("nodes encode valid responses"));
                 Some(Input::Response { exchange, result: response.ok_or(ExchangeError::Timeout) })
@@ -189,7 +189,7 @@ impl SimControl {
                     must_stop = true;
                 }
                 Effect::Event(event) => {
-                    env.coverage.noted(&event);
+                    env.coverage.on_membership_event(&event);
                     env.log(|_| format!("n{} membership: {}", self.node, trace_format::membership_event(&event)));
                 }
             }
@@ -213,7 +213,7 @@ impl SimControl {
     }
 
     fn exchange(&self, id: ExchangeId, to: Option<NodeId>, target: SocketAddr, bytes: Bytes, env: &mut Env) {
-        env.schedule(REQUEST_TIMEOUT, Event::Members(self.node, self.pid, MembersEvent::Answered(id, None)));
+        env.schedule(REQUEST_TIMEOUT, Event::Members(self.node, self.pid, MembersEvent::Response(id, None)));
         let Some(other) = (0..env.endpoints.len()).find(|i| address(*i) == target) else { return };
         if let (Some(delay), Some(pid)) = (env.stream_delay(self.node, other), env.endpoints[other].pid) {
             let from = (self.node, self.pid);
@@ -224,7 +224,7 @@ impl SimControl {
     fn respond(&mut self, id: MemberRequestId, bytes: Bytes, env: &mut Env) {
         let (from, pid, exchange) = self.requests.remove(&id).expect("a request gets one response");
         if let Some(delay) = env.stream_delay(self.node, from) {
-            env.schedule(delay, Event::Members(from, pid, MembersEvent::Answered(exchange, Some(bytes))));
+            env.schedule(delay, Event::Members(from, pid, MembersEvent::Response(exchange, Some(bytes))));
         }
     }
 

@@ -448,7 +448,7 @@ impl SimWorker {
         if is_sampled {
             self.driver.record_reply(&outcome, self.instant(env).since(started_at));
         }
-        env.checker.answered(env.now, caller, &outcome);
+        env.checker.on_reply(env.now, caller, &outcome);
         let mut frame = BytesMut::new();
         encode_response(&mut frame, CorrelationId(caller.number), &ClientResponse::Single(outcome));
         let delay = env.network_latency();

@@ -70,7 +70,7 @@ fn failed(model: &Model, call: &Call, needed: u8, got: u8) -> CheckResult {
 }
 
 /// A read that has R responses succeeds, even if it was waiting for more.
-pub(super) fn answered(_: &Model, _: Instant, observation: &Observation<'_>) -> CheckResult {
+pub(super) fn on_reply(_: &Model, _: Instant, observation: &Observation<'_>) -> CheckResult {
     let Observation::Replied { call, outcome: Err(ServerError::QuorumNotMet { needed, got }) } = observation else {
         return Ok(());
     };

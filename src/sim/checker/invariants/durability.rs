@@ -15,7 +15,7 @@ pub(super) fn observe(model: &Model, _: Instant, observation: &Observation<'_>) 
     }
 }
 
-fn answered(model: &Model, call: &Call, WriteResult { dot, quorum, .. }: &WriteResult) -> CheckResult {
+fn on_reply(model: &Model, call: &Call, WriteResult { dot, quorum, .. }: &WriteResult) -> CheckResult {
     let duplicates = model.holders(call.key(), *dot);
     if usize::from(quorum.required) <= duplicates {
         return Ok(());

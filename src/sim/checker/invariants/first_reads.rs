@@ -35,7 +35,7 @@ impl Invariant for FirstReads {
                 return self.check_marks(model, now, (*node, *core), |key| shard.verification_of(key));
             }
             Observation::Replied { call, outcome: Ok(Reply::Read(result)) } => {
-                self.answered(model, now, call, result);
+                self.on_reply(model, now, call, result);
             }
             Observation::Restarted { node, .. } => {
                 self.keys.retain(|(index, _), _| index != node);
@@ -94,7 +94,7 @@ impl FirstReads {
     }
 
     /// Flags a read with too few responses, provided that all other replicas are healthy.
-    fn answered(&mut self, model: &Model, now: Instant, call: &Call, result: &ReadResult) {
+    fn on_reply(&mut self, model: &Model, now: Instant, call: &Call, result: &ReadResult) {
         let (key, quorum, replication) = (call.key(), result.quorum, model.config.replication);
         let is_below = quorum.n == replication.n
             && quorum.required + replication.w <= replication.n
@@ -139,7 +139,7 @@ mod tests {
         let call = Call { started_at: STARTED_AT, ..fixture.call(get()) };
         let mut reads = FirstReads::default();
         reads.check(&fixture.model, STARTED_AT, shard_id, |_| needs_more[0]).unwrap();
-        reads.answered(&fixture.model, STARTED_AT + took, &call, &reply);
+        reads.on_reply(&fixture.model, STARTED_AT + took, &call, &reply);
         reads.check(&fixture.model, STARTED_AT + took, shard_id, |_| needs_more[1]).is_ok()
     }
 

@@ -94,7 +94,7 @@ fn longest_read(config: &RunConfig) -> Duration {
 }
 
 impl SlowNodeIsolation {
-    fn answered(&mut self, model: &Model, now: Instant, call: &Call) {
+    fn on_reply(&mut self, model: &Model, now: Instant, call: &Call) {
         let Some((slow, since)) = model.slow.filter(|(slow, _)| *slow != call.node) else { return };
         let (Request::Get(get), Some(view)) = (&call.request, &model.nodes[call.node].view) else { return };
         let partition = model.ring.partition(&get.key);
@@ -142,7 +142,7 @@ fn check_hedge_delay(model: &Model, (node, core): (NodeIndex, CoreId), shard: &S
 impl Invariant for SlowNodeIsolation {
     fn observe(&mut self, model: &Model, now: Instant, observation: &Observation<'_>) -> CheckResult {
         match observation {
-            Observation::Replied { call, outcome: Ok(Reply::Read(_)) } => self.answered(model, now, call),
+            Observation::Replied { call, outcome: Ok(Reply::Read(_)) } => self.on_reply(model, now, call),
             Observation::Tick { node, core, shard, stats, .. } => {
                 check_hedge_delay(model, (*node, *core), shard)?;
                 return self.check(now, (*node, *core), stats.hedges_denied_empty);
@@ -200,7 +200,7 @@ mod tests {
             let call = Call { node, started_at, ..fixture.call(get()) };
             let shard_id = (node, fixture.model.nodes[node].cores.core_of(fixture.model.ring.partition(&key())));
             assert_eq!(isolation.check(Instant(1), shard_id, 0), Ok(()));
-            isolation.answered(&fixture.model, started_at + time, &call);
+            isolation.on_reply(&fixture.model, started_at + time, &call);
             isolation.check(started_at + time, shard_id, denied).is_ok()
         };
         assert!(takes(0, most, 0) && !takes(0, most * 2, 0) && takes(2, most * 2, 0));

@@ -132,10 +132,10 @@ mod tests {
     #[test]
     fn stale_reads_require_client_consent() {
         let fixture = Fixture::new(3);
-        let reduced = |reply: &mut ReadResult| (reply.quorum.degraded, reply.quorum.staleness_ms) = (true, Some(300));
-        assert!(check(&fixture, None, reduced).is_err());
-        assert!(check(&fixture, Some(100), reduced).is_err());
-        assert_eq!(check(&fixture, Some(500), reduced), Ok(()));
-        assert_eq!(check(&fixture, Some(RequestOptions::ANY_STALENESS), reduced), Ok(()));
+        let degraded = |reply: &mut ReadResult| (reply.quorum.degraded, reply.quorum.staleness_ms) = (true, Some(300));
+        assert!(check(&fixture, None, degraded).is_err());
+        assert!(check(&fixture, Some(100), degraded).is_err());
+        assert_eq!(check(&fixture, Some(500), degraded), Ok(()));
+        assert_eq!(check(&fixture, Some(RequestOptions::ANY_STALENESS), degraded), Ok(()));
     }
 }

@@ -19,7 +19,7 @@ pub(super) fn observe(model: &Model, _: Instant, observation: &Observation<'_>) 
 
 /// Checks that the reply lists as superseded only versions that the author had seen (the coordinator, for a blind
 /// write).
-fn answered(model: &Model, call: &Call, WriteResult { dot, superseded, .. }: &WriteResult) -> CheckResult {
+fn on_reply(model: &Model, call: &Call, WriteResult { dot, superseded, .. }: &WriteResult) -> CheckResult {
     let (key, key_model) = model.key_of(call);
     if let Some(token) = mode(&call.request).and_then(WriteMode::context)
         && let Err(error) = Context::decode(token, model.config.context_key, key)

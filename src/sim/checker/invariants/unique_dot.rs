@@ -79,7 +79,7 @@ fn is_same(model: &Model, key: &Key, version: &Version) -> CheckResult {
     }
 }
 
-fn answered(model: &Model, call: &Call, outcome: &Outcome) -> CheckResult {
+fn on_reply(model: &Model, call: &Call, outcome: &Outcome) -> CheckResult {
     match outcome {
         Ok(Reply::Write(written)) if model.key_of(call).1.history.get(written.dot).is_none() => {
             fail_on_key(call.key(), format!("{} was acknowledged, and was never created for this key", written.dot))

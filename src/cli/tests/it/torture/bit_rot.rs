@@ -2,7 +2,7 @@
 //! and say what to do. It must never return a wrong value, lose a value silently, or panic.
 //!
 //! Only the last write before the kill may be lost, because no later record confirms that it was durable
-//! (docs/internals/storage.md, "Reading back").
+//! (docs/internals/storage.md, "Log replay").
 
 use std::collections::BTreeMap;
 use std::fs;

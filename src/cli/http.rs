@@ -71,7 +71,7 @@ impl AdminClient {
             let error = errors
                 .into_iter()
                 .min_by_key(|error| matches!(error, RequestError::Connect(error) if is_unreachable(error)));
-            error.unwrap_or_else(|| io::Error::other("the name has no address").into())
+            error.unwrap_or_else(|| io::Error::other("the host name does not resolve").into())
         })
     }
 

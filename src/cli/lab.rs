@@ -191,7 +191,7 @@ impl Run {
         let all = self.client_args().addresses()?;
         let address = |node: &str| {
             let found = node.trim().to_socket_addrs().ok().and_then(|mut found| found.next());
-            found.ok_or_else(|| CliError::failure(format!("--addr {node}: the name has no address")))
+            found.ok_or_else(|| CliError::failure(format!("--addr {node}: the host name does not resolve")))
         };
         all.split(',').map(address).collect()
     }

@@ -210,7 +210,7 @@ pub(super) fn token(option: Option<String>) -> Result<Option<String>, CliError> 
 /// Parses a duration with its unit.
 pub(super) fn parse_duration_arg(option: &str, text: &str) -> Result<Duration, CliError> {
     parse_duration(text)
-        .map_err(|error| CliError::usage(format!("{option} {text}: not a time such as 20ms or 5s: {error}")))
+        .map_err(|error| CliError::usage(format!("{option} {text}: not a duration such as 20ms or 5s: {error}")))
 }
 
 /// Parses a duration of at most `max`, with its unit.

@@ -60,7 +60,7 @@ pub(super) fn parse_secret(text: &str) -> Result<Token, String> {
         return match text.len() {
             0 => Err("the secret is empty".to_owned()),
             1..=MAX_TOKEN_BYTES => Ok(Token(text.to_owned())),
-            length => Err(format!("the secret has {length} characters, and at most {MAX_TOKEN_BYTES} are allowed")),
+            length => Err(format!("the secret has {length} characters, but the limit is {MAX_TOKEN_BYTES}")),
         };
     };
     let found = match invalid {

@@ -165,7 +165,7 @@ impl Client {
         let config = ClientConfig { nodes, core: None, routing: false, ..self.shared.config.clone() };
         let client = config.connect().await?;
         let is_same_node = client.shared.table.borrow().default_target.is_some_and(|target| target.node == node.id);
-        if is_same_node { Ok(client) } else { Err(failed("another node responds at its address")) }
+        if is_same_node { Ok(client) } else { Err(failed("a different node is listening on its address")) }
     }
 
     /// Sends a single request and waits for its reply.

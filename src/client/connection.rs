@@ -141,7 +141,7 @@ pub(super) async fn connect_to(
             let handshake = perform_handshake(&config, &address, socket_address, core);
             match with_timeout(config.connect_timeout, handshake).await? {
                 Ok((_, welcome, _)) if config.cluster.is_some_and(|cluster| cluster != welcome.cluster) => {
-                    Err(io::Error::other("the node belongs to another cluster now: restart this program to use it"))
+                    Err(io::Error::other("the node now belongs to another cluster: restart this program to use it"))
                 }
                 Err(error) if !is_fatal(&Error::Server(error.clone())) => Err(io::Error::other(error)),
                 outcome => Ok(outcome),
@@ -150,7 +150,7 @@ pub(super) async fn connect_to(
     }
     let outcome = race(attempts).await.map_err(|errors| match errors.into_iter().min_by_key(is_unreachable) {
         Some(error) => error.downcast().map_or_else(|error| failed(error.to_string()), Error::Server),
-        None => failed("the name has no address".to_owned()),
+        None => failed("the host name does not resolve".to_owned()),
     });
     let (stream, welcome, read_buffer) = outcome??;
     let (reader, writer) = stream.into_split();

@@ -61,7 +61,7 @@ pub enum Error {
         reason: String,
     },
     /// The operating system's random number generator, which seeds the operation IDs, failed. Nothing was sent.
-    #[error("no random bytes for operation ids: {reason}")]
+    #[error("cannot generate operation ids: {reason}")]
     Random {
         /// The operating system's error.
         reason: String,
@@ -87,7 +87,7 @@ impl Error {
 
     /// Creates the error for a connection whose task has ended, because it was just lost or the runtime shut down.
     pub(super) fn disconnected(sent: bool) -> Error {
-        Error::connection("client", "the connection is gone", sent)
+        Error::connection("client", "the connection was lost", sent)
     }
 
     pub(super) fn unexpected(request: &'static str, response: &impl Debug) -> Error {

@@ -95,7 +95,7 @@ impl Entry {
                     lookup.is_done = true;
                     match resolved {
                         Ok(addresses) if addresses.is_empty() => {
-                            lookup.error = Some("the name has no address".to_owned())
+                            lookup.error = Some("the host name does not resolve".to_owned())
                         }
                         Ok(addresses) => {
                             lookup.addresses = addresses;

@@ -498,7 +498,7 @@ class Client(Commands):
             connection = Connection(node, self.token, timeout=timeout, tls=self.tls, address=address)
             if self._cluster not in (None, connection.welcome.cluster):
                 connection.close()
-                raise ProtocolError("the node belongs to another cluster now: restart this program to use it")
+                raise ProtocolError("the node now belongs to another cluster: restart this program to use it")
             return connection
         except (OSError, ProtocolError) as cause:
             raise Unavailable(f"{node}: {cause}", nothing_written=True) from cause

@@ -17,7 +17,7 @@ pub enum DecodeError {
     #[error("{left} extra bytes at the end")]
     Trailing { left: usize },
     /// A length or count exceeds its limit.
-    #[error("{what}: {found} is more than the allowed {max}")]
+    #[error("{what}: {found} exceeds the limit of {max}")]
     TooLong { what: &'static str, found: usize, max: usize },
     /// A tag that this version does not know.
     #[error("{what}: unknown tag {tag}")]

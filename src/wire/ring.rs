@@ -114,9 +114,9 @@ pub enum InvalidLayout {
     NodeCount { nodes: usize },
     #[error("node {node} is listed twice, or out of order")]
     NodeOrder { node: NodeId },
-    #[error("node {node} has weight {weight}: 1 to {MAX_WEIGHT} are allowed")]
+    #[error("node {node} has weight {weight}: it must be between 1 and {MAX_WEIGHT}")]
     Weight { node: NodeId, weight: u32 },
-    #[error("the zone of node {node} has a name of {bytes} bytes: {MAX_ZONE_BYTES} are allowed")]
+    #[error("the zone of node {node} has a name of {bytes} bytes: the limit is {MAX_ZONE_BYTES}")]
     ZoneName { node: NodeId, bytes: usize },
     #[error("N = {n}, R = {r}, W = {w}: N must be 1 to {MAX_REPLICATION_FACTOR}, and R and W must be 1 to N")]
     Quorums { n: u8, r: u8, w: u8 },

@@ -160,7 +160,7 @@ fn main() -> ExitCode {
 }
 
 fn parse_time(text: &str) -> Result<Duration, String> {
-    sloop_wire::duration::parse_duration(text).map_err(|error| format!("not a time such as 10s: {error}"))
+    sloop_wire::duration::parse_duration(text).map_err(|error| format!("not a duration such as 10s: {error}"))
 }
 
 /// Runs the comparison and prints the results. Returns the problems that make them unreliable.

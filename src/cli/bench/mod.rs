@@ -137,7 +137,7 @@ fn start(
 fn probe_nodes(list: &str, tls: Option<&ClientTls>, codec: &SloopCodec) -> Result<Vec<SocketAddr>, CliError> {
     let probe = |node: &str| {
         let mut addresses = node.to_socket_addrs().map_err(|error| connect_error(node, error))?;
-        let address = addresses.next().ok_or_else(|| connect_error(node, "the name has no address"))?;
+        let address = addresses.next().ok_or_else(|| connect_error(node, "the host name does not resolve"))?;
         match driver::probe(address, tls, codec) {
             Ok(()) => Ok(address),
             Err(reason) if reason == ServerError::Unauthorized.to_string() => {

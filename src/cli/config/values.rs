@@ -71,7 +71,7 @@ where
 {
     match text.parse() {
         Ok(number) if allowed.contains(&number) => Ok(number),
-        _ => Err(format!("\"{text}\" is not a whole number from {} to {}", allowed.start(), allowed.end())),
+        _ => Err(format!("\"{text}\" is not an integer from {} to {}", allowed.start(), allowed.end())),
     }
 }
 
@@ -109,7 +109,7 @@ pub(super) fn duration(text: &str) -> Result<Duration, String> {
 }
 
 pub(super) fn duration_or_zero(text: &str) -> Result<Duration, String> {
-    parse_duration(text).map_err(|error| format!("\"{text}\" is not a time such as \"20ms\" or \"10m\": {error}"))
+    parse_duration(text).map_err(|error| format!("\"{text}\" is not a duration such as \"20ms\" or \"10m\": {error}"))
 }
 
 pub(super) fn duration_or_never(text: &str) -> Result<Option<Duration>, String> {

@@ -236,7 +236,7 @@ mod tests {
             (Dev { nodes: Some(65), ..dev() }, "--nodes 65: from 1 to 64 nodes"),
             (Dev { base_port: 65_530, ..dev() }, "3 nodes need a port from 1 to 65514"),
             (Dev { base_port: 0, ..dev() }, "a port from 1"),
-            (Dev { cores: "many".to_owned(), ..dev() }, "cores: \"many\" is not a whole number"),
+            (Dev { cores: "many".to_owned(), ..dev() }, "cores: \"many\" is not an integer"),
             (Dev { memory: Some("1MiB".to_owned()), ..dev() }, "memory: 1MiB is too little"),
             (Dev { log_level: "loud".to_owned(), ..dev() }, "log_level: \"loud\" is not one of"),
         ] {

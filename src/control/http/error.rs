@@ -17,7 +17,7 @@ pub(super) enum ApiError {
     NotFound,
     #[error("method not allowed: see the Allow header")]
     MethodNotAllowed,
-    #[error("the body has more than {max} bytes: a value can have at most 10 MiB")]
+    #[error("the body exceeds {max} bytes: the maximum value size is 10 MiB")]
     TooLarge { max: usize },
     #[error("the body was not complete after {seconds} s")]
     BodyTimeout { seconds: u64 },
@@ -26,18 +26,15 @@ pub(super) enum ApiError {
     #[error("the encoding \"{encoding}\" is not supported: send the body without it")]
     UnsupportedEncoding { encoding: String },
     #[error(
-        "this use of {header} is not supported, and nothing was done. A write of a key takes If-None-Match: *, and \
+        "this form of {header} is not supported, and nothing was written. A write accepts If-None-Match: *, or \
          If-Match with one ETag of the key"
     )]
     UnsupportedPrecondition { header: HeaderName },
-    #[error("If-Match does not name the current ETag, and nothing was done: read again to get it")]
+    #[error("If-Match does not match the current ETag, and nothing was done: read again to get it")]
     TagMismatch,
-    #[error(
-        "a web page of {origin} sent this request to {host}. If a proxy is in between, it must pass on the Host \
-         header"
-    )]
+    #[error("cross-origin request from {origin} to {host} rejected. A reverse proxy must forward the Host header")]
     CrossOrigin { origin: String, host: String },
-    #[error("{host} is not a name of this node: use its address, \"localhost\" or its own name, or set a token")]
+    #[error("unrecognised host {host}: use the node's address, \"localhost\" or its host name, or set a token")]
     UnknownHost { host: String },
     #[error("the node is already building a Merkle tree: try again later")]
     Busy,

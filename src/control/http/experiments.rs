@@ -219,7 +219,7 @@ fn check_range(name: &str, value: u32, max: u32) -> Result<()> {
     if (1..=max).contains(&value) {
         return Ok(());
     }
-    Err(ApiError::malformed(format!("{name}: {value} is not a whole number from 1 to {max}")))
+    Err(ApiError::malformed(format!("{name}: {value} is not an integer from 1 to {max}")))
 }
 
 /// Returns the addresses of the nodes in the layout that are up.

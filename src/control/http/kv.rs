@@ -150,7 +150,7 @@ pub(super) async fn list(AuthorizedRequest { state, requester, uri, headers }: A
     let start = match cursor {
         None => Cursor::start(state.node.ring, &listing.prefix),
         Some(cursor) if cursor.ring() == state.node.ring => cursor,
-        Some(_) => return Err(ApiError::malformed("cursor: it belongs to another cluster")),
+        Some(_) => return Err(ApiError::malformed("the cursor belongs to another cluster")),
     };
     requester.check(&Request::ListKeys(listing.clone()))?;
     let workers = state.node.workers.for_tenant(requester.tenant());

@@ -205,7 +205,7 @@ async fn query_member<T: DeserializeOwned>(
 ) -> Option<T> {
     let result = send_to_member(node, member, body, path, FANOUT_TIMEOUT).await;
     let response = result
-        .inspect_err(|error| tracing::debug!(name = %member.name, path, %error, "a node does not respond"))
+        .inspect_err(|error| tracing::debug!(name = %member.name, path, %error, "a node did not respond"))
         .ok()?;
     let responder: Responder = serde_json::from_slice(&response.body).ok()?;
     if responder.name != *member.name || responder.cluster != node.cluster.to_string() {

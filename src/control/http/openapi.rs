@@ -125,6 +125,9 @@ fn error() -> Value {
         "asked": {"type": "integer", "description": "The requested R or W, if it exceeds the replication factor."},
         "copies": {"type": "integer", "description": "The effective replication factor."},
         "context": {"type": "string", "description": "The key's current context, if a precondition failed."},
+        "responded": {"type": "integer", "description": "Replicas that responded, if all are behind the context."},
+        "acceptedMs": {"type": "integer", "description": "The staleness that the read allows, if it was exceeded."},
+        "provenMs": {"type": ["integer", "null"], "description": "The staleness bound, or null if there is none."},
         "retryAfterMs": {"type": "integer", "description": "When to retry, if the node is overloaded."},
     }})
 }

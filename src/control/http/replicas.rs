@@ -123,7 +123,7 @@ pub(super) async fn replicas(AuthorizedRequest { state, requester, uri, .. }: Au
 async fn query_replica(node: NodeContext, replica: Member, path: String) -> Option<(String, ReplicaResponse)> {
     let result = send_to_member(&node, &replica, None, &path, REPLICA_TIMEOUT).await;
     let response =
-        result.inspect_err(|error| tracing::debug!(name = %replica.name, %error, "a replica does not respond")).ok()?;
+        result.inspect_err(|error| tracing::debug!(name = %replica.name, %error, "a replica did not respond")).ok()?;
     Some((replica.name.to_string(), serde_json::from_slice(&response.body).ok()?))
 }
 

@@ -100,7 +100,9 @@ pub(super) fn key(uri: &Uri, prefix: &str) -> Result<Key> {
 pub(super) fn key_or_hex(uri: &Uri, prefix: &str) -> Result<Key> {
     match only_parameter(uri, "hex", Ok)? {
         None => key(uri, prefix),
-        Some(_) if uri.path() != prefix => Err(ApiError::malformed("the key is in the path and in hex: give it once")),
+        Some(_) if uri.path() != prefix => {
+            Err(ApiError::malformed("the key is given both in the path and in hex: use only one"))
+        }
         Some(digits) => {
             let bytes = hex::decode(digits)
                 .map_err(|error| ApiError::malformed(format!("hex: \"{digits}\" is not hexadecimal: {error}")))?;
@@ -140,7 +142,9 @@ fn header<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Result<Option<&'a st
     let mut values = headers.get_all(name).iter();
     match (values.next(), values.next()) {
         (None, _) => Ok(None),
-        (Some(value), None) => value.to_str().map(Some).map_err(|_| ApiError::malformed(format!("{name} is not text"))),
+        (Some(value), None) => {
+            value.to_str().map(Some).map_err(|_| ApiError::malformed(format!("{name} is not printable ASCII")))
+        }
         (Some(_), Some(_)) => Err(ApiError::malformed(format!("the request has several {name} headers: send one"))),
     }
 }
@@ -155,7 +159,7 @@ fn expiry(headers: &HeaderMap) -> Result<Option<Expiry>> {
         (None, None) => Ok(None),
         (Some(text), None) => {
             let ttl = parse_duration(text).map_err(|error| {
-                ApiError::malformed(format!("{TTL}: \"{text}\" is not a time such as 30s or 12h: {error}"))
+                ApiError::malformed(format!("{TTL}: \"{text}\" is not a duration such as 30s or 12h: {error}"))
             })?;
             Ok(Some(Expiry::After(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX))))
         }
@@ -233,7 +237,7 @@ pub(super) fn no_query(uri: &Uri) -> Result<()> {
 pub(super) fn number(name: &str, text: &str, max: u32) -> Result<u32> {
     match text.parse() {
         Ok(number) if (1..=max).contains(&number) => Ok(number),
-        _ => Err(ApiError::malformed(format!("{name}: \"{text}\" is not a whole number from 1 to {max}"))),
+        _ => Err(ApiError::malformed(format!("{name}: \"{text}\" is not an integer from 1 to {max}"))),
     }
 }
 
@@ -349,7 +353,7 @@ fn body_or_header<'a>(
 ) -> Result<Option<&'a str>> {
     match (in_body, header(headers, name)?) {
         (Some(one), Some(other)) if one != other => {
-            Err(ApiError::malformed(format!("the body's {field} and the header {name} differ: give one")))
+            Err(ApiError::malformed(format!("the body's {field} and the header {name} differ: send only one")))
         }
         (in_body, in_header) => Ok(in_body.or(in_header)),
     }

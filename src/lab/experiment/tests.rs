@@ -91,10 +91,10 @@ fn errors_have_the_line_and_a_suggestion() {
         ("title = \"t\"\n[[clients]]\nworkload = \"sessions\"\n", "workload = \"sessions\" needs raw = true"),
         (&format!("{MINIMAL}keys = 0\n"), "line 2: keys = 0: choose 1 to"),
         ("title = \"t\"\n[[clients]]\nworkload = \"e\"\n", "line 2: workload = \"e\": choose put, get, a"),
-        ("title = \"t\"\n[[clients]]\nname = \"x\"\n", "give one of workload, script, carts and read_after"),
+        ("title = \"t\"\n[[clients]]\nname = \"x\"\n", "specify exactly one of workload, script, carts and read_after"),
         (&format!("{MINIMAL}[[faults]]\nkil = \"n1\"\n"), "line 5: unknown field `kil`: did you mean `kill`?"),
         (&format!("{MINIMAL}[[faults]]\nat = \"1s\"\nkill = 4\n"), "line 4: 4 nodes: the cluster has only 3"),
-        (&format!("{MINIMAL}[[faults]]\nat = \"1s\"\n"), "line 4: give one of kill, stop, pause"),
+        (&format!("{MINIMAL}[[faults]]\nat = \"1s\"\n"), "line 4: specify exactly one of kill, stop, pause"),
         (&format!("{MINIMAL}[[faults]]\nslow_disk = \"n1\"\n"), "line 4: slow and slow_disk need a delay"),
         (&format!("{MINIMAL}[[faults]]\nkill = 1\nto = \"n2\"\n"), "line 4: to and one_way belong to cut"),
         (
@@ -102,7 +102,10 @@ fn errors_have_the_line_and_a_suggestion() {
             "line 6: unknown value `p98`: did you mean `p95`?",
         ),
         (&format!("{MINIMAL}[[assert]]\ndescription = \"x\"\nmeasure = \"p99\"\n"), "\"x\": give at_most or at_least"),
-        (&format!("{MINIMAL}[[assert]]\ndescription = \"x\"\nat_most = 1\n"), "\"x\": give one of measure and metric"),
+        (
+            &format!("{MINIMAL}[[assert]]\ndescription = \"x\"\nat_most = 1\n"),
+            "\"x\": specify exactly one of measure and metric",
+        ),
         (
             &format!("{MINIMAL}[[assert]]\ndescription = \"x\"\nmetric = \"m\"\nat_most = 1\n"),
             "a metric needs growth = true",

@@ -79,7 +79,7 @@ fn check_clients(clients: &ClientSpec) -> Result<(), String> {
     }
     let kinds = [clients.workload.is_some(), !script.is_empty(), carts.is_some(), !read_after.is_empty()];
     if kinds.into_iter().filter(|is_given| *is_given).count() != 1 {
-        return Err(format!("clients {name:?}: give one of workload, script, carts and read_after"));
+        return Err(format!("clients {name:?}: specify exactly one of workload, script, carts and read_after"));
     }
     for name in clients.workload.iter().flat_map(|names| &names.0) {
         for size in &clients.value_size.0 {
@@ -118,7 +118,10 @@ fn check_fault(fault: &FaultSpec, nodes: u8) -> Result<(), String> {
     let lacks_cut = cut.is_none() && (to.is_some() || fault.one_way);
     let has_range = fault.delay.is_some_and(|delay| delay.min != delay.max);
     reject_if(&[
-        (kinds != 1, "give one of kill, stop, pause, isolate, cut, slow, slow_disk, join, leave, lose_disk and random"),
+        (
+            kinds != 1,
+            "specify exactly one of kill, stop, pause, isolate, cut, slow, slow_disk, join, leave, lose_disk and random",
+        ),
         (delay_mismatch, "slow and slow_disk need a delay, and nothing else does: slow = \"n2\", delay = \"50ms\""),
         (slow_disk.is_some() && has_range, "slow_disk needs one delay, not a range"),
         (lacks_cut, "to and one_way belong to cut: cut = \"n1\", to = \"n2\""),
@@ -140,7 +143,7 @@ fn check_fault(fault: &FaultSpec, nodes: u8) -> Result<(), String> {
 fn check_assertion(assertion: &Assertion, clients: &[&str]) -> Result<(), String> {
     reject_if(&[
         (assertion.at_most.is_none() && assertion.at_least.is_none(), "give at_most or at_least"),
-        (assertion.measure.is_some() == assertion.metric.is_some(), "give one of measure and metric"),
+        (assertion.measure.is_some() == assertion.metric.is_some(), "specify exactly one of measure and metric"),
         (assertion.metric.is_some() && !assertion.growth, "a metric needs growth = true"),
         (assertion.growth && assertion.relative_to.is_some(), "growth = true: leave out relative_to"),
     ])

@@ -41,7 +41,7 @@ impl TryFrom<String> for Time {
 
     fn try_from(text: String) -> Result<Time, String> {
         let time = parse_duration(&text);
-        time.map(Time).map_err(|error| format!("{text:?} is not a time such as \"20ms\" or \"10s\": {error}"))
+        time.map(Time).map_err(|error| format!("{text:?} is not a duration such as \"20ms\" or \"10s\": {error}"))
     }
 }
 

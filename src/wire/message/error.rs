@@ -17,7 +17,7 @@ pub enum ServerError {
     #[error(transparent)]
     Length(#[from] LengthError),
     /// The key starts with the reserved prefix `=`. Nothing was written.
-    #[error("keys that begin with \"=\" are reserved for a later version of sloop: choose another name")]
+    #[error("keys that begin with \"=\" are reserved for a later version of sloop: choose another key")]
     ReservedKey,
     /// The expiry time of a PUT is not after `now`, the cluster time. Nothing was written.
     #[error(
@@ -66,7 +66,7 @@ pub enum ServerError {
     #[error("the stored data could not be read: {reason}")]
     Unreadable { reason: String },
     /// The request succeeded, but its reply does not fit into a frame. If it was part of a batch, send it separately.
-    #[error("the reply has {bytes} bytes, but the maximum frame size is {max}")]
+    #[error("the reply is {bytes} bytes long, but the maximum frame size is {max}")]
     ReplyTooLarge { bytes: u64, max: u64 },
     /// The request was queued for so long that its client has failed over or timed out. Nothing was written.
     #[error("the request arrived too late: it was in transit for {waited_ms} ms. Nothing was written")]
@@ -77,7 +77,7 @@ pub enum ServerError {
     TooStale { max_staleness_ms: u32, staleness_ms: Option<u32> },
     /// The replicas that responded lack a write that the read's context includes, and the others did not respond.
     #[error(
-        "{responded} of {replicas} replicas responded, and they lack data that the context of this read has seen: \
+        "{responded} of {replicas} replicas responded, but none has all the versions in the context of this read: \
          retry when all replicas are up"
     )]
     BehindContext { responded: u8, replicas: u8 },
@@ -85,17 +85,17 @@ pub enum ServerError {
     #[error("the node is shutting down: connect to another node, or retry in a moment")]
     ShuttingDown,
     /// The node requires an authentication token, and the client sent none or a wrong one.
-    #[error("an authentication token is required: pass the token that is configured on the node")]
+    #[error("the authentication token is missing or invalid: pass a token that is configured on the node")]
     Unauthorized,
     /// The client's token lacks the permission for this request. `reason` names the token and its permissions. Nothing
     /// was written.
-    #[error("not allowed: {reason}")]
+    #[error("permission denied: {reason}")]
     Forbidden { reason: String },
     /// Client and node support no common version of the protocol.
     #[error("this node supports only protocol versions {min} to {max}")]
     UnsupportedVersion { min: u16, max: u16 },
     /// The node has too many connections. Try again later, or on another node.
-    #[error("too many connections: {open} are open, and {max} are allowed")]
+    #[error("too many connections: {open} are open, and the limit is {max}")]
     TooManyConnections { open: u32, max: u32 },
     /// An error code from a newer node; this version never sends one. The range of the code says whether anything was
     /// written (docs/reference/protocol.md). The meaning of `first` and `second` depends on the code.
@@ -143,10 +143,10 @@ impl ServerError {
 
 fn too_stale_message(max_staleness_ms: u32, staleness_ms: Option<u32>) -> String {
     let age = match staleness_ms {
-        Some(staleness_ms) => format!("can be {staleness_ms} ms old"),
-        None => "can be of any age".to_owned(),
+        Some(staleness_ms) => format!("may be up to {staleness_ms} ms old"),
+        None => "has no staleness bound".to_owned(),
     };
-    format!("too stale: the data {age}, and the read accepts {max_staleness_ms} ms. Too few replicas responded")
+    format!("too stale: the data {age}, but the read allows only {max_staleness_ms} ms. Too few replicas responded")
 }
 
 fn precondition_message(precondition: Precondition, is_retry: bool) -> String {
@@ -171,7 +171,7 @@ pub enum ContextError {
     #[error("the context is corrupt or forged ({bytes} bytes): send it exactly as you received it")]
     Corrupt { bytes: usize },
     /// The context comes from a newer or older version of sloop.
-    #[error("the context has format {format}, this node reads format 3: read the key again")]
+    #[error("the context has format {format}, but this node reads format 3: read the key again")]
     Format { format: u8 },
     /// The context comes from another cluster.
     #[error("the context comes from another cluster, or from before a restore into a new one: read the key again")]

@@ -379,7 +379,7 @@ export async function startMockServer(port = 0) {
     const state = (STATES[page.searchParams.get('state')] ?? STATES.healthy)()
     const { authorization } = request.headers
     if (state.token && authorization === `Bearer ${UNPRIVILEGED_TOKEN}`)
-      return json(403, { error: 'not allowed: the token "shop" does not have the permission "metrics"' })
+      return json(403, { error: 'permission denied: the token "shop" does not have the permission "metrics"' })
     if (state.token && authorization !== `Bearer ${state.token}`) return json(401, { error: 'no token' })
     if (state.isStarting) return json(503, { error: 'starting: the node is recovering its data' })
     if (state.isGone && +url.searchParams.get('since')) return request.socket.destroy()

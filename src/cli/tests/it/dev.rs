@@ -208,7 +208,7 @@ fn errors_are_reported_before_any_node_starts() {
         (&["dev", "--nodes", "0"][..], "from 1 to 64 nodes"),
         (&["dev", "--nodes", "three"], "three"),
         (&["dev", "--base-port", "65530"], "a port from 1 to 65514"),
-        (&["dev", "--cores", "0"], "cores: \"0\" is not a whole number from 1"),
+        (&["dev", "--cores", "0"], "cores: \"0\" is not an integer from 1"),
         (&["dev", "--memory", "much"], "memory: \"much\" is not a size"),
         (&["dev", "n4"], "n4"),
     ] {

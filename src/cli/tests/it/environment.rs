@@ -114,7 +114,7 @@ fn tokens_can_be_rotated_without_restart() {
     let newest = fs::read_to_string(acl).unwrap().lines().last().unwrap().to_owned();
     fs::write(acl, lines.chain([newest.as_str()]).collect::<Vec<_>>().join("\n")).unwrap();
     node.signal(Signal::HUP);
-    eventually("the old token is revoked", || put("cart:2", &shop).stderr.contains("token is required"));
+    eventually("the old token is revoked", || put("cart:2", &shop).stderr.contains("token is missing or invalid"));
     put("cart:2", &second).ok();
 
     let metrics = request(node.http, "GET", "/metrics", &[("Authorization", &format!("Bearer {ops}"))], b"");

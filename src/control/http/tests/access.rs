@@ -41,7 +41,7 @@ async fn prefix_token_is_denied_everywhere_else() {
                 server.send(method.clone(), &path, &[("content-type", "application/octet-stream")], "{}").await;
             if response.status != StatusCode::METHOD_NOT_ALLOWED {
                 assert_eq!(response.status, StatusCode::FORBIDDEN, "{method} {path}");
-                assert!(response.error().starts_with("not allowed: the token \"shop\""), "{}", response.error());
+                assert!(response.error().starts_with("permission denied: the token \"shop\""), "{}", response.error());
                 rejected += 1;
             }
         }

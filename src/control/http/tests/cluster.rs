@@ -135,7 +135,7 @@ async fn ring_locates_the_replicas_of_a_key() {
         ("/admin/ring/", "key"),
         ("/admin/ring/?hex=6", "not hexadecimal"),
         ("/admin/ring/?hex=", "key"),
-        ("/admin/ring/a?hex=61", "give it once"),
+        ("/admin/ring/a?hex=61", "use only one"),
         ("/admin/ring/a?deep=1", "this path accepts hex"),
     ] {
         let response = server.get(path).await;

@@ -4,7 +4,7 @@ code with sloop.
     sudo python3 src/python/tests/blackbox.py --duration 10m --seed 7 --sloop target/release/sloop
 
 The exit code is 0 if all guarantees held, 1 if one was violated, and 2 if the test cannot run on this machine.
-docs/internals/simulation.md lists the checks.
+docs/internals/testing.md lists the checks.
 """
 
 import argparse

@@ -1,6 +1,6 @@
 //! Process tests, which run the real binary on real disks.
 //!
-//! Each test starts its own nodes on free ports. tests/README.md describes the tiers and the settings.
+//! Each test starts its own nodes on free ports. docs/internals/testing.md describes the tiers and settings.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 

@@ -1,4 +1,4 @@
-//! Test settings from the environment (tests/README.md).
+//! Test settings from the environment (docs/internals/testing.md).
 
 use sloop_loadgen::workload::Rng;
 

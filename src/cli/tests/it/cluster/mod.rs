@@ -1,7 +1,7 @@
 //! Clusters of real processes, and the effects of faults on their clients.
 //!
-//! With `--nocapture` the tests print latencies, but only the timing tests put limits on them. tests/README.md lists
-//! the settings for the duration and the number of faults.
+//! With `--nocapture` the tests print latencies, but only the timing tests put limits on them.
+//! docs/internals/testing.md lists the settings for the duration and the number of faults.
 
 mod anti_entropy;
 mod backup;

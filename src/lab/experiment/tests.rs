@@ -94,7 +94,7 @@ fn errors_have_the_line_and_a_suggestion() {
         ("title = \"t\"\n[[clients]]\nname = \"x\"\n", "specify exactly one of workload, script, carts and read_after"),
         (&format!("{MINIMAL}[[faults]]\nkil = \"n1\"\n"), "line 5: unknown field `kil`: did you mean `kill`?"),
         (&format!("{MINIMAL}[[faults]]\nat = \"1s\"\nkill = 4\n"), "line 4: 4 nodes: the cluster has only 3"),
-        (&format!("{MINIMAL}[[faults]]\nat = \"1s\"\n"), "line 4: specify exactly one of kill, stop, pause"),
+        (&format!("{MINIMAL}[[faults]]\nat = \"1s\"\n"), "line 4: specify one of kill, stop, pause"),
         (&format!("{MINIMAL}[[faults]]\nslow_disk = \"n1\"\n"), "line 4: slow and slow_disk need a delay"),
         (&format!("{MINIMAL}[[faults]]\nkill = 1\nto = \"n2\"\n"), "line 4: to and one_way belong to cut"),
         (

@@ -120,7 +120,7 @@ fn check_fault(fault: &FaultSpec, nodes: u8) -> Result<(), String> {
     reject_if(&[
         (
             kinds != 1,
-            "specify exactly one of kill, stop, pause, isolate, cut, slow, slow_disk, join, leave, lose_disk and random",
+            "specify one of kill, stop, pause, isolate, cut, slow, slow_disk, join, leave, lose_disk and random",
         ),
         (delay_mismatch, "slow and slow_disk need a delay, and nothing else does: slow = \"n2\", delay = \"50ms\""),
         (slow_disk.is_some() && has_range, "slow_disk needs one delay, not a range"),

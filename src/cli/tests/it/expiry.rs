@@ -17,7 +17,7 @@ fn ambiguous_durations_are_rejected_on_every_interface() {
         let setting = sloop(&["config", "show"]).env("SLOOP_TOMBSTONE_GRACE", text).run();
         for output in [node.run(&["put", "k", "v", "--ttl", text]), setting] {
             let stderr = output.error();
-            assert!(stderr.contains("not a time"), "{text}: {stderr}");
+            assert!(stderr.contains("not a duration"), "{text}: {stderr}");
         }
     }
     let ttl = ("X-Sloop-Ttl", "30m");

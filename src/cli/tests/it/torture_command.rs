@@ -66,7 +66,7 @@ fn invalid_options_are_rejected_before_startup() {
     std::fs::write(dir.path().join("file"), "text").unwrap();
     for (arguments, code, message) in [
         (&["--duration", "8days"][..], 2, "--duration 8days: at most 7days"),
-        (&["--duration", "soon"], 2, "--duration soon: not a time"),
+        (&["--duration", "soon"], 2, "--duration soon: not a duration"),
         (&["--nodes", "2"], 2, "--nodes 2: from 3 to 30 nodes"),
         (&["--seed", "x"], 2, "x"),
         (&["--data-dir", dir.path().to_str().unwrap()], 1, "is not empty"),

@@ -175,7 +175,7 @@ mod tests {
             row("--anti-entropy-interval"),
             "how often the node compares its Merkle trees with the other replicas (5s)"
         );
-        assert!(row("--accepted-secret").starts_with("second cluster secret that is accepted"));
+        assert!(row("--accepted-secret").starts_with("second cluster secret to accept"));
         assert!(help.about.starts_with("Run a node.") && help.usage.starts_with("sloop serve "));
         assert_eq!(Help::of::<Sloop>(&["fly"]), None);
     }

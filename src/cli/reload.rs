@@ -221,11 +221,11 @@ fn check_secret_change(current: &Config, new: &Config) -> Result<(), CliError> {
         None if used.is_none() => "they use no cluster secret. To introduce one, restart all nodes with it",
         None => {
             "without a cluster_secret, they use the token as their secret. Give all nodes a cluster_secret first, with \
-             the help of accepted_secret (docs/operating/recover.md)"
+             the help of accepted_secret (docs/operating/security.md)"
         }
         Some(_) => {
             "they still use the old cluster secret. Keep it in accepted_secret until all nodes have the new one \
-             (docs/operating/recover.md), or restart all nodes"
+             (docs/operating/security.md), or restart all nodes"
         }
     };
     Err(CliError::usage(format!("this node would lose its peers: {cause}")))

@@ -344,7 +344,7 @@ mod tests {
         let alerts = include_str!("../../docs/monitoring/alerts.yml");
         let tests = include_str!("../../docs/monitoring/alerts.test.yml");
         for name in alerts.lines().filter_map(|line| line.trim().strip_prefix("- alert: ")) {
-            assert!(include_str!("../../docs/operating/recover.md").contains(&format!("| `{name}` |")), "{name}");
+            assert!(include_str!("../../docs/operating/monitoring.md").contains(&format!("| `{name}` |")), "{name}");
             assert!(tests.contains(&format!("alertname=\"{name}\"")), "no test makes {name} fire");
         }
         let healthy = tests.split("\n  - ").nth(1).expect("the first test is that of a healthy cluster");

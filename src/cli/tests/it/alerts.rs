@@ -1,4 +1,4 @@
-//! Checks the metrics behind the alerts in docs/operating/recover.md, under the faults that should trigger them.
+//! Checks the metrics behind the alerts in docs/operating/monitoring.md, under the faults that should trigger them.
 
 use crate::harness::{NodeBuilder, eventually};
 use crate::machine::require_root;

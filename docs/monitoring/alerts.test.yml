@@ -1,11 +1,12 @@
 # promtool test rules docs/monitoring/alerts.test.yml
 #
-# First all is well, and every alert is silent. Then each alert has its fault: it fires, and no other one does.
+# The first test checks that a healthy cluster raises no alerts. Each of the others simulates one failure, and checks
+# that only the corresponding alert fires.
 rule_files: [alerts.yml]
 evaluation_interval: 1m
 
 tests:
-  - name: a healthy cluster, with a layout change and a node that was away
+  - name: a healthy cluster with a layout change and a brief node outage
     interval: 1m
     input_series:
       - {series: 'up{job="sloop", instance="n1"}', values: "1x4500"}

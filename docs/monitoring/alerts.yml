@@ -1,8 +1,8 @@
-# Alerts for Prometheus. What each one means, and what to do: docs/operating/recover.md, "Alarms".
+# Prometheus alert rules for sloop. docs/operating/monitoring.md explains each alert and how to respond to it.
 #
 #   rule_files: [alerts.yml]
 #
-# The job is called `sloop`, as in docs/reference/metrics.md. "page": act now. "ticket": act in the next days.
+# The rules expect the job name `sloop`. Severity `page` needs immediate action; `ticket` can wait a few days.
 groups:
   - name: sloop
     rules:
@@ -10,19 +10,19 @@ groups:
         expr: max by (job) (up{job="sloop"}) == 0
         for: 1m
         labels: {severity: page}
-        annotations: {summary: "No node of the cluster responds."}
+        annotations: {summary: "No node in the cluster is reachable."}
 
       - alert: SloopNodeDown
         expr: max by (job) (sloop_members{liveness="down"}) > 0
         for: 1m
         labels: {severity: page}
-        annotations: {summary: "{{ $value }} nodes are down."}
+        annotations: {summary: "{{ $value }} node(s) are down."}
 
       - alert: SloopRequestsFail
         expr: sum by (job) (rate(sloop_quorum_failures_total[1m])) > 0
         for: 1m
         labels: {severity: page}
-        annotations: {summary: "{{ $value | humanize }} requests a second fail: too few copies respond in time."}
+        annotations: {summary: "{{ $value | humanize }} requests per second are failing to reach a quorum."}
 
       - alert: SloopRequestsSlow
         expr: >
@@ -30,13 +30,13 @@ groups:
           (rate(sloop_operation_duration_seconds_bucket{kind=~"get|put|delete"}[5m]))) > 0.5
         for: 10m
         labels: {severity: ticket}
-        annotations: {summary: "One {{ $labels.kind }} in a hundred takes more than {{ $value | humanizeDuration }}."}
+        annotations: {summary: "p99 latency of {{ $labels.kind }} requests is {{ $value | humanizeDuration }}."}
 
       - alert: SloopOverloaded
         expr: sum by (job, instance) (rate(sloop_operations_total{outcome="overloaded"}[1m])) > 0
         for: 1m
         labels: {severity: page}
-        annotations: {summary: "{{ $labels.instance }} refuses {{ $value | humanize }} requests a second."}
+        annotations: {summary: "{{ $labels.instance }} is rejecting {{ $value | humanize }} requests per second."}
 
       - alert: SloopDeadlinesMissed
         expr: >
@@ -44,77 +44,77 @@ groups:
           / sum by (job) (rate(sloop_deadlines_total{class="tight"}[5m])) > 0.001
         for: 5m
         labels: {severity: ticket}
-        annotations: {summary: "{{ $value | humanizePercentage }} of the requests with a deadline below 50 ms miss it."}
+        annotations: {summary: "{{ $value | humanizePercentage }} of requests with a deadline under 50 ms miss it."}
 
       - alert: SloopHedgesDenied
         expr: sum by (job, instance) (rate(sloop_hedges_denied_total{cause="budget"}[1m])) > 0
         for: 5m
         labels: {severity: ticket}
-        annotations: {summary: "{{ $labels.instance }} waits for slow owners: its budget of hedges is used up."}
+        annotations: {summary: "{{ $labels.instance }} has exhausted its hedging budget."}
 
       - alert: SloopCoreSaturated
         expr: avg_over_time(sloop_core_saturated[1m]) > 0.5
         for: 1m
         labels: {severity: ticket}
-        annotations: {summary: "Core {{ $labels.core }} of {{ $labels.instance }} gets more work than it can do."}
+        annotations: {summary: "Core {{ $labels.core }} on {{ $labels.instance }} is saturated."}
 
       - alert: SloopLogFailed
         expr: sum by (job, instance) (sloop_wal_failures_total) > 0
         labels: {severity: page}
-        annotations: {summary: "{{ $labels.instance }} takes no writes on a core: its log has failed."}
+        annotations: {summary: "A core on {{ $labels.instance }} rejects writes: its write-ahead log failed."}
 
       - alert: SloopStoreFails
         expr: >-
           sum by (job, instance) (increase(sloop_flush_failures_total[5m])) > 0
           or min by (job, instance) (sloop_data_disk_writable_bytes) == 0
         labels: {severity: page}
-        annotations: {summary: "{{ $labels.instance }} cannot write to its LSM tree."}
+        annotations: {summary: "The data disk of {{ $labels.instance }} is full or failing."}
 
       - alert: SloopStoreDamaged
         expr: sloop_store_corrupt > 0
         labels: {severity: ticket}
-        annotations: {summary: "A part of the store of {{ $labels.instance }} is damaged: restart the node."}
+        annotations: {summary: "The store on {{ $labels.instance }} is corrupt. Restart the node to repair it."}
 
       - alert: SloopDiskNearlyFull
         expr: sloop_data_disk_writable_bytes / sloop_data_disk_size_bytes < 0.2
         for: 5m
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $value | humanizePercentage }} of the data disk of {{ $labels.instance }} is left for puts."
+          summary: "Only {{ $value | humanizePercentage }} of the disk on {{ $labels.instance }} is available for puts."
 
       - alert: SloopNodesDisagree
         expr: max by (job) (sloop_layout_number) != min by (job) (sloop_layout_number)
         for: 1m
         labels: {severity: page}
-        annotations: {summary: "Some nodes do not use layout {{ $value }}: they do not hear of the others."}
+        annotations: {summary: "Some nodes have not received layout {{ $value }}."}
 
       - alert: SloopCertificateExpires
         expr: min by (job, instance) (sloop_certificate_expiry_timestamp_seconds) - time() < 14 * 86400
         labels: {severity: ticket}
-        annotations: {summary: "A certificate that {{ $labels.instance }} depends on expires in {{ $value | humanizeDuration }}."}
+        annotations: {summary: "A certificate on {{ $labels.instance }} expires in {{ $value | humanizeDuration }}."}
 
       - alert: SloopReloadFailed
         expr: sloop_config_last_reload_successful == 0
         labels: {severity: ticket}
-        annotations: {summary: "{{ $labels.instance }} goes on with its old tokens, secrets and certificates."}
+        annotations: {summary: "{{ $labels.instance }} failed to reload and is using its previous configuration."}
 
       - alert: SloopClocksDiffer
         expr: max by (job, peer) (abs(sloop_clock_offset_seconds)) > 1
         for: 5m
         labels: {severity: ticket}
-        annotations: {summary: "The clock of {{ $labels.peer }} differs by {{ $value | humanizeDuration }}."}
+        annotations: {summary: "The clock on {{ $labels.peer }} is off by {{ $value | humanizeDuration }}."}
 
       - alert: SloopOutOfSync
         expr: max by (job, instance) (sloop_out_of_sync_seconds) > 60
         for: 5m
         labels: {severity: ticket}
-        annotations: {summary: "{{ $labels.instance }} and another owner differ for {{ $value | humanizeDuration }}."}
+        annotations: {summary: "{{ $labels.instance }} has been out of sync for {{ $value | humanizeDuration }}."}
 
       - alert: SloopNotProvenInSync
         expr: max by (job, instance) (sloop_in_sync_age_seconds) > 300
         for: 5m
         labels: {severity: ticket}
-        annotations: {summary: "{{ $labels.instance }} was last proven in sync {{ $value | humanizeDuration }} ago."}
+        annotations: {summary: "{{ $labels.instance }} was last confirmed in sync {{ $value | humanizeDuration }} ago."}
 
       - alert: SloopHintsStay
         expr: >
@@ -122,7 +122,7 @@ groups:
           unless on (job) max by (job) (sloop_members{liveness="down"}) > 0
         for: 15m
         labels: {severity: ticket}
-        annotations: {summary: "{{ $labels.instance }} cannot deliver {{ $value }} hints, though all nodes are up."}
+        annotations: {summary: "{{ $labels.instance }} cannot deliver {{ $value }} hints, although all nodes are up."}
 
       - alert: SloopChangeStuck
         expr: >
@@ -130,7 +130,7 @@ groups:
           and on (job) sum by (job) (rate(sloop_transfer_bytes_total[15m])) == 0
         for: 15m
         labels: {severity: ticket}
-        annotations: {summary: "A layout change is in progress, and no data has moved for 15 minutes."}
+        annotations: {summary: "A layout change has transferred no data for 15 minutes."}
 
       - alert: SloopCleanupStuck
         expr: >
@@ -138,21 +138,21 @@ groups:
           unless on (job) max by (job) (sloop_layout_change_step) > 0
         for: 1h
         labels: {severity: ticket}
-        annotations: {summary: "{{ $labels.instance }} still has {{ $value }} partitions that it does not own."}
+        annotations: {summary: "{{ $labels.instance }} has yet to delete {{ $value }} partitions that it handed off."}
 
       - alert: SloopTombstonesStay
         expr: max by (job) (sloop_tombstone_collection_lag_seconds) > 6 * 3600
         for: 15m
         labels: {severity: ticket}
-        annotations: {summary: "Garbage collection is {{ $value | humanizeDuration }} behind."}
+        annotations: {summary: "Tombstone garbage collection is {{ $value | humanizeDuration }} behind."}
 
       - alert: SloopCoreStalls
         expr: sum by (job, instance, core) (rate(sloop_core_stalls_total[5m])) > 0.1
         for: 10m
         labels: {severity: ticket}
-        annotations: {summary: "Core {{ $labels.core }} of {{ $labels.instance }} often stops for 200 ms or longer."}
+        annotations: {summary: "Core {{ $labels.core }} on {{ $labels.instance }} often stalls for 200 ms or more."}
 
       - alert: SloopLogLinesLost
         expr: sum by (job, instance) (rate(sloop_log_lines_lost_total[5m])) > 0
         labels: {severity: ticket}
-        annotations: {summary: "{{ $labels.instance }} loses log lines: nobody reads its standard error."}
+        annotations: {summary: "{{ $labels.instance }} is dropping log lines: standard error is blocked."}

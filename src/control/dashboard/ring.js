@@ -10,7 +10,7 @@ import { TAU, polar, dimensions, segments, curve } from './geometry.js'
 export const FLOWS = {
   client: { label: 'Clients', title: 'client requests' },
   request: { label: 'Replication', title: 'reads and writes between replicas' },
-  hint: { label: 'Hints', title: 'hinted handoff of writes that a node missed' },
+  hint: { label: 'Hint delivery', title: 'hinted handoff of writes that a node missed' },
   repair: { label: 'Repairs', title: 'repair of replicas that are out of sync' },
   transfer: { label: 'Transfers', title: 'data that a layout change moves to its new replicas' },
 }

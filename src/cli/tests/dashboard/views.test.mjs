@@ -88,3 +88,11 @@ test('a token without permission can be replaced', async () => {
   await page.until("$('.health h1')?.innerText === 'All’s well'")
   await page.tab.close()
 })
+
+test('the legend shows rates, and the table pending hints', async () => {
+  const page = await openPage(browser, `${url}/?state=down#cluster`)
+  await page.until("$('.nodes tbody tr')")
+  assert.equal(await page.tab.textContent('.legend [data-tone=hint]'), 'Hint delivery 0/s')
+  assert.equal(await page.tab.textContent('.nodes [data-name="Pending hints"]'), '2,838')
+  await page.tab.close()
+})

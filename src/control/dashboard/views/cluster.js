@@ -41,7 +41,7 @@ const COLUMNS = [
   ['Network', 'to and from other nodes', (node, activity) => activity && `${bytes(activity.network)}/s`],
   ['Data', 'size on disk', node => bytes(node.diskBytes)],
   ['Keys', 'keys that the node replicates', node => count(node.keys)],
-  ['Hints', 'writes stored for nodes that are down', node => count(node.hints), node => node.hints > 0],
+  ['Pending hints', 'writes stored for nodes that are down', node => count(node.hints), node => node.hints > 0],
   [
     'In sync',
     'when the node last verified that all its replicas were in sync',
@@ -195,7 +195,7 @@ export default function cluster() {
     for (const item of legend.children) {
       const kind = item.dataset.tone
       const sum = sums[kind] ?? 0
-      setText(item.lastChild, sum < IDLE ? '0' : `${kind === 'transfer' ? bytes(sum) : rate(sum)}/s`)
+      setText(item.lastChild, `${kind === 'transfer' ? bytes(Math.round(sum)) : rate(sum)}/s`)
       setAttr(item, 'data-idle', sum < IDLE)
     }
   }

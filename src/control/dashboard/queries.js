@@ -4,7 +4,8 @@ const rate = (by, metric) => `sum by (${by}) (rate(${metric}[1m]))`
 const quantile = (q, histogram) => `histogram_quantile(${q}, ${rate('le', histogram)})`
 
 export const REQUESTS = rate('kind', 'sloop_operations_total')
-export const FAILURES = rate('outcome', 'sloop_operations_total{outcome!="ok"}')
+export const FAILURES = rate('outcome', 'sloop_operations_total{outcome=~"quorum|overloaded|error"}')
+export const CLIENT_ERRORS = rate('kind', 'sloop_operations_total{outcome="rejected"}')
 export const READ_TIME = quantile(0.99, 'sloop_operation_duration_seconds_bucket{kind="get"}')
 export const WRITE_TIME = quantile(0.99, 'sloop_operation_duration_seconds_bucket{kind=~"put|delete"}')
 export const DEADLINES = rate('outcome', 'sloop_deadlines_total')

@@ -182,6 +182,8 @@ export const STATES = {
     state.times = { read: [12, 300, 900], write: [30, 800, 2400] }
     return state
   },
+  /** Many conditional writes are rejected, as under contention. */
+  contended: () => Object.assign(cluster(), { rates: { ok: 650, rejected: 50 } }),
   broken() {
     const state = cluster()
     const message = 'core 0 rejects writes because its write-ahead log has failed'

@@ -2,8 +2,10 @@
 // SCREENSHOTS=DIRECTORY it also saves a screenshot of each.
 
 import assert from 'node:assert/strict'
+import { readFileSync } from 'node:fs'
 import { after, test } from 'node:test'
 
+import { FAILURES } from '../../../control/dashboard/queries.js'
 import { launchBrowser, openPage } from './browser.mjs'
 import { UNPRIVILEGED_TOKEN, startMockServer, STATES } from './mock_server.mjs'
 
@@ -95,4 +97,24 @@ test('the legend shows rates, and the table pending hints', async () => {
   assert.equal(await page.tab.textContent('.legend [data-tone=hint]'), 'Hint delivery 0/s')
   assert.equal(await page.tab.textContent('.nodes [data-name="Pending hints"]'), '2,838')
   await page.tab.close()
+})
+
+test('rejected conditional writes are not failures', async () => {
+  const page = await openPage(browser, `${url}/?state=contended#requests`)
+  await page.until("$('.charts:not([hidden])')")
+  const readings = title => page.tab.locator('.chart', { hasText: title }).locator('li b').allTextContents()
+  assert.deepEqual(await readings('Failures'), ['0/s', '0/s', '0/s'])
+  assert.match((await readings('Client errors'))[0], /^5\d\/s$/)
+  await page.tab.close()
+})
+
+test('failure queries exclude rejected requests', () => {
+  const { panels } = JSON.parse(readFileSync(new URL('../../../../docs/monitoring/grafana.json', import.meta.url)))
+  const targets = panels.filter(panel => /fail/i.test(panel.title)).flatMap(panel => panel.targets)
+  assert.ok(targets.length > 0)
+  for (const query of [FAILURES, ...targets.map(target => target.expr)]) {
+    const [, operator, pattern] = query.match(/outcome([=!~]+)"(.*?)"/)
+    const selects = outcome => pattern.split('|').includes(outcome) !== operator.startsWith('!')
+    assert.deepEqual(['quorum', 'rejected'].map(selects), [true, false], query)
+  }
 })

@@ -36,12 +36,16 @@ const CHARTS = [
       rateLine('quorum', 'no quorum', 'bad'),
       rateLine('overloaded', 'overloaded', 'hint'),
       rateLine('error', 'errors', 'repair'),
-      rateLine('rejected', 'rejected', 'transfer'),
     ],
     always: true,
   },
   { ...times('read', 'Read latency', queries.READ_TIME), always: true },
   { ...times('write', 'Write latency', queries.WRITE_TIME), always: true },
+  {
+    title: 'Client errors',
+    query: queries.CLIENT_ERRORS,
+    lines: [rateLine('rejected', 'precondition not met or invalid request', 'transfer')],
+  },
   {
     title: 'Deadlines',
     query: queries.DEADLINES,

@@ -27,6 +27,7 @@ const OTHER_VIEWS = [
   ['staged', 'changes', LIGHT],
   ['staged', 'changes', PHONE],
   ['rejected', 'changes'],
+  ['down', 'changes', LIGHT],
   ['joining', 'changes'],
   ['healthy', 'experiments'],
   ['siblings', 'experiments', LIGHT],
@@ -117,4 +118,16 @@ test('failure queries exclude rejected requests', () => {
     const selects = outcome => pattern.split('|').includes(outcome) !== operator.startsWith('!')
     assert.deepEqual(['quorum', 'rejected'].map(selects), [true, false], query)
   }
+})
+
+test('the changes view shows nodes that are down', async () => {
+  const page = await openPage(browser, `${url}/?state=down#changes/n2`)
+  await page.until("$('.plan tbody tr')")
+  assert.deepEqual(await page.tab.locator('.plan tbody th').allTextContents(), ['n1', 'n2 down', 'n3'])
+  assert.match(await page.tab.innerText('.outage'), /^n2 is down\./)
+  assert.equal(await page.tab.textContent('#who :checked'), 'n2 (down)')
+  await page.tab.goto(`${url}/?state=healthy#changes`)
+  await page.until("$('.plan tbody tr')")
+  assert.equal(await page.tab.isVisible('.outage'), false)
+  await page.tab.close()
 })

@@ -2,7 +2,7 @@
 // `sloop cluster`.
 
 import { renderList, h, icon, setAttr, setText } from '../dom.js'
-import { bytes, count, percent, plural, duration } from '../format.js'
+import { bytes, count, names, percent, plural, duration } from '../format.js'
 import { timeLeft } from '../health.js'
 
 const DESCRIPTIONS = {
@@ -48,6 +48,14 @@ function cost(plan) {
   return `About ${bytes(plan.estimatedBytes)} move between nodes. This takes ${duration(plan.estimatedMs)} or more.`
 }
 
+/** Describes the nodes that are down, if there are any. */
+function describeOutage(nodes) {
+  const down = nodes.filter(node => node.liveness === 'down').map(node => node.name)
+  if (!down.length) return ''
+  const [verb, them] = down.length === 1 ? ['is', 'it'] : ['are', 'them']
+  return `${names(down)} ${verb} down. Restart, remove or replace ${them} before you make other changes.`
+}
+
 export default function changes({ request, refresh }) {
   let state = null
   let drawing = null
@@ -55,6 +63,7 @@ export default function changes({ request, refresh }) {
   const title = h('h2')
   const text = h('p')
   const staged = h('ul', { className: 'staged' })
+  const outage = h('p', { className: 'problem outage' })
   const rejection = h('p', { className: 'problem' })
   const error = h('p', { className: 'problem', role: 'alert' })
   const showError = (element, message) => element.replaceChildren(...(message ? [icon('bad'), message] : []))
@@ -102,6 +111,7 @@ export default function changes({ request, refresh }) {
     { className: 'panel' },
     title,
     text,
+    outage,
     steps,
     staged,
     rejection,
@@ -154,7 +164,7 @@ export default function changes({ request, refresh }) {
       h('meter', { className: 'before', min: 0 }),
       h('meter', { className: 'after', min: 0 }),
     )
-    return h('tr', {}, h('th', { scope: 'row' }, name), bars, h('td'), h('td'), h('td'))
+    return h('tr', {}, h('th', { scope: 'row' }, name, h('small')), bars, h('td'), h('td'), h('td'))
   }
 
   function drawRow(row, load, max, change) {
@@ -165,6 +175,8 @@ export default function changes({ request, refresh }) {
     before.hidden = load.before === load.after
     const moving = change?.nodes.find(other => other.name === load.name)
     const member = state.live.cluster.nodes.filter(other => other.name === load.name)
+    const liveness = member[0]?.liveness ?? 'up'
+    setText(row.querySelector('small'), liveness === 'up' ? '' : ` ${liveness}`)
     const [, , partitions, toCopy, time] = row.children
     setText(
       partitions,
@@ -196,10 +208,12 @@ export default function changes({ request, refresh }) {
       node,
       nodes,
       item => item.name,
-      item => h('option', { value: item.name }, item.name),
+      item => h('option', { value: item.name }),
+      (option, { name, liveness }) => setText(option, liveness === 'up' ? name : `${name} (${liveness})`),
     )
     if (preselected && nodes.some(item => item.name === preselected)) node.value = preselected
     preselected = null
+    showError(outage, describeOutage(nodes))
     drawSteps(change)
     const count = plan.staged.length
     setText(

@@ -191,7 +191,7 @@ function route() {
     $('view').className = next
     for (const link of document.querySelectorAll('nav a')) link.ariaCurrent = link.hash === `#${next}` ? 'page' : null
   }
-  view.open?.(rest.map(decodeURIComponent).join('/'))
+  view.open?.(rest.join('/'))
   draw()
 }
 

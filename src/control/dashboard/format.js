@@ -1,4 +1,4 @@
-// Formats numbers with three significant digits and a unit. Unknown values are shown as a dash.
+// Formats numbers, times and keys. Numbers have three significant digits and a unit, and unknown values are a dash.
 
 const NONE = '–'
 
@@ -87,3 +87,34 @@ export function sentences(message) {
   const sentence = text => text && `${text[0].toUpperCase()}${text.slice(1)}.`
   return [sentence(reason), sentence(more.join(': '))]
 }
+
+// Keys are arbitrary bytes. These functions hold them in binary strings, with one character per byte, as `atob` does.
+
+const UTF8_SEQUENCE = /[\xc2-\xdf][\x80-\xbf]|[\xe0-\xef][\x80-\xbf]{2}|[\xf0-\xf4][\x80-\xbf]{3}|[^]/g
+/** Characters that could disguise a key: controls, bidirectional overrides, and blanks other than a space. */
+const INVISIBLE = /(?! )[\p{C}\p{Z}\p{Default_Ignorable_Code_Point}]/u
+
+const hex = byte => byte.charCodeAt(0).toString(16).padStart(2, '0')
+const fromHex = digits => String.fromCharCode(parseInt(digits, 16))
+const escapeBytes = binary => binary.replace(/[^]/g, byte => `\\x${hex(byte)}`)
+
+export const toUtf8 = text => Array.from(new TextEncoder().encode(text), byte => String.fromCharCode(byte)).join('')
+export const percentEncode = key => key.replace(/[^\w.~-]/g, byte => `%${hex(byte).toUpperCase()}`)
+export const percentDecode = path => path.replace(/%([\da-f]{2})/gi, (_, digits) => fromHex(digits))
+
+function escapeCharacter(sequence) {
+  if (sequence === '\\') return '\\\\'
+  try {
+    const character = decodeURIComponent(percentEncode(sequence))
+    return INVISIBLE.test(character) ? escapeBytes(sequence) : character
+  } catch {
+    return escapeBytes(sequence)
+  }
+}
+
+/** Formats a key unambiguously. Invalid UTF-8, invisible characters and outer spaces become `\xNN`. */
+export const escapeKey = key => key.replace(UTF8_SEQUENCE, escapeCharacter).replace(/^ | $/g, escapeBytes)
+
+/** Reverses `escapeKey`. */
+export const parseKey = text =>
+  toUtf8(text).replace(/\\(?:\\|x([\da-fA-F]{2}))/g, (_, digits) => (digits ? fromHex(digits) : '\\'))

@@ -152,6 +152,15 @@ test('an expired value is shown as expired', SLOW, async () => {
   assert.match(await page.evaluate("$('.versions').innerText"), /expired/)
 })
 
+test('a binary key is listed and opened', SLOW, async () => {
+  await write(1, 'bin%20%FF%2F%00', 'binary key')
+  await page.tab.fill('#prefix', 'bin \\xff')
+  await page.click('List keys')
+  await page.until("$('.listing [role=status]').innerText === '1 key'", 60000)
+  await page.tab.getByRole('link', { name: 'bin \\xff/\\x00' }).click()
+  await page.until("/binary key/.test($('.versions')?.innerText)")
+})
+
 /** Starts a proxy that serves n1 under /sloop. It buffers responses and replaces `Host`, as nginx does by default. */
 async function startProxy() {
   const proxy = createServer((incoming, outgoing) => {

@@ -264,6 +264,9 @@ export const STATES = {
 /** A valid token without the permissions that the dashboard needs. */
 export const UNPRIVILEGED_TOKEN = 'unprivileged'
 
+/** A token that may see the dashboard, but not read keys. */
+export const METRICS_TOKEN = 'metrics'
+
 function dataPoint(state, t) {
   const rates = {
     reads: state.load * 0.9,
@@ -349,7 +352,28 @@ const copies = state => ({
   replicas: state.nodes.slice(0, 3).map(({ name, liveness }) => ({ name, liveness, answered: liveness === 'up' })),
 })
 
+/** Keys that are unsafe to show or to put in a URL as they are. */
+const HOSTILE_KEYS = ['<img src=x onerror=alert(1)>', 'a/../b?c#d%+', '\u202egpj.exe', 'two\nlines ', '\\x41', 'größe']
+const KEYS = [
+  ...HOSTILE_KEYS.map(key => Buffer.from(key)),
+  Buffer.from([0xff, 0x00, 0x41]),
+  Buffer.from('..'),
+  Buffer.from('w'.repeat(1000)),
+  ...range(150, i => Buffer.from(`cart:${i}`)),
+]
+
+/** Returns a page of keys. The first page is empty, as when a scan reaches its time limit. */
+function listKeys(parameters) {
+  if (!parameters.has('cursor')) return { keys: [], next: '0' }
+  const matches = KEYS.filter(key => key.toString().startsWith(parameters.get('prefix')))
+  const start = +parameters.get('cursor')
+  const end = start + +parameters.get('limit')
+  const keys = matches.slice(start, end).map(key => ({ key: key.toString(), keyBase64: base64(key) }))
+  return { keys, next: end < matches.length ? `${end}` : null }
+}
+
 function respond(state, { pathname, searchParams }) {
+  if (pathname === '/kv/') return listKeys(searchParams)
   if (pathname === '/admin/live') return live(state, +searchParams.get('since'))
   if (pathname === '/admin/hotspots') {
     const hotKeys = [
@@ -382,7 +406,11 @@ export async function startMockServer(port = 0) {
     const { authorization } = request.headers
     if (state.token && authorization === `Bearer ${UNPRIVILEGED_TOKEN}`)
       return json(403, { error: 'permission denied: the token "shop" does not have the permission "metrics"' })
-    if (state.token && authorization !== `Bearer ${state.token}`) return json(401, { error: 'no token' })
+    const isMetricsOnly = authorization === `Bearer ${METRICS_TOKEN}`
+    if (isMetricsOnly && url.pathname.startsWith('/kv/'))
+      return json(403, { error: 'not allowed: the token "monitor" does not have the permission "read"' })
+    if (state.token && !isMetricsOnly && authorization !== `Bearer ${state.token}`)
+      return json(401, { error: 'no token' })
     if (state.isStarting) return json(503, { error: 'starting: the node is recovering its data' })
     if (state.isGone && +url.searchParams.get('since')) return request.socket.destroy()
     const body = respond(state, url)

@@ -7,7 +7,7 @@ import { after, test } from 'node:test'
 
 import { FAILURES } from '../../../control/dashboard/queries.js'
 import { launchBrowser, openPage } from './browser.mjs'
-import { UNPRIVILEGED_TOKEN, startMockServer, STATES } from './mock_server.mjs'
+import { METRICS_TOKEN, UNPRIVILEGED_TOKEN, startMockServer, STATES } from './mock_server.mjs'
 
 const PHONE = { isPhone: true }
 const LIGHT = { theme: 'light' }
@@ -129,5 +129,60 @@ test('the changes view shows nodes that are down', async () => {
   await page.tab.goto(`${url}/?state=healthy#changes`)
   await page.until("$('.plan tbody tr')")
   assert.equal(await page.tab.isVisible('.outage'), false)
+  await page.tab.close()
+})
+
+/** Lists the keys with a prefix, and waits for the status line. */
+async function listKeys(page, prefix, status) {
+  await page.until("$('main > :not([hidden])')")
+  await page.submit('.browse', { prefix })
+  await page.until(`${status}.test($('.listing [role=status]').innerText)`)
+}
+
+test('keys are listed by prefix, page by page', async () => {
+  const page = await openPage(browser, `${url}/?state=healthy#keys`)
+  await listKeys(page, 'cart:', /^100 keys so far/)
+  await page.click('Load more')
+  await page.until("$('.listing [role=status]').innerText === '150 keys'")
+  const expected = Array.from({ length: 150 }, (_, i) => `cart:${i}`)
+  assert.deepEqual(await page.tab.locator('.key-list a').allTextContents(), expected)
+  assert.equal(await page.tab.isVisible('.listing > button'), false)
+  await page.tab.getByRole('link', { name: 'cart:17' }).click()
+  await page.until("$('#key').value === 'cart:17' && $('.versions')")
+  await listKeys(page, 'order:', /^No keys/)
+  assert.equal(await page.tab.locator('.key-list a').count(), 0)
+  await page.tab.close()
+})
+
+test('binary and hostile keys are escaped, and can be opened', async () => {
+  const page = await openPage(browser, `${url}/?state=healthy#keys`, PHONE)
+  await listKeys(page, '', /^100 keys so far/)
+  const paths = {
+    '<img src=x onerror=alert(1)>': '%3Cimg%20src%3Dx%20onerror%3Dalert%281%29%3E',
+    'a/../b?c#d%+': 'a%2F..%2Fb%3Fc%23d%25%2B',
+    '\\xe2\\x80\\xaegpj.exe': '%E2%80%AEgpj.exe',
+    'two\\x0alines\\x20': 'two%0Alines%20',
+    '\\\\x41': '%5Cx41',
+    größe: 'gr%C3%B6%C3%9Fe',
+    '\\xff\\x00A': '%FF%00A',
+  }
+  for (const [name, path] of Object.entries(paths)) {
+    const link = page.tab.getByRole('link', { name, exact: true })
+    // The escaped name in the input field must select the same key as the link.
+    for (const open of [() => link.click(), () => page.click('Look up')]) {
+      await Promise.all([page.tab.waitForResponse(`${url}/admin/copies/${path}`), open()])
+      assert.equal(await page.tab.inputValue('#key'), name)
+    }
+  }
+  await page.tab.getByRole('link', { name: '..', exact: true }).click()
+  await page.until("/^Browsers cannot request/.test($('.found').innerText)")
+  assert.deepEqual(await page.problems(), [])
+  await page.tab.close()
+})
+
+test('listing keys without permission explains what is needed', async () => {
+  const initScript = `;sessionStorage.setItem('token', '${METRICS_TOKEN}')`
+  const page = await openPage(browser, `${url}/?state=token#keys`, { initScript })
+  await listKeys(page, 'cart:', /"monitor" does not have the permission "read". To list keys, use a token/)
   await page.tab.close()
 })

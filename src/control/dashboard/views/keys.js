@@ -1,15 +1,16 @@
-// The key view: shows the versions of a key on each replica, and resolves siblings. It does not list keys, because that
-// would scan the whole store.
+// The keys view: lists keys by prefix, shows the versions of a key on each replica, and resolves siblings.
 
 import { h, icon, setText } from '../dom.js'
-import { ago, bytes, clock, names, plural, duration } from '../format.js'
+import { ago, bytes, clock, names, plural, duration, sentences } from '../format.js'
+import { escapeKey, parseKey, percentDecode, percentEncode, toUtf8 } from '../format.js'
 
 /** Number of bytes that are shown of a binary value. */
 const HEX_PREVIEW_BYTES = 256
+const PAGE_SIZE = 100
 
 const decode = base64 => Uint8Array.from(atob(base64 ?? ''), c => c.charCodeAt(0))
-const encode = text => btoa(Array.from(new TextEncoder().encode(text), byte => String.fromCharCode(byte)).join(''))
-const pathOf = key => encodeURIComponent(key)
+const encode = text => btoa(toUtf8(text))
+const problem = message => h('p', { className: 'problem' }, icon('bad'), message)
 const isLive = version => !version.tombstone && !version.expired
 
 /** Returns the latest expiry of the siblings, or null if one of them never expires. */
@@ -66,6 +67,64 @@ function finding(replicas, versions) {
   return { level: 'ok', title, text: responded.length === replicas.length ? all : some }
 }
 
+/** Creates the list of keys. It loads only on request, because most prefixes require a scan of all partitions. */
+function keyList(request, onOpen) {
+  /** The prefix and cursor of the current listing. Responses for an earlier one are dropped. */
+  let listing = null
+  const field = h('input', { id: 'prefix', type: 'search', autocomplete: 'off', spellcheck: false })
+  const list = h('ul', { className: 'key-list' })
+  const status = h('div', { className: 'soft', role: 'status' })
+  const more = h('button', { type: 'button', hidden: true, onclick: () => loadPage(listing) }, 'Load more')
+
+  const link = key => h('li', {}, h('a', { href: `#keys/${percentEncode(key)}`, onclick: onOpen }, escapeKey(key)))
+
+  async function loadPage(current) {
+    if (current.isLoading) return
+    current.isLoading = true
+    setText(status, 'Listing keys …')
+    try {
+      let page
+      // An empty page does not mark the end: the node may have reached its time limit before it found a key.
+      do {
+        const cursor = current.cursor ? `&cursor=${encodeURIComponent(current.cursor)}` : ''
+        page = await request(`/kv/?prefix=${percentEncode(current.prefix)}&limit=${PAGE_SIZE}${cursor}`)
+        if (current !== listing) return
+        current.cursor = page.next
+      } while (page.next && !page.keys.length)
+      list.append(...page.keys.map(({ keyBase64 }) => link(atob(keyBase64))))
+      const total = list.children.length
+      setText(status, total ? `${plural(total, 'key')}${page.next ? ' so far' : ''}` : 'No keys have this prefix.')
+    } catch (error) {
+      if (current !== listing) return
+      const advice = error.status === 403 ? 'To list keys, use a token with read permission for this prefix.' : ''
+      status.replaceChildren(problem([...sentences(error.message), advice].join(' ').trim()))
+    }
+    current.isLoading = false
+    more.hidden = !current.cursor
+  }
+
+  function start(event) {
+    event.preventDefault()
+    listing = { prefix: parseKey(field.value), cursor: null, isLoading: false }
+    list.replaceChildren()
+    more.hidden = true
+    loadPage(listing)
+  }
+
+  const form = h(
+    'form',
+    { className: 'browse', onsubmit: start },
+    h('label', { htmlFor: 'prefix' }, 'Prefix'),
+    field,
+    h('button', {}, 'List keys'),
+  )
+  const hint = h('p', { className: 'soft' }, 'Leave the prefix empty to list all keys. Keys are ordered by partition.')
+  function close() {
+    listing = null
+  }
+  return { root: h('section', { className: 'listing' }, form, hint, list, status, more), close }
+}
+
 export default function keys({ request }) {
   const field = h('input', {
     id: 'key',
@@ -79,8 +138,9 @@ export default function keys({ request }) {
   const found = h('div', { className: 'found', ariaLive: 'polite' })
   function submit(event) {
     event.preventDefault()
-    const hash = `#keys/${pathOf(field.value)}`
-    if (location.hash === hash) lookUp(field.value)
+    const key = parseKey(field.value)
+    const hash = `#keys/${percentEncode(key)}`
+    if (location.hash === hash) lookUp(key)
     else location.hash = hash
   }
   const form = h(
@@ -93,16 +153,21 @@ export default function keys({ request }) {
   const hint = h(
     'p',
     { className: 'soft' },
-    'Type a whole key. You see its replicas, what each of them has, and who wrote it. Press / from anywhere.',
+    'Enter a key to see its versions on each replica. Use \\xNN for a byte and \\\\ for a backslash. Shortcut: /',
   )
+  const listing = keyList(request, () => scrollTo(0, 0))
 
-  const fail = error => found.replaceChildren(h('p', { className: 'problem' }, icon('bad'), error.message))
+  const fail = error => found.replaceChildren(problem(error.message))
 
   async function lookUp(key) {
-    field.value = key
+    field.value = escapeKey(key)
+    if (key === '.' || key === '..') {
+      found.replaceChildren(problem('Browsers cannot request this key, as they normalize URL paths. Use “sloop get”.'))
+      return
+    }
     const slow = setTimeout(() => setText(found, 'Querying the replicas …'), 300)
     try {
-      show(key, await request(`/admin/copies/${pathOf(key)}`))
+      show(key, await request(`/admin/copies/${percentEncode(key)}`))
     } catch (error) {
       fail(error)
     }
@@ -114,7 +179,7 @@ export default function keys({ request }) {
    * expired or been deleted since the page showed them.
    */
   async function replace(key, choose) {
-    const path = `/kv/${pathOf(key)}`
+    const path = `/kv/${percentEncode(key)}`
     try {
       const read = await request(path)
       const chosen = read.found && choose(read.siblings)
@@ -210,10 +275,11 @@ export default function keys({ request }) {
   }
 
   return {
-    root: h('div', { className: 'page' }, h('h1', {}, 'Keys'), form, hint, found),
+    root: h('div', { className: 'page' }, h('h1', {}, 'Keys'), form, hint, found, listing.root),
     update() {},
-    open(key) {
-      if (key) lookUp(key)
+    open(path) {
+      if (path) lookUp(percentDecode(path))
     },
+    close: listing.close,
   }
 }

@@ -1,9 +1,9 @@
 //! Thread priorities, for machines with more busy threads than CPUs.
 //!
 //! If a worker shares its CPU with compaction and flushes, the scheduler preempts it for several milliseconds at a
-//! time, which dominates p99 latency (docs/benchmarks.md). Linux has a nice value per thread, and any thread may raise
-//! its own. Background work is not starved: when unflushed data fills its memory, the worker slows down writes
-//! ([`Engine::write_delay`](sloop_store::Engine::write_delay)), which frees CPU time.
+//! time, which dominates p99 latency (docs/internals/performance-log.md). Linux has a nice value per thread, and any
+//! thread may raise its own. Background work is not starved: when unflushed data fills its memory, the worker slows
+//! down writes ([`Engine::write_delay`](sloop_store::Engine::write_delay)), which frees CPU time.
 
 use rustix::process::nice;
 

@@ -1,8 +1,8 @@
 //! A worker's epoll set, which reports the sockets that are ready.
 //!
 //! glommio polls a socket for every read, which costs a ring entry, a completion and a wake-up per request. With many
-//! connections, that costs more than the requests themselves (docs/benchmarks.md). So each worker registers its sockets
-//! once in an edge-triggered epoll set, and one call per iteration reports all of them.
+//! connections, that costs more than the requests themselves (docs/internals/performance-log.md). So each worker
+//! registers its sockets once in an edge-triggered epoll set, and one call per iteration reports all of them.
 //!
 //! A timerfd and the worker's [`Notifier`] are in the set too. If the executor has nothing else to do, the worker waits
 //! for the set with one system call. Otherwise the executor waits for it, which takes glommio a dozen.

@@ -25,7 +25,7 @@ const MAX_QUEUE_BYTES: u64 = 64 * MIB;
 
 /// WAL size at which a worker starts a flush. With a longer WAL, more writes to the same key share a flush. Recovery
 /// replays at most twice this much, unless flushes have failed. At twice this size, recovery took up to 3.1 s on one
-/// busy core (docs/benchmarks.md, from a crash to ready).
+/// busy core (docs/internals/performance-log.md, "Storage").
 const LOG_BYTES: u64 = 64 * MIB;
 
 /// Larger segments gain nothing, because new segments are rare and are zero-filled in advance.

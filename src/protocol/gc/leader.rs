@@ -90,7 +90,7 @@ impl Round {
     /// Repeats the drain request when it is due, or times the round out.
     fn on_tick(&mut self, state: &mut ShardState, local: &mut VecDeque<GcRequest>) -> Result<(), FailureReason> {
         if state.now.instant.since(self.started_at) >= ROUND_TIMEOUT {
-            let slowest = self.unconfirmed.first().expect("a running round is waiting for a member");
+            let slowest = self.unconfirmed.first().unwrap_or(&state.view.me);
             return Err(FailureReason::Timeout(*slowest));
         }
         if state.now.instant >= self.retry_at {

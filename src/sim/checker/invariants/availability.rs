@@ -142,7 +142,7 @@ mod tests {
         let call = fixture.call(get());
         let fails = |got| {
             let outcome = Err(ServerError::QuorumNotMet { needed: 2, got });
-            answered(&fixture.model, Instant(12), &Observation::Replied { call: &call, outcome: &outcome })
+            on_reply(&fixture.model, Instant(12), &Observation::Replied { call: &call, outcome: &outcome })
         };
         assert!(fails(1).is_ok() && fails(2).is_err());
     }

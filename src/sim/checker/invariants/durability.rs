@@ -9,7 +9,7 @@ use super::{Call, CheckResult, Instant, Model, Observation, QuiescentState, fail
 
 pub(super) fn observe(model: &Model, _: Instant, observation: &Observation<'_>) -> CheckResult {
     match observation {
-        Observation::Replied { call, outcome: Ok(Reply::Write(written)) } => answered(model, call, written),
+        Observation::Replied { call, outcome: Ok(Reply::Write(written)) } => on_reply(model, call, written),
         Observation::Quiescent(quiescent) => on_quiescent(model, quiescent),
         _ => Ok(()),
     }

@@ -82,7 +82,7 @@ pub(super) fn all() -> Invariants {
         ("repair_isolation", Box::new(repairs::RepairIsolation::default())),
         ("divergence_age", Box::new(repairs::DivergenceAge::default())),
         ("throttle", Box::new(repairs::throttle)),
-        ("quorum_reached", Box::new(availability::answered)),
+        ("quorum_reached", Box::new(availability::on_reply)),
         ("retry", Box::new(retry::Retry::default())),
         ("convergence", Box::new(convergence::observe)),
         ("merkle_trees", Box::new(merkle_trees::Trees::default())),

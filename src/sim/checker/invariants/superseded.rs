@@ -11,7 +11,7 @@ use crate::checker::history::{CreatedVersion, mode};
 
 pub(super) fn observe(model: &Model, _: Instant, observation: &Observation<'_>) -> CheckResult {
     match observation {
-        Observation::Replied { call, outcome: Ok(Reply::Write(written)) } => answered(model, call, written),
+        Observation::Replied { call, outcome: Ok(Reply::Write(written)) } => on_reply(model, call, written),
         Observation::Durable { node, append } => durable(model, *node, append),
         _ => Ok(()),
     }

@@ -35,7 +35,7 @@ impl Invariant for UniqueDot {
                 }
                 Ok(())
             }
-            Observation::Replied { call, outcome } => answered(model, call, outcome),
+            Observation::Replied { call, outcome } => on_reply(model, call, outcome),
             _ => Ok(()),
         }
     }

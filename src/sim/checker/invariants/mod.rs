@@ -102,10 +102,10 @@ mod tests {
 
     #[test]
     fn docs_list_every_invariant() {
-        let promises = include_str!("../../../../docs/concepts/guarantees.md");
+        let guarantees = include_str!("../../../../docs/concepts/guarantees.md");
         let unnamed = all().iter().map(|(name, _)| *name).find(|name| {
             let name = format!("`{name}`");
-            !promises.contains(&name)
+            !guarantees.contains(&name)
         });
         assert_eq!(unnamed, None);
     }

@@ -20,15 +20,15 @@ const STANDARD_INPUT: &str = "/dev/stdin";
 #[derive(Debug)]
 pub(super) struct Check(Options);
 
-/// Check a recorded history of operations (sloop bench --history) for lost writes. The exit code is 0 if there are no
-/// violations, 1 if there are any, and 2 if the file is not a valid history.
+/// Check a recorded history, such as one from `sloop bench --history`, for consistency violations. Exits with 1 if it
+/// finds any, and with 2 if the file is not a valid history.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "check", help_triggers("-h", "--help"))]
 struct Options {
-    /// file with the history, or - for standard input
+    /// history file, or - for standard input
     #[argh(positional)]
     history: String,
-    /// print JSON
+    /// print the result as JSON
     #[argh(switch)]
     json: bool,
 }

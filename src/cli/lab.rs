@@ -17,7 +17,7 @@ use super::format::table;
 use super::options::{ClientArgs, token};
 use super::signals::until_signal;
 
-/// Run experiments on clusters of real processes. Each writes a report with plots, and fails if an assertion does.
+/// Run experiments on clusters of real processes. Each experiment checks its assertions and writes a report with plots.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "lab")]
 pub(crate) struct Lab {
@@ -38,22 +38,22 @@ enum Subcommand {
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "run")]
 struct Run {
-    /// its name, a TOML file, or "all"
+    /// name of a built-in experiment, path of a TOML file, or "all"
     #[argh(positional)]
     name: String,
     /// run the shorter variant of the experiment, which takes less than a minute
     #[argh(switch)]
     quick: bool,
-    /// use these nodes, separated by commas, instead of starting a cluster; faults are skipped
+    /// comma-separated addresses of existing nodes to use instead of starting a cluster; no faults are injected
     #[argh(option)]
     addr: Option<String>,
-    /// authentication token for --addr (SLOOP_TOKEN, or the file that SLOOP_TOKEN_FILE names)
+    /// authentication token for --addr (default: $SLOOP_TOKEN, or read from $SLOOP_TOKEN_FILE)
     #[argh(option)]
     token: Option<String>,
-    /// directory for the results (./results)
+    /// output directory (default: ./results)
     #[argh(option, default = "PathBuf::from(\"results\")")]
     results: PathBuf,
-    /// print JSON
+    /// print the result as JSON
     #[argh(switch)]
     json: bool,
 }
@@ -63,23 +63,23 @@ struct Run {
 #[argh(subcommand, name = "list")]
 struct List {}
 
-/// Print an experiment, to copy and change it.
+/// Print the definition of an experiment, as a starting point for your own.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "show")]
 struct Show {
-    /// its name
+    /// name of the experiment
     #[argh(positional)]
     name: String,
 }
 
-/// Compare the measures of the cases that two results have in common.
+/// Compare the measurements of two runs, for the cases that they have in common.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "compare")]
 struct Compare {
-    /// directory of the first result
+    /// result directory of the first run
     #[argh(positional)]
     first: PathBuf,
-    /// directory of the second result
+    /// result directory of the second run
     #[argh(positional)]
     second: PathBuf,
 }

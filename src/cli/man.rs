@@ -16,18 +16,32 @@ const FOOTER: &str = "\
 .SH ENVIRONMENT
 .TP
 .B SLOOP_ADDR, SLOOP_HTTP_ADDR
-addresses of nodes, instead of \\-\\-addr and \\-\\-http
+Default node addresses for \\-\\-addr and \\-\\-http.
 .TP
 .B SLOOP_TOKEN, SLOOP_TOKEN_FILE
-the authentication token, or a file with it
+The authentication token, or the path of a file containing it.
+.TP
+.B SLOOP_TLS_CA
+Default CA certificate file for \\-\\-tls\\-ca.
 .TP
 .B SLOOP_CONFIG
-a TOML file with the settings of a node
+Path of the node's configuration file.
 .TP
 .B SLOOP_\\fISETTING\\fP
-a setting of a node, such as SLOOP_DATA_DIR
+Any node setting, such as SLOOP_DATA_DIR. Overrides the configuration file.
 .SH EXIT STATUS
-0: success. 1: not found, or failed. 2: invalid options or configuration. 3: the node has left its cluster.
+.TP
+.B 0
+Success.
+.TP
+.B 1
+The key was not found, or the operation was rejected or failed.
+.TP
+.B 2
+Invalid options or configuration.
+.TP
+.B 3
+The node has left its cluster and must not be restarted.
 .SH SEE ALSO
 .I /usr/share/doc/sloop
 ";
@@ -170,10 +184,10 @@ mod tests {
     fn help_with_long_option_names_is_parsed() {
         let help = Help::of::<Sloop>(&["serve"]).unwrap();
         let row = |name: &str| help.options.iter().find(|row| row.name == name).unwrap().about.clone();
-        assert_eq!(row("--data-dir"), "directory for the node's data (./sloop-data)");
+        assert_eq!(row("--data-dir"), "data directory (default: ./sloop-data)");
         assert_eq!(
             row("--anti-entropy-interval"),
-            "how often the node compares its Merkle trees with the other replicas (5s)"
+            "how often to compare Merkle trees with the other replicas (default: 5s)"
         );
         assert!(row("--accepted-secret").starts_with("second cluster secret to accept"));
         assert!(help.about.starts_with("Run a node.") && help.usage.starts_with("sloop serve "));

@@ -53,16 +53,16 @@ pub(super) trait GlobalArgs: FromArgs {
 /// Options of commands that read and write keys.
 #[derive(FromArgs, Clone, Debug)]
 pub(super) struct ClientArgs {
-    /// address of a node, or of several, separated by commas (SLOOP_ADDR, or 127.0.0.1:7600)
+    /// comma-separated node addresses (default: $SLOOP_ADDR, or 127.0.0.1:7600)
     #[argh(option)]
     pub(super) addr: Option<String>,
-    /// authentication token (SLOOP_TOKEN, or the file that SLOOP_TOKEN_FILE names)
+    /// authentication token (default: $SLOOP_TOKEN, or read from $SLOOP_TOKEN_FILE)
     #[argh(option)]
     pub(super) token: Option<String>,
-    /// connect with TLS, and trust the CA in this file (SLOOP_TLS_CA)
+    /// connect with TLS, trusting the CA certificate in this file (default: $SLOOP_TLS_CA)
     #[argh(option)]
     pub(super) tls_ca: Option<PathBuf>,
-    /// timeout for each request, including retries (5s)
+    /// timeout for each request, including retries (default: 5s)
     #[argh(option)]
     pub(super) deadline: Option<String>,
 }
@@ -70,13 +70,13 @@ pub(super) struct ClientArgs {
 /// Options of commands that use the admin API.
 #[derive(FromArgs, Clone, Debug)]
 pub(super) struct AdminArgs {
-    /// HTTP address of a node (SLOOP_HTTP_ADDR, or 127.0.0.1:7601)
+    /// HTTP address of a node (default: $SLOOP_HTTP_ADDR, or 127.0.0.1:7601)
     #[argh(option)]
     http: Option<String>,
-    /// authentication token (SLOOP_TOKEN, or the file that SLOOP_TOKEN_FILE names)
+    /// authentication token (default: $SLOOP_TOKEN, or read from $SLOOP_TOKEN_FILE)
     #[argh(option)]
     pub(super) token: Option<String>,
-    /// connect with TLS, and trust the CA in this file (SLOOP_TLS_CA)
+    /// connect with TLS, trusting the CA certificate in this file (default: $SLOOP_TLS_CA)
     #[argh(option)]
     tls_ca: Option<PathBuf>,
 }

@@ -18,7 +18,7 @@ const CA: &str = "ca";
 /// Maximum validity period of a certificate.
 const MAX_VALIDITY: Duration = Duration::from_secs(3_650 * 86_400);
 
-/// Create certificates for TLS.
+/// Create TLS certificates.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "tls")]
 pub(super) struct Command {
@@ -26,18 +26,18 @@ pub(super) struct Command {
     init: Init,
 }
 
-/// Create a CA and a certificate for each node. If DIR already has a CA, it signs the new certificates, which is how
-/// you add nodes and renew certificates.
+/// Create a CA and a certificate for each node. If the directory already contains a CA, it is reused, so the same
+/// command adds nodes and renews certificates.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "init")]
 struct Init {
     /// directory for the certificates and keys
     #[argh(positional)]
     dir: PathBuf,
-    /// comma-separated host names and IP addresses of each node (this machine)
+    /// one argument per node, listing its host names and IP addresses separated by commas (default: this machine)
     #[argh(positional)]
     nodes: Vec<String>,
-    /// validity period of the node certificates (365days)
+    /// validity period of the node certificates (default: 365days)
     #[argh(option, default = "String::from(\"365days\")")]
     valid: String,
 }

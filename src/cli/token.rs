@@ -23,7 +23,7 @@ const HEADER: &str = "\
 # name  token  rights (read,write,metrics,admin)  prefixes of keys (none: all keys)
 ";
 
-/// Create tokens for clients.
+/// Create client tokens.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "token")]
 pub(super) struct Command {
@@ -31,23 +31,23 @@ pub(super) struct Command {
     add: Add,
 }
 
-/// Create a token, print it once, and add its hash and its permissions to the ACL file.
+/// Generate a token, print it once, and append its hash and permissions to the ACL file.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "add")]
 struct Add {
-    /// name of the token in logs and metrics; several tokens can have one name
+    /// name that identifies the token in logs and metrics; several tokens can share a name
     #[argh(positional)]
     name: String,
     /// comma-separated permissions: read, write, metrics, admin
     #[argh(option)]
     rights: Permissions,
-    /// allow only keys with this prefix; repeat the option for several prefixes
+    /// restrict the token to keys with this prefix; can be repeated
     #[argh(option)]
     prefix: Vec<String>,
-    /// the ACL file (acl_file of the configuration)
+    /// path of the ACL file (default: the acl_file setting)
     #[argh(option)]
     file: Option<PathBuf>,
-    /// a TOML file with settings (SLOOP_CONFIG, or none)
+    /// configuration file in TOML format (default: $SLOOP_CONFIG)
     #[argh(option)]
     config: Option<PathBuf>,
 }

@@ -18,30 +18,30 @@ const MAX_DURATION: Duration = Duration::from_secs(7 * 86_400);
 /// Maximum number of violations in the text output. The JSON output has all of them.
 const MAX_PRINTED_VIOLATIONS: usize = 10;
 
-/// Start a cluster of real processes, inject faults, and check that no guarantee is violated. Nodes are killed, paused
-/// and partitioned; they join, leave and lose their disks.
+/// Start a cluster of real processes and check its guarantees under crashes, pauses, network partitions, disk loss and
+/// membership changes.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "torture", help_triggers("-h", "--help"))]
 pub(crate) struct Torture {
-    /// how long to inject faults (1m); recovery takes a few more seconds
+    /// how long to inject faults; recovery adds a few seconds (default: 1m)
     #[argh(option, default = "String::from(\"1m\")")]
     duration: String,
-    /// initial number of nodes, from 3 to 30 (5)
+    /// initial number of nodes, from 3 to 30 (default: 5)
     #[argh(option, default = "5")]
     nodes: usize,
-    /// random seed: the same seed repeats the same faults (random)
+    /// random seed; the same seed reproduces the same faults (default: random)
     #[argh(option)]
     seed: Option<u64>,
-    /// write all operations to this file, for `sloop check`
+    /// file in which to record all operations for `sloop check`
     #[argh(option)]
     history: Option<PathBuf>,
-    /// empty directory for data and logs (a temporary one)
+    /// empty directory for data and logs (default: a temporary directory)
     #[argh(option)]
     data_dir: Option<PathBuf>,
     /// keep data and logs even if there are no violations
     #[argh(switch)]
     keep: bool,
-    /// print JSON
+    /// print the result as JSON
     #[argh(switch)]
     json: bool,
 }

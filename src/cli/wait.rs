@@ -21,18 +21,18 @@ const MIN_POLL_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// How stale a node's statistics can be. A comparison counts only if it is at least this much younger than the wait.
 const MAX_STATS_AGE: Duration = Duration::from_millis(250);
 
-/// Wait until the cluster reaches a state. The exit code is 1 after a timeout.
+/// Wait until the cluster meets a condition. Exits with 1 on a timeout.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "wait")]
 pub(super) struct Wait {
-    /// ready: the node serves, and sees all members up; no-transfers: no layout change is in progress; converged: all
-    /// replicas are in sync
+    /// condition to wait for: ready (the node is serving and sees all members up), no-transfers (no layout change is in
+    /// progress) or converged (all replicas are in sync)
     #[argh(option, long = "for")]
     goal: String,
-    /// how long to wait (30s)
+    /// maximum time to wait (default: 30s)
     #[argh(option, default = "String::from(\"30s\")")]
     timeout: String,
-    /// print JSON
+    /// print the result as JSON
     #[argh(switch)]
     json: bool,
 }

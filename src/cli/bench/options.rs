@@ -24,69 +24,70 @@ const MAX_DURATION: Duration = Duration::from_secs(86_400);
 /// The default warm-up. There is none by default if `--operations` limits the run.
 const DEFAULT_WARMUP: Duration = Duration::from_secs(1);
 
-/// Measure the throughput and latency of a running cluster. The benchmark writes its own keys ("user" and twelve
-/// digits), and does not delete them.
+/// Measure the throughput and latency of a running cluster. The benchmark writes its own keys ("user" followed by
+/// twelve digits) and does not delete them.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "bench", help_triggers("-h", "--help"))]
 pub(crate) struct Bench {
-    /// put, get, YCSB's a, b, c, d or f, sessions, or a file with YCSB's properties (put)
+    /// put, get, sessions, YCSB workload a, b, c, d or f, or a YCSB properties file (default: put)
     #[argh(option, default = "String::from(\"put\")")]
     pub(super) workload: String,
-    /// key distribution: uniform, zipfian, latest or recent (that of the workload)
+    /// key distribution: uniform, zipfian, latest or recent (default: set by the workload)
     #[argh(option)]
     pub(super) distribution: Option<String>,
-    /// number of keys (1000000)
+    /// number of keys (default: 1000000)
     #[argh(option)]
     pub(super) keys: Option<u64>,
-    /// value size in bytes, such as 4KiB (100)
+    /// value size in bytes, or with a unit, such as 4KiB (default: 100)
     #[argh(option)]
     pub(super) value_size: Option<String>,
-    /// time to live of each value, such as 1m (none)
+    /// time to live of each value, such as 1m (default: no expiry)
     #[argh(option)]
     pub(super) ttl: Option<String>,
-    /// connections (64)
+    /// number of connections (default: 64)
     #[argh(option, default = "64")]
     pub(super) connections: usize,
-    /// requests in flight on each connection (1)
+    /// requests in flight per connection (default: 1)
     #[argh(option, default = "1")]
     pub(super) pipeline: u16,
-    /// client threads (1)
+    /// number of client threads (default: 1)
     #[argh(option, default = "1")]
     pub(super) threads: usize,
-    /// how long to measure (10s)
+    /// duration of the measurement (default: 10s)
     #[argh(option)]
     pub(super) duration: Option<String>,
-    /// how many operations to measure, instead of --duration
+    /// number of operations to measure, instead of --duration
     #[argh(option)]
     pub(super) operations: Option<u64>,
-    /// how long to run before the measurement starts (1s, or 0s with --operations)
+    /// warm-up period before the measurement (default: 1s, or 0s with --operations)
     #[argh(option)]
     pub(super) warmup: Option<String>,
-    /// operations per second (as many as possible). Latency is then measured from each operation's scheduled time
+    /// target throughput in operations per second; latency is then measured from each operation's scheduled start
+    /// (default: unlimited)
     #[argh(option)]
     pub(super) rate: Option<f64>,
-    /// write every key once first; with --operations 0, do nothing else
+    /// write every key before measuring; add --operations 0 to stop there
     #[argh(switch)]
     pub(super) preload: bool,
-    /// send writes without the operation ids that the bundled clients add by default
+    /// omit the operation ids that the bundled clients attach to writes
     #[argh(switch)]
     pub(super) no_operation_ids: bool,
-    /// random seed: the same seed chooses the same operations (0)
+    /// random seed; the same seed generates the same operations (default: 0)
     #[argh(option, default = "0")]
     pub(super) seed: u64,
-    /// record all operations in this new file, for `sloop check`
+    /// new file in which to record all operations for `sloop check`
     #[argh(option)]
     pub(super) history: Option<String>,
-    /// print JSON
+    /// print the result as JSON
     #[argh(switch)]
     pub(super) json: bool,
-    /// nodes, separated by commas: connections are spread over all of them (SLOOP_ADDR, or 127.0.0.1:7600)
+    /// comma-separated node addresses over which to spread the connections (default: $SLOOP_ADDR, or 127.0.0.1:7600)
     #[argh(option)]
     pub(super) addr: Option<String>,
-    /// authentication token (SLOOP_TOKEN, or the file that SLOOP_TOKEN_FILE names)
+    /// authentication token (default: $SLOOP_TOKEN, or read from $SLOOP_TOKEN_FILE)
     #[argh(option)]
     pub(super) token: Option<String>,
-    /// file with the CA of the nodes' certificates: connect with TLS (SLOOP_TLS_CA)
+    /// connect with TLS, trusting the CA certificate in this file (default: $SLOOP_TLS_CA)
     #[argh(option)]
     pub(super) tls_ca: Option<PathBuf>,
 }

@@ -9,7 +9,7 @@ use crate::command::{CliError, CommandOutput, confirm};
 use crate::format::{age, bytes, or_unknown, table};
 use crate::http::AdminClient;
 
-/// Stage the decommissioning of a node, which hands over its data and leaves. `commit` starts the change.
+/// Stage the decommissioning of a node, which hands off its data and leaves. Takes effect on `commit`.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "leave")]
 pub(super) struct Leave {
@@ -24,7 +24,7 @@ pub(super) struct Leave {
     json: bool,
 }
 
-/// Stage the removal of a dead node. The other nodes re-replicate its data. `commit` starts the change.
+/// Stage the removal of a dead node, whose data the other nodes re-replicate. Takes effect on `commit`.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "remove")]
 pub(super) struct Remove {
@@ -40,7 +40,7 @@ pub(super) struct Remove {
 }
 
 /// Stage the replacement of a dead node, either by a node that has joined (--by) or by a new node with the same name
-/// and an empty data directory. `commit` starts the change.
+/// and an empty data directory. Takes effect on `commit`.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "replace")]
 pub(super) struct Replace {
@@ -58,14 +58,14 @@ pub(super) struct Replace {
     json: bool,
 }
 
-/// Stage a new weight: the node's share of the data, relative to the other nodes. `commit` starts the change.
+/// Stage a new weight, which sets a node's share of the data relative to the other nodes. Takes effect on `commit`.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "weight")]
 pub(super) struct Weight {
     /// name of the node
     #[argh(positional)]
     pub(super) node: String,
-    /// the weight, 1 or more
+    /// new weight, at least 1
     #[argh(positional)]
     pub(super) weight: u32,
     /// print the new plan as JSON
@@ -73,14 +73,15 @@ pub(super) struct Weight {
     pub(super) json: bool,
 }
 
-/// Stage a new zone (failure domain). The replicas of a key are placed in different zones. `commit` starts the change.
+/// Stage a new zone (failure domain) for a node. The replicas of a key are placed in different zones. Takes effect on
+/// `commit`.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "zone")]
 pub(super) struct Zone {
     /// name of the node
     #[argh(positional)]
     pub(super) node: String,
-    /// the zone, "" for none
+    /// new zone, or "" for none
     #[argh(positional)]
     pub(super) zone: String,
     /// print the new plan as JSON
@@ -88,7 +89,7 @@ pub(super) struct Zone {
     pub(super) json: bool,
 }
 
-/// Start a layout change with all staged changes.
+/// Apply all staged changes by starting a layout change.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "commit")]
 pub(super) struct Commit {
@@ -100,7 +101,7 @@ pub(super) struct Commit {
     json: bool,
 }
 
-/// Discard all staged changes. Nodes that have joined stay staged.
+/// Discard all staged changes, except for pending joins.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "clear")]
 pub(super) struct Clear {
@@ -109,11 +110,11 @@ pub(super) struct Clear {
     pub(super) json: bool,
 }
 
-/// Show the staged changes, and how much data a commit would move.
+/// Show the staged changes and how much data they would move.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "plan")]
 pub(super) struct ShowPlan {
-    /// print the JSON of /admin/cluster/plan
+    /// print the JSON response from /admin/cluster/plan
     #[argh(switch)]
     pub(super) json: bool,
 }

@@ -12,11 +12,11 @@ use crate::terminal::escape;
 /// The path of the report in the HTTP API.
 pub(super) const PATH: &str = "/admin/hotspots";
 
-/// Show the hottest keys of the last minute, and the largest partition.
+/// Show the most requested keys of the last minute, and the largest partition.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "hotspots")]
 pub(super) struct Show {
-    /// print the JSON of /admin/hotspots
+    /// print the JSON response from /admin/hotspots
     #[argh(switch)]
     pub(super) json: bool,
 }

@@ -16,7 +16,7 @@ use super::command::{CliError, CommandOutput, block_on};
 use super::http::AdminClient;
 use super::options::AdminArgs;
 
-/// Show and change a cluster.
+/// Inspect a cluster and change its topology.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "cluster")]
 pub(crate) struct Command {

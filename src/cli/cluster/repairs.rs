@@ -7,14 +7,14 @@ use super::list_unresponsive;
 use crate::command::CommandOutput;
 use crate::format::{age, bytes, or_unknown, table};
 
-/// Show which replicas are out of sync, for how long and by how much, and the state of their repair.
+/// Show which replicas have diverged, for how long and by how much, and the state of their repair.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "repairs")]
 pub(super) struct Show {
     /// list the partitions that have been out of sync the longest, instead of totals per pair of nodes
     #[argh(switch)]
     pub(super) partitions: bool,
-    /// print the JSON of /admin/repairs
+    /// print the JSON response from /admin/repairs
     #[argh(switch)]
     pub(super) json: bool,
 }

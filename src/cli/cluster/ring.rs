@@ -8,17 +8,17 @@ use crate::command::{CliError, CommandOutput};
 use crate::format::{key, table};
 use crate::http::AdminClient;
 
-/// Show the replicas of a key, and its fallback nodes.
+/// Show the replicas and fallback nodes of a key.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "ring")]
 pub(super) struct Show {
     /// the key
     #[argh(positional)]
     key: String,
-    /// the key is in hexadecimal
+    /// interpret the key as hexadecimal
     #[argh(switch)]
     hex: bool,
-    /// print the JSON of /admin/ring
+    /// print the JSON response from /admin/ring
     #[argh(switch)]
     json: bool,
 }

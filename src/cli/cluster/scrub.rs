@@ -9,14 +9,14 @@ use crate::command::{CliError, CommandOutput};
 use crate::format::{age, bytes, table};
 use crate::http::AdminClient;
 
-/// Show whether any node has corrupt data. Each node scrubs its whole store once a week; --start does so now.
+/// Show whether any node has corrupt data. By default, each node scrubs its entire store once a week.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "scrub")]
 pub(super) struct Scrub {
-    /// start a scrub on all nodes
+    /// start a scrub on all nodes now
     #[argh(switch)]
     start: bool,
-    /// print the JSON of /admin/scrub
+    /// print the JSON response from /admin/scrub
     #[argh(switch)]
     json: bool,
 }

@@ -14,11 +14,11 @@ const MAX_CLOCK_OFFSET_MS: u64 = 1_000;
 /// Certificates that expire within 14 days are reported, as in the `SloopCertificateExpires` alert.
 const CERTIFICATE_WARNING_MS: u64 = 14 * 86_400_000;
 
-/// Show the state, data and repair status of all nodes, and any problems with the recommended action.
+/// Show the state, data size and repair status of every node, and recommend an action for each problem.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "status")]
 pub(super) struct Show {
-    /// print the JSON of /admin/cluster
+    /// print the JSON response from /admin/cluster
     #[argh(switch)]
     json: bool,
 }

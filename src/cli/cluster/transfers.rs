@@ -7,11 +7,11 @@ use sloop_admin::topology::{ChangeStatus, TransferProgress, TransferStatus};
 use crate::command::CommandOutput;
 use crate::format::{age, bytes, number, or_unknown, table};
 
-/// Show the progress of the layout change.
+/// Show the progress of the current layout change.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "transfers")]
 pub(super) struct Show {
-    /// print the JSON of /admin/cluster/transfers
+    /// print the JSON response from /admin/cluster/transfers
     #[argh(switch)]
     pub(super) json: bool,
 }

@@ -12,8 +12,8 @@ use super::layers::{Layers, closest_setting};
 use super::settings::{SETTINGS, Setting, Value};
 use crate::command::CliError;
 
-const ABOUT: &str = "Run a node. You can set each option in a file (data_dir = \"..\") or in the environment \
-                     (SLOOP_DATA_DIR), too. `sloop config show` prints the result.";
+const ABOUT: &str = "Run a node. Every setting can also be given in the environment (SLOOP_DATA_DIR) or in the \
+                     configuration file (data_dir). `sloop config show` prints the effective settings.";
 
 /// The arguments of `sloop serve`.
 #[derive(Clone, Debug, Default)]
@@ -87,7 +87,7 @@ fn parse_option(option: &str) -> Result<(&'static Setting, Option<bool>), String
 
 fn help(name: &[&str]) -> String {
     let all = SETTINGS.iter().map(|setting| (setting.option(), setting.help));
-    let file = ("--config".to_owned(), "a TOML file with settings (SLOOP_CONFIG, or none)");
+    let file = ("--config".to_owned(), "configuration file in TOML format (default: $SLOOP_CONFIG)");
     // argh needs `'static` strings. Leaking is fine, since the process exits after printing the help.
     let row = |(name, description): (String, _)| CommandInfo { name: name.leak(), short: &'\0', description };
     let rows: Vec<CommandInfo> = std::iter::once(file).chain(all).map(row).collect();

@@ -30,7 +30,7 @@ pub(crate) use self::settings::Setting;
 pub(crate) use self::snapshot::FileSnapshot;
 use super::command::{CliError, CommandOutput};
 
-/// Check and show the configuration of a node.
+/// Validate or print a node's configuration.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "config")]
 pub(crate) struct Command {
@@ -49,16 +49,16 @@ enum Subcommand {
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "check")]
 struct Check {
-    /// a TOML file with settings (SLOOP_CONFIG, or none)
+    /// configuration file in TOML format (default: $SLOOP_CONFIG)
     #[argh(option)]
     config: Option<PathBuf>,
 }
 
-/// Show all settings, and where each comes from.
+/// Print the effective value and the source of every setting.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "show")]
 struct Show {
-    /// a TOML file with settings (SLOOP_CONFIG, or none)
+    /// configuration file in TOML format (default: $SLOOP_CONFIG)
     #[argh(option)]
     config: Option<PathBuf>,
 }

@@ -30,80 +30,81 @@ pub(super) enum Value {
 
 /// All settings, in the order of the documentation.
 pub(crate) const SETTINGS: [Setting; 42] = [
-    setting("name", Text(|config| Some(config.name.clone()))).help("name of the node in the cluster (the host name)"),
-    setting("data_dir", Text(|config| text(config.data_dir.display())))
-        .help("directory for the node's data (./sloop-data)"),
-    setting("listen", Text(|config| text(config.listen))).help("address of the binary protocol (127.0.0.1:7600)"),
-    setting("http", Text(|config| text(config.http))).help("address of the HTTP API (127.0.0.1:7601)"),
+    setting("name", Text(|config| Some(config.name.clone())))
+        .help("name of the node in the cluster (default: the host name)"),
+    setting("data_dir", Text(|config| text(config.data_dir.display()))).help("data directory (default: ./sloop-data)"),
+    setting("listen", Text(|config| text(config.listen)))
+        .help("listen address for the binary protocol (default: 127.0.0.1:7600)"),
+    setting("http", Text(|config| text(config.http))).help("listen address for HTTP (default: 127.0.0.1:7601)"),
     setting("advertise", Text(|config| config.advertise.clone()))
-        .help("address at which other nodes reach this node (the address of listen)"),
+        .help("address at which other nodes reach this node (default: same as --listen)"),
     setting("join", Text(|config| Some(config.join.join(","))))
-        .help("addresses of all nodes of the cluster, separated by commas: the same list on each node"),
+        .help("comma-separated addresses of all nodes in the cluster; use the same list on every node"),
     setting("found", Flag(|config| config.found))
         .help("bootstrap a single-node cluster if the data directory is empty"),
     setting("zone", Text(|config| config.zone.clone()))
-        .help("failure domain, such as a rack or an availability zone: replicas are spread across zones"),
+        .help("failure domain, such as a rack or an availability zone; replicas are spread across zones"),
     setting("weight", Number(|config| config.weight.map(u64::from)))
-        .help("the node's share of the data, relative to the other nodes (1)"),
+        .help("the node's share of the data, relative to the other nodes (default: 1)"),
     setting("replicas", Number(|config| number(config.replication.n)))
-        .help("replication factor, if this node bootstraps the cluster (3)"),
+        .help("replication factor, if this node bootstraps the cluster (default: 3)"),
     setting("read_quorum", Number(|config| number(config.replication.r)))
-        .help("replicas that a read waits for, if this node bootstraps the cluster (a majority)"),
+        .help("read quorum R, if this node bootstraps the cluster (default: a majority)"),
     setting("write_quorum", Number(|config| number(config.replication.w)))
-        .help("replicas that a write waits for, if this node bootstraps the cluster (a majority)"),
-    setting("cluster_secret", Secret).help("secret shared by all nodes of the cluster; prefer cluster_secret_file"),
-    setting("cluster_secret_file", Secret).help("file with the cluster secret"),
+        .help("write quorum W, if this node bootstraps the cluster (default: a majority)"),
+    setting("cluster_secret", Secret).help("secret shared by all nodes; prefer --cluster-secret-file"),
+    setting("cluster_secret_file", Secret).help("file containing the cluster secret"),
     setting("accepted_secret", Secret).help("second cluster secret to accept during a secret rotation"),
-    setting("accepted_secret_file", Secret).help("file with the second secret"),
+    setting("accepted_secret_file", Secret).help("file containing the second cluster secret"),
     setting("auto_join", Flag(|config| config.auto_join))
         .help("rebalance onto new nodes without `sloop cluster commit`"),
     setting("background_rate", Text(|config| text(format_bytes(config.background_rate))))
-        .help("rate limit for repairs, transfers and other background work, in bytes per second (64MiB)"),
+        .help("rate limit for repairs, transfers and other background work, in bytes per second (default: 64MiB)"),
     setting("latency_objective", Text(|config| duration(config.latency_objective)))
-        .help("background work is throttled while request latency approaches this (20ms)"),
+        .help("target request latency; background work is throttled as latency approaches it (default: 20ms)"),
     setting("scrub_interval", Text(|config| config.scrub_interval.map_or(text(NEVER), duration)))
-        .help("how often the node reads its whole store to detect corruption, or never (7days)"),
+        .help("how often to check the entire store for corruption, or `never` (default: 7days)"),
     setting("anti_entropy_interval", Text(|config| duration(config.anti_entropy_interval)))
-        .help("how often the node compares its Merkle trees with the other replicas (5s)"),
+        .help("how often to compare Merkle trees with the other replicas (default: 5s)"),
     setting("hedge_percent", Number(|config| number(config.hedge_percent)))
-        .help("maximum percentage of reads that are hedged to another replica; 0 disables hedging (5)"),
+        .help("maximum percentage of reads that may be hedged; 0 disables hedging (default: 5)"),
     setting("tombstone_grace", Text(|config| duration(config.tombstone_grace)))
-        .help("grace period before tombstones are garbage-collected (1h)"),
-    setting("cores", Number(|config| number(config.cores))).help("threads that serve requests (all CPUs)"),
-    setting("pin", Flag(|config| config.pin)).help("pin each worker thread to a CPU (if the node uses all CPUs)"),
+        .help("grace period before tombstones are garbage-collected (default: 1h)"),
+    setting("cores", Number(|config| number(config.cores))).help("number of worker threads (default: one per CPU)"),
+    setting("pin", Flag(|config| config.pin))
+        .help("pin each worker thread to a CPU (default: on if the node uses all CPUs)"),
     setting("io_backend", Text(|config| config.io_backend.map_or(text("auto"), text)))
-        .help("io_uring, blocking, or auto to use io_uring wherever it is available (auto)"),
+        .help("io_uring, blocking, or auto to use io_uring where it is available (default: auto)"),
     setting("memory", Text(|config| text(format_bytes(config.memory))))
-        .help("memory for caches, memtables, LSM tree and queues together (2GiB, or half of the machine's)"),
+        .help("total budget for caches, memtables, the LSM tree and queues (default: 2GiB, or half of RAM if less)"),
     setting("token", Secret)
-        .help("authentication token with all permissions; prefer token_file, since command lines are visible"),
-    setting("token_file", Secret).help("file with this token"),
+        .help("token with all permissions; prefer --token-file, because other users can see command lines"),
+    setting("token_file", Secret).help("file containing the token"),
     setting("acl_file", Text(|config| config.acl_file.as_ref().and_then(|path| text(path.display()))))
-        .help("file with client tokens, their permissions and key prefixes; `sloop token add` writes it"),
+        .help("file of client tokens with their permissions and key prefixes, written by `sloop token add`"),
     setting("tls_cert", Text(|config| config.tls_files.as_ref().and_then(|tls| text(tls.certificate.display()))))
-        .help("file with the node's certificate, which enables TLS for clients, nodes and browsers"),
+        .help("the node's certificate file, which enables TLS for clients, peers and browsers"),
     setting("tls_key", Text(|config| config.tls_files.as_ref().and_then(|tls| text(tls.key.display()))))
-        .help("file with the private key of tls_cert"),
-    setting("tls_ca", Text(|config| config.tls_files.as_ref().and_then(|tls| text(tls.ca.as_ref()?.display())))).help(
-        "file with the CA that signs the certificates of all nodes; without it, nodes trust the cluster secret alone",
-    ),
+        .help("private key file for --tls-cert"),
+    setting("tls_ca", Text(|config| config.tls_files.as_ref().and_then(|tls| text(tls.ca.as_ref()?.display()))))
+        .help("CA certificate file for verifying peers; without it, only the cluster secret authenticates them"),
     setting("tls_required", Flag(|config| config.tls.is_required)).help("reject connections without TLS"),
     setting("insecure", Flag(|config| config.insecure))
-        .help("let other machines connect without a token or a cluster secret"),
+        .help("allow connections from other machines without a token or a cluster secret"),
     setting("experiments", Flag(|config| config.experiments))
         .help("allow the dashboard to generate load on the cluster, even in production"),
     setting("max_connections", Number(|config| number(config.max_connections)))
-        .help("maximum number of client connections (4096)"),
+        .help("maximum number of client connections (default: 4096)"),
     setting("idle_timeout", Text(|config| duration(config.idle_timeout)))
-        .help("close client connections that are idle for this long (10m)"),
+        .help("idle timeout for client connections (default: 10m)"),
     setting("http_idle_timeout", Text(|config| duration(config.http_idle_timeout)))
-        .help("close HTTP connections that are idle for this long (75s)"),
+        .help("idle timeout for HTTP connections (default: 75s)"),
     setting("drain_period", Text(|config| duration(config.drain_period)))
-        .help("after SIGTERM, report not ready but keep serving for this long; 0s to stop at once (5s)"),
+        .help("how long to keep serving after SIGTERM while reporting not ready; 0s stops at once (default: 5s)"),
     setting("log_format", Text(|config| text(if config.log_format == LogFormat::Json { "json" } else { "text" })))
-        .help("format of the log: text or json (text)"),
+        .help("log format: text or json (default: text)"),
     setting("log_level", Text(|config| Some(config.log_level.clone())))
-        .help("error, warn, info, debug or trace; also for a module: \"info,sloop_runtime=debug\" (info)"),
+        .help("error, warn, info, debug or trace, or per module, as in info,sloop_runtime=debug (default: info)"),
 ];
 
 const fn setting(name: &'static str, value: Value) -> Setting {

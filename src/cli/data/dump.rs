@@ -14,20 +14,20 @@ use crate::command::{CliError, CommandOutput};
 use crate::format::prefix;
 use crate::options::ClientArgs;
 
-/// Print all keys with their values, as JSON lines for `sloop load`.
+/// Export all keys and their values as JSON lines, which `sloop load` can import.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "dump", help_triggers("-h", "--help"))]
 pub(crate) struct Dump {
     /// dump only keys with this prefix
     #[argh(option, default = "String::new()")]
     prefix: String,
-    /// the prefix is in hexadecimal digits
+    /// interpret the prefix as hexadecimal
     #[argh(switch)]
     hex: bool,
-    /// new file to write (standard output)
+    /// output file, which must not exist (default: standard output)
     #[argh(option)]
     file: Option<PathBuf>,
-    /// print the number of keys as JSON (needs --file)
+    /// print the number of keys as JSON (requires --file)
     #[argh(switch)]
     json: bool,
 }

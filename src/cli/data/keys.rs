@@ -13,23 +13,23 @@ use crate::format::{key_fields, prefix, shell_quote};
 use crate::options::ClientArgs;
 use crate::terminal::escape;
 
-/// List the keys of the cluster that have a value. Keys that are not plain text are escaped.
+/// List all keys that have a value. Keys that are not plain text are escaped.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "keys", help_triggers("-h", "--help"))]
 pub(crate) struct Keys {
     /// list only keys with this prefix
     #[argh(option, default = "String::new()")]
     prefix: String,
-    /// print the number of keys, not the keys
+    /// print only the number of keys
     #[argh(switch)]
     count: bool,
-    /// continue an interrupted listing: its error message has this option
+    /// resume an interrupted listing from the cursor given in its error message
     #[argh(option)]
     after: Option<Cursor>,
-    /// replicas to wait for (the cluster's R); with 1, keys may be missed
+    /// number of replicas to wait for; with 1, keys may be missed (default: the cluster's R)
     #[argh(option)]
     quorum: Option<u8>,
-    /// prefix and output are in hexadecimal digits
+    /// interpret the prefix as hexadecimal, and print keys in hexadecimal
     #[argh(switch)]
     hex: bool,
     /// print a JSON object for each key, with the exact key in base64

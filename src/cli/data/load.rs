@@ -33,20 +33,20 @@ const MAX_REPORTED_KEYS: usize = 20;
 /// Maximum length of a line, which fits the largest possible key with all its siblings.
 pub(super) const MAX_LINE_BYTES: u64 = 128 * 1024 * 1024;
 
-/// Write the keys of a dump. Each key then has exactly the values in the dump.
+/// Import a dump, setting each key in it to exactly the values listed there.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "load", help_triggers("-h", "--help"))]
 pub(crate) struct Load {
-    /// file to read (standard input)
+    /// input file (default: standard input)
     #[argh(option)]
     file: Option<PathBuf>,
     /// load only keys with this prefix
     #[argh(option)]
     prefix: Option<String>,
-    /// the prefix is in hexadecimal digits
+    /// interpret the prefix as hexadecimal
     #[argh(switch)]
     hex: bool,
-    /// skip keys that have other values
+    /// skip keys that already have different values
     #[argh(switch)]
     keep: bool,
     /// print the number of keys as JSON

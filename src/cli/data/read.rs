@@ -20,26 +20,26 @@ use crate::terminal::escape;
 /// Maximum length of a value preview in `sloop siblings`.
 const PREVIEW_BYTES: usize = 60;
 
-/// Print the value of a key. If concurrent writes have left siblings, print the latest.
+/// Print the value of a key, or the latest value if it has siblings.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "get", help_triggers("-h", "--help"))]
 pub(crate) struct Get {
     /// the key
     #[argh(positional)]
     key: String,
-    /// the key is in hexadecimal digits
+    /// interpret the key as hexadecimal
     #[argh(switch)]
     hex: bool,
-    /// print the context instead of the value: with it, put and del replace exactly what you have read
+    /// print the causal context instead of the value; pass it to put or del to replace only what you have read
     #[argh(switch)]
     context: bool,
-    /// replicas to wait for (the cluster's R)
+    /// number of replicas to wait for (default: the cluster's R)
     #[argh(option)]
     quorum: Option<u8>,
-    /// accept a value that is at most this old (500ms), or `any`, if the quorum does not respond in time
+    /// maximum staleness to accept if a quorum does not respond in time: a duration such as 500ms, or `any`
     #[argh(option)]
     stale: Option<String>,
-    /// read at least the writes covered by this context, from `sloop get --context` or `sloop put --json`
+    /// return a state at least as recent as this context, from `sloop get --context` or `sloop put --json`
     #[argh(option)]
     after: Option<String>,
     /// report on standard error which replicas responded, and how stale the value may be
@@ -140,17 +140,17 @@ fn entry_json(entry: &Entry) -> Json {
     merge_json(fields, key_fields(entry.key()))
 }
 
-/// List all versions of a key on all replicas: time, node, id, size, and a preview of the value.
+/// List the versions of a key on all replicas, with the time, node, id, size and a preview of each.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "siblings", help_triggers("-h", "--help"))]
 pub(crate) struct Siblings {
     /// the key
     #[argh(positional)]
     key: String,
-    /// the key is in hexadecimal digits
+    /// interpret the key as hexadecimal
     #[argh(switch)]
     hex: bool,
-    /// print everything as JSON, with complete values
+    /// print the versions as JSON, with complete values
     #[argh(switch)]
     json: bool,
 }

@@ -20,36 +20,35 @@ use crate::terminal::escape;
 /// Number of keys that are read and deleted concurrently.
 const DELETE_BATCH_KEYS: usize = 64;
 
-/// Write the value of a key. It replaces all values of the key; with --context, only those that you have read.
+/// Write a value to a key, replacing all of its current values or, with --context, only those that you have read.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "put", help_triggers("-h", "--help"))]
 pub(crate) struct Put {
     /// the key
     #[argh(positional)]
     key: String,
-    /// the value; a value that begins with a dash needs -- before it
+    /// the value; put -- before it if it starts with a dash
     #[argh(positional)]
     value: Option<String>,
-    /// read the value from this file, or from standard input (-)
+    /// read the value from this file, or - for standard input
     #[argh(option)]
     file: Option<PathBuf>,
-    /// the key is in hexadecimal digits
+    /// interpret the key as hexadecimal
     #[argh(switch)]
     hex: bool,
-    /// what to replace: a context that `sloop get --context` has printed, or none to add a value
+    /// replace only the values covered by this context from `sloop get --context`; `none` adds a sibling
     #[argh(option)]
     context: Option<String>,
-    /// let the value expire after this time, such as 30m, or never; without it, a put with a context keeps the key's
-    /// expiry, and any other never expires
+    /// time to live, such as 30m, or `never` (default: the key's current expiry if a context is given, otherwise never)
     #[argh(option)]
     ttl: Option<String>,
     /// write only if the key has no value
     #[argh(switch)]
     if_absent: bool,
-    /// write only if the key is unchanged since `sloop get --context` printed this context
+    /// write only if the key has not changed since `sloop get --context` printed this context
     #[argh(option)]
     if_unchanged: Option<String>,
-    /// replicas to wait for (the cluster's W)
+    /// number of replicas to wait for (default: the cluster's W)
     #[argh(option)]
     quorum: Option<u8>,
     /// print what was written and replaced as JSON
@@ -150,8 +149,7 @@ fn written_json(key: &Key, tombstone: bool, written: &WriteResult) -> Json {
     merge_json(fields, key_fields(key))
 }
 
-/// Delete a key: all its values, or with --context, only those that you have read. With --prefix, delete all keys with
-/// that prefix.
+/// Delete a key, or all keys with a prefix. With --context, delete only the values that you have read.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "del", help_triggers("-h", "--help"))]
 pub(crate) struct Del {
@@ -161,22 +159,22 @@ pub(crate) struct Del {
     /// delete all keys with this prefix; concurrent writes survive
     #[argh(option)]
     prefix: Option<String>,
-    /// delete every key of the cluster
+    /// delete every key in the cluster
     #[argh(switch)]
     all: bool,
-    /// the key or the prefix is in hexadecimal digits
+    /// interpret the key or prefix as hexadecimal
     #[argh(switch)]
     hex: bool,
-    /// what to delete: a context that `sloop get --context` has printed
+    /// delete only the values covered by this context from `sloop get --context`
     #[argh(option)]
     context: Option<String>,
-    /// delete only if the key is unchanged since `sloop get --context` printed this context
+    /// delete only if the key has not changed since `sloop get --context` printed this context
     #[argh(option)]
     if_unchanged: Option<String>,
-    /// replicas to wait for (the cluster's W)
+    /// number of replicas to wait for (default: the cluster's W)
     #[argh(option)]
     quorum: Option<u8>,
-    /// delete the keys of --prefix or --all without asking
+    /// do not ask for confirmation with --prefix or --all
     #[argh(switch)]
     yes: bool,
     /// print what was written and replaced as JSON

@@ -31,29 +31,30 @@ const DEFAULT_MEMORY_MIB: u64 = 256;
 const REMOVED_VARIABLES: [&str; 7] =
     ["SLOOP_CONFIG", "SLOOP_JOIN", "SLOOP_FOUND", "SLOOP_ADVERTISE", "SLOOP_TLS_CERT", "SLOOP_TLS_KEY", "SLOOP_TLS_CA"];
 
-/// Run a cluster on this machine, to try sloop out. Ctrl-C stops all nodes, and the same command starts them again.
+/// Run a cluster on this machine for development. Press Ctrl-C to stop it, and repeat the command to restart it with
+/// its data.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "dev")]
 pub(crate) struct Dev {
-    /// number of nodes (as before, or 3)
+    /// number of nodes (default: the existing number, or 3)
     #[argh(option)]
     nodes: Option<u16>,
-    /// port of n1 for clients; HTTP uses the next port, n2 ports 10 higher, and so on (7600)
+    /// client port of the first node; HTTP uses the next port, and each further node adds 10 (default: 7600)
     #[argh(option, default = "7600")]
     base_port: u16,
-    /// directory for the data of all nodes (./sloop-dev)
+    /// parent of the nodes' data directories (default: ./sloop-dev)
     #[argh(option, default = "String::from(\"./sloop-dev\")")]
     data_dir: String,
-    /// cores of each node (1)
+    /// worker threads per node (default: 1)
     #[argh(option, default = "String::from(\"1\")")]
     cores: String,
-    /// pin each core's thread to one CPU
+    /// pin each worker thread to a CPU
     #[argh(switch)]
     pin: bool,
-    /// memory of each node (256MiB per core)
+    /// memory budget per node (default: 256MiB per core)
     #[argh(option)]
     memory: Option<String>,
-    /// log level of the nodes: error, warn, info, debug or trace (warn)
+    /// log level of the nodes: error, warn, info, debug or trace (default: warn)
     #[argh(option, default = "String::from(\"warn\")")]
     log_level: String,
 }

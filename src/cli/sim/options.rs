@@ -17,36 +17,36 @@ const MAX_RANDOM_SEED: u64 = 1_000_000_000;
 const MAX_DURATION: Duration = Duration::from_secs(7 * 86_400);
 const MAX_THREADS: usize = 256;
 
-/// Simulate whole clusters with random faults, reproducibly from a seed, and check every guarantee. Without options, it
-/// runs 100 random seeds.
+/// Run deterministic simulations of a cluster under random faults, and check every guarantee. Runs 100 random seeds by
+/// default.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "sim", help_triggers("-h", "--help"))]
 pub(crate) struct Sim {
     /// run only this seed
     #[argh(option)]
     seed: Option<u64>,
-    /// number of seeds (100)
+    /// number of seeds to run (default: 100)
     #[argh(option)]
     seeds: Option<u64>,
-    /// first seed (random)
+    /// first seed (default: random)
     #[argh(option)]
     from: Option<u64>,
-    /// start new seeds until this time is over, such as 10m
+    /// keep starting new seeds for this long, such as 10m
     #[argh(option)]
     duration: Option<String>,
-    /// default, five, calm, network, disks, processes, changes, deletes or small (default)
+    /// scenario to simulate instead of the default: five, calm, network, disks, processes, changes, deletes or small
     #[argh(option)]
     scenario: Option<String>,
-    /// seeds to run at the same time (one for each CPU)
+    /// number of seeds to run in parallel (default: one per CPU)
     #[argh(option)]
     threads: Option<usize>,
-    /// print every event (needs --seed)
+    /// print every event (requires --seed)
     #[argh(switch)]
     pub(super) trace: bool,
-    /// print a digest of the events of each seed
+    /// print a digest of each seed's events
     #[argh(switch)]
     pub(super) digest: bool,
-    /// print JSON
+    /// print the result as JSON
     #[argh(switch)]
     pub(super) json: bool,
 }

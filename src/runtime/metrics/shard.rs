@@ -24,9 +24,9 @@ const COUNTERS: [Metric<Stats>; 18] = [
     ("sloop_requests_forwarded_total", "Requests forwarded to a replica of the key.", |stats| stats.forwarded),
     ("sloop_stale_reads_total", "Reads that found a stale replica.", |stats| stats.stale_reads),
     ("sloop_sibling_reads_total", "Reads that returned siblings.", |stats| stats.sibling_reads),
-    ("sloop_hedges_won_total", "Hedged requests that responded before the reply.", |stats| stats.hedges_won),
-    ("sloop_reads_degraded_total", "Reads that the client allowed to complete below R.", |stats| stats.degraded_reads),
-    ("sloop_divergent_reads_total", "Reads sent to all replicas, which differ.", |stats| {
+    ("sloop_hedges_won_total", "Hedges answered before the reply was sent.", |stats| stats.hedges_won),
+    ("sloop_reads_degraded_total", "Reads completed with fewer than R replicas.", |stats| stats.degraded_reads),
+    ("sloop_divergent_reads_total", "Reads sent to all replicas of a divergent partition.", |stats| {
         stats.divergent_partition_reads
     }),
     ("sloop_read_repairs_total", "Keys sent to stale replicas by read repair.", |stats| stats.read_repairs),
@@ -95,7 +95,7 @@ const GAUGES: [Metric<Stats>; 13] = [
     ),
     ("sloop_hints", "Hints awaiting delivery.", |stats| stats.hints_pending),
     ("sloop_hints_bytes", "Memory used by hints.", |stats| stats.hints_bytes),
-    ("sloop_partitions_with_dropped_hints", "Partitions to repair after dropped hints.", |stats| {
+    ("sloop_partitions_with_dropped_hints", "Partitions awaiting repair after a hint was dropped.", |stats| {
         stats.partitions_with_lost_hints
     }),
     ("sloop_partitions_missing", "Corrupt partitions being restored from other replicas.", |stats| {
@@ -105,8 +105,10 @@ const GAUGES: [Metric<Stats>; 13] = [
         stats.partitions_differing
     }),
     ("sloop_leaves_out_of_sync", "Merkle leaves that differ from another replica.", |stats| stats.leaves_differing),
-    ("sloop_background_rate_bytes", "Background throttle, in bytes per second.", |stats| stats.background_rate),
-    ("sloop_transfers", "Transfers of the layout change in progress.", |stats| stats.transfers),
+    ("sloop_background_rate_bytes", "Current limit on background work, in bytes per second.", |stats| {
+        stats.background_rate
+    }),
+    ("sloop_transfers", "Transfers in the current layout change.", |stats| stats.transfers),
     ("sloop_transfers_left", "Transfers that have not completed.", |stats| stats.transfers_left),
     ("sloop_cleanup_partitions", "Partitions that have moved away but still have keys.", |stats| {
         stats.unowned_partitions
@@ -118,10 +120,10 @@ const GAUGES: [Metric<Stats>; 13] = [
 
 /// Gauges of the data that the shard holds.
 const DATA_GAUGES: [Metric<PartitionSummary>; 4] = [
-    ("sloop_keys", "Keys, including deleted keys whose tombstones are not collected yet.", |summary| summary.keys),
+    ("sloop_keys", "Keys, including deleted keys whose tombstones await collection.", |summary| summary.keys),
     ("sloop_tombstones", "Keys that have only tombstones.", |summary| summary.tombstones),
-    ("sloop_expiring_keys", "Keys whose values all expire, or have expired.", |summary| summary.expiring),
-    ("sloop_bytes", "Bytes of all keys and their versions.", |summary| summary.bytes),
+    ("sloop_expiring_keys", "Keys whose values all have an expiry time.", |summary| summary.expiring),
+    ("sloop_bytes", "Uncompressed size of all keys and their versions.", |summary| summary.bytes),
 ];
 
 const LEVELS: Family = ("sloop_requests_served_total", "Successful requests, by kind of quorum.", "level");
@@ -135,11 +137,11 @@ const CONSIDERED: Family =
 const SELECTED: Family =
     ("sloop_repair_leaves_selected_total", "Divergent leaves in the partitions selected for repair.", "mode");
 const COMPARISONS: Family =
-    ("sloop_anti_entropy_comparisons_total", "Comparisons of all partitions shared with a peer's shard.", "outcome");
+    ("sloop_anti_entropy_comparisons_total", "Comparisons of all partitions shared with a peer's core.", "outcome");
 const FOUND: Family = ("sloop_stale_replicas_found_total", "Stale replicas detected, by mechanism.", "cause");
 const REPAIRED: Family = ("sloop_replica_repairs_total", "Keys copied between replicas, by mechanism.", "cause");
 const SPENT: Family = ("sloop_background_bytes_total", "Cost of background work: bytes, plus 1 KiB per key.", "work");
-const ROUNDS: Family = ("sloop_tombstone_collections_total", "Garbage collection rounds led by the shard.", "outcome");
+const ROUNDS: Family = ("sloop_tombstone_collections_total", "Garbage collection rounds led by the core.", "outcome");
 
 pub struct ShardMetrics {
     counters: Vec<(Counter, Getter<Stats>)>,

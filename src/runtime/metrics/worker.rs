@@ -205,7 +205,7 @@ impl WorkerMetrics {
         };
         let deadline = |class: &str, outcome: &str| {
             let labels = [("core", core.to_owned()), ("class", class.to_owned()), ("outcome", outcome.to_owned())];
-            counter("sloop_deadlines_total", "Requests by timeout class, and whether they met the deadline.", &labels)
+            counter("sloop_deadlines_total", "Requests by deadline class and outcome.", &labels)
         };
         let counter = |name, help| counter(name, help, labels);
         let gauge = |name, help| gauge(name, help, labels);
@@ -222,26 +222,23 @@ impl WorkerMetrics {
             deadlines: CLASSES.map(|class| DEADLINES.map(|outcome| deadline(class, outcome))),
             operations: KINDS.map(|kind| OUTCOMES.map(|outcome| operation(kind, outcome))),
             operation_seconds: KINDS.map(seconds),
-            wal_syncs: counter("sloop_wal_syncs_total", "Group commits, each of which is one fsync of the WAL."),
+            wal_syncs: counter("sloop_wal_syncs_total", "Group commits, each of which is one durable WAL write."),
             wal_records: counter("sloop_wal_records_total", "Records written to the WAL."),
             wal_bytes: counter("sloop_wal_written_bytes_total", "Bytes written to the WAL, including padding."),
             wal_batch_records: histogram("sloop_wal_batch_records", "Records per group commit."),
-            wal_sync_seconds: histogram(
-                "sloop_wal_sync_duration_seconds",
-                "Group commit latency, including the fsync.",
-            ),
+            wal_sync_seconds: histogram("sloop_wal_sync_duration_seconds", "Time until a group commit is durable."),
             wal_failures: counter("sloop_wal_failures_total", "Failed WAL writes."),
             cache_hits: counter("sloop_cache_hits_total", "Lookups served from memory."),
-            cache_misses: counter("sloop_cache_misses_total", "Cache misses, which read the LSM tree."),
+            cache_misses: counter("sloop_cache_misses_total", "Lookups that had to read the LSM tree."),
             lsm_reads: counter("sloop_lsm_reads_total", "Reads of the LSM tree."),
             lsm_read_seconds: histogram("sloop_lsm_read_duration_seconds", "LSM read latency."),
             flushes: counter("sloop_flushes_total", "Memtables flushed to the LSM tree."),
-            flush_failures: counter("sloop_flush_failures_total", "Flushes that failed."),
+            flush_failures: counter("sloop_flush_failures_total", "Failed memtable flushes."),
             flush_seconds: histogram("sloop_flush_duration_seconds", "Duration of a memtable flush."),
             requests_in_flight: gauge("sloop_requests_in_flight", "Requests in flight."),
-            saturated: gauge("sloop_core_saturated", "1 while the core gets more work than it can do."),
+            saturated: gauge("sloop_core_saturated", "1 while the core is overloaded, otherwise 0."),
             stalls: counter("sloop_core_stalls_total", "Event loop stalls of 200 ms or longer."),
-            connections: gauge("sloop_connections", "Open connections of the binary protocol."),
+            connections: gauge("sloop_connections", "Open binary protocol connections."),
             connections_opened: counter("sloop_connections_opened_total", "Inbound connections accepted."),
             connections_dropped: counter(
                 "sloop_connections_dropped_total",

@@ -31,7 +31,7 @@ const PARTS: usize = 16;
 /// The size at which the next file is started. A file exceeds it by at most one line.
 const TARGET_FILE_BYTES: u64 = 64 * 1024 * 1024;
 
-/// Back up all keys of a cluster, and restore them into any cluster.
+/// Create, verify and restore backups.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "backup")]
 pub(crate) struct Backup {
@@ -47,7 +47,7 @@ enum Subcommand {
     Restore(WithGlobalArgs<ClientArgs, Restore>),
 }
 
-/// Write all keys of the cluster to files.
+/// Back up all keys in the cluster to a directory.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "create")]
 struct Create {
@@ -57,10 +57,10 @@ struct Create {
     /// back up only keys with this prefix
     #[argh(option)]
     prefix: Option<String>,
-    /// the prefix is in hexadecimal digits
+    /// interpret the prefix as hexadecimal
     #[argh(switch)]
     hex: bool,
-    /// number of key ranges to read concurrently, up to 16 (4)
+    /// number of key ranges to read concurrently, up to 16 (default: 4)
     #[argh(option, default = "4")]
     jobs: usize,
 }
@@ -69,32 +69,32 @@ struct Create {
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "verify")]
 struct Verify {
-    /// directory of the backup
+    /// backup directory
     #[argh(positional, from_str_fn(parse_directory))]
     dir: PathBuf,
 }
 
-/// Write the keys of a backup to a running cluster. Each key then has exactly the values in the backup. Other keys do
-/// not change.
+/// Restore a backup into a running cluster. Each key in the backup is set to exactly its saved values, and other keys
+/// are left unchanged.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "restore")]
 struct Restore {
-    /// directory of the backup
+    /// backup directory
     #[argh(positional, from_str_fn(parse_directory))]
     dir: PathBuf,
     /// restore only keys with this prefix
     #[argh(option)]
     prefix: Option<String>,
-    /// the prefix is in hexadecimal digits
+    /// interpret the prefix as hexadecimal
     #[argh(switch)]
     hex: bool,
-    /// skip keys that have other values
+    /// skip keys that already have different values
     #[argh(switch)]
     keep: bool,
-    /// replace the values of existing keys without asking
+    /// overwrite existing keys without asking for confirmation
     #[argh(switch)]
     yes: bool,
-    /// number of files to load concurrently (4)
+    /// number of files to load concurrently (default: 4)
     #[argh(option, default = "4")]
     jobs: usize,
 }

@@ -67,7 +67,7 @@ pub(crate) const SETTINGS: [Setting; 42] = [
     setting("anti_entropy_interval", Text(|config| duration(config.anti_entropy_interval)))
         .help("how often to compare Merkle trees with the other replicas (default: 5s)"),
     setting("hedge_percent", Number(|config| number(config.hedge_percent)))
-        .help("maximum percentage of reads that may be hedged; 0 disables hedging (default: 5)"),
+        .help("maximum percentage of reads that may be hedged because a replica is slow; 0 for none (default: 5)"),
     setting("tombstone_grace", Text(|config| duration(config.tombstone_grace)))
         .help("grace period before tombstones are garbage-collected (default: 1h)"),
     setting("cores", Number(|config| number(config.cores))).help("number of worker threads (default: one per CPU)"),

@@ -17,24 +17,24 @@ use tokio::{runtime, time};
 
 use crate::metrics::Metrics;
 
-/// The default limit for a response body. The status of a cluster of 1,000 nodes takes a tenth of it.
+/// The default size limit for a response body. The status of a 1,000-node cluster is about a tenth of this.
 const MAX_RESPONSE_BYTES: usize = 4 << 20;
 
-/// The HTTP port of a node, and the credentials for it.
+/// A node's HTTP address, and the credentials for connecting to it.
 #[derive(Clone, Debug)]
 pub struct Endpoint {
     pub address: SocketAddr,
     /// The `host:port` for the `Host` header and for verifying the certificate.
     pub host: String,
-    /// The bearer token.
+    /// The access token, which is sent as a bearer token.
     pub token: Option<String>,
     /// The trusted CA; `None` for plaintext.
     pub tls: Option<ClientTls>,
-    /// Larger response bodies fail with [`RequestError::Body`].
+    /// Maximum size of a response body. A larger one fails with [`RequestError::Body`].
     pub max_response_bytes: usize,
 }
 
-/// A complete response, with any status.
+/// A complete HTTP response, whatever its status code.
 #[derive(Clone, Debug)]
 pub struct HttpResponse {
     pub status: StatusCode,
@@ -111,7 +111,7 @@ impl Endpoint {
     }
 }
 
-/// Runs a request from synchronous code. It uses a separate thread, because the caller may be inside a Tokio runtime.
+/// Runs a request from synchronous code, on a separate thread because the caller may be inside a Tokio runtime.
 ///
 /// # Errors
 /// Returns the error of the request, or [`RequestError::Connect`] if the runtime cannot be created.

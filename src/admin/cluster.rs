@@ -27,7 +27,7 @@ impl ClusterStatus {
         self.nodes.iter().find(|node| node.name == name)
     }
 
-    /// Returns the nodes in this state.
+    /// Returns the nodes that are in `state`.
     pub fn nodes_in(&self, state: MemberState) -> impl Iterator<Item = &MemberStatus> {
         self.nodes.iter().filter(move |node| node.state == state)
     }

@@ -1,4 +1,4 @@
-//! The state of scrubs, which read the whole store to detect corruption.
+//! The status of scrubs. A scrub reads a node's whole store to detect corruption.
 
 use serde::{Deserialize, Serialize};
 

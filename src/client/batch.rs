@@ -111,7 +111,7 @@ impl Client {
         }
     }
 
-    /// Retries a request on its own if it failed only because it was part of a batch.
+    /// Retries a request individually if it failed only because it was part of a batch.
     async fn retry_alone(&self, request: Request, outcome: Outcome) -> Result<Reply> {
         match outcome {
             Err(ServerError::Overloaded { .. } | ServerError::ShuttingDown | ServerError::TooLate { .. }) => {
@@ -128,7 +128,7 @@ fn split_into_batches(requests: Vec<Request>) -> Vec<Vec<Request>> {
     let mut batches: Vec<Vec<Request>> = Vec::new();
     let mut free_bytes = 0;
     for request in requests {
-        // The send time is added to each request later.
+        // Leave room for the send time, which is added to each request later.
         let bytes = request_bytes(&request) + SEND_TIME_BYTES;
         match batches.last_mut() {
             Some(batch) if bytes <= free_bytes && batch.len() < MAX_BATCH_KEYS => batch.push(request),

@@ -103,7 +103,7 @@ impl Client {
             let client = self.clone();
             let key = key.clone();
             tasks.spawn(async move {
-                // A single node may not know the address at which it is reached, for example behind port forwarding.
+                // A standalone node may not know its externally visible address, for example behind port forwarding.
                 let connected = if is_single_node { Ok(client) } else { client.connect_to_node(&node).await };
                 let versions = match connected {
                     Ok(client) => client.local_versions(key).await,
@@ -187,7 +187,7 @@ impl Client {
     }
 }
 
-/// Generates unique operation IDs from a random 64-bit prefix per client and a counter.
+/// Generates unique operation IDs, each made of the client's random 64-bit prefix and a counter.
 #[derive(Debug)]
 pub(super) struct IdGenerator {
     prefix: u64,

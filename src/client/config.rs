@@ -35,19 +35,19 @@ pub struct ClientConfig {
     /// Seed nodes, as `host:port`. The client tries them in order, 250 ms apart, and discovers the other nodes from the
     /// first one that responds.
     pub nodes: Vec<String>,
-    /// The authentication token, or empty if the cluster requires none.
+    /// The access token, or empty if the cluster requires none.
     pub token: Token,
     /// The CAs that sign the nodes' certificates. `None` connects without TLS.
     #[cfg(feature = "tls")]
     pub(super) tls: Option<ClientTls>,
-    /// The cluster ID of the first connection. A node that later reports another ID is not used.
+    /// The cluster ID that the first connection reported. The client does not use nodes that report a different one.
     pub(super) cluster: Option<ClusterId>,
     /// Pins all connections to this core of each node. With `None`, each request goes to the core that serves its key.
     pub core: Option<CoreId>,
-    /// Enables token-aware routing, which sends each request directly to a replica of its key. If disabled, the first
-    /// seed node forwards all requests.
+    /// Enables token-aware routing, which uses the ring to send each request directly to a replica of its key. If
+    /// disabled, the first seed node forwards all requests.
     pub routing: bool,
-    /// Interval at which the client refreshes the ring. It also refreshes it after losing a connection.
+    /// Interval between ring refreshes. Losing a connection also triggers a refresh.
     pub ring_refresh_interval: Duration,
     /// Default timeout of an operation, including retries. [`Operation::deadline`](super::Operation::deadline)
     /// overrides it. The node is given 90% of the remaining time, so that its more detailed error arrives before the
@@ -55,11 +55,11 @@ pub struct ClientConfig {
     pub deadline: Duration,
     /// Timeout for connecting to a node, including the handshake.
     pub connect_timeout: Duration,
-    /// Gives every write a unique operation ID, which makes retries idempotent. The crate documentation describes the
-    /// cost.
+    /// Whether every write gets a unique operation ID, which makes retries idempotent. The crate documentation
+    /// describes the cost.
     pub operation_ids: bool,
-    /// Maximum percentage of requests that may be hedged because a node is slow, plus one request per second. Requests
-    /// to an unresponsive node are always hedged. 0 disables hedging altogether.
+    /// Maximum percentage of requests that may be hedged because a node is slow. One further hedge per second is always
+    /// allowed, and requests to an unresponsive node are always hedged. 0 disables hedging altogether.
     pub hedge_percent: u8,
 }
 
@@ -83,7 +83,7 @@ impl ClientConfig {
         }
     }
 
-    /// Sets the authentication token.
+    /// Sets the access token.
     ///
     /// # Errors
     /// [`Error::Server`](super::Error::Server) if the token is longer than 256 bytes.

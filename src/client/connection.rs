@@ -37,10 +37,10 @@ const READ_BYTES: usize = 16 * 1024;
 /// The connection stops taking requests while this many bytes are unsent, which means that the node is not reading.
 const MAX_WRITE_BUFFER_BYTES: usize = 256 * 1024;
 
-/// A node responds by each request's deadline. If it has not responded this long after it, the connection is closed.
+/// How long past a request's deadline the client waits for the response before it closes the connection.
 const RESPONSE_GRACE_PERIOD: Duration = Duration::from_secs(2);
 
-/// A ping does no disk I/O, so a node that does not respond within this time is paused or unreachable.
+/// Timeout for a ping. Pings need no disk I/O, so a node that misses it is paused or unreachable.
 const PING_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A connection becomes suspect if it has requests in flight and receives nothing for this long. New requests then
@@ -60,7 +60,7 @@ pub(super) struct QueuedRequest {
     pub responder: oneshot::Sender<Result<ClientResponse>>,
 }
 
-/// The state of a connection that the routing table can read.
+/// The part of a connection's state that is shared with the routing table.
 #[derive(Debug, Default)]
 pub(super) struct Remote {
     /// The node's index in [`ClientConfig::nodes`], if it is a seed node.
@@ -225,9 +225,9 @@ impl Connection {
     /// Sends requests and receives responses until the connection breaks or is no longer used. Returns `true` if the
     /// node has failed or is shutting down, and `false` if the connection was merely closed while idle.
     ///
-    /// All connections of a client share `suspicion`. A firewall that has dropped one idle connection has probably
-    /// dropped them all, so when one becomes suspect, the idle ones ping their nodes instead of failing one request
-    /// each.
+    /// All connections of a client share `suspicion`, which is notified when one of them becomes suspect. A firewall
+    /// that has dropped one idle connection has probably dropped them all, so the idle ones then ping their nodes
+    /// instead of each failing a request.
     pub(super) async fn run(mut self, mut requests: mpsc::Receiver<QueuedRequest>, suspicion: Arc<Notify>) -> bool {
         let Err(error) = self.event_loop(&mut requests, &suspicion).await else { return false };
         let was_idle = self.pending.is_empty() && error.kind() == io::ErrorKind::UnexpectedEof;
@@ -349,7 +349,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Sends a ping that the node must answer within [`PING_TIMEOUT`], unless the connection is full.
+    /// Sends a ping that the node must answer within [`PING_TIMEOUT`]. Does nothing if the connection is at capacity.
     fn ping(&mut self) {
         if self.has_capacity() {
             let (responder, _) = oneshot::channel();
@@ -369,8 +369,8 @@ impl Connection {
     }
 }
 
-/// Writes once, or flushes if the buffer is empty. Returns whether the TLS layer may still hold unsent bytes.
-/// Cancel-safe.
+/// Writes some of `buffer` to the socket, or flushes the writer if `buffer` is empty. Returns whether the TLS layer may
+/// still hold unsent bytes. Cancel-safe.
 async fn send(writer: &mut Writer, buffer: &mut BytesMut) -> io::Result<bool> {
     if buffer.is_empty() {
         writer.flush().await?;

@@ -103,7 +103,8 @@ impl From<LengthError> for Error {
     }
 }
 
-/// Returns whether the coordinator reached too few replicas. It may be partitioned, so another node may succeed.
+/// Returns whether the coordinator reached too few replicas. It may be cut off by a network partition, so another node
+/// may succeed.
 pub(super) fn is_quorum_error(error: &ServerError) -> bool {
     matches!(
         error,

@@ -1,4 +1,5 @@
-//! Client-side hedged requests (Dean and Barroso, "The Tail at Scale"). A coordinator can hedge around a slow replica,
+//! Client-side hedged requests (Dean and Barroso, "The Tail at Scale"), which Cassandra calls speculative retry: if a
+//! node is slow to respond, the request is also sent to a second node. A coordinator can hedge around a slow replica,
 //! but only the client can hedge around a slow coordinator.
 //!
 //! A read can be hedged to any replica of its key. So can a write with an operation ID, because the second node finds
@@ -24,8 +25,8 @@ use super::error::{Error, Result, is_quorum_error};
 /// operation ID.
 const WRITE_HEDGE_AFTER: Duration = Duration::from_millis(50);
 
-/// A node is unresponsive if it has not responded to any request for this long. A client with one request in flight
-/// cannot tell it from a busy node any sooner, and extra requests would add load to a busy cluster.
+/// A node counts as unresponsive if it has not responded to any request for this long. With only one request in flight,
+/// a client cannot distinguish it from a busy node any sooner, and hedging would add load to a busy cluster.
 pub(super) const UNRESPONSIVE_AFTER: Duration = Duration::from_millis(200);
 
 /// Delay between the response to one probe and the next probe. The client probes the nodes that it avoids in order to
@@ -65,13 +66,13 @@ pub(super) struct HedgePlan {
 }
 
 impl Hedger {
-    /// Creates a hedger that hedges at most `percent` of the requests, plus one per second, because of slow nodes. 0
-    /// disables hedging.
+    /// Creates a hedger whose budget for hedging around slow nodes is `percent` of all requests, plus one request per
+    /// second. 0 disables hedging.
     pub(super) fn new(percent: u8) -> Hedger {
         Hedger { is_enabled: percent > 0, started: Instant::now(), state: Mutex::new(HedgeState::new(percent)) }
     }
 
-    /// Plans a request whose key is stored on `replicas`.
+    /// Decides which of the key's `replicas` a request should avoid, and when to hedge it.
     pub(super) fn plan(&self, request: &ClientRequest, replicas: impl Iterator<Item = NodeId>) -> HedgePlan {
         if !self.is_enabled {
             return HedgePlan::default();
@@ -166,7 +167,7 @@ impl Hedger {
         is_unresponsive || (!state.nodes.is_saturated(peer(other), now) && state.take_hedge(now))
     }
 
-    /// Records a node's response in the latency statistics and the budget, and passes it through.
+    /// Records a node's response in the latency statistics and the hedge budget, and returns it.
     fn on_response(
         &self,
         node: NodeId,
@@ -276,8 +277,8 @@ fn is_final(result: &Result<ClientResponse>) -> bool {
     }
 }
 
-/// Picks the result of a hedged request whose earlier response was a failure. If either node may have applied the
-/// write, the result must not claim that nothing was written.
+/// Picks the result of a hedged request after the first response to arrive was an error. If either node may have
+/// applied the write, the result must not claim that nothing was written.
 fn combine_responses(
     is_write: bool,
     earlier: Result<ClientResponse>,

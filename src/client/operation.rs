@@ -39,7 +39,7 @@ use super::error::{Error, Result};
 #[must_use = "an operation is sent when it is awaited"]
 pub struct Operation<T> {
     client: Client,
-    /// Holds an error if the key or value is too long, which is returned when the operation is awaited.
+    /// The request, or the error to return when the operation is awaited if the key or value is too long.
     pub(super) request: Result<(Key, Request)>,
     pub(super) parse_reply: fn(Key, Reply) -> Result<T>,
 }
@@ -89,7 +89,8 @@ impl<T> Operation<T> {
         Operation { client: client.clone(), request, parse_reply }
     }
 
-    /// Sets the number of replicas to wait for: R for a read, W for a write. 0 uses the cluster's default.
+    /// Sets the consistency level, as the number of replicas to wait for: R for a read, W for a write. 0 uses the
+    /// cluster's default.
     pub fn quorum(self, replicas: u8) -> Operation<T> {
         self.with_options(|options| options.quorum = replicas)
     }
@@ -182,7 +183,7 @@ impl Operation<Entry> {
         self.with_options(|options| options.replica_names = true)
     }
 
-    /// Accepts a result that is at most `max` stale if the quorum does not respond in time (bounded staleness).
+    /// Allows a result that is stale by at most `max` if the quorum does not respond in time (bounded staleness).
     /// [`Entry::quorum_report`] gives the actual bound. [`Duration::MAX`] accepts any staleness.
     pub fn staleness(self, max: Duration) -> Operation<Entry> {
         let staleness_ms = u32::try_from(max.as_millis()).unwrap_or(RequestOptions::ANY_STALENESS);
@@ -258,9 +259,9 @@ impl Operation<WriteResult> {
         self.context(WriteMode::Unchanged(entry.context().clone()))
     }
 
-    /// Sets the write's operation ID (an idempotency key). A repeated write of the key with the same ID has no effect,
-    /// even if another process sends it. Nodes remember an ID for up to ten minutes after its value is replaced. By
-    /// default the client generates a unique ID for each write.
+    /// Sets the write's operation ID (an idempotency key). Writing the same key again with the same ID has no effect,
+    /// even from another process. Nodes remember an ID for up to ten minutes after the value that it wrote is replaced.
+    /// By default the client generates a unique ID for each write.
     pub fn operation_id(self, id: OperationId) -> Operation<WriteResult> {
         self.with_request(|request| {
             if let Some(operation) = request.operation_mut() {

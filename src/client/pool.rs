@@ -29,7 +29,7 @@ const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(100);
 /// Backoff before reconnecting to a failed node.
 const RECONNECT_BACKOFF: Backoff = Backoff { min: Duration::from_millis(100), max: Duration::from_secs(5) };
 
-/// If a node assigns a different core than requested, the client does not request that core again for this long.
+/// How long the client waits before requesting a core again after the node assigned it a different one.
 const WRONG_SHARD_DELAY: Duration = Duration::from_secs(30);
 
 /// The result of one of the pool's background tasks.
@@ -127,8 +127,8 @@ impl Pool {
         }
     }
 
-    /// Connects to the next seed node if `node` is the only one connected. The existing connection stays open, because
-    /// the next node may be no better.
+    /// Connects to the next seed node if the client is connected only to `node`. The existing connection stays open,
+    /// because the next node may be no better.
     fn fail_over(&mut self, node: NodeId) {
         let has_other = self.usable().any(|(target, _)| target.node != node);
         if has_other || self.is_discovering || self.config.nodes.len() < 2 {
@@ -175,7 +175,7 @@ impl Pool {
         let now = Instant::now();
         self.wrong_shards.retain(|_, until| now < *until);
         let backed_off = self.table.backoff_until.len();
-        // The next request that needs such a node reconnects to it.
+        // Once a node's backoff has expired, the next request that needs it reconnects.
         self.table.backoff_until.retain(|_, until| now < *until);
         if self.table.backoff_until.len() < backed_off {
             self.publish();
@@ -185,7 +185,7 @@ impl Pool {
         }
     }
 
-    /// Opens a connection in the background, unless it already exists, the node is backed off or the pool is full.
+    /// Opens a connection in the background, unless it already exists, the node is in backoff or the pool is full.
     fn open(&mut self, to: Target) {
         if self.usable().any(|(target, _)| *target == to)
             || self.wrong_shards.contains_key(&to)
@@ -204,7 +204,7 @@ impl Pool {
         }
     }
 
-    /// Returns the address that a node advertises in the ring, or else the one at which it is already connected.
+    /// Returns the address that a node advertises in the ring, or else the address of an existing connection to it.
     fn address(&self, node: NodeId) -> Option<String> {
         match self.table.topology.as_ref()?.node(node) {
             Some(node) if !is_unroutable(node.address) => Some(node.address.to_string()),

@@ -22,8 +22,8 @@ use super::routing::{PoolCommand, RoutingTable};
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(10);
 const MAX_RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// Number of other nodes on which a request is retried after missing its quorum. If they fail too, the cause is not a
-/// single partitioned coordinator.
+/// Maximum number of other nodes on which a request is retried after a quorum error. If they fail too, the cause is not
+/// just one coordinator that is cut off from the cluster.
 const MAX_QUORUM_RETRIES: usize = 2;
 
 /// The state of a request across its attempts.
@@ -213,10 +213,10 @@ impl Client {
     }
 }
 
-/// Returns the time within which the first node must start the request, or `None` if there is no limit.
+/// Returns how long the first node may take to start executing the request, or `None` if there is no limit.
 ///
-/// Once a write has been hedged, the first node must not start it. A read that has been hedged to another replica would
-/// only waste work on a node that resumes after a pause.
+/// Once a write has been hedged, the first node must not start it. For a read that has been hedged to another replica,
+/// the limit only saves work on a node that resumes after a pause.
 fn max_start_delay(
     request: &ClientRequest,
     hedge_after: Option<Duration>,

@@ -34,7 +34,7 @@ impl Topology {
             None => previous.filter(|previous| previous.layout_id == report.layout_id)?.replicas.clone(),
         };
         let mut nodes = report.nodes;
-        // A node that sees most nodes as down is probably the one that is partitioned, so its view is ignored. If it
+        // A node that sees most nodes as down is probably cut off itself, so its view of liveness is ignored. If it
         // sees exactly half as down, either side may be at fault.
         let total = nodes.len();
         let up = nodes.iter().filter(|node| node.is_up).count();

@@ -1,4 +1,5 @@
-//! Token-aware routing: picks the connection for a request. The best one goes directly to the core that serves the key.
+//! Token-aware routing: uses the ring to pick the connection for a request, ideally one to the core that serves its
+//! key.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,7 +26,7 @@ pub(super) struct ConnectionHandle {
 pub(super) struct RoutingTable {
     pub topology: Option<Arc<Topology>>,
     pub connections: BTreeMap<Target, ConnectionHandle>,
-    /// The connection for requests without a key. It goes to the first reachable seed node for as long as that is up.
+    /// The target of requests without a key: the first reachable seed node, for as long as it stays up.
     pub default_target: Option<Target>,
     /// Failed nodes, and the time until which the client avoids them.
     pub backoff_until: BTreeMap<NodeId, Instant>,
@@ -40,7 +41,7 @@ pub(super) enum PoolCommand {
     RefreshRing,
     /// Connect to any node and send it this request.
     Send(QueuedRequest),
-    /// Connect to another node if there is only this one, which is slow or cannot reach a quorum.
+    /// Connect to another node if the client is connected only to this one, which is slow or cannot reach a quorum.
     FailOver(NodeId),
 }
 
@@ -98,7 +99,7 @@ impl RoutingTable {
         exact.into_iter().chain(self.connections_to(node)).find(|handle| !handle.requests.is_closed())
     }
 
-    /// Returns whether there is a usable connection to a node that is not in `nodes`.
+    /// Returns whether there is a usable connection to any node outside `nodes`.
     pub(super) fn has_other_than(&self, nodes: &[NodeId]) -> bool {
         self.connections.iter().any(|(target, handle)| !nodes.contains(&target.node) && handle.is_usable())
     }
@@ -127,7 +128,7 @@ impl RoutingTable {
         topology.ring.contains(partition).then_some((topology, partition, is_single))
     }
 
-    /// Returns the first available replica of a key, by which batches are grouped.
+    /// Returns the first available replica of a key. Batches group their keys by this replica.
     pub(super) fn preferred_replica(&self, key: &Key) -> Option<NodeId> {
         let topology = self.topology.as_ref()?;
         let is_eligible =
@@ -165,12 +166,13 @@ mod tests {
         Target { node: NodeId(node), core: CoreId(core) }
     }
 
-    /// Returns a ring of nodes 0 to 4 with two cores each. Its only partition is on the same core of nodes 1, 2 and 3.
+    /// Returns a ring of nodes 0 to 4 with two cores each. It has one partition, which nodes 1, 2 and 3 all serve on
+    /// the same core.
     fn topology(is_up: impl Fn(u64) -> bool) -> Topology {
         reported_topology(SEED.node, None, is_up)
     }
 
-    /// Returns the same ring as reported by `from` to a client that knew `previous`.
+    /// Returns the same ring, as node `from` reports it to a client whose cached ring is `previous`.
     fn reported_topology(from: NodeId, previous: Option<&Topology>, is_up: impl Fn(u64) -> bool) -> Topology {
         let node = |node| RingNode {
             id: NodeId(node),
@@ -299,7 +301,7 @@ mod tests {
         table.default_target = Some(target(1, 0));
         assert_eq!(route(&table, &get(), &[]).0, Some(4));
 
-        // Without the other nodes, node 1 is better than none.
+        // With no other connection left, node 1 is used anyway.
         table.connections.retain(|target, _| target.node == NodeId(1));
         assert_eq!(route(&table, &get(), &[]).0, Some(1));
     }

@@ -13,7 +13,7 @@ use tokio::task::JoinSet;
 use super::client::Client;
 use super::error::{Error, Result};
 
-/// Number of keys per page. A core spends about 5 µs per key and serves nobody else meanwhile: with 1,000 keys per
+/// Number of keys per page. A core spends about 5 µs per key and serves no other request meanwhile: with 1,000 keys per
 /// page, a full scan tripled the p99 latency of other clients.
 const PAGE_KEYS: u16 = 64;
 
@@ -34,7 +34,7 @@ pub struct Listing {
     quorum: u8,
     /// The starting position, or `None` to start at the first key.
     start: Option<Cursor>,
-    /// `None` before the first page.
+    /// Fetches the pages. `None` until the first page is requested.
     pages: Option<PageFetcher>,
 }
 

@@ -98,7 +98,7 @@ impl Client {
     /// merge.
     ///
     /// [`Change::Put`] preserves the key's expiry. If the key expires between the read and the write, nothing is
-    /// written, just as if the write had arrived a moment earlier and then expired.
+    /// written. The outcome is the same as if the write had arrived a moment earlier and then expired.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]

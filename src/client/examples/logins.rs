@@ -8,7 +8,7 @@ use sloop_client::{Change, Client, Entry, Result};
 
 const KEY: &str = "failed-logins:ada";
 
-/// Returns the count. Of several siblings it takes the highest, so concurrent logins do not help an attacker.
+/// Returns the number of failed logins. The highest sibling wins, so concurrent logins do not help an attacker.
 fn failed_logins(entry: &Entry) -> u32 {
     let count = |bytes| std::str::from_utf8(bytes).ok()?.parse().ok();
     entry.siblings().iter().filter_map(|sibling| count(sibling.value.as_bytes())).max().unwrap_or(0)

@@ -202,7 +202,8 @@ async fn paused_seed_delays_next_by_250_ms() {
     assert!((Duration::from_millis(250)..Duration::from_millis(500)).contains(&waited), "{waited:?}");
 }
 
-/// Starts a proxy to `node`. The sender makes it silently drop the connections that are open, as a firewall does.
+/// Starts a proxy to `node`. A signal on the returned sender makes it silently drop all open connections, as a firewall
+/// does.
 async fn firewall(node: String) -> (String, watch::Sender<()>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();

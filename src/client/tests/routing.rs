@@ -9,7 +9,8 @@ fn keys(count: usize) -> Vec<String> {
     (0..count).map(|n| format!("key {n}")).collect()
 }
 
-/// Reads `count` keys until each is routed directly to its primary, since connections open in the background.
+/// Reads `count` keys repeatedly until each is routed directly to its primary. Connections open in the background, so
+/// the first reads may be forwarded.
 async fn warm_up(cluster: &TestCluster, client: &Client, count: usize) {
     for key in keys(count) {
         let routed = async {
@@ -109,7 +110,8 @@ async fn quorum_failure_is_retried_on_two_nodes() {
     assert!(matches!(without_ids.put("key 1", "2").await, Err(Error::Server(ServerError::QuorumNotMet { .. }))));
 }
 
-/// A partitioned node still responds, and a client without routing is connected to no other node.
+/// A partitioned node still responds, but with quorum errors. Without routing, the client has no other connection to
+/// retry on, so it must open one.
 #[tokio::test]
 async fn client_fails_over_from_partitioned_node() {
     let (cluster, _) = start_cluster(3, 1, |_| {}).await;

@@ -1,10 +1,10 @@
-//! Accepts connections on the binary port, authenticates them, and hands those of clients and peers to a worker.
+//! Accepts and authenticates connections on the binary port, and hands client and peer connections to a worker.
 //!
 //! A slow, idle or invalid connection costs a few KiB and some time on the control thread, but never touches a worker.
 //!
-//! After an optional TLS handshake, a client sends the protocol handshake with its token. The node replies, and passes
-//! the socket to a worker along with any bytes that followed the handshake. Nodes prove that they know the cluster
-//! secret instead of sending a token. Membership and gossip connections stay on this thread.
+//! After an optional TLS handshake, a client sends the protocol handshake with its access token. The node replies, and
+//! passes the socket to a worker along with any bytes that followed the handshake. Nodes prove that they know the
+//! cluster secret instead of sending a token. Membership and gossip connections stay on this thread.
 
 use std::convert::Infallible;
 use std::io;
@@ -41,11 +41,11 @@ use super::pool::{Pool, Stage, Ticket};
 /// are authenticated and do not use client slots, so the limit only guards against bugs.
 const MAX_PEERS: u32 = 65_536;
 
-/// Timeout for receiving the handshake, and again for sending the reply.
+/// Timeout for receiving the handshake. Sending the reply has a separate timeout of the same length.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Timeout for a TLS client's first byte, and again for its handshake. It is generous because a process that opens
-/// thousands of connections at once is slow.
+/// Timeout for a TLS client's first byte and, separately, for its handshake. It is generous because a client process
+/// that opens thousands of connections at once is slow.
 const TLS_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long a client's handshake waits for a node that is still starting. Peers are accepted immediately.
@@ -129,8 +129,8 @@ impl Acceptor {
         timeout_at(deadline + HANDSHAKE_TIMEOUT, reply).await.unwrap_or(Err(AcceptError::Timeout))
     }
 
-    /// Runs the TLS handshake if the client starts one and this node has a certificate. An idle connection counts as
-    /// plaintext. Also returns the deadline for the protocol handshake.
+    /// Runs the TLS handshake if the client starts one and this node has a certificate. A connection that sends nothing
+    /// is treated as plaintext. Returns the socket and the deadline for the protocol handshake.
     async fn negotiate_tls(&self, socket: TcpStream, ticket: &Arc<Ticket>) -> Result<(Socket, Instant), AcceptError> {
         let has_certificate = self.node.identity.tls.borrow().server.is_some();
         let is_tls =
@@ -145,7 +145,7 @@ impl Acceptor {
         Ok((socket.map_err(|_elapsed| AcceptError::Timeout)??, deadline))
     }
 
-    /// Reads the handshake and reserves a connection slot. The token is checked before any other field.
+    /// Reads the handshake and reserves a connection slot. The access token is checked before any other field.
     async fn authenticate(
         &self,
         socket: &mut Socket,
@@ -188,7 +188,8 @@ impl Acceptor {
         Ok((handshake, slot))
     }
 
-    /// Sends the welcome and dispatches the connection by its kind. A peer must first prove the cluster secret.
+    /// Sends the welcome message and dispatches the connection by its kind. A peer must first prove that it knows the
+    /// cluster secret.
     async fn admit(
         &self,
         mut socket: Socket,
@@ -315,7 +316,7 @@ mod tests {
     use super::*;
     use crate::testing;
 
-    /// Small enough to exceed under `ulimit -n 1024`.
+    /// Low enough that a test can exceed it under `ulimit -n 1024`.
     const TEST_MAX_UNAUTHENTICATED: usize = 16;
 
     struct TestAcceptor {

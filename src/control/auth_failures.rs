@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep};
 /// How long the response to a wrong credential is delayed.
 const DELAY: Duration = Duration::from_millis(200);
 
-/// Each address is logged once in this period.
+/// Failures from the same address are logged at most once per period.
 const LOG_PERIOD: Duration = Duration::from_secs(60);
 
 /// Maximum number of addresses that are logged in one period.

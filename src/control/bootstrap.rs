@@ -29,7 +29,7 @@ const MAX_CONNECTIONS: usize = 64;
 /// Maximum lifetime of a connection.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The server of a node that has no cluster yet.
+/// The server that a node runs until it has a cluster.
 pub(crate) struct BootstrapServer {
     listener: tokio::net::TcpListener,
     udp_socket: tokio::net::UdpSocket,
@@ -37,12 +37,12 @@ pub(crate) struct BootstrapServer {
     name: String,
     /// The state that is sent to other nodes.
     cluster_state: watch::Receiver<ClusterState>,
-    /// Address of a member that has contacted this node as part of its cluster.
+    /// The address of a member that has contacted this node as a fellow member of its cluster.
     contacted_by: watch::Sender<Option<SocketAddr>>,
 }
 
 impl BootstrapServer {
-    /// Creates a server on duplicates of the two sockets. Must be called within a Tokio runtime.
+    /// Creates a server that uses duplicates of the TCP and UDP sockets. Must be called within a Tokio runtime.
     pub(crate) fn new(
         (listener, udp_socket): (&TcpListener, &UdpSocket),
         (name, identity): (&str, LocalIdentity),

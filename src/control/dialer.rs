@@ -1,8 +1,8 @@
 //! Opens peer connections for the workers. The handshakes run on the control thread, off the data path.
 //!
 //! Each dial request is attempted and answered at most once; the worker decides when to retry. The remote side must
-//! prove the cluster secret and be the expected node with the expected shard map, or keys would be routed to the wrong
-//! shard.
+//! prove that it knows the cluster secret. It must also be the expected node with the expected shard map, or keys would
+//! be routed to the wrong shard.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,11 +24,11 @@ use super::node::NodeContext;
 /// Maximum number of concurrent attempts per node, so that an unresponsive node does not delay dials to others.
 const MAX_DIALS: usize = 64;
 
-/// How long a request may queue behind other attempts to the same node. After that it is dropped without a reply, and
-/// the worker times it out 10 s after sending it.
+/// How long a dial request may queue behind other attempts to the same node before it is dropped without a reply. The
+/// worker's own timeout for the request is 10 s.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// Timeout for connecting, and again for the handshake.
+/// Timeout for connecting and, separately, for the handshake.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Opens this node's outbound peer connections.

@@ -71,7 +71,7 @@ impl Resolver {
         self.results().flat_map(|lookup| lookup.addresses).collect()
     }
 
-    /// Returns `preferred` if it is among the results, otherwise an address of the same family, otherwise any. This
+    /// Returns `preferred` if it is among the results, or else an address of the same family, or else any address. This
     /// keeps the choice stable when DNS returns several addresses in varying order.
     pub(crate) fn closest_address(&self, preferred: SocketAddr) -> Option<SocketAddr> {
         let distance = |address: &SocketAddr| (*address != preferred, address.is_ipv4() != preferred.is_ipv4());
@@ -119,8 +119,9 @@ mod tests {
 
     #[tokio::test]
     async fn resolves_addresses_immediately_and_names_later() {
-        // The resolver rejects the empty label without asking a name server, which may be slow or answer any name.
-        // Only the resolver understands `127.1`, and unlike `localhost` it needs no /etc/hosts.
+        // The system resolver rejects the empty label without querying a name server, which might be slow or resolve
+        // every name. `127.1` is not a literal to Rust, so it exercises the resolver, and unlike `localhost` it needs
+        // no /etc/hosts.
         let names = ["10.0.0.5:7600", "127.1:7600", "nobody..invalid:7600"].map(str::to_owned);
         let mut resolver = Resolver::start(&names).unwrap();
         assert_eq!(resolver.results().next().unwrap().addresses, [SocketAddr::from(([10, 0, 0, 5], 7600))]);

@@ -45,10 +45,10 @@ const DATA_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How often DNS names are resolved again while a member is down.
 const DNS_REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Writes and fsyncs the membership state. Blocks.
+/// A blocking callback that writes and fsyncs the membership state.
 pub(crate) type PersistFn = Arc<dyn Fn(&PersistedState) -> Result<(), String> + Send + Sync>;
 
-/// Returns whether the node has neither keys nor hints, or `None` if a worker did not respond. Blocks.
+/// A blocking callback that returns whether the node has neither keys nor hints, or `None` if a worker did not respond.
 pub(crate) type IsEmptyFn = Arc<dyn Fn() -> Option<bool> + Send + Sync>;
 
 /// The sockets, channels and callbacks that the gossip task needs.
@@ -82,7 +82,7 @@ pub struct Gossip {
     tcp_gossip: TcpGossip,
     clock: Clock,
     membership: Membership,
-    /// Slow operations, each of which produces an input.
+    /// Slow operations in progress. The result of each is an input to the state machine.
     tasks: JoinSet<Input>,
     pending_requests: BTreeMap<MemberRequestId, oneshot::Sender<Box<ClusterState>>>,
     last_request_id: u64,
@@ -221,12 +221,13 @@ impl Gossip {
                 self.context.metrics.set_clock_offset(&member.name, offset);
                 snapshot.clock_offsets.insert(node, offset);
             }
-            // No receiver needs to be woken for this.
+            // A new clock offset is not worth waking the receivers.
             false
         });
     }
 
-    /// Detects that this node has bootstrapped a cluster alone although it is a member of another one, and must stop.
+    /// Returns a reason to stop if a packet shows that this node bootstrapped its own cluster while already a member of
+    /// another.
     fn detect_second_cluster(&self, bytes: &[u8]) -> Option<NodeRejection> {
         let me = self.context.identity.node;
         let members = self.membership.members();
@@ -287,7 +288,7 @@ impl Gossip {
                     let _ = responder.send(response);
                 }
                 Effect::Persist(state) => {
-                    // Every change to the member table is persisted, so this sees them all.
+                    // Every change to the member table is persisted, so publishing it here misses none.
                     self.context.snapshot.send_modify(|snapshot| snapshot.members = Arc::new(state.members.clone()));
                     let persist = Arc::clone(&self.context.persist);
                     self.tasks.spawn(async move {
@@ -340,7 +341,8 @@ impl Gossip {
         });
     }
 
-    /// Resolves the seeds again while a member is down, and announces a change of this node's address.
+    /// Resolves the seed names again while a member is down. If this node's own address has changed, announces the new
+    /// one.
     fn refresh_dns(&mut self) {
         let now = self.clock.instant();
         if now < self.last_dns_refresh + DNS_REFRESH_INTERVAL || !self.membership.has_down_member() {

@@ -1,5 +1,5 @@
-//! Both sides of the node-to-node handshake, a mutual challenge-response on the cluster secret. The messages are
-//! defined in [`sloop_protocol::codec::peer_handshake`].
+//! Both sides of the node-to-node handshake, a mutual challenge-response that proves knowledge of the cluster secret.
+//! The messages are defined in [`sloop_protocol::codec::peer_handshake`].
 //!
 //! A node neither reads requests nor reveals anything about its cluster before it has verified the other side. If both
 //! nodes have a certificate, the connection is upgraded to TLS before authentication. Callers must apply a timeout.
@@ -41,7 +41,7 @@ pub struct LocalIdentity {
     /// The TLS settings, which a configuration reload can change.
     pub tls: watch::Receiver<TlsConfig>,
     pub versions: VersionRange,
-    /// Whether the node runs with `found = true`, so that no other node may join it.
+    /// Whether the node runs with `found = true`, in which case no other node may join it.
     pub is_standalone: bool,
 }
 
@@ -51,7 +51,8 @@ impl LocalIdentity {
         if self.tls.borrow().server.is_some() { Features::TLS } else { Features::default() }
     }
 
-    /// Returns the certificate to use given the features that both nodes support, or `None` for plaintext.
+    /// Returns the certificate for a connection on which both nodes support the `common` features, or `None` for
+    /// plaintext.
     fn tls_for(&self, common: Features) -> Result<Option<Arc<ServerTls>>, ConnectionError> {
         let TlsConfig { server, is_required } = self.tls.borrow().clone();
         match server {
@@ -66,11 +67,11 @@ impl LocalIdentity {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct AuthenticatedPeer {
     pub node: NodeId,
-    /// The peer's cluster, which equals the local one, or `None` if the peer has not joined yet.
+    /// The peer's cluster ID, which matches this node's, or `None` if the peer has not joined a cluster yet.
     pub cluster: Option<ClusterId>,
 }
 
-/// Why a connection between nodes failed. It is unusable afterwards.
+/// Why a connection between nodes failed. The connection cannot be used after any of these errors.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ConnectionError {
     #[error("connection error: {0}")]
@@ -160,8 +161,8 @@ pub(crate) async fn dial(
     Ok((socket, accepted.welcome))
 }
 
-/// Runs the accepting side of the handshake, after its first message has been read. Returns like [`dial`]. On failure,
-/// the peer is sent the reason first. `on_large_input` is passed to [`ServerTls::accept_node`].
+/// Runs the accepting side of the handshake, after its first message has been read. The result is the same as for
+/// [`dial`]. On failure, the reason is also sent to the peer. `on_large_input` is passed to [`ServerTls::accept_node`].
 pub(crate) async fn accept(
     mut socket: TcpStream,
     buffer: &mut BytesMut,
@@ -198,7 +199,8 @@ pub(crate) async fn accept(
     buffer.reserve(MAX_HANDSHAKE_REPLY_BYTES);
     let request = read_message(&mut socket, buffer, AuthRequest::decode).await?;
     out.clear();
-    // A joining node may know only an address. Peer connections, which carry requests, must name the acceptor.
+    // A joining node may know only this node's address. Peer connections carry requests, so they must name the node
+    // that they expect.
     let any_acceptor = Transcript { acceptor: None, ..transcript };
     let is_authenticated = request.verify(&secret, transcript)
         || (handshake.kind != ConnectionKind::Peer && request.verify(&secret, any_acceptor));
@@ -215,7 +217,7 @@ pub(crate) async fn accept(
         send(&mut socket, &out).await?;
         return Err(ConnectionError::Standalone);
     }
-    // A node of another cluster learns of the mismatch from the welcome.
+    // If the dialer belongs to another cluster, the welcome message tells it of the mismatch.
     encode_auth_response(&mut out, &Ok(AuthResponse::new(&secret, transcript, &request, welcome)));
     send(&mut socket, &out).await?;
     check_same_cluster(local.cluster, request.cluster)?;

@@ -1,7 +1,7 @@
 //! A lock-free histogram with log-linear buckets, like HdrHistogram, for both Prometheus and the dashboard.
 //!
-//! Each doubling is split into eight buckets, so a bucket is at most 12.5% wide. Prometheus gets coarser buckets, which
-//! are sums of these. The dashboard adds up the buckets of all workers and nodes before it computes a percentile.
+//! Each power of two is split into eight buckets, so a bucket is at most 12.5% wide. Prometheus gets coarser buckets,
+//! which are sums of these. The dashboard adds up the buckets of all workers and nodes before it computes a percentile.
 
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
@@ -10,13 +10,15 @@ use metrics::{GaugeFn, HistogramFn};
 use serde::{Deserialize, Serialize};
 use sloop_runtime::metrics::worker::SECONDS_BUCKETS;
 
-/// Base-2 logarithm of the number of buckets per doubling.
+/// Base-2 logarithm of the number of buckets per power of two.
 const SUB_BUCKET_BITS: u32 = 3;
 
-/// The bit pattern of a positive float grows with its value. Its bits above this position select the bucket.
+/// Shift that turns a float's bit pattern into a bucket number. The bit pattern of a positive float grows with its
+/// value.
 const BUCKET_SHIFT: u32 = f64::MANTISSA_DIGITS - 1 - SUB_BUCKET_BITS;
 
-/// Number of buckets. For latencies they span 10 µs to 42 s, and the first and last also count values beyond that.
+/// Number of buckets. For latencies they span 10 µs to 42 s; values outside that range go into the first or last
+/// bucket.
 pub(crate) const BUCKETS: usize = (22 << SUB_BUCKET_BITS) + 1;
 
 /// Maps values to buckets. It holds the bit pattern of the first bucket's upper bound.
@@ -26,7 +28,7 @@ struct Scale(u64);
 impl Scale {
     const LATENCY: Scale = Scale::new(&SECONDS_BUCKETS);
 
-    /// Creates a scale whose bucket boundaries include all these bounds.
+    /// Creates a scale in which each of `exported_bounds` is a bucket boundary.
     const fn new(exported_bounds: &[f64]) -> Scale {
         Scale((exported_bounds[0] / 2.0).to_bits())
     }
@@ -69,7 +71,7 @@ impl Histogram {
         }
     }
 
-    /// Returns each Prometheus bound with the number of samples up to it, and the total number of samples.
+    /// Returns the upper bound and cumulative count of each Prometheus bucket, and the total number of samples.
     pub(crate) fn cumulative_counts(&self) -> (Vec<(f64, u64)>, u64) {
         let counts = self.counts.each_ref().map(|count| count.load(Relaxed));
         let buckets =

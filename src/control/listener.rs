@@ -60,8 +60,8 @@ const RESERVED_DESCRIPTORS: usize = 1_500;
 const CONTROL_DESCRIPTORS: usize = 1_024;
 
 /// A port allows one unauthenticated connection per this many bytes of the `memory` setting, within the bounds below.
-/// Each uses about 2 KiB, or 12 to 24 KiB during a TLS handshake. Room for a full backlog avoids evictions in most
-/// floods.
+/// Each uses about 2 KiB, or 12 to 24 KiB during a TLS handshake. If the limit covers a full listen backlog, most
+/// connection floods cause no evictions.
 const MEMORY_PER_UNAUTHENTICATED: usize = 48 * 1_024;
 const MIN_UNAUTHENTICATED: usize = 4_096;
 const MAX_UNAUTHENTICATED: usize = 8_192;
@@ -70,7 +70,8 @@ const MAX_UNAUTHENTICATED: usize = 8_192;
 const MEMORY_PER_HTTP_CONNECTION: usize = 128 * 1_024;
 const MAX_HTTP_CONNECTIONS: usize = 4_096;
 
-/// How long a handshake is protected from eviction. It is short for HTTP, because health checks wait in the backlog.
+/// How long a connection's handshake is protected from eviction. The grace period for HTTP is shorter, because health
+/// checks wait in the listen backlog meanwhile.
 const BINARY_GRACE: Duration = Duration::from_secs(1);
 const HTTP_GRACE: Duration = Duration::from_millis(50);
 
@@ -110,7 +111,7 @@ impl ConnectionLimits {
 }
 
 /// Raises the soft limit on file descriptors, often only 1,024, to the hard limit, and derives the connection limits
-/// from it. Logs a warning if it is still too low for `max_connections`. `memory` is in bytes.
+/// from it. Logs a warning if the limit is still too low for `max_connections`. `memory` is in bytes.
 pub fn raise_descriptor_limit(max_connections: u32, memory: u64) -> ConnectionLimits {
     let limit = getrlimit(Resource::Nofile);
     // If this fails, the old limit is read below.
@@ -177,8 +178,8 @@ pub(crate) async fn discard_input(socket: &mut (impl AsyncRead + Unpin)) -> io::
 /// Maximum size of a message for [`peek_message`], in bytes.
 pub(crate) const MAX_PEEK_BYTES: usize = 16 * 1_024;
 
-/// Each peek copies the whole message, so after this many fragments it is polled only once per [`SLOW_PEEK_PERIOD`].
-/// The largest message fits in 12 Ethernet frames.
+/// Maximum number of immediate peeks at one message. Each peek copies the whole message, so further ones happen only
+/// once per [`SLOW_PEEK_PERIOD`]. The largest message fits in 12 Ethernet frames.
 const MAX_FAST_PEEKS: usize = 16;
 const SLOW_PEEK_PERIOD: Duration = Duration::from_millis(100);
 
@@ -210,7 +211,7 @@ pub(crate) async fn peek_message(socket: &TcpStream, is_complete: impl Fn(&[u8])
     }
 }
 
-/// Waits for a complete TLS ClientHello, so that no memory is allocated for the session before that.
+/// Waits for a complete TLS ClientHello, so that no memory is allocated for the TLS session until it has arrived.
 pub(crate) async fn wait_for_client_hello(socket: &TcpStream) -> io::Result<()> {
     // A record header has 5 bytes and a handshake header 4. Both end with a length (RFC 8446, sections 4 and 5.1).
     let is_complete = |bytes: &[u8]| {

@@ -46,7 +46,7 @@ pub enum MemberMessage {
     Request {
         from: NodeId,
         request: Box<ClusterState>,
-        /// Dropping it closes the connection without a response.
+        /// The channel for the response. Dropping it closes the connection without responding.
         responder: oneshot::Sender<Box<ClusterState>>,
     },
     /// A gossip packet.
@@ -62,8 +62,8 @@ pub fn message_channel() -> (MessageSender, mpsc::Receiver<MemberMessage>) {
 
 pub(crate) type CommandResult = Result<Box<Plan>, CommandError>;
 
-/// An admin command and the channel for its result, which is sent once the changes are durable. The channel is dropped
-/// if the node shuts down.
+/// An admin command and the channel for its result. The result is sent once the changes are durable; if the node shuts
+/// down first, the channel is dropped.
 pub(crate) type PendingCommand = (AdminCommand, oneshot::Sender<CommandResult>);
 
 /// Sends admin commands to the gossip task.

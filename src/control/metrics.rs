@@ -138,7 +138,7 @@ impl Metrics {
         outcome.increment(1);
     }
 
-    /// Registers the counter of requests that the ACL has denied for a token.
+    /// Registers the counter of requests that the ACL has denied for an access token.
     pub fn access_denied_counter(&self, token: &str) -> Counter {
         with_local_recorder(&*self.recorder, || counter!(ACCESS_DENIED, "token" => token.to_owned()))
     }
@@ -169,7 +169,7 @@ impl Metrics {
         with_local_recorder(&*self.recorder, || gauge!(CERTIFICATE_EXPIRY)).set(expires_at as f64);
     }
 
-    /// Sets how many milliseconds a member's clock is ahead of this node's.
+    /// Records how far a member's clock is ahead of this node's, in milliseconds.
     #[expect(clippy::cast_precision_loss, reason = "a gauge; exact for 285,000 years")]
     pub(crate) fn set_clock_offset(&self, peer: &str, offset: i64) {
         let gauge = with_local_recorder(&*self.recorder, || gauge!(CLOCK_OFFSET, "peer" => peer.to_owned()));

@@ -41,7 +41,7 @@ pub struct NodeContext {
     /// The current startup or shutdown phase; `None` while the node is serving normally.
     pub phase: watch::Receiver<Option<Phase>>,
     pub metrics: Arc<Metrics>,
-    /// Checks client tokens against the current configuration.
+    /// Checks the access tokens of clients against the current configuration.
     pub authenticator: watch::Receiver<Authenticator>,
     pub identity: LocalIdentity,
     pub messages: MessageSender,
@@ -76,7 +76,7 @@ pub enum Phase {
     /// The first layout includes nodes that have not started yet.
     #[error("starting: the new cluster is waiting for all nodes in join. The log names the missing ones")]
     Bootstrapping,
-    /// The node still serves, so that load balancers have time to notice that it is not ready.
+    /// The node still serves requests, so that load balancers have time to notice that it is not ready.
     #[error("the node is stopping, and serves only until its drain period ends")]
     Draining,
     /// The node is finishing the requests in flight.
@@ -96,11 +96,12 @@ impl NodeContext {
 /// Returns the node's data statistics. It reads the LSM tree and may block.
 pub(crate) type StatusFn = Arc<dyn Fn() -> NodeStatus + Send + Sync>;
 
-/// Builds the Merkle tree of a token range from the LSM tree, on another thread. Run a checkpoint first.
+/// Builds the Merkle tree of a range of ring tokens from the LSM tree, on another thread. The caller must run a
+/// checkpoint first.
 pub(crate) type MerkleTreeFn = Arc<dyn Fn(TokenRange) -> flume::Receiver<Result<MerkleSnapshot, String>> + Send + Sync>;
 
 /// Builds the command that runs an experiment against these nodes and prints its result as JSON. The last argument is
-/// the token of the request that started the experiment, if any.
+/// the access token of the request that started the experiment, if any.
 pub type ExperimentLauncher = Arc<dyn Fn(&Experiment, &[SocketAddr], Option<&[u8]>) -> Command + Send + Sync>;
 
 /// An experiment that a node can start.

@@ -18,19 +18,19 @@ use tokio::time::{Instant, sleep};
 /// Maximum number of connections at [`Stage::Buffered`]. Each has 16 KiB of buffers, or up to 100 KiB with TLS.
 const MAX_BUFFERED: usize = 256;
 
-/// Maximum number of connections at [`Stage::LargeHead`]. It is below their share of the HTTP server's permits for
-/// large heads, so stalled connections cannot hold all of those.
+/// Maximum number of connections at [`Stage::LargeHead`]. This is less than the share of the HTTP server's large-head
+/// permits that unauthenticated connections get, so stalled ones cannot hold that whole share.
 const MAX_LARGE_HEAD: usize = 24;
 
-/// A full pool evicts at most one connection in this time on average. That still drains a full listen backlog within
+/// Minimum average interval between evictions from a full pool. At this rate, a full listen backlog still drains within
 /// half a second.
 const EVICTION_INTERVAL: Duration = Duration::from_micros(100);
 
 /// How often a full pool checks whether a connection has ended or can be evicted.
 const FULL_POLL_PERIOD: Duration = Duration::from_millis(1);
 
-/// Connections that are accepted before the thread serves the open ones. Accepting has to be faster than TLS
-/// handshakes, or health checks would wait behind those in the listen backlog.
+/// Number of connections accepted in a row before the thread serves the open ones. Accepting has to outpace TLS
+/// handshakes, or health checks would wait behind TLS clients in the listen backlog.
 const ACCEPT_BATCH: u64 = 8;
 
 /// CPU time that a [`Class`] may use before the thread polls its sockets and serves the other classes.
@@ -52,15 +52,17 @@ pub struct PoolLimits {
 /// The progress of an unauthenticated connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Stage {
-    /// Its first message is incomplete, or it was rejected. It has no buffers.
+    /// The connection's first message is incomplete or was rejected. It has no buffers.
     Waiting,
-    /// Its ClientHello is complete, and waits for the node to start the handshake. It has no buffers.
+    /// The connection has sent a complete ClientHello and is waiting for the node to start the handshake. It has no
+    /// buffers.
     Queued,
-    /// It is in a TLS handshake, or proves the cluster secret.
+    /// The connection is in a TLS handshake, or is proving that it knows the cluster secret.
     Handshaking,
-    /// It sends HTTP requests without a valid token, such as health checks, or has sent a lot of input over TLS.
+    /// The connection sends HTTP requests without a valid access token, such as health checks, or has sent a lot of
+    /// input over TLS.
     Buffered,
-    /// It sends an HTTP request head that needs a larger buffer.
+    /// The connection is sending an HTTP request head that needs a larger buffer.
     LargeHead,
 }
 
@@ -83,7 +85,7 @@ struct PoolState {
     /// Connections that may be evicted, oldest first: all except authenticated ones with a request in progress.
     evictable: BTreeMap<Class, BTreeSet<(Instant, u64)>>,
     authenticated: FairShare,
-    /// The CPU time that each class has used of its slice. Its tasks queue for the lock.
+    /// The CPU time that each class has used of its current time slice. The class's tasks take turns holding the lock.
     slices: BTreeMap<Class, Arc<Mutex<Duration>>>,
 }
 
@@ -101,7 +103,7 @@ pub(crate) struct Ticket {
     id: u64,
 }
 
-/// Marks a request as in progress until this is dropped.
+/// A guard that marks a request as in progress.
 pub(crate) struct InProgress(Arc<Ticket>);
 
 impl Pool {
@@ -117,8 +119,9 @@ impl Pool {
         Pool(Arc::new(state.into()))
     }
 
-    /// Waits until there is room for another connection, and returns whether one was evicted for it. `on_workers`
-    /// counts the port's connections that have been handed to a worker. New clients wait in the backlog meanwhile.
+    /// Waits until there is room for another connection, and returns whether one was evicted to make room. New clients
+    /// wait in the listen backlog meanwhile. `on_workers` returns the number of the port's connections that have been
+    /// handed to a worker.
     pub(crate) async fn wait_for_capacity(&self, on_workers: impl Fn() -> usize) -> bool {
         let has_evicted = loop {
             if let Some(has_evicted) = self.lock().try_free_capacity(on_workers()) {
@@ -193,7 +196,8 @@ impl PoolState {
         self.evictable.get(&class).map_or(0, BTreeSet::len)
     }
 
-    /// Evicts the oldest evictable connection of a class if it has reached `min_age`, and returns whether it did.
+    /// Evicts the oldest evictable connection of a class, unless it is younger than `min_age`. Returns whether one was
+    /// evicted.
     fn evict(&mut self, class: Class, min_age: Duration) -> bool {
         let Some(&(since, id)) = self.evictable.get(&class).and_then(BTreeSet::first) else { return false };
         if since.elapsed() < min_age {
@@ -206,7 +210,8 @@ impl PoolState {
         true
     }
 
-    /// Returns whether a connection was evicted to make room, or `None` if there is no room yet.
+    /// Tries to make room for a new connection. Returns whether that took an eviction, or `None` if there is no room
+    /// yet.
     fn try_free_capacity(&mut self, on_workers: usize) -> Option<bool> {
         let classes = [Stage::LargeHead, Stage::Buffered, Stage::Handshaking, Stage::Queued, Stage::Waiting]
             .map(Class::Unauthenticated);
@@ -215,10 +220,11 @@ impl PoolState {
         if count == 0 || (count < self.limits.unauthenticated && has_descriptor) {
             return Some(false);
         }
-        // A flood of connections that stall at one stage does not displace those at another.
+        // Evict from the fullest stage, so that a flood of connections that stall at one stage does not displace those
+        // at another.
         let largest = classes.into_iter().max_by_key(|class| self.count(*class))?;
         if largest == Class::Unauthenticated(Stage::Queued) {
-            // These are not stalled: they wait for the node.
+            // Queued connections are not stalled. They are waiting for this node.
             return None;
         }
         let mut min_age = EVICTION_INTERVAL * u32::try_from(count).unwrap_or(u32::MAX);
@@ -228,7 +234,8 @@ impl PoolState {
         self.evict(largest, min_age).then_some(true)
     }
 
-    /// Evicts an idle connection of the tenant with the most connections, if that has at least as many as `tenant`.
+    /// Makes room for `tenant` by evicting an idle connection of the tenant with the most connections, provided that it
+    /// has at least as many as `tenant`.
     fn evict_for(&mut self, tenant: Tenant) -> bool {
         let candidates = self.evictable.iter().filter_map(|(class, idle)| match class {
             Class::Authenticated(other) if !idle.is_empty() => Some((self.authenticated.usage(*other), *class)),
@@ -253,8 +260,8 @@ impl PoolState {
 }
 
 impl Ticket {
-    /// Moves an unauthenticated connection to another stage, and evicts the oldest one there if the stage is full. A
-    /// connection that has buffers keeps them, so it never returns to an earlier stage. Returns true on an eviction.
+    /// Moves an unauthenticated connection to another stage. If that stage is full, evicts its oldest connection and
+    /// returns true. A connection never releases its buffers, so one that has them cannot return to an earlier stage.
     pub(crate) fn set_stage(&self, stage: Stage) -> bool {
         let mut state = self.pool.lock();
         let class = Class::Unauthenticated(stage);
@@ -283,9 +290,10 @@ impl Ticket {
         self.set_stage(Stage::Handshaking);
     }
 
-    /// Returns the callback for a TLS session, which moves the connection to [`Stage::Buffered`].
+    /// Returns the callback that a TLS session calls when its input becomes large. It moves the connection to
+    /// [`Stage::Buffered`].
     pub(crate) fn on_large_input(self: &Arc<Self>) -> impl FnOnce() + Send + Sync + use<> {
-        // The session may outlive the connection's membership in the pool.
+        // The TLS session may outlive the connection's entry in the pool.
         let ticket = Arc::downgrade(self);
         move || {
             if let Some(ticket) = ticket.upgrade() {
@@ -316,7 +324,7 @@ impl Ticket {
         self.pool.lock().tenant(self.id)
     }
 
-    /// Starts a request. An authenticated connection is not evicted while it has one.
+    /// Marks a request as in progress, which protects an authenticated connection from eviction.
     pub(crate) fn start_request(self: &Arc<Self>) -> InProgress {
         self.pool.lock().update(self.id, |entry| entry.requests += 1);
         InProgress(Arc::clone(self))
@@ -349,7 +357,8 @@ impl Drop for InProgress {
 /// Runs a connection's task within the time slices of its class.
 ///
 /// Tokio polls ready tasks in FIFO order, so a tenant with 1,000 busy connections would get 1,000 times the CPU time of
-/// a tenant with one. Here, all tasks of a class share a lock, and the one that ends the slice yields holding it.
+/// a tenant with one. To prevent that, all tasks of a class share a lock, and the task that uses up the time slice
+/// yields while still holding it.
 async fn run_in_slices(ticket: Arc<Ticket>, task: impl Future<Output = ()>) {
     let mut task = pin!(task);
     // The task has its own waker, so that a wakeup during the wait for the lock is not lost.

@@ -30,7 +30,8 @@ pub(crate) enum Problem {
     DiskFull,
     #[error("a TLS certificate has expired or is not valid yet, and tls_required is set")]
     CertificateInvalid,
-    /// `up` members of a layout respond to gossip, and `reachable` of them also have working links.
+    /// Too few members are reachable for a quorum. `up` members of the layout respond to gossip, and `reachable` of
+    /// those also have working data links.
     #[error("too few members are reachable ({reachable} of {all}; a read needs {read}, and a write {write})")]
     NoQuorum { reachable: usize, up: usize, all: usize, read: u8, write: u8 },
     /// Reported on behalf of a member that cannot report its own problems.
@@ -122,8 +123,8 @@ pub(crate) fn problems(node: &NodeContext) -> Vec<Problem> {
     problems
 }
 
-/// Returns whether every link has either been verified or has failed, and gossip agrees. Until then, a node that has
-/// just started would fail requests for lack of a quorum.
+/// Returns whether the link to every peer is either working or has failed, and gossip agrees on which peers are up.
+/// Until then, a node that has just started would fail requests for lack of a quorum.
 pub fn are_links_settled(node: &NodeContext) -> bool {
     let Some(view) = node.snapshot.borrow().view.clone() else { return false };
     peers(&view).all(|peer| match node.heartbeats.link_state(peer.node) {
@@ -161,8 +162,9 @@ fn link_problem(node: &NodeContext, peer: &Member) -> Option<Problem> {
     }
 }
 
-/// Returns whether a member that has not reported its problems is evidently not ready. The fault that breaks its links
-/// often blocks its report too. A node without a quorum blames no peer, because it may itself be partitioned away.
+/// Returns whether a member that has not reported its problems can be assumed unready because its links are broken. The
+/// same failure often blocks its report too. Always false if this node has no quorum, because it may be the one that is
+/// partitioned.
 pub(crate) fn is_unreachable(node: &NodeContext, view: &View, peer: NodeId) -> bool {
     let is_broken = matches!(node.heartbeats.link_state(peer), LinkState::Disconnected | LinkState::Stalled);
     is_broken && view.is_up(peer) && no_quorum(node, view).is_none()

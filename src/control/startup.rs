@@ -25,7 +25,7 @@ use super::dns::{Lookup, Resolver};
 use super::handshake::{ConnectionError, LocalIdentity};
 use super::member_rpc;
 
-/// How long a restarting node queries its cluster before it starts without a response.
+/// How long a restarting node waits for a response from its cluster before it starts anyway.
 pub(super) const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long to wait for further members after the first has responded.
@@ -54,7 +54,7 @@ pub struct StartupConfig {
     pub found: bool,
     /// The advertised address.
     pub address: SocketAddr,
-    /// Whether the port is ephemeral, in which case no other node can know the address.
+    /// Whether the node listens on an ephemeral port, in which case no other node can know its address.
     pub has_new_port: bool,
     pub http: SocketAddr,
     pub cores: u16,
@@ -236,7 +236,7 @@ pub fn local_identity(config: &StartupConfig, cluster: Option<ClusterId>) -> Loc
     }
 }
 
-/// Checks with the members that this data directory may rejoin the cluster. It may if none of them responds.
+/// Asks the members whether this data directory may rejoin the cluster. If none responds, the check passes.
 async fn check_rejoin(
     config: &StartupConfig,
     identity: &NodeIdentity,
@@ -280,8 +280,8 @@ async fn check_rejoin(
     }
 }
 
-/// Sends the members this node's record from the old disk image, so that they log and count the rollback. This process
-/// is about to exit, so its own metrics would never be scraped.
+/// Sends the members the record of this node that was found in the restored, outdated disk image, so that they log and
+/// count the rollback. This process is about to exit, so its own metrics would never be scraped.
 async fn report_old_image(identity: &LocalIdentity, members: &[SocketAddr], own_record: &MemberRecord) {
     let state = ClusterState { members: MemberTable::from_iter([own_record.clone()]), ..ClusterState::default() };
     let mut reports = JoinSet::new();
@@ -297,12 +297,14 @@ async fn report_old_image(identity: &LocalIdentity, members: &[SocketAddr], own_
 /// Concurrent requests for the cluster state.
 type Queries = JoinSet<(SocketAddr, Result<ClusterState, ConnectionError>)>;
 
-/// Merges the responses that arrive shortly after the first one, which may be stale if its sender is partitioned.
+/// Merges in the responses that arrive shortly after the first, because the first may be stale if its sender is
+/// partitioned.
 async fn merge_other_responses(mut state: ClusterState, mut queries: Queries) -> ClusterState {
     let merge = async {
         while let Some(result) = queries.join_next().await {
             if let (_, Ok(other)) = result.expect("a panic aborts the process") {
-                // Ignore their liveness, so that a restart at a new address need not wait for every failure detector.
+                // Ignore which nodes they see as up, so that a node that restarts at a new address need not wait for
+                // every member's failure detector.
                 state.merge(ClusterState { up: Vec::new(), ..other });
             }
         }

@@ -14,7 +14,7 @@ use sloop_runtime::metrics::heartbeat::Heartbeats;
 #[derive(Debug)]
 pub struct Notifier {
     socket: Option<UnixDatagram>,
-    /// systemd restarts the node if it sends no keep-alive for this long.
+    /// The watchdog timeout: systemd restarts the node if it sends no keep-alive for this long.
     watchdog_timeout: Option<Duration>,
 }
 

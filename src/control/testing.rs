@@ -91,7 +91,7 @@ pub(super) fn identity(name: &str, secret: &[u8]) -> LocalIdentity {
     }
 }
 
-/// Returns a channel with a view that never changes.
+/// Returns a snapshot channel whose view never changes.
 pub(super) fn fixed_snapshot(view: Arc<View>) -> watch::Receiver<ClusterSnapshot> {
     watch::channel(ClusterSnapshot { view: Some(view), ..ClusterSnapshot::default() }).1
 }

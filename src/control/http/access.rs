@@ -55,7 +55,7 @@ pub(super) struct Requester {
 /// The authorization policy of a route.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Policy {
-    /// Requires a valid token. [`AppState::request`] additionally checks the token's permissions for each key.
+    /// Requires a valid access token. [`AppState::request`] additionally checks the token's permissions for each key.
     Authenticated,
     /// Requires the `metrics` permission, or `admin` for a request that changes something.
     Cluster,
@@ -66,12 +66,12 @@ pub(super) enum Policy {
 }
 
 impl Requester {
-    /// Checks that the token permits a key-value request.
+    /// Checks that the requester's access token permits a key-value request.
     pub(super) fn check(&self, request: &KeyRequest) -> Result<(), ServerError> {
         self.access.check(request)
     }
 
-    /// Checks that the requester's token may write a key. Handlers call this before they read the body.
+    /// Checks that the requester's access token may write a key. Handlers call this before they read the body.
     pub(super) fn check_write(&self, key: &Key) -> Result<(), ServerError> {
         self.access.check_write(key)
     }
@@ -85,7 +85,7 @@ impl Requester {
         Budget::new(limiter, self.tenant())
     }
 
-    /// Returns whether reports may show the requester all keys with this prefix.
+    /// Returns whether the requester may see all keys with this prefix in reports, such as the list of hot keys.
     pub(super) fn may_see(&self, prefix: &[u8]) -> bool {
         self.access.may_reveal(prefix)
     }
@@ -122,7 +122,7 @@ pub(super) async fn authenticate(state: &AppState, mut request: Request, next: N
     response
 }
 
-/// Rejects a request whose token does not satisfy the route's policy.
+/// Rejects a request whose access token does not satisfy the route's policy.
 pub(super) async fn authorize(State(policy): State<Policy>, request: Request, next: Next) -> Result {
     let requester = request.extensions().get::<Requester>().ok_or(ServerError::Unauthorized)?;
     let permission = if request.method().is_safe() { Permission::Metrics } else { Permission::Admin };
@@ -160,12 +160,12 @@ impl AppState {
         let authenticator = self.node.authenticator.borrow();
         let access = authenticator.authenticate_http(bearer(request.headers()).unwrap_or_default(), path)?;
         if authenticator.is_open() {
-            // With tokens, DNS rebinding is harmless, because the attacker's page has none.
+            // If access tokens are required, DNS rebinding is harmless, because the attacker's page has no token.
             let names = self.node.hosts.iter().map(String::as_str);
             let names = names.chain([&*self.node.name]);
             check_host(header_text(request.headers(), HOST), names.clone())?;
             if request.headers().contains_key(REQUESTED_WITH) {
-                // A proxy may have replaced `Host`, and hidden an attacker's name.
+                // Check `Origin` too, because a proxy may have rewritten a `Host` that contained the attacker's name.
                 let origin = header_text(request.headers(), ORIGIN);
                 check_host(origin.and_then(|origin| Some(origin.split_once("://")?.1.to_owned())), names)?;
             }
@@ -177,7 +177,7 @@ impl AppState {
         Ok(Some(Requester { access, address: address(request) }))
     }
 
-    /// Sends a key-value request to its shard, if the token permits it.
+    /// Sends a key-value request to its shard, if the requester's access token permits it.
     pub(super) async fn request(&self, requester: &Requester, request: KeyRequest) -> Outcome {
         requester.check(&request)?;
         self.node.workers.for_tenant(requester.tenant()).request(request).await
@@ -194,7 +194,7 @@ pub(super) fn bearer(headers: &HeaderMap) -> Option<&[u8]> {
 const PRIVATE_DOMAINS: [&str; 3] = [".localhost", ".local", ".internal"];
 
 /// A header that the dashboard sends. A cross-origin page could only send it after a CORS preflight, which nodes never
-/// grant, so it proves the origin even if a proxy has replaced `Host`.
+/// grant, so it proves that a request is same-origin even if a proxy has rewritten `Host`.
 const REQUESTED_WITH: &str = "x-requested-with";
 
 /// Rejects cross-site writes. Reads are safe, because without CORS the page cannot see the response.

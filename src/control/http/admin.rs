@@ -71,7 +71,8 @@ pub(super) async fn ready(State(state): State<Arc<AppState>>) -> Response {
     health(&readiness::problems(&state.node))
 }
 
-/// Responds to a health check. It needs no token, so it omits the non-blocking problems, which name peers.
+/// Responds to a health check. Health checks are unauthenticated, so the response omits the non-blocking problems,
+/// which name peers.
 pub(super) fn health(problems: &[Problem]) -> Response {
     let problems: Vec<_> = problems.iter().filter(|problem| problem.is_blocking()).map(Problem::json).collect();
     let (code, status) = match problems.first() {
@@ -106,8 +107,8 @@ pub(super) async fn metrics(AuthorizedRequest { state, requester, .. }: Authoriz
     Ok(([(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text).into_response())
 }
 
-/// Builds the Merkle tree of a token range (Dynamo, §4.7), over all writes that were durable when the request arrived.
-/// Replicas with equal data have equal roots.
+/// Builds the Merkle tree of a range of ring tokens (Dynamo, §4.7), over all writes that were durable when the request
+/// arrived. Replicas with equal data have equal roots.
 pub(super) async fn merkle_snapshot(AuthorizedRequest { state, uri, .. }: AuthorizedRequest) -> Result {
     let range = token_range(&uri)?;
     let _permit = Arc::clone(&state.merkle_builds).try_acquire_owned().map_err(|_| ApiError::Busy)?;

@@ -41,8 +41,9 @@ impl Budget {
         self.acquire_until(Instant::now() + ACQUIRE_TIMEOUT, amount).await
     }
 
-    /// Reads the data for a response, and reserves the response's `size` in bytes. If that has to wait, the data is
-    /// dropped and read again afterwards, because waiting requests would otherwise hold unlimited memory.
+    /// Reads the data for a response, and reserves as many bytes as `size` returns for it. If the reservation has to
+    /// wait, the data is dropped and read again afterwards, because waiting requests would otherwise hold unlimited
+    /// memory.
     pub(super) async fn read<T, F: Future<Output = Result<T>>>(
         &self,
         read: impl Fn() -> F,

@@ -9,7 +9,7 @@ use sloop_wire::types::NodeId;
 use crate::histogram::LatencyHistogram;
 use crate::timeseries::{MAX_SAMPLES, SAMPLE_INTERVAL, Sample};
 
-/// Time after the end of an interval by which all nodes have taken their samples.
+/// How long after the end of an interval all nodes are assumed to have taken their samples.
 const COMPLETION_DELAY_MS: u64 = 500;
 
 /// The activity of the cluster during one two-second interval.
@@ -68,7 +68,7 @@ impl ClusterSeries {
         self.last.get(&node).copied()
     }
 
-    /// Adds samples of a node whose clock is `offset` milliseconds ahead.
+    /// Adds the samples of a node whose clock is `offset` milliseconds ahead of this node's.
     pub(super) fn add(&mut self, (node, name): (NodeId, &Arc<str>), offset: i64, samples: &[Sample]) {
         let interval_ms = i64::try_from(SAMPLE_INTERVAL.as_millis()).expect("two seconds");
         // Round to whole intervals, so that samples from nodes with nearly equal clocks stay aligned.

@@ -1,6 +1,6 @@
 //! Entity tags, conditional requests and cache headers (RFC 9110, sections 8.8.3 and 13; RFC 9111).
 //!
-//! The entity tag of a key starts with its context, so the tag of a read can be the precondition of a write.
+//! A key's entity tag starts with its causal context, so the tag from a read can serve as the precondition of a write.
 
 use axum::body::{Body, HttpBody};
 use axum::extract::Request;
@@ -15,8 +15,8 @@ use sloop_wire::message::WriteMode;
 
 use super::{ApiError, BASE64, Result};
 
-/// Larger contexts get no entity tag. It would repeat `X-Sloop-Context`, and push the response head over the 4 KiB
-/// that nginx buffers by default.
+/// Maximum size of a context that gets an entity tag. The tag repeats `X-Sloop-Context`, so a larger one would push the
+/// response head over the 4 KiB that nginx buffers by default.
 const MAX_ETAG_CONTEXT_BYTES: usize = 1_024;
 
 /// The two representations of a key.
@@ -89,14 +89,14 @@ fn not_modified(response: Response) -> Response {
     let (mut parts, body) = response.into_parts();
     parts.status = StatusCode::NOT_MODIFIED;
     parts.headers.remove(CONTENT_TYPE);
-    // Otherwise axum would announce a length of 0, which caches copy to the response that they have stored.
+    // Otherwise axum would send `Content-Length: 0`, which caches would copy into their stored response.
     if let Some(length) = body.size_hint().exact() {
         parts.headers.insert(CONTENT_LENGTH, length.into());
     }
     Response::from_parts(parts, Body::empty())
 }
 
-/// Rejects a request that changes something if it has a precondition that nothing would evaluate.
+/// Rejects a modifying request that has an unsupported precondition, rather than silently ignoring the precondition.
 pub(super) fn check_supported(method: &Method, uri: &Uri, headers: &HeaderMap) -> Result<()> {
     if method.is_safe() {
         return Ok(());
@@ -117,7 +117,7 @@ pub(super) fn precondition(headers: &HeaderMap) -> Result<Option<WriteMode>> {
         (None, None) => Ok(None),
         (None, Some([tag])) if tag == "*" => Ok(Some(WriteMode::Absent)),
         (Some([tag]), None) if tag != "*" => {
-            // A weak tag never matches, and fails here: its quote is not base64.
+            // A weak tag must never match. It fails to decode here, because the quote after `W/` is not base64.
             let context = tag.trim_matches('"').split('.').next().unwrap_or_default();
             let context = BASE64.decode(context).map_err(|_| ApiError::TagMismatch)?;
             Ok(Some(WriteMode::Unchanged(context.into())))

@@ -1,5 +1,5 @@
 //! Serves the dashboard's static files (docs/operating/dashboard.md), which are embedded in the binary. They need no
-//! token, unlike the data that they display.
+//! access token, unlike the data that they display.
 
 use axum::Router;
 use axum::http::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS};
@@ -7,8 +7,8 @@ use axum::routing::get;
 
 use super::other_method;
 
-/// The page loads nothing from elsewhere, runs no script but its own, and cannot be framed. The hash is that of the
-/// inline script in `index.html`.
+/// The Content Security Policy: the page loads nothing from other origins, runs only its own scripts, and cannot be
+/// framed. The hash allows the inline script in `index.html`.
 const CSP: &str = "default-src 'none'; script-src 'self' 'sha256-eFjo5ftaWEv3LYzE1uN6na1+Yev7i8ntgVmj9vpAXBo='; \
     style-src 'self'; img-src 'self' data:; connect-src 'self'; base-uri 'none'; form-action 'none'; \
     frame-ancestors 'none'";
@@ -66,7 +66,7 @@ mod tests {
 
     use super::*;
 
-    /// The page must load quickly over slow connections.
+    /// Size limit for the dashboard, which must load quickly over slow connections.
     const MAX_BYTES: usize = 120_000;
 
     fn count(dir: &Path) -> usize {

@@ -1,4 +1,4 @@
-//! Error responses: an HTTP status, and `{"error": message}` with any relevant numbers.
+//! Error responses: an HTTP status and a JSON body of the form `{"error": message}`, plus any numeric details.
 
 use axum::http::header::{ACCEPT_ENCODING, HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderName, StatusCode};

@@ -94,9 +94,9 @@ pub(super) struct Experiments {
 
 #[derive(Default)]
 struct Runs {
-    /// Newest first.
+    /// The retained runs, newest first.
     all: Vec<ExperimentRun>,
-    /// The task that waits for the newest process.
+    /// The task that waits for the latest experiment's process to exit.
     task: Option<AbortHandle>,
 }
 
@@ -237,7 +237,7 @@ async fn run(mut command: Command) -> Result<Outcome, String> {
     })
 }
 
-/// Parses the output of the process, which has a result even if some requests or assertions failed.
+/// Parses the output of an experiment's process, which prints a result even if some requests or assertions failed.
 fn parse_output(output: &Output) -> Option<Outcome> {
     let json: Json = serde_json::from_slice(&output.stdout).ok()?;
     if json.get("assertions").is_some() {

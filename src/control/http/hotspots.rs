@@ -1,6 +1,7 @@
 //! Reports hot keys and data skew.
 //!
-//! Keys and hash tags are user data, so a token sees only those that it may read, unless it is a cluster-wide admin.
+//! Keys and hash tags are user data, so reports show only those that the access token may read. A cluster-wide admin
+//! sees them all.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -34,10 +35,10 @@ const MIN_PARTITION_KEYS: u64 = 100;
 const SKEW_FACTOR: f64 = 10.0;
 const MIN_SKEW_SHARE: f64 = 0.05;
 
-/// The search for a skewed partition's hash tag stops once a tag has this many keys.
+/// The search for a skewed partition's hash tag stops once it has seen this many keys with the same tag.
 const TAG_KEYS: u16 = 50;
 
-/// The search is abandoned after this time.
+/// Timeout for the search for a skewed partition's hash tag.
 const TAG_SEARCH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Reports the hotspots of this node.
@@ -100,7 +101,7 @@ fn hottest(rates: impl Iterator<Item = (Vec<u8>, f64)>, count: usize, may_see: i
     hot_keys.collect()
 }
 
-/// Computes the shares of the partitions of a node that is a replica of `replicated` partitions.
+/// Computes each partition's share of a node's data. `replicated` is the number of partitions that the node replicates.
 #[expect(clippy::cast_precision_loss, reason = "shares need few digits")]
 fn sizes(partitions: &[(Partition, PartitionSummary)], replicated: usize) -> impl Iterator<Item = PartitionSize> {
     let live = |summary: &PartitionSummary| summary.keys.saturating_sub(summary.tombstones);
@@ -125,7 +126,7 @@ fn largest(partitions: impl Iterator<Item = PartitionSize>) -> Option<PartitionS
     partitions.max_by(|a, b| a.is_skewed.cmp(&b.is_skewed).then(a.share.total_cmp(&b.share)))
 }
 
-/// Lists keys of a partition until a tag has occurred [`TAG_KEYS`] times, and returns that tag.
+/// Lists a partition's keys until one hash tag has occurred [`TAG_KEYS`] times, and returns that tag.
 async fn common_tag(node: &NodeContext, requester: &Requester, partition: Partition) -> Option<String> {
     if !requester.may_see(b"") {
         return None;

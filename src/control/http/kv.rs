@@ -29,7 +29,7 @@ use super::{ApiError, AppState, JSON, RAW, Result, response};
 /// A listing returns a partial page after this time, so that proxies do not time out.
 const LIST_TIME_LIMIT: Duration = Duration::from_secs(2);
 
-/// Approximate size of a listing per key byte, since each key appears both as text and in base64.
+/// Approximate bytes of listing response per byte of key, since each key appears both as text and in base64.
 const RESPONSE_BYTES_PER_KEY_BYTE: usize = 3;
 
 #[derive(Serialize)]
@@ -123,7 +123,7 @@ async fn write(state: &AppState, requester: &Requester, headers: &HeaderMap, req
     }
 }
 
-/// Negotiates the representation: raw if `Accept` names that type, and does not rank JSON higher.
+/// Picks the representation: raw if `Accept` lists the raw media type and does not rank JSON higher, otherwise JSON.
 fn negotiate(headers: &HeaderMap) -> Representation {
     let json = || [JSON, "application/*", "*/*"].into_iter().find_map(|range| quality(headers, range));
     match quality(headers, RAW) {
@@ -132,7 +132,7 @@ fn negotiate(headers: &HeaderMap) -> Representation {
     }
 }
 
-/// Returns the weight that `Accept` gives to exactly this media range, if it lists it.
+/// Returns the quality value (`q`) that `Accept` gives to exactly this media range, or `None` if it is not listed.
 fn quality(headers: &HeaderMap, range: &str) -> Option<f32> {
     let lines = headers.get_all(ACCEPT).iter().filter_map(|header| header.to_str().ok());
     for item in lines.flat_map(|line| line.split(',')) {
@@ -194,7 +194,7 @@ fn parse_list_request(uri: &Uri, headers: &HeaderMap) -> Result<(ListKeys, Optio
     Ok((listing, cursor))
 }
 
-/// Reads pages until the limit or the time limit is reached. An error is returned only if no progress was made.
+/// Reads pages until the key limit or the time limit is reached. Returns an error only if no progress was made.
 async fn read_keys(
     workers: &WorkerHandle,
     listing: &ListKeys,

@@ -61,13 +61,13 @@ const MAX_REQUEST_MEMORY: usize = 64 << 20;
 /// Memory budget for responses that slow clients are still reading, in bytes. Further responses wait.
 const MAX_RESPONSE_MEMORY: usize = 128 << 20;
 
-/// Each of the two budgets is also capped at the `memory` setting divided by this.
+/// The request and response memory budgets are each also capped at the `memory` setting divided by this.
 const MEMORY_DIVISOR: usize = 8;
 
 /// Maximum number of concurrent admin requests. Many of them fan out to all other nodes.
 const MAX_CLUSTER_REQUESTS: usize = 32;
 
-/// The health checks, which need no token.
+/// The paths of the health checks, which need no access token.
 const PUBLIC_PATHS: [&str; 3] = ["/admin/health", "/health/live", "/health/ready"];
 
 const JSON: &str = "application/json";
@@ -79,7 +79,8 @@ static CONTEXT: HeaderName = HeaderName::from_static("x-sloop-context");
 /// Request and response header for a value's expiry time, in milliseconds since the Unix epoch.
 static EXPIRES_AT: HeaderName = HeaderName::from_static("x-sloop-expires-at");
 
-/// Larger contexts appear only in JSON bodies, because clients and proxies limit the size of headers.
+/// Maximum size of a context in a header. Larger ones appear only in JSON bodies, because clients and proxies limit the
+/// size of headers.
 const MAX_CONTEXT_HEADER_BYTES: usize = 16 * 1_024;
 
 /// Base64 with or without padding.
@@ -110,7 +111,7 @@ impl AppState {
         self.node.snapshot.borrow().view.clone().ok_or(Phase::Connecting)
     }
 
-    /// Returns the time by which values expire: the cluster's if this node knows it, and otherwise its own.
+    /// Returns the current time for expiring values: the cluster time if it is known, or else this node's wall clock.
     fn cluster_time(&self) -> WallTime {
         let now = self.node.clock.now();
         let offset_ms = self.view().ok().and_then(|view| view.clock.offset_ms);
@@ -161,7 +162,8 @@ pub fn router(node: NodeContext) -> Router {
         .merge(dashboard::files().layer(from_fn(conditional::revalidate)))
 }
 
-/// The middleware of all API requests. It is a single layer, because each layer adds 4% to the cost of a GET.
+/// Authenticates an API request and evaluates its preconditions. The two share one middleware layer, because each layer
+/// adds 4% to the cost of a GET.
 async fn authenticate_and_revalidate(State(state): State<Arc<AppState>>, request: Request, next: Next) -> Response {
     let preconditions = Preconditions::of(&request);
     preconditions.evaluate(access::authenticate(&state, request, next).await)

@@ -66,7 +66,7 @@ impl RecentActivity {
     }
 }
 
-/// Serves `/admin/node`, which the node that serves `/admin/cluster` requests from every member.
+/// Serves `/admin/node`. A node requests this from every member in order to answer `/admin/cluster`.
 pub(super) async fn get(AuthorizedRequest { state, uri, .. }: AuthorizedRequest) -> Result {
     let since = request::since(&uri)?;
     Ok(response::json(&local_stats(&state.node, since).await))
@@ -114,7 +114,8 @@ pub(super) async fn local_status(node: &NodeContext) -> NodeStatus {
     spawn_blocking(move || status()).await.expect("a panic aborts the process")
 }
 
-/// Collects the statistics of all members that respond in time. `since` selects the samples of each.
+/// Collects the statistics of all members that respond in time. `since` gives the time after which each member's
+/// samples are wanted.
 pub(super) async fn collect_stats(
     node: &NodeContext,
     view: &View,
@@ -174,7 +175,8 @@ struct Responder {
     cluster: String,
 }
 
-/// Sends a GET, or a POST with this body, to another member. It uses TLS if both nodes have certificates.
+/// Sends a request to another member: a POST if there is a body, and a GET otherwise. Uses TLS if both nodes have
+/// certificates.
 pub(super) async fn send_to_member(
     node: &NodeContext,
     member: &Member,

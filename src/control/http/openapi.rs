@@ -96,7 +96,7 @@ pub(super) fn document() -> Value {
     })
 }
 
-/// Derives the bodies of PUT and DELETE from the type that parses both: only a PUT has a value.
+/// Derives separate PUT and DELETE body schemas from the one type that parses both. Only a PUT has a value.
 fn describe_envelopes(schemas: &mut Map<String, Value>) {
     let mut put = schemas["WriteRequest"].clone();
     put["properties"]["valueBase64"] = json!({"description": "The value.", "type": "string", "pattern": BASE64});
@@ -105,7 +105,8 @@ fn describe_envelopes(schemas: &mut Map<String, Value>) {
     put["required"] = json!(["valueBase64"]);
     delete["properties"]["valueBase64"] = json!({"description": "A delete has no value.", "type": "null"});
 
-    // Only a body with a value has to follow the schema. Generators understand this form, but not `anyOf` with "any".
+    // The envelope schema applies only to a body with a `valueBase64` member. Code generators understand
+    // `dependentSchemas`, but not an `anyOf` in which one branch accepts anything.
     let mut members = Map::new();
     for (name, member) in put["properties"].as_object().unwrap() {
         members.insert(name.clone(), json!({"description": member["description"]}));

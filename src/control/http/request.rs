@@ -47,7 +47,7 @@ static DEADLINE: HeaderName = HeaderName::from_static("x-deadline-ms");
 /// Parameter that limits how many bytes of each value are returned.
 pub(super) const VALUE_BYTES: &str = "value_bytes";
 
-/// Value of the context header for a write that replaces nothing.
+/// Value of the context header that makes a write replace nothing.
 const NO_CONTEXT: &str = "none";
 
 /// Maximum body size: the largest value in base64, plus room for the largest context.
@@ -56,13 +56,13 @@ const MAX_BODY_BYTES: usize = MAX_VALUE_BYTES.div_ceil(3) * 4 + 256 * 1_024;
 /// Timeout for reading a body. It allows for 10 MiB at 3 Mbit/s.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A body that is idle for this long is dropped if other requests are waiting for its memory.
+/// A request body that stalls for this long is abandoned if other requests are waiting for its memory.
 const BODY_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Bodies up to this size reserve no memory, because the connection limit already bounds their total.
 const MAX_UNRESERVED_BODY_BYTES: usize = 16 * 1_024;
 
-/// The causality mode and the operation ID of a write.
+/// The write mode (what the write replaces) and the operation ID of a write.
 #[derive(Debug)]
 pub(super) struct WriteOptions {
     pub(super) mode: WriteMode,
@@ -137,7 +137,7 @@ pub(super) fn deadline(headers: &HeaderMap) -> Result<u32> {
     header(headers, &DEADLINE)?.map_or(Ok(0), |text| number(DEADLINE.as_str(), text, u32::MAX))
 }
 
-/// Returns the text of a header that a request may have at most once.
+/// Returns the value of a header that must not occur more than once.
 fn header<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Result<Option<&'a str>> {
     let mut values = headers.get_all(name).iter();
     match (values.next(), values.next()) {
@@ -173,7 +173,7 @@ fn timestamp(name: &str, text: &str) -> Result<u64> {
         .map_err(|_| ApiError::malformed(format!("{name}: \"{text}\" is not a time in milliseconds since 1970")))
 }
 
-/// Parses the range of a Merkle snapshot from the query. The default is the whole ring in 1,024 leaves.
+/// Parses the ring token range of a Merkle snapshot from the query. The default is the whole ring in 1,024 leaves.
 pub(super) fn token_range(uri: &Uri) -> Result<TokenRange> {
     let mut start = i64::MIN;
     let mut end = i64::MAX;
@@ -241,7 +241,7 @@ pub(super) fn number(name: &str, text: &str, max: u32) -> Result<u32> {
     }
 }
 
-/// Parses a choice between two texts. Returns true for the second one.
+/// Parses a parameter that must be either `first` or `second`. Returns true for `second`.
 fn choice(name: &str, text: &str, [first, second]: [&str; 2]) -> Result<bool> {
     match text {
         _ if text == first => Ok(false),
@@ -250,8 +250,8 @@ fn choice(name: &str, text: &str, [first, second]: [&str; 2]) -> Result<bool> {
     }
 }
 
-/// Reads a complete body. Once it exceeds the unreserved size, its maximum size is reserved in one step, because two
-/// bodies that each held half of the budget would deadlock.
+/// Reads a complete body. Once it exceeds `MAX_UNRESERVED_BODY_BYTES`, memory for its maximum size is reserved all at
+/// once. Reserving incrementally could deadlock, with two bodies each holding half of the budget.
 pub(super) async fn body(headers: &HeaderMap, body: Body, budget: &Budget) -> Result<(Bytes, Option<Permit>)> {
     check_encoding(headers)?;
     let content_length = headers.get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse::<usize>().ok());
@@ -313,7 +313,7 @@ pub(super) fn put(headers: &HeaderMap, body: Bytes) -> Result<(Value, WriteOptio
     }
     let media_type = media_type(headers);
     if !is_envelope(media_type, &body) {
-        // This is often an envelope with a typo, which would otherwise be stored in place of the value.
+        // Invalid JSON is often an envelope with a typo, which would otherwise be stored as the value.
         if media_type.eq_ignore_ascii_case(JSON.as_bytes()) {
             validate_json(&body)?;
         }
@@ -359,7 +359,7 @@ fn body_or_header<'a>(
     }
 }
 
-/// Parses the context of a GET, if it has one. The response must include all writes that it covers.
+/// Parses the context of a GET, if it has one. The response must include all writes that this context covers.
 pub(super) fn after(headers: &HeaderMap) -> Result<Option<Bytes>> {
     let Some(text) = header(headers, &CONTEXT)? else { return Ok(None) };
     Ok(Some(decode_base64(CONTEXT.as_str(), text)?.into()))
@@ -375,7 +375,8 @@ fn write_mode(headers: &HeaderMap, context: Option<&str>) -> Result<WriteMode> {
     }
 }
 
-/// Parses a JSON object. Without this check, serde would also accept a list of the fields in their order.
+/// Deserializes a JSON object. Arrays are rejected first, because serde would accept one as the struct's fields in
+/// order.
 fn object<'a, T: Deserialize<'a>>(body: &'a [u8], form: &str) -> Result<T> {
     if body.trim_ascii_start().first() != Some(&b'{') {
         return Err(invalid_body(form, "not a JSON object"));
@@ -420,19 +421,20 @@ fn validate_json(body: &[u8]) -> Result<()> {
     )))
 }
 
-/// Returns whether the body of a PUT is the envelope: a JSON object with a `valueBase64` member, whose content type is
-/// JSON, absent, or a client's default.
+/// Returns whether the body of a PUT is an envelope rather than a raw value. An envelope is a JSON object with a
+/// `valueBase64` member, sent with a content type that is JSON, absent or an HTTP client's default.
 fn is_envelope(media_type: &[u8], body: &[u8]) -> bool {
     if !["", JSON, FORM].iter().any(|allowed| media_type.eq_ignore_ascii_case(allowed.as_bytes())) {
         return false;
     }
     let mut is_found = false;
-    // Only the flag matters: a body that is not JSON is a value, and a broken envelope fails when it is parsed.
+    // Errors are ignored: a body that is not JSON is a raw value, and a malformed envelope is rejected when it is
+    // parsed.
     let _ = serde_json::Deserializer::from_slice(body).deserialize_map(FindValueMember(&mut is_found));
     is_found
 }
 
-/// Reads the members of a JSON object up to `valueBase64`, and sets the flag if it gets there.
+/// A visitor that scans the members of a JSON object, and sets its flag if it finds `valueBase64`.
 struct FindValueMember<'a>(&'a mut bool);
 
 impl<'de> Visitor<'de> for FindValueMember<'_> {

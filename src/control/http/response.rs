@@ -43,8 +43,8 @@ impl Serialize for Base64<'_> {
     }
 }
 
-/// Formats compact JSON with bytes as base64 strings. Serialising those as strings would scan them for characters to
-/// escape, which takes longer than the encoding.
+/// A compact JSON formatter that writes byte arrays as base64 strings. Serializing base64 as an ordinary string would
+/// scan it for characters to escape, which takes longer than encoding it.
 struct Base64Formatter;
 
 impl Formatter for Base64Formatter {
@@ -306,7 +306,8 @@ pub(super) fn json(body: &impl Serialize) -> Response {
     typed_response(encode_json(body).into(), JSON)
 }
 
-/// Runs work on large inputs on a blocking thread, because the control thread also serves health checks and gossip.
+/// Runs `work`, on a blocking thread if its input is large, because the control thread also serves health checks and
+/// gossip.
 pub(super) async fn offload<T: Send + 'static>(bytes: usize, work: impl FnOnce() -> T + Send + 'static) -> T {
     if bytes < MAX_INLINE_BYTES {
         return work();
@@ -329,7 +330,7 @@ fn typed_response(body: Body, content_type: &'static str) -> Response {
     response
 }
 
-/// Builds the 404 response to a GET. Its headers still carry the context and the quorum.
+/// Builds the 404 response to a GET. Its headers still carry the context and the achieved quorum.
 fn not_found(result: &ReadResult) -> Result {
     let mut response = json(&BTreeMap::from([("found", false)]));
     *response.status_mut() = StatusCode::NOT_FOUND;
@@ -384,7 +385,7 @@ fn base64_bytes<'a>(values: impl Iterator<Item = &'a Value>) -> usize {
     values.map(|value| value.len().div_ceil(3) * 4).sum()
 }
 
-/// Converts a context to a vector clock, by summing the counters of each node's actors.
+/// Converts a context token to a vector clock, by summing the counters of each node's actors.
 fn vector_clock(node: &NodeContext, token: &[u8]) -> Result<VectorClock> {
     let context = Context::decode_unverified(token).map_err(ServerError::from)?;
     let mut by_actor: BTreeMap<ActorId, u64> = BTreeMap::new();

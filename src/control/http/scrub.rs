@@ -21,13 +21,13 @@ const NODE_PATH: &str = "/admin/node/scrub";
 /// How long a request waits for a scrub to start. The maintenance thread may be busy with a major compaction.
 const START_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Reports the store of this node.
+/// Reports this node's scrub progress and any corruption in its store.
 pub(super) async fn local(AuthorizedRequest { state, uri, .. }: AuthorizedRequest) -> Result {
     request::no_query(&uri)?;
     Ok(response::json(&local_scrub(&state)))
 }
 
-/// Reports the stores of all nodes.
+/// Reports the scrub progress and any corruption of every node.
 pub(super) async fn cluster(AuthorizedRequest { state, uri, .. }: AuthorizedRequest) -> Result {
     request::no_query(&uri)?;
     let view = state.view()?;

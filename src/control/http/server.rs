@@ -1,7 +1,7 @@
 //! The HTTP/1.1 server: connection limits, and timeouts for idle and slow clients.
 //!
 //! A connection gets buffers only once its first request has arrived. It counts as unauthenticated in the port's pool
-//! until a request presents a valid token.
+//! until a request presents a valid access token.
 
 use std::convert::Infallible;
 use std::error::Error;
@@ -41,11 +41,12 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum size of a connection's buffer. It fits a request head with the largest context.
 const MAX_BUFFER_BYTES: usize = 128 * 1_024;
 
-/// Connections that may have a request head of more than [`MAX_PEEK_BYTES`] at the same time: 4 MiB of buffers.
+/// Maximum number of connections with a large request head, meaning one of more than [`MAX_PEEK_BYTES`]. Their buffers
+/// total 4 MiB.
 const MAX_LARGE_HEADS: usize = 32;
 
-/// While large heads evict each other, the node starts to read only one in this time. Parsing every head of a flood
-/// would delay health checks.
+/// Minimum interval between reading large request heads once there are so many that they evict each other. Parsing
+/// every head in such a flood would delay health checks.
 const LARGE_HEAD_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Maximum size of one read. hyper doubles its buffer whenever a read fills it, so this keeps the buffer at 16 KiB.
@@ -69,18 +70,19 @@ struct Server {
     tls: watch::Receiver<TlsConfig>,
     idle_timeout: Duration,
     large_heads: Limiter,
-    /// Held for [`LARGE_HEAD_INTERVAL`] by each connection that has evicted another large head.
+    /// A connection whose large request head has evicted another holds this lock for [`LARGE_HEAD_INTERVAL`].
     large_head_pacing: Mutex<()>,
-    /// Each request holds a receiver until its response has been sent.
+    /// Tracks the requests in progress: each holds a receiver until its response has been sent.
     requests: watch::Sender<()>,
 }
 
 /// The state that a connection's socket and its requests share.
 struct Connection {
     ticket: Arc<Ticket>,
-    /// Bytes that have been read of the next request's head.
+    /// Number of bytes of the next request's head that have been read so far.
     head_bytes: AtomicUsize,
-    /// The permit for a large head. The connection ends after that request, because hyper never shrinks its buffer.
+    /// The permit for a large request head. The connection closes after that request, because hyper never shrinks its
+    /// buffer.
     large_head: OnceLock<Permit>,
 }
 
@@ -163,7 +165,7 @@ impl Server {
                     expects_continue,
                     in_progress: Arc::clone(&in_progress),
                 });
-                // Authentication needs both of these.
+                // Authentication needs the peer address and the connection's ticket.
                 request.extensions_mut().insert(peer);
                 request.extensions_mut().insert(Arc::clone(&connection.ticket));
                 let mut response = TowerToHyperService::new(router).call(request).await?;
@@ -232,7 +234,7 @@ fn is_head_complete(bytes: &[u8]) -> bool {
 struct LingeringBody {
     /// `None` once the body has ended or failed.
     body: Option<Incoming>,
-    /// The client waits for `100 Continue`, which the first read sends.
+    /// Whether the client is waiting for `100 Continue`, which hyper sends when the body is first read.
     expects_continue: bool,
     in_progress: Arc<InProgress>,
 }
@@ -284,7 +286,7 @@ struct LimitedSocket {
 }
 
 impl LimitedSocket {
-    /// Passes on the outcome of a write, or fails once it has been pending for [`WRITE_TIMEOUT`].
+    /// Returns the outcome of a write, or an error once the write has been pending for [`WRITE_TIMEOUT`].
     fn limit<T>(&mut self, cx: &mut Context<'_>, outcome: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
         if outcome.is_ready() {
             self.stalled = None;

@@ -102,7 +102,7 @@ impl TestServer {
         TestServer { address, token, node }
     }
 
-    /// Returns a client for the same node with another token.
+    /// Returns a client for the same node with a different access token.
     fn with_token(&self, token: Option<&'static str>) -> TestServer {
         TestServer { address: self.address, token, node: self.node.clone() }
     }

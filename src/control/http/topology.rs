@@ -161,7 +161,7 @@ async fn submit(state: &AppState, view: &View, command: AdminCommand) -> Result 
     Ok(response::json(&estimate(&plan, MeanPartitionSize::new(view, &stats), node.background_rate)))
 }
 
-/// Adds the size and duration of the transfers to a plan. `rate` is in bytes per second and node.
+/// Adds the estimated size and duration of the transfers to a plan. `rate` is in bytes per second per node.
 fn estimate(plan: &Plan, mean: MeanPartitionSize, rate: u64) -> ChangePlan {
     let nodes = plan.loads.iter().map(|load| NodePlan {
         name: load.name.to_string(),

@@ -35,7 +35,7 @@ fn change_status(
     let mut nodes = Vec::new();
     for (record, completed) in snapshot.change_progress() {
         let stats = stats.get(&record.node).map(|node| node.stats).unwrap_or_default();
-        // Only one old replica sends a partition's data. The others are just compared.
+        // Only one old replica sends a partition's data. Transfers from the others merely compare it.
         let left_bytes = stats.transfers_left.and_then(|left| mean.bytes_of(left.div_ceil(sources)));
         let left_ms = match (left_bytes, stats.transfers_rate) {
             (Some(0), _) => Some(0),
@@ -61,7 +61,7 @@ fn change_status(
     ChangeStatus { change: change.into(), nodes, estimated_left_ms }
 }
 
-/// Returns what every member must have completed for a step to end.
+/// Returns the progress that every member must have reached before `step` can end.
 fn required_progress(step: ChangeStep) -> CompletedStep {
     match step {
         ChangeStep::Write => CompletedStep::Write,

@@ -25,10 +25,11 @@ use crate::dns::{Lookup, Resolver};
 use crate::handshake::{ConnectionError, LocalIdentity};
 use crate::member_rpc;
 
-/// How long a node listens before it bootstraps a cluster alone. Members contact a missing member every second.
+/// How long a node waits to be contacted before it bootstraps a cluster alone. Members try to contact a missing member
+/// every second.
 const LISTEN_BEFORE_BOOTSTRAP: Duration = Duration::from_millis(1_500);
 
-/// Backoff between two rounds of seed discovery.
+/// Backoff between rounds of seed discovery. Each round queries all seeds once.
 const DISCOVERY_BACKOFF: Backoff = Backoff { min: Duration::from_millis(100), max: Duration::from_secs(2) };
 
 /// Joins or bootstraps a cluster. Waits indefinitely for the seeds, and serves other nodes in the meantime.
@@ -76,7 +77,7 @@ struct JoiningNode<'a> {
     candidate: Candidate,
     /// Publishes the state that is sent to other nodes.
     publish: watch::Sender<ClusterState>,
-    /// Address of a member that has contacted this node as part of its cluster.
+    /// The address of a member that has contacted this node as a fellow member of its cluster.
     contacted_by: watch::Receiver<Option<SocketAddr>>,
     /// The last log message, and its time.
     last_log: Option<(String, Instant)>,
@@ -105,7 +106,8 @@ impl JoiningNode<'_> {
         Ok(StartupPlan::joining(persisted))
     }
 
-    /// Returns whether a cluster contacts this node as a member, which means that its data is lost or not mounted.
+    /// Returns whether an existing cluster treats this node as a member, which means that its data directory was lost
+    /// or is not mounted.
     async fn is_contacted_by_cluster(&mut self) -> bool {
         let contacted = timeout(LISTEN_BEFORE_BOOTSTRAP, self.contacted_by.wait_for(Option::is_some));
         !self.config.has_new_port && matches!(contacted.await, Ok(Ok(_)))
@@ -187,7 +189,7 @@ impl JoiningNode<'_> {
         address == own || is_alias
     }
 
-    /// Explains why not all addresses of a seed have responded, or returns `None` if they have.
+    /// Explains why some of a seed's addresses have not responded, or returns `None` if all have.
     fn describe_unreachable(
         &self,
         seed: &Lookup,

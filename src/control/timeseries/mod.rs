@@ -34,7 +34,7 @@ const MAX_EVENTS: usize = 50;
 pub struct TimeSeries {
     samples: VecDeque<Sample>,
     pub current: CurrentStats,
-    /// Oldest first.
+    /// The recent events, oldest first.
     pub events: VecDeque<Event>,
 }
 
@@ -115,7 +115,7 @@ pub struct Event {
     pub text: String,
 }
 
-/// The state of the cluster from which events are derived by comparison.
+/// A summary of the cluster's state. Events are derived by comparing successive summaries.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct ClusterSummary {
     layout: u64,

@@ -49,7 +49,7 @@ const TRAFFIC: [&str; 3] = [PEER_REQUESTS, PEER_SENT_BYTES, PEER_RECEIVED_BYTES]
 #[derive(Clone, Debug, Default)]
 pub(super) struct Reading {
     pub(super) counters: BTreeMap<&'static str, u64>,
-    /// Bucket counts.
+    /// The bucket counts of each histogram.
     pub(super) histograms: BTreeMap<&'static str, Vec<u64>>,
     pub(super) gauges: BTreeMap<&'static str, f64>,
     /// The values of [`TRAFFIC`], by peer and kind of traffic.
@@ -86,7 +86,7 @@ impl Reading {
 /// Selects the series of a metric that are summed into one number of the dashboard.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SeriesSelector {
-    /// The name in the JSON.
+    /// The name under which the sum appears in the JSON response.
     name: &'static str,
     pub(super) metric: &'static str,
     /// A label and its accepted values; `None` selects all series.

@@ -1,4 +1,4 @@
-//! Tests the permissions of tokens on every route.
+//! Tests the permissions of access tokens on every route.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -11,8 +11,8 @@ use super::*;
 /// Paths that any valid token may read, because they reveal nothing about keys or the cluster.
 const UNRESTRICTED_PATHS: [&str; 2] = ["/admin/info", "/admin/openapi.json"];
 
-/// Creates a node with these tokens, each given as name, permissions and key prefix. Its membership accepts every
-/// command. The counter counts denied requests.
+/// Creates a node with these access tokens, each given as name, permissions and key prefix. Its membership task accepts
+/// every command. Also returns a counter of denied requests.
 fn node(tokens: &[(&str, &str, &str)]) -> (NodeContext, Arc<AtomicU64>) {
     let grant = |(name, permissions, prefix): &(&str, &str, &str)| Grant {
         name: (*name).to_owned(),

@@ -16,7 +16,7 @@ fn member(name: &str, http: SocketAddr, liveness: Liveness) -> Member {
     Member { node, name: name.into(), data_dir_id: 1, is_removed: false, address, http, cores, liveness }
 }
 
-/// Builds the view of "node-a". The layout contains all members except the last.
+/// Builds the cluster view that "node-a" has. The layout contains all members except the last.
 fn view(mut members: Vec<Member>) -> Arc<View> {
     let layout_node = |member: &Member| LayoutNode { id: member.node, data_dir_id: 1, zone: "z".into(), weight: 2 };
     let nodes = members.iter().take(members.len() - 1).map(layout_node).collect();

@@ -11,7 +11,7 @@ fn paths(document: &Json) -> BTreeMap<String, BTreeSet<String>> {
     paths.iter().map(|(path, item)| (path.clone(), methods(item))).collect()
 }
 
-/// Resolves a reference.
+/// Resolves a schema's `$ref`, if it has one.
 fn resolve<'a>(document: &'a Json, schema: &'a Json) -> &'a Json {
     match schema["$ref"].as_str() {
         Some(reference) => {

@@ -18,7 +18,7 @@ use tokio::sync::Mutex;
 
 use super::{Fault, InMemoryShard};
 
-/// The core that received a request.
+/// The node and core that received a request.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Target {
     pub node: NodeId,

@@ -9,11 +9,12 @@ use tokio::sync::mpsc;
 const TICK: Duration = Duration::from_millis(1);
 
 thread_local! {
-    /// Alive as long as the task that advances the clock of this thread's runtime.
+    /// Can be upgraded as long as the task that advances the clock of this thread's runtime is running.
     static RUNNING: RefCell<Weak<()>> = const { RefCell::new(Weak::new()) };
 }
 
-/// Makes the clock of the current runtime ignore stalls, so that a busy or paused machine triggers no timeouts.
+/// Makes the current runtime's clock stand still while the process is stalled, so that a busy or paused machine
+/// triggers no timeouts.
 ///
 /// The clock advances by at most 1 ms per event loop iteration, and never faster than real time. Pausing Tokio's clock
 /// is not enough: it would jump to the next timeout whenever all tasks wait for a socket. Further calls in the same

@@ -101,7 +101,7 @@ impl TestNode {
         TestNode::start_with_token("").await
     }
 
-    /// Starts a node with an authentication token.
+    /// Starts a node that requires this access token.
     ///
     /// # Errors
     /// Fails if the port cannot be bound, or with [`io::ErrorKind::InvalidInput`] if the token exceeds 256 bytes.
@@ -215,7 +215,8 @@ impl TestCluster {
         Ok(())
     }
 
-    /// Makes a node stop or resume responding. It still accepts connections, and the other nodes report it as up.
+    /// Sets whether a node ignores requests. An unresponsive node still accepts connections, and the other nodes report
+    /// it as up.
     pub async fn set_unresponsive(&self, node: usize, is_unresponsive: bool) {
         self.backend.lock().await.unresponsive.insert(self.members[node].node, is_unresponsive);
     }

@@ -58,7 +58,7 @@ impl InMemoryShard {
                             self.data.insert(append.key, versions);
                         }
                     }
-                    // Without garbage collection queues, no key is ever due.
+                    // This store has no garbage collection queues, so no key is ever due for collection.
                     Effect::ReadQueue(range) => {
                         let page = Ok(QueuePage::default());
                         inputs.push_back(Input::QueueRead { partition: range.partition, page });

@@ -14,7 +14,7 @@ const CA_VALIDITY: Duration = Duration::from_secs(3_650 * 86_400);
 /// Certificates are backdated by this much, because other clocks may be behind.
 const MAX_CLOCK_SKEW: Duration = Duration::from_secs(3_600);
 
-/// Every certificate also covers these names, which commands on the node's own machine connect to.
+/// The names that every certificate also covers, so that commands on the node's own machine can connect.
 const LOOPBACK_NAMES: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
 /// Why a certificate could not be issued.
@@ -51,7 +51,7 @@ impl CertificateAuthority {
         CertificateAuthority::new(KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?)
     }
 
-    /// Loads the CA that has this private key, in PEM format.
+    /// Loads a CA from its private key, in PEM format.
     ///
     /// # Errors
     /// [`CaError::Key`] if the key cannot be parsed.
@@ -111,7 +111,7 @@ fn valid_for(validity: Duration) -> CertificateParams {
     params
 }
 
-/// Whether `text` is an IP address, or looks like a host name. The first label may be the wildcard `*`.
+/// Returns whether `text` is an IP address or looks like a host name. The first label may be the wildcard `*`.
 fn is_host(text: &str) -> bool {
     let name = text.strip_prefix("*.").unwrap_or(text);
     let is_label =

@@ -110,12 +110,13 @@ impl Certificate {
         Some(())
     }
 
-    /// Whether the certificate names itself as its issuer.
+    /// Returns whether the certificate names itself as its issuer.
     pub(super) fn is_self_issued(&self) -> bool {
         self.issuer == self.subject
     }
 
-    /// Returns why no node can use this certificate, regardless of its issuer. The text continues "the certificate".
+    /// Returns why no node can use this certificate, regardless of its issuer. The text completes a sentence that
+    /// starts with "the certificate".
     pub(super) fn defect(&self) -> Option<&'static str> {
         if self.is_version_1 {
             Some(
@@ -129,7 +130,8 @@ impl Certificate {
         }
     }
 
-    /// Whether the certificate may sign others. Old version 1 roots have no extensions with which to say so.
+    /// Returns whether the certificate may sign other certificates. Old version 1 roots lack the extensions that would
+    /// declare this.
     pub(super) fn can_issue(&self) -> bool {
         self.is_ca || self.is_version_1
     }
@@ -185,12 +187,12 @@ impl KeyType {
         })
     }
 
-    /// Whether signatures of such a key can be verified.
+    /// Returns whether a node can verify signatures made with this type of key.
     pub(super) fn can_verify(self) -> bool {
         matches!(self, KeyType::Rsa { bits: 2_048..=8_192 } | KeyType::Supported(_))
     }
 
-    /// Whether a node can sign with such a key.
+    /// Returns whether a node can sign with this type of key.
     pub(super) fn can_sign(self) -> bool {
         matches!(self, KeyType::Rsa { bits: 2_048 | 3_072 | 4_096 } | KeyType::Supported(_))
     }

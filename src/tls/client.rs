@@ -40,8 +40,8 @@ impl ClientTls {
         ClientTls { roots: Arc::new(Roots::empty()), names: vec![], config }
     }
 
-    /// Also accepts certificates for the hosts of these addresses (`host:port`), whichever node presents them. A client
-    /// discovers most nodes from the ring map, and certificates need not cover the addresses in it.
+    /// Makes the client also accept, from any node, a certificate for the host of one of these addresses (`host:port`).
+    /// A client discovers most nodes from the ring map, and certificates need not cover the addresses listed there.
     #[must_use]
     pub fn for_hosts<'a>(mut self, addresses: impl IntoIterator<Item = &'a str>) -> ClientTls {
         for name in addresses.into_iter().filter_map(|address| server_name(address).ok()) {
@@ -64,7 +64,7 @@ impl ClientTls {
         Ok(Socket::tls(stream))
     }
 
-    /// Starts a sans-I/O session with the node at `address`. Its first output is the handshake.
+    /// Starts a sans-I/O TLS session with the node at `address`. The first bytes that it outputs start the handshake.
     ///
     /// # Errors
     /// If the random number generator fails.

@@ -30,17 +30,18 @@ impl FileError {
     }
 }
 
-/// Why a certificate is rejected. The text continues "the certificate".
+/// Why a certificate is rejected. The text completes a sentence that starts with "the certificate".
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 struct Rejection(String);
 
-/// Rejects a certificate for a reason that rustls has no error for. The text continues "the certificate".
+/// Rejects a certificate for a reason that rustls has no error for. `reason` completes a sentence that starts with "the
+/// certificate".
 pub(super) fn rejected(reason: String) -> Error {
     CertificateError::Other(OtherError(Arc::new(Rejection(reason)))).into()
 }
 
-/// Explains an error of a TLS connection, and marks it with [`ERROR_PREFIX`].
+/// Replaces the message of a TLS error with an explanation that starts with [`ERROR_PREFIX`].
 pub(super) fn with_prefix(error: io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("{ERROR_PREFIX}{}", with_context(error)))
 }
@@ -53,7 +54,7 @@ pub(super) fn with_context(error: io::Error) -> io::Error {
     }
 }
 
-/// Describes an error. "It" in the text is the remote side.
+/// Describes a TLS error. The description refers to the remote side as "it".
 pub(super) fn describe(error: &Error) -> String {
     match error {
         Error::InvalidCertificate(error) => format!("its certificate {}", describe_certificate_error(error)),
@@ -65,7 +66,7 @@ pub(super) fn describe(error: &Error) -> String {
     }
 }
 
-/// Describes what is wrong with a certificate. The text continues "the certificate".
+/// Describes what is wrong with a certificate. The text completes a sentence that starts with "the certificate".
 pub(super) fn describe_certificate_error(error: &CertificateError) -> String {
     match error {
         CertificateError::ExpiredContext { time, not_after } => {
@@ -119,7 +120,7 @@ fn since(earlier: UnixTime, later: UnixTime) -> Duration {
     Duration::from_secs(later.as_secs().saturating_sub(earlier.as_secs()))
 }
 
-/// Formats a duration in the largest unit of which it has at least two.
+/// Formats a duration in the largest unit that gives a number of at least 2.
 pub(super) fn format_duration(time: Duration) -> String {
     let seconds = time.as_secs();
     let (count, unit) = match seconds {

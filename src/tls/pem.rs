@@ -19,7 +19,7 @@ const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 
 const ENCRYPTED: &str = "its private key is encrypted with a passphrase: decrypt it with `openssl pkey -in FILE`";
 
-/// Pairs of a marker and a description of the files that contain it. The first match applies.
+/// Markers that identify a file's format, each with a description of that format. The first match wins.
 const CONTENTS: [(&str, &str); 11] = [
     ("CERTIFICATE REQUEST-----", "a certificate signing request (CSR): use the certificate that the CA issues for it"),
     ("BEGIN TRUSTED CERTIFICATE-----", "a certificate with trust settings: convert it with `openssl x509 -in FILE`"),
@@ -45,7 +45,7 @@ pub(super) fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'stati
     Err(FileError::new(path, explain("certificate", &bytes, &error)))
 }
 
-/// Reads the private key of a file.
+/// Reads the private key from a file.
 pub(super) fn read_key(path: &Path) -> Result<PrivateKeyDer<'static>, FileError> {
     let bytes = read(path)?;
     PrivateKeyDer::from_pem_slice(&bytes).map_err(|error| FileError::new(path, explain("private key", &bytes, &error)))

@@ -53,7 +53,7 @@ impl Roots {
         self.certificates.iter().find(|certificate| certificate.der == *der)
     }
 
-    /// Returns the trusted certificates that have the name of this certificate's issuer.
+    /// Returns the trusted certificates whose subject matches this certificate's issuer.
     pub(super) fn issuers_of(&self, certificate: &Certificate) -> impl Iterator<Item = &Certificate> {
         self.certificates.iter().filter(move |ca| ca.subject == certificate.issuer)
     }
@@ -79,7 +79,7 @@ impl Roots {
             .map_err(|error| self.diagnose(der, intermediates, now).map_or(error, rejected))
     }
 
-    /// Finds the causes of a rejection for which rustls reports a vague or misleading error.
+    /// Explains a rejection for which rustls reports a vague or misleading error.
     fn diagnose(&self, der: &[u8], intermediates: &[CertificateDer<'_>], now: UnixTime) -> Option<String> {
         let leaf = Certificate::parse(der)?;
         if let Some(defect) = leaf.defect() {

@@ -50,14 +50,14 @@ pub struct TlsConfig {
 pub struct ServerTls {
     /// The earliest expiry of any certificate on the node's certification path, in seconds since 1970.
     pub expires_at: u64,
-    /// That path, with a description of each certificate: the node's own, its intermediates, and the CA.
+    /// The certification path, with a description of each certificate: the node's own, its intermediates, and the CA.
     path: Vec<(&'static str, Certificate)>,
-    /// For clients, which present no certificate.
+    /// Accepts connections from clients, which present no certificate.
     client_acceptor: TlsAcceptor,
-    /// For other nodes. If there is a CA, both sides present their certificates (mutual TLS).
+    /// Accepts connections from other nodes. If there is a CA, both sides present their certificates (mutual TLS).
     node_acceptor: TlsAcceptor,
     node_connector: TlsConnector,
-    /// For HTTP requests to other nodes.
+    /// The client configuration for HTTP requests to other nodes.
     client_tls: ClientTls,
 }
 
@@ -89,7 +89,7 @@ impl ServerTls {
         let path = path_from(leaf, &chain[1..], roots.as_ref());
         let mut ca = None;
         if let (Some(file), Some(roots)) = (&files.ca, &roots) {
-            // The signatures are checked for a time at which the chain is valid.
+            // Verify the chain as of a time within its validity period, so that expired certificates still load.
             let time =
                 path.iter().fold(UnixTime::now().as_secs(), |time, certificate| time.max(certificate.not_before));
             let time = unix_time(path.iter().fold(time, |time, certificate| time.min(certificate.not_after)));
@@ -136,7 +136,8 @@ impl ServerTls {
         })
     }
 
-    /// Explains why peers currently reject this certificate: one on its path has expired, or is not valid yet.
+    /// Explains why peers currently reject this node's certificate, if they do: a certificate on its certification path
+    /// has expired or is not valid yet.
     pub fn problem(&self) -> Option<String> {
         let now = UnixTime::now().as_secs();
         for (role, Certificate { subject, not_before, not_after, .. }) in &self.path {

@@ -42,13 +42,13 @@ impl Session {
         }
     }
 
-    /// Whether the peer has sent `close_notify`.
+    /// Returns whether the peer has sent `close_notify`.
     pub fn peer_has_closed(&self) -> bool {
         self.peer_has_closed
     }
 
-    /// Encrypts as many bytes as fit into the send buffer, and returns their number. During the handshake they are
-    /// buffered until it completes.
+    /// Encrypts as much of `plaintext` as fits into the send buffer, and returns the number of bytes consumed. Until
+    /// the handshake completes, the bytes are only buffered.
     ///
     /// # Errors
     /// If the connection is unusable.

@@ -12,11 +12,11 @@ use tokio_rustls::TlsStream;
 
 use super::session::Session;
 
-/// Input beyond this many bytes counts as large. Ordinary handshakes need less than half of it.
+/// The threshold above which a connection's input counts as large. Ordinary handshakes need less than half of this.
 const MAX_SMALL_INPUT_BYTES: usize = 8 * 1_024;
 
-/// The TCP stream below a TLS session. It reports when its input becomes large, because rustls buffers up to 64 KiB of
-/// an incomplete message, even from a peer that has not authenticated.
+/// The TCP stream underneath a TLS session. It reports when the input received has become large, because
+/// rustls buffers up to 64 KiB of an incomplete message, even from a peer that has not authenticated.
 pub struct MeteredStream {
     socket: TcpStream,
     read_bytes: usize,
@@ -88,7 +88,7 @@ pub enum Transport<P, T> {
     Tls(T),
 }
 
-/// A connection.
+/// A plaintext or TLS connection.
 pub type Socket = Transport<TcpStream, Box<TlsStream<MeteredStream>>>;
 
 /// The read half of a [`Socket`].
@@ -116,7 +116,7 @@ impl Socket {
         }
     }
 
-    /// Returns the `tls-exporter` channel binding (RFC 9266), or nothing without TLS. Both ends get the same bytes,
+    /// Returns the `tls-exporter` channel binding (RFC 9266), which is empty without TLS. Both ends get the same bytes,
     /// unless there is a man in the middle.
     ///
     /// # Errors

@@ -137,7 +137,7 @@ async fn only_oversized_handshakes_report_large_input() {
     let accept = server_tls.accept_client(node, || panic!("the handshake is small"));
     tokio::try_join!(client_tls.connect("n1:7600", client), accept).unwrap();
 
-    // A record of 16,000 bytes that starts a ClientHello of 61,440.
+    // A 16,000-byte record that holds the start of a 61,440-byte ClientHello.
     let (mut client, node) = pair().await;
     client.write_all(&[&[22, 3, 3, 0x3e, 0x80, 1, 0, 0xf0, 0][..], &[0; 9_000]].concat()).await.unwrap();
     client.shutdown().await.unwrap();
@@ -214,8 +214,8 @@ fn params(name: &str, is_ca: bool, days: i64) -> CertificateParams {
 }
 
 impl TestPki {
-    /// Issues a chain whose leaf, intermediate and root expire in these numbers of days. The CA file also holds two
-    /// expired certificates that do not matter: an unrelated one, and an earlier one of the root.
+    /// Issues a chain whose leaf, intermediate and root expire in the given numbers of days. The CA file also holds two
+    /// expired certificates that must be ignored: an unrelated one, and an earlier certificate of the same root.
     fn chain([leaf, middle, root]: [i64; 3]) -> TestPki {
         let [leaf_key, middle_key, root_key] = [(); 3].map(|()| KeyPair::generate().unwrap());
         let middle = params("middle", true, middle);

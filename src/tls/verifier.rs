@@ -28,7 +28,7 @@ pub(super) struct Verifier {
 pub(super) enum Names {
     /// The host that was connected to, or any of these names.
     HostOr(Vec<ServerName<'static>>),
-    /// Any name. Nodes change their addresses, and only they have certificates from the cluster's CA.
+    /// Any name is accepted, because node addresses change and only nodes have certificates from the cluster's CA.
     Any,
 }
 
@@ -65,7 +65,7 @@ impl Verifier {
     }
 }
 
-/// Whether a common name, whose first label may be `*`, matches a host.
+/// Returns whether a common name, whose first label may be `*`, matches a host.
 fn matches_host(common_name: &str, host: &ServerName<'_>) -> bool {
     match (common_name.strip_prefix("*."), host) {
         (Some(domain), ServerName::DnsName(host)) => {
@@ -127,8 +127,8 @@ impl ServerCertVerifier for Verifier {
     signatures!();
 }
 
-/// Verifies nodes that connect to this one. Their certificates need not allow clientAuth, which public CAs no longer
-/// issue.
+/// Verifies nodes that connect to this one. Their certificates need not have the clientAuth extended key usage, which
+/// public CAs no longer include.
 impl ClientCertVerifier for Verifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         &[]

@@ -142,7 +142,7 @@ tests:
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 1m
-        exp_samples: [{labels: '{alertname="SloopStoreDamaged"}', value: 1}]
+        exp_samples: [{labels: '{alertname="SloopStoreCorrupt"}', value: 1}]
 
   - interval: 1m
     input_series:

@@ -70,7 +70,7 @@ groups:
         labels: {severity: page}
         annotations: {summary: "The data disk of {{ $labels.instance }} is full or failing."}
 
-      - alert: SloopStoreDamaged
+      - alert: SloopStoreCorrupt
         expr: sloop_store_corrupt > 0
         labels: {severity: ticket}
         annotations: {summary: "The store on {{ $labels.instance }} is corrupt. Restart the node to repair it."}

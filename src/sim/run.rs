@@ -407,8 +407,8 @@ fn read_all(world: &mut World) -> Result<(), LivenessFailure> {
         let request = Request::Get(Get { options, ..Get::new(key.clone()) });
         let failed = world.cluster.env.coverage.hits(CoveragePoint::QuorumNotMet);
         world.clients.send(0, node, request, &mut world.cluster.env);
-        let answered = world.wait(Duration::from_secs(6), |world| world.clients.are_done());
-        require_finished(world, answered, || format!("a read of {key} at n{node} never ends"))?;
+        let replied = world.wait(Duration::from_secs(6), |world| world.clients.are_done());
+        require_finished(world, replied, || format!("a read of {key} at n{node} never ends"))?;
         if failed < world.cluster.env.coverage.hits(CoveragePoint::QuorumNotMet) {
             return Err(("liveness", format!("a read of {key} at n{node} fails without a fault")));
         }

@@ -97,9 +97,9 @@ mod tests {
         let call = Call { started_at: Instant(1_000), deadline: Some(Instant(2_000)), ..fixture.call(get()) };
         let outcome = Err(ServerError::QuorumNotMet { needed: 2, got: 1 });
         let passes = |fixture: &Fixture, at: Instant| {
-            let answered = Observation::Replied { call: &call, outcome: &outcome };
+            let replied = Observation::Replied { call: &call, outcome: &outcome };
             let received = Observation::Received { call: &call, outcome: None };
-            [answered, received].map(|observation| observe(&fixture.model, at, &observation).is_ok())
+            [replied, received].map(|observation| observe(&fixture.model, at, &observation).is_ok())
         };
         let (in_time, late) = (Instant(2_000) + MAX_LATENESS, Instant(2_500) + MAX_LATENESS);
         assert_eq!((passes(&fixture, in_time), passes(&fixture, late)), ([true; 2], [false; 2]));

@@ -153,8 +153,8 @@ mod tests {
         for (fallbacks, is_valid) in [(0, true), (1, true), (2, false)] {
             let quorum = QuorumReport { n: 3, required: 2, replicas: 1, fallbacks, ..QuorumReport::default() };
             let outcome = Ok(Reply::Write(WriteResult { quorum, ..written(dot(1, 1), &[], false) }));
-            let answered = Observation::Replied { call: &call, outcome: &outcome };
-            assert_eq!(hints.observe(&fixture.model, LATER, &answered).is_ok(), is_valid);
+            let replied = Observation::Replied { call: &call, outcome: &outcome };
+            assert_eq!(hints.observe(&fixture.model, LATER, &replied).is_ok(), is_valid);
         }
     }
 }

@@ -163,8 +163,8 @@ mod tests {
         options.strict = true;
         let call = Call { done: Some(dot(1, 1)), ..fixture.call(request) };
         let outcome = Ok(Reply::Write(reply));
-        let answered = Observation::Replied { call: &call, outcome: &outcome };
-        Retry::default().observe(&fixture.model, Instant(20), &answered).is_ok()
+        let replied = Observation::Replied { call: &call, outcome: &outcome };
+        Retry::default().observe(&fixture.model, Instant(20), &replied).is_ok()
     }
 
     fn done() -> Fixture {

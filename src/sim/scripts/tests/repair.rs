@@ -214,7 +214,7 @@ fn divergence_keeps_its_age_until_repaired() {
 
 #[test]
 fn hot_key_raises_no_divergence_alert() {
-    let (alarm, pause) = (60 * SECOND, Duration::from_millis(700));
+    let (alert_threshold, pause) = (60 * SECOND, Duration::from_millis(700));
     let mut script = cluster("nodes=2 n=2 r=1 w=1 anti-entropy=300ms");
     // Each write arrives after the next one has begun.
     perform(&mut script, "slow replica1 to replica2 by 1500ms");
@@ -225,8 +225,12 @@ fn hot_key_raises_no_divergence_alert() {
         // Requests of replica1 are as late as its writes, so replica2 sees the difference.
         let (stats, now) = (stats(&script, 1), script.world.cluster.env.clocks(1).instant);
         differed += stats.partitions_differing;
-        assert!(stats.differing_since.is_none_or(|since| now.since(since) < alarm), "{:?}", stats.differing_since);
-        assert!(now.since(stats.in_sync_at.unwrap_or_default()) < alarm, "{:?}", stats.in_sync_at);
+        assert!(
+            stats.differing_since.is_none_or(|since| now.since(since) < alert_threshold),
+            "{:?}",
+            stats.differing_since
+        );
+        assert!(now.since(stats.in_sync_at.unwrap_or_default()) < alert_threshold, "{:?}", stats.in_sync_at);
     }
     assert!(differed > 0, "every comparison found the copies equal");
 }

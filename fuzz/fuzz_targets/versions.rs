@@ -15,7 +15,7 @@ fuzz_target!(|bytes: &[u8]| {
     match selector % 2 {
         0 => {
             let Ok(versions) = get_versions(&mut reader) else { return };
-            assert_eq!(decode_versions(&encode_versions(&versions)), Ok(versions));
+            assert_eq!(decode_versions(&encode_versions(&versions)).as_ref(), Ok(&versions));
             assert_eq!(versions.join(&versions), versions);
             let Ok(other) = get_versions(&mut reader) else { return };
             assert_eq!(versions.join(&other), other.join(&versions));

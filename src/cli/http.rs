@@ -119,7 +119,7 @@ impl AdminClient {
     fn unreachable(&self, error: &RequestError) -> CliError {
         let url = self.url();
         tls_error(&url, error).unwrap_or_else(|| {
-            CliError::failure(format!("no response from {url}: {error}. Name the HTTP address of a node with --http"))
+            CliError::failure(format!("no response from {url}: {error}. Pass the HTTP address of a node with --http"))
         })
     }
 

@@ -21,7 +21,7 @@ const DEFAULT_HTTP_ADDR: &str = "127.0.0.1:7601";
 pub(super) const TOKEN_HINT: &str = "set it with --token, SLOOP_TOKEN or SLOOP_TOKEN_FILE";
 
 /// Hint for a node that requires TLS.
-pub(super) const TLS_HINT: &str = "name the CA of its certificate with --tls-ca or SLOOP_TLS_CA";
+pub(super) const TLS_HINT: &str = "pass the CA of its certificate with --tls-ca or SLOOP_TLS_CA";
 
 /// Returns the error for a failed TLS handshake, or `None` if `why` is a different kind of failure.
 pub(super) fn tls_error(node: &str, why: &impl Display) -> Option<CliError> {
@@ -34,7 +34,7 @@ pub(super) fn connect_error(node: &str, why: impl Display) -> CliError {
         return failed;
     }
     CliError::failure(format!(
-        "no node responds at {node}: {why} (start one with `sloop dev`, or name another with --addr)"
+        "no node responds at {node}: {why} (start one with `sloop dev`, or choose another with --addr)"
     ))
 }
 

@@ -114,7 +114,7 @@ async fn run_control_thread(
     let Started { node, binary, context, time_series, gossip, membership_config } = tokio::select! {
         started = start(&config, sockets, addresses, &reload, &metrics, &gate) => started?,
         () = signals.next() => {
-            tracing::info!("stopped before the start was complete");
+            tracing::info!("stopped before startup was complete");
             return Ok(CommandOutput::default());
         }
     };
@@ -351,13 +351,13 @@ fn ready(Config { name, cores, .. }: &Config, (listen, http): (SocketAddr, Socke
 
 /// Shuts the node down gracefully, after the requests in flight. A second signal exits immediately.
 async fn stop(node: Node, mut signals: StopSignals) -> Result<(), CliError> {
-    tracing::info!("stopping after the requests in flight; another signal stops the node at once");
+    tracing::info!("stopping after the requests in flight; another signal stops the node immediately");
     // Dropping the last handle makes fjall wait for its compaction, which can take minutes. Exiting in the middle of
     // one is safe, so leak a handle.
     std::mem::forget(node.lsm.clone());
     tokio::select! {
         stopped = on_thread("stop", move || node.stop().map_err(CliError::from)) => stopped?,
-        () = signals.second() => Err(CliError::failure("stopped at once by a second signal")),
+        () = signals.second() => Err(CliError::failure("stopped immediately by a second signal")),
     }
 }
 
@@ -381,7 +381,10 @@ async fn wait_for_first_members(context: &NodeContext, gate: &HttpGate) {
             return;
         }
         if missing != logged {
-            tracing::info!(missing = missing.join(", "), "the new cluster serves when all of its nodes have started");
+            tracing::info!(
+                missing = missing.join(", "),
+                "the new cluster will serve requests once all of its nodes have started"
+            );
             gate.close(Phase::Bootstrapping);
             logged = missing;
         }

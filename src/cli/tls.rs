@@ -78,7 +78,7 @@ fn authority(dir: &Path) -> Result<(CertificateAuthority, bool), CliError> {
         Ok(pem) => Ok((CertificateAuthority::with_key(&pem).map_err(CliError::for_path(&key))?, false)),
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(CliError::for_path(&key)(error)),
         Err(_) if certificate.exists() => Err(CliError::failure(format!(
-            "{} has no key beside it: put {} there, or choose another directory for a new CA",
+            "{} has no key next to it: put {} there, or choose another directory for a new CA",
             certificate.display(),
             key.display()
         ))),
@@ -108,7 +108,7 @@ fn write(dir: &Path, name: &str, issued: &IssuedCertificate) -> Result<(), CliEr
 fn summary(dir: &Path, nodes: &[Vec<&str>], is_new: bool) -> CommandOutput {
     let mut output = CommandOutput::default();
     let ca = path(dir, CA, "");
-    let made = if is_new { "made a CA: clients and nodes need" } else { "signed with the CA that was there:" };
+    let made = if is_new { "created a CA: clients and nodes need" } else { "signed with the existing CA:" };
     output.line(&format!("{made} {}", ca.display()));
     for names in nodes {
         let (certificate, key) = (path(dir, names[0], ""), path(dir, names[0], "-key"));

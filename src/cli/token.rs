@@ -18,9 +18,9 @@ const TOKEN_PREFIX: &str = "sloop_";
 
 /// The header of a new ACL file.
 const HEADER: &str = "\
-# Tokens of clients, for the setting acl_file. `sloop token add` adds a line, and `sloop config check` checks all lines.
-# Nodes notice changes to the file within seconds. It has no secrets.
-# name  token  rights (read,write,metrics,admin)  prefixes of keys (none: all keys)
+# Client tokens, for the setting acl_file. `sloop token add` adds a line, and `sloop config check` checks all lines.
+# Nodes notice changes to the file within seconds. It contains no secrets.
+# name  token hash  permissions (read,write,metrics,admin)  key prefixes (default: all keys)
 ";
 
 /// Create client tokens.
@@ -82,7 +82,7 @@ impl Command {
 fn acl_file(config: Option<PathBuf>) -> Result<PathBuf, CliError> {
     let layers = Layers::load(config)?;
     let given = layers.get("acl_file").map(|given| PathBuf::from(&given.text));
-    given.ok_or_else(|| CliError::usage("no ACL file: name it with --file, or set acl_file in the configuration"))
+    given.ok_or_else(|| CliError::usage("no ACL file: pass --file, or set acl_file in the configuration"))
 }
 
 /// Appends a grant to the ACL file, and returns how many tokens of that name it already had. Fails if the existing

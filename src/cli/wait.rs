@@ -162,7 +162,7 @@ fn node_not_converged(node: &MemberStatus, waited: Duration, is_replicated: bool
     } else if let Some(partitions @ 1..) = stats.out_of_sync_partitions {
         Some(format!("{name} is out of sync in {partitions} partitions"))
     } else if is_replicated && *state == MemberState::Member && !is_verified {
-        Some(format!("{name} was not seen in sync since the wait began"))
+        Some(format!("{name} has not been seen in sync since the wait started"))
     } else {
         None
     }
@@ -213,7 +213,7 @@ mod tests {
         let waited = Duration::from_secs(4);
         assert_eq!(not_converged(&converged(), waited), None, "nodes that are down are ignored");
         let too_early = not_converged(&converged(), Duration::from_secs(3)).unwrap();
-        assert_eq!(too_early, "n1 was not seen in sync since the wait began");
+        assert_eq!(too_early, "n1 has not been seen in sync since the wait started");
         let unmet = |change: fn(&mut ClusterStatus)| {
             let mut cluster = converged();
             change(&mut cluster);

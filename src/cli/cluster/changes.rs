@@ -216,7 +216,7 @@ pub(super) fn render_plan(plan: &ChangePlan) -> CommandOutput {
     add_costs(&mut output, plan);
     match &plan.rejection {
         None => output.line("Start the change with `sloop cluster commit`, or drop it with `sloop cluster clear`."),
-        Some(reason) => output.line(&format!("A commit is not possible now: {reason}")),
+        Some(reason) => output.line(&format!("Cannot commit yet: {reason}")),
     }
     output
 }
@@ -229,7 +229,7 @@ fn add_costs(output: &mut CommandOutput, plan: &ChangePlan) {
     }
     table(output, &["NODE", "PARTITIONS", "AFTER", "GAINS", "BYTES", "TIME"], plan.nodes.iter().map(row));
     output.line(&format!(
-        "~{} to copy, in ~{} or more at {} per second and node. Every key will have {} {}.",
+        "~{} to copy, in ~{} or more at {} per second per node. Every key will have {} {}.",
         or_unknown(plan.estimated_bytes, bytes),
         or_unknown(plan.estimated_ms, age),
         bytes(plan.rate),
@@ -299,14 +299,14 @@ mod tests {
              NODE  PARTITIONS  AFTER  GAINS  BYTES      TIME\n\
              n1    16          14     0      -          -\n\
              n4    0           12     12     ~12.0 MiB  ~0.1 s\n\
-             ~12.0 MiB to copy, in ~0.1 s or more at 64.0 MiB per second and node. Every key will have 3 replicas.\n\
+             ~12.0 MiB to copy, in ~0.1 s or more at 64.0 MiB per second per node. Every key will have 3 replicas.\n\
              Start the change with `sloop cluster commit`, or drop it with `sloop cluster clear`.\n"
         );
     }
 
     #[test]
     fn plan_shows_rejection_and_pending_change() {
-        assert!(rendered(plan(Some("n2 is down"))).ends_with("A commit is not possible now: n2 is down\n"));
+        assert!(rendered(plan(Some("n2 is down"))).ends_with("Cannot commit yet: n2 is down\n"));
         let mut pending = plan(None);
         pending["staged"] = json!([]);
         pending["pending"] = json!({"number": 4, "hash": "b"});

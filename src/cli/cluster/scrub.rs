@@ -45,7 +45,7 @@ fn render(scrubs: &ClusterScrubs) -> CommandOutput {
 fn row(node: &NodeScrub) -> [String; 5] {
     let health = if node.is_corrupt { "corrupt" } else { "healthy" };
     let Some(scrub) = &node.scrub else {
-        return [&node.name, health, "none since the start", "-", "-"].map(str::to_owned);
+        return [&node.name, health, "none since startup", "-", "-"].map(str::to_owned);
     };
     let progress = match scrub.ended_age_ms {
         Some(ended) => format!("ended {} ago", age(ended)),
@@ -66,7 +66,10 @@ fn add_advice(output: &mut CommandOutput, node: &NodeScrub) {
         ));
     }
     if !node.missing.is_empty() {
-        output.line(&format!("{name} is restoring {} corrupt partitions from the other replicas", node.missing.len()));
+        output.line(&format!(
+            "{name} is restoring corrupt partitions from the other replicas ({} left)",
+            node.missing.len()
+        ));
     }
 }
 
@@ -95,10 +98,10 @@ mod tests {
             "NODE  STORE    LAST SCRUB            READ     CORRUPT FILES\n\
              n1    healthy  25 % after 1.5 min    3.0 MiB  0\n\
              n2    corrupt  ended 30.0 s ago      3.0 MiB  1\n\
-             n3    healthy  none since the start  -        -\n\
+             n3    healthy  none since startup  -        -\n\
              n2 has corrupt data: restart it to restore that data from the other replicas. Until then, some keys of 2 \
              partitions are read from other replicas.\n\
-             n3 is restoring 1 corrupt partitions from the other replicas\n\
+             n3 is restoring corrupt partitions from the other replicas (1 left)\n\
              no response from n4: `sloop cluster status` shows which nodes are down\n"
         );
     }

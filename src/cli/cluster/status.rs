@@ -154,9 +154,9 @@ fn liveness_warning(cluster: &ClusterStatus, node: &MemberStatus, has_quorum: bo
                  `sloop cluster replace {name}`."
             ))
         }
-        Liveness::Suspect => Some(format!("{name} does not respond. It will be up or down within seconds.")),
+        Liveness::Suspect => Some(format!("{name} is not responding. It will be marked up or down within seconds.")),
         Liveness::Up if node.stats.keys.is_none() && node.problems.is_empty() => Some(format!(
-            "{name} did not report its statistics. It may have just stopped; or {} cannot reach http://{http}, or has \
+            "{name} did not report its statistics. It may have just stopped, or {} cannot reach http://{http} or has \
              another token.",
             cluster.local_node
         )),
@@ -297,7 +297,7 @@ pub(crate) mod tests {
         assert!(leaving[0].starts_with("n2 is down, and has not handed over"), "{leaving:?}");
         let suspect = advice(&[healthy.clone(), node("n2", "member", "suspect")]);
         assert_eq!(suspect.len(), 1, "it may be up: {suspect:?}");
-        assert!(suspect[0].starts_with("n2 does not respond"), "{suspect:?}");
+        assert!(suspect[0].starts_with("n2 is not responding"), "{suspect:?}");
         let mut no_stats = node("n2", "member", "up");
         no_stats["keys"] = Json::Null;
         let no_stats = advice(&[healthy.clone(), no_stats]);

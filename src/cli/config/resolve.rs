@@ -146,7 +146,7 @@ impl Config {
         let cores = self.cores;
         let reason = if self.memory < min_memory {
             let min_memory = format_bytes(min_memory);
-            format!("{given} is too little for cores = {cores}: set at least {min_memory}, or fewer cores")
+            format!("{given} is not enough for cores = {cores}: set at least {min_memory}, or fewer cores")
         } else if self.memory > host.memory.max(min_memory) {
             format!("{given} is more than this process may use: {}", format_bytes(host.memory))
         } else {

@@ -181,7 +181,7 @@ fn invalid_value_reports_its_origin() {
     assert_eq!(error_message("\ncores = 0"), "cores: \"0\" is not an integer from 1 to 1024 (s.toml line 2)");
     assert_eq!(
         error_message("memory = '1MiB'"),
-        "memory: 1MiB is too little for cores = 1: set at least 96MiB, or fewer cores (s.toml line 1)"
+        "memory: 1MiB is not enough for cores = 1: set at least 96MiB, or fewer cores (s.toml line 1)"
     );
     assert_eq!(
         error_message("memory = 'lots'"),

@@ -119,7 +119,7 @@ fn encode_text_or_base64(bytes: &[u8]) -> (Option<String>, Option<String>) {
 /// Parses one line of a dump.
 pub(super) fn parse(line: &[u8]) -> Result<Line, String> {
     if let Ok(HeaderJson { format, .. }) = serde_json::from_slice(line) {
-        let error = format!("the dump has format {format}, and this version of sloop reads format {FORMAT}");
+        let error = format!("the dump has format {format}, but this version of sloop reads format {FORMAT}");
         return if format == FORMAT { Ok(Line::Header) } else { Err(error) };
     }
     if let Ok(TrailerJson { keys }) = serde_json::from_slice(line) {

@@ -93,7 +93,7 @@ fn value(text: Option<String>, file: Option<&Path>) -> Result<Value, CliError> {
                 "the value is missing: put KEY VALUE, or put KEY --file FILE (- for standard input)",
             ));
         }
-        (Some(_), Some(_)) => return Err(CliError::usage("give a value or --file, not both")),
+        (Some(_), Some(_)) => return Err(CliError::usage("pass a value or --file, not both")),
     };
     Value::new(bytes).map_err(CliError::failure)
 }
@@ -110,7 +110,7 @@ fn write_mode(
         (None, Some(text), false) => context("--if-unchanged", text).map(WriteMode::Unchanged),
         (Some("none"), None, false) => Ok(WriteMode::Sibling),
         (Some(text), None, false) => context("--context", text).map(WriteMode::Context),
-        _ => Err(CliError::usage("give only one of --context, --if-unchanged and --if-absent")),
+        _ => Err(CliError::usage("pass only one of --context, --if-unchanged and --if-absent")),
     }
 }
 
@@ -198,7 +198,7 @@ impl Del {
                 }
                 self.delete_all(&client, required_prefix(prefix, self.hex, "use --all to delete all keys")?).await
             }
-            _ => Err(CliError::usage("give exactly one of a key, --prefix and --all")),
+            _ => Err(CliError::usage("pass exactly one of a key, --prefix and --all")),
         }
     }
 

@@ -59,7 +59,7 @@ pub enum DataDirError {
     },
     /// The file was written by an incompatible version of sloop.
     #[error(
-        "{path} has format {found}, and this version of sloop reads format {known}: use the version that wrote it, \
+        "{path} has format {found}, but this version of sloop reads format {known}: use the version that wrote it, \
          or move the data with a backup or by replacing the node (docs/operating/upgrade.md)"
     )]
     Format {

@@ -98,7 +98,7 @@ pub enum ReplayError {
     Corrupt(#[from] WalCorruption),
     /// A segment was written by an incompatible version of sloop.
     #[error(
-        "{file} has log format {found}, and this version of sloop reads format {FORMAT}: use the version that \
+        "{file} has log format {found}, but this version of sloop reads format {FORMAT}: use the version that \
              wrote it"
     )]
     Format {

@@ -117,7 +117,7 @@ impl Manifest {
         }
         if json["format"] != FORMAT {
             let format = &json["format"];
-            return Err(invalid(format!("the backup has format {format}, and this version of sloop reads {FORMAT}")));
+            return Err(invalid(format!("the backup has format {format}, but this version of sloop reads {FORMAT}")));
         }
         let manifest: Manifest = serde_json::from_value(json).map_err(corrupt)?;
         if let Some(file) = manifest.files.iter().find(|file| !is_file_name(&file.name)) {

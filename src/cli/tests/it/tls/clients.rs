@@ -90,5 +90,5 @@ fn tls_init_reuses_ca_and_reports_errors() {
     let dir = certificates.file("");
     assert!(sloop(&["tls", "init", &dir, "n1,a b"]).run().error().contains("\"a b\" is neither a host name nor an IP"));
     fs::remove_file(certificates.file("ca-key.pem")).unwrap();
-    assert!(sloop(&["tls", "init", &dir, "n4"]).run().error().contains("has no key beside it"));
+    assert!(sloop(&["tls", "init", &dir, "n4"]).run().error().contains("has no key next to it"));
 }

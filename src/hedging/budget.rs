@@ -1,10 +1,10 @@
 //! The hedge budget, a token bucket that limits hedged requests.
 //!
-//! A hedge in place of an unresponsive replica adds no load, and is exempt. A hedge in place of a slow replica does add
-//! load, which could push a busy cluster into overload. Successful requests therefore earn the tokens for such hedges,
-//! as in gRPC's retry throttling.
+//! A hedge is a second request to another replica. If the first replica is unresponsive, the hedge adds no load and is
+//! exempt from the budget. If it is merely slow, the hedge does add load, which could push a busy cluster into
+//! overload. Such hedges therefore cost tokens, which successful requests earn, as in gRPC's retry throttling.
 
-/// Capacity of the bucket in hedges, enough for the first moments of a failure.
+/// Capacity of the bucket, in hedges. It is large enough to cover the burst at the start of a failure.
 const MAX_BURST: u32 = 128;
 
 /// Tokens per hedge.

@@ -1,7 +1,7 @@
 //! A decaying latency histogram for one peer core, from which the hedge delay is derived.
 //!
-//! It records the responses of single replicas. A percentile of whole requests, including hedged ones, would grow with
-//! each hedge (Scylla issue 3746).
+//! It records the latency of individual replica responses. A percentile of end-to-end request latency would include
+//! hedged requests, and so grow with each hedge (Scylla issue 3746).
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ const MIN_SAMPLES: u32 = 64;
 /// Number of samples between recomputations of the p99.
 const RECOMPUTE_INTERVAL: u32 = 32;
 
-/// The latency of one core of a peer.
+/// The latency histogram of one peer core.
 #[derive(Clone, Debug)]
 pub(crate) struct LatencyTracker {
     counts: [u16; BUCKETS],
@@ -101,7 +101,7 @@ mod tests {
         }
         assert_eq!(latency.p99(), Duration::from_micros(320));
         for n in 0..3_200 {
-            // One in 50 is slow.
+            // One response in 50 is slow.
             latency.on_response(Duration::from_micros(if n % 50 == 0 { 9_000 } else { 300 }));
         }
         assert_eq!(latency.p99(), Duration::from_micros(10_240));

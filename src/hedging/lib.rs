@@ -1,4 +1,4 @@
-//! Replica selection and request hedging, shared by the client and the coordinator.
+//! Replica selection and request hedging (speculative retry), shared by the client and the coordinator.
 //!
 //! [`peers`] tracks the latency and health of each replica, which decide where a request goes and when it is hedged.
 //! [`budget`] caps the extra load that hedges cause. Neither reads a clock or does any I/O.
@@ -21,5 +21,5 @@ pub const MIN_HEDGE_DELAY: Duration = Duration::from_millis(1);
 /// Maximum hedge delay of a read. Latency estimates include past failures, which take long to decay at a low read rate.
 pub const MAX_HEDGE_DELAY: Duration = Duration::from_millis(250);
 
-/// How long a core gets no hedged requests after it has reported that it is saturated.
+/// How long a peer core is excluded from hedged requests after it reports that it is saturated.
 pub const SATURATION_COOLDOWN: Duration = Duration::from_millis(100);

@@ -31,11 +31,11 @@ pub struct PeerTracker {
 
 #[derive(Debug, Default)]
 struct Peer {
-    /// The latency of reads.
+    /// The core's read latency.
     latency: LatencyTracker,
     /// Whether the connection was lost and has not been reestablished.
     is_disconnected: bool,
-    /// When the first request since the core's last response was sent.
+    /// When the oldest request was sent, counting only those since the core's last response.
     waiting_since: Option<Instant>,
     slowness: u8,
     is_slow: bool,
@@ -46,11 +46,11 @@ struct Peer {
 /// How well a peer core responds, in order of preference.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Health {
-    /// It responds as fast as the other replicas.
+    /// The core responds as fast as the other replicas.
     Healthy,
-    /// It frequently responds later than the other replicas.
+    /// The core frequently responds more slowly than the other replicas.
     Slow,
-    /// It has requests outstanding, and has not responded to any for some time.
+    /// The core has requests outstanding, and has not responded to any of them for some time.
     Unresponsive,
 }
 
@@ -62,7 +62,7 @@ pub struct Rank {
     /// How well the node responds.
     pub health: Health,
     tie_breaker: u64,
-    /// The 99th percentile of its read latency.
+    /// The replica's p99 read latency.
     pub p99: Duration,
 }
 
@@ -128,12 +128,12 @@ impl PeerTracker {
         self.cores.retain(|(other, _), _| *other != node);
     }
 
-    /// Returns whether a peer core is not known to be disconnected.
+    /// Returns true unless the peer core is known to be disconnected.
     pub fn is_connected(&self, peer: PeerCore) -> bool {
         self.cores.get(&peer).is_none_or(|peer| !peer.is_disconnected)
     }
 
-    /// Returns whether any core of a node is not known to be disconnected.
+    /// Returns true unless all cores of the node are known to be disconnected.
     pub fn is_node_connected(&self, node: NodeId) -> bool {
         let mut cores = self.cores.range((node, CoreId(0))..=(node, CoreId(u16::MAX))).map(|(_, peer)| peer).peekable();
         cores.peek().is_none() || cores.any(|peer| !peer.is_disconnected)
@@ -145,7 +145,7 @@ impl PeerTracker {
         since.map_or(Duration::ZERO, |since| now.since(since))
     }
 
-    /// Returns whether a peer core frequently responds later than the others.
+    /// Returns whether a peer core frequently responds more slowly than the others.
     pub fn is_slow(&self, peer: PeerCore) -> bool {
         self.cores.get(&peer).is_some_and(|peer| peer.is_slow)
     }
@@ -198,8 +198,8 @@ impl Peer {
     }
 }
 
-/// Returns the hedge delay for a read, given the p99 latencies of its replicas: the lowest of them, within
-/// [`MIN_HEDGE_DELAY`] and [`MAX_HEDGE_DELAY`]. A slow network raises the delay, but one slow replica does not.
+/// Returns the hedge delay for a read: the lowest p99 latency of its replicas, clamped between [`MIN_HEDGE_DELAY`] and
+/// [`MAX_HEDGE_DELAY`]. A slow network raises the delay, but one slow replica does not.
 pub fn hedge_delay(p99s: impl Iterator<Item = Duration>) -> Duration {
     p99s.min().unwrap_or(DEFAULT_HEDGE_DELAY).clamp(MIN_HEDGE_DELAY, MAX_HEDGE_DELAY)
 }

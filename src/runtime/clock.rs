@@ -1,4 +1,4 @@
-//! The source of time for workers, which read no other clock.
+//! The clock that workers use. It is their only source of time.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 

@@ -1,4 +1,4 @@
-//! Random numbers from the kernel. The protocol gets all random numbers as inputs.
+//! Random numbers from the kernel. The protocol generates none itself, and receives them as inputs.
 
 pub fn random_u64() -> u64 {
     getrandom::u64().expect("getrandom works after boot")

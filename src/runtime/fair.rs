@@ -11,21 +11,22 @@ use tokio::sync::oneshot;
 /// A tenant leaves `1 / HEADROOM_DIVISOR` of the available capacity to the others.
 const HEADROOM_DIVISOR: usize = 8;
 
-/// A party that competes for resources: usually all tokens with the same name.
+/// A party that competes for resources: usually all clients whose access tokens have the same name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Tenant(u64);
 
 impl Tenant {
-    /// The clients of a node with at most one token name. They have no competitors, so they need not leave headroom.
+    /// The tenant of all clients if at most one access token name is configured. It has no competitors, so it need not
+    /// leave headroom.
     pub const SOLE: Tenant = Tenant(0);
 
     /// The other nodes of the cluster.
     pub const PEERS: Tenant = Tenant(1);
 
-    /// Clients that have not presented a valid token.
+    /// Clients that have not presented a valid access token.
     pub const UNAUTHENTICATED: Tenant = Tenant(2);
 
-    /// Returns the tenant of the tokens with this name. It stays the same when the tokens are reloaded.
+    /// Returns the tenant for an access token name. The result does not change when the tokens are reloaded.
     pub fn named(name: &str) -> Tenant {
         Tenant(seahash::hash(name.as_bytes()) | 1 << 63)
     }
@@ -34,7 +35,7 @@ impl Tenant {
 /// A queue that serves tenants in round-robin order, and the items of one tenant in FIFO order.
 #[derive(Debug)]
 pub struct FairQueue<T> {
-    /// Empty lanes are reused, so that a steady load allocates nothing.
+    /// One FIFO lane per tenant. Empty lanes are reused, so that a steady load allocates nothing.
     lanes: Vec<(Tenant, VecDeque<T>)>,
     next_lane: usize,
     len: usize,
@@ -102,15 +103,16 @@ impl<T> FairQueue<T> {
     }
 }
 
-/// Accounts for one resource, in any unit, and queues waiters of type `W` for it.
+/// Tracks each tenant's usage of one resource, in any unit, and queues waiters of type `W` for it.
 ///
-/// A tenant may hold seven eighths of what the other tenants leave. So a single busy tenant gets most of the capacity,
-/// the next few find some left, and busy tenants converge to equal shares as they release and reserve. This is the
-/// dynamic threshold of shared-memory switches with α = 7 (Choudhury and Hahne, "Dynamic Queue Length Thresholds for
-/// Shared-Memory Packet Switches", 1998).
+/// A tenant may hold up to seven eighths of the capacity that other tenants are not using. A single busy tenant
+/// therefore gets most of the capacity, some remains for the next few, and busy tenants converge to equal shares as
+/// they release and reserve. This is the dynamic threshold of shared-memory switches with α = 7 (Choudhury and Hahne,
+/// "Dynamic Queue Length Thresholds for Shared-Memory Packet Switches", 1998).
 ///
-/// A tenant that holds nothing may reserve any amount while anything is free, so that no request is too large to ever
-/// run. Its excess does not count against the others. Usage is therefore bounded by the capacity plus two such amounts.
+/// A tenant that holds nothing may make one reservation of any size as long as some capacity is free, so that no
+/// request is too large to ever run. The part that exceeds its share does not count against other tenants. Total usage
+/// is therefore bounded by the capacity plus two such oversized reservations.
 #[derive(Debug)]
 pub struct FairShare<W = ()> {
     capacity: usize,
@@ -121,7 +123,7 @@ pub struct FairShare<W = ()> {
 }
 
 impl<W> FairShare<W> {
-    /// Creates an unused resource.
+    /// Creates a resource with this capacity, all of it free.
     pub fn new(capacity: usize) -> FairShare<W> {
         FairShare { capacity, usage: Vec::new(), total: 0, waiters: FairQueue::default() }
     }
@@ -136,13 +138,13 @@ impl<W> FairShare<W> {
         self.usage.iter().find(|(holder, _)| *holder == tenant).map_or(0, |(_, amount)| *amount)
     }
 
-    /// Returns whether `amount` more would be within the tenant's share.
+    /// Returns whether the tenant can reserve another `amount` without exceeding its share.
     #[inline]
     pub fn admits(&self, tenant: Tenant, amount: usize) -> bool {
         self.total + amount <= self.capacity / 2 || is_within_share(self.capacity, &self.usage, tenant, amount)
     }
 
-    /// Reserves `amount` if it is within the tenant's share and overtakes none of the tenant's waiters.
+    /// Reserves `amount` if it is within the tenant's share and the tenant has no waiters queued ahead of it.
     #[inline]
     pub fn try_reserve(&mut self, tenant: Tenant, amount: usize) -> bool {
         let is_admitted = self.admits(tenant, amount) && !self.waiters.contains(tenant);
@@ -179,8 +181,8 @@ impl<W> FairShare<W> {
         self.waiters.push(tenant, (amount, waiter));
     }
 
-    /// Reserves for the next waiter that fits into its tenant's share, and returns the tenant, the amount and the
-    /// waiter.
+    /// Dequeues the next waiter whose amount fits into its tenant's share, and reserves that amount. Returns the
+    /// tenant, the amount and the waiter.
     pub fn admit_next(&mut self) -> Option<(Tenant, usize, W)> {
         let fits = |tenant, (amount, _): &(usize, W)| is_within_share(self.capacity, &self.usage, tenant, *amount);
         let (tenant, (amount, waiter)) = self.waiters.pop_if(fits)?;
@@ -188,16 +190,16 @@ impl<W> FairShare<W> {
         Some((tenant, amount, waiter))
     }
 
-    /// Removes the waiters that `keep` rejects. Those behind them may fit now.
+    /// Removes the waiters for which `keep` returns false. This may unblock the waiters behind them.
     pub fn retain_waiters(&mut self, mut keep: impl FnMut(&W) -> bool) {
         self.waiters.retain(|(_, waiter)| keep(waiter));
     }
 }
 
-// Not inlined, so that the common case of `FairShare::admits` is.
+// Kept out of line so that the fast path of `FairShare::admits` can be inlined.
 #[inline(never)]
 fn is_within_share(capacity: usize, usage: &[(Tenant, usize)], tenant: Tenant, amount: usize) -> bool {
-    // Rounded up, so that the holder of a resource with one unit does exclude the others.
+    // Rounded up, so that a tenant that holds a single-unit resource still excludes the others.
     let max_counted = capacity - capacity / HEADROOM_DIVISOR;
     let mut own = 0;
     let mut available = capacity;
@@ -229,7 +231,7 @@ pub struct Permit {
 }
 
 impl Limiter {
-    /// Creates an unused resource.
+    /// Creates a limiter with this capacity, all of it free.
     pub fn new(capacity: usize) -> Limiter {
         Limiter(Arc::new(FairShare::new(capacity).into()))
     }
@@ -242,7 +244,7 @@ impl Limiter {
         Some(Permit { limiter: self.clone(), tenant, amount })
     }
 
-    /// Waits until `amount` is within the tenant's share, and reserves it. Dropping the future leaves the queue.
+    /// Waits until `amount` is within the tenant's share, and reserves it. Dropping the future cancels the wait.
     pub async fn acquire(&self, tenant: Tenant, amount: usize) -> Permit {
         if let Some(permit) = self.try_acquire(tenant, amount) {
             return permit;
@@ -290,7 +292,7 @@ impl Drop for Permit {
     }
 }
 
-/// Removes cancelled waiters from the queue when it is dropped.
+/// A guard that removes cancelled waiters from the queue on drop.
 struct Cancellation<'a>(&'a Limiter);
 
 impl Drop for Cancellation<'_> {

@@ -247,7 +247,7 @@ pub(super) fn wait_for(sockets: &[(&TcpStream, PollFlags)]) {
     assert_ne!(poll(&mut sockets, Some(&Timespec::try_from(TIMEOUT).unwrap())).unwrap(), 0, "poll timed out");
 }
 
-/// Builds a grant whose token is its name.
+/// Builds a grant that uses `name` as both the name and the access token.
 pub(super) fn grant(name: &str, permissions: &str, prefixes: &[&str]) -> Grant {
     Grant {
         name: name.to_owned(),

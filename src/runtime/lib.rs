@@ -1,7 +1,7 @@
 //! The thread-per-core runtime of a node: one worker and one I/O thread for each CPU core.
 //!
-//! A worker makes no decisions. It passes inputs to its shard of the [`protocol`](sloop_protocol) and performs the
-//! resulting effects. Workers share no mutable state and communicate by messages, so no request waits for a lock.
+//! A worker contains no protocol logic. It passes inputs to its shard of the [`protocol`](sloop_protocol) and performs
+//! the resulting effects. Workers share no mutable state and communicate by messages, so no request waits for a lock.
 //!
 //! Each module below uses only modules above it (`src/cli/tests/tidy.rs` checks this):
 //!

@@ -28,12 +28,12 @@ impl Signal {
         self.raised.set(false);
     }
 
-    /// Waits for the flag and lowers it.
+    /// Waits until the flag is raised, and then clears it.
     pub async fn wait(&self) {
         poll_fn(|context| if self.poll_raised(context) { Poll::Ready(()) } else { Poll::Pending }).await;
     }
 
-    /// Lowers the flag and returns true if it was raised. Otherwise registers the task to be woken.
+    /// Clears the flag and returns true if it was raised. Otherwise registers the task to be woken.
     pub fn poll_raised(&self, context: &Context) -> bool {
         let raised = self.raised.take();
         if !raised {

@@ -43,7 +43,7 @@ pub type Fetched = (Key, Result<Option<Arc<VersionSet>>, Unreadable>);
 /// The result of an [`IoJob`].
 #[derive(Debug)]
 pub enum IoCompletion {
-    /// Some or all keys of one fetch, in order.
+    /// The results for some or all keys of a fetch, in the order requested.
     Fetched { fetched: Vec<Fetched>, elapsed: Duration },
     /// A page of keys.
     Scanned { id: ScanId, page: Result<ScanPage, Unreadable> },
@@ -59,13 +59,13 @@ pub struct IoThread {
     pub clock: Clock,
     pub ring: Ring,
     pub lsm: Lsm,
-    /// The thread exits when the sender is dropped.
+    /// The job queue. The thread exits when the sender is dropped.
     pub jobs: flume::Receiver<IoJob>,
     pub maintenance: flume::Sender<MaintenanceCommand>,
     pub on_completion: Box<dyn Fn(IoCompletion) + Send>,
 }
 
-/// Bytes to read before passing them to the worker. The values of one fetch may not all fit into memory.
+/// Size in bytes at which a fetch passes its results so far to the worker, since all of them may not fit in memory.
 const FETCH_BATCH_BYTES: usize = 4 * 1024 * 1024;
 
 /// Interval at which [`IoThread::wait_while`] checks its condition. Reads interrupt the wait.
@@ -94,7 +94,8 @@ impl IoThread {
         }
     }
 
-    /// Interrupts a long job: serves point reads, defers other jobs, and yields the CPU in case a worker needs it.
+    /// Runs between the steps of a long job. Serves pending point reads, defers other jobs, and yields the CPU in case
+    /// a worker needs it.
     fn serve_reads(&self, deferred: &mut VecDeque<IoJob>) {
         std::thread::yield_now();
         for job in self.jobs.try_iter() {
@@ -106,7 +107,7 @@ impl IoThread {
         }
     }
 
-    /// Reads one page. The limit on a page ([`Lsm::scan`]) bounds how long a flush can wait behind a scan.
+    /// Reads one page of a scan. The page size limit ([`Lsm::scan`]) bounds how long a flush can wait behind a scan.
     fn scan(&self, id: ScanId, scan: Scan, unflushed: Vec<UnflushedKey>, deferred: &mut VecDeque<IoJob>) {
         let should_continue = || {
             self.serve_reads(deferred);
@@ -167,7 +168,7 @@ impl IoThread {
 
     fn write_flush(&self, flush: Arc<Flush>, deferred: &mut VecDeque<IoJob>) {
         let started_at = self.clock.instant();
-        // If the worker has exited, its WAL still has everything in the flush.
+        // The flush can be abandoned if the worker has exited, because all of its data is still in the WAL.
         if !self.wait_while(|| self.lsm.should_stall_flushes(), deferred) {
             return;
         }
@@ -179,8 +180,8 @@ impl IoThread {
         (self.on_completion)(IoCompletion::Flushed { outcome, elapsed: self.clock.instant().since(started_at) });
         if outcome.is_ok() {
             self.report(MaintenanceCommand::Flushed);
-            // Wait to drop the last reference here. The hints of a flush are many small allocations, and freeing them
-            // on the worker would delay requests.
+            // Wait for the worker to release the flush, so that it is freed on this thread. Its hints are many small
+            // allocations, and freeing them on the worker would delay requests.
             self.wait_while(|| Arc::strong_count(&flush) > 1, deferred);
         }
     }

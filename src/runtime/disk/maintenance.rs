@@ -21,14 +21,14 @@ use crate::entropy;
 use crate::storage::data_dir::corruption::{Corruption, remove_corrupt_tree};
 use crate::storage::lsm::{Lsm, LsmError, MAX_MAJOR_COMPACTION_BYTES, VerifiedPartition};
 
-/// Interval between two estimates of the amount of deleted data. Each reads the Merkle trees of all partitions, 2 MiB.
+/// Interval between estimates of the amount of deleted data. Each estimate reads all Merkle trees (2 MiB).
 const MAJOR_COMPACTION_INTERVAL: Duration = Duration::from_secs(60);
 
-/// After a major compaction, the next one waits for this multiple of its duration. So major compactions that reclaim
-/// nothing cost a twentieth of the disk's time.
+/// The pause after a major compaction, as a multiple of its duration. This limits major compactions that reclaim
+/// nothing to a twentieth of the disk's time.
 const MAJOR_COMPACTION_PAUSE_FACTOR: u32 = 20;
 
-/// Interval between two checks of the disk space and of the need for compaction. A flush also triggers one.
+/// Interval at which the thread checks the disk space and whether compaction is due. A flush also triggers a check.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Delay before retrying a compaction that failed because the disk was full.
@@ -46,7 +46,7 @@ pub enum MaintenanceCommand {
     Unreadable(Partition),
     /// A flush has added a table to the tree.
     Flushed,
-    /// The Merkle tree of this partition may not match its data.
+    /// Verify this partition's Merkle tree, which is suspected not to match the data.
     CheckTree(Partition),
     /// This partition was lost to corruption, and has been restored from other replicas.
     Restored(Partition),
@@ -56,7 +56,7 @@ pub enum MaintenanceCommand {
 /// The health of the LSM tree.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct StoreHealth {
-    /// Whether part of the tree is corrupt. The next start salvages it.
+    /// Whether part of the tree is corrupt. If so, the next startup salvages it by copying out the readable data.
     pub is_corrupt: bool,
     /// Partitions that are known to have unreadable keys.
     pub unreadable: BTreeSet<Partition>,
@@ -150,7 +150,7 @@ struct MaintenanceThread {
     compact_at: Instant,
     /// The earliest time for the next major compaction due to low disk space.
     free_space_at: Instant,
-    /// Whether anything was flushed since the last such compaction.
+    /// Whether anything has been flushed since the last major compaction for low disk space.
     may_have_garbage: bool,
     /// Whether the disk was full at the last check.
     is_full: bool,
@@ -250,7 +250,8 @@ impl MaintenanceThread {
         if !self.may_have_garbage || started_at < self.free_space_at || !lsm.is_short_of_space() {
             return;
         }
-        // Garbage also enlarges the reserve, so waiting any longer for spare capacity would soon stop puts.
+        // Garbage also increases the disk space reserve, so puts would soon be rejected if this kept waiting for spare
+        // capacity.
         let is_urgent = lsm.space().headroom() <= lsm.size().bytes_on_disk / 16;
         let is_cheap = (is_urgent || has_spare_capacity())
             && !lsm.should_stall_flushes()
@@ -269,8 +270,8 @@ impl MaintenanceThread {
         self.free_space_at = finished_at + pause;
     }
 
-    /// Runs one compaction step if one is due, and returns whether it did. In a corrupt tree, only the steps that read
-    /// a corrupt block fail.
+    /// Runs one compaction step if one is due, and returns whether it did. Compaction continues in a corrupt tree,
+    /// since only the steps that read a corrupt block fail.
     fn compact(&mut self) -> bool {
         if self.config.clock.instant() < self.compact_at {
             return false;
@@ -286,7 +287,7 @@ impl MaintenanceThread {
         if error.is_corruption() {
             if !self.health.is_corrupt {
                 self.on_corruption();
-                // The scrub finds the partitions that are affected.
+                // Start a scrub to find out which partitions are affected.
                 self.on_command(MaintenanceCommand::Scrub);
             }
             return MAJOR_COMPACTION_INTERVAL;
@@ -298,7 +299,7 @@ impl MaintenanceThread {
 
     fn major_compact_if_wasteful(&self) -> Result<(), LsmError> {
         let lsm = &self.config.lsm;
-        // Stalled flushes wait for regular compaction, which would have to wait for the major one.
+        // Stalled flushes are waiting for regular compaction, which a major compaction would block.
         if lsm.should_stall_flushes()
             || lsm.size().bytes_on_disk > MAX_MAJOR_COMPACTION_BYTES
             || !lsm.needs_major_compaction()?
@@ -344,9 +345,9 @@ impl MaintenanceThread {
         self.health.scrub = self.scrub.progress.clone();
     }
 
-    /// Replaces a corrupt file by a major compaction, which loses nothing if only its index is corrupt. Regular
-    /// compaction has to wait for this, and flushes wait for that once level 0 is deep, so it starts only while there
-    /// is spare capacity.
+    /// Rewrites a corrupt file by running a major compaction, which loses no data if only the file's index is corrupt.
+    /// A major compaction blocks regular compaction and can therefore stall flushes, so it starts only while there is
+    /// spare capacity.
     fn rewrite_corrupt_file(&mut self) {
         let MaintenanceConfig { lsm, has_spare_capacity, .. } = &self.config;
         if self.health.is_corrupt || !has_spare_capacity() || lsm.should_stall_flushes() {

@@ -1,4 +1,4 @@
-//! Builds Merkle snapshots of the LSM tree. Each gets its own thread, because it may need a full scan.
+//! Builds Merkle snapshots of the LSM tree. Each build runs on its own thread, because it may need a full scan.
 
 use std::thread::Builder;
 
@@ -7,7 +7,8 @@ use sloop_wire::ring::Ring;
 
 use crate::storage::lsm::{Lsm, LsmError};
 
-/// Starts building the snapshot of a token range. The receiver gets the snapshot or an error message.
+/// Starts building the snapshot of a range of ring tokens. The returned channel yields the snapshot or an error
+/// message.
 pub fn spawn_build(lsm: &Lsm, ring: Ring, range: TokenRange) -> flume::Receiver<Result<MerkleSnapshot, String>> {
     let (sender, receiver) = flume::bounded(1);
     let lsm = lsm.clone();

@@ -7,7 +7,8 @@
 
 use rustix::process::nice;
 
-/// The nice value of an I/O thread, which also serves cache misses. It gets a tenth of a CPU that a worker saturates.
+/// The nice value of an I/O thread, which also serves cache misses. It still gets a tenth of the CPU when competing
+/// with a busy worker.
 pub const IO_THREAD_NICE: i32 = 10;
 
 /// The nice value of the thread that compacts and scrubs.

@@ -61,10 +61,10 @@ pub struct ScrubProgress {
     pub merkle_mismatches: BTreeSet<Partition>,
 }
 
-/// The scrub in progress, or the wait for the next one.
+/// The state of the running scrub, or the schedule of the next one.
 pub(super) struct Scrub {
     interval: Option<Duration>,
-    /// Picks the first step at random, so that a scrub that restarts keep interrupting does not always read the same
+    /// Seed for choosing the first step at random, so that a node that restarts often does not always scrub the same
     /// files.
     seed: u64,
     steps: VecDeque<Step>,
@@ -159,8 +159,8 @@ fn check_file(file: TreeFile) -> ScrubResult {
 }
 
 fn check_partition(lsm: &Lsm, ring: Ring, partition: Partition) -> ScrubResult {
-    // Only this thread compacts, and flushes must not wait for the whole partition. A failure is reported by the next
-    // regular compaction step.
+    // Only this thread compacts, so it must relieve a flush stall even while it verifies a partition. If that fails,
+    // the next regular compaction step reports the error.
     let mut is_failing = false;
     let compact = || {
         if !is_failing && lsm.should_stall_flushes() {

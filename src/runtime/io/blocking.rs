@@ -56,7 +56,7 @@ impl Backend for Blocking {
     }
 
     async fn sleep(duration: Duration) {
-        // tokio would round a shorter sleep up, which would slow every group commit under slight backpressure.
+        // tokio rounds sleeps up to a millisecond, which would slow down every group commit under slight backpressure.
         if duration < Duration::from_millis(1) {
             Blocking::yield_to_io().await;
         } else {
@@ -171,7 +171,7 @@ impl BlockingThread {
         Ok(BlockingThread { calls })
     }
 
-    /// Runs `call` on the thread, and repeats it if a signal interrupts it.
+    /// Runs `call` on the thread, and retries it if a signal interrupts it.
     async fn call<T: Send + 'static>(&self, mut call: impl FnMut() -> io::Result<T> + Send + 'static) -> io::Result<T> {
         let (sender, result) = oneshot::channel();
         let run = move || {

@@ -87,7 +87,8 @@ pub(crate) trait Backend: Clone + 'static {
     /// Calls `fsync` on a directory, which makes the names of its files durable.
     async fn sync_directory(&self, path: &Path) -> io::Result<()>;
 
-    /// Closes a file and waits for that. A dropped file may be closed much later, and keeps its disk space until then.
+    /// Closes a file and waits until it is closed. A file that is merely dropped may be closed much later, and keeps
+    /// its disk space until then.
     async fn close(&self, file: Self::File);
 
     async fn remove(&self, path: &Path) -> io::Result<()>;
@@ -95,7 +96,7 @@ pub(crate) trait Backend: Clone + 'static {
 
 /// Waits for a worker's epoll set while the executor keeps running the other tasks.
 pub(crate) trait Watch: 'static {
-    /// Waits until the set has events or `interrupt` is raised. Returns true for events.
+    /// Waits until the epoll set has events or `interrupt` is raised. Returns true if there are events.
     async fn ready(&mut self, interrupt: &Signal) -> io::Result<bool>;
 
     /// Tells the executor that the worker is about to block in `epoll_wait` itself.

@@ -30,7 +30,7 @@ pub enum UringError {
 }
 
 impl UringError {
-    /// Explains an error of an io_uring system call.
+    /// Classifies the error of an io_uring system call.
     pub fn from_io(error: io::Error) -> UringError {
         use rustix::io::Errno;
         match Errno::from_io_error(&error) {
@@ -49,7 +49,7 @@ pub(crate) fn io_uring() -> Result<(), UringError> {
     ring.submit().map_err(UringError::from_io)?;
     let mut supported = Probe::new();
     ring.submitter().register_probe(&mut supported).map_err(UringError::from_io)?;
-    // This operation was added in Linux 5.8, after all of those that glommio requires.
+    // `Tee` was added in Linux 5.8, later than every operation that glommio requires, so it stands in for all of them.
     if supported.is_supported(opcode::Tee::CODE) { Ok(()) } else { Err(UringError::Missing) }
 }
 

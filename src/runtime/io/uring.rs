@@ -22,9 +22,9 @@ use super::probe::{self, UringError};
 use super::{Backend, OpenMode, Watch};
 use crate::signal::Signal;
 
-/// Effectively disables glommio's preemption timer, which only acts between two tasks; a worker's tasks yield by
-/// themselves. If a thread is descheduled until that timer fires, glommio considers it idle and puts it to sleep
-/// although it has runnable tasks.
+/// A timer period long enough to disable glommio's preemption, which is unnecessary because it only acts between tasks
+/// and a worker's tasks yield voluntarily. It is also harmful: if a thread is descheduled until the timer fires,
+/// glommio considers it idle and puts it to sleep although it has runnable tasks.
 const PREEMPT_NEVER: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
 #[derive(Clone, Copy, Debug)]
@@ -55,7 +55,8 @@ impl Backend for Uring {
         glommio::spawn_local(async {
             let mut pause = Duration::from_micros(1);
             let mut has_yielded = false;
-            // A timer that has expired by its first poll does not yield, and reading a slow clock takes over 1 µs.
+            // A timer that has already expired when first polled does not yield. That can happen if reading the clock
+            // takes over 1 µs, so retry with a longer pause.
             while !has_yielded {
                 let mut timer = Timer::new(pause);
                 poll_fn(|context| {
@@ -144,7 +145,8 @@ pub(crate) struct RingWatch {
 impl Watch for RingWatch {
     async fn ready(&mut self, interrupt: &Signal) -> io::Result<bool> {
         self.set_muted(false);
-        // A leftover poll that has completed would return immediately, and no other task would run.
+        // Handle a completed poll left over from an earlier wait. Otherwise this wait would return immediately, and no
+        // other task would run.
         poll_fn(|context| {
             self.armed.take_if(|armed| has_completed(armed, context));
             Poll::Ready(())
@@ -213,7 +215,8 @@ mod tests {
 
     const CORE: CoreId = CoreId(0);
 
-    /// Three threads that spin on one CPU until dropped, so that an executor there waits for more than one time slice.
+    /// Three threads that spin on one CPU until dropped, so that an executor on that CPU is descheduled for more than
+    /// one time slice.
     struct CpuHogs {
         cpu: CpuSet,
         done: Arc<AtomicBool>,

@@ -12,7 +12,7 @@ use metrics::Counter;
 use sloop_wire::types::{CoreId, NodeId};
 use tokio::sync::watch;
 
-/// A worker without a heartbeat for this long fails the liveness check. An idle worker beats twenty times as often.
+/// A worker without a heartbeat for this long fails the liveness check. This is twenty ticks of an idle worker.
 pub const LIVENESS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A worker without a heartbeat for this long has stalled. This is two ticks of an idle worker.
@@ -30,7 +30,7 @@ pub struct Heartbeats {
 
 #[derive(Debug, Default)]
 struct Heartbeat {
-    /// In milliseconds since `started`.
+    /// Time of the last heartbeat, in milliseconds since `started`.
     last_beat_ms: AtomicU64,
     wal_failed: AtomicBool,
     disk_full: AtomicBool,
@@ -53,13 +53,13 @@ struct Watchdog {
 /// The state of the links to one peer, from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum LinkState {
-    /// All links are connected, and the last probe has returned.
+    /// All links are connected, and the last probe was answered.
     Working,
-    /// The first connection attempt or the first probe has no result yet.
+    /// The first connection attempt or the first probe is still in progress.
     Connecting,
     /// A link was lost, or could not be established.
     Disconnected,
-    /// The links are connected, but a probe has timed out, and none has returned since.
+    /// The links are connected, but a probe has timed out, and none has been answered since.
     Stalled,
 }
 
@@ -94,7 +94,7 @@ impl Heartbeats {
         self.wake_stalled_at(self.uptime_ms());
     }
 
-    /// Records that the worker's WAL has failed, so that it accepts no writes until the node restarts.
+    /// Records that the worker's WAL has failed, which means that it rejects writes until the node restarts.
     pub fn set_wal_failed(&self, core: CoreId) {
         self.heartbeats[core.index()].wal_failed.store(true, Ordering::Relaxed);
     }
@@ -141,7 +141,8 @@ impl Heartbeats {
         u64::try_from(self.started.elapsed().as_millis()).expect("584 million years fit")
     }
 
-    /// Fails if a worker has sent no heartbeat for [`LIVENESS_TIMEOUT`], and names the one with the oldest.
+    /// Fails if a worker has sent no heartbeat for [`LIVENESS_TIMEOUT`]. The error names the worker whose last
+    /// heartbeat is the oldest.
     pub fn check_liveness(&self) -> Result<(), Unresponsive> {
         self.check_liveness_at(self.uptime_ms())
     }

@@ -12,10 +12,10 @@ use sloop_wire::types::{Instant, Key};
 /// One request in this many is sampled, on average.
 const SAMPLING: u64 = 32;
 
-/// Number of counters in a sketch. A key with more than 1/64 of a worker's samples always has one.
+/// Number of counters in a sketch. A key with more than 1/64 of a worker's samples is guaranteed a counter.
 const COUNTERS: usize = 64;
 
-/// A sketch covers this much time. Reports cover the current sketch and the previous one.
+/// Time span of one sketch. Reports combine the current sketch and the previous one.
 const WINDOW: Duration = Duration::from_secs(30);
 
 /// The hot keys and partition sizes of a worker or a node.
@@ -23,20 +23,22 @@ const WINDOW: Duration = Duration::from_secs(30);
 pub struct Hotspots {
     /// Estimated requests per second for all keys together, over the last 30 to 60 s.
     pub rate: f64,
-    /// Estimated requests per second for the hottest keys, in no order. A key may occur repeatedly: add up its rates.
+    /// Estimated requests per second for the hottest keys, unsorted. If a key occurs more than once, its rate is the
+    /// sum of its entries.
     pub keys: Vec<(Key, f64)>,
     /// The partitions that hold any data.
     pub partitions: Vec<(Partition, PartitionSummary)>,
 }
 
-/// The request sample of one worker.
+/// Samples the requests of one worker to find its hot keys.
 #[derive(Debug)]
 pub struct HotKeys {
     /// Requests until the next sample.
     countdown: u64,
-    /// State of a xorshift generator. Gaps are random so that a periodic workload cannot hide a key.
+    /// State of the xorshift generator that randomizes the gaps between samples, so that a periodic workload cannot
+    /// hide a key.
     random: u64,
-    /// Index of the window of `current`, counted from the start of the node.
+    /// Index of the time window that `current` covers, counted from startup.
     window: u32,
     current: Sketch,
     previous: Sketch,
@@ -57,7 +59,7 @@ struct Counter {
 }
 
 impl HotKeys {
-    /// Creates an empty sample. `seed` is any random number.
+    /// Creates an empty sampler. `seed` is any random number.
     pub fn new(seed: u64) -> HotKeys {
         HotKeys { countdown: 1, random: seed | 1, window: 0, current: Sketch::default(), previous: Sketch::default() }
     }
@@ -76,7 +78,7 @@ impl HotKeys {
         self.advance(now);
         let covered = now.since(Instant(0) + WINDOW * self.window.saturating_sub(1)).max(Duration::from_secs(1));
         let rate = |samples: u32| f64::from(samples) * SAMPLING as f64 / covered.as_secs_f64();
-        // A key that was sampled once is noise.
+        // A key that was sampled only once is noise.
         let counters = self.current.counters.iter().chain(&self.previous.counters);
         let hot = counters.filter(|counter| counter.count - counter.error > 1);
         Hotspots {

@@ -191,7 +191,7 @@ impl ShardMetrics {
         self.divergence_age.set(stats.differing_since.map_or(0.0, |since| now.since(since).as_secs_f64()));
         let unknown = if stats.leaves_differing == 0 { 0.0 } else { f64::NAN };
         self.repair_left.set(repair_left.map_or(unknown, |left| left.as_secs_f64()));
-        // If the replicas have never been in sync, this is the uptime, because the clock starts at zero.
+        // If the replicas have never been in sync, the age equals the uptime, because the clock starts at zero.
         self.in_sync_age.set(now.since(stats.in_sync_at.unwrap_or_default()).as_secs_f64());
     }
 }

@@ -1,5 +1,5 @@
-//! The status of a node: how much data it holds, and the progress of its repairs and transfers. Each worker publishes
-//! its part once per tick, and the control thread adds them up.
+//! The status of a node: how much data it holds, and the progress of its repairs and partition transfers (streaming).
+//! Each worker publishes its part once per tick, and the control thread adds the parts up.
 
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
@@ -11,7 +11,8 @@ use sloop_wire::types::{CoreId, Instant};
 /// Minimum time over which a rate is measured.
 const MIN_RATE_WINDOW: Duration = Duration::from_secs(1);
 
-/// A rate covers one to two of these windows, so that a pause of a few seconds hardly changes a time estimate.
+/// Rates are averaged over one to two of these windows, so that a pause of a few seconds hardly changes the estimated
+/// time remaining.
 const RATE_WINDOW: Duration = Duration::from_secs(30);
 
 /// The data size and the repair progress of a node, or of one of its workers.
@@ -27,11 +28,11 @@ pub struct NodeStatus {
     pub disk_bytes: u64,
     /// Number of hints awaiting delivery.
     pub hints: u64,
-    /// Number of partitions that have moved to other nodes, but still have keys here.
+    /// Number of partitions that have moved to other nodes, but still have keys on this node.
     pub unowned_partitions: u64,
     /// Number of partitions that are known to differ from another replica.
     pub out_of_sync_partitions: u64,
-    /// Number of transfers in the current layout change: one per gained partition and source replica.
+    /// Number of transfers in the current layout change: one per incoming partition and source replica.
     pub transfers: u64,
     /// Number of those transfers that have not completed.
     pub transfers_left: u64,
@@ -76,7 +77,7 @@ impl NodeStatus {
         }
     }
 
-    /// Returns whether there are neither keys nor hints, so nothing that other nodes could lack.
+    /// Returns whether there are neither keys nor hints, and therefore no data that other nodes might still need.
     pub fn is_empty(&self) -> bool {
         self.keys == 0 && self.hints == 0
     }
@@ -154,7 +155,7 @@ impl StatusPublisher {
     }
 
     /// Fills in the transfer and repair rates, and then publishes and returns the status. If another thread is reading
-    /// the previous status, this one is skipped, and the next tick replaces it.
+    /// the previous status, publishing is skipped until the next tick.
     pub fn publish(&mut self, now: Instant, mut status: NodeStatus) -> NodeStatus {
         status.transfers_rate = self.transfers.measure(now, status.transfers_bytes, status.transfers_left > 0);
         status.leaves_rate = self.repairs.measure(now, status.leaves_synced * 3_600, status.leaves > 0);
@@ -168,14 +169,14 @@ impl StatusPublisher {
 /// Measures how fast a counter grows, over the current and the previous [`RATE_WINDOW`].
 #[derive(Debug, Default)]
 struct RateMeter {
-    /// The time and the counter at the start of each window.
+    /// The time and the counter's value at the start of each window.
     previous: (Instant, u64),
     current: (Instant, u64),
     per_second: u64,
 }
 
 impl RateMeter {
-    /// Returns the rate per second. While the work is not active, the rate is 0 and the measurement restarts.
+    /// Returns the rate per second. While `is_active` is false, the rate is 0 and the measurement restarts.
     fn measure(&mut self, now: Instant, count: u64, is_active: bool) -> u64 {
         if !is_active {
             *self = RateMeter { previous: (now, count), current: (now, count), per_second: 0 };

@@ -50,7 +50,7 @@ const OUTCOMES: [&str; 6] = ["ok", "rejected", "quorum", "overloaded", "error", 
 /// Values of the `class` label: a timeout below 50 ms, below 500 ms, or longer.
 const CLASSES: [&str; 3] = ["tight", "short", "long"];
 
-/// Values of the `outcome` label of deadlines.
+/// Values of the `outcome` label of the deadline metric.
 const DEADLINES: [&str; 3] = ["met", "degraded", "missed"];
 
 const ENGINE_GAUGES: [Metric<EngineStats>; 8] = [
@@ -96,7 +96,7 @@ pub struct WorkerMetrics {
     recorder: SharedRecorder,
 }
 
-/// The recorder of all workers. They keep it, because a new peer needs new metrics.
+/// The metrics recorder that all workers share. They retain it to register metrics for new peers.
 pub type SharedRecorder = Arc<dyn Recorder + Send + Sync>;
 
 pub struct PeerMetrics {
@@ -120,7 +120,7 @@ const TRAFFIC: [(Traffic, &str); 5] = [
     (Traffic::Check, "check"),
 ];
 
-/// A worker's traffic of one kind with one peer.
+/// The metrics for one kind of traffic between a worker and one peer.
 pub struct TrafficMetrics {
     requests: Counter,
     sent_bytes: Counter,
@@ -156,7 +156,7 @@ impl PeerMetrics {
 }
 
 impl WorkerMetrics {
-    /// Registers the metrics of one worker, which the exporter then shows starting at zero.
+    /// Registers the metrics of one worker, so that they are exported with a value of zero from the start.
     pub fn new(recorder: SharedRecorder, core: CoreId) -> WorkerMetrics {
         with_local_recorder(&Arc::clone(&recorder), || WorkerMetrics::register(&core.to_string(), recorder))
     }
@@ -261,7 +261,7 @@ impl WorkerMetrics {
         self.cache_misses.absolute(stats.cache_misses);
     }
 
-    /// Records a completed request. The latency of failures is left out, because they must not look like fast
+    /// Records a completed request. The latency of failed requests is not recorded, so that they do not look like fast
     /// successes.
     pub fn record_operation(&self, kind: OperationKind, class: DeadlineClass, outcome: &Outcome, latency: Duration) {
         let label = outcome_label(outcome);
@@ -282,7 +282,8 @@ impl WorkerMetrics {
     }
 }
 
-/// An index into `KINDS`. It is stored while the request is in flight, since the request itself moves to the shard.
+/// A request's kind, as an index into `KINDS`. The worker saves it for the metrics, because the request itself is moved
+/// into the shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OperationKind(usize);
 

@@ -1,4 +1,5 @@
-//! Authentication and authorization of clients: bearer tokens, their permissions and their key prefixes.
+//! Authentication and authorization of clients: access tokens (bearer tokens), their permissions and their key
+//! prefixes.
 //!
 //! The control thread checks a connection's token once, in the handshake. The worker that serves the connection caches
 //! the token's [`Access`] until the configuration is reloaded, so authorizing a request of an unrestricted token costs
@@ -16,19 +17,19 @@ use sloop_wire::types::Key;
 
 use crate::fair::Tenant;
 
-/// Name of requests without a valid token, in metrics and logs.
+/// The name under which requests without a valid access token appear in metrics and logs.
 pub const ANONYMOUS: &str = "anonymous";
 
-/// Name of the other nodes of the cluster, in metrics and logs.
+/// The name under which requests from other nodes appear in metrics and logs.
 pub const NODE: &str = "node";
 
-/// Prefix of the tokens that nodes use with each other.
+/// Prefix of node tokens, with which nodes authenticate their HTTP requests to each other.
 const NODE_TOKEN_PREFIX: &str = "node-";
 
 /// Domain separator of the MAC in a node token.
 const NODE_TOKEN_PURPOSE: &str = "http";
 
-/// SHA-256 of a token. Tokens are long random numbers, so an unsalted hash is enough.
+/// SHA-256 of an access token. Tokens are long random numbers, so an unsalted hash is enough.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TokenHash(pub [u8; 32]);
 
@@ -38,14 +39,14 @@ impl TokenHash {
     }
 }
 
-/// Redacts the hash, because a token that a person has chosen could be guessed from it.
+/// Redacts the hash, because a human-chosen token could be brute-forced from it.
 impl fmt::Debug for TokenHash {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("(hash)")
     }
 }
 
-/// A permission that a token can have.
+/// A permission that an access token can have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Permission {
@@ -115,7 +116,7 @@ impl fmt::Display for Permissions {
     }
 }
 
-/// A token and what it allows.
+/// An access token, with its permissions and key prefixes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Grant {
     /// Name of the token in metrics and logs. Several tokens can share a name.
@@ -126,7 +127,8 @@ pub struct Grant {
     pub prefixes: Vec<Vec<u8>>,
 }
 
-/// The authorization of an authenticated client. Each failed check returns [`ServerError::Forbidden`], and is counted.
+/// The authorization of an authenticated client. A failed check returns [`ServerError::Forbidden`] and increments the
+/// counter of denied requests.
 #[derive(Debug)]
 pub struct Access {
     grant: Grant,
@@ -147,12 +149,12 @@ impl Access {
         &self.grant.name
     }
 
-    /// Returns the tenant whose shares the token uses.
+    /// Returns the tenant that this token's requests are charged to.
     pub fn tenant(&self) -> Tenant {
         self.tenant
     }
 
-    /// Checks that the token may write a key, before the value has been received.
+    /// Checks that the token may write a key. This can be called before the value has been received.
     pub fn check_write(&self, key: &Key) -> Result<(), ServerError> {
         self.require(Permission::Write)?;
         self.require_prefix(key.as_bytes())
@@ -177,7 +179,7 @@ impl Access {
         self.require_prefix(b"")
     }
 
-    /// Returns whether reports may reveal to this token the keys that start with `prefix_or_key`.
+    /// Returns whether reports may show this client the keys that start with `prefix_or_key`.
     pub fn may_reveal(&self, prefix_or_key: &[u8]) -> bool {
         let Grant { permissions, prefixes, .. } = &self.grant;
         if prefixes.is_empty() {
@@ -211,16 +213,16 @@ impl Access {
     }
 }
 
-/// The currently valid tokens. Clones are cheap.
+/// Authenticates clients against the currently valid access tokens. Clones are cheap.
 #[derive(Clone, Debug)]
 pub struct Authenticator(Arc<TokenTable>);
 
 #[derive(Debug)]
 struct TokenTable {
     tokens: BTreeMap<TokenHash, Arc<Access>>,
-    /// The access of every client if no token is configured.
+    /// The access granted to every client if no token is configured.
     anonymous: Option<Arc<Access>>,
-    /// The access of other nodes over HTTP.
+    /// The access granted to HTTP requests from other nodes.
     node: Arc<Access>,
     /// The cluster secret, from which node tokens are derived.
     node_secret: Option<Secret>,
@@ -229,8 +231,8 @@ struct TokenTable {
 }
 
 impl Authenticator {
-    /// Creates an authenticator that accepts the tokens in `grants`, and nodes that know the secret. Without any grant,
-    /// it accepts every client. `denied` returns the counter of denied requests for a token name.
+    /// Creates an authenticator that accepts the access tokens in `grants`, and nodes that know the cluster secret. If
+    /// `grants` is empty, it accepts every client. `denied` returns the counter of denied requests for a token name.
     pub fn new(
         grants: impl IntoIterator<Item = Grant>,
         node_secret: Option<Secret>,
@@ -259,7 +261,7 @@ impl Authenticator {
         }))
     }
 
-    /// Returns whether clients need no token.
+    /// Returns whether authentication is disabled, so that clients need no access token.
     pub fn is_open(&self) -> bool {
         self.0.anonymous.is_some()
     }
@@ -298,7 +300,8 @@ impl Authenticator {
 
 #[cfg(any(test, feature = "test-util"))]
 impl Authenticator {
-    /// Creates an authenticator that grants all permissions to `token`, or to everybody. Nodes share a secret.
+    /// Creates an authenticator with a cluster secret that grants all permissions to `token`, or to every client if it
+    /// is `None`.
     pub fn simple(token: Option<&str>) -> Authenticator {
         let all = |token: &str| Grant {
             name: "default".to_owned(),

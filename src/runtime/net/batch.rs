@@ -33,7 +33,7 @@ impl Batch {
         self.missing == 0
     }
 
-    /// Replaces values by errors, starting with the last item, until the response fits into a frame.
+    /// Replaces values with errors, starting at the last item, until the response fits into a frame.
     fn enforce_size_limit(&mut self) {
         for outcome in self.outcomes.iter_mut().rev().flatten() {
             if self.total_value_bytes <= MAX_RESPONSE_FRAME_BYTES {

@@ -29,7 +29,7 @@ pub struct Dialed {
     pub socket: TcpStream,
     pub tls: Option<Box<Session>>,
     pub leftover: Bytes,
-    /// Maximum number of requests in flight that the peer accepts.
+    /// The peer's limit on requests in flight on this connection.
     pub max_in_flight: u32,
     /// The negotiated protocol version.
     pub version: u16,

@@ -1,8 +1,8 @@
 //! An inbound connection from a client or a peer, with its backpressure limits and timeouts.
 //!
-//! Nothing here blocks: [`connections`](crate::worker::connections) calls these methods when the socket is ready. A
-//! connection is not read while it has too many requests in flight or too many unsent response bytes, so a client that
-//! does not read its responses is pushed back through TCP. Slow and idle connections time out.
+//! Nothing here blocks: [`connections`](crate::worker::connections) calls these methods when the socket is ready. The
+//! worker stops reading from a connection that has too many requests in flight or too many unsent response bytes, so a
+//! client that does not read its responses gets TCP backpressure. Slow and idle connections time out.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -36,21 +36,22 @@ use crate::net::stream::{ReadError, Stream};
 /// Maximum number of requests in flight on one client connection. The handshake announces this limit.
 pub const MAX_CLIENT_REQUESTS: usize = 1_024;
 
-/// A connection with more unsent response bytes is not read. Peers read promptly, but need a higher limit for the
-/// responses that all their clients request in one iteration.
+/// Limits on unsent response bytes, above which the worker stops reading from a connection. Peers read promptly, but
+/// need a higher limit because one connection carries the responses for all of their clients.
 const MAX_UNSENT_CLIENT_BYTES: usize = 1024 * 1024;
 const MAX_UNSENT_PEER_BYTES: usize = 8 * 1024 * 1024;
 
-/// A client must finish sending a frame within this time, and must make progress reading responses within this time.
+/// Timeout for a client to finish sending a frame, and for it to make progress reading its responses.
 pub const CLIENT_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Timeout for a peer that stops sending in the middle of a frame, while others wait for the memory reserved for it.
+/// Timeout for a peer that stops sending in the middle of a frame. Other requests may be waiting for the memory
+/// reserved for that frame.
 const PEER_STALL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The shorter timeout for reading responses that applies while the response memory is full.
+/// Timeout for a client to make progress reading its responses while the response memory is full.
 const OVERLOADED_WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Each smaller response lowers the estimate of a client's response size by `1 / RESPONSE_DECAY_DIVISOR`.
+/// Decay of the estimate of a client's response size: each smaller response lowers it by `1 / RESPONSE_DECAY_DIVISOR`.
 const RESPONSE_DECAY_DIVISOR: usize = 16;
 
 /// The capacity that an empty buffer shrinks to.
@@ -74,7 +75,7 @@ pub struct Accepted {
 /// The remote end of an inbound connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Caller {
-    /// A client that has presented this token.
+    /// A client, with the hash of its access token.
     Client(TokenHash),
     /// A worker of another node.
     Peer(NodeId),
@@ -87,11 +88,11 @@ pub struct Connection {
     pub token: u64,
     pub peer: SocketAddr,
     pub caller: Caller,
-    /// The client's authorization. `None` for a peer, and after the token was revoked.
+    /// The client's authorization. `None` for a peer, or if the access token has been revoked.
     access: RefCell<Option<Arc<Access>>>,
     tenant: Cell<Tenant>,
-    /// The tenant that is charged for the buffers. Unlike `tenant`, it does not change with a reload, so memory is
-    /// released from the account that it was charged to.
+    /// The tenant that is charged for the connection's buffers. Unlike `tenant`, it does not change when the access
+    /// tokens are reloaded, so memory is always released from the tenant that it was charged to.
     pub account: Tenant,
     stream: Stream,
     /// Bytes of memory that are reserved for the incoming request.
@@ -99,9 +100,9 @@ pub struct Connection {
     awaits_reservation: Cell<bool>,
     /// Bytes read since the connection was last scheduled.
     read_bytes: Cell<usize>,
-    /// Bytes charged for input without a reservation: buffered bytes and deferred requests.
+    /// Bytes charged for input that has no memory reservation: buffered bytes and deferred requests.
     input_charge: Cell<usize>,
-    /// Requests that have been read, but wait until there is memory for their responses.
+    /// Requests that have been read, but are waiting until there is memory for their responses.
     deferred: RefCell<VecDeque<QueuedRequest>>,
     in_flight: Cell<usize>,
     max_in_flight: usize,
@@ -111,18 +112,18 @@ pub struct Connection {
     dirty: Cell<bool>,
     is_draining: Cell<bool>,
     delay: Cell<QueueingDelay>,
-    /// Backpressure: the connection is not read until memory is available.
+    /// Whether reading is paused until memory is available (backpressure).
     is_paused: Cell<bool>,
     is_scheduled: Cell<bool>,
     ready_queue: Rc<ReadyQueue<Connection>>,
     /// When the first bytes of an incomplete frame arrived.
     partial_frame_since: Cell<Option<Instant>>,
-    /// When the client last made progress reading, while responses are unsent.
+    /// When the client last made progress reading its responses, or `None` if all of them have been sent.
     unsent_since: Cell<Option<Instant>>,
     _slot: Slot,
 }
 
-/// Why a connection delivers no more requests.
+/// The reason why no more requests can be read from a connection.
 #[derive(Debug)]
 pub enum Disconnect {
     Closed,
@@ -149,8 +150,8 @@ pub struct QueuedRequest {
     pub reserved_bytes: usize,
 }
 
-/// A decoded frame, or the reason why it is invalid. Later frames can be read in both cases. Both variants are boxed,
-/// because a request takes 200 bytes and is moved often.
+/// A decoded frame, or the reason why it is invalid. In either case, later frames can still be read. Both variants are
+/// boxed, because a request takes 200 bytes and is moved often.
 pub type Decoded = Result<Box<ReceivedRequest>, Box<ServerError>>;
 
 impl ReceivedRequest {
@@ -225,7 +226,7 @@ impl Connection {
         self.tenant.get()
     }
 
-    /// Re-authenticates the client against the current tokens. Fails if its token has been revoked.
+    /// Re-authenticates the client after a configuration reload. Fails if its access token has been revoked.
     pub fn renew_access(&self, authenticator: &Authenticator) -> Result<(), ServerError> {
         let Caller::Client(token) = &self.caller else { return Ok(()) };
         self.access.replace(None);
@@ -235,7 +236,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Checks that the client's token allows a request, and has not been revoked.
+    /// Checks that the client's access token allows a request, and has not been revoked.
     pub fn check(&self, request: &Request) -> Result<(), ServerError> {
         self.access.borrow().as_ref().ok_or(ServerError::Unauthorized)?.check(request)
     }
@@ -283,8 +284,8 @@ impl Connection {
         self.partial_frame_bytes().unwrap_or(0).saturating_sub(self.stream.buffered_bytes())
     }
 
-    /// Estimates the memory of the input that no reservation covers, and returns the previous and the new estimate in
-    /// bytes. `max_read_bytes` is the size of one read.
+    /// Updates the estimate of the memory held by input that has no reservation. Returns the previous and the new
+    /// estimate, in bytes. `max_read_bytes` is the size of one socket read.
     pub fn update_input_charge(&self, max_read_bytes: usize) -> (usize, usize) {
         let previous = self.input_charge.get();
         let buffered = self.stream.buffered_bytes();
@@ -302,12 +303,12 @@ impl Connection {
         (previous, charge)
     }
 
-    /// Returns whether the connection is queued for a reservation.
+    /// Returns whether the connection is waiting for a memory reservation.
     pub fn awaits_reservation(&self) -> bool {
         self.awaits_reservation.get()
     }
 
-    /// Sets whether the connection is queued for a reservation.
+    /// Sets whether the connection is waiting for a memory reservation.
     pub fn set_awaits_reservation(&self, awaits_reservation: bool) {
         self.awaits_reservation.set(awaits_reservation);
     }
@@ -327,7 +328,7 @@ impl Connection {
         self.pause();
     }
 
-    /// Returns whether any request is deferred. Later requests wait behind it.
+    /// Returns whether any request is deferred. If so, later requests must queue behind it.
     pub fn has_deferred(&self) -> bool {
         !self.deferred.borrow().is_empty()
     }
@@ -366,7 +367,7 @@ impl Connection {
         Ok(Some((id, request)))
     }
 
-    /// Estimates how long a request has been queued on its way here. Returns zero if it carries no send time.
+    /// Estimates how long a request spent in queues before it was read. Returns zero if it carries no send time.
     pub fn queueing_delay(&self, now: Instant, request: &Request) -> Duration {
         let Some(sent) = request.options().send_time else { return Duration::ZERO };
         let mut estimator = self.delay.get();
@@ -419,7 +420,8 @@ impl Connection {
         !self.dirty.replace(true)
     }
 
-    /// Writes buffered bytes until the socket is full, or discards them if it is closed. Returns the bytes freed.
+    /// Writes buffered bytes until the socket is full, or discards them if the connection is closed. Returns the number
+    /// of bytes freed.
     pub fn send(self: &Rc<Self>, now: Instant) -> usize {
         self.dirty.set(false);
         let before = self.stream.unsent_bytes();
@@ -431,7 +433,7 @@ impl Connection {
             self.close();
         }
         if self.is_closed() {
-            // This only discards the buffer, so it cannot fail.
+            // On a closed socket, `send` only discards the buffer and cannot fail.
             let _ = self.stream.send();
         }
         let unsent = self.stream.unsent_bytes();
@@ -479,7 +481,7 @@ impl Connection {
             Caller::Client(_) => {
                 exceeds(partial_frame_since, CLIENT_STALL_TIMEOUT) || (self.is_idle() && idle_for > idle_timeout)
             }
-            // Peers have no idle timeout, because TCP keepalive detects those that are gone.
+            // Peers have no idle timeout, because TCP keepalive detects dead peers.
             Caller::Peer(_) => partial_frame_since.is_some() && idle_for > PEER_STALL_TIMEOUT,
         };
         let write_timeout = if overloaded { OVERLOADED_WRITE_TIMEOUT } else { CLIENT_STALL_TIMEOUT };

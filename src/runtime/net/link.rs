@@ -27,16 +27,17 @@ use crate::net::MAX_PEER_REQUESTS;
 use crate::net::ready_queue::ReadyQueue;
 use crate::net::stream::{ReadError, Stream};
 
-/// A link is closed if a response is overdue by this much, and nothing else has arrived for as long.
+/// A link is closed if a response is overdue by this long and nothing else has arrived in that time.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A link is closed if a response is overdue by this much, whatever else arrives. So every request completes.
+/// A link is closed if a response is overdue by this long, even if other responses arrive. This guarantees that every
+/// request completes.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The capacity that an empty buffer shrinks to, which is enough for the requests of one iteration.
 const IDLE_BUFFER_BYTES: usize = 64 * 1024;
 
-/// The correlation id of all probes. Those of requests are at least 2^32.
+/// The correlation id of all probes. It cannot collide with request ids, which are at least 2^32.
 const PROBE_ID: CorrelationId = CorrelationId(1);
 
 /// The node and the worker that a link connects to.
@@ -48,7 +49,7 @@ pub struct Link {
     pub token: u64,
     pub to: LinkId,
     pub stream: Stream,
-    /// Indexed by correlation id.
+    /// The requests in flight, by correlation id.
     in_flight: RefCell<SlotMap<DefaultKey, SentRequest>>,
     max_in_flight: usize,
     pub(super) connected_at: Instant,
@@ -62,7 +63,7 @@ pub struct OutboundRequest<'a> {
     /// The shard's id for the request.
     pub id: PeerRequestId,
     pub sender: SenderState,
-    /// When the response becomes useless.
+    /// The time after which the response is no longer useful.
     pub deadline: Instant,
     pub request: &'a PeerRequest,
     pub traffic: Traffic,
@@ -207,7 +208,8 @@ impl Link {
         !self.dirty.replace(true)
     }
 
-    /// Writes buffered bytes until the socket is full, or discards them if it is closed. Returns the bytes freed.
+    /// Writes buffered bytes until the socket is full, or discards them if the link is closed. Returns the number of
+    /// bytes freed.
     pub fn send(self: &Rc<Self>) -> usize {
         self.dirty.set(false);
         let before = self.stream.unsent_bytes();
@@ -216,7 +218,7 @@ impl Link {
             self.close();
         }
         if self.stream.is_closed() {
-            // This only discards the buffer, so it cannot fail.
+            // On a closed socket, `send` only discards the buffer and cannot fail.
             let _ = self.stream.send();
         }
         before - self.stream.unsent_bytes()

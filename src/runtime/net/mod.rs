@@ -15,5 +15,5 @@ pub mod outbound;
 mod probe;
 
 /// Maximum number of requests in flight on one connection between nodes, which carries the requests of all clients of a
-/// worker. Both ends know this limit, and a peer that exceeds it is not read from.
+/// worker. Both ends know this limit, and the receiver stops reading from a peer that exceeds it.
 pub const MAX_PEER_REQUESTS: usize = 16_384;

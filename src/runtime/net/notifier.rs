@@ -30,7 +30,7 @@ impl Notifier {
     pub fn notify(&self) {
         self.has_messages.store(true, SeqCst);
         if self.is_sleeping.swap(false, SeqCst) {
-            // The write only fails when the counter is full, and then the worker is awake.
+            // The write fails only if the eventfd's counter is full, in which case the worker is woken anyway.
             let _ = rustix::io::write(&self.event, &1_u64.to_ne_bytes());
         }
     }
@@ -40,7 +40,8 @@ impl Notifier {
         self.has_messages.load(Relaxed) && self.has_messages.swap(false, SeqCst)
     }
 
-    /// Announces that the worker is about to sleep. Returns false if there are messages, and then it must stay awake.
+    /// Announces that the worker is about to sleep. Returns false if messages are pending, in which case it must stay
+    /// awake.
     ///
     /// No wake-up is lost: both sides write before they read, so either the worker sees the message here, or the sender
     /// sees that the worker is asleep.

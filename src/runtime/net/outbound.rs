@@ -36,22 +36,24 @@ use crate::metrics::worker::{PeerMetrics, WorkerMetrics};
 pub(super) const MIN_BACKOFF: Duration = Duration::from_millis(50);
 pub(super) const MAX_BACKOFF: Duration = Duration::from_secs(2);
 
-/// A dial request without a result for this long was lost, because the mailbox was full or the dialer has exited.
+/// A dial request with no result after this long is considered lost, as happens if the worker's mailbox was full or the
+/// dialer has exited.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A link that has lasted this long resets the backoff.
+/// The backoff is reset once a link has stayed up for this long.
 const STABLE_LINK_AGE: Duration = Duration::from_secs(2);
 
 /// Maximum buffered bytes on one link. A larger request is accepted if the buffer is empty.
 const MAX_QUEUED_BYTES: usize = 16 * 1024 * 1024;
 
-/// Bytes that each link may buffer regardless of the others, so that a peer that does not read affects no other peer.
+/// Bytes that each link may buffer even if the pool's limit has been reached, so that a peer that stops reading cannot
+/// block requests to other peers.
 const GUARANTEED_QUEUED_BYTES: usize = 256 * 1024;
 
 /// Interval between two checks for links that have timed out.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Maximum number of peers with their own metric label. Labels are never removed, so later peers share one.
+/// Maximum number of peers with their own metric label. Labels are never removed, so any further peers share one label.
 const MAX_PEER_LABELS: usize = 1_000;
 const OVERFLOW_LABEL: &str = "(other)";
 
@@ -76,7 +78,7 @@ pub struct LinkPool {
 
 struct Peer {
     member: Member,
-    /// One for each worker of the member.
+    /// One slot for each of the peer's workers.
     slots: Vec<LinkSlot>,
     prober: Prober,
     metrics: Rc<PeerMetrics>,
@@ -87,7 +89,7 @@ struct LinkSlot {
     state: SlotState,
     /// Number of failed attempts since the last success.
     failures: u32,
-    /// The time of its entry in [`LinkPool::due`].
+    /// The time under which this link is listed in [`LinkPool::due`].
     due: Option<Instant>,
 }
 
@@ -116,7 +118,7 @@ impl LinkPool {
         }
     }
 
-    /// Applies a new cluster view. Returns the requests that are lost because members have left or changed.
+    /// Applies a new cluster view. Returns the requests that were in flight to members that have left or changed.
     pub fn on_view(&mut self, now: Instant, view: &View, metrics: &WorkerMetrics) -> Vec<PeerRequestId> {
         let is_unchanged = |peer: &Peer| {
             let member = view.member(peer.member.node);
@@ -215,7 +217,7 @@ impl LinkPool {
         slot.is_some_and(|slot| matches!(slot.state, SlotState::Dialing { attempt: current } if current == attempt))
     }
 
-    /// Installs a link for which [`LinkPool::is_dialing`] holds.
+    /// Installs a newly connected link. [`LinkPool::is_dialing`] must be true for its attempt.
     pub fn on_up(&mut self, link: &Rc<Link>) {
         let (node, core) = link.to;
         self.set_due(link.to, None);
@@ -229,14 +231,14 @@ impl LinkPool {
         self.peers.iter().map(|(node, peer)| (*node, peer.state()))
     }
 
-    /// Records that a probe has returned on this link.
+    /// Records that a probe was answered on this link.
     pub fn on_probe(&mut self, now: Instant, link: &Link) {
         if let Some(peer) = self.peers.get_mut(&link.to.0) {
             peer.prober.on_returned(now, peer.slots.len());
         }
     }
 
-    /// Shortens the backoff of the links to a peer that has connected to this worker, and so is probably back.
+    /// Shortens the reconnect backoff for a peer that has just connected to this worker, since it is probably up again.
     pub fn on_accepted(&mut self, now: Instant, node: NodeId) {
         let Some(peer) = self.peers.get(&node) else { return };
         let soon = now + MIN_BACKOFF;
@@ -249,7 +251,7 @@ impl LinkPool {
         }
     }
 
-    /// Schedules a reconnect for a closed link, and returns the requests that are lost with it.
+    /// Schedules a reconnect for a closed link, and returns the requests that were in flight on it.
     pub fn on_lost(&mut self, now: Instant, link: &Rc<Link>) -> Vec<PeerRequestId> {
         self.send(link);
         let (node, core) = link.to;
@@ -300,7 +302,8 @@ impl LinkPool {
                         self.dirty.push(Rc::clone(link));
                     }
                 }
-                // Requests in flight may still succeed. If they do not, the link times out.
+                // Only close an idle link, since requests in flight may still succeed. If they do not, the link times
+                // out.
                 Action::Reconnect if link.in_flight() == 0 => link.close(),
                 Action::Reconnect | Action::Wait => {}
             }
@@ -443,7 +446,7 @@ impl Peer {
     }
 }
 
-/// Returns the backoff after a failed attempt that followed `failures` others. Half of it is jitter.
+/// Returns the backoff after a failed attempt, given the number of earlier `failures`. Half of the delay is jitter.
 fn backoff(failures: u32, jitter: u64) -> Duration {
     let max_backoff = Backoff { min: 2 * MIN_BACKOFF, max: MAX_BACKOFF }.delay(failures.saturating_add(1));
     let half = max_backoff / 2;

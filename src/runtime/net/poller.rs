@@ -5,7 +5,8 @@
 //! registers its sockets once in an edge-triggered epoll set, and one call per iteration reports all of them.
 //!
 //! A timerfd and the worker's [`Notifier`] are in the set too. If the executor has nothing else to do, the worker waits
-//! for the set with one system call. Otherwise the executor waits for it, which takes glommio a dozen.
+//! on the set directly, with one system call. Otherwise it waits through the executor, which takes a dozen with
+//! glommio.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -22,13 +23,13 @@ const MAX_EVENTS: usize = 512;
 
 const NO_WAIT: Timespec = Timespec { tv_sec: 0, tv_nsec: 0 };
 
-/// The token of the timer and of the notifier, which only interrupt a wait.
+/// The epoll token of the timer and the notifier, whose only purpose is to interrupt a wait.
 const NO_SOCKET: u64 = u64::MAX;
 
 /// The events on a socket since the last poll.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Readiness {
-    /// The token that the socket was added with.
+    /// The epoll token that the socket was registered with.
     pub token: u64,
     /// Data, EOF or an error has arrived.
     pub readable: bool,
@@ -43,7 +44,7 @@ pub struct Poller {
     epoll: OwnedFd,
     timer: OwnedFd,
     events: Vec<epoll::Event>,
-    /// Whether `events` come from a wait, and have not been reported yet.
+    /// Whether `events` holds the results of a wait that have not been reported yet.
     has_waited: bool,
 }
 
@@ -55,8 +56,8 @@ impl Poller {
     pub fn new(notifier: &Notifier) -> io::Result<Poller> {
         let epoll = epoll::create(CreateFlags::CLOEXEC)?;
         let timer = timerfd_create(TimerfdClockId::Monotonic, TimerfdFlags::CLOEXEC | TimerfdFlags::NONBLOCK)?;
-        // These descriptors are never read. The timer is level-triggered, so no wait misses an expiry until it is armed
-        // again. The notifier stays readable after its first write, so it is edge-triggered.
+        // These descriptors are never read. The timer is level-triggered, so every wait sees its expiry until it is
+        // rearmed. The notifier stays readable after its first write, so it must be edge-triggered.
         epoll::add(&epoll, &timer, EventData::new_u64(NO_SOCKET), EventFlags::IN)?;
         epoll::add(&epoll, notifier, EventData::new_u64(NO_SOCKET), EventFlags::IN | EventFlags::ET)?;
         Ok(Poller { epoll, timer, events: Vec::with_capacity(MAX_EVENTS), has_waited: false })

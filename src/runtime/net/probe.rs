@@ -1,7 +1,8 @@
-//! Tests whether a peer's data links work. Gossip cannot tell: its packets are small, and usually travel over UDP.
+//! Probes the links to a peer. Gossip cannot show that they work, because its packets are small and usually travel over
+//! UDP.
 //!
-//! A worker sends a large frame on one link to each peer at a time, and the other end echoes it. This exposes an MTU
-//! black hole, one-way packet loss and a stalled worker, even while no client sends requests.
+//! For each peer, a worker probes one link at a time by sending a large frame, which the other end echoes. This exposes
+//! an MTU black hole, one-way packet loss or a stalled worker, even while there is no client traffic.
 
 use std::time::Duration;
 
@@ -24,7 +25,7 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) enum Action {
     Wait,
     Send,
-    /// The probe has timed out. A new connection recovers sooner than TCP, whose retransmissions back off.
+    /// The probe has timed out. Reconnecting is faster than waiting for TCP, whose retransmissions back off.
     Reconnect,
 }
 
@@ -35,7 +36,7 @@ pub(super) struct Prober {
     pub(super) link: usize,
     /// When the probe in flight was sent.
     sent_at: Option<Instant>,
-    /// When the last probe returned, or `None` if a link has been lost since.
+    /// When the last probe was answered, or `None` if a link has been lost since.
     returned_at: Option<Instant>,
     has_timed_out: bool,
 }
@@ -63,12 +64,13 @@ impl Prober {
         }
     }
 
-    /// Records that the probe has returned, and moves on to the peer's next link.
+    /// Records that the probe was answered, and moves on to the peer's next link.
     pub(super) fn on_returned(&mut self, now: Instant, link_count: usize) {
         *self = Prober { returned_at: Some(now), ..Prober::new((self.link + 1) % link_count) };
     }
 
-    /// Records that a link was lost. The next connection may be no better, so it has to pass a probe first.
+    /// Records that a link was lost. Its replacement may have the same problem, so it has to pass a probe before it
+    /// counts as working.
     pub(super) fn on_lost(&mut self, link: usize) {
         self.returned_at = None;
         if link == self.link {

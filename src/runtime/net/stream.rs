@@ -30,7 +30,7 @@ pub struct Stream {
     incoming: RefCell<BytesMut>,
     /// Encoded bytes that have not been sent.
     outgoing: RefCell<BytesMut>,
-    /// Bytes that were sent from the allocation of `outgoing` since it was last empty.
+    /// Bytes at the start of the allocation behind `outgoing` that have already been sent.
     consumed: Cell<usize>,
     tls: Option<RefCell<Tls>>,
     /// Whether the socket may have more bytes to read.
@@ -52,7 +52,7 @@ struct Tls {
     pending_bytes: usize,
 }
 
-/// Why a socket delivers no more bytes.
+/// The reason why no more bytes can be read from a socket.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
     #[error("the remote end closed the connection")]
@@ -243,8 +243,9 @@ impl Stream {
         Ok(())
     }
 
-    /// Frees the sent part of the buffer once it outweighs the rest, because only the rest is charged to the tenant.
-    /// `before` is the buffer's length before the last send. In total, this copies no more bytes than were sent.
+    /// Frees the sent part of the buffer once it is larger than the unsent part, because the tenant is charged only for
+    /// unsent bytes. `before` is the buffer's length before the last send. In total, this copies no more bytes than
+    /// were sent.
     fn shrink(&self, outgoing: &mut BytesMut, before: usize) {
         let consumed = self.consumed.take() + before - outgoing.len();
         if outgoing.is_empty() {
@@ -302,7 +303,7 @@ impl Stream {
 
     /// Shrinks an empty buffer to `idle_capacity`.
     fn shrink_empty(&self, buffer: &mut BytesMut) {
-        // `capacity` would miss the part of the allocation that has been consumed.
+        // Use `try_reclaim`, because `capacity` excludes the part of the allocation that has been consumed.
         if buffer.try_reclaim(self.idle_capacity + 1) {
             *buffer = BytesMut::with_capacity(self.idle_capacity);
         }

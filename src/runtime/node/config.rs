@@ -30,15 +30,15 @@ pub struct NodeConfig {
     pub cores: u16,
     /// Whether to pin each worker to a CPU.
     pub pin: bool,
-    /// `None` uses io_uring if it is available, and the blocking backend otherwise.
+    /// The I/O backend. With `None`, the node uses io_uring if it is available, and the blocking backend otherwise.
     pub io_backend: Option<IoBackend>,
     /// The memory budget, in bytes.
     pub memory: u64,
-    /// The client tokens of the current configuration.
+    /// The access tokens of the current configuration.
     pub authenticator: watch::Receiver<Authenticator>,
-    /// Client connections that are idle for longer are closed.
+    /// Time after which an idle client connection is closed.
     pub idle_timeout: Duration,
-    /// Throttle for background work, in bytes per second.
+    /// Rate limit for background work, in bytes per second.
     pub background_rate: u64,
     pub latency_objective: Duration,
     pub scrub_interval: Option<Duration>,
@@ -114,8 +114,8 @@ pub enum StartError {
 /// An inconsistency between the files of a data directory.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Mismatch {
-    /// The LSM tree is older than the WAL. A node writes to a new WAL only after all earlier ones have been flushed,
-    /// and `known` is the last start that the LSM tree has recorded.
+    /// The LSM tree is older than the WAL. A node writes to a new WAL only after all earlier ones have been flushed, so
+    /// the tree must have recorded the WAL's boot. `known` is the last boot that it has recorded.
     #[error(
         "start {start} wrote wal/{segment}, but the store in lsm is only from start {known}: the store is missing or \
          old"
@@ -124,7 +124,7 @@ pub enum Mismatch {
     /// A segment is shorter than the size it was preallocated with.
     #[error("wal/{segment} is truncated: it has {bytes} of {stated} bytes")]
     TruncatedSegment { segment: SegmentId, bytes: u64, stated: u64 },
-    /// A WAL ends before the last record that a clean shutdown has recorded.
+    /// A WAL ends before the position that was recorded at the last clean shutdown.
     #[error(
         "log of {log} ends at record {}, but it had reached record {} at shutdown: a WAL segment is missing or empty",
         .found.0, .last.0

@@ -24,8 +24,8 @@ use crate::storage::data_dir::ShutdownState;
 use crate::storage::wal_writer::{self, WalIoError};
 use crate::worker::event_loop::{self, Inbox, WorkerSetup};
 
-/// Attempts to start an executor while locked memory is exhausted. The kernel frees the locked memory of a process
-/// only some time after it has exited, so a quick restart can run into its predecessor's.
+/// Number of attempts to start an executor while locked memory is exhausted. The kernel frees a process's locked memory
+/// some time after it exits, so after a quick restart the old process may still count against the limit.
 const URING_ATTEMPTS: u32 = 20;
 const URING_RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -162,8 +162,8 @@ async fn prepare<B: Backend>(
     Ok((poller, watch))
 }
 
-/// Runs `work` alongside a periodic timer. glommio 0.9 can sleep with runnable tasks (docs/internals/architecture.md,
-/// threads), and the watchdog only covers workers that are serving.
+/// Runs `work` alongside a periodic timer that keeps the executor awake. glommio 0.9 can sleep with runnable tasks
+/// (docs/internals/architecture.md, threads), and the watchdog only wakes workers that have started serving.
 async fn with_timer<B: Backend, T>(work: impl Future<Output = T>) -> T {
     let ticker = async {
         loop {

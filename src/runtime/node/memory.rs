@@ -23,12 +23,13 @@ const MAX_FLUSH_BYTES: u64 = 512 * MIB;
 /// Maximum size of the WAL queue. Queueing more than the disk writes in a tenth of a second only adds latency.
 const MAX_QUEUE_BYTES: u64 = 64 * MIB;
 
-/// WAL size at which a worker starts a flush. With a longer WAL, more writes to the same key share a flush. Recovery
-/// replays at most twice this much, unless flushes have failed. At twice this size, recovery took up to 3.1 s on one
-/// busy core (docs/internals/performance-log.md, "Storage").
+/// WAL size at which a worker starts a flush. A longer WAL lets one flush absorb more overwrites of the same key.
+/// Recovery replays at most twice this much unless flushes have failed, which took up to 3.1 s on one busy core
+/// (docs/internals/performance-log.md, "Storage").
 const LOG_BYTES: u64 = 64 * MIB;
 
-/// Larger segments gain nothing, because new segments are rare and are zero-filled in advance.
+/// Maximum size of a WAL segment. Larger ones gain nothing, because segments are rarely created and are zero-filled in
+/// advance.
 const MAX_SEGMENT_BYTES: u64 = 64 * MIB;
 
 /// Maximum size of a worker's deduplication table: 640 MB, or four minutes at 70,000 overwrites per second.
@@ -58,7 +59,7 @@ pub struct MemoryBudget {
     pub max_response_bytes: u64,
     /// Maximum number of operation ids in the deduplication table.
     pub max_operations: u32,
-    /// Maximum size of the hints. They exist only while other nodes are down, and come on top of `memory`.
+    /// Maximum total size of the hints. They exist only while other nodes are down, and do not count towards `memory`.
     pub max_hint_bytes: usize,
 }
 
@@ -74,9 +75,9 @@ pub struct InsufficientMemory {
 }
 
 impl MemoryBudget {
-    /// Divides `bytes` among `cores` workers: 55% for memtables and cached keys (of which 40 points may be unflushed),
-    /// 25% for fjall's block cache, 10% for responses and 5% for deduplication. The rest is left for connections,
-    /// request tables and the allocator.
+    /// Divides `bytes` among `cores` workers: 55% for memtables and cached keys (including up to 40% for unflushed
+    /// data), 25% for fjall's block cache, 10% for responses and 5% for deduplication. The rest is left for
+    /// connections, request tables and the allocator.
     ///
     /// # Errors
     /// If there is less than [`MIN_BYTES_PER_CORE`] for each worker.

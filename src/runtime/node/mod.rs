@@ -1,8 +1,7 @@
 //! Startup and graceful shutdown of a node.
 //!
-//! Startup locks the data directory, opens the LSM tree, replays the WALs of earlier starts into it, and then starts
-//! the workers. A graceful shutdown rejects new requests, drains those in flight, and finally records that it was
-//! clean.
+//! Startup locks the data directory, opens the LSM tree, replays the WALs of earlier boots into it, and then starts the
+//! workers. A graceful shutdown rejects new requests, drains those in flight, and finally records that it was clean.
 
 pub mod config;
 mod launch;
@@ -53,7 +52,7 @@ pub struct Node {
     pub lsm: Lsm,
     pub ring: Ring,
     pub cores: ShardMap,
-    /// The node's identity as clients see it on core 0.
+    /// The response to an info request, as core 0 would send it.
     pub info: NodeInfo,
     pub heartbeats: Arc<Heartbeats>,
     status: Arc<StatusBoard>,
@@ -107,7 +106,8 @@ impl Node {
         let segment_counter = Arc::new(AtomicU32::new(last_segment));
         let boot_count = identity.boot_count;
         let (drain_sender, drain_results) = flume::unbounded();
-        // This holds at most one request per missing link, plus the retries of those that have timed out.
+        // The channel holds at most one request per disconnected link, plus the retries of requests that have timed
+        // out.
         let (dial_request, dial_requests) = flume::unbounded();
         let (notice, notices) = flume::bounded(NOTICE_CAPACITY);
         let wal_dir = data_dir.wal_dir();
@@ -126,7 +126,7 @@ impl Node {
             scrub_interval: config.scrub_interval,
             has_spare_capacity: Box::new(move || board.sum().background_rate >= full_rate / 10 * 9),
             on_fault: Box::new(move |partition, fault| {
-                // If the worker has exited, the next start finds the corruption again.
+                // If the worker has exited, the corruption is detected again after the restart.
                 let _ = core_inboxes[cores.core_of(partition).index()]
                     .send(WorkerMessage::PartitionFault(partition, fault));
             }),
@@ -180,7 +180,7 @@ impl Node {
             };
             let mut engine =
                 Engine::new(memory.engine_config(ring, LogId { start: boot_count, core: id }), spares, trees);
-            // The first worker inherits all blocks.
+            // The first worker is responsible for deleting all dedup blocks of earlier boots.
             engine.inherit_dedup_blocks(clock.instant(), std::mem::take(&mut metadata.operations.blocks));
             let jobs = node.start_io_thread(id, clock)?;
             let parts = WorkerParts {
@@ -236,8 +236,9 @@ impl Node {
         move || NodeStatus { disk_bytes: lsm.size().bytes_on_disk, ..status.sum() }
     }
 
-    /// Returns a function that tells whether the node holds neither keys nor hints, or `None` until every worker has
-    /// published its status. Deleted data that is still in LSM files does not count.
+    /// Returns a function that reports whether the node is empty, meaning that it holds neither keys nor hints. The
+    /// function returns `None` until every worker has published its status. Deleted data that is still in LSM files
+    /// does not count.
     pub fn emptiness_reader(&self) -> impl Fn() -> Option<bool> + Send + Sync + use<> {
         let status = Arc::clone(&self.status);
         move || status.is_empty()

@@ -1,4 +1,4 @@
-//! Crash recovery: opens the data directory, and replays the WALs of earlier starts into the LSM tree.
+//! Crash recovery: opens the data directory, and replays the WALs of earlier boots into the LSM tree.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -85,10 +85,10 @@ pub fn open(config: &NodeConfig, memory: &MemoryBudget) -> Result<Recovered, Sta
     let needs_salvage =
         can_salvage && (corrupt.corruption_detected || metadata.as_ref().is_err_and(LsmError::is_corruption));
     if needs_salvage {
-        // The discarded partitions may contain this node's versions, so it cannot continue as the same actors.
+        // The discarded partitions may contain versions that this node created, so it must not reuse its actor ids.
         data_dir.renew_actors();
     }
-    // Count this start, and close the WALs of earlier ones.
+    // Record this boot, and close the WALs of earlier ones.
     let new_actors =
         (0..config.cores).map(|_| ActorId::new(NodeId::from_name(&config.name), entropy::random_u64())).collect();
     let actors = data_dir.record_boot(Boot { boot_id: entropy::random_u64(), new_actors })?;
@@ -112,7 +112,7 @@ pub struct Metadata {
     pub merkle_trees: MerkleTrees,
     pub operations: LoadedOperations,
     pub hints: Vec<(Key, Hint)>,
-    /// The garbage collection clock that was saved before this start.
+    /// The time of the garbage collection clock, as saved by an earlier boot.
     pub clock: Option<WallTime>,
 }
 
@@ -127,7 +127,7 @@ impl Metadata {
     }
 }
 
-/// Replays the WAL records of the last start that have not been flushed.
+/// Replays the unflushed WAL records of the previous boot.
 struct WalReplayer<'a> {
     data_dir: &'a DataDir,
     lsm: &'a Lsm,
@@ -172,7 +172,8 @@ impl WalReplayer<'_> {
                 let failed = |cause| StartError::Recovery { dir: data_dir.path().to_owned(), cause };
                 let flush = batch.recover(ring, entropy::random_u64(), corrupt, base, tree).map_err(failed)?;
                 if *corrupt != before {
-                    // Persist this first, so that after a crash the next start does not trust incomplete partitions.
+                    // Persist the corruption state first, so that a restart after a crash does not trust the incomplete
+                    // partitions.
                     let Corruption { mut missing, .. } = Corruption::read(data_dir.path())?;
                     missing.extend(&corrupt.partitions);
                     Corruption { needs_salvage: true, missing }.write(data_dir.path())?;
@@ -201,7 +202,7 @@ impl WalReplayer<'_> {
     }
 }
 
-/// Finds a WAL that ends before the position that the last clean shutdown has recorded.
+/// Finds a WAL that ends before the position recorded at the last clean shutdown.
 fn find_truncated_log(data_dir: &DataDir, log_ends: &FlushedPositions) -> Option<Mismatch> {
     let start = data_dir.identity.boot_count;
     for (core, state) in (0..).map(CoreId).zip(data_dir.shutdown_state()?) {
@@ -226,7 +227,7 @@ pub fn new_cluster() -> NewIdentity {
 }
 
 struct SegmentScan {
-    /// The first block of each segment that belongs to an open WAL.
+    /// The first block of each segment of an open WAL, meaning one that may have unflushed records.
     open: Vec<SegmentFile>,
     /// All segments. They are all reusable once the open WALs have been flushed.
     spares: Vec<SpareSegment>,
@@ -303,9 +304,9 @@ fn is_idle(header: Result<SegmentHeader, HeaderError>, flushed: &FlushedPosition
     }
 }
 
-/// Keeps a few of the largest segments of at most `max_bytes` for each worker, and deletes the others. Recovery reads
-/// whole segments, so those of a node that had more memory would not fit. At least one segment stays, because otherwise
-/// the next start would consider the WAL lost.
+/// Keeps a few spare segments per worker, choosing the largest ones up to `max_bytes`, and deletes the others. Recovery
+/// reads whole segments, so larger ones, left over from a higher `memory` setting, would not fit in memory. At least
+/// one segment is kept, because otherwise the next startup would consider the WAL lost.
 fn trim_spares(wal_dir: &Path, spares: &mut Vec<SpareSegment>, cores: u16, max_bytes: u64) -> Result<(), StartError> {
     const SPARES_PER_CORE: usize = 3;
     spares.sort_by_key(|spare| (spare.bytes > max_bytes, max_bytes.abs_diff(spare.bytes), spare.id));

@@ -12,7 +12,7 @@ use crate::storage::data_dir::corruption::{
 use crate::storage::data_dir::{DataDir, DataDirError};
 use crate::storage::lsm::{Lsm, LsmError};
 
-/// A salvage reads each block once, so a larger cache would not help.
+/// Size of the block cache during a salvage. Each block is read only once, so a larger cache would not help.
 const SALVAGE_CACHE_BYTES: u64 = 16 * 1024 * 1024;
 
 /// Returns whether other nodes replicate this node's data, so that corrupt partitions can be discarded.
@@ -22,8 +22,8 @@ pub(super) fn has_other_replicas(data_dir: &DataDir) -> Result<bool, DataDirErro
 }
 
 /// Copies everything readable into a new tree, and returns that tree and the partitions that are now missing. The
-/// partitions in `lost` are discarded in any case, and those in `missing` stay incomplete. If the disk has no space for
-/// a second tree, the corrupt one stays.
+/// partitions in `lost` are discarded even if they are readable, and those in `missing` remain marked as missing. If
+/// the disk has no space for a second tree, the corrupt one is kept.
 pub(super) fn salvage(
     data_dir: &DataDir,
     lsm: Lsm,
@@ -44,7 +44,7 @@ pub(super) fn salvage(
             return Ok((lsm, corruption));
         }
     };
-    // If the node crashes before the swap is complete, the next start repeats the salvage and discards the same data.
+    // If the node crashes before the swap is complete, the next startup repeats the salvage and discards the same data.
     Corruption { needs_salvage: true, missing: missing.clone() }.write(dir)?;
     lsm.close()?;
     finish_salvage(dir)?;

@@ -265,7 +265,7 @@ fn concurrent_cache_misses_respect_response_memory() {
     let node = start_with(&config);
     for name in &names {
         put(&node, name, &value);
-        // Otherwise, on a slow disk, the memtable has no space for the next value.
+        // Flush now, or on a slow disk the memtable would have no space for the next value.
         block_on(node.handle().checkpoint()).unwrap();
     }
     node.stop().unwrap();

@@ -10,7 +10,7 @@
 //! damage    known corruption of the LSM tree (`corruption.rs`); replaced like `node`
 //! ```
 //! Startup rewrites `node` before any shard creates a version: it increments the boot count and removes the clean
-//! shutdown marker. An actor that may have created more versions than the marker records is therefore never reused.
+//! shutdown marker. An actor id is therefore reused only if the marker records its final counter.
 
 mod envelope;
 pub mod cluster_file;
@@ -147,7 +147,7 @@ pub struct NewIdentity {
 pub struct Boot {
     /// Identifies this boot.
     pub boot_id: u64,
-    /// One new actor per shard, used if the previous actors cannot be reused.
+    /// One new actor id per shard, used if the previous ones cannot be reused.
     pub new_actors: Vec<ActorId>,
 }
 
@@ -185,7 +185,8 @@ impl DataDir {
         self.identity.clean_shutdown = None;
     }
 
-    /// Returns each shard's state at the last shutdown, or `None` if it was unclean or a boot has been recorded since.
+    /// Returns each shard's state at the last shutdown, or `None` if that shutdown was unclean or a boot has been
+    /// recorded since.
     pub fn shutdown_state(&self) -> Option<&[ShutdownState]> {
         self.identity.clean_shutdown.as_deref()
     }

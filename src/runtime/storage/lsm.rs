@@ -47,7 +47,7 @@ pub use self::verify::{FileStatus, TreeFile, VerifiedPartition};
 /// Threshold for key-value separation: larger values go to blob files, so that compaction does not copy them.
 const MIN_BLOB_BYTES: u32 = 32 * 1024;
 
-/// Blob files are garbage-collected as a whole, so a disk should hold at least this many.
+/// Minimum number of blob files that should fit on the disk, since garbage collection rewrites whole files.
 const MIN_BLOB_FILES: u64 = 128;
 
 /// Bounds on the size of a blob file.
@@ -61,8 +61,8 @@ const MAX_BLOB_FILE_BYTES: u64 = 64 * 1024 * 1024;
 /// 1,000,000 keys, at 100 bytes each.)
 const L0_COMPACTION_TRIGGER: u8 = 12;
 
-/// Number of level 0 tables at which flushes fail. fjall stores their count in one byte, and cannot open a tree that
-/// has 256.
+/// Number of level 0 tables at which flushes fail. fjall stores the table count in one byte, so it cannot open a tree
+/// with 256 tables in level 0.
 const L0_FAIL_TRIGGER: usize = 250;
 
 /// Number of entries after which a flush or scan yields to other work on the I/O thread.
@@ -111,12 +111,12 @@ pub struct Lsm {
     space: Arc<DiskSpace>,
 }
 
-/// The operations whose most recent attempt failed.
+/// Tracks whether the most recent compaction and flush have failed.
 #[derive(Debug, Default)]
 struct Failures {
     /// Whether compaction is failing or unable to run.
     compaction: AtomicBool,
-    /// The size of the last flush that hit a full disk, or 0.
+    /// The size in bytes of the last flush that failed because the disk was full, or 0.
     flush_bytes: AtomicU64,
 }
 
@@ -183,8 +183,8 @@ impl Lsm {
             return Err(LsmError::CompactionStalled { path: self.path.clone() });
         }
         let _flushing = self.space.start_flush();
-        // On disk, a flush usually takes two thirds of its size in memory, or less if it compresses well. So it gets
-        // one attempt even if it may not fit, but is not retried until there is enough space.
+        // On disk, a flush usually takes at most two thirds of its in-memory size, depending on how well it compresses.
+        // It is therefore attempted once even if it may not fit, but is not retried until there is enough space.
         let failed_bytes = self.failures.flush_bytes.load(Relaxed);
         let space = self.ensure_space(flush.bytes()).or_else(|_| self.ensure_space(flush.bytes() / 3 * 2));
         if failed_bytes > 0 {

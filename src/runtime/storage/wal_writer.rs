@@ -117,7 +117,7 @@ pub(crate) async fn create_segment(
     }
     backend.close(file).await;
     if result.is_err() {
-        // Free the space for the next attempt. If the removal fails, the next boot reuses the file.
+        // Free the space for the next attempt. If the removal fails, the next boot reuses the file as a spare.
         let _ = backend.remove(&path).await;
     }
     result.map(|()| SpareSegment { id, bytes })

@@ -1,7 +1,7 @@
 //! Per-tenant admission control, which sheds load when a worker is overloaded.
 //!
 //! The shard and the storage engine limit the requests, write bytes and listing pages in flight, but know nothing about
-//! tokens. The shares here are below those limits, so a tenant that floods a worker reaches its own limit first.
+//! tenants. The per-tenant shares are below those limits, so a tenant that floods a worker reaches its own limit first.
 
 use std::mem;
 use std::time::Duration;
@@ -23,10 +23,11 @@ const REQUEST_OVERHEAD_BYTES: usize = 1_024;
 /// Maximum number of listing pages that a worker coordinates at once. Replicas also read pages for other coordinators.
 const MAX_PAGES: usize = 16;
 
-/// The limit on pages under contention. The I/O thread works in FIFO order, so each page delays other tenants.
+/// Maximum number of concurrent listing pages under contention. The I/O thread works in FIFO order, so each page delays
+/// other tenants.
 const MAX_PAGES_CONTENDED: usize = 2;
 
-/// Maximum number of queued forwarded requests to start per iteration: under contention, and once it has passed.
+/// Maximum number of queued forwarded requests to start per iteration, with and without contention.
 pub(super) const MAX_FORWARDED_CONTENDED: usize = 64;
 const MAX_FORWARDED: usize = 1_024;
 
@@ -36,8 +37,8 @@ const CONTENTION_PERIOD: Duration = Duration::from_secs(1);
 /// Each tenant's usage of one worker.
 pub(super) struct Admission {
     bytes: FairShare,
-    /// Maximum charge for one request, in bytes. A value may exceed a tenant's whole share on a small node, and would
-    /// otherwise block, and be blocked by, every other request of that tenant.
+    /// Cap on the charge for one request, in bytes. On a small node, one value may exceed a tenant's whole share, and
+    /// without the cap it could not run concurrently with any other request of that tenant.
     max_charge: usize,
     pages: FairShare<WaitingPage>,
     /// Requests from other workers, queued by tenant. The forwarding worker has already charged them.
@@ -53,7 +54,7 @@ struct WaitingPage {
 }
 
 impl Admission {
-    /// Creates the shares. `max_bytes` must be below the capacity of the WAL queue.
+    /// Creates the admission state of a worker. `max_bytes` must be below the capacity of the WAL queue.
     pub(super) fn new(max_bytes: usize) -> Admission {
         let capacity = max_bytes.min(MAX_PENDING_WRITE_BYTES);
         Admission {
@@ -75,13 +76,14 @@ impl Worker {
         }
     }
 
-    /// Returns whether several tenants have used the worker recently. If so, it trades some throughput for latency.
+    /// Returns whether several tenants have used the worker recently. If so, the worker trades some throughput for
+    /// latency.
     pub(super) fn is_contended(&self) -> bool {
         self.now.instant < self.admission.contended_until
     }
 
-    /// Under contention, moves the forwarded requests in `messages` to a fair queue, and appends the next few from that
-    /// queue. In the FIFO inbox, a tenant would wait behind the thousands of requests that another may have in flight.
+    /// Under contention, moves the forwarded requests from `messages` into a fair queue, and appends the next few from
+    /// that queue. Otherwise a request could wait in the FIFO inbox behind thousands of another tenant's requests.
     pub(super) fn schedule_forwarded(&mut self, messages: &mut Vec<WorkerMessage>) {
         if !self.is_contended() && !self.has_queued_forwards() {
             return;
@@ -98,7 +100,8 @@ impl Worker {
         while started < max_started
             && let Some(message) = queue.pop()
         {
-            // An expired request is only rejected, and may no longer be charged, so it must not wait for a slot.
+            // An expired request does not count towards the limit: it will only be rejected, and its charge may already
+            // have been released.
             let is_expired = matches!(message, WorkerMessage::Forward { deadline, .. } if deadline <= self.now.instant);
             started += usize::from(!is_expired);
             messages.push(message);
@@ -150,7 +153,7 @@ impl Worker {
         self.drain_inputs();
     }
 
-    /// Rejects the page requests that have timed out in the queue.
+    /// Rejects the listing requests that have timed out in the queue.
     pub(super) fn expire_pages(&mut self) {
         let now = self.now.instant;
         let mut expired = Vec::new();
@@ -165,7 +168,8 @@ impl Worker {
         }
     }
 
-    /// Queues the admitted pages as inputs, because the shard may be in the middle of completing another page.
+    /// Starts the admitted listing pages. They are queued as inputs, because the shard may be in the middle of
+    /// completing another page.
     fn start_pages(&mut self) {
         while let Some((_, _, WaitingPage { id, request, deadline })) = self.admission.pages.admit_next() {
             if let Some(charge) = self.requests.charge_mut(id) {

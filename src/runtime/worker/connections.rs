@@ -35,11 +35,13 @@ use crate::signal::Signal;
 /// Maximum number of bytes to read from one link per iteration.
 const LINK_BYTES_PER_ITERATION: usize = 4 * READ_BYTES;
 
-/// Maximum number of times that links are read before timers fire, so that no peer can starve the timers. This covers
-/// everything that a socket buffers while the worker is paused: 6 MiB with the kernel's default settings.
+/// Maximum number of read passes over the links before timers fire, so that no peer can starve the timers. This is
+/// enough to drain everything that a socket buffers while the worker is paused: 6 MiB with the kernel's default
+/// settings.
 const MAX_LINK_ROUNDS: usize = 6 * 1024 * 1024 / LINK_BYTES_PER_ITERATION + 1;
 
-/// Marks the epoll token of a link. The low half of a token is a table index, and no table is large enough to set it.
+/// The bit that marks an epoll token as a link's. The low half of a token is a table index, which never grows large
+/// enough to set this bit.
 const LINK_TOKEN_BIT: u64 = 1 << 31;
 
 /// All inbound connections and outbound links of one worker.
@@ -47,7 +49,7 @@ pub struct Connections {
     open: SlotMap<DefaultKey, Rc<Connection>>,
     links: SlotMap<DefaultKey, Rc<Link>>,
     pub(super) poller: Poller,
-    /// The client tokens of the current configuration.
+    /// The access tokens of the current configuration.
     authenticator: watch::Receiver<Authenticator>,
     events: Vec<Readiness>,
     /// Raised whenever a connection or link becomes ready.
@@ -60,7 +62,7 @@ pub struct Connections {
     intake: Intake,
 }
 
-/// What one event loop iteration has done.
+/// Statistics of one event loop iteration.
 #[derive(Clone, Copy, Debug)]
 pub struct IterationStats {
     /// Number of connections and links that were read.
@@ -76,9 +78,9 @@ pub struct IterationStats {
 impl IterationStats {
     /// Returns whether the worker may sleep without polling its sockets again.
     pub fn allows_sleep(self) -> bool {
-        // After a single write, the worker waits for the WAL and for new requests together, which saves a pass of the
-        // executor. After responses to several connections, the first clients have already sent new requests, so a
-        // sleep would return immediately and the busy worker would count as idle.
+        // After a single write request, sleeping waits for the WAL and for new requests at once, which saves a pass
+        // through the executor. After responding to several connections, however, the first clients have already sent
+        // new requests, so a sleep would return immediately and the busy worker would count as idle.
         let is_single_write = self.woke_wal_writer && self.served == 1 && self.requests == 1;
         (self.served == 0 || is_single_write) && self.responded <= 1
     }
@@ -95,7 +97,8 @@ enum ReadStatus {
 }
 
 impl Connections {
-    /// Creates an empty set. Large requests may reserve `max_request_bytes` for clients, and as much again for peers.
+    /// Creates an empty set of connections. Large requests from clients may reserve `max_request_bytes` in total, and
+    /// those from peers the same amount.
     pub fn new(poller: Poller, authenticator: watch::Receiver<Authenticator>, max_request_bytes: usize) -> Connections {
         let signal = Rc::<Signal>::default();
         Connections {
@@ -126,7 +129,7 @@ impl Connections {
     /// Adds a connection after its handshake, and schedules it for the next iteration.
     ///
     /// # Errors
-    /// If a system call fails, or the client's token has been revoked since the handshake. The socket is closed.
+    /// If a system call fails, or the client's access token has been revoked since the handshake. The socket is closed.
     pub fn register(&mut self, now: Instant, accepted: Accepted) -> std::io::Result<()> {
         let ready_queue = match accepted.caller {
             Caller::Client(_) => &self.ready_clients,
@@ -186,7 +189,8 @@ impl Connections {
         IterationStats { served, requests, responded: worker.dirty.len(), woke_wal_writer: worker.flush() }
     }
 
-    /// Re-authenticates all clients after a reload. A client whose token was revoked gets an error and is disconnected.
+    /// Re-authenticates all clients after a configuration reload. A client whose access token was revoked gets an error
+    /// and is disconnected.
     fn renew_access(&mut self, worker: &mut Worker) {
         let authenticator = self.authenticator.borrow_and_update();
         for connection in self.open.values().filter(|connection| !connection.is_closed()) {
@@ -237,7 +241,7 @@ impl Connections {
     fn poll(&mut self, worker: &mut Worker) {
         self.events.extend(self.poller.poll());
         for Readiness { token, readable, writable, hung_up } in self.events.drain(..) {
-            // The kernel may still report a removed connection.
+            // The kernel may still report events for a connection that has been removed.
             if token & LINK_TOKEN_BIT != 0 {
                 let Some(link) = self.links.get(key(token & !LINK_TOKEN_BIT)) else { continue };
                 if readable {
@@ -258,7 +262,7 @@ impl Connections {
         }
     }
 
-    /// Reads the ready links, and returns their number.
+    /// Reads from the ready links, and returns how many were read.
     fn serve_links(&mut self, worker: &mut Worker) -> usize {
         let ready_count = self.ready_links.len();
         for _ in 0..ready_count {
@@ -303,7 +307,7 @@ impl Connections {
         self.links.remove(key(link.token & !LINK_TOKEN_BIT));
     }
 
-    /// Reads ready connections until `quota` is used up, and returns their number.
+    /// Reads from ready connections until `quota` is used up, and returns how many were read.
     fn serve_ready(&mut self, worker: &mut Worker, ready_queue: &ReadyQueue<Connection>, quota: ReadQuota) -> usize {
         self.intake.quota = quota;
         let ready_count = ready_queue.len();

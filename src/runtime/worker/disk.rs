@@ -27,7 +27,7 @@ impl Worker {
         self.request_segment();
     }
 
-    /// Handles a failed group commit. The shard accepts no more writes, and switches to a new actor id made from
+    /// Handles a failed group commit. The shard accepts no more writes, and switches to a new actor id derived from
     /// `random`.
     pub fn on_write_failed(&mut self, random: u64) {
         self.parts.metrics.wal_failures.increment(1);

@@ -65,9 +65,9 @@ pub struct WorkerSetup {
     /// The highest segment number that any worker has used.
     pub last_segment: Arc<AtomicU32>,
     pub heartbeats: Arc<Heartbeats>,
-    /// The client tokens of the current configuration.
+    /// The access tokens of the current configuration.
     pub authenticator: watch::Receiver<Authenticator>,
-    /// Client connections that are idle for longer are closed.
+    /// Time after which an idle client connection is closed.
     pub idle_timeout: Duration,
     /// Receives one result when the worker has drained during a graceful shutdown.
     pub drain_results: flume::Sender<DrainResult>,
@@ -90,7 +90,7 @@ pub struct DrainResult {
     pub core: CoreId,
     /// Whether all requests in flight completed within [`DRAIN_TIMEOUT`].
     pub drained: bool,
-    /// The worker's garbage collection clock, which is saved for the next start.
+    /// The time of the worker's garbage collection clock, which is saved for the next boot.
     pub gc_clock: Option<WallTime>,
 }
 
@@ -114,7 +114,8 @@ struct EventLoop<B> {
     stop: Rc<Signal>,
 }
 
-/// Runs a worker until the node shuts down. Returns the state that the next start needs to continue as the same actor.
+/// Runs a worker until the node shuts down. Returns the state that the next boot needs in order to reuse the worker's
+/// actor id.
 pub(crate) async fn run<B: Backend>(backend: B, setup: WorkerSetup, poller: Poller, watch: B::Watch) -> ShutdownState {
     let wal_signal = Rc::new(Signal::default());
     let segment_signal = Rc::new(Signal::default());
@@ -146,7 +147,8 @@ pub(crate) async fn run<B: Backend>(backend: B, setup: WorkerSetup, poller: Poll
     while this.worker.borrow().phase != Phase::Stopped {
         this.stop.wait().await;
     }
-    // Until all workers have drained, even one without requests takes part in repair and cleanup, so read this last.
+    // Read the state last, because a drained worker keeps taking part in repair and cleanup until all workers have
+    // drained.
     this.worker.borrow().shutdown_state()
 }
 
@@ -163,8 +165,9 @@ impl<B: Backend> EventLoop<B> {
     /// immediately after it has woken the WAL writer, and otherwise every [`YIELD_INTERVAL`].
     ///
     /// Under load, the clients form two groups, often of unequal size. The disk writes the records of one group while
-    /// the worker responds to the other group and reads its next requests. The worker must read before it completes the
-    /// write; otherwise both groups join one group commit, and the worker is idle while the disk is busy.
+    /// the worker responds to the other group and reads its next requests. The worker must read those requests before
+    /// it handles the write's completion. Otherwise both groups end up in the same group commit, and the worker is idle
+    /// while the disk is busy.
     async fn serve(self, mut watch: B::Watch, inbox: Inbox, mut timers: Timers) {
         // The time of the first iteration since the executor last ran.
         let mut running_since = None;
@@ -187,7 +190,7 @@ impl<B: Backend> EventLoop<B> {
             }
             let yield_interval = if others_are_idle { IDLE_YIELD_INTERVAL } else { YIELD_INTERVAL };
             let running_for = now.since(*running_since.get_or_insert(now));
-            // A sleep alongside busy tasks has already let the executor run.
+            // If other tasks were busy, the sleep went through the executor, which counts as a yield.
             let has_yielded = was_idle && !others_are_idle;
             if !has_yielded {
                 if !stats.woke_wal_writer && running_for <= yield_interval {
@@ -200,8 +203,8 @@ impl<B: Backend> EventLoop<B> {
         }
     }
 
-    /// Lets the WAL writer handle a completed write. If it starts the next write, the kernel gets that write before the
-    /// worker sends the responses for the previous one.
+    /// Lets the WAL writer handle a completed write. If that starts another write, it is submitted to the kernel before
+    /// the worker sends the responses for the completed one.
     async fn submit_next_write(&self) {
         yield_now().await;
         if self.has_next_write.take() {
@@ -295,7 +298,8 @@ impl<B: Backend> EventLoop<B> {
         loop {
             let delay = self.worker.borrow_mut().engine().write_delay();
             if !delay.is_zero() {
-                // The disk is behind, so apply backpressure, but do not delay the responses for durable writes.
+                // The disk is falling behind, so apply backpressure, but first send the responses for writes that are
+                // already durable.
                 self.worker.borrow_mut().flush();
                 B::sleep(delay).await;
             }

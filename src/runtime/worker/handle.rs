@@ -24,7 +24,7 @@ use crate::net::inbound::Accepted;
 /// Maximum number of requests in flight. There is only one control thread, so a higher limit gains nothing.
 pub const MAX_CONTROL_REQUESTS: usize = 1_024;
 
-/// Time after a request's deadline during which its worker can still report the outcome.
+/// Grace period after a request's deadline, during which its worker can still report the outcome.
 pub const RESPONSE_GRACE: Duration = Duration::from_millis(250);
 
 /// Timeout for flushing the memtables of all workers. A disk that takes longer will not recover soon.
@@ -119,7 +119,8 @@ impl WorkerHandle {
         Ok(())
     }
 
-    /// Passes a connection to the worker of its slot. If the mailbox is full, closes the connection and fails.
+    /// Passes a connection to the worker that it was assigned to. If the mailbox is full, closes the connection and
+    /// fails.
     pub fn register_connection(&self, accepted: Accepted) -> Result<(), ServerError> {
         self.send(accepted.slot.core(), ControlMessage::Connection(accepted))
     }

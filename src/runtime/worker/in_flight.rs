@@ -33,14 +33,14 @@ pub struct InFlight {
     pub kind: OperationKind,
     pub class: DeadlineClass,
     pub started_at: Instant,
-    /// Whether its latency counts in this worker's load sample.
+    /// Whether the request's latency counts in this worker's load sample.
     pub is_sampled: bool,
-    /// The timeout of a request that was forwarded to another worker.
+    /// The deadline of the request, if it was forwarded to another worker.
     pub forward_deadline: Option<Instant>,
     pub charge: Option<Charge>,
 }
 
-/// The part of its tenant's shares that a request holds.
+/// The resources that admission control has charged to a request's tenant.
 #[derive(Clone, Copy, Debug)]
 pub struct Charge {
     pub tenant: Tenant,

@@ -83,7 +83,8 @@ pub enum ControlMessage {
 pub enum Notice {
     /// A peer uses this layout, which differs from the local one.
     LayoutMismatch(LayoutId),
-    /// The shard has completed a step of the change to this layout. It repeats the notice until the view changes.
+    /// The shard has completed a step of the layout change to `layout_id`. It repeats the notice until the view
+    /// changes.
     StepCompleted { core: CoreId, layout_id: LayoutId, step: ChangeStep },
 }
 
@@ -106,8 +107,8 @@ pub enum ControlRequest {
 /// request and the number of requests is limited.
 #[derive(Debug)]
 pub enum WorkerMessage {
-    /// A request for a key of this worker, under the sender's `id`. All workers use the same clock, so the deadline
-    /// needs no conversion.
+    /// A forwarded request for a key that this worker serves. `id` is the sender's id for it. All workers use the same
+    /// clock, so the deadline needs no conversion.
     Forward { from: CoreId, id: RequestId, tenant: Tenant, request: Request, deadline: Instant },
     /// The outcome of a request that this worker has forwarded.
     Response { id: RequestId, outcome: Outcome },

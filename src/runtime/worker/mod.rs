@@ -45,8 +45,8 @@ use crate::signal::Signal;
 use crate::storage::data_dir::ShutdownState;
 use crate::storage::lsm::DiskSpace;
 
-/// The phases of a graceful shutdown. All workers exit together, so one that has drained still rejects the requests
-/// that others forward to it.
+/// The phases of a graceful shutdown. All workers exit together, so that one that has finished draining is still there
+/// to reject the requests that others forward to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
     Serving,
@@ -101,7 +101,7 @@ pub struct Worker {
     batches: SlotMap<DefaultKey, Batch>,
     /// Cache misses of this iteration, which go to the I/O thread as one job.
     fetches: Vec<Key>,
-    /// Checkpoints that wait until a flush reaches their log sequence number.
+    /// Pending checkpoints, each waiting for a flush to reach its log sequence number.
     checkpoints: Vec<(Lsn, oneshot::Sender<Result<(), ServerError>>)>,
     /// Connections with responses to send at the end of this iteration.
     dirty: Vec<Rc<Connection>>,
@@ -210,7 +210,7 @@ impl Worker {
             WorkerMessage::Forward { from, id, tenant, request, deadline } => {
                 self.start_request(Origin::Worker(from, id), tenant, request, deadline);
             }
-            // A request that has timed out already has its response.
+            // Ignore the outcome of a request that has timed out, since its client already got an error.
             WorkerMessage::Response { id, outcome } if self.requests.contains(id) => {
                 self.on_outcome(id, outcome);
             }
@@ -223,7 +223,8 @@ impl Worker {
             }
             WorkerMessage::PartitionFault(partition, PartitionFault::Unreadable) => {
                 let view = self.parts.driver.shard.view();
-                // Without another replica, a restart discards nothing, and no other node can take the writes.
+                // Reject writes only if another replica can take them. Without one, the next startup does not discard
+                // the partition.
                 if view.layout.replicas(partition).any(|replica| replica != view.me) {
                     self.parts.driver.engine.mark_corrupt(partition);
                 }

@@ -47,8 +47,8 @@ impl Worker {
         }
     }
 
-    /// Responds to a peer. While the response memory is full, large values are replaced by a rejection. The result of a
-    /// write is always sent.
+    /// Responds to a peer. While the response memory is full, a response with large values is replaced with a
+    /// rejection. The result of a write is always sent.
     pub(super) fn respond(&mut self, ticket: TicketId, response: &PeerResponse) {
         let key = KeyData::from_ffi(ticket.0).into();
         let (connection, id) = self.peer_requests.remove(key).expect("a request gets one response");
@@ -70,7 +70,7 @@ impl Worker {
         }
     }
 
-    /// Tells membership that a peer uses another layout.
+    /// Notifies the membership protocol that a peer uses a different layout.
     pub(super) fn report_layout_mismatch(&mut self, layout_id: LayoutId) {
         if self.parts.driver.should_report_mismatch(self.now.instant, layout_id) {
             // If the channel is full, a later request triggers another notice.

@@ -1,7 +1,7 @@
 //! Routes client requests to the worker that serves their partition, and sends the responses back.
 //!
-//! A request that times out in a queue, or while another worker has it, is failed here. Once it has started, the
-//! shard's coordinator enforces its deadline.
+//! This module fails requests that time out in a queue or after being forwarded to another worker. Once a request has
+//! started, the shard's coordinator enforces its deadline.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -26,8 +26,8 @@ use crate::net::batch;
 use crate::net::batch::Batch;
 use crate::net::inbound::{Connection, ReceivedRequest};
 
-/// While the response memory is full, values up to this size are still sent, except to clients that are behind on
-/// reading their responses.
+/// Maximum size of the values that are still sent while the response memory is full. Clients that are behind on reading
+/// their responses get no values at all.
 pub(super) const SMALL_RESPONSE_BYTES: usize = 64 * 1024;
 
 impl Worker {
@@ -76,7 +76,7 @@ impl Worker {
         self.mark_dirty(connection);
     }
 
-    /// Sends the error that closes a connection, under the correlation id 0.
+    /// Sends the error that precedes closing a connection, with correlation id 0.
     pub fn send_fatal_error(&mut self, connection: &Rc<Connection>, error: &ServerError) {
         self.on_malformed(connection, CorrelationId::NONE, error);
         self.flush();
@@ -90,7 +90,7 @@ impl Worker {
         }
     }
 
-    /// Starts the items of a batch. An item that the client's token does not permit fails immediately.
+    /// Starts the items of a batch. An item that the client's access token does not permit fails immediately.
     fn start_batch(&mut self, connection: &Rc<Connection>, id: CorrelationId, requests: Vec<Request>) {
         let delay = requests.first().map_or(Duration::ZERO, |first| connection.queueing_delay(self.now.instant, first));
         let batch_key = self.batches.insert(Batch::new(Rc::clone(connection), id, requests.len()));
@@ -239,7 +239,7 @@ fn value_bytes(response: &ClientResponse) -> usize {
     }
 }
 
-/// Replaces the values and keys in a response by overload errors. Clients can retry reads; the result of a write is
+/// Replaces the values and keys in a response with overload errors. Clients can retry reads; the result of a write is
 /// always sent.
 fn without_values(response: &ClientResponse) -> ClientResponse {
     let shed = |outcome: &Outcome| match outcome {

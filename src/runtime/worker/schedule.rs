@@ -5,10 +5,10 @@ use std::time::Duration;
 use sloop_store::driver::{BUSY_TICK, IDLE_TICK};
 use sloop_wire::types::Instant;
 
-/// Minimum sleep before a shard's timer fires.
+/// Minimum time that the worker sleeps when it waits for one of the shard's timers.
 const TIMER_RESOLUTION: Duration = Duration::from_millis(2);
 
-/// The next tick, and the next time at which the worker must be awake.
+/// Tracks when the next tick is due, and when the worker must next wake up.
 #[derive(Debug, Default)]
 pub(super) struct TickSchedule {
     next_tick: Instant,

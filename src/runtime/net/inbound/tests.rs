@@ -48,7 +48,7 @@ fn requests_and_eof_arrive_in_one_event() {
     client.socket.shutdown(Shutdown::Write).unwrap();
     wait_for(&[(connection.socket(), PollFlags::RDHUP)]);
 
-    // One event reports both, and no other event follows.
+    // A single event reports both the data and the hangup, and no further event follows.
     connection.on_readable(true);
     assert!(matches!(receive_requests(&connection, START), (ids, Some(Disconnect::Closed)) if ids == [1, 2, 3]));
 }

@@ -197,7 +197,8 @@ fn request_carries_its_timeout_and_gets_a_response() {
     assert_eq!(node.receive(1), [(1, Ok(PeerResponse::Versions(None)))]);
 }
 
-/// An event on a link with two requests in flight, and the expected results of those requests.
+/// A test case: something that happens to a link with two requests in flight, and the expected results of those
+/// requests.
 type Scenario = (
     &'static str,
     fn(&mut TestWorker, TestSocket, [CorrelationId; 2]) -> Option<TestSocket>,
@@ -351,7 +352,7 @@ fn link_to_unresponsive_peer_times_out() {
     let started_at = node.worker.instant();
     peer.receive(&mut node, 1);
 
-    // The upper limit counts iterations, because a stall can take any amount of time.
+    // The upper bound is in iterations rather than time, because the test thread can stall for any length of time.
     let mut completed = vec![];
     let mut overdue_iterations = 0;
     node.run_until("the request completes", |node| {

@@ -160,8 +160,8 @@ mod tests {
         }
     }
 
-    /// Simulates a restart after a crash left these directories. Returns the name of the one that became the tree, and
-    /// whether a salvaged tree remains.
+    /// Simulates a restart after a crash that left these directories behind. Returns the name of the directory that
+    /// became the tree, and whether a salvaged tree remains.
     fn resume(dirs: &[&str]) -> (String, bool) {
         let data_dir = tempfile::tempdir().unwrap();
         for name in dirs {

@@ -44,7 +44,7 @@ pub struct NodeIdentity {
     pub boot_count: u64,
     /// The random id of the latest boot.
     pub boot_id: u64,
-    /// The directory's inode number, by which a copy of the directory is detected.
+    /// The directory's inode number, which is used to detect that the directory has been copied.
     pub(super) inode: u64,
     /// Each shard's state at the last shutdown, or `None` if that shutdown was unclean.
     pub(super) clean_shutdown: Option<Vec<ShutdownState>>,

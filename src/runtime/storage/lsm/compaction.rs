@@ -6,30 +6,33 @@ use sloop_store::keyspace;
 
 use super::{L0_COMPACTION_TRIGGER, Lsm, LsmError, TreeSize};
 
-/// Flushes stall while level 0 has more tables than this, because every read has to check the filter of each one.
+/// Flushes stall while level 0 has more tables than this, because every read has to check the Bloom filter of each
+/// table.
 pub(super) const L0_STALL_TRIGGER: usize = 2 * L0_COMPACTION_TRIGGER as usize;
 
 /// Replaces [`L0_STALL_TRIGGER`] while compaction is failing or unable to run.
 ///
-/// fjall cannot open a tree with 256 tables in level 0, and the next startup flushes a few more before it can salvage a
-/// corrupt tree.
+/// It leaves a margin because fjall cannot open a tree with 256 tables in level 0, and the next startup flushes a few
+/// more tables before it can salvage a corrupt tree.
 pub(super) const L0_HARD_STALL_TRIGGER: usize = 100;
 
-/// Size of the largest tree that gets a major compaction, unless the disk is full. A major compaction blocks regular
-/// compaction, which eventually stalls writes, and at 300 MB/s this size takes two minutes. Larger trees rely on
-/// regular compaction to reclaim the space of deleted keys.
+/// Maximum tree size for a major compaction, unless the disk is full. A major compaction blocks regular compaction,
+/// which eventually stalls writes, and at 300 MB/s a tree of this size takes two minutes. Larger trees rely on regular
+/// compaction to reclaim the space of deleted keys.
 pub const MAX_MAJOR_COMPACTION_BYTES: u64 = 32 * 1024 * 1024 * 1024;
 
 /// A blob file is worth rewriting once a fifth of it is garbage.
 pub(super) const BLOB_GC_STALE_DIVISOR: u8 = 5;
 
-/// One compaction rewrites the oldest eighth of those files, which bounds the space that it needs.
+/// One compaction rewrites only the oldest eighth of the eligible blob files, which bounds the disk space that it
+/// needs.
 pub(super) const BLOB_GC_DIVISOR: u8 = 8;
 
 /// Minimum number of deletions that can trigger a major compaction. With fewer, there is little to gain.
 const MIN_DELETIONS: u64 = 10_000;
 
-/// Bytes that a tree may use beyond twice its live data, to allow for the journal and for tables that await compaction.
+/// Bytes by which a tree may exceed twice its live data before it needs a major compaction. This allows for the journal
+/// and for tables that await compaction.
 const MIN_GARBAGE_BYTES: u64 = 64 * 1024 * 1024;
 
 impl Lsm {
@@ -100,7 +103,8 @@ impl Lsm {
     /// # Errors
     /// Fails on an I/O error or a corrupt block, or if the output may not fit on the disk. The data is unchanged.
     pub fn major_compact(&self) -> Result<(), LsmError> {
-        // The first pass only finds the garbage in blob files. Each further one collects a batch of them.
+        // The first pass only identifies the garbage in blob files. Each further pass rewrites one batch of those
+        // files.
         self.rewrite_tables()?;
         while self.data.fragmented_blob_bytes() > 0 {
             let before = self.blob_bytes();
@@ -117,7 +121,7 @@ impl Lsm {
         let live = self.live_bytes()?;
         self.compact_within(self.table_bytes().min(live + live / 8) + self.blob_gc_bytes(), || {
             self.drop_old_versions()?;
-            // Regular compaction cannot drain level 0 until this one has finished.
+            // Regular compaction cannot drain level 0 until the major compaction has finished.
             self.relax_flush_stall();
             self.run_major_compaction()
         })?;

@@ -82,7 +82,7 @@ impl Lsm {
 
     /// Deletes the files that only old versions of the tree refer to, unless a reader still uses them.
     pub(super) fn drop_old_versions(&self) -> Result<(), LsmError> {
-        // fjall advances its watermark after a flush, even an empty one.
+        // Write an empty flush, because fjall advances its watermark only after a flush.
         self.write_entries(|_| Ok(()))?;
         let result = self.data.tree.get_version_history_lock().maintenance(self.data.path(), self.watermark());
         result.map_err(|cause| self.error("cannot compact", cause.into()))

@@ -115,8 +115,8 @@ impl Lsm {
         Ok(())
     }
 
-    /// Returns the entries under a prefix, up to the first corrupt one. Losing a hint loses no data: the key is still
-    /// there, and anti-entropy or cleanup sends it to its replicas.
+    /// Returns the entries under a prefix, up to the first corrupt one. Losing a hint this way loses no data: its key
+    /// is still stored, and anti-entropy or cleanup sends the key to its replicas.
     fn readable_entries<T>(&self, prefix: [u8; 1], decode: Decode<T>) -> Result<Vec<T>, LsmError> {
         let mut found = Vec::new();
         for entry in self.entries(prefix, decode) {

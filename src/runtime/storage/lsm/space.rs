@@ -22,14 +22,16 @@ use super::{Lsm, LsmError};
 
 const MIB: u64 = 1024 * 1024;
 
-/// Free space reserved per shard, plus once for the node. It covers the writes that were admitted just before the disk
-/// filled up, and then the WAL and the flushes for deletes.
+/// Free space reserved for each shard, plus the same amount for the node as a whole. It holds the writes that were
+/// admitted just before the disk filled up, and the WAL records and flushes of later deletes.
 const FLOOR_BYTES_PER_CORE: u64 = 8 * MIB;
 
-/// Headroom at which a full node accepts puts again, in addition to 1/32 of the tree. Keeps readiness from flapping.
+/// A full node accepts puts again once its headroom reaches this plus 1/32 of the tree's size. This hysteresis keeps
+/// readiness from flapping.
 const RESUME_BYTES: u64 = 8 * MIB;
 
-/// Upper bound on that headroom. The threshold also applies after a restart, when a large node may not have been full.
+/// Upper bound on that threshold. It also applies after a restart, when it could otherwise block a large node that was
+/// never full.
 const MAX_RESUME_BYTES: u64 = 256 * MIB;
 
 /// Allowance for small files such as manifests, which every operation writes.
@@ -47,7 +49,7 @@ pub struct Ballast {
 }
 
 impl Ballast {
-    /// Describes the ballast file at `path`, for a node with `cores` shards whose WAL segments are in `wal`.
+    /// Creates a handle to the ballast file at `path`, for a node with `cores` shards whose WAL segments are in `wal`.
     pub fn new(path: PathBuf, wal: PathBuf, cores: u16) -> Ballast {
         let disk = disk_bytes(&wal, |disk| disk.f_blocks);
         let floor = (FLOOR_BYTES_PER_CORE * (u64::from(cores) + 1)).min(disk / 4);
@@ -91,7 +93,7 @@ impl Ballast {
         }
     }
 
-    /// Moves the size towards the target, as far as the free space allows.
+    /// Resizes the ballast towards its target size, as far as the free space allows.
     fn adjust(&self) -> io::Result<()> {
         let bytes = self.bytes();
         let target = self.target_bytes();
@@ -114,7 +116,8 @@ impl Ballast {
 #[derive(Debug, Default)]
 pub struct DiskSpace {
     ballast: Option<Ballast>,
-    /// The last measurement. It starts at 0, so a node that was full stays full after a restart.
+    /// The bytes that puts may still add, as last measured. It starts at 0, so a node that was full stays full after a
+    /// restart.
     headroom: AtomicU64,
     ledger: Mutex<Ledger>,
     /// Read-locked while a flush is writing files that the manifest does not list yet.
@@ -126,9 +129,10 @@ pub struct DiskSpace {
 
 #[derive(Debug, Default)]
 struct Ledger {
-    /// The usage when the running compaction started. Its output comes out of the reserve, so it must not count twice.
+    /// The disk usage when the running compaction started. The compaction's output is already covered by the reserve,
+    /// and must not be counted twice.
     before_compaction: Option<Usage>,
-    /// Files that compaction has replaced, but that readers may still keep on the disk.
+    /// Files that compaction has replaced, but that stay on disk while readers still use them.
     obsolete: Vec<PathBuf>,
 }
 
@@ -212,7 +216,7 @@ impl Lsm {
         if has_obsolete && let Err(error) = self.drop_old_versions() {
             tracing::debug!(%error, "cannot remove obsolete files of the store");
         }
-        // A running flush may have borrowed from the ballast, and its files look like orphans.
+        // Skip this during a flush, which may be using space from the ballast, and whose files look like orphans.
         if let Ok(_no_flushes) = self.space.flushes.try_write() {
             if self.space.has_orphans.swap(false, Relaxed)
                 && let Err(error) = self.remove_orphans()
@@ -292,7 +296,8 @@ impl Lsm {
 
     /// Removes the output of failed operations, which fjall would keep until the next start.
     fn remove_orphans(&self) -> io::Result<()> {
-        // If only the final fsync failed, the manifest on disk lists that output until the next manifest replaces it.
+        // If only the final fsync failed, the manifest on disk still lists the output files, which must stay until it
+        // is replaced.
         if !self.is_manifest_current()? {
             self.space.has_orphans.store(true, Relaxed);
             return Ok(());

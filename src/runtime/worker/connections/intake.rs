@@ -17,21 +17,23 @@ use crate::worker::Worker;
 /// Maximum number of requests to read from one connection per iteration.
 const REQUESTS_PER_CONNECTION: usize = 128;
 
-/// Maximum number of client requests per iteration; the last batch may exceed it. Peers have the same quota. Handling
-/// them takes under a millisecond, during which the WAL and the timers wait. A higher limit gains no throughput, and
-/// would let thousands of clients fill the memory.
+/// Maximum number of client requests per iteration, which the last batch may exceed. Peers have a separate quota of the
+/// same size. Handling this many requests takes under a millisecond, during which the WAL and the timers wait. A higher
+/// limit gains no throughput, and would let thousands of clients fill the memory.
 pub(super) const REQUESTS_PER_ITERATION: usize = 1_024;
 
 /// The quota of an iteration. Large requests and responses reach the byte limit first.
 pub(super) const READ_QUOTA: ReadQuota = ReadQuota { requests: REQUESTS_PER_ITERATION, bytes: 8 * 1024 * 1024 };
 
-/// The quota for clients while several tenants use the worker. It takes about one round trip on a fast network.
+/// The quota for clients while several tenants use the worker. Handling it takes about as long as one round trip on a
+/// fast network.
 pub(super) const CONTENDED_READ_QUOTA: ReadQuota = ReadQuota { requests: 64, bytes: 4 * READ_BYTES };
 
 /// Size of one socket read. Larger requests need a memory reservation.
 pub(super) const READ_BYTES: usize = 64 * 1024;
 
-/// Size of one read for a tenant whose buffered input exceeds its share, so that each further connection holds little.
+/// Size of one socket read for a tenant whose buffered input exceeds its share. It is small, so that additional
+/// connections of that tenant hold little memory.
 const THROTTLED_READ_BYTES: usize = 4 * 1024;
 
 /// The requests that have been read but not dispatched, and the memory that they hold.
@@ -139,7 +141,8 @@ impl Intake {
         for _ in 0..REQUESTS_PER_CONNECTION {
             // A large request that has its reservation is read to the end, so that it does not time out.
             if (connection.is_full() || is_overloaded(worker, connection)) && !connection.has_reservation() {
-                // Other uploads must not wait in the queue until this client has read its responses.
+                // Leave the reservation queue, so that other large requests do not have to wait for this client to read
+                // its responses.
                 self.release_reservation(connection);
                 return Ok(ReadStatus::Blocked);
             }
@@ -231,7 +234,7 @@ impl Intake {
 }
 
 impl Received {
-    /// Returns how many requests this counts as in the quota.
+    /// Returns the number of requests to count against the quota.
     fn requests(&self) -> usize {
         match self {
             Received::Request(queued) => match &*queued.request {
@@ -250,9 +253,9 @@ impl Received {
     }
 }
 
-/// Returns whether the next request must wait until the connection's responses have been read, either because too many
-/// are buffered or because its tenant's response memory is full. In the latter case peers do not wait, but get only
-/// small responses.
+/// Returns whether the next request must wait until the remote end has read its responses, either because too many are
+/// buffered or because its tenant's response memory is full. The latter does not apply to peers, whose large responses
+/// are rejected instead.
 #[inline]
 fn is_overloaded(worker: &Worker, connection: &Connection) -> bool {
     connection.has_unsent_responses()

@@ -18,7 +18,7 @@ use crate::fixtures::{TestSocket, TestWorker, encode, grant, key_of, pings, pong
 use crate::net::auth::{Grant, TokenHash};
 use crate::worker::mailbox::WorkerMessage;
 
-/// A value size of which a few fill all socket buffers.
+/// A value size so large that a few values fill all socket buffers.
 const LARGE: usize = 512 * 1024;
 
 /// Memory for two requests with [`LARGE`] values, including their keys.

@@ -1,4 +1,4 @@
-//! Tests of a worker that serves peer requests, from the test or from a second worker.
+//! Tests of a worker that serves peer requests, which are sent by the test or by a second worker.
 
 use sloop_protocol::codec::peer::{decode_peer_response, encode_peer_request};
 use sloop_protocol::ids::TicketId;

@@ -1,8 +1,9 @@
-//! Persists the deduplication table, so that retries of replaced operations are still recognized after a restart.
+//! Persists the deduplication table, so that a retried write is still recognized after a restart, even if a later write
+//! has replaced its version.
 //!
-//! The WAL already implies these entries, so they need no records of their own. Each flush appends its entries to the
-//! LSM tree in a few large *dedup blocks*, and deletes the blocks whose entries have expired. The blocks are read only
-//! at startup.
+//! The table's entries can be derived from the WAL, so they need no WAL records of their own. Each flush appends its
+//! entries to the LSM tree in a few large *dedup blocks*, and deletes the blocks whose entries have expired. The blocks
+//! are read only at startup.
 
 use std::cmp::Reverse;
 use std::collections::VecDeque;
@@ -157,7 +158,8 @@ mod tests {
         BlockId { log: LogId { start, core: CoreId(core) }, lsn: Lsn(lsn) }
     }
 
-    /// Loads three WALs of two blocks each into one shard. Each block has one operation, whose hash is the block's LSN.
+    /// Loads the blocks of three WALs, two each, into one shard. Each block has one operation, whose hash is the
+    /// block's LSN.
     fn load(capacity: u32) -> LoadedOperations {
         let ids = [id(1, 0, 1), id(1, 0, 2), id(2, 0, 3), id(2, 0, 5), id(2, 1, 4), id(2, 1, 6)];
         let read = |id: BlockId| {

@@ -66,8 +66,8 @@ pub fn peer_timeout_ms(now: Instant, deadline: Instant) -> u32 {
     u32::try_from(deadline.since(now).as_millis()).unwrap_or(u32::MAX).max(1)
 }
 
-/// Returns whether a request's latency counts in the load sample. That of a listing or a debug read says little about
-/// the load.
+/// Returns whether a request's latency counts in the load sample. Listings and debug reads are excluded, because their
+/// latency says little about the load.
 #[inline]
 pub fn is_load_sampled(request: &Request) -> bool {
     matches!(request, Request::Get(_) | Request::Put(_) | Request::Delete(_))
@@ -80,7 +80,7 @@ pub struct ShardDriver {
     /// The WAL and the memtable.
     pub engine: Engine,
     inputs: VecDeque<Input>,
-    /// Cache misses: the loads that wait for each key that is being read from the LSM tree.
+    /// Cache misses in flight: for each key that is being read from the LSM tree, the loads that are waiting for it.
     pending_loads: BTreeMap<Key, Vec<LoadId>>,
     /// Requests that have completed since the last tick.
     sample: LoadSample,
@@ -123,7 +123,7 @@ impl ShardDriver {
         self.inputs.pop_front()
     }
 
-    /// Queues a tick, after the load sample of the period that it ends.
+    /// Queues the load sample for the period since the last tick, followed by a new tick.
     pub fn on_tick(&mut self) {
         let sample = LoadSample {
             is_disk_behind: !self.engine.write_delay().is_zero(),
@@ -135,7 +135,7 @@ impl ShardDriver {
         self.queue(Input::Tick);
     }
 
-    /// Adds a completed client request, for which [`is_load_sampled`] holds, to the load sample.
+    /// Adds a completed client request to the load sample. [`is_load_sampled`] must be true for the request.
     #[inline]
     pub fn record_reply(&mut self, outcome: &Outcome, latency: Duration) {
         let has_expired = matches!(outcome, Err(ServerError::TooLate { .. }));
@@ -143,7 +143,7 @@ impl ShardDriver {
         self.sample.slow += u32::from(has_expired || latency > self.slow_threshold);
     }
 
-    /// Returns whether the CPU core gets more work than it can do.
+    /// Returns whether the CPU core is receiving more work than it can handle.
     pub fn is_saturated(&self) -> bool {
         self.is_saturated
     }
@@ -156,7 +156,8 @@ impl ShardDriver {
         }
     }
 
-    /// Rate-limits the reports to membership that a peer uses another layout. Returns true if one is due now.
+    /// Returns whether to report that a peer uses a different layout. Reports to the membership protocol are
+    /// rate-limited.
     pub fn should_report_mismatch(&mut self, now: Instant, layout: LayoutId) -> bool {
         let (last, reported_at) = self.last_mismatch;
         let is_due = last != layout || now.since(reported_at) >= MISMATCH_REPORT_INTERVAL;
@@ -166,8 +167,8 @@ impl ShardDriver {
         is_due
     }
 
-    /// Starts a load. Returns the key if the caller must read it from the LSM tree, and then call
-    /// [`ShardDriver::on_fetched`]. Concurrent loads of a key share one read.
+    /// Starts loading a key's versions. On a cache miss, returns the key, which the caller must read from the LSM tree
+    /// and pass to [`ShardDriver::on_fetched`]. Concurrent loads of a key share one read.
     #[must_use]
     pub fn load(&mut self, load: LoadId, key: Key) -> Option<Key> {
         match self.engine.lookup(&key) {
@@ -182,8 +183,8 @@ impl ShardDriver {
         None
     }
 
-    /// Completes the loads that wait for a read from the LSM tree. Returns the key if the caller must read it again,
-    /// because a write has overtaken the read and is no longer in memory.
+    /// Completes the loads that are waiting for a read from the LSM tree. Returns the key if the caller must read it
+    /// again, because a concurrent write made the result stale and has since been evicted from memory.
     #[must_use]
     pub fn on_fetched(&mut self, key: Key, found: Result<Option<Arc<VersionSet>>, Unreadable>) -> Option<Key> {
         let found = match found {
@@ -220,7 +221,7 @@ impl ShardDriver {
         self.queue(Input::Synced { through });
     }
 
-    /// Fails a group commit. The shard accepts no more writes, and continues as `actor`.
+    /// Fails a group commit. The shard accepts no more writes, and switches to the actor id `actor`.
     pub fn on_write_failed(&mut self, actor: ActorId) {
         self.engine.on_write_failed();
         self.queue(Input::WalFailed { actor });

@@ -9,8 +9,8 @@
 //! Reads return a key's latest *durable* versions, from the memtable or, after a cache miss, from the LSM tree.
 //! Versions that are appended but not yet durable are tracked by the shard.
 //!
-//! Invariants: the engine never returns versions that a durable write has replaced, even if a fetch races with that
-//! write, and it never recycles a WAL segment before all of its records are in the LSM tree.
+//! Invariants: the engine never returns versions that a durable write has replaced, even if a fetch (a read from the
+//! LSM tree) races with that write, and it never recycles a WAL segment before all of its records are in the LSM tree.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -36,7 +36,8 @@ use crate::memtable::flush::{Flush, StoredVersions, UnflushedKey};
 
 mod admission;
 
-/// Age at which the memtable is flushed while the disk is full. Compaction frees space only for flushed deletes.
+/// Age at which the memtable is flushed while the disk is full. It is short, because compaction cannot reclaim the
+/// space of deleted keys until the deletes are flushed.
 const FLUSH_AGE_WHEN_FULL: Duration = Duration::from_secs(2);
 
 /// The limits of a shard's engine. The `memory` setting is divided among the first three (docs/internals/storage.md).
@@ -132,7 +133,7 @@ pub struct Engine {
     unflushed_trees: BTreeSet<Partition>,
     /// The time of the garbage collection clock, which every flush stores.
     clock: Option<WallTime>,
-    /// Whether the clock must be flushed even if nothing else is.
+    /// Whether a flush is due in order to persist `clock`, even if there is nothing else to flush.
     is_clock_due: bool,
     /// Partitions that reject writes, because the salvage at the next startup will drop them.
     corrupt_partitions: BTreeSet<Partition>,
@@ -149,9 +150,9 @@ pub struct Engine {
     fetches: BTreeMap<Key, bool>,
     /// The last record that is in the LSM tree.
     flushed_lsn: Lsn,
-    /// Flushes start as soon as possible while `flushed_lsn` is below this record.
+    /// The LSN of the latest checkpoint. Flushes start as soon as possible until `flushed_lsn` reaches it.
     checkpoint_lsn: Lsn,
-    /// Bytes of WAL written since the last freeze.
+    /// Bytes of WAL written since the memtable was last frozen for a flush.
     log_bytes: u64,
     /// Bytes of WAL that the frozen flush covers.
     log_bytes_frozen: u64,
@@ -269,8 +270,8 @@ impl Engine {
         Some(write)
     }
 
-    /// Completes a group commit and makes its records visible to readers. Returns the LSN of the last one. Takes
-    /// `write` back to reuse its buffer.
+    /// Completes a group commit and makes its records visible to readers. Returns the LSN of the last record. Consumes
+    /// `write` to reuse its buffer.
     pub fn on_written(&mut self, write: WalWrite) -> Lsn {
         self.log_bytes += write.bytes.len() as u64;
         self.writes += 1;
@@ -380,7 +381,7 @@ impl Engine {
         frozen.state = FlushState::Failed { error, until };
     }
 
-    /// Returns the unflushed keys that a scan covers, sorted by key, up to one page. A key without versions is a
+    /// Returns up to one page of the unflushed keys in a scan's range, sorted by key. A key without versions is a
     /// deletion.
     ///
     /// Call this *before* reading the LSM tree, so that a key that is flushed in between is seen twice rather than
@@ -399,19 +400,20 @@ impl Engine {
         newer
     }
 
-    /// Returns whether a scan lists an empty partition, and therefore needs no disk read.
+    /// Returns whether a scan is a listing of an empty partition, which needs no disk read.
     pub fn is_empty_listing(&self, scan: &Scan) -> bool {
         matches!(scan.mode, ScanMode::WithoutValues { .. })
             && self.merkle_trees.tree(scan.partition).is_none_or(MerkleTree::is_empty)
     }
 
-    /// Starts a read of a garbage collection queue. The caller completes it with the LSM tree.
+    /// Starts a read of a garbage collection queue. The caller completes it by reading the LSM tree.
     pub fn read_queue(&self, range: QueueRange) -> QueueRead {
         let frozen = self.frozen.as_ref().map(|frozen| &frozen.flush.queues);
         QueueRead::new(range, std::iter::once(&self.unflushed().queues).chain(frozen))
     }
 
-    /// Makes the next flush store the time of the garbage collection clock. If `flush` is true, it is due now.
+    /// Makes the next flush store the time of the garbage collection clock. If `flush` is true, that flush is due
+    /// immediately.
     pub fn save_clock(&mut self, time: WallTime, flush: bool) {
         self.clock = Some(time);
         self.is_clock_due |= flush;
@@ -426,8 +428,8 @@ impl Engine {
     /// from the `stored` one. The difference is applied in memory, preserving later writes, and persisted by the next
     /// flush.
     ///
-    /// Returns false for a repeated report of the same difference, which may predate that flush and must not be applied
-    /// twice.
+    /// Returns false if the same difference has already been corrected. A scrub can report it again until the
+    /// correction is flushed, and it must not be applied twice.
     pub fn correct_merkle_tree(&mut self, partition: Partition, stored: &MerkleTree, found: &MerkleTree) -> bool {
         let difference = stored.summary().root ^ found.summary().root;
         let is_new = self.corrected_trees.insert(partition, difference) != Some(difference);
@@ -443,7 +445,7 @@ impl Engine {
         self.merkle_trees.total()
     }
 
-    /// Returns the same totals for each non-empty partition.
+    /// Returns the number of keys, tombstones and bytes in each non-empty partition.
     pub fn partition_summaries(&self) -> impl Iterator<Item = (Partition, PartitionSummary)> {
         self.merkle_trees.iter().map(|(partition, tree)| (partition, tree.summary()))
     }
@@ -476,7 +478,7 @@ impl Engine {
         self.memtable.unflushed()
     }
 
-    /// Applies the leaf deltas of records to the Merkle trees, in one loop, so that their cache misses overlap.
+    /// Applies the records' leaf deltas to the Merkle trees. A single loop lets their CPU cache misses overlap.
     fn apply_deltas(&mut self, appends: &[Append]) {
         for append in appends {
             if let Some(leaf_delta) = append.mutation.leaf_delta() {
@@ -567,7 +569,8 @@ impl LocalStore for Engine {
         &self.merkle_trees
     }
 
-    /// Deletes are admitted even on a full disk, because they may use the reserve.
+    /// Checks whether a write to a partition may be accepted. Deletes are admitted even on a full disk, because they
+    /// may use the disk space reserve.
     fn admit_to(
         &self,
         partition: impl FnOnce() -> Partition,

@@ -92,12 +92,13 @@ fn change_bytes(key: &Key) -> u64 {
     (CHANGE_OVERHEAD_BYTES + key.as_bytes().len()) as u64
 }
 
-/// A queue read that has collected the unflushed changes and still has to read the LSM tree. In this order, an entry
-/// that is flushed in between is seen twice rather than missed.
+/// A queue read that has collected the unflushed changes and still has to read the LSM tree. Reading in this order
+/// means that an entry that is flushed in between is seen twice rather than missed.
 #[derive(Clone, Debug)]
 pub struct QueueRead {
     range: QueueRange,
-    /// The first entries of each source. `None` is a deletion, which hides the entry of an older source.
+    /// The entries merged so far, up to a page from each source. `None` is a deletion, which shadows the entry of an
+    /// older source.
     entries: BTreeMap<QueuePosition, Option<u64>>,
 }
 
@@ -126,8 +127,8 @@ impl QueueRead {
         (Bound::Included(first), Bound::Excluded(keyspace::queue_end(*partition, *queue)))
     }
 
-    /// Completes the page with the decoded entries from the LSM tree, in order. Consumes at most one entry more than
-    /// fits.
+    /// Completes the page with the decoded entries from the LSM tree, which must be in order. Reads at most one entry
+    /// beyond the page limit.
     ///
     /// # Errors
     /// Returns the first error from `stored`.
@@ -135,7 +136,7 @@ impl QueueRead {
         self.add(stored.map(|entry| entry.map(|(position, digest)| (position, Some(digest)))))?;
         let mut page = QueuePage::default();
         let mut key_bytes = 0;
-        // Deletions count towards the limit, since `add` has stopped there too.
+        // Deletions count towards the page limit, because `add` also counted them when it truncated each source.
         for (index, (position, digest)) in self.entries.into_iter().enumerate() {
             if index == self.range.max || position.time > self.range.until || key_bytes >= MAX_ROUND_BYTES {
                 page.next = Some(position);
@@ -149,7 +150,8 @@ impl QueueRead {
         Ok(page)
     }
 
-    /// Merges in a source that is older than all previous ones, up to its first entry that cannot be on the page.
+    /// Merges in the entries of a source, stopping after the first one that lies beyond the page. Sources must be added
+    /// newest first.
     fn add<E>(&mut self, source: impl Iterator<Item = Result<(QueuePosition, Option<u64>), E>>) -> Result<(), E> {
         for entry in source.take(self.range.max + 1) {
             let (position, digest) = entry?;

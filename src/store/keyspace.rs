@@ -312,7 +312,7 @@ pub fn clock_entry(time: WallTime) -> (Vec<u8>, Vec<u8>) {
     ([&[META], CLOCK].concat(), time.0.to_le_bytes().to_vec())
 }
 
-/// Encodes the entry that marks the WALs of all boots before `start` as completely flushed.
+/// Encodes the entry that marks the WALs of all boots before `start` as closed, meaning completely flushed.
 pub fn closed_below_entry(start: u64) -> (Vec<u8>, Vec<u8>) {
     ([&[META], CLOSED_BELOW].concat(), start.to_le_bytes().to_vec())
 }

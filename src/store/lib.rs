@@ -1,7 +1,7 @@
-//! The storage engine: write-ahead log (WAL), memtable and crash recovery (docs/internals/storage.md).
+//! The storage engine: write-ahead log (WAL, or commit log), memtable and crash recovery (docs/internals/storage.md).
 //!
-//! A write is appended to its shard's [`wal`], and is durable once that group commit completes. From then on the
-//! [`memtable`] serves it, until a [`Flush`] moves it to the LSM tree.
+//! A write is appended to its shard's [`wal`], and is durable once the group commit that contains it completes. From
+//! then on the [`memtable`] serves it, until a [`Flush`] moves it to the LSM tree.
 //!
 //! The [`engine`] ties these together for one shard, and [`recovery`] replays the WAL after a crash. Both are pure
 //! state machines: the runtime drives them with real files, and tests drive them with [`sim_disk`].

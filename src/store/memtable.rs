@@ -60,7 +60,8 @@ const MAX_TABLES: u64 = 32_768;
 /// Approximate size of an entry with a short key and a short value, in bytes.
 const TYPICAL_ENTRY_BYTES: u64 = 176;
 
-/// Steps of the CLOCK hand per call to [`Memtable::evict`], plus one for every [`BYTES_PER_EVICTION_STEP`] added.
+/// Base number of CLOCK hand steps per call to [`Memtable::evict`]. The call takes one more step for every
+/// [`BYTES_PER_EVICTION_STEP`] inserted.
 ///
 /// Each operation marks at most one entry as read, which costs the hand one step later, and fewer than half of the
 /// entries are dirty. So this many steps free enough memory, except while the hand passes a run of dirty entries.
@@ -89,7 +90,7 @@ pub struct Memtable {
     slab: Slab,
     /// Maps key hashes to slots. Some bits of the hash select the table.
     index: Vec<HashTable<Slot>>,
-    /// Entries that became dirty in this generation.
+    /// The next flush, which lists the entries that became dirty in the current generation.
     unflushed: Flush,
     /// The sort order of the keys in the unflushed and the frozen flush, computed lazily for scans.
     unflushed_order: KeyOrder,
@@ -108,7 +109,7 @@ pub struct Memtable {
 }
 
 impl Usage {
-    /// Counts an entry. `bytes` excludes [`ENTRY_OVERHEAD_BYTES`].
+    /// Adds an entry to the totals. `bytes` excludes [`ENTRY_OVERHEAD_BYTES`].
     fn add(&mut self, bytes: u64) {
         self.keys += 1;
         self.bytes += ENTRY_OVERHEAD_BYTES + bytes;
@@ -231,7 +232,7 @@ impl Memtable {
         self.evict(bytes);
     }
 
-    /// Adds the operations on `key` that a WAL record replaced to the next flush.
+    /// Makes the next flush persist the operations on `key` that a WAL record has replaced, for deduplication.
     #[inline]
     pub fn add_operations(&mut self, record: BlockId, key: &Key, replaced: &[Replacement]) {
         let operations = replaced.iter().map(|replacement| ReplacedOperation::new(self.ring, key, *replacement));
@@ -258,7 +259,7 @@ impl Memtable {
         &self.unflushed
     }
 
-    /// Converts the table into its next flush, which holds all dirty entries unless an earlier flush was frozen.
+    /// Consumes the memtable and returns its next flush, which holds all dirty entries except those of a frozen flush.
     pub fn into_unflushed(self) -> Flush {
         self.unflushed
     }
@@ -289,7 +290,7 @@ impl Memtable {
         self.frozen_order = KeyOrder::default();
     }
 
-    /// Returns the dirty keys that a scan covers with their latest versions, sorted by key. `frozen` is the frozen
+    /// Returns the dirty keys in a scan's range with their latest versions, sorted by key. `frozen` is the frozen
     /// flush, if any.
     ///
     /// Only keys added since the last call need sorting, so the cost of a page is proportional to its size.
@@ -440,7 +441,7 @@ impl Memtable {
     }
 }
 
-/// Decodes the entries that are not retired and that a scan covers.
+/// Decodes the entries that match a scan, skipping retired ones.
 fn covered<'a>(
     ring: Ring,
     scan: &Scan,

@@ -1,8 +1,8 @@
 //! Crash recovery: turns replayed WAL records into a flush for the LSM tree.
 //!
-//! At startup, the node flushes everything that remains in the WALs of earlier boots and closes them before it serves
-//! requests. A WAL is therefore never replayed together with a newer one, a torn tail can never reappear, and all
-//! segments become reusable at once. If recovery itself crashes, the next boot repeats it.
+//! Before it serves requests, a node flushes everything that remains in the WALs of earlier boots and *closes* them,
+//! which marks them as completely flushed. A WAL is therefore never replayed together with a newer one, a torn tail can
+//! never reappear, and all segments become reusable at once. If recovery itself crashes, the next boot repeats it.
 
 pub mod incremental;
 
@@ -32,7 +32,8 @@ pub enum RecoveryError {
     /// A record was written by an incompatible version of sloop.
     #[error(transparent)]
     Unknown(#[from] ReplayError),
-    /// A record builds on versions that the key does not have, which means that the LSM tree has lost durable data.
+    /// A delta record applies to versions that the key does not have, which means that the LSM tree has lost durable
+    /// data.
     #[error("log of {log}: the store has lost durable versions of key {key}")]
     Lost {
         /// The WAL that contains the record.
@@ -45,7 +46,8 @@ pub enum RecoveryError {
 /// The partitions that recovery cannot restore because of corrupt blocks in the LSM tree.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct CorruptPartitions {
-    /// Whether any block is known to be corrupt. Only then may the versions that a record builds on be missing.
+    /// Whether any block is known to be corrupt. Only then does recovery tolerate a delta whose base versions are
+    /// missing.
     pub corruption_detected: bool,
     /// Partitions in which some keys have only the versions found in the WAL.
     pub partitions: BTreeSet<Partition>,

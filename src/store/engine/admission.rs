@@ -8,23 +8,23 @@ use sloop_wire::ring::Partition;
 use super::Engine;
 use crate::DiskError;
 
-/// Writes are rejected while the unflushed WAL exceeds `max_log_bytes` by this factor; up to 2 is normal. Without this
-/// limit, overwrites of a few hot keys could fill the disk with WAL while flushes are failing.
+/// Writes are rejected while the unflushed WAL exceeds this multiple of `max_log_bytes`. Up to twice that size is
+/// normal. Without this limit, overwrites of a few hot keys could fill the disk with WAL while flushes are failing.
 const MAX_LOG_BACKLOG_FACTOR: u64 = 4;
 
-/// The WAL is flushed when it reaches the headroom divided by this. Even at [`MAX_LOG_BACKLOG_FACTOR`], the segments,
-/// the flush and their reserve then fit into the headroom.
+/// A flush starts when the WAL reaches `1 / HEADROOM_DIVISOR` of the disk headroom. Even at [`MAX_LOG_BACKLOG_FACTOR`]
+/// times that size, the segments, the flush and their reserve still fit into the headroom.
 const HEADROOM_DIVISOR: u64 = 32;
 
-/// Lower bound of that limit. The disk space reserve covers this much.
+/// Lower bound on the WAL size that triggers a flush. The disk space reserve is large enough for this much.
 const MIN_LOG_BYTES: u64 = 2 * 1024 * 1024;
 
 /// Maximum delay of a group commit, which is reached just before writes are rejected.
 pub(super) const MAX_WRITE_DELAY: Duration = Duration::from_millis(20);
 
 impl Engine {
-    /// Sets this shard's share of the disk space that puts may still use, in bytes. Less headroom makes the WAL
-    /// shorter, and at 0 only deletes are admitted.
+    /// Sets the headroom: this shard's share of the disk space that puts may still use, in bytes. With less headroom,
+    /// flushes start sooner to keep the WAL short, and at 0 only deletes are admitted.
     pub fn set_headroom(&mut self, bytes: u64) {
         self.headroom = bytes;
         self.log.limit_segments(self.log_bytes_affordable());

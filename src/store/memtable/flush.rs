@@ -149,7 +149,7 @@ impl Flush {
         self.clock = Some(time);
     }
 
-    /// Records that the WALs of all boots before `start` are completely flushed.
+    /// Marks the WALs of all boots before `start` as closed, meaning completely flushed.
     pub fn close_logs_before(&mut self, start: u64) {
         self.closed_below = Some(start);
     }

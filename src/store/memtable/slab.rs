@@ -119,7 +119,7 @@ impl Pages {
         self.page(slot.page()).class
     }
 
-    /// Shares the page of `all` that contains `slot`, so that both tables see the same entries in it.
+    /// Adds the page of `all` that contains `slot` to this table. Both tables then share that page.
     pub(crate) fn share(&mut self, all: &Pages, slot: Slot) {
         let page = all.page(slot.page());
         let own = self.page_mut(slot.page());

@@ -1,7 +1,7 @@
 //! Incremental crash recovery, whose memory use does not depend on the length of the WAL.
 //!
-//! The WAL is replayed one segment at a time. The header of the following segment says which record this one must end
-//! with, so the check is as strict as for the whole WAL ([`wal::replay`](crate::wal::replay())).
+//! The WAL is replayed one segment at a time. The next segment's header determines the record that a segment must end
+//! with, so missing records are detected just as when replaying the whole WAL ([`wal::replay`](crate::wal::replay())).
 //!
 //! A segment's records are flushed in batches. Each batch also stores the new WAL position, so recovery resumes from
 //! there after another crash.
@@ -43,7 +43,8 @@ pub struct ReplayBatch {
 }
 
 impl ReplaySegment {
-    /// Returns the segments of all open WALs in replay order. `heads` holds the first block of each, in any order.
+    /// Returns the segments of all open WALs in replay order. `heads` holds the first block of each segment, in any
+    /// order.
     pub fn plan(heads: Vec<SegmentFile>) -> Vec<ReplaySegment> {
         let mut segments = Vec::new();
         let mut unreadable = Vec::new();
@@ -65,7 +66,8 @@ impl ReplaySegment {
         readable.chain(last).collect()
     }
 
-    /// Replays the segment, whose contents are `bytes`. Skips the records up to `positions`, and then advances them.
+    /// Replays the segment, whose contents are `bytes`. Skips the records up to `positions`, and then advances
+    /// `positions` past the replayed ones.
     ///
     /// # Errors
     /// Fails if a durable record is missing, or if the segment has an unsupported format.

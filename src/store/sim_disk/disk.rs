@@ -27,7 +27,8 @@ struct PendingWrite {
 }
 
 impl SimDisk {
-    /// Starts a write, which becomes durable at [`SimDisk::sync`]. An earlier crash preserves random sectors of it.
+    /// Starts a write, which becomes durable at [`SimDisk::sync`]. If the disk crashes first, a random subset of its
+    /// sectors survives.
     pub fn write(&mut self, write: &WalWrite) {
         let offset = usize::try_from(write.offset).expect("a segment fits in memory");
         self.start_write(write.segment, offset, write.bytes.clone());

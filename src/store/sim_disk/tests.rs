@@ -25,7 +25,7 @@ fn key(n: usize) -> Key {
     Key::new(format!("key {n}")).unwrap()
 }
 
-/// Coverage counters. The tests assert that each case occurred, since they would otherwise prove nothing about it.
+/// Coverage counters. The tests assert that each case occurred, so that they cannot pass without exercising it.
 #[derive(Debug, Default)]
 struct Coverage {
     crashes: usize,
@@ -43,7 +43,7 @@ struct Coverage {
     corruption_reports: usize,
 }
 
-/// Runs a schedule for each seed, and adds up their counts.
+/// Runs the simulation once per seed, and adds up the coverage counters.
 fn run_seeds(seeds: std::ops::Range<u64>, run: fn(&mut World, u64)) -> Coverage {
     let mut coverage = Coverage::default();
     for seed in seeds {

@@ -1,7 +1,8 @@
 //! A shard's write-ahead log: group commit and segment recycling.
 //!
 //! Group commit needs no timer: the next write starts as soon as the previous one completes, and takes all queued
-//! records. At most one write is in flight, so everything before it is durable, which its batch header records.
+//! records. At most one write is in flight, so all earlier records are durable when a write starts. Its batch header
+//! records that fact.
 //!
 //! ```text
 //!            next_segment, on_segment_ready        next_write                    recycle
@@ -31,7 +32,7 @@ pub struct WalConfig {
     /// Size in bytes at which a group commit takes no further records. Larger writes do not improve throughput, and
     /// delay the acknowledgement of their first records.
     pub max_write_bytes: usize,
-    /// Size of the first new segment, in bytes. Each further one is twice as large as the largest so far.
+    /// Size of the first new segment, in bytes. Each further segment is twice the size of the largest so far.
     pub min_segment_bytes: u64,
     /// Maximum size of new segments, in bytes. A larger record gets a segment sized to fit it.
     pub max_segment_bytes: u64,
@@ -229,7 +230,7 @@ impl Wal {
         self.creation = SegmentCreation::Failed { error, until };
     }
 
-    /// Recycles the segments whose records are all flushed, given that the LSM tree has everything up to `position`.
+    /// Recycles the segments that have no records after `position`, the last LSN flushed to the LSM tree.
     pub fn recycle(&mut self, position: Lsn) {
         while let Some((file, _)) = self.sealed.pop_front_if(|(_, last)| *last <= position) {
             self.spares.push_back(file);

@@ -192,7 +192,7 @@ fn batch_headers_with_any_salt(bytes: &Bytes) -> impl Iterator<Item = BatchHeade
     bytes.chunks(BLOCK).filter_map(BatchHeader::read_with_any_salt)
 }
 
-/// Everything that was found of one WAL.
+/// The records and batch boundaries found while scanning the segments of one WAL.
 struct WalScan {
     flushed_lsn: Lsn,
     durable_lsn: Lsn,
@@ -261,7 +261,7 @@ impl WalScan {
         self.found.dedup_by_key(|found| found.raw.lsn);
     }
 
-    /// Returns the first missing LSN after the flushed one.
+    /// Returns the first missing LSN after the flushed LSN.
     fn first_gap(&self) -> Lsn {
         let mut gap = Lsn(self.flushed_lsn.0.saturating_add(1));
         for record in &self.found {
@@ -282,7 +282,7 @@ impl WalScan {
         if bytes == 0 { None } else { Some(TornTail { log, from, file, offset, bytes }) }
     }
 
-    /// Returns the segment and byte offset at which the search for a record ended.
+    /// Returns the segment and byte offset at which a missing record was expected.
     fn location_of(&self, lsn: Lsn) -> Option<(SegmentId, usize)> {
         let end = self.batch_ends.iter().filter(|end| end.next <= lsn).max_by_key(|end| end.next)?;
         Some((end.file, end.offset))

@@ -56,7 +56,7 @@ struct World {
     in_flight: Option<Arc<Flush>>,
     tree: BTreeMap<Key, Arc<VersionSet>>,
     trees: MerkleTrees,
-    /// The unflushed hints and those of the frozen flush. `None` deletes the hint.
+    /// The hints of the next flush, and those of the frozen flush. `None` deletes the hint.
     hints: Hints,
     frozen_hints: Hints,
     /// The contents of the LSM tree when each fetch started.

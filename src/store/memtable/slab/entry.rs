@@ -57,7 +57,7 @@ pub(crate) struct Encoded<'a> {
 }
 
 impl Age {
-    /// Enough for 68 years at one flush per second.
+    /// The highest generation, which is enough for 68 years at one flush per second.
     pub(crate) const MAX_GENERATION: u32 = u32::MAX >> 1;
 
     fn bits(self) -> u64 {

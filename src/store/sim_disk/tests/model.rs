@@ -97,7 +97,8 @@ impl Model {
         hints
     }
 
-    /// Finds the prefix of a shard's WAL that explains the data and hints of all its keys. It must include `durable`.
+    /// Finds the prefix of a shard's WAL that matches the data and hints of all its keys. The prefix must include
+    /// `durable`.
     pub(super) fn find_prefix(
         &self,
         contents: &Contents,
@@ -120,7 +121,8 @@ impl Model {
             .unwrap_or_else(|| panic!("core {core}: no prefix from {durable:?} on explains the recovered data"))
     }
 
-    /// Checks the dedup entries: those of durable records must exist, and those of other appended records may.
+    /// Checks the dedup entries: those of durable records are required, and those of other appended records are
+    /// optional.
     pub(super) fn check_dedup_entries(&self, contents: &Contents, durable: impl Fn(CoreId) -> Lsn) {
         let appended: BTreeSet<_> = self.appended.iter().flat_map(Appended::operations).collect();
         let durable_records = self.appended.iter().filter(|appended| appended.append.lsn <= durable(appended.core));

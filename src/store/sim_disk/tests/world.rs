@@ -85,7 +85,7 @@ fn merkle_contents(merkle_trees: &MerkleTrees) -> Vec<(PartitionSummary, [u64; L
     partitions().map(|partition| (merkle_trees.summary(partition), leaves(partition))).collect()
 }
 
-/// Enough for about 25 records.
+/// Size of a recovery batch: enough for about 25 records.
 const BATCH_BYTES: u64 = 12_000;
 
 /// Returns the segments of all open WALs, in replay order.
@@ -348,8 +348,8 @@ impl World {
         LeafDelta::between(key, self.latest.get(key).map(|versions| &**versions), after)
     }
 
-    /// Creates the record for versions from another replica, which has its own writes and may have seen those of this
-    /// one.
+    /// Creates the record for versions received from another replica, which has its own writes and may have seen this
+    /// node's.
     fn receive(&mut self, key: &Key) -> Mutation {
         let current = self.latest.get(key).cloned().unwrap_or_default();
         let mut incoming = self.remote.get(key).cloned().unwrap_or_default();

@@ -1,4 +1,4 @@
-//! Exponential backoff, for everything that clients and nodes retry.
+//! Exponential backoff, used for all retries by clients and nodes.
 
 use std::time::Duration;
 

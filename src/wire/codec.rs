@@ -22,7 +22,8 @@ pub enum DecodeError {
     /// A tag that this version does not know.
     #[error("{what}: unknown tag {tag}")]
     UnknownTag { what: &'static str, tag: u64 },
-    /// The other side does not speak sloop's protocol. `found` has its first four bytes, padded with zeros.
+    /// The other side does not speak sloop's protocol. `found` holds the first four bytes that it sent, padded with
+    /// zeros.
     #[error("not a sloop handshake: it begins with \"{}\" where \"SLOP\" was expected", found.escape_ascii())]
     BadMagic { found: [u8; 4] },
     /// A key, value or operation id is too short or too long.
@@ -45,10 +46,10 @@ pub enum InvalidVersionSet {
     /// Two versions are out of order, or one occurs twice.
     #[error("version {0} is out of order")]
     Unsorted(Dot),
-    /// The causal history does not cover a version.
+    /// The causal history does not include the dot of a version.
     #[error("version {0} is not in the key's causal history")]
     Uncovered(Dot),
-    /// The causal history records that the operation of a version was replaced.
+    /// A version is present although the causal history records its operation as replaced.
     #[error("version {0} belongs to an operation that was replaced, according to the key's causal history")]
     Replaced(Dot),
 }
@@ -62,8 +63,8 @@ pub(crate) const MAX_COPIED_BYTES: usize = 16 * 1024;
 /// The wire value for "no staleness bound is known".
 pub(crate) const UNKNOWN_STALENESS: u32 = u32::MAX;
 
-/// The limit of a count that only the length of the input bounds. Merges cannot be rejected, so any other limit on the
-/// versions or the history of a key would let a node store data that it cannot read back.
+/// The `max` for a count that is bounded only by the length of the input. A key's versions and history use it: merges
+/// cannot be rejected, so any other limit would let a node store data that it cannot read back.
 pub const UNLIMITED: usize = usize::MAX;
 
 /// A cursor that decodes a byte slice. Fields borrow from the input until [`Reader::to_bytes`] detaches them.
@@ -180,8 +181,8 @@ impl<'a> Reader<'a> {
         Err(DecodeError::Truncated { what, needed: 1, left: 0 })
     }
 
-    /// Reads a u32 count of items. It must not exceed `max`, and the remaining input must have `min_item_bytes` for
-    /// each item.
+    /// Reads a u32 count of items. The count must not exceed `max`, and at least `min_item_bytes` of input must remain
+    /// for each item.
     pub fn count(&mut self, what: &'static str, max: usize, min_item_bytes: usize) -> Result<usize> {
         let found = self.u32(what)?;
         self.checked_count(what, found.into(), max, min_item_bytes)
@@ -190,7 +191,7 @@ impl<'a> Reader<'a> {
     /// Like [`Reader::count`], for a count that [`put_varint`] has encoded.
     ///
     /// # Errors
-    /// Also those of [`Reader::varint`].
+    /// Fails like [`Reader::count`] or [`Reader::varint`].
     #[inline]
     pub fn varint_count(&mut self, what: &'static str, max: usize, min_item_bytes: usize) -> Result<usize> {
         let found = self.varint(what)?;
@@ -246,7 +247,7 @@ impl<'a> Reader<'a> {
         all.get(usize::from(tag)).copied().ok_or(unknown_tag(what, tag))
     }
 
-    /// Reads a key. Its type checks the length, so that the error names the limits of keys.
+    /// Reads a key. The length is checked by `Key` itself, so that the error states the key size limits.
     pub fn key(&mut self) -> Result<Key> {
         Ok(Key::new(self.bytes16("key", usize::from(u16::MAX))?)?)
     }

@@ -24,10 +24,10 @@ const UNITS: [(&[&str], u128); 10] = [
 /// Longer durations are rejected, so that adding a duration to a clock reading cannot overflow.
 const MAX_YEARS: u128 = 1_000;
 
-/// Why a text is not a duration.
+/// The reason why a string cannot be parsed as a duration.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DurationError {
-    /// A part does not start with a decimal number.
+    /// A component of the duration does not start with a decimal number.
     #[error("expected a number such as 30 or 1.5, followed by a unit")]
     Number,
     /// A number is not followed by a unit.

@@ -3,7 +3,7 @@
 //! ```text
 //! error = code u16, first u64, second u64, length u16, text, [length u32, context] (with codes 32 and 204 only)
 //! ```
-//! The range of a code says what happened to the data, so that a client can act on a code that it does not know:
+//! The range that a code falls in says whether anything was written, so that a client can handle unknown codes:
 //! - Below 100, the request is invalid, and nothing was written.
 //! - From 100, nothing was written, and the same request may succeed later.
 //! - From 200, the write may have taken effect, or may still do so.

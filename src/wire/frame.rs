@@ -33,7 +33,7 @@ const _: () = assert!(
 pub struct CorrelationId(pub u64);
 
 impl CorrelationId {
-    /// Marks an error about the connection itself, which the node is about to close.
+    /// The id of an error that concerns the connection itself, which the node is about to close.
     pub const NONE: CorrelationId = CorrelationId(0);
 }
 

@@ -10,8 +10,8 @@
 //! A node that connects as a peer gets an authentication challenge instead of the welcome, or the same error.
 //!
 //! The length counts the bytes after it. Every future version must be able to read both messages. A later version may
-//! append fields, up to the size limit, and this version ignores them. Another protocol is rejected at its first byte
-//! that differs from the magic.
+//! append fields, up to the size limit, and this version ignores them. A connection that speaks another protocol is
+//! rejected at the first byte that differs from the magic.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -30,7 +30,7 @@ pub const MAX_HANDSHAKE_BYTES: usize = 512;
 /// Maximum size of a handshake reply in bytes.
 pub const MAX_HANDSHAKE_REPLY_BYTES: usize = 1_024;
 
-/// Maximum length of a token in bytes: enough for 128 random bytes in hexadecimal.
+/// Maximum length of an access token in bytes: enough for 128 random bytes in hexadecimal.
 pub const MAX_TOKEN_BYTES: usize = 256;
 
 const ANY_CORE: u16 = u16::MAX;
@@ -51,8 +51,8 @@ pub struct VersionRange {
 /// The protocol versions that this build supports.
 pub const SUPPORTED_VERSIONS: VersionRange = VersionRange { min: 1, max: 1 };
 
-/// A fake next protocol version for testing rolling upgrades, which only builds with debug assertions support. It
-/// renumbers the frame kinds between nodes. Tests select it with the hidden option `--protocol`.
+/// A fake next protocol version for testing rolling upgrades. It renumbers the frame kinds between nodes, and is
+/// available only in builds with debug assertions. Tests select it with the hidden option `--protocol`.
 pub const TEST_VERSION: u16 = SUPPORTED_VERSIONS.max + 1;
 
 /// Returns the mask that this protocol version XORs into the kind of each frame between nodes.
@@ -97,19 +97,19 @@ pub enum ConnectionKind {
     Peer,
     /// A push-pull exchange of membership state, authenticated with the cluster secret.
     Membership,
-    /// Gossip over TCP from a node that UDP does not reach, authenticated with the cluster secret.
+    /// Gossip over TCP, for a node that cannot be reached over UDP. It is authenticated with the cluster secret.
     Gossip,
 }
 
 const KINDS: [ConnectionKind; 4] =
     [ConnectionKind::Client, ConnectionKind::Peer, ConnectionKind::Membership, ConnectionKind::Gossip];
 
-/// A client's authentication token. `Debug` redacts it.
+/// A client's access token. `Debug` redacts it.
 #[derive(Clone, PartialEq, Eq, Default)]
 pub struct Token(Bytes);
 
 impl Token {
-    /// Creates a token. An empty one means that the client has none.
+    /// Creates an access token. An empty one means that the client has none.
     ///
     /// # Errors
     /// [`LengthError`] if the token is too long.
@@ -144,7 +144,7 @@ pub struct Handshake {
     pub kind: ConnectionKind,
     /// Core that the client wants to reach; `None` for any.
     pub core: Option<CoreId>,
-    /// Authentication token, or an empty one.
+    /// The access token, which is empty if the client has none.
     pub token: Token,
 }
 
@@ -161,7 +161,8 @@ pub struct Welcome {
     pub core: CoreId,
     /// Number of cores of the node.
     pub cores: u16,
-    /// Random number that spreads partitions over cores. With it, a client computes the core of a partition.
+    /// Random salt for the node's mapping of partitions to cores. Clients need it to compute which core serves a
+    /// partition.
     pub salt: u64,
     /// Number of partitions of the ring.
     pub partitions: u16,
@@ -276,7 +277,7 @@ pub fn get_welcome(body: &mut Reader) -> Result<Welcome> {
     })
 }
 
-/// Encodes a reply: `success_tag` followed by its fields, or the error.
+/// Encodes a handshake reply: either `success_tag` followed by the reply's fields, or an error.
 pub fn put_reply<T>(
     out: &mut BytesMut,
     success_tag: u8,

@@ -12,19 +12,19 @@ pub const MAX_VALUE_BYTES: usize = 10 * 1024 * 1024;
 /// Maximum length of an operation id in bytes: enough for a textual UUID with a prefix.
 pub const MAX_OPERATION_ID_BYTES: usize = 64;
 
-/// Maximum number of siblings that a put may leave under a key (Riak's `max_siblings`). Merges and deletes
-/// are never rejected.
+/// Maximum number of siblings that a key may have after a put (Riak's `max_siblings`). Merges and deletes are never
+/// rejected.
 pub const MAX_SIBLINGS: usize = 100;
 
-/// Maximum number of bytes of versions and history that a put may leave under a key. One value of the
-/// largest size fits, with some siblings.
+/// Maximum size of a key's versions and causal history after a put, in bytes. This fits one value of the maximum size
+/// and some siblings.
 pub const MAX_VERSION_SET_BYTES: usize = 16 * 1024 * 1024;
 
-/// Maximum number of ranges of dots to which the context of a put may extend a key's history. The range of an actor
-/// that no longer exists stays until the key is deleted and garbage-collected.
+/// Maximum number of dot ranges in a key's causal history after a put has added its context. The range of an actor that
+/// no longer exists remains until the key is deleted and garbage-collected.
 pub const MAX_CLOCK_ENTRIES: usize = 4_096;
 
-/// Maximum size of a context in bytes. A node truncates a causal history that would need more.
+/// Maximum size of a causal context in bytes. A node truncates a causal history that would need more.
 pub const MAX_CONTEXT_BYTES: usize = 512 * 1024;
 
 /// Maximum number of GETs and PUTs in one batch. For bulk loads, a client pipelines many batches.
@@ -33,8 +33,8 @@ pub const MAX_BATCH_KEYS: usize = 1_024;
 /// Maximum number of keys on one page of a listing.
 pub const MAX_PAGE_KEYS: usize = 1_000;
 
-/// The number of partitions of a new cluster, which never changes afterwards. With 100 nodes, each is the primary
-/// replica of ten partitions.
+/// Default number of partitions, which cannot be changed after a cluster is created. With 100 nodes, each node is the
+/// primary replica of ten partitions.
 pub const DEFAULT_PARTITIONS: u16 = 1_024;
 
 /// Maximum number of partitions of a ring: 32 for each of [`MAX_NODES`] nodes.
@@ -55,7 +55,7 @@ pub const MAX_NODE_NAME_BYTES: usize = 255;
 /// Maximum length of a zone name in bytes: enough for `eu-central-1a` and a rack. The member table holds one per node.
 pub const MAX_ZONE_BYTES: usize = 64;
 
-/// Maximum weight of a node: enough for the size of a disk in GiB.
+/// Maximum weight of a node. It is high enough to use the disk size in GiB as the weight.
 pub const MAX_WEIGHT: u32 = 1_000_000;
 
 /// The timeout of a request that does not specify one.
@@ -64,7 +64,7 @@ pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum timeout of a request. It is bounded because a waiting request holds memory.
 pub const MAX_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The backoff that an overloaded node asks of clients: about one group commit on a busy disk.
+/// How long an overloaded node asks clients to wait before they retry: about one group commit on a busy disk.
 pub const RETRY_AFTER: Duration = Duration::from_millis(50);
 
 /// Minimum time to live of a value. Clock skew of less than a second is not corrected.

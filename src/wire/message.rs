@@ -50,12 +50,12 @@ pub enum Request {
 /// Per-request options. Zero selects the cluster's default.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct RequestOptions {
-    /// The R of a read, or the W of a write.
+    /// The R of a read or the W of a write (the consistency level).
     pub quorum: u8,
     /// Disables the sloppy quorum: only replicas count towards W, and fallback nodes do not.
     pub strict: bool,
-    /// Marks a retry. The coordinator then creates a version only if none of the replicas that it asks has seen an
-    /// earlier attempt.
+    /// Marks the request as a retry. The coordinator then creates a version only if none of the replicas that it asks
+    /// has seen an earlier attempt.
     pub retry: bool,
     /// The timeout in milliseconds, from the arrival of the request.
     pub timeout_ms: u32,
@@ -86,7 +86,7 @@ pub enum Expiry {
     /// A time to live in milliseconds, from [`MIN_TTL`] to [`MAX_TTL`]. It starts when the coordinator creates the
     /// version.
     After(u64),
-    /// At this time, which must be in the future and at most [`MAX_TTL`] from now.
+    /// An absolute expiry time, which must be in the future and at most [`MAX_TTL`] from now.
     At(WallTime),
 }
 
@@ -123,8 +123,8 @@ fn malformed(reason: impl Into<String>) -> ServerError {
 /// Validates a batch before any of its requests starts. `now` is the cluster time.
 ///
 /// # Errors
-/// The first error of [`Request::validate`] or [`Expiry::resolve`]. A retry may have expired since its first attempt
-/// succeeded, so its expiry time is left to its coordinator.
+/// The first error of [`Request::validate`] or [`Expiry::resolve`]. The expiry time of a retry is left for its
+/// coordinator to check, because it may have passed since the first attempt succeeded.
 pub fn validate_batch(requests: &[Request], now: WallTime) -> Result<(), ServerError> {
     for request in requests {
         request.validate()?;
@@ -139,7 +139,7 @@ pub fn validate_batch(requests: &[Request], now: WallTime) -> Result<(), ServerE
 }
 
 impl RequestOptions {
-    /// Accepts the best result that is available before the timeout, however stale.
+    /// The staleness bound that accepts the best result available before the timeout, however stale it is.
     pub const ANY_STALENESS: u32 = u32::MAX;
 }
 
@@ -170,7 +170,7 @@ pub enum WriteMode {
     Blind,
     /// `context: none`: the write replaces nothing, so it adds a sibling even without a concurrent write.
     Sibling,
-    /// The context of an earlier reply: the write replaces exactly the versions that the reply covered.
+    /// A write with the context of an earlier reply, which replaces exactly the versions that the reply reflected.
     Context(Bytes),
     /// Compare-and-set: like [`WriteMode::Context`], but the write is rejected if the key has changed since that reply.
     Unchanged(Bytes),
@@ -228,8 +228,8 @@ pub struct Delete {
     pub options: RequestOptions,
 }
 
-/// List the keys of a partition, in byte order. A key is listed exactly if a GET with the same quorum would return a
-/// value.
+/// List the keys of a partition, in byte order. A key is listed if and only if a GET with the same quorum would return
+/// a value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ListKeys {
     /// The partition to list. A [`Pager`](super::pager::Pager) iterates over all of them.
@@ -294,7 +294,7 @@ pub struct QuorumReport {
     /// milliseconds earlier. 0 if enough replicas responded, and `None` if no bound is known
     /// (docs/concepts/consistency.md).
     pub staleness_ms: Option<u32>,
-    /// Whether the reply lacks a write that the context in [`Get::after`] includes.
+    /// Whether the reply is missing a write that is included in the context passed in [`Get::after`].
     pub behind_context: bool,
     /// Whether the worker that replied is saturated, which tells the client not to send it hedged requests.
     pub saturated: bool,
@@ -345,8 +345,9 @@ pub struct WriteResult {
     pub expires_at: Option<WallTime>,
     /// Whether an earlier attempt with the same operation id performed the write. Never set on a first attempt.
     pub deduplicated: bool,
-    /// Whether the cluster may have created more than one version for this write. The write still counts once, but
-    /// `superseded` may lack versions that it replaced, and other replies may know it by another dot.
+    /// Whether the cluster may have created more than one version for this write. The write still takes effect only
+    /// once, but `superseded` may omit versions that it replaced, and other replies may report it under a different
+    /// dot.
     pub incomplete: bool,
     /// The quorum that the write achieved.
     pub quorum: QuorumReport,
@@ -385,8 +386,8 @@ pub struct VersionInfo {
 pub struct Page {
     /// The keys, in byte order.
     pub keys: Vec<Key>,
-    /// The key after which the next page starts, or `None` at the end of the partition. An empty page can have a
-    /// successor, because a replica scans only a limited number of tombstones per page.
+    /// The key after which the next page starts, or `None` at the end of the partition. Even an empty page may be
+    /// followed by more pages, because a replica scans only a limited number of tombstones per page.
     pub next: Option<Key>,
     /// The quorum that the listing achieved.
     pub quorum: QuorumReport,
@@ -457,7 +458,7 @@ impl Reply {
 }
 
 impl ClientRequest {
-    /// Returns the key and listing requests in this message.
+    /// Returns the single-key and listing requests in this message.
     pub fn requests(&self) -> &[Request] {
         match self {
             ClientRequest::Single(request) => std::slice::from_ref(request),
@@ -478,7 +479,8 @@ impl ClientRequest {
 }
 
 impl Request {
-    /// Checks that the options of the request apply to its kind and are in range, so that a node never ignores one.
+    /// Checks that all options are valid for this kind of request and in range, so that a node never silently ignores
+    /// one.
     ///
     /// # Errors
     /// [`ServerError::Malformed`], which names the option.
@@ -521,7 +523,8 @@ impl Request {
         }
     }
 
-    /// Returns the partition of the request. That of a listing comes from the client, and may not exist in `ring`.
+    /// Returns the partition of the request. For a listing, the client chooses the partition, so it may not exist in
+    /// `ring`.
     #[inline(always)]
     pub fn partition(&self, ring: Ring) -> Partition {
         match self {

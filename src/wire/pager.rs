@@ -12,11 +12,12 @@ use super::message::Page;
 use super::ring::{Partition, Ring};
 use super::types::{Key, hash_tag};
 
-/// Maximum number of partitions that are requested but not yet returned. Each costs a round trip, so without
-/// prefetching a listing would mostly wait.
+/// Maximum number of partitions that have been requested but not yet returned to the caller. Each partition costs a
+/// round trip, so without prefetching a listing would spend most of its time waiting.
 const PREFETCH: u16 = 8;
 
-/// Replaces [`PREFETCH`] while pages are empty. Such pages need no memory, and cost little but system calls.
+/// The limit that applies instead of [`PREFETCH`] while pages are empty. Empty pages need no memory, and cost little
+/// more than their system calls.
 const PREFETCH_WHILE_EMPTY: u16 = 32;
 
 /// A position in a listing. Its text form can be stored, and any node can resume from it, even days later.

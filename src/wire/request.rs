@@ -82,8 +82,8 @@ pub struct RequestTooLarge {
 /// Appends a client request to `out` as one frame.
 ///
 /// # Errors
-/// [`RequestTooLarge`] if the frame would exceed [`MAX_REQUEST_FRAME_BYTES`]. Only a batch can be that large, or a
-/// request with a context that no node has issued.
+/// [`RequestTooLarge`] if the frame would exceed [`MAX_REQUEST_FRAME_BYTES`]. This can happen only for a batch, or for
+/// a request whose context was not issued by a node.
 pub fn encode_request(
     out: &mut BytesMut,
     id: CorrelationId,

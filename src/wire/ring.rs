@@ -106,7 +106,7 @@ impl LayoutId {
     }
 }
 
-/// The rule that a layout violates. A member that receives such a layout ignores it.
+/// The reason why a layout is invalid. A member that receives an invalid layout ignores it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the error messages describe the variants")]
 pub enum InvalidLayout {

@@ -30,8 +30,8 @@ impl Add<Duration> for Instant {
     }
 }
 
-/// A wall clock time, in milliseconds since 1970. It is used for expiry, and as the timestamp of a version for people
-/// and last-write-wins readers. Replicas never order versions by it.
+/// A wall clock time, in milliseconds since 1970. It is used for expiry and as the timestamp of a version, which is
+/// meant for display and for clients that resolve siblings by last-write-wins. Replicas never order versions by it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Default, Hash)]
 pub struct WallTime(pub u64);
 
@@ -52,7 +52,7 @@ pub struct Now {
     pub wall: WallTime,
 }
 
-/// A length outside its bounds. Nothing was stored.
+/// A field is too short or too long. Nothing was stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{what} has {bytes} bytes, but must have {min} to {max}")]
 pub struct LengthError {
@@ -89,7 +89,7 @@ pub struct Key {
     bytes: KeyBytes,
 }
 
-/// Equal keys always have the same variant, and unused bytes are zero. So equality can be derived.
+/// The storage of a key. Equal keys always use the same variant and unused bytes are zero, so equality can be derived.
 #[derive(Clone, PartialEq, Eq)]
 enum KeyBytes {
     Short { length: u8, bytes: [u8; MAX_INLINE_KEY_BYTES] },
@@ -117,8 +117,9 @@ impl Key {
         Ok(Key { ring_hash, bytes })
     }
 
-    /// Returns the key's position on the ring (its token): the seahash of its bytes. Keys with the same [`hash_tag`]
-    /// share the top 16 bits, and therefore the partition. The hash is cached because a request needs it a dozen times.
+    /// Returns the key's position on the ring (its ring token): the seahash of its bytes. Keys with the same
+    /// [`hash_tag`] share the top 16 bits, and therefore the partition. The hash is cached because a request needs it a
+    /// dozen times.
     pub fn ring_hash(&self) -> u64 {
         self.ring_hash
     }
@@ -287,7 +288,7 @@ impl ActorId {
         ActorId((node.0 & ActorId::NODE_BITS) | (random & !ActorId::NODE_BITS))
     }
 
-    /// Whether the actor may belong to `node`. An actor of another node matches once in a million times.
+    /// Whether the actor may belong to `node`. False positives occur with a probability of about one in a million.
     pub fn belongs_to(self, node: NodeId) -> bool {
         (self.0 ^ node.0) & ActorId::NODE_BITS == 0
     }
@@ -310,7 +311,8 @@ pub struct Dot {
 }
 
 impl Dot {
-    /// A placeholder for "no version". A retry gets it if another write has replaced the version of the first attempt.
+    /// A placeholder for "no version". It is returned to a retry if another write has replaced the first attempt's
+    /// version.
     pub const NONE: Dot = Dot { actor: ActorId(0), counter: 0 };
 }
 

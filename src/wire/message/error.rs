@@ -32,7 +32,7 @@ pub enum ServerError {
     /// The key's versions would exceed a limit. Nothing was written.
     #[error(transparent)]
     VersionLimit(#[from] VersionLimit),
-    /// The client used the operation id for another operation on this key. Nothing was written.
+    /// The client has already used this operation id for a different write to the key. Nothing was written.
     #[error("this operation id was used on this key for another operation: use a fresh id for each operation")]
     OperationReused,
     /// The requested R or W exceeds the replication factor. Nothing was written.
@@ -84,11 +84,11 @@ pub enum ServerError {
     /// The node is shutting down. Nothing was written.
     #[error("the node is shutting down: connect to another node, or retry in a moment")]
     ShuttingDown,
-    /// The node requires an authentication token, and the client sent none or a wrong one.
+    /// The node requires an access token, and the client sent none or an invalid one.
     #[error("the authentication token is missing or invalid: pass a token that is configured on the node")]
     Unauthorized,
-    /// The client's token lacks the permission for this request. `reason` names the token and its permissions. Nothing
-    /// was written.
+    /// The client's access token lacks the permission for this request. `reason` names the token and its permissions.
+    /// Nothing was written.
     #[error("permission denied: {reason}")]
     Forbidden { reason: String },
     /// Client and node support no common version of the protocol.
@@ -126,7 +126,7 @@ impl ServerError {
         )
     }
 
-    /// Whether the write may have taken effect despite this error. This holds for all codes from 200
+    /// Whether the write may have taken effect despite this error, which is true for codes 200 and above
     /// ([`crate::error`]).
     pub fn may_have_written(&self) -> bool {
         match self {
@@ -163,7 +163,7 @@ fn precondition_message(precondition: Precondition, is_retry: bool) -> String {
     }
 }
 
-/// Why a context cannot be used. Nothing was written.
+/// Why a context token cannot be used. Nothing was written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the error messages describe the fields")]
 pub enum ContextError {

@@ -229,7 +229,9 @@ mod tests {
         let down = unmet(|cluster| cluster.nodes[2].state = MemberState::Leaving);
         assert!(down.starts_with("n3 is leaving"), "it is down, but may still have the only copy of a hint: {down}");
         assert!(unmet(|cluster| cluster.nodes[1].stats.hints = None).starts_with("n2 did not report"));
-        assert!(unmet(|cluster| cluster.nodes[1].stats.in_sync_age_ms = None).starts_with("n2 was not seen in sync"));
+        assert!(
+            unmet(|cluster| cluster.nodes[1].stats.in_sync_age_ms = None).starts_with("n2 has not been seen in sync")
+        );
         let mut unreplicated = converged();
         unreplicated.layout.copies = 1;
         for node in &mut unreplicated.nodes {

@@ -238,7 +238,7 @@ mod tests {
             (Dev { base_port: 65_530, ..dev() }, "3 nodes need a port from 1 to 65514"),
             (Dev { base_port: 0, ..dev() }, "a port from 1"),
             (Dev { cores: "many".to_owned(), ..dev() }, "cores: \"many\" is not an integer"),
-            (Dev { memory: Some("1MiB".to_owned()), ..dev() }, "memory: 1MiB is too little"),
+            (Dev { memory: Some("1MiB".to_owned()), ..dev() }, "memory: 1MiB is not enough"),
             (Dev { log_level: "loud".to_owned(), ..dev() }, "log_level: \"loud\" is not one of"),
         ] {
             let error = Plan::new(options).unwrap_err();

@@ -65,7 +65,7 @@ pub struct MemoryBudget {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "memory = {given} MiB is too little for {cores} cores: set at least {needed} MiB, or fewer cores (--cores)",
+    "memory = {given} MiB is not enough for {cores} cores: set at least {needed} MiB, or fewer cores (--cores)",
     given = given / MIB, needed = needed / MIB
 )]
 pub struct InsufficientMemory {
@@ -158,7 +158,7 @@ mod tests {
         let error = MemoryBudget::divide(64 * MIB, 2).unwrap_err();
         assert_eq!(
             error.to_string(),
-            "memory = 64 MiB is too little for 2 cores: set at least 192 MiB, or fewer cores (--cores)"
+            "memory = 64 MiB is not enough for 2 cores: set at least 192 MiB, or fewer cores (--cores)"
         );
     }
 }

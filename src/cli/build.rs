@@ -15,8 +15,8 @@ fn packaged() -> Option<String> {
     vcs_info.split('"').skip_while(|word| *word != "sha1").nth(2).map(str::to_owned)
 }
 
-/// Returns the commit of the checkout, if this is the root of one; an archive may have been unpacked inside an
-/// unrelated repository. Only release builds are rebuilt for every commit.
+/// Returns the current commit if this directory is the root of a git checkout. It must be the root, because an archive
+/// may have been unpacked inside an unrelated repository. Only release builds are rebuilt for every commit.
 fn checked_out() -> Option<String> {
     if std::env::var("PROFILE").as_deref() != Ok("release") || !Path::new("../../.git").exists() {
         return None;

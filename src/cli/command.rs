@@ -30,7 +30,7 @@ impl CommandOutput {
         CommandOutput::from(format!("{object}\n"))
     }
 
-    /// Returns the output, or prints it and fails if there is an error.
+    /// Returns the output if `error` is `None`. Otherwise prints the output and returns the error.
     pub(super) fn or_fail(self, error: Option<CliError>) -> Result<CommandOutput, CliError> {
         let Some(error) = error else { return Ok(self) };
         print_stdout(&self.0)?;

@@ -37,7 +37,7 @@ pub(super) fn number(number: Option<u64>) -> String {
     or_unknown(number, |number| number.to_string())
 }
 
-/// Adds a table with two spaces between its columns. The names of the columns can be left out.
+/// Adds a table with two spaces between columns. The header row is optional.
 pub(super) fn table<R: Into<Vec<String>>>(
     output: &mut CommandOutput,
     names: &[&str],
@@ -63,8 +63,9 @@ pub(super) fn prefix(text: &str, hex: bool) -> Result<Vec<u8>, CliError> {
     decode_argument("prefix", text, hex)
 }
 
-/// Parses the `--prefix` that limits a write or a backup; without the option, the result is empty. An empty argument is
-/// rejected, because it is usually an unset shell variable. `for_all` says how to select all keys on purpose.
+/// Parses the `--prefix` that limits a write or a backup. Returns an empty prefix if the option is absent, but rejects
+/// an empty argument, which is usually an unset shell variable. `for_all` tells the user how to select all keys on
+/// purpose.
 pub(super) fn required_prefix(text: Option<&str>, hex: bool, for_all: &str) -> Result<Vec<u8>, CliError> {
     if text == Some("") {
         return Err(CliError::usage(format!("--prefix is empty, which would match every key: {for_all}")));

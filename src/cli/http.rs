@@ -26,7 +26,7 @@ const POST_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) struct AdminClient {
     pub(super) address: String,
     pub(super) token: Option<String>,
-    /// The CA of the node, if the connection uses TLS.
+    /// The TLS configuration with the trusted CA, or `None` for plaintext.
     pub(super) trust: Option<ClientTls>,
 }
 
@@ -56,8 +56,9 @@ impl AdminClient {
         response.map_err(|error| self.unreachable(&error))
     }
 
-    /// Resolves the node's name. Of several addresses, returns the first that responds to a health check: a paused
-    /// node still accepts connections, and the request itself may not be safe to send twice.
+    /// Resolves the node's name. If it has several addresses, returns the first that responds to a health check.
+    /// Connecting is not enough, because a paused node still accepts connections, and the actual request may not be
+    /// safe to send twice.
     async fn resolve(&self, timeout: Duration) -> Result<SocketAddr, RequestError> {
         let addresses: Vec<SocketAddr> = lookup_host(&self.address).await?.collect();
         if let [only] = addresses[..] {

@@ -102,8 +102,8 @@ impl Command {
 
 /// Runs a command line that includes the program name, and returns the exit code.
 pub fn main(arguments: impl Iterator<Item = OsString>) -> ExitCode {
-    // Data directories, backups and dumps hold values in plain text. The mask also covers the files that libraries
-    // create. The few public files get their permissions explicitly.
+    // Data directories, backups and dumps hold unencrypted values, so only their owner may access them. A umask also
+    // covers the files that libraries create. The few public files get their permissions explicitly.
     umask(Mode::RWXG | Mode::RWXO);
     match arguments::parse::<Sloop>(arguments) {
         Ok(sloop) => finish(sloop.command.run()),

@@ -166,7 +166,7 @@ pub(super) fn print_error(message: &str) {
     let _ = terminal::stderr().write_all(&text);
 }
 
-/// Whether systemd has connected the stream to journald.
+/// Returns whether systemd has connected the stream to journald.
 fn is_journal(log: impl AsFd) -> bool {
     let stream = fstat(log).map(|stat| format!("{}:{}", stat.st_dev, stat.st_ino));
     stream.is_ok_and(|stream| std::env::var("JOURNAL_STREAM").is_ok_and(|journal| journal == stream))
@@ -191,8 +191,8 @@ struct EventWriter<'a> {
 
 impl Write for EventWriter<'_> {
     fn write(&mut self, text: &[u8]) -> io::Result<usize> {
-        // Logs end up on terminals wherever they are written first. Continuation lines are indented, so that a line
-        // break in a field cannot forge an event.
+        // Always escape, because a log may be viewed on a terminal later. Continuation lines are indented, so that a
+        // line break in a field cannot forge an event.
         let lines: Vec<String> = text.trim_ascii_end().split(|byte| *byte == b'\n').map(escape).collect();
         let event = (lines.join("\n    ") + "\n").into_bytes();
         let logged = if self.lines.have_priorities { with_syslog_priority(&event, self.level) } else { event };

@@ -2,8 +2,8 @@
 
 use std::process::ExitCode;
 
-/// A flush frees on the I/O thread what a worker allocated entry by entry. glibc's arenas handle that pattern with lock
-/// contention and fragmentation (docs/internals/performance-log.md).
+/// The allocator. During a memtable flush, the I/O thread frees entries that a worker allocated one by one. With
+/// glibc's arenas, that pattern causes lock contention and fragmentation (docs/internals/performance-log.md).
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

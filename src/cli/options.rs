@@ -1,4 +1,4 @@
-//! Options that several commands share: the address of a node, the authentication token, timeouts.
+//! Options that several commands share: the address of a node, the access token, timeouts.
 
 use std::fmt::Display;
 use std::path::PathBuf;
@@ -17,10 +17,10 @@ const DEFAULT_ADDR: &str = "127.0.0.1:7600";
 /// The default HTTP address of a node.
 const DEFAULT_HTTP_ADDR: &str = "127.0.0.1:7601";
 
-/// Hint for a node that requires a token.
+/// The hint to show when a node requires an access token.
 pub(super) const TOKEN_HINT: &str = "set it with --token, SLOOP_TOKEN or SLOOP_TOKEN_FILE";
 
-/// Hint for a node that requires TLS.
+/// The hint to show when a node requires TLS.
 pub(super) const TLS_HINT: &str = "pass the CA of its certificate with --tls-ca or SLOOP_TLS_CA";
 
 /// Returns the error for a failed TLS handshake, or `None` if `why` is a different kind of failure.
@@ -38,7 +38,7 @@ pub(super) fn connect_error(node: &str, why: impl Display) -> CliError {
     ))
 }
 
-/// A command plus global options, which may appear anywhere among its own.
+/// A command together with global options, which may appear anywhere among the command's own options.
 #[derive(Debug)]
 pub(super) struct WithGlobalArgs<O, C> {
     pub(super) options: O,
@@ -148,7 +148,7 @@ impl ClientArgs {
         }
     }
 
-    /// Returns the TLS configuration, or `None` for plain text.
+    /// Returns the TLS configuration, or `None` for plaintext.
     pub(super) fn client_tls(&self) -> Result<Option<ClientTls>, CliError> {
         let addresses = self.addresses()?;
         Ok(load_ca(self.tls_ca.clone())?.map(|trust| trust.for_hosts(addresses.split(',').map(str::trim))))
@@ -160,7 +160,8 @@ impl AdminArgs {
         self.http.clone().or_else(|| env("SLOOP_HTTP_ADDR")).unwrap_or_else(|| DEFAULT_HTTP_ADDR.to_owned())
     }
 
-    /// Returns the host and port of the node's HTTP API. The argument may also be a URL, as nodes print it.
+    /// Returns the host and port of the node's HTTP API. The argument may also be a URL, which is the form that nodes
+    /// print.
     pub(super) fn address(&self) -> Result<String, CliError> {
         let given = self.raw_address();
         let bare = given.strip_prefix("https://").or_else(|| given.strip_prefix("http://")).unwrap_or(&given);
@@ -172,7 +173,7 @@ impl AdminArgs {
         }
     }
 
-    /// Returns the TLS configuration, or `None` for plain text.
+    /// Returns the TLS configuration, or `None` for plaintext.
     pub(super) fn client_tls(&self) -> Result<Option<ClientTls>, CliError> {
         match load_ca(self.tls_ca.clone())? {
             None if self.raw_address().starts_with("https://") => {
@@ -194,7 +195,7 @@ fn env(name: &str) -> Option<String> {
     std::env::var_os(name).filter(|value| !value.is_empty()).map(|value| value.to_string_lossy().into_owned())
 }
 
-/// Returns the token from the option, `SLOOP_TOKEN` or `SLOOP_TOKEN_FILE`, in that order.
+/// Returns the access token from the option, `SLOOP_TOKEN` or `SLOOP_TOKEN_FILE`, in that order.
 pub(super) fn token(option: Option<String>) -> Result<Option<String>, CliError> {
     let (origin, token) = match (option, env("SLOOP_TOKEN"), env("SLOOP_TOKEN_FILE")) {
         (Some(text), ..) if text.is_empty() => return Ok(None),
@@ -243,7 +244,7 @@ pub(super) fn check_range(option: &str, value: u64, min: u64, max: u64) -> Resul
     Err(CliError::usage(format!("{option} {value}: choose {min} to {max}")))
 }
 
-/// Whether a text has the form `HOST:PORT`.
+/// Returns whether `text` has the form `HOST:PORT`.
 pub(super) fn is_address(text: &str) -> bool {
     text.rsplit_once(':').is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok())
 }

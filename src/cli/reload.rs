@@ -1,5 +1,5 @@
-//! Reloads the configuration on SIGHUP, and when a file with a secret, tokens or a certificate changes. A reload
-//! applies the secrets, the certificates and the log level, either all of them or none.
+//! Reloads the configuration on SIGHUP, and when a file that holds a secret, access tokens or a certificate changes. A
+//! reload applies the secrets, the certificates and the log level atomically.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -28,11 +28,11 @@ const RELOADABLE: [&str; 5] = ["log_level", "acl_file", "tls_cert", "tls_key", "
 /// so that a certificate and its key are usually read together.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Polls to wait for instead, if a file may be partially written.
+/// Number of polls for which the files must stay the same if one of them may be partially written.
 const PARTIAL_POLLS: u32 = 10;
 
-/// Polls between attempts to apply rejected files. They can become acceptable without a change, as a certificate does
-/// when its validity period starts.
+/// Number of polls between attempts to reload files that were rejected. They can become acceptable without changing,
+/// for example when a certificate's validity period starts.
 const RETRY_POLLS: u32 = 10;
 
 /// How often a warning about a certificate is repeated.
@@ -50,7 +50,7 @@ pub(super) struct Reloader {
     warned: Option<(Instant, bool)>,
     logs: Logger,
     metrics: Arc<Metrics>,
-    /// The current tokens of clients.
+    /// Publishes the authenticator for the current access tokens.
     pub(super) guard: watch::Sender<Authenticator>,
     pub(super) cluster_secret: watch::Sender<Secret>,
     pub(super) tls: watch::Sender<TlsConfig>,
@@ -66,12 +66,12 @@ enum Trigger {
 
 /// Decides from successive snapshots when to reload.
 struct Watcher {
-    /// The files at the last attempt to load them.
+    /// The state of the files at the last attempt to load them.
     attempted: FileSnapshot,
     /// Whether that attempt was automatic, and failed.
     should_retry: bool,
     latest: FileSnapshot,
-    /// Polls since `latest` was first seen.
+    /// Number of polls since `latest` was first seen.
     stable_polls: u32,
 }
 
@@ -134,7 +134,7 @@ impl Reloader {
             // The configuration and its secrets are in files, and a disk may be slow.
             let read = spawn_blocking(move || flags.config()).await.expect("a panic ends the process");
             if !is_signal && watcher.snapshot().await != files {
-                // A file changed while it was read.
+                // A file changed while it was being read.
                 continue;
             }
             let has_peers = members
@@ -211,7 +211,7 @@ impl Reloader {
     }
 }
 
-/// Rejects a configuration that drops the secret which the other nodes use, because it would cut this node off.
+/// Rejects a configuration that drops the cluster secret that the other nodes still use, which would cut this node off.
 fn check_secret_change(current: &Config, new: &Config) -> Result<(), CliError> {
     let used = own_secret(current);
     if used == own_secret(new) || (used.is_some() && used == new.accepted_secret.as_ref()) {
@@ -231,8 +231,8 @@ fn check_secret_change(current: &Config, new: &Config) -> Result<(), CliError> {
     Err(CliError::usage(format!("this node would lose its peers: {cause}")))
 }
 
-/// Rejects an ACL file that ends in the middle of a known token's line: a token that loses its prefixes, or the end of
-/// one, allows more keys.
+/// Rejects an ACL file that is truncated in the middle of a known access token's line. With its key prefixes missing or
+/// shortened, the token would grant access to more keys.
 fn check_acl_is_complete(current: &Config, new: &Config) -> Result<(), CliError> {
     let (Some(path), Some(last)) = (&new.acl_file, new.acl.last()) else { return Ok(()) };
     let is_cut_from = |old: &Grant| old != last && acl::format_line(old).starts_with(acl::format_line(last).trim_end());
@@ -260,14 +260,14 @@ fn guard(config: &Config, metrics: &Metrics) -> Authenticator {
         permissions: Permissions::ALL,
         prefixes: vec![],
     });
-    // Without a cluster secret, nodes authenticate each other with the token.
+    // Without a cluster secret, nodes authenticate each other with the access token.
     let node_secret = own_secret(config).is_some().then(|| cluster_secret(config));
     Authenticator::new(config.acl.iter().cloned().chain(default), node_secret, |token| {
         metrics.access_denied_counter(token)
     })
 }
 
-/// Returns the secret with which nodes authenticate each other: the cluster secret, or else the token.
+/// Returns the secret with which nodes authenticate each other: the cluster secret, or else the access token.
 fn own_secret(config: &Config) -> Option<&Token> {
     config.cluster_secret.as_ref().or(config.token.as_ref())
 }

@@ -53,7 +53,7 @@ const MAX_BLOCKING_THREADS: usize = 2;
 /// Maximum time that startup waits for connections to the other nodes.
 const CONNECT_WAIT: Duration = Duration::from_secs(1);
 
-/// Polling interval during that wait.
+/// Polling interval while waiting for those connections.
 const CONNECT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Runs a node.
@@ -89,7 +89,7 @@ async fn run_control_thread(
     let hangups = signal(SignalKind::hangup())?;
     let limits = listener::raise_descriptor_limit(config.max_connections, config.memory);
     let (binary, http_listener) = (listener::bind("listen", config.listen)?, listener::bind("http", config.http)?);
-    // The system may have chosen the ports.
+    // With port 0, the operating system has chosen the actual port.
     let addresses = (binary.local_addr()?, http_listener.local_addr()?);
     let sockets = (binary, gossip::bind(addresses.0)?);
     if !config.origins.contains_key("name") {
@@ -109,8 +109,8 @@ async fn run_control_thread(
         config.http_idle_timeout,
     );
     let mut signals = StopSignals::listen()?;
-    // Waiting for a cluster and crash recovery can both take a long time. Handle the signals during that time as well,
-    // because process 1 gets no default action from the kernel.
+    // Waiting for a cluster and crash recovery can both take a long time. Handle signals during that time as well,
+    // because the kernel applies no default action for PID 1, as in a container.
     let Started { node, binary, context, time_series, gossip, membership_config } = tokio::select! {
         started = start(&config, sockets, addresses, &reload, &metrics, &gate) => started?,
         () = signals.next() => {
@@ -405,8 +405,8 @@ async fn wait_for_links(context: &NodeContext) {
     }
 }
 
-/// Periodically wakes workers that are asleep although they have work. It keeps running during shutdown, which needs
-/// them too.
+/// Periodically wakes workers that are asleep although they have work. This keeps running during shutdown, which also
+/// needs the workers.
 async fn wake_late_cores(heartbeats: Arc<Heartbeats>) {
     loop {
         sleep(WATCHDOG_INTERVAL).await;
@@ -416,7 +416,7 @@ async fn wake_late_cores(heartbeats: Arc<Heartbeats>) {
 
 /// Collects the settings that determine how the node starts.
 fn startup_config(config: &Config, address: SocketAddr, bound: SocketAddr, reload: &Reloader) -> StartupConfig {
-    // If HTTP listens on all addresses, this one works too.
+    // If HTTP listens on all interfaces, advertise it at the node's advertised IP address.
     let http = if bound.ip().is_unspecified() { SocketAddr::new(address.ip(), bound.port()) } else { bound };
     StartupConfig {
         name: config.name.clone(),

@@ -41,7 +41,8 @@ impl StopSignals {
         self.received += 1;
     }
 
-    /// Sleeps until the time has passed or a signal arrives. Such a signal does not count for [`StopSignals::second`].
+    /// Sleeps until the time has passed or a signal arrives. A signal that ends the sleep does not count towards
+    /// [`StopSignals::second`].
     pub(super) async fn sleep(&mut self, time: Duration) {
         if timeout(time, self.next()).await.is_ok() {
             self.received -= 1;
@@ -68,7 +69,7 @@ pub(super) async fn until_signal<T, E: Error>(
     }
 }
 
-/// Makes the end of standard input stop the node, like SIGTERM.
+/// Makes EOF on standard input stop the node, as SIGTERM does.
 pub(super) fn stop_on_stdin_eof() -> io::Result<()> {
     let wait = || {
         // A read error counts as the end of the input.

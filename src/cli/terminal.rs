@@ -9,7 +9,8 @@ use std::io::{self, IsTerminal, Stderr, Stdout, Write};
 /// Returns `bytes` as one line of printable text. Control characters, the characters that reorder bidirectional text,
 /// and invalid UTF-8 are escaped.
 ///
-/// Characters that JSON allows unescaped get its notation, as in `\u202e`, so an escaped document keeps its meaning.
+/// Characters that JSON allows unescaped are written as JSON escapes, such as `\u202e`, so that an escaped JSON
+/// document keeps its meaning.
 pub(super) fn escape(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
@@ -29,7 +30,8 @@ pub(super) fn escape(bytes: &[u8]) -> String {
     text
 }
 
-/// A writer that escapes everything except line breaks and tabs for a terminal, and passes bytes through otherwise.
+/// A writer that escapes its output, except for line breaks and tabs, if it goes to a terminal. Otherwise bytes pass
+/// through unchanged.
 pub(super) struct Stream<W> {
     inner: W,
     is_terminal: bool,

@@ -60,7 +60,7 @@ impl Command {
         let is_written = path(&dir, CA, "").exists();
         let issue = |names: &Vec<&str>| authority.issue(names, valid).map_err(CliError::usage);
         let issued = nodes.iter().map(issue).collect::<Result<Vec<IssuedCertificate>, CliError>>()?;
-        // The disk may have filled up after the key was written.
+        // The certificate may be missing even for an existing CA, if the disk filled up after its key was written.
         if !is_written {
             write(&dir, CA, &authority.self_signed()?)?;
         }

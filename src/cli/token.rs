@@ -1,4 +1,4 @@
-//! `sloop token add`: creates tokens for clients.
+//! `sloop token add`: creates access tokens for clients.
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, Read, Write};
@@ -13,7 +13,7 @@ use sloop_runtime::net::auth::{Grant, Permissions, TokenHash};
 use super::command::{CliError, CommandOutput, print_stderr};
 use super::config::{Layers, acl};
 
-/// The prefix of every token, by which secret scanners can recognise it.
+/// The prefix of every access token, which lets secret scanners recognise it.
 const TOKEN_PREFIX: &str = "sloop_";
 
 /// The header of a new ACL file.
@@ -85,8 +85,8 @@ fn acl_file(config: Option<PathBuf>) -> Result<PathBuf, CliError> {
     given.ok_or_else(|| CliError::usage("no ACL file: pass --file, or set acl_file in the configuration"))
 }
 
-/// Appends a grant to the ACL file, and returns how many tokens of that name it already had. Fails if the existing
-/// content is invalid.
+/// Appends a grant to the ACL file, and returns how many tokens with that name the file already had. Fails if the
+/// existing content is invalid.
 fn append(path: &Path, grant: &Grant) -> io::Result<usize> {
     let mut file = OpenOptions::new().read(true).append(true).create(true).open(path)?;
     let mut before = String::new();

@@ -18,7 +18,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Minimum timeout of a poll, even close to the deadline. The node itself waits up to a second for other nodes.
 const MIN_POLL_TIMEOUT: Duration = Duration::from_millis(1_500);
 
-/// How stale a node's statistics can be. A comparison counts only if it is at least this much younger than the wait.
+/// Maximum age of a node's statistics. An anti-entropy comparison counts only if it happened at least this long after
+/// the wait started.
 const MAX_STATS_AGE: Duration = Duration::from_millis(250);
 
 /// Wait until the cluster meets a condition. Exits with 1 on a timeout.

@@ -15,8 +15,8 @@ use super::session::Session;
 /// The threshold above which a connection's input counts as large. Ordinary handshakes need less than half of this.
 const MAX_SMALL_INPUT_BYTES: usize = 8 * 1_024;
 
-/// The TCP stream underneath a TLS session. It reports when the input received has become large, because
-/// rustls buffers up to 64 KiB of an incomplete message, even from a peer that has not authenticated.
+/// The TCP stream underneath a TLS session. It reports when the input received has become large, because rustls buffers
+/// up to 64 KiB of an incomplete message, even from a peer that has not authenticated.
 pub struct MeteredStream {
     socket: TcpStream,
     read_bytes: usize,

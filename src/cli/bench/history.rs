@@ -11,7 +11,7 @@ use sloop_loadgen::workload::{OpGenerator, PREFIX_BYTES};
 
 use crate::command::CliError;
 
-/// Maximum number of events that wait to be written. The run blocks at this limit.
+/// Maximum number of events queued for writing. The benchmark blocks while the queue is full.
 const MAX_QUEUED_EVENTS: usize = 1 << 16;
 
 /// Writes the history of one run.
@@ -50,7 +50,7 @@ impl HistoryWriter {
         self.recorder.with_first_client(connections * phase as u32)
     }
 
-    /// Makes the keys unique to this run, and all values unique.
+    /// Configures the generators so that their keys are unique to this run, and no two values are equal.
     pub(super) fn make_unique(&self, phase: Phase, generators: Vec<OpGenerator>) -> Vec<OpGenerator> {
         let unique = |(thread, generator): (u16, OpGenerator)| generator.unique(self.prefix, phase as u8, thread);
         (0..).zip(generators).map(unique).collect()

@@ -45,7 +45,7 @@ impl Bench {
         self.summary(&config, preload, measured)
     }
 
-    /// Runs the preload and the measurement, as far as the options ask for them.
+    /// Runs the preload and the measurement, skipping whichever the options do not ask for.
     fn run_phases(
         &self,
         config: &BenchConfig,
@@ -121,7 +121,7 @@ impl Bench {
 /// The statistics of the preload and of the measurement.
 type PhaseStats = (Option<RunStats>, Option<RunStats>);
 
-/// Starts a phase, recording it if there is a history.
+/// Starts a phase, and records its operations if `--history` is set.
 fn start(
     load: &LoadConfig,
     generators: Vec<OpGenerator>,

@@ -96,7 +96,7 @@ pub(crate) struct Bench {
 #[derive(Clone, Debug)]
 pub(super) struct BenchConfig {
     pub(super) workload: Workload,
-    /// The addresses are added later.
+    /// The load generator's configuration. The node addresses are filled in later.
     pub(super) load: LoadConfig,
     pub(super) requests: RequestConfig,
     /// Properties of the workload file that have no effect.
@@ -104,7 +104,7 @@ pub(super) struct BenchConfig {
 }
 
 impl Bench {
-    /// Parses all options except those of the connection. Options override the workload file.
+    /// Parses all options except the connection options. Command-line options override the workload file.
     pub(super) fn config(&self) -> Result<BenchConfig, CliError> {
         let named = Workload::named(&self.workload, self.keys.unwrap_or(DEFAULT_KEYS), DEFAULT_VALUE_BYTES);
         let (workload, operations, rate, ignored) = match named {

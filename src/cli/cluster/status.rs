@@ -8,7 +8,7 @@ use crate::command::{CliError, CommandOutput};
 use crate::format::{age, bytes, number, or_unknown, table};
 use crate::http::AdminClient;
 
-/// Clock offsets of at least this size are reported. NTP keeps clocks within a few milliseconds.
+/// Minimum clock offset that is reported. NTP keeps clocks within a few milliseconds.
 const MAX_CLOCK_OFFSET_MS: u64 = 1_000;
 
 /// Certificates that expire within 14 days are reported, as in the `SloopCertificateExpires` alert.
@@ -31,7 +31,7 @@ impl Show {
         }
         let (status, hotspots) = tokio::join!(status, api.get(hotspots::PATH));
         let mut output = status?;
-        // The status is needed most when nodes are in trouble, so it does not depend on the second report.
+        // The status matters most when nodes are in trouble, so a failure to get the hotspots is ignored.
         if let Some(skew) = hotspots.ok().and_then(|hotspots| skew_warning(&hotspots)) {
             output.line(&skew);
         }
@@ -186,7 +186,7 @@ pub(crate) fn explain_staged(cluster: &ClusterStatus, name: &str) -> String {
     }
 }
 
-/// Warns about each clock that is skewed from the median of all clocks.
+/// Warns about each node whose clock deviates from the median of all clocks.
 fn clock_warnings(cluster: &ClusterStatus) -> Vec<String> {
     let mut offsets: Vec<i64> = cluster.nodes.iter().filter_map(|node| node.clock_offset_ms).collect();
     offsets.sort_unstable();

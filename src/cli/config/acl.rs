@@ -1,4 +1,4 @@
-//! The ACL file, which lists client tokens and their permissions, one token per line:
+//! The ACL file, which lists the access tokens of clients and their permissions, one token per line:
 //!
 //! ```text
 //! # name  token          permissions  key prefixes (none: all keys)
@@ -7,8 +7,8 @@
 //! The file contains only hashes, so it is not secret. A word that starts with `#` starts a comment. Special characters
 //! in prefixes are percent-encoded.
 //!
-//! Every word after the permissions grants access to more keys, so a word that was probably not meant as a prefix is an
-//! error.
+//! Every word after the permissions is a prefix that grants access to more keys. To avoid granting access by accident,
+//! a word that does not look like a prefix is an error.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -19,13 +19,13 @@ use sloop_runtime::net::auth::{ANONYMOUS, Grant, NODE, Permission, Permissions, 
 use super::values::name;
 use crate::secret::{BYTE_ORDER_MARK, read_text};
 
-/// The name of the token from the settings `token` and `token_file`.
+/// The name given to the access token in the `token` or `token_file` setting.
 pub(crate) const DEFAULT_TOKEN_NAME: &str = "default";
 
 /// Maximum size of an ACL file, enough for tens of thousands of tokens.
 const MAX_FILE_BYTES: u64 = 4 * 1_024 * 1_024;
 
-/// Bytes that must be percent-encoded in a prefix, because they are syntax here or in a shell.
+/// Bytes that must be percent-encoded in a prefix, because they have a special meaning in this file or in a shell.
 const ESCAPED_BYTES: &AsciiSet = &CONTROLS.add(b' ').add(b'%').add(b'#').add(b'"').add(b'\'').add(b'\\');
 
 const HASH_PREFIX: &str = "sha256:";
@@ -87,7 +87,7 @@ fn parse_line(line: &str) -> Result<Option<Grant>, String> {
     Ok(Some(Grant { name: token_name(name)?, token: TokenHash(hash), permissions, prefixes }))
 }
 
-/// Decodes a prefix, unless the word was probably meant as something else.
+/// Decodes a key prefix. Fails if the word was probably not meant as one.
 fn parse_prefix(word: &str) -> Result<Vec<u8>, String> {
     let is_invisible = |c: char| c.is_control() || c.is_whitespace() || c == BYTE_ORDER_MARK;
     let problem = if word.contains('#') {
@@ -119,7 +119,7 @@ fn encode_prefix(bytes: &[u8]) -> String {
     }
 }
 
-/// Validates the name of a token.
+/// Validates the name of an access token.
 pub(crate) fn token_name(text: &str) -> Result<String, String> {
     match text {
         ANONYMOUS | NODE | DEFAULT_TOKEN_NAME => Err(format!("\"{text}\" is a reserved name: choose another one")),

@@ -37,23 +37,23 @@ pub(crate) struct Config {
     pub(crate) auto_join: bool,
     pub(crate) background_rate: u64,
     pub(crate) latency_objective: Duration,
-    /// `None` for never.
+    /// The interval between scrubs, or `None` if they are disabled.
     pub(crate) scrub_interval: Option<Duration>,
     pub(crate) anti_entropy_interval: Duration,
     pub(crate) hedge_percent: u8,
     pub(crate) tombstone_grace: Duration,
     pub(crate) cores: u16,
     pub(crate) pin: bool,
-    /// `None` for `auto`.
+    /// The I/O backend, or `None` to select it automatically.
     pub(crate) io_backend: Option<IoBackend>,
     pub(crate) memory: u64,
     pub(crate) token: Option<Token>,
     /// Paths of the node's certificate, key and CA.
     pub(crate) tls_files: Option<TlsFiles>,
-    /// The contents of those files, and `tls_required`.
+    /// The loaded TLS files, and the `tls_required` setting.
     pub(crate) tls: TlsConfig,
     pub(crate) acl_file: Option<PathBuf>,
-    /// The grants in that file.
+    /// The grants in `acl_file`.
     pub(crate) acl: Vec<Grant>,
     /// The state of the secret, ACL and certificate files just before they were read.
     pub(crate) watched_files: FileSnapshot,
@@ -67,7 +67,7 @@ pub(crate) struct Config {
     pub(crate) log_format: LogFormat,
     pub(crate) log_level: String,
     pub(crate) test_options: TestOptions,
-    /// The origin of each setting that does not have its default.
+    /// The origin of each setting that was set explicitly.
     pub(crate) origins: BTreeMap<&'static str, Origin>,
     /// Likely misconfigurations, to be logged.
     pub(crate) warnings: Vec<String>,

@@ -16,7 +16,7 @@ pub(crate) struct Host {
     pub(crate) hostname: String,
     /// Number of CPUs in the affinity mask of this process.
     pub(crate) cpus: u16,
-    /// Number of CPUs that this process may use fully. A cgroup CPU quota reduces it.
+    /// Number of CPUs that this process can keep fully busy. It is less than `cpus` under a cgroup CPU quota.
     pub(crate) cores: u16,
     /// Bytes of memory that this process may use.
     pub(crate) memory: u64,

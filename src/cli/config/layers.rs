@@ -49,7 +49,7 @@ impl Layers {
             let name = name.to_string_lossy().into_owned();
             match value.into_string() {
                 Ok(text) => layers.add_environment([(name, text)]),
-                // Silently ignoring a binary token would leave the node unauthenticated.
+                // Silently ignoring a token that is not UTF-8 would leave the node without authentication.
                 Err(_) if name.starts_with(VARIABLE_PREFIX) => {
                     return Err(CliError::usage(format!("{name} holds binary data, not UTF-8 text")));
                 }
@@ -138,7 +138,7 @@ impl Layers {
     }
 }
 
-/// Whether this is one of the variables that Kubernetes injects for a service called `sloop`, such as
+/// Returns whether this is one of the variables that Kubernetes injects for a service called `sloop`, such as
 /// `SLOOP_SERVICE_HOST`, `SLOOP_PORT_7600_TCP_ADDR` or `SLOOP_PORT=tcp://10.0.0.11:7600`.
 fn is_kubernetes_variable(name: &str, text: &str) -> bool {
     let words: Vec<&str> = name.split('_').collect();

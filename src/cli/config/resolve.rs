@@ -33,21 +33,23 @@ const TLS_INIT_ADVICE: &str = "`sloop tls init` creates all files";
 /// Upper bound of the default memory limit, unless the number of cores requires more.
 const MAX_DEFAULT_MEMORY: u64 = 2 << 30;
 
-/// Settings that name a file that a running node reloads when it changes.
+/// Settings whose value is the path of a file that a running node reloads when it changes.
 const WATCHED_SETTINGS: [&str; 7] =
     ["token_file", "acl_file", "cluster_secret_file", "accepted_secret_file", "tls_cert", "tls_key", "tls_ca"];
 
 /// Minimum length of the cluster secret of a node that other machines can reach.
 const MIN_SECRET_CHARS: usize = 16;
 
-/// Minimum number of different characters in such a secret. It rules out padding, not every guessable secret.
+/// Minimum number of distinct characters in that cluster secret. This rules out padding, but not every guessable
+/// secret.
 const MIN_SECRET_DISTINCT_CHARS: usize = 5;
 
 impl Config {
     /// Parses all layers and fills in the defaults. Fails if a value is invalid, or if the node would be exposed
     /// without authentication.
     pub(crate) fn resolve(layers: &Layers, host: &Host) -> Result<Config, CliError> {
-        // Each default depends on the other setting: less memory means fewer cores, and more cores need more memory.
+        // The defaults of `cores` and `memory` depend on each other: less memory means fewer cores, and more cores need
+        // more memory.
         let memory = layers.parse("memory", byte_size)?;
         let affordable_cores = memory.unwrap_or(host.memory / 2) / MIN_BYTES_PER_CORE;
         let cores = layers.parse("cores", |text| integer(text, 1..=1_024))?;
@@ -166,7 +168,7 @@ impl Config {
     /// Rejects a wildcard address such as 0.0.0.0, which other nodes cannot connect to.
     fn check_advertised_address(&self, layers: &Layers) -> Result<(), CliError> {
         let (setting, address) = match &self.advertise {
-            // A host name is not resolved yet.
+            // A host name has not been resolved yet, so only a literal address is checked.
             Some(advertise) => ("advertise", advertise.parse().ok()),
             None => ("listen", Some(self.listen)),
         };
@@ -177,8 +179,8 @@ impl Config {
         Err(layers.invalid(setting, &reason))
     }
 
-    /// Requires a client token and a cluster secret if other machines can reach these addresses. They are parameters
-    /// because a running node keeps its addresses when it reloads its configuration.
+    /// Requires an access token and a cluster secret if other machines can reach these addresses. The addresses are
+    /// parameters because a running node keeps its own when it reloads its configuration.
     pub(crate) fn check_authentication(&self, listen: SocketAddr, http: SocketAddr) -> Result<(), CliError> {
         let listeners = [("listen", listen), ("http", http)];
         let exposed = listeners.into_iter().find(|(_, address)| !address.ip().is_loopback());
@@ -199,8 +201,9 @@ impl Config {
         )))
     }
 
-    /// Checks that no client holds a secret that grants more than its token, and that the cluster secret of an exposed
-    /// node withstands guessing: one recorded handshake or gossip packet lets an attacker test guesses offline.
+    /// Checks that no client's access token doubles as a more privileged secret. Also checks that the cluster secret of
+    /// an exposed node is hard to guess, because one recorded handshake or gossip packet lets an attacker test guesses
+    /// offline.
     fn check_secrets(&self, is_exposed: bool) -> Result<(), String> {
         let secrets = [
             ("token", &self.token),
@@ -218,7 +221,8 @@ impl Config {
                     grant.name
                 ));
             }
-            // Local and insecure nodes that have used the token as their secret accept it while they change to another.
+            // A local or insecure node may have used the access token as its cluster secret, and must keep accepting it
+            // while it rotates to a new one.
             if setting == "token" || (setting == "accepted_secret" && (!is_exposed || self.insecure)) {
                 continue;
             }

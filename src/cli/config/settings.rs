@@ -24,7 +24,7 @@ pub(super) enum Value {
     Number(fn(&Config) -> Option<u64>),
     /// A switch, such as `--pin` or `--no-pin`.
     Flag(fn(&Config) -> bool),
-    /// Never shown.
+    /// A secret, whose value is never shown.
     Secret,
 }
 

@@ -22,7 +22,8 @@ struct FileState {
 }
 
 impl FileState {
-    /// Returns `None` if the file is unreadable, or is not a regular file: opening a pipe would block.
+    /// Reads a file's state. Returns `None` if the file is unreadable, or is not a regular file: opening a pipe would
+    /// block.
     fn read(path: &Path) -> Option<FileState> {
         let metadata = fs::metadata(path).ok().filter(fs::Metadata::is_file)?;
         let mut last = [0];
@@ -50,8 +51,8 @@ impl FileSnapshot {
         FileSnapshot::capture(self.0.iter().map(|(path, _)| path.clone()))
     }
 
-    /// Whether a file has been rewritten in place since `earlier` and ends in the middle of a line, so that its writer
-    /// may not have finished.
+    /// Returns whether any file may still be being written: it has been rewritten in place since `earlier`, and ends in
+    /// the middle of a line.
     pub(crate) fn may_be_partial(&self, earlier: &FileSnapshot) -> bool {
         self.0.iter().zip(&earlier.0).any(|pair| match pair {
             ((_, Some(now)), (_, Some(then))) => {
@@ -61,7 +62,7 @@ impl FileSnapshot {
         })
     }
 
-    /// Whether this file ends in the middle of a line.
+    /// Returns whether this file ends in the middle of a line.
     pub(crate) fn is_unterminated(&self, path: &Path) -> bool {
         self.0.iter().any(|(known, state)| known == path && state.is_some_and(|state| !state.ends_with_line_break))
     }

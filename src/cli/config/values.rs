@@ -89,7 +89,7 @@ pub(super) fn byte_size(text: &str) -> Result<u64, String> {
         .map_err(|_| format!("\"{text}\" is not a size such as \"64MiB\" or \"2GiB\""))
 }
 
-/// The interval that disables a periodic task.
+/// The value that disables a periodic task when given as its interval.
 pub(super) const NEVER: &str = "never";
 
 pub(super) fn rate(text: &str) -> Result<u64, String> {
@@ -147,7 +147,7 @@ pub(super) fn log_level(text: &str) -> Result<String, String> {
     }
 }
 
-/// Formats a size with the largest unit that divides it.
+/// Formats a size in the largest unit that divides it evenly.
 pub(super) fn format_bytes(bytes: u64) -> String {
     let units = [(1 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB")];
     match units.into_iter().find(|(unit, _)| bytes > 0 && bytes.is_multiple_of(*unit)) {

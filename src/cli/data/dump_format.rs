@@ -6,7 +6,8 @@
 //! {"keyBase64":"/w==","siblings":[{"valueBase64":"AAEC"}]}               binary data is in base64
 //! {"keys":2}                                                             trailer, which detects truncation
 //! ```
-//! Siblings are sorted and have no dots or write timestamps, so that equal data gives equal lines on every cluster.
+//! Siblings are sorted and have no dots or write timestamps, so that the same data produces identical lines on every
+//! cluster.
 
 use base64::Engine as _;
 use bytes::Bytes;
@@ -106,8 +107,8 @@ fn encode(line: &impl Serialize) -> String {
     serde_json::to_string(line).expect("dump lines contain only strings and integers")
 }
 
-/// Encodes readable text as text, and anything else as base64. Text with many control characters is shorter in base64,
-/// since JSON escapes most of them with six characters.
+/// Encodes bytes as text if they are readable, and as base64 otherwise. Text with many control characters is shorter in
+/// base64, since JSON escapes most of them with six characters.
 fn encode_text_or_base64(bytes: &[u8]) -> (Option<String>, Option<String>) {
     let controls = bytes.iter().filter(|byte| byte.is_ascii_control() && !byte.is_ascii_whitespace()).count();
     match std::str::from_utf8(bytes) {

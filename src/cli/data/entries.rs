@@ -18,7 +18,7 @@ const TARGET_BATCH_BYTES: usize = 4 * 1024 * 1024;
 pub(super) struct Entries {
     client: Client,
     listing: Listing,
-    /// The first page of the next partition.
+    /// The first page of the next partition, if it has already been fetched.
     page: Vec<Key>,
     /// The remaining keys of the current partition, in reverse order.
     keys: Vec<Key>,

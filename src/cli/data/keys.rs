@@ -37,11 +37,11 @@ pub(crate) struct Keys {
     json: bool,
 }
 
-/// The keys listed so far.
+/// Counts of the keys listed so far.
 #[derive(Debug, Default)]
 struct KeyCounts {
     keys: u64,
-    /// Keys that are not plain text.
+    /// Number of keys that were escaped because they are not plain text.
     escaped: u64,
 }
 
@@ -115,7 +115,8 @@ impl Keys {
     }
 }
 
-/// Returns the same command, resumed at the cursor. The token is omitted, because others may see the message.
+/// Returns the command line that resumes the listing at `cursor`. The access token is omitted, because others may see
+/// the message.
 fn resume_command(mut words: impl Iterator<Item = String>, cursor: &Cursor) -> String {
     let mut rest = vec![];
     while let Some(word) = words.next() {

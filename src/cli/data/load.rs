@@ -83,7 +83,8 @@ pub(super) struct LoadStats {
     written: u64,
     /// Number of values that were skipped because they had expired.
     expired: u64,
-    /// Keys with more siblings than a write may create. Concurrent writes on different nodes can exceed that limit.
+    /// Keys with more siblings than writes may create. A dump can contain them, because concurrent writes on different
+    /// nodes can exceed that limit.
     oversized_keys: Vec<String>,
 }
 
@@ -129,7 +130,7 @@ pub(super) struct Loader {
     client: Client,
     /// Keys without this prefix are skipped.
     prefix: Vec<u8>,
-    /// Whether to skip keys that have different values.
+    /// Whether to skip keys that already have different values in the cluster.
     keep: bool,
     pub(super) stats: LoadStats,
     writes: JoinSet<(Key, sloop_client::Result<KeyOutcome>)>,
@@ -220,7 +221,8 @@ async fn load_key(
     if keep && current.iter().any(|value| !values.contains(value)) {
         return Ok(KeyOutcome { is_written: false, expired: 0 });
     }
-    // Expired values come first, so that a key that has all the others needs no write.
+    // Sort by expiry, so that expired values come first. If the key already has exactly the remaining values, nothing
+    // is written.
     for list in [&mut current, &mut values] {
         list.sort();
         list.sort_by_key(|saved| (saved.expires_at.is_none(), saved.expires_at));
@@ -255,8 +257,8 @@ async fn load_key(
     Ok(KeyOutcome { is_written: is_replaced || !current.is_empty(), expired })
 }
 
-/// Derives an operation id from a write and the state that it replaces. A load that was killed can thus be repeated
-/// immediately: a late write from the first run is deduplicated.
+/// Derives an operation ID from a write and the state that it replaces. This makes it safe to repeat a killed load
+/// immediately, because a late write from the first run is deduplicated.
 fn operation_id(index: usize, digest: u64) -> OperationId {
     OperationId::new(format!("load-{digest:016x}-{index}")).expect("it has fewer than 64 bytes")
 }
@@ -307,7 +309,7 @@ impl<R: Read> DumpReader<R> {
         dump_format::parse(&self.line).map_err(|error| self.error(&error))
     }
 
-    /// Returns false at the end of the input.
+    /// Reads the next line. Returns false at the end of the input.
     fn read_line(&mut self) -> Result<bool, CliError> {
         self.line_number += 1;
         self.line.clear();

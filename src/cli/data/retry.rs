@@ -10,7 +10,7 @@ const MAX_OUTAGE: Duration = Duration::from_secs(60);
 
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// The retries of one request. The client has already retried it until its deadline.
+/// The retry state of one request. These retries are in addition to the client's own, which end at its deadline.
 #[derive(Default)]
 pub(super) struct Retries {
     deadline: Option<Instant>,
@@ -28,7 +28,7 @@ impl Retries {
     }
 }
 
-/// Retries an operation until it succeeds. A write needs an operation id to make that idempotent.
+/// Retries an operation until it succeeds. A write needs an operation ID for its retries to be idempotent.
 pub(super) async fn with_retries<T, F: IntoFuture<Output = Result<T>>>(operation: impl Fn() -> F) -> Result<T> {
     let mut retries = Retries::default();
     loop {
@@ -39,7 +39,7 @@ pub(super) async fn with_retries<T, F: IntoFuture<Output = Result<T>>>(operation
     }
 }
 
-/// Whether the same request can succeed later.
+/// Returns whether a request that failed with this error may succeed later.
 fn is_transient(error: &Error) -> bool {
     match error {
         Error::Connection { .. } | Error::Deadline { .. } => true,

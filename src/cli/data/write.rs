@@ -83,7 +83,7 @@ fn value(text: Option<String>, file: Option<&Path>) -> Result<Value, CliError> {
         (Some(text), None) => text.into_bytes(),
         (None, Some(path)) => {
             let mut bytes = Vec::new();
-            // One byte beyond the limit is enough to report the error.
+            // Reading one byte beyond the limit is enough to detect an oversized value.
             let mut reader = input(file)?.take(MAX_VALUE_BYTES as u64 + 1);
             reader.read_to_end(&mut bytes).map_err(CliError::for_path(path))?;
             bytes

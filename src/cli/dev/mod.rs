@@ -53,7 +53,7 @@ struct DevCluster {
     cluster: LocalCluster,
     token: Option<String>,
     log_forwarders: JoinSet<()>,
-    /// When to print next what the startup is waiting for.
+    /// When to print the next message about what startup is waiting for.
     next_progress: Instant,
 }
 
@@ -68,7 +68,7 @@ impl DevCluster {
         match started {
             Ok(status) => print(&self.ready_message(&status)),
             Err(error) => {
-                // If other nodes fail now, they do so because of this error.
+                // Errors during this shutdown are a consequence of the startup error, so they are ignored.
                 let _ = self.shut_down(signals).await;
                 return Err(error);
             }

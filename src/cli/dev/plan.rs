@@ -66,7 +66,7 @@ pub(super) struct Plan {
     pub(super) cluster: LocalCluster,
     /// The indexes of the members that have lost their data directories.
     pub(super) lost: Vec<usize>,
-    /// The authentication token of the nodes, from the environment.
+    /// The nodes' access token, from the environment.
     pub(super) token: Option<String>,
 }
 

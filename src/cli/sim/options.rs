@@ -11,7 +11,7 @@ use crate::options::{check_range, parse_bounded_duration, parse_choice};
 
 const DEFAULT_SEEDS: u64 = 100;
 
-/// Upper bound of a random first seed, which keeps seeds short enough to read out.
+/// Upper bound of a random first seed, which keeps seeds short enough to read aloud.
 const MAX_RANDOM_SEED: u64 = 1_000_000_000;
 
 const MAX_DURATION: Duration = Duration::from_secs(7 * 86_400);

@@ -11,7 +11,7 @@ use sloop_sim::{Coverage, Report, Scenario, Totals, Violation};
 use super::pool::{self, SweepConfig, now};
 use crate::command::CliError;
 
-/// Number of trace lines about the key that are printed with a violation.
+/// Maximum number of trace lines about the affected key that are printed with a violation.
 const MAX_EVENTS: usize = 40;
 
 /// The wall-clock time and the CPU time at the start of the command.
@@ -125,7 +125,7 @@ fn rows(text: &mut String, counts: impl Iterator<Item = (CoveragePoint, u64)>) {
     }
 }
 
-/// Formats the name of a point with its category.
+/// Formats the name of a coverage point, qualified by its category.
 fn qualified_name(point: CoveragePoint) -> String {
     format!("{}: {}", format!("{:?}", point.kind()).to_lowercase(), point.name())
 }
@@ -139,7 +139,7 @@ pub(super) struct ViolationReport {
 }
 
 impl ViolationReport {
-    /// Runs the seed again, with its trace.
+    /// Runs the seed again with tracing enabled.
     pub(super) fn rerun(config: &SweepConfig, seed: u64) -> Result<ViolationReport, CliError> {
         let report = pool::one(config, seed)?;
         ViolationReport::of(config, seed, &report)

@@ -20,7 +20,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 type Reports = Sender<(u64, Report)>;
 
 thread_local! {
-    /// On a simulation thread: the index of its current seed, and where the report goes.
+    /// The index of the seed that this simulation thread is running, and the channel for its report.
     static CURRENT: Cell<Option<(u64, Reports)>> = const { Cell::new(None) };
     /// The message and location of the last panic of this thread.
     static PANIC: Cell<Option<String>> = const { Cell::new(None) };
@@ -32,7 +32,7 @@ pub(super) fn now() -> Instant {
     Instant::now()
 }
 
-/// When a sweep ends.
+/// The limit that ends a sweep, which is a series of simulations with consecutive seeds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Limit {
     /// A number of seeds.
@@ -70,7 +70,7 @@ pub(super) fn capture_panics() {
     }));
 }
 
-/// Runs one seed, with its trace.
+/// Runs one seed with tracing enabled.
 pub(super) fn one(config: &SweepConfig, seed: u64) -> io::Result<Report> {
     let mut report = None;
     run(&SweepConfig { from: seed, limit: Limit::Seeds(1), threads: 1, is_traced: true, ..*config }, |result| {
@@ -80,8 +80,8 @@ pub(super) fn one(config: &SweepConfig, seed: u64) -> io::Result<Report> {
     report.ok_or_else(|| io::Error::other("a simulation panicked, and nothing caught it"))
 }
 
-/// Runs seeds until `on_result` returns a break. It gets each report in the order of the seeds, and `None` every few
-/// seconds.
+/// Runs seeds until `on_result` returns a break. `on_result` is called with each report in seed order, and with `None`
+/// every few seconds.
 pub(super) fn run(
     config: &SweepConfig,
     on_result: impl FnMut(Option<(u64, Report)>) -> ControlFlow<()>,

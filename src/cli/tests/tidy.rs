@@ -14,7 +14,7 @@ const RUNTIME_LAYERS: [&str; 7] = ["io", "storage", "metrics", "net", "disk", "w
 /// The components of a shard. They share `state`, which uses none of them, and they do not use each other.
 const SHARD_COMPONENTS: [&str; 6] = ["coordinator", "repair", "gc", "hints", "replica", "view_change"];
 
-/// Modules of a part that define fields of the shard state. They belong to the same layer as `state`.
+/// Modules of shard components that define fields of the shard state. They belong to the same layer as `state`.
 const SHARED_STATE: [&str; 5] =
     ["hints::table", "gc::fences", "repair::divergent_keys", "repair::restore", "repair::sync_proofs"];
 
@@ -44,7 +44,7 @@ const ALLOWED_PATHS: [(&str, &[&str]); 13] = [
             "src/tls/",
         ],
     ),
-    // Those modules hide the iteration order.
+    // Only these modules may use hash tables directly, because they do not expose the iteration order.
     ("foldhash", &["src/protocol/table.rs"]),
     ("hashbrown", &["src/protocol/table.rs", "src/store/memtable.rs"]),
     ("plotters", &["src/lab/plot/"]),
@@ -77,7 +77,7 @@ const LEFTOVERS: [&str; 6] = [
     concat!("XX", "X"),
     concat!("todo", "!("),
     concat!("unimplemented", "!("),
-    // Some crates are tested without debug assertions, so it would never run.
+    // Some crates are tested without debug assertions, so such an assertion would never run.
     concat!("debug", "_assert!("),
 ];
 
@@ -160,7 +160,7 @@ fn is_in_path(c: char) -> bool {
     c.is_alphanumeric() || c == '_' || c == ':'
 }
 
-/// Whether `line` contains a path that starts with `word`.
+/// Returns whether `line` contains a path that starts with `word`.
 fn uses_path(line: &str, word: &str) -> bool {
     line.match_indices(word).any(|(start, _)| {
         let (before, after) = (&line[..start], &line[start + word.len()..]);

@@ -28,7 +28,7 @@ pub(super) fn file_name(digit: u64, number: u32) -> String {
     format!("{digit:x}-{number:05}.jsonl")
 }
 
-/// Whether this is a valid name for a backup file.
+/// Returns whether this is a valid name for a backup file.
 pub(super) fn is_file_name(text: &str) -> bool {
     let parts = text.strip_suffix(".jsonl").and_then(|stem| stem.split_once('-'));
     let numbers = parts.and_then(|(digit, number)| u64::from_str_radix(digit, 16).ok().zip(number.parse().ok()));

@@ -1,7 +1,7 @@
 //! Writes the files of a backup.
 //!
-//! Keys are split into files by the first hexadecimal digit of their hash, and then by size. Equal data therefore gives
-//! equal files, regardless of how many tasks write them.
+//! Keys are split into files by the first hexadecimal digit of their hash, and then by size. The same data therefore
+//! produces identical files, regardless of how many tasks write them.
 
 use std::fs::File;
 use std::io::BufWriter;
@@ -15,7 +15,7 @@ use crate::command::CliError;
 use crate::data::dump::DumpWriter;
 use crate::data::run::Output;
 
-/// Writes keys, which must arrive in hash order.
+/// Writes keys to backup files. The keys must arrive in hash order.
 pub(super) struct BackupWriter {
     dir: PathBuf,
     /// The size at which the next file is started.

@@ -1,6 +1,6 @@
 //! The manifest of a backup, which lists its files and their checksums.
 //!
-//! It has no timestamp and no cluster or node name, so that clusters with equal data give equal manifests.
+//! It has no timestamp and no cluster or node name, so that clusters with the same data produce identical manifests.
 
 use std::io::{self, Read, Seek, Write};
 use std::path::Path;
@@ -58,7 +58,8 @@ impl Manifest {
         Manifest { sloop: Kind::Backup, format: FORMAT, prefix, keys, files }
     }
 
-    /// Returns the prefix of the keys that are both requested and in the backup. Fails if the prefixes are disjoint.
+    /// Combines the requested key prefix with the backup's own, and returns the narrower one. Fails if no key can match
+    /// both.
     pub(super) fn intersect_prefix(&self, requested: Vec<u8>) -> Result<Vec<u8>, CliError> {
         if requested.starts_with(&self.prefix) {
             return Ok(requested);

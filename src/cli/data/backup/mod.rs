@@ -25,7 +25,8 @@ use crate::format;
 use crate::options::{ClientArgs, WithGlobalArgs};
 use crate::terminal::escape;
 
-/// Number of hash ranges that are scanned independently: one per leading hexadecimal digit, so they share no file.
+/// Number of hash ranges that are scanned independently: one per leading hexadecimal digit, so no two ranges share a
+/// file.
 const PARTS: usize = 16;
 
 /// The size at which the next file is started. A file exceeds it by at most one line.
@@ -99,7 +100,7 @@ struct Restore {
     jobs: usize,
 }
 
-/// Parses the directory of a backup. An empty argument would mean the working directory.
+/// Parses the directory of a backup. An empty argument is rejected, because it would mean the working directory.
 fn parse_directory(text: &str) -> Result<PathBuf, String> {
     if text.is_empty() { Err("it is empty: name the directory of the backup".to_owned()) } else { Ok(text.into()) }
 }

@@ -8,7 +8,7 @@ use sloop_testkit::{Fault, TestNode};
 use super::*;
 use crate::data::tests::entry;
 
-/// Old backups must stay readable, and equal data must give equal bytes in every version.
+/// Old backups must stay readable, and the same data must produce the same bytes in every release.
 #[tokio::test]
 async fn backup_format_is_stable() {
     let dir = tempfile::tempdir().unwrap();

@@ -38,7 +38,7 @@ impl Bench {
 /// Maximum number of requests that a run has in flight: 8 connections with a pipeline of up to 4.
 const MAX_IN_FLIGHT: f64 = 32.0;
 
-/// Waits until the run has received this many more responses.
+/// Waits until the benchmark has received `more` further responses.
 fn wait_for_requests(node: &TestNode, more: f64) {
     let count = || node.metric("sloop_operations_total");
     let before = count();
@@ -231,8 +231,8 @@ fn stall_node_during_run(timing: Timing) {
     if timing == Timing::Checked {
         assert_eq!((&report["operations"], &report["unstarted"]), (&2_000.into(), &0.into()), "{report}");
     }
-    // 500 operations were due during the stall of 1 s, and half of these waited for 0.5 s or longer. A closed loop
-    // would show only eight slow operations.
+    // 500 operations were due during the 1 s stall, and half of them waited for 0.5 s or longer. A closed-loop
+    // benchmark would show only eight slow operations.
     let latency = &report["latencies"]["put"];
     assert!(number(&latency["max_us"]) >= 0.9e6, "{latency}");
     assert!(number(&latency["p95_us"]) >= 0.4e6, "{latency}");

@@ -181,7 +181,7 @@ fn dev_cluster_survives_node_failure_and_restart() {
     assert_eq!(get(&n1, "k9"), "9");
     dev.stop(&pids);
 
-    // A node that has lost its data restores it from the other replicas.
+    // A node that has lost its data directory restores the data from the other replicas.
     for lost in ["n3", "n1"] {
         std::fs::remove_dir_all(dir.join("sloop-dev").join(lost)).unwrap();
         let dev = Dev::start(dir, base);

@@ -38,7 +38,7 @@ pub(crate) const MERKLE_TREE: &str = "/admin/anti-entropy/merkle-snapshot";
 /// How often [`eventually`] polls its condition.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Starts a standalone node, any number of times on the same data directory.
+/// A builder that can start a standalone node repeatedly on the same data directory.
 pub(crate) struct NodeBuilder {
     temp_dir: Arc<TempDir>,
     data_dir: PathBuf,
@@ -114,7 +114,7 @@ impl NodeBuilder {
         self.spawn_with_defaults(flags).try_wait_for_startup()
     }
 
-    /// Starts a node that must fail to start.
+    /// Starts a node, and asserts that it fails to start.
     pub(crate) fn expect_failure(&self, flags: &[&str]) -> Exit {
         self.spawn_with_defaults(flags).wait()
     }
@@ -161,7 +161,7 @@ impl TestNode {
     /// If `SLOOP_TEST_LOGS` names a directory, the logs are stored there, numbered in the order of the starts.
     pub(crate) fn spawn(command: &NodeCommand, addrs: NodeAddrs) -> TestNode {
         static STARTS: AtomicU32 = AtomicU32::new(0);
-        // The process and its supervisor keep the log open after this directory has been deleted.
+        // The process and its supervisor keep the log file open, so it outlives this directory.
         let temp_dir = temp_dir();
         let dir = std::env::var_os("SLOOP_TEST_LOGS").map_or_else(|| temp_dir.path().to_owned(), PathBuf::from);
         let log_path = dir.join(format!("{:04}.log", STARTS.fetch_add(1, Ordering::Relaxed)));

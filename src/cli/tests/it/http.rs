@@ -72,8 +72,8 @@ fn metrics_count_requests_and_log_records() {
     assert!(node.metric("sloop_operations_total") >= 10.0);
 }
 
-/// A forged context could cover future writes and hide them from readers. The cluster ID is public, so it must not be
-/// enough to forge one.
+/// A forged context could cover future writes, so that reads would treat them as already replaced. The cluster ID is
+/// public, so knowing it must not be enough to forge a context.
 #[test]
 fn forged_context_is_rejected() {
     let mut node = NodeBuilder::new().start_with(&["--cores", "1"]);

@@ -94,7 +94,7 @@ fn cross_origin_requests_are_rejected() {
         let rejected = admin_request(&format!("Host: 127.0.0.1:{port}\r\nOrigin: {origin}\r\n"));
         assert_error(&rejected, 403, origin);
     }
-    // DNS rebinding: the attacker's name has the address of this node, so page and node have the same origin.
+    // DNS rebinding: the attacker's host name resolves to this node, so the page and the node have the same origin.
     let rebound = format!("attacker.example:{port}");
     assert_error(&admin_request(&format!("Host: {rebound}\r\nOrigin: http://{rebound}\r\n")), 403, "attacker.example");
     // The dashboard behind a proxy that replaces `Host`, and an attacker's page behind the same proxy.

@@ -131,7 +131,7 @@ fn experiment_can_use_existing_cluster() {
 fn soak_test_detects_uncollected_tombstones() {
     let dir = work_dir();
     let mut experiment = lab(dir.path(), &["show", "soak"]).ok();
-    // Lower the rate and the limit, so that the key count grows enough even on a busy machine.
+    // Lower the rate and the assertion's limit, so that the key count exceeds the limit even on a busy machine.
     for (field, from, to) in [
         ("tombstone_grace", "\"3s\"", "\"1h\""),
         ("duration", "\"45s\"", "\"12s\""),

@@ -76,14 +76,16 @@ pub(crate) fn require_root() {
 
 /// Returns an address that no other test will use, even while nothing listens on it.
 ///
-/// A port of 127.0.0.1 is not safe to use again: once it is closed, any other test may get it.
+/// A port on 127.0.0.1 is not safe to reuse: once it is closed, any other test may get it.
 pub(crate) fn private_address() -> SocketAddr {
     NodeAddrs::allocate().expect("a loopback address is free").listen
 }
 
-/// Returns a value for `--listen`: any port of a private IP address. The node can use the same port after a restart.
+/// Returns a value for `--listen`: an ephemeral port on a private IP address. The node can use the same port after a
+/// restart.
 ///
-/// This starts faster than a fixed port, on which a new node first listens for members of an existing cluster.
+/// A node starts faster this way, because on a fixed port a new node first waits to be contacted by an existing
+/// cluster.
 pub(crate) fn private_listen() -> String {
     format!("{}:0", private_address().ip())
 }

@@ -1,4 +1,4 @@
-//! Runs recorded clients during a test, and makes assertions about their history.
+//! Runs clients whose operations are recorded during a test, and makes assertions about their history.
 
 use std::fmt;
 use std::net::SocketAddr;

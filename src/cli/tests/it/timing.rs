@@ -6,8 +6,8 @@ use crate::harness::TIMEOUT;
 
 /// Whether a test checks upper limits on time.
 ///
-/// A scenario that has such limits runs twice: without them in the tier that checks its correctness, and with them in a
-/// test that is marked as a timing test.
+/// A scenario with such limits runs twice: as a correctness test that ignores them, and as a timing test that checks
+/// them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Timing {
     Unchecked,

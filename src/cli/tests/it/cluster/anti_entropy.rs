@@ -12,14 +12,15 @@ use crate::harness::{TIMEOUT, eventually_within, sleep};
 use crate::machine::runtime;
 use crate::settings::{seed, seeded_rng, setting};
 
-/// Kinds of frames between nodes (docs/reference/protocol.md): Merkle tree comparisons, and all requests and responses.
+/// The peer frame kinds (docs/reference/protocol.md) of Merkle tree comparisons. `ALL_FRAMES` covers all requests and
+/// responses.
 const COMPARISONS: RangeInclusive<u8> = 0x25..=0x25;
 const ALL_FRAMES: [RangeInclusive<u8>; 2] = [0x20..=0x28, 0xa0..=0xff];
 
 const VALUE_BYTES: usize = 100;
 const DIVERGENT_KEYS: usize = 100;
 
-/// Maximum traffic of one comparison of all shared partitions, and of the repair of all divergent keys.
+/// Maximum traffic for one comparison of all shared partitions. The next limit is for repairing all divergent keys.
 const MAX_COMPARISON_BYTES: u64 = 1_024;
 const MAX_REPAIR_BYTES: u64 = 200 * 1_024;
 
@@ -27,7 +28,7 @@ fn key(index: u64) -> String {
     format!("key-{index:07}")
 }
 
-/// Starts two nodes without hinted handoff, which store the same keys. Returns them with the number of keys.
+/// Starts two nodes that store the same keys, with hinted handoff disabled. Returns the cluster and the number of keys.
 fn equal_replicas(flags: &[&str]) -> (TestCluster, u64) {
     let keys = setting("SLOOP_TEST_TREE_KEYS", 20_000);
     let cluster = TestCluster::with_proxies(2, &[&["--no-hints"], flags].concat());

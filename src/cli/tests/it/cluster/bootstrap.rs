@@ -37,7 +37,7 @@ fn bootstrap_with_restarts(count: usize, replicas: usize) {
         cluster.add_stopped();
     }
 
-    // A directory in place of the file `cluster` makes the others exit just when they would join n0.
+    // A directory in place of the `cluster` file makes the other nodes exit just as they are about to join n0.
     let others: Vec<TestNode> = (1..count).map(|index| cluster.spawn(index)).collect();
     for (index, node) in (1..).zip(&others) {
         node.wait_for_log("waiting for");

@@ -17,7 +17,7 @@ use crate::harness::{SLOOP, strings};
 use crate::machine::{private_address, require_root, temp_dir};
 use crate::timing::Timing;
 
-/// Maximum duration of a restart. One that waits for the name server takes more than 10 s.
+/// Maximum duration of a restart. A restart that waited for the name server would take more than 10 s.
 const MAX_RESTART_TIME: Duration = Duration::from_secs(8);
 
 /// Private name resolution: a hosts file, and a name server that never responds.
@@ -42,7 +42,7 @@ impl Resolver {
         strings(&["unshare", "--mount", "sh", "-c", script, self.dir.path().to_str().unwrap()])
     }
 
-    /// Overwrites the hosts file in place, because it is mounted.
+    /// Overwrites the hosts file in place, because it is bind-mounted.
     fn set_hosts(&self, hosts: &str) {
         fs::write(self.dir.path().join("hosts"), hosts).unwrap();
     }

@@ -46,7 +46,7 @@ fn session_key(index: usize) -> String {
     format!("session-{index}")
 }
 
-/// Writes sessions through all nodes, and returns when the first and the last of them expire.
+/// Writes user sessions (values with a TTL) through all nodes, and returns the earliest and the latest expiry time.
 async fn put_sessions(cluster: &TestCluster, count: usize) -> (u64, u64) {
     let clients = [client(cluster, 0).await, client(cluster, 1).await, client(cluster, 2).await];
     let mut writes = JoinSet::new();
@@ -83,7 +83,8 @@ fn values_expire_consistently_despite_clock_skew() {
     let library = cluster.path("clock.so");
     compile_clock_library(&library);
     cluster.stop(2);
-    // A little more than an hour: the status rounds down, and a measured offset can be a millisecond short.
+    // The skew is a little more than an hour, because the status rounds down and a measured offset can be a millisecond
+    // short.
     cluster.local.nodes[2].wrapper = strings(&["env", &format!("LD_PRELOAD={}", library.display()), "CLOCK_SKEW=3700"]);
     cluster.start(2);
     cluster.wait_for_liveness();
@@ -93,7 +94,8 @@ fn values_expire_consistently_despite_clock_skew() {
 
     cluster.node(0).put("stays", "for ever");
     let runtime = runtime();
-    // On a busy machine, the sessions may expire before they are read. This value must be visible however late it is.
+    // On a busy machine, the sessions may expire before they are read. This long-lived value must be visible
+    // regardless.
     runtime.block_on(async { client(&cluster, 0).await.put("long", "session").ttl(LONG_TTL).await.unwrap() });
     let (first, last) = runtime.block_on(put_sessions(&cluster, count));
     let full = cluster.status_total("bytes");

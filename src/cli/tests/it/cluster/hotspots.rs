@@ -1,4 +1,4 @@
-//! Skewed partitions and hot keys are reported, but only to tokens that may read them.
+//! Skewed partitions and hot keys are reported, but only to access tokens that may read them.
 
 use sloop_client::ClientConfig;
 

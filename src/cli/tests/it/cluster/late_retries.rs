@@ -12,7 +12,7 @@ use crate::harness::{TIMEOUT, TestNode, base64, eventually};
 
 const KEYS: usize = 60;
 
-/// Deadline of a write that is expected to time out, and of one that is expected to succeed.
+/// Deadline of a write that is expected to time out. `LONG_DEADLINE` is for writes that are expected to succeed.
 const SHORT_DEADLINE: Duration = Duration::from_secs(1);
 const LONG_DEADLINE: Duration = Duration::from_secs(30);
 
@@ -85,7 +85,7 @@ fn late_attempt_does_not_resurrect_deleted_value() {
     let paused = keys("paused");
     victim.signal(Signal::STOP);
     let attempts = send_first_attempts(victim, &paused, LONG_DEADLINE);
-    // Otherwise later writes would wait in the victim's sockets, and arrive before the first attempts.
+    // Without this wait, later writes would queue in the victim's sockets and arrive before the first attempts.
     eventually("the others disconnect from the victim", || {
         [first, second].iter().all(|node| !is_connected_to_victim(node))
     });

@@ -115,7 +115,8 @@ fn transfer_resumes_after_target_and_source_crash() {
 #[test]
 fn rollback_within_one_run_is_detected() {
     let mut cluster = TestCluster::new(3, &[]);
-    // After this, the member table no longer changes, so the file changes only with the watermark.
+    // After this write the member table no longer changes, so the `cluster` file changes only when the watermark
+    // advances.
     cluster.node(2).put("k", "v");
     eventually("all nodes hold data", || {
         cluster.status(2)["nodes"].as_array().unwrap().iter().all(|node| node["holdsData"] == true)
@@ -123,8 +124,8 @@ fn rollback_within_one_run_is_detected() {
     // Only this file is copied while the node is running, because the others may change during the copy.
     let file = cluster.data_dir(2).join("cluster");
     let old = fs::read(&file).unwrap();
-    // The node stores its watermark once per second while it writes. One write may still be in flight, and the last one
-    // may not have been gossiped yet.
+    // While it handles writes, the node persists its watermark once per second. Wait for three updates: one may already
+    // have been in flight, and the last may not have been gossiped yet.
     for _ in 0..3 {
         let previous = fs::read(&file).unwrap();
         eventually("the watermark advances", || {
@@ -163,7 +164,7 @@ fn old_image_and_clone_are_rejected() {
 
     let stderr = cluster.expect_failure_on(2, &image).stderr;
     assert!(stderr.contains("an old image"), "{stderr}");
-    // After this, the node has started as many times as the clone will have.
+    // This gives the node the same start count that the clone will have.
     cluster.start(2);
     cluster.wait_for_liveness();
     cluster.kill(2);

@@ -10,13 +10,13 @@ use crate::harness::{TIMEOUT, eventually_within};
 use crate::machine::runtime;
 use crate::timing::Timing;
 
-/// Number of keys that n1 has missed, and of keys that n2 has missed.
+/// Number of keys that each of n1 and n2 has missed.
 const MISSED_KEYS: usize = 3_000;
 
 /// Number of keys that only n0 has.
 const URGENT_KEYS: usize = 20;
 
-/// One in this many missed keys is checked for its repair.
+/// The test measures repair progress on a sample of one in this many missed keys.
 const SAMPLE_INTERVAL: usize = 30;
 
 #[test]
@@ -75,8 +75,8 @@ fn repair_urgent_and_missed_writes(timing: Timing) {
     let after = repaired_on(1) + repaired_on(2);
     let total = 2 * MISSED_KEYS / SAMPLE_INTERVAL;
     println!("while the urgent keys were repaired, the other repairs went from {before} to {after} of {total}");
-    // The large repair continues while the test polls, so it gets further on a busy machine. Without priorities, the
-    // urgent keys would come last.
+    // The repair of the missed keys continues while the test polls, so it gets further on a busy machine. Without
+    // priorities, the urgent keys would be repaired last.
     let max_percent = if timing == Timing::Checked { 10 } else { 75 };
     assert!(100 * (after - before) <= max_percent * (total - before));
 }

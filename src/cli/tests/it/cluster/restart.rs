@@ -14,7 +14,7 @@ fn write_keys(cluster: &TestCluster, round: usize) {
     }
 }
 
-/// Asserts that every running node returns the values of all rounds up to `last_round`.
+/// Asserts that every running node returns the values written in all test rounds up to `last_round`.
 fn verify_keys(cluster: &TestCluster, last_round: usize) {
     for round in 0..=last_round {
         for i in 0..KEYS {
@@ -62,7 +62,7 @@ fn hints_survive_a_restart() {
         cluster.node(0).put(&format!("key-{i}"), "missed");
     }
     eventually("each write has a hint", || cluster.node(0).metric("sloop_hints") >= KEYS as f64);
-    // The metric includes hints that are not durable yet. They precede this write in the WAL.
+    // The metric includes hints that are not durable yet. This write follows them in the WAL, so it makes them durable.
     cluster.node(0).put("key-0", "missed");
 
     cluster.kill(0);

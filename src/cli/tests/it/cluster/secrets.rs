@@ -38,7 +38,8 @@ fn secret_rotation_fails_no_request() {
         "cluster_secret = 'sesame-opens'".to_owned(),
     ] {
         for index in 0..2 {
-            // An invalid configuration changes nothing. It also resets the metric that shows the next reload.
+            // An invalid configuration changes nothing, but it resets the success metric so that the next reload can be
+            // detected.
             write_config(&cluster.data_dir(index), "cluster_secret = ");
             reload(cluster.node(index), false);
             write_config(&cluster.data_dir(index), &config);

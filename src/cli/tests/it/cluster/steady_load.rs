@@ -29,14 +29,14 @@ const POSSIBLE_RETRY_AFTER: Duration = Duration::from_millis(400);
 
 const KEYS_PER_CLIENT: usize = 40;
 
-/// The results that a read of a key may have. Each is a list of at most one value.
+/// The results that a read of a key may return. Each is a list of at most one value.
 type AllowedValues = Vec<Vec<String>>;
 
 /// Running clients. The label of each sample is the index of the node that the client was using.
 pub(super) struct SteadyLoad {
     recorder: Recorder,
     group: ClientGroup,
-    /// The index of a client, for each request that it completes.
+    /// Receives a client's index each time it completes a request.
     completions: Receiver<usize>,
     expectations: Receiver<(Key, AllowedValues)>,
 }

@@ -63,7 +63,7 @@ impl TestCluster {
         self
     }
 
-    /// Makes nodes start without `--join`, so that they depend on the members that they have stored.
+    /// Makes nodes start without `--join`, so that they rely on their persisted member list.
     pub(super) fn without_seeds(mut self) -> TestCluster {
         self.local.config.seeds = Some(vec![]);
         self
@@ -106,7 +106,7 @@ impl TestCluster {
         TestNode::spawn(&self.local.node_command(index), self.local.nodes[index].addrs)
     }
 
-    /// Starts a node on this data directory, which must fail.
+    /// Starts a node on this data directory, and asserts that it fails to start.
     pub(super) fn expect_failure_on(&mut self, index: usize, data_dir: &Path) -> Exit {
         let own = std::mem::replace(&mut self.local.nodes[index].data_dir, data_dir.to_owned());
         let exit = self.spawn(index).wait();
@@ -299,9 +299,10 @@ pub(super) struct ClusterView {
     pub(super) up: f64,
     suspect: f64,
     pub(super) down: f64,
-    /// Gossip can report a node as up before there is a connection to it. Until then, requests may lack a quorum.
+    /// Number of peer connections. Gossip can report a node as up before it is connected, and until then requests may
+    /// lack a quorum.
     peer_connections: f64,
-    /// Whether a layout change is in progress. Its last step already shows the new layout.
+    /// Whether a layout change is in progress. During its last step, the node already reports the new layout.
     is_changing: bool,
 }
 
@@ -322,7 +323,7 @@ impl ClusterView {
     }
 }
 
-/// Returns whether some nodes all use one layout that consists of them, are connected, and suspect no node.
+/// Returns whether these nodes all use the same layout, are exactly its members, are connected, and suspect no node.
 fn agree_on_layout(views: &[ClusterView]) -> bool {
     let count = views.len() as f64;
     views.iter().all(|view| {
@@ -340,8 +341,8 @@ pub(super) fn is_stable<'a>(nodes: impl Iterator<Item = &'a TestNode>) -> bool {
     agree_on_layout(&views) && views.iter().all(|view| view.up == views.len() as f64)
 }
 
-/// Counts the bytes that layout changes transfer, across restarts, which reset the counters of the nodes. It misses
-/// only the bytes between the last poll and a kill.
+/// Counts the bytes that layout changes transfer, even across restarts, which reset the nodes' counters. Only the bytes
+/// between the last poll and a kill are missed.
 pub(super) struct TransferTracker {
     /// The last value of each process's counter, by process id.
     counters: BTreeMap<u32, f64>,

@@ -12,7 +12,7 @@ use crate::settings::setting;
 
 const FLAGS: [&str; 4] = ["--tombstone-grace", "1s", "--anti-entropy-interval", "500ms"];
 
-/// Within this time, a cluster would collect its tombstones if all nodes were up.
+/// Long enough that the cluster would garbage-collect its tombstones if all nodes were up.
 const DOWNTIME: Duration = Duration::from_secs(4);
 
 const TOMBSTONES: &str = "sloop_tombstones";
@@ -40,7 +40,8 @@ fn verify_around_gc(cluster: &TestCluster, expected: &[(String, Vec<&str>)]) {
     verify("after garbage collection");
 }
 
-/// Kills a replica, overwrites and deletes a third of the keys each, and restarts the replica after the grace period.
+/// Kills a replica, overwrites a third of the keys and deletes another third, and restarts the replica after the grace
+/// period.
 fn miss_deletes(flags: &[&str]) -> TestCluster {
     let mut cluster = TestCluster::new(3, &[&FLAGS, flags].concat());
     for i in 0..KEYS {

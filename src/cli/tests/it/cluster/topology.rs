@@ -15,7 +15,7 @@ use crate::settings::{seed, seeded_rng, setting};
 
 const VALUE_BYTES: u64 = 1_000;
 
-/// The bytes that a transfer needs in addition to each value: the key, a dot, a version vector, and lengths.
+/// Transfer overhead per value, in bytes: the key, a dot, a version vector, and length fields.
 const OVERHEAD_BYTES: u64 = 80;
 
 /// Maximum ratio of the transferred bytes to the bytes that have to move.
@@ -163,7 +163,7 @@ fn reads_see_writes_despite_delayed_messages() {
     assert!(cluster.local.delayed_messages() > 0, "seed {}: no message was delayed", seed());
 }
 
-/// The same load and faults as below, without a layout change.
+/// A baseline with the same load and faults as the tests below, but without a layout change.
 #[test]
 #[ignore = "slow"]
 fn delays_kill_and_pause_lose_no_write() {

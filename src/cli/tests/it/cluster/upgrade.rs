@@ -19,9 +19,9 @@ fn rolling_restart(cluster: &mut TestCluster, versions: &str) {
     }
 }
 
-/// The new version numbers the requests between nodes differently, so no request succeeds on a connection that uses the
-/// wrong version. The old version is this binary without the new protocol, or else `SLOOP_TEST_OLD_BINARY`, for example
-/// the last release. Only builds with debug assertions have the `--protocol` option.
+/// The new protocol version numbers the requests between nodes differently, so no request succeeds on a connection that
+/// uses the wrong version. The old nodes run `SLOOP_TEST_OLD_BINARY` if it is set, for example to the last release, and
+/// otherwise this binary without the new protocol. Only builds with debug assertions have the `--protocol` option.
 #[test]
 #[ignore = "slow"]
 fn rolling_upgrade_fails_no_request() {

@@ -181,7 +181,7 @@ fn lsm_bit_flip_is_harmless_or_reported() {
         list_files(&data.builder.data_dir().join("lsm")).iter().filter_map(lengths).collect();
     let flips = (0..2 * flips()).map(|flip| {
         let (file, length) = &tree[rng.index(tree.len())];
-        // Half of the bits are near the end of the file, where a table has its small index, filter and trailer.
+        // Half of the flips are near the end of the file, where an SSTable has its small index, filter and trailer.
         let from = if flip % 2 == 0 { 0 } else { length.saturating_sub(2_000) };
         Flip { file: file.clone(), offset: from + rng.index(length - from), bit: rng.index(8) as u8 }
     });

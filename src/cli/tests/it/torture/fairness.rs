@@ -1,5 +1,5 @@
-//! Resource isolation between tokens. One token, or unauthenticated clients, try to exhaust a shared resource, while
-//! other tokens and health checks must keep working.
+//! Resource isolation between access tokens. The clients of one token, or unauthenticated clients, try to exhaust a
+//! shared resource, while other tokens and health checks must keep working.
 
 use std::future::poll_fn;
 use std::net::SocketAddr;
@@ -27,7 +27,7 @@ use crate::tls::{Certificates, as_strs};
 
 const MIB: usize = 1_024 * 1_024;
 
-/// The tokens, each of which is also its own name, and their permissions. `app` is the victim.
+/// The access tokens and their permissions. Each token doubles as its own name. `app` is the victim.
 const TOKENS: [(&str, &str); 4] =
     [("app", "read,write,admin"), ("monitor", "metrics"), ("reader", "read"), ("writer", "write")];
 

@@ -169,7 +169,7 @@ async fn fuzz_one_connection(address: SocketAddr, valid: Vec<Vec<u8>>, frames: u
             flip_bits(&mut handshake, &mut rng);
         }
         let mut bytes: Vec<u8> = (1..burst).flat_map(|_| mutate_frame(&valid, &mut rng)).collect();
-        // Only the last frame may make the rest of the stream unreadable.
+        // Only the last frame may break the framing, because the node cannot read anything after that.
         bytes.extend(if rng.below(2) == 0 { mutate_frame(&valid, &mut rng) } else { break_framing(&valid, &mut rng) });
         let closed = timeout(TIMEOUT, exchange_frames(address, &handshake, &bytes));
         responses += closed.await.expect("the node responds and closes the connection");

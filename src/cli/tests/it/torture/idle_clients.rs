@@ -29,13 +29,13 @@ const MEMORY: u64 = 192 * MIB;
 const MAX_BYTES_PER_CONNECTION: u64 = 8 * 1_024;
 const MIB: u64 = 1_024 * 1_024;
 
-/// A few unread responses of this size fill the socket buffers.
+/// Value size at which a few unread responses fill the socket buffers.
 const LARGE_VALUE_BYTES: usize = 1_024 * 1_024;
 
 /// Number of connections that send no handshake: four times the node's limit on pending connections.
 const PENDING_CONNECTIONS: u64 = 1_000;
 
-/// More concurrent handshakes than this would only queue.
+/// Maximum number of handshakes that the test runs at once. More would only queue.
 const MAX_CONCURRENT_HANDSHAKES: u64 = 64;
 
 /// Opens a connection, and completes the handshake.

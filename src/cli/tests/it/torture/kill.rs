@@ -1,8 +1,8 @@
 //! Repeatedly kills a node under load with SIGKILL, restarts it on the same data, and checks the clients' history.
 //!
-//! Each round ends after a random number of acknowledged writes, and the next one starts with a random `--cores`. The
-//! node has as little memory as possible, so that it often flushes memtables and recycles WAL segments. The first round
-//! lasts until both have happened.
+//! The test runs in rounds, one per start of the node. Each round ends after a random number of acknowledged writes,
+//! and the next one starts with a random `--cores`. The node has as little memory as possible, so that it often flushes
+//! memtables and recycles WAL segments. The first round lasts until both have happened.
 
 use std::fs;
 use std::io::Read;
@@ -19,7 +19,8 @@ use crate::settings::{seeded_rng, setting};
 /// One in this many rounds ends with a clean shutdown instead of SIGKILL.
 const CLEAN_SHUTDOWN_INTERVAL: u32 = 5;
 
-/// Number of rounds that use the same keys. The checker's time is quadratic in the length of a key's history.
+/// Number of rounds that use the same set (generation) of keys. The checker's time is quadratic in the length of a
+/// key's history.
 const ROUNDS_PER_GENERATION: u32 = 10;
 
 const MIN_MEMORY_PER_CORE_MIB: u64 = 96;
@@ -94,8 +95,8 @@ fn checker_detects_a_deleted_wal() {
     assert!(violations.iter().any(|violation| violation.kind == ViolationKind::MissedWrite), "{violations:?}");
 }
 
-/// Returns whether a node with one shard, on its first start, has recycled its first WAL segment. The WAL is then
-/// written over the records of the segment's previous use.
+/// Returns whether a single-shard node on its first start has recycled its first WAL segment, so that new records
+/// overwrite those of the segment's previous use.
 fn has_recycled_segment(builder: &NodeBuilder) -> bool {
     let mut indexes = vec![];
     for path in list_files(&builder.data_dir().join("wal")) {

@@ -21,7 +21,7 @@ use crate::settings::seed;
 
 /// Number of concurrent clients, each with its own connection.
 pub(super) const CLIENTS: u64 = 16;
-/// How many of them use batches.
+/// Number of those clients that write in batches.
 const BULK_CLIENTS: u64 = 4;
 
 const HOT_KEYS: usize = 6;
@@ -158,7 +158,7 @@ impl Client {
         let context = match worker.rng.below(10) {
             0..3 => worker.read(&key).await?.1,
             3 => worker.read_local_versions(&key).await?,
-            // A delete has to replace something.
+            // A delete must replace something, so it cannot be written as a sibling.
             4..6 if context == WriteContext::SIBLING => worker.write(&key, None, WriteContext::BLIND).await?.1,
             4..6 => worker.write(&key, None, context).await?.1,
             _ => {

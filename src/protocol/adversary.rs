@@ -1,9 +1,9 @@
 //! A model of a hostile client that writes one key through several replicas, shared by the property tests and the fuzz
 //! target `context_merge`.
 //!
-//! The client may invent any history, as if it knew the context key. That covers everything that it could achieve by
-//! replaying authentic contexts. After every step, whatever a replica stores must still be decodable, readable by a
-//! client, and deletable.
+//! The client may forge any causal history, as if it knew the key that authenticates contexts. This subsumes every
+//! attack that replays authentic contexts. After every step, whatever a replica stores must still be decodable,
+//! readable by a client, and deletable.
 
 use bytes::{Bytes, BytesMut};
 use sloop_wire::frame::{CorrelationId, Frame};
@@ -20,7 +20,7 @@ const REPLICAS: usize = 3;
 /// Maximum number of steps in a run. Each step checks all versions, so longer runs are slow and find little more.
 const MAX_STEPS: usize = 48;
 
-/// Invented actors start here, above the actors of the replicas.
+/// The first actor id in forged histories, which is higher than those of the replicas.
 const INVENTED_ACTORS: u64 = 1 << 32;
 
 /// Runs the steps that `input` encodes, four bytes each. Any input is valid.
@@ -46,7 +46,7 @@ struct Cluster {
     tokens: Vec<Bytes>,
     context_key: ContextKey,
     key: Key,
-    /// The source of counters and of new actors.
+    /// A sequence number from which dot counters and new actor ids are drawn.
     sequence: u64,
 }
 
@@ -136,8 +136,8 @@ impl Cluster {
     }
 }
 
-/// Invents a history of 1 to 16,384 ranges. Depending on `shape`, each has an actor of its own, or they alternate with
-/// gaps that another shape fills.
+/// Forges a history of 1 to 16,384 ranges. Depending on `shape`, either each range has its own actor, or the ranges
+/// leave gaps that a history of another shape fills.
 fn invent(shape: u8, size: u8) -> Context {
     let base = INVENTED_ACTORS * (1 + u64::from(shape / 4));
     let range = |i: u64| match shape % 4 {

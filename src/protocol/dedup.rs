@@ -31,14 +31,14 @@ const CHUNK_ENTRIES: usize = 32 * 1024 / size_of::<Entry>();
 /// The index has seven buckets for every eight entries.
 const _: () = assert!(8 * size_of::<Entry>() + 7 * size_of::<u32>() < 8 * OPERATION_BYTES as usize);
 
-/// Entries are indexed in groups of this many, so that their cache misses overlap.
+/// New entries are added to the index in groups of this size, so that their cache misses overlap.
 const MAX_UNINDEXED: usize = 32;
 
 /// Entries that are added within this interval expire together.
 const AGE_RESOLUTION: Duration = Duration::from_secs(1);
 
-/// A hash of a key that is stable across restarts. Unlike with the ring hash, a client cannot construct a colliding key
-/// and thereby suppress another client's write.
+/// A hash of a key that is stable across restarts. Unlike the ring hash, it is cryptographic, so a client cannot craft
+/// a key that collides with another client's key and suppresses its write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct KeyHash(pub u64);
 
@@ -69,8 +69,8 @@ impl ReplacedOperation {
 
 /// The recently replaced operations of one shard.
 pub(crate) struct DedupTable {
-    /// Independent hash functions for fingerprints and buckets. A false match would drop a write, so it requires both
-    /// to collide, which happens about once in a million years at 100,000 writes per second.
+    /// Independent hash functions for fingerprints and buckets. A false match would drop a write, but requires both
+    /// hashes to collide, which happens about once in a million years at 100,000 writes per second.
     hashes: [SeededHasher; 2],
     capacity: u64,
     /// The entries, oldest first. All chunks but the last are full.
@@ -86,7 +86,7 @@ pub(crate) struct DedupTable {
     unindexed: Vec<(u64, usize)>,
     /// The ages of the entries, oldest first.
     batches: VecDeque<Batch>,
-    /// The LSNs of unsynced WAL records, each with the number of an entry that it added.
+    /// The LSNs of unsynced WAL records, each with the number of an entry that the record added.
     unsynced: VecDeque<(Lsn, u64)>,
     /// The insertion time of the newest entry that was evicted before it expired.
     evicted_at: Option<Instant>,
@@ -135,7 +135,7 @@ impl DedupTable {
         table
     }
 
-    /// Returns the write that replaced an operation on `key`, if the table has it and `versions` has seen it. If there
+    /// Looks up the write that replaced an operation on `key`. Only writes in the history of `versions` count. If there
     /// are several, returns the one with the highest logical time.
     pub(crate) fn replacement(
         &self,
@@ -169,7 +169,7 @@ impl DedupTable {
         found
     }
 
-    /// Returns the logical time of that write, or 0 if there is none.
+    /// Returns the logical time of the write that replaced an operation, or 0 if none is known.
     pub(crate) fn replaced_at(&self, key: &Key, operation: OperationHash, versions: &VersionSet) -> u64 {
         self.replacement(key, operation, versions).map_or(0, |replacement| replacement.logical_time)
     }
@@ -206,7 +206,7 @@ impl DedupTable {
         self.next - self.oldest
     }
 
-    /// Returns how far back the table is complete: at most [`DEDUP_WINDOW`].
+    /// Returns the period for which the table has every replaced operation, which is at most [`DEDUP_WINDOW`].
     pub(crate) fn window(&self, now: Instant) -> Duration {
         self.evicted_at.map_or(DEDUP_WINDOW, |evicted_at| now.since(evicted_at).min(DEDUP_WINDOW))
     }

@@ -91,10 +91,10 @@ pub enum FailureReason {
     /// The local WAL has failed.
     #[error("the local WAL has failed")]
     WalFailed,
-    /// The round timed out while waiting for this node, and possibly others.
+    /// The GC round timed out while waiting for the given node, and possibly others.
     #[error("timed out waiting for node {0}")]
     Timeout(NodeId),
-    /// This node could not fence the round, because it received a write for the partition after it had drained.
+    /// The given node failed the fence step, because it received a write to the partition after it had drained.
     #[error("node {0} received a write for the partition during the round")]
     ConcurrentWrite(NodeId),
     /// A layout change interrupted the round.

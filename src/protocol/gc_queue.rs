@@ -2,7 +2,8 @@
 //!
 //! Each partition has two queues, both ordered by deletion time. A key has exactly one entry if it is deleted or all of
 //! its values expire, and none otherwise. The entry is a function of the key's versions, so writes maintain the queues
-//! and garbage collection only reads them. They do not depend on the grace period, which may change across restarts.
+//! and garbage collection only reads them. The queues do not depend on the grace period, which may change across
+//! restarts.
 
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Key, WallTime};
@@ -82,7 +83,7 @@ pub struct QueuePage {
     /// The entries in order, each with its [`key_digest`](super::merkle::key_digest). May be empty even though more of
     /// the range follows.
     pub entries: Vec<(QueuePosition, u64)>,
-    /// The queue has no further entry before this position, which may lie beyond the range. `None` at the end of the
-    /// queue.
+    /// Where to continue: the queue has no further entry before this position, which may lie beyond the range. `None`
+    /// at the end of the queue.
     pub next: Option<QueuePosition>,
 }

@@ -51,11 +51,11 @@ pub enum Input {
     Saturated(bool),
     /// The peer core that serves this RPC is saturated. The response follows.
     PeerSaturated(PeerRequestId),
-    /// The time from [`Shard::next_timer`](super::shard::Shard::next_timer) has come. All responses that have arrived
-    /// must be delivered first, or else a shard that was paused would mistake its peers for slow.
+    /// The time returned by [`Shard::next_timer`](super::shard::Shard::next_timer) has been reached. All responses that
+    /// have arrived must be delivered first, or else a shard that was paused would conclude that its peers are slow.
     Timers,
-    /// The load since the previous sample. The throttle slows background work down while client latency is too high. No
-    /// effect follows.
+    /// The foreground load since the previous sample. The throttle slows down background work while client latency is
+    /// too high. This input produces no effects.
     LoadSample(LoadSample),
     /// The periodic tick, on which the shard times out requests and starts background work.
     Tick,
@@ -66,7 +66,7 @@ pub enum Input {
 pub struct LoadSample {
     /// Number of completed reads and writes.
     pub replies: u32,
-    /// How many of them came close to the latency objective or exceeded it.
+    /// Number of those replies whose latency approached or exceeded the latency objective.
     pub slow: u32,
     /// Whether the disk is falling behind the writes.
     pub is_disk_behind: bool,
@@ -97,8 +97,8 @@ pub enum Effect {
     Append(Append),
     /// Scan the durable versions of a partition in key order. Completed by [`Input::Scanned`].
     Scan { id: ScanId, scan: Scan },
-    /// Read the entries of durable keys from a garbage collection queue. A partition has at most one such read in
-    /// flight. Completed by [`Input::QueueRead`].
+    /// Read a page of durable entries from a garbage collection queue. A partition has at most one such read in flight.
+    /// Completed by [`Input::QueueRead`].
     ReadQueue(QueueRange),
     /// Persist the garbage collection clock with the next flush, and start a flush now if `flush` is set. No input
     /// follows. After a restart, the time comes back in [`ShardConfig::saved_clock`].
@@ -128,7 +128,7 @@ pub enum Effect {
     },
     /// Respond to a peer's request. No input follows.
     PeerResponse { ticket: TicketId, response: PeerResponse },
-    /// Synchronize layouts with a peer that uses this one. A newer layout arrives as [`Input::View`].
+    /// Synchronize layouts, because a peer is using the given layout. A newer layout arrives as [`Input::View`].
     SyncLayout(LayoutId),
     /// Reply to a client. No input follows.
     Reply { id: RequestId, outcome: Outcome },
@@ -155,8 +155,8 @@ pub enum Mutation {
     Merge {
         /// All versions after the merge. Readers see them once the record is durable.
         merged: Arc<VersionSet>,
-        /// The versions that were merged in, which is what the WAL stores. The same `Arc` as `merged` if nothing else
-        /// remains.
+        /// The versions that were merged in, which is what the WAL stores. This is the same `Arc` as `merged` if the
+        /// merge result equals the incoming versions.
         incoming: Arc<VersionSet>,
         /// The operations that the merge replaced, for the store. The WAL omits them, since they follow from
         /// `incoming`.
@@ -173,13 +173,13 @@ pub enum Mutation {
     HintDelivered { target: NodeId },
 }
 
-/// The fencing information of an RPC. A replica rejects a request from before its own layout or garbage collection
-/// round, and returns its own.
+/// The fencing information of an RPC. A replica rejects a request with an older layout or GC round than its own, and
+/// names its own in the rejection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct SenderState {
     /// The newest layout that the sender knows.
     pub layout: LayoutId,
-    /// Whether the sender's reads use that layout, as they do from the last step of the change to it.
+    /// Whether the sender's reads already use that layout, which they do from the `Read` step of the layout change.
     pub reads_use_layout: bool,
     /// The partition's last garbage collection round for which the sender has drained, or 0 if there is none.
     pub gc_round: u32,
@@ -209,8 +209,8 @@ pub enum ScanMode {
     /// The versions of the keys whose [`key_digest`](super::merkle::key_digest) is not in `known`, and which of the
     /// known digests were found. The page ends with the key that brings it to `max_bytes`.
     Versions { known: Arc<[u64]>, max_bytes: usize },
-    /// All versions, with empty values ([`VersionSet::with_empty_values`]). The page ends at `max_live` keys with a
-    /// value, or at `max_bytes`. Values that were read count with a sixteenth of their size.
+    /// All versions, with empty values ([`VersionSet::with_empty_values`]). The page ends after `max_live` keys with a
+    /// value, or at `max_bytes`. The omitted values count towards `max_bytes` at 1/16 of their size.
     WithoutValues { max_live: usize, max_bytes: usize },
 }
 
@@ -244,7 +244,7 @@ pub struct KeyDigest {
 pub struct Hint {
     /// The node that lacks the versions.
     pub target: NodeId,
-    /// Whether the write counted this node towards W in place of the target. Such a hint is never dropped.
+    /// Whether this node's acknowledgement counted towards W in place of the target's. Such a hint is never dropped.
     pub counted: bool,
 }
 
@@ -281,7 +281,8 @@ impl Mutation {
 }
 
 impl Append {
-    /// Returns whether the merged versions hold more than this record, so that recovery also needs earlier records.
+    /// Returns whether the merge result depends on versions that are not in this record, so that recovery also needs
+    /// earlier records.
     pub fn needs_earlier_records(&self) -> bool {
         matches!(&self.mutation, Mutation::Merge { merged, incoming, .. } if !Arc::ptr_eq(merged, incoming))
     }

@@ -20,7 +20,7 @@ pub const DEDUP_WINDOW: Duration = Duration::from_secs(600);
 pub const MAX_PENDING_REQUESTS: usize = 65_536;
 
 /// Maximum total size of the writes that wait on one shard for their key to be read, so that a hung disk cannot exhaust
-/// memory. It fits three writes of the maximum size.
+/// memory. This is enough for three writes of the maximum size.
 pub const MAX_PENDING_WRITE_BYTES: usize = 32 * 1024 * 1024;
 
 /// Timeout of an RPC to a peer. The failure detector takes about as long to detect an unresponsive node.
@@ -36,11 +36,11 @@ pub const SATURATION_THRESHOLD: Duration = Duration::from_millis(20);
 /// How long an acknowledged write waits for the remaining replicas before it stores hints for them.
 pub const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// For how long after a read with R + W ≤ N replicas are compared more often. The resulting sync proofs bound the
+/// How long replicas are compared more frequently after a read with R + W ≤ N. The resulting sync proofs bound the
 /// staleness of such reads.
 pub const FAST_COMPARE_WINDOW: Duration = Duration::from_secs(10);
 
-/// Interval between comparisons with each peer core during that window.
+/// Interval between comparisons with each peer core during `FAST_COMPARE_WINDOW`.
 pub const FAST_COMPARE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Delay after which a forwarded request is sent to another coordinator regardless of the hedge budget, because the
@@ -73,7 +73,7 @@ pub const MIN_HINTS_IN_FLIGHT: usize = 4;
 /// Maximum number of hints in flight from a shard to one target.
 pub const MAX_HINTS_IN_FLIGHT: usize = 64;
 
-/// Maximum number of keys or digests in one message. A sender names few enough keys that both the request and the
+/// Maximum number of keys or digests in one message. Senders size their requests so that both the request and the
 /// response stay within this limit.
 pub const MAX_PAGE_ENTRIES: usize = 65_536;
 
@@ -85,8 +85,8 @@ pub const ANTI_ENTROPY_INTERVAL: Duration = Duration::from_secs(5);
 /// comparison have arrived.
 pub const RECOMPARE_DELAY: Duration = Duration::from_secs(1);
 
-/// A leaf that has differed in every comparison for this long is repaired, even if the difference changed each time.
-/// Otherwise a steady stream of writes could hide a lost write forever.
+/// A Merkle tree leaf that has differed in every comparison for this long is repaired, even if the difference changed
+/// each time. Otherwise a steady stream of writes could mask a lost write forever.
 pub const LEAF_MISMATCH_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Maximum number of partitions whose leaves are compared in one request. Their digests take 256 KiB.
@@ -111,22 +111,23 @@ pub const DIGESTS_SERVED_PER_PAGE: usize = 16_384;
 /// Maximum number of keys that a repair session merges, sends or removes concurrently.
 pub const MAX_SESSION_KEYS_IN_FLIGHT: usize = 32;
 
-/// Maximum number of concurrent repairs on a shard, and separately of concurrent transfers. Each holds one page in
-/// memory. A layout change streams a thousand partitions from several replicas each, in one to three round trips. At 50
-/// ms per round trip, that takes half a minute, rather than minutes if done sequentially.
+/// Maximum number of concurrent repair sessions on a shard, applied separately to repairs and to transfers. Each
+/// session holds one page in memory. A layout change streams a thousand partitions from several replicas each, in one
+/// to three round trips per session. At 50 ms per round trip, that takes half a minute, compared with minutes if done
+/// sequentially.
 pub const MAX_CONCURRENT_SESSIONS: usize = 8;
 
 /// Maximum number of partitions that a shard cleans up concurrently, each with at least one round trip to every
 /// replica. A node that leaves the cluster waits for its cleanup.
 pub const MAX_CONCURRENT_CLEANUPS: usize = 4;
 
-/// Backoff after a repair session that left a partition divergent, and from a peer core that is overloaded. An alert
-/// fires when replicas differ for a minute, and the age of a divergence is known from the last two sessions, so twice
-/// the maximum must be less than a minute.
+/// Backoff after a repair session that left a partition divergent, or after a peer core was overloaded. Twice the
+/// maximum must be less than a minute, because the age of a divergence is derived from the last two sessions, and an
+/// alert fires when it reaches a minute.
 pub const SESSION_BACKOFF: Backoff = Backoff { min: Duration::from_secs(1), max: Duration::from_secs(16) };
 
-/// Number of consecutive repair sessions that find the same tree difference but nothing to copy, after which a node
-/// verifies its Merkle tree of the partition.
+/// A node verifies its Merkle tree of a partition after this many consecutive repair sessions have found the same tree
+/// difference but nothing to copy.
 pub const MAX_EMPTY_SESSIONS: u32 = 3;
 
 /// Default rate limit for a node's background work, in bytes per second. It leaves half of a gigabit link to clients.
@@ -157,8 +158,8 @@ pub const TOMBSTONE_GRACE: Duration = Duration::from_secs(3_600);
 /// is shorter. Keys that become collectable within one interval share a round.
 pub const MAX_SWEEP_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Maximum number of partitions in which a shard concurrently leads a round or drops expired values. A round spends
-/// most of its time waiting, for five round trips and one fsync.
+/// Maximum number of partitions in which a shard concurrently leads a GC round or drops expired values. A round spends
+/// most of its time waiting for five round trips and one fsync.
 pub const MAX_CONCURRENT_SWEEPS: usize = 32;
 
 /// Maximum number of keys of one partition whose expired values a shard drops concurrently.
@@ -171,22 +172,23 @@ pub const MAX_CLOCK_SKEW: Duration = Duration::from_secs(5);
 /// four times per grace period.
 pub const MIN_CLOCK_FLUSH_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Maximum number of keys that a shard may collect without being throttled. It earns one credit for each tombstone or
-/// expiring value that it stores, and the limit covers the writes between two sweeps.
+/// Maximum credit for unthrottled garbage collection, in keys. A shard earns one credit for each tombstone or expiring
+/// value that it stores. The limit is enough for the writes between two sweeps.
 pub const MAX_GC_CREDIT: u32 = 65_536;
 
 /// Maximum number of keys in a garbage collection round. They are sent in one message, and each replica has to read
 /// them within [`PEER_REQUEST_TIMEOUT`].
 pub const MAX_ROUND_KEYS: usize = 512;
-/// Minimum size of a round in keys, and its increase after each success. The size halves when a replica fails.
+/// Minimum size of a GC round in keys, which is also the increase after each successful round. The size halves when a
+/// replica fails.
 pub const ROUND_KEYS_STEP: usize = 8;
 /// Total key size in bytes at which a garbage collection round is full.
 pub const MAX_ROUND_BYTES: usize = 256 * 1024;
 
-/// Maximum number of loads in flight for all rounds of a shard, since client reads queue behind them. While clients
-/// have more loads in flight, rounds may match them in order to keep up.
+/// Maximum number of loads in flight for all GC rounds of a shard, since client reads queue behind them. If other work
+/// has more loads in flight, the limit rises to that number so that garbage collection keeps up.
 pub const MAX_ROUND_LOADS: usize = 256;
-/// Number of loads that each round may have in flight regardless of that limit.
+/// Number of loads that each GC round may have in flight regardless of `MAX_ROUND_LOADS`.
 pub const MIN_ROUND_LOADS: usize = 8;
 
 /// Timeout of a garbage collection round. An operation that stays in flight for this long may never finish.
@@ -198,7 +200,8 @@ pub const MAX_DRAIN_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Backoff of a partition after a failed garbage collection round.
 pub const ROUND_BACKOFF: Backoff = Backoff { min: Duration::from_secs(1), max: Duration::from_secs(60) };
 
-/// How long replicas hide the keys of a round. If the round has not purged them by then, they become visible again.
+/// How long replicas hide the keys of a GC round from reads and repair. Keys that have not been purged by then become
+/// visible again.
 pub const HIDE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long a replica keeps hiding a purged key. Reads that started before the removal was durable still find it.

@@ -20,8 +20,9 @@ use super::merkle::{LEAVES_PER_TREE, LeafSet};
 pub enum PeerRequest {
     /// Merge versions and fsync them. Answered by [`PeerResponse::Stored`] or [`PeerResponse::Report`].
     Merge(Merge),
-    /// Read the durable versions of a key. `known` is the [`VersionSet::digest`] of the sender's versions, which saves
-    /// sending equal ones back. Answered by [`PeerResponse::Versions`] or [`PeerResponse::DigestMatch`].
+    /// Read the durable versions of a key. `known` is the [`VersionSet::digest`] of the sender's versions; if it
+    /// matches, the receiver need not send its own. Answered by [`PeerResponse::Versions`] or
+    /// [`PeerResponse::DigestMatch`].
     Fetch { key: Key, known: Option<u64> },
     /// Read the newest appended versions of a key, and look up a retried operation. Answered by
     /// [`PeerResponse::Versions`] or [`PeerResponse::Replaced`].
@@ -31,7 +32,8 @@ pub enum PeerRequest {
     /// Compare the Merkle trees of partitions that belong to one shard of the receiver. Answered by
     /// [`PeerResponse::DigestMatch`], or by [`PeerResponse::Digests`] with the root or all leaves of each tree.
     Compare(Compare),
-    /// Return the keys under some leaves whose versions the sender lacks. Answered by [`PeerResponse::Page`].
+    /// Return the keys under the given Merkle tree leaves whose versions the sender lacks. Answered by
+    /// [`PeerResponse::Page`].
     Pull(Box<Pull>),
     /// Return the versions of a key range, with empty values. Answered by [`PeerResponse::Page`].
     List(Box<List>),
@@ -134,8 +136,8 @@ pub struct GcRequest {
 pub enum GcStep {
     /// Asks the replicas which of these keys they hold with exactly this digest.
     Agree(Vec<(Key, u64)>),
-    /// Asks all members whether the operations that were in flight for the partition at the first request have
-    /// finished.
+    /// Asks all members whether they have finished the operations on the partition that were in flight at the first
+    /// `Drain` request.
     Drain,
     /// Tells all members, once all have drained, to reject writes from before this round. A member that is not a
     /// replica also reports whether it has received a write for the partition since it drained.
@@ -180,8 +182,8 @@ impl Merge {
 pub enum PeerResponse {
     /// The versions have been merged and fsynced.
     Stored,
-    /// A blind put has been merged and fsynced, but may not have replaced everything. Holds the merged versions if the
-    /// receiver had more than the put covers, and `None` if the receiver may lack acknowledged writes.
+    /// A blind put has been merged and fsynced, but may not have replaced all values. Holds the merged versions if the
+    /// receiver had versions unknown to the put, and `None` if the receiver may lack acknowledged writes.
     Report(Option<Arc<VersionSet>>),
     /// Sent instead of [`PeerResponse::Versions`] or [`PeerResponse::Report`] if the receiver knows that an operation
     /// of the request was replaced.
@@ -231,7 +233,8 @@ impl PeerRequest {
         PeerRequest::Merge(Merge::new(key, versions, hint_for))
     }
 
-    /// Returns whether a healthy node responds promptly. Scans, anti-entropy and garbage collection may wait for disk.
+    /// Returns whether a healthy node responds to this request promptly. Scans, anti-entropy and garbage collection may
+    /// have to wait for the disk.
     pub(super) fn expects_prompt_response(&self) -> bool {
         !matches!(self, PeerRequest::Compare(_) | PeerRequest::Pull(_) | PeerRequest::List(_) | PeerRequest::Gc(_))
     }
@@ -290,7 +293,7 @@ impl PeerRequest {
 pub enum Rejection {
     /// The peer knows a newer layout. The sender should synchronize layouts and retry.
     LayoutMismatch(LayoutId),
-    /// The peer has fenced this garbage collection round, and the request may carry versions from before it.
+    /// The request is from an outdated GC round, and may carry stale versions. Holds the peer's round number.
     StaleRound(u32),
     /// The peer cannot serve reads of the partition, because it has not received the data, or has lost it.
     NoData,

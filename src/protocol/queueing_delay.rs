@@ -16,8 +16,8 @@ const WINDOW: Duration = Duration::from_secs(10);
 /// the base delay, and mistake the queued requests for fresh ones.
 const MAX_GAP: Duration = Duration::from_millis(100);
 
-/// The assumed maximum clock drift between two requests, as one part in this many. Without it, the first request after
-/// a long idle period would seem late.
+/// The assumed maximum drift between the two clocks, as a fraction 1/n of the elapsed time. Without this allowance, the
+/// first request after a long idle period would appear delayed.
 const DRIFT_ONE_IN: u128 = 50;
 
 /// The queueing delay estimator of one connection.
@@ -30,8 +30,8 @@ pub struct QueueingDelay {
 }
 
 impl QueueingDelay {
-    /// Returns how much longer than the fastest request this one took to arrive. `sent_ms` is its send time on the
-    /// sender's clock.
+    /// Returns how much longer this request took to arrive than the fastest recent one. `sent_ms` is its send time on
+    /// the sender's clock.
     pub fn measure(&mut self, now: Instant, sent_ms: u32) -> Duration {
         let offset = ((now.0 / 1_000) as u32).wrapping_sub(sent_ms);
         let gap = now.since(self.last_read_at);

@@ -1,4 +1,5 @@
-//! Quorum sizes (Dynamo, §4.5), and counting responses against them, modeled on Riak's `riak_kv_put_core`.
+//! Quorum sizes (Dynamo, §4.5), which Cassandra calls consistency levels, and the counting of responses against them,
+//! modeled on Riak's `riak_kv_put_core`.
 
 use sloop_wire::message::{QuorumReport, ServerError};
 
@@ -37,12 +38,12 @@ impl Quorums {
         Ok(())
     }
 
-    /// Returns the quorum for a write to `quorum` nodes, but at most N, or to W if `quorum` is 0.
+    /// Returns a write quorum of `quorum` nodes, capped at N. A `quorum` of 0 selects the default W.
     pub fn write_at_most(self, quorum: u8) -> Quorum {
         Quorum::new(self.n, if quorum == 0 { self.w } else { quorum.min(self.n) })
     }
 
-    /// Returns the quorum for a read of `quorum` replicas, but at most N, or of R if `quorum` is 0.
+    /// Returns a read quorum of `quorum` replicas, capped at N. A `quorum` of 0 selects the default R.
     pub fn read_at_most(self, quorum: u8) -> Quorum {
         Quorum::new(self.n, if quorum == 0 { self.r } else { quorum.min(self.n) })
     }
@@ -52,8 +53,8 @@ impl Quorums {
         Quorum::new(self.n, self.r.max(self.write_at_most(0).min_intersecting()))
     }
 
-    /// Returns whether any `replicas` replicas include one that has every acknowledged write: the quorum intersection
-    /// rule R + W > N (Dynamo, §4.5).
+    /// Returns whether a read of this many replicas overlaps every write quorum, and thus sees every acknowledged
+    /// write: R + W > N (Dynamo, §4.5).
     pub fn intersects_writes(self, replicas: usize) -> bool {
         replicas >= usize::from(self.write_at_most(0).min_intersecting())
     }
@@ -69,7 +70,8 @@ pub struct Quorum {
     failed: u8,
 }
 
-/// The state of a [`Quorum`]. The variants are ordered from best to worst, so the maximum applies to a joint quorum.
+/// The state of a [`Quorum`]. The variants are ordered from best to worst, so the status of a joint quorum is the
+/// maximum of its parts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum QuorumStatus {
     /// Enough nodes have responded.
@@ -126,7 +128,7 @@ impl Quorum {
         }
     }
 
-    /// Returns the counts for the reply.
+    /// Returns the response counts to include in the reply.
     pub fn report(self) -> QuorumReport {
         let Quorum { n, needed: required, replicas, fallbacks, .. } = self;
         QuorumReport { n, required, replicas, fallbacks, ..QuorumReport::default() }

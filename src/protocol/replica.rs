@@ -122,7 +122,8 @@ fn serve(state: &mut ShardState, reply_to: ReplyTo, request: ReplicaRequest, new
 fn report_response(state: &ShardState, key: &Key, sent: &Arc<VersionSet>, merged: &KeyVersions) -> PeerResponse {
     match merged {
         Some(merged) if !Arc::ptr_eq(sent, merged) && !sent.history().covers_all(merged.history()) => {
-            // The sender may be a late attempt of a put that has been replaced, which must leave newer values alone.
+            // The request may be a late attempt of a put that has already been replaced, and must not overwrite newer
+            // values.
             let operations = sent.as_slice().iter().filter_map(|version| version.operation().map(Operation::hash));
             replaced_response(state, key, merged, operations)
                 .unwrap_or_else(|| PeerResponse::Report(Some(Arc::clone(merged))))
@@ -132,7 +133,8 @@ fn report_response(state: &ShardState, key: &Key, sent: &Arc<VersionSet>, merged
     }
 }
 
-/// Builds a response that says which of these operations were replaced, or returns `None` if none is known to be.
+/// Builds a response that lists which of these operations are known to have been replaced, or returns `None` if there
+/// are none.
 fn replaced_response(
     state: &ShardState,
     key: &Key,

@@ -13,7 +13,7 @@ use super::limits::PAGE_BYTES;
 use super::merkle::{LeafIndex, LeafSet, key_digest};
 use super::peer::List;
 
-/// A value byte that is read but not sent counts as this fraction of a byte towards the page size.
+/// The size of a value that is read but not sent is divided by this before it counts towards the page size.
 const READ_COST_DIVISOR: usize = 16;
 
 impl Scan {
@@ -74,7 +74,7 @@ impl Scanner {
         scanner.finish()
     }
 
-    /// Adds the next key, and breaks if the page is full. `versions` is `None` for a key that the scan skips.
+    /// Adds the next key, and returns `Break` if the page is full. `versions` is `None` for a key that the scan skips.
     pub fn push(&mut self, key: Key, versions: Option<Arc<VersionSet>>) -> ControlFlow<()> {
         let Some(versions) = versions else {
             self.page.skipped += 1;

@@ -12,7 +12,7 @@
 //! - Each request gets exactly one reply, no later than one tick after its deadline (`RequestTable::insert`,
 //!   `Replication::mark_replied`, `RequestTable::finish_expiry`).
 //! - An actor creates its dots in order, and uses each of them once (`Actor::use_dot`).
-//! - A key has one newest set of versions, on which every write and merge builds (`ShardState::enqueue`,
+//! - A key has a single newest version set, on which every write and merge builds (`ShardState::enqueue`,
 //!   `ShardState::append_versions`).
 //! - Nothing is acknowledged before it has been fsynced (`KeyQueues::on_durable`, and `on_durable` of the writes).
 
@@ -171,7 +171,7 @@ impl Shard {
         self.repair.out_of_sync(&self.state)
     }
 
-    /// Starts a client request. A write that the local disk cannot take is forwarded to another replica.
+    /// Starts a client request. A write that the local store rejects is forwarded to another replica.
     #[inline]
     fn on_request(&mut self, reply_to: ReplyTo, request: Request, store: &mut impl LocalStore) {
         let Shard { state, coordinator, .. } = self;
@@ -189,7 +189,7 @@ impl Shard {
         coordinator.on_request(state, reply_to, request, cached);
     }
 
-    /// Serves a peer's request. A peer that uses an older layout is rejected with the id of the newer one.
+    /// Serves a peer's request. If the peer uses an older layout, the request is rejected with the id of the newer one.
     fn on_peer_request(
         &mut self,
         reply_to: ReplyTo,
@@ -382,7 +382,7 @@ impl Shard {
         }
     }
 
-    /// Applies a new cluster view, also to the requests in flight.
+    /// Installs a new cluster view, and applies it to the requests in flight.
     fn on_view(&mut self, view: Arc<View>) {
         let Shard { state, coordinator, repair, gc, progress } = self;
         if view.newest_layout_id() != state.view.newest_layout_id() || view.change.is_some() {
@@ -455,12 +455,13 @@ impl Shard {
         group.map_or(0, |group| group.repairs)
     }
 
-    /// Returns the longest run of repairs that skipped an older difference with the same peer core.
+    /// Returns the highest number of consecutive repairs with one peer core that skipped an older divergence.
     pub fn max_repairs_skipped(&self) -> u64 {
         self.repair.anti_entropy.groups.values().map(|group| group.oldest_skipped).max().unwrap_or(0)
     }
 
-    /// Returns whether the next read of a key with R + W ≤ N must wait for an extra replica, and one is available.
+    /// Returns whether the next read of a key with R + W ≤ N must wait for an extra replica, and such a replica is
+    /// available.
     pub fn needs_extra_replica(&self, key: &Key) -> bool {
         let state = &self.state;
         let partition = state.ring.partition(key);
@@ -489,12 +490,12 @@ impl Shard {
         local_bound(&self.state, partition)
     }
 
-    /// Returns the id of a key's verification, if a read has recently found the key up to date.
+    /// Returns the key's verification tag if a read from all replicas has recently found the local one up to date.
     pub fn verification_of(&self, key: &Key) -> Option<u32> {
         self.state.divergence.verification_of(key, self.state.now.instant)
     }
 
-    /// Returns the partition and peers of each repair session, or `None` if no further repair may start now.
+    /// Returns the partition and peers of each repair session, or `None` if no further repair can start at the moment.
     pub fn sessions(&self) -> Option<Vec<(Partition, &[NodeId])>> {
         let Shard { state, repair, .. } = self;
         let repairs = repair.sessions.values().filter(|session| session.kind == SessionKind::Repair).count();
@@ -542,8 +543,8 @@ fn check_peer_request(state: &mut ShardState, sender: SenderState, request: &Pee
 }
 
 /// Returns whether the sender still reads from the old replicas while this node reads from the new ones. A node that
-/// was removed while it was paused may lag so far behind that writes go only to the new replicas, and its reads would
-/// miss them.
+/// was removed while paused may be so far behind that the other nodes write only to the new replicas, so its reads
+/// would miss those writes.
 fn reads_from_old_layout(state: &ShardState, sender: SenderState, request: &PeerRequest) -> bool {
     let is_behind =
         sender.layout == state.view.newest_layout_id() && !sender.reads_use_layout && state.view.reads_use_newest();

@@ -22,7 +22,7 @@ pub struct RepairCounts {
 pub struct ReadSamples {
     /// Number of such reads.
     pub reads: u64,
-    /// How many of them returned less than another replica held.
+    /// Number of those reads whose reply lacked a version that another replica had.
     pub stale: u64,
 }
 
@@ -49,7 +49,7 @@ pub struct Stats {
     pub deduplicated_writes: u64,
     /// Current number of entries in the deduplication table.
     pub dedup_operations: u64,
-    /// How far back the deduplication table is complete.
+    /// The period for which the deduplication table has every replaced operation.
     pub dedup_window: Duration,
     /// Blind puts that needed a second version because their coordinator had missed a value.
     pub rewrites: u64,
@@ -108,7 +108,8 @@ pub struct Stats {
     pub rounds_failed: u64,
     /// Keys that garbage collection removed from this shard.
     pub tombstones_purged: u64,
-    /// Seconds for which the oldest tombstone has been collectable, in the partitions whose rounds this shard leads.
+    /// Age in seconds of the oldest tombstone beyond its grace period, in the partitions whose GC rounds this shard
+    /// leads.
     pub collection_lag_seconds: u64,
     /// Partitions that are known to be out of sync with another replica.
     pub partitions_differing: u64,
@@ -122,8 +123,8 @@ pub struct Stats {
     pub background_rate: u64,
     /// Bytes charged for each kind of background work, indexed by [`BackgroundWork`].
     pub background_bytes: [u64; BackgroundWork::ALL.len()],
-    /// Since when some replica has lacked data: the last time that its partition was in sync, or the time of the oldest
-    /// hint. `None` if no replica is known to lack anything.
+    /// The earliest time since which a replica is known to lack data: when its partition was last in sync, or when the
+    /// oldest hint was stored. `None` if no replica is known to lack anything.
     pub differing_since: Option<Instant>,
     /// The last time at which all replicas were proven in sync, or `None` if there is no proof yet.
     pub in_sync_at: Option<Instant>,

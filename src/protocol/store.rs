@@ -1,5 +1,5 @@
-//! The part of the local store that a shard calls directly, because it is answered from memory. Everything that may
-//! need disk I/O is an [`Effect`](crate::io::Effect).
+//! The part of the local store that a shard calls directly, because it only accesses memory. Everything that may need
+//! disk I/O is an [`Effect`](crate::io::Effect).
 
 use sloop_wire::message::ServerError;
 use sloop_wire::ring::Partition;
@@ -20,7 +20,7 @@ pub trait LocalStore {
     /// Checks whether the store accepts a write now. The arguments are lazy, since a healthy store needs neither.
     ///
     /// # Errors
-    /// If the disk is behind, full or has failed, or if the partition is corrupt.
+    /// If the disk is falling behind, is full or has failed, or if the partition is corrupt.
     fn admit_to(
         &self,
         partition: impl FnOnce() -> Partition,

@@ -16,8 +16,8 @@ pub(super) struct Table<K, V> {
     hasher: SeededHasher,
 }
 
-/// A seeded hash function. The seed also replaces the hasher's built-in constants, with which an attacker could choose
-/// keys that collide for every seed.
+/// A seeded hash function. The seed also replaces the hasher's built-in constants, which would otherwise let an
+/// attacker choose keys that collide for every seed.
 pub struct SeededHasher {
     per_hasher_seed: u64,
     shared_seed: SharedSeed,

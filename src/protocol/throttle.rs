@@ -33,7 +33,8 @@ pub(super) fn scan_cost(returned: usize, skipped: u64) -> u64 {
 /// The minimum rate is the maximum divided by this.
 const MIN_RATE_DIVISOR: u64 = 16;
 
-/// Minimum rate for work that restores redundancy, which matters more than tail latency.
+/// The minimum rate for work that restores redundancy is the maximum divided by this. Such work matters more than tail
+/// latency.
 const MIN_URGENT_RATE_DIVISOR: u64 = 4;
 
 /// The additive increase is the maximum rate divided by this.
@@ -44,7 +45,7 @@ const MIN_SAMPLE_REPLIES: u32 = 64;
 const SHORT_ADJUST_INTERVAL: Duration = Duration::from_millis(100);
 const LONG_ADJUST_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A single slow reply is not attributed to background work.
+/// Minimum number of slow replies that lowers the rate. A single one is not attributed to background work.
 const MIN_SLOW_REPLIES: u32 = 2;
 
 /// Maximum overdraft, so that copying one large value does not stop all other work for minutes.
@@ -58,8 +59,8 @@ const AGING_DIVISOR: u32 = 20;
 const MAX_AGING_BONUS: Duration = Duration::from_secs(1);
 
 impl BackgroundWork {
-    /// Returns how far this work may overdraw the bucket. An idle shard ticks every 100 ms, so a lower limit would
-    /// leave part of the rate unused.
+    /// Returns how far this kind of work may overdraw the bucket. An idle shard ticks every 100 ms, so a limit below
+    /// that would leave part of the rate unused.
     fn overdraft(self) -> Duration {
         Duration::from_millis(match self {
             BackgroundWork::Hints | BackgroundWork::Restore => 520,
@@ -121,8 +122,9 @@ impl Throttle {
         (!self.is_store_full || work == BackgroundWork::Cleanup) && self.allows(now, work)
     }
 
-    /// Returns how many more keys garbage collection may start on, while `in_progress` keys have not been charged yet.
-    /// It waits for a store that is overloaded, but not for one that needs it to free space.
+    /// Returns how many more keys garbage collection may start collecting, given `in_progress` keys that have not been
+    /// charged yet. Returns 0 while the store is overloaded, unless it is out of disk space, which garbage collection
+    /// frees.
     pub(crate) fn gc_quota(&self, now: Instant, in_progress: usize) -> usize {
         if self.is_store_full && !self.is_out_of_space {
             0
@@ -133,7 +135,7 @@ impl Throttle {
         }
     }
 
-    /// Earns the credit to collect one key.
+    /// Adds credit for collecting one key without being throttled.
     pub(crate) fn credit_gc(&mut self) {
         self.gc_credit = (self.gc_credit + 1).min(MAX_GC_CREDIT);
     }
@@ -154,7 +156,7 @@ impl Throttle {
     }
 
     /// Returns how long a peer should pause before it pulls the next page. Local work of the same kind has priority,
-    /// because only this node may know that it has the last copy of some data.
+    /// because this node may be the only one to know that it has the last copy of some data.
     pub(crate) fn peer_pause(&self, now: Instant, work: BackgroundWork) -> Duration {
         self.paid_until.since(now + work.overdraft().saturating_sub(PEER_OVERDRAFT_PENALTY))
     }
@@ -245,7 +247,8 @@ mod tests {
         LoadSample { replies, slow, ..LoadSample::default() }
     }
 
-    /// Feeds the throttle the same sample `count` times from its last adjustment on, and returns the rate after each.
+    /// Feeds the throttle the same sample `count` times, starting at its last adjustment, and returns the rate after
+    /// each.
     fn rates(throttle: &mut Throttle, sample: LoadSample, count: u32) -> Vec<u64> {
         let start = throttle.adjusted_at;
         let mut rates = Vec::new();

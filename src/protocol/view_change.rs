@@ -23,7 +23,7 @@ struct CurrentStep {
 }
 
 impl LayoutChangeProgress {
-    /// Starts tracking the step of a new view, unless it is the current one.
+    /// Starts tracking the layout change step of the current view, unless that step is already being tracked.
     pub(super) fn enter_step(&mut self, state: &ShardState) {
         let entered = state.view.change.as_ref().map(|change| (change.pending.id(), change.step));
         if self.0.as_ref().map(|current| (current.layout, current.step)) != entered {

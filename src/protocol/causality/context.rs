@@ -1,5 +1,5 @@
-//! The causal context (Dynamo, §4.4): what a client has read of one key. Clients pass it as an opaque token from a
-//! response to their next write.
+//! The causal context (Dynamo, §4.4): the versions of one key that a client has read. Clients receive it as an opaque
+//! *context token*, and send it back with their next write.
 //!
 //! ```text
 //! format u8 (3), cluster u32, key u32, logical_time u64,
@@ -34,8 +34,8 @@ const MAC_BYTES: usize = 8;
 /// Size of a token without entries, in bytes.
 const FIXED_BYTES: usize = 1 + 2 * 4 + 8 + 3 * 4 + MAC_BYTES;
 
-/// Maximum number of ranges and of visible operations in a token. Merges can grow a key's versions beyond any limit,
-/// but their token must still fit in a response.
+/// Maximum number of ranges and of visible operations in a context token. Merges can grow a key's version set without
+/// bound, but its token must still fit in a response.
 const MAX_RANGES: usize = 4 * MAX_CLOCK_ENTRIES;
 const MAX_VISIBLE: usize = 64 * MAX_SIBLINGS;
 
@@ -47,11 +47,11 @@ const _: () = assert!(
 /// The secret with which the nodes of a cluster authenticate contexts.
 ///
 /// The bootstrap node generates it, and every member stores it in its data directory. It is independent of the cluster
-/// secret, so contexts stay valid when that is rotated. `Debug` does not show it.
+/// secret, so contexts stay valid when the cluster secret is rotated. It is redacted in `Debug` output.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct ContextKey {
     secret: [u8; 16],
-    /// Identifies the cluster in a token without revealing the secret.
+    /// Identifies the cluster in a context token without revealing the secret.
     fingerprint: u32,
 }
 
@@ -83,7 +83,7 @@ impl fmt::Debug for ContextKey {
     }
 }
 
-/// Everything that a client has read of one key. A write with this context replaces exactly those versions.
+/// The versions of one key that a client has read. A write with this context replaces exactly those versions.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct Context {
     /// The dots and replaced operations that the client has seen.
@@ -126,9 +126,9 @@ impl Context {
         history
     }
 
-    /// Returns the context for the response to a retry that was deduplicated. `duplicates` are the dots of the versions
-    /// that earlier attempts created, and `logical_time` is the highest of theirs. There are none if another write has
-    /// replaced them.
+    /// Returns the context for the response to a deduplicated retry. `duplicates` are the dots of the versions that
+    /// earlier attempts created, and `logical_time` is the highest logical time among those versions. `duplicates` is
+    /// empty if another write has replaced them.
     pub fn after_retry(
         self,
         operation: OperationHash,
@@ -166,8 +166,8 @@ impl Context {
         }
     }
 
-    /// Decodes a token without authenticating it, to inspect a response of a node. Tokens from clients must go through
-    /// [`Context::decode`].
+    /// Decodes a context token without authenticating it, for inspecting a node's response. Tokens from clients must go
+    /// through [`Context::decode`].
     ///
     /// # Errors
     /// [`ContextError`] if the token is malformed or has another format.
@@ -180,7 +180,7 @@ impl Context {
     }
 }
 
-/// The fields of a token, before it is authenticated.
+/// The fields of a context token that has not been authenticated yet.
 struct TokenParts<'a> {
     /// Everything but the MAC.
     body: &'a [u8],
@@ -207,7 +207,7 @@ impl TokenParts<'_> {
     }
 }
 
-/// Returns as much of a history as fits in a token, starting with the ranges that cover `versions`.
+/// Truncates a history to fit in a context token, preferring the ranges that cover `versions`.
 ///
 /// Omitting a range is safe: a write with the token then claims to have seen less, and replicas still exchange the
 /// omitted ranges among themselves.
@@ -218,7 +218,7 @@ pub(super) fn fit_in_token(history: &CausalHistory, versions: impl IntoIterator<
     Cow::Owned(history.truncated(MAX_RANGES, versions.into_iter().collect()))
 }
 
-/// Encodes a token from borrowed parts, which saves cloning a history.
+/// Encodes a context token from borrowed parts, which avoids cloning the history.
 pub(super) fn encode_token(
     context_key: ContextKey,
     key: &Key,

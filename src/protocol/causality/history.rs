@@ -21,8 +21,8 @@ use smallvec::SmallVec;
 use super::{OperationHash, Version, VersionExtras};
 use crate::limits::MAX_REPLACED_OPERATIONS;
 
-/// The dots of one key that have been seen, and its retried operations that have been replaced. Ranges are sorted and
-/// neither overlap nor touch. Operations are sorted by hash.
+/// The causal history of one key: the dots that have been seen, and the retried operations that have been replaced.
+/// Ranges are sorted and neither overlap nor touch. Operations are sorted by hash.
 #[derive(PartialEq, Eq, Default, Hash)]
 pub struct CausalHistory {
     /// A key with three replicas usually has three ranges.
@@ -152,7 +152,7 @@ impl CausalHistory {
         self.set_replaced(self.replaced.iter().copied().chain(operations).collect());
     }
 
-    /// Separate from [`CausalHistory::mark_replaced`] so that the sorts are not monomorphized for each iterator type.
+    /// The non-generic part of [`CausalHistory::mark_replaced`], so that the sorts are compiled only once.
     fn set_replaced(&mut self, mut all: Vec<ReplacedRetry>) {
         all.sort_unstable_by_key(|replaced| (replaced.operation, Reverse(replaced.logical_time)));
         all.dedup_by_key(|replaced| replaced.operation);

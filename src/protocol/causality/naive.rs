@@ -51,7 +51,7 @@ impl History {
         self.writes.get(dot)?.operation.as_ref()
     }
 
-    /// Returns the replica's versions that were created by an operation in `seen`.
+    /// Returns the dots of the replica's versions that were created by an operation in `seen`.
     fn duplicates_of(&self, seen: &Seen) -> Seen {
         let operations: BTreeSet<&Operation> = seen.values().filter_map(|operation| operation.as_ref()).collect();
         let versions = self.versions().into_iter().map(|dot| (dot, self.operation(&dot).cloned()));
@@ -205,7 +205,7 @@ impl World {
             _ => Supersedes::Nothing,
         };
 
-        // The past of a write is what the writer has read, or everything at the coordinator for a blind write.
+        // A write's causal past is what the writer has read or, for a blind write, all that the coordinator has seen.
         let mut past: Seen = match &supersedes {
             Supersedes::Seen(_) => client.seen.clone(),
             Supersedes::All => target.history.seen(),

@@ -1,5 +1,5 @@
-//! Preconditions of conditional writes (compare-and-set). The coordinator checks them atomically with creating the
-//! version.
+//! Preconditions of conditional writes (compare-and-set). The coordinator checks the precondition and creates the
+//! version in one atomic step.
 
 use sloop_wire::message::Precondition;
 use sloop_wire::types::WallTime;

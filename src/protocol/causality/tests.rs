@@ -333,7 +333,7 @@ fn readers_see_one_version_per_operation() {
     assert_eq!(dots(&replaced), [dot(4, 1)], "a write with the context replaces all duplicates");
 }
 
-/// Each of three duplicates is superseded on a replica that has another one.
+/// Each of three duplicates is replaced on a replica that holds one of the other two.
 #[test]
 fn duplicates_never_all_replace_each_other() {
     let first = singleton(dot(1, 1), put_with_id("op", "v"));
@@ -365,7 +365,7 @@ fn sibling_limit_applies_to_writes_not_joins() {
     let joined = one.join(&other);
     assert_eq!(joined.with_values().count(), 200);
 
-    // Merges can exceed the limit. A write must then replace enough siblings to get below it.
+    // Merges can exceed the sibling limit. A write must then replace enough siblings to get back below it.
     let seen_half = Supersedes::Seen(one.context());
     assert_eq!(joined.create(dot(1, 101), put("v", seen_half)).unwrap_err(), error);
     assert_eq!(joined.create(dot(1, 101), put("v", Supersedes::All)).unwrap().versions.with_values().count(), 1);
@@ -442,7 +442,7 @@ fn truncated_context_still_covers_the_versions() {
     }
 }
 
-/// Fingerprints are not cryptographic, so a client can make those of two keys collide.
+/// Key fingerprints are not cryptographic, so a client can find two keys with the same fingerprint.
 #[test]
 fn fingerprint_collision_does_not_bypass_mac() {
     let mut token = Context::from_history(vector(&[(1, 1)])).encode(context_key(), &key("a")).to_vec();
@@ -503,7 +503,7 @@ fn oversized_count_allocates_nothing() {
     assert_eq!(Context::decode_unverified(&token), Err(ContextError::Corrupt { bytes: 37 }));
 }
 
-/// Clients may keep tokens indefinitely, so this encoding must stay readable.
+/// Clients may keep context tokens indefinitely, so this encoding must stay readable.
 #[test]
 fn context_encoding_is_stable() {
     let mut history = vector(&[(1, 2), (0xfedc_ba98_7654_3210, 300)]);

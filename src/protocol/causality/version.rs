@@ -84,7 +84,7 @@ impl Version {
         self.operation().is_some() && self.operation() == other.operation()
     }
 
-    /// Returns the size in bytes that counts toward the limit of a key: the content plus a fixed overhead.
+    /// Returns the size in bytes that counts towards the per-key size limit: the content plus a fixed overhead.
     pub fn bytes(&self) -> usize {
         const FIXED: usize = 48;
         let value = self.value.as_ref().map_or(0, Value::len);
@@ -119,7 +119,7 @@ impl Operation {
 
     /// Derives an operation for a version that has none, for use by a [rewrite](super::VersionSet::rewrite).
     pub fn implicit(dot: Dot) -> Operation {
-        // The prefix distinguishes it from the ids that nodes assign to forwarded writes.
+        // The prefix distinguishes this id from those that nodes assign to forwarded writes.
         let id = [&b"v"[..], &dot.actor.0.to_le_bytes(), &dot.counter.to_le_bytes()].concat();
         Operation::new(OperationId::new(id).expect("17 bytes are an id"), 0)
     }

@@ -1,4 +1,4 @@
-//! The versions of a key, and how those of two replicas merge.
+//! The version set of a key, and how the version sets of two replicas are merged.
 
 use std::cmp::Ordering;
 
@@ -29,8 +29,8 @@ pub struct Replacement {
     pub operation: OperationHash,
     /// A lower bound on the logical time of the replacing write.
     pub logical_time: u64,
-    /// The dot of that write or a later one. If a key's history lacks this dot, the key has since been deleted and
-    /// garbage-collected, and the record no longer applies.
+    /// The dot of the replacing write or of a later one. If a key's history lacks this dot, the key has since been
+    /// deleted and garbage-collected, and the record no longer applies.
     pub by: Dot,
 }
 
@@ -101,7 +101,7 @@ impl VersionSet {
         Context { history: self.history.clone(), logical_time: self.logical_time(), visible: self.operations() }
     }
 
-    /// Encodes [`VersionSet::context`] as a token, truncating a history that is too long.
+    /// Encodes [`VersionSet::context`] as a context token, truncating a history that is too long.
     pub fn context_token(&self, context_key: ContextKey, key: &Key) -> Bytes {
         let history = fit_in_token(&self.history, self.versions.iter().map(|version| version.dot));
         encode_token(context_key, key, &history, self.logical_time(), &self.operations())
@@ -112,8 +112,8 @@ impl VersionSet {
         self.versions.iter().map(|version| version.logical_time).max().unwrap_or(0)
     }
 
-    /// Returns the operations of the versions. A value with siblings may be about to be rewritten, so it contributes
-    /// its implicit operation if it has no other.
+    /// Returns the operations that created the versions. A value that has siblings but no operation id may be about to
+    /// be rewritten, so its implicit operation is included.
     #[inline(always)]
     fn operations(&self) -> SmallVec<[VisibleOperation; 1]> {
         let mut visible = SmallVec::new();
@@ -136,7 +136,7 @@ impl VersionSet {
         versions.find(|version| version.operation() == Some(operation)).or(first)
     }
 
-    /// Returns the size in bytes that counts toward the limit of a key: versions plus history.
+    /// Returns the size in bytes that counts towards the per-key size limit: versions plus history.
     pub fn bytes(&self) -> usize {
         self.versions.iter().map(Version::bytes).sum::<usize>()
             + 16 * (self.history.ranges().len() + self.history.replaced().len())
@@ -158,8 +158,8 @@ impl VersionSet {
         digest.add([self.versions.len() as u64 | (replaced.len() as u64) << 32]).finish()
     }
 
-    /// Returns whether both have the same dots and history, and thus the same digest. Values are not compared, because
-    /// one replica may have dropped an expired value.
+    /// Returns whether both version sets have the same dots and history, and thus the same digest. Values are not
+    /// compared, because one replica may have dropped an expired value.
     pub fn is_in_sync(&self, other: &VersionSet) -> bool {
         let has_same_dots = || self.versions.iter().map(|ours| ours.dot).eq(other.versions.iter().map(|one| one.dot));
         // Equal pointers are common: a read shares one allocation among all replicas that are in sync.
@@ -219,8 +219,8 @@ impl VersionSet {
         result
     }
 
-    /// Returns a copy in which each listed version is replaced at the given logical time. The versions may also belong
-    /// to a version set that this one is merged with later.
+    /// Returns a copy in which each listed version is marked as replaced at the given logical time. The list may
+    /// include versions that are not in this set, which are then dropped in a later merge.
     #[must_use]
     pub fn without_replaced(&self, replaced: &[(&Version, u64)]) -> VersionSet {
         let VersionSet { mut history, mut versions } = self.clone();

@@ -64,8 +64,8 @@ impl VersionSet {
     /// # Panics
     /// If the history already covers `dot`.
     pub fn create(&self, dot: Dot, write: Write) -> Result<CreatedVersion, VersionLimit> {
-        // Duplicates of a blind write may replace different versions. The smaller step places each just after what it
-        // replaces, and before every write that has seen it.
+        // Duplicates of a blind write may replace different versions. A smaller logical time step orders each duplicate
+        // just after the versions that it replaces, and before every write that has seen it.
         let step = if write.supersedes == Supersedes::All && write.operation.is_some() { 1 } else { 2 };
         self.create_version(dot, write, step)
     }
@@ -95,7 +95,7 @@ impl VersionSet {
         self.create_version(dot, write, 1)
     }
 
-    /// Creates a version whose logical time is `step` above that of everything it has seen.
+    /// Creates a version whose logical time is `step` higher than that of every version that the writer has seen.
     fn create_version(&self, dot: Dot, write: Write, step: u64) -> Result<CreatedVersion, VersionLimit> {
         assert!(!self.history.covers(dot), "dot {dot} is used a second time");
         let Write { value, supersedes, operation, is_retry, written_at, expires_at } = write;
@@ -132,8 +132,8 @@ impl VersionSet {
         if is_put {
             self.check_limits(&merged, dot)?;
         } else if merged.versions.len() > MAX_SIBLINGS {
-            // Deletes with a stale context would accumulate tombstones, so this one replaces them. One remains, so that
-            // a conditional delete still detects that the key has changed.
+            // Deletes with a stale context would accumulate tombstones, so this delete replaces all older tombstones
+            // but one. That one remains so that a conditional delete still detects that the key has changed.
             for tombstone in merged.versions.iter().filter(|stored| stored.is_tombstone() && stored.dot != dot).skip(1)
             {
                 delta.history.insert(DotRange::single(tombstone.dot));
@@ -167,8 +167,9 @@ impl VersionSet {
         visible
     }
 
-    /// Checks the limits of a key after a put. Merges can exceed a limit, and a put must then get back below it. If
-    /// merely shrinking were enough, concurrent puts on several replicas could grow the key without bound.
+    /// Checks the per-key limits after a put. If merges have exceeded a limit, the put must bring the key back below
+    /// it. Accepting any put that merely shrinks the key would let concurrent puts on several replicas grow it without
+    /// bound.
     #[inline(always)]
     fn check_limits(&self, after: &VersionSet, dot: Dot) -> Result<(), VersionLimit> {
         let siblings = after.versions.len();
@@ -179,7 +180,8 @@ impl VersionSet {
         if bytes > MAX_VERSION_SET_BYTES {
             return Err(VersionLimit::Bytes { bytes, max: MAX_VERSION_SET_BYTES });
         }
-        // No write shortens the history, so a put may always add its own dot. Only its context is limited.
+        // Writes never shorten the history, so a put may always add its own dot. The limit only applies to entries from
+        // its context.
         let entries = after.history.ranges().len();
         if entries > MAX_CLOCK_ENTRIES {
             let mut known = self.history.clone();
@@ -193,7 +195,7 @@ impl VersionSet {
 }
 
 impl CreatedVersion {
-    /// Returns the delta that other replicas merge. Its context is what the writer has seen after the write.
+    /// Returns the delta that other replicas merge. The delta's context is also the writer's context after the write.
     pub fn delta(&self) -> &VersionSet {
         self.delta.as_ref().unwrap_or(&self.versions)
     }

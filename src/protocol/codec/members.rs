@@ -33,10 +33,11 @@ use crate::membership::{
 };
 use crate::ring::Layout;
 
-/// Maximum size of a push-pull message in bytes, without its length prefix. It fits a cluster of the maximum size.
+/// Maximum size of a push-pull message in bytes, without its length prefix. This is enough for the largest supported
+/// cluster.
 pub const MAX_MESSAGE_BYTES: usize = 6 * 1024 * 1024;
 
-/// The kind of a message. There is no other.
+/// The tag of a push-pull message, which is currently the only kind.
 const PUSH_PULL: u8 = 0;
 
 const MIN_RECORD_BYTES: usize = 2 + 4 + 16 + 1 + 17 + 17 + 1 + 18 + 20 + 20 + 14 + 10 + 16 + 1;

@@ -119,7 +119,7 @@ pub struct PeerEnvelope {
     pub request: PeerRequest,
 }
 
-/// The request does not fit into a frame. Nothing was encoded.
+/// The error for a request that does not fit in a frame. Nothing was encoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the request has {bytes} bytes, but the maximum frame size between nodes is {MAX_PEER_FRAME_BYTES}")]
 pub struct PeerRequestTooLarge {
@@ -209,7 +209,7 @@ fn put_request_body(out: &mut BytesMut, request: &PeerRequest) {
     }
 }
 
-/// Decodes a request. Its fields do not pin the receive buffer unnecessarily ([`Reader::to_bytes`]).
+/// Decodes a request. Fields are copied where sharing would pin a much larger receive buffer ([`Reader::to_bytes`]).
 ///
 /// # Errors
 /// Any [`DecodeError`]. The framing is still intact, so the node can respond with an error and read the next frame.

@@ -1,5 +1,5 @@
-//! The handshake between nodes: mutual challenge-response authentication with the cluster secret. Neither side reads
-//! anything else before it has succeeded.
+//! The handshake between nodes: mutual challenge-response authentication with the cluster secret. Neither side accepts
+//! any other message until the handshake has succeeded.
 //!
 //! ```text
 //! dialer    handshake (kind 1, 2 or 3, no token)

@@ -26,15 +26,15 @@ pub(super) enum Progress {
     Restart,
 }
 
-/// The coordinator's state that all requests share.
+/// The part of the coordinator's state that all requests share.
 #[derive(Debug, Default)]
 pub(super) struct Shared {
     pub(super) timers: Timers<Requester>,
     /// Requests that are suspended until this node knows the given layout or a newer one.
     pub(super) awaiting_layout: BTreeMap<Requester, LayoutId>,
-    /// Number of reads so far that could have involved other replicas.
+    /// Counts the reads that could have involved other replicas, in order to sample some of them for read repair.
     pub(super) replicated_reads: u64,
-    /// Total size of the writes in the table that have no version yet.
+    /// Total size in bytes of the writes whose version has not been created yet.
     pub(super) pending_write_bytes: usize,
     /// Number of listings in the table. Each may hold a page from several replicas.
     pub(super) listings: usize,
@@ -83,8 +83,8 @@ impl RequestContext<'_> {
         self.reply(Err(error));
     }
 
-    /// Suspends the request until this node knows the layout with which a peer rejected it. Returns false if the layout
-    /// is already known, in which case the request can retry immediately.
+    /// Suspends the request until this node learns `peer_layout`, which a peer has named in a rejection. Returns false
+    /// if the layout is already known, in which case the request can retry immediately.
     pub(super) fn await_layout(&mut self, peer_layout: LayoutId) -> bool {
         let local_layout = self.state.view.newest_layout_id();
         let is_unknown = peer_layout.number >= local_layout.number && peer_layout != local_layout;

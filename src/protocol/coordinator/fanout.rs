@@ -37,7 +37,7 @@ impl Fanout {
         usize::from(self.quorum.needed()) - usize::from(reads_locally)
     }
 
-    /// Chooses the candidates, and returns the hedge delay for a read of one key from them.
+    /// Ranks the candidate replicas, and returns the hedge delay for a single-key read from them.
     ///
     /// Replicas that are down or have lost their data count as failed, so a request without enough candidates fails
     /// immediately.
@@ -67,7 +67,7 @@ impl Fanout {
     }
 }
 
-/// Handles a replica's rejection of a read because of its layout. Returns `None` if the caller should try another
+/// Handles a read that a replica has rejected with a layout mismatch. Returns `None` if the caller should try another
 /// replica.
 pub(super) fn on_layout_mismatch(cx: &mut RequestContext, peer_layout: LayoutId) -> Option<Progress> {
     if peer_layout == cx.state.view.newest_layout_id() && !cx.state.view.reads_use_newest() {

@@ -20,7 +20,7 @@ use crate::state::{MaybeWritten, ShardState};
 /// A request that another node coordinates. Its next phase, if any, is to coordinate the request locally after all.
 #[derive(Debug)]
 pub(super) struct Forward {
-    /// Distinguishes the responses from those to an earlier forwarding of the same request.
+    /// Identifies this forwarding attempt, so that responses to an earlier attempt are ignored.
     pub(super) id: u64,
     request: Request,
     pub(super) partition: Partition,
@@ -34,7 +34,7 @@ pub(super) struct Forward {
     started_at: Instant,
     /// The request's R or W.
     needed: u8,
-    /// Whether this node may become the coordinator. It may not, for example, if its disk is full.
+    /// Whether this node may coordinate the request itself. False if, for example, its disk is full.
     may_run_locally: bool,
     /// The error of the last node that rejected the request.
     last_error: Option<ServerError>,
@@ -94,8 +94,8 @@ impl Forward {
 
     fn send(&mut self, cx: &mut RequestContext, to: NodeId) {
         let mut request = Box::new(self.next_request());
-        // A write goes to the next candidate after this delay, so the receiver must not start it any later. 0 means no
-        // limit.
+        // After this delay a write is retried on the next candidate, so the receiver must not start it any later. 0
+        // means no limit.
         let will_retry = request.is_write() && !self.candidates.is_empty();
         let max_delay_ms = if will_retry { FORWARD_RETRY_DELAY.as_millis() as u16 } else { 0 };
         if let Some(options) = request.options_mut() {
@@ -155,7 +155,7 @@ impl Forward {
         Progress::Done
     }
 
-    /// Hedges the request, because the last coordinator is slow.
+    /// Hedges the request because the coordinator that was tried last is slow.
     ///
     /// The hedge budget applies unless that node is unresponsive, or has taken longer than [`FORWARD_RETRY_DELAY`] and
     /// so may be partitioned from the other replicas. A fallback does not know what the replicas hold, so it is only
@@ -236,9 +236,9 @@ impl Forward {
         cx.state.note_maybe_written(cx.reply_to.requester, write);
     }
 
-    /// Returns the possible coordinators, best first: the reachable replicas that have their data. A write can then
-    /// also use the other replicas and, unless it requires a replica, the first reachable fallback. Those may include
-    /// this node.
+    /// Returns the possible coordinators, best first, starting with the reachable replicas that have their data. For a
+    /// write, these are followed by the other replicas and, unless the write requires a replica, the first reachable
+    /// fallback. These additional candidates may include this node.
     fn find_candidates(&self, state: &ShardState) -> VecDeque<NodeId> {
         let view = &*state.view;
         let mut candidates: Vec<NodeId> = view.layout.replicas(self.partition).collect();
@@ -278,8 +278,8 @@ pub(super) fn can_coordinate(view: &View, request: &Request, partition: Partitio
     if request.is_write() {
         !requires_replica(request) || view.is_write_replica(view.me, partition)
     } else {
-        // A layout change waits for all nodes of both layouts, so those know which replicas to read from. Any other
-        // node may have an outdated layout.
+        // A layout change waits for all nodes of both layouts, so these nodes know which replicas to read from. Any
+        // other node may have an outdated layout.
         view.write_layouts().any(|layout| layout.contains(view.me))
     }
 }

@@ -19,12 +19,12 @@ pub(super) struct JointQuorum {
     me: NodeId,
     /// Whether this node has fsynced the write.
     pub(super) is_locally_durable: bool,
-    /// One entry per remote replica. An entry that is stored or in flight stays when its replica leaves the layout.
+    /// One entry per remote replica. Entries that are stored or in flight are kept if their replica leaves the layout.
     writes: SmallVec<[ReplicaWrite; 2]>,
     layouts: SmallVec<[LayoutQuorum; 1]>,
 }
 
-/// The progress of the write for one replica.
+/// The progress of the write to one replica.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ReplicaWrite {
     replica: NodeId,
@@ -37,7 +37,7 @@ pub(super) struct ReplicaWrite {
 pub(super) enum WriteStatus {
     /// No node has stored the write for this replica yet.
     Pending,
-    /// The given node has stored it: the replica itself, or a fallback.
+    /// The given node has stored the write. It is either the replica itself or a fallback.
     Stored(NodeId),
     /// No node is left to try. The coordinator has a hint for the replica, which does not count towards W.
     Hinted,
@@ -70,7 +70,8 @@ impl JointQuorum {
         self.drop_former_replicas();
         for layout in &self.layouts {
             for &replica in layout.replicas.iter().filter(|replica| **replica != self.me) {
-                // A fallback may have become a replica, and its acknowledgement then counts for itself.
+                // A fallback may have become a replica, in which case its acknowledgement now counts as that of a
+                // replica.
                 let status =
                     if self.is_stored_on(replica) { WriteStatus::Stored(replica) } else { WriteStatus::Pending };
                 match self.writes.iter_mut().find(|write| write.replica == replica) {
@@ -114,7 +115,7 @@ impl JointQuorum {
         self.pending_where(|write| write.in_flight == 0 && self.is_replica(write.replica))
     }
 
-    /// Returns the nodes whose write is pending with a single RPC in flight, so that it has not been hedged.
+    /// Returns the nodes whose write is pending with exactly one RPC in flight, that is, has not been hedged.
     pub(super) fn awaiting_one_response(&self) -> Nodes {
         self.pending_where(|write| write.in_flight == 1)
     }
@@ -149,7 +150,7 @@ impl JointQuorum {
             && self.writes.iter().all(|write| write.status != WriteStatus::Pending || !self.is_replica(write.replica))
     }
 
-    /// Returns the worst status of any layout.
+    /// Returns the worst quorum status across all layouts.
     pub(super) fn status(&self) -> QuorumStatus {
         self.counts().map(Quorum::status).max().expect("a view always has a layout")
     }
@@ -159,7 +160,7 @@ impl JointQuorum {
         self.layouts.iter().map(|layout| layout.initial.needed()).max().expect("a view always has a layout")
     }
 
-    /// Returns the counts for the reply, from the layout that is furthest from a strict quorum.
+    /// Returns the acknowledgement counts for the reply, from the layout that is furthest from a strict quorum.
     pub(super) fn report(&self) -> QuorumReport {
         self.weakest().report()
     }
@@ -205,7 +206,7 @@ impl JointQuorum {
         quorum
     }
 
-    /// Marks the replicas that the write has not been sent to as hinted, and returns them. The caller stores the hints.
+    /// Marks all unsent replicas as hinted, and returns them. The caller stores the hints.
     pub(super) fn give_up(&mut self) -> Nodes {
         let unsent = self.unsent();
         for &replica in &unsent {

@@ -27,7 +27,7 @@ pub(super) struct Listing {
     request: ListKeys,
     pub(super) fanout: Fanout,
     pages: SmallVec<[ReplicaPage; 3]>,
-    /// The error of the last replica that failed with one.
+    /// The most recent error that a replica has returned.
     last_error: Option<ServerError>,
 }
 
@@ -116,7 +116,7 @@ impl Listing {
         self.check_quorum(cx)
     }
 
-    /// Hedges against a slow replica by asking one more. The hedge budget does not apply.
+    /// Hedges against a slow replica by asking an additional one. The hedge budget does not apply.
     pub(super) fn on_timer(&mut self, cx: &mut RequestContext) -> Progress {
         if let Some(&next) = self.fanout.candidates.first() {
             self.fanout.hedged_to = Some(next);
@@ -169,14 +169,13 @@ impl Listing {
         Page { keys, next, quorum }
     }
 
-    /// Returns the error for too few responses.
+    /// Returns the error for a listing that has not reached its quorum.
     pub(super) fn error(&self) -> ServerError {
         self.last_error.clone().unwrap_or_else(|| self.fanout.quorum.not_met())
     }
 }
 
-/// Drains `pages`, and returns the first `limit` keys up to the horizon that have a value, and the cursor for the next
-/// page.
+/// Merges and drains `pages`. Returns the first `limit` live keys up to the horizon, and the cursor for the next page.
 fn merge_pages(pages: &mut [ReplicaPage], limit: usize, now: WallTime) -> (Vec<Key>, Option<Key>) {
     let horizon = pages.iter().filter_map(|page| page.next.as_ref()).min().cloned();
     let mut entries: Vec<_> = pages.iter_mut().flat_map(|page| page.entries.drain(..)).collect();

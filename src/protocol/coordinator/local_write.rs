@@ -32,13 +32,13 @@ pub(super) struct WriteSpec {
 #[derive(Debug)]
 pub(super) struct LocalWrite {
     pub(super) spec: WriteSpec,
-    /// The reply, still without its quorum report.
+    /// The reply to the client. Its quorum report is filled in when the write is acknowledged.
     pub(super) result: WriteResult,
     /// The WAL record that makes the write durable on this node.
     pub(super) lsn: Lsn,
     /// All versions of the key after the write.
     pub(super) versions: Arc<VersionSet>,
-    /// What an up-to-date replica has to merge.
+    /// The delta to replicate, which is all that an up-to-date replica needs.
     pub(super) delta: Arc<VersionSet>,
     /// For a retry: the write that replaced its operation, if any.
     pub(super) replaced: Box<[Replacement]>,

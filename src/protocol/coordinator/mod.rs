@@ -62,7 +62,7 @@ pub(super) struct Coordinator {
     shared: Shared,
     /// Number of requests forwarded since startup.
     forwards: u64,
-    /// The first half of the operation ids that this shard assigns to forwarded writes.
+    /// The prefix of the operation ids that this shard assigns to forwarded writes.
     operation_id_prefix: ActorId,
 }
 
@@ -76,12 +76,12 @@ enum ActiveRequest {
     PendingWrite(Box<PendingWrite>),
     LocalWrite(Box<LocalWrite>),
     Replicate(Box<Replication>),
-    /// A blind put that is waiting for the store to load its key before the next round.
+    /// A blind put that is waiting for the store to load its key before its next round of replication.
     Reconcile(Box<Replication>),
 }
 
 impl ActiveRequest {
-    /// Returns the size of the request's write if that has no version yet, and 0 otherwise.
+    /// Returns the size of a write whose version has not been created yet, and 0 for any other request.
     fn pending_write_bytes(&self) -> usize {
         match self {
             ActiveRequest::PendingWrite(write) => write.bytes(),
@@ -138,7 +138,7 @@ impl ActiveRequest {
         }
     }
 
-    /// Continues the request under a layout that this node has just learned.
+    /// Resumes the request after this node has learned of a new layout.
     fn resume(&mut self, cx: &mut RequestContext) -> Progress {
         match self {
             ActiveRequest::Forward(forward) => forward.resume(cx),
@@ -215,8 +215,8 @@ impl Coordinator {
         }
     }
 
-    /// Forwards a request to another coordinator. `local_error` is why this node cannot execute the request even as a
-    /// replica; it becomes the reply if no other node can either.
+    /// Forwards a request to another coordinator. `local_error` is the reason why this node cannot execute the request
+    /// even though it may be a replica. It becomes the reply if no other node can execute the request either.
     pub(super) fn forward(
         &mut self,
         state: &mut ShardState,
@@ -314,7 +314,7 @@ impl Coordinator {
             Err(error) => return state.reply(reply_to.requester, Err(error)),
         };
         let is_only_replica = write.has_only_local_replica(state);
-        // The only replica cannot have missed a value, unless a fallback coordinated the first attempt.
+        // A sole replica cannot have missed a value, unless a fallback coordinated the first attempt.
         let may_have_missed = is_blind_put && (!is_only_replica || write.result.deduplicated);
         let overwrite = if may_have_missed { Overwrite::new(state, &write, reply_to.deadline) } else { None };
         if is_only_replica && overwrite.is_none() && !state.is_durable(write.lsn) {
@@ -331,7 +331,7 @@ impl Coordinator {
         self.advance(state, reply_to, ActiveRequest::Replicate(replication), progress);
     }
 
-    /// Starts the next round of a blind put, and updates `newest` with what that round writes.
+    /// Starts the next replication round of a blind put, and updates `newest` with the versions that the round writes.
     fn reconcile(&mut self, state: &mut ShardState, reply_to: ReplyTo, put: Replication, newest: &mut KeyVersions) {
         match put.into_next_round(state, reply_to.deadline, newest) {
             Ok(next_round) => self.start_replication(state, reply_to, Box::new(next_round)),
@@ -339,7 +339,7 @@ impl Coordinator {
         }
     }
 
-    /// Acts on the progress of a request that is not in the table.
+    /// Finishes, restarts or stores a request according to `progress`. The request must not be in the table.
     fn advance(&mut self, state: &mut ShardState, reply_to: ReplyTo, request: ActiveRequest, progress: Progress) {
         match (progress, request) {
             (Progress::Pending, request) => self.insert(state, reply_to, request),
@@ -457,8 +457,8 @@ impl Coordinator {
         newest
     }
 
-    /// Hands a write whose key the store cannot read to another replica. If a peer forwarded the write, it gets the
-    /// error instead, and tries the next replica itself.
+    /// Forwards a write to another replica because the local store cannot read its key. If the write came from a peer,
+    /// that peer gets the error instead, and tries the next replica itself.
     pub(super) fn on_key_unreadable(&mut self, state: &mut ShardState, requester: Requester, unreadable: &Unreadable) {
         let Some((reply_to, request)) = self.remove(state, requester) else { return };
         let error = ServerError::Unreadable { reason: unreadable.reason.clone() };
@@ -482,7 +482,7 @@ impl Coordinator {
         });
     }
 
-    /// Ends a write whose WAL record could not be written.
+    /// Fails a write whose WAL record could not be written.
     pub(super) fn on_wal_failed(&mut self, state: &mut ShardState, requester: Requester) {
         self.dispatch(state, requester, |request, cx| {
             if !matches!(request, ActiveRequest::Replicate(replication) if replication.replied_at.is_some()) {
@@ -540,8 +540,8 @@ impl Coordinator {
         }
     }
 
-    /// Times out the requests whose deadline has passed, and returns whether there may have been any. A write with RPCs
-    /// in flight stays in the table, without a deadline, until they complete.
+    /// Times out the requests whose deadline has passed. Returns false if no deadline can have passed. A write with
+    /// RPCs in flight stays in the table, without a deadline, until they complete.
     pub(super) fn time_out(&mut self, state: &mut ShardState) -> bool {
         let Some(expired) = self.requests.expired(state.now.instant) else { return false };
         for requester in expired {

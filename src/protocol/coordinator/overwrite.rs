@@ -1,9 +1,10 @@
 //! Blind puts: a put without a context replaces every acknowledged value, even if its coordinator has missed some.
 //!
-//! The coordinator creates the version from its local versions of the key. A replica that holds more than the new
-//! version covers *reports* its versions with the acknowledgement. If W replicas report nothing, no value that W
-//! replicas had acknowledged is left (as 2W > N), and the put finishes in one round trip. Otherwise the coordinator
-//! merges the reports and *rewrites* the value: it creates a second version that replaces the first and what it missed.
+//! The coordinator creates the new version from its local versions of the key. A replica that has versions which the
+//! put does not replace *reports* them in its acknowledgement. If W replicas report nothing, the put has replaced every
+//! previously acknowledged value (because 2W > N), and finishes in one round trip. Otherwise the coordinator merges the
+//! reports and *rewrites* the value in another round of replication: it creates a second version that replaces both the
+//! first version and the missed values.
 //!
 //! ```text
 //!   coordinator {}     ── new ──▶  replica {old}
@@ -14,9 +15,9 @@
 //! Removing the missed values without a second version would be unsafe, because two concurrent puts would then remove
 //! each other. A second version only replaces versions that existed before it, so one of the puts always survives.
 //!
-//! The second version is a duplicate of the same operation, like one that a retry creates. A client that has read and
-//! replaced the first version has therefore replaced the second, unless it missed one of the values that the second
-//! replaces.
+//! The second version is a duplicate of the same operation, as if created by a retry. A client that reads and replaces
+//! the first version therefore also replaces the second, unless that client had not seen all the values that the second
+//! version replaces.
 
 use std::sync::Arc;
 
@@ -32,18 +33,19 @@ use crate::peer::{PeerResponse, PeerResult};
 use crate::state::ShardState;
 use crate::state::key_queues::KeyVersions;
 
-/// What the replicas have reported about a blind put.
+/// The state of a blind put, including the versions that replicas have reported.
 #[derive(Debug)]
 pub(super) struct Overwrite {
     /// The coordinator's versions of the key, including the put's first version.
     first: Arc<VersionSet>,
     pub(super) dot: Dot,
-    /// Whether an earlier attempt created that version.
+    /// Whether the first version was created by an earlier attempt of the put.
     is_deduplicated: bool,
     reports: SmallVec<[(NodeId, Report); 3]>,
-    /// The merged versions of the replicas that hold more than the put covers.
+    /// The merged versions from all replicas that had versions unknown to the put.
     pub(super) reported: KeyVersions,
-    /// The highest logical time at which a replica knows the put's operation to be replaced, or 0 if none does.
+    /// The highest logical time at which, according to a replica, the put's operation was replaced, or 0 if no replica
+    /// has reported that.
     replaced_at: u64,
     phase: Phase,
     started: Instant,
@@ -54,11 +56,11 @@ pub(super) struct Overwrite {
 /// The role of the current round of replication.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
-    /// It is the last round, unless replicas report missed values.
+    /// This is the last round, unless replicas report missed values.
     Tentative,
     /// Missed values are already known, so another round follows regardless of the reports.
     Preliminary,
-    /// It only gives a later put time to replace the reported values, and asks for no reports.
+    /// This round only gives a later put time to replace the reported values, and requests no reports.
     Deferred,
 }
 
@@ -66,9 +68,9 @@ enum Phase {
 enum Report {
     /// The replica has not responded yet.
     Pending,
-    /// The put covers everything that the replica holds.
+    /// The replica had no versions unknown to the put.
     Covered,
-    /// The replica holds more.
+    /// The replica has reported versions unknown to the put.
     Uncovered,
     /// The replica failed, or may lack acknowledged writes.
     Unknown,
@@ -114,7 +116,7 @@ impl Overwrite {
         Some(overwrite)
     }
 
-    /// Carries over what the replicas reported about the put's own operation in an earlier round.
+    /// Carries `replaced_at` over from an earlier round.
     pub(super) fn after(self, earlier: &Overwrite) -> Overwrite {
         Overwrite { replaced_at: earlier.replaced_at, ..self }
     }
@@ -124,12 +126,12 @@ impl Overwrite {
         self.phase != Phase::Tentative
     }
 
-    /// Makes the next round wait for a later put, and decide again afterwards.
+    /// Defers the rewrite by one round, which gives a later put time to replace the missed values.
     pub(super) fn deferred(self) -> Overwrite {
         Overwrite { phase: Phase::Deferred, ..self }
     }
 
-    /// Returns whether replicas should report what the put does not cover.
+    /// Returns whether replicas should report versions that the put does not replace.
     pub(super) fn wants_reports(&self) -> bool {
         self.phase != Phase::Deferred
     }
@@ -180,8 +182,9 @@ impl Overwrite {
         if covered >= usize::from(needed) && self.phase == Phase::Tentative {
             return Decision::Acknowledge;
         }
-        // With W reports, another one can only save the rewrite, so it gets little time. With fewer, as when a fallback
-        // has completed the quorum, it may be the only one that names an acknowledged value.
+        // Once W replicas have reported, a further report can at best avoid the rewrite, so wait only briefly. With
+        // fewer reports, as when a fallback has completed the quorum, the outstanding one may be the only one to reveal
+        // an acknowledged value.
         let mut wait_until = self.report_deadline;
         if self.has_quorum_of_reports(state, partition, needed) {
             wait_until = wait_until.min(self.started + DEFAULT_HEDGE_DELAY);
@@ -210,8 +213,8 @@ impl Overwrite {
     /// Returns the versions in `newest` that a replica has reported and that the put still has to replace.
     pub(super) fn missed<'a>(&self, reported: &VersionSet, newest: &'a VersionSet) -> Vec<&'a Version> {
         let first = self.first_version();
-        // If a replica knew on arrival that this or another attempt was replaced, it holds values newer than the put.
-        // A rewrite replaces its own operation. That does not count, but may mask a replacement at an earlier time.
+        // If a replica already knew that some attempt of this put was replaced, its values are newer than the put. A
+        // rewrite lists its own operation as replaced, which is ignored here but may mask an earlier replacement.
         let is_replaced = first.operation().map(Operation::hash).is_some_and(|operation| {
             let self_replaced_at = if first.replaced().contains(&operation) { first.logical_time } else { 0 };
             let mut others = reported.as_slice().iter().filter(|version| !version.is_duplicate_of(first));
@@ -221,7 +224,7 @@ impl Overwrite {
         if is_replaced || !reported.contains(self.dot) {
             return Vec::new();
         }
-        // Another attempt may have been acknowledged long ago, and values that were written since must stay.
+        // Another attempt may have been acknowledged long ago, and values written since then must not be replaced.
         let other_attempts =
             newest.as_slice().iter().filter(|other| other.dot != self.dot && other.is_duplicate_of(first));
         let cutoff = match other_attempts.map(|duplicate| duplicate.written_at).min() {

@@ -1,5 +1,6 @@
 //! Quorum reads of one key (Dynamo, §4.5): ask R healthy replicas, merge their responses, reply, and start read repair.
-//! If a replica is slow, one more is asked (a hedged request; Dean and Barroso, "The Tail at Scale").
+//! If a replica is slow, one more is asked: a hedged request (Dean and Barroso, "The Tail at Scale"), which Cassandra
+//! calls speculative retry.
 //!
 //! Some writes start with a read: see [`PreRead`].
 
@@ -29,7 +30,8 @@ use crate::state::continuations::{LoadPurpose, RequestRpc};
 use crate::state::key_queues::KeyVersions;
 use crate::throttle::LOOKUP_COST;
 
-/// A read in flight. Its next phase is the write that it precedes, or else waiting for more responses for read repair.
+/// A read in flight. Its next phase is either the write that it precedes, or collecting the remaining responses for
+/// read repair.
 #[derive(Debug)]
 pub(super) struct Read {
     pub(super) key: Key,
@@ -42,15 +44,15 @@ pub(super) struct Read {
     /// The local replica's versions. Peers whose digest matches do not send theirs.
     local: KeyVersions,
     local_error: Option<Unreadable>,
-    /// For each replica, when it was last proven in sync with the local one. The proofs are captured as responses
-    /// arrive, because a later proof says nothing about what was read before it.
+    /// For each replica, when it was last proven in sync with the local one. Each proof is captured when the response
+    /// arrives, because a later proof says nothing about data that was read earlier.
     sync_proofs: SmallVec<[(NodeId, Now); 2]>,
     hedge_delay: Duration,
     /// Number of hedges sent in place of unresponsive replicas, which are exempt from the hedge budget.
     free_hedges: usize,
-    /// Halfway to the deadline. From then on, every replica that has not responded counts as unresponsive.
+    /// The time halfway to the deadline, after which every replica that has not responded counts as unresponsive.
     halfway: Instant,
-    /// Until then the read waits for R + 1 responses, because the local replica may be behind.
+    /// Until this time, the read waits for R + 1 responses, because the local replica may be behind.
     extra_replica_until: Option<Instant>,
     /// Whether the read waits for all replicas, because one with undecodable data was counted as empty.
     waits_for_all: bool,
@@ -79,7 +81,7 @@ struct GetOptions {
     replica_names: bool,
     /// The history of the client's context, which the reply has to include (read-your-writes).
     after: Option<Box<CausalHistory>>,
-    /// When a read that accepts staleness gives up on its quorum, and replies with what it has.
+    /// When a read that accepts stale data stops waiting for its quorum, and replies with the responses so far.
     degrade_at: Option<Instant>,
 }
 
@@ -171,8 +173,8 @@ impl Read {
         self.check_quorum(cx)
     }
 
-    /// Decides whether to read from all replicas, for the sake of read repair. That applies to a sample of all reads,
-    /// and to the first GET of a key in a partition whose replicas have diverged.
+    /// Decides whether to read from all replicas in order to trigger read repair. This is done for a sample of all
+    /// reads, and for the first GET of a key in a partition whose replicas have diverged.
     fn decide_to_ask_all(&mut self, cx: &mut RequestContext, reads_locally: bool) -> bool {
         cx.shared.replicated_reads += 1;
         let is_sampled = cx.shared.replicated_reads.is_multiple_of(READ_ALL_ONE_IN);
@@ -182,8 +184,8 @@ impl Read {
         let Some(divergence) = cx.state.divergence_of(&self.key) else { return is_sampled };
         let now = cx.now();
         if divergence.may_be_stale && self.is_below_quorum(cx.state) && self.options.max_staleness_ms.is_none() {
-            // This read could miss acknowledged writes, so it cannot wait for the throttle. Nor is it charged, which
-            // would delay the repair that makes such reads unnecessary.
+            // This read could miss acknowledged writes, so it bypasses the throttle. It is not charged either, because
+            // that would delay the repair that makes such reads unnecessary.
             self.extra_replica_until = Some(now + MAX_EXTRA_REPLICA_WAIT.min(cx.time_left() * 7 / 8));
         } else if cx.state.throttle.allows(now, BackgroundWork::ReadRepair) {
             let remote_replicas = u64::from(cx.state.quorums.n) - 1;
@@ -341,7 +343,7 @@ impl Read {
 
     /// Finishes the read if the responses so far decide its outcome.
     fn check_quorum(&mut self, cx: &mut RequestContext) -> Progress {
-        // A retry needs only one replica that knows the earlier attempt.
+        // For a retry, it is enough that one replica knows of the earlier attempt.
         let status = if self.has_found_earlier_attempt() { QuorumStatus::Reached } else { self.fanout.quorum.status() };
         match status {
             QuorumStatus::Pending => Progress::Pending,
@@ -355,7 +357,7 @@ impl Read {
         }
     }
 
-    /// Tries the remaining replicas one at a time, because the quorum's data is older than the client accepts.
+    /// Tries the remaining replicas one at a time, because the responses so far are staler than the client accepts.
     fn on_not_fresh(&mut self, cx: &mut RequestContext, error: ServerError) -> Progress {
         if self.has_outstanding(cx.state) {
             Progress::Pending
@@ -374,7 +376,8 @@ impl Read {
         if let ReadPurpose::Write(write, _) = &mut self.purpose
             && !write.requires_replica()
         {
-            // The key must stay writable. If an earlier attempt succeeded too, readers see only one of the duplicates.
+            // Proceed so that the key stays writable. If an earlier attempt also succeeded, readers see only one
+            // duplicate.
             write.read_versions = self.responses.merge();
             return Progress::NextPhase;
         }
@@ -469,7 +472,8 @@ impl Read {
         self.quorum_error()
     }
 
-    /// Returns the error for too few responses. For a conditional write, it says that nothing was written.
+    /// Returns the error for a read that has not reached its quorum. For a conditional write, the error states that
+    /// nothing was written.
     fn quorum_error(&self) -> ServerError {
         match self.fanout.quorum.not_met() {
             ServerError::QuorumNotMet { needed, got }
@@ -481,7 +485,7 @@ impl Read {
         }
     }
 
-    /// Returns whether the read involves only this node, whatever the layout.
+    /// Returns whether the read involves only this node, regardless of the layout.
     pub(super) fn is_local(&self) -> bool {
         matches!(self.purpose, ReadPurpose::Siblings)
     }
@@ -507,8 +511,8 @@ impl Read {
         })
     }
 
-    /// Returns whether a replica with undecodable data counts as empty. It does for a blind delete, or else such a key
-    /// could never be deleted.
+    /// Returns whether a replica with undecodable data counts as empty. This is true for a blind delete, since such a
+    /// key could otherwise never be deleted.
     fn ignores_undecodable(&self) -> bool {
         self.pending_write().is_some_and(PendingWrite::is_blind_delete)
     }
@@ -529,7 +533,7 @@ impl Read {
         !state.quorums.intersects_writes(self.fanout.quorum.needed().into())
     }
 
-    /// Returns whether the responses lack a write that the client's context has seen.
+    /// Returns whether the responses lack a write that is in the client's context.
     fn is_behind_context(&self) -> bool {
         self.options.after.as_ref().is_some_and(|after| {
             let merged = self.responses.merge();
@@ -559,8 +563,8 @@ impl Read {
     fn freshness_error(&self, state: &ShardState) -> Option<ServerError> {
         let replicas = self.fanout.quorum.replication_factor();
         let responded = u8::try_from(self.responses.len()).unwrap_or(u8::MAX);
-        // If all replicas lack a write that the context has seen, the key was garbage-collected or only a fallback has
-        // the write. The read then succeeds, and the reply reports it.
+        // If all replicas lack a write that is in the context, the key was garbage-collected or only a fallback has the
+        // write. The read then succeeds, and the reply is flagged as behind the context.
         if responded < replicas && self.is_behind_context() {
             return Some(ServerError::BehindContext { responded, replicas });
         }
@@ -575,7 +579,7 @@ impl Read {
         }
     }
 
-    /// Returns whether there is a response and the client accepts any staleness.
+    /// Returns whether at least one replica has responded and the client accepts unbounded staleness.
     fn accepts_any_response(&self) -> bool {
         self.options.max_staleness_ms == Some(RequestOptions::ANY_STALENESS) && !self.responses.is_empty()
     }

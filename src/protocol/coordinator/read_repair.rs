@@ -72,8 +72,8 @@ impl Read {
         samples.stale += u64::from(!are_in_sync(&self.responses.merge_first(self.responses_in_reply), merged));
     }
 
-    /// Returns whether the local replica has everything that the others have. That requires that all of them were
-    /// asked, and that enough responded to include every acknowledged write.
+    /// Returns whether the local replica is known to have all versions that the others have. This requires that all
+    /// replicas were asked, and that enough of them responded to intersect every write quorum.
     fn is_local_up_to_date(&self, state: &ShardState, merged: &KeyVersions) -> bool {
         self.fanout.candidates.is_empty()
             && state.quorums.intersects_writes(self.responses.len())

@@ -33,11 +33,11 @@ use crate::state::continuations::RequestRpc;
 pub(super) struct Replication {
     pub(super) write: LocalWrite,
     pub(super) quorum: JointQuorum,
-    /// When the client got its reply, if it has.
+    /// When the reply was sent to the client, or `None` before that.
     pub(super) replied_at: Option<Instant>,
     /// Fallbacks that have not been tried yet. Computed when the first one is needed.
     fallbacks: Option<VecDeque<NodeId>>,
-    /// Number of earlier rounds. Their responses are ignored.
+    /// Number of earlier replication rounds. Responses from those rounds are ignored.
     pub(super) round: u8,
     /// Set for a blind put that may need another round.
     pub(super) overwrite: Option<Overwrite>,
@@ -154,8 +154,8 @@ impl Replication {
             Ok(PeerResponse::Stored | PeerResponse::Report(_) | PeerResponse::Replaced { .. }) if is_pending => {
                 write.status = WriteStatus::Stored(from);
             }
-            // The request carried an older garbage collection round than the peer's. This node has drained for the
-            // newer round, so the write is not outdated and can be sent again.
+            // The request carried an outdated GC round number. This node has already drained for the newer round, so
+            // the write is safe to send again.
             Ok(PeerResponse::Rejected(Rejection::StaleRound(_))) => {
                 self.send(cx, replica, from, Arc::clone(&self.write.versions));
             }
@@ -178,8 +178,9 @@ impl Replication {
         self.check_quorum(cx)
     }
 
-    /// Tries a fallback for each unresponsive replica. A replica that is merely slow is waited for, since another RPC
-    /// would only add load. After the reply, replicas have [`STRAGGLER_TIMEOUT`] to respond before they get a hint.
+    /// Tries a fallback for each unresponsive replica, but keeps waiting for one that is merely slow, since another RPC
+    /// would only add load. After the reply, replicas have [`STRAGGLER_TIMEOUT`] to respond before a hint is stored for
+    /// them.
     pub(super) fn on_timer(&mut self, cx: &mut RequestContext) -> Progress {
         if let Some(replied_at) = self.replied_at {
             let time_left = (replied_at + STRAGGLER_TIMEOUT).since(cx.now());
@@ -207,8 +208,8 @@ impl Replication {
         self.check_quorum(cx)
     }
 
-    /// Fails the write unless it has replied, and stores hints for the replicas that it has not been sent to. RPCs in
-    /// flight may still succeed, so the write waits for them.
+    /// Fails the write unless it has already been acknowledged, and stores hints for the unsent replicas. RPCs in
+    /// flight may still succeed, so the write keeps waiting for them.
     pub(super) fn on_deadline(&mut self, cx: &mut RequestContext) -> Progress {
         if self.replied_at.is_none() {
             cx.fail_quorum(self.quorum.not_met());

@@ -1,4 +1,4 @@
-//! The later rounds of a blind put whose replicas have reported versions that it does not cover. `overwrite.rs`
+//! The later replication rounds of a blind put, after replicas have reported versions that it missed. `overwrite.rs`
 //! explains the protocol.
 
 use std::sync::Arc;
@@ -39,8 +39,8 @@ impl Replication {
         write.lsn = lsn;
 
         let missed = overwrite.missed(&reported, &merged);
-        // A later put that replaced this one has missed the same values, and is about to rewrite its own. It gets one
-        // round trip to do so, because rewriting this put would resurrect a value that was already replaced.
+        // A later put has replaced this one, has missed the same values, and is about to do its own rewrite. Give it
+        // one round trip, because rewriting this put would resurrect a value that was already replaced.
         let defers = !missed.is_empty() && !merged.contains(overwrite.dot) && round == 0;
         if !missed.is_empty() && !defers {
             write = rewrite(state, write, overwrite.first_version(), &missed).ok_or(error)?;
@@ -51,7 +51,8 @@ impl Replication {
         let overwrite = if defers {
             Some(overwrite.deferred())
         } else if round == 0 && !overwrite.has_quorum_of_reports(state, partition, quorum.needed()) {
-            // The next round may reach replicas that have not reported yet, and the reply would count them.
+            // The next round may reach replicas that have not reported yet. They would count towards W, so ask them for
+            // reports too.
             Overwrite::new(state, &write, deadline).map(|next| next.after(&overwrite))
         } else {
             None

@@ -2,8 +2,8 @@
 //! unknown, never estimated.
 //!
 //! A write is acknowledged by W of N replicas, so any N - W + 1 replicas together have every acknowledged write. If the
-//! local replica was read, a replica that did not respond counts too, as of the time when it was last proven in sync
-//! with the local one ([`SyncProofs`](crate::repair::sync_proofs::SyncProofs)).
+//! local replica was read, it can stand in for a replica that did not respond, as of the time when the two were last
+//! proven in sync ([`SyncProofs`](crate::repair::sync_proofs::SyncProofs)).
 
 use std::time::Duration;
 
@@ -22,8 +22,8 @@ pub(super) struct ReplicaFreshness {
     pub(super) proof_age: Option<Duration>,
 }
 
-/// Returns the staleness bound: the read includes every write that `w` replicas acknowledged longer ago than this.
-/// Returns `None` if no bound is proven.
+/// Returns the staleness bound, or `None` if none can be proven. The read includes every write that is older than the
+/// bound and was acknowledged by `w` replicas.
 pub(super) fn bound(replicas: &[ReplicaFreshness], w: u8) -> Option<Duration> {
     let needed = (replicas.len() + 1).saturating_sub(usize::from(w));
     let responded = replicas.iter().filter(|replica| replica.has_responded).count();

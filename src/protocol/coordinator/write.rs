@@ -148,7 +148,7 @@ impl PendingWrite {
         if let Some(read_versions) = state.fences.visible(&self.spec.key, self.read_versions.take()) {
             *newest = state.merge(&self.spec.key, &read_versions, newest.take()).0;
         }
-        // The layout or the WAL may have changed since the write was admitted.
+        // The layout may have changed, or the WAL may have failed, since the write was admitted.
         if self.requires_replica() && !self.is_on_replica(state) {
             state.stats.quorum_failures += 1;
             return Err(self.quorum_error());
@@ -221,8 +221,8 @@ impl PendingWrite {
             incomplete: false,
             quorum: QuorumReport::default(),
         };
-        // The reply says that W replicas have the write, so all of them must recognize the next retry. This node may
-        // have only just learned of the replacement, in a WAL record separate from the key's versions.
+        // The reply will claim that W replicas have the write, so all of them must recognize the next retry. This node
+        // may have only just learned of the replacement, in a separate WAL record from the key's versions.
         let replaced: Box<[Replacement]> = replacement.into_iter().collect();
         Ok(Some(LocalWrite {
             spec: self.spec.clone(),
@@ -284,7 +284,7 @@ impl PendingWrite {
         self.value.is_none() && self.supersedes == Supersedes::All
     }
 
-    /// Returns whether the write has to know what a read quorum holds.
+    /// Returns whether the write depends on the key's current versions, and so needs a quorum read.
     pub(super) fn needs_quorum_read(&self) -> bool {
         self.is_conditional() || self.is_blind_delete()
     }
@@ -301,8 +301,8 @@ impl PendingWrite {
 
 /// Authenticates and decodes a client's context.
 ///
-/// A context from before a disk rollback may contain dots that this actor has not used yet, and would mark them as
-/// seen. It is rejected, as is a context that claims that its own write was replaced.
+/// A context from before a disk rollback may contain dots that this actor has not used yet, and would wrongly mark them
+/// as seen. Such a context is rejected, as is one that lists the write's own operation as replaced.
 fn decode_context(
     state: &ShardState,
     token: &[u8],

@@ -1,33 +1,34 @@
-//! The clock that measures the grace period of deleted and expired keys.
+//! The GC clock, which measures the grace period of deleted and expired keys.
 //!
 //! Keys expire by cluster time, which can jump: most clocks may be wrong at once, as after a power failure. A forward
 //! jump must neither shorten the grace period nor destroy values that have not really expired. So this clock follows a
 //! forward jump only after the node has run for a whole grace period, which gives operators time to correct the clocks.
 //! It follows a backward jump at once.
 //!
-//! A node cannot tell downtime from a jump. It saves this clock in its store, and after a restart accepts up to half a
-//! grace period of downtime, so that an ordinary restart does not delay garbage collection. A longer gap counts as a
-//! jump. Without a saved time, the clock is unknown for one grace period.
+//! A node cannot distinguish downtime from a forward jump. It saves the GC clock in its store, and after a restart
+//! accepts a gap of up to half a grace period as downtime, so that an ordinary restart does not delay garbage
+//! collection. A longer gap counts as a jump. Without a saved time, the clock is unknown for one grace period.
 
 use std::time::Duration;
 
 use sloop_wire::types::{Instant, WallTime};
 
-/// Cluster time without recent forward jumps.
+/// A clock that follows cluster time, but applies forward jumps only after a grace period.
 #[derive(Debug, Default)]
 pub(super) struct GcClock {
     grace: Duration,
-    /// The time that the store had persisted at startup.
+    /// The clock's last saved time before this node started.
     saved: Option<WallTime>,
-    /// The sample that the clock runs from.
+    /// The latest accepted sample, from which the current time is extrapolated.
     base: Option<Sample>,
-    /// The lowest sample since cluster time moved ahead of `base`, and when the clock may follow it.
+    /// A pending forward jump: the lowest sample since cluster time moved ahead of `base`, and when to accept it.
     jump: Option<(Sample, Instant)>,
-    /// While the first sample is not trusted: the sample to use instead, if any, and until when.
+    /// Set while the first sample after startup is not trusted. Holds a substitute sample based on `saved`, if there is
+    /// one, and the end of that period.
     startup: Option<(Option<Sample>, Instant)>,
 }
 
-/// A reading of a clock, which advances with the monotonic clock.
+/// A reading of cluster time, stored as an offset from the monotonic clock so that it can be extrapolated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Sample {
     /// The clock's time at monotonic time 0, in milliseconds since the Unix epoch.
@@ -72,7 +73,7 @@ impl GcClock {
         }
     }
 
-    /// Returns the time, if it is known.
+    /// Returns the current time, or `None` if there is no trusted sample yet.
     pub(super) fn time(&self, now: Instant) -> Option<WallTime> {
         let base = self.base?;
         match self.startup {
@@ -81,13 +82,13 @@ impl GcClock {
         }
     }
 
-    /// Returns the time, assuming that cluster time was right when this node started.
+    /// Returns the current time, assuming that cluster time was correct when this node started.
     pub(super) fn time_ignoring_restart(&self, now: Instant) -> Option<WallTime> {
         Some(self.base?.time(now))
     }
 }
 
-/// Converts a duration for [`WallTime::offset_by`].
+/// Converts a duration to signed milliseconds for [`WallTime::offset_by`].
 pub(super) fn millis(duration: Duration) -> i64 {
     i64::try_from(duration.as_millis()).unwrap_or(i64::MAX)
 }

@@ -1,13 +1,13 @@
-//! Frees the space of expired values while rounds cannot run.
+//! Reclaims the disk space of expired values while garbage collection rounds cannot run.
 //!
 //! A round needs all members, so while one is down, expired values would fill the disks of the others. Each replica
 //! therefore drops a *value* on its own once the grace period is over, and keeps the dot and expiry time of its
 //! version. Digests cover neither values nor times, so the replicas stay in sync. Merging a version that has lost its
 //! value drops the value on the other replica too.
 //!
-//! While all members are up, rounds get a second grace period to remove the key first.
+//! While all members are up, a replica waits for a second grace period, so that a round can remove the whole key first.
 //!
-//! A node whose disk is full does the same after seconds instead of an hour, because it rejects puts until then.
+//! A node whose disk is full rejects puts, so it shortens the grace period for expired values to a few seconds.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,7 +28,8 @@ use crate::state::key_queues::KeyVersions;
 const GRACE_WHEN_FULL: Duration = Duration::from_secs(10);
 
 impl GarbageCollector {
-    /// Returns the latest expiry time of the values that this shard may drop on its own.
+    /// Returns the cutoff for dropping values without a round: those that expired at or before this time may be
+    /// dropped.
     pub(super) fn value_horizon(&self, state: &ShardState) -> Option<WallTime> {
         if state.throttle.is_out_of_space && state.view.clock.is_reliable {
             let time = self.clock.time_ignoring_restart(state.now.instant)?;
@@ -39,7 +40,7 @@ impl GarbageCollector {
         Some(self.horizon(state)?.offset_by(-millis(time_for_rounds)))
     }
 
-    /// Starts to drop the values of a page of keys. Keys that are being written are left to the next sweep.
+    /// Starts dropping the expired values of a page of keys. Keys that are being written are left to the next sweep.
     pub(super) fn start_dropping(&mut self, state: &mut ShardState, partition: Partition, keys: Vec<(Key, u64)>) {
         let mut pending = 0;
         for (key, _) in keys {
@@ -76,7 +77,8 @@ impl GarbageCollector {
         newest
     }
 
-    /// Counts a key of [`GarbageCollector::start_dropping`] as done, whether or not its values were dropped.
+    /// Records that a key queued by [`GarbageCollector::start_dropping`] has been processed, whether or not its values
+    /// were dropped. The last key completes the page.
     pub(crate) fn on_drop_finished(&mut self, state: &mut ShardState, key: &Key) {
         let partition = state.ring.partition(key);
         let Some(pending) = self.dropping.get_mut(&partition) else { return };

@@ -1,5 +1,7 @@
-//! The state that garbage collection imposes on all requests; `gc/mod.rs` explains why. Requests carry the number of
-//! the last round as a fencing token, writes from before that round are rejected, and keys being purged are hidden.
+//! The garbage collection state that affects other requests; `gc/mod.rs` explains the protocol.
+//!
+//! RPCs carry the number of the sender's last GC round as a fencing token, and writes with an older number are
+//! rejected. Keys that are being purged are *hidden*: they appear absent to reads and repair.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,13 +18,13 @@ use crate::peer::PeerRequest;
 #[derive(Debug, Default)]
 pub(crate) struct Fences {
     rounds: BTreeMap<Partition, RoundNumbers>,
-    /// Keys that are about to be purged or have just been, with the digest on which all replicas agreed.
+    /// Keys that are about to be purged or were just purged, each with the digest on which all replicas agreed.
     hidden: BTreeMap<Key, HiddenKey>,
     /// Partitions that this node does not replicate, and that have had no WAL append since this shard began to drain.
     quiet: BTreeSet<Partition>,
 }
 
-/// Round numbers of one partition; 0 for none.
+/// The GC round numbers of one partition; 0 means none.
 #[derive(Clone, Copy, Debug, Default)]
 struct RoundNumbers {
     /// The last round for which this shard has drained, or that a peer reported in a rejection.
@@ -38,7 +40,7 @@ struct HiddenKey {
 }
 
 impl Fences {
-    /// Returns the last round for which this shard has drained. All its requests for the partition carry this number.
+    /// Returns the last round for which this shard has drained. Its RPCs for the partition carry this number.
     pub(crate) fn drained_round(&self, partition: Partition) -> u32 {
         self.rounds.get(&partition).map_or(0, |rounds| rounds.drained)
     }
@@ -49,14 +51,14 @@ impl Fences {
         rounds.drained = rounds.drained.max(round);
     }
 
-    /// Starts to reject writes that were sent before this round.
+    /// Starts rejecting writes that carry a lower round number than `round`.
     pub(crate) fn fence(&mut self, partition: Partition, round: u32) {
         let rounds = self.rounds.entry(partition).or_default();
         assert_eq!(rounds.drained, round, "partition {partition} is fenced before it has drained");
         rounds.fenced = round;
     }
 
-    /// Starts to watch for WAL appends to the partition.
+    /// Starts watching for WAL appends to the partition.
     pub(crate) fn watch(&mut self, partition: Partition) {
         self.quiet.insert(partition);
     }
@@ -66,7 +68,7 @@ impl Fences {
         self.quiet.contains(&partition)
     }
 
-    /// Ends the watch, and returns whether nothing was appended.
+    /// Stops watching the partition, and returns whether it was watched and had no append.
     pub(crate) fn end_watch(&mut self, partition: Partition) -> bool {
         self.quiet.remove(&partition)
     }
@@ -96,7 +98,7 @@ impl Fences {
         self.hidden.len()
     }
 
-    /// Returns the round whose fence rejects this request, if it is a write that was sent before that round.
+    /// Returns the partition's fenced round if the request is a write from an earlier round, and must be rejected.
     pub(crate) fn fencing_round(&self, ring: Ring, sender: SenderState, request: &PeerRequest) -> Option<u32> {
         let PeerRequest::Merge(_) = request else { return None };
         if self.rounds.is_empty() {
@@ -106,7 +108,7 @@ impl Fences {
         (sender.gc_round < fenced).then_some(fenced)
     }
 
-    /// Whether garbage collection is purging the key with this digest. Neither reads nor repair see such a key.
+    /// Whether the key, with this digest, is hidden from reads and repair because it is being purged.
     pub(crate) fn is_hidden(&self, key: &Key, digest: u64) -> bool {
         self.hidden.get(key).is_some_and(|hidden| hidden.digest == digest)
     }

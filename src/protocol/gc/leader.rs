@@ -1,4 +1,5 @@
-//! The leader's side of a round. Each step starts once all members have confirmed the previous one.
+//! The leader's side of a garbage collection round. Each step starts once all nodes involved in the previous step have
+//! confirmed it.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeSet, VecDeque};
@@ -15,7 +16,7 @@ use crate::peer::{GcRequest, GcStep, PeerRequest, PeerResponse, PeerResult, Reje
 use crate::state::ShardState;
 use crate::state::continuations::RpcPurpose;
 
-/// A round that this shard leads.
+/// A garbage collection round that this shard leads.
 #[derive(Debug)]
 pub(super) struct Round {
     partition: Partition,
@@ -46,7 +47,8 @@ enum Stage {
 }
 
 impl Round {
-    /// Sends the requests for a step. Requests to this shard go to `local`, and run at the end of the current input.
+    /// Enters a stage and sends its requests. Requests to this shard are queued in `local`, and run at the end of the
+    /// current input.
     fn enter(&mut self, state: &mut ShardState, local: &mut VecDeque<GcRequest>, stage: Stage) {
         let view = Arc::clone(&state.view);
         assert!(view.change.is_none(), "a garbage collection round is running during a layout change");
@@ -87,7 +89,7 @@ impl Round {
         }
     }
 
-    /// Repeats the drain request when it is due, or times the round out.
+    /// Resends the drain request when a retry is due, and fails the round if it has timed out.
     fn on_tick(&mut self, state: &mut ShardState, local: &mut VecDeque<GcRequest>) -> Result<(), FailureReason> {
         if state.now.instant.since(self.started_at) >= ROUND_TIMEOUT {
             let slowest = self.unconfirmed.first().unwrap_or(&state.view.me);
@@ -118,7 +120,7 @@ impl Round {
             }
             (Stage::Agree, _) if !state.view.layout.is_replica(from, self.partition) => {}
             (Stage::Drain, [false]) => {
-                // Most members are only waiting for one WAL write. The longer it takes, the less often they are asked.
+                // Most members are only waiting for one WAL write, so poll quickly at first and then back off.
                 let now = state.now.instant;
                 self.retry.push(from);
                 self.retry_at = now + (now.since(self.started_at) / 2).min(MAX_DRAIN_RETRY_DELAY);
@@ -150,7 +152,7 @@ impl GarbageCollector {
         state.stats.rounds += 1;
         let highest_rejected = self.backlogs.get(&partition).map_or(0, |backlog| backlog.highest_round);
         let latest = self.latest_round(state, partition).max(highest_rejected);
-        // The wall clock keeps a restarted leader from reusing a number that all members have forgotten.
+        // Using the wall clock prevents a restarted leader from reusing a number that all members have forgotten.
         let seconds = u32::try_from(state.now.wall.0 / 1_000).unwrap_or_default();
         let mut round = Round {
             partition,
@@ -178,7 +180,7 @@ impl GarbageCollector {
         }
     }
 
-    /// Passes a member's response to its round, unless that has already ended.
+    /// Passes a member's response to its round, unless the round has already ended.
     pub(crate) fn on_round_response(
         &mut self,
         state: &mut ShardState,

@@ -1,50 +1,53 @@
-//! Garbage collection of tombstones, in rounds that each cover one partition. Unlike with Cassandra's
-//! `gc_grace_seconds`, a timer alone never removes a tombstone: all members of the cluster have to take part.
+//! Garbage collection (GC) of tombstones. Unlike with Cassandra's `gc_grace_seconds`, a timer alone never removes a
+//! tombstone: all members of the cluster have to take part.
 //!
-//! A key whose values have all expired is removed like a tombstone, after each replica has checked the expiry itself.
-//! The leader takes the keys of a round from a queue in its store ([`sweep`]), once their grace period is over
-//! ([`clock`]).
+//! A *round* is one run of the protocol below, which removes a batch of keys from one partition. Its *leader* is the
+//! partition's primary replica. The leader takes the keys from a queue in its store ([`sweep`]) once their grace period
+//! is over ([`clock`]). A key whose values have all expired is collected like a tombstone, after each replica has
+//! checked the expiry itself.
 //!
 //! ```text
 //!   leader: the partition's primary            every member                   every replica
-//!   Agree ───── which of these keys? ─────▶ learns of the round        which does it durably hold with this digest?
-//!   Drain ───── until all have ───────────▶ finishes earlier work; its requests now carry the round number
+//!   Agree ───── candidate keys ───────────▶ learns of the round        says which keys it holds with the same digest
+//!   Drain ───── repeated until done ──────▶ finishes earlier work; its requests now carry the round number
 //!   Fence ────────────────────────────────▶ rejects versions that arrive without the round number
 //!   Hide ────────────────────────────────────────────────────────────▶ hides the keys from reads and repair
 //!   Purge, the leader last ──────────────────────────────────────────▶ deletes the keys that have not changed, and
 //!                                                                      hides them until no read can still find them
 //! ```
 //! # Why no deleted version is resurrected
-//! Only a *stale copy* could resurrect one: a version set that contains the version and has not seen the tombstone's
-//! version set. All N replicas hold the tombstone's version set once they have agreed. State only grows, so from then
-//! on:
+//! A deleted version can only come back from a *stale copy*: a version set that still contains the version, because it
+//! has not been merged with the tombstone. After `Agree`, all N replicas durably hold the tombstone, and merging never
+//! loses information. From then on:
 //!
-//! - A replica that is draining starts nothing from a stale copy. Everything that it reads, locally or from other
-//!   replicas, is at least the agreed state. Once all earlier work has finished, its stale copies exist only in
-//!   messages in flight.
-//! - A member that is not a replica holds stale copies on behalf of others, for example for a hint. It has drained once
-//!   it holds no key of the partition and has nothing of the partition in flight. From then on it watches for new
-//!   writes to the partition, and the round fails if one arrives before the fence. So when the last member has
-//!   drained, no member holds a stale copy, and no member can receive one from another.
-//! - What remains are messages that were sent before their sender had drained. They do not carry the round number, so
-//!   a fenced receiver rejects them. Before the fence, a replica merges them with what it holds, and any other member
-//!   fails the round. So no node has to wait for these messages or count them.
+//! - A replica creates no new stale copies, because everything that it reads, locally or from other replicas, includes
+//!   the agreed state. It has *drained* once all earlier work has finished, and its only remaining stale copies are
+//!   then in messages in flight.
+//! - A member that is not a replica may hold stale copies on behalf of others, for example for a hint. It has drained
+//!   once it holds no key of the partition and has no work in flight for it. It then watches for new writes to the
+//!   partition, and fails the round if one arrives before the fence. So once the last member has drained, no member
+//!   holds a stale copy or can send a new one.
+//! - That leaves messages that were sent before their sender had drained. They do not carry the round number, so a
+//!   fenced receiver rejects them. If one arrives before the fence, a replica merges it with the tombstone, and any
+//!   other member fails the round. No node therefore has to wait for these messages or count them.
 //!
-//! A rejected sender that still has something to send raises its round number and retries. It has drained for that
-//! round, since all members drain before the first is fenced. If the sender has restarted since, its number is gone,
-//! and so is everything that it held in memory. Its disk held no stale copy when it drained. A member that has joined
-//! since held nothing.
+//! A sender whose write is rejected by a fence adopts the round number and retries. This is safe because all members
+//! drain before any is fenced. A sender that has restarted since has forgotten the round number, but has also lost
+//! everything in memory, and its disk held no stale copy when it drained. A member that has joined since started out
+//! empty.
 //!
-//! The members of a round do not change: none is down or unreachable, and no layout change is in progress. All members
-//! must confirm each step. A member that restarts in between has forgotten the number, and rejects the step. Messages
-//! that the leader sent before its own restart do no harm, because round numbers increase and a member only joins a
-//! round that is later than all that it knows of.
+//! Membership is fixed during a round: all members are reachable, no layout change is in progress, and each step must
+//! be confirmed before the next one starts. A member that restarts mid-round has forgotten the round number, and
+//! rejects the next step. Messages that a leader sent before restarting are harmless, because a member only joins a
+//! round whose number is higher than any that it has seen.
 //!
-//! All of this state is in memory. If a round is aborted, its tombstones may come back from a replica that still has
-//! them, and a later round collects them. A write to a hidden key works as usual, and makes the key visible again. A
-//! new version may be created where the key was purged, and meet the tombstone elsewhere. The two become siblings, and
-//! readers see no difference. Actors stay valid too: everything that they claim to have seen of the key was seen, and
-//! is gone.
+//! The state of a round is only kept in memory. If a round is aborted, a replica that has not purged the tombstones may
+//! spread them again, and a later round collects them.
+//!
+//! A *hidden* key appears absent to reads and repair. A write to it works as usual, and makes it visible again. If a
+//! replica that has purged the key creates a new version, that version may meet the tombstone on another replica. The
+//! two become siblings, which readers do not notice. Actor ids stay valid too: any earlier dot that a new version
+//! claims to have seen belongs to a version that was indeed seen and deleted.
 
 mod clock;
 mod expired;
@@ -69,36 +72,36 @@ use super::limits::{MAX_ROUND_KEYS, MIN_CLOCK_FLUSH_INTERVAL};
 use super::peer::GcRequest;
 use super::state::ShardState;
 
-/// How often a shard expires the state of abandoned rounds and passes its clock to the store.
+/// How often a shard discards the state of abandoned rounds and saves the GC clock.
 const HOUSEKEEPING_PERIOD: Duration = Duration::from_secs(1);
 
-/// A shard's state as the leader of some rounds and a participant in others. The state that other components must
-/// consult is in [`fences`].
+/// The garbage collector of one shard, which leads some rounds and participates in others. The state that other
+/// components must consult is in [`fences`].
 #[derive(Debug, Default)]
 pub(super) struct GarbageCollector {
     /// Minimum lifetime of a tombstone.
     grace: Duration,
     clock: GcClock,
     started_at: Instant,
-    /// This shard's part in the latest round of each partition.
+    /// This shard's participant state for the latest round of each partition.
     participants: BTreeMap<Partition, Participant>,
-    /// Number of loads in flight for all participants.
+    /// Number of disk reads in flight, summed over `participants`.
     loads: usize,
     backlogs: BTreeMap<Partition, Backlog>,
-    /// Partitions that have yet to be visited in this period.
+    /// Partitions that have not been checked for collectable keys in the current period.
     unvisited: Vec<Partition>,
     next_visit: Instant,
     visit_interval: Duration,
     /// The earliest deletion time in the partitions that this shard leads, as of the last housekeeping.
     earliest_deletion: Option<WallTime>,
-    /// Partitions that have a page to read, in round-robin order.
+    /// Partitions that are waiting to read the next page of a GC queue, in round-robin order.
     waiting: VecDeque<Partition>,
-    /// Number of pages in progress. Each is being read, or is in `rounds` or in `dropping`.
+    /// Number of queue pages in progress: being read, being collected (`rounds`) or having values dropped (`dropping`).
     pages: usize,
-    /// Number of keys on these pages.
+    /// Total number of keys on the pages in progress.
     page_keys: usize,
     rounds: BTreeMap<Partition, Round>,
-    /// Number of keys in each partition whose expired values are being dropped.
+    /// For each partition, the number of keys whose expired values are being dropped.
     dropping: BTreeMap<Partition, usize>,
     /// Maximum number of keys in the next round. It shrinks when rounds fail, since a replica with a slow disk or large
     /// values may not be able to read a large round within the RPC timeout.
@@ -106,7 +109,7 @@ pub(super) struct GarbageCollector {
     /// Requests from this shard to itself, in the rounds that it leads.
     pub(super) own_steps: VecDeque<GcRequest>,
     next_housekeeping: Instant,
-    /// When the clock next needs a flush, if tombstones are waiting. `None` while the store has no saved clock.
+    /// When the GC clock must next be flushed, if there are uncollected tombstones. `None` until it is first saved.
     next_clock_flush: Option<Instant>,
 }
 
@@ -143,7 +146,7 @@ impl GarbageCollector {
         }
     }
 
-    /// Returns the number of pages in progress plus the number of keys in the rounds of all participants.
+    /// Returns the number of queue pages and participant keys in progress, which is 0 for an idle collector.
     pub(super) fn in_flight(&self) -> usize {
         self.pages + self.participants.values().map(|participant| participant.keys.len()).sum::<usize>()
     }
@@ -154,8 +157,8 @@ impl GarbageCollector {
         Duration::from_millis(state.cluster_time().0.saturating_sub(earliest.0)).saturating_sub(self.grace)
     }
 
-    /// Returns the latest deletion time whose grace period is over. A node that is partitioned from the cluster cannot
-    /// tell, since its own clock may be wrong.
+    /// Returns the latest deletion time whose grace period is over. Returns `None` if the time cannot be trusted, for
+    /// example because this node is partitioned from the cluster.
     fn horizon(&self, state: &ShardState) -> Option<WallTime> {
         if !state.view.clock.is_reliable {
             return None;
@@ -163,8 +166,8 @@ impl GarbageCollector {
         Some(self.clock.time(state.now.instant)?.offset_by(-millis(self.grace)))
     }
 
-    /// Passes the clock to the store. While tombstones are waiting, it must be flushed even if nothing else is written,
-    /// or else they would never age on a node that keeps crashing.
+    /// Saves the GC clock in the store. While there are uncollected tombstones, this periodically forces a flush.
+    /// Otherwise they would never age on an idle node that keeps crashing.
     fn save_clock(&mut self, state: &mut ShardState) {
         let now = state.now.instant;
         let Some(time) = self.clock.time(now).or_else(|| self.clock.time_ignoring_restart(now)) else { return };
@@ -194,8 +197,8 @@ impl GarbageCollector {
             })
     }
 
-    /// Returns the latest round of a partition that this shard has learned of, from a leader or from a peer's
-    /// rejection. A new round must have a higher number, whatever its leader's clock says.
+    /// Returns the highest round number that this shard has seen for a partition, from a leader or in a peer's
+    /// rejection. A new round must have a higher number, even if its leader's wall clock is behind.
     fn latest_round(&self, state: &ShardState, partition: Partition) -> u32 {
         self.participants
             .get(&partition)

@@ -1,4 +1,4 @@
-//! A member's side of a round. The leader is a participant in its own rounds.
+//! The participant's side of a garbage collection round. Every member participates, including the leader.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -25,7 +25,7 @@ pub(super) struct Participant {
     pub(super) round: u32,
     /// The keys of the round, with their digests.
     pub(super) keys: Vec<(Key, u64)>,
-    /// When the keys are discarded, in case the leader has died.
+    /// When to discard `keys` if the round has not finished, for example because its leader has crashed.
     expires_at: Instant,
     drain_barrier: Option<DrainBarrier>,
     pending: Option<PendingStep>,
@@ -38,10 +38,10 @@ struct DrainBarrier {
     last_lsn: Lsn,
 }
 
-/// An `Agree` or `Purge` step, which has to read each key before it can respond.
+/// An `Agree` or `Purge` step in progress. Both have to read each key before they can respond.
 #[derive(Debug)]
 struct PendingStep {
-    /// `None` if this shard is the leader.
+    /// Where to send the response, or `None` if this shard is the leader.
     reply_to: Option<ReplyTo>,
     is_purge: bool,
     /// For each key: in `Agree`, whether this shard agrees to collect it, and in `Purge`, whether to delete it.
@@ -137,8 +137,8 @@ impl Participant {
         Some(PeerResponse::Gc(vec![is_done]))
     }
 
-    /// Returns whether all work has finished that was in flight when the leader first asked. A member that is not a
-    /// replica must also hold no data of the partition.
+    /// Returns whether this shard has drained: all work that was in flight at the leader's first drain request has
+    /// finished. A member that is not a replica must also hold no data of the partition.
     fn drain(
         &mut self,
         state: &mut ShardState,
@@ -148,7 +148,7 @@ impl Participant {
     ) -> bool {
         let is_replica = state.is_replica(partition);
         if !is_replica && !state.fences.is_quiet(partition) {
-            // A write for the partition has arrived since the last request, so the drain starts over.
+            // A write to the partition has arrived since the last drain request, so the drain starts over.
             self.drain_barrier = None;
         }
         let barrier = self
@@ -178,8 +178,8 @@ impl Participant {
         }
     }
 
-    /// Starts the next loads of the pending step, and finishes it after the last key. Returns the response if it is for
-    /// this shard as the leader. `total_loads` counts the loads of all rounds.
+    /// Starts the next loads of the pending step, and finishes the step after its last key. Returns the response only
+    /// if this shard is the leader. `total_loads` counts the loads of all rounds.
     fn advance(
         &mut self,
         state: &mut ShardState,
@@ -224,7 +224,8 @@ impl PendingStep {
         PendingStep { reply_to, is_purge, flags, next_index: 0, loads_in_flight: 0, last_lsn: Lsn::default() }
     }
 
-    /// Responds to a remote leader, unless its request has timed out. Returns the response for a local leader.
+    /// Sends the response to a remote leader, unless its request has timed out. If this shard is the leader, returns
+    /// the response instead.
     fn finish(self, state: &mut ShardState) -> Option<PeerResponse> {
         let response = if !self.is_purge {
             PeerResponse::Gc(self.flags)
@@ -298,8 +299,8 @@ fn is_collectable(state: &ShardState, key: &Key, versions: &VersionSet) -> bool 
         && !state.hints.has_hint(key)
 }
 
-/// Whether a tombstone is still within its grace period. The queue orders a key that has values by their expiry, but a
-/// sibling tombstone may be younger.
+/// Whether the key has a tombstone that is still within its grace period. A key with values is queued by their expiry
+/// time, so it can become due while a sibling tombstone is still recent.
 fn has_recent_tombstone(state: &ShardState, versions: &VersionSet, grace: Duration) -> bool {
     let now = state.cluster_time();
     let recent = now.offset_by(1 - millis(grace))..now.offset_by(millis(MAX_CLOCK_SKEW));

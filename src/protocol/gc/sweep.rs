@@ -1,11 +1,14 @@
 //! Reads the keys that are due for collection from the store's queues ([`gc_queue`](crate::gc_queue)).
 //!
-//! A shard visits its partitions one by one, spread evenly over a period, so that each round covers many keys. It keeps
-//! a lower bound for each queue in memory, and *sweeps* the queue only if that bound is due: it reads the due entries
-//! page by page, and handles each page before it reads the next. Partitions are served round-robin between pages.
+//! A *sweep* reads the due entries of one queue page by page, and handles each page before it reads the next.
+//! Concurrent sweeps of different partitions take turns between pages.
 //!
-//! A bound advances past an entry only when a later sweep finds the entry gone. A key that was not collected for any
-//! reason is therefore retried, and a sweep only has to skip the deleted entries of its predecessor.
+//! A shard *visits* each of its partitions once per period, so that keys accumulate and each GC round covers many of
+//! them. The visits are spread evenly over the period. To avoid needless disk reads, the shard keeps a lower bound on
+//! the deletion times in each queue, and a visit only starts a sweep if an entry with that time would be due.
+//!
+//! The lower bound advances past an entry only when a later sweep finds the entry gone. A key that was not collected is
+//! therefore retried, and a sweep only has to skip over the entries that the previous sweep deleted.
 
 use std::time::Duration;
 
@@ -29,25 +32,26 @@ const MIN_PAGE_KEYS: usize = 64;
 /// The sweep state of one partition's queues.
 #[derive(Debug)]
 pub(super) struct Backlog {
-    /// For each queue, a lower bound on the deletion times that `sweeps` do not cover. `None` if there are no such
-    /// entries, and time 0 until the queue has been read.
+    /// For each queue, a lower bound on the deletion times of the entries that `sweeps` do not cover. `None` if there
+    /// are no such entries, and time 0 until the queue has been read.
     oldest: [Option<WallTime>; GcQueue::ALL.len()],
     /// Sweeps that have pages left to read. The last one runs first.
     sweeps: Vec<Sweep>,
     /// Whether the partition is waiting to read a page, or has one in progress.
     is_sweeping: bool,
-    /// The number of keys on that page, or its limit while it is being read.
+    /// Number of keys on the page in progress, or the requested maximum while the page is being read.
     page_keys: usize,
     /// Whether the current sweeps have left a key uncollected.
     pub(super) has_failed: bool,
-    /// No round starts before this time.
+    /// The end of the backoff after a failed visit. No round starts before then.
     backoff_until: Instant,
-    /// Number of consecutive visits that have left a key behind.
+    /// Number of consecutive visits that have left a key uncollected.
     failures: u32,
     /// The highest round number that a member has reported in a rejection.
     pub(super) highest_round: u32,
-    /// When to look for tombstones that are dated in the future, and whether the last probe found any.
+    /// When to next look for tombstones whose timestamp is in the future.
     probe_at: Instant,
+    /// Whether the last probe found such tombstones.
     has_future_tombstones: bool,
 }
 
@@ -57,18 +61,19 @@ struct Sweep {
     action: Action,
     queue: GcQueue,
     from: QueuePosition,
-    /// The last deletion time to read. It is set at the first page, to include what became due while the sweep waited.
+    /// The last deletion time to read. It is set when the first page is read, so that it includes entries that became
+    /// due while the sweep was waiting.
     until: Option<WallTime>,
 }
 
 /// What a sweep does with the keys that it finds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Action {
-    /// Leads a round that removes them from all replicas.
+    /// Leads a round that removes the keys from all replicas.
     Collect,
-    /// Drops their expired values on this node.
+    /// Drops the keys' expired values on this node only.
     DropValues,
-    /// Only checks whether there are any.
+    /// Only checks whether the range contains any keys.
     Probe,
 }
 
@@ -90,7 +95,7 @@ impl Default for Backlog {
 }
 
 impl Backlog {
-    /// Notes that a queue may have an entry with this time.
+    /// Lowers a queue's bound, if necessary, to include an entry with this deletion time.
     fn record_entry(&mut self, queue: GcQueue, time: WallTime) {
         let oldest = &mut self.oldest[queue as usize];
         *oldest = Some(oldest.map_or(time, |oldest| oldest.min(time)));
@@ -109,8 +114,8 @@ impl Backlog {
         }
     }
 
-    /// Plans a probe for the first entry of each queue that has never been read, so that the lag is known even while
-    /// rounds cannot run.
+    /// Plans a probe for the first entry of each queue that has never been read, so that the collection lag can be
+    /// reported even while rounds cannot run.
     fn plan_unread(&mut self) {
         for queue in GcQueue::ALL {
             if let Some(start) = self.oldest[queue as usize].take_if(|oldest| *oldest == WallTime(0)) {
@@ -120,8 +125,8 @@ impl Backlog {
         }
     }
 
-    /// Plans a sweep of the tombstones that a wrong clock has dated in the future, since they might not become due for
-    /// years. They are collected one grace period after a probe has found some.
+    /// Plans a sweep for tombstones with a timestamp in the future, which come from a faulty clock and might otherwise
+    /// not become due for years. They are collected one grace period after a probe has found some.
     fn plan_future(&mut self, state: &ShardState, grace: Duration) {
         if state.now.instant < self.probe_at || self.oldest[GcQueue::Tombstones as usize].is_none() {
             return;
@@ -132,7 +137,7 @@ impl Backlog {
         self.sweeps.push(Sweep { action, queue: GcQueue::Tombstones, from, until: Some(WallTime(u64::MAX)) });
     }
 
-    /// Cancels the sweeps, and leaves their unread entries to later ones.
+    /// Cancels all sweeps of the partition. A later visit picks up their unread entries.
     pub(super) fn cancel_sweeps(&mut self) {
         while let Some(sweep) = self.sweeps.pop() {
             self.record_entry(sweep.queue, sweep.from.time);
@@ -173,7 +178,7 @@ impl Backlog {
 }
 
 impl GarbageCollector {
-    /// Lowers the bounds of the queues to the entries that have become durable.
+    /// Updates the lower bounds of the queues with the entries that recent writes have durably added.
     pub(super) fn record_new_entries(&mut self, state: &mut ShardState) {
         while let Some((partition, deletion)) = state.keys.next_durable_deletion() {
             self.backlogs.entry(partition).or_default().record_entry(deletion.queue, deletion.time);
@@ -221,7 +226,8 @@ impl GarbageCollector {
         }
         let may_collect =
             Action::Collect.is_possible(state, partition, is_stable) && backlog.backoff_until <= state.now.instant;
-        // Only the first action that is planned for a queue takes place. A full disk cannot wait for a round.
+        // Only the first action planned for a queue runs. If the disk is full, drop values rather than wait for a
+        // round.
         if let Some(horizon) = value_horizon
             && Action::DropValues.is_possible(state, partition, is_stable)
             && (!may_collect || state.throttle.is_out_of_space)
@@ -260,7 +266,7 @@ impl GarbageCollector {
                 Action::DropValues => (value_horizon, MAX_VALUE_DROPS_IN_FLIGHT),
             };
             let max = max.min(quota.max(MIN_PAGE_KEYS));
-            // Without a known clock, nothing is due.
+            // While the GC clock is unknown, nothing is due.
             let until = *sweep.until.get_or_insert(horizon.unwrap_or_default());
             let range = QueueRange { partition, queue: sweep.queue, from: sweep.from.clone(), until, max };
             state.effects.push(Effect::ReadQueue(range));
@@ -313,7 +319,7 @@ impl GarbageCollector {
 }
 
 impl Action {
-    /// Whether this shard can take the action in a partition now.
+    /// Whether this shard can currently perform the action on a partition.
     fn is_possible(self, state: &ShardState, partition: Partition, is_stable: bool) -> bool {
         match self {
             Action::Collect => is_stable && leads(state, partition),

@@ -1,5 +1,5 @@
-//! Hint replay: sends all versions of each hinted key to its target once that is reachable. The background throttle and
-//! a window of hints in flight protect the latency of clients.
+//! Hint replay: sends all versions of each hinted key to the target node once it is reachable. The background throttle
+//! and a limit on hints in flight protect client latency.
 
 use std::sync::Arc;
 
@@ -77,7 +77,8 @@ fn redirect(state: &mut ShardState, hint: &HintDelivery) {
     on_delivered(state, hint);
 }
 
-/// Removes a hint. After a WAL failure that cannot be made durable, so the hint is delivered again after a restart.
+/// Removes a delivered hint. After a WAL failure the removal cannot be persisted, so the hint is delivered again after
+/// a restart.
 fn on_delivered(state: &mut ShardState, hint: &HintDelivery) {
     if !state.wal_failed && state.hints.on_delivered(hint) {
         state.stats.hints_delivered += 1;

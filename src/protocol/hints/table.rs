@@ -20,7 +20,7 @@ use crate::limits::{HINT_RETRY_DELAY, MAX_HINT_OPERATIONS, MAX_HINTS_IN_FLIGHT, 
 /// Memory per hint in bytes, excluding its key.
 const HINT_BYTES: usize = 96;
 
-/// Memory of a replaced operation, in bytes.
+/// Memory per replaced operation in bytes.
 const REPLACEMENT_BYTES: usize = size_of::<Replacement>();
 
 /// The hints of one shard.
@@ -31,8 +31,8 @@ pub(crate) struct HintTable {
     /// Partitions in which a replica lacks data that no hint covers.
     pub(crate) incomplete_partitions: BTreeSet<Partition>,
     targets: BTreeMap<NodeId, TargetHints>,
-    /// For each key, the operations that were replaced while a target lacked it, oldest first. The versions that the
-    /// target eventually receives no longer name them all.
+    /// For each key, the operations that were replaced while a target lacked the key, oldest first. They are sent with
+    /// the hint, because the key's latest versions may no longer list them all.
     replaced: BTreeMap<Key, VecDeque<Replacement>>,
     bytes: usize,
     max_bytes: usize,
@@ -136,8 +136,7 @@ impl HintTable {
         self.targets.values().any(|target_hints| target_hints.keys.contains_key(key))
     }
 
-    /// Records replaced operations for the targets that lack the key, as long as less than half of the memory limit is
-    /// in use.
+    /// Records replaced operations to send with the key's hints. Does nothing once half of the memory limit is in use.
     pub(crate) fn record_replaced(&mut self, key: &Key, replaced: &[Replacement]) {
         if replaced.is_empty() || self.count == 0 || self.bytes >= self.max_bytes / 2 || !self.has_hint(key) {
             return;
@@ -154,7 +153,7 @@ impl HintTable {
         self.replaced.get(key).into_iter().flatten().copied().collect()
     }
 
-    /// Returns all nodes that have hints.
+    /// Returns all nodes for which there are hints.
     pub(crate) fn targets(&self) -> Vec<NodeId> {
         self.targets.keys().copied().collect()
     }
@@ -224,7 +223,7 @@ impl HintTable {
         self.now = now;
     }
 
-    /// Returns the timestamp of the oldest hint. Hints that were recovered from disk count from startup.
+    /// Returns the timestamp of the oldest hint. Hints that were recovered from disk have the time of startup.
     pub(crate) fn oldest(&self) -> Option<Instant> {
         self.ages.first_key_value().map(|(since, _)| *since)
     }

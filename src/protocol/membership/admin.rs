@@ -89,7 +89,8 @@ fn stage_zone(state: &mut MembershipState, node: NodeId, zone: Arc<str>) -> Resu
     stage(state, node, |record, me| record.zone.set(me, zone))
 }
 
-/// Starts a layout change with everything that is staged. During a change, it only removes nodes that block it.
+/// Starts a layout change with all staged changes. If a layout change is already in progress, this only removes the
+/// nodes that block it.
 fn commit(state: &mut MembershipState) -> Result<(), CommandError> {
     let planner = Planner::new(state);
     let staged = planner.staged();
@@ -125,7 +126,7 @@ fn clear(state: &mut MembershipState) -> Result<(), CommandError> {
     Ok(())
 }
 
-/// Modifies the record of `node`. `modify` also receives this node's id, as the writer of the registers that it sets.
+/// Modifies the record of `node`. `modify` also receives this node's id, to use as the writer of LWW registers.
 fn stage(
     state: &mut MembershipState,
     node: NodeId,
@@ -158,10 +159,10 @@ fn check_down(state: &MembershipState, node: NodeId) -> Result<(), CommandError>
 /// Commits joins without an operator.
 #[derive(Debug)]
 pub(super) struct AutoCommit {
-    /// Whether to do so even if members store data.
+    /// Whether to commit joins even if members already store data.
     auto_join: bool,
     is_scheduled: bool,
-    /// The layout under which this node has last reported that joins wait for an operator.
+    /// The layout under which this node last reported that joins are waiting for an operator.
     reported_for: Option<LayoutId>,
 }
 

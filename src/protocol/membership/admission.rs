@@ -1,4 +1,4 @@
-//! Decides whether a data directory may serve, and whether a new node may take a name.
+//! Decides whether a node may start from its data directory, and whether a new node may join under a given name.
 
 use core::net::SocketAddr;
 use std::sync::Arc;
@@ -28,7 +28,7 @@ pub struct LastBoot {
 }
 
 impl LastBoot {
-    /// Checks against a member's state whether the node may boot again.
+    /// Checks whether the node may restart, given the cluster state that a running member has sent.
     ///
     /// # Errors
     /// [`NodeRejection`] if the node was removed or replaced, is already running, or the directory is an old image.
@@ -45,23 +45,23 @@ impl LastBoot {
     }
 }
 
-/// Whether a member sees the node as up, at an address other than `taken`. A node whose address has been taken over
-/// cannot be running there, even if some members have not noticed yet.
+/// Whether `state` lists the node as up at an address other than `taken`. The node cannot still be running at an
+/// address that the caller has taken over, even if some members have not noticed yet.
 fn runs_elsewhere(state: &ClusterState, record: &MemberRecord, taken: SocketAddr) -> bool {
     state.up.contains(&record.node) && record.boot.address != taken
 }
 
-/// Checks whether this node may keep running, given its `own` record and the one that another member has of it.
+/// Checks whether this node may keep running, given its `own` record and another member's copy of that record.
 pub(super) fn check_running(own: &MemberRecord, remote: &MemberRecord) -> Result<(), NodeRejection> {
     let boot = (own.boot.count, own.boot.id);
     // If two processes claim to be the same node, the one whose record wins the merge continues.
     let is_superseded = (remote.identity(), (remote.boot.count, remote.boot.id)) > (own.identity(), boot);
-    // A node that has left knows it first, and stops only once another member has confirmed it.
+    // A leaving node marks itself as removed first, and stops only once another member has confirmed the removal.
     let was_removed = !own.is_removed() && own.identity() == remote.identity() && remote.is_removed();
     if is_superseded || was_removed { check_boot(remote, own.data_dir_id, boot) } else { Ok(()) }
 }
 
-/// Checks whether a data directory with this last boot may serve, given the record that other members have of it.
+/// Checks whether a node may run, by comparing its last boot with the record that other members have of it.
 fn check_boot(
     record: &MemberRecord,
     data_dir_id: u128,
@@ -108,8 +108,8 @@ pub fn admit(
             return Err(NodeRejection::TableFull { free });
         }
         None => (0, data_dir_id, LwwRegister::new(me, Arc::from("")), LwwRegister::new(me, 1)),
-        // An earlier join was interrupted, or the first layout includes this node. If the node was restarted before its
-        // first boot, it has generated a new directory id since. It has never stored data, so it adopts the old id.
+        // An earlier join was interrupted, or the first layout includes this node. A node that restarts before its
+        // first boot generates a new directory id, but it has never stored data, so it can adopt the old id.
         Some(record) if record.data_dir_id == data_dir_id || (!record.has_booted() && !is_up) => {
             (record.generation, record.data_dir_id, record.zone.clone(), record.weight.clone())
         }
@@ -132,7 +132,7 @@ pub fn admit(
     Ok(PersistedState { cluster, context_key, partitions, me, members, layout, pending })
 }
 
-/// Whether an empty data directory may take over the name of a node that is down.
+/// Whether a node with an empty data directory may take over the name of a node that is down.
 fn may_take_over(record: &MemberRecord, is_in_layout: bool) -> bool {
     let is_unused = !is_in_layout && matches!(record.state, MemberState::Staged | MemberState::Removed);
     is_unused || record.intent.value == Intent::Replace

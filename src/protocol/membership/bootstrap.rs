@@ -23,7 +23,7 @@ use crate::ring::{Layout, ReplicationConfig};
 pub struct Candidate {
     /// The record that the node will have in the member table. Its boot count is still 0.
     pub record: MemberRecord,
-    /// The nodes in the `join` list, including the candidate. Empty while some of them do not respond.
+    /// The nodes in the `join` list, including the candidate. Empty until all of them have responded.
     pub peers: BTreeSet<NodeId>,
 }
 
@@ -34,9 +34,9 @@ pub enum Decision {
     Bootstrap,
     /// Poll again, because a node in the list has not responded.
     Retry,
-    /// Wait for this node, which either bootstraps the cluster or has not heard from all others yet.
+    /// Wait for the named node, which either will bootstrap the cluster or has not heard from all others yet.
     WaitFor(Arc<str>),
-    /// Do not bootstrap, because this node has a different list.
+    /// Do not bootstrap, because the named node has a different `join` list.
     ListsDiffer(Arc<str>),
     /// Do not bootstrap, because the list names no other node.
     Alone,
@@ -66,8 +66,8 @@ impl Candidate {
         Some(Candidate { record: record.clone(), peers: state.up.iter().copied().collect() })
     }
 
-    /// Decides from the responses of the other nodes in the list, with `None` for each node that did not respond. The
-    /// caller has checked that none of them belongs to a cluster.
+    /// Decides what to do, given the responses of the other nodes in the list, with `None` for each node that did not
+    /// respond. The caller has checked that none of them belongs to a cluster.
     pub fn decide(&mut self, responses: &[Option<Candidate>]) -> Decision {
         let others: Vec<&Candidate> = responses.iter().flatten().collect();
         if others.len() < responses.len() {

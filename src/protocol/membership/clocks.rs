@@ -22,7 +22,7 @@ const MAX_RTT: Duration = Duration::from_secs(1);
 /// adds an error of up to [`MAX_RTT`] / 2.
 const MIN_OFFSET_MS: u64 = 1_000;
 
-/// Smaller corrections of this node's clock, in milliseconds, are not published to the shards.
+/// While the cluster time follows the local clock, changes below this many milliseconds are not published to shards.
 const MIN_CORRECTION_MS: u64 = 100;
 
 /// The measured clocks of all members.
@@ -101,9 +101,9 @@ impl Clocks {
     /// Takes the median of all clocks, including this node's. For an even number it takes the earlier one, so that
     /// values expire late rather than early.
     ///
-    /// Members that are down count with their last known clock. Otherwise, if one of three nodes has a slow clock, it
-    /// would determine the cluster time as soon as another node is down. But if more of the others are down than up,
-    /// only those that are up count, because their clocks may have been corrected since.
+    /// Members that are down are included with their last known clock. Otherwise, in a three-node cluster, a slow clock
+    /// would determine the cluster time as soon as another node went down. However, if more peers are down than up, the
+    /// down ones are excluded, because their clocks may have been corrected since.
     fn update_median(&mut self) {
         let mut all: Vec<i64> = self.up.values().copied().chain([self.own]).collect();
         if self.down.len() <= self.up.len() {
@@ -128,8 +128,8 @@ fn base(now: Now) -> i64 {
     wall - running
 }
 
-/// Returns how many milliseconds the sender's clock is ahead (negative if behind), provided that its packet promptly
-/// echoes one of this node's.
+/// Returns how many milliseconds the sender's clock is ahead (negative if behind). Returns `None` unless the packet is
+/// a prompt reply to one from this node.
 fn measure(now: WallTime, timestamps: Timestamps) -> Option<i64> {
     let rtt = now.0.checked_sub(timestamps.echo.0)?;
     if u128::from(rtt) > MAX_RTT.as_millis() {

@@ -26,7 +26,8 @@ pub enum AdminCommand {
     Weight(NodeId, u32),
     /// Stage a new zone for a node.
     Zone(NodeId, Arc<str>),
-    /// Start a layout change with everything that is staged. During a change, this only removes nodes that are down.
+    /// Start a layout change with all staged changes. If a layout change is already in progress, this only removes
+    /// nodes that are down.
     Commit,
     /// Discard everything that operators have staged. Nodes that have joined remain staged.
     Clear,
@@ -45,7 +46,7 @@ pub struct StagedChange {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the fields are self-explanatory")]
 pub enum ChangeKind {
-    /// The node joined, and gets its share of the partitions.
+    /// The node joins the layout, and gets its share of the partitions.
     Join,
     /// The node hands off its data, and leaves.
     Leave,

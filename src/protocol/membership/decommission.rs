@@ -4,7 +4,7 @@ use super::local_table::LocalTable;
 use super::member_table::{CompletedStep, MemberState};
 use super::state::MembershipState;
 
-/// Number of consecutive reports that must find a leaving node empty.
+/// Number of consecutive data reports that must show a leaving node to be empty.
 const REQUIRED_EMPTY_REPORTS: u32 = 2;
 
 #[derive(Debug, Default)]

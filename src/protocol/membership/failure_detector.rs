@@ -31,8 +31,8 @@ pub(super) struct FailureDetector {
     me: NodeId,
     pub swim: Swim,
     tcp_fallback: TcpFallback,
-    /// Rises with each stall and falls with each punctual timeout, so 0 is healthy. The suspicion timeout is multiplied
-    /// by this value plus one.
+    /// Lifeguard's local health score, where 0 is healthy. It rises with each stall, and falls with each timer that
+    /// fires on time. The suspicion timeout is multiplied by this value plus one.
     local_health: u32,
 }
 
@@ -68,7 +68,7 @@ impl FailureDetector {
         }
     }
 
-    /// Fires a SWIM timer, or postpones it if it could blame another node for this node's stall.
+    /// Fires a SWIM timer, or postpones it if this node's own stall could cause another node to be suspected.
     pub(super) fn on_timer(&mut self, timer: swim::Timer, is_postponed: bool, delay: Duration, env: &mut Env) {
         if swim::is_failure_timeout(&timer) {
             if delay <= STALL_THRESHOLD {

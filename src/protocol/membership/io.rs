@@ -40,7 +40,7 @@ pub struct Packet {
     pub timestamps: Timestamps,
 }
 
-/// The wall clock times in a packet. Those of a packet and its reply yield the offset between two clocks.
+/// The wall clock timestamps in a packet. Together, a packet and its reply yield the offset between two clocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct Timestamps {
     /// When the packet was sent, by its sender's clock.
@@ -65,7 +65,7 @@ pub enum Transport {
 pub struct ClusterState {
     /// The member's cluster; `None` for a node that is joining.
     pub cluster: Option<ClusterId>,
-    /// The key with which the cluster authenticates contexts; present exactly if `cluster` is.
+    /// The key with which the cluster authenticates contexts; present if and only if `cluster` is.
     pub context_key: Option<ContextKey>,
     /// Number of partitions of the cluster's ring; 0 for a node that is joining.
     pub partitions: u16,
@@ -127,7 +127,7 @@ pub enum Input {
     /// Whether the node stores any keys or hints. Required about once per second while
     /// [`Membership::needs_data_report`](super::Membership::needs_data_report) is true.
     HasData(bool),
-    /// A shard has appended to its log since the last such input. Required at least once per second during writes.
+    /// A shard has appended to its WAL since the last such input. Required at least once per second during writes.
     Appended,
     /// A shard has heard from a peer that uses this layout.
     PeerLayout(LayoutId),
@@ -139,7 +139,7 @@ pub enum Input {
     Seeds(Vec<SocketAddr>),
     /// This node has a new address.
     AddressChanged(SocketAddr),
-    /// The node is shutting down, and gossips that to a few members. No other input may follow.
+    /// This node is shutting down, and should announce that to a few members. No other input may follow.
     Leave,
     /// Time has passed; see [`Membership::next_deadline`](super::Membership::next_deadline).
     Tick,
@@ -203,7 +203,7 @@ pub enum MembershipEvent {
     ChangeStarted { layout_id: LayoutId, nodes: usize },
     /// This node has durably completed a step of a layout change.
     StepCompleted { layout_id: LayoutId, completed: CompletedStep },
-    /// A pending layout has lost against a concurrently committed one. Its changes are staged again.
+    /// A pending layout has been superseded by a concurrently committed one. Its changes are staged again.
     ChangeSuperseded { layout_id: LayoutId },
     /// A layout change has finished, and this layout is now the current one.
     ChangeCompleted { layout_id: LayoutId, nodes: usize },
@@ -217,7 +217,7 @@ pub enum MembershipEvent {
     WrongCluster { address: SocketAddr, theirs: ClusterId },
     /// A member replies over TCP, but never over UDP.
     UdpFails { name: Arc<str>, address: SocketAddr },
-    /// The member replies over UDP after all.
+    /// A member that was only reachable over TCP now replies over UDP.
     UdpWorks { name: Arc<str> },
     /// This node's event loop stalled, so it waits briefly before it declares any member down.
     EventLoopStalled { delay: Duration },

@@ -111,7 +111,7 @@ impl LayoutTracker {
         nodes.map(|node| node.id).filter(|&node| !table.is_removed(node)).collect()
     }
 
-    /// Returns the lowest step that all participants have completed for a layout, or `None` if there are none.
+    /// Returns the last step that all participants have completed for a layout, or `None` if there are no participants.
     pub(super) fn completed_by_all(&self, table: &LocalTable, id: LayoutId) -> Option<CompletedStep> {
         let completed = |node| table.get(node).map_or(CompletedStep::None, |record| record.progress.completed_for(id));
         self.participants(table).into_iter().map(completed).min()
@@ -125,7 +125,7 @@ impl LayoutTracker {
         self.accept(Layouts { current, pending }, CompletedStep::None);
     }
 
-    /// Records that the shard on `core` has completed a step. The node completes it once all shards have.
+    /// Records that the shard on `core` has completed a step. The node completes the step once all its shards have.
     pub(super) fn on_step_completed(&mut self, table: &LocalTable, core: CoreId, id: LayoutId, step: ChangeStep) {
         if self.active.pending_id() != Some(id) || step != self.step || !self.is_up_to_date() {
             return;
@@ -177,7 +177,7 @@ impl LayoutTracker {
         }
     }
 
-    /// Accepts another member's pending layout if it is valid, and wins against this node's own pending layout.
+    /// Accepts another member's pending layout if it is valid and takes precedence over this node's own pending layout.
     pub(super) fn merge_pending(&mut self, layout: &Arc<Layout>, table: &LocalTable, env: &mut Env) {
         let current = Arc::clone(&self.accepted.current);
         let id = layout.id();
@@ -229,7 +229,7 @@ impl LayoutTracker {
         (self.accepted.clone(), Progress { layout_id: self.accepted.newest().id(), completed: self.completed })
     }
 
-    /// Puts layouts into effect that have become durable. Returns whether they differ from the active ones.
+    /// Activates layouts that have become durable. Returns whether they differ from the previously active ones.
     pub(super) fn activate(&mut self, layouts: Layouts, table: &mut LocalTable, env: &mut Env) -> bool {
         if layouts.ids() == self.active.ids() {
             return false;

@@ -9,7 +9,8 @@ use super::io::{MembershipEvent, Packet};
 use super::member_table::{CompletedStep, MemberRecord, MemberState, MemberTable, Progress};
 use super::timers::Env;
 
-/// Invariants: the table has a record for this node, and the progress and watermark in that record are durable.
+/// This node's copy of the member table. It always has a record for this node, and the progress and watermark in that
+/// record are durable.
 #[derive(Debug)]
 pub(super) struct LocalTable {
     me: NodeId,
@@ -63,7 +64,7 @@ impl LocalTable {
         self.on_changed();
     }
 
-    /// Moves nodes that are in the table forward to `state`.
+    /// Advances the given nodes, which must be in the table, to `state`.
     pub(super) fn set_state(&mut self, nodes: &[NodeId], state: MemberState) {
         for &node in nodes {
             let record = self.members.get_mut(node).expect("the node is in the member table");

@@ -27,7 +27,7 @@ pub enum MemberState {
     Removed,
 }
 
-/// What an operator has staged for a node. The next commit carries it out.
+/// The change that an operator has staged for a node, which the next commit applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Intent {
     /// The node stays.
@@ -121,7 +121,7 @@ impl<T: Ord> LwwRegister<T> {
 pub struct BootInfo {
     /// Number of times that the node has booted from its data directory.
     pub count: u64,
-    /// Random id of the boot, which tells apart two copies of a directory.
+    /// Random id of the boot, which distinguishes two copies of a data directory.
     pub id: u64,
     /// Number of times that the node's address has changed since the boot.
     pub address_version: u32,
@@ -147,7 +147,7 @@ pub struct Watermark {
     pub current: u32,
     /// The value that the latest boot found on disk.
     pub recovered: u32,
-    /// The [`BootInfo::id`] of the boot that had written that value.
+    /// The [`BootInfo::id`] of the boot that wrote the `recovered` value.
     pub recovered_from: u64,
 }
 
@@ -164,7 +164,7 @@ pub struct MemberRecord {
     pub state: MemberState,
     pub intent: LwwRegister<Intent>,
     pub progress: Progress,
-    /// Whether the node has ever stored data. This never becomes false again.
+    /// Whether the node has ever stored data. Once set, it is never cleared.
     pub has_data: bool,
     /// The node's failure domain, such as a rack or an availability zone.
     pub zone: LwwRegister<Arc<str>>,
@@ -207,7 +207,7 @@ impl MemberRecord {
         self.state == MemberState::Removed
     }
 
-    /// Whether the node is known to have booted. Only the nodes of the first layout have a record before that.
+    /// Whether the node is known to have booted. Only nodes in the first layout have a record before their first boot.
     pub fn has_booted(&self) -> bool {
         self.boot.count > 0
     }
@@ -282,7 +282,7 @@ impl MemberTable {
         self.0.get(&node)
     }
 
-    /// Returns a record for modification. Only changes that win a merge against the old record will spread.
+    /// Returns a record for modification. A change only propagates if it wins the merge against the old record.
     pub(super) fn get_mut(&mut self, node: NodeId) -> Option<&mut MemberRecord> {
         self.0.get_mut(&node)
     }

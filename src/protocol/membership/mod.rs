@@ -9,8 +9,8 @@
 //! - The *failure detector* says which nodes are up (`failure_detector`, `swim`). It affects request routing, but never
 //!   moves data.
 //!
-//! Gossip carries only liveness, the id of the sender's newest layout and the digest of its member table. If the latter
-//! two differ from the receiver's, the two nodes exchange their full state over TCP (`push_pull`).
+//! Gossip carries only liveness, the id of the sender's newest layout and the digest of its member table. If the layout
+//! id or the digest differs from the receiver's, the two nodes exchange their full state over TCP (`push_pull`).
 //!
 //! Operators stage changes in the member table, and a commit turns all of them into one pending layout (`plan`,
 //! `admin`). All members then go through three steps, with a barrier after each:
@@ -107,7 +107,7 @@ pub struct MembershipConfig {
     pub seed: u64,
 }
 
-/// The membership state machine of one node. It dispatches each input to the part that handles it.
+/// The membership state machine of one node. It dispatches each input to the responsible component.
 pub struct Membership {
     state: MembershipState,
     timers: Timers,
@@ -241,7 +241,7 @@ impl Membership {
         }
     }
 
-    /// Puts state into effect that has become durable, and only then tells operators and other members about it.
+    /// Applies state that has become durable, and only then announces it to operators and other members.
     fn on_persisted(&mut self, now: Now, is_durable: bool, effects: &mut Vec<Effect>) {
         let state = &mut self.state;
         let env = &mut Env { now, effects, timers: &mut self.timers };
@@ -256,7 +256,7 @@ impl Membership {
         }
     }
 
-    /// Makes all progress that the last input has enabled.
+    /// Takes all follow-up actions that the last input has made possible.
     fn reconcile(&mut self, now: Now, effects: &mut Vec<Effect>) {
         let state = &mut self.state;
         let env = &mut Env { now, effects, timers: &mut self.timers };

@@ -16,7 +16,7 @@ use super::timers::{Env, Timer};
 /// The delay before a failed write is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// What takes effect when a write has become durable.
+/// The state that takes effect once a write to disk is durable.
 #[derive(Debug)]
 pub(super) struct StateWrite {
     pub layouts: Layouts,
@@ -61,7 +61,7 @@ impl Persister {
         self.has_persisted
     }
 
-    /// Whether no write is in flight or required. The table and the layouts may still be dirty.
+    /// Whether no write is in flight or has been requested. The table and the layouts may still be dirty.
     pub(super) fn is_idle(&self) -> bool {
         !self.needs_write && self.in_flight.is_none()
     }
@@ -80,9 +80,9 @@ impl Persister {
         std::mem::take(&mut self.needs_broadcast)
     }
 
-    /// Starts a write if anything has changed, or if the watermark is due.
+    /// Starts a write if anything has changed, or if the watermark is due to be incremented.
     pub(super) fn write_if_dirty(&mut self, table: &mut LocalTable, layouts: &mut LayoutTracker, env: &mut Env) {
-        // Only other members check the watermark.
+        // Only other members check the watermark, so a single-node cluster need not increment it.
         self.needs_write |= table.members().len() > 1 && self.watermark.is_due(env.now.instant);
         let is_dirty = self.needs_write || table.is_dirty() || layouts.is_dirty();
         if !is_dirty || self.is_backing_off || self.in_flight.is_some() {
@@ -112,7 +112,7 @@ impl Persister {
         env.effects.push(Effect::Persist(Box::new(state)));
     }
 
-    /// Returns the write that was in flight if it has become durable, and schedules a retry otherwise.
+    /// Completes the write in flight. Returns it if it is durable, and schedules a retry otherwise.
     pub(super) fn finish_write(&mut self, is_durable: bool, env: &mut Env) -> Option<StateWrite> {
         let write = self.in_flight.take()?;
         if !is_durable {

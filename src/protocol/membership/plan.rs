@@ -180,9 +180,9 @@ impl<'a> Planner<'a> {
         if partitions == 0 { Ok(()) } else { Err(CommandError::LosesReplicas { partitions }) }
     }
 
-    /// Whether the replicas of a partition in `pending` end up with all writes that remaining nodes have. A new replica
-    /// copies from all previous ones. Without one, the replicas that stay must intersect every write quorum, unless no
-    /// remaining node gives up the partition.
+    /// Whether the partition's replicas in `pending` will have every write that the remaining nodes have. This holds if
+    /// the partition gains a replica, since that copies from all previous ones. It also holds if the replicas that stay
+    /// intersect every write quorum, or if no remaining node gives up the partition.
     fn keeps_all_writes(&self, pending: &Layout, partition: Partition, removed: &BTreeSet<NodeId>) -> bool {
         let current = &self.layouts.current;
         let replicas: Vec<NodeId> = pending.replicas(partition).filter(|&node| self.remains(node, removed)).collect();
@@ -209,7 +209,7 @@ fn departure(record: &MemberRecord, node: &LayoutNode) -> Option<ChangeKind> {
     match record.intent.value {
         _ if record.is_removed() => Some(ChangeKind::Remove),
         Intent::Leave if record.data_dir_id == node.data_dir_id => Some(ChangeKind::Leave),
-        // This includes an empty replacement that has died too.
+        // This also applies if the node's empty replacement has failed too.
         Intent::Remove => Some(ChangeKind::Remove),
         _ => None,
     }

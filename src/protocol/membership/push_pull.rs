@@ -52,7 +52,7 @@ impl PushPull {
     }
 
     /// Contacts a few members after a shard has seen a peer use layout `id`; the shard does not say which peer. During
-    /// a change this is done even for the same layout, because some members may be a step ahead.
+    /// a layout change this is done even if `id` is already known, because some members may be a step ahead.
     pub(super) fn on_peer_layout(&mut self, state: &MembershipState, id: LayoutId, env: &mut Env) {
         let active = state.layouts.active();
         if id == active.current.id() && active.pending.is_none() {
@@ -63,7 +63,8 @@ impl PushPull {
         }
     }
 
-    /// Merges the response to an exchange. Fails if this node must stop, which includes a confirmed departure.
+    /// Merges the response to an exchange. Fails if this node must stop, for example because its departure is
+    /// confirmed.
     pub(super) fn on_response(
         &mut self,
         state: &mut MembershipState,
@@ -97,7 +98,7 @@ impl PushPull {
         }
     }
 
-    /// Tells remaining members that this node has left, if it has. This is repeated until one of them confirms it.
+    /// If this node has left, announces that to the remaining members. This is repeated until one of them confirms it.
     pub(super) fn announce_departure(&mut self, state: &MembershipState, env: &mut Env) {
         if !state.table.own().is_removed() {
             return;

@@ -15,7 +15,7 @@ pub enum NodeRejection {
          that is lost, start on an empty --data-dir under a new --name with --join"
     )]
     OldBoot { name: String, boot_count: u64, seen: u64 },
-    /// The image is from the node's last run.
+    /// The data directory is an old image that was taken during the node's last run.
     #[error(
         "this data directory is an old image of node \"{name}\": its cluster has seen the node continue after the \
          image was taken. The rollback would lose acknowledged writes and could bring back deleted keys. Start the \

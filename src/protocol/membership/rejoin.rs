@@ -11,10 +11,12 @@ use super::push_pull::PushPull;
 use super::state::MembershipState;
 use super::timers::{Env, Timer};
 
-/// The interval between two rounds. A node that bootstraps a cluster alone first listens for longer than this.
+/// The interval between two rounds of contact attempts. A node that bootstraps a cluster alone first listens for longer
+/// than this.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// The start of the exponential backoff that a node uses while it reaches no member. It is capped at [`INTERVAL`].
+/// The initial delay of the exponential backoff while a node cannot reach any member. The delay is capped at
+/// [`INTERVAL`].
 const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Maximum number of members to contact in one round.
@@ -41,8 +43,8 @@ impl Rejoin {
         self.seeds = seeds;
     }
 
-    /// Announces this node to a few members that are down, and starts an exchange with one seed. A node that reaches no
-    /// member also starts an exchange with the first of them.
+    /// Announces this node to a few members that are down, and starts a push-pull exchange with one seed. If no member
+    /// is reachable, it also starts an exchange with the first of those members.
     pub(super) fn on_timer(&mut self, state: &mut MembershipState, push_pull: &mut PushPull, env: &mut Env) {
         let now = env.now.instant;
         let me = state.table.me();

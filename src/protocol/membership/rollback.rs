@@ -17,7 +17,7 @@ use super::local_table::LocalTable;
 use super::member_table::{MemberRecord, MemberTable};
 use super::timers::Env;
 
-/// Interval between two increments while the node appends to its log. Each increment costs an fsync.
+/// Interval between two watermark increments while the node is appending to its WAL. Each increment costs an fsync.
 const BUSY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Interval between two increments on an idle node.
@@ -27,7 +27,7 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(60);
 #[derive(Debug)]
 pub(super) struct WatermarkSchedule {
     incremented_at: Instant,
-    /// Whether a shard has appended to its log since then.
+    /// Whether a shard has appended to its WAL since the last increment.
     has_appended: bool,
 }
 
@@ -46,8 +46,9 @@ impl WatermarkSchedule {
         now.since(self.incremented_at) >= interval
     }
 
-    /// Returns whether the state that is about to be persisted increments the watermark. A boot alone does not, so a
-    /// copy of the data directory that is rejected before it stores anything leaves the original running.
+    /// Returns whether the next write to disk should increment the watermark. Booting alone does not increment it, so
+    /// that starting a copy of the data directory, which is rejected before it stores anything, does not stop the
+    /// original node.
     pub(super) fn take_increment(&mut self, now: Instant) -> bool {
         let increments = self.has_appended || self.is_due(now);
         if increments {
@@ -57,16 +58,16 @@ impl WatermarkSchedule {
     }
 }
 
-/// Flags the nodes that turn out to run on an old image. This must precede the merge of the two tables, which keeps
-/// only the newest boot of each node.
+/// Flags the nodes that are found to be running from an old image. This must be called before the two tables are
+/// merged, because the merge keeps only the newest boot of each node.
 pub(super) fn detect(table: &mut LocalTable, theirs: &MemberTable, env: &mut Env) {
     for remote in theirs.iter() {
         let Some(local) = table.get(remote.node) else { continue };
         if local.is_rolled_back || local.identity() != remote.identity() {
             continue;
         }
-        // `remote` may come from an image that has run in isolation, whose watermark says nothing about the real
-        // directory. It counts only if `local` continues that run, or if a peer reports it about this node.
+        // `remote` may come from an image that ran in isolation, whose watermark says nothing about the real data
+        // directory. It is evidence only if `local` was recovered from that boot, or if the record is this node's own.
         let is_evidence = local.watermark.recovered_from == remote.boot.id || local.node == table.me();
         let is_rolled_back =
             remote.is_rolled_back || rolls_back(remote, local) || (is_evidence && rolls_back(local, remote));
@@ -81,13 +82,15 @@ pub(super) fn detect(table: &mut LocalTable, theirs: &MemberTable, env: &mut Env
     }
 }
 
-/// Whether the boot in `record` wins a merge against the one in `other`, although it recovered less than that wrote.
+/// Whether the boot in `record` is a rollback of the one in `other`: it wins the merge, but recovered a lower watermark
+/// than `other` had reached.
 fn rolls_back(record: &MemberRecord, other: &MemberRecord) -> bool {
     (record.boot.count, record.boot.id) > (other.boot.count, other.boot.id)
         && record.watermark.recovered < other.watermark.current
 }
 
-/// Reports a node that has declined to start from an old image. It sends its record from that image, and no cluster id.
+/// Logs a rollback if the sender is a node that refused to start from an old image. Such a node sends its record from
+/// that image, and no cluster id.
 pub(super) fn report_rejected_image(table: &LocalTable, from: NodeId, theirs: &ClusterState, env: &mut Env) {
     if theirs.cluster.is_none()
         && let (Some(image), Some(record)) = (theirs.members.get(from), table.get(from))

@@ -1,4 +1,4 @@
-//! The state that the parts of a membership share, and the operations that span several of its components.
+//! The state shared by the components of the membership state machine, and the operations that span several of them.
 
 use core::net::SocketAddr;
 use std::sync::Arc;
@@ -30,7 +30,7 @@ impl MembershipState {
         !self.table.is_dirty() && !self.layouts.is_dirty() && self.persister.is_idle()
     }
 
-    /// Returns the state to send to other members. Its layouts, and this node's progress in it, are durable.
+    /// Returns the state to send to other members. It includes only layouts and progress that this node has persisted.
     pub(super) fn snapshot(&self) -> ClusterState {
         ClusterState {
             cluster: Some(self.cluster.id),
@@ -43,8 +43,8 @@ impl MembershipState {
         }
     }
 
-    /// Merges the state of another member, and ignores that of other clusters. Fails if it shows that this node must
-    /// stop.
+    /// Merges the state of another member, unless it belongs to another cluster. Fails if the state shows that this
+    /// node must stop.
     pub(super) fn merge(&mut self, theirs: &ClusterState, env: &mut Env) -> Result<(), NodeRejection> {
         if theirs.cluster != Some(self.cluster.id) || theirs.partitions != self.cluster.partitions {
             return Ok(());

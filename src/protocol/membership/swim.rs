@@ -54,10 +54,10 @@ const GOSSIP_PERIOD: Duration = Duration::from_millis(100);
 /// The interval at which a random member is asked for its full SWIM member list, which makes up for lost packets.
 const FEED_PERIOD: Duration = Duration::from_secs(10);
 
-/// How often an update is piggybacked on messages: twice the binary logarithm of a thousand nodes.
+/// How many times an update is piggybacked on messages: about 2 × log2(n) for a thousand nodes.
 const MAX_TRANSMISSIONS: u8 = 20;
 
-/// One session of a node. The highest session replaces all others.
+/// A SWIM session of a node. The highest session replaces all others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Session {
     /// The node's generation and boot count.
@@ -105,7 +105,7 @@ pub(super) fn is_failure_timeout(timer: &Timer) -> bool {
 pub(super) struct SwimActions {
     pub(super) sends: Vec<(Identity, Bytes)>,
     pub(super) timers: Vec<(Timer, Duration)>,
-    /// Whether this node has started a new session.
+    /// Whether this node has started a new SWIM session.
     pub(super) has_renewed: bool,
     /// Whether foca is probing other nodes from now on, or `None` if that has not changed.
     pub(super) is_probing: Option<bool>,
@@ -146,7 +146,7 @@ pub(super) struct Swim {
     is_probing: bool,
     /// Nodes that were suspect when this node's session ended, and whose suspicion timers were lost with it.
     orphaned_suspects: Vec<Identity>,
-    /// When their suspicion times out. It is set by the first call of [`Swim::expire_orphaned_suspects`].
+    /// When the suspicion of these nodes times out. Set by the first call to [`Swim::expire_orphaned_suspects`].
     orphan_deadline: Option<Instant>,
 }
 
@@ -222,7 +222,7 @@ impl Swim {
     }
 
     /// Declares orphaned suspects down unless they have refuted the suspicion within [`SUSPICION_TIMEOUT`]. Otherwise
-    /// they would stay suspect forever. One that is in fact up learns of this, and renews its session.
+    /// they would stay suspect forever. A node that is wrongly declared down learns of it, and renews its session.
     pub(super) fn expire_orphaned_suspects(&mut self, now: Instant) {
         if self.orphaned_suspects.is_empty() || now < *self.orphan_deadline.get_or_insert(now + SUSPICION_TIMEOUT) {
             return;
@@ -266,7 +266,7 @@ fn config() -> foca::Config {
         max_packet_size: non_zero(MAX_SWIM_PAYLOAD_BYTES),
         notify_down_members: true,
         periodic_announce: Some(PeriodicParams { frequency: FEED_PERIOD, num_members: non_zero(1) }),
-        // `Rejoin` contacts members that are down, at their addresses in the member table.
+        // Disabled, because `Rejoin` already contacts members that are down, at their addresses in the member table.
         periodic_announce_to_down_members: None,
         periodic_gossip: Some(PeriodicParams { frequency: GOSSIP_PERIOD, num_members: non_zero(3) }),
     }
@@ -388,7 +388,7 @@ fn get_identity(from: &mut Reader) -> Result<Identity, DecodeError> {
 }
 
 impl Packet {
-    /// Whether the packet is a reply to one from its receiver.
+    /// Whether the packet is a reply to an earlier packet from the receiver.
     pub(super) fn is_reply(&self) -> bool {
         let header = WireCodec.decode_header(&self.payload[..]);
         header.is_ok_and(|header| matches!(header.message, Message::Ack(_) | Message::Feed))

@@ -14,7 +14,7 @@ use super::local_table::LocalTable;
 use super::timers::Env;
 use crate::ring::Liveness;
 
-/// How long replies must arrive over TCP only before the node reports that UDP is blocked.
+/// How long a member must reply only over TCP before this node reports that UDP is blocked.
 const REPORT_AFTER: Duration = Duration::from_secs(3);
 
 /// The members that packets are sent to over both transports.
@@ -38,7 +38,7 @@ impl TcpFallback {
         if self.peers.contains_key(&to) { &[Transport::Udp, Transport::Tcp] } else { &[Transport::Udp] }
     }
 
-    /// Learns from a packet whether UDP reaches its sender.
+    /// Updates whether a packet's sender is reachable over UDP, based on the transport that the packet arrived on.
     pub(super) fn on_packet(&mut self, packet: &Packet, transport: Transport, table: &LocalTable, env: &mut Env) {
         if transport == Transport::Tcp {
             // The sender uses TCP because it has had no reply over UDP either.

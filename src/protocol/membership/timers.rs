@@ -1,4 +1,4 @@
-//! The timer queue, and the environment through which all parts set timers and emit effects.
+//! The timer queue, and the environment through which the membership components set timers and emit effects.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -37,14 +37,14 @@ impl Timers {
         self.next_deadline().map_or(Duration::ZERO, |deadline| now.since(deadline))
     }
 
-    /// Removes the timers that are due. Those that their handlers set fire on a later tick, even if they are due too.
+    /// Removes the timers that are due. Timers set by their handlers fire on a later tick, even if already due.
     pub(super) fn take_due(&mut self, now: Instant) -> impl Iterator<Item = Timer> + use<> {
         let later = self.queue.split_off(&(now + Duration::from_micros(1), 0));
         std::mem::replace(&mut self.queue, later).into_values()
     }
 }
 
-/// The time and the outputs of the input that is being handled.
+/// The environment for handling one input: the current time, and the destinations of timers and effects.
 pub(super) struct Env<'a> {
     pub now: Now,
     pub effects: &'a mut Vec<Effect>,

@@ -64,7 +64,7 @@ impl ViewPublisher {
     }
 }
 
-/// Whether the view has the pending layout and the step that are in effect.
+/// Whether the view already reflects the active pending layout and step.
 fn shows_step(view: &View, layouts: &LayoutTracker) -> bool {
     let published = view.change.as_ref().map(|change| (change.pending.id(), change.step));
     published == layouts.active().pending_id().map(|id| (id, layouts.step()))
@@ -72,7 +72,7 @@ fn shows_step(view: &View, layouts: &LayoutTracker) -> bool {
 
 fn report_liveness_changes(previous: &View, members: &[Member], env: &mut Env) {
     for member in members {
-        // A new member that is down has not gone down.
+        // Treat a new member as previously down, so that no change is reported if it still is.
         let before = previous.member(member.node).map_or(Liveness::Down, |before| before.liveness);
         if member.liveness != before {
             env.report(MembershipEvent::Liveness { name: Arc::clone(&member.name), liveness: member.liveness });

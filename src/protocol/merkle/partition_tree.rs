@@ -98,7 +98,7 @@ impl PartitionSummary {
         self.bytes = self.bytes.wrapping_add_signed(delta.bytes);
     }
 
-    /// Returns the summary with its part `before` replaced by `after`.
+    /// Returns this total with the contribution `before` replaced by `after`.
     fn replace(self, before: PartitionSummary, after: PartitionSummary) -> PartitionSummary {
         let count = |of: fn(&PartitionSummary) -> u64| of(&self).wrapping_sub(of(&before)).wrapping_add(of(&after));
         PartitionSummary {
@@ -294,7 +294,7 @@ impl MerkleTrees {
         *self.slot(partition) = Some(Box::new(tree));
     }
 
-    /// Corrects a tree that was built on `stored` but should have been built on `actual`, keeping all later changes.
+    /// Corrects a tree whose starting point was `stored` but should have been `actual`, keeping all later changes.
     pub fn correct(&mut self, partition: Partition, stored: &MerkleTree, actual: &MerkleTree) {
         let mut tree = self.tree(partition).cloned().unwrap_or_default();
         for (leaf, (stored, actual)) in tree.leaves.iter_mut().zip(stored.leaves.iter().zip(actual.leaves)) {

@@ -1,5 +1,5 @@
-//! A Merkle tree over an arbitrary token range, for the `merkle-snapshot` endpoint. Replicas with equal data have equal
-//! roots, regardless of the order of their writes.
+//! A Merkle tree over an arbitrary range of ring tokens, for the `merkle-snapshot` endpoint. Replicas with equal data
+//! have equal roots, regardless of the order of their writes.
 //!
 //! A leaf is the XOR of its [`key_digest`]s, so the leaves of the [`MerkleTrees`] that a node maintains can be combined
 //! into a snapshot of the whole ring. Any other range needs a scan.
@@ -17,7 +17,7 @@ pub const MAX_SNAPSHOT_LEAVES: usize = 32_768;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct Digest(pub u64);
 
-/// An inclusive token range, divided into equal leaves. A token is a key's ring hash as a signed integer.
+/// An inclusive range of ring tokens, divided into equal leaves. A ring token is a key's hash as a signed integer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TokenRange {
     start: i64,
@@ -36,7 +36,7 @@ pub enum TokenRangeError {
 }
 
 impl TokenRange {
-    /// Divides the tokens from `start` to `end` into this number of leaves.
+    /// Divides the ring tokens from `start` to `end` into `leaves` leaves.
     ///
     /// # Errors
     /// [`TokenRangeError`] if the range ends before it starts, or cannot have this number of leaves.
@@ -72,7 +72,7 @@ impl TokenRange {
 /// A leaf that covers at least one key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SnapshotLeaf {
-    /// First token of the leaf.
+    /// The first ring token of the leaf.
     pub token: i64,
     /// XOR of the digests of the leaf's keys.
     pub digest: Digest,
@@ -118,7 +118,7 @@ impl MerkleSnapshot {
         }
     }
 
-    /// Returns the root, which hashes the leaves pairwise.
+    /// Returns the root, which is computed by hashing the leaves pairwise.
     pub fn root(&self) -> Digest {
         let mut level = self.leaves.clone();
         while level.len() > 1 {

@@ -40,7 +40,7 @@ pub(crate) struct AntiEntropy {
 /// The partitions that this shard shares with one peer core.
 #[derive(Debug, Default)]
 pub(crate) struct PartitionGroup {
-    /// Sorted, and never empty.
+    /// The shared partitions, sorted. Never empty.
     partitions: Arc<[Partition]>,
     /// When the roots are next compared.
     compare_at: Instant,
@@ -49,7 +49,7 @@ pub(crate) struct PartitionGroup {
     in_flight: Option<Comparison>,
     /// The start of the last successful comparison of all roots.
     pub(crate) compared_at: Option<Instant>,
-    /// Both nodes have everything that this shard had at this time.
+    /// The last time at which the group was proven in sync: both nodes have everything that this shard had then.
     in_sync_at: Option<Instant>,
     /// Number of repairs that this shard has started with the peer core.
     pub(crate) repairs: u64,
@@ -119,7 +119,8 @@ impl AntiEntropy {
         self.update_divergent_keys(state, &all);
     }
 
-    /// Starts the comparisons that are due. They need no limit: together they cover each partition once per replica.
+    /// Starts the comparisons that are due. They need no concurrency limit, because together they cover each partition
+    /// only once per replica.
     pub(super) fn on_tick(&mut self, state: &mut ShardState, trees: &MerkleTrees) {
         self.schedule_lost_hints(state);
         self.last_tick = state.now.instant;
@@ -155,7 +156,7 @@ impl AntiEntropy {
             let delay = if response == Err(RpcError::NotConnected) || state.sync_proofs.are_in_demand(now) {
                 FAST_COMPARE_INTERVAL
             } else if group.compared_at.is_none() {
-                // After a start, all peers are compared at once. Spread the later comparisons over the interval.
+                // After startup, all peers are compared at once. Spread the later comparisons over the interval.
                 jitter(self.interval, self.seed, state.view.me, peer)
             } else {
                 self.interval
@@ -181,8 +182,8 @@ impl AntiEntropy {
         }
     }
 
-    /// Returns the leaves that differed when the divergence was confirmed, or `None` if the session has to compare
-    /// them again. If other leaves differ by now, the comparison after the session will find them.
+    /// Returns the leaves that differed when the divergence was confirmed, or `None` if the repair session has to
+    /// compare them again. If other leaves have diverged since, the comparison after the session will find them.
     pub(super) fn known_leaves(&self, state: &ShardState, (partition, node): PeerReplica) -> Option<LeafSet> {
         let divergence = self.divergences.get(&(partition, node))?;
         if divergence.certainty != Certainty::Confirmed
@@ -194,7 +195,7 @@ impl AntiEntropy {
         Some(divergence.leaf_set()).filter(|leaves| *leaves != LeafSet::ALL)
     }
 
-    /// Records that this replica or the local one cannot be read.
+    /// Records that a repair could not read either the given replica or the local one.
     pub(super) fn mark_corrupt(&mut self, replica: PeerReplica) {
         if let Some(divergence) = self.divergences.get_mut(&replica) {
             divergence.is_corrupt = true;
@@ -238,7 +239,7 @@ impl AntiEntropy {
         }
     }
 
-    /// Returns the leaves that may differ from another replica. Replicas that a read could not ask are left out.
+    /// Returns the leaves that may differ from another replica, ignoring replicas that a read could not use.
     fn divergent_leaves(&self, state: &ShardState, partition: Partition) -> DivergentLeaves {
         let now = state.now.instant;
         let mut leaves = LeafSet::default();
@@ -257,7 +258,8 @@ impl AntiEntropy {
         DivergentLeaves { leaves, may_be_stale: replicas_in_sync < state.quorums.n + 1 - state.quorums.w }
     }
 
-    /// Schedules a repair with all other replicas for each partition that lost a hint, without a comparison.
+    /// For each partition in which a hint was lost, schedules a repair with all other replicas without waiting for a
+    /// comparison.
     fn schedule_lost_hints(&mut self, state: &mut ShardState) {
         if state.view.epoch == 0 {
             // The other replicas are not known yet.

@@ -20,7 +20,7 @@ pub(super) struct Cleanup {
     next_check: Instant,
     /// Number of unowned partitions that held keys at the last check.
     pub(super) partitions_with_data: u64,
-    /// Those of them whose session has not ended yet.
+    /// The unowned partitions with keys whose cleanup session has not ended yet.
     pub(super) pending: Vec<Partition>,
 }
 

@@ -20,7 +20,8 @@ pub(super) struct Divergence {
     pub(super) certainty: Certainty,
     /// Whether a hint was lost and the partition has not been repaired since.
     pub(super) lost_hint: bool,
-    /// XOR of the two roots, which is constant while the same keys differ in the same way. 0 until one is seen.
+    /// XOR of the two roots, which is constant while the same keys differ in the same way. 0 until the roots have been
+    /// compared.
     pub(super) xor: u64,
     /// When a comparison first found that XOR.
     xor_since: Instant,
@@ -42,7 +43,7 @@ pub(super) struct Divergence {
 struct LeafDifference {
     /// XOR of the leaf's two digests. Writes that reach both replicas do not change it.
     xor: u64,
-    /// The last time before the leaf differed by this XOR, as in [`Divergence::in_sync_at`].
+    /// The last known time before this difference appeared, as in [`Divergence::in_sync_at`].
     in_sync_at: Option<Instant>,
     /// The leaf has differed in every comparison since this time, with no repair in between.
     unequal_since: Instant,
@@ -108,8 +109,8 @@ impl Divergence {
         if self.knows_leaves() { self.leaves.keys().copied().collect() } else { LeafSet::ALL }
     }
 
-    /// Whether more than writes in flight may be missing: the divergence is suspected or confirmed, or the replicas or
-    /// one of their leaves have not been equal for two anti-entropy intervals.
+    /// Whether the difference may be more than just writes in flight: the divergence is suspected or confirmed, or the
+    /// replicas or one of their leaves have differed for two anti-entropy intervals.
     pub(super) fn is_persistent(&self, now: Instant, interval: Duration) -> bool {
         self.certainty != Certainty::Seen
             || self.in_sync_at.is_none_or(|time| now.since(time) > 2 * interval)
@@ -136,7 +137,7 @@ impl Divergence {
         self.empty_sessions.is_multiple_of(MAX_EMPTY_SESSIONS)
     }
 
-    /// Records that a comparison found the roots to differ by `xor`.
+    /// Records that a comparison found different roots, whose XOR is `xor`.
     pub(super) fn on_roots_compared(&mut self, xor: u64, started: Instant) {
         if xor != self.xor {
             self.xor = xor;
@@ -144,7 +145,7 @@ impl Divergence {
         }
     }
 
-    /// Records the differing leaves with their XORs. Returns whether writes in flight cannot explain them.
+    /// Records the differing leaves with their XORs. Returns true if writes in flight cannot explain the difference.
     ///
     /// Writes in flight give a different XOR each time, whereas a lost write gives the same one. In a leaf that always
     /// has writes in flight the two cannot be told apart, so such a leaf is repaired from time to time.
@@ -153,7 +154,7 @@ impl Divergence {
         leaves: impl Iterator<Item = (LeafIndex, u64)>,
         started: Instant,
     ) -> bool {
-        // A difference that the last comparison did not find is younger than that comparison.
+        // A difference that the previous comparison did not find must have appeared after it.
         let in_sync_at = self.leaves_compared_at.replace(started).or(self.in_sync_at);
         let previous = std::mem::take(&mut self.leaves);
         let mut is_confirmed = started.since(self.xor_since) >= RECOMPARE_DELAY;

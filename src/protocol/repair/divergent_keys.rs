@@ -1,5 +1,5 @@
 //! Prioritizes the repair of hot keys. Where anti-entropy has found a divergence, the first read of a key asks all
-//! replicas and triggers read repair, so frequently read keys are fixed long before their partition is.
+//! replicas and triggers read repair, so frequently read keys are fixed long before the whole partition is repaired.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -55,8 +55,8 @@ use super::stats::Stats;
 type PeerReplica = (Partition, NodeId);
 
 impl SessionKind {
-    /// Returns the kind of background work that a session is charged to. While this shard is restoring lost partitions,
-    /// all of its repairs are urgent, because a slow repair would occupy the replicas that have the lost data.
+    /// Returns the kind of background work that a repair session is charged to. While this shard is restoring lost
+    /// partitions, all of its repairs are urgent, because a slow one would tie up the replicas that have the lost data.
     fn work(self, state: &ShardState) -> BackgroundWork {
         match self {
             SessionKind::Transfer if state.has_lost_data() => BackgroundWork::Restore,
@@ -68,7 +68,7 @@ impl SessionKind {
     }
 }
 
-/// The repair sessions of one shard, and the three sources of work for them.
+/// The repair sessions of one shard, and their three sources of work: anti-entropy, transfers and cleanup.
 #[derive(Debug)]
 pub(crate) struct Repair {
     pub(crate) anti_entropy: AntiEntropy,
@@ -138,7 +138,7 @@ impl Repair {
         self.start_sessions(state, trees);
     }
 
-    /// Passes an input to its session, unless that has already ended.
+    /// Passes an input to its repair session, unless the session has already ended.
     pub(crate) fn on_session_input(&mut self, state: &mut ShardState, id: SessionId, input: SessionInput) {
         let Entry::Occupied(mut entry) = self.sessions.entry(id) else { return };
         let result = entry.get_mut().handle(state, &mut self.pacing, input);

@@ -1,4 +1,4 @@
-//! Backpressure from peers. An overloaded peer core delays only the sessions with that core.
+//! Backpressure from peers on repair sessions. An overloaded peer core delays only the sessions with that core.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

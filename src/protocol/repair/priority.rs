@@ -2,11 +2,11 @@
 //!
 //! 1. Under-replicated partitions: a hint was lost, or the local replica differs from all others while those agree, so
 //!    it is either behind or holds writes that no other replica has.
-//! 2. Partitions that this node prefers. All replicas see the same divergence, but only one of them prefers the
-//!    partition, so two seldom repair it at the same time.
+//! 2. Partitions for which this node is the preferred repairer. All replicas see the same divergence, but only one of
+//!    them is preferred, so two seldom repair the same partition at once.
 //! 3. The highest score: (1 + age in seconds) × number of differing leaves.
 //!
-//! To prevent starvation, every fourth repair with a peer core takes the oldest divergence instead.
+//! To prevent starvation, every fourth repair with a peer core picks the oldest divergence instead.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -22,7 +22,7 @@ use crate::background_work::BackgroundWork;
 use crate::event::SessionKind;
 use crate::state::ShardState;
 
-/// One in this many repairs with a peer core takes the oldest divergence.
+/// One in this many repairs with a peer core picks the oldest divergence.
 pub const OLDEST_ONE_IN: u64 = 4;
 
 /// A repair that may start now.
@@ -49,14 +49,15 @@ pub(super) struct Choice {
 }
 
 impl Candidate {
-    /// Returns a sort key. The highest is repaired first.
+    /// Returns a sort key. The candidate with the highest key is repaired first.
     fn urgency(&self, now: Instant) -> impl Ord + use<> {
         let score = (1 + now.since(self.since).as_secs()).saturating_mul(self.leaves);
         (self.is_under_replicated, self.is_preferred, score, Reverse(self.replica))
     }
 }
 
-/// Returns a sort key that puts the oldest divergence first. Replicas break ties from opposite ends of the ring.
+/// Returns a sort key that puts the oldest divergence first. The two replicas break ties from opposite ends of the
+/// ring, so that they pick different partitions.
 pub(super) fn age_key(me: NodeId, (partition, node): PeerReplica, since: Instant) -> (Instant, u16) {
     (since, if me < node { partition.0 } else { u16::MAX - partition.0 })
 }
@@ -120,7 +121,8 @@ impl AntiEntropy {
         divergence.lost_hint || (divergence.in_sync_at.is_some() && self.is_outlier(state, partition))
     }
 
-    /// Whether the local replica differs from all reachable ones by the same XOR, which means that those agree.
+    /// Whether the local replica differs from all reachable replicas by the same XOR, which means that they agree with
+    /// each other.
     pub(super) fn is_outlier(&self, state: &ShardState, partition: Partition) -> bool {
         let mut xors = other_replicas(state, partition)
             .filter(|node| state.is_reachable(*node))
@@ -147,7 +149,8 @@ impl AntiEntropy {
     }
 }
 
-/// Whether this node prefers to repair a partition. The preference rotates through the replicas by partition number.
+/// Whether this node is the preferred repairer of a partition. The role rotates through the replicas by partition
+/// number.
 fn is_preferred(state: &ShardState, partition: Partition) -> bool {
     let layout = &state.view.layout;
     layout.replicas(partition).nth(usize::from(partition.0) % layout.replica_count().max(1)) == Some(state.view.me)

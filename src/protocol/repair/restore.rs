@@ -18,7 +18,7 @@ pub(crate) struct MissingPartitions(BTreeMap<Partition, Sources>);
 struct Sources {
     /// Replicas that have been copied completely.
     copied: BTreeSet<NodeId>,
-    /// Replicas that are being restored themselves.
+    /// Replicas that are corrupt too, and are themselves being restored.
     corrupt: BTreeSet<NodeId>,
 }
 
@@ -40,7 +40,7 @@ impl MissingPartitions {
         !self.0.is_empty() && self.0.get(&partition).is_some_and(|sources| !sources.copied.contains(&node))
     }
 
-    /// Records that all data of this replica is durable locally.
+    /// Records that all data of the replica on `node` has been copied and is durable locally.
     pub(crate) fn on_copied(&mut self, partition: Partition, node: NodeId) {
         if let Some(sources) = self.0.get_mut(&partition) {
             sources.corrupt.remove(&node);
@@ -48,15 +48,15 @@ impl MissingPartitions {
         }
     }
 
-    /// Records that this replica is being restored itself.
+    /// Records that the replica on `node` is itself being restored.
     pub(crate) fn on_source_corrupt(&mut self, partition: Partition, node: NodeId) {
         if let Some(sources) = self.0.get_mut(&partition) {
             sources.corrupt.insert(node);
         }
     }
 
-    /// Finishes the restores that are complete. A replica that is corrupt too is skipped, since it may be waiting for
-    /// this one. Anti-entropy then reconciles what both can still read.
+    /// Finishes the restores that have copied from all sources. A source that is also corrupt is skipped, since it may
+    /// be waiting for this node. Anti-entropy later reconciles the data that both can still read.
     pub(crate) fn finish_restores(&mut self, view: &View, effects: &mut Effects) {
         if self.0.is_empty() || view.epoch == 0 {
             return;

@@ -58,7 +58,7 @@ impl Repair {
         Some(session)
     }
 
-    /// Picks a partition whose replicas all have their data and can all take part in a session.
+    /// Picks the next partition to clean up. All of its replicas must have their data and be available for a session.
     fn next_cleanup(&self, state: &ShardState, id: SessionId) -> Option<Session> {
         let kind = SessionKind::Cleanup;
         if state.view.change.is_some() || !self.has_slot(state, kind) {

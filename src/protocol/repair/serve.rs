@@ -1,4 +1,4 @@
-//! Serves the comparisons and pulls of peers.
+//! Serves the Merkle tree comparisons and pull requests of peers.
 
 use std::sync::Arc;
 
@@ -23,7 +23,7 @@ use crate::throttle::{copy_cost, scan_cost};
 pub(crate) fn compare(state: &ShardState, compare: &Compare, trees: &MerkleTrees) -> PeerResponse {
     let lacks_data = match compare.level {
         // A node that has lost its disk differs from all others until a layout change restores it. It still serves leaf
-        // comparisons, which transfers use to copy the writes that it has accepted since.
+        // comparisons, which transfers use to copy the writes that it has accepted since the loss.
         TreeLevel::Root => state.has_lost_data(),
         // The peer is about to copy the partition, and must not mistake an incomplete replica for a complete one.
         TreeLevel::Leaves => matches!(*compare.partitions, [partition] if state.missing.contains(partition)),

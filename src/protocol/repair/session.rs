@@ -1,11 +1,11 @@
 //! A repair session synchronizes one partition with a peer (Dynamo, §4.7). The Merkle trees show which leaves differ,
-//! and the keys under those leaves are exchanged one window at a time.
+//! and the keys under those leaves are exchanged one *window* (a contiguous range of keys) at a time.
 //!
-//! For each window, the session sends the digests of its own keys. The peer answers with pages of the keys that it has
-//! in other versions, and says which digests it matched. The session merges the pages and pushes the unmatched keys.
+//! For each window, the session sends the digests of its own keys. The peer responds with pages of the keys whose
+//! versions differ, and says which digests it matched. The session merges the pages and pushes the unmatched keys.
 //!
-//! A transfer only pulls, a repair pulls and pushes, and a cleanup only pushes: to every replica in turn, after which
-//! it deletes the window locally. A session succeeds only once all that it wrote is durable.
+//! A transfer only pulls, and a repair both pulls and pushes. A cleanup pushes each window to every replica in turn,
+//! and then deletes it locally. A session succeeds only once all of its writes are durable.
 
 use std::collections::{BTreeSet, VecDeque, vec_deque};
 use std::sync::Arc;
@@ -33,7 +33,7 @@ use crate::state::continuations::{KeyTask, LoadPurpose, RpcPurpose, ScanPurpose,
 use crate::state::key_queues::KeyVersions;
 use crate::throttle::{KEY_COST, copy_cost, scan_cost};
 
-/// A session that this shard has started.
+/// A repair session that this shard has started.
 #[derive(Debug)]
 pub(crate) struct Session {
     id: SessionId,
@@ -97,7 +97,7 @@ struct Exchange {
     in_flight: usize,
 }
 
-/// The result of something that a session is waiting for.
+/// An input to a repair session, usually the result of an RPC or a disk read.
 #[derive(Debug)]
 pub(crate) enum SessionInput<'a> {
     /// The peer's response to a comparison or a pull.
@@ -136,7 +136,8 @@ impl Session {
         }
     }
 
-    /// Compares the Merkle trees, or starts with the first window if a comparison would not narrow the leaves down.
+    /// Starts the session with a Merkle tree comparison, or directly with the first window if a comparison would not
+    /// narrow down the leaves.
     pub(super) fn start(&mut self, state: &mut ShardState, trees: &MerkleTrees) -> Result<(), FailureReason> {
         let digests = trees.leaves(&[self.partition]);
         let is_empty = digests.iter().all(|digest| *digest == 0);
@@ -361,7 +362,7 @@ impl Session {
             state.stats.repair_keys_pulled += entries.len() as u64;
             for (KeyDigest { key, .. }, is_matched) in offered.zip(matched) {
                 let is_covered = next.as_ref().is_none_or(|last| key <= last);
-                // For a key on the page, the merge will show whether the peer lacks anything.
+                // Keys on the page are not pushed here, because merging them will show whether the peer lacks anything.
                 if is_covered && !is_matched && entries.binary_search_by(|(other, _)| other.cmp(key)).is_err() {
                     self.exchange.to_push.push_back(key.clone());
                 }
@@ -398,7 +399,8 @@ impl Session {
         }
     }
 
-    /// Sends a key to the peer. Skips it if it is gone or hidden, or if a cleanup finds that it has changed.
+    /// Sends a key to the peer. Skips a key that was removed, is hidden by garbage collection, or has changed during a
+    /// cleanup.
     fn push(&mut self, state: &mut ShardState, key: Key, versions: KeyVersions) {
         if let Some(versions) = versions
             && let digest = key_digest(&key, &versions)

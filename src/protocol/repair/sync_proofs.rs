@@ -1,8 +1,8 @@
 //! Records when the local replica of a partition was last proven equal to another one, which bounds read staleness.
 //!
 //! Anti-entropy provides the proof without an extra message. If this shard reads its Merkle root at time T and the peer
-//! then reports the same root, this shard holds everything that the peer held at T. Replicas only grow, so that stays
-//! true.
+//! then reports the same root, this shard holds everything that the peer held at T. That remains true afterwards,
+//! because merging never loses information.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,8 +14,8 @@ use crate::limits::FAST_COMPARE_WINDOW;
 
 /// Returns the age of a proof.
 ///
-/// The monotonic clock of a suspended virtual machine stops while the wall clock does not, so the larger of the two
-/// differences is used.
+/// This is the larger of the elapsed monotonic time and the elapsed wall clock time, because the monotonic clock stops
+/// while a virtual machine is suspended.
 pub(crate) fn age(proof: Now, now: Now) -> Duration {
     let by_wall = Duration::from_millis(now.wall.0.saturating_sub(proof.wall.0));
     now.instant.since(proof.instant).max(by_wall)
@@ -55,7 +55,7 @@ impl SyncProofs {
         self.read_at = Some(now);
     }
 
-    /// Whether there has been such a read recently.
+    /// Whether there has recently been a read with R + W ≤ N.
     pub(crate) fn are_in_demand(&self, now: Instant) -> bool {
         self.read_at.is_some_and(|read_at| now.since(read_at) < FAST_COMPARE_WINDOW)
     }

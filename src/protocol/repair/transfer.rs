@@ -1,7 +1,7 @@
-//! Streams partitions during a layout change. A shard copies each partition that its node gains from every old replica
-//! that has not been removed from the cluster.
+//! Streams partitions during a layout change, like Cassandra's bootstrap streaming to a joining node. A shard copies
+//! each partition that its node gains from every old replica that has not been removed from the cluster.
 //!
-//! Each pair of a partition and a source is one session, which starts once all members are known to write to both
+//! There is one repair session per partition and source, which starts once all members are known to write to both
 //! layouts. Progress is not persisted: after a restart, the key digests show what has already arrived.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,9 +31,9 @@ pub(crate) struct Transfers {
     pub(super) remaining: BTreeMap<PeerReplica, Instant>,
     /// Sources that cannot read their replica.
     corrupt: BTreeSet<PeerReplica>,
-    /// The partitions to copy from each peer core, until their roots are compared.
+    /// For each peer core, the partitions to copy whose Merkle roots have not been compared yet.
     unchecked: BTreeMap<PeerCore, Vec<Partition>>,
-    /// Root comparisons in flight, by their first partition and the source.
+    /// Root comparisons in flight, keyed by their first partition and the source node.
     checks: BTreeMap<PeerReplica, TransferCheck>,
 }
 
@@ -81,7 +81,8 @@ impl Transfers {
         }
     }
 
-    /// Completes the transfers whose roots are equal, and makes the others due. If the check failed, all are due.
+    /// Completes the transfers whose roots are equal, and schedules sessions for the others, or for all of them if the
+    /// comparison failed.
     pub(crate) fn on_checked(&mut self, now: Instant, layout: LayoutId, first: PeerReplica, response: PeerResult) {
         if self.layout != Some(layout) {
             return;
@@ -119,8 +120,8 @@ impl Transfers {
 
     /// Whether this shard durably holds all data that it gains in the layout change, if there is one.
     ///
-    /// Corrupt sources are skipped as long as a partition has fewer than W of them, because a healthy replica then has
-    /// each acknowledged write.
+    /// Corrupt sources are skipped as long as a partition has fewer than W of them, because every acknowledged write is
+    /// then on at least one healthy replica.
     pub(crate) fn is_complete(&self, state: &ShardState) -> bool {
         let Some(change) = &state.view.change else { return true };
         if self.layout != Some(change.pending.id()) {
@@ -135,8 +136,9 @@ impl Transfers {
 
 /// Returns the replicas that this node must copy a partition from.
 ///
-/// If the change reduces the number of replicas, those that stay copy too. Otherwise they might all lack a write that W
-/// of the old replicas acknowledged. A replica that has lost its disk is still a source of the writes since then.
+/// If the change reduces the number of replicas, the remaining replicas copy too. Otherwise they might all lack a write
+/// that W of the old replicas acknowledged. A replica that has lost its disk is still a source, for the writes that it
+/// has accepted since.
 fn sources(state: &ShardState, change: &LayoutChange, partition: Partition) -> Vec<PeerReplica> {
     let LayoutChange { current, pending, .. } = change;
     let view = &state.view;

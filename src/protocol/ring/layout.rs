@@ -176,7 +176,7 @@ impl Layout {
 /// are the nodes of both layouts, except those that the change removes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LayoutChange {
-    /// The layout that was in force before the change.
+    /// The layout that the cluster is moving from.
     pub current: Arc<Layout>,
     /// The layout that the cluster is moving to.
     pub pending: Arc<Layout>,

@@ -297,7 +297,7 @@ fn remaining_replicas_keep_their_order() {
 
 #[test]
 fn zones_take_precedence_over_weights() {
-    // Returns the load of each node, given by zone and weight. There are 3 * 64 = 192 replicas in each case.
+    // Takes each node's zone and weight, and returns its load. There are 3 * 64 = 192 replicas in each case.
     let loads = |nodes: &[(&str, u32)]| -> Vec<u32> {
         let nodes: Vec<_> = (0..).zip(nodes).map(|(i, (zone, weight))| layout_node(i, zone, *weight)).collect();
         let layout = bootstrapped(64).next(nodes.clone(), REPLICATION);

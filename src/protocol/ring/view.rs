@@ -29,7 +29,7 @@ pub struct Member {
     pub name: Arc<str>,
     /// The id of the node's data directory. If a layout has a different id, the node has lost its data for that layout.
     pub data_dir_id: u128,
-    /// Whether the node has been or is being removed. It is no longer a source of transfers, and is not waited for.
+    /// Whether the node has been or is being removed. Layout changes neither copy from such a node nor wait for it.
     pub is_removed: bool,
     /// The address for clients, peers and gossip.
     pub address: SocketAddr,
@@ -56,8 +56,7 @@ pub struct View {
 /// Cluster time, which is the median of the members' wall clocks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ClusterClock {
-    /// Cluster time minus the local monotonic clock, in milliseconds. While it is unknown, the node uses its own wall
-    /// clock.
+    /// Cluster time minus the local monotonic clock, in milliseconds. If `None`, the node uses its own wall clock.
     pub offset_ms: Option<i64>,
     /// Whether the clocks of a majority of members are known. If not, cluster time may follow a wrong local clock.
     pub is_reliable: bool,
@@ -113,8 +112,9 @@ impl View {
         self.layout.id() == self.newest_layout_id()
     }
 
-    /// Returns whether a peer with this layout is behind: its layout has a lower number, or lost against a concurrent
-    /// one with the same number. Once reads use a layout, it wins regardless of its hash.
+    /// Returns whether layout `id` is outdated: it has a lower number than this node's newest layout, or was superseded
+    /// by a concurrent layout with the same number. A layout that reads already use takes precedence regardless of its
+    /// hash.
     pub fn is_outdated(&self, id: LayoutId) -> bool {
         let newest = self.newest_layout_id();
         newest.is_newer_than(id) || (self.reads_use_newest() && newest.number == id.number && newest != id)
@@ -185,7 +185,7 @@ impl View {
     }
 
     /// Returns the tail of a partition's preference list (Dynamo, §4.3): all nodes that are not replicas in any write
-    /// layout, best first. Rendezvous hashing makes the order differ between partitions, but not between nodes.
+    /// layout, best first. With rendezvous hashing, the order varies by partition but is the same on every node.
     pub fn fallbacks(&self, partition: Partition) -> Vec<NodeId> {
         let nodes = self.write_layouts().flat_map(|layout| layout.nodes()).map(|node| node.id);
         let is_removed = |node| self.member(node).is_some_and(|member| member.is_removed);

@@ -42,7 +42,7 @@ impl Actor {
         Dot { actor, counter: self.counter + 1 }
     }
 
-    /// Records that a version was created. The counter is never reused, even under a derived actor id.
+    /// Records that a version was created with `dot`. The counter is never reused, even under a derived actor id.
     pub(crate) fn use_dot(&mut self, dot: Dot) {
         assert_eq!(dot.counter, self.counter + 1, "an actor uses its dots in order, and each of them once");
         self.counter = dot.counter;
@@ -55,7 +55,7 @@ impl Actor {
     }
 
     /// Switches to a fresh actor and returns true if `versions` proves that the disk was rolled back, for example to a
-    /// snapshot. No disk holds an older state of the fresh actor.
+    /// snapshot. The fresh actor is safe to use, because it has no older state on any disk.
     pub(crate) fn renew_if_rolled_back(&mut self, versions: &VersionSet) -> bool {
         let is_rolled_back = self.has_unknown_dots(versions.history());
         if is_rolled_back {
@@ -69,8 +69,8 @@ impl Actor {
         self.dropped.insert(partition);
     }
 
-    /// Switches to a fresh actor if this shard has removed keys of the partition. Must be called before a dot is
-    /// created there.
+    /// Switches to a fresh actor if this shard has removed keys of the partition. Must be called before creating a dot
+    /// in that partition.
     pub(crate) fn renew_if_dropped(&mut self, partition: Partition) {
         if self.dropped.contains(&partition) {
             self.renew();

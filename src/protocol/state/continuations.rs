@@ -36,7 +36,7 @@ pub(crate) struct SessionId(pub(crate) u64);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct ComparisonId(pub(crate) PeerCore, pub(crate) u64);
 
-/// The phase of a client request that an RPC belongs to. The numbers identify responses that are out of date.
+/// The phase of a client request that an RPC belongs to. The attempt and round numbers serve to detect stale responses.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum RequestRpc {
     /// A read, or the read before a write.
@@ -73,7 +73,7 @@ pub(crate) enum RpcPurpose {
     Session(SessionId, Traffic),
     /// A repair session's push of a key that the peer lacks.
     Push(SessionId),
-    /// A step of the garbage collection round with this number.
+    /// A step of the given garbage collection round.
     Gc(u32),
 }
 
@@ -88,7 +88,7 @@ pub(crate) enum LoadPurpose {
     Hint(HintDelivery),
     /// A repair session whose peer lacks this key.
     Push(SessionId, Key),
-    /// A garbage collection round, which checks the key at this index.
+    /// The `Agree` step of a garbage collection round: the partition, the round number and the index of the key.
     Agree(Partition, u32, usize),
 }
 
@@ -103,11 +103,11 @@ pub(crate) enum KeyTask {
     Merge(Arc<VersionSet>),
     /// Merge versions that a repair session has pulled.
     Pulled(SessionId, Arc<VersionSet>),
-    /// Remove the key if it still has this digest, because all of its replicas have it.
+    /// Remove the key if it still has this digest, because cleanup has copied it to all replicas.
     Cleanup(SessionId, u64),
-    /// Remove the key if it still has this digest, as part of the garbage collection round with this number.
+    /// Remove the key in the given garbage collection round, if it still has the given digest.
     Purge(u32, u64),
-    /// Drop the values, if they expired long ago.
+    /// Drop the key's values if they have expired and their grace period is over.
     DropValues,
 }
 

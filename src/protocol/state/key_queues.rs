@@ -222,8 +222,8 @@ impl ShardState {
         }
         self.record_replaced(key, &replaced);
         let leaf_delta = LeafDelta::between(key, newest.as_deref(), Some(&merged));
-        // If the record holds all versions, recovery needs no earlier record. For that, it must also name every
-        // replaced operation, and must not contain an expired value that this shard has dropped.
+        // If the record holds all versions, recovery needs no earlier record. This also requires that the record names
+        // every replaced operation, and contains no expired value that this shard has dropped.
         let is_self_contained = merged.is_in_sync(&incoming)
             && merged.with_values().count() == incoming.with_values().count()
             && replaced.iter().all(|r| incoming.as_slice().iter().any(|by| by.replaced().contains(&r.operation)));
@@ -235,7 +235,7 @@ impl ShardState {
     }
 
     /// Removes from `replaced` the operations that the deduplication table already has at the same or a later logical
-    /// time. `before` and `after` are the key's versions around the change.
+    /// time. `before` and `after` are the key's versions before and after the change.
     pub(crate) fn retain_new(
         &self,
         key: &Key,
@@ -245,7 +245,7 @@ impl ShardState {
     ) {
         let stored = before.map_or(&[][..], VersionSet::as_slice);
         replaced.retain(|replacement| {
-            // A version that was still stored cannot have been replaced earlier, which saves most writes the lookup.
+            // A version that was still stored cannot have been replaced earlier, so most writes can skip the lookup.
             let is_replaced_now = |version: &Version| {
                 version.logical_time < replacement.logical_time
                     && version.operation().map(Operation::hash) == Some(replacement.operation)
@@ -264,8 +264,8 @@ impl ShardState {
         self.hints.record_replaced(key, replaced);
     }
 
-    /// Records operations that, according to a peer, were replaced while this shard lacked the key. `versions` came
-    /// with that report.
+    /// Records operations that, according to a peer, were replaced while this shard lacked the key. `versions` are the
+    /// versions that the peer sent with them.
     pub(crate) fn learn_replaced(&mut self, key: &Key, versions: &VersionSet, replaced: &[Replacement]) {
         let mut new = replaced.to_vec();
         new.retain(|replacement| {
@@ -277,9 +277,9 @@ impl ShardState {
         }
     }
 
-    /// Returns the versions whose operation has another duplicate that a later write has replaced, each with the
-    /// logical time of that write, as known from the deduplication table or from `replaced`. Returns nothing if no
-    /// other version would remain.
+    /// Returns the versions that are duplicates of an already replaced operation, according to the deduplication table
+    /// or `replaced`. Each comes with the logical time of the replacing write. Returns nothing if that would leave the
+    /// key without any version.
     fn outdated_duplicates<'a>(
         &self,
         key: &Key,
@@ -325,7 +325,7 @@ impl ShardState {
             && let Some(deletion) = Deletion::of(merged)
         {
             self.keys.deletions.push_back((lsn, self.ring.partition(&key), deletion));
-            // Dropping expired values leaves the digest unchanged, and must not earn credit for itself.
+            // Dropping expired values leaves the digest unchanged, and must not earn GC credit.
             if leaf_delta.digest != 0 {
                 self.throttle.credit_gc();
             }

@@ -65,7 +65,8 @@ pub(crate) struct ShardState {
     pub(crate) quorums: Quorums,
     /// Whether a WAL write has failed, after which this shard rejects writes.
     pub(crate) wal_failed: bool,
-    /// Whether this core's CPU is saturated. The shard then stops hedging slow replicas, and reports it in its replies.
+    /// Whether this core's CPU is saturated. The shard then stops hedging slow replicas, and flags its replies as
+    /// saturated.
     pub(crate) is_saturated: bool,
     pub(crate) keys: KeyQueues,
     pub(crate) hints: HintTable,
@@ -206,7 +207,7 @@ impl ShardState {
         rank
     }
 
-    /// Returns whether a node's shard for the partition has not responded for longer than a healthy one would take.
+    /// Returns whether a node's shard for the partition has taken longer to respond than a healthy one would.
     pub(crate) fn is_unresponsive(&self, partition: Partition, node: NodeId) -> bool {
         self.peer_core((partition, node))
             .is_some_and(|peer| self.peers.health(peer, self.now.instant) == Health::Unresponsive)
@@ -235,7 +236,8 @@ impl ShardState {
         self.view.member(node).map(|member| (node, member.cores.core_of(partition)))
     }
 
-    /// Admission control: returns whether another request may wait. If not, the shard rejects it as overloaded.
+    /// Admission control: returns whether there is room for another pending request. If not, the shard rejects new
+    /// requests as overloaded.
     pub(crate) fn has_capacity(&self) -> bool {
         (self.coordinated_requests + self.pending_responses.len()).max(self.store_reads.loads_in_flight())
             < MAX_PENDING_REQUESTS
@@ -259,7 +261,7 @@ impl ShardState {
         Some(lsn)
     }
 
-    /// Checks versions from another node for evidence of a disk rollback, and reports one.
+    /// Checks versions from another node for evidence that the local disk was rolled back, and logs an event if so.
     pub(crate) fn detect_rollback(&mut self, versions: &VersionSet) {
         if self.actor.renew_if_rolled_back(versions) {
             self.stats.rollbacks += 1;
@@ -296,7 +298,7 @@ impl ShardState {
         }
     }
 
-    /// Responds to a peer's request, which must have left all tables.
+    /// Responds to a peer's request, which must already have been removed from all tables.
     pub(crate) fn respond(&mut self, requester: Requester, response: PeerResponse) {
         let Requester::Peer(ticket) = requester else {
             unreachable!("only peers get responses, and {requester:?} is a client")

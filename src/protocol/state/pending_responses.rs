@@ -17,7 +17,7 @@ pub(crate) enum PendingResponse {
     Load(Box<ReplicaRequest>),
     /// A WAL record has to be fsynced before this response is sent.
     Durable(PeerResponse),
-    /// The store has to scan keys for a repair.
+    /// The store has to scan a page of keys that a peer's repair session is pulling.
     Comparison,
     /// The store has to scan this partition for a listing.
     Listing(Partition),

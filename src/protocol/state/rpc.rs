@@ -57,7 +57,7 @@ impl Rpcs {
         self.pending.keys_where(|request| request.carries(partition))
     }
 
-    /// Drops forwarded requests that have already been answered.
+    /// Drops the forwarding RPCs of requests that have already been answered.
     pub(crate) fn retain_requests(&mut self, is_waiting: impl Fn(&Requester) -> bool) {
         self.pending.retain(|request| match &request.purpose {
             RpcPurpose::Coordinator(requester, RequestRpc::Forward { .. }) => is_waiting(requester),
@@ -97,7 +97,7 @@ impl ShardState {
                 deadline
             }
         };
-        // A node that is not a member has left the cluster, so it does not matter which core is tracked.
+        // A node that is not a member has left the cluster, so any core will do for tracking its health.
         let peer = self.peer_core((partition, to)).unwrap_or((to, self.core));
         if request.expects_prompt_response() {
             self.peers.on_request(peer, self.now.instant);

@@ -34,7 +34,7 @@ use crate::peer::{
 const SENDER: SenderState =
     SenderState { layout: LayoutId { number: 3, hash: 0x5eed }, reads_use_layout: true, gc_round: 2 };
 
-/// The result of decoding some bytes, compared with the sample.
+/// The result of decoding some bytes and comparing the message with the expected sample.
 #[derive(Debug, PartialEq)]
 enum Decoded {
     Same,

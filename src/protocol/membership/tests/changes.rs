@@ -397,8 +397,8 @@ fn removing_all_new_replicas_mid_change_is_rejected() {
     }
 }
 
-/// [`World`] checks this in every view. During the change, the member may be a replica of data that it has never
-/// copied.
+/// During the layout change, the removed member may be a replica of data that it has never copied. [`World`] checks in
+/// every view that the member counts as down.
 #[test]
 fn removed_member_that_returns_counts_as_down() {
     for seed in SEEDS {

@@ -1,4 +1,4 @@
-//! Tests that run a cluster of memberships in virtual time, most of them with several seeds.
+//! Tests that run a cluster of membership state machines in virtual time, most of them with several seeds.
 
 mod changes;
 mod world;
@@ -76,7 +76,7 @@ fn nodes_join_over_a_lossy_network() {
 #[test]
 fn unresponsive_node_is_detected_within_two_seconds() {
     for nodes in [2, 3, 5, 20] {
-        // Twenty nodes take as long as all the others.
+        // The 20-node case takes as long as all the others together, so it runs with fewer seeds.
         for seed in SEEDS.take(if nodes < 20 { SEEDS.count() } else { 3 }) {
             let mut world = World::cluster(seed, nodes);
             world.run(Duration::from_millis(seed * 37));
@@ -105,7 +105,7 @@ fn unresponsive_node_is_detected_within_two_seconds() {
 
 #[test]
 fn members_reconnect_after_a_network_partition() {
-    // Each side declares the other one down. No session is renewed before its node learns that.
+    // Each side declares the other down. A node only renews its SWIM session once it learns of that.
     for seed in SEEDS {
         let mut world = World::cluster(seed, 3);
         world.isolated.extend([0, 1, 2]);
@@ -269,7 +269,7 @@ fn rollback_during_isolation_is_detected_after_reconnect() {
         world.nodes[2].disk = image;
         world.isolated.insert(2);
         world.start(2);
-        // Its watermark overtakes the one that the others know.
+        // The node's watermark overtakes the last one that its peers have seen.
         for _ in 0..10 {
             world.handle(2, Input::Appended);
             world.run(seconds(1));

@@ -1,5 +1,5 @@
-//! A deterministic simulation of a cluster of memberships in virtual time. It has one event queue, a network that
-//! loses, delays and duplicates packets, and stand-ins for disks and shards.
+//! A deterministic simulation of a cluster of membership state machines in virtual time. It has one event queue, a
+//! network that loses, delays and duplicates packets, and stand-ins for disks and shards.
 
 use core::net::SocketAddr;
 use std::collections::{BTreeMap, BTreeSet};
@@ -35,7 +35,7 @@ enum Event {
     DataReport,
 }
 
-/// A simulated node: what survives a restart, and its running membership.
+/// A simulated node: its persistent state, and its membership state machine while it is running.
 pub(super) struct TestNode {
     pub(super) name: String,
     pub(super) address: SocketAddr,
@@ -306,12 +306,13 @@ impl World {
         self.nodes.iter().filter(|node| node.membership.is_some())
     }
 
-    /// Whether this many nodes run, all are in one layout without a change, and all see each other up.
+    /// Whether exactly `nodes` nodes are running, are in the same layout with no change in progress, and see each other
+    /// as up.
     pub(super) fn agree(&self, nodes: usize) -> bool {
         self.live().next().is_some() && self.is_idle(nodes) && self.agree_on_members(nodes)
     }
 
-    /// Whether all running nodes know this many members, and see all of them up.
+    /// Whether every running node knows exactly `members` members, and sees all of them as up.
     pub(super) fn agree_on_members(&self, members: usize) -> bool {
         self.live().all(|node| {
             node.view.as_ref().is_some_and(|view| {
@@ -346,7 +347,7 @@ impl World {
         self.nodes[index].rejection.clone().unwrap()
     }
 
-    /// Runs for this time.
+    /// Runs the simulation for the given duration.
     pub(super) fn run(&mut self, time: Duration) {
         let end = self.now + time;
         while self.next_time().is_some_and(|next| next <= end) {
@@ -615,7 +616,7 @@ impl World {
             _ => 1,
         };
         for _ in 0..copies {
-            // If packets get lost, some others arrive late and out of order.
+            // On a lossy network, some packets also arrive late and out of order.
             let latency = self.latency() * if self.loss > 0 && self.rng.next_u64().is_multiple_of(10) { 50 } else { 1 };
             self.after(latency, index, Event::Packet { from, transport: Transport::Udp, packet: packet.clone() });
         }

@@ -67,7 +67,7 @@ const UNREACHABLE: Distance = Distance::MAX;
 
 struct Assignment<'a> {
     replica_count: usize,
-    /// Number of replicas per partition that must share a zone with another.
+    /// Number of replicas per partition that must share a zone with another replica.
     spare: usize,
     shares: &'a [Share],
     zone_of: &'a [u16],
@@ -162,7 +162,7 @@ impl<'a> Assignment<'a> {
         self.loads[node] < self.shares[node].floor
     }
 
-    /// Returns whether the node is exactly at its floor and may round up.
+    /// Returns whether the node has exactly its rounded-down share, and may take one more replica.
     fn may_get_bonus(&self, node: usize) -> bool {
         self.loads[node] == self.shares[node].floor && self.shares[node].floor < self.shares[node].ceil
     }
@@ -392,7 +392,7 @@ impl Phase {
         None
     }
 
-    /// Returns the outgoing edge of a vertex with this number.
+    /// Returns a vertex's outgoing edge with index `number`.
     fn edge(&self, assignment: &Assignment<'_>, vertex: Vertex, number: u32) -> Edge {
         let number = number as usize;
         let here = self.distance[self.index(vertex)];

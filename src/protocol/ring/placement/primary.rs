@@ -3,8 +3,9 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-/// Reorders replicas so that each node is primary for 1/K of its partitions, rounded down or up. Such an order always
-/// exists, by the same argument as in `share`. The other replicas keep their relative order.
+/// Reorders replicas so that each node is primary for 1/K of its partitions, rounded down or up, where K is the number
+/// of replicas per partition. Such an order always exists, by the same argument as in `share`. The other replicas keep
+/// their relative order.
 pub(super) fn balance_primaries(replicas: &mut [Vec<u16>], nodes: usize) {
     let mut primaries = Primaries::new(replicas, nodes);
     primaries.balance();

@@ -85,7 +85,7 @@ fn spread_by_weight(total: Fraction, demands: &[Demand]) -> Vec<Fraction> {
         let weight: u128 = free().map(|demand| demand.weight).sum();
         let taken: u128 = fixed.iter().flatten().sum();
         let remaining = total.numerator - taken * total.denominator;
-        // A free demand gets remaining * weight / scale. Cross-multiplying avoids the division.
+        // A demand that is not fixed at a bound gets remaining * weight / scale. Cross-multiplying avoids the division.
         let scale = total.denominator * weight;
         let deficit: u128 = free().map(|demand| (demand.min * scale).saturating_sub(remaining * demand.weight)).sum();
         let excess: u128 = free().map(|demand| (remaining * demand.weight).saturating_sub(demand.max * scale)).sum();

@@ -8,7 +8,7 @@
 //! in prefixes are percent-encoded.
 //!
 //! Every word after the permissions is a prefix that grants access to more keys. To avoid granting access by accident,
-//! a word that does not look like a prefix is an error.
+//! a word that looks like something else, such as a permission or a comment, is an error.
 
 use std::collections::BTreeMap;
 use std::path::Path;
